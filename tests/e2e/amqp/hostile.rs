@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use logmill_tests::amqp::{
     self, AMQPContentHeader, AMQPFrame, Connection, FRAME_BYTES_MAX, Method, PROTOCOL_HEADER,
-    Scope, basic, channel, connection, consumer, durable, encode, persistent, route,
+    Scope, basic, channel, connection, consumer, durable, encode, passive, persistent, route,
 };
 use logmill_tests::{pause, within};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -184,4 +184,21 @@ async fn too_many_incomplete_messages_close_their_connection() {
     let closed = client.closed().await;
     assert_eq!((closed.scope, closed.code), (Scope::Connection, 506), "{closed:?}");
     assert!(closed.text.contains("incomplete"), "{closed:?}");
+}
+
+#[tokio::test]
+async fn too_many_consumers_close_their_connection() {
+    let (_broker, mut client) = start().await;
+    client.call(durable("q", &[])).await;
+    // The limit is for all channels together.
+    for _ in 0..2 {
+        for _ in 0..2048 {
+            client.send(basic::Consume { nowait: true, ..consumer("q") });
+        }
+        client.open_channel().await.unwrap();
+    }
+    assert_eq!(client.call(passive("q")).await.consumer_count, 4096);
+    let closed = client.rejected(consumer("q")).await;
+    assert_eq!((closed.scope, closed.code), (Scope::Connection, 530), "{closed:?}");
+    assert!(closed.text.contains("4096 consumers"), "{closed:?}");
 }

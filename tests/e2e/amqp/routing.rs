@@ -361,6 +361,27 @@ async fn methods_and_a_close_wait_for_earlier_publishes_and_rejects() {
     assert_eq!(Connection::open(&broker).await.drain("q").await, ["last"]);
 }
 
+#[tokio::test]
+async fn later_messages_do_not_overtake_one_that_is_retried() {
+    let (broker, mut client) = start().await;
+    client.call(durable("q", &[])).await;
+    broker.run("topic create orders").await.ok();
+    broker.run("binding create b --on orders --to q --pattern #").await.ok();
+    // Writes to `orders` now fail with a transient error, while direct writes to `q` would succeed.
+    broker.run("module pause b").await.ok();
+    let sent = ["1", "2", "3", "4"];
+    for (exchange, body) in ["orders", "", "orders", ""].into_iter().zip(sent) {
+        client.writer.publish(client.channel, route(exchange, "q"), persistent(), body.as_bytes());
+    }
+    client.writer.flush().await.unwrap();
+    let mut reader = Connection::open(&broker).await;
+    assert_eq!(reader.call(passive("q")).await.message_count, 0);
+
+    broker.run("module resume b").await.ok();
+    while client.next::<basic::Ack>().await.unwrap().delivery_tag < 4 {}
+    assert_eq!(reader.drain("q").await, sent);
+}
+
 /// Fills a new queue `q` until a message gets a nack. Returns the number of messages that got an ack.
 async fn fill_queue(broker: &Connector, client: &mut Connection) -> u32 {
     client.call(durable("q", &[])).await;
