@@ -186,6 +186,11 @@ impl Attributes {
         self.0.insert(RETENTION.to_owned(), seconds.to_string());
     }
 
+    /// Whether [`to_config`](Self::to_config) decides if a queue has the configuration entry with this name.
+    pub(crate) fn owns_entry(name: &str) -> bool {
+        name.starts_with(PREFIX) || name == DeploymentSpec::QUEUE_DELAY
+    }
+
     /// Converts the attributes to deployment configuration entries.
     pub(crate) fn to_config(&self, queue: &DeploymentName) -> Vec<(String, String)> {
         let own = self.0.iter().map(|(name, value)| (format!("{PREFIX}{name}"), value.clone()));

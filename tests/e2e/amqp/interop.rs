@@ -227,6 +227,31 @@ async fn a_redeclaration_is_compared_with_the_effective_settings() {
 }
 
 #[tokio::test]
+async fn sqs_attributes_keep_the_arguments_of_a_queue() {
+    let (broker, mut client) = start().await;
+    let arguments =
+        [("x-message-ttl", AMQPValue::LongInt(60_000)), ("x-dead-letter-exchange", string("x"))];
+    client.call(durable("routed", &arguments)).await;
+    client.call(durable("dropping", &[])).await;
+    client.call(durable("failed", &[])).await;
+    let set = async |queue: &str, attributes: Value| {
+        let body = json!({"QueueUrl": queue, "Attributes": attributes});
+        sqs(&broker, "SetQueueAttributes", &body).await.status
+    };
+    assert_eq!(set("routed", json!({"VisibilityTimeout": "5"})).await, 200);
+    client.call(durable("routed", &arguments)).await;
+
+    let target = "arn:aws:sqs:us-east-1:000000000000:failed";
+    let policy = json!({"deadLetterTargetArn": target, "maxReceiveCount": 1}).to_string();
+    assert_eq!(set("routed", json!({"RedrivePolicy": policy})).await, 400);
+    assert_eq!(set("dropping", json!({"RedrivePolicy": policy})).await, 200);
+    enqueue(&mut client, "dropping", &["m"]).await;
+    let delivery_tag = client.get("dropping").await.tag;
+    client.send(basic::Reject { delivery_tag, requeue: false });
+    assert_eq!(client.get("failed").await.text(), "m");
+}
+
+#[tokio::test]
 async fn binding_again_restores_an_edited_condition() {
     let (broker, mut client) = start().await;
     client.call(typed_exchange("x", "topic")).await;

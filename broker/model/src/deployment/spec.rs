@@ -168,9 +168,6 @@ impl DeploymentSpec {
     /// The [`config`](Self::config) entry with the ID of the handle with which a queue is deleted. Only the
     /// broker sets it.
     pub const QUEUE_HOLDER: &str = "queue.holder";
-    /// The [`config`](Self::config) entries of a [`QueueLifetime`].
-    pub const QUEUE_LIFETIME: [&str; 3] =
-        [Self::QUEUE_EXPIRES, Self::QUEUE_AUTO_DELETE, Self::QUEUE_HOLDER];
     /// The [`config`](Self::config) entry with the time at which an earlier SQS queue on the same topic
     /// was deleted, in milliseconds since 1970. The queue drops the delayed messages of that one.
     pub const QUEUE_PREDECESSOR_DELETED: &str = "queue.predecessor-deleted-ts";

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentPatch, DeploymentSpec, PolicyChange, Right, StartPosition,
+    Backoff, DeploymentName, DeploymentPatch, FailureAction, PolicyChange, Right, StartPosition,
     TopicName, TopicPolicy,
 };
 use logmill_service::{ErrorCode, Fault, TopicPlacement, ops};
@@ -289,13 +289,22 @@ fn dead_letter_topic(
     Ok(queue.topic()?.clone())
 }
 
-/// Applies the attributes of an existing queue. Settings from `logmill queue create` are kept,
-/// except for the redrive policy if `sets_redrive` is true.
+/// Applies the attributes of an existing queue. Settings from `logmill queue create` or an AMQP client are
+/// kept, except for what a redrive policy replaces if `sets_redrive` is true.
 pub(super) async fn deploy(client: &Client, queue: Queue, sets_redrive: bool) -> Result<(), Error> {
     let mut request = deploy_request(client, &queue.name, &queue.attributes, sets_redrive)?;
     (request.patch.backoff, request.patch.order) = (None, None);
-    let lifetime = DeploymentSpec::QUEUE_LIFETIME;
-    let kept = queue.settings.config.iter().filter(|(name, _)| lifetime.contains(&name.as_str()));
+    if sets_redrive && queue.attributes.redrive_policy().is_some() {
+        if queue.settings.dead_letter_route().is_some() {
+            let text = format!(
+                "queue {} has a dead-letter exchange or route, so it cannot have a RedrivePolicy",
+                queue.name
+            );
+            return Err(Error::new(Kind::BadParameter, text));
+        }
+        request.patch.on_failure = Some(FailureAction::DeadLetter);
+    }
+    let kept = queue.settings.config.iter().filter(|(name, _)| !Attributes::owns_entry(name));
     request.config_set.extend(kept.cloned());
     // SQS has no confirmations, and the messages of a previous dead-letter queue stay readable.
     request.confirmed = true;
