@@ -223,7 +223,7 @@ impl Queue {
             )));
         }
         let parts = self.cx.caller.parts(&PlacedName::Deployment(name.clone()));
-        let redrive = logmill_wire::ops::DlqRedrive {
+        let redrive = ops::DlqRedrive {
             name,
             partition,
             offsets,
