@@ -26,7 +26,12 @@ pub(crate) type PartitionEnds = BTreeMap<PartitionId, Offset>;
 
 /// The sessions of one queue. All clones share them.
 #[derive(Clone)]
-pub(crate) struct Sessions(watch::Sender<SessionsState>);
+pub(crate) struct Sessions {
+    state: watch::Sender<SessionsState>,
+    /// Becomes true when the queue is deleted. Every consumer waits for that, so it is a channel of its own:
+    /// otherwise closing one session would wake all others.
+    deletion: watch::Sender<bool>,
+}
 
 /// Its watchers are notified when a session ends, and when the queue is deleted.
 #[derive(Default)]
@@ -117,7 +122,7 @@ impl SessionsState {
 
 impl Sessions {
     pub(crate) fn new() -> Self {
-        Self(watch::Sender::new(SessionsState::default()))
+        Self { state: watch::Sender::default(), deletion: watch::Sender::default() }
     }
 
     /// Adds a session, unless it conflicts with another one or the queue was deleted.
@@ -135,7 +140,7 @@ impl Sessions {
 
     /// Changes the state without notifying its watchers.
     fn update(&self, change: impl FnOnce(&mut SessionsState)) {
-        self.0.send_if_modified(|state| {
+        self.state.send_if_modified(|state| {
             change(state);
             false
         });
@@ -148,7 +153,7 @@ impl Sessions {
 
     /// Since when the queue is unused; `None` while it has a consumer.
     pub(crate) fn idle_since(&self) -> Option<Timestamp> {
-        self.0.borrow().idle_since()
+        self.state.borrow().idle_since()
     }
 
     /// Stops admitting workers if `decide` finds a reason, given [`idle_since`](Self::idle_since). No
@@ -171,7 +176,7 @@ impl Sessions {
     }
 
     pub(crate) fn close(&self, id: u64) {
-        self.0.send_modify(|state| {
+        self.state.send_modify(|state| {
             state.open.remove(&id);
             state.remove_consumer(id);
         });
@@ -182,38 +187,75 @@ impl Sessions {
     }
 
     pub(crate) fn is_open(&self, id: u64) -> bool {
-        self.0.borrow().is_open(id)
+        self.state.borrow().is_open(id)
     }
 
     pub(crate) fn consumer_count(&self) -> u64 {
-        self.0.borrow().consumers.len() as u64
+        self.state.borrow().consumers.len() as u64
     }
 
     /// Admits a worker that has no session, unless the queue is in exclusive use.
     pub(crate) fn admit_poll(&self, name: &DeploymentName) -> Result<(), Error> {
-        self.0.borrow().check_access(name)
+        self.state.borrow().check_access(name)
     }
 
     pub(crate) fn count(&self) -> u64 {
-        self.0.borrow().open.len() as u64
+        self.state.borrow().open.len() as u64
     }
 
     pub(crate) fn mark_deleted(&self) {
-        self.0.send_modify(|state| state.is_deleted = true);
+        self.state.send_modify(|state| state.is_deleted = true);
+        self.deletion.send_replace(true);
     }
 
     pub(crate) fn is_deleted(&self) -> bool {
-        self.0.borrow().is_deleted
+        self.state.borrow().is_deleted
     }
 
     /// Waits until the queue is deleted.
     pub(crate) async fn deleted(&self) {
-        let mut changes = self.subscribe();
         // This handle keeps the channel open.
-        let _ = changes.wait_for(|state| state.is_deleted).await;
+        let _ = self.deletion.subscribe().wait_for(|is_deleted| *is_deleted).await;
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<SessionsState> {
-        self.0.subscribe()
+        self.state.subscribe()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::task::{Context, Wake, Waker};
+
+    use super::*;
+
+    #[derive(Default)]
+    struct Woken(AtomicBool);
+
+    impl Wake for Woken {
+        fn wake(self: Arc<Self>) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+
+    #[test]
+    fn closing_a_session_does_not_wake_the_other_consumers() {
+        let sessions = Sessions::new();
+        let name = "q".parse().unwrap();
+        sessions.open(&name, 1, SessionRole::Consumer, PartitionEnds::new()).unwrap();
+        let woken = Arc::new(Woken::default());
+        let waker = Waker::from(Arc::clone(&woken));
+        let mut context = Context::from_waker(&waker);
+        let mut deleted = pin!(sessions.deleted());
+        assert!(deleted.as_mut().poll(&mut context).is_pending());
+
+        sessions.close(1);
+        assert!(!woken.0.load(Ordering::Relaxed));
+        sessions.mark_deleted();
+        assert!(woken.0.load(Ordering::Relaxed));
+        assert!(deleted.poll(&mut context).is_ready());
     }
 }

@@ -223,13 +223,7 @@ impl Queue {
             )));
         }
         let parts = self.cx.caller.parts(&PlacedName::Deployment(name.clone()));
-        let redrive = ops::DlqRedrive {
-            name,
-            partition,
-            offsets,
-            dry_run: false,
-            force: false,
-        };
+        let redrive = ops::DlqRedrive { name, partition, offsets, dry_run: false, force: false };
         match parts {
             Some(parts) => Box::pin(parts.redrive_for_queue(redrive)).await,
             None => self.cx.caller.call(QueueRedrive(redrive)).await,
