@@ -13,7 +13,7 @@ use logmill_wire::{
 };
 use tempfile::TempDir;
 
-use crate::harness::{options, topic};
+use crate::harness::{options, topic, until};
 
 mod chains;
 mod dropping;
@@ -222,9 +222,7 @@ async fn a_lease_of_a_last_attempt_does_not_expire_while_its_dead_letter_cannot_
     assert!(matches!(&outcome, SettleOutcome::Failed(why) if why.contains("q.dlq")), "{outcome:?}");
     assert_eq!(bench.answer(leased[0].0, Disposition::Ack).await, SettleOutcome::Done);
     bench.engine.topics().alter(&dlq, &full(OnFull::DropOldest), None).await.unwrap();
-    while bench.dead_letters() == 1 {
-        tokio::task::yield_now().await;
-    }
+    until("another dead letter", || bench.dead_letters() != 1).await;
     assert_eq!(bench.answer(leased[1].0, Disposition::Ack).await, SettleOutcome::LeaseLost);
     bench.engine.shutdown().await.unwrap();
 }

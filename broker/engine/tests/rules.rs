@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::dedupe::values;
-use crate::harness::{options, topic};
+use crate::harness::{options, topic, until};
 
 /// A stored build of `tests/guests/stateful`.
 pub(crate) const STATEFUL: &[u8] = include_bytes!(
@@ -89,15 +89,6 @@ fn record(value: &str, idempotency_key: &str) -> Record {
         headers: vec![Header::new("idempotency-key", idempotency_key.to_owned())],
         ..Record::default()
     }
-}
-
-async fn until(what: &str, has_happened: impl Fn() -> bool) {
-    let happened = timeout(WAIT_MAX, async {
-        while !has_happened() {
-            tokio::task::yield_now().await;
-        }
-    });
-    happened.await.expect(what);
 }
 
 impl Bench {

@@ -28,3 +28,13 @@ pub(crate) fn options(storage: &FaultyStorage, modules: &Path) -> Options {
         )
     }
 }
+
+/// Waits until a condition holds. Panics with `what` after 30 seconds.
+pub(crate) async fn until(what: &str, has_happened: impl Fn() -> bool) {
+    let happened = tokio::time::timeout(Duration::from_secs(30), async {
+        while !has_happened() {
+            tokio::task::yield_now().await;
+        }
+    });
+    happened.await.expect(what);
+}

@@ -8,7 +8,7 @@ use logmill_model::{
 use logmill_wire::{DeployRequest, QueuePoll};
 
 use super::{Bench, queue, settings};
-use crate::harness::topic;
+use crate::harness::{topic, until};
 
 fn name() -> DeploymentName {
     "short".parse().unwrap()
@@ -37,9 +37,7 @@ async fn open(bench: &Bench, holder: Option<&QueueHolder>) -> Result<Session, Er
 }
 
 async fn wait_for_deletion(bench: &Bench) {
-    while bench.engine.deployments().describe(&name()).is_ok() {
-        tokio::task::yield_now().await;
-    }
+    until("the queue is deleted", || bench.engine.deployments().describe(&name()).is_err()).await;
 }
 
 fn has_topic(bench: &Bench, name: &str) -> bool {
@@ -170,9 +168,7 @@ async fn a_shared_topic_ends_with_the_last_queue_that_has_a_lifetime() {
     wait_for_deletion(&bench).await;
     assert!(has_topic(&bench, "own"));
     bench.mock_clock.advance(60_000);
-    while bench.engine.deployments().describe(&heir).is_ok() {
-        tokio::task::yield_now().await;
-    }
+    until("the queue is deleted", || bench.engine.deployments().describe(&heir).is_err()).await;
     assert!(!has_topic(&bench, "own"));
     bench.engine.shutdown().await.unwrap();
 }

@@ -5,7 +5,7 @@ use logmill_engine::{Engine, NewToken, Options, Principal, QueueDeclaration};
 use logmill_model::{DeploymentName, PrivateKind, Right, Rights, TokenName, TopicPattern};
 
 use super::{Bench, settings};
-use crate::harness::options;
+use crate::harness::{options, until};
 
 async fn create_token(bench: &Bench, name: &str, hash: u8, ttl_ms: Option<u64>) {
     let new = NewToken {
@@ -50,9 +50,7 @@ fn has_topic(bench: &Bench, queue: &DeploymentName) -> bool {
 }
 
 async fn wait_for_deletion(bench: &Bench, queue: &DeploymentName) {
-    while has_topic(bench, queue) {
-        tokio::task::yield_now().await;
-    }
+    until("the queue is deleted", || !has_topic(bench, queue)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
