@@ -38,7 +38,8 @@ async fn an_exclusive_queue_belongs_to_its_connection() {
     owner.close().await;
     deleted(&mut other, &name).await;
     deleted(&mut other, "own").await;
-    assert!(!broker.has_topic("own").await);
+    // The queue counts as missing a moment before its deletion is committed.
+    until("its topic is deleted", async || (!broker.has_topic("own").await).then_some(())).await;
     let mandatory = basic::Publish { mandatory: true, ..route("amq.fanout", "") };
     other.publish_with(mandatory, persistent(), "unbound").await;
     assert_eq!(other.received().len(), 1);
