@@ -431,7 +431,7 @@ impl Deployments {
                 let record = catalog.existing(name)?;
                 check(record.owner.as_ref())?;
                 webhooks::check_filter_users(catalog, name, &[])?;
-                let mut removal = removal::Removal::of_deployment(catalog, name);
+                let mut removal = removal::Removal::for_deployment(catalog, name);
                 let mut change = self.plan_removal(catalog, &mut removal)?;
                 delete_timers(catalog, name, &mut change)?;
                 change.catalog.extend(lifetimes::mark_deleted(catalog, name, &removal, discard));

@@ -350,7 +350,7 @@ impl Deployments {
         requested: Option<RemoveIf>,
     ) -> Result<(CatalogChange, (Removal, u64)), Error> {
         let record = catalog.existing(name)?;
-        let mut removal = Removal::of_deployment(catalog, name);
+        let mut removal = Removal::for_deployment(catalog, name);
         for topic in topics_to_delete(catalog, name, requested) {
             if topics.contains(&topic) && self.is_removable(catalog, &topic) {
                 removal.add_queue_topic(catalog, &topic);

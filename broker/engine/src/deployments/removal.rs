@@ -144,7 +144,7 @@ impl Removal {
 
     /// The removal of a deployment. For a queue, this includes the bindings that clients have made to it, unless a
     /// project owns them.
-    pub(super) fn of_deployment(catalog: &Catalog, name: &DeploymentName) -> Self {
+    pub(super) fn for_deployment(catalog: &Catalog, name: &DeploymentName) -> Self {
         let mut removal = Self::default();
         removal.deployments.insert(name.clone());
         let settings = catalog.active_version(name).map(|version| &version.settings);
