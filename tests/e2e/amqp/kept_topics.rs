@@ -148,6 +148,47 @@ async fn a_queue_gives_its_retention_to_the_topic_that_it_adopts() {
 }
 
 #[tokio::test]
+async fn a_queue_does_not_take_over_a_topic_that_something_reads() {
+    let (broker, mut client) = start().await;
+    subscribe(&broker).await;
+    call_sqs(&broker, "CreateQueue", json!({"QueueName": "q"})).await;
+    broker.run("topic alter q --retention-time 90d --yes").await.ok();
+    broker.run("queue create audit --on q").await.ok();
+    let policy = describe(&broker, "q").await.policy;
+    delete(&broker, &mut client, "q", "amqp").await;
+    client.call(durable("q", &[])).await;
+    assert_eq!(describe(&broker, "q").await.policy, policy);
+    delete(&broker, &mut client, "q", "amqp").await;
+    call_sqs(&broker, "CreateQueue", json!({"QueueName": "q"})).await;
+    assert_eq!(describe(&broker, "q").await.policy, policy);
+}
+
+#[tokio::test]
+async fn a_client_neither_takes_over_nor_deletes_the_topic_of_an_operator() {
+    let (broker, mut client) = start().await;
+    for name in ["q", "native", "declared"] {
+        let create = format!("topic create {name} --remove-processed --retention-time 30d");
+        broker.run(&create).await.ok();
+    }
+    let policy = describe(&broker, "q").await.policy;
+    broker.run("queue create q --on q").await.ok();
+    broker.run("queue create audit --on q").await.ok();
+    subscribe(&broker).await;
+    broker.run("queue create native --on native").await.ok();
+    client.call(durable("declared", &[])).await;
+    for (name, through) in [("q", "sqs"), ("native", "amqp"), ("declared", "amqp")] {
+        delete(&broker, &mut client, name, through).await;
+        let create = json!({"QueueName": name, "Attributes": {"MessageRetentionPeriod": "60"}});
+        sqs(&broker, "CreateQueue", &create).await.rejected(400, "does not apply");
+        call_sqs(&broker, "CreateQueue", json!({"QueueName": name})).await;
+        delete(&broker, &mut client, name, "sqs").await;
+        client.call(durable(name, &[])).await;
+        delete(&broker, &mut client, name, "amqp").await;
+        assert_eq!(describe(&broker, name).await.policy, policy, "{name}");
+    }
+}
+
+#[tokio::test]
 async fn a_native_binding_does_not_change_a_predeclared_exchange() {
     let (broker, mut client) = start().await;
     broker.run("binding create tap --on exchange..amq.fanout --to tap").await.ok();

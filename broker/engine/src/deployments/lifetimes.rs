@@ -10,6 +10,7 @@ use logmill_model::{
 };
 use logmill_state::Precondition;
 use logmill_state::database::CatalogChange;
+use logmill_state::database::directory::remote_wiring;
 use logmill_state::internal::{CatalogRecord, DeploymentRecord};
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use tokio::time::timeout;
@@ -106,12 +107,31 @@ pub(super) fn belongs_to_client(catalog: &Catalog, name: &DeploymentName) -> boo
         && catalog.active_version(name).is_some_and(|version| version.settings.is_declared_queue())
 }
 
-/// The source topic with the name of a queue, if it removes processed records or exists only for that queue.
+/// Whether a client's queue or subscription has created `topic`, which has the name of this queue.
+fn is_made_for(catalog: &Catalog, name: &DeploymentName, topic: &TopicRecord) -> bool {
+    let Some(version) = catalog.active_version(name) else { return false };
+    let settings = &version.settings;
+    // Earlier releases stored `true` instead of the topic's ID.
+    let is_own = settings.queue_own_topic_id() == Some(topic.identity())
+        || (settings.config_entry(DeploymentSpec::QUEUE_OWN_TOPIC) == Some("true")
+            && catalog.version(name, 1).is_some_and(|first| topic.created_ts <= first.created_ts));
+    // A declaration marks a topic that it has not created as independent.
+    let is_declared = settings.is_declared_queue()
+        && topic.policy.remove_processed
+        && !topic.is_independent
+        && topic.owner.is_none();
+    let is_source = settings.on.iter().any(|source| source.as_str() == name.as_str());
+    is_own || (is_source && (is_declared || topic.exists_for_queue()))
+}
+
+/// The source topic with the name of a queue, if it was [made for it](is_made_for), and removes processed
+/// records or exists only for that queue.
 fn backlog_topic(catalog: &Catalog, name: &DeploymentName) -> Option<TopicName> {
     let sources = &catalog.active_version(name)?.settings.on;
     let source = sources.iter().find(|source| source.as_str() == name.as_str())?;
     let topic = catalog.topic(source)?;
-    (topic.policy.remove_processed || topic.labels.is_for_queue()).then(|| source.clone())
+    let is_backlog = topic.policy.remove_processed || topic.labels.is_for_queue();
+    (is_backlog && is_made_for(catalog, name, topic)).then(|| source.clone())
 }
 
 /// Which records the deletion of a queue gives up, if the topic of its name was not created for it.
@@ -128,8 +148,8 @@ pub(super) enum Discard {
 /// Records the deletion of a queue in the topic of the same name, so that a later queue of that name starts
 /// empty. `None` unless the topic outlives the queue, and was created for it or has records to `discard`.
 ///
-/// A topic that removes processed records counts as created for the queue. If a subscription keeps such a
-/// topic, it is labeled, so that the next queue owns it. Any other topic stays independent of its queues.
+/// If a subscription keeps a topic that was [made for the queue](is_made_for), it is labeled, so that the next
+/// queue owns it. Any other topic stays independent of its queues.
 pub(super) fn mark_deleted(
     catalog: &Catalog,
     name: &DeploymentName,
@@ -145,15 +165,12 @@ pub(super) fn mark_deleted(
     if removal.topics.contains(&named) || topic.moving.is_some() || topic.layout.is_some() {
         return None;
     }
-    // Earlier releases stored `true` instead of the topic's ID.
-    let is_own = settings.queue_own_topic_id() == Some(topic.identity())
-        || (settings.config_entry(DeploymentSpec::QUEUE_OWN_TOPIC) == Some("true")
-            && catalog.version(name, 1).is_some_and(|first| topic.created_ts <= first.created_ts));
-    let is_declared = settings.is_declared_queue();
-    let is_backlog = (discard != Discard::Nothing || is_declared) && topic.policy.remove_processed;
+    let is_for_queue = is_made_for(catalog, name, topic);
     let is_source = settings.on.contains(&named);
-    let is_for_queue = is_own || (is_source && (is_backlog || topic.exists_for_queue()));
-    let discards = discard == Discard::All || is_declared || topic.queue_deleted_ts.is_some();
+    let discards = discard == Discard::All
+        || (discard == Discard::Backlog && topic.policy.remove_processed)
+        || settings.is_declared_queue()
+        || topic.queue_deleted_ts.is_some();
     (is_for_queue || (is_source && discards)).then(|| {
         let queue_deleted_ts = Some(TopicRecord::QUEUE_DELETED_NOW);
         let mut topic =
@@ -332,6 +349,33 @@ impl Deployments {
         removal.deployments.remove(name);
         self.finish_removal(&removal).await;
         Ok(RemovedQueue { ready, bindings: Vec::from_iter(removal.deployments) })
+    }
+
+    /// Whether a client's new queue takes over the existing topic of its name, and so sets its retention: a
+    /// client's queue or subscription has created it, no project owns it, and no deployment or consumer group
+    /// reads it. Always false outside the first shard.
+    #[must_use]
+    pub fn may_take_over(&self, topic: &TopicName) -> bool {
+        self.may_take_over_in(&self.db.views.catalog(), topic)
+    }
+
+    pub(super) fn may_take_over_in(&self, catalog: &Catalog, topic: &TopicName) -> bool {
+        let contents = self.db.directory.contents();
+        let is_adoptable = match catalog.topic(topic) {
+            Some(record) if record.layout.is_none() => record.is_adoptable(),
+            _ => contents.iter().any(|(id, shard)| {
+                *id != self.db.directory.shard
+                    && shard.topics.get(topic).is_some_and(|record| record.is_adoptable())
+            }),
+        };
+        let mut active = catalog.deployments().filter_map(|(name, _)| catalog.active_version(name));
+        is_adoptable
+            && !active.any(|version| {
+                version.settings.on.contains(topic) || version.settings.tables().contains(topic)
+            })
+            && remote_wiring(&contents, self.db.shard())
+                .all(|(_, wiring)| !wiring.on.contains(topic))
+            && !self.may_have_groups(topic)
     }
 
     /// Only the first shard knows the consumer groups.

@@ -37,7 +37,7 @@ pub struct QueueDeclaration {
     pub auto_delete: bool,
     /// How long it may be unused, in milliseconds; at least 1,000.
     pub expires_ms: Option<u64>,
-    /// The policy of a new topic. One that was made for a queue of this name gets its retention.
+    /// The policy of a new topic. One that the queue [takes over](Deployments::may_take_over) gets its retention.
     pub policy: TopicPolicy,
     /// The labels of a new topic.
     pub labels: TopicLabels,
@@ -351,7 +351,7 @@ impl Deployments {
     }
 
     /// Creates a queue and its topic in one commit, unless the queue exists. An existing queue is not
-    /// changed, nor is an existing topic unless it is [adoptable](TopicRecord::is_adoptable).
+    /// changed, nor is the policy of an existing topic unless the queue [takes it over](Self::may_take_over).
     ///
     /// # Errors
     /// Those of a [deploy](Self::deploy) and of [`queue_state`](Self::queue_state); [`Error::Invalid`] for
@@ -406,7 +406,7 @@ impl Deployments {
         }
         let labels = TopicLabels::default().changed(&declaration.labels.clone().into_change())?;
         let is_adoptable =
-            self.db.views.catalog().topic(&topic).is_some_and(|kept| kept.is_adoptable());
+            self.db.views.catalog().topic(&topic).is_some() && self.may_take_over(&topic);
         // A table in another shard cannot hold the start of the topic.
         let is_shared = is_adoptable && Box::pin(self.db.is_used_remotely(&topic)).await?;
         let retention = |kept: &TopicPolicy| {
@@ -425,12 +425,17 @@ impl Deployments {
                         "topic {topic} is spread over shards; use another name"
                     )));
                 }
-                Some(existing) if is_adoptable && existing.is_adoptable() => {
+                Some(existing) if is_adoptable && self.may_take_over_in(catalog, &topic) => {
                     let policy = existing.policy.changed(&retention(&existing.policy))?;
                     if policy != existing.policy {
                         let adopted = TopicRecord { policy, ..(**existing).clone() };
                         change.catalog.push(CatalogRecord::Topic(topic.clone(), Some(adopted)));
                     }
+                }
+                // The deletion of the queue must not take it for its own.
+                Some(existing) if !existing.exists_for_queue() && existing.moving.is_none() => {
+                    let marked = TopicRecord { is_independent: true, ..(**existing).clone() };
+                    change.catalog.push(CatalogRecord::Topic(topic.clone(), Some(marked)));
                 }
                 Some(_) => {}
                 None => {
@@ -465,9 +470,10 @@ impl Deployments {
         Ok(())
     }
 
-    /// Deletes a queue in one commit with its topic and the bindings to that. The topic stays if it keeps
-    /// processed records and is not owned by the queue, or if it has other readers. Then only the bindings
-    /// that clients made to the queue are deleted, and a queue that is declared later skips its records.
+    /// Deletes a queue in one commit with its topic and the bindings to that. The topic stays if no client has
+    /// created it, if it keeps processed records and is not owned by the queue, or if it has other readers. Then
+    /// only the bindings that clients made to the queue are deleted, and a queue that is declared later skips
+    /// its records.
     ///
     /// # Errors
     /// Those of [`queue_state`](Self::queue_state); [`Error::QueueRejected`] if a condition does not hold.

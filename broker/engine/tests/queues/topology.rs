@@ -5,8 +5,8 @@ use logmill_engine::{
     RemoveIf, Session, SessionRole, WaitReason,
 };
 use logmill_model::{
-    DeadLetterRoute, DeliverAt, DeploymentName, DeploymentPatch, FailureAction, Record,
-    RecordBatch, RecordConditions, TopicExtras, TopicLabels, TopicName, TopicPolicy,
+    DeadLetterRoute, DeliverAt, DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction,
+    Record, RecordBatch, RecordConditions, TopicExtras, TopicLabels, TopicName, TopicPolicy,
 };
 use logmill_wire::{Disposition, ErrorCode, Fault, ScheduleRequest, SettleOutcome};
 
@@ -24,7 +24,8 @@ fn topic(name: &str) -> TopicName {
 
 fn declaration() -> QueueDeclaration {
     let on_failure = Some(FailureAction::Drop);
-    let patch = DeploymentPatch { on_failure, ..DeploymentPatch::default() };
+    let config = Some(vec![(DeploymentSpec::QUEUE_DECLARED_NAME.to_owned(), "jobs".to_owned())]);
+    let patch = DeploymentPatch { on_failure, config, ..DeploymentPatch::default() };
     QueueDeclaration { patch, ..QueueDeclaration::new(jobs()) }
 }
 

@@ -39,7 +39,7 @@ pub struct TopicRecord {
     /// When a queue of its name was last deleted with its messages. A new one skips the records up to this
     /// time, which are exactly those that were committed before the deletion.
     pub queue_deleted_ts: Option<Timestamp>,
-    /// Whether it has a [`queue_deleted_ts`](Self::queue_deleted_ts), but was not created for that queue.
+    /// Whether a queue of its name has been declared on it or deleted, but it was not created for that queue.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub is_independent: bool,
     /// The project and environment that created it, if any.
@@ -90,7 +90,7 @@ impl TopicRecord {
         self.labels.is_for_queue() || (self.queue_deleted_ts.is_some() && !self.is_independent)
     }
 
-    /// Whether a client's new queue of its name may replace its retention policy.
+    /// Whether a client's new queue of its name may replace its retention policy, provided that nothing reads it.
     pub fn is_adoptable(&self) -> bool {
         self.exists_for_queue() && self.owner.is_none()
     }

@@ -81,6 +81,8 @@ pub(crate) enum Call {
     Edit(Box<(DeadLetterEdit, Bytes)>),
     /// Returns the metrics of the shard's owner, with the chart of this deployment.
     History(Option<Box<DeploymentName>>),
+    /// Asks the first shard whether a new queue takes over this topic.
+    MayTakeOver(Box<TopicName>),
 }
 
 /// Reads up to `max` records of a partition.
@@ -108,6 +110,7 @@ pub(crate) enum Reply {
     Edit(Offset),
     /// The ID of the broker that replies, and its metrics.
     History(Box<(Option<u32>, Bytes)>),
+    MayTakeOver(bool),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -146,6 +149,10 @@ impl Caller {
             }
             Call::Edit(edit) => Box::pin(self.edit_here(edit.0, edit.1)).await?,
             Call::History(chart) => self.history_here(chart.as_deref())?,
+            Call::MayTakeOver(topic) => {
+                let cx = self.route(|_| true);
+                Reply::MayTakeOver(cx.engine().deployments().may_take_over(&topic))
+            }
         })
     }
 

@@ -35,8 +35,6 @@ pub struct TopicPlacement {
     pub partitions: u32,
     /// Its policy.
     pub policy: TopicPolicy,
-    /// Whether it was created or kept only for a later queue of its name.
-    pub is_for_queue: bool,
     /// When its queue was last deleted.
     pub queue_deleted_ts: Option<Timestamp>,
 }
@@ -50,7 +48,6 @@ impl TopicPlacement {
             spread_over: topic.shards().len(),
             partitions: topic.partitions,
             policy: topic.policy,
-            is_for_queue: topic.labels.is_for_queue(),
             queue_deleted_ts: topic.queue_deleted_ts,
         }
     }

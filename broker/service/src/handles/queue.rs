@@ -92,13 +92,17 @@ impl Caller {
         }
     }
 
-    /// Whether a topic of this broker was made for a queue of its name, and nothing else reads it. The caller
-    /// has already looked up the topic.
-    #[must_use]
-    pub fn exists_only_for(&self, topic: &TopicName, queue: &DeploymentName) -> bool {
-        let cx = self.route(|engine| engine.topics().id(topic).is_ok());
-        cx.engine().topics().record(topic).is_ok_and(|record| record.is_adoptable())
-            && !may_have_other_readers(&cx, queue, topic)
+    /// Whether a new queue takes over the existing topic of its name: a client's queue or subscription has
+    /// created it, no project owns it, and nothing reads it. The caller has already looked up the topic.
+    ///
+    /// # Errors
+    /// Not owner or unknown, if the first shard is unavailable.
+    pub async fn may_take_over(&self, topic: &TopicName) -> Result<bool> {
+        let call = Call::MayTakeOver(Box::new(topic.clone()));
+        match self.call_shard(logmill_model::ShardId::FIRST, &call).await? {
+            Reply::MayTakeOver(is_allowed) => Ok(is_allowed),
+            _ => Err(mismatch()),
+        }
     }
 
     /// The queues of all shards on which it has any right, with their settings.

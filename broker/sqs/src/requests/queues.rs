@@ -130,7 +130,7 @@ async fn adopt(
     attributes: &mut Attributes,
     sets_retention: bool,
 ) -> Result<Option<StartPosition>, Error> {
-    let TopicPlacement { id, policy, is_for_queue, queue_deleted_ts, .. } =
+    let TopicPlacement { id, policy, queue_deleted_ts, .. } =
         client.caller.await_topic(topic).await?;
     if is_fifo(name) && policy.dedupe_window_ms.is_none() {
         let text = format!(
@@ -139,7 +139,7 @@ async fn adopt(
         return Err(Error::new(Kind::BadParameter, text));
     }
     let wanted = attributes.policy(name);
-    if is_for_queue || client.caller.exists_only_for(topic, name) {
+    if Box::pin(client.caller.may_take_over(topic)).await? {
         attributes.set_own_topic(id);
         if policy.retention_time_ms != wanted.retention_time_ms || policy.remove_processed {
             let change = PolicyChange { remove_processed: Some(false), ..retention_of(wanted) };
