@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use logmill_engine::{Binding, Engine, ImplicitTopics, Principal, QueueDeclaration, RemoveIf};
 use logmill_model::{
-    DeploymentPatch, FailureAction, Record, RecordBatch, RecordConditions, ShardId, TopicPolicy,
+    DeploymentPatch, DeploymentSpec, FailureAction, Record, RecordBatch, RecordConditions, ShardId,
+    TopicPolicy,
 };
 use logmill_tests::rounds;
 
@@ -72,8 +73,14 @@ async fn bind(engine: &Engine, name: &str) -> Checked {
 
 async fn churn(engine: &Engine, is_done: &AtomicBool) -> Checked {
     for _ in 0..QUEUES {
+        let config =
+            Some(vec![(DeploymentSpec::QUEUE_DECLARED_NAME.to_owned(), "brief".to_owned())]);
         let declaration = QueueDeclaration {
-            patch: DeploymentPatch { on_failure: Some(FailureAction::Drop), ..Default::default() },
+            patch: DeploymentPatch {
+                on_failure: Some(FailureAction::Drop),
+                config,
+                ..Default::default()
+            },
             ..QueueDeclaration::new(deployment("brief"))
         };
         let deployments = engine.deployments();
