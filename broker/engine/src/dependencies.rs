@@ -3,7 +3,8 @@
 //! A deploy checks them against the catalog, and `logmill apply` orders its steps by them.
 
 use logmill_model::internal::Wiring;
-use logmill_model::{DeploymentSpec, TopicName, World};
+use logmill_model::{DeploymentName, DeploymentSpec, ForeignName, TopicName, Unrouted, World};
+use logmill_state::views::catalog::Catalog;
 
 /// The topics that a deployment writes to: those of its outputs or copies, and of its dead letters.
 pub(crate) fn written_topics(settings: &DeploymentSpec) -> impl Iterator<Item = &TopicName> {
@@ -22,6 +23,37 @@ pub(crate) fn writes(settings: &DeploymentSpec, topic: &TopicName) -> bool {
 
 pub(crate) fn routes(settings: &DeploymentSpec, topic: &TopicName) -> bool {
     routed_topics(settings).contains(topic)
+}
+
+/// Whether these are the settings of a binding that has no purpose without this destination.
+pub(crate) fn leads_only_to(settings: &DeploymentSpec, topic: &TopicName) -> bool {
+    settings.world() == World::Binding
+        // Without it, its sources would accept the records that it rejects.
+        && settings.unrouted() != Some(&Unrouted::Refuse)
+        && settings.outputs().all(|output| output == topic)
+}
+
+/// Whether a deployment is a binding that a client has made to this queue, and that no project owns.
+pub(crate) fn is_deleted_with_queue(
+    catalog: &Catalog,
+    binding: &DeploymentName,
+    queue: &DeploymentName,
+) -> bool {
+    let settings = catalog.active_version(queue).map(|version| &version.settings);
+    let Some(settings) = settings.filter(|settings| settings.world() == World::Queue) else {
+        return false;
+    };
+    // Several queues can read one topic, so the topic alone does not identify the destination.
+    let declared_name =
+        settings.config_entry(DeploymentSpec::QUEUE_DECLARED_NAME).unwrap_or(queue.as_str());
+    let leads_to_queue = |binding: &DeploymentSpec| {
+        binding.config_entry(DeploymentSpec::BINDING_DECLARED_DESTINATION) == Some(declared_name)
+            && settings.on.iter().any(|topic| leads_only_to(binding, topic))
+    };
+    ForeignName::is_generated(binding)
+        && catalog.deployment(binding).is_some_and(|record| record.owner.is_none())
+        && !catalog.is_replica(binding)
+        && catalog.active_version(binding).is_some_and(|active| leads_to_queue(&active.settings))
 }
 
 /// A topic on which records would bypass a router if a deployment changed from `before` to `after`: it starts

@@ -324,6 +324,21 @@ async fn a_trace_links_a_marked_copy_for_a_recreated_queue() {
     engine.shutdown().await.unwrap();
 }
 
+/// Deletes the queue `q`, and sends the record `during` to `t` before that is durable.
+async fn send_during_deletion(engine: &Engine, storage: &FaultyStorage) {
+    // The deletion is sequenced, but the routing table has its queue until it is durable.
+    storage.hold_syncs();
+    let producing = Box::pin(async {
+        let held = storage.clone();
+        tokio::task::spawn_blocking(move || held.wait_for_held_sync()).await.unwrap();
+        let routed = engine.topics().produce_all(&topic(), vec![batch(&["during"])]).await.unwrap();
+        storage.release_syncs();
+        routed.await.unwrap();
+    });
+    let both = async { tokio::join!(delete_queue(engine, "q"), producing) };
+    timeout(Duration::from_secs(60), both).await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_recreated_queue_gets_only_what_was_routed_after_the_deletion() {
     let modules = tempfile::tempdir().unwrap();
@@ -339,18 +354,7 @@ async fn a_recreated_queue_gets_only_what_was_routed_after_the_deletion() {
     request.config_set.push((DeploymentSpec::BINDING_WITHOUT_QUEUE.to_owned(), String::new()));
     deploy(&engine, request).await.unwrap();
     send(&engine, "t", batch(&["before"])).await.unwrap();
-
-    // The deletion is sequenced, but the routing table has its queue until it is durable.
-    storage.hold_syncs();
-    let producing = Box::pin(async {
-        let held = storage.clone();
-        tokio::task::spawn_blocking(move || held.wait_for_held_sync()).await.unwrap();
-        let routed = engine.topics().produce_all(&topic(), vec![batch(&["during"])]).await.unwrap();
-        storage.release_syncs();
-        routed.await.unwrap();
-    });
-    let both = async { tokio::join!(delete_queue(&engine, "q"), producing) };
-    timeout(Duration::from_secs(60), both).await.unwrap();
+    send_during_deletion(&engine, &storage).await;
     send(&engine, "q", batch(&["after"])).await.unwrap();
 
     let operator = Principal::Operator;
@@ -358,6 +362,38 @@ async fn a_recreated_queue_gets_only_what_was_routed_after_the_deletion() {
     let declared = Box::pin(engine.deployments().declare_queue(&operator, declaration, None)).await;
     assert_eq!(declared.unwrap().ready, 1, "{}", keys(&engine, "q").await);
     engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_that_only_a_client_has_asked_for_ends_with_its_queue() {
+    // The declared destination of a second binding, and what the topic then stores.
+    for (second, expected) in [("q", "before"), ("reader", "before during"), ("", "before during")]
+    {
+        let modules = tempfile::tempdir().unwrap();
+        let storage = FaultyStorage::new();
+        let clock = Clock::new(Box::new(MockClock::new()));
+        let engine = open(Options { clock, ..options(&storage, modules.path()) }).await;
+        create_queue_topic(&engine, "q", TopicPolicy::default()).await;
+        let reader = DeployRequest::queue("reader".parse().unwrap(), None, reading("q"));
+        deploy(&engine, reader).await.unwrap();
+        for (binding, queue) in [("binding..a", "q"), ("binding..b", second)] {
+            if queue.is_empty() {
+                bind(&engine, "t", "#", "q", None).await;
+                continue;
+            }
+            let out = Some(vec![OutputGrant { alias: None, topic: name("q") }]);
+            let patch = DeploymentPatch { out, ..reading("t") };
+            let conditions = RecordConditions::default();
+            let mut request = DeployRequest::binding(binding.parse().unwrap(), conditions, patch);
+            let entry = DeploymentSpec::BINDING_DECLARED_DESTINATION.to_owned();
+            request.config_set.push((entry, queue.to_owned()));
+            deploy(&engine, request).await.unwrap();
+        }
+        send(&engine, "t", batch(&["before"])).await.unwrap();
+        send_during_deletion(&engine, &storage).await;
+        assert_eq!(keys(&engine, "q").await, expected, "{second}");
+        engine.shutdown().await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

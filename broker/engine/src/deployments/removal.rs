@@ -2,9 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use logmill_model::{
-    CommitClass, DeploymentName, DeploymentSpec, ForeignName, TopicName, Unrouted, World,
-};
+use logmill_model::{CommitClass, DeploymentName, DeploymentSpec, TopicName, World};
 use logmill_state::database::CatalogChange;
 use logmill_state::database::directory::remote_wiring;
 use logmill_state::internal::CatalogRecord;
@@ -14,20 +12,13 @@ use tokio::sync::OwnedMutexGuard;
 use super::Deployments;
 use super::topology::is_alternate;
 use crate::Error;
+use crate::dependencies::{is_deleted_with_queue, leads_only_to};
 
 /// What one commit deletes.
 #[derive(Debug, Default)]
 pub(super) struct Removal {
     pub(super) deployments: BTreeSet<DeploymentName>,
     pub(super) topics: BTreeSet<TopicName>,
-}
-
-/// Whether these are the settings of a binding that has no purpose without this destination.
-fn leads_only_to(settings: &DeploymentSpec, topic: &TopicName) -> bool {
-    settings.world() == World::Binding
-        // Without it, its sources would accept the records that it rejects.
-        && settings.unrouted() != Some(&Unrouted::Refuse)
-        && settings.outputs().all(|output| output == topic)
 }
 
 fn leads_only_from(settings: &DeploymentSpec, topic: &TopicName) -> bool {
@@ -147,29 +138,9 @@ impl Removal {
     pub(super) fn for_deployment(catalog: &Catalog, name: &DeploymentName) -> Self {
         let mut removal = Self::default();
         removal.deployments.insert(name.clone());
-        let settings = catalog.active_version(name).map(|version| &version.settings);
-        let Some(queue) = settings.filter(|settings| settings.world() == World::Queue) else {
-            return removal;
-        };
-        // Several queues can read one topic, so the topic alone does not identify the destination.
-        let declared_name =
-            queue.config_entry(DeploymentSpec::QUEUE_DECLARED_NAME).unwrap_or(name.as_str());
-        let leads_to_queue = |binding: &DeploymentSpec| {
-            binding.config_entry(DeploymentSpec::BINDING_DECLARED_DESTINATION)
-                == Some(declared_name)
-                && queue.on.iter().any(|topic| leads_only_to(binding, topic))
-        };
-        for (binding, record) in catalog.deployments() {
-            if record.owner.is_none()
-                && ForeignName::is_generated(binding)
-                && !catalog.is_replica(binding)
-                && catalog
-                    .active_version(binding)
-                    .is_some_and(|active| leads_to_queue(&active.settings))
-            {
-                removal.deployments.insert(binding.clone());
-            }
-        }
+        let all = catalog.deployments().map(|(binding, _)| binding);
+        let bindings = all.filter(|binding| is_deleted_with_queue(catalog, binding, name));
+        removal.deployments.extend(bindings.cloned());
         removal
     }
 

@@ -197,19 +197,6 @@ impl Bindings {
         self.by_source.entry(topic.clone()).or_default().push((name, binding));
     }
 
-    /// The topics that the bindings of a topic copy to, whether they have a queue or not.
-    pub(crate) fn unconditional_outputs(&self, topic: &TopicName) -> Vec<&TopicName> {
-        let bindings = self.by_source.get(topic).into_iter().flatten();
-        let mut outputs = Vec::new();
-        for (_, binding) in bindings {
-            if !binding.needs_queue {
-                outputs.extend(&binding.to);
-            }
-            outputs.extend(binding.unrouted.alternate());
-        }
-        outputs
-    }
-
     /// An upper bound for the copies of one record in a topic.
     pub(crate) fn copies_max(&self, topic: &TopicName) -> usize {
         1 + self.marked_counts.get(topic).copied().unwrap_or_default()

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
 
 use logmill_model::{
-    DeploymentKind, DeploymentName, DeploymentSpec, DesiredState, QueuePolicy, TopicName,
+    DeploymentKind, DeploymentName, DeploymentSpec, DesiredState, QueuePolicy, TopicName, Unrouted,
 };
 use logmill_state::Append;
 use logmill_state::database::Database;
@@ -15,7 +15,7 @@ use logmill_wire::ExpressionFailures;
 use super::FanOut;
 use super::route_only::is_route_only;
 use crate::Error;
-use crate::dependencies::written_topics;
+use crate::dependencies::{is_deleted_with_queue, written_topics};
 use crate::limits::ROUTE_DEPTH_MAX;
 use crate::matching::bindings::{Binding, Bindings, NamedBinding, NoQueue};
 use crate::matching::{FailureCounter, InvalidBinding};
@@ -42,8 +42,8 @@ pub(crate) struct RoutingTable {
     blocked: HashMap<TopicName, (DeploymentName, String)>,
     /// The routers of each topic, in name order.
     routers: HashMap<TopicName, Vec<DeploymentName>>,
-    /// The topics that exactly one queue reads, and that a binding which needs a queue leads to.
-    subscribed_queues: HashSet<TopicName>,
+    /// See [`tied_topics`].
+    tied_topics: HashMap<TopicName, HashSet<TopicName>>,
 }
 
 /// A version of a binding. Later tables reuse it.
@@ -66,6 +66,41 @@ fn temporary_topics(catalog: &CatalogCopy) -> HashSet<&TopicName> {
     own.filter_map(|id| catalog.topic_name(*id)).collect()
 }
 
+/// The topics that a binding copies to only until the queue of their name is deleted, each with the sources of
+/// the other bindings to it. `subscribed` has the topics whose only queue a binding needs.
+fn tied_topics(
+    catalog: &CatalogCopy,
+    subscribed: &HashSet<&TopicName>,
+) -> HashMap<TopicName, HashSet<TopicName>> {
+    let mut tied: HashMap<TopicName, HashSet<TopicName>> = HashMap::new();
+    let mut lasting: Vec<(&TopicName, &[TopicName])> = Vec::new();
+    for (name, _) in catalog.deployments() {
+        let Some(version) = catalog.active_version(name) else { continue };
+        let settings = &version.settings;
+        if !matches!(settings.kind, DeploymentKind::Binding { .. }) {
+            continue;
+        }
+        for topic in settings.out.iter().map(|grant| &grant.topic) {
+            let queue = topic.as_str().parse::<DeploymentName>();
+            if (settings.needs_queue() && subscribed.contains(topic))
+                || queue.is_ok_and(|queue| is_deleted_with_queue(catalog, name, &queue))
+            {
+                tied.entry(topic.clone()).or_default();
+            } else {
+                lasting.push((topic, settings.on.as_slice()));
+            }
+        }
+        let alternate = settings.unrouted().and_then(Unrouted::alternate);
+        lasting.extend(alternate.map(|topic| (topic, settings.on.as_slice())));
+    }
+    for (topic, sources) in lasting {
+        if let Some(others) = tied.get_mut(topic) {
+            others.extend(sources.iter().cloned());
+        }
+    }
+    tied
+}
+
 impl RoutingTable {
     /// Builds the table of the durable catalog. Compiles only the bindings that `previous` lacks.
     pub(super) fn build(db: &Database, previous: Option<&Self>) -> Self {
@@ -81,7 +116,7 @@ impl RoutingTable {
             queue_fan_out: OnceLock::new(),
             blocked,
             routers,
-            subscribed_queues: HashSet::new(),
+            tied_topics: HashMap::new(),
         };
         for (name, topic) in catalog.topics() {
             if topic.policy.route_only {
@@ -157,7 +192,7 @@ impl RoutingTable {
             None => catalog.topic(topic).map(|_| NoQueue::Missing),
         });
         subscribed.retain(|topic| queues.get(*topic).is_some_and(|all| all.len() == 1));
-        table.subscribed_queues = subscribed.into_iter().cloned().collect();
+        table.tied_topics = tied_topics(&catalog, &subscribed);
         table.reachable = match previous.filter(|previous| previous.edges == table.edges) {
             Some(previous) => Arc::clone(&previous.reachable),
             None => Arc::new(closure(&table.edges)),
@@ -170,18 +205,18 @@ impl RoutingTable {
     /// sequencer may already have deleted that queue, and a later queue of its name must not get them.
     pub(super) fn tie_to_queues(&self, sources: &[Append], copies: &mut [Append]) {
         let name_of = |append: &Append| self.catalog.topic_name(append.partition.topic);
-        let mut unconditional: Option<HashSet<&TopicName>> = None;
+        let mut passed: Option<HashSet<&TopicName>> = None;
         for copy in copies {
             let Some(topic) = name_of(copy) else { continue };
-            if !self.subscribed_queues.contains(topic) {
-                continue;
-            }
-            let unconditional = unconditional.get_or_insert_with(|| {
-                let sources: HashSet<&TopicName> = sources.iter().filter_map(name_of).collect();
-                let passed = sources.into_iter().flat_map(|source| self.reachable(source));
-                passed.flat_map(|from| self.bindings.unconditional_outputs(from)).collect()
+            let Some(others) = self.tied_topics.get(topic) else { continue };
+            let may_have_other_path = others.iter().any(|from| {
+                let passed = passed.get_or_insert_with(|| {
+                    let sources: HashSet<&TopicName> = sources.iter().filter_map(name_of).collect();
+                    sources.into_iter().flat_map(|source| self.reachable(source)).collect()
+                });
+                passed.contains(from)
             });
-            if !unconditional.contains(topic) {
+            if !may_have_other_path {
                 let record = self.catalog.topic(topic);
                 copy.ends_with_queue =
                     record.map(|record| record.queue_deleted_ts.unwrap_or_default());
