@@ -232,7 +232,9 @@ async fn sqs_attributes_keep_the_arguments_of_a_queue() {
     let arguments =
         [("x-message-ttl", AMQPValue::LongInt(60_000)), ("x-dead-letter-exchange", string("x"))];
     client.call(durable("routed", &arguments)).await;
-    client.call(durable("dropping", &[])).await;
+    client.call(durable("plain", &[])).await;
+    broker.run("topic create dropping").await.ok();
+    broker.run("queue create dropping --on dropping --on-failure drop").await.ok();
     client.call(durable("failed", &[])).await;
     let set = async |queue: &str, attributes: Value| {
         let body = json!({"QueueUrl": queue, "Attributes": attributes});
@@ -243,7 +245,12 @@ async fn sqs_attributes_keep_the_arguments_of_a_queue() {
 
     let target = "arn:aws:sqs:us-east-1:000000000000:failed";
     let policy = json!({"deadLetterTargetArn": target, "maxReceiveCount": 1}).to_string();
-    assert_eq!(set("routed", json!({"RedrivePolicy": policy})).await, 400);
+    for queue in ["routed", "plain"] {
+        assert_eq!(set(queue, json!({"RedrivePolicy": policy})).await, 400);
+        assert_eq!(set(queue, json!({"RedrivePolicy": ""})).await, 200);
+    }
+    client.call(durable("routed", &arguments)).await;
+    client.call(durable("plain", &[])).await;
     assert_eq!(set("dropping", json!({"RedrivePolicy": policy})).await, 200);
     enqueue(&mut client, "dropping", &["m"]).await;
     let delivery_tag = client.get("dropping").await.tag;

@@ -295,6 +295,14 @@ pub(super) async fn deploy(client: &Client, queue: Queue, sets_redrive: bool) ->
     let mut request = deploy_request(client, &queue.name, &queue.attributes, sets_redrive)?;
     (request.patch.backoff, request.patch.order) = (None, None);
     if sets_redrive && queue.attributes.redrive_policy().is_some() {
+        // Its declaration would no longer match its settings.
+        if queue.settings.is_declared_queue() {
+            let text = format!(
+                "queue {} was declared through AMQP, so it cannot have a RedrivePolicy; use x-dead-letter-exchange",
+                queue.name
+            );
+            return Err(Error::new(Kind::BadParameter, text));
+        }
         if queue.settings.dead_letter_route().is_some() {
             let text = format!(
                 "queue {} has a dead-letter exchange or route, so it cannot have a RedrivePolicy",
@@ -314,6 +322,7 @@ pub(super) async fn deploy(client: &Client, queue: Queue, sets_redrive: bool) ->
 
 pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Result<(), Error> {
     let (handle, mut queue) = client.queue(&request.queue_url, Right::Admin)?;
+    let had_redrive = queue.attributes.redrive_policy().is_some();
     for (name, value) in &request.attributes {
         if name == "FifoQueue" {
             let text = "FifoQueue cannot be changed; create a new queue";
@@ -332,8 +341,10 @@ pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Re
             check_retention(&topic, &client.caller.topic(&topic)?.policy, &policy)?;
         }
     }
+    let sets_redrive =
+        request.attributes.get(REDRIVE).is_some_and(|value| had_redrive || !value.is_empty());
     // Deploy first, because it may be rejected.
-    deploy(client, queue, request.attributes.contains_key(REDRIVE)).await?;
+    deploy(client, queue, sets_redrive).await?;
     if sets_retention {
         alter_topic(client, topic, retention_of(policy)).await?;
     }
