@@ -105,8 +105,8 @@ impl Statement {
     /// Returns the name patterns of the SNS topics that it allows to send to a queue, or None if it is not
     /// supported in the policy of that queue.
     fn sns_topics(&self, queue: &str) -> Option<Vec<&str>> {
-        if !self.covers_queue(queue) {
-            return None;
+        if !self.covers_queue(queue)? {
+            return Some(Vec::new());
         }
         // SNS sends as a service, so a statement for an account allows no topic.
         if self.principals.iter().all(|principal| is_account_principal(principal)) {
@@ -126,13 +126,19 @@ impl Statement {
         }
     }
 
-    fn covers_queue(&self, queue: &str) -> bool {
-        let Some(resources) = &self.resources else { return true };
-        resources.iter().any(|resource| {
+    /// Returns None if that is not known, because a resource is not a supported ARN of queues.
+    fn covers_queue(&self, queue: &str) -> Option<bool> {
+        let Some(resources) = &self.resources else { return Some(true) };
+        let mut is_known = !resources.is_empty();
+        for resource in resources {
             // Some clients use the ID that AWS gives a queue's policy as the resource.
-            let arn = resource.trim_end_matches("/SQSDefaultPolicy");
-            name_pattern(arn, "sqs").is_some_and(|name| matches_wildcards(name, queue))
-        })
+            match name_pattern(resource.trim_end_matches("/SQSDefaultPolicy"), "sqs") {
+                Some(name) if matches_wildcards(name, queue) => return Some(true),
+                Some(_) => {}
+                None => is_known = false,
+            }
+        }
+        is_known.then_some(false)
     }
 }
 
@@ -166,7 +172,7 @@ impl QueuePolicy {
     /// Parses the JSON policy of the queue with this name.
     ///
     /// # Errors
-    /// [`UnsupportedPolicy`] unless each statement covers the queue, and allows SNS topics or accounts.
+    /// [`UnsupportedPolicy`] unless each statement allows SNS topics or accounts, or is for other queues.
     pub fn parse(policy: &str, queue: &str) -> Result<Self, UnsupportedPolicy> {
         let statements = parse_statements(policy).ok_or(UnsupportedPolicy)?;
         let mut topics = Vec::new();
@@ -289,7 +295,7 @@ mod tests {
             (account("000000000000"), "q", Some("*")),
             (source("ArnLike", json!([arn("a"), "arn:aws:sns:*:*:b_*"])), "q", Some("a b_*")),
             (source("StringEquals", json!(arn("a"))), "q", Some("a")),
-            (json!({}), "other", None),
+            (json!({}), "other", Some("")),
             (account("123456789012"), "q", Some("*")),
             (source("ArnEquals", json!("arn:aws:sns:r:123456789012:a")), "q", Some("a")),
             (source("ForAnyValue:ArnEquals", json!([arn("a"), arn("b")])), "q", Some("a b")),
@@ -314,6 +320,24 @@ mod tests {
             let policy = json!({"Statement": statement}).to_string();
             assert_eq!(sns_topics(&policy, queue).as_deref(), expected, "{policy}");
         }
+    }
+
+    #[test]
+    fn a_statement_for_another_queue_allows_nothing() {
+        let statement = |name: &str| {
+            json!({
+                "Effect": "Allow",
+                "Principal": {"Service": "sns.amazonaws.com"},
+                "Action": "sqs:SendMessage",
+                "Resource": format!("arn:aws:sqs:r:1:{name}"),
+                "Condition": {"ArnEquals": {"aws:SourceArn": format!("arn:aws:sns:r:1:to-{name}")}},
+            })
+        };
+        let shared = json!({"Statement": [statement("a"), statement("b")]}).to_string();
+        assert_eq!(sns_topics(&shared, "a").as_deref(), Some("to-a"));
+        assert_eq!(sns_topics(&shared, "b").as_deref(), Some("to-b"));
+        assert!(!QueuePolicy::parse(&shared, "c").unwrap().allows("to-a"));
+        assert_eq!(sns_topics(&json!({"Statement": statement("?")}).to_string(), "a"), None);
     }
 
     #[test]
