@@ -951,6 +951,7 @@ async fn the_broker_checks_the_owner_with_each_change_and_deletion() {
         partitions,
         accepts_moved_keys: true,
         confirmed: true,
+        for_queue: false,
         owner: owner(),
         kafka_settings: Default::default(),
         labels: Default::default(),

@@ -192,13 +192,16 @@ impl Topics {
                 let mut change = CatalogChange { class, ..CatalogChange::default() };
                 let kafka_settings = topic.kafka_settings.changed(&extras.kafka_settings)?;
                 let labels = topic.labels.changed(&extras.labels)?;
-                if policy != topic.policy
-                    || kafka_settings != topic.kafka_settings
-                    || labels != topic.labels
-                {
+                let mut altered =
+                    TopicRecord { policy, kafka_settings, labels, ..(**topic).clone() };
+                if altered != **topic {
                     change.catalog.extend(disown(catalog, topic.id));
-                    let topic = TopicRecord { policy, kafka_settings, labels, ..(**topic).clone() };
-                    change.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
+                }
+                if requested.retention_time_ms.is_some() || requested.remove_processed.is_some() {
+                    altered.has_custom_retention = !extras.for_queue;
+                }
+                if altered != **topic {
+                    change.catalog.push(CatalogRecord::Topic(name.clone(), Some(altered)));
                 }
                 Ok((change, ()))
             })

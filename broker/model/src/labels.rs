@@ -42,6 +42,8 @@ pub struct TopicExtras {
     pub kafka_settings: KafkaChange,
     /// The change of its labels.
     pub labels: LabelChange,
+    /// Whether a change of its retention is a setting of a client's queue, which the next queue may replace.
+    pub for_queue: bool,
 }
 
 impl TopicLabels {

@@ -65,6 +65,9 @@ operations! {
         /// Whether the change may remove existing records.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub confirmed: bool,
+        /// Whether the new retention is a setting of a client's queue, which the next queue may replace.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub for_queue: bool,
         /// The project and environment of the request; another owner is an error.
         pub owner: Option<Owner>,
     } -> TopicDescription, Admin;

@@ -184,6 +184,7 @@ impl Driver {
                 partitions: Some(partitions),
                 accepts_moved_keys: false,
                 confirmed: false,
+                for_queue: false,
                 owner: None,
                 kafka_settings: Default::default(),
                 labels: Default::default(),

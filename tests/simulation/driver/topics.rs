@@ -380,6 +380,7 @@ impl Driver {
             partitions,
             accepts_moved_keys: confirmed,
             confirmed,
+            for_queue: false,
             owner: None,
             kafka_settings: Default::default(),
             labels: Default::default(),

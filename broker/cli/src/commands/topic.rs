@@ -177,6 +177,7 @@ impl Commands {
                         partitions,
                         accepts_moved_keys: confirmed,
                         confirmed,
+                        for_queue: false,
                         owner: None,
                     };
                     admin.call(request).await

@@ -125,12 +125,13 @@ fn is_made_for(catalog: &Catalog, name: &DeploymentName, topic: &TopicRecord) ->
 }
 
 /// The source topic with the name of a queue, if it was [made for it](is_made_for), and removes processed
-/// records or exists only for that queue.
+/// records or exists only for that queue and has the retention that a queue gave it.
 fn backlog_topic(catalog: &Catalog, name: &DeploymentName) -> Option<TopicName> {
     let sources = &catalog.active_version(name)?.settings.on;
     let source = sources.iter().find(|source| source.as_str() == name.as_str())?;
     let topic = catalog.topic(source)?;
-    let is_backlog = topic.policy.remove_processed || topic.labels.is_for_queue();
+    let is_backlog = topic.policy.remove_processed
+        || (topic.labels.is_for_queue() && !topic.has_custom_retention);
     (is_backlog && is_made_for(catalog, name, topic)).then(|| source.clone())
 }
 
@@ -352,8 +353,8 @@ impl Deployments {
     }
 
     /// Whether a client's new queue takes over the existing topic of its name, and so sets its retention: a
-    /// client's queue or subscription has created it, no project owns it, and no deployment or consumer group
-    /// reads it. Always false outside the first shard.
+    /// client's queue or subscription has created it, no project owns it, no operator has set its retention, and no
+    /// deployment or consumer group reads it. Always false outside the first shard.
     #[must_use]
     pub fn may_take_over(&self, topic: &TopicName) -> bool {
         self.may_take_over_in(&self.db.views.catalog(), topic)

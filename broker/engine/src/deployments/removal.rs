@@ -57,9 +57,7 @@ fn queue_outputs(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
         return Vec::new();
     }
     let is_for_queue = |output: &&TopicName| {
-        catalog.topic(output).is_some_and(|topic| {
-            topic.layout.is_none() && topic.owner.is_none() && topic.exists_for_queue()
-        })
+        catalog.topic(output).is_some_and(|topic| topic.layout.is_none() && topic.is_adoptable())
     };
     settings.outputs().filter(is_for_queue).cloned().collect()
 }

@@ -224,6 +224,7 @@ impl Bench {
             webhook: None,
             queue_deleted_ts: None,
             is_independent: false,
+            has_custom_retention: false,
             kafka_settings: logmill_model::KafkaSettings::default(),
             labels: Default::default(),
             owner: None,

@@ -301,6 +301,7 @@ async fn alter(
         partitions: None,
         accepts_moved_keys: false,
         confirmed: true,
+        for_queue: false,
         owner: None,
     };
     caller.call(alter).await.map(drop).map_err(reject(INVALID_CONFIG))

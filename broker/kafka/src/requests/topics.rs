@@ -344,6 +344,7 @@ async fn extend(
         partitions: Some(partitions),
         accepts_moved_keys: false,
         confirmed: false,
+        for_queue: false,
         owner: None,
     };
     caller.call(alter).await.map(drop).map_err(reject(INVALID_PARTITIONS))

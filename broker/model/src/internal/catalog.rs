@@ -42,6 +42,9 @@ pub struct TopicRecord {
     /// Whether a queue of its name has been declared on it or deleted, but it was not created for that queue.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub is_independent: bool,
+    /// Whether its retention was last set on the topic itself, rather than through a client's queue.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub has_custom_retention: bool,
     /// The project and environment that created it, if any.
     pub owner: Option<Owner>,
     /// Set if its partitions are spread over shards, and in a proxy.
@@ -90,9 +93,10 @@ impl TopicRecord {
         self.labels.is_for_queue() || (self.queue_deleted_ts.is_some() && !self.is_independent)
     }
 
-    /// Whether a client's new queue of its name may replace its retention policy, provided that nothing reads it.
+    /// Whether it exists for a queue, and neither a project nor an operator has claimed it. If nothing reads it,
+    /// a client's new queue of its name may then replace its retention.
     pub fn is_adoptable(&self) -> bool {
-        self.exists_for_queue() && self.owner.is_none()
+        self.exists_for_queue() && self.owner.is_none() && !self.has_custom_retention
     }
 
     /// Whether this topic, whose name is plain, acts as the exchange of that name: it belongs to no queue, and
@@ -359,6 +363,7 @@ mod tests {
             webhook: None,
             queue_deleted_ts: None,
             is_independent: false,
+            has_custom_retention: false,
             kafka_settings: KafkaSettings::default(),
             labels: Default::default(),
             owner: None,
@@ -380,6 +385,9 @@ mod tests {
                 &b"\x01\x01\xa4\x62id\x10\x6apartitions\x03\x6acreated_ts\x01\x6eis_independent\xf5"[..]
             )
         );
+        let custom = TopicRecord { has_custom_retention: true, ..topic.clone() };
+        let record = round_trip(&CatalogRecord::Topic("a.b".parse().unwrap(), Some(custom)));
+        assert!(record.value.unwrap().ends_with(b"\x74has_custom_retention\xf5"));
         let policy = TopicPolicy {
             retention_time_ms: Some(1000),
             retention_bytes: None,

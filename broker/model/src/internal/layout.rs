@@ -95,6 +95,7 @@ impl TopicRecord {
             webhook: None,
             queue_deleted_ts: None,
             is_independent: false,
+            has_custom_retention: false,
             kafka_settings: crate::KafkaSettings::default(),
             labels: Default::default(),
             owner: None,

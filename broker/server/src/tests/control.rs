@@ -65,6 +65,7 @@ fn altered(name: &str, change: PolicyChange) -> Request {
         partitions: None,
         accepts_moved_keys: false,
         confirmed: true,
+        for_queue: false,
         owner: None,
         kafka_settings: Default::default(),
         labels: Default::default(),

@@ -43,7 +43,7 @@ impl Handler for ops::TopicCreate {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let Self { topic, partitions, policy, kafka_settings, labels, shard, like, owner } = self;
-        let extras = TopicExtras { kafka_settings, labels: labels.into_change() };
+        let extras = TopicExtras { kafka_settings, labels: labels.into_change(), for_queue: false };
         let topics = cx.engine().topics();
         authorize_shard(cx, shard)?;
         if let Some(like) = &like {
@@ -94,7 +94,11 @@ impl Handler for ops::TopicAlter {
             *consequence = format!("{consequence}, and {remapping}");
         }
         checked?;
-        let extras = TopicExtras { kafka_settings: self.kafka_settings, labels: self.labels };
+        let extras = TopicExtras {
+            kafka_settings: self.kafka_settings,
+            labels: self.labels,
+            for_queue: self.for_queue,
+        };
         topics.record(&self.topic)?.kafka_settings.changed(&extras.kafka_settings)?;
         topics.record(&self.topic)?.labels.changed(&extras.labels)?;
         if let Some(partitions) = self.partitions {

@@ -93,7 +93,8 @@ impl Caller {
     }
 
     /// Whether a new queue takes over the existing topic of its name: a client's queue or subscription has
-    /// created it, no project owns it, and nothing reads it. The caller has already looked up the topic.
+    /// created it, no project or operator has claimed it, and nothing reads it. The caller has already looked
+    /// up the topic.
     ///
     /// # Errors
     /// Not owner or unknown, if the first shard is unavailable.

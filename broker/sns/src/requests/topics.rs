@@ -190,6 +190,7 @@ async fn change(
         partitions: None,
         accepts_moved_keys: false,
         confirmed: false,
+        for_queue: false,
         owner: None,
     };
     cx.client.caller.call(alter).await?;

@@ -172,6 +172,7 @@ async fn alter_topic(client: &Client, topic: TopicName, change: PolicyChange) ->
         partitions: None,
         accepts_moved_keys: false,
         confirmed: true,
+        for_queue: true,
         owner: None,
         kafka_settings: Default::default(),
         labels: Default::default(),

@@ -24,6 +24,7 @@ fn first_topic(id: u64) -> Commit {
         webhook: None,
         queue_deleted_ts: None,
         is_independent: false,
+        has_custom_retention: false,
         kafka_settings: logmill_model::KafkaSettings::default(),
         labels: Default::default(),
         owner: None,

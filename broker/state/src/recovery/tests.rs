@@ -58,6 +58,7 @@ fn topic(id: u64, there: bool) -> Commit {
         webhook: None,
         queue_deleted_ts: None,
         is_independent: false,
+        has_custom_retention: false,
         kafka_settings: logmill_model::KafkaSettings::default(),
         labels: Default::default(),
         owner: None,

@@ -40,6 +40,7 @@ pub(crate) fn set_topic_with(partitions: Option<u32>, policy: TopicPolicy) -> Co
         webhook: None,
         queue_deleted_ts: None,
         is_independent: false,
+        has_custom_retention: false,
         kafka_settings: logmill_model::KafkaSettings::default(),
         labels: Default::default(),
         owner: None,

@@ -157,6 +157,7 @@ fn alter(change: PolicyChange) -> Request {
         partitions,
         accepts_moved_keys,
         confirmed: true,
+        for_queue: false,
         owner: None,
         kafka_settings: Default::default(),
         labels: Default::default(),

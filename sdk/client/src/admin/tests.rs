@@ -113,6 +113,7 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
                 partitions: None,
                 accepts_moved_keys: false,
                 confirmed: false,
+                for_queue: false,
                 owner: None,
                 kafka_settings: Default::default(),
                 labels: Default::default(),

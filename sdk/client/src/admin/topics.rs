@@ -97,6 +97,7 @@ impl Admin {
             partitions,
             accepts_moved_keys,
             confirmed,
+            for_queue: false,
             owner: None,
             kafka_settings: Default::default(),
             labels: Default::default(),

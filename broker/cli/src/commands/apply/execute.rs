@@ -222,6 +222,7 @@ async fn send_topic(admin: &Admin, request: ops::TopicPlan, step: &Step<'_>) -> 
         }
         let change = ops::TopicAlter {
             topic: topic.clone(),
+            for_queue: false,
             owner: owner.clone(),
             change,
             partitions: Some(partitions),

@@ -30,6 +30,7 @@ fn topic(name: &str, id: u64, partitions: u32) -> CatalogRecord {
         webhook: None,
         queue_deleted_ts: None,
         is_independent: false,
+        has_custom_retention: false,
         kafka_settings: logmill_model::KafkaSettings::default(),
         labels: Default::default(),
         owner: None,
