@@ -100,11 +100,10 @@ impl Queue {
     /// Replaces the `true` that earlier releases stored with the topic's ID. The next change of the
     /// queue's attributes stores it.
     pub(crate) fn upgrade_own_topic(&mut self, handle: &Handle) {
-        if self.attributes.text(OWN_TOPIC) == Some("true")
-            && let Ok(topic) = self.name.as_str().parse()
-            && handle.is_newer_than(&topic)
+        if self.settings.queue_own_topic_id().is_none()
+            && let Some(id) = handle.own_topic_id()
         {
-            self.attributes.set_own_topic(handle.topic_id(topic.as_str()));
+            self.attributes.set_own_topic(id);
         }
     }
 

@@ -107,21 +107,28 @@ pub(super) fn belongs_to_client(catalog: &Catalog, name: &DeploymentName) -> boo
         && catalog.active_version(name).is_some_and(|version| version.settings.is_declared_queue())
 }
 
+/// Whether the settings of a queue name `topic` as its [own](DeploymentSpec::QUEUE_OWN_TOPIC).
+fn is_named_as_own(catalog: &Catalog, name: &DeploymentName, topic: &TopicRecord) -> bool {
+    let Some(version) = catalog.active_version(name) else { return false };
+    let settings = &version.settings;
+    // Earlier releases stored `true` instead of the topic's ID.
+    settings.queue_own_topic_id() == Some(topic.identity())
+        || (settings.config_entry(DeploymentSpec::QUEUE_OWN_TOPIC) == Some("true")
+            && catalog.version(name, 1).is_some_and(|first| topic.created_ts <= first.created_ts))
+}
+
 /// Whether a client's queue or subscription has created `topic`, which has the name of this queue.
 fn is_made_for(catalog: &Catalog, name: &DeploymentName, topic: &TopicRecord) -> bool {
     let Some(version) = catalog.active_version(name) else { return false };
     let settings = &version.settings;
-    // Earlier releases stored `true` instead of the topic's ID.
-    let is_own = settings.queue_own_topic_id() == Some(topic.identity())
-        || (settings.config_entry(DeploymentSpec::QUEUE_OWN_TOPIC) == Some("true")
-            && catalog.version(name, 1).is_some_and(|first| topic.created_ts <= first.created_ts));
     // A declaration marks a topic that it has not created as independent.
     let is_declared = settings.is_declared_queue()
         && topic.policy.remove_processed
         && !topic.is_independent
         && topic.owner.is_none();
     let is_source = settings.on.iter().any(|source| source.as_str() == name.as_str());
-    is_own || (is_source && (is_declared || topic.exists_for_queue()))
+    is_named_as_own(catalog, name, topic)
+        || (is_source && (is_declared || topic.exists_for_queue()))
 }
 
 /// The source topic with the name of a queue, if it was [made for it](is_made_for), and removes processed
@@ -377,6 +384,15 @@ impl Deployments {
             && remote_wiring(&contents, self.db.shard())
                 .all(|(_, wiring)| !wiring.on.contains(topic))
             && !self.may_have_groups(topic)
+    }
+
+    /// The identity of the topic of a queue's name, if the queue's settings name it as its
+    /// [own](DeploymentSpec::QUEUE_OWN_TOPIC) in any format.
+    #[must_use]
+    pub fn own_topic_id(&self, name: &DeploymentName) -> Option<u64> {
+        let catalog = self.db.views.catalog();
+        let topic = catalog.topic(&name.as_str().parse().ok()?)?;
+        is_named_as_own(&catalog, name, topic).then(|| topic.identity())
     }
 
     /// Only the first shard knows the consumer groups.

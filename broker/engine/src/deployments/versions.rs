@@ -2,7 +2,7 @@
 
 use logmill_model::{
     Counts, DeploymentId, DeploymentName, DeploymentPatch, DeploymentSpec, DesiredState,
-    LimitsChange, ModuleLimits, StartPosition, Timestamp, TopicId,
+    LimitsChange, ModuleLimits, StartPosition, TopicId,
 };
 use logmill_state::database::CatalogChange;
 use logmill_state::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
@@ -43,11 +43,6 @@ impl Deployments {
         }
         versions.reverse();
         Ok(versions)
-    }
-
-    /// When a deployment was created; `None` if its first version is no longer kept.
-    pub fn created_ts(&self, name: &DeploymentName) -> Option<Timestamp> {
-        self.db.views.catalog().version(name, 1).map(|version| version.created_ts)
     }
 
     /// The differences between the settings of two versions.

@@ -284,12 +284,9 @@ impl Queue {
             .unwrap_or_default()
     }
 
-    /// Whether a topic exists, and already did when the queue was created. False if that is unknown, because
-    /// the first version is no longer kept.
-    pub fn is_newer_than(&self, topic: &TopicName) -> bool {
-        let engine = self.cx.engine();
-        let Ok(topic) = engine.topics().record(topic) else { return false };
-        engine.deployments().created_ts(&self.name).is_some_and(|queue| topic.created_ts <= queue)
+    /// The ID of the topic of its name, if that still is the one that its settings name as its own.
+    pub fn own_topic_id(&self) -> Option<u64> {
+        self.cx.engine().deployments().own_topic_id(&self.name)
     }
 
     /// Whether another deployment or a consumer group may need a topic of the queue's shard.
