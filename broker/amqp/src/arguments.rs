@@ -91,10 +91,7 @@ impl ExchangeType {
 
     /// The type of an exchange that every virtual host has.
     pub(crate) fn from_predeclared_name(exchange: &str) -> Option<Self> {
-        match exchange.strip_prefix("amq.")? {
-            "match" => Some(Self::Headers),
-            name => Self::parse(name),
-        }
+        ForeignName::predeclared_type(exchange).and_then(Self::parse)
     }
 
     /// The conditions of a binding from an exchange of this type.
@@ -448,6 +445,25 @@ mod tests {
     fn declare(arguments: &[(&str, AMQPValue)]) -> Result<QueueDeclaration> {
         let declare = queue::Declare { arguments: table(arguments), ..Default::default() };
         queue_declaration("", "q", &declare)
+    }
+
+    #[test]
+    fn a_predeclared_exchange_has_a_type_and_a_predeclared_topic() {
+        for (name, kind) in [
+            ("amq.direct", Some(ExchangeType::Direct)),
+            ("amq.fanout", Some(ExchangeType::Fanout)),
+            ("amq.headers", Some(ExchangeType::Headers)),
+            ("amq.match", Some(ExchangeType::Headers)),
+            ("amq.topic", Some(ExchangeType::Topic)),
+            ("amq.other", None),
+            ("topic", None),
+        ] {
+            assert_eq!(ExchangeType::from_predeclared_name(name), kind, "{name}");
+            for namespace in ["", "eu"] {
+                let topic = ForeignName::Exchange(name).topic(namespace);
+                assert_eq!(ForeignName::is_predeclared(&topic), kind.is_some(), "{topic}");
+            }
+        }
     }
 
     #[test]

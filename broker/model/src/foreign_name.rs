@@ -92,11 +92,17 @@ impl ForeignName<'_> {
     /// Whether a name is that of an exchange that AMQP predeclares in every namespace.
     pub fn is_predeclared(name: &TopicName) -> bool {
         let name = name.as_str();
-        name.starts_with("exchange..")
-            && matches!(
-                name.rsplit_once(SEPARATOR),
-                Some((_, "amq.direct" | "amq.fanout" | "amq.headers" | "amq.match" | "amq.topic"))
-            )
+        let last = name.rsplit_once(SEPARATOR).map(|(_, last)| last);
+        name.starts_with("exchange..") && last.and_then(Self::predeclared_type).is_some()
+    }
+
+    /// The type of the exchange that AMQP predeclares under this name, if there is one.
+    pub fn predeclared_type(exchange: &str) -> Option<&str> {
+        match exchange.strip_prefix("amq.")? {
+            "match" => Some("headers"),
+            kind @ ("direct" | "fanout" | "headers" | "topic") => Some(kind),
+            _ => None,
+        }
     }
 
     /// Escapes the underscores that start no escape in a pattern with the prefix of a queue, exchange or topic.
