@@ -1,7 +1,9 @@
 //! Declares, finds, purges and deletes queues.
 
 use amq_protocol::protocol::queue;
-use logmill_model::{DeadLetterRoute, ForeignName, PrivateKind, PrivateName, Right, TopicName};
+use logmill_model::{
+    DeadLetterRoute, ForeignName, PrivateKind, PrivateName, Right, RouteTarget, TopicName,
+};
 use logmill_service::{ErrorCode, Fault, QueueSession, QueueState, RemoveIf, SessionRole};
 
 use super::{RESERVED_PREFIX, VirtualHost, reserved};
@@ -103,20 +105,16 @@ impl VirtualHost {
     /// name for each dead letter. The route may lead only to the topics on which the caller may deploy.
     fn route_by_exchange_name(&self, config: &mut Vec<(String, String)>) {
         // The deploy rejects invalid entries.
-        let route = DeadLetterRoute::from_config(config).ok().flatten();
-        let Some((name, allowed)) = route.and_then(|route| self.native_route(&route)) else {
-            return;
-        };
+        let Ok(Some(route)) = DeadLetterRoute::from_config(config) else { return };
+        let Some((name, allowed)) = self.native_route(&route) else { return };
         // The deploy checks the first topic, so it fails if the current exchange cannot take dead letters.
         let current = self.visible_exchange(&name).map(|exchange| exchange.topic);
         let Some(first) = current.or_else(|| allowed.first().cloned()) else { return };
-        let second = allowed.iter().find(|topic| **topic != first);
-        config.retain(|(key, _)| key != DeadLetterRoute::TOPIC);
-        config.push((DeadLetterRoute::TOPIC.to_owned(), first.to_string()));
-        config.push((DeadLetterRoute::EXCHANGE.to_owned(), name));
-        config.extend(
-            second.map(|topic| (DeadLetterRoute::SECOND_TOPIC.to_owned(), topic.to_string())),
-        );
+        let second_topic = allowed.into_iter().find(|topic| *topic != first);
+        let target = RouteTarget::Topic(first);
+        let route = DeadLetterRoute { target, exchange: Some(name), second_topic, ..route };
+        config.retain(|(key, _)| !DeadLetterRoute::ENTRIES.contains(&key.as_str()));
+        config.extend(route.to_config());
     }
 
     /// The route of a queue from a release that did not [resolve the name](Self::route_by_exchange_name) of its
