@@ -41,7 +41,7 @@ pub use handles::reader::{FetchFormat, Subscription, TopicReader};
 pub use handles::scan::Scan;
 pub use handles::session::QueueSession;
 pub use handles::times::{TimeLookup, TimeTarget};
-pub use handles::topology::{TopicState, Topology};
+pub use handles::topology::Topology;
 pub use handles::transaction::Transaction;
 pub use handles::writer::{Batches, Published, Stored, Storing, TopicWriter};
 pub use logmill_engine::{

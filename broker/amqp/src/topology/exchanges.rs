@@ -246,8 +246,8 @@ impl VirtualHost {
     /// Returns the labels of the new or existing topic.
     async fn declare_topic(&self, topic: &TopicName, labels: TopicLabels) -> Result<TopicLabels> {
         let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
-        let state = Box::pin(self.topology.declare_topic(topic, policy, labels)).await?;
-        Ok(state.record.labels.clone())
+        let record = Box::pin(self.topology.declare_topic(topic, policy, labels)).await?;
+        Ok(record.labels.clone())
     }
 
     pub(crate) async fn delete_exchange(&self, name: &str, if_unused: bool) -> Result<()> {

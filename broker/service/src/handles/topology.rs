@@ -35,15 +35,6 @@ pub struct Topology {
     holder: Holder,
 }
 
-/// A declared topic.
-#[derive(Debug, Clone)]
-pub struct TopicState {
-    /// Whether this request has created it.
-    pub is_created: bool,
-    /// Its policy and labels.
-    pub record: Arc<TopicRecord>,
-}
-
 impl Caller {
     /// Opens the topology for one connection.
     ///
@@ -216,17 +207,17 @@ impl Topology {
         name: &TopicName,
         policy: TopicPolicy,
         labels: TopicLabels,
-    ) -> Result<TopicState> {
+    ) -> Result<Arc<TopicRecord>> {
         match self.topic_for(name, None).await {
             Err(fault) if fault.code == ErrorCode::UnknownTopic => {}
-            found => return found.map(|record| TopicState { is_created: false, record }),
+            found => return found,
         }
         let declare = TopicDeclare { topic: name.clone(), policy, labels };
-        let is_created = match self.change(declare).await {
-            Err(fault) if fault.code == ErrorCode::TopicExists => false,
-            created => created.map(|()| true)?,
-        };
-        Ok(TopicState { is_created, record: self.topic(name).await? })
+        match self.change(declare).await {
+            Err(fault) if fault.code == ErrorCode::TopicExists => {}
+            created => created?,
+        }
+        self.topic(name).await
     }
 
     /// Deletes a topic with the bindings to and from it in one commit. This needs only `deploy`, and not

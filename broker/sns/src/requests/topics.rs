@@ -27,8 +27,8 @@ pub(crate) async fn create(cx: &Context<'_>, mut form: Form) -> Result<Xml, Erro
     let wanted = configure(Topic::new(arn.clone()), &attributes, &tags)?;
     let name = arn.topic();
     let declared = cx.topology.declare_topic(&name, wanted.storage(), wanted.labels).await?;
-    let found = Topic::from_labels(&arn.region, name.as_str(), &declared.record.labels)
-        .ok_or_else(|| {
+    let found =
+        Topic::from_labels(&arn.region, name.as_str(), &declared.labels).ok_or_else(|| {
             Error::parameter(
                 "Topic Name",
                 format!("topic {name} exists, and was not created through SNS"),
