@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
 
 use logmill_model::{
-    DeploymentKind, DeploymentName, DeploymentSpec, DesiredState, QueuePolicy, TopicName, Unrouted,
+    DeploymentKind, DeploymentName, DeploymentSpec, DesiredState, TopicName, Unrouted,
 };
 use logmill_state::Append;
 use logmill_state::database::Database;
@@ -13,6 +13,7 @@ use logmill_state::views::catalog::CatalogCopy;
 use logmill_wire::ExpressionFailures;
 
 use super::FanOut;
+use super::queue_policies::QueuePolicies;
 use super::route_only::is_route_only;
 use crate::Error;
 use crate::dependencies::{is_deleted_with_queue, written_topics};
@@ -30,6 +31,7 @@ pub(crate) struct RoutingTable {
     /// The bindings of each topic, in name order.
     pub(crate) bindings: Bindings,
     compiled: HashMap<DeploymentName, Compiled>,
+    policies: QueuePolicies,
     /// The destinations of each topic's bindings, whatever their state.
     edges: Graph,
     /// Each topic with bindings, followed by all topics that they lead to. Later tables reuse it.
@@ -102,7 +104,7 @@ fn tied_topics(
 }
 
 impl RoutingTable {
-    /// Builds the table of the durable catalog. Compiles only the bindings that `previous` lacks.
+    /// Builds the table of the durable catalog. Compiles only the bindings and policies that `previous` lacks.
     pub(super) fn build(db: &Database, previous: Option<&Self>) -> Self {
         let catalog = db.views.catalog();
         let (bindings, compiled, edges, reachable, blocked, routers) = Default::default();
@@ -110,6 +112,7 @@ impl RoutingTable {
             catalog: Arc::clone(&catalog),
             bindings,
             compiled,
+            policies: QueuePolicies::build(&catalog, previous.map(|table| &table.policies)),
             edges,
             reachable,
             fan_outs: HashMap::new(),
@@ -127,8 +130,8 @@ impl RoutingTable {
             }
         }
         let temporary = temporary_topics(&catalog);
-        // The policy of each queue that reads a topic.
-        let mut queues: HashMap<&TopicName, Vec<Option<QueuePolicy>>> = HashMap::new();
+        // How many queues of this shard read each topic.
+        let mut queues: HashMap<&TopicName, usize> = HashMap::new();
         let mut subscribed: HashSet<&TopicName> = HashSet::new();
         for (name, record) in catalog.deployments() {
             let Some(version) = catalog.active_version(name) else { continue };
@@ -137,7 +140,7 @@ impl RoutingTable {
                     if version.settings.deduplicates_per_group() {
                         table.bindings.mark_per_group(topic);
                     }
-                    queues.entry(topic).or_default().push(version.settings.queue_policy(name));
+                    *queues.entry(topic).or_default() += 1;
                 }
             }
             if let DeploymentKind::Router { .. } = version.settings.kind {
@@ -183,15 +186,14 @@ impl RoutingTable {
             }
             table.compiled.insert(name.clone(), compiled);
         }
-        table.bindings.check_queues(|topic, sns_topic| match queues.get(topic) {
-            // Each queue of a topic gets all its copies.
-            Some(all) => sns_topic
-                .is_some_and(|name| all.iter().flatten().any(|policy| !policy.allows(name)))
-                .then_some(NoQueue::Denied),
-            // The queues of other shards are not known here.
-            None => catalog.topic(topic).map(|_| NoQueue::Missing),
+        table.bindings.check_queues(|topic, sns_topic| {
+            // The topic of another shard counts as having a queue.
+            if !queues.contains_key(topic) && catalog.topic(topic).is_some() {
+                return Some(NoQueue::Missing);
+            }
+            table.policies.denies(topic, sns_topic?).then_some(NoQueue::Denied)
         });
-        subscribed.retain(|topic| queues.get(*topic).is_some_and(|all| all.len() == 1));
+        subscribed.retain(|topic| queues.get(*topic) == Some(&1));
         table.tied_topics = tied_topics(&catalog, &subscribed);
         table.reachable = match previous.filter(|previous| previous.edges == table.edges) {
             Some(previous) => Arc::clone(&previous.reachable),

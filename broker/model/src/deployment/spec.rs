@@ -6,8 +6,8 @@ use super::stored::StoredSpec;
 use crate::limits::PARKED_RECORDS_MAX;
 use crate::{
     Backoff, DeploymentName, EventTime, FailureAction, HttpGrants, Idempotency, MisplacedKeys,
-    Order, OutputGrant, QueuePolicy, RecordConditions, RecordSelection, StartPosition, StreamSpec,
-    Timestamp, TopicName, Unrouted, WebhookSettings, World,
+    Order, OutputGrant, RecordConditions, RecordSelection, StartPosition, StreamSpec, Timestamp,
+    TopicName, Unrouted, WebhookSettings, World,
 };
 
 /// The settings of one version of a deployment. Immutable once deployed.
@@ -176,8 +176,8 @@ impl DeploymentSpec {
     /// The [`config`](Self::config) entry of an AMQP client's binding with the name that the client gave as its
     /// destination.
     pub const BINDING_DECLARED_DESTINATION: &str = "amqp.destination";
-    /// The [`config`](Self::config) entry with the JSON of a [`QueuePolicy`]. To the SNS topics that it does not
-    /// allow, the queue counts as [missing](Self::BINDING_WITHOUT_QUEUE).
+    /// The [`config`](Self::config) entry with the JSON of a [`QueuePolicy`](crate::QueuePolicy). To the SNS
+    /// topics that it does not allow, the queue counts as [missing](Self::BINDING_WITHOUT_QUEUE).
     pub const QUEUE_POLICY: &str = "sqs.Policy";
     /// The [`config`](Self::config) entry that identifies the topic that the SQS API created for a queue.
     pub const QUEUE_OWN_TOPIC: &str = "sqs.own-topic";
@@ -369,10 +369,10 @@ impl DeploymentSpec {
         self.queue_number(Self::QUEUE_TTL)
     }
 
-    /// Parses the [`QUEUE_POLICY`](Self::QUEUE_POLICY) of the queue `name`. `None` if it has none, or an
-    /// unsupported one. Those were stored when no policy was enforced, so they still allow every topic.
-    pub fn queue_policy(&self, name: &DeploymentName) -> Option<QueuePolicy> {
-        QueuePolicy::parse(self.config_entry(Self::QUEUE_POLICY)?, name.as_str()).ok()
+    /// The value of [`QUEUE_POLICY`](Self::QUEUE_POLICY); `None` for other kinds.
+    pub fn queue_policy(&self) -> Option<&str> {
+        let is_queue = matches!(self.kind, DeploymentKind::Queue { .. });
+        self.config_entry(Self::QUEUE_POLICY).filter(|_| is_queue)
     }
 
     /// Whether this is a binding with the entry [`BINDING_WITHOUT_QUEUE`](Self::BINDING_WITHOUT_QUEUE).

@@ -1,6 +1,6 @@
 //! Resolves the queues that a subscription names to their topics.
 
-use logmill_model::{DeploymentName, Right, TopicLabels, TopicName};
+use logmill_model::{DeploymentName, QueuePolicy, Right, TopicLabels, TopicName};
 use logmill_service::ErrorCode;
 use logmill_sqs::default_queue_storage;
 
@@ -36,7 +36,9 @@ pub(super) async fn queue_topic(
     };
     // The policy of a queue in shard 0 is checked for each message. A queue in another shard, for which the
     // topology returns an error, can be checked only now.
-    let policy = settings.as_ref().and_then(|settings| settings.queue_policy(queue));
+    let policy = settings
+        .as_ref()
+        .and_then(|settings| QueuePolicy::from_stored(settings.queue_policy()?, queue.as_str()));
     if policy.is_some_and(|policy| !policy.allows(&source.name)) {
         match cx.topology.queue(queue).await {
             Ok(_) => {}

@@ -1,0 +1,87 @@
+//! The policies of queues, which decide whose SNS messages they get. Pure.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use logmill_model::{DeploymentName, QueuePolicy, TopicName};
+use logmill_state::views::catalog::Catalog;
+
+/// The policies of the queues that a catalog knows.
+#[derive(Default)]
+pub(super) struct QueuePolicies {
+    by_queue: HashMap<DeploymentName, Arc<Parsed>>,
+    by_topic: HashMap<TopicName, Vec<Arc<Parsed>>>,
+}
+
+struct Parsed {
+    json: String,
+    policy: Option<QueuePolicy>,
+}
+
+impl QueuePolicies {
+    /// Parses only the policies that `previous` lacks.
+    pub(super) fn build(catalog: &Catalog, previous: Option<&Self>) -> Self {
+        let mut policies = Self::default();
+        for (name, _) in catalog.deployments() {
+            if let Some(version) = catalog.active_version(name)
+                && let Some(json) = version.settings.queue_policy()
+            {
+                policies.add(name, json, version.settings.on.iter(), previous);
+            }
+        }
+        policies
+    }
+
+    fn add<'a>(
+        &mut self,
+        queue: &DeploymentName,
+        json: &str,
+        topics: impl Iterator<Item = &'a TopicName>,
+        previous: Option<&Self>,
+    ) {
+        let known = previous.and_then(|previous| previous.by_queue.get(queue));
+        let parsed = known.filter(|known| known.json == json).cloned().unwrap_or_else(|| {
+            let policy = QueuePolicy::from_stored(json, queue.as_str());
+            Arc::new(Parsed { json: json.to_owned(), policy })
+        });
+        for topic in topics {
+            self.by_topic.entry(topic.clone()).or_default().push(Arc::clone(&parsed));
+        }
+        self.by_queue.insert(queue.clone(), parsed);
+    }
+
+    /// Whether any queue of a topic denies an SNS topic. Each queue of a topic gets all its copies.
+    pub(super) fn denies(&self, topic: &TopicName, sns_topic: &str) -> bool {
+        let all = self.by_topic.get(topic).into_iter().flatten();
+        all.filter_map(|parsed| parsed.policy.as_ref()).any(|policy| !policy.allows(sns_topic))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A policy that allows one SNS topic.
+    fn allowing(sns_topic: &str) -> String {
+        r#"{"Statement": {"Effect": "Allow", "Principal": "*", "Action": "sqs:*",
+            "Condition": {"ArnLike": {"aws:SourceArn": "arn:aws:sns:r:1:NAME"}}}}"#
+            .replace("NAME", sns_topic)
+    }
+
+    #[test]
+    fn a_policy_is_parsed_again_only_if_it_has_changed() {
+        let queue: DeploymentName = "q".parse().unwrap();
+        let topic: TopicName = "t".parse().unwrap();
+        let build = |sns_topic: &str, previous: Option<&QueuePolicies>| {
+            let mut policies = QueuePolicies::default();
+            policies.add(&queue, &allowing(sns_topic), std::iter::once(&topic), previous);
+            policies
+        };
+        let first = build("a", None);
+        let same = build("a", Some(&first));
+        assert!(Arc::ptr_eq(&first.by_queue[&queue], &same.by_queue[&queue]));
+        assert!(!same.denies(&topic, "a") && same.denies(&topic, "b"));
+        let changed = build("b", Some(&same));
+        assert!(changed.denies(&topic, "a") && !changed.denies(&topic, "b"));
+    }
+}
