@@ -858,14 +858,33 @@ async fn the_signature_covers_the_subject() {
 }
 
 #[tokio::test]
-async fn the_policy_of_a_queue_in_another_shard_applies_when_it_subscribes() {
+async fn the_policy_of_a_queue_in_another_shard_applies_to_an_existing_subscription() {
     let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 2, 2).await;
     let broker = cluster.other(cluster.owner().await);
-    broker.run("topic create far --partitions 1 --shard 1").await.ok();
-    broker.run("queue create far --on far").await.ok();
+    for (queue, shard) in [("denied", 0), ("far", 1)] {
+        broker.run(&format!("topic create {queue} --partitions 1 --shard {shard}")).await.ok();
+        broker.run(&format!("queue create {queue} --on {queue}")).await.ok();
+    }
     let aws = Aws::new(broker);
     aws.sns("CreateTopic", &[("Name", "orders")]).await;
     let endpoint = queue_arn("far");
+    let parameters = [("TopicArn", TOPIC), ("Protocol", "sqs"), ("Endpoint", endpoint.as_str())];
+    let subscribed = until("shard 0 knows the queue", async || {
+        let response = aws.try_sns("Subscribe", &parameters).await;
+        (response.status == 200).then_some(response)
+    })
+    .await;
+    let subscription = subscribed.element("SubscriptionArn");
+    aws.set(subscription, "RawMessageDelivery", "true").await;
+    let redrive = json!({"deadLetterTargetArn": queue_arn("denied")}).to_string();
+    aws.set(subscription, "RedrivePolicy", &redrive).await;
+    let bodies = async |queue: &str| -> Vec<String> {
+        let request = json!({"QueueUrl": queue, "WaitTimeSeconds": 1, "MaxNumberOfMessages": 10});
+        let response = aws.sqs("ReceiveMessage", request).await;
+        let messages = response["Messages"].as_array().into_iter().flatten();
+        messages.map(|message| text(message, "Body").to_owned()).collect()
+    };
+
     let statement = json!({
         "Effect": "Allow",
         "Principal": {"Service": "sns.amazonaws.com"},
@@ -879,16 +898,19 @@ async fn the_policy_of_a_queue_in_another_shard_applies_when_it_subscribes() {
         (aws.try_sqs("SetQueueAttributes", change.clone()).await.status == 200).then_some(())
     })
     .await;
-
-    let parameters = [("TopicArn", TOPIC), ("Protocol", "sqs"), ("Endpoint", endpoint.as_str())];
-    let denied = until("shard 0 knows the policy", async || {
-        let response = aws.try_sns("Subscribe", &parameters).await;
-        if response.status == 200 {
-            let subscription = [("SubscriptionArn", response.element("SubscriptionArn"))];
-            aws.sns("Unsubscribe", &subscription).await;
-        }
-        (response.status == 403).then_some(response)
+    until("shard 0 enforces the policy", async || {
+        aws.publish("probe").await;
+        (!bodies("denied").await.is_empty()).then_some(())
     })
     .await;
-    denied.rejected(403, "does not allow topic orders");
+    aws.publish("forbidden").await;
+
+    aws.sqs("SetQueueAttributes", json!({"QueueUrl": "far", "Attributes": {"Policy": ""}})).await;
+    until("shard 0 has dropped the policy", async || {
+        aws.publish("allowed").await;
+        let received = bodies("far").await;
+        assert!(received.iter().all(|body| body != "forbidden"), "{received:?}");
+        received.iter().any(|body| body == "allowed").then_some(())
+    })
+    .await;
 }

@@ -17,7 +17,7 @@ pub use catalog::{
     VersionRecord, WebhookRecord,
 };
 pub use layout::{TopicLayout, shard_of_partition, shards_for};
-pub use placement::{NameClaim, PlacedName, PlacementRecord, ShardContents, Wiring};
+pub use placement::{NameClaim, PlacedName, PlacedPolicy, PlacementRecord, ShardContents, Wiring};
 pub use segments::{
     AcceptedRange, AcceptedRecord, CsnRange, RemovedRecord, SegmentRecord, SegmentsRecord,
     StartRecord, TimeRecord,

@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use logmill_model::internal::PlacedName;
 use logmill_model::{DeploymentName, QueuePolicy, TopicName};
 use logmill_state::views::catalog::Catalog;
 
-/// The policies of the queues that a catalog knows.
+/// The policies of the queues of a shard and, in the first shard, of all others.
 #[derive(Default)]
 pub(super) struct QueuePolicies {
     by_queue: HashMap<DeploymentName, Arc<Parsed>>,
@@ -27,6 +28,13 @@ impl QueuePolicies {
                 && let Some(json) = version.settings.queue_policy()
             {
                 policies.add(name, json, version.settings.on.iter(), previous);
+            }
+        }
+        for (name, place) in catalog.places() {
+            if let (PlacedName::Deployment(queue), Some(policy)) = (name, &place.policy) {
+                // A backup of the first shard that is served alone may have reused the names.
+                let topics = policy.on.iter().filter(|topic| catalog.topic(topic).is_none());
+                policies.add(queue, &policy.json, topics, previous);
             }
         }
         policies
@@ -59,6 +67,9 @@ impl QueuePolicies {
 
 #[cfg(test)]
 mod tests {
+    use logmill_model::internal::{CatalogRecord, PlacedPolicy, PlacementRecord};
+    use logmill_model::{ShardId, TopicId};
+
     use super::*;
 
     /// A policy that allows one SNS topic.
@@ -66,6 +77,21 @@ mod tests {
         r#"{"Statement": {"Effect": "Allow", "Principal": "*", "Action": "sqs:*",
             "Condition": {"ArnLike": {"aws:SourceArn": "arn:aws:sns:r:1:NAME"}}}}"#
             .replace("NAME", sns_topic)
+    }
+
+    #[test]
+    fn the_policy_of_a_queue_in_another_shard_applies_until_its_placement_is_removed() {
+        let name = PlacedName::Deployment("q".parse().unwrap());
+        let topic: TopicName = "t".parse().unwrap();
+        let policy = Some(PlacedPolicy { on: vec![topic.clone()], json: allowing("a") });
+        let place =
+            PlacementRecord { id: TopicId(16), shard: ShardId(1), claim: 0, partitions: 0, policy };
+        let mut catalog = Catalog::default();
+        catalog.apply(&CatalogRecord::Place(name.clone(), Some(place)));
+        let policies = QueuePolicies::build(&catalog, None);
+        assert!(!policies.denies(&topic, "a") && policies.denies(&topic, "b"));
+        catalog.apply(&CatalogRecord::Place(name, None));
+        assert!(!QueuePolicies::build(&catalog, Some(&policies)).denies(&topic, "b"));
     }
 
     #[test]

@@ -287,7 +287,7 @@ impl Topics {
                 // Groups keep using the same id.
                 let id = topic.id;
                 let partitions = topic.partitions;
-                let place = PlacementRecord { id, shard, claim: 0, partitions };
+                let place = PlacementRecord { id, shard, claim: 0, partitions, policy: None };
                 let name = PlacedName::Topic(name.clone());
                 change.catalog.push(CatalogRecord::Place(name, Some(place)));
             }

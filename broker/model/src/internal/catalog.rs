@@ -500,17 +500,31 @@ mod tests {
 
     #[test]
     fn a_place_has_golden_bytes() {
-        let place = PlacementRecord { id: TopicId(20), shard: ShardId(2), claim: 7, partitions: 3 };
+        let place = PlacementRecord {
+            id: TopicId(20),
+            shard: ShardId(2),
+            claim: 7,
+            partitions: 3,
+            policy: None,
+        };
         for (name, key) in [
             (PlacedName::Topic("a.b".parse().unwrap()), "place/topic/a.b"),
             (PlacedName::Deployment("triage".parse().unwrap()), "place/deployment/triage"),
         ] {
-            let record = round_trip(&CatalogRecord::Place(name.clone(), Some(place)));
+            let record = round_trip(&CatalogRecord::Place(name.clone(), Some(place.clone())));
             assert_eq!(record.key.as_deref(), Some(key.as_bytes()));
             let value = b"\x1d\x01\xa4\x62id\x14\x65shard\x02\x65claim\x07\x6apartitions\x03";
             assert_eq!(record.value.as_deref(), Some(&value[..]));
             round_trip(&CatalogRecord::Place(name, None));
         }
+        let on = vec!["t".parse().unwrap()];
+        let policy = Some(crate::internal::PlacedPolicy { on, json: "{}".to_owned() });
+        let name = PlacedName::Deployment("q".parse().unwrap());
+        let place = PlacementRecord { policy, ..place };
+        let record = round_trip(&CatalogRecord::Place(name, Some(place)));
+        let value = b"\x1d\x01\xa5\x62id\x14\x65shard\x02\x65claim\x07\x6apartitions\x03\
+            \x66policy\xa2\x62on\x81\x61t\x64json\x62{}";
+        assert_eq!(record.value.as_deref(), Some(&value[..]));
     }
 
     #[test]

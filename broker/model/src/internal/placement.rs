@@ -48,7 +48,7 @@ impl TryFrom<String> for PlacedName {
 }
 
 /// A record of `_catalog` in the first shard that assigns a name to another shard.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacementRecord {
     /// The topic id that groups use, which is stable across moves.
     pub id: TopicId,
@@ -58,6 +58,18 @@ pub struct PlacementRecord {
     pub claim: u64,
     /// How many partitions a topic has.
     pub partitions: u32,
+    /// The policy of a queue. It is stored, so that a new owner of the first shard enforces it from the start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy: Option<PlacedPolicy>,
+}
+
+/// The policy of a queue in another shard. The first shard enforces it, because it routes all SNS messages.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlacedPolicy {
+    /// The topics that the queue reads.
+    pub on: Vec<TopicName>,
+    /// The JSON of its [`QueuePolicy`](crate::QueuePolicy).
+    pub json: String,
 }
 
 /// A shard's request to allocate a name.
@@ -82,7 +94,7 @@ pub struct ShardContents {
     /// Missing topics that its clients requested, for the first shard to create.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub missing: BTreeSet<TopicName>,
-    /// The names allocated to other shards. First shard only.
+    /// The names allocated to other shards, without policies. First shard only.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub places: BTreeMap<PlacedName, PlacementRecord>,
     /// The tokens. First shard only.
@@ -94,6 +106,9 @@ pub struct ShardContents {
     /// The topics that its deployments use, for the rules between deployments of different shards.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub wiring: BTreeMap<DeploymentName, Wiring>,
+    /// The policies of its queues. Empty for the first shard.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub policies: BTreeMap<DeploymentName, PlacedPolicy>,
     /// The topics of other shards for which it has a proxy.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub proxies: BTreeSet<TopicName>,

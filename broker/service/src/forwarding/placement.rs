@@ -119,6 +119,7 @@ mod tests {
             shard: ShardId(shard),
             claim: 0,
             partitions: 1,
+            policy: None,
         };
         let places = [(name("remote"), place(2)), (name("gone"), place(1))].into();
         let first = ShardContents { places, ..ShardContents::default() };

@@ -1,21 +1,19 @@
 //! Resolves the queues that a subscription names to their topics.
 
-use logmill_model::{DeploymentName, QueuePolicy, Right, TopicLabels, TopicName};
+use logmill_model::{DeploymentName, Right, TopicLabels, TopicName};
 use logmill_service::ErrorCode;
 use logmill_sqs::default_queue_storage;
 
 use super::{Context, unless_missing};
-use crate::arn::TopicArn;
+use crate::Error;
 use crate::subscription::Attributes;
-use crate::{Error, Kind};
 
 pub(super) async fn dead_letter_topic(
     cx: &Context<'_>,
-    source: &TopicArn,
     attributes: &Attributes,
 ) -> Result<Option<TopicName>, Error> {
     match attributes.dead_letter_queue()? {
-        Some(queue) => queue_topic(cx, source, &queue).await.map(Some),
+        Some(queue) => queue_topic(cx, &queue).await.map(Some),
         None => Ok(None),
     }
 }
@@ -24,7 +22,6 @@ pub(super) async fn dead_letter_topic(
 /// of its name, which this creates.
 pub(super) async fn queue_topic(
     cx: &Context<'_>,
-    source: &TopicArn,
     queue: &DeploymentName,
 ) -> Result<TopicName, Error> {
     let caller = &cx.client.caller;
@@ -34,24 +31,6 @@ pub(super) async fn queue_topic(
         }
         opened => unless_missing(opened)?.map(|handle| handle.settings),
     };
-    // The policy of a queue in shard 0 is checked for each message. A queue in another shard, for which the
-    // topology returns an error, can be checked only now.
-    let policy = settings
-        .as_ref()
-        .and_then(|settings| QueuePolicy::from_stored(settings.queue_policy()?, queue.as_str()));
-    if policy.is_some_and(|policy| !policy.allows(&source.name)) {
-        match cx.topology.queue(queue).await {
-            Ok(_) => {}
-            Err(fault)
-                if matches!(fault.code, ErrorCode::BadRequest | ErrorCode::UnknownDeployment) =>
-            {
-                let text =
-                    format!("the Policy of queue {queue} does not allow topic {}", source.name);
-                return Err(Error::new(Kind::Denied, text));
-            }
-            Err(fault) => return Err(fault.into()),
-        }
-    }
     if let Some(topic) = settings.and_then(|settings| settings.on.into_iter().next()) {
         return Ok(topic);
     }

@@ -149,7 +149,7 @@ async fn create(
         region: topic.arn.region.clone(),
         protocol,
         destination: source,
-        dead_letters: dead_letter_topic(cx, &topic.arn, &attributes).await?,
+        dead_letters: dead_letter_topic(cx, &attributes).await?,
         attributes,
         stored: Stored {
             endpoint,
@@ -158,7 +158,7 @@ async fn create(
         },
     };
     if let Some(queue) = queue {
-        subscription.destination = queue_topic(cx, &topic.arn, &queue).await?;
+        subscription.destination = queue_topic(cx, &queue).await?;
         subscription.stored.is_authenticated = true;
         cx.topology.bind(subscription.to_binding()).await?;
         return Ok(subscription);
@@ -320,8 +320,7 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
         .caller
         .authorize("binding.declare", &permission(&arn.topic.topic(), subscription.is_queue()))?;
     if sets_redrive {
-        subscription.dead_letters =
-            dead_letter_topic(cx, &topic.arn, &subscription.attributes).await?;
+        subscription.dead_letters = dead_letter_topic(cx, &subscription.attributes).await?;
     }
     // Deploy the webhook first, because that may be rejected.
     deploy_webhook(cx, &topic, &subscription).await?;

@@ -135,12 +135,12 @@ impl Catalog {
             }
             CatalogRecord::Place(name, place) => {
                 let old = match place {
-                    Some(place) => self.places.insert(name.clone(), *place),
+                    Some(place) => self.places.insert(name.clone(), place.clone()),
                     None => self.places.remove(name),
                 };
                 if let PlacedName::Topic(name) = name {
                     old.map(|old| self.names.remove(&old.id));
-                    place.map(|place| self.names.insert(place.id, name.clone()));
+                    place.as_ref().map(|place| self.names.insert(place.id, name.clone()));
                 }
                 None
             }
@@ -218,7 +218,8 @@ impl Catalog {
             CatalogRecord::Version(name.clone(), *number, Some((**version).clone()))
         });
         let places = self.places.iter();
-        let places = places.map(|(name, place)| CatalogRecord::Place(name.clone(), Some(*place)));
+        let places =
+            places.map(|(name, place)| CatalogRecord::Place(name.clone(), Some(place.clone())));
         let proxies = self.proxies.iter();
         let proxies = proxies
             .map(|(name, topic)| CatalogRecord::Proxy(name.clone(), Some((**topic).clone())));

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::Directory;
 use crate::database::{CatalogChange, Database};
 use crate::internal::{
-    CatalogRecord, Moving, PlacedName, PlacementRecord, ShardContents, TokensRecord,
+    CatalogRecord, Moving, PlacedName, PlacedPolicy, PlacementRecord, ShardContents, TokensRecord,
 };
 use crate::views::catalog::CatalogCopy;
 use crate::{Append, Commit, Error};
@@ -25,6 +25,8 @@ use crate::{Append, Commit, Error};
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often a shard publishes its offsets, if they have changed.
 const OFFSETS_INTERVAL: Duration = Duration::from_secs(5);
+/// The most changed policies in one commit, which must stay within its size limit. The next commit has the rest.
+const POLICY_CHANGES_MAX: usize = 16;
 
 /// The offsets of each partition of each topic.
 type Offsets = BTreeMap<TopicName, BTreeMap<u32, Range<Offset>>>;
@@ -58,9 +60,16 @@ fn follow(change: &mut CatalogChange, catalog: &CatalogCopy, shard: ShardId, kno
             continue;
         }
         let id = TopicId(TopicId::FIRST_USER + change.next_offset(catalog));
-        let new = PlacementRecord { id, shard, claim: claim.unwrap_or_default(), partitions };
         let same = place.filter(|place| claim.is_none_or(|claim| claim == place.claim));
-        let next = same.map_or(new, |place| PlacementRecord { shard, partitions, ..*place });
+        let (id, claim) =
+            same.map_or((id, claim.unwrap_or_default()), |place| (place.id, place.claim));
+        let policy = match &name {
+            PlacedName::Deployment(queue) if change.catalog.len() < POLICY_CHANGES_MAX => {
+                published.policies.get(queue)
+            }
+            _ => same.and_then(|place| place.policy.as_ref()),
+        };
+        let next = PlacementRecord { id, shard, claim, partitions, policy: policy.cloned() };
         if place != Some(&next) {
             change.catalog.push(CatalogRecord::Place(name, Some(next)));
         }
@@ -150,6 +159,16 @@ impl Database {
             catalog.topics().filter(|(_, topic)| !topic.is_arriving() && !topic.is_replica());
         let deployments = catalog.deployments().filter(|(name, _)| !catalog.is_replica(name));
         let wiring = self.directory.wiring(&catalog).filter(|(name, _)| !catalog.is_replica(name));
+        let policies = catalog.deployments().filter_map(|(name, _)| {
+            let settings = &catalog.active_version(name)?.settings;
+            let json = settings.queue_policy()?;
+            (self.directory.shard != ShardId::FIRST && !catalog.is_replica(name)).then(|| {
+                (name.clone(), PlacedPolicy { on: settings.on.clone(), json: json.to_owned() })
+            })
+        });
+        let places = catalog.places().iter();
+        let places =
+            places.map(|(name, place)| (name.clone(), PlacementRecord { policy: None, ..*place }));
         let is_spreading =
             self.directory.shard == ShardId::FIRST && self.directory.shard_count() > 1;
         let tokens = self.views.tokens();
@@ -158,11 +177,12 @@ impl Database {
             topics: visible.map(copied).collect(),
             deployments: deployments.map(|(name, _)| name.clone()).collect(),
             wiring: wiring.map(|(name, wiring)| (name.clone(), wiring)).collect(),
+            policies: policies.collect(),
             proxies: catalog.proxies().keys().cloned().collect(),
             revision: if is_spreading { catalog.end() } else { Offset::ZERO },
             claims: self.directory.claims.borrow().clone(),
             missing: self.directory.missing.borrow().clone(),
-            places: catalog.places().clone(),
+            places: places.collect(),
             tokens: tokens.map(|(name, token)| (name.clone(), (**token).clone())).collect(),
             offsets,
         }
@@ -289,6 +309,32 @@ mod tests {
         let again = places(&mut catalog, shard(&[], &[("a", 10)]), nothing());
         assert_eq!(again, ["topic a: 1 for 10"], "another claim");
         assert!(places(&mut catalog, nothing(), nothing()).is_empty());
+    }
+
+    #[test]
+    fn the_policies_of_queues_are_recorded_in_commits_of_bounded_size() {
+        let queues = |json: Option<&str>| {
+            let mut contents = ShardContents::default();
+            for number in 0..=POLICY_CHANGES_MAX {
+                contents.deployments.insert(format!("q{number}").parse().unwrap());
+            }
+            if let Some(json) = json {
+                let policy = PlacedPolicy { on: vec!["t".parse().unwrap()], json: json.to_owned() };
+                let names = contents.deployments.iter();
+                contents.policies = names.map(|name| (name.clone(), policy.clone())).collect();
+            }
+            contents
+        };
+        let mut catalog = CatalogCopy::default();
+        for json in [Some("first"), Some("second"), None] {
+            for expected in [POLICY_CHANGES_MAX, POLICY_CHANGES_MAX + 1] {
+                places(&mut catalog, queues(json), ShardContents::default());
+                let current = catalog.places().values().filter(|place| {
+                    place.policy.as_ref().map(|policy| policy.json.as_str()) == json
+                });
+                assert_eq!(current.count(), expected, "{json:?}");
+            }
+        }
     }
 
     #[test]
