@@ -33,6 +33,7 @@ use crate::modules::pool::Pool;
 use copies::Copier;
 pub(crate) use copies::Fit;
 pub(crate) use fan_out::FanOut;
+use route_only::{Copied, Reach};
 use table::RoutingTable;
 use unapplied::Unapplied;
 
@@ -137,20 +138,20 @@ impl Rules {
         appends: &mut Vec<Append>,
         on_failure: OnFailure,
     ) -> Result<Option<OwnedSemaphorePermit>, Error> {
-        let (permit, unrouted) = self.route(table, appends, on_failure, Vec::new()).await?;
-        route_only::count_unrouted(&unrouted);
+        let (permit, reach) = self.route(table, appends, on_failure, Vec::new()).await?;
+        route_only::count_unrouted(&reach.unrouted(&[]));
         Ok(permit)
     }
 
-    /// Like [`apply`](Self::apply), but returns the records that reach no storing topic, in ascending order,
-    /// instead of counting them. `passed_on` are the records for which a router has delayed an output.
+    /// Like [`apply`](Self::apply), but returns where the records of route-only topics go, instead of
+    /// counting the unrouted ones. `delayed` are the records for which a router has delayed an output.
     pub(crate) async fn route(
         &self,
         table: &Arc<RoutingTable>,
         appends: &mut Vec<Append>,
         on_failure: OnFailure,
-        mut passed_on: Vec<RecordIndex>,
-    ) -> Result<(Option<OwnedSemaphorePermit>, Vec<RecordIndex>), Error> {
+        delayed: Vec<RecordIndex>,
+    ) -> Result<(Option<OwnedSemaphorePermit>, Reach), Error> {
         for append in &*appends {
             if let Some(topic) = table.catalog.topic_name(append.partition.topic) {
                 table.catalog.require_ordinary(topic)?;
@@ -162,10 +163,10 @@ impl Rules {
         }
         add_keys(table, appends).await?;
         let count = appends.len();
-        let permit = self.add_copies(table, appends, on_failure, &mut passed_on).await?;
-        let unrouted = route_only::find_unrouted(&table.catalog, &appends[..count], passed_on);
+        let (permit, copied) = self.add_copies(table, appends, on_failure).await?;
+        let reach = Reach::new(&table.catalog, &appends[..count], delayed, copied);
         route_only::omit_records(&table.catalog, appends);
-        Ok((permit, unrouted))
+        Ok((permit, reach))
     }
 
     /// Which commits have room for all copies of one record. A failed record is stored without them otherwise.
@@ -182,22 +183,23 @@ impl Rules {
         self.pool.run(Some(binding), move || copies::fit(&table, &write)).await?
     }
 
-    /// Adds the copies and their keys. Adds the records of route-only topics that have copies to `passed_on`.
+    /// Adds the copies and their keys. Also returns where those of the records of route-only topics are.
     async fn add_copies(
         &self,
         table: &Arc<RoutingTable>,
         appends: &mut Vec<Append>,
         on_failure: OnFailure,
-        passed_on: &mut Vec<RecordIndex>,
-    ) -> Result<Option<OwnedSemaphorePermit>, Error> {
-        let Some((name, binding)) = table.first_binding(appends)? else { return Ok(None) };
+    ) -> Result<(Option<OwnedSemaphorePermit>, Vec<Copied>), Error> {
+        let Some((name, binding)) = table.first_binding(appends)? else {
+            return Ok((None, Vec::new()));
+        };
         let permit = Arc::clone(&binding.permits).acquire_owned().await;
         let permit = permit.map_err(|_| Error::ShuttingDown)?;
         let count = appends.len();
         let mut all = std::mem::take(appends);
         let db = Arc::clone(&self.db);
         let shared = Arc::clone(table);
-        let copy = move || -> Result<(Vec<Append>, Vec<RecordIndex>), Error> {
+        let copy = move || -> Result<(Vec<Append>, Vec<Copied>), Error> {
             let (copies, copied) = Copier::copy_all(&shared, &all, on_failure)?;
             // The table may still have a binding that the sequencer has deleted with its destination.
             let copies = copies.into_appends(&db.schedule_ids);
@@ -208,9 +210,8 @@ impl Rules {
         };
         let (all, copied) = self.pool.run(Some(name.clone()), copy).await??;
         *appends = all;
-        passed_on.extend(copied);
         add_keys(table, &mut appends[count..]).await?;
-        Ok(Some(permit))
+        Ok((Some(permit), copied))
     }
 }
 

@@ -325,7 +325,7 @@ async fn a_trace_links_a_marked_copy_for_a_recreated_queue() {
 }
 
 /// Deletes the queue `q`, and sends the record `during` to `t` before that is durable.
-async fn send_during_deletion(engine: &Engine, storage: &FaultyStorage) {
+async fn send_during_deletion(engine: &Engine, storage: &FaultyStorage) -> Ack {
     // The deletion is sequenced, but the routing table has its queue until it is durable.
     storage.hold_syncs();
     let producing = Box::pin(async {
@@ -333,10 +333,10 @@ async fn send_during_deletion(engine: &Engine, storage: &FaultyStorage) {
         tokio::task::spawn_blocking(move || held.wait_for_held_sync()).await.unwrap();
         let routed = engine.topics().produce_all(&topic(), vec![batch(&["during"])]).await.unwrap();
         storage.release_syncs();
-        routed.await.unwrap();
+        routed.await.unwrap().remove(0)
     });
     let both = async { tokio::join!(delete_queue(engine, "q"), producing) };
-    timeout(Duration::from_secs(60), both).await.unwrap();
+    timeout(Duration::from_secs(60), both).await.unwrap().1
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -390,10 +390,42 @@ async fn a_copy_that_only_a_client_has_asked_for_ends_with_its_queue() {
             deploy(&engine, request).await.unwrap();
         }
         send(&engine, "t", batch(&["before"])).await.unwrap();
-        send_during_deletion(&engine, &storage).await;
+        let ack = send_during_deletion(&engine, &storage).await;
         assert_eq!(keys(&engine, "q").await, expected, "{second}");
+        assert_eq!(ack.unrouted.is_empty(), expected.contains("during"), "{second}");
         engine.shutdown().await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_record_whose_only_copy_is_omitted_is_unrouted() {
+    let modules = tempfile::tempdir().unwrap();
+    let storage = FaultyStorage::new();
+    let engine = open(options(&storage, modules.path())).await;
+    engine.topics().create(&name("gone"), 1, TopicPolicy::default()).await.unwrap();
+    bind(&engine, "t", "#", "gone", None).await;
+    bind(&engine, "t", "b", "copies", None).await;
+
+    // The deletion is sequenced, but the routing table has its binding until it is durable.
+    storage.hold_syncs();
+    let deleting = Box::pin(engine.deployments().remove_topic(name("gone"), false));
+    let producing = Box::pin(async {
+        let gone = name("gone");
+        while engine.topics().produce_all(&gone, vec![batch(&["x"])]).await.unwrap().is_sequenced()
+        {
+            tokio::task::yield_now().await;
+        }
+        let batches = vec![batch(&["a", "b", "c"])];
+        let routed = engine.topics().produce_all(&topic(), batches).await.unwrap();
+        storage.release_syncs();
+        routed.await.unwrap().remove(0)
+    });
+    let both = timeout(Duration::from_secs(60), async { tokio::join!(deleting, producing) });
+    let (deleted, ack) = both.await.unwrap();
+    deleted.unwrap();
+    assert_eq!(ack.unrouted, [0, 2]);
+    assert_eq!(keys(&engine, "copies").await, "b");
+    engine.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -127,6 +127,9 @@ pub struct Committed {
     /// The records that were not stored because their idempotency keys exist, each with the index
     /// of its append. An append without any records left has no batch.
     pub duplicates: Vec<(usize, DuplicateRecord)>,
+    /// The ascending indices of the appends that were left out, because their [topic](Append::ends_with_topic)
+    /// or [queue](Append::ends_with_queue) was deleted.
+    pub omitted: Vec<usize>,
 }
 
 /// Why a commit was not sequenced. It had no effect.

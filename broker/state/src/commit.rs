@@ -308,13 +308,14 @@ impl CommitOrder {
         reply: OutcomeSender,
         permit: Option<OwnedSemaphorePermit>,
     ) {
-        let Sequenced { entry, internal, bases, duplicates } = sequenced;
+        let Sequenced { entry, internal, bases, duplicates, omitted } = sequenced;
         let committed = Committed {
             csn: entry.csn,
             epoch: self.epoch,
             time: entry.time,
             base_offsets: bases,
             duplicates,
+            omitted,
         };
         self.grown += entry.appends.iter().map(StoredBatch::bytes).sum::<usize>();
         let ends: Vec<(PartitionId, Offset)> = entry

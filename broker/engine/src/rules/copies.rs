@@ -11,7 +11,7 @@ use logmill_state::Append;
 use logmill_state::delivery::RecordWrite;
 
 use super::OnFailure;
-use super::route_only::is_route_only;
+use super::route_only::{Copied, is_route_only};
 use super::table::RoutingTable;
 use crate::Error;
 use crate::limits::{
@@ -42,8 +42,8 @@ pub(super) struct Copier<'a> {
     table: &'a RoutingTable,
     on_failure: OnFailure,
     copies: BatchAccumulator,
-    /// The records of route-only topics that have a copy.
-    copied: Vec<RecordIndex>,
+    /// One entry for each copy of a record of a route-only topic.
+    copied: Vec<Copied>,
     /// Size of the outputs of routers, and of the copies of records that may be rejected, in bytes.
     bytes: usize,
     /// Whether the commit has only one record for the users' topics.
@@ -67,13 +67,13 @@ struct Source<'a> {
 }
 
 impl<'a> Copier<'a> {
-    /// The copies of all records, to follow these appends in their commit, and the records of route-only
-    /// topics that have any.
+    /// The copies of all records, to follow these appends in their commit, and where those of the records
+    /// of route-only topics are.
     pub(super) fn copy_all(
         table: &'a RoutingTable,
         appends: &[Append],
         on_failure: OnFailure,
-    ) -> Result<(BatchAccumulator, Vec<RecordIndex>), Error> {
+    ) -> Result<(BatchAccumulator, Vec<Copied>), Error> {
         let routed = appends.iter().filter(|append| append.sources.is_some());
         let is_transactional = appends.iter().any(|append| append.transaction.is_some());
         let is_internal = |append: &&Append| append.partition.topic.is_internal();
@@ -159,9 +159,6 @@ impl<'a> Copier<'a> {
             }
         }
         report_undelivered(table, &destinations.failures.undelivered);
-        if copies > 0 && is_route_only(&table.catalog, source.topic) {
-            self.copied.push(RecordIndex { append: source.number, index: record.offset_delta });
-        }
         self.add(source, record, &destinations, deaths.as_ref())
     }
 
@@ -181,6 +178,7 @@ impl<'a> Copier<'a> {
         let has_key = record.control(Idempotency::HEADER).is_some();
         let may_be_dropped = append.sources.is_some() || (has_key && append.keys.is_some());
         let own = RecordIndex { append: number, index: record.offset_delta };
+        let needs_copy = is_route_only(catalog, source.topic);
         // For each destination so far: it stores the record if any of these is stored; empty for always.
         let mut conditions: Vec<Option<Vec<RecordIndex>>> = vec![None; destinations.found.len()];
         conditions[0] = Some(may_be_dropped.then_some(own).into_iter().collect());
@@ -218,6 +216,9 @@ impl<'a> Copier<'a> {
                 deployment: destination.binding.unwrap_or(source.binding).clone(),
                 state: format!("waiting for topic {topic}, which does not exist"),
             })?;
+            if needs_copy {
+                self.copied.extend(self.copies.newest(partition).map(|copy| (own, copy.append)));
+            }
             let is_checked = has_key && catalog.dedupe_window_ms(partition.topic).is_some();
             conditions[at] = Some(match is_checked {
                 true => self.copies.newest(partition).into_iter().collect(),

@@ -39,32 +39,60 @@ pub(crate) fn omit_records(catalog: &Catalog, appends: &mut [Append]) {
     }
 }
 
-/// The records of these appends that reach no storing topic, in ascending order. `passed_on` are those
-/// with a stored copy or a delayed output.
-pub(super) fn find_unrouted(
-    catalog: &Catalog,
-    appends: &[Append],
-    passed_on: Vec<RecordIndex>,
-) -> Vec<RecordIndex> {
-    if appends.iter().all(|append| is_stored(catalog, append)) {
-        return Vec::new();
+/// A record of a route-only topic, and the index of an append that has a copy of it.
+pub(super) type Copied = (RecordIndex, usize);
+
+/// Where the records of route-only topics go in one commit. Whether they reach a storing topic is known only
+/// once the commit is sequenced, since the sequencer omits the copies for a deleted topic or queue.
+#[derive(Debug, Default)]
+pub(crate) struct Reach {
+    /// The records without a stored or delayed output, in ascending order.
+    records: Vec<RecordIndex>,
+    /// The outputs of routers to route-only topics, each with its source.
+    outputs: Vec<(RecordIndex, RecordIndex)>,
+    copied: Vec<Copied>,
+}
+
+impl Reach {
+    /// `appends` are those that precede the copies, and `delayed` the records with a delayed output.
+    pub(super) fn new(
+        catalog: &Catalog,
+        appends: &[Append],
+        delayed: Vec<RecordIndex>,
+        copied: Vec<Copied>,
+    ) -> Self {
+        if appends.iter().all(|append| is_stored(catalog, append)) {
+            return Self::default();
+        }
+        let mut reached = BTreeSet::from_iter(delayed);
+        let mut records = Vec::new();
+        let mut outputs = Vec::new();
+        for (number, append) in appends.iter().enumerate() {
+            let sources = append.sources.iter().flat_map(|routed| &routed.sources);
+            if is_stored(catalog, append) {
+                reached.extend(sources.map(|(_, source)| *source));
+            } else {
+                let own = |index: u32| RecordIndex { append: number, index };
+                outputs.extend(sources.map(|(index, source)| (own(*index), *source)));
+                records.extend((0..append.batch.record_count()).map(own));
+            }
+        }
+        records.retain(|record| !reached.contains(record));
+        Self { records, outputs, copied }
     }
-    let mut reached = BTreeSet::from_iter(passed_on);
-    let mut unrouted = Vec::new();
-    for (number, append) in appends.iter().enumerate() {
-        let stores = is_stored(catalog, append);
-        let own = |index: u32| RecordIndex { append: number, index };
-        for (index, source) in append.sources.iter().flat_map(|outputs| &outputs.sources) {
-            if stores || reached.contains(&own(*index)) {
+
+    /// The records that reach no storing topic, in ascending order, if the commit lacks the appends at the
+    /// ascending indices `omitted`.
+    pub(crate) fn unrouted(&self, omitted: &[usize]) -> Vec<RecordIndex> {
+        let stored = self.copied.iter().filter(|(_, copy)| omitted.binary_search(copy).is_err());
+        let mut reached: BTreeSet<RecordIndex> = stored.map(|(record, _)| *record).collect();
+        for (output, source) in &self.outputs {
+            if reached.contains(output) {
                 reached.insert(*source);
             }
         }
-        if !stores {
-            unrouted.extend((0..append.batch.record_count()).map(own));
-        }
+        self.records.iter().copied().filter(|record| !reached.contains(record)).collect()
     }
-    unrouted.retain(|record| !reached.contains(record));
-    unrouted
 }
 
 /// Counts records that reached no storing topic.
@@ -114,5 +142,24 @@ pub(crate) fn check_unread(catalog: &Catalog, topic: &TopicName) -> Result<(), E
             "topic {topic} cannot become route-only while a deployment uses it as {role}; change or delete the deployment first"
         ))),
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_is_unrouted_once_all_copies_of_it_and_of_its_outputs_are_omitted() {
+        let [direct, routed, output] =
+            [(0, 0), (0, 1), (1, 0)].map(|(append, index)| RecordIndex { append, index });
+        let reach = Reach {
+            records: vec![direct, routed, output],
+            outputs: vec![(output, routed)],
+            copied: vec![(direct, 2), (direct, 3), (output, 3)],
+        };
+        assert!(reach.unrouted(&[]).is_empty() && reach.unrouted(&[2]).is_empty());
+        assert_eq!(reach.unrouted(&[3]), [routed, output]);
+        assert_eq!(reach.unrouted(&[2, 3]), [direct, routed, output]);
     }
 }

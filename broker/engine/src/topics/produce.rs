@@ -21,7 +21,8 @@ use logmill_state::{
 
 use crate::Error;
 use crate::limits::{ABORTED_RANGES_MAX, TRANSACTIONAL_PRODUCER};
-use crate::rules::{OnFailure, count_duplicates, route_only, with_records};
+use crate::rules::route_only::{self, Reach};
+use crate::rules::{OnFailure, count_duplicates, with_records};
 use crate::topics::Topics;
 use route::Route;
 use traced::TracedProduce;
@@ -81,7 +82,8 @@ pub struct Ack {
     pub duplicates: Vec<DuplicateRecord>,
     /// The ascending indices of the records that reached no storing topic; empty unless the topic is
     /// route-only. A delayed output, a copy that a dedupe window drops, and a copy for a topic of another
-    /// shard count as stored. For a duplicate batch, the current routers and bindings decide.
+    /// shard count as stored, but not a copy that is omitted because its topic or queue was deleted meanwhile.
+    /// For a duplicate batch, the current routers and bindings decide.
     pub unrouted: Vec<u32>,
 }
 
@@ -92,7 +94,7 @@ pub struct Producing {
     count: usize,
     /// Their topic, and its ID unless there are none.
     topic: (TopicName, Option<TopicId>),
-    unrouted: Vec<RecordIndex>,
+    reach: Reach,
     traced: Option<TracedProduce>,
     views: Arc<Views>,
     epoch: Epoch,
@@ -113,6 +115,10 @@ impl Future for Producing {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let outcome = ready!(Pin::new(&mut self.handle).poll(context));
         let (name, id) = &self.topic;
+        let unrouted = match &outcome {
+            Outcome::Committed(committed) => self.reach.unrouted(&committed.omitted),
+            Outcome::Rejected(_) | Outcome::Unknown => self.reach.unrouted(&[]),
+        };
         let result = match outcome {
             Outcome::Rejected(Rejection::NoSuchPartition(missing))
                 if Some(missing.topic) == *id =>
@@ -124,7 +130,7 @@ impl Future for Producing {
             }
             outcome => outcome_to_acks(outcome, self.count, &self.views, self.epoch),
         };
-        let result = result.map(|acks| with_unrouted(acks, &self.unrouted));
+        let result = result.map(|acks| with_unrouted(acks, &unrouted));
         if let Some(traced) = self.traced.take() {
             traced.end(&result);
         }
@@ -282,7 +288,7 @@ impl Topics {
             commit.appends.extend(routed.into_appends(&self.db.schedule_ids));
         }
         commit.appends.extend(others);
-        let (_copying, unrouted) =
+        let (_copying, reach) =
             rules.route(&table, &mut commit.appends, OnFailure::Reject, delayed).await?;
         for append in &mut commit.appends[count..] {
             append.transaction = transaction.map(|producer| (producer, TransactionRole::Copies));
@@ -295,7 +301,7 @@ impl Topics {
         let handle = db.sequencer.propose_in(permit, commit)?;
         let views = Arc::clone(&db.views);
         let epoch = db.epoch();
-        Ok(Producing { handle, count, topic: (topic.clone(), id), unrouted, traced, views, epoch })
+        Ok(Producing { handle, count, topic: (topic.clone(), id), reach, traced, views, epoch })
     }
 
     /// The producer of a transactional batch. The caller was authorized for the transactional ID, so the
@@ -359,7 +365,8 @@ fn outcome_to_acks(
         Outcome::Rejected(Rejection::DuplicateKeys { csn, time, ends, duplicates }) => {
             count_duplicates(&duplicates);
             let base_offsets = ends;
-            Ok(acks(&Committed { csn, epoch, time, base_offsets, duplicates }, count))
+            let omitted = Vec::new();
+            Ok(acks(&Committed { csn, epoch, time, base_offsets, duplicates, omitted }, count))
         }
         Outcome::Rejected(rejection) => Err(views.to_error(rejection)),
         Outcome::Unknown => Err(Error::Unknown),
@@ -391,7 +398,7 @@ async fn keys_of(batch: RecordBatch) -> Result<BatchKeys, Error> {
 
 /// The acks of a commit's first appends.
 fn acks(committed: &Committed, count: usize) -> Vec<Ack> {
-    let Committed { csn, epoch, time, base_offsets, duplicates } = committed;
+    let Committed { csn, epoch, time, base_offsets, duplicates, omitted: _ } = committed;
     let duplicates_of = |number| {
         let matching = duplicates.iter().filter(move |(append, _)| *append == number);
         matching.map(|(_, duplicate)| *duplicate).collect()

@@ -22,6 +22,7 @@ struct Placed {
     appends: Vec<StoredBatch>,
     bases: Vec<Offset>,
     duplicates: Vec<(usize, DuplicateRecord)>,
+    omitted: Vec<usize>,
     /// The duplicates and the records that derive from them, in ascending order.
     dropped: Vec<RecordIndex>,
     /// The partition of each append, and its number of records before any were dropped. Empty if
@@ -84,9 +85,9 @@ impl CommitValidator {
             placed_internal.push(InternalAppend { at, end, records });
         }
         self.resume_after(csn, time);
-        let Placed { appends, bases, duplicates, .. } = placed;
+        let Placed { appends, bases, duplicates, omitted, .. } = placed;
         let entry = NewEntry { csn, time, appends };
-        Sequenced { entry, internal: placed_internal, bases, duplicates }
+        Sequenced { entry, internal: placed_internal, bases, duplicates, omitted }
     }
 
     fn place(&mut self, append: Append, csn: Csn, append_ts: Timestamp, placed: &mut Placed) {
@@ -131,6 +132,7 @@ impl CommitValidator {
         }
         let number = placed.bases.len();
         placed.bases.push(base_offset);
+        placed.omitted.extend(is_omitted.then_some(number));
         placed
             .dropped
             .extend(dropped.iter().map(|index| RecordIndex { append: number, index: *index }));

@@ -49,6 +49,8 @@ pub struct Sequenced {
     /// The records left out because their idempotency keys exist, each with the index of its
     /// append.
     pub duplicates: Vec<(usize, DuplicateRecord)>,
+    /// The ascending indices of the appends left out because their topic or queue was deleted.
+    pub(crate) omitted: Vec<usize>,
 }
 
 /// The state before the first commit.

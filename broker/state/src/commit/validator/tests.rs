@@ -191,7 +191,8 @@ fn a_copy_is_omitted_if_its_topic_was_deleted_but_not_if_it_has_moved() {
     };
     let rejected = validator.propose(with_copy(18), NOW).unwrap_err();
     assert_eq!(rejected, Rejection::NoSuchPartition(partition(18, 0)));
-    let Sequenced { entry, bases, .. } = validator.propose(with_copy(17), NOW).unwrap();
+    let Sequenced { entry, bases, omitted, .. } = validator.propose(with_copy(17), NOW).unwrap();
+    assert_eq!(omitted, [1]);
     assert_eq!(bases, [Offset(0), Offset(0), Offset(2)]);
     let stored: Vec<_> = entry.appends.iter().map(|stored| stored.partition).collect();
     assert_eq!(stored, [partition(16, 0); 2]);
