@@ -12,7 +12,7 @@ mod plan;
 mod private;
 pub(crate) mod queues;
 mod remote;
-mod removal;
+pub(crate) mod removal;
 pub(crate) mod replicas;
 mod reset;
 pub(crate) mod state;
@@ -374,11 +374,12 @@ impl Deployments {
     /// [`Error::TopicInUse`] if another deployment reads its timers topic;
     /// [`Error::InvalidParameter`] if it does not have the given `owner`.
     pub async fn delete(&self, name: &DeploymentName, owner: Option<&Owner>) -> Result<(), Error> {
-        self.delete_with(name, owner, false).await
+        self.delete_with(name, owner, false).await.map(drop)
     }
 
     /// Like [`delete`](Self::delete). With `discards_messages`, a queue that a client creates later with this
-    /// name skips the records of the deleted one, however that was created.
+    /// name skips the records of the deleted one, however that was created. Returns what was deleted with the
+    /// deployment.
     ///
     /// # Errors
     /// As [`delete`](Self::delete).
@@ -387,14 +388,14 @@ impl Deployments {
         name: &DeploymentName,
         owner: Option<&Owner>,
         discards_messages: bool,
-    ) -> Result<(), Error> {
+    ) -> Result<removal::Removal, Error> {
         let owner = owner.cloned();
         let this = self.clone();
         let name = name.clone();
         self.run_change(name.clone(), async move {
-            this.apply_delete(&name, owner.as_ref(), discards_messages).await?;
+            let removal = this.apply_delete(&name, owner.as_ref(), discards_messages).await?;
             this.remove_unused_modules().await;
-            Ok(())
+            Ok(removal)
         })
         .await
     }
@@ -404,7 +405,7 @@ impl Deployments {
         name: &DeploymentName,
         owner: Option<&Owner>,
         discards_messages: bool,
-    ) -> Result<(), Error> {
+    ) -> Result<removal::Removal, Error> {
         let (_change, lock) = self.supervisor.control.lock(name).await;
         let check =
             |found: Option<&Owner>| require_owner(format_args!("deployment {name}"), found, owner);
@@ -417,7 +418,7 @@ impl Deployments {
         let is_declared = lifetimes::belongs_to_client(&self.db.views.catalog(), name);
         if is_declared || lifetimes::is_temporary(&self.db.views.catalog(), name) {
             let requested = (is_declared || discards_messages).then(topology::RemoveIf::default);
-            return Box::pin(self.delete_with_topics(name, requested)).await.map(drop);
+            return Ok(Box::pin(self.delete_with_topics(name, requested)).await?.dependents);
         }
         if removal::has_dependent_topics(&self.db.views.catalog(), name) {
             return Box::pin(self.delete_binding(name, lock)).await;
@@ -433,7 +434,7 @@ impl Deployments {
                 webhooks::check_filter_users(catalog, name, &[])?;
                 let mut removal = removal::Removal::for_deployment(catalog, name);
                 let mut change = self.plan_removal(catalog, &mut removal)?;
-                delete_timers(catalog, name, &mut change)?;
+                removal.topics.extend(delete_timers(catalog, name, &mut change)?);
                 change.catalog.extend(lifetimes::mark_deleted(catalog, name, &removal, discard));
                 Ok((change, (record.id, removal)))
             })
@@ -450,7 +451,7 @@ impl Deployments {
         drop(lock);
         removal.deployments.remove(name);
         Box::pin(self.finish_removal(&removal)).await;
-        Ok(())
+        Ok(removal)
     }
 
     /// Runs a change of a deployment to completion, and restarts the deployment if the change panics.
@@ -529,23 +530,23 @@ impl Deployments {
     }
 }
 
-/// Adds the deletion of a stream module's timers topic to a change.
+/// Adds the deletion of a stream module's timers topic to a change, and returns its name.
 fn delete_timers(
     catalog: &CatalogCopy,
     name: &DeploymentName,
     change: &mut CatalogChange,
-) -> Result<(), Error> {
+) -> Result<Option<TopicName>, Error> {
     let timers = catalog.active_version(name).and_then(|version| version.settings.timers());
     let Some((timers, topic)) = timers.and_then(|timers| Some((timers, catalog.topic(timers)?)))
     else {
-        return Ok(());
+        return Ok(None);
     };
     if let Some(user) = catalog.users_of(timers).into_iter().find(|user| *user != name) {
         return Err(Error::TopicInUse { topic: timers.clone(), deployment: user.clone() });
     }
     change.catalog.push(CatalogRecord::Topic(timers.clone(), None));
     change.segments.extend(topic.partition_ids().map(|id| SegmentsRecord::Start(id, None)));
-    Ok(())
+    Ok(Some(timers.clone()))
 }
 
 /// Completes a change even if its caller is canceled, because lanes that were stopped for the

@@ -60,6 +60,7 @@ pub use crate::backward::ScanQuota;
 pub use crate::dead_letters::DeadLetters;
 pub use crate::deployments::queues::session::{Credit, Session};
 pub use crate::deployments::queues::{Polled, Queues};
+pub use crate::deployments::removal::Removal;
 pub use crate::deployments::topology::{
     Binding, ImplicitTopics, QueueDeclaration, QueueState, RemoveIf, RemovedQueue,
 };

@@ -8,8 +8,8 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
-use logmill_engine::AuditRecord;
-use logmill_model::{CommitClass, Timestamp};
+use logmill_engine::{AuditRecord, Removal};
+use logmill_model::{CommitClass, DeploymentName, Timestamp, TopicName};
 use logmill_wire::{AuditEntry, ErrorCode, Protocol};
 use lru::LruCache;
 use parking_lot::Mutex;
@@ -24,6 +24,8 @@ const DENIALS_MAX: u64 = 5;
 const DENIAL_WINDOW_MS: u64 = 60_000;
 const DENIAL_KEYS_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
 const DETAIL_BYTES_MAX: usize = 1024;
+/// Leaves room in the detail for two lists of names, and for the parameters.
+const NAMES_BYTES_MAX: usize = 400;
 
 /// An entry that is being written.
 pub(crate) struct Audit {
@@ -73,7 +75,7 @@ impl Audit {
     pub(crate) fn prepend_detail(&mut self, parameters: &str) {
         let detail = format!("{parameters} {}", self.entry.detail);
         self.entry.detail =
-            detail[..detail.floor_char_boundary(DETAIL_BYTES_MAX)].trim_end().to_owned();
+            detail[..detail.floor_char_boundary(DETAIL_BYTES_MAX)].trim().to_owned();
     }
 
     /// Orders the entry before the change, without waiting for the disk.
@@ -97,6 +99,30 @@ impl Audit {
         {
             tracing::warn!(%error, ?entry, "failed to write to the audit log");
         }
+    }
+}
+
+/// Formats the topics and bindings that were deleted with a resource; empty if there are none.
+pub(crate) fn removal_detail(removal: &Removal) -> String {
+    let topics = list_names("topics", removal.topics.iter().map(TopicName::as_str));
+    let bindings = list_names("bindings", removal.deployments.iter().map(DeploymentName::as_str));
+    topics.into_iter().chain(bindings).collect::<Vec<_>>().join(" ")
+}
+
+/// Lists the first names that fit, and counts the others. `None` without names.
+fn list_names<'a>(key: &str, names: impl ExactSizeIterator<Item = &'a str>) -> Option<String> {
+    let count = names.len();
+    let mut bytes = 0;
+    let listed = names.take_while(|name| {
+        bytes += name.len() + r#""","#.len();
+        bytes <= NAMES_BYTES_MAX
+    });
+    let listed: Vec<&str> = listed.collect();
+    let list = serde_json::json!(listed);
+    match count - listed.len() {
+        0 if count == 0 => None,
+        0 => Some(format!("{key}={list}")),
+        more => Some(format!("{key}={list} more_{key}={more}")),
     }
 }
 
@@ -138,6 +164,23 @@ impl DenialLimiter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_removal_lists_the_names_that_fit_and_counts_the_others() {
+        let mut removal = Removal::default();
+        assert_eq!(removal_detail(&removal), "");
+        removal.topics.insert("t".parse().unwrap());
+        removal.deployments.insert("b".parse().unwrap());
+        assert_eq!(removal_detail(&removal), r#"topics=["t"] bindings=["b"]"#);
+
+        let names = || (0..1000).map(|number| format!("n{number:06}"));
+        removal.topics = names().map(|name| name.parse().unwrap()).collect();
+        removal.deployments = names().map(|name| name.parse().unwrap()).collect();
+        let detail = removal_detail(&removal);
+        assert!(detail.contains(r#""n000039"] more_topics=960 bindings=["n000000","#), "{detail}");
+        assert!(detail.ends_with("] more_bindings=960"), "{detail}");
+        assert!(detail.len() + 100 < DETAIL_BYTES_MAX, "{detail}");
+    }
 
     #[test]
     fn omitted_denials_are_counted_in_the_next_window() {

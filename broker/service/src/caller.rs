@@ -1,15 +1,15 @@
 //! The path of every operation: route, authorize, run, audit, confirm ownership and count.
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use logmill_engine::{Engine, Error, MissingGrants, Principal};
+use logmill_engine::{Engine, Error, MissingGrants, Principal, Removal};
 use logmill_model::{Right, ShardId, TopicName};
 use logmill_wire::{Effect, ErrorCode, Fault, Operation, Request, Response, with_operation};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
-use crate::audit::Audit;
+use crate::audit::{Audit, removal_detail};
 use crate::authentication::{Credential, Peer, Proof};
 use crate::forwarding::calls::{Call, Reply, mismatch};
 use crate::permission::Permission;
@@ -247,7 +247,7 @@ impl Caller {
         if shards.is_empty() {
             shards.push(Arc::clone(self.home()));
         }
-        shards.into_iter().map(|shard| Context { caller: self.clone(), shard })
+        shards.into_iter().map(|shard| Context::new(self.clone(), shard))
     }
 
     /// The shard that has a resource, or else the first one, whose errors name the owner.
@@ -282,9 +282,23 @@ impl From<&Request> for Cost {
 pub struct Context {
     pub(crate) caller: Caller,
     pub(crate) shard: Arc<Shard>,
+    /// What an audited operation has deleted besides its resource, as a part of the entry's detail.
+    removed: Option<Arc<OnceLock<String>>>,
 }
 
 impl Context {
+    pub(crate) fn new(caller: Caller, shard: Arc<Shard>) -> Self {
+        Self { caller, shard, removed: None }
+    }
+
+    /// Names what was deleted with the operation's resource in its audit entry, even if the operation then fails.
+    /// The response cannot carry that, since the caller may not see these names.
+    pub(crate) fn audit_removal(&self, removal: &Removal) {
+        if let Some(removed) = &self.removed {
+            removed.get_or_init(|| removal_detail(removal));
+        }
+    }
+
     pub(crate) fn engine(&self) -> &Engine {
         &self.shard.engine
     }
@@ -308,10 +322,7 @@ impl Context {
         let id = if self.caller.is_pinned() { None } else { self.remote_shard(topic, partition) };
         let shard = id.and_then(|id| self.service().shard(id));
         let shard = shard.filter(|shard| shard.engine.topics().id(topic).is_ok());
-        Self {
-            caller: self.caller.clone(),
-            shard: shard.unwrap_or_else(|| Arc::clone(&self.shard)),
-        }
+        Self::new(self.caller.clone(), shard.unwrap_or_else(|| Arc::clone(&self.shard)))
     }
 
     /// Whether a response may show a resource.
@@ -420,7 +431,7 @@ impl Context {
         Audit::new(self.caller.peer(), &self.shard, self.principal().name(), operation, resource)
     }
 
-    fn start<O: Handler>(self, operation: O) -> Work<O::Response> {
+    fn start<O: Handler>(mut self, operation: O) -> Work<O::Response> {
         let permission = operation.permission();
         if let Err(fault) = self.authorize(O::NAME, operation.effect(), &permission) {
             return Box::pin(std::future::ready(Err(fault)));
@@ -431,6 +442,8 @@ impl Context {
         let is_throttled =
             !is_audited && matches!(permission, Permission::Topic(Right::Produce, _));
         let audit = is_audited.then(|| (self.audit(O::NAME, resource.clone()), operation.detail()));
+        self.removed = is_audited.then(Arc::default);
+        let removed = self.removed.clone();
         let slow_requests = Arc::clone(&self.service().slow_requests);
         let work: Work<O::Response> = Box::pin(async move {
             if O::SCOPE == Scope::FirstShard {
@@ -463,7 +476,9 @@ impl Context {
             result
         });
         match audit {
-            Some((audit, detail)) => Box::pin(run_audited(work, audit, detail, O::resolved_detail)),
+            Some((audit, detail)) => {
+                Box::pin(run_audited(work, audit, detail, removed, O::resolved_detail))
+            }
             None if O::COST == Cost::Slow => Box::pin(run_at_low_priority(work, slow_requests)),
             None => work,
         }
@@ -475,12 +490,16 @@ async fn run_audited<T: Send + 'static>(
     work: Work<T>,
     mut audit: Audit,
     detail: String,
+    removed: Option<Arc<OnceLock<String>>>,
     resolved_detail: fn(&T) -> Option<String>,
 ) -> Result<T> {
     let task = tokio::spawn(async move {
         audit.prepend_detail(&detail);
         audit.begin().await?;
         let result = work.await;
+        if let Some(removed) = removed.as_deref().and_then(OnceLock::get) {
+            audit.prepend_detail(removed);
+        }
         if let Some(resolved) = result.as_ref().ok().and_then(resolved_detail) {
             audit.prepend_detail(&resolved);
         }

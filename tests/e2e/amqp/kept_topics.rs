@@ -235,18 +235,24 @@ async fn the_topic_of_an_exchange_or_sns_topic_is_not_created_on_first_use() {
 }
 
 #[tokio::test]
-async fn the_audit_entry_of_a_removal_names_the_deleted_bindings() {
+async fn the_audit_entry_of_a_removal_names_the_deleted_bindings_and_topics() {
     let (broker, mut client) = start().await;
     client.call(typed_exchange("x", "fanout")).await;
     client.call(durable("q", &[])).await;
     client.call(binding("q", "x", "")).await;
     broker.run("binding create archive --on exchange..x --to log").await.ok();
+    client.call(durable("other", &[])).await;
+    broker.run("binding create feed --on exchange..x --to other").await.ok();
+    delete(&broker, &mut client, "other", "command").await;
+    client.call(binding("q", "amq.fanout", "")).await;
     delete(&broker, &mut client, "q", "amqp").await;
     client.call(exchange::Delete { exchange: "x".into(), ..Default::default() }).await;
     let entries: Vec<Value> = broker.run("audit -o json").await.ok().json();
-    for (operation, expected) in
-        [("queue.remove", r#"bindings=["binding.."#), ("topic.remove", r#"bindings=["archive"]"#)]
-    {
+    for (operation, expected) in [
+        ("module.delete", r#"topics=["other"] bindings=["feed"]"#),
+        ("queue.remove", r#"topics=["exchange..amq.fanout","q"] bindings=["binding.."#),
+        ("topic.remove", r#"bindings=["archive"]"#),
+    ] {
         let entry = entries.iter().find(|entry| entry["operation"] == operation).unwrap();
         assert!(entry["detail"].as_str().unwrap().contains(expected), "{entry}");
     }

@@ -356,7 +356,7 @@ impl Deployments {
         self.replays.end_all_of(record.id).await;
         removal.deployments.remove(name);
         self.finish_removal(&removal).await;
-        Ok(RemovedQueue { ready, bindings: Vec::from_iter(removal.deployments) })
+        Ok(RemovedQueue { ready, dependents: removal })
     }
 
     /// Whether a client's new queue takes over the existing topic of its name, and so sets its retention: a

@@ -15,10 +15,12 @@ use crate::Error;
 use crate::dependencies::{is_deleted_with_queue, leads_only_to};
 
 /// What one commit deletes.
-#[derive(Debug, Default)]
-pub(super) struct Removal {
-    pub(super) deployments: BTreeSet<DeploymentName>,
-    pub(super) topics: BTreeSet<TopicName>,
+#[derive(Debug, Clone, Default)]
+pub struct Removal {
+    /// The deployments. Apart from one that a request has named, these are bindings.
+    pub deployments: BTreeSet<DeploymentName>,
+    /// The topics.
+    pub topics: BTreeSet<TopicName>,
 }
 
 fn leads_only_from(settings: &DeploymentSpec, topic: &TopicName) -> bool {
@@ -249,20 +251,22 @@ impl Deployments {
     }
 
     /// Deletes a binding, with the auto-delete topics that it leaves without one. `lock` is its lock.
+    /// Returns what was deleted with it.
     pub(super) async fn delete_binding(
         &self,
         name: &DeploymentName,
         lock: OwnedMutexGuard<()>,
-    ) -> Result<(), Error> {
+    ) -> Result<Removal, Error> {
         let plan = |catalog: &CatalogCopy| -> Result<(CatalogChange, Removal), Error> {
             let mut removal = Removal::default();
             removal.deployments.insert(name.clone());
             let change = self.plan_removal(catalog, &mut removal)?;
             Ok((change, removal))
         };
-        let removal = self.db.change_catalog(plan).await?;
+        let mut removal = self.db.change_catalog(plan).await?;
         drop(lock);
         self.finish_removal(&removal).await;
-        Ok(())
+        removal.deployments.remove(name);
+        Ok(removal)
     }
 }

@@ -113,8 +113,8 @@ pub struct RemoveIf {
 pub struct RemovedQueue {
     /// The number of its [ready](QueueState::ready) records.
     pub ready: u64,
-    /// The deleted bindings, by name.
-    pub bindings: Vec<DeploymentName>,
+    /// The bindings and topics.
+    pub dependents: Removal,
 }
 
 /// A binding from one topic to another.
@@ -513,16 +513,12 @@ impl Deployments {
         .await
     }
 
-    /// Deletes a topic in one commit with the bindings to and from it, and returns their names.
+    /// Deletes a topic in one commit with the bindings to and from it, and returns what was deleted with it.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`]; [`Error::TopicInUse`] if anything else uses it, or `if_unused` is set and it
     /// is the source of a binding; [`Error::TopicInUseRemotely`].
-    pub async fn remove_topic(
-        &self,
-        topic: TopicName,
-        if_unused: bool,
-    ) -> Result<Vec<DeploymentName>, Error> {
+    pub async fn remove_topic(&self, topic: TopicName, if_unused: bool) -> Result<Removal, Error> {
         let this = self.clone();
         let change = async move {
             let _change = this.supervisor.control.begin().await;
@@ -535,9 +531,10 @@ impl Deployments {
                 let change = this.plan_removal(catalog, &mut removal)?;
                 Ok((change, removal))
             };
-            let removal = this.db.change_catalog(plan).await?;
+            let mut removal = this.db.change_catalog(plan).await?;
             this.finish_removal(&removal).await;
-            Ok(Vec::from_iter(removal.deployments))
+            removal.topics.remove(&topic);
+            Ok(removal)
         };
         run_to_completion(Box::pin(change)).await
     }
@@ -599,7 +596,7 @@ impl Deployments {
         .await
     }
 
-    /// Deletes a binding, and returns whether it existed.
+    /// Deletes a binding, and returns what was deleted with it; `None` if it did not exist.
     ///
     /// # Errors
     /// [`Error::Forbidden`] without the right to deploy on its destination, and to
@@ -609,14 +606,14 @@ impl Deployments {
         principal: &Principal,
         name: DeploymentName,
         holder: Option<&QueueHolder>,
-    ) -> Result<bool, Error> {
+    ) -> Result<Option<Removal>, Error> {
         let principal = principal.clone();
         let holder = holder.map(QueueHolder::id);
         let this = self.clone();
         self.run_change(name.clone(), async move {
             let (_change, lock) = this.supervisor.control.lock(&name).await;
             let catalog = this.db.views.catalog();
-            let Some(binding) = Binding::find(&catalog, &name) else { return Ok(false) };
+            let Some(binding) = Binding::find(&catalog, &name) else { return Ok(None) };
             let denial =
                 |right, side| principal.denial(right, &format!("the {side} of binding {name}"));
             if !principal.allows(Right::Deploy, &binding.destination) {
@@ -631,8 +628,8 @@ impl Deployments {
             binding.check_topics(&catalog, holder)?;
             match Box::pin(this.delete_binding(&name, lock)).await {
                 // It was deleted with one of its topics.
-                Err(Error::UnknownDeployment(_)) => Ok(false),
-                deleted => deleted.map(|()| true),
+                Err(Error::UnknownDeployment(_)) => Ok(None),
+                deleted => deleted.map(Some),
             }
         })
         .await

@@ -77,7 +77,7 @@ async fn bind(bench: &Bench, source: &str, destination: &str) -> Result<bool, Er
 
 async fn unbind(bench: &Bench, name: &str) -> bool {
     let name = name.parse().unwrap();
-    bench.engine.deployments().unbind(&Principal::Operator, name, None).await.unwrap()
+    bench.engine.deployments().unbind(&Principal::Operator, name, None).await.unwrap().is_some()
 }
 
 async fn produce(bench: &Bench, to: &str, count: usize) {

@@ -258,10 +258,11 @@ impl Handler for ops::ModuleDelete {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         authorize_exclusive(cx.principal(), cx.engine(), self.name.as_str())?;
-        cx.engine()
-            .deployments()
-            .delete_with(&self.name, self.owner.as_ref(), self.discards_messages)
-            .await
+        let Self { name, owner, discards_messages } = self;
+        let deployments = cx.engine().deployments();
+        let removal = deployments.delete_with(&name, owner.as_ref(), discards_messages).await?;
+        cx.audit_removal(&removal);
+        Ok(())
     }
 }
 

@@ -104,13 +104,14 @@ impl Handler for QueueRemove {
     }
 
     fn resolved_detail(removed: &Self::Response) -> Option<String> {
-        let bindings = (!removed.bindings.is_empty()).then_some(&removed.bindings);
-        Some(parameters([json!({"records": removed.ready}), json!({"bindings": bindings})]))
+        Some(format!("records={}", removed.ready))
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let Self { name, only, holder } = self;
-        cx.engine().deployments().remove_queue(name, only, holder.get()).await
+        let removed = cx.engine().deployments().remove_queue(name, only, holder.get()).await?;
+        cx.audit_removal(&removed.dependents);
+        Ok(removed)
     }
 }
 
@@ -162,13 +163,13 @@ impl Handler for TopicDeclare {
     }
 }
 
-/// Deletes a topic with its bindings, and returns their names.
+/// Deletes a topic with its bindings.
 #[derive(Clone)]
 pub(crate) struct TopicRemove {
     pub(crate) topic: TopicName,
     pub(crate) if_unused: bool,
 }
-operation!("topic.remove" TopicRemove -> Vec<DeploymentName>, Admin);
+operation!("topic.remove" TopicRemove -> (), Admin);
 
 impl Handler for TopicRemove {
     fn permission(&self) -> Permission<'_> {
@@ -179,12 +180,10 @@ impl Handler for TopicRemove {
         parameters([json!({"if_unused": self.if_unused})])
     }
 
-    fn resolved_detail(bindings: &Self::Response) -> Option<String> {
-        (!bindings.is_empty()).then(|| parameters([json!({"bindings": bindings})]))
-    }
-
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().deployments().remove_topic(self.topic, self.if_unused).await
+        let removal = cx.engine().deployments().remove_topic(self.topic, self.if_unused).await?;
+        cx.audit_removal(&removal);
+        Ok(())
     }
 }
 
@@ -238,6 +237,10 @@ impl Handler for BindingRemove {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let Self { name, holder } = self;
-        cx.engine().deployments().unbind(cx.principal(), name, holder.get()).await
+        let removal = cx.engine().deployments().unbind(cx.principal(), name, holder.get()).await?;
+        if let Some(removal) = &removal {
+            cx.audit_removal(removal);
+        }
+        Ok(removal.is_some())
     }
 }

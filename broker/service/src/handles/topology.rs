@@ -45,7 +45,7 @@ impl Caller {
             Fault::new(ErrorCode::NotOwner, "this broker does not own shard 0; try again")
         })?;
         let caller = self.clone().pinned(Arc::clone(&shard));
-        Ok(Topology { cx: Context { caller, shard }, holder: Holder::default() })
+        Ok(Topology { cx: Context::new(caller, shard), holder: Holder::default() })
     }
 }
 
@@ -227,7 +227,7 @@ impl Topology {
     /// Forbidden, unknown topic; topic in use if another kind of deployment uses it, or `if_unused` is set
     /// and it is the source of a binding.
     pub async fn remove_topic(&self, topic: TopicName, if_unused: bool) -> Result<()> {
-        self.change(TopicRemove { topic, if_unused }).await.map(drop)
+        self.change(TopicRemove { topic, if_unused }).await
     }
 
     /// Creates a binding, or leaves the existing one unchanged. Returns whether it is new.
