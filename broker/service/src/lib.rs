@@ -45,11 +45,11 @@ pub use handles::topology::Topology;
 pub use handles::transaction::Transaction;
 pub use handles::writer::{Batches, Published, Stored, Storing, TopicWriter};
 pub use logmill_engine::{
-    Ack, ActiveProducer, Binding, BrokerAddress, BrokerView, ClassicGroup, CommittedOffset, Credit,
-    EssentialTasks, ImplicitTopics, Isolation, Join, Joined, LinkCredential, MemberError,
-    PartitionChunk, Polled, Produce, QueueDeclaration, QueueState, QueuedRecord, RemoveIf,
-    SecretsKey, SessionRole, TransactionRecord, TransactionResult, TransactionState, Unavailable,
-    clock, spawn_logged,
+    Ack, ActiveProducer, Binding, BindingEnds, BrokerAddress, BrokerView, ClassicGroup,
+    CommittedOffset, Credit, EssentialTasks, ImplicitTopics, Isolation, Join, Joined,
+    LinkCredential, MemberError, PartitionChunk, Polled, Produce, QueueDeclaration, QueueState,
+    QueuedRecord, RemoveIf, SecretsKey, SessionRole, TransactionRecord, TransactionResult,
+    TransactionState, Unavailable, clock, spawn_logged,
 };
 pub use logmill_engine::{
     InvalidFilterPolicy, Notification, SigningCertificate, check_filter_policy,

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use logmill_engine::{Binding, Engine, ImplicitTopics, Principal, QueueDeclaration, RemoveIf};
+use logmill_engine::{Binding, BindingEnds, Engine, Principal, QueueDeclaration, RemoveIf};
 use logmill_model::{
     DeploymentPatch, DeploymentSpec, FailureAction, Record, RecordBatch, RecordConditions, ShardId,
     TopicPolicy,
@@ -63,7 +63,7 @@ async fn bind(engine: &Engine, name: &str) -> Checked {
     Box::pin(engine.deployments().bind(
         &Principal::Operator,
         binding,
-        ImplicitTopics::new(),
+        BindingEnds::default(),
         false,
         None,
     ))

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use logmill_engine::{
-    Binding, Credit, Engine, ImplicitTopics, Principal, QueueDeclaration, QueueHolder, Session,
+    Binding, BindingEnds, Credit, Engine, Principal, QueueDeclaration, QueueHolder, Session,
     SessionRole, WaitReason,
 };
 use logmill_model::{
@@ -88,7 +88,7 @@ async fn declare(
         config: Vec::new(),
     };
     let binding =
-        engine.deployments().bind(&operator, binding, ImplicitTopics::new(), false, Some(holder));
+        engine.deployments().bind(&operator, binding, BindingEnds::default(), false, Some(holder));
     let is_created = driver.response(Box::pin(binding)).await??;
     ensure!(is_created == is_new, "a binding lasts as long as its queue", "{name}");
     Ok(session)

@@ -1,7 +1,7 @@
 //! A binding that needs a queue, as that of an SNS subscription does, on a standalone broker through kills and
 //! power cuts. Each marked one makes its own copy.
 
-use logmill_engine::{Binding, ImplicitTopics, Principal};
+use logmill_engine::{Binding, BindingEnds, Principal};
 use logmill_model::{
     DeploymentPatch, DeploymentSpec, FailureAction, Record, RecordBatch, RecordConditions, ShardId,
     TopicPolicy,
@@ -76,14 +76,14 @@ async fn subscribe(driver: &Driver) -> Checked {
         let mut marked = Binding { name: deployment(mark), ..binding.clone() };
         marked.config.insert(0, (DeploymentSpec::BINDING_MARK.to_owned(), mark.to_owned()));
         let bound =
-            engine.deployments().bind(&operator, marked, ImplicitTopics::new(), false, None);
+            engine.deployments().bind(&operator, marked, BindingEnds::default(), false, None);
         driver.response(Box::pin(bound)).await??;
     }
     driver
         .response(Box::pin(engine.deployments().bind(
             &operator,
             binding,
-            ImplicitTopics::new(),
+            BindingEnds::default(),
             false,
             None,
         )))

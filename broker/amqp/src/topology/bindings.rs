@@ -2,7 +2,7 @@
 
 use amq_protocol::types::FieldTable;
 use logmill_model::{DeploymentSpec, ForeignName, RecordConditions, Right, TopicName};
-use logmill_service::{Binding, ErrorCode};
+use logmill_service::{Binding, BindingEnds, ErrorCode};
 
 use super::VirtualHost;
 use super::exchanges::Exchange;
@@ -26,16 +26,24 @@ pub(crate) enum Target<'a> {
 }
 
 impl VirtualHost {
-    async fn binding(&self, route: &Route<'_>) -> Result<Binding> {
+    async fn binding(&self, route: &Route<'_>) -> Result<(Binding, BindingEnds)> {
         let source = self.exchange(route.source, Some(Right::Consume)).await?;
-        let destination = match route.target {
-            Target::Queue(name) => self.queue_for(name, Right::Deploy).await?.topic,
-            Target::Exchange(name) => self.exchange(name, Some(Right::Deploy)).await?.topic,
+        let (destination, queue) = match route.target {
+            Target::Queue(name) => {
+                let queue = self.queue_for(name, Right::Deploy).await?;
+                (queue.topic, Some((self.queue_name(name), queue.id)))
+            }
+            Target::Exchange(name) => (self.exchange(name, Some(Right::Deploy)).await?.topic, None),
         };
-        self.binding_between(source, destination, route)
+        let implicit = match route.target {
+            Target::Queue(_) => self.predeclared_topics([route.source]),
+            Target::Exchange(name) => self.predeclared_topics([route.source, name]),
+        };
+        let ends = BindingEnds { implicit, source_label: source.type_label(), queue };
+        Ok((self.binding_between(source, destination, route)?, ends))
     }
 
-    /// A binding to a missing queue. It can remain if it was made while the queue was being deleted.
+    /// A binding to a missing queue. It remains if a project owns it, for example.
     async fn leftover_binding(&self, route: &Route<'_>, queue: &str) -> Result<Binding> {
         let source = self.exchange(route.source, Some(Right::Consume)).await?;
         self.binding_between(source, ForeignName::Queue(queue).topic(&self.namespace), route)
@@ -75,29 +83,36 @@ impl VirtualHost {
     }
 
     pub(crate) async fn bind(&self, route: &Route<'_>) -> Result<()> {
-        let binding = self.binding(route).await?;
+        let (binding, ends) = Box::pin(self.binding(route)).await?;
         // A message passes each exchange once, so a binding to itself has no effect.
-        if binding.source != binding.destination {
-            let implicit = match route.target {
-                Target::Queue(_) => self.predeclared_topics([route.source]),
-                Target::Exchange(name) => self.predeclared_topics([route.source, name]),
-            };
-            if !Box::pin(self.topology.bind_implicit(binding.clone(), implicit)).await? {
-                Box::pin(self.restore_conditions(binding)).await?;
+        if binding.source == binding.destination {
+            return Ok(());
+        }
+        let bound = Box::pin(self.topology.bind_between(binding.clone(), ends.clone())).await;
+        let is_new = bound.map_err(|fault| match route.target {
+            Target::Queue(name) if fault.code == ErrorCode::UnknownDeployment => {
+                self.queue_error(name, fault)
             }
+            _ => fault.into(),
+        })?;
+        if !is_new {
+            Box::pin(self.restore_conditions(binding, ends)).await?;
         }
         Ok(())
     }
 
     /// Makes an existing binding match the declared messages again, if another interface has changed it.
-    async fn restore_conditions(&self, declared: Binding) -> Result<()> {
+    async fn restore_conditions(&self, declared: Binding, ends: BindingEnds) -> Result<()> {
         let Some(current) = self.topology.binding(&declared.name).await? else { return Ok(()) };
         let set_headers = current.conditions.set_headers.clone();
         let conditions = RecordConditions { set_headers, ..declared.conditions };
         if conditions == current.conditions {
             return Ok(());
         }
-        match Box::pin(self.topology.replace_binding(Binding { conditions, ..current })).await {
+        let binding = Binding { conditions, ..current };
+        match Box::pin(self.topology.replace_binding_between(binding, ends)).await {
+            // It was deleted after this request had found it.
+            Err(fault) if fault.code == ErrorCode::UnknownDeployment => Ok(()),
             Err(fault) if fault.code == ErrorCode::Forbidden => {
                 Err(Code::AccessRefused.error(format!(
                     "the binding was changed to match other messages, and cannot be restored: {}",
@@ -109,7 +124,8 @@ impl VirtualHost {
     }
 
     pub(crate) async fn unbind(&self, route: &Route<'_>) -> Result<()> {
-        let found = match (self.binding(route).await, route.target) {
+        let found = Box::pin(self.binding(route)).await.map(|(binding, _)| binding);
+        let found = match (found, route.target) {
             (Err(error), Target::Queue(queue)) if error.code == Code::NotFound => {
                 Box::pin(self.leftover_binding(route, queue)).await
             }

@@ -6,7 +6,7 @@
 
 use amq_protocol::protocol::exchange;
 use logmill_model::{ForeignName, Right, TopicLabels, TopicName, TopicPolicy};
-use logmill_service::{Binding, ErrorCode, ImplicitTopics};
+use logmill_service::{Binding, BindingEnds, ErrorCode, ImplicitTopics};
 
 use super::{RESERVED_PREFIX, VirtualHost, reserved};
 use crate::arguments::{self, ExchangeType, NAME, PREFIX};
@@ -31,6 +31,15 @@ pub(super) struct Exchange {
     pub(super) topic: TopicName,
     pub(super) kind: ExchangeType,
     pub(super) is_internal: bool,
+    /// Whether a client has chosen its type, which can then change with its next declaration.
+    is_declared: bool,
+}
+
+impl Exchange {
+    /// The label of its topic from which its type was read.
+    pub(super) fn type_label(&self) -> Option<(String, String)> {
+        self.is_declared.then(|| (TYPE.to_owned(), self.kind.name().to_owned()))
+    }
 }
 
 fn require_named(exchange: &str) -> Result<()> {
@@ -71,13 +80,23 @@ impl VirtualHost {
         let declared = self.exchange_topic(name);
         // Its topic may be missing, or have been created without labels.
         if let Some(kind) = ExchangeType::from_predeclared_name(name) {
-            return Some(Exchange { topic: declared, kind, is_internal: false });
+            return Some(Exchange {
+                topic: declared,
+                kind,
+                is_internal: false,
+                is_declared: false,
+            });
         }
         if let Some(topic) = self.plain_name(name)
             && self.caller.acts_as_exchange(&topic, Some(&declared))
         {
             let is_visible = self.caller.principal().sees(&topic);
-            let exchange = Exchange { topic, kind: ExchangeType::Topic, is_internal: false };
+            let exchange = Exchange {
+                topic,
+                kind: ExchangeType::Topic,
+                is_internal: false,
+                is_declared: false,
+            };
             return is_visible.then_some(exchange);
         }
         if self.caller.principal().sees(&declared)
@@ -85,8 +104,9 @@ impl VirtualHost {
         {
             let kind = labels.0.get(TYPE).and_then(|kind| ExchangeType::parse(kind));
             let is_internal = labels.0.get(INTERNAL).is_some_and(|flag| flag == "true");
+            let is_declared = kind.is_some();
             let kind = kind.unwrap_or(ExchangeType::Topic);
-            return Some(Exchange { topic: declared, kind, is_internal });
+            return Some(Exchange { topic: declared, kind, is_internal, is_declared });
         }
         None
     }
@@ -182,7 +202,7 @@ impl VirtualHost {
         Ok(())
     }
 
-    /// Binds an exchange's topic to its alternate exchange, if that exists.
+    /// Binds an exchange's topic to its alternate exchange, if that exists and the topic still names it.
     async fn link_alternate(&self, source: TopicName, alternate: &str) -> Result<()> {
         let destination = match self.exchange(alternate, Some(Right::Deploy)).await {
             Err(error) if error.code == Code::NotFound => return Ok(()),
@@ -191,11 +211,15 @@ impl VirtualHost {
         if source == destination {
             return Ok(());
         }
-        let ends = [source.as_str(), destination.as_str()].map(str::as_bytes);
-        let name = ForeignName::Binding(&ends).deployment(&self.namespace);
+        let topics = [source.as_str(), destination.as_str()].map(str::as_bytes);
+        let name = ForeignName::Binding(&topics).deployment(&self.namespace);
         let binding = Binding::alternate(name, source, destination);
-        let implicit = self.predeclared_topics([alternate]);
-        match Box::pin(self.topology.bind_implicit(binding, implicit)).await {
+        let ends = BindingEnds {
+            implicit: self.predeclared_topics([alternate]),
+            source_label: Some((ALTERNATE.to_owned(), alternate.to_owned())),
+            queue: None,
+        };
+        match Box::pin(self.topology.bind_between(binding, ends)).await {
             Err(fault) if fault.code != ErrorCode::UnknownTopic => Err(fault.into()),
             _ => Ok(()),
         }

@@ -18,7 +18,7 @@ pub(crate) fn is_quorum(queue: &QueueState) -> bool {
 
 impl VirtualHost {
     /// Converts a fault. The errors that clients parse get RabbitMQ's texts.
-    fn queue_error(&self, name: &str, fault: Fault) -> Error {
+    pub(super) fn queue_error(&self, name: &str, fault: Fault) -> Error {
         let error = Error::from(fault);
         let queue = self.describe("queue", name);
         match error.code {

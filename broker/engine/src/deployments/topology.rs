@@ -85,6 +85,8 @@ impl QueueDeclaration {
 /// A queue as it is now.
 #[derive(Debug, Clone)]
 pub struct QueueState {
+    /// Distinguishes it from earlier and later queues of its name.
+    pub id: DeploymentId,
     /// Whether this request has created it.
     pub is_created: bool,
     /// Its settings, which include its [lifetime](DeploymentSpec::queue_lifetime).
@@ -139,6 +141,35 @@ pub struct Binding {
 /// a binding from or to it: route-only, and with the label [`TopicLabels::IMPLICIT`]. It is deleted with its last
 /// binding, so the quota of deployments also limits these topics.
 pub type ImplicitTopics = BTreeMap<TopicName, TopicLabels>;
+
+/// What a declaration has found at the ends of a binding. The binding's commit checks it again, because another
+/// client may have deleted an end meanwhile, and declared it differently. By default, both topics must just exist.
+#[derive(Debug, Clone, Default)]
+pub struct BindingEnds {
+    /// The topics that are created if they are missing.
+    pub implicit: ImplicitTopics,
+    /// The name and value of a label that the source must have, because the binding was derived from it.
+    pub source_label: Option<(String, String)>,
+    /// The queue that the binding is for, and its [ID](QueueState::id). Its topic may outlive it.
+    pub queue: Option<(DeploymentName, DeploymentId)>,
+}
+
+impl BindingEnds {
+    /// An end that was replaced is reported as missing, which it was in between.
+    fn check(&self, catalog: &Catalog, source: &TopicName) -> Result<(), Error> {
+        if let Some((queue, id)) = &self.queue
+            && catalog.existing(queue)?.id != *id
+        {
+            return Err(Error::UnknownDeployment(queue.clone()));
+        }
+        if let Some((label, value)) = &self.source_label
+            && catalog.topic(source).and_then(|topic| topic.labels.0.get(label)) != Some(value)
+        {
+            return Err(Error::UnknownTopic(source.clone()));
+        }
+        Ok(())
+    }
+}
 
 /// Adds the creation of an [implicit](ImplicitTopics) topic to a change.
 pub(super) fn create_implicit(
@@ -330,8 +361,9 @@ impl Deployments {
             running.sessions.touch(self.db.clock.now());
             consumers = running.sessions.consumer_count();
         }
-        let ready = self.count_ready(name, record.id);
-        Ok(QueueState { is_created: false, settings, topic, topic_record, ready, consumers })
+        let id = record.id;
+        let ready = self.count_ready(name, id);
+        Ok(QueueState { id, is_created: false, settings, topic, topic_record, ready, consumers })
     }
 
     /// The records of a closed session count at once, although its lanes release them a moment later.
@@ -553,18 +585,19 @@ impl Deployments {
     }
 
     /// Creates a binding unless it exists, and returns whether it has. With `replace`, changes an existing
-    /// one instead, and creates none. It creates those of the binding's topics that are missing and `implicit`,
-    /// which needs no further right. For a binding that only subscribes,
+    /// one instead, and creates none. It creates those of the binding's topics that are missing and
+    /// [implicit](BindingEnds::implicit), which needs no further right. For a binding that only subscribes,
     /// [less than `deploy`](Principal::may_bind_from) on its source may be enough.
     ///
     /// # Errors
     /// Those of a [deploy](Self::deploy) and of [`is_bound`](Self::is_bound); [`Error::UnknownTopic`];
-    /// [`Error::UnknownDeployment`] if there is none to replace; [`Error::Invalid`] for the labels.
+    /// [`Error::UnknownDeployment`] if there is none to replace, or the queue of `ends` was deleted;
+    /// [`Error::Invalid`] for the labels.
     pub async fn bind(
         &self,
         principal: &Principal,
         binding: Binding,
-        implicit: ImplicitTopics,
+        ends: BindingEnds,
         replace: bool,
         holder: Option<&QueueHolder>,
     ) -> Result<bool, Error> {
@@ -585,7 +618,8 @@ impl Deployments {
                 if replace && !binding.exists(catalog)? {
                     return Err(Error::UnknownDeployment(binding.name.clone()));
                 }
-                let change = binding.plan_topics(catalog, &implicit)?;
+                ends.check(catalog, &binding.source)?;
+                let change = binding.plan_topics(catalog, &ends.implicit)?;
                 binding.check_holder(catalog, holder)?;
                 Ok(change)
             };

@@ -1,7 +1,7 @@
 //! Queues, topics and bindings that clients declare and remove.
 
 use logmill_engine::{
-    Binding, Credit, Error, ImplicitTopics, Principal, Produce, QueueDeclaration, QueueState,
+    Binding, BindingEnds, Credit, Error, Principal, Produce, QueueDeclaration, QueueState,
     RemoveIf, Session, SessionRole, WaitReason,
 };
 use logmill_model::{
@@ -57,6 +57,15 @@ async fn create_exchange(bench: &Bench, name: &str, auto_delete: bool) {
 }
 
 async fn bind(bench: &Bench, source: &str, destination: &str) -> Result<bool, Error> {
+    bind_between(bench, source, destination, BindingEnds::default()).await
+}
+
+async fn bind_between(
+    bench: &Bench,
+    source: &str,
+    destination: &str,
+    ends: BindingEnds,
+) -> Result<bool, Error> {
     let binding = Binding {
         name: format!("{source}-{destination}").parse().unwrap(),
         source: topic(source),
@@ -65,14 +74,8 @@ async fn bind(bench: &Bench, source: &str, destination: &str) -> Result<bool, Er
         takes_unrouted: false,
         config: Vec::new(),
     };
-    Box::pin(bench.engine.deployments().bind(
-        &Principal::Operator,
-        binding,
-        ImplicitTopics::new(),
-        false,
-        None,
-    ))
-    .await
+    Box::pin(bench.engine.deployments().bind(&Principal::Operator, binding, ends, false, None))
+        .await
 }
 
 async fn unbind(bench: &Bench, name: &str) -> bool {
@@ -150,6 +153,43 @@ async fn a_message_for_a_deleted_queue_is_rejected_although_its_topic_remains() 
     assert_eq!(counts(&bench), (1, 0));
     let other = bench.engine.deployments().queue_state(&"other".parse().unwrap(), None).unwrap();
     assert_eq!(other.ready, 2, "it has each acknowledged record");
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_binding_for_a_deleted_queue_is_rejected_although_its_topic_remains() {
+    let bench = Bench::new(settings()).await;
+    declare_with_other_reader(&bench).await;
+    create_exchange(&bench, "x", false).await;
+    let find = || {
+        let id = bench.engine.deployments().queue_state(&jobs(), None).unwrap().id;
+        BindingEnds { queue: Some((jobs(), id)), ..BindingEnds::default() }
+    };
+    let found = find();
+    remove(&bench, RemoveIf::default()).await.unwrap();
+    let to_missing = bind_between(&bench, "x", "jobs", found.clone()).await;
+    assert!(matches!(to_missing, Err(Error::UnknownDeployment(_))));
+    declare(&bench, declaration()).await;
+    let to_next = bind_between(&bench, "x", "jobs", found).await;
+    assert!(matches!(to_next, Err(Error::UnknownDeployment(_))));
+    assert!(bind_between(&bench, "x", "jobs", find()).await.unwrap());
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_binding_is_rejected_if_its_source_was_declared_differently_meanwhile() {
+    let bench = Bench::new(settings()).await;
+    declare(&bench, declaration()).await;
+    let ends = |value: &str| BindingEnds {
+        source_label: Some((TopicLabels::AUTO_DELETE.to_owned(), value.to_owned())),
+        ..BindingEnds::default()
+    };
+    create_exchange(&bench, "x", true).await;
+    bench.engine.deployments().remove_topic(topic("x"), false).await.unwrap();
+    create_exchange(&bench, "x", false).await;
+    let from_earlier = bind_between(&bench, "x", "jobs", ends("true")).await;
+    assert!(matches!(from_earlier, Err(Error::UnknownTopic(_))));
+    assert!(bind_between(&bench, "x", "jobs", ends("false")).await.unwrap());
     bench.engine.shutdown().await.unwrap();
 }
 

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use logmill_engine::{
-    Binding, ImplicitTopics, QueueDeclaration, QueueHolder, QueueState, RemoveIf, RemovedQueue,
+    Binding, BindingEnds, QueueDeclaration, QueueHolder, QueueState, RemoveIf, RemovedQueue,
 };
 use logmill_model::{
     BuiltIn, DeadLetterRoute, DeploymentName, DeploymentPatch, Right, TopicExtras, TopicLabels,
@@ -191,7 +191,7 @@ impl Handler for TopicRemove {
 #[derive(Clone)]
 pub(crate) struct BindingDeclare {
     pub(crate) binding: Box<Binding>,
-    pub(crate) implicit: ImplicitTopics,
+    pub(crate) ends: Box<BindingEnds>,
     pub(crate) replace: bool,
     pub(crate) holder: Holder,
 }
@@ -212,9 +212,9 @@ impl Handler for BindingDeclare {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self { binding, implicit, replace, holder } = self;
+        let Self { binding, ends, replace, holder } = self;
         let deployments = cx.engine().deployments();
-        Box::pin(deployments.bind(cx.principal(), *binding, implicit, replace, holder.get())).await
+        Box::pin(deployments.bind(cx.principal(), *binding, *ends, replace, holder.get())).await
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use logmill_engine::{
-    Binding, Error, ImplicitTopics, Principal, QueueDeclaration, QueueState, RemoveIf, SessionRole,
+    Binding, BindingEnds, Error, Principal, QueueDeclaration, QueueState, RemoveIf, SessionRole,
 };
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
@@ -236,17 +236,18 @@ impl Topology {
     /// Forbidden, unknown topic, queue locked, quota exceeded; deployment rejected for invalid conditions, or
     /// if its topics are the same.
     pub async fn bind(&self, binding: Binding) -> Result<bool> {
-        Box::pin(self.bind_implicit(binding, ImplicitTopics::new())).await
+        Box::pin(self.bind_between(binding, BindingEnds::default())).await
     }
 
-    /// Like [`bind`](Self::bind), but also creates the binding's topics if they are missing and listed in
-    /// `implicit`. That needs no further right, so list only topics that the protocol predefines, with no
-    /// settings from the client.
+    /// Like [`bind`](Self::bind), but only while its `ends` are as the caller has found them. Creating the
+    /// [implicit](BindingEnds::implicit) topics needs no further right, so list only topics that the protocol
+    /// predefines, with no settings from the client.
     ///
     /// # Errors
-    /// As [`bind`](Self::bind).
-    pub async fn bind_implicit(&self, binding: Binding, implicit: ImplicitTopics) -> Result<bool> {
+    /// As [`bind`](Self::bind); unknown deployment if the queue was deleted.
+    pub async fn bind_between(&self, binding: Binding, ends: BindingEnds) -> Result<bool> {
         let binding = Box::new(binding);
+        let ends = Box::new(ends);
         let to = Permission::Find(Some(Right::Deploy), &binding.destination);
         self.cx.caller.authorize("binding.open", &to)?;
         let from =
@@ -256,7 +257,7 @@ impl Topology {
             return Ok(false);
         }
         let holder = Arc::clone(&self.holder);
-        self.change(BindingDeclare { binding, implicit, replace: false, holder }).await
+        self.change(BindingDeclare { binding, ends, replace: false, holder }).await
     }
 
     /// Replaces the conditions and configuration of a binding.
@@ -264,10 +265,18 @@ impl Topology {
     /// # Errors
     /// As [`bind`](Self::bind); unknown deployment.
     pub async fn replace_binding(&self, binding: Binding) -> Result<()> {
+        Box::pin(self.replace_binding_between(binding, BindingEnds::default())).await
+    }
+
+    /// Like [`replace_binding`](Self::replace_binding), but only while its `ends` are as the caller has found them.
+    ///
+    /// # Errors
+    /// As [`replace_binding`](Self::replace_binding).
+    pub async fn replace_binding_between(&self, binding: Binding, ends: BindingEnds) -> Result<()> {
         let binding = Box::new(binding);
         let replace = BindingDeclare {
             binding,
-            implicit: ImplicitTopics::new(),
+            ends: Box::new(ends),
             replace: true,
             holder: Arc::clone(&self.holder),
         };
