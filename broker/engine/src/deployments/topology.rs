@@ -330,11 +330,21 @@ impl Deployments {
         name: &DeploymentName,
         holder: Option<&QueueHolder>,
     ) -> Result<QueueState, Error> {
+        // Before the catalog, since the supervisor forgets a queue right after its deletion.
+        let running = self.supervisor.get(name);
         let catalog = self.db.views.catalog();
         if self.has_ended(&catalog, name) {
             return Err(Error::UnknownDeployment(name.clone()));
         }
-        self.use_queue(&catalog, name, holder.map(QueueHolder::id))
+        let state = self.use_queue(&catalog, name, holder.map(QueueHolder::id))?;
+        // A queue no longer counts as idle once its deletion has stopped its lanes. This follows the restart of
+        // the idle time, so an expiry either sees that restart or is seen here.
+        if state.settings.queue_lifetime().expires_ms.is_some()
+            && running.is_some_and(|running| running.sessions.is_ending())
+        {
+            return Err(Error::UnknownDeployment(name.clone()));
+        }
+        Ok(state)
     }
 
     fn use_queue(

@@ -170,6 +170,11 @@ impl Sessions {
         reason
     }
 
+    /// Whether the deletion of the queue has been [decided](Self::end_if).
+    pub(crate) fn is_ending(&self) -> bool {
+        self.state.borrow().is_ending
+    }
+
     /// Admits workers again, because the queue could not be deleted.
     pub(crate) fn cancel_end(&self) {
         self.update(|state| state.is_ending = false);

@@ -265,6 +265,27 @@ async fn only_consumers_decide_when_an_auto_delete_queue_is_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_expired_queue_counts_as_missing_until_its_deletion_is_durable() {
+    let bench = Bench::new(settings()).await;
+    let expiring = || QueueDeclaration { expires_ms: Some(10_000), ..declaration() };
+    declare(&bench, expiring()).await;
+    bench.storage.hold_syncs();
+    bench.mock_clock.advance(20_000);
+    let find = async {
+        let storage = bench.storage.clone();
+        tokio::task::spawn_blocking(move || storage.wait_for_held_sync()).await.unwrap();
+        let found = bench.engine.deployments().queue_state(&jobs(), None);
+        bench.storage.release_syncs();
+        found
+    };
+    // The declaration deletes the expired queue, unless the maintenance does that first.
+    let (declared, found) = tokio::join!(Box::pin(declare(&bench, expiring())), Box::pin(find));
+    assert!(matches!(found, Err(Error::UnknownDeployment(_))), "{found:?}");
+    assert!(declared.is_created);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_dead_letter_that_follows_the_deletion_of_its_queue_does_not_reach_the_next_one() {
     let mut request = settings();
     request.patch.config = Some(DeadLetterRoute::for_exchange("", "q", "", None).to_config());
