@@ -141,18 +141,32 @@ async fn a_queue_does_not_take_over_a_topic_that_was_declared_as_an_exchange() {
 }
 
 #[tokio::test]
-async fn messages_for_two_names_that_lead_to_one_queue_keep_their_order() {
+async fn messages_for_different_addresses_and_partitions_keep_their_order_in_a_queue() {
     let (broker, mut client) = start().await;
-    broker.run("topic create orders").await.ok();
+    broker.run("topic create orders --partitions 4").await.ok();
     client.call(durable("q", &[])).await;
-    client.call(binding("q", "orders", "#")).await;
-    let sent = ["1", "2", "3", "4"];
-    for (key, body) in ["q", "orders", "q", "orders"].into_iter().zip(sent) {
-        client.writer.publish(client.channel, route("", key), persistent(), body.as_bytes());
+    for (exchange, key) in [("orders", "#"), ("amq.fanout", ""), ("amq.direct", "k")] {
+        client.call(binding("q", exchange, key)).await;
     }
-    client.writer.flush().await.unwrap();
-    while client.next::<basic::Ack>().await.unwrap().delivery_tag < 4 {}
-    assert_eq!(broker.values("q").await, sent);
+    let names = [("", "q"), ("", "orders")].repeat(2);
+    let exchanges = [("amq.fanout", ""), ("", "q"), ("amq.direct", "k")].repeat(2);
+    let keys = ["a", "b", "c", "d", "e", "f", ""].map(|key| ("orders", key)).repeat(2);
+    let mut sent = Vec::new();
+    for addresses in [names, exchanges, keys] {
+        // The client sends them in one write, so that the broker batches them.
+        for (exchange, key) in addresses {
+            let body = sent.len().to_string();
+            client.writer.publish(
+                client.channel,
+                route(exchange, key),
+                persistent(),
+                body.as_bytes(),
+            );
+            sent.push(body);
+        }
+        while client.next::<basic::Ack>().await.unwrap().delivery_tag < sent.len() as u64 {}
+        assert_eq!(broker.values("q").await, sent);
+    }
 }
 
 #[tokio::test]

@@ -417,3 +417,20 @@ async fn a_full_queue_blocks_a_publisher_without_confirms() {
     client.next::<connection::Unblocked>().await.unwrap();
     assert_eq!(client.call(passive("q")).await.message_count, confirmed + 1);
 }
+
+#[tokio::test]
+async fn later_messages_do_not_overtake_one_that_waits_for_a_full_queue() {
+    let (broker, mut client) = start().await;
+    fill_queue(&broker, &mut client).await;
+    client.call(binding("q", "amq.fanout", "")).await;
+    bound(&mut client, "free", "amq.fanout", &[""]).await;
+    client.channel += 1;
+    client.call(channel::Open {}).await;
+    // The sequencer rejects only the first message.
+    client.writer.publish(client.channel, route("amq.fanout", ""), persistent(), b"first");
+    client.writer.publish(client.channel, route("", "free"), persistent(), b"second");
+    client.next::<connection::Blocked>().await.unwrap();
+
+    broker.run("topic alter q --retention-bytes 10MiB --yes").await.ok();
+    assert_eq!(client.drain("free").await, ["first", "second"]);
+}
