@@ -380,6 +380,44 @@ async fn a_fifo_queue_deduplicates_published_and_sent_messages_in_its_own_scope(
 }
 
 #[tokio::test]
+async fn a_change_of_the_deduplication_scope_drops_no_distinct_message() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let create = json!({"QueueName": "q.fifo", "Attributes": {"FifoQueue": "true"}});
+    aws.sqs("CreateQueue", create).await;
+    let fifo = [
+        ("Name", "t.fifo"),
+        ("Attributes.entry.1.key", "FifoTopic"),
+        ("Attributes.entry.1.value", "true"),
+    ];
+    let topic = aws.sns("CreateTopic", &fifo).await.element("TopicArn").to_owned();
+    let topic = ("TopicArn", topic.as_str());
+    let endpoint = queue_arn("q.fifo");
+    aws.sns("Subscribe", &[topic, ("Protocol", "sqs"), ("Endpoint", endpoint.as_str())]).await;
+    let messages =
+        [("queue", "g/x"), ("messageGroup", "x"), ("messageGroup", "y"), ("queue", "g/y")];
+    for (scope, id) in messages {
+        let change = json!({"QueueUrl": "q.fifo", "Attributes": {"DeduplicationScope": scope}});
+        aws.sqs("SetQueueAttributes", change).await;
+        let group = ("MessageGroupId", "g");
+        aws.sns("Publish", &[topic, ("Message", id), group, ("MessageDeduplicationId", id)]).await;
+        let duplicate = json!({"QueueUrl": "q.fifo", "MessageBody": "duplicate",
+            "MessageGroupId": "g", "MessageDeduplicationId": id});
+        aws.sqs("SendMessage", duplicate).await;
+    }
+    let ids = messages.map(|(_, id)| id);
+    assert_eq!(broker.values("q.fifo").await, ids);
+    for id in ids {
+        let receive =
+            json!({"QueueUrl": "q.fifo", "WaitTimeSeconds": 20, "AttributeNames": ["All"]});
+        let message = aws.sqs("ReceiveMessage", receive).await["Messages"][0].take();
+        assert_eq!(message["Attributes"]["MessageDeduplicationId"], id);
+        let delete = json!({"QueueUrl": "q.fifo", "ReceiptHandle": message["ReceiptHandle"]});
+        aws.sqs("DeleteMessage", delete).await;
+    }
+}
+
+#[tokio::test]
 async fn subscriptions_with_one_destination_deliver_a_copy_each() {
     let broker = Broker::start(PROGRAM).await;
     let aws = Aws::new(&broker);

@@ -118,10 +118,8 @@ impl NewMessage {
         let id = id.or_else(content_hash).ok_or_else(|| {
             missing("MessageDeduplicationId is required unless the queue has ContentBasedDeduplication enabled")
         })?;
-        let id = match queue.attributes.text("DeduplicationScope") {
-            Some("messageGroup") => Idempotency::key_in_group(&group, &id),
-            _ => id,
-        };
+        let scope = queue.settings.deduplicates_per_group().then_some(group.as_str());
+        let id = Idempotency::key_in_queue(scope, &id);
         // The topic may still remember the keys of a deleted queue.
         let id = match queue.attributes.predecessor_deleted_ts() {
             Some(time) => format!("{id}{}{time}", Idempotency::AFTER),
@@ -141,14 +139,6 @@ pub fn check_message_id(name: &str, id: Option<&str>) -> Result<(), Error> {
         return Ok(());
     }
     Err(Error::parameter(name, format!("{id:?}"), "use 1 to 128 letters, digits and punctuation"))
-}
-
-/// Returns the deduplication ID in an idempotency key.
-fn deduplication_id<'a>(key: &'a str, group: Option<&str>) -> &'a str {
-    let split = key.rsplit_once(Idempotency::AFTER).filter(|(_, time)| time.parse::<u64>().is_ok());
-    let key = split.map_or(key, |(key, _)| key);
-    // With the scope `messageGroup`, the key begins with the group.
-    group.and_then(|group| key.strip_prefix(group)?.strip_prefix(['/', ' '])).unwrap_or(key)
 }
 
 fn system_attributes(
@@ -323,7 +313,8 @@ impl Received<'_> {
         let text = |value: &Bytes| String::from_utf8_lossy(value).into_owned();
         let group = record.key.as_ref().map(text);
         let key = record.control(Idempotency::HEADER).map(text);
-        let duplicate_id = key.map(|key| deduplication_id(&key, group.as_deref()).to_owned());
+        let duplicate_id =
+            key.map(|key| Idempotency::deduplication_id(&key, group.as_deref()).to_owned());
         let is_fifo = self.queue.is_fifo();
         // The time of a receive is not stored, but most attempts fail when their lease expires.
         let first_receive = first_failed_ts.map_or(self.now, |failed| {

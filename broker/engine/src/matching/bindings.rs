@@ -224,9 +224,8 @@ impl Bindings {
         let group = std::str::from_utf8(group).ok()?;
         let key = std::str::from_utf8(key).ok()?;
         let id = key.strip_prefix(group).and_then(|rest| rest.strip_prefix(' ')).unwrap_or(key);
-        let is_per_group = self.per_group.contains(topic);
-        let key = if is_per_group { Idempotency::key_in_group(group, id) } else { id.to_owned() };
-        Some(key.into_bytes())
+        let scope = self.per_group.contains(topic).then_some(group);
+        Some(Idempotency::key_in_queue(scope, id).into_bytes())
     }
 
     /// The headers of a copy that a binding makes for a topic, after bindings that have set `before`.

@@ -503,8 +503,10 @@ fn published_key(record: &Record) -> Option<&[u8]> {
         }
     }
     let group = record.key.as_deref().unwrap_or_default();
+    // A leading space ends an empty group.
+    key = key.trim_ascii_start();
     while let Some([b'/' | b' ', id @ ..]) = key.strip_prefix(group) {
-        key = id;
+        key = id.trim_ascii_start();
     }
     Some(key)
 }
