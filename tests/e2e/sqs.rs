@@ -312,6 +312,34 @@ async fn create_with_dead_letter_queue(broker: &Broker, source: &str, dead: &str
     call(broker, "CreateQueue", create).await;
 }
 
+#[tokio::test]
+async fn attributes_report_the_settings_in_effect_after_a_native_change() {
+    let broker = Broker::start(PROGRAM).await;
+    create_with_dead_letter_queue(&broker, "jobs", "old").await;
+    create_queue(&broker, "new", false).await;
+    let attribute = async |name: &str| {
+        let request = json!({"QueueUrl": "jobs", "AttributeNames": [name]});
+        let response = call(&broker, "GetQueueAttributes", request).await;
+        response["Attributes"][name].as_str().map(str::to_owned)
+    };
+    for (flags, target) in [
+        ("--dlq new", Some("new")),
+        ("--dlq unread", None),
+        ("--dlq old", Some("old")),
+        ("--on-failure drop", None),
+    ] {
+        broker.run(&format!("queue create jobs --on jobs {flags} --yes")).await.ok();
+        let policy = attribute("RedrivePolicy").await;
+        let policy = policy.map(|text| text.parse::<Value>().unwrap());
+        let arn = policy.as_ref().map(|policy| policy["deadLetterTargetArn"].as_str().unwrap());
+        assert_eq!(arn.and_then(|arn| arn.rsplit(':').next()), target, "{flags}");
+    }
+    let retention = json!({"QueueUrl": "jobs", "Attributes": {"MessageRetentionPeriod": "60"}});
+    call(&broker, "SetQueueAttributes", retention).await;
+    broker.run("topic alter jobs --retention-time 1h --yes").await.ok();
+    assert_eq!(attribute("MessageRetentionPeriod").await.as_deref(), Some("3600"));
+}
+
 /// Receives a message, and makes it visible again at once.
 async fn receive_and_fail(broker: &Broker, queue: &str) -> Value {
     let receive = json!({"QueueUrl": queue, "VisibilityTimeout": 0, "WaitTimeSeconds": 20, "AttributeNames": ["All"]});

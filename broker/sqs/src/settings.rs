@@ -30,6 +30,7 @@ const PREDECESSOR_DELETED: &str = "predecessor-deleted-ts";
 const TAGS_MAX: usize = 50;
 const VISIBILITY: &str = "VisibilityTimeout";
 pub(crate) const REDRIVE: &str = "RedrivePolicy";
+const DELAY: &str = "DelaySeconds";
 const REDRIVE_ALLOW: &str = "RedriveAllowPolicy";
 const POLICY: &str = "Policy";
 pub(crate) const RETENTION: &str = "MessageRetentionPeriod";
@@ -39,7 +40,7 @@ const RETENTION_RANGE: RangeInclusive<u64> = 60..=1_209_600;
 
 /// Numeric attributes, with their range and default.
 const NUMBERS: [(&str, RangeInclusive<u64>, u64); 6] = [
-    ("DelaySeconds", 0..=900, 0),
+    (DELAY, 0..=900, 0),
     ("MaximumMessageSize", 1024..=1_048_576, 1_048_576),
     (RETENTION, RETENTION_RANGE, 345_600),
     ("ReceiveMessageWaitTimeSeconds", 0..=20, 0),
@@ -76,7 +77,7 @@ pub(crate) struct RedrivePolicy {
 
 impl Queue {
     pub(crate) fn new(name: DeploymentName, settings: DeploymentSpec) -> Self {
-        let attributes = Attributes::from_settings(&settings);
+        let attributes = Attributes::from_settings(&name, &settings);
         Self { name, settings, attributes }
     }
 
@@ -104,6 +105,42 @@ impl Queue {
             && let Some(id) = handle.own_topic_id()
         {
             self.attributes.set_own_topic(id);
+        }
+    }
+
+    /// Makes the redrive policy name the queue that gets the dead letters, or removes it if there is none. The
+    /// result depends on the caller's rights, so it must not be stored.
+    pub(crate) fn resolve_redrive_policy(&mut self, handle: &Handle, region: &str) {
+        let (Some(dlq), Some(delivery)) = (self.settings.dlq(), self.settings.delivery()) else {
+            self.attributes.0.remove(REDRIVE);
+            return;
+        };
+        let policy = self.attributes.redrive_policy();
+        let stored = policy.and_then(|policy| parse_queue_name(&policy.target).ok());
+        if stored.is_none() && *dlq == self.name.dead_letter_topic() {
+            return;
+        }
+        // As in SQS, a policy outlasts the deletion of its target.
+        let actual = handle
+            .dead_letter_queue(stored.as_ref())
+            .or_else(|| stored.clone().filter(|name| name.as_str() == dlq.as_str()));
+        match actual {
+            None => drop(self.attributes.0.remove(REDRIVE)),
+            Some(name) if Some(&name) == stored.as_ref() => {}
+            Some(name) => {
+                let target = arn(region, name.as_str());
+                self.attributes.set_redrive_policy(&target, delivery.max_attempts);
+            }
+        }
+    }
+
+    /// Adds the delay of a standard queue's deployment, which follows that of `SendMessage`. The result must not
+    /// be stored.
+    pub(crate) fn resolve_delay(&mut self) {
+        let seconds = self.settings.queue_delay_ms().div_ceil(1000);
+        if !self.is_fifo() && seconds > 0 {
+            let total = self.attributes.number(DELAY).saturating_add(seconds);
+            self.attributes.0.insert(DELAY.to_owned(), total.to_string());
         }
     }
 
@@ -140,28 +177,34 @@ pub(crate) fn parse_queue_name(address: &str) -> Result<DeploymentName, Error> {
 }
 
 impl Attributes {
-    fn from_settings(settings: &DeploymentSpec) -> Self {
+    fn from_settings(queue: &DeploymentName, settings: &DeploymentSpec) -> Self {
         let own = settings.config.iter();
         let own = own.filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?, value)));
         let mut attributes =
             Self(own.map(|(name, value)| (name.to_owned(), value.clone())).collect());
-        // `logmill queue create` may have changed the lease or the attempts.
+        // `logmill queue create` or `logmill apply` may have changed the lease, the delay or the attempts.
         if let DeploymentKind::Queue { lease_ms, .. } = settings.kind
             && lease_ms != attributes.lease_ms()
         {
             attributes.0.insert(VISIBILITY.to_owned(), (lease_ms / 1000).to_string());
         }
+        let delay_seconds = settings.queue_delay_ms().div_ceil(1000);
+        if is_fifo(queue) && delay_seconds != attributes.number(DELAY) {
+            attributes.0.insert(DELAY.to_owned(), delay_seconds.to_string());
+        }
         if let Some(delivery) = settings.delivery()
             && let Some(policy) = attributes.redrive_policy()
             && policy.receives_max != delivery.max_attempts
         {
-            let policy = serde_json::json!({
-                "deadLetterTargetArn": policy.target,
-                "maxReceiveCount": delivery.max_attempts,
-            });
-            attributes.0.insert(REDRIVE.to_owned(), policy.to_string());
+            attributes.set_redrive_policy(&policy.target, delivery.max_attempts);
         }
         attributes
+    }
+
+    fn set_redrive_policy(&mut self, target: &str, receives_max: u32) {
+        let policy =
+            serde_json::json!({"deadLetterTargetArn": target, "maxReceiveCount": receives_max});
+        self.0.insert(REDRIVE.to_owned(), policy.to_string());
     }
 
     /// Marks the topic with this ID as created with the queue, so that it is deleted with it.
@@ -194,7 +237,7 @@ impl Attributes {
     pub(crate) fn to_config(&self, queue: &DeploymentName) -> Vec<(String, String)> {
         let own = self.0.iter().map(|(name, value)| (format!("{PREFIX}{name}"), value.clone()));
         let delay_ms =
-            Some(self.number("DelaySeconds") * 1000).filter(|ms| *ms > 0 && is_fifo(queue));
+            Some(self.number(DELAY).saturating_mul(1000)).filter(|ms| *ms > 0 && is_fifo(queue));
         let delay = delay_ms.map(|ms| (DeploymentSpec::QUEUE_DELAY.to_owned(), ms.to_string()));
         // The messages of a FIFO queue are appended at once, so none arrive after its deletion.
         let deleted = self.predecessor_deleted_ts().filter(|_| !is_fifo(queue));
@@ -506,7 +549,7 @@ mod tests {
             if let DeploymentKind::Queue { delivery, .. } = &mut settings.kind {
                 delivery.max_attempts = attempts;
             }
-            let attributes = Attributes::from_settings(&settings);
+            let attributes = Attributes::from_settings(&queue, &settings);
             let shown = RedrivePolicy::decode(&attributes.shown(&queue)[REDRIVE]);
             assert_eq!(
                 shown,
@@ -514,6 +557,25 @@ mod tests {
             );
             assert!(!attributes.has(&queue, REDRIVE, stored).unwrap());
             settings.config = attributes.to_config(&queue);
+        }
+    }
+
+    #[test]
+    fn the_delay_includes_that_of_the_deployment() {
+        for (name, delay_ms, expected) in [
+            ("q.fifo", "5000", 5),
+            ("q.fifo", "9000", 9),
+            ("q.fifo", "0", 0),
+            ("q", "0", 5),
+            ("q", "9000", 14),
+        ] {
+            let name: DeploymentName = name.parse().unwrap();
+            let mut settings = DeploymentSpec::new(&name, logmill_model::World::Queue);
+            settings.config.push((format!("{PREFIX}{DELAY}"), "5".to_owned()));
+            settings.config.push((DeploymentSpec::QUEUE_DELAY.to_owned(), delay_ms.to_owned()));
+            let mut queue = Queue::new(name, settings);
+            queue.resolve_delay();
+            assert_eq!(queue.attributes.number(DELAY), expected, "{} {delay_ms}", queue.name);
         }
     }
 

@@ -147,6 +147,17 @@ pub(super) fn any_right(cx: &Context, name: &DeploymentName) -> Option<Right> {
 }
 
 impl Queue {
+    /// A queue that reads its dead-letter topic: `preferred` if that does, and otherwise one on which the caller
+    /// has a right.
+    pub fn dead_letter_queue(&self, preferred: Option<&DeploymentName>) -> Option<DeploymentName> {
+        let dlq = self.settings.dlq()?;
+        let queues = self.cx.engine().queues().list().into_iter();
+        queues
+            .filter_map(|(name, settings)| settings.on.contains(dlq).then_some(name))
+            .filter(|name| Some(name) == preferred || any_right(&self.cx, name).is_some())
+            .min_by_key(|name| (Some(name) != preferred, name.as_str() != dlq.as_str()))
+    }
+
     /// Durably schedules a record for one of its topics.
     ///
     /// # Errors

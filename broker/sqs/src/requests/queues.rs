@@ -8,7 +8,7 @@ use logmill_model::{
     Backoff, DeploymentName, DeploymentPatch, FailureAction, PolicyChange, Right, StartPosition,
     TopicName, TopicPolicy,
 };
-use logmill_service::{ErrorCode, Fault, TopicPlacement, ops};
+use logmill_service::{ErrorCode, Fault, Queue as Handle, TopicPlacement, ops};
 use logmill_wire::DeployRequest;
 use serde::{Deserialize, Serialize};
 
@@ -53,10 +53,8 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
     let topic: TopicName = queue_name.parse()?;
     let address = Address { queue_url: client.queue_url(&name) };
     match client.find(name.clone(), None) {
-        Ok((_, mut queue)) => {
-            if requested.contains_key(RETENTION) {
-                resolve_retention(client, &mut queue)?;
-            }
+        Ok((handle, mut queue)) => {
+            resolve(client, &handle, &mut queue, |name| requested.contains_key(name))?;
             return check_same(&queue, &requested).map(|()| address);
         }
         Err(Error { kind: Kind::NoQueue, .. }) => {}
@@ -208,15 +206,27 @@ async fn share_project(
         && caller.call(ops::ModuleDescribe { name: name.clone() }).await?.owner == owner)
 }
 
-/// Gives a queue whose retention period was not set through SQS the shortest one of its topics.
-fn resolve_retention(client: &Client, queue: &mut Queue) -> Result<(), Error> {
-    if queue.attributes.text(RETENTION).is_none() {
+/// Replaces the wanted attributes with those in effect, since other interfaces may have changed the queue or its topics.
+fn resolve(
+    client: &Client,
+    handle: &Handle,
+    queue: &mut Queue,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<(), Error> {
+    queue.resolve_delay();
+    if is_wanted(REDRIVE) {
+        queue.resolve_redrive_policy(handle, &client.region);
+    }
+    if is_wanted(RETENTION) {
         let mut shortest = u64::MAX;
         for topic in &queue.settings.on {
             let kept = client.caller.topic(topic)?.policy.retention_time_ms;
             shortest = shortest.min(kept.unwrap_or(u64::MAX));
         }
-        queue.attributes.set_retention_ms(shortest);
+        // The topic of a FIFO queue may keep messages longer than was set, for its dedupe window.
+        if queue.attributes.policy(&queue.name).retention_time_ms != Some(shortest) {
+            queue.attributes.set_retention_ms(shortest);
+        }
     }
     Ok(())
 }
@@ -323,7 +333,12 @@ pub(super) async fn deploy(client: &Client, queue: Queue, sets_redrive: bool) ->
 
 pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Result<(), Error> {
     let (handle, mut queue) = client.queue(&request.queue_url, Right::Admin)?;
-    let had_redrive = queue.attributes.redrive_policy().is_some();
+    let mut reported = queue.clone();
+    resolve(client, &handle, &mut reported, |name| {
+        name == REDRIVE && request.attributes.contains_key(name)
+    })?;
+    let had_redrive = queue.attributes.redrive_policy().is_some()
+        || reported.attributes.redrive_policy().is_some();
     for (name, value) in &request.attributes {
         if name == "FifoQueue" {
             let text = "FifoQueue cannot be changed; create a new queue";
@@ -470,9 +485,7 @@ pub(crate) async fn attributes(
 ) -> Result<QueueAttributes, Error> {
     let (handle, mut queue) = client.queue(&request.queue_url, Right::Consume)?;
     let wanted: BTreeSet<&str> = request.attribute_names.iter().map(String::as_str).collect();
-    if wanted.contains("All") || wanted.contains(RETENTION) {
-        resolve_retention(client, &mut queue)?;
-    }
+    resolve(client, &handle, &mut queue, |name| wanted.contains("All") || wanted.contains(name))?;
     let mut attributes = queue.attributes.shown(&queue.name);
     if wanted.contains("All") || READ_ONLY.iter().any(|name| wanted.contains(name)) {
         let stats = handle.stats().await?;
