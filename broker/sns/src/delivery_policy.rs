@@ -3,7 +3,7 @@
 
 use std::num::NonZeroU32;
 
-use logmill_model::Backoff;
+use logmill_model::{Backoff, DeploymentSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use serde_with::skip_serializing_none;
@@ -149,6 +149,25 @@ impl Delivery {
         Ok((attempts, if delays.is_empty() { Backoff::default() } else { Backoff::List(delays) }))
     }
 
+    /// This policy, with the parts replaced in which the settings of a webhook differ from it.
+    pub(crate) fn with_webhook(mut self, settings: &DeploymentSpec) -> Self {
+        if let Some(actual) = settings.delivery()
+            && self.retries().ok() != Some((actual.max_attempts, actual.backoff.clone()))
+        {
+            self.healthy_retry_policy = Some(Retry::nearest(actual.max_attempts, &actual.backoff));
+        }
+        let rate = settings.config_entry(DeploymentSpec::WEBHOOK_RATE);
+        let rate: Option<NonZeroU32> = rate.and_then(|text| text.parse().ok());
+        if rate != self.requests_per_second() {
+            self.throttle_policy = rate.map(|max| Throttle { max_receives_per_second: Some(max) });
+        }
+        let mut headers = settings.webhook().into_iter().flat_map(|target| &target.headers);
+        self.request_policy = headers
+            .find(|(name, _)| name == "content-type")
+            .map(|(_, value)| RequestPolicy { header_content_type: value.clone() });
+        self
+    }
+
     pub(crate) fn requests_per_second(&self) -> Option<NonZeroU32> {
         self.throttle_policy?.max_receives_per_second
     }
@@ -161,6 +180,30 @@ impl Delivery {
 }
 
 impl Retry {
+    /// Describes the retries of a webhook by their number and the range of their delays.
+    fn nearest(max_attempts: u32, backoff: &Backoff) -> Self {
+        let (min_ms, max_ms, function) = match backoff {
+            Backoff::Fixed(ms) => (*ms, *ms, BackoffFunction::Linear),
+            Backoff::Exponential { first_ms, max_ms } => {
+                (*first_ms, *max_ms, BackoffFunction::Exponential)
+            }
+            Backoff::List(waits) => (
+                waits.iter().copied().min().unwrap_or(0),
+                waits.iter().copied().max().unwrap_or(0),
+                BackoffFunction::Linear,
+            ),
+        };
+        let seconds = |ms: u64| u32::try_from(ms.div_ceil(1000)).ok();
+        let retry = Self {
+            min_delay_target: seconds(min_ms),
+            max_delay_target: seconds(max_ms),
+            num_retries: Some(max_attempts.saturating_sub(1)),
+            backoff_function: Some(function),
+            ..Self::default()
+        };
+        retry.with_defaults()
+    }
+
     fn with_defaults(self) -> Self {
         Self {
             min_delay_target: self.min_delay_target.or(Some(20)),

@@ -325,13 +325,34 @@ impl Subscription {
         }
     }
 
-    /// The response to `GetSubscriptionAttributes`.
+    /// Replaces its redrive policy with one that names this queue, or removes it.
+    pub(crate) fn set_dead_letter_queue(&mut self, queue: Option<&DeploymentName>) {
+        self.attributes.redrive_policy = queue.map(|queue| {
+            let arn = format!("arn:aws:sqs:{}:{ACCOUNT}:{queue}", self.arn.topic.region);
+            serde_json::json!({"deadLetterTargetArn": arn}).to_string()
+        });
+    }
+
+    /// The response to `GetSubscriptionAttributes`. The settings of its `webhook` take precedence over the stored ones.
     pub(crate) fn effective_attributes(
         &self,
         defaults: &TopicDelivery,
+        webhook: Option<&DeploymentSpec>,
     ) -> BTreeMap<String, String> {
         let Self { arn, attributes, stored, .. } = self;
-        let effective = || defaults.apply_to(attributes.delivery.as_ref()).to_json().to_string();
+        let intended = defaults.apply_to(attributes.delivery.as_ref());
+        let effective = match webhook {
+            Some(settings) => intended.clone().with_webhook(settings),
+            None => intended.clone(),
+        };
+        let delivery = attributes
+            .delivery
+            .as_ref()
+            .map(|own| if effective == intended { own } else { &effective });
+        let url = webhook.and_then(DeploymentSpec::webhook).map(|target| &target.url);
+        let endpoint = url
+            .filter(|url| **url != without_credentials(&stored.endpoint))
+            .unwrap_or(&stored.endpoint);
         let all = [
             ("SubscriptionArn", Some(arn.to_string())),
             ("TopicArn", Some(arn.topic.to_string())),
@@ -341,7 +362,7 @@ impl Subscription {
                 Some(format!("arn:aws:iam::{ACCOUNT}:user/{}", stored.principal)),
             ),
             ("Protocol", Some(self.protocol.to_string())),
-            ("Endpoint", Some(masked(&stored.endpoint))),
+            ("Endpoint", Some(masked(endpoint))),
             ("PendingConfirmation", Some((stored.state != State::Confirmed).to_string())),
             ("ConfirmationWasAuthenticated", Some(stored.is_authenticated.to_string())),
             (RAW, Some(attributes.is_raw.to_string())),
@@ -351,8 +372,11 @@ impl Subscription {
                 attributes.filter_policy.as_ref().map(|_| attributes.filter_scope.to_string()),
             ),
             (REDRIVE, attributes.redrive_policy.clone()),
-            (DELIVERY, attributes.delivery.as_ref().map(|policy| policy.to_json().to_string())),
-            ("EffectiveDeliveryPolicy", (!self.is_queue()).then(effective)),
+            (DELIVERY, delivery.map(|policy| policy.to_json().to_string())),
+            (
+                "EffectiveDeliveryPolicy",
+                (!self.is_queue()).then(|| effective.to_json().to_string()),
+            ),
         ];
         all.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
     }
@@ -404,6 +428,38 @@ mod tests {
         assert_eq!(Subscription::from_binding("r", &binding), Some(subscription));
         binding.destination = "victim".parse().unwrap();
         assert_eq!(Subscription::from_binding("r", &binding), None);
+    }
+
+    #[test]
+    fn the_attributes_follow_a_native_change_of_the_webhook() {
+        let mut subscription = pending();
+        subscription.stored.endpoint = "http://user:secret@old/".to_owned();
+        let policy = r#"{"healthyRetryPolicy": {"numRetries": 1}}"#;
+        subscription.attributes.set(&changes(DELIVERY, policy)).unwrap();
+        let defaults = TopicDelivery::default();
+        let attributes = |url: &str, max_attempts: u32| {
+            let mut settings =
+                DeploymentSpec::new(&"w".parse().unwrap(), logmill_model::World::Webhook);
+            if let logmill_model::DeploymentKind::Webhook { delivery, target } = &mut settings.kind
+            {
+                delivery.max_attempts = max_attempts;
+                delivery.backoff = logmill_model::Backoff::List(vec![20_000]);
+                url.clone_into(&mut target.url);
+                let content_type = Delivery::default().content_type().to_owned();
+                target.headers.push(("content-type".to_owned(), content_type));
+            }
+            subscription.effective_attributes(&defaults, Some(&settings))
+        };
+        assert_eq!(
+            attributes("http://old/", 2),
+            subscription.effective_attributes(&defaults, None)
+        );
+        let changed = attributes("http://new/", 8);
+        assert_eq!(changed["Endpoint"], "http://new/");
+        for name in [DELIVERY, "EffectiveDeliveryPolicy"] {
+            let policy: Value = changed[name].parse().unwrap();
+            assert_eq!(policy["healthyRetryPolicy"]["numRetries"], 7, "{name}");
+        }
     }
 
     #[test]

@@ -5,8 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::{DeploymentName, Right, SnsProtocol, TopicLabels, TopicName, TopicPolicy};
-use logmill_service::{Permission, ops, random_token};
+use logmill_model::{
+    DeploymentName, DeploymentSpec, Right, SnsProtocol, TopicLabels, TopicName, TopicPolicy,
+};
+use logmill_service::{ErrorCode, Fault, Permission, ops, random_token};
 use logmill_sqs::{ACCOUNT, is_fifo};
 
 use super::queues::{dead_letter_topic, queue_topic};
@@ -302,8 +304,57 @@ async fn list(cx: &Context<'_>, mut form: Form, topic: Option<&TopicName>) -> Re
 pub(crate) async fn attributes(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
     let arn = cx.subscription_arn(&mut form)?;
     form.finish()?;
-    let (topic, subscription) = cx.subscription(&arn).await?;
-    Ok(Xml::default().map("Attributes", &subscription.effective_attributes(&topic.delivery()?)))
+    let (topic, mut subscription) = cx.subscription(&arn).await?;
+    let webhook = Box::pin(webhook_settings(cx, &subscription)).await?;
+    Box::pin(resolve_redrive_policy(cx, &mut subscription, webhook.as_ref())).await?;
+    let attributes = subscription.effective_attributes(&topic.delivery()?, webhook.as_ref());
+    Ok(Xml::default().map("Attributes", &attributes))
+}
+
+/// The settings of a subscription's webhook, if it has one that the client may describe.
+async fn webhook_settings(
+    cx: &Context<'_>,
+    subscription: &Subscription,
+) -> Result<Option<DeploymentSpec>, Error> {
+    // Checked first, so that a permitted request leaves no denial in the audit log.
+    let may_describe =
+        cx.client.caller.principal().allows(Right::Deploy, &subscription.destination);
+    if subscription.is_queue() || !may_describe {
+        return Ok(None);
+    }
+    let name = subscription.subscriber().webhook(&subscription.destination);
+    match cx.client.caller.call(ops::ModuleDescribe { name }).await {
+        Err(Fault { code: ErrorCode::Forbidden, .. }) => Ok(None),
+        described => Ok(unless_missing(described)?.map(|webhook| webhook.settings)),
+    }
+}
+
+/// Makes the redrive policy name the queue that gets the dead letters, if a native change has redirected them.
+async fn resolve_redrive_policy(
+    cx: &Context<'_>,
+    subscription: &mut Subscription,
+    webhook: Option<&DeploymentSpec>,
+) -> Result<(), Error> {
+    let actual: Option<TopicName> = match webhook {
+        Some(settings) => {
+            let name = subscription.subscriber().webhook(&subscription.destination);
+            settings.dlq().filter(|dlq| **dlq != name.dead_letter_topic()).cloned()
+        }
+        None if subscription.is_queue() => {
+            let binding = cx.topology.binding(&subscription.arn.binding()).await?;
+            let mut config = binding.into_iter().flat_map(|binding| binding.config);
+            let entry = config.find(|(key, _)| key == DeploymentSpec::BINDING_WITHOUT_QUEUE);
+            entry.and_then(|(_, topic)| topic.parse().ok())
+        }
+        None => return Ok(()),
+    };
+    if actual != subscription.dead_letters {
+        let queues = cx.client.caller.queues().await?;
+        let reader = actual
+            .and_then(|topic| queues.iter().find(|(_, settings)| settings.on.contains(&topic)));
+        subscription.set_dead_letter_queue(reader.map(|(name, _)| name));
+    }
+    Ok(())
 }
 
 pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
