@@ -32,6 +32,8 @@ pub(crate) const TOKENS_MAX: usize = 1000;
 pub(crate) const INSTANCES_MEMORY_PART: u64 = 4;
 /// A queue with records but no workers is reported after this time, in milliseconds.
 pub(crate) const QUEUE_ABANDONED_AFTER_MS: u64 = 60_000;
+/// The bytes of a lane's oldest records whose TTLs decide whether its queue only delays records.
+pub(crate) const QUEUE_DELAY_SAMPLE_BYTES: usize = 64 << 10;
 /// Records and acks that a queue's lane handles for one commit: their changes must fit one batch.
 pub(crate) const QUEUE_STEP_MAX: usize = 2000;
 /// New records that a queue scans per receive. Those whose key is leased elsewhere are parked.

@@ -13,7 +13,6 @@ use logmill_wire::{
 
 use crate::Error;
 use crate::deployments::Deployments;
-use crate::deployments::lag::intended_delay_ms;
 use crate::deployments::lifetimes::own_topics;
 use crate::deployments::stream_lanes::partition_status;
 use crate::limits::QUEUE_REMOVAL_REPORTED_MS;
@@ -24,13 +23,14 @@ use crate::supervisor::deployment::{Deployment, ModuleStatus};
 const NO_WORKER: &str = LaneDescription::NO_WORKER;
 
 impl Deployments {
-    /// Like [`list`](Self::list), for a response: it first updates the counts of dead letters, and reports
-    /// no lag if only aborted records remain.
+    /// Like [`list`](Self::list), for a response: it first updates the counts of dead letters. It reports
+    /// no lag if only aborted records remain, and no missing worker if records only await their expiry.
     pub async fn report_all(&self, format: FormatReason<'_>) -> Vec<DeploymentDescription> {
         self.dead_letters.index_shared().await;
         let mut all = self.list(format);
         for deployment in &mut all {
             self.clear_aborted_lag(deployment).await;
+            self.clear_intended_waits(deployment).await;
         }
         all
     }
@@ -47,6 +47,7 @@ impl Deployments {
         self.dead_letters.index_shared().await;
         let mut deployment = self.describe_with(name, format)?;
         self.clear_aborted_lag(&mut deployment).await;
+        self.clear_intended_waits(&mut deployment).await;
         Ok(deployment)
     }
 
@@ -121,7 +122,6 @@ impl Deployments {
                 {
                     Some(retry_reason(offset, failed, now))
                 }
-                _ if intended_delay_ms(&version.settings, &cursor.record.counts).is_some() => None,
                 _ if is_abandoned && lag > 0 && in_flight == 0 => Some(NO_WORKER.to_owned()),
                 _ => None,
             });

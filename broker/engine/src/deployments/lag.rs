@@ -1,11 +1,16 @@
 //! Measures the lag of consumers, for the metrics and for descriptions.
 
-use logmill_model::{Counts, DeploymentName, DeploymentSpec, DesiredState};
+use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::{
+    Counts, DeploymentName, DeploymentSpec, DesiredState, Offset, PartitionId, RecordBatch, expiry,
+};
 use logmill_state::database::backlog::Backlog;
-use logmill_wire::{DeploymentDescription, DeploymentStatus};
+use logmill_wire::{DeploymentDescription, DeploymentStatus, LaneDescription};
 
 use crate::deployments::Deployments;
 use crate::deployments::lifetimes::is_temporary;
+use crate::deployments::stream_lanes::partition_status;
+use crate::limits::QUEUE_DELAY_SAMPLE_BYTES;
 use crate::rules::wait::WaitReason;
 
 /// The lag of a consumer, over all its lanes.
@@ -20,7 +25,7 @@ pub struct Lag {
     /// The parked records among them, which await a retry or are blocked by one with the same key.
     pub parked: u64,
     /// The age of the oldest of them, without redriven ones, in milliseconds; None if it cannot be read.
-    /// In a queue that only delays records, it counts from the end of the queue's TTL.
+    /// In a queue that only delays records, it counts from the end of that record's TTL.
     pub age_ms: Option<u64>,
     /// How far the lowest watermark of a stream module with event time is behind the broker's clock, in
     /// milliseconds. A watermark that has never moved counts from the first deploy.
@@ -41,13 +46,78 @@ impl Lag {
     }
 }
 
-/// How long a lane with these counts holds its records on purpose, in milliseconds. That applies to a queue
-/// that routes its records after a TTL, unless a worker has ever acknowledged one.
-pub(super) fn intended_delay_ms(settings: &DeploymentSpec, counts: &Counts) -> Option<u64> {
-    settings.queue_ttl_ms().filter(|_| counts.done == 0 && settings.dead_letter_route().is_some())
+/// Whether a lane with these counts holds the records that have a TTL on purpose. That applies to a queue that
+/// routes its expired records, unless a worker has ever acknowledged one.
+fn delays_records(settings: &DeploymentSpec, counts: &Counts) -> bool {
+    counts.done == 0 && settings.dead_letter_route().is_some()
 }
 
 impl Deployments {
+    /// How long a lane holds its oldest record, at `from`, on purpose, in milliseconds. Unless its queue has a TTL,
+    /// all of the oldest records need their own. May read from disk.
+    async fn intended_delay_ms(
+        &self,
+        settings: &DeploymentSpec,
+        counts: &Counts,
+        source: PartitionId,
+        from: Offset,
+    ) -> Option<u64> {
+        if !delays_records(settings, counts) {
+            return None;
+        }
+        if let Some(ttl_ms) = settings.queue_ttl_ms() {
+            return Some(ttl_ms);
+        }
+        let batches = Box::pin(self.db.read(source, from, QUEUE_DELAY_SAMPLE_BYTES)).await.ok()?;
+        let mut oldest_ms = None;
+        let mut bytes = 0;
+        for stored in &batches {
+            let envelope = &stored.envelope;
+            let records = stored.batch.decompressed(BATCH_BYTES_MAX).ok()?;
+            for (delta, record) in records.to_records() {
+                if RecordBatch::offset_at(envelope.base_offset, delta) >= from {
+                    let expiry_ts = expiry(None, envelope.append_ts, &record)?;
+                    oldest_ms.get_or_insert_with(|| envelope.append_ts.ms_until(expiry_ts));
+                }
+            }
+            // Compressed batches may be much larger than the read.
+            bytes += records.bytes().len();
+            if bytes >= QUEUE_DELAY_SAMPLE_BYTES {
+                break;
+            }
+        }
+        oldest_ms
+    }
+
+    /// Stops reporting a missing worker for the lanes whose records only await their expiry.
+    pub(super) async fn clear_intended_waits(&self, deployment: &mut DeploymentDescription) {
+        let lacks_worker =
+            |lane: &LaneDescription| lane.waiting.as_deref() == Some(LaneDescription::NO_WORKER);
+        if !deployment.lanes.iter().any(lacks_worker) {
+            return;
+        }
+        let db = &self.db;
+        let Some(id) = db.views.catalog().deployment(&deployment.name).map(|record| record.id)
+        else {
+            return;
+        };
+        let cursors = db.views.lanes_of(id);
+        for described in &mut deployment.lanes {
+            let source = db.partition(&described.topic, described.partition).ok();
+            let found = cursors.iter().find(|(lane, _)| Some(lane.source) == source);
+            let Some((lane, cursor)) = found.filter(|_| lacks_worker(described)) else { continue };
+            let counts = &cursor.record.counts;
+            let from = cursor.low_watermark();
+            let delay_ms =
+                self.intended_delay_ms(&deployment.settings, counts, lane.source, from).await;
+            if delay_ms.is_some() {
+                let running = self.supervisor.get(&deployment.name);
+                let limit = partition_status(running.as_deref(), *lane, None).limit;
+                described.waiting = limit.map(|limit| limit.reason);
+            }
+        }
+    }
+
     /// The lag of each consumer, except temporary queues. May read from disk for each lane.
     pub async fn lags(&self) -> Vec<Lag> {
         let db = &self.db;
@@ -82,9 +152,15 @@ impl Deployments {
                     lag.records += cursor.lag(0);
                 } else {
                     lag.records += db.lag(lane, &cursor);
-                    let delay_ms = catalog.active_version(name).and_then(|version| {
-                        intended_delay_ms(&version.settings, &cursor.record.counts)
-                    });
+                    let counts = &cursor.record.counts;
+                    let from = cursor.low_watermark();
+                    let delay_ms = match catalog.active_version(name) {
+                        Some(version) => {
+                            self.intended_delay_ms(&version.settings, counts, lane.source, from)
+                                .await
+                        }
+                        None => None,
+                    };
                     let age_ms =
                         backlog.age_ms(now).map(|ms| ms.saturating_sub(delay_ms.unwrap_or(0)));
                     lag.age_ms = lag.age_ms.zip(age_ms).map(|(a, b)| a.max(b));

@@ -99,10 +99,34 @@ async fn a_queue_that_only_delays_records_needs_no_worker_and_is_not_behind() {
         }
         bench.produce(&["waiting"]).await;
         bench.mock_clock.advance(HOUR_MS / 2);
-        let problems = bench.engine.deployments().describe(&queue()).unwrap().problems();
-        assert_eq!(!problems.is_empty(), is_reported, "{problems:?}");
-        let lag = bench.engine.deployments().lags().await.remove(0);
-        assert_eq!((lag.records, lag.age_ms.unwrap() > 0), (1, is_reported));
+        assert_backlog(&bench, 1, is_reported).await;
+        bench.engine.shutdown().await.unwrap();
+    }
+}
+
+/// Asserts the lag of the queue, and whether it is reported as lacking a worker and as behind.
+async fn assert_backlog(bench: &Bench, records: u64, is_reported: bool) {
+    let described = bench.engine.deployments().report(&queue(), &WaitReason::to_string).await;
+    let problems = described.unwrap().problems();
+    assert_eq!(!problems.is_empty(), is_reported, "{problems:?}");
+    let lag = bench.engine.deployments().lags().await.remove(0);
+    assert_eq!((lag.records, lag.age_ms.unwrap() > 0), (records, is_reported));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn records_that_await_their_own_expiry_need_no_worker() {
+    let expiring =
+        Record { headers: vec![Header::new(logmill_model::TTL_HEADER, "1h")], ..keyed("v") };
+    for (request, second, is_reported) in [
+        (routing(&to_topic("later"), None), expiring.clone(), false),
+        (routing(&to_topic("later"), None), keyed("v"), true),
+        (settings(), expiring.clone(), true),
+    ] {
+        let bench = Bench::new(request).await;
+        let batch = RecordBatch::from_records(&[expiring.clone(), second]).unwrap();
+        bench.engine.topics().produce(&name("t"), 0, batch).await.unwrap().await.unwrap();
+        bench.mock_clock.advance(120_000);
+        assert_backlog(&bench, 2, is_reported).await;
         bench.engine.shutdown().await.unwrap();
     }
 }
