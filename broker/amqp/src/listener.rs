@@ -8,6 +8,7 @@ use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::connection::{AMQPMethod, OpenOk};
 use bytes::BytesMut;
 use logmill_model::ShardId;
+use logmill_service::admission::ConnectionPermit;
 use logmill_service::tcp::{self, AdmissionError, TcpClient, TcpProtocol, Visitor};
 use logmill_service::{LinkStream, Peer, Resource, Route, Service, Shard, Tunnel};
 use logmill_wire::Protocol;
@@ -127,12 +128,9 @@ async fn handle_frames(
         Ok(None) => return Ok(()),
         Err(error) => return Err(close(&mut frames, send_buffer, &error).await),
     };
-    let _permit = match visitor.admit(&peer.service) {
+    let _permit = match admit(visitor, &peer.service) {
         Ok(permit) => permit,
-        Err(error) => {
-            let error = Code::NotAllowed.error(error.to_string());
-            return Err(close(&mut frames, send_buffer, &error).await);
-        }
+        Err(error) => return Err(close(&mut frames, send_buffer, &error).await),
     };
     frames.bytes_max = negotiated.frame_bytes_max;
     send_buffer.set_heartbeat(negotiated.heartbeat.map(|interval| interval / 2));
@@ -146,6 +144,11 @@ async fn handle_frames(
         }
         Err(error) => Err(close(&mut frames, send_buffer, &error).await),
     }
+}
+
+/// Takes a connection slot for a client that has completed the handshake.
+fn admit(visitor: Visitor, service: &Service) -> Result<ConnectionPermit, Error> {
+    visitor.admit(service).map_err(|error| Code::NotAllowed.error(error.to_string()))
 }
 
 /// Discards frames until the client closes its socket. Some clients, such as amqplib, keep writing buffered
@@ -190,7 +193,7 @@ fn is_connection_close(payload: &Payload) -> bool {
 }
 
 /// Relays a connection to the owner, which authenticates it. The owner's frames are forwarded whole, so that
-/// this broker can add a `connection.close` when the tunnel closes.
+/// this broker can add a `connection.close` when the tunnel closes, or when it has no slot for the client.
 async fn relay(
     service: &Service,
     client: Box<dyn LinkStream>,
@@ -212,6 +215,7 @@ async fn relay(
         let _ = to_owner.shutdown().await;
         std::future::pending::<()>().await;
     };
+    // Returns the error for a client that is not admitted.
     let responses = async {
         loop {
             let is_open = match &visitor {
@@ -219,33 +223,40 @@ async fn relay(
                 None => frames.fill().await,
             };
             if !is_open {
-                return Ok::<(), Closed>(());
+                return Ok::<Option<Error>, Closed>(None);
             }
             while let Ok(Some(encoded)) = frames.take_encoded() {
-                unsent.extend_from_slice(&encoded);
                 let is_for_connection = encoded[1..3] == [0, 0];
-                let decoded = is_for_connection.then(|| frame::decode(encoded));
-                let Some(Ok((_, payload))) = decoded else { continue };
-                is_closed |= is_connection_close(&payload);
-                if matches!(payload, Payload::Method(AMQPClass::Connection(AMQPMethod::OpenOk(_))))
-                    && let Some(visitor) = visitor.take()
-                {
-                    _permit = Some(visitor.admit(service)?);
+                let decoded = is_for_connection.then(|| frame::decode(encoded.clone()));
+                if let Some(Ok((_, payload))) = decoded {
+                    is_closed |= is_connection_close(&payload);
+                    if matches!(
+                        payload,
+                        Payload::Method(AMQPClass::Connection(AMQPMethod::OpenOk(_)))
+                    ) && let Some(visitor) = visitor.take()
+                    {
+                        match admit(visitor, service) {
+                            Ok(permit) => _permit = Some(permit),
+                            Err(error) => return Ok(Some(error)),
+                        }
+                    }
                 }
+                unsent.extend_from_slice(&encoded);
             }
             to_client.write_all_buf(&mut unsent).await?;
             to_client.flush().await?;
         }
     };
-    tokio::select! {
-        () = requests => {}
+    let rejection = tokio::select! {
+        () = requests => None,
         result = responses => result?,
-        () = service.owner_changes(ShardId::FIRST) => {}
-        () = service.ending() => {}
-    }
+        () = service.owner_changes(ShardId::FIRST) => None,
+        () = service.ending() => None,
+    };
     let mut last = unsent.to_vec();
     if !is_closed {
-        frame::put_method(&mut last, 0, Error::moved().close_connection());
+        let error = rejection.clone().unwrap_or_else(Error::moved);
+        frame::put_method(&mut last, 0, error.close_connection());
     }
     let closing = async {
         to_client.write_all(&last).await?;
@@ -254,5 +265,43 @@ async fn relay(
     };
     // Fails if the client has left.
     let _ = timeout(limits::GOODBYE_DEADLINE, closing).await;
-    Ok(())
+    match rejection {
+        Some(error) => Err(Closed::Reason(error.to_string())),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use logmill_service::Phase;
+    use logmill_service::admission::Handshakes;
+    use tokio::io::duplex;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_relayed_client_over_the_connection_limit_gets_the_reason_instead_of_open_ok() {
+        let (_sender, phase) = watch::channel(Phase::Serving);
+        let service = Service::new(1, 64 << 20, phase, None);
+        let handshakes = Handshakes::default();
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        let _only_slot = Visitor::new(&handshakes, address).admit(&service).unwrap();
+        let (mut client, accepted) = duplex(4096);
+        let (mut owner, tunnel) = duplex(4096);
+        let mut open_ok = Vec::new();
+        frame::put_method(&mut open_ok, 0, AMQPClass::Connection(AMQPMethod::OpenOk(OpenOk {})));
+        owner.write_all(&open_ok).await.unwrap();
+        client.shutdown().await.unwrap();
+
+        let visitor = Visitor::new(&handshakes, address);
+        let relaying = Box::pin(relay(&service, Box::new(accepted), Box::new(tunnel), visitor));
+        let closed = timeout(limits::AUTHENTICATION_DEADLINE, relaying).await.unwrap().unwrap_err();
+
+        let first = Frames::new(client, usize::MAX).next().await.unwrap();
+        let error = Code::NotAllowed.error("connection limit reached");
+        assert_eq!(first, Some((0, Payload::Method(error.close_connection()))));
+        assert_eq!(closed.to_string(), error.to_string());
+    }
 }
