@@ -111,7 +111,9 @@ const EDGES: [(&str, &[&str]); 21] = [
 const TEST_PACKAGES: [&str; 3] = ["logmill-tests", "logmill-benches", "logmill-fuzz"];
 
 /// Additional dependencies of tests: fakes and test data from other packages.
-const TEST_EDGES: [(&str, &str); 3] = [
+const TEST_EDGES: [(&str, &str); 5] = [
+    ("logmill-amqp", "logmill-engine"),
+    ("logmill-amqp", "logmill-log"),
     ("logmill-kafka", "logmill-log"),
     ("logmill-server", "logmill-log"),
     ("logmill-service", "logmill-log"),

@@ -3,7 +3,7 @@
 use logmill_model::{ForeignName, PrivateName, Right, TopicName};
 use logmill_service::{ErrorCode, TopicWriter};
 
-use super::VirtualHost;
+use super::{VirtualHost, unless_missing};
 use crate::error::{Code, Result};
 
 /// A topic that messages are produced to.
@@ -25,9 +25,10 @@ impl Destination {
 
 impl VirtualHost {
     /// The topic with the plain name `name`, if it exists and the caller has a right on it.
-    fn plain_topic(&self, name: &str) -> Option<TopicName> {
-        let topic = self.plain_name(name)?;
-        (self.caller.principal().sees(&topic) && self.caller.topic(&topic).is_ok()).then_some(topic)
+    fn plain_topic(&self, name: &str) -> Result<Option<TopicName>> {
+        let visible = self.plain_name(name).filter(|topic| self.caller.principal().sees(topic));
+        let Some(topic) = visible else { return Ok(None) };
+        Ok(unless_missing(self.caller.topic(&topic))?.is_some().then_some(topic))
     }
 
     /// Where a message is produced to; None if it is unroutable. Only the default exchange uses the key.
@@ -35,8 +36,10 @@ impl VirtualHost {
         if exchange.is_empty() {
             return self.queue_destination(key);
         }
-        let Some(found) = self.visible_exchange(exchange) else {
-            self.caller.writer(&self.exchange_topic(exchange))?;
+        let Some(found) = self.visible_exchange(exchange)? else {
+            let topic = self.exchange_topic(exchange);
+            self.caller.writer(&topic)?;
+            self.topology.require_known_existence(&topic)?;
             return Err(self.no_exchange(exchange));
         };
         let writer = self.caller.writer(&found.topic)?;
@@ -45,7 +48,7 @@ impl VirtualHost {
                 format!("cannot publish to internal {}", self.describe("exchange", exchange));
             return Err(Code::AccessRefused.error(text));
         }
-        Ok(self.existing_destination(&found.topic, writer))
+        self.existing_destination(&found.topic, writer)
     }
 
     /// The topic of the queue `name`, or else the topic of that name.
@@ -54,8 +57,8 @@ impl VirtualHost {
         let writer = self.caller.writer(&named)?;
         // A responder may write to the topic of a private queue, but cannot open the queue.
         if PrivateName::parse(name).is_some() {
-            let partitions = writer.record().map(|record| record.partitions);
-            return Ok(partitions.map(|partitions| Destination { writer, partitions }));
+            let Some(record) = writer.record() else { return self.unroutable(&named) };
+            return Ok(Some(Destination { writer, partitions: record.partitions }));
         }
         let found = self.caller.queue(self.queue_name(name), Some(Right::Produce));
         let queue = found.as_ref().ok().map(|queue| queue.name.clone());
@@ -63,26 +66,125 @@ impl VirtualHost {
             Ok(queue) => queue.settings.on.first().cloned(),
             // A topic that exists only for a missing queue is no destination.
             Err(fault) if fault.code == ErrorCode::UnknownDeployment => {
-                self.plain_topic(name).filter(|topic| self.caller.acts_as_exchange(topic, None))
+                self.plain_topic(name)?.filter(|topic| self.caller.acts_as_exchange(topic, None))
             }
-            Err(fault) if fault.code == ErrorCode::OtherShard => self.plain_topic(name),
+            Err(fault) if fault.code == ErrorCode::OtherShard => self.plain_topic(name)?,
             Err(fault) => return Err(fault.into()),
         };
-        let Some(topic) = topic else { return Ok(None) };
+        let Some(topic) = topic else { return self.unroutable(&named) };
         let writer = if topic == named { writer } else { self.caller.writer(&topic)? };
         let writer = match queue {
             Some(queue) => writer.for_queue(queue),
             None => writer,
         };
-        Ok(self.existing_destination(&topic, writer))
+        self.existing_destination(&topic, writer)
     }
 
     /// The destination for a topic; None if no shard has it. Publishing never creates a topic.
-    fn existing_destination(&self, topic: &TopicName, writer: TopicWriter) -> Option<Destination> {
+    fn existing_destination(
+        &self,
+        topic: &TopicName,
+        writer: TopicWriter,
+    ) -> Result<Option<Destination>> {
         let partitions = match writer.record() {
             Some(record) => record.partitions,
-            None => self.caller.topic(topic).ok()?.partitions,
+            None => match unless_missing(self.caller.topic(topic))? {
+                Some(placement) => placement.partitions,
+                None => return self.unroutable(topic),
+            },
         };
-        Some(Destination { writer, partitions })
+        Ok(Some(Destination { writer, partitions }))
+    }
+
+    /// The result for a destination that was not found. An unroutable message is confirmed and discarded, so
+    /// this fails if the destination may exist nevertheless.
+    fn unroutable(&self, topic: &TopicName) -> Result<Option<Destination>> {
+        self.topology.require_known_existence(topic)?;
+        Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use logmill_engine::{Engine, Options};
+    use logmill_log::MemoryStore;
+    use logmill_model::{Rights, ShardId};
+    use logmill_service::{Caller, Phase, Service, Shard, hash_token, ops};
+    use logmill_wire::Protocol;
+    use tempfile::TempDir;
+    use tokio::sync::watch;
+
+    use super::*;
+
+    /// An operator of an empty shard, and the sender of that shard's phase.
+    async fn start() -> (Caller, watch::Sender<Phase>, TempDir) {
+        let directory = tempfile::tempdir().unwrap();
+        let options = Options::new(Arc::new(MemoryStore::default()), directory.path().to_owned());
+        let engine = Box::pin(Engine::open(options)).await.unwrap();
+        let (sender, phase) = watch::channel(Phase::Serving);
+        let service = Arc::new(Service::new(16, 64 << 20, phase.clone(), None));
+        let shard = Arc::new(Shard::new(engine, phase));
+        service.set_shard(ShardId::FIRST, Some(Arc::clone(&shard)));
+        service.set_operator_tokens(vec![hash_token("secret")]);
+        let peer = service.peer(Protocol::Amqp, "127.0.0.1:1".parse().unwrap());
+        let operator = peer.authenticate(&shard, None, "secret").await.unwrap();
+        (operator, sender, directory)
+    }
+
+    fn is_found<T>(found: Result<Option<T>>) -> Result<bool, Code> {
+        found.map(|found| found.is_some()).map_err(|error| error.code)
+    }
+
+    #[tokio::test]
+    async fn a_stopping_shard_reports_no_destination_as_missing() {
+        let (operator, phase, _directory) = start().await;
+        let host = VirtualHost::open(operator, "/".to_owned()).unwrap();
+        let private = host.server_name().unwrap();
+        let cases = [
+            ("", "q", Ok(false)),
+            ("", private.as_str(), Ok(false)),
+            ("amq.topic", "", Ok(false)),
+            ("x", "", Err(Code::NotFound)),
+        ];
+        for (exchange, key, expected) in cases {
+            assert_eq!(is_found(host.destination(exchange, key)), expected, "{exchange} {key}");
+        }
+        phase.send_replace(Phase::Stopping);
+        for (exchange, key, _) in cases {
+            let found = is_found(host.destination(exchange, key));
+            assert_eq!(found, Err(Code::ConnectionForced), "{exchange} {key}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_revoked_token_is_not_mistaken_for_a_missing_topic_or_exchange() {
+        let (operator, _phase, _directory) = start().await;
+        let create = ops::TokenCreate {
+            name: "app".parse().unwrap(),
+            rights: Rights::new([Right::Produce], "*".parse().unwrap()),
+            ttl_ms: None,
+            aws: false,
+            replace: false,
+            owner: None,
+        };
+        let token = Box::pin(operator.call(create)).await.unwrap().token;
+        let caller = operator.peer().authenticate(operator.home(), None, &token).await.unwrap();
+        let host = VirtualHost::open(caller, "/".to_owned()).unwrap();
+        // The token can be revoked between the opening of a writer and these lookups.
+        let topic: TopicName = "t".parse().unwrap();
+        let writer = host.caller.writer(&topic).unwrap();
+        let look_up = || {
+            [
+                is_found(host.plain_topic("t")),
+                is_found(host.existing_destination(&topic, writer.clone())),
+                is_found(host.visible_exchange("x")),
+            ]
+        };
+        assert_eq!(look_up(), [Ok(false); 3]);
+        let revoke = ops::TokenRevoke { name: "app".parse().unwrap(), owner: None };
+        Box::pin(operator.call(revoke)).await.unwrap();
+        assert_eq!(look_up(), [Err(Code::ConnectionForced); 3]);
     }
 }

@@ -8,7 +8,7 @@ use amq_protocol::protocol::exchange;
 use logmill_model::{ForeignName, Right, TopicLabels, TopicName, TopicPolicy};
 use logmill_service::{Binding, BindingEnds, ErrorCode, ImplicitTopics};
 
-use super::{RESERVED_PREFIX, VirtualHost, reserved};
+use super::{RESERVED_PREFIX, VirtualHost, reserved, unless_missing};
 use crate::arguments::{self, ExchangeType, NAME, PREFIX};
 use crate::error::{Code, Error, Result};
 use crate::frame::check_name;
@@ -76,16 +76,16 @@ impl VirtualHost {
     }
 
     /// Finds an exchange that is predeclared, or on which the caller has a right.
-    pub(super) fn visible_exchange(&self, name: &str) -> Option<Exchange> {
+    pub(super) fn visible_exchange(&self, name: &str) -> Result<Option<Exchange>> {
         let declared = self.exchange_topic(name);
         // Its topic may be missing, or have been created without labels.
         if let Some(kind) = ExchangeType::from_predeclared_name(name) {
-            return Some(Exchange {
+            return Ok(Some(Exchange {
                 topic: declared,
                 kind,
                 is_internal: false,
                 is_declared: false,
-            });
+            }));
         }
         if let Some(topic) = self.plain_name(name)
             && self.caller.acts_as_exchange(&topic, Some(&declared))
@@ -97,24 +97,24 @@ impl VirtualHost {
                 is_internal: false,
                 is_declared: false,
             };
-            return is_visible.then_some(exchange);
+            return Ok(is_visible.then_some(exchange));
         }
         if self.caller.principal().sees(&declared)
-            && let Ok(labels) = self.caller.topic_labels(&declared)
+            && let Some(labels) = unless_missing(self.caller.topic_labels(&declared))?
         {
             let kind = labels.0.get(TYPE).and_then(|kind| ExchangeType::parse(kind));
             let is_internal = labels.0.get(INTERNAL).is_some_and(|flag| flag == "true");
             let is_declared = kind.is_some();
             let kind = kind.unwrap_or(ExchangeType::Topic);
-            return Some(Exchange { topic: declared, kind, is_internal, is_declared });
+            return Ok(Some(Exchange { topic: declared, kind, is_internal, is_declared }));
         }
-        None
+        Ok(None)
     }
 
     /// The topic with the plain name `name`, if it acts as the exchange of that name.
-    pub(super) fn native_exchange(&self, name: &str) -> Option<TopicName> {
-        let topic = self.visible_exchange(name)?.topic;
-        (topic != self.exchange_topic(name)).then_some(topic)
+    pub(super) fn native_exchange(&self, name: &str) -> Result<Option<TopicName>> {
+        let topic = self.visible_exchange(name)?.map(|exchange| exchange.topic);
+        Ok(topic.filter(|topic| *topic != self.exchange_topic(name)))
     }
 
     /// The error for an operation that a native exchange does not support.
@@ -137,7 +137,7 @@ impl VirtualHost {
     /// names the `needed` right.
     pub(super) async fn exchange(&self, name: &str, needed: Option<Right>) -> Result<Exchange> {
         require_named(name)?;
-        let found = self.visible_exchange(name);
+        let found = self.visible_exchange(name)?;
         let topic =
             found.as_ref().map_or_else(|| self.exchange_topic(name), |found| found.topic.clone());
         match Box::pin(self.topology.topic_for(&topic, needed)).await {
@@ -156,7 +156,7 @@ impl VirtualHost {
         let kind = ExchangeType::declared(declare.kind.as_str())?;
         let alternate = arguments::alternate_exchange(&declare.arguments)?;
         let exchange::Declare { durable, auto_delete, internal, .. } = *declare;
-        if self.native_exchange(name).is_some() {
+        if self.native_exchange(name)?.is_some() {
             if kind != ExchangeType::Topic || auto_delete || internal || alternate.is_some() {
                 let reason = "which can only be declared with type 'topic', and without auto-delete, internal or an alternate exchange";
                 return Err(self.native_error(name, reason));
@@ -279,7 +279,7 @@ impl VirtualHost {
         if name.starts_with(RESERVED_PREFIX) {
             return Err(reserved("exchange", name));
         }
-        if self.native_exchange(name).is_some() {
+        if self.native_exchange(name)?.is_some() {
             return Err(self.native_error(name, "which only `logmill topic delete` deletes"));
         }
         match self.topology.remove_topic(self.exchange_topic(name), if_unused).await {

@@ -80,7 +80,7 @@ impl VirtualHost {
     /// Rejects a new queue with the name of a native exchange that has bindings, or that this connection has
     /// declared. The topic would stop acting as an exchange.
     async fn check_queue_name_is_free(&self, name: &str) -> Result<()> {
-        let Some(topic) = self.native_exchange(name) else { return Ok(()) };
+        let Some(topic) = self.native_exchange(name)? else { return Ok(()) };
         let is_declared = self.native_exchanges.contains(name);
         if !is_declared && self.topology.bindings(Some(&topic)).await?.is_empty() {
             return Ok(());
@@ -103,18 +103,19 @@ impl VirtualHost {
 
     /// If the dead-letter exchange in a queue's config can be a native exchange, makes the route resolve that
     /// name for each dead letter. The route may lead only to the topics on which the caller may deploy.
-    fn route_by_exchange_name(&self, config: &mut Vec<(String, String)>) {
+    fn route_by_exchange_name(&self, config: &mut Vec<(String, String)>) -> Result<()> {
         // The deploy rejects invalid entries.
-        let Ok(Some(route)) = DeadLetterRoute::from_config(config) else { return };
-        let Some((name, allowed)) = self.native_route(&route) else { return };
+        let Ok(Some(route)) = DeadLetterRoute::from_config(config) else { return Ok(()) };
+        let Some((name, allowed)) = self.native_route(&route) else { return Ok(()) };
         // The deploy checks the first topic, so it fails if the current exchange cannot take dead letters.
-        let current = self.visible_exchange(&name).map(|exchange| exchange.topic);
-        let Some(first) = current.or_else(|| allowed.first().cloned()) else { return };
+        let current = self.visible_exchange(&name)?.map(|exchange| exchange.topic);
+        let Some(first) = current.or_else(|| allowed.first().cloned()) else { return Ok(()) };
         let second_topic = allowed.into_iter().find(|topic| *topic != first);
         let target = RouteTarget::Topic(first);
         let route = DeadLetterRoute { target, exchange: Some(name), second_topic, ..route };
         config.retain(|(key, _)| !DeadLetterRoute::ENTRIES.contains(&key.as_str()));
         config.extend(route.to_config());
+        Ok(())
     }
 
     /// The route of a queue from a release that did not [resolve the name](Self::route_by_exchange_name) of its
@@ -132,7 +133,7 @@ impl VirtualHost {
         let mut declaration = arguments::queue_declaration(&self.namespace, name, declare)?;
         Box::pin(self.check_queue_name_is_free(name)).await?;
         let config = declaration.patch.config.get_or_insert_default();
-        self.route_by_exchange_name(config);
+        self.route_by_exchange_name(config)?;
         let received = QueueArguments::from_declaration(&declaration);
         let state = Box::pin(self.topology.declare_queue(declaration)).await;
         let state = state.map_err(|fault| self.queue_error(name, fault))?;

@@ -184,6 +184,21 @@ impl Topology {
             && self.cx.caller.acts_as_exchange(existing, None)
     }
 
+    /// Checks that shard 0 can determine whether a topic exists. [`Caller::topic`] also reports an unknown
+    /// topic if it cannot, so call this before discarding records for a missing one.
+    ///
+    /// # Errors
+    /// Shutting down, once this broker stops serving the shard; corrupt, if its catalog is.
+    pub fn require_known_existence(&self, name: &TopicName) -> Result<()> {
+        if self.cx.shard.is_stopping() {
+            return Err(Fault::shutting_down());
+        }
+        match self.cx.engine().topics().record(name) {
+            Ok(_) | Err(Error::UnknownTopic(_)) => Ok(()),
+            Err(error) => Err(self.cx.fault(error)),
+        }
+    }
+
     /// The topics with this prefix on which the caller has a right, by name.
     ///
     /// # Errors
