@@ -102,6 +102,14 @@ impl Connection {
             Consumer { tag: tag.clone(), no_ack, is_quorum, session, sender, control };
         self.consumers.spawn(async move {
             let result = Box::pin(consumer.run()).await;
+            // Logged here, because the connection ignores the result of a canceled consumer. A forced close
+            // stops all consumers, and is logged once for the connection.
+            if let Err(error) = &result
+                && error.code != Code::ConnectionForced
+            {
+                let queue = consumer.session.queue_name();
+                tracing::warn!(%queue, %error, "an AMQP consumer failed");
+            }
             drop(consumer);
             (number, tag, result)
         });
