@@ -43,7 +43,8 @@ pub(super) async fn queue_topic(
             cx.topology.declare_topic(&topic, default_queue_storage(queue), labels).await;
         // Another shard may just have created it.
         if let Err(fault) = declared
-            && (fault.code != ErrorCode::BadRequest || caller.await_topic(&topic).await.is_err())
+            && (fault.code != ErrorCode::BadRequest
+                || unless_missing(caller.await_topic(&topic).await)?.is_none())
         {
             return Err(fault.into());
         }
