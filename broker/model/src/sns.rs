@@ -105,6 +105,24 @@ impl SnsSubscriber {
         format!("{}:{}", self.topic_arn, self.id)
     }
 
+    /// The binding that stores the subscription with this ID, of the topic with this name in the SNS API.
+    pub fn binding_name(topic: &str, id: &str) -> DeploymentName {
+        ForeignName::Subscription(&[topic.as_bytes(), id.as_bytes()]).deployment("")
+    }
+
+    /// Whether a binding with its mark is its subscription. Any client that may deploy on the topics can write
+    /// such a binding under another name.
+    pub fn has_binding(
+        &self,
+        name: &DeploymentName,
+        source: &TopicName,
+        destination: &TopicName,
+    ) -> bool {
+        *name == Self::binding_name(self.topic_name(), &self.id)
+            && *source == ForeignName::Topic(self.topic_name()).topic("")
+            && (self.protocol == SnsProtocol::Sqs || self.has_webhook_topic(destination))
+    }
+
     /// The topic for the webhook of a new HTTP subscriber. Its name starts with that of the SNS topic, so one
     /// grant covers both. It ends with 128 bits of the ID's SHA-256: the status and the metrics show names, and
     /// the ID itself authorizes an `UnsubscribeURL`.

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use logmill_model::{DeploymentName, ForeignName, TopicName};
+use logmill_model::{DeploymentName, ForeignName, SnsSubscriber, TopicName};
 use logmill_sqs::{ACCOUNT, FIFO};
 
 use crate::Error;
@@ -88,7 +88,7 @@ impl SubscriptionArn {
 
     /// The binding that stores the subscription.
     pub(crate) fn binding(&self) -> DeploymentName {
-        ForeignName::Subscription(&[self.topic.name.as_bytes(), self.id.as_bytes()]).deployment("")
+        SnsSubscriber::binding_name(&self.topic.name, &self.id)
     }
 }
 

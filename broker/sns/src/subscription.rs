@@ -182,10 +182,13 @@ impl Subscription {
         let entry =
             |name: &str| binding.config.iter().find(|(key, _)| key == name).map(|(_, value)| value);
         let subscriber = SnsSubscriber::parse(entry(DeploymentSpec::BINDING_MARK)?)?;
+        if !subscriber.has_binding(&binding.name, &binding.source, &binding.destination) {
+            return None;
+        }
         let Entry { settings, redrive_policy, delivery, dead_letters } =
             serde_json::from_str(entry(STORED)?).ok()?;
         let topic = TopicArn::new(region, subscriber.topic_name()).ok()?;
-        let subscription = Self {
+        Some(Self {
             arn: SubscriptionArn { topic, id: subscriber.id },
             region: TopicArn::parse("TopicArn", &subscriber.topic_arn).ok()?.region,
             protocol: subscriber.protocol,
@@ -199,13 +202,7 @@ impl Subscription {
                 delivery,
             },
             stored: settings,
-        };
-        // Any client that may deploy on the topics can write such a binding under another name.
-        let is_genuine = subscription.arn.binding() == binding.name
-            && subscription.arn.topic.topic() == binding.source
-            && (subscription.is_queue()
-                || subscription.subscriber().has_webhook_topic(&binding.destination));
-        is_genuine.then_some(subscription)
+        })
     }
 
     pub(crate) fn to_binding(&self) -> Binding {
