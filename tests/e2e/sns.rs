@@ -729,6 +729,23 @@ async fn a_publisher_can_neither_read_nor_write_nor_delete_an_http_subscription(
 }
 
 #[tokio::test]
+async fn a_change_of_a_topic_skips_no_subscription_that_the_token_cannot_list() {
+    let broker = Broker::start(PROGRAM).await;
+    let receiver = Receiver::start(|_, _| Reply::status(200)).await;
+    let aws = Aws::new(&broker);
+    aws.subscribe("http", &receiver.url("/")).await;
+
+    let deployer =
+        Aws::new(&broker.with_token("deployer", "--grant deploy:topic:topic..orders").await);
+    assert!(!deployer.sns("ListSubscriptions", &[]).await.body.contains("<member>"));
+    deployer.sns("DeleteTopic", &[("TopicArn", TOPIC)]).await;
+    for command in ["topic ls", "webhook ls"] {
+        let listed = broker.run(command).await.ok();
+        assert!(!listed.stdout.contains("orders"), "{listed}");
+    }
+}
+
+#[tokio::test]
 async fn monitoring_reveals_no_setting_secret_or_record() {
     let broker = Broker::start(PROGRAM).await;
     let receiver = Receiver::start(|_, _| Reply::status(200)).await;

@@ -17,6 +17,7 @@ pub(crate) mod replicas;
 mod reset;
 pub(crate) mod state;
 mod stream_lanes;
+mod subscribers;
 pub(crate) mod topology;
 pub(crate) mod versions;
 pub(crate) mod webhooks;

@@ -25,6 +25,8 @@ use tokio::time::timeout;
 use crate::harness::{options, topic};
 use crate::plans::{changed, owner};
 
+mod subscriptions;
+
 /// A request that the receiver got.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Sent {

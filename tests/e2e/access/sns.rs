@@ -83,12 +83,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         named(subscription, "GetSubscriptionAttributes", &[], "binding.open").shows("acme.target"),
         named(subscription, "SetSubscriptionAttributes", &raw, "binding.declare").audited(),
         named(subscription, "Unsubscribe", &[], "binding.remove").audited(),
-        named(topic, "DeleteTopic", &[], "topic.remove").audited_as(&[
-            "module.delete",
-            "topic.remove",
-            "topic.remove",
-            "topic.remove",
-        ]),
+        named(topic, "DeleteTopic", &[], "topic.remove").audited(),
         list("POST /sns"),
         list("POST /sns/"),
         list("GET /sns/"),

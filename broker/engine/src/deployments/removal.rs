@@ -10,6 +10,7 @@ use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use tokio::sync::OwnedMutexGuard;
 
 use super::Deployments;
+use super::subscribers::is_http_subscription;
 use super::topology::is_alternate;
 use crate::Error;
 use crate::dependencies::{is_deleted_with_queue, leads_only_to};
@@ -257,13 +258,15 @@ impl Deployments {
         name: &DeploymentName,
         lock: OwnedMutexGuard<()>,
     ) -> Result<Removal, Error> {
-        let plan = |catalog: &CatalogCopy| -> Result<(CatalogChange, Removal), Error> {
+        // Other changes lock a binding last, so it must not be held while waiting for a webhook. The name of a
+        // subscription determines its topics, so the authorization stays valid without the lock.
+        let lock = (!is_http_subscription(&self.db.views.catalog(), name)).then_some(lock);
+        let select = |_: &CatalogCopy| -> Result<Removal, Error> {
             let mut removal = Removal::default();
             removal.deployments.insert(name.clone());
-            let change = self.plan_removal(catalog, &mut removal)?;
-            Ok((change, removal))
+            Ok(removal)
         };
-        let mut removal = self.db.change_catalog(plan).await?;
+        let mut removal = self.commit_removal(select).await?;
         drop(lock);
         self.finish_removal(&removal).await;
         removal.deployments.remove(name);

@@ -567,13 +567,12 @@ impl Deployments {
             if this.db.is_used_remotely(&topic).await? {
                 return Err(Error::TopicInUseRemotely(topic));
             }
-            let plan = |catalog: &CatalogCopy| -> Result<(CatalogChange, Removal), Error> {
+            let select = |catalog: &CatalogCopy| -> Result<Removal, Error> {
                 let mut removal = Removal::default();
                 removal.add_with_bindings(catalog, &topic, if_unused)?;
-                let change = this.plan_removal(catalog, &mut removal)?;
-                Ok((change, removal))
+                Ok(removal)
             };
-            let mut removal = this.db.change_catalog(plan).await?;
+            let mut removal = this.commit_removal(select).await?;
             this.finish_removal(&removal).await;
             removal.topics.remove(&topic);
             Ok(removal)

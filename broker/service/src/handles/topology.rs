@@ -298,7 +298,8 @@ impl Topology {
         self.change(replace).await.map(drop)
     }
 
-    /// Deletes a binding, and returns whether it existed.
+    /// Deletes a binding, and returns whether it existed. Here and in [`remove_topic`](Self::remove_topic), the
+    /// binding of an SNS subscription is deleted with its webhook and unused topics.
     ///
     /// # Errors
     /// Forbidden, queue locked.

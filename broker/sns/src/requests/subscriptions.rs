@@ -1,7 +1,7 @@
 //! Creates, lists, changes and deletes subscriptions.
 //!
-//! A queue subscription is created or deleted in one commit. An HTTP subscription takes several. Its binding is
-//! created before its webhook and deleted last, so a client can complete an interrupted request by repeating it.
+//! A subscription is deleted in one commit, and that of a queue is also created in one. An HTTP subscription takes
+//! several. Its binding is created before its webhook, so a client can complete an interrupted request by repeating it.
 
 use std::collections::BTreeMap;
 
@@ -100,7 +100,7 @@ async fn remove_expired(cx: &Context<'_>, topic: &TopicName) -> Result<Vec<Subsc
     for subscription in cx.stored_subscriptions(Some(topic)).await? {
         if !subscription.is_expired(cx.now()) {
             remaining.push(subscription);
-        } else if let Err(error) = remove(cx, &subscription).await {
+        } else if let Err(error) = cx.topology.unbind(subscription.arn.binding()).await {
             tracing::warn!(topic = %subscription.destination, error = error.text, "failed to remove an expired SNS subscription");
         }
     }
@@ -187,7 +187,7 @@ async fn create(
         caller.authorize("module.deploy", &Permission::Topic(Right::Deploy, dead_letters))?;
     }
     if let Err(error) = create_for_url(cx, topic, &subscription).await {
-        if let Err(cleanup) = remove(cx, &subscription).await {
+        if let Err(cleanup) = remove_rejected(cx, &subscription).await {
             tracing::warn!(topic = %subscription.destination, error = cleanup.text, "failed to remove a rejected SNS subscription");
         }
         return Err(error);
@@ -243,36 +243,20 @@ pub(super) async fn deploy_webhook(
 pub(crate) async fn unsubscribe(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
     let arn = cx.subscription_arn(&mut form)?;
     form.finish()?;
-    if let Some((_, subscription)) = cx.find_subscription(&arn).await? {
-        return remove(cx, &subscription).await;
-    }
-    // The subscription is missing or hidden from the client. If it is hidden, `unbind` denies the request.
-    if cx.topology.binding(&arn.binding()).await?.is_none() {
+    let is_found = cx.find_subscription(&arn).await?.is_some();
+    // Without a visible binding, the subscription is missing or hidden. If it is hidden, `unbind` denies the request.
+    if is_found || cx.topology.binding(&arn.binding()).await?.is_none() {
         cx.topology.unbind(arn.binding()).await?;
     }
     Ok(())
 }
 
-/// Deletes those parts of a subscription that exist.
-pub(super) async fn remove(cx: &Context<'_>, subscription: &Subscription) -> Result<(), Error> {
-    if subscription.is_queue() {
-        cx.topology.unbind(subscription.arn.binding()).await?;
-        return Ok(());
+/// Deletes what [`create_for_url`] has created before it failed, which may be only the topic.
+async fn remove_rejected(cx: &Context<'_>, subscription: &Subscription) -> Result<(), Error> {
+    if !cx.topology.unbind(subscription.arn.binding()).await? {
+        unless_missing(cx.topology.remove_topic(subscription.destination.clone(), false).await)?;
     }
-    let name = subscription.subscriber().webhook(&subscription.destination);
-    let dead_letters = name.dead_letter_topic();
-    unless_missing(
-        Box::pin(cx.client.caller.call(ops::ModuleDelete {
-            name,
-            owner: None,
-            discards_messages: false,
-        }))
-        .await,
-    )?;
-    unless_missing(cx.topology.remove_topic(dead_letters, false).await)?;
-    // Also deletes the binding.
-    unless_missing(cx.topology.remove_topic(subscription.destination.clone(), false).await)
-        .map(drop)
+    Ok(())
 }
 
 pub(crate) async fn list_all(cx: &Context<'_>, form: Form) -> Result<Xml, Error> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{LabelChange, PolicyChange, Right, TopicLabels};
-use logmill_service::{Permission, ops};
+use logmill_service::ops;
 
 use super::{Context, Page, subscriptions, unless_missing};
 use crate::arn::TopicArn;
@@ -59,15 +59,7 @@ pub(crate) async fn delete(cx: &Context<'_>, mut form: Form) -> Result<(), Error
     if cx.find_topic(&arn, Right::Deploy).await?.is_none() {
         return Ok(());
     }
-    let name = arn.topic();
-    cx.client.caller.authorize("topic.remove", &Permission::Topic(Right::Deploy, &name))?;
-    // The bindings of queue subscriptions are deleted in the same commit as the topic.
-    for subscription in cx.stored_subscriptions(Some(&name)).await? {
-        if !subscription.is_queue() {
-            subscriptions::remove(cx, &subscription).await?;
-        }
-    }
-    unless_missing(cx.topology.remove_topic(name, false).await).map(drop)
+    unless_missing(cx.topology.remove_topic(arn.topic(), false).await).map(drop)
 }
 
 pub(crate) async fn list(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {

@@ -1,0 +1,154 @@
+//! Deletes the webhook and the topics of an SNS subscription in the commit that deletes its binding.
+//!
+//! **The right to delete the binding covers these parts.** Their names derive from the subscription's, which only
+//! the SNS API and administrators can deploy. A topic that anything else uses remains.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::future::join_all;
+use logmill_model::{DeploymentName, DeploymentSpec, SnsProtocol, SnsSubscriber, TopicName, World};
+use logmill_state::database::CatalogChange;
+use logmill_state::limits::CATALOG_TRIES_MAX;
+use logmill_state::views::catalog::{Catalog, CatalogCopy};
+
+use super::Deployments;
+use super::removal::Removal;
+use crate::Error;
+use crate::settings::rejected;
+
+/// The name that the webhook of a binding has, and its own topics. None unless it is an HTTP subscription.
+fn part_names(
+    catalog: &Catalog,
+    name: &DeploymentName,
+) -> Option<(DeploymentName, [TopicName; 2])> {
+    let settings = &catalog.active_version(name)?.settings;
+    let subscriber = SnsSubscriber::parse(settings.config_entry(DeploymentSpec::BINDING_MARK)?)?;
+    let ([source], [output]) = (settings.on.as_slice(), settings.out.as_slice()) else {
+        return None;
+    };
+    let is_genuine = settings.world() == World::Binding
+        && subscriber.protocol != SnsProtocol::Sqs
+        && subscriber.has_binding(name, source, &output.topic);
+    is_genuine.then(|| {
+        let webhook = subscriber.webhook(&output.topic);
+        let dead_letters = webhook.dead_letter_topic();
+        (webhook, [output.topic.clone(), dead_letters])
+    })
+}
+
+/// Whether a deployment is the binding of an HTTP subscription.
+pub(super) fn is_http_subscription(catalog: &Catalog, name: &DeploymentName) -> bool {
+    part_names(catalog, name).is_some()
+}
+
+/// Whether a deployment is the webhook of the subscriber that its name derives from, as its deploy has checked.
+fn is_subscriber(catalog: &Catalog, name: &DeploymentName) -> bool {
+    catalog.active_version(name).is_some_and(|version| {
+        version.settings.world() == World::Webhook
+            && version.settings.config_entry(DeploymentSpec::WEBHOOK_SNS_SUBSCRIBER).is_some()
+    })
+}
+
+/// The existing webhooks and topics of some HTTP subscriptions.
+#[derive(Default)]
+struct Parts {
+    webhooks: BTreeSet<DeploymentName>,
+    topics: BTreeSet<TopicName>,
+}
+
+impl Parts {
+    /// Those of the bindings in a removal.
+    fn find(catalog: &Catalog, removal: &Removal) -> Self {
+        let mut parts = Self::default();
+        for (webhook, topics) in
+            removal.deployments.iter().filter_map(|name| part_names(catalog, name))
+        {
+            if is_subscriber(catalog, &webhook) {
+                parts.webhooks.insert(webhook);
+            }
+            parts.topics.extend(topics.into_iter().filter(|topic| catalog.topic(topic).is_some()));
+        }
+        parts
+    }
+}
+
+impl Deployments {
+    /// Commits the removal that `select` returns, with the parts of its HTTP subscriptions. The caller has begun a
+    /// change, and holds the lock of no such subscription.
+    pub(super) async fn commit_removal(
+        &self,
+        select: impl Fn(&CatalogCopy) -> Result<Removal, Error> + Send + Sync,
+    ) -> Result<Removal, Error> {
+        for _ in 0..CATALOG_TRIES_MAX {
+            if let Some(removal) = Box::pin(self.try_removal(&select)).await? {
+                return Ok(removal);
+            }
+        }
+        Err(rejected("subscriptions are being created concurrently; try again"))
+    }
+
+    /// Returns None, and changes nothing, if a part was created after the webhooks were selected.
+    async fn try_removal(
+        &self,
+        select: &(impl Fn(&CatalogCopy) -> Result<Removal, Error> + Send + Sync),
+    ) -> Result<Option<Removal>, Error> {
+        // Also selected here, so that a rejected request interrupts no lanes.
+        let expected = {
+            let catalog = self.db.views.catalog();
+            Parts::find(&catalog, &select(&catalog)?)
+        };
+        let mut local = BTreeSet::new();
+        for topic in &expected.topics {
+            match self.db.is_used_remotely(topic).await {
+                Ok(false) => {
+                    local.insert(topic.clone());
+                }
+                Ok(true) | Err(Error::UnknownTopic(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        // In the order of their names, so that concurrent removals cannot deadlock.
+        let mut locked = BTreeMap::new();
+        for name in &expected.webhooks {
+            let lock = self.supervisor.control.lock_begun(name).await;
+            let id = self.db.views.catalog().deployment(name).map(|record| record.id);
+            locked.extend(id.map(|id| (name.clone(), (id, lock))));
+        }
+        let stopping: Vec<_> = locked.keys().map(|name| self.supervisor.stop_lanes(name)).collect();
+        join_all(stopping).await;
+        let plan = |catalog: &CatalogCopy| -> Result<(CatalogChange, Option<Removal>), Error> {
+            let mut removal = select(catalog)?;
+            let parts = Parts::find(catalog, &removal);
+            let is_stopped = parts.webhooks.iter().all(|name| locked.contains_key(name));
+            if !is_stopped || !parts.topics.is_subset(&expected.topics) {
+                return Ok((CatalogChange::default(), None));
+            }
+            removal.deployments.extend(parts.webhooks);
+            for topic in parts.topics {
+                if local.contains(&topic) && self.is_left_unused(catalog, &removal, &topic) {
+                    removal.topics.insert(topic);
+                }
+            }
+            let change = self.plan_removal(catalog, &mut removal)?;
+            Ok((change, Some(removal)))
+        };
+        let removed = self.db.change_catalog(plan).await;
+        for (name, (id, _lock)) in locked {
+            if self.db.views.catalog().deployment(&name).is_some() {
+                self.supervisor.activate(&name).await;
+            } else {
+                self.supervisor.remove(&name);
+                self.replays.end_all_of(id).await;
+            }
+        }
+        removed
+    }
+
+    /// Whether nothing in this shard needs the topic of a subscriber after a removal.
+    fn is_left_unused(&self, catalog: &Catalog, removal: &Removal, topic: &TopicName) -> bool {
+        catalog.topic(topic).is_some_and(|record| record.layout.is_none() && record.owner.is_none())
+            && removal.remaining_users(catalog, topic).is_empty()
+            && self.is_removable(catalog, topic)
+            && !self.may_have_groups(topic)
+    }
+}

@@ -1,0 +1,153 @@
+//! The webhooks and topics of SNS subscriptions are deleted with their bindings.
+
+use logmill_engine::{Binding, Error, ImplicitTopics, Principal};
+use logmill_model::{
+    DeploymentName, DeploymentPatch, DeploymentSpec, RecordConditions, SnsSubscriber, TopicExtras,
+    TopicName, TopicPolicy, WebhookSettings,
+};
+use logmill_wire::DeployRequest;
+
+use super::Bench;
+
+fn orders() -> TopicName {
+    "topic..orders".parse().unwrap()
+}
+
+struct Subscription {
+    binding: Binding,
+    webhook: DeploymentName,
+}
+
+impl Subscription {
+    /// Whether its binding, webhook, topic and dead-letter topic exist.
+    fn parts(&self, bench: &Bench) -> [bool; 4] {
+        [
+            bench.engine.deployments().binding(&self.binding.name).is_some(),
+            bench.engine.deployments().describe(&self.webhook).is_ok(),
+            bench.engine.topics().record(&self.binding.destination).is_ok(),
+            bench.engine.topics().record(&self.webhook.dead_letter_topic()).is_ok(),
+        ]
+    }
+}
+
+async fn create_topic(bench: &Bench, name: &TopicName) {
+    let extras = TopicExtras::default();
+    let policy = TopicPolicy::default();
+    bench.engine.topics().create_in(None, name, 1, policy, &extras, None).await.unwrap();
+}
+
+async fn with_orders() -> Bench {
+    let bench = Bench::new(|_, _| Some(200)).await;
+    create_topic(&bench, &orders()).await;
+    bench
+}
+
+async fn deploy(bench: &Bench, request: DeployRequest) {
+    Box::pin(bench.engine.deployments().deploy(&Principal::Operator, request)).await.unwrap();
+}
+
+async fn bind(bench: &Bench, binding: Binding) {
+    let operator = Principal::Operator;
+    let deployments = bench.engine.deployments();
+    Box::pin(deployments.bind(&operator, binding, ImplicitTopics::new(), false, None))
+        .await
+        .unwrap();
+}
+
+async fn unbind(bench: &Bench, binding: &Binding) {
+    let name = binding.name.clone();
+    bench.engine.deployments().unbind(&Principal::Operator, name, None).await.unwrap();
+}
+
+async fn subscribe(bench: &Bench, id: &str) -> Subscription {
+    let mark = format!("sns https raw arn:aws:sns:us-east-1:000000000000:orders:{id}");
+    let subscriber = SnsSubscriber::parse(&mark).unwrap();
+    let destination = subscriber.webhook_topic();
+    let webhook = subscriber.webhook(&destination);
+    let config = vec![
+        (DeploymentSpec::WEBHOOK_SNS_SUBSCRIBER.to_owned(), mark.clone()),
+        (DeploymentSpec::WEBHOOK_SNS_URL.to_owned(), "http://localhost/sns".to_owned()),
+    ];
+    let patch = DeploymentPatch {
+        on: Some(vec![destination.clone()]),
+        config: Some(config),
+        dlq: Some(webhook.dead_letter_topic()),
+        ..DeploymentPatch::default()
+    };
+    let target =
+        WebhookSettings { url: "https://example.com/".to_owned(), ..WebhookSettings::default() };
+    deploy(bench, DeployRequest::webhook(webhook.clone(), target, patch)).await;
+    let binding = Binding {
+        name: SnsSubscriber::binding_name("orders", id),
+        source: orders(),
+        destination,
+        conditions: RecordConditions::default(),
+        takes_unrouted: false,
+        config: vec![(DeploymentSpec::BINDING_MARK.to_owned(), mark)],
+    };
+    bind(bench, binding.clone()).await;
+    Subscription { binding, webhook }
+}
+
+async fn add_reader(bench: &Bench, topic: TopicName) -> DeploymentName {
+    let name: DeploymentName = "reader".parse().unwrap();
+    let patch = DeploymentPatch { on: Some(vec![topic]), ..DeploymentPatch::default() };
+    deploy(bench, DeployRequest::queue(name.clone(), Some(30_000), patch)).await;
+    name
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_topic_is_removed_with_all_parts_of_its_subscriptions_or_none() {
+    let bench = with_orders().await;
+    let first = subscribe(&bench, "1").await;
+    let second = subscribe(&bench, "2").await;
+    let reader = add_reader(&bench, orders()).await;
+    let deployments = bench.engine.deployments();
+    let rejected = deployments.remove_topic(orders(), false).await;
+    assert!(matches!(rejected, Err(Error::TopicInUse { .. })));
+    assert_eq!([first.parts(&bench), second.parts(&bench)], [[true; 4]; 2]);
+
+    deployments.delete(&reader, None).await.unwrap();
+    deployments.remove_topic(orders(), false).await.unwrap();
+    assert_eq!([first.parts(&bench), second.parts(&bench)], [[false; 4]; 2]);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_subscription_is_deleted_with_its_binding_except_for_a_topic_that_is_read() {
+    let bench = with_orders().await;
+    let first = subscribe(&bench, "1").await;
+    let second = subscribe(&bench, "2").await;
+    add_reader(&bench, first.webhook.dead_letter_topic()).await;
+    unbind(&bench, &first.binding).await;
+    assert_eq!(first.parts(&bench), [false, false, false, true]);
+    assert_eq!(second.parts(&bench), [true; 4]);
+
+    unbind(&bench, &second.binding).await;
+    assert_eq!(second.parts(&bench), [false; 4]);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_binding_that_imitates_a_subscription_deletes_none_of_its_parts() {
+    let bench = with_orders().await;
+    let genuine = subscribe(&bench, "1").await;
+    let renamed = Binding { name: "imitation".parse().unwrap(), ..genuine.binding.clone() };
+    bind(&bench, renamed.clone()).await;
+    unbind(&bench, &renamed).await;
+    assert_eq!(genuine.parts(&bench), [true; 4]);
+
+    let source: TopicName = "topic..other".parse().unwrap();
+    create_topic(&bench, &source).await;
+    let mark = "sns https raw arn:aws:sns:us-east-1:000000000000:other:1".to_owned();
+    let foreign = Binding {
+        name: SnsSubscriber::binding_name("other", "1"),
+        source: source.clone(),
+        config: vec![(DeploymentSpec::BINDING_MARK.to_owned(), mark)],
+        ..renamed
+    };
+    bind(&bench, foreign).await;
+    bench.engine.deployments().remove_topic(source, false).await.unwrap();
+    assert_eq!(genuine.parts(&bench), [true; 4]);
+    bench.engine.shutdown().await.unwrap();
+}
