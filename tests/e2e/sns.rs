@@ -735,6 +735,29 @@ async fn a_change_of_a_topic_skips_no_subscription_that_the_token_cannot_list() 
     let aws = Aws::new(&broker);
     aws.subscribe("http", &receiver.url("/")).await;
 
+    let policy = json!({"http": {"defaultRequestPolicy": {"headerContentType": "text/csv"}}});
+    let policy = policy.to_string();
+    let change = [
+        ("TopicArn", TOPIC),
+        ("AttributeName", "DeliveryPolicy"),
+        ("AttributeValue", policy.as_str()),
+    ];
+    let has_policy = async || {
+        aws.sns("GetTopicAttributes", &[("TopicArn", TOPIC)]).await.body.contains("text/csv")
+    };
+    for (name, flags) in [
+        ("owner", "--grant admin:topic:topic..orders"),
+        ("reader", "--grant admin:topic:topic..orders --grant consume:topic:topic..orders*"),
+    ] {
+        let restricted = Aws::new(&broker.with_token(name, flags).await);
+        restricted.try_sns("SetTopicAttributes", &change).await.rejected(403, "the deploy right");
+        assert!(!has_policy().await, "{name}");
+    }
+    let tenant =
+        Aws::new(&broker.with_token("tenant", "--allow admin --topic topic..orders*").await);
+    tenant.sns("SetTopicAttributes", &change).await;
+    assert!(has_policy().await);
+
     let deployer =
         Aws::new(&broker.with_token("deployer", "--grant deploy:topic:topic..orders").await);
     assert!(!deployer.sns("ListSubscriptions", &[]).await.body.contains("<member>"));

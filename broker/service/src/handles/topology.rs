@@ -332,6 +332,23 @@ impl Topology {
         self.find("binding.ls", &Permission::Authenticated, find).await
     }
 
+    /// Whether [`bindings`](Self::bindings) omits one from this topic that is `relevant`. Only the administrator of
+    /// the topic may learn that.
+    ///
+    /// # Errors
+    /// Forbidden, unauthenticated, shutting down.
+    pub async fn hides_binding(
+        &self,
+        source: &TopicName,
+        relevant: impl Fn(&Binding) -> bool,
+    ) -> Result<bool> {
+        let find = || {
+            let bindings = self.cx.engine().deployments().bindings(Some(source));
+            Ok(bindings.iter().any(|binding| !self.sees(binding) && relevant(binding)))
+        };
+        self.find("binding.ls", &Permission::Topic(Right::Admin, source), find).await
+    }
+
     fn sees(&self, binding: &Binding) -> bool {
         self.cx.principal().sees(&binding.source) && self.cx.principal().sees(&binding.destination)
     }

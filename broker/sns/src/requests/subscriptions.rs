@@ -8,18 +8,18 @@ use std::collections::BTreeMap;
 use logmill_model::{
     DeploymentName, DeploymentSpec, Right, SnsProtocol, TopicLabels, TopicName, TopicPolicy,
 };
-use logmill_service::{ErrorCode, Fault, Permission, ops, random_token};
+use logmill_service::{Binding, ErrorCode, Fault, Permission, ops, random_token};
 use logmill_sqs::{ACCOUNT, is_fifo};
 
 use super::queues::{dead_letter_topic, queue_topic};
 use super::{Context, Page, confirmations, new_id, unless_missing};
-use crate::Error;
-use crate::arn::{SubscriptionArn, parse_queue};
+use crate::arn::{SubscriptionArn, TopicArn, parse_queue};
 use crate::endpoint::{is_loopback, masked, without_credentials};
 use crate::form::{Form, excerpt, parse_bool};
 use crate::subscription::{Attributes, REDRIVE, State, Stored, Subscription};
 use crate::topic::Topic;
 use crate::xml::Xml;
+use crate::{Error, Kind};
 
 /// How long the dead letters of a URL without a redrive policy are kept: 14 days, the maximum of SQS.
 const DEAD_LETTER_RETENTION_MS: u64 = 14 * 24 * 3_600_000;
@@ -209,6 +209,30 @@ async fn create_for_url(
     cx.topology.declare_topic(&subscription.destination, policy, TopicLabels::default()).await?;
     cx.topology.bind(subscription.to_binding()).await?;
     deploy_webhook(cx, topic, subscription).await
+}
+
+/// Authorizes updating the webhooks of all subscriptions of a topic, so that a request changes all or none.
+pub(super) async fn authorize_webhooks(cx: &Context<'_>, topic: &TopicArn) -> Result<(), Error> {
+    let source = topic.topic();
+    let now = cx.now();
+    let has_webhook = |binding: &Binding| {
+        Subscription::from_binding(&topic.region, binding)
+            .is_some_and(|found| !found.is_queue() && !found.is_expired(now))
+    };
+    if cx.topology.hides_binding(&source, has_webhook).await? {
+        let text = format!(
+            "topic {} has an HTTP subscription that this token cannot access; changing its delivery policy requires the deploy right on each",
+            topic.name
+        );
+        return Err(Error::new(Kind::Denied, text));
+    }
+    for subscription in cx.subscriptions(Some(&source)).await? {
+        if !subscription.is_queue() {
+            let webhook = subscription.subscriber().webhook(&subscription.destination);
+            cx.client.caller.authorize("module.deploy", &Permission::DeadLetters(&webhook))?;
+        }
+    }
+    Ok(())
 }
 
 /// Creates or updates the webhook of an HTTP subscription. Does nothing for a queue subscription.

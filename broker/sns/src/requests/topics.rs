@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{LabelChange, PolicyChange, Right, TopicLabels};
-use logmill_service::ops;
+use logmill_service::{Permission, ops};
 
 use super::{Context, Page, subscriptions, unless_missing};
 use crate::arn::TopicArn;
@@ -95,9 +95,14 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
     let name = form.require("AttributeName")?;
     let value = form.take("AttributeValue").unwrap_or_default();
     form.finish()?;
-    let topic =
-        change(cx, cx.topic_for(&arn, Right::Admin).await?, |topic| topic.set(&name, &value))
-            .await?;
+    let before = cx.topic_for(&arn, Right::Admin).await?;
+    if name == DELIVERY_POLICY {
+        cx.client
+            .caller
+            .authorize("topic.alter", &Permission::Topic(Right::Admin, &arn.topic()))?;
+        subscriptions::authorize_webhooks(cx, &arn).await?;
+    }
+    let topic = change(cx, before, |topic| topic.set(&name, &value)).await?;
     // Redeploy even if the policy is unchanged, so that a retry completes an interrupted request.
     if name == DELIVERY_POLICY {
         for subscription in cx.subscriptions(Some(&arn.topic())).await? {
