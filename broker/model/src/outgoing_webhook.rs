@@ -29,6 +29,11 @@ pub struct WebhookSettings {
     pub secret_headers: Vec<SecretHeader>,
 }
 
+impl WebhookSettings {
+    /// How an error names what a private address needs. The SNS API replaces it with its own attribute.
+    pub const PRIVATE_GRANT: &str = "a grant with --allow-private";
+}
+
 /// A header of a webhook's requests whose value is secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretHeader {

@@ -2,11 +2,12 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use logmill_model::WebhookSettings;
 use reqwest::Url;
 
 /// An address that a request may reach only with a grant.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0} is not a public address; access requires a grant with --allow-private")]
+#[error("{0} is not a public address; access requires {grant}", grant = WebhookSettings::PRIVATE_GRANT)]
 pub(super) struct PrivateAddress(IpAddr);
 
 /// The IP address in a URL; None if it has a host name.

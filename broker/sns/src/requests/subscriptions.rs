@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use logmill_model::{
     DeploymentName, DeploymentSpec, Right, SnsProtocol, TopicLabels, TopicName, TopicPolicy,
+    WebhookSettings,
 };
 use logmill_service::{Binding, ErrorCode, Fault, Permission, ops, random_token};
 use logmill_sqs::{ACCOUNT, is_fifo};
@@ -257,7 +258,7 @@ pub(super) async fn deploy_webhook(
     let deployed = Box::pin(cx.client.caller.call(ops::ModuleDeploy(request.into()))).await;
     deployed.map_err(|mut fault| {
         let remedy = format!("an administrator to subscribe it with {ALLOW_PRIVATE}=true");
-        fault.text = fault.text.replace("a grant with --allow-private", &remedy);
+        fault.text = fault.text.replace(WebhookSettings::PRIVATE_GRANT, &remedy);
         fault
     })?;
     Ok(())
