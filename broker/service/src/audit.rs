@@ -102,11 +102,12 @@ impl Audit {
     }
 }
 
-/// Formats the topics and bindings that were deleted with a resource; empty if there are none.
+/// Formats the topics and deployments that were deleted with a resource; empty if there are none.
 pub(crate) fn removal_detail(removal: &Removal) -> String {
     let topics = list_names("topics", removal.topics.iter().map(TopicName::as_str));
-    let bindings = list_names("bindings", removal.deployments.iter().map(DeploymentName::as_str));
-    topics.into_iter().chain(bindings).collect::<Vec<_>>().join(" ")
+    let deployments =
+        list_names("deployments", removal.deployments.iter().map(DeploymentName::as_str));
+    topics.into_iter().chain(deployments).collect::<Vec<_>>().join(" ")
 }
 
 /// Lists the first names that fit, and counts the others. `None` without names.
@@ -171,14 +172,17 @@ mod tests {
         assert_eq!(removal_detail(&removal), "");
         removal.topics.insert("t".parse().unwrap());
         removal.deployments.insert("b".parse().unwrap());
-        assert_eq!(removal_detail(&removal), r#"topics=["t"] bindings=["b"]"#);
+        assert_eq!(removal_detail(&removal), r#"topics=["t"] deployments=["b"]"#);
 
         let names = || (0..1000).map(|number| format!("n{number:06}"));
         removal.topics = names().map(|name| name.parse().unwrap()).collect();
         removal.deployments = names().map(|name| name.parse().unwrap()).collect();
         let detail = removal_detail(&removal);
-        assert!(detail.contains(r#""n000039"] more_topics=960 bindings=["n000000","#), "{detail}");
-        assert!(detail.ends_with("] more_bindings=960"), "{detail}");
+        assert!(
+            detail.contains(r#""n000039"] more_topics=960 deployments=["n000000","#),
+            "{detail}"
+        );
+        assert!(detail.ends_with("] more_deployments=960"), "{detail}");
         assert!(detail.len() + 100 < DETAIL_BYTES_MAX, "{detail}");
     }
 

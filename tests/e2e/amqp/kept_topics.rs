@@ -249,9 +249,9 @@ async fn the_audit_entry_of_a_removal_names_the_deleted_bindings_and_topics() {
     client.call(exchange::Delete { exchange: "x".into(), ..Default::default() }).await;
     let entries: Vec<Value> = broker.run("audit -o json").await.ok().json();
     for (operation, expected) in [
-        ("module.delete", r#"topics=["other"] bindings=["feed"]"#),
-        ("queue.remove", r#"topics=["exchange..amq.fanout","q"] bindings=["binding.."#),
-        ("topic.remove", r#"bindings=["archive"]"#),
+        ("module.delete", r#"topics=["other"] deployments=["feed"]"#),
+        ("queue.remove", r#"topics=["exchange..amq.fanout","q"] deployments=["binding.."#),
+        ("topic.remove", r#"deployments=["archive"]"#),
     ] {
         let entry = entries.iter().find(|entry| entry["operation"] == operation).unwrap();
         assert!(entry["detail"].as_str().unwrap().contains(expected), "{entry}");

@@ -18,7 +18,7 @@ use crate::dependencies::{is_deleted_with_queue, leads_only_to};
 /// What one commit deletes.
 #[derive(Debug, Clone, Default)]
 pub struct Removal {
-    /// The deployments. Apart from one that a request has named, these are bindings.
+    /// The deployments. Apart from one that a request has named, these are bindings and the webhooks of subscriptions.
     pub deployments: BTreeSet<DeploymentName>,
     /// The topics.
     pub topics: BTreeSet<TopicName>,
