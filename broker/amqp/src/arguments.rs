@@ -24,7 +24,7 @@ use crate::properties::{as_bytes, as_integer};
 pub(crate) const PREFIX: &str = "amqp.";
 /// The entry with the client's name for a queue or exchange.
 pub(crate) const NAME: &str = DeploymentSpec::QUEUE_DECLARED_NAME;
-const DURABLE: &str = "amqp.durable";
+const DURABLE: &str = DeploymentSpec::QUEUE_DECLARED_DURABLE;
 /// The entry of a quorum queue. It lacks the prefix, since a redeclaration need not repeat it.
 pub(crate) const QUORUM: &str = "amqp-quorum";
 /// The name prefixes of RabbitMQ's queue arguments.

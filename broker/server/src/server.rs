@@ -391,8 +391,11 @@ impl Server {
                 warn!("shard handoff timed out");
             }
         }
-        self.phase.send_replace(Phase::Stopping);
         let engine = self.engine.take();
+        if let Some(engine) = &engine {
+            engine.suspend_queue_lifetimes();
+        }
+        self.phase.send_replace(Phase::Stopping);
         let settled = async {
             match engine {
                 Some(engine) => engine.shutdown().await,

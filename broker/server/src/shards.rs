@@ -147,6 +147,7 @@ impl Shards {
             reason = serving => Some(reason),
             () = close.cancelled() => None,
         };
+        engine.suspend_queue_lifetimes();
         self.service.set_shard(shard, None);
         // After a failure, in-flight requests have no outcome: clients retry with the next owner.
         if let Some(reason) = failure {

@@ -272,7 +272,8 @@ impl Deployments {
     /// None if the queue has no lifetime, or the supervisor does not know it yet. Restarts the idle time of
     /// a queue that is paused or has leases.
     fn conditions(&self, catalog: &Catalog, name: &DeploymentName) -> Option<Conditions> {
-        let lifetime = catalog.active_version(name)?.settings.queue_lifetime();
+        let settings = &catalog.active_version(name)?.settings;
+        let lifetime = settings.queue_lifetime();
         if !lifetime.is_limited() || catalog.is_replica(name) {
             return None;
         }
@@ -285,10 +286,16 @@ impl Deployments {
         {
             running.sessions.touch(self.db.clock.now());
         }
+        // As in RabbitMQ, a durable queue forgets its consumers in a restart, and so keeps its records.
+        let had_session = if settings.is_declared_durable() {
+            running.sessions.had_consumer()
+        } else {
+            record.had_session
+        };
         Some(Conditions {
             lifetime,
             has_lost_holder: lifetime.holder.is_some_and(|id| !self.supervisor.holders.is_live(id)),
-            had_session: record.had_session,
+            had_session,
             now: running.queue().map(|_| self.db.clock.confirmed_now()),
         })
     }
@@ -313,7 +320,7 @@ impl Deployments {
         let Some((conditions, running)) = conditions.zip(self.supervisor.get(name)) else {
             return Ok(());
         };
-        if self.supervisor.stopping.is_canceled() {
+        if self.supervisor.stopping.is_canceled() || self.supervisor.holders.is_suspended() {
             return Ok(());
         }
         let Some(reason) = running.sessions.end_if(|since| conditions.end_reason(since)) else {

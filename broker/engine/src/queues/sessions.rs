@@ -41,6 +41,8 @@ pub(crate) struct SessionsState {
     consumers: BTreeMap<u64, PartitionEnds>,
     /// Whether the one consumer is exclusive.
     is_exclusive: bool,
+    /// Whether it has had a consumer since the shard was opened, while it was auto-delete.
+    had_consumer: bool,
     /// Until when it is known to be in use, apart from consumers.
     used_ts: Timestamp,
     /// Whether its lifetime has ended, so that it admits no worker.
@@ -149,6 +151,16 @@ impl Sessions {
     /// Notes that the queue is in use until this time.
     pub(crate) fn touch(&self, until: Timestamp) {
         self.update(|state| state.used_ts = state.used_ts.max(until));
+    }
+
+    /// Notes that an auto-delete queue has a consumer.
+    pub(crate) fn note_consumer(&self) {
+        self.update(|state| state.had_consumer = true);
+    }
+
+    /// Whether a consumer was [noted](Self::note_consumer) since the shard was opened.
+    pub(crate) fn had_consumer(&self) -> bool {
+        self.state.borrow().had_consumer
     }
 
     /// Since when the queue is unused; `None` while it has a consumer.

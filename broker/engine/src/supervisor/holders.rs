@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use logmill_state::seed::random_bytes;
 use parking_lot::Mutex;
@@ -15,6 +16,7 @@ pub(crate) struct Holders {
     live: Mutex<BTreeSet<u64>>,
     /// Notified when the lifetime of a queue may have ended.
     pub(crate) released: Notify,
+    is_suspended: AtomicBool,
 }
 
 impl Holders {
@@ -26,6 +28,15 @@ impl Holders {
 
     pub(crate) fn is_live(&self, id: u64) -> bool {
         self.live.lock().contains(&id)
+    }
+
+    /// Keeps the queues whose lifetime ends from now on.
+    pub(crate) fn suspend(&self) {
+        self.is_suspended.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.is_suspended.load(Ordering::SeqCst)
     }
 }
 

@@ -265,6 +265,33 @@ async fn only_consumers_decide_when_an_auto_delete_queue_is_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_durable_auto_delete_queue_survives_the_loss_of_its_consumers_in_a_restart() {
+    let mut bench = Bench::new(settings()).await;
+    let mut durable = QueueDeclaration { auto_delete: true, ..declaration() };
+    let entry = (DeploymentSpec::QUEUE_DECLARED_DURABLE.to_owned(), "true".to_owned());
+    durable.patch.config.get_or_insert_default().push(entry);
+    declare(&bench, durable.clone()).await;
+    produce(&bench, "jobs", 1).await;
+    let _lost = open(&bench, SessionRole::Consumer).await;
+    bench.restart().await;
+    // A declaration first deletes a queue that has ended.
+    assert_eq!(declare(&bench, durable.clone()).await.ready, 1);
+
+    // A server closes its connections before it shuts the engine down.
+    let closed = open(&bench, SessionRole::Consumer).await;
+    bench.engine.suspend_queue_lifetimes();
+    drop(closed);
+    // Like a declaration, this would first delete the queue.
+    assert!(remove(&bench, RemoveIf { empty: true, unused: false }).await.is_err());
+    bench.restart().await;
+    assert_eq!(declare(&bench, durable.clone()).await.ready, 1);
+
+    drop(open(&bench, SessionRole::Consumer).await);
+    assert!(declare(&bench, durable).await.is_created);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_expired_queue_counts_as_missing_until_its_deletion_is_durable() {
     let bench = Bench::new(settings()).await;
     let expiring = || QueueDeclaration { expires_ms: Some(10_000), ..declaration() };

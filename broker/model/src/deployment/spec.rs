@@ -173,6 +173,8 @@ impl DeploymentSpec {
     pub const QUEUE_PREDECESSOR_DELETED: &str = "queue.predecessor-deleted-ts";
     /// The [`config`](Self::config) entry with the name under which an AMQP client has declared a queue.
     pub const QUEUE_DECLARED_NAME: &str = "amqp.name";
+    /// The [`config`](Self::config) entry that is `true` if an AMQP client has declared a queue as durable.
+    pub const QUEUE_DECLARED_DURABLE: &str = "amqp.durable";
     /// The [`config`](Self::config) entry of an AMQP client's binding with the name that the client gave as its
     /// destination.
     pub const BINDING_DECLARED_DESTINATION: &str = "amqp.destination";
@@ -394,6 +396,12 @@ impl DeploymentSpec {
     /// Whether this is a queue with the entry [`QUEUE_DECLARED_NAME`](Self::QUEUE_DECLARED_NAME).
     pub fn is_declared_queue(&self) -> bool {
         self.world() == World::Queue && self.config_entry(Self::QUEUE_DECLARED_NAME).is_some()
+    }
+
+    /// Whether a client has declared it as [durable](Self::QUEUE_DECLARED_DURABLE). Such a queue does not
+    /// auto-delete when it loses its sessions in a restart or failover.
+    pub fn is_declared_durable(&self) -> bool {
+        self.config_entry(Self::QUEUE_DECLARED_DURABLE) == Some("true")
     }
 
     /// The conditions under which a queue is deleted. Other kinds have none.

@@ -183,7 +183,7 @@ pub struct DeploymentRecord {
     /// The topics that were created with a queue that has a lifetime, and that end with it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub own_topics: Vec<TopicId>,
-    /// Whether an auto-delete queue has had a session.
+    /// Whether an auto-delete queue has had a session. Not used for one that is declared as durable.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub had_session: bool,
     /// The sources and tables of a stream module's versions that are no longer stored. A table may be absent

@@ -118,7 +118,8 @@ impl Queues {
         self.supervisor.holders.add()
     }
 
-    /// Stores that an auto-delete queue has had a session, so that it also ends after a crash.
+    /// Notes that an auto-delete queue has had a session. Unless the queue is durable, this is stored, so that
+    /// it also ends after a crash.
     async fn note_first_session(&self, session: &Session) -> Result<(), Error> {
         let name = &session.name;
         let plan = |catalog: &CatalogCopy| -> Result<(CatalogChange, ()), Error> {
@@ -127,15 +128,22 @@ impl Queues {
             let active = catalog.active_version(name);
             let mut change = CatalogChange::default();
             if !record.had_session
-                && active.is_some_and(|version| version.settings.queue_lifetime().auto_delete)
+                && active.is_some_and(|version| {
+                    version.settings.queue_lifetime().auto_delete
+                        && !version.settings.is_declared_durable()
+                })
             {
                 let record = DeploymentRecord { had_session: true, ..(**record).clone() };
                 change.catalog.push(CatalogRecord::Deployment(name.clone(), Some(record)));
             }
             Ok((change, ()))
         };
-        // Most sessions need not wait for other changes of the catalog.
         let catalog = self.db.views.catalog();
+        let active = catalog.active_version(name);
+        if active.is_some_and(|version| version.settings.queue_lifetime().auto_delete) {
+            session.sessions.note_consumer();
+        }
+        // Most sessions need not wait for other changes of the catalog.
         if plan(&catalog)?.0.catalog.is_empty() {
             return Ok(());
         }
