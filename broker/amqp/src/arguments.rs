@@ -5,6 +5,7 @@
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use amq_protocol::protocol::queue;
 use amq_protocol::types::{AMQPValue, FieldTable};
@@ -27,6 +28,8 @@ pub(crate) const NAME: &str = DeploymentSpec::QUEUE_DECLARED_NAME;
 const DURABLE: &str = DeploymentSpec::QUEUE_DECLARED_DURABLE;
 /// The entry of a quorum queue. It lacks the prefix, since a redeclaration need not repeat it.
 pub(crate) const QUORUM: &str = "amqp-quorum";
+/// The entry with a queue's `x-consumer-timeout`. As in RabbitMQ 3.13, a redeclaration need not repeat it.
+const CONSUMER_TIMEOUT: &str = "amqp-consumer-timeout-ms";
 /// The name prefixes of RabbitMQ's queue arguments.
 const QUEUE_ARGUMENTS: [&str; 16] = [
     "x-consumer-timeout",
@@ -48,6 +51,9 @@ const QUEUE_ARGUMENTS: [&str; 16] = [
 ];
 /// The shortest idle time that a queue can have, in milliseconds. RabbitMQ also promises only a minimum.
 const EXPIRES_MS_MIN: u64 = 1000;
+/// The shortest consumer timeout, in milliseconds. RabbitMQ checks only once a minute, so consumers that
+/// work there may have a timeout that no client could meet.
+const CONSUMER_TIMEOUT_MS_MIN: u64 = 1000;
 /// The limit counts redeliveries, so it omits the first attempt.
 const DELIVERY_LIMIT_MAX: u32 = DeliverySpec::ATTEMPTS_MAX - 1;
 
@@ -209,19 +215,31 @@ pub(crate) fn alternate_exchange(arguments: &FieldTable) -> Result<Option<&str>>
     Ok(alternate)
 }
 
-/// Checks the arguments of a consumer.
-pub(crate) fn check_consumer(arguments: &FieldTable) -> Result<()> {
+fn consumer_timeout_from_ms(ms: u64) -> Duration {
+    Duration::from_millis(ms.clamp(CONSUMER_TIMEOUT_MS_MIN, EXPIRY_MS_MAX))
+}
+
+/// How long a delivery of the queue with this config may be unacknowledged.
+pub(crate) fn queue_consumer_timeout(config: &[(String, String)]) -> Option<Duration> {
+    find(config, CONSUMER_TIMEOUT)?.parse().ok().map(consumer_timeout_from_ms)
+}
+
+/// Checks the arguments of a consumer, and returns its timeout, which replaces that of its queue.
+pub(crate) fn consumer_timeout(arguments: &FieldTable) -> Result<Option<Duration>> {
+    let mut timeout = None;
     for (name, value) in arguments.inner() {
         match name.as_str() {
             "x-priority" if as_integer(value) == Some(0) => {}
             // A failover closes the connection.
             "x-cancel-on-ha-failover" => {}
-            name @ "x-consumer-timeout" => check_without_effect(name, value)?,
+            name @ "x-consumer-timeout" => {
+                timeout = Some(consumer_timeout_from_ms(number(name, value, 0..=u64::MAX)?));
+            }
             name if name.starts_with("x-") => return Err(unsupported_argument(name)),
             _ => {}
         }
     }
-    Ok(())
+    Ok(timeout)
 }
 
 /// The queue that a client declares under `name`.
@@ -258,6 +276,10 @@ pub(crate) fn queue_declaration(
             "x-delivery-limit" => {
                 let limit = number(argument, value, 0..=DELIVERY_LIMIT_MAX)?;
                 max_attempts = limit + 1;
+            }
+            "x-consumer-timeout" => {
+                let ms = number(argument, value, 0..=u64::MAX)?.to_string();
+                config.push((CONSUMER_TIMEOUT.to_owned(), ms));
             }
             "x-dead-letter-exchange" => exchange = Some(text(argument, value)?),
             "x-dead-letter-routing-key" => key = Some(text(argument, value)?),
@@ -297,8 +319,6 @@ fn check_without_effect(name: &str, value: &AMQPValue) -> Result<()> {
         "x-dead-letter-strategy" => &["at-most-once", "at-least-once"],
         "x-queue-mode" => &["default", "lazy"],
         "x-single-active-consumer" if *value == AMQPValue::Boolean(false) => return Ok(()),
-        // Applications set it to allow long jobs, and deliveries have no timeout.
-        "x-consumer-timeout" => return number(name, value, 0..=i64::MAX).map(drop),
         // These tune RabbitMQ's storage and replication.
         "x-queue-version" => return number(name, value, 1..=2_i64).map(drop),
         "x-quorum-initial-group-size" => return number(name, value, 1..=i64::MAX).map(drop),
@@ -537,14 +557,18 @@ mod tests {
 
     #[test]
     fn a_queue_and_a_consumer_accept_a_valid_consumer_timeout() {
-        for (value, is_valid) in [
-            (AMQPValue::LongInt(3_600_000), true),
-            (AMQPValue::LongInt(-1), false),
-            (string("1h"), false),
+        for (value, ms) in [
+            (AMQPValue::LongInt(3_600_000), Some(3_600_000)),
+            (AMQPValue::LongInt(0), Some(1000)),
+            (AMQPValue::LongLongInt(i64::MAX), Some(EXPIRY_MS_MAX)),
+            (AMQPValue::LongInt(-1), None),
+            (string("1h"), None),
         ] {
             let arguments = [("x-consumer-timeout", value)];
-            assert_eq!(declare(&arguments).is_ok(), is_valid, "{arguments:?}");
-            assert_eq!(check_consumer(&table(&arguments)).is_ok(), is_valid, "{arguments:?}");
+            let expected = ms.map(|ms| Some(Duration::from_millis(ms)));
+            let config = declare(&arguments).ok().and_then(|queue| queue.patch.config);
+            assert_eq!(config.as_deref().map(queue_consumer_timeout), expected, "{arguments:?}");
+            assert_eq!(consumer_timeout(&table(&arguments)).ok(), expected, "{arguments:?}");
         }
     }
 

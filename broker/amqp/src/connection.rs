@@ -27,7 +27,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 
-use crate::consumer::{ChannelSender, Lease};
+use crate::consumer::{ChannelSender, DeadlineTimer, Lease};
 use crate::error::{Code, Error, Result};
 use crate::frame::{Frames, Payload};
 use crate::handshake::Negotiated;
@@ -61,6 +61,7 @@ pub(crate) struct Connection {
     settling: JoinSet<(u16, Result<()>)>,
     /// For each queue with nacks in flight, a receiver that closes when the latest of them has completed.
     pending_nacks: BTreeMap<DeploymentName, oneshot::Receiver<()>>,
+    deadline_timer: DeadlineTimer,
     /// The consumer tasks. Each returns its channel number, its tag and its result.
     consumers: JoinSet<(u16, ShortString, Result<()>)>,
 }
@@ -135,6 +136,7 @@ impl Connection {
             settlements: Vec::new(),
             settling: JoinSet::new(),
             pending_nacks: BTreeMap::new(),
+            deadline_timer: DeadlineTimer::default(),
             consumers: JoinSet::new(),
         }
     }
@@ -189,6 +191,7 @@ impl Connection {
                     let (number, tag, result) = joined.map_err(|error| panicked(&error))?;
                     self.handle_consumer_exit(number, &tag, result);
                 }
+                () = self.deadline_timer.expired() => self.fail_overdue(),
                 () = evicted(self.incomplete_memory.as_ref()) => {
                     let text = "a message arrived too slowly while other clients waited for memory";
                     return Err(Code::OutOfResources.error(text));
@@ -312,6 +315,7 @@ impl Connection {
         let sender = ChannelSender {
             channel: number,
             unacked: watch::Sender::new(UnackedDeliveries::new()),
+            deadline_timer: self.deadline_timer.clone(),
             send_buffer: self.send_buffer.clone(),
             frame_bytes_max: self.negotiated.frame_bytes_max,
             caller: self.caller.clone(),

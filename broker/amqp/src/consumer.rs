@@ -1,6 +1,7 @@
 //! Delivers the records of a session, and settles their leases.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, basic};
 use amq_protocol::types::ShortString;
@@ -8,7 +9,7 @@ use logmill_model::{BatchBuilder, Record};
 use logmill_service::{Caller, Credit, MemoryPermit, QueueSession, QueuedRecord};
 use logmill_wire::{Disposition, ErrorCode, LeaseId, QueuePoll, SettleOutcome};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::error::{Code, Error, Result};
 use crate::message::render;
@@ -22,11 +23,47 @@ pub(crate) struct Lease {
     pub(crate) id: LeaseId,
 }
 
+/// Wakes a connection no later than the earliest deadline of its deliveries. Settlements do not change it, so
+/// it may expire when nothing is overdue.
+#[derive(Clone, Default)]
+pub(crate) struct DeadlineTimer(watch::Sender<Option<Instant>>);
+
+impl DeadlineTimer {
+    /// Makes it expire at `deadline`, unless it expires earlier.
+    pub(crate) fn schedule(&self, deadline: Instant) {
+        self.0.send_if_modified(|earliest| {
+            let is_earlier = earliest.is_none_or(|earliest| deadline < earliest);
+            if is_earlier {
+                *earliest = Some(deadline);
+            }
+            is_earlier
+        });
+    }
+
+    /// Waits until it expires, and clears it. Cancellation safe.
+    pub(crate) async fn expired(&self) {
+        let mut changes = self.0.subscribe();
+        loop {
+            let earliest = *changes.borrow_and_update();
+            let Some(deadline) = earliest else {
+                // This cannot fail, because `self` is a sender of the watch channel.
+                let _ = changes.changed().await;
+                continue;
+            };
+            if timeout_at(deadline, changes.changed()).await.is_err() {
+                self.0.send_replace(None);
+                return;
+            }
+        }
+    }
+}
+
 /// Sends the deliveries of one channel, and tracks those that are not acknowledged.
 #[derive(Clone)]
 pub(crate) struct ChannelSender {
     pub(crate) channel: u16,
     pub(crate) unacked: watch::Sender<UnackedDeliveries<Lease>>,
+    pub(crate) deadline_timer: DeadlineTimer,
     pub(crate) send_buffer: SendBuffer,
     pub(crate) frame_bytes_max: usize,
     pub(crate) caller: Caller,
@@ -42,6 +79,23 @@ impl ChannelSender {
         (bytes, permit)
     }
 
+    /// Assigns a tag to a delivery that must be settled, within `timeout` if it has one.
+    fn track(
+        &self,
+        unacked: &mut UnackedDeliveries<Lease>,
+        lease: Lease,
+        is_counted: bool,
+        timeout: Option<Duration>,
+    ) -> u64 {
+        let tag = unacked.add(lease, is_counted);
+        if let Some(timeout) = timeout {
+            let deadline = Instant::now() + timeout;
+            unacked.set_deadline(tag, deadline, timeout);
+            self.deadline_timer.schedule(deadline);
+        }
+        tag
+    }
+
     /// Responds to `basic.get` with a record.
     pub(crate) async fn send_fetched(
         &self,
@@ -49,13 +103,18 @@ impl ChannelSender {
         fetched: &(LeaseId, QueuedRecord),
         no_ack: bool,
         is_quorum: bool,
+        timeout: Option<Duration>,
         message_count: u32,
     ) -> Result<()> {
         let (id, queued) = fetched;
         let (bytes, permit) = self.reserve_memory(std::slice::from_ref(fetched)).await;
         self.unacked.send_modify(|unacked| {
             let lease = Lease { session: Arc::clone(&session), id: *id };
-            let delivery_tag = if no_ack { unacked.next_tag() } else { unacked.add(lease, false) };
+            let delivery_tag = if no_ack {
+                unacked.next_tag()
+            } else {
+                self.track(unacked, lease, false, timeout)
+            };
             let mut out = Vec::with_capacity(bytes);
             // RabbitMQ 3.10 sends the count with a first `basic.get` too.
             let count = is_quorum.then_some(queued.attempt.saturating_sub(1));
@@ -110,6 +169,8 @@ pub(crate) struct Consumer {
     pub(crate) tag: ShortString,
     pub(crate) no_ack: bool,
     pub(crate) is_quorum: bool,
+    /// How long each delivery may be unacknowledged.
+    pub(crate) timeout: Option<Duration>,
     pub(crate) session: Arc<QueueSession>,
     pub(crate) sender: ChannelSender,
     /// Dropping this receiver signals to the connection that the consumer has stopped delivering.
@@ -165,7 +226,7 @@ impl Consumer {
     }
 
     async fn deliver(&self, records: &[(LeaseId, QueuedRecord)]) -> Result<()> {
-        let Self { tag, no_ack, is_quorum, session, sender, .. } = self;
+        let Self { tag, no_ack, is_quorum, timeout, session, sender, .. } = self;
         let (bytes, permit) = sender.reserve_memory(records).await;
         let is_connected = !sender.send_buffer.is_closed();
         let mut dispositions = Vec::new();
@@ -177,7 +238,8 @@ impl Consumer {
                     dispositions.push((*id, Disposition::Ack));
                     unacked.next_tag()
                 } else if is_connected && unacked.has_capacity() {
-                    unacked.add(Lease { session: Arc::clone(session), id: *id }, true)
+                    let lease = Lease { session: Arc::clone(session), id: *id };
+                    sender.track(unacked, lease, true, *timeout)
                 } else {
                     // Another consumer has used the global prefetch, or the client has left.
                     dispositions.push((*id, Disposition::Release));

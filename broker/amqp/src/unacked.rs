@@ -1,14 +1,19 @@
-//! The delivery tags of a channel, and its global prefetch. Pure.
+//! The delivery tags of a channel, their deadlines, and its global prefetch. Pure.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::error::{Code, Result};
 
 /// The unacknowledged deliveries of a channel.
 pub(crate) struct UnackedDeliveries<T> {
     last_tag: u64,
-    /// The deliveries by tag, each with whether it counts toward `prefetch`.
-    deliveries: BTreeMap<u64, (T, bool)>,
+    /// The deliveries by tag, each with whether it counts toward `prefetch`, and its deadline.
+    deliveries: BTreeMap<u64, (T, bool, Option<Instant>)>,
+    /// The timeouts of the deliveries that have one, by deadline and tag.
+    timeouts: BTreeMap<(Instant, u64), Duration>,
     /// The number of deliveries that count toward `prefetch`.
     counted: usize,
     /// The limit for all consumers together; 0 for none.
@@ -17,7 +22,13 @@ pub(crate) struct UnackedDeliveries<T> {
 
 impl<T> UnackedDeliveries<T> {
     pub(crate) fn new() -> Self {
-        Self { last_tag: 0, deliveries: BTreeMap::new(), counted: 0, prefetch: 0 }
+        Self {
+            last_tag: 0,
+            deliveries: BTreeMap::new(),
+            timeouts: BTreeMap::new(),
+            counted: 0,
+            prefetch: 0,
+        }
     }
 
     /// Whether a consumer that acknowledges may get another delivery.
@@ -35,14 +46,28 @@ impl<T> UnackedDeliveries<T> {
     pub(crate) fn add(&mut self, delivery: T, is_counted: bool) -> u64 {
         let tag = self.next_tag();
         self.counted += usize::from(is_counted);
-        self.deliveries.insert(tag, (delivery, is_counted));
+        self.deliveries.insert(tag, (delivery, is_counted, None));
         tag
+    }
+
+    /// Gives a new delivery a deadline, which is `timeout` after it was sent.
+    pub(crate) fn set_deadline(&mut self, tag: u64, deadline: Instant, timeout: Duration) {
+        if let Some((_, _, own)) = self.deliveries.get_mut(&tag) {
+            *own = Some(deadline);
+            self.timeouts.insert((deadline, tag), timeout);
+        }
+    }
+
+    /// The earliest deadline, and its timeout.
+    pub(crate) fn next_deadline(&self) -> Option<(Instant, Duration)> {
+        self.timeouts.first_key_value().map(|((deadline, _), timeout)| (*deadline, *timeout))
     }
 
     /// Removes all deliveries, the oldest first.
     pub(crate) fn take_all(&mut self) -> Vec<T> {
         self.counted = 0;
-        std::mem::take(&mut self.deliveries).into_values().map(|(delivery, _)| delivery).collect()
+        self.timeouts.clear();
+        std::mem::take(&mut self.deliveries).into_values().map(|(delivery, ..)| delivery).collect()
     }
 
     /// Passes the delivery with this tag to `settle`, and with `multiple` all earlier ones before it. Tag 0
@@ -64,8 +89,13 @@ impl<T> UnackedDeliveries<T> {
         } else {
             tag..=tag
         };
-        for (_, (delivery, is_counted)) in self.deliveries.extract_if(range, |_, _| true) {
+        for (removed, (delivery, is_counted, deadline)) in
+            self.deliveries.extract_if(range, |_, _| true)
+        {
             self.counted -= usize::from(is_counted);
+            if let Some(deadline) = deadline {
+                self.timeouts.remove(&(deadline, removed));
+            }
             settle(delivery);
         }
         Ok(())
@@ -106,5 +136,22 @@ mod tests {
         assert!(!unacked.has_capacity());
         remove(&mut unacked, tag, false).unwrap();
         assert!(unacked.has_capacity());
+    }
+
+    #[test]
+    fn the_next_deadline_is_the_earliest_of_the_unsettled_deliveries() {
+        let now = Instant::now();
+        let after = |seconds| (now + Duration::from_secs(seconds), Duration::from_secs(seconds));
+        let mut unacked = UnackedDeliveries::new();
+        unacked.add('a', true);
+        for (name, (deadline, timeout)) in [('b', after(9)), ('c', after(5))] {
+            let tag = unacked.add(name, true);
+            unacked.set_deadline(tag, deadline, timeout);
+        }
+        assert_eq!(unacked.next_deadline(), Some(after(5)));
+        remove(&mut unacked, 3, false).unwrap();
+        assert_eq!(unacked.next_deadline(), Some(after(9)));
+        unacked.take_all();
+        assert_eq!(unacked.next_deadline(), None);
     }
 }

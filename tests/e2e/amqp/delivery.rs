@@ -124,6 +124,25 @@ async fn unacknowledged_messages_return_to_the_front_when_their_channel_closes()
 }
 
 #[tokio::test]
+async fn a_delivery_that_exceeds_its_consumer_timeout_closes_the_channel() {
+    let (_broker, mut client) = start().await;
+    let timeout = |ms: i32| [("x-consumer-timeout", AMQPValue::LongInt(ms))];
+    client.call(durable("q", &timeout(1000))).await;
+    enqueue(&mut client, "q", &["m"]).await;
+    client.call(consumer("q")).await;
+    assert_eq!(summary(&client.message().await), ("m", 1, false));
+    client.closed().await.assert_channel(406, "1000 ms");
+
+    assert_eq!(summary(&client.get("q").await), ("m", 1, true));
+    client.closed().await.assert_channel(406, "1000 ms");
+
+    client.call(basic::Consume { arguments: table(&timeout(1001)), ..consumer("q") }).await;
+    assert_eq!(summary(&client.message().await), ("m", 1, true));
+    client.closed().await.assert_channel(406, "1001 ms");
+    assert_eq!(client.drain("q").await, ["m"]);
+}
+
+#[tokio::test]
 async fn properties_headers_and_bodies_arrive_unchanged() {
     let (_broker, mut client) = start().await;
     client.call(durable("q", &[])).await;

@@ -61,7 +61,7 @@ impl Connection {
     /// Starts a consumer. This sends `consume-ok` itself, because that must precede the first delivery.
     pub(super) async fn consume(&mut self, number: u16, consume: &basic::Consume) -> Result<()> {
         check_name("a consumer tag", consume.consumer_tag.as_str())?;
-        arguments::check_consumer(&consume.arguments)?;
+        let timeout = arguments::consumer_timeout(&consume.arguments)?;
         let max = limits::CONSUMERS_MAX;
         if self.channels.values().map(|channel| channel.subscriptions.len()).sum::<usize>() >= max {
             return Err(Code::NotAllowed.error(format!("a connection may have {max} consumers")));
@@ -85,7 +85,11 @@ impl Connection {
             queue = self.host.create_reply_queue().await?;
             channel.replies = Some((tag.clone(), queue.clone()));
         }
-        let is_quorum = is_quorum(&self.host.queue(&queue).await?);
+        let (is_quorum, timeout) = {
+            let state = self.host.queue(&queue).await?;
+            let config = &state.settings.config;
+            (is_quorum(&state), timeout.or_else(|| arguments::queue_consumer_timeout(config)))
+        };
         let role = if consume.exclusive { SessionRole::Exclusive } else { SessionRole::Consumer };
         let session = Arc::new(self.host.open_session(&queue, role).await?);
         if !consume.nowait {
@@ -99,7 +103,7 @@ impl Connection {
         let no_ack = consume.no_ack;
         let sender = channel.sender.clone();
         let mut consumer =
-            Consumer { tag: tag.clone(), no_ack, is_quorum, session, sender, control };
+            Consumer { tag: tag.clone(), no_ack, is_quorum, timeout, session, sender, control };
         self.consumers.spawn(async move {
             let result = Box::pin(consumer.run()).await;
             // Logged here, because the connection ignores the result of a canceled consumer. A forced close
@@ -172,8 +176,12 @@ impl Connection {
         let Some(fetched) = polled.records.first() else { return Ok(false) };
         let state = self.host.queue(&queue).await?;
         let is_quorum = is_quorum(&state);
+        let timeout = arguments::queue_consumer_timeout(&state.settings.config);
         let remaining = saturate(state.ready);
-        channel.sender.send_fetched(session, fetched, get.no_ack, is_quorum, remaining).await?;
+        channel
+            .sender
+            .send_fetched(session, fetched, get.no_ack, is_quorum, timeout, remaining)
+            .await?;
         Ok(true)
     }
 }

@@ -9,10 +9,11 @@ use logmill_wire::{Disposition, LeaseId, QueuePoll};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::task::JoinError;
+use tokio::time::Instant;
 
 use super::{Connection, open_channel, panicked};
 use crate::consumer::{self, ChannelSender, Lease};
-use crate::error::Result;
+use crate::error::{Code, Result};
 use crate::limits;
 
 /// A channel number, a session of that channel, and the settlements to submit to it.
@@ -46,6 +47,30 @@ impl Connection {
             was_full
         });
         result
+    }
+
+    /// Fails the channels with a delivery that has exceeded its `x-consumer-timeout`, and schedules the next
+    /// check for the others.
+    pub(super) fn fail_overdue(&mut self) {
+        let now = Instant::now();
+        let mut overdue = Vec::new();
+        for (number, channel) in &self.channels {
+            let next = channel.sender.unacked.borrow().next_deadline();
+            match next {
+                Some((deadline, timeout)) if deadline <= now => overdue.push((*number, timeout)),
+                Some((deadline, _)) => self.deadline_timer.schedule(deadline),
+                None => {}
+            }
+        }
+        for (number, timeout) in overdue {
+            // The start of RabbitMQ's text, which applications search for.
+            let error = Code::PreconditionFailed.error(format!(
+                "delivery acknowledgement on channel {number} timed out. Timeout value used: {} ms",
+                timeout.as_millis()
+            ));
+            tracing::warn!(%error, "an AMQP delivery has exceeded its x-consumer-timeout");
+            self.fail(number, error);
+        }
     }
 
     /// Requeues the unacknowledged messages of a closed channel, so that the client's next method finds them.
