@@ -31,6 +31,10 @@ use crate::{deaths, limits};
 pub(crate) const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
 const PROPERTIES: &str = Header::AMQP_PROPERTIES;
 const DELIVERY_COUNT: &str = "x-delivery-count";
+/// The header with a record's key, if that is not a valid routing key.
+const FULL_KEY: &str = "x-logmill-key";
+/// The header with the number of headers that a delivery lacks.
+const OMITTED_HEADERS: &str = "x-logmill-omitted-headers";
 const PERSISTENT: &[u8] = &[2];
 /// Headers that did not come over AMQP are omitted beyond this size, since all must fit into one frame.
 const TABLE_BYTES_MAX: usize = limits::FRAME_BYTES_MAX as usize - 4096;
@@ -149,17 +153,26 @@ pub(crate) struct Rendered<'a> {
 }
 
 /// Renders any record as a message. The properties are the published bytes, unless the record has gained
-/// headers or was dead-lettered. `delivery_count` is the value for the header `x-delivery-count`, if the
-/// message should have one.
+/// headers, was dead-lettered, or has a key that is not a valid routing key. `delivery_count` is the value for
+/// the header `x-delivery-count`, if the message should have one.
 pub(crate) fn render(record: &Record, delivery_count: Option<u32>) -> Rendered<'_> {
     let history = DeathHistory::from_record(record);
     let published = record.control(Header::AMQP_EXCHANGE).map(|name| String::from_utf8_lossy(name));
     let published = published.unwrap_or_default();
     let exchange = history.as_ref().map_or(&*published, |history| history.exchange.as_str());
+    let key = record.key.as_deref().unwrap_or_default();
+    let routing_key = short(&String::from_utf8_lossy(key));
+    let full_key = (routing_key.as_str().as_bytes() != key).then_some(key);
     Rendered {
         exchange: short(exchange),
-        routing_key: short(&String::from_utf8_lossy(record.key.as_deref().unwrap_or_default())),
-        properties: render_properties(record, history.as_ref(), &published, delivery_count),
+        routing_key,
+        properties: render_properties(
+            record,
+            history.as_ref(),
+            &published,
+            delivery_count,
+            full_key,
+        ),
         body: record.value.as_deref().unwrap_or_default(),
     }
 }
@@ -169,6 +182,7 @@ fn render_properties<'a>(
     history: Option<&DeathHistory>,
     exchange: &str,
     delivery_count: Option<u32>,
+    full_key: Option<&[u8]>,
 ) -> Cow<'a, [u8]> {
     // The clients of other protocols can set this header to anything.
     let stored = record.control(PROPERTIES).and_then(|bytes| {
@@ -184,43 +198,84 @@ fn render_properties<'a>(
         }
     };
     let mut names: HashSet<&[u8]> = fields.iter().map(|field| field.name).collect();
-    if delivery_count.is_some() {
-        names.insert(DELIVERY_COUNT.as_bytes());
-        fields.retain(|field| field.name != DELIVERY_COUNT.as_bytes());
+    let replaced = [delivery_count.map(|_| DELIVERY_COUNT), full_key.map(|_| FULL_KEY)];
+    for name in replaced.into_iter().flatten() {
+        names.insert(name.as_bytes());
+        fields.retain(|field| field.name != name.as_bytes());
     }
-    let added: Vec<&Header> = record
+    let gained = record
         .headers
         .iter()
-        .filter(|header| is_visible(header) && names.insert(header.name.as_bytes()))
-        .collect();
+        .filter(|header| is_visible(header) && !names.contains(header.name.as_bytes()))
+        .map(|header| match header.role {
+            HeaderRole::Null => (&*header.name, AMQPValue::Void),
+            HeaderRole::Native | HeaderRole::Data => {
+                (&*header.name, properties::text(&header.value))
+            }
+        });
+    let key = full_key.map(|key| (FULL_KEY, properties::text(key)));
+    let added: Vec<(&str, AMQPValue)> = key.into_iter().chain(gained).collect();
     let is_unchanged = added.is_empty() && history.is_none() && delivery_count.is_none();
     if let Some(bytes) = bytes.filter(|_| is_unchanged) {
         return Cow::Borrowed(bytes);
     }
+    if history.is_some() {
+        properties.0[EXPIRATION] = None;
+    }
+    let mut table = encode_published(&fields, history, exchange, delivery_count);
+    let (mut fitting, omitted) = encode_added(&added, TABLE_BYTES_MAX.saturating_sub(table.len()));
+    if omitted > 0 {
+        // A client may have published the count of an earlier delivery.
+        fields.retain(|field| field.name != OMITTED_HEADERS.as_bytes());
+        fitting.retain(|(name, _)| *name != OMITTED_HEADERS);
+        table = encode_published(&fields, history, exchange, delivery_count);
+        let count = AMQPValue::LongLongInt(omitted);
+        table.extend(properties::encode_field(OMITTED_HEADERS, &count).unwrap_or_default());
+    }
+    table.extend(fitting.into_iter().flat_map(|(_, field)| field));
+    let mut changed = Properties(properties.0);
+    changed.0[HEADERS] = Some(table.as_slice()).filter(|table| !table.is_empty());
+    Cow::Owned(changed.encode())
+}
+
+/// Encodes the published headers of a message, with those that RabbitMQ adds.
+fn encode_published(
+    fields: &[Field<'_>],
+    history: Option<&DeathHistory>,
+    exchange: &str,
+    delivery_count: Option<u32>,
+) -> Vec<u8> {
     let mut table = match history {
-        Some(history) => {
-            properties.0[EXPIRATION] = None;
-            deaths::with_history(&fields, history, exchange)
-        }
+        Some(history) => deaths::with_history(fields, history, exchange),
         None => fields.iter().flat_map(|field| field.encoded).copied().collect(),
     };
     if let Some(count) = delivery_count {
         let count = AMQPValue::LongLongInt(count.into());
         table.extend(properties::encode_field(DELIVERY_COUNT, &count).unwrap_or_default());
     }
-    for header in added {
-        let value = match header.role {
-            HeaderRole::Null => AMQPValue::Void,
-            HeaderRole::Native | HeaderRole::Data => properties::text(&header.value),
-        };
-        let field = properties::encode_field(&header.name, &value).unwrap_or_default();
-        if table.len() + field.len() <= TABLE_BYTES_MAX {
-            table.extend_from_slice(&field);
+    table
+}
+
+/// Encodes the headers that fit into `space` bytes, each with its name. Also returns the number of the
+/// others, which includes those whose name is too long or repeated.
+fn encode_added<'a>(
+    headers: &[(&'a str, AMQPValue)],
+    mut space: usize,
+) -> (Vec<(&'a str, Vec<u8>)>, i64) {
+    let mut names = HashSet::new();
+    let mut fitting = Vec::new();
+    let mut omitted = 0;
+    for (name, value) in headers {
+        let is_first = names.insert(*name);
+        match properties::encode_field(name, value) {
+            Some(field) if is_first && field.len() <= space => {
+                space -= field.len();
+                fitting.push((*name, field));
+            }
+            _ => omitted += 1,
         }
     }
-    let mut changed = Properties(properties.0);
-    changed.0[HEADERS] = Some(table.as_slice()).filter(|table| !table.is_empty());
-    Cow::Owned(changed.encode())
+    (fitting, omitted)
 }
 
 fn is_visible(header: &Header) -> bool {
@@ -235,6 +290,13 @@ mod tests {
         let mut properties = Properties::default();
         properties.0[position] = Some(value);
         properties.encode()
+    }
+
+    fn encode(fields: &[(&str, AMQPValue)]) -> Vec<u8> {
+        fields
+            .iter()
+            .flat_map(|(name, value)| properties::encode_field(name, value).unwrap())
+            .collect()
     }
 
     fn publish(properties: &[u8], reply_queue: Option<&str>) -> Result<Record> {
@@ -306,6 +368,36 @@ mod tests {
         let record = Record { key: Some(vec![0xff_u8; 300].into()), headers, ..Record::default() };
         let rendered = render(&record, None);
         assert_eq!(rendered.routing_key.as_str().len(), 255);
-        assert_eq!(rendered.properties.into_owned(), b"\x30\0\0\0\0\x08\x01aS\0\0\0\x011\x02");
+        let table = encode(&[
+            (OMITTED_HEADERS, AMQPValue::LongLongInt(1)),
+            (FULL_KEY, properties::text([0xff_u8; 300])),
+            ("a", properties::text("1")),
+        ]);
+        let mut expected = Properties::default();
+        expected.0[HEADERS] = Some(table.as_slice());
+        expected.0[DELIVERY_MODE] = Some(PERSISTENT);
+        assert_eq!(rendered.properties.into_owned(), expected.encode());
+    }
+
+    #[test]
+    fn a_delivery_reports_an_altered_key_and_omitted_headers() {
+        let stale =
+            [(FULL_KEY, properties::text("old")), (OMITTED_HEADERS, AMQPValue::LongLongInt(9))];
+        let sent = with(HEADERS, &encode(&stale));
+        let mut record = publish(&sent, None).unwrap();
+        assert_eq!(render(&record, None).properties.into_owned(), sent);
+
+        record.key = Some("k\0".into());
+        record.headers.extend([
+            Header::new("large", "v".repeat(TABLE_BYTES_MAX)),
+            Header::new("a", "1"),
+            Header::new("a", "2"),
+        ]);
+        let table = encode(&[
+            (OMITTED_HEADERS, AMQPValue::LongLongInt(2)),
+            (FULL_KEY, properties::text("k\0")),
+            ("a", properties::text("1")),
+        ]);
+        assert_eq!(render(&record, None).properties.into_owned(), with(HEADERS, &table));
     }
 }
