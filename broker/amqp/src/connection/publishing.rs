@@ -356,6 +356,7 @@ impl Connection {
         for (group, result) in std::mem::take(&mut completed.results) {
             Box::pin(self.resolve(&group, result, &mut completed.messages)).await;
         }
+        self.verify_unroutable(&mut completed.messages).await;
         self.fail_unconfirmed(&completed.messages);
         let mut out = Vec::new();
         let is_acked = |message: &Publication| !matches!(message.outcome, Outcome::Rejected(_));
@@ -384,6 +385,21 @@ impl Connection {
             frame::put_method(&mut out, last.channel, AMQPClass::Basic(confirm));
         }
         self.send_buffer.push(out, None);
+    }
+
+    /// Rejects the unroutable messages of a batch unless this broker still owns the shard. They may have made
+    /// no commit, which would have failed on a former owner.
+    async fn verify_unroutable(&mut self, messages: &mut [Publication]) {
+        let is_unroutable = |message: &Publication| matches!(message.outcome, Outcome::Unroutable);
+        if !messages.iter().any(is_unroutable) {
+            return;
+        }
+        let Err(error) = Box::pin(self.host.confirm_ownership()).await else { return };
+        for message in messages {
+            if is_unroutable(message) {
+                message.outcome = Outcome::Rejected(error.clone());
+            }
+        }
     }
 
     /// Fails the channels of rejected messages that a `basic.nack` cannot report: those without confirms, and

@@ -102,12 +102,18 @@ impl VirtualHost {
         self.topology.require_known_existence(topic)?;
         Ok(None)
     }
+
+    /// Checks that no other broker has taken over, on which a missing destination may exist by now.
+    pub(crate) async fn confirm_ownership(&self) -> Result<()> {
+        Ok(self.topology.confirm_ownership().await?)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
+    use amq_protocol::protocol::{AMQPClass, basic, channel, confirm};
     use logmill_engine::{Engine, Options};
     use logmill_log::MemoryStore;
     use logmill_model::{Rights, ShardId};
@@ -117,11 +123,19 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
+    use crate::connection::Connection;
+    use crate::frame::{self, Frames, Payload, short};
+    use crate::handshake::Negotiated;
+    use crate::send_buffer::SendBuffer;
 
     /// An operator of an empty shard, and the sender of that shard's phase.
     async fn start() -> (Caller, watch::Sender<Phase>, TempDir) {
+        start_on(MemoryStore::default()).await
+    }
+
+    async fn start_on(store: MemoryStore) -> (Caller, watch::Sender<Phase>, TempDir) {
         let directory = tempfile::tempdir().unwrap();
-        let options = Options::new(Arc::new(MemoryStore::default()), directory.path().to_owned());
+        let options = Options::new(Arc::new(store), directory.path().to_owned());
         let engine = Box::pin(Engine::open(options)).await.unwrap();
         let (sender, phase) = watch::channel(Phase::Serving);
         let service = Arc::new(Service::new(16, 64 << 20, phase.clone(), None));
@@ -155,6 +169,63 @@ mod tests {
         for (exchange, key, _) in cases {
             let found = is_found(host.destination(exchange, key));
             assert_eq!(found, Err(Code::ConnectionForced), "{exchange} {key}");
+        }
+    }
+
+    /// Publishes a message on a new connection. Returns whether it was confirmed, and the connection's error.
+    async fn publish(caller: &Caller, exchange: &str) -> (bool, Option<Code>) {
+        let publish = basic::Publish {
+            exchange: short(exchange),
+            routing_key: short("q"),
+            ..Default::default()
+        };
+        let mut sent = Vec::new();
+        for method in [
+            AMQPClass::Channel(channel::AMQPMethod::Open(channel::Open {})),
+            AMQPClass::Confirm(confirm::AMQPMethod::Select(confirm::Select { nowait: false })),
+            AMQPClass::Basic(basic::AMQPMethod::Publish(publish)),
+        ] {
+            frame::put_method(&mut sent, 1, method);
+        }
+        frame::put_content(&mut sent, 1, &[0, 0], b"m", 4096);
+        let negotiated = Negotiated {
+            user: "operator".to_owned(),
+            channels_max: 1,
+            frame_bytes_max: 4096,
+            heartbeat: None,
+            accepts_cancel: false,
+            accepts_blocked: false,
+            adjusts_consumers: false,
+        };
+        let host = VirtualHost::open(caller.clone(), "/".to_owned()).unwrap();
+        let send_buffer = SendBuffer::default();
+        let connection = Connection::new(caller.clone(), host, negotiated, send_buffer.clone());
+        let mut requests = Frames::new(sent.as_slice(), 4096);
+        let result = Box::pin(connection.serve(&mut requests)).await;
+
+        send_buffer.close();
+        let mut received: Vec<u8> = Vec::new();
+        send_buffer.write_to(&mut received, &caller.peer().responses).await.unwrap();
+        let mut responses = Frames::new(received.as_slice(), 4096);
+        let mut is_confirmed = false;
+        while let Some((_, payload)) = responses.next().await.unwrap() {
+            is_confirmed |=
+                matches!(payload, Payload::Method(AMQPClass::Basic(basic::AMQPMethod::Ack(_))));
+        }
+        (is_confirmed, result.err().map(|error| error.code))
+    }
+
+    #[tokio::test]
+    async fn a_former_owner_confirms_no_unroutable_message() {
+        let store = MemoryStore::default();
+        let (operator, _phase, _directory) = start_on(store.clone()).await;
+        for exchange in ["", "amq.topic"] {
+            assert_eq!(publish(&operator, exchange).await, (true, None), "{exchange}");
+        }
+        store.log.fence();
+        for exchange in ["", "amq.topic"] {
+            let published = publish(&operator, exchange).await;
+            assert_eq!(published, (false, Some(Code::ConnectionForced)), "{exchange}");
         }
     }
 

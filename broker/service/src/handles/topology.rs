@@ -199,6 +199,15 @@ impl Topology {
         }
     }
 
+    /// Waits until it is certain that this broker still owned shard 0 during the earlier lookups. Call this
+    /// before acknowledging records that were discarded, since no commit proves that for them.
+    ///
+    /// # Errors
+    /// Shutting down, if another broker owns the shard now; unknown, if the store does not respond.
+    pub async fn confirm_ownership(&self) -> Result<()> {
+        self.cx.confirmed(Ok(())).await
+    }
+
     /// The topics with this prefix on which the caller has a right, by name.
     ///
     /// # Errors
