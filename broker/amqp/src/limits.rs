@@ -28,9 +28,6 @@ pub(crate) const BUFFERED_DESTINATIONS_MAX: usize = 64;
 pub(crate) const IN_FLIGHT_MAX: usize = 16;
 /// The longest TTL of a message, and idle time of a queue, in milliseconds: ten years, as in RabbitMQ.
 pub(crate) const EXPIRY_MS_MAX: u64 = 315_360_000_000;
-/// Maximum exchanges whose alternate exchange a connection remembers, in order to bind the two if the
-/// connection declares the alternate later.
-pub(crate) const ALTERNATES_MAX: usize = 1024;
 /// Maximum native exchanges whose declaration a connection remembers, in order to reject queues with their
 /// names.
 pub(crate) const NATIVE_EXCHANGES_MAX: usize = 1024;

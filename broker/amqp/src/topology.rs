@@ -5,7 +5,7 @@ mod destinations;
 mod exchanges;
 mod queues;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use logmill_model::{DeploymentName, ForeignName, TopicName};
 use logmill_service::{Caller, ErrorCode, Fault, Topology, random_token};
@@ -24,8 +24,6 @@ pub(crate) struct VirtualHost {
     namespace: String,
     caller: Caller,
     topology: Topology,
-    /// The alternate of each exchange that this connection has declared with one.
-    alternates: BTreeMap<String, String>,
     /// The native exchanges that this connection has declared.
     native_exchanges: BTreeSet<String>,
 }
@@ -60,7 +58,6 @@ impl VirtualHost {
             namespace,
             topology: caller.topology()?,
             caller,
-            alternates: BTreeMap::new(),
             native_exchanges: BTreeSet::new(),
         })
     }

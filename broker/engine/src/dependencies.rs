@@ -3,7 +3,10 @@
 //! A deploy checks them against the catalog, and `logmill apply` orders its steps by them.
 
 use logmill_model::internal::Wiring;
-use logmill_model::{DeploymentName, DeploymentSpec, ForeignName, TopicName, Unrouted, World};
+use logmill_model::{
+    DeploymentKind, DeploymentName, DeploymentSpec, ForeignName, RecordConditions, TopicName,
+    Unrouted, World,
+};
 use logmill_state::views::catalog::Catalog;
 
 /// The topics that a deployment writes to: those of its outputs or copies, and of its dead letters.
@@ -31,6 +34,25 @@ pub(crate) fn leads_only_to(settings: &DeploymentSpec, topic: &TopicName) -> boo
         // Without it, its sources would accept the records that it rejects.
         && settings.unrouted() != Some(&Unrouted::Refuse)
         && settings.outputs().all(|output| output == topic)
+}
+
+/// Conditions that no record meets.
+pub(crate) fn never() -> RecordConditions {
+    RecordConditions { expression: Some("false".to_owned()), ..RecordConditions::default() }
+}
+
+/// Whether these are the settings of an [alternate](crate::Binding::alternate).
+pub(crate) fn is_alternate(settings: &DeploymentSpec) -> bool {
+    settings.unrouted().and_then(Unrouted::alternate).is_some()
+        && matches!(&settings.kind, DeploymentKind::Binding { conditions, .. } if *conditions == never())
+}
+
+/// Whether these are the settings of an alternate that names this exchange, but does not need it to exist. It
+/// is neither a reason to create the topic, nor deleted with it, and has no effect while the topic is missing.
+pub(crate) fn outlives(settings: &DeploymentSpec, topic: &TopicName) -> bool {
+    is_alternate(settings)
+        && leads_only_to(settings, topic)
+        && ForeignName::is_custom_exchange(topic)
 }
 
 /// Whether a deployment is a binding that a client has made to this queue, and that no project owns.

@@ -89,6 +89,11 @@ impl ForeignName<'_> {
         Self::is_fan_out(name) && !Self::is_subscriber(name.as_str())
     }
 
+    /// Whether a name is that of an exchange that clients create and delete.
+    pub fn is_custom_exchange(name: &TopicName) -> bool {
+        name.as_str().starts_with("exchange..") && !Self::is_predeclared(name)
+    }
+
     /// Whether a name is that of an exchange that AMQP predeclares in every namespace.
     pub fn is_predeclared(name: &TopicName) -> bool {
         let name = name.as_str();

@@ -2,7 +2,7 @@
 
 use logmill_tests::amqp::{
     Connection, Login, basic, binding, consumer, durable, exchange, passive, persistent, queue,
-    route, string, typed_exchange,
+    route, string, table, typed_exchange,
 };
 use logmill_tests::{Connector, http};
 
@@ -31,6 +31,20 @@ async fn declare(client: &mut Connection) {
 async fn assert_cannot_publish(client: &mut Connection, exchange: &str, key: &str) {
     client.writer.publish(client.channel, route(exchange, key), persistent(), b"denied");
     client.closed().await.assert_channel(403, "");
+}
+
+#[tokio::test]
+async fn naming_a_missing_alternate_exchange_needs_deploy_on_it() {
+    let (broker, mut operator) = start().await;
+    let flags = "--allow produce --grant deploy:topic:exchange..main";
+    let mut client = connect(&broker, "owner", flags, "/").await;
+    let main = exchange::Declare {
+        arguments: table(&[("alternate-exchange", string("other"))]),
+        ..typed_exchange("main", "direct")
+    };
+    client.rejected(main).await.assert_channel(403, "exchange..other");
+    // The denial has created nothing that this would differ from.
+    operator.call(typed_exchange("main", "fanout")).await;
 }
 
 #[tokio::test]

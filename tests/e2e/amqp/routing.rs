@@ -323,14 +323,14 @@ async fn an_alternate_exchange_gets_what_no_binding_matches() {
         client.call(remove("other")).await;
     }
 
-    // A connection links only what it has declared itself.
+    // Any connection may create it.
     let mut stranger = Connection::open(&broker).await;
     stranger.call(typed_exchange("other", "fanout")).await;
     bound(&mut client, "rest", "other", &[""]).await;
-    assert!(is_returned(&mut client, "unlinked").await);
-    client.call(main()).await;
     assert!(!is_returned(&mut client, "linked").await);
-    assert_eq!(client.drain("rest").await, ["linked"]);
+    client.call(main()).await;
+    assert!(!is_returned(&mut client, "redeclared").await);
+    assert_eq!(client.drain("rest").await, ["linked", "redeclared"]);
     client.call(remove("other")).await;
 
     // An exchange without bindings uses its alternate, and counts as unused.

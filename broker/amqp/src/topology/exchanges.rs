@@ -181,7 +181,9 @@ impl VirtualHost {
                 }
                 // Checked first, so that a denial creates nothing.
                 if let Some(alternate) = alternate.filter(|_| is_new) {
-                    self.caller.writer(&self.exchange_topic(alternate))?;
+                    let destination = self.alternate_topic(alternate)?;
+                    self.caller.writer(&destination)?;
+                    self.topology.authorize_destination(&destination)?;
                 }
                 self.declare_topic(&topic, received.clone()).await?
             }
@@ -189,25 +191,25 @@ impl VirtualHost {
         let exchange = self.describe("exchange", name);
         arguments::check_equivalent(&exchange, &entries(&received), &entries(&current))?;
         if let Some(alternate) = alternate {
-            self.remember_alternate(name, alternate);
             match Box::pin(self.link_alternate(topic, alternate)).await {
                 // Any right allows redeclaring an existing exchange.
                 Err(error) if error.code == Code::AccessRefused && !is_new => {}
                 linked => linked?,
             }
         }
-        if is_new {
-            Box::pin(self.link_as_alternate(name)).await?;
-        }
         Ok(())
     }
 
-    /// Binds an exchange's topic to its alternate exchange, if that exists and the topic still names it.
+    /// The topic of an alternate exchange. For a missing one, the topic that its declaration would create.
+    fn alternate_topic(&self, alternate: &str) -> Result<TopicName> {
+        let found = self.visible_exchange(alternate)?;
+        Ok(found.map_or_else(|| self.exchange_topic(alternate), |exchange| exchange.topic))
+    }
+
+    /// Binds an exchange's topic to its alternate exchange, if the topic still names it. The alternate need not
+    /// exist, so only the rights of a client that names it are used, and never those of its creator.
     async fn link_alternate(&self, source: TopicName, alternate: &str) -> Result<()> {
-        let destination = match self.exchange(alternate, Some(Right::Deploy)).await {
-            Err(error) if error.code == Code::NotFound => return Ok(()),
-            found => found?.topic,
-        };
+        let destination = self.alternate_topic(alternate)?;
         if source == destination {
             return Ok(());
         }
@@ -231,40 +233,6 @@ impl VirtualHost {
             declared.pop_first();
         }
         declared.insert(name.to_owned());
-    }
-
-    fn remember_alternate(&mut self, name: &str, alternate: &str) {
-        let alternates = &mut self.alternates;
-        if alternates.len() >= limits::ALTERNATES_MAX && !alternates.contains_key(name) {
-            alternates.pop_first();
-        }
-        alternates.insert(name.to_owned(), alternate.to_owned());
-    }
-
-    /// Binds the new exchange `name` to the exchanges that this connection has declared with `name` as their
-    /// alternate. The label of an exchange is not enough to use the caller's rights, because another client
-    /// may have written it.
-    async fn link_as_alternate(&self, name: &str) -> Result<()> {
-        let sources: Vec<TopicName> = self
-            .alternates
-            .iter()
-            .filter(|(_, alternate)| *alternate == name)
-            .map(|(source, _)| self.exchange_topic(source))
-            .collect();
-        for topic in sources {
-            let record = match Box::pin(self.topology.topic(&topic)).await {
-                Err(fault) if fault.code == ErrorCode::UnknownTopic => continue,
-                found => found?,
-            };
-            // It may have been deleted, and declared differently.
-            if record.labels.0.get(ALTERNATE).is_some_and(|alternate| alternate == name)
-                && let Err(error) = self.link_alternate(topic, name).await
-                && error.code != Code::AccessRefused
-            {
-                return Err(error);
-            }
-        }
-        Ok(())
     }
 
     /// Returns the labels of the new or existing topic.

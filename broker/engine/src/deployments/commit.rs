@@ -15,6 +15,7 @@ use logmill_state::views::catalog::CatalogCopy;
 use logmill_wire::{DeployRequest, Deployed};
 
 use crate::Error;
+use crate::dependencies::outlives;
 use crate::deployments::Deployments;
 use crate::deployments::topology::create_implicit;
 use crate::deployments::webhooks::check_filter_users;
@@ -197,7 +198,7 @@ impl Deployments {
                     return Err(super::remote::moving(topic));
                 }
                 Some(_) => {}
-                None if has_topic(change, topic) => {}
+                None if has_topic(change, topic) || outlives(spec, topic) => {}
                 None if !self.create_topics && spec.timers() != Some(topic) => {
                     return Err(Error::UnknownTopic(topic.clone()));
                 }

@@ -9,6 +9,7 @@ use logmill_model::{
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::{DeployRequest, Plan};
 
+use crate::dependencies::outlives;
 use crate::deployments::Deployments;
 use crate::deployments::cleanup::replacement;
 use crate::deployments::webhooks::{check_filter_users, secret_header_effects};
@@ -143,6 +144,7 @@ impl Deployments {
                 catalog.reachable_topic(topic).is_none()
                     && !is_remote(topic)
                     && settings.timers() != Some(*topic)
+                    && !outlives(settings, topic)
             })
             .collect();
         Ok(missing.into_iter().cloned().collect())

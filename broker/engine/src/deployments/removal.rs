@@ -11,9 +11,8 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::Deployments;
 use super::subscribers::is_http_subscription;
-use super::topology::is_alternate;
 use crate::Error;
-use crate::dependencies::{is_deleted_with_queue, leads_only_to};
+use crate::dependencies::{is_alternate, is_deleted_with_queue, leads_only_to, outlives};
 
 /// What one commit deletes.
 #[derive(Debug, Clone, Default)]
@@ -89,7 +88,7 @@ pub(super) fn has_dependent_topics(catalog: &Catalog, name: &DeploymentName) -> 
 }
 
 impl Removal {
-    /// The deployments that use a topic, and are not deleted.
+    /// The deployments that need a topic, and are not deleted.
     pub(super) fn remaining_users<'a>(
         &self,
         catalog: &'a Catalog,
@@ -99,6 +98,7 @@ impl Removal {
         users
             .filter(|user| !self.deployments.contains(*user))
             .filter_map(|user| Some((user, &catalog.active_version(user)?.settings)))
+            .filter(|(_, settings)| !outlives(settings, topic))
             .collect()
     }
 

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use logmill_model::internal::{PlacedName, TopicRecord};
 use logmill_model::{
     DeploymentId, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
-    FilterPolicyScope, KafkaSettings, OutputGrant, PolicyChange, RecordConditions, Right,
-    StartPosition, TopicLabels, TopicName, TopicPolicy, Unrouted, World,
+    FilterPolicyScope, ForeignName, KafkaSettings, OutputGrant, PolicyChange, RecordConditions,
+    Right, StartPosition, TopicLabels, TopicName, TopicPolicy, Unrouted, World,
 };
 use logmill_state::Rejection;
 use logmill_state::database::CatalogChange;
@@ -21,6 +21,7 @@ use super::lifetimes::require_holder;
 use super::queues::require_queue;
 use super::removal::Removal;
 use super::{Deployments, run_to_completion};
+use crate::dependencies::never;
 use crate::settings::{ResolvedSettings, rejected};
 use crate::{Error, Principal, QueueHolder};
 
@@ -186,20 +187,10 @@ pub(super) fn create_implicit(
     Ok(())
 }
 
-/// Conditions that no record meets.
-fn never() -> RecordConditions {
-    RecordConditions { expression: Some("false".to_owned()), ..RecordConditions::default() }
-}
-
-/// Whether these are the settings of an [alternate](Binding::alternate).
-pub(super) fn is_alternate(settings: &DeploymentSpec) -> bool {
-    settings.unrouted().and_then(Unrouted::alternate).is_some()
-        && matches!(&settings.kind, DeploymentKind::Binding { conditions, .. } if *conditions == never())
-}
-
 impl Binding {
     /// A binding that copies only the records that no other binding of `source` matches. It does not count as a
-    /// use of its source, so it neither prevents nor causes the removal of that.
+    /// use of its source, so it neither prevents nor causes the removal of that. A destination that is a
+    /// [custom exchange](ForeignName::is_custom_exchange) may be missing, and is looked up for each write.
     #[must_use]
     pub fn alternate(name: DeploymentName, source: TopicName, destination: TopicName) -> Self {
         Self {
@@ -262,8 +253,13 @@ impl Binding {
         !self.takes_unrouted && !reads_value && set_headers.is_empty()
     }
 
+    /// The topics that it needs, but that do not exist.
     fn missing_topics(&self, catalog: &Catalog) -> BTreeSet<TopicName> {
-        let topics = std::iter::once(self.source.clone()).chain(self.outputs());
+        let is_alternate = self.takes_unrouted && self.conditions == never();
+        let outputs = self
+            .outputs()
+            .filter(|topic| !(is_alternate && ForeignName::is_custom_exchange(topic)));
+        let topics = std::iter::once(self.source.clone()).chain(outputs);
         topics.filter(|topic| catalog.reachable_topic(topic).is_none()).collect()
     }
 

@@ -16,7 +16,7 @@ use super::FanOut;
 use super::queue_policies::QueuePolicies;
 use super::route_only::is_route_only;
 use crate::Error;
-use crate::dependencies::{is_deleted_with_queue, written_topics};
+use crate::dependencies::{is_deleted_with_queue, outlives, written_topics};
 use crate::limits::ROUTE_DEPTH_MAX;
 use crate::matching::bindings::{Binding, Bindings, NamedBinding, NoQueue};
 use crate::matching::{FailureCounter, InvalidBinding};
@@ -55,6 +55,12 @@ struct Compiled {
     /// The binding, or why it is invalid.
     binding: Result<Arc<Binding>, Arc<InvalidBinding>>,
     failures: Arc<FailureCounter>,
+}
+
+/// Whether these are the settings of an alternate whose exchange does not exist now.
+fn awaits_exchange(catalog: &CatalogCopy, settings: &DeploymentSpec) -> bool {
+    let alternate = settings.unrouted().and_then(Unrouted::alternate);
+    alternate.is_some_and(|to| catalog.reachable_topic(to).is_none() && outlives(settings, to))
 }
 
 /// The topics that are deleted with a temporary queue.
@@ -151,6 +157,9 @@ impl RoutingTable {
             let DeploymentKind::Binding { conditions, .. } = &version.settings.kind else {
                 continue;
             };
+            if awaits_exchange(&catalog, &version.settings) {
+                continue;
+            }
             if version.settings.needs_queue() {
                 subscribed.extend(version.settings.outputs());
             }

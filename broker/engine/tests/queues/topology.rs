@@ -212,6 +212,41 @@ async fn a_topic_is_removed_with_its_bindings_in_both_directions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_alternate_takes_effect_whenever_its_exchange_exists() {
+    const OTHER: &str = "exchange..other";
+    async fn link(bench: &Bench, destination: &str) -> Result<bool, Error> {
+        let binding = Binding::alternate("link".parse().unwrap(), topic("x"), topic(destination));
+        let ends = BindingEnds::default();
+        Box::pin(bench.engine.deployments().bind(&Principal::Operator, binding, ends, false, None))
+            .await
+    }
+    let mut bench = Bench::new(settings()).await;
+    declare(&bench, declaration()).await;
+    create_exchange(&bench, "x", false).await;
+    assert!(matches!(link(&bench, "plain").await, Err(Error::UnknownTopic(_))));
+    assert!(link(&bench, OTHER).await.unwrap());
+    for (auto_delete, ready) in [(false, 1), (true, 2), (false, 3)] {
+        assert!(!has_topic(&bench, OTHER));
+        produce(&bench, "x", 1).await;
+        Box::pin(bench.restart()).await;
+        create_exchange(&bench, OTHER, auto_delete).await;
+        bind(&bench, OTHER, "jobs").await.unwrap();
+        produce(&bench, "x", 1).await;
+        assert_eq!(counts(&bench), (ready, 0));
+        if auto_delete {
+            assert!(unbind(&bench, "exchange..other-jobs").await);
+        } else {
+            bench.engine.deployments().remove_topic(topic(OTHER), false).await.unwrap();
+        }
+    }
+    assert!(unbind(&bench, "link").await);
+    assert!(link(&bench, OTHER).await.unwrap());
+    bench.engine.deployments().remove_topic(topic("x"), true).await.unwrap();
+    assert!(bench.engine.deployments().bindings(None).is_empty());
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_auto_delete_topic_is_deleted_with_its_last_binding() {
     let bench = Bench::new(settings()).await;
     declare(&bench, declaration()).await;

@@ -254,6 +254,14 @@ impl Topology {
         self.change(TopicRemove { topic, if_unused }).await
     }
 
+    /// Checks that the caller may bind to a topic, which need not exist.
+    ///
+    /// # Errors
+    /// Forbidden.
+    pub fn authorize_destination(&self, topic: &TopicName) -> Result<()> {
+        self.cx.caller.authorize("binding.open", &Permission::Topic(Right::Deploy, topic))
+    }
+
     /// Creates a binding, or leaves the existing one unchanged. Returns whether it is new.
     ///
     /// # Errors
