@@ -94,6 +94,16 @@ pub struct DeadRecord<'a> {
     pub time: Timestamp,
 }
 
+/// Why a record that a queue gives up is not routed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RouteEnd {
+    /// It would close a [cycle](DeathHistory::is_cycle), so it is dropped.
+    Cycle,
+    /// It has more than [`DeathHistory::DEATHS_MAX`] deaths in a row without a rejection, so its history could
+    /// no longer show a cycle. It must not be dropped, since it may be in none.
+    HistoryFull,
+}
+
 impl DeathHistory {
     /// The control header. It takes the place of a [`DeadLetter`]'s provenance, and the reverse.
     pub const HEADER: &str = "dlq-deaths";
@@ -127,12 +137,15 @@ impl DeathHistory {
     /// Whether the record must not enter a topic, because it has died there and no worker has rejected it
     /// since. This ends the cycles that need no worker.
     pub fn is_cycle(&self, topic: &TopicName) -> bool {
-        let mut recent = self.deaths.iter().take_while(|at| at.reason != DeathReason::Rejected);
-        recent.any(|death| death.topic == *topic)
+        self.since_rejection().any(|death| death.topic == *topic)
     }
 
-    /// Adds a death. Returns `false` if the history can no longer show a cycle.
-    fn push(&mut self, death: Death) -> bool {
+    fn since_rejection(&self) -> impl Iterator<Item = &Death> {
+        self.deaths.iter().take_while(|at| at.reason != DeathReason::Rejected)
+    }
+
+    /// Adds a death, which may exceed [`DEATHS_MAX`](Self::DEATHS_MAX).
+    fn push(&mut self, death: Death) {
         let known = self.deaths.iter().position(|known| {
             (&known.queue, &known.topic, known.reason) == (&death.queue, &death.topic, death.reason)
         });
@@ -141,9 +154,6 @@ impl DeathHistory {
             Death { count: known.count.saturating_add(1), ..known }
         });
         self.deaths.insert(0, death);
-        let is_complete = self.deaths.len() <= Self::DEATHS_MAX;
-        self.deaths.truncate(Self::DEATHS_MAX);
-        is_complete || self.deaths.iter().any(|death| death.reason == DeathReason::Rejected)
     }
 }
 
@@ -163,9 +173,15 @@ impl fmt::Display for DeathHistory {
 
 impl DeadRecord<'_> {
     /// The record to publish to `destination`: without its own TTL, with the route's key, and with this death
-    /// in its history. `None` if that closes a [cycle](DeathHistory::is_cycle), or after more than
-    /// [`DeathHistory::DEATHS_MAX`] deaths in a row without a rejection.
-    pub fn route(self, route: &DeadLetterRoute, destination: &TopicName) -> Option<Record> {
+    /// in its history.
+    ///
+    /// # Errors
+    /// If it cannot be routed any further.
+    pub fn route(
+        self,
+        route: &DeadLetterRoute,
+        destination: &TopicName,
+    ) -> Result<Record, RouteEnd> {
         let Self { record, queue, topic, reason, time } = self;
         let before = DeathHistory::from_record(record);
         let key = record.key.clone().unwrap_or_default();
@@ -184,9 +200,14 @@ impl DeadRecord<'_> {
             None => (death.clone(), Vec::new()),
         };
         let mut history = DeathHistory { exchange: route.target_name().to_owned(), first, deaths };
-        if !history.push(death) || history.is_cycle(destination) {
-            return None;
+        history.push(death);
+        if history.is_cycle(destination) {
+            return Err(RouteEnd::Cycle);
         }
+        if history.since_rejection().count() > DeathHistory::DEATHS_MAX {
+            return Err(RouteEnd::HistoryFull);
+        }
+        history.deaths.truncate(DeathHistory::DEATHS_MAX);
         let mut routed = DeadLetter::original(record);
         routed.headers.retain(|header| !header.is_control(TTL_HEADER));
         let encoded = minicbor_serde::to_vec(&history).expect("a history has a CBOR form");
@@ -194,7 +215,7 @@ impl DeadRecord<'_> {
         if let Some(key) = &route.key {
             routed.key = Some(key.clone().into());
         }
-        Some(routed)
+        Ok(routed)
     }
 }
 
@@ -204,12 +225,17 @@ mod tests {
     use super::*;
     use crate::limits;
 
-    fn die(record: &Record, queue: &str, reason: DeathReason, to: &str) -> Option<Record> {
+    fn die(
+        record: &Record,
+        queue: &str,
+        reason: DeathReason,
+        to: &str,
+    ) -> Result<Record, RouteEnd> {
         let route = DeadLetterRoute::for_exchange("", queue, "", Some(to));
         let topic = &queue.parse().unwrap();
         let queue = &queue.parse().unwrap();
         let dead = DeadRecord { record, queue, topic, reason, time: Timestamp(7) };
-        dead.route(&route, &route.topic(None)?)
+        dead.route(&route, &route.topic(None).unwrap())
     }
 
     #[test]
@@ -232,11 +258,11 @@ mod tests {
     #[test]
     fn only_a_rejection_continues_a_cycle() {
         let new = Record::default();
-        assert!(die(&new, "a", Rejected, "a").is_some());
-        assert!(die(&new, "a", Expired, "a").is_none());
+        assert!(die(&new, "a", Rejected, "a").is_ok());
+        assert_eq!(die(&new, "a", Expired, "a").unwrap_err(), RouteEnd::Cycle);
         let in_b = die(&new, "a", DeliveryLimit, "b").unwrap();
-        assert!(die(&in_b, "b", Expired, "a").is_none());
-        assert!(die(&in_b, "b", Rejected, "a").is_some());
+        assert_eq!(die(&in_b, "b", Expired, "a").unwrap_err(), RouteEnd::Cycle);
+        assert!(die(&in_b, "b", Rejected, "a").is_ok());
     }
 
     #[test]
@@ -245,7 +271,8 @@ mod tests {
         for at in 0..DeathHistory::DEATHS_MAX {
             record = die(&record, &format!("q{at}"), Expired, "next").unwrap();
         }
-        assert!(die(&record, "last", Expired, "next").is_none());
+        assert_eq!(die(&record, "last", Expired, "next").unwrap_err(), RouteEnd::HistoryFull);
+        assert_eq!(die(&record, "last", Expired, "q0").unwrap_err(), RouteEnd::Cycle);
         let rejected = die(&record, "last", Rejected, "next").unwrap();
         let history = DeathHistory::from_record(&rejected).unwrap();
         assert_eq!(history.deaths.len(), DeathHistory::DEATHS_MAX);

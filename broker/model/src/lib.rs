@@ -65,7 +65,7 @@ pub use compression::Compression;
 pub use conditions::{FilterPolicyScope, RecordConditions, RecordFilter, RecordSelection};
 pub use corrupt::{CATALOG_LOSS, CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription};
 pub use dead_letter::{DeadLetter, RecordOrigin, RecordSource};
-pub use deaths::{DeadRecord, Death, DeathHistory, DeathReason};
+pub use deaths::{DeadRecord, Death, DeathHistory, DeathReason, RouteEnd};
 pub use deployment::{
     Backoff, BuiltIn, ConsumerSpec, Counts, DeadLetterRoute, DeliverySpec, DeploymentKind,
     DeploymentPatch, DeploymentSpec, DesiredState, FailureAction, InapplicableSetting,

@@ -4,8 +4,8 @@
 //! If the obstacle concerns only that record, or lasts until the configuration changes, the other records pass it.
 
 use logmill_model::{
-    DeadLetterRoute, DeadRecord, DeathReason, DeploymentName, LogLevel, Offset, PartitionId,
-    RouteTarget, TopicName, World,
+    DeadLetterRoute, DeadRecord, DeathHistory, DeathReason, DeploymentName, LogLevel, Offset,
+    PartitionId, RouteEnd, RouteTarget, TopicName, World,
 };
 use logmill_state::Append;
 use logmill_state::delivery::{AttemptResult, RecordWrite};
@@ -104,7 +104,11 @@ impl QueueLane {
         let Some(topic) = self.destination(route, stored.record.key.as_deref()) else {
             return Ok(Routing::Drop);
         };
-        let Some(record) = dead.route(route, &topic) else { return Ok(Routing::Drop) };
+        let record = match dead.route(route, &topic) {
+            Ok(record) => Some(record),
+            Err(RouteEnd::Cycle) => return Ok(Routing::Drop),
+            Err(RouteEnd::HistoryFull) => None,
+        };
         let keep = |topic: &TopicName, obstacle: &str| {
             Routing::Keep(WaitReason::for_topic(topic, format!("topic {topic} {obstacle}")))
         };
@@ -116,6 +120,13 @@ impl QueueLane {
                 false => Routing::Drop,
             });
         }
+        let Some(record) = record else {
+            let obstacle = format!(
+                "cannot take a record that has failed in more than {} queues in a row without a rejection; remove the route with `logmill queue create --no-route`",
+                DeathHistory::DEATHS_MAX
+            );
+            return Ok(keep(&topic, &obstacle));
+        };
         if !is_authorized(route, &topic) {
             return Ok(keep(
                 &topic,

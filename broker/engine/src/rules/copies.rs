@@ -110,10 +110,7 @@ impl<'a> Copier<'a> {
             reason,
             detail,
         };
-        // This ends cycles that pass a lane. Queues and webhooks have no other limit.
-        if source.append.hops > HOPS_MAX {
-            let detail =
-                format!("the record has passed more than {HOPS_MAX} hops; check for a loop");
+        if let Err(detail) = check_hops(source.append.hops) {
             self.report_skipped(source.topic, &failure("hops", detail));
             return Ok(());
         }
@@ -275,6 +272,15 @@ fn measure(
     })
 }
 
+/// Checks that a record with this many hops is still copied. This ends cycles that pass a lane. Queues and
+/// webhooks have no other limit.
+fn check_hops(hops: u8) -> Result<(), String> {
+    if hops > HOPS_MAX {
+        return Err(format!("the record has passed more than {HOPS_MAX} hops; check for a loop"));
+    }
+    Ok(())
+}
+
 /// Checks that a commit can hold this many copies of one record.
 fn check_count(copies: usize) -> Result<(), String> {
     if copies > RECORD_COPIES_MAX {
@@ -300,9 +306,8 @@ pub(super) fn fit(table: &RoutingTable, write: &RecordWrite) -> Result<Fit, Erro
     }
     let deaths = DeathHistory::from_record(&write.record);
     let (copies, bytes) = measure(table, &destinations, record, deaths.as_ref());
-    if let (Err(detail), Some((binding, _))) =
-        (check_count(copies), table.bindings.first_of(&write.topic))
-    {
+    let checked = check_hops(write.hops).and_then(|()| check_count(copies));
+    if let (Err(detail), Some((binding, _))) = (checked, table.bindings.first_of(&write.topic)) {
         return Ok(Fit::Incomplete { binding: binding.clone(), detail });
     }
     Ok(if bytes <= ROUTE_BYTES_MAX {

@@ -166,6 +166,27 @@ async fn a_cycle_of_expiries_ends_only_for_the_queue_that_closes_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_record_stays_where_a_chain_of_expiries_outgrows_its_history() {
+    // The record starts in `c1`, and `q` is one queue too many.
+    let bench = Bench::new(routing(&to_topic("end"), Some(0))).await;
+    add_queue(&bench, "end", None).await;
+    let mut first = "t".to_owned();
+    for number in (1..=DeathHistory::DEATHS_MAX).rev() {
+        let text = format!("c{number}");
+        add_queue(&bench, &text, config(&to_topic(&first), Some(0))).await;
+        first = text;
+    }
+    produce(&bench, &first, &[keyed("v")]).await;
+    let found = described(&bench, |found| {
+        let reason = found.lanes[0].waiting.as_deref().unwrap_or_default();
+        found.counts.dead_lettered > 0 || reason.contains("without a rejection")
+    })
+    .await;
+    assert_eq!((found.counts.dead_lettered, stored(&bench, "end")), (0, 0));
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_missing_destination_drops_the_record_until_it_exists() {
     let bench = Bench::new(routing(&to_topic("later"), Some(FIVE_YEARS_MS))).await;
     bench.produce(&["dropped", "exhausted"]).await;

@@ -1,9 +1,12 @@
 //! Lanes whose outputs and dead letters are copied by bindings.
 
 use logmill_model::{DeploymentKind, DeploymentName, DeploymentSpec};
+use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::VersionRecord;
 
 use super::*;
+use crate::limits::HOPS_MAX;
+use crate::rules::Fit;
 
 const FIRST_COPY: PartitionId = PartitionId::new(TopicId(100), 0);
 
@@ -69,5 +72,19 @@ async fn a_record_is_dead_lettered_if_no_commit_can_hold_its_copies() {
     let dead_letter = DeadLetter::from_record(&bench.read(DEAD)[0]).unwrap();
     assert_eq!(dead_letter.reason, "invalid-output");
     assert!(bench.read(OUT).is_empty() && bench.read(FIRST_COPY).is_empty());
+    bench.close().await;
+}
+
+#[tokio::test]
+async fn the_copies_of_a_record_with_too_many_hops_fit_no_commit() {
+    let bench = Bench::open(&MemoryStore::default());
+    bench.prepare(0).await;
+    bind(&bench, 1, Vec::new()).await;
+    let rules = Rules::new(&bench.db, bench.workers.front_pool.clone());
+    for (hops, fits) in [(HOPS_MAX, true), (HOPS_MAX + 1, false)] {
+        let record = Record::default();
+        let write = RecordWrite { topic: name("out"), record, hops, deliver_at: None };
+        assert_eq!(rules.fits_copies(&write).await.unwrap() == Fit::Shared, fits, "{hops}");
+    }
     bench.close().await;
 }
