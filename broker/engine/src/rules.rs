@@ -126,26 +126,15 @@ impl Rules {
     }
 
     /// Adds the copies of a commit's records after its appends, and the idempotency keys of all of them.
-    /// Removes the records of route-only topics, and counts those that reach no storing topic.
-    /// Returns the permit that limits how many batches of copies are in memory, if there are bindings.
+    /// Removes the records of route-only topics. `delayed` are the records for which a router has delayed an output.
+    ///
+    /// Returns the permit that limits how many batches of copies are in memory, if there are bindings, and
+    /// the [`Reach`], with which the caller counts the unrouted records once they are committed.
     ///
     /// # Errors
     /// [`Error::RouterNotReady`] while a binding on the way cannot copy; [`Error::RouterRejected`];
     /// [`Error::TimersTopic`]; [`Error::ShuttingDown`]. The appends must not be committed then.
     pub(crate) async fn apply(
-        &self,
-        table: &Arc<RoutingTable>,
-        appends: &mut Vec<Append>,
-        on_failure: OnFailure,
-    ) -> Result<Option<OwnedSemaphorePermit>, Error> {
-        let (permit, reach) = self.route(table, appends, on_failure, Vec::new()).await?;
-        route_only::count_unrouted(&reach.unrouted(&[]));
-        Ok(permit)
-    }
-
-    /// Like [`apply`](Self::apply), but returns where the records of route-only topics go, instead of
-    /// counting the unrouted ones. `delayed` are the records for which a router has delayed an output.
-    pub(crate) async fn route(
         &self,
         table: &Arc<RoutingTable>,
         appends: &mut Vec<Append>,
@@ -183,7 +172,7 @@ impl Rules {
         self.pool.run(Some(binding), move || copies::fit(&table, &write)).await?
     }
 
-    /// Adds the copies and their keys. Also returns where those of the records of route-only topics are.
+    /// Adds the copies and their keys. Also returns where those that a [`Reach`] needs are.
     async fn add_copies(
         &self,
         table: &Arc<RoutingTable>,

@@ -56,7 +56,9 @@ impl DeadLetters {
         let batch = RecordBatch::from_records([record])?;
         let mut written = vec![Append { hops, ..Append::new(dlq.partition, batch) }];
         let rules = &self.supervisor.rules;
-        let _copying = rules.apply(&rules.table(), &mut written, OnFailure::Store).await?;
+        // A dead-letter topic is never route-only, so nothing is unrouted.
+        let (_copying, _) =
+            rules.apply(&rules.table(), &mut written, OnFailure::Store, Vec::new()).await?;
         for _ in 0..DEAD_LETTERS_TRIES_MAX {
             let marking = {
                 let marks = self.db.views.dead_letters();

@@ -19,6 +19,7 @@ use metrics::{counter, histogram};
 use crate::Error;
 use crate::limits::COMMITS_AHEAD_MAX;
 use crate::matching::FailureCounter;
+use crate::rules::route_only::{Reach, count_unrouted};
 use crate::rules::{FanOut, OnFailure, Rules, count_duplicates, to_rejection};
 
 /// A lane's pending commits. `T` is the data that the lane needs to complete one.
@@ -39,6 +40,8 @@ struct InFlight<T> {
     /// The counts of its cursors, before and after it.
     counts: [Counts; 2],
     too_many_hops: u64,
+    reach: Reach,
+    unrouted: usize,
     payload: T,
 }
 
@@ -52,6 +55,8 @@ pub(crate) struct LaneCommit {
     /// The changes of each input that has any.
     pub(crate) cursors: Vec<(LaneId, DeliveryChanges)>,
     pub(crate) decisions: Option<DecisionsRecord>,
+    /// The number of failed records that it drops because their route has no destination.
+    pub(crate) unrouted: usize,
 }
 
 /// The outcome of the oldest commit.
@@ -103,25 +108,28 @@ impl<T> CommitPipeline<T> {
     }
 
     /// Applies the rules of the topics that a commit writes to. Returns a rejection if they prevent it.
-    async fn apply_rules(&mut self, commit: &mut Commit) -> Result<Option<Rejection>, Error> {
+    async fn apply_rules(
+        &mut self,
+        commit: &mut Commit,
+    ) -> Result<Result<Reach, Rejection>, Error> {
         if commit.appends.is_empty() {
-            return Ok(None);
+            return Ok(Ok(Reach::default()));
         }
         // The lane of a module's HTTP requests writes responses, which cannot be requested again.
         let is_requests = self.lane.source.topic.is_internal();
         let on_failure = if is_requests { OnFailure::Store } else { OnFailure::Reject };
         let table = self.rules.table();
-        match self.rules.apply(&table, &mut commit.appends, on_failure).await {
-            Ok(_) => Ok(None),
+        match self.rules.apply(&table, &mut commit.appends, on_failure, Vec::new()).await {
+            Ok((_, reach)) => Ok(Ok(reach)),
             Err(Error::ShuttingDown) => Err(Error::ShuttingDown),
-            Err(error) => Ok(Some(to_rejection(error))),
+            Err(error) => Ok(Err(to_rejection(error))),
         }
     }
 
     /// Applies the rules of its topics to a commit, adds the cursor and the decisions, and proposes it.
     pub(crate) async fn propose(&mut self, contents: LaneCommit, payload: T) -> Result<(), Error> {
-        let LaneCommit { mut commit, timers, cursors, decisions } = contents;
-        let rejection = self.apply_rules(&mut commit).await?;
+        let LaneCommit { mut commit, timers, cursors, decisions, unrouted } = contents;
+        let applied = self.apply_rules(&mut commit).await?;
         commit.appends.extend(timers);
         commit.appends.extend(append_cursors(&cursors));
         let mut counts = [Counts::default(), Counts::default()];
@@ -144,10 +152,10 @@ impl<T> CommitPipeline<T> {
             commit.appends.push(Append::new(partition, batch));
         }
         let proposed = Instant::now();
-        let handle = match rejection {
+        let (handle, reach) = match applied {
             // Its cursor is never written, so the sequencer rejects the later commits.
-            Some(rejection) => CommitHandle::rejected(rejection),
-            None => self.db.sequencer.propose_for_module(commit).await?,
+            Err(rejection) => (CommitHandle::rejected(rejection), Reach::default()),
+            Ok(reach) => (self.db.sequencer.propose_for_module(commit).await?, reach),
         };
         self.in_flight.push_back(InFlight {
             handle,
@@ -155,6 +163,8 @@ impl<T> CommitPipeline<T> {
             proposed,
             counts,
             too_many_hops,
+            reach,
+            unrouted,
             payload,
         });
         Ok(())
@@ -179,6 +189,8 @@ impl<T> CommitPipeline<T> {
             Outcome::Committed(committed) => {
                 self.measure(&first);
                 count_duplicates(&committed.duplicates);
+                first.reach.count_unrouted(&committed);
+                count_unrouted(first.unrouted);
                 Completion::Committed(first.payload, committed)
             }
             Outcome::Rejected(rejection) => {

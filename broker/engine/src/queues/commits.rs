@@ -93,7 +93,8 @@ impl QueueLane {
         let replies = Replies { has_dead_letters, ..next };
         let decisions = self.decisions.take();
         let cursors = vec![(self.driver.id, changes)];
-        let contents = LaneCommit { commit, cursors, decisions, ..LaneCommit::default() };
+        let unrouted = std::mem::take(&mut self.unrouted);
+        let contents = LaneCommit { commit, cursors, decisions, unrouted, ..LaneCommit::default() };
         self.commits.propose(contents, replies).await.map_or(Break(()), Continue)
     }
 

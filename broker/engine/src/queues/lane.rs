@@ -59,6 +59,8 @@ pub(crate) struct QueueLane {
     pub(super) must_commit: bool,
     /// Dead letters and HTTP responses.
     pub(super) writes: BatchAccumulator,
+    /// The number of failed records that the next commit drops because their route has no destination.
+    pub(super) unrouted: usize,
     /// No record is dead-lettered before this time, for this reason. Until then, leases on final
     /// attempts do not expire.
     pub(super) undeliverable: Option<(Instant, WaitReason)>,
@@ -109,6 +111,7 @@ impl QueueLane {
             next_commit: Replies::default(),
             must_commit: false,
             writes: BatchAccumulator::default(),
+            unrouted: 0,
             undeliverable: None,
             unroutable: None,
             expiries: ExpiryIndex::default(),
@@ -131,6 +134,7 @@ impl QueueLane {
         self.new_batch = None;
         self.delayed_until = None;
         self.writes = BatchAccumulator::default();
+        self.unrouted = 0;
         self.decisions = None;
         self.spans.clear();
         self.expiries = ExpiryIndex::default();

@@ -206,9 +206,7 @@ impl QueueLane {
         let catalog = self.driver.db.views.catalog();
         // The topic may have been deleted since it was checked.
         let partition = write.and_then(|write| self.writes.add(&catalog, write, offset.0).ok());
-        if partition.is_none() {
-            metrics::counter!("logmill_unrouted_records_total").increment(1);
-        }
+        self.unrouted += usize::from(partition.is_none());
         partition
     }
 

@@ -11,7 +11,7 @@ use logmill_state::Append;
 use logmill_state::delivery::RecordWrite;
 
 use super::OnFailure;
-use super::route_only::{Copied, is_route_only};
+use super::route_only::{Copied, is_route_only, may_be_unrouted};
 use super::table::RoutingTable;
 use crate::Error;
 use crate::limits::{
@@ -42,7 +42,7 @@ pub(super) struct Copier<'a> {
     table: &'a RoutingTable,
     on_failure: OnFailure,
     copies: BatchAccumulator,
-    /// One entry for each copy of a record of a route-only topic.
+    /// One entry for each copy of a record that may be unrouted.
     copied: Vec<Copied>,
     /// Size of the outputs of routers, and of the copies of records that may be rejected, in bytes.
     bytes: usize,
@@ -68,7 +68,7 @@ struct Source<'a> {
 
 impl<'a> Copier<'a> {
     /// The copies of all records, to follow these appends in their commit, and where those of the records
-    /// of route-only topics are.
+    /// that may be unrouted are.
     pub(super) fn copy_all(
         table: &'a RoutingTable,
         appends: &[Append],
@@ -175,7 +175,7 @@ impl<'a> Copier<'a> {
         let has_key = record.control(Idempotency::HEADER).is_some();
         let may_be_dropped = append.sources.is_some() || (has_key && append.keys.is_some());
         let own = RecordIndex { append: number, index: record.offset_delta };
-        let needs_copy = is_route_only(catalog, source.topic);
+        let needs_copy = may_be_unrouted(catalog, append);
         // For each destination so far: it stores the record if any of these is stored; empty for always.
         let mut conditions: Vec<Option<Vec<RecordIndex>>> = vec![None; destinations.found.len()];
         conditions[0] = Some(may_be_dropped.then_some(own).into_iter().collect());

@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use logmill_model::{DeploymentSpec, RecordBatch, RecordIndex, TopicName, World};
-use logmill_state::Append;
 use logmill_state::views::catalog::Catalog;
+use logmill_state::{Append, Committed};
 
 use crate::Error;
 
@@ -39,10 +39,16 @@ pub(crate) fn omit_records(catalog: &Catalog, appends: &mut [Append]) {
     }
 }
 
-/// A record of a route-only topic, and the index of an append that has a copy of it.
+/// Whether the records of an append may end up in no topic: its topic is route-only, or the sequencer may omit it,
+/// as it does the routed dead letters for a deleted topic.
+pub(super) fn may_be_unrouted(catalog: &Catalog, append: &Append) -> bool {
+    append.ends_with_topic || !is_stored(catalog, append)
+}
+
+/// A record that [may be unrouted](may_be_unrouted), and the index of an append that has it or a copy of it.
 pub(super) type Copied = (RecordIndex, usize);
 
-/// Where the records of route-only topics go in one commit. Whether they reach a storing topic is known only
+/// Where the records that may be unrouted go in one commit. Whether they reach a storing topic is known only
 /// once the commit is sequenced, since the sequencer omits the copies for a deleted topic or queue.
 #[derive(Debug, Default)]
 pub(crate) struct Reach {
@@ -59,9 +65,9 @@ impl Reach {
         catalog: &Catalog,
         appends: &[Append],
         delayed: Vec<RecordIndex>,
-        copied: Vec<Copied>,
+        mut copied: Vec<Copied>,
     ) -> Self {
-        if appends.iter().all(|append| is_stored(catalog, append)) {
+        if !appends.iter().any(|append| may_be_unrouted(catalog, append)) {
             return Self::default();
         }
         let mut reached = BTreeSet::from_iter(delayed);
@@ -69,13 +75,17 @@ impl Reach {
         let mut outputs = Vec::new();
         for (number, append) in appends.iter().enumerate() {
             let sources = append.sources.iter().flat_map(|routed| &routed.sources);
-            if is_stored(catalog, append) {
+            if !may_be_unrouted(catalog, append) {
                 reached.extend(sources.map(|(_, source)| *source));
-            } else {
-                let own = |index: u32| RecordIndex { append: number, index };
-                outputs.extend(sources.map(|(index, source)| (own(*index), *source)));
-                records.extend((0..append.batch.record_count()).map(own));
+                continue;
             }
+            let own = |index: u32| RecordIndex { append: number, index };
+            let indices = 0..append.batch.record_count();
+            if is_stored(catalog, append) {
+                copied.extend(indices.clone().map(|index| (own(index), number)));
+            }
+            outputs.extend(sources.map(|(index, source)| (own(*index), *source)));
+            records.extend(indices.map(own));
         }
         records.retain(|record| !reached.contains(record));
         Self { records, outputs, copied }
@@ -93,12 +103,17 @@ impl Reach {
         }
         self.records.iter().copied().filter(|record| !reached.contains(record)).collect()
     }
+
+    /// Counts the records that its commit has left in no topic.
+    pub(crate) fn count_unrouted(&self, committed: &Committed) {
+        count_unrouted(self.unrouted(&committed.omitted).len());
+    }
 }
 
-/// Counts records that reached no storing topic.
-pub(crate) fn count_unrouted(unrouted: &[RecordIndex]) {
-    if !unrouted.is_empty() {
-        metrics::counter!("logmill_unrouted_records_total").increment(unrouted.len() as u64);
+/// Counts committed records that reached no storing topic.
+pub(crate) fn count_unrouted(records: usize) {
+    if records > 0 {
+        metrics::counter!("logmill_unrouted_records_total").increment(records as u64);
     }
 }
 

@@ -58,12 +58,12 @@ pub(super) async fn receive(
             break (marks, is_partial);
         }
         // Their writer has committed them, so a binding that fails on one cannot reject it.
-        let _copying = match forward.has_copies {
+        let (_copying, reach) = match forward.has_copies {
             true => {
                 route_only::omit_records(&table.catalog, &mut commit.appends);
-                None
+                (None, route_only::Reach::default())
             }
-            false => rules.apply(&table, &mut commit.appends, OnFailure::Store).await?,
+            false => rules.apply(&table, &mut commit.appends, OnFailure::Store, Vec::new()).await?,
         };
         let cursors = RecordBatch::pack(cursors.iter().map(CursorsRecord::encode))?;
         commit
@@ -72,6 +72,7 @@ pub(super) async fn receive(
         match db.commit(commit).await {
             Ok(committed) => {
                 count_duplicates(&committed.duplicates);
+                reach.count_unrouted(&committed);
                 break (marks, is_partial);
             }
             Err(Error::Rejected(Rejection::TooLarge { .. } | Rejection::TooManyAppends { .. }))

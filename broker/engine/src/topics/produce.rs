@@ -289,7 +289,7 @@ impl Topics {
         }
         commit.appends.extend(others);
         let (_copying, reach) =
-            rules.route(&table, &mut commit.appends, OnFailure::Reject, delayed).await?;
+            rules.apply(&table, &mut commit.appends, OnFailure::Reject, delayed).await?;
         for append in &mut commit.appends[count..] {
             append.transaction = transaction.map(|producer| (producer, TransactionRole::Copies));
         }
@@ -376,7 +376,7 @@ fn outcome_to_acks(
 /// Adds the records that reached no storing topic to the acks of a commit, and counts them once.
 fn with_unrouted(mut acks: Vec<Ack>, unrouted: &[RecordIndex]) -> Vec<Ack> {
     if !acks.iter().any(|ack| ack.is_duplicate) {
-        route_only::count_unrouted(unrouted);
+        route_only::count_unrouted(unrouted.len());
     }
     for record in unrouted {
         // The other appends are the outputs of routers.

@@ -1,10 +1,15 @@
 //! Lanes whose outputs and dead letters are copied by bindings.
 
+use std::sync::atomic::AtomicU64;
+
 use logmill_model::{DeploymentKind, DeploymentName, DeploymentSpec};
+use logmill_state::Precondition;
 use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::VersionRecord;
+use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 
 use super::*;
+use crate::lanes::pipeline::{CommitPipeline, Completion, LaneCommit};
 use crate::limits::HOPS_MAX;
 use crate::rules::Fit;
 
@@ -86,5 +91,80 @@ async fn the_copies_of_a_record_with_too_many_hops_fit_no_commit() {
         let write = RecordWrite { topic: name("out"), record, hops, deliver_at: None };
         assert_eq!(rules.fits_copies(&write).await.unwrap() == Fit::Shared, fits, "{hops}");
     }
+    bench.close().await;
+}
+
+/// Records only `logmill_unrouted_records_total`.
+#[derive(Default)]
+struct UnroutedTotal(Arc<AtomicU64>);
+
+impl Recorder for UnroutedTotal {
+    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
+        match key.name() {
+            "logmill_unrouted_records_total" => Counter::from_arc(Arc::clone(&self.0)),
+            _ => Counter::noop(),
+        }
+    }
+
+    fn register_gauge(&self, _: &Key, _: &Metadata<'_>) -> Gauge {
+        Gauge::noop()
+    }
+
+    fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
+        Histogram::noop()
+    }
+}
+
+#[tokio::test]
+async fn unrouted_records_are_counted_by_the_outcome_of_their_commit() {
+    let total = UnroutedTotal::default();
+    let _recorder = metrics::set_default_local_recorder(&total);
+    let counted = || total.0.swap(0, Ordering::Relaxed);
+    let storage = FaultyStorage::default();
+    let bench = Bench::open(&storage);
+    bench.prepare(0).await;
+    bind(&bench, 1, Vec::new()).await;
+    for topic in ["in", "out"].map(name) {
+        let mut record = TopicRecord::clone(bench.db.views.catalog().topic(&topic).unwrap());
+        record.policy.route_only = true;
+        let record = CatalogRecord::Topic(topic, Some(record)).encode();
+        bench.append(PartitionId::CATALOG, &[record]).await;
+    }
+    let rules = Rules::new(&bench.db, bench.workers.front_pool.clone());
+    let mut commits =
+        CommitPipeline::<()>::new(&bench.db, rules, LANE, &"scripted".parse().unwrap());
+    let append = |partition: PartitionId, record: Record| {
+        Append::new(partition, RecordBatch::from_records([&record]).unwrap())
+    };
+
+    // One output has no binding, and one failed record has no destination. The first commit is rejected.
+    for (end, expected) in [(Offset(1), 0), (Offset(0), 2)] {
+        let appends = vec![append(SOURCE, Record::default())];
+        let preconditions = vec![Precondition::EndOffset { partition: DEAD, end }];
+        let commit = Commit { appends, preconditions, ..Commit::default() };
+        let contents = LaneCommit { commit, unrouted: 1, ..LaneCommit::default() };
+        commits.propose(contents, ()).await.unwrap();
+        let is_committed = matches!(commits.next().await, Some(Completion::Committed(..)));
+        assert_eq!((is_committed, counted()), (expected > 0, expected));
+    }
+
+    // The rules still see `c0`, but the sequencer omits a copy and a routed record for it.
+    let routed = Append { ends_with_topic: true, ..append(FIRST_COPY, Record::default()) };
+    let deletion = append(PartitionId::CATALOG, CatalogRecord::Topic(name("c0"), None).encode());
+    let deletion = Commit { appends: vec![deletion], ..Commit::default() };
+    storage.hold_syncs();
+    let _deleting = bench.db.sequencer.propose_for_module(deletion).await.unwrap();
+    let appends = vec![append(OUT, Record::default()), routed];
+    let commit = Commit { appends, ..Commit::default() };
+    commits.propose(LaneCommit { commit, ..LaneCommit::default() }, ()).await.unwrap();
+    storage.release_syncs();
+    assert!(matches!(commits.next().await, Some(Completion::Committed(..))));
+    assert_eq!(counted(), 2);
     bench.close().await;
 }

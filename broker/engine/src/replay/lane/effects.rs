@@ -141,8 +141,9 @@ impl LaneReplay<'_> {
         let mut appends: Vec<Append> = unsent.outputs.into_appends(&job.db.schedule_ids).collect();
         // A shadow replay gets the rules of its shadow topics, not those of the topics that they stand for.
         let table = job.rules.table();
-        let _copying = match job.wait(job.rules.apply(&table, &mut appends, OnFailure::Reject)) {
-            Ok(permit) => permit,
+        let applying = job.rules.apply(&table, &mut appends, OnFailure::Reject, Vec::new());
+        let (_copying, reach) = match job.wait(applying) {
+            Ok(applied) => applied,
             Err(Error::ShuttingDown) => return Err(Error::ShuttingDown),
             Err(error) => return Err(to_rejection(error).into()),
         };
@@ -185,6 +186,7 @@ impl LaneReplay<'_> {
         }
         let committed = job.wait(job.db.commit(Commit { appends, preconditions, class }))?;
         count_duplicates(&committed.duplicates);
+        reach.count_unrouted(&committed);
         self.isolated.set(self.isolated.get().saturating_sub(usize::from(has_outputs)));
         if let Some(((claims, _), base)) = claims.zip(committed.base_offsets.get(claims_at)) {
             claims.mark_durable(*base, committed.time);
