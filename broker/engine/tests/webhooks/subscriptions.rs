@@ -1,6 +1,6 @@
 //! The webhooks and topics of SNS subscriptions are deleted with their bindings.
 
-use logmill_engine::{Binding, Error, ImplicitTopics, Principal};
+use logmill_engine::{Binding, BindingEnds, Error, Principal};
 use logmill_model::{
     DeploymentName, DeploymentPatch, DeploymentSpec, RecordConditions, SnsSubscriber, TopicExtras,
     TopicName, TopicPolicy, WebhookSettings,
@@ -49,7 +49,7 @@ async fn deploy(bench: &Bench, request: DeployRequest) {
 async fn bind(bench: &Bench, binding: Binding) {
     let operator = Principal::Operator;
     let deployments = bench.engine.deployments();
-    Box::pin(deployments.bind(&operator, binding, ImplicitTopics::new(), false, None))
+    Box::pin(deployments.bind(&operator, binding, BindingEnds::default(), false, None))
         .await
         .unwrap();
 }
