@@ -163,7 +163,7 @@ impl Deployments {
                 error => rejected(error),
             })?;
             // The operations on other webhooks check this when the URL is set.
-            if settings.config_entry(DeploymentSpec::WEBHOOK_SNS_SUBSCRIBER).is_some() {
+            if settings.sns_subscriber().is_some() {
                 outbox.check_url(&webhook.url, webhook.allow_private).map_err(rejected)?;
             }
         }

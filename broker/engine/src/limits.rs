@@ -63,6 +63,8 @@ pub(crate) const QUEUE_WRITES_BYTES: usize = 2 << 20;
 pub(crate) const QUEUE_RESTART_WAIT: Duration = Duration::from_secs(5);
 /// The longest time between two checks for queues whose lifetime has ended.
 pub(crate) const QUEUE_LIFETIME_CHECK: Duration = Duration::from_secs(1);
+/// How long the dead letters of an SNS subscription without a redrive policy are kept: 14 days, the maximum of SQS.
+pub(crate) const SUBSCRIBER_DEAD_LETTER_RETENTION_MS: u64 = 14 * 24 * 3_600_000;
 /// Valid lease durations, in milliseconds.
 pub(crate) const LEASE_MS_RANGE: std::ops::RangeInclusive<u64> = 1_000..=12 * 3_600_000;
 

@@ -16,10 +16,10 @@ use logmill_wire::{DeployRequest, Deployed};
 
 use crate::Error;
 use crate::dependencies::outlives;
-use crate::deployments::Deployments;
 use crate::deployments::topology::create_implicit;
 use crate::deployments::webhooks::check_filter_users;
-use crate::limits::{VERSIONS_MAX, VERSIONS_REMOVED_MAX};
+use crate::deployments::{Deployments, subscribers};
+use crate::limits::{SUBSCRIBER_DEAD_LETTER_RETENTION_MS, VERSIONS_MAX, VERSIONS_REMOVED_MAX};
 use crate::rules::{route_only, routers};
 use crate::settings::{ResolvedSettings, rejected, stream};
 
@@ -71,6 +71,7 @@ impl Deployments {
     ) -> Result<(CatalogChange, Deployed), Error> {
         let name = &request.name;
         self.check_lifetime(catalog, name, &plan.settings)?;
+        subscribers::check_deploy(catalog, name, &plan.settings)?;
         let created = self.create_missing(name, &plan.settings, catalog, &mut change)?;
         check_filter_users(catalog, name, &plan.settings.on)?;
         routers::check_deploy(catalog, name, &plan.settings, |topic| {
@@ -199,6 +200,15 @@ impl Deployments {
                 }
                 Some(_) => {}
                 None if has_topic(change, topic) || outlives(spec, topic) => {}
+                // A part of the subscription, which must not be created without its webhook.
+                None if spec.sns_subscriber().is_some() && *topic == name.dead_letter_topic() => {
+                    let policy = TopicPolicy {
+                        retention_time_ms: Some(SUBSCRIBER_DEAD_LETTER_RETENTION_MS),
+                        ..TopicPolicy::default()
+                    };
+                    change.create_topic(catalog, topic, 1, policy, None);
+                    created.push(topic.clone());
+                }
                 None if !self.create_topics && spec.timers() != Some(topic) => {
                     return Err(Error::UnknownTopic(topic.clone()));
                 }

@@ -1,4 +1,5 @@
-//! Deletes the webhook and the topics of an SNS subscription in the commit that deletes its binding.
+//! Ties the webhook and the topics of an SNS subscription to its binding: a deploy of the webhook requires the
+//! binding, and the commit that deletes the binding deletes them.
 //!
 //! **The right to delete the binding covers these parts.** Their names derive from the subscription's, which only
 //! the SNS API and administrators can deploy. A topic that anything else uses remains.
@@ -43,10 +44,21 @@ pub(super) fn is_http_subscription(catalog: &Catalog, name: &DeploymentName) -> 
 
 /// Whether a deployment is the webhook of the subscriber that its name derives from, as its deploy has checked.
 fn is_subscriber(catalog: &Catalog, name: &DeploymentName) -> bool {
-    catalog.active_version(name).is_some_and(|version| {
-        version.settings.world() == World::Webhook
-            && version.settings.config_entry(DeploymentSpec::WEBHOOK_SNS_SUBSCRIBER).is_some()
-    })
+    catalog.active_version(name).is_some_and(|version| version.settings.sns_subscriber().is_some())
+}
+
+/// Rejects the webhook of a subscription that has no binding, since nothing would delete it.
+pub(super) fn check_deploy(
+    catalog: &Catalog,
+    name: &DeploymentName,
+    settings: &DeploymentSpec,
+) -> Result<(), Error> {
+    let Some(subscriber) = settings.sns_subscriber() else { return Ok(()) };
+    let binding = SnsSubscriber::binding_name(subscriber.topic_name(), &subscriber.id);
+    if part_names(catalog, &binding).is_some_and(|(webhook, _)| webhook == *name) {
+        return Ok(());
+    }
+    Err(Error::UnknownDeployment(binding))
 }
 
 /// The existing webhooks and topics of some HTTP subscriptions.

@@ -16,6 +16,8 @@ fn orders() -> TopicName {
 struct Subscription {
     binding: Binding,
     webhook: DeploymentName,
+    /// Deploys its webhook.
+    request: DeployRequest,
 }
 
 impl Subscription {
@@ -76,7 +78,8 @@ async fn subscribe(bench: &Bench, id: &str) -> Subscription {
     };
     let target =
         WebhookSettings { url: "https://example.com/".to_owned(), ..WebhookSettings::default() };
-    deploy(bench, DeployRequest::webhook(webhook.clone(), target, patch)).await;
+    let request = DeployRequest::webhook(webhook.clone(), target, patch);
+    create_topic(bench, &destination).await;
     let binding = Binding {
         name: SnsSubscriber::binding_name("orders", id),
         source: orders(),
@@ -86,7 +89,8 @@ async fn subscribe(bench: &Bench, id: &str) -> Subscription {
         config: vec![(DeploymentSpec::BINDING_MARK.to_owned(), mark)],
     };
     bind(bench, binding.clone()).await;
-    Subscription { binding, webhook }
+    deploy(bench, request.clone()).await;
+    Subscription { binding, webhook, request }
 }
 
 async fn add_reader(bench: &Bench, topic: TopicName) -> DeploymentName {
@@ -149,5 +153,21 @@ async fn a_binding_that_imitates_a_subscription_deletes_none_of_its_parts() {
     bind(&bench, foreign).await;
     bench.engine.deployments().remove_topic(source, false).await.unwrap();
     assert_eq!(genuine.parts(&bench), [true; 4]);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_request_recreates_no_part_of_a_deleted_subscription() {
+    let bench = with_orders().await;
+    let subscription = subscribe(&bench, "1").await;
+    let topics = bench.engine.topics();
+    let dead_letters = topics.record(&subscription.webhook.dead_letter_topic()).unwrap();
+    assert_eq!(dead_letters.policy.retention_time_ms, Some(14 * 24 * 3_600_000));
+    unbind(&bench, &subscription.binding).await;
+
+    let request = subscription.request.clone();
+    let late = Box::pin(bench.engine.deployments().deploy(&Principal::Operator, request)).await;
+    assert!(matches!(late, Err(Error::UnknownDeployment(_))));
+    assert_eq!(subscription.parts(&bench), [false; 4]);
     bench.engine.shutdown().await.unwrap();
 }

@@ -533,6 +533,12 @@ impl DeploymentSpec {
         })
     }
 
+    /// The subscriber of a webhook that sends SNS messages. Other deployments have none.
+    pub fn sns_subscriber(&self) -> Option<crate::SnsSubscriber> {
+        self.webhook()?;
+        crate::SnsSubscriber::parse(self.config_entry(Self::WEBHOOK_SNS_SUBSCRIBER)?)
+    }
+
     /// The settings for display, with the encrypted secrets removed.
     pub fn without_secrets(&self) -> Self {
         let mut spec = self.clone();

@@ -22,8 +22,6 @@ use crate::topic::Topic;
 use crate::xml::Xml;
 use crate::{Error, Kind};
 
-/// How long the dead letters of a URL without a redrive policy are kept: 14 days, the maximum of SQS.
-const DEAD_LETTER_RETENTION_MS: u64 = 14 * 24 * 3_600_000;
 /// The attribute of `Subscribe` that corresponds to `--allow-private` of a webhook. AWS has none.
 const ALLOW_PRIVATE: &str = "AllowPrivateEndpoint";
 
@@ -236,7 +234,8 @@ pub(super) async fn authorize_webhooks(cx: &Context<'_>, topic: &TopicArn) -> Re
     Ok(())
 }
 
-/// Creates or updates the webhook of an HTTP subscription. Does nothing for a queue subscription.
+/// Creates or updates the webhook of an HTTP subscription. Does nothing for a queue subscription. Fails with
+/// [`Kind::NotFound`] if the subscription was deleted meanwhile.
 pub(super) async fn deploy_webhook(
     cx: &Context<'_>,
     topic: &Topic,
@@ -246,15 +245,6 @@ pub(super) async fn deploy_webhook(
         return Ok(());
     }
     let request = subscription.to_webhook(&topic.delivery()?)?;
-    if subscription.dead_letters.is_none() {
-        let policy = TopicPolicy {
-            retention_time_ms: Some(DEAD_LETTER_RETENTION_MS),
-            ..TopicPolicy::default()
-        };
-        cx.topology
-            .declare_topic(&request.name.dead_letter_topic(), policy, TopicLabels::default())
-            .await?;
-    }
     let deployed = Box::pin(cx.client.caller.call(ops::ModuleDeploy(request.into()))).await;
     deployed.map_err(|mut fault| {
         let remedy = format!("an administrator to subscribe it with {ALLOW_PRIVATE}=true");

@@ -106,7 +106,11 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
     // Redeploy even if the policy is unchanged, so that a retry completes an interrupted request.
     if name == DELIVERY_POLICY {
         for subscription in cx.subscriptions(Some(&arn.topic())).await? {
-            subscriptions::deploy_webhook(cx, &topic, &subscription).await?;
+            match subscriptions::deploy_webhook(cx, &topic, &subscription).await {
+                // It was deleted meanwhile.
+                Err(error) if error.kind == Kind::NotFound => {}
+                deployed => deployed?,
+            }
         }
     }
     Ok(())
