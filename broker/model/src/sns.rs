@@ -6,9 +6,15 @@
 
 use std::fmt;
 
+use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 
-use crate::{DeploymentName, ForeignName, Header, Record, TopicName, named_enum};
+use crate::{
+    DeploymentName, DeploymentSpec, ForeignName, Header, Record, Timestamp, TopicName, named_enum,
+};
+
+/// How long an endpoint has to confirm a subscription: two days, as in AWS.
+const CONFIRMATION_TIMEOUT_MS: u64 = 48 * 3_600_000;
 
 /// The names of the headers with the metadata of an SNS message. All are optional.
 pub mod sns_header {
@@ -55,6 +61,19 @@ named_enum! {
         /// A notice to an HTTP endpoint that its subscription was deactivated.
         UnsubscribeConfirmation = "UnsubscribeConfirmation",
     }
+}
+
+/// The part of [`DeploymentSpec::BINDING_SNS_SUBSCRIPTION`] that decides when a subscription expires.
+#[derive(Deserialize)]
+struct Lifetime {
+    settings: Confirmation,
+}
+
+#[derive(Deserialize)]
+struct Confirmation {
+    state: String,
+    #[serde(rename = "asked_ts")]
+    requested_ts: Timestamp,
 }
 
 /// The recipient of an SNS message. As text: `sns PROTOCOL raw|envelope ARN`.
@@ -123,6 +142,17 @@ impl SnsSubscriber {
             && (self.protocol == SnsProtocol::Sqs || self.has_webhook_topic(destination))
     }
 
+    /// Whether the endpoint of the subscription whose binding has this config has failed to confirm it in time. It
+    /// then counts as deleted. False for other bindings.
+    pub fn has_expired(config: &[(String, String)], now: Timestamp) -> bool {
+        let entry = config.iter().find(|(key, _)| key == DeploymentSpec::BINDING_SNS_SUBSCRIPTION);
+        let lifetime = entry.and_then(|(_, json)| serde_json::from_str::<Lifetime>(json).ok());
+        lifetime.is_some_and(|Lifetime { settings }| {
+            matches!(settings.state.as_str(), "pending" | "deleted")
+                && settings.requested_ts.plus_ms(CONFIRMATION_TIMEOUT_MS) <= now
+        })
+    }
+
     /// The topic for the webhook of a new HTTP subscriber. Its name starts with that of the SNS topic, so one
     /// grant covers both. It ends with 128 bits of the ID's SHA-256: the status and the metrics show names, and
     /// the ID itself authorizes an `UnsubscribeURL`.
@@ -162,7 +192,7 @@ impl fmt::Display for SnsSubscriber {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{DeadLetter, Offset, Timestamp};
+    use crate::{DeadLetter, Offset};
 
     const STORED: &str = "sns https raw arn:aws:sns:eu-west-1:000000000000:orders:1a";
 

@@ -8,8 +8,8 @@ pub(crate) mod topics;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use logmill_model::{Right, Timestamp, TopicName};
-use logmill_service::{ErrorCode, Fault, Topology, random_token};
+use logmill_model::{Right, SnsSubscriber, Timestamp, TopicName};
+use logmill_service::{Binding, ErrorCode, Fault, Topology, random_token};
 use logmill_sqs::Client;
 
 use crate::arn::{SubscriptionArn, TopicArn};
@@ -76,9 +76,7 @@ impl<'a> Context<'a> {
             return Ok(None);
         };
         let binding = self.topology.binding(&arn.binding()).await?;
-        let found =
-            binding.and_then(|binding| Subscription::from_binding(&arn.topic.region, &binding));
-        let found = found.filter(|subscription| !subscription.is_expired(self.now()));
+        let found = binding.and_then(|binding| self.read_subscription(&arn.topic.region, &binding));
         Ok(found.map(|subscription| (topic, subscription)))
     }
 
@@ -89,23 +87,15 @@ impl<'a> Context<'a> {
 
     /// Returns the subscriptions of one or all topics that the client may see, ordered by binding name.
     async fn subscriptions(&self, topic: Option<&TopicName>) -> Result<Vec<Subscription>, Error> {
-        let mut all = self.stored_subscriptions(topic).await?;
-        let now = self.now();
-        all.retain(|subscription| !subscription.is_expired(now));
-        Ok(all)
-    }
-
-    /// Like [`subscriptions`](Self::subscriptions), with the expired ones.
-    async fn stored_subscriptions(
-        &self,
-        topic: Option<&TopicName>,
-    ) -> Result<Vec<Subscription>, Error> {
         let bindings = self.topology.bindings(topic).await?;
         let region = &self.client.region;
-        Ok(bindings
-            .iter()
-            .filter_map(|binding| Subscription::from_binding(region, binding))
-            .collect())
+        Ok(bindings.iter().filter_map(|binding| self.read_subscription(region, binding)).collect())
+    }
+
+    /// None unless the binding is a subscription. An expired one counts as missing until the engine deletes it.
+    fn read_subscription(&self, region: &str, binding: &Binding) -> Option<Subscription> {
+        Subscription::from_binding(region, binding)
+            .filter(|_| !SnsSubscriber::has_expired(&binding.config, self.now()))
     }
 }
 

@@ -23,14 +23,12 @@ use crate::endpoint::{authorization, masked, without_credentials};
 use crate::form::{is_empty_object, parse_bool};
 
 /// The entry of a binding's configuration with its [`Stored`] settings, as JSON.
-const STORED: &str = "sns.subscription";
+const STORED: &str = DeploymentSpec::BINDING_SNS_SUBSCRIPTION;
 const RAW: &str = "RawMessageDelivery";
 const FILTER_POLICY: &str = "FilterPolicy";
 const FILTER_SCOPE: &str = "FilterPolicyScope";
 pub(crate) const REDRIVE: &str = "RedrivePolicy";
 const DELIVERY: &str = "DeliveryPolicy";
-/// How long an endpoint has to confirm a subscription: two days, as in AWS.
-const CONFIRMATION_TIMEOUT_MS: u64 = 48 * 3_600_000;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -76,7 +74,7 @@ pub(crate) struct Stored {
     pub(crate) state: State,
     /// The secret part of the token that confirms it.
     pub(crate) secret: String,
-    /// When the last confirmation was sent to its endpoint.
+    /// When the last confirmation was sent to its endpoint. [`SnsSubscriber::has_expired`] reads it with the state.
     #[serde(rename = "asked_ts", skip_serializing_if = "Option::is_none")]
     pub(crate) confirmation_requested_ts: Option<Timestamp>,
     /// Whether only a signed request can unsubscribe it.
@@ -304,15 +302,6 @@ impl Subscription {
         !self.is_queue() && bool::from(self.token().as_bytes().ct_eq(token.as_bytes()))
     }
 
-    /// Whether its endpoint has failed to confirm it in time. It then counts as deleted.
-    pub(crate) fn is_expired(&self, now: Timestamp) -> bool {
-        self.stored.state != State::Confirmed
-            && self
-                .stored
-                .confirmation_requested_ts
-                .is_some_and(|requested| requested.plus_ms(CONFIRMATION_TIMEOUT_MS) <= now)
-    }
-
     /// The value of `SubscriptionArn` in list responses, which is a placeholder unless it is confirmed.
     pub(crate) fn listed_arn(&self) -> String {
         match self.stored.state {
@@ -482,13 +471,15 @@ mod tests {
         subscription.stored.confirmation_requested_ts = Some(Timestamp(1));
         let binding = subscription.to_binding();
         assert!(binding.config[1].1.contains(r#""asked_ts":1"#));
-        let mut subscription = Subscription::from_binding("r", &binding).unwrap();
-        let deadline = Timestamp(1 + CONFIRMATION_TIMEOUT_MS);
-        assert!(
-            subscription.is_expired(deadline) && !subscription.is_expired(deadline.minus_ms(1))
-        );
-        subscription.stored.state = State::Confirmed;
-        assert!(!subscription.is_expired(deadline));
+        let deadline = Timestamp(1 + 48 * 3_600_000);
+        for (state, expires) in
+            [(State::Pending, true), (State::Deleted, true), (State::Confirmed, false)]
+        {
+            subscription.stored.state = state;
+            let config = subscription.to_binding().config;
+            assert_eq!(SnsSubscriber::has_expired(&config, deadline), expires);
+            assert!(!SnsSubscriber::has_expired(&config, deadline.minus_ms(1)));
+        }
     }
 
     #[test]

@@ -47,8 +47,8 @@ impl Conditions {
     }
 }
 
-/// Deletes the queues whose lifetime has ended, and the private queues that their tokens may no longer have,
-/// at least once per `interval`. Never returns.
+/// Deletes the queues whose lifetime has ended, the private queues that their tokens may no longer have, and
+/// expired SNS subscriptions, at least once per `interval`. Never returns.
 pub(crate) async fn run(deployments: Deployments, interval: Duration, allow_anonymous: bool) {
     let mut creators = KnownCreators::new();
     loop {
@@ -66,6 +66,7 @@ pub(crate) async fn run(deployments: Deployments, interval: Duration, allow_anon
             }
         }
         Box::pin(deployments.delete_private_orphans(&mut creators, allow_anonymous)).await;
+        Box::pin(deployments.delete_expired_subscriptions()).await;
         let released = deployments.supervisor.holders.released.notified();
         let _ = timeout(interval.min(QUEUE_LIFETIME_CHECK), released).await;
     }

@@ -7,7 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
-use logmill_model::{DeploymentName, DeploymentSpec, SnsProtocol, SnsSubscriber, TopicName, World};
+use logmill_model::{
+    DeploymentName, DeploymentSpec, SnsProtocol, SnsSubscriber, Timestamp, TopicName, World,
+};
 use logmill_state::database::CatalogChange;
 use logmill_state::limits::CATALOG_TRIES_MAX;
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
@@ -61,6 +63,14 @@ pub(super) fn check_deploy(
     Err(Error::UnknownDeployment(binding))
 }
 
+/// Whether a deployment is the binding of an HTTP subscription that was not confirmed in time.
+fn has_expired(catalog: &Catalog, name: &DeploymentName, now: Timestamp) -> bool {
+    // The subscriptions of queues never expire, so their settings are not parsed.
+    catalog.active_version(name).is_some_and(|version| {
+        !version.settings.needs_queue() && SnsSubscriber::has_expired(&version.settings.config, now)
+    }) && is_http_subscription(catalog, name)
+}
+
 /// The existing webhooks and topics of some HTTP subscriptions.
 #[derive(Default)]
 struct Parts {
@@ -85,6 +95,42 @@ impl Parts {
 }
 
 impl Deployments {
+    /// Deletes the expired subscriptions, each in one commit.
+    pub(super) async fn delete_expired_subscriptions(&self) {
+        let now = self.db.clock.confirmed_now();
+        let expired: Vec<DeploymentName> = {
+            let catalog = self.db.views.catalog();
+            let names = catalog.deployments().map(|(name, _)| name);
+            names.filter(|name| has_expired(&catalog, name, now)).cloned().collect()
+        };
+        for name in expired {
+            let this = self.clone();
+            let binding = name.clone();
+            let change = async move { this.delete_if_expired(&binding, now).await };
+            if let Err(error) = self.run_change(name.clone(), change).await {
+                tracing::warn!(binding = %name, %error, "failed to delete an expired SNS subscription; retrying");
+            }
+        }
+    }
+
+    async fn delete_if_expired(&self, name: &DeploymentName, now: Timestamp) -> Result<(), Error> {
+        let _change = self.supervisor.control.begin().await;
+        if self.supervisor.stopping.is_canceled() {
+            return Ok(());
+        }
+        // Decided in the commit, because a confirmation may have been in flight.
+        let select = |catalog: &CatalogCopy| -> Result<Removal, Error> {
+            let mut removal = Removal::default();
+            if has_expired(catalog, name, now) {
+                removal.deployments.insert(name.clone());
+            }
+            Ok(removal)
+        };
+        let removal = self.commit_removal(select).await?;
+        self.finish_removal(&removal).await;
+        Ok(())
+    }
+
     /// Commits the removal that `select` returns, with the parts of its HTTP subscriptions. The caller has begun a
     /// change, and holds the lock of no such subscription.
     pub(super) async fn commit_removal(

@@ -8,6 +8,7 @@ use logmill_model::{
 use logmill_wire::DeployRequest;
 
 use super::Bench;
+use crate::harness::until;
 
 fn orders() -> TopicName {
     "topic..orders".parse().unwrap()
@@ -169,5 +170,32 @@ async fn a_late_request_recreates_no_part_of_a_deleted_subscription() {
     let late = Box::pin(bench.engine.deployments().deploy(&Principal::Operator, request)).await;
     assert!(matches!(late, Err(Error::UnknownDeployment(_))));
     assert_eq!(subscription.parts(&bench), [false; 4]);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_expired_subscription_is_deleted_with_all_its_parts() {
+    let bench = with_orders().await;
+    let deployments = bench.engine.deployments();
+    let mut kept = Vec::new();
+    for (id, state, asked_ts, expires) in [
+        ("1", "confirmed", 1_u64, false),
+        ("2", "pending", 4_000_000_000_000, false),
+        ("3", "pending", 1, true),
+        ("4", "deleted", 1, true),
+    ] {
+        let subscription = subscribe(&bench, id).await;
+        let mut binding = subscription.binding.clone();
+        let stored = format!(r#"{{"settings": {{"state": "{state}", "asked_ts": {asked_ts}}}}}"#);
+        binding.config.push(("sns.subscription".to_owned(), stored));
+        let ends = BindingEnds::default();
+        Box::pin(deployments.bind(&Principal::Operator, binding, ends, true, None)).await.unwrap();
+        if expires {
+            until("it is deleted", || subscription.parts(&bench) == [false; 4]).await;
+        } else {
+            kept.push(subscription);
+        }
+    }
+    assert!(kept.iter().all(|subscription| subscription.parts(&bench) == [true; 4]));
     bench.engine.shutdown().await.unwrap();
 }

@@ -197,6 +197,9 @@ impl DeploymentSpec {
     /// that. Until then it copies to the topic in this entry, which must be its second output and have a queue
     /// too, or nowhere if the entry is empty. A topic of another shard counts as having a queue.
     pub const BINDING_WITHOUT_QUEUE: &str = "binding.without-queue";
+    /// The [`config`](Self::config) entry in which the binding of an SNS subscription has its other settings, as
+    /// JSON. They include its [expiry](crate::SnsSubscriber::has_expired).
+    pub const BINDING_SNS_SUBSCRIPTION: &str = "sns.subscription";
     /// The [`config`](Self::config) entry with the [subscriber](crate::SnsSubscriber) of a webhook that sends
     /// SNS messages.
     pub const WEBHOOK_SNS_SUBSCRIBER: &str = "webhook.sns-subscriber";

@@ -56,7 +56,7 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
         ));
     }
     let existing =
-        Box::pin(remove_expired(cx, &arn.topic())).await?.into_iter().find(|other| match &queue {
+        cx.subscriptions(Some(&arn.topic())).await?.into_iter().find(|other| match &queue {
             Some(_) => other.queue().is_ok_and(|name| name == queue),
             None => other.stored.endpoint == endpoint,
         });
@@ -91,19 +91,6 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
         false => "pending confirmation".to_owned(),
     };
     Ok(Xml::default().text("SubscriptionArn", &returned_arn))
-}
-
-/// Deletes the expired subscriptions of a topic, so that they do not accumulate, and returns the others.
-async fn remove_expired(cx: &Context<'_>, topic: &TopicName) -> Result<Vec<Subscription>, Error> {
-    let mut remaining = Vec::new();
-    for subscription in cx.stored_subscriptions(Some(topic)).await? {
-        if !subscription.is_expired(cx.now()) {
-            remaining.push(subscription);
-        } else if let Err(error) = cx.topology.unbind(subscription.arn.binding()).await {
-            tracing::warn!(topic = %subscription.destination, error = error.text, "failed to remove an expired SNS subscription");
-        }
-    }
-    Ok(remaining)
 }
 
 /// Returns the queue of an endpoint; None for a URL.
@@ -213,10 +200,8 @@ async fn create_for_url(
 /// Authorizes updating the webhooks of all subscriptions of a topic, so that a request changes all or none.
 pub(super) async fn authorize_webhooks(cx: &Context<'_>, topic: &TopicArn) -> Result<(), Error> {
     let source = topic.topic();
-    let now = cx.now();
     let has_webhook = |binding: &Binding| {
-        Subscription::from_binding(&topic.region, binding)
-            .is_some_and(|found| !found.is_queue() && !found.is_expired(now))
+        cx.read_subscription(&topic.region, binding).is_some_and(|found| !found.is_queue())
     };
     if cx.topology.hides_binding(&source, has_webhook).await? {
         let text = format!(
