@@ -812,7 +812,8 @@ async fn a_url_gets_its_credentials_and_no_message_waits_for_its_group() {
         Reply::status(if request.body.contains("a poison") { 500 } else { 200 })
     })
     .await;
-    let arn = aws.subscribe("http", &receiver.url("/").replace("//", "//u:pw@")).await;
+    let url = receiver.url("/").replace("//", "//u:pw@");
+    let arn = aws.subscribe("http", &url).await;
     let confirmation = envelope_with(&receiver, "Type", "SubscriptionConfirmation").await;
     assert_eq!(receiver.received(1).await[0].headers["authorization"], "Basic dTpwdw==");
     assert!(aws.sns("ListSubscriptions", &[]).await.body.contains("//u:****@"));
@@ -825,6 +826,14 @@ async fn a_url_gets_its_credentials_and_no_message_waits_for_its_group() {
         aws.sns("Publish", &parameters).await;
     }
     envelope_with(&receiver, "Message", "fine").await;
+    let requests = receiver.received(2).await;
+    assert!(requests.iter().all(|request| request.headers["authorization"] == "Basic dTpwdw=="));
+
+    let settings = broker.run("status -o json").await.ok().stdout;
+    assert!(settings.contains("u:****@"), "{settings}");
+    assert!(!settings.contains("u:pw@") && !settings.contains("dTpwdw=="), "{settings}");
+    assert_eq!(aws.subscribe("http", &url).await, arn);
+    assert_ne!(aws.subscribe("http", &url.replace(":pw@", ":other@")).await, arn);
 }
 
 #[tokio::test]

@@ -510,10 +510,13 @@ fn widens_privileges(settings: &DeploymentSpec, active: Option<&DeploymentSpec>)
         return true;
     }
     if let Some(webhook) = settings.webhook() {
-        let approved = active.and_then(DeploymentSpec::webhook);
-        let approved = approved.filter(|approved| approved.url == webhook.url);
+        let current = active.and_then(DeploymentSpec::webhook);
         return webhook.secret_headers.iter().any(|header| {
-            approved.is_none_or(|approved| !approved.secret_headers.contains(header))
+            match current.filter(|current| current.secret_headers.contains(header)) {
+                Some(current) => current.url != webhook.url,
+                // An SNS subscriber provides its own credentials, which are encrypted for only its webhook.
+                None => header.name != "authorization" || settings.sns_subscriber().is_none(),
+            }
         });
     }
     let grants = settings.http();
@@ -603,7 +606,9 @@ impl Token {
 #[cfg(test)]
 mod tests {
     use logmill_model::internal::FormerInputs;
-    use logmill_model::{DeploymentId, DesiredState, ModuleLimits, World};
+    use logmill_model::{
+        DeploymentId, DeploymentKind, DesiredState, ModuleLimits, SecretHeader, World,
+    };
     use logmill_state::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
 
     use super::*;
@@ -643,6 +648,27 @@ mod tests {
         let mut rights = Rights::new([right], topics.parse().unwrap());
         rights.quotas.deployments = deployments;
         Principal::Token(Token::transient("app".parse().unwrap(), rights))
+    }
+
+    #[test]
+    fn only_the_credentials_of_an_sns_subscriber_are_a_secret_that_needs_no_administrator() {
+        let webhook = |subscriber: &str, url: &str, header: &str| {
+            let mut settings = DeploymentSpec::new(&"w".parse().unwrap(), World::Webhook);
+            let key = DeploymentSpec::WEBHOOK_SNS_SUBSCRIBER;
+            settings.config.push((key.to_owned(), subscriber.to_owned()));
+            if let DeploymentKind::Webhook { target, .. } = &mut settings.kind {
+                url.clone_into(&mut target.url);
+                target.secret_headers.push(SecretHeader { name: header.to_owned(), value: None });
+            }
+            settings
+        };
+        let subscriber = "sns https raw arn:aws:sns:r:0:t:1";
+        let own = webhook(subscriber, "https://h/a", "authorization");
+        assert!(!widens_privileges(&own, None) && !widens_privileges(&own, Some(&own)));
+        let moved = webhook(subscriber, "https://h/b", "authorization");
+        assert!(widens_privileges(&moved, Some(&own)));
+        assert!(widens_privileges(&webhook(subscriber, "https://h/a", "cookie"), None));
+        assert!(widens_privileges(&webhook("", "https://h/a", "authorization"), None));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use logmill_model::{
     DeploymentName, DeploymentPatch, DeploymentSpec, FilterPolicyScope, Order, RecordConditions,
-    SnsProtocol, SnsSubscriber, Timestamp, TopicName, WebhookSettings,
+    SecretHeader, SnsProtocol, SnsSubscriber, Timestamp, TopicName, WebhookSettings,
 };
 use logmill_service::{Binding, check_filter_policy};
 use logmill_sqs::{ACCOUNT, is_fifo};
@@ -68,7 +68,11 @@ pub(crate) struct Attributes {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Stored {
+    /// Its queue's ARN or its URL. The password is masked if there are `credentials`.
     pub(crate) endpoint: String,
+    /// The encrypted `authorization` header of a URL with a password. Earlier releases left that in the URL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) credentials: Option<SecretHeader>,
     /// The name of the token that created it.
     pub(crate) principal: String,
     pub(crate) state: State,
@@ -248,12 +252,15 @@ impl Subscription {
             config.push((DeploymentSpec::WEBHOOK_RATE.to_owned(), rate.to_string()));
         }
         let mut headers = vec![("content-type".to_owned(), delivery.content_type().to_owned())];
-        let credentials = authorization(&self.stored.endpoint);
-        headers.extend(credentials.map(|value| ("authorization".to_owned(), value)));
+        if self.stored.credentials.is_none() {
+            let plain = authorization(&self.stored.endpoint);
+            headers.extend(plain.map(|value| ("authorization".to_owned(), value)));
+        }
         let target = WebhookSettings {
             url: without_credentials(&self.stored.endpoint),
             allow_private: self.stored.allow_private,
             headers,
+            secret_headers: self.stored.credentials.iter().cloned().collect(),
             ..WebhookSettings::default()
         };
         let patch = DeploymentPatch {
@@ -446,6 +453,30 @@ mod tests {
             let policy: Value = changed[name].parse().unwrap();
             assert_eq!(policy["healthyRetryPolicy"]["numRetries"], 7, "{name}");
         }
+    }
+
+    #[test]
+    fn a_webhook_gets_stored_credentials_in_either_format() {
+        let target = |settings: &str| {
+            let mut binding = pending().to_binding();
+            binding.config[1].1 = format!(r#"{{"settings": {settings}}}"#);
+            let subscription = Subscription::from_binding("r", &binding).unwrap();
+            let request = subscription.to_webhook(&TopicDelivery::default()).unwrap();
+            let Some(logmill_model::BuiltIn::Webhook(target)) = request.patch.built_in else {
+                unreachable!("it deploys a webhook")
+            };
+            assert_eq!(target.url, "http://h/");
+            target
+        };
+        let earlier = target(r#"{"endpoint": "http://u:pw@h/"}"#);
+        assert_eq!(earlier.headers[1], ("authorization".to_owned(), "Basic dTpwdw==".to_owned()));
+        assert!(earlier.secret_headers.is_empty());
+        let sealed = target(
+            r#"{"endpoint": "http://u:****@h/",
+                "credentials": {"name": "authorization", "value": {"key_id": "0a", "sealed": [1, 2]}}}"#,
+        );
+        assert_eq!(sealed.headers.len(), 1);
+        assert_eq!(sealed.secret_headers[0].value.as_ref().unwrap().sealed, vec![1_u8, 2]);
     }
 
     #[test]

@@ -2,13 +2,14 @@
 
 use http::header::{AUTHORIZATION, COOKIE};
 use logmill_model::{
-    DeploymentName, DeploymentPatch, DeploymentSpec, SecretHeader, TopicName, WebhookKey,
+    DeploymentName, DeploymentPatch, DeploymentSpec, Secret, SecretHeader, TopicName, WebhookKey,
     WebhookSettings,
 };
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::{
     AlterWebhook, CreateWebhook, DeployRequest, Deployed, Plan, WebhookHeader, WebhookSecret,
 };
+use sha2::{Digest as _, Sha256};
 
 use crate::dependencies::unfiltered_topic;
 use crate::deployments::Deployments;
@@ -188,10 +189,7 @@ impl Deployments {
     }
 
     /// The signing secret of a new webhook, and the request that deploys it.
-    fn creation_request(
-        &self,
-        request: CreateWebhook,
-    ) -> Result<(logmill_model::Secret, DeployRequest), Error> {
+    fn creation_request(&self, request: CreateWebhook) -> Result<(Secret, DeployRequest), Error> {
         let CreateWebhook { name, url, allow_private, .. } = &request;
         let denied = |why| Error::DeploymentRejected(format!("webhook {name} not created: {why}"));
         self.supervisor.lane_services().outbox.check_url(url, *allow_private).map_err(denied)?;
@@ -330,6 +328,39 @@ impl Deployments {
         Ok(WebhookSecret { name, version: deployed.version, secret, previous_until })
     }
 
+    /// Encrypts the `authorization` header for a webhook with this name and URL, which need not exist yet.
+    ///
+    /// # Errors
+    /// [`Error::DeploymentRejected`] if the URL or the value is invalid; [`Error::Secret`].
+    pub fn seal_authorization(
+        &self,
+        name: &DeploymentName,
+        url: &str,
+        value: &Secret,
+    ) -> Result<SecretHeader, Error> {
+        let url = parse_url(url).map_err(rejected)?;
+        let header = AUTHORIZATION;
+        parse_value(&header, value.expose()).map_err(rejected)?;
+        let sealed = self.secrets.seal(&header_purpose(name, &url, header.as_str()), value)?;
+        Ok(SecretHeader { name: header.to_string(), value: Some(sealed) })
+    }
+
+    /// Decrypts a header of a webhook with this name and URL, and compares it with `value`. False if it cannot
+    /// be decrypted.
+    #[must_use]
+    pub fn header_equals(
+        &self,
+        name: &DeploymentName,
+        url: &str,
+        header: &SecretHeader,
+        value: &Secret,
+    ) -> bool {
+        let Ok(url) = parse_url(url) else { return false };
+        // Hashes, so that the time of the comparison reveals no prefix of the secret.
+        unseal_header(&self.secrets, name, &url, header)
+            .is_ok_and(|known| Sha256::digest(known.expose()) == Sha256::digest(value.expose()))
+    }
+
     /// The settings of a webhook's active version.
     fn webhook_settings(&self, name: &DeploymentName) -> Result<WebhookSettings, Error> {
         let catalog = self.db.views.catalog();
@@ -403,7 +434,7 @@ impl Deployments {
         }
     }
 
-    fn new_key(&self, name: &DeploymentName) -> Result<(logmill_model::Secret, WebhookKey), Error> {
+    fn new_key(&self, name: &DeploymentName) -> Result<(Secret, WebhookKey), Error> {
         let secret = new_secret()?;
         let sealed = self.secrets.seal(&purpose(name), &secret)?;
         Ok((secret, WebhookKey { secret: sealed, until: None }))

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use logmill_engine::{Binding, Notification, SigningCertificate, Token};
-use logmill_model::{DeploymentName, Grant, Record, Right, Rights, SnsSubscriber};
+use logmill_model::{
+    DeploymentName, Grant, Record, Right, Rights, Secret, SecretHeader, SnsSubscriber,
+};
 use logmill_wire::{ErrorCode, Fault};
 
 use crate::Result;
@@ -36,6 +38,31 @@ impl Shard {
     /// Internal, if the key cannot be generated.
     pub async fn signing_certificate(&self) -> Result<Option<SigningCertificate>> {
         Ok(self.engine.notifications().certificate().await?)
+    }
+
+    /// Encrypts the `authorization` header of a subscriber, for its webhook and URL.
+    ///
+    /// # Errors
+    /// If the URL or the value is invalid, or the broker has no secrets key.
+    pub fn seal_credentials(
+        &self,
+        webhook: &DeploymentName,
+        url: &str,
+        value: &Secret,
+    ) -> Result<SecretHeader> {
+        Ok(self.engine.deployments().seal_authorization(webhook, url, value)?)
+    }
+
+    /// Whether [encrypted credentials](Self::seal_credentials) have this value.
+    #[must_use]
+    pub fn credentials_equal(
+        &self,
+        webhook: &DeploymentName,
+        url: &str,
+        sealed: &SecretHeader,
+        value: &Secret,
+    ) -> bool {
+        self.engine.deployments().header_equals(webhook, url, sealed, value)
     }
 }
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{
-    DeploymentName, DeploymentSpec, Right, SnsProtocol, TopicLabels, TopicName, TopicPolicy,
-    WebhookSettings,
+    DeploymentName, DeploymentSpec, Right, Secret, SnsProtocol, TopicLabels, TopicName,
+    TopicPolicy, WebhookSettings,
 };
 use logmill_service::{Binding, ErrorCode, Fault, Permission, ops, random_token};
 use logmill_sqs::{ACCOUNT, is_fifo};
@@ -15,7 +15,7 @@ use logmill_sqs::{ACCOUNT, is_fifo};
 use super::queues::{dead_letter_topic, queue_topic};
 use super::{Context, Page, confirmations, new_id, unless_missing};
 use crate::arn::{SubscriptionArn, TopicArn, parse_queue};
-use crate::endpoint::{is_loopback, masked, without_credentials};
+use crate::endpoint::{authorization, is_loopback, masked, without_credentials};
 use crate::form::{Form, excerpt, parse_bool};
 use crate::subscription::{Attributes, REDRIVE, State, Stored, Subscription};
 use crate::topic::Topic;
@@ -58,7 +58,7 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
     let existing =
         cx.subscriptions(Some(&arn.topic())).await?.into_iter().find(|other| match &queue {
             Some(_) => other.queue().is_ok_and(|name| name == queue),
-            None => other.stored.endpoint == endpoint,
+            None => has_url(cx, other, &endpoint),
         });
     let subscription = match existing {
         Some(mut existing)
@@ -91,6 +91,37 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
         false => "pending confirmation".to_owned(),
     };
     Ok(Xml::default().text("SubscriptionArn", &returned_arn))
+}
+
+/// Whether a subscription has this URL. As in AWS, one with another password is another endpoint.
+fn has_url(cx: &Context<'_>, subscription: &Subscription, url: &str) -> bool {
+    let Stored { endpoint, credentials, .. } = &subscription.stored;
+    let Some(sealed) = credentials else { return endpoint == url };
+    *endpoint == masked(url)
+        && authorization(url).is_some_and(|value| {
+            let webhook = subscription.subscriber().webhook(&subscription.destination);
+            let shard = cx.client.caller.home();
+            shard.credentials_equal(
+                &webhook,
+                &without_credentials(url),
+                sealed,
+                &Secret::new(value),
+            )
+        })
+}
+
+/// Moves the password in the URL of a new subscription to its encrypted credentials.
+fn seal_password(cx: &Context<'_>, subscription: &mut Subscription) -> Result<(), Error> {
+    let url = subscription.stored.endpoint.clone();
+    let shown = masked(&url);
+    let Some(value) = authorization(&url).filter(|_| shown != url) else { return Ok(()) };
+    let webhook = subscription.subscriber().webhook(&subscription.destination);
+    let shard = cx.client.caller.home();
+    let sealed =
+        shard.seal_credentials(&webhook, &without_credentials(&url), &Secret::new(value))?;
+    subscription.stored.credentials = Some(sealed);
+    subscription.stored.endpoint = shown;
+    Ok(())
 }
 
 /// Returns the queue of an endpoint; None for a URL.
@@ -172,6 +203,7 @@ async fn create(
     if let Some(dead_letters) = &subscription.dead_letters {
         caller.authorize("module.deploy", &Permission::Topic(Right::Deploy, dead_letters))?;
     }
+    seal_password(cx, &mut subscription)?;
     if let Err(error) = create_for_url(cx, topic, &subscription).await {
         if let Err(cleanup) = remove_rejected(cx, &subscription).await {
             tracing::warn!(topic = %subscription.destination, error = cleanup.text, "failed to remove a rejected SNS subscription");
