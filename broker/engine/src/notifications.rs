@@ -136,6 +136,27 @@ impl Notifications {
         Ok(Notification { kind, id, is_raw: false, body: body.into() })
     }
 
+    /// Renders a record for the subscriber in its mark; None if it has no such mark. An edited record gets no
+    /// signature, because its editor may have no right on the topic.
+    ///
+    /// # Errors
+    /// As [`render`](Self::render).
+    pub async fn render_marked(
+        &self,
+        record: &Record,
+        url: &str,
+        identity: &str,
+    ) -> Result<Option<Notification>, Error> {
+        let (subscriber, renderer) = if let Some(subscriber) = SnsSubscriber::from_record(record) {
+            (subscriber, self.clone())
+        } else if let Some(subscriber) = SnsSubscriber::from_edited(record) {
+            (subscriber, Self::new(Secrets(None)))
+        } else {
+            return Ok(None);
+        };
+        renderer.render(&subscriber, record, url, identity).await.map(Some)
+    }
+
     /// Runs on a blocking thread, since a signature takes milliseconds.
     async fn with_signer<T: Send + 'static>(
         &self,
@@ -237,7 +258,8 @@ fn message(subscriber: &SnsSubscriber, record: &Record) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::Timestamp;
+    use logmill_model::{DeadLetter, Offset, SnsProtocol, Timestamp};
+    use logmill_state::secrets_key::SecretsKey;
     use serde_json::{Value, json};
 
     use super::*;
@@ -271,6 +293,23 @@ mod tests {
             "MessageAttributes": {"ttl": {"Type": "Binary", "Value": "AgME"}},
         });
         assert_eq!(serde_json::from_slice::<Value>(&rendered.body).unwrap(), expected);
+    }
+
+    #[tokio::test]
+    async fn an_edited_dead_letter_has_an_unsigned_envelope_with_its_new_value() {
+        let headers = vec![
+            Header::new(Header::MARK, format!("topic..t sns sqs envelope {TOPIC}:1")),
+            Header::new(SnsProtocol::Sqs.message_header(), "old"),
+        ];
+        let record = Record { headers, ..Record::default() };
+        let edited = DeadLetter::edited(&record, "new".into(), Offset::ZERO, Timestamp::ZERO);
+        let redriven = DeadLetter::original(&edited);
+        let notifications = Notifications::new(Secrets(Some(Arc::new(SecretsKey::new(&[7; 32])))));
+        let rendered = notifications.render_marked(&redriven, "http://h/sns", "0").await.unwrap();
+        let envelope: Value = serde_json::from_slice(&rendered.unwrap().body).unwrap();
+        assert_eq!(envelope["Message"], "new");
+        assert_eq!(envelope["TopicArn"], TOPIC);
+        assert_eq!(envelope.get("Signature"), None);
     }
 
     #[tokio::test]

@@ -244,8 +244,8 @@ impl DeadLetter {
     /// Copies the dead letter with another value, to replace the one at `offset`.
     pub fn edited(dead_letter: &Record, value: Bytes, offset: Offset, now: Timestamp) -> Record {
         let mut edited = Record { value: Some(value), ..dead_letter.clone() };
-        // A mark attests that the value comes from a certain topic.
-        let outdated = [EDITED_FROM, EDITED_TS, Header::MARK];
+        crate::sns::mark_edited(&mut edited);
+        let outdated = [EDITED_FROM, EDITED_TS];
         edited.headers.retain(|header| !outdated.iter().any(|name| header.is_control(name)));
         edited.headers.push(Header::new(EDITED_FROM, offset.to_string()));
         let time = Self::edited_ts(dead_letter).map_or(now, |last| now.max(last.plus_ms(1)));

@@ -15,6 +15,8 @@ use crate::{
 
 /// How long an endpoint has to confirm a subscription: two days, as in AWS.
 const CONFIRMATION_TIMEOUT_MS: u64 = 48 * 3_600_000;
+/// Precedes the mark of an edited record. No topic's name starts with it.
+const EDITED_MARK: &str = "edited:";
 
 /// The names of the headers with the metadata of an SNS message. All are optional.
 pub mod sns_header {
@@ -112,7 +114,16 @@ impl SnsSubscriber {
     /// The subscriber that a record was copied for. None unless the copy is from the topic that its mark
     /// names, so that a client without rights on a topic cannot forge its messages.
     pub fn from_record(record: &Record) -> Option<Self> {
-        let mark = std::str::from_utf8(record.control(Header::MARK)?).ok()?;
+        Self::from_mark(mark_text(record)?)
+    }
+
+    /// The subscriber that a record was copied for before it was [edited](crate::DeadLetter::edited). Its value
+    /// is not from the topic, so it must not be signed for that.
+    pub fn from_edited(record: &Record) -> Option<Self> {
+        Self::from_mark(mark_text(record)?.strip_prefix(EDITED_MARK)?)
+    }
+
+    fn from_mark(mark: &str) -> Option<Self> {
         let (source, text) = mark.split_once(' ')?;
         let subscriber = Self::parse(text)?;
         let topic = ForeignName::Topic(subscriber.topic_name()).topic("");
@@ -182,6 +193,25 @@ impl SnsSubscriber {
     }
 }
 
+fn mark_text(record: &Record) -> Option<&str> {
+    std::str::from_utf8(record.control(Header::MARK)?).ok()
+}
+
+/// Updates the headers of a record whose value was replaced. A mark attests that the value comes from a certain
+/// topic, so only its subscriber remains. The messages for single protocols would hide the new value.
+pub(crate) fn mark_edited(record: &mut Record) {
+    let original = mark_text(record).map(|mark| mark.strip_prefix(EDITED_MARK).unwrap_or(mark));
+    let mark = original
+        .filter(|mark| SnsSubscriber::from_mark(mark).is_some())
+        .map(|mark| Header::new(Header::MARK, format!("{EDITED_MARK}{mark}")));
+    let messages =
+        [SnsProtocol::Sqs, SnsProtocol::Http, SnsProtocol::Https].map(SnsProtocol::message_header);
+    record.headers.retain(|header| {
+        !header.is_control(Header::MARK) && !messages.iter().any(|name| header.is_control(name))
+    });
+    record.headers.extend(mark);
+}
+
 impl fmt::Display for SnsSubscriber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let format = if self.is_raw { "raw" } else { "envelope" };
@@ -232,5 +262,18 @@ mod tests {
         let record = Record { headers: vec![Header::new(Header::MARK, "x")], ..Record::default() };
         let edited = DeadLetter::edited(&record, "forged".into(), Offset::ZERO, Timestamp::ZERO);
         assert_eq!(edited.control(Header::MARK), None);
+    }
+
+    #[test]
+    fn an_edited_dead_letter_keeps_its_subscriber_but_not_the_proof_of_its_topic() {
+        let headers = vec![Header::new(Header::MARK, format!("topic..orders {STORED}"))];
+        let mut record = Record { headers, ..Record::default() };
+        assert_eq!(SnsSubscriber::from_edited(&record), None);
+        for _ in 0..2 {
+            record = DeadLetter::edited(&record, "new".into(), Offset::ZERO, Timestamp::ZERO);
+            assert_eq!(mark_text(&record).unwrap(), format!("edited:topic..orders {STORED}"));
+            assert_eq!(SnsSubscriber::from_record(&record), None);
+            assert_eq!(SnsSubscriber::from_edited(&record), SnsSubscriber::parse(STORED));
+        }
     }
 }

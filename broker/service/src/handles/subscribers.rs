@@ -3,9 +3,7 @@
 use std::sync::Arc;
 
 use logmill_engine::{Binding, Notification, SigningCertificate, Token};
-use logmill_model::{
-    DeploymentName, Grant, Record, Right, Rights, Secret, SecretHeader, SnsSubscriber,
-};
+use logmill_model::{DeploymentName, Grant, Record, Right, Rights, Secret, SecretHeader};
 use logmill_wire::{ErrorCode, Fault};
 
 use crate::Result;
@@ -15,7 +13,7 @@ use crate::shard::Shard;
 
 impl Caller {
     /// Renders a record that it has received for the subscriber in the record's mark, as
-    /// [`Notifications::render`](logmill_engine::Notifications::render) does. None if it has no such mark.
+    /// [`Notifications::render_marked`](logmill_engine::Notifications::render_marked) does. None if it has no such mark.
     ///
     /// # Errors
     /// Internal, if the message cannot be signed.
@@ -25,9 +23,7 @@ impl Caller {
         url: &str,
         identity: &str,
     ) -> Result<Option<Notification>> {
-        let Some(subscriber) = SnsSubscriber::from_record(record) else { return Ok(None) };
-        let notifications = self.home().engine.notifications();
-        Ok(Some(notifications.render(&subscriber, record, url, identity).await?))
+        Ok(self.home().engine.notifications().render_marked(record, url, identity).await?)
     }
 }
 
