@@ -336,6 +336,21 @@ async fn the_commit_that_deletes_a_subscribed_queue_deletes_its_messages() {
 }
 
 #[tokio::test]
+async fn a_queue_can_be_subscribed_while_it_is_deleted() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    aws.subscribe_new_queue("first").await;
+    for round in 0..10 {
+        let queue = format!("q{round}");
+        let arn = queue_arn(&queue);
+        aws.sqs("CreateQueue", json!({"QueueName": queue})).await;
+        let parameters = [("TopicArn", TOPIC), ("Protocol", "sqs"), ("Endpoint", arn.as_str())];
+        let deletion = Box::pin(aws.sqs("DeleteQueue", json!({"QueueUrl": queue})));
+        tokio::join!(deletion, Box::pin(aws.sns("Subscribe", &parameters)));
+    }
+}
+
+#[tokio::test]
 async fn a_recreated_fifo_queue_has_none_of_the_old_deduplication_ids() {
     let broker = Broker::start(PROGRAM).await;
     let aws = Aws::new(&broker);

@@ -22,6 +22,8 @@ use crate::topic::Topic;
 use crate::xml::Xml;
 use crate::{Error, Kind};
 
+/// Enough for the deletion of both queues of a subscription while it is created.
+const BIND_TRIES_MAX: u32 = 3;
 /// The attribute of `Subscribe` that corresponds to `--allow-private` of a webhook. AWS has none.
 const ALLOW_PRIVATE: &str = "AllowPrivateEndpoint";
 
@@ -177,9 +179,8 @@ async fn create(
         },
     };
     if let Some(queue) = queue {
-        subscription.destination = queue_topic(cx, &queue).await?;
         subscription.stored.is_authenticated = true;
-        cx.topology.bind(subscription.to_binding()).await?;
+        Box::pin(bind_queue(cx, &mut subscription, &queue)).await?;
         return Ok(subscription);
     }
     subscription.destination = subscription.subscriber().webhook_topic();
@@ -211,6 +212,27 @@ async fn create(
         return Err(error);
     }
     Ok(subscription)
+}
+
+/// Creates the binding of a queue subscription. A concurrent `DeleteQueue` may delete the topic of either queue
+/// after it was resolved. Since a queue need not exist, both are then resolved again.
+async fn bind_queue(
+    cx: &Context<'_>,
+    subscription: &mut Subscription,
+    queue: &DeploymentName,
+) -> Result<(), Error> {
+    let mut tries = 1;
+    loop {
+        subscription.destination = queue_topic(cx, queue).await?;
+        match cx.topology.bind(subscription.to_binding()).await {
+            Err(fault) if fault.code == ErrorCode::UnknownTopic && tries < BIND_TRIES_MAX => {}
+            bound => return bound.map(drop).map_err(Error::from),
+        }
+        tries += 1;
+        // The missing topic may be the SNS topic.
+        cx.topic(&subscription.arn.topic).await?;
+        subscription.dead_letters = dead_letter_topic(cx, &subscription.attributes).await?;
+    }
 }
 
 /// The permission on its topic that is required to create or change a subscription.
