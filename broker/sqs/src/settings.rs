@@ -144,6 +144,21 @@ impl Queue {
         }
     }
 
+    /// Validates and sets an attribute. A new `DelaySeconds` also replaces the delay of the deployment, which is
+    /// part of the reported value.
+    pub(crate) fn set_attribute(&mut self, name: &str, value: &str) -> Result<(), Error> {
+        self.attributes.set(&self.name, name, value)?;
+        if name == DELAY {
+            self.settings.config.retain(|(key, _)| key != DeploymentSpec::QUEUE_DELAY);
+        }
+        Ok(())
+    }
+
+    /// Returns the configuration entries that a deploy of its attributes must keep.
+    pub(crate) fn kept_config(&self) -> Vec<(String, String)> {
+        self.settings.config.iter().filter(|(name, _)| !name.starts_with(PREFIX)).cloned().collect()
+    }
+
     /// Whether the queue's only source is the topic that was created with it.
     pub(crate) fn reads_own_topic(&self, handle: &Handle) -> bool {
         self.own_topic(handle).is_some_and(|topic| self.settings.on == [topic])
@@ -226,11 +241,6 @@ impl Attributes {
     pub(crate) fn set_retention_ms(&mut self, ms: u64) {
         let seconds = (ms / 1000).clamp(*RETENTION_RANGE.start(), *RETENTION_RANGE.end());
         self.0.insert(RETENTION.to_owned(), seconds.to_string());
-    }
-
-    /// Whether [`to_config`](Self::to_config) decides if a queue has the configuration entry with this name.
-    pub(crate) fn owns_entry(name: &str) -> bool {
-        name.starts_with(PREFIX) || name == DeploymentSpec::QUEUE_DELAY
     }
 
     /// Converts the attributes to deployment configuration entries.
@@ -576,6 +586,21 @@ mod tests {
             let mut queue = Queue::new(name, settings);
             queue.resolve_delay();
             assert_eq!(queue.attributes.number(DELAY), expected, "{} {delay_ms}", queue.name);
+        }
+    }
+
+    #[test]
+    fn only_a_new_delay_replaces_that_of_the_deployment() {
+        for name in ["q", "q.fifo"] {
+            let name: DeploymentName = name.parse().unwrap();
+            let mut settings = DeploymentSpec::new(&name, logmill_model::World::Queue);
+            let delay = vec![(DeploymentSpec::QUEUE_DELAY.to_owned(), "1500".to_owned())];
+            settings.config.clone_from(&delay);
+            let mut queue = Queue::new(name, settings);
+            queue.set_attribute(VISIBILITY, "5").unwrap();
+            assert_eq!(queue.kept_config(), delay, "{}", queue.name);
+            queue.set_attribute(DELAY, "0").unwrap();
+            assert!(queue.kept_config().is_empty(), "{}", queue.name);
         }
     }
 

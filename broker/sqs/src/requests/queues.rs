@@ -323,8 +323,7 @@ pub(super) async fn deploy(client: &Client, queue: Queue, sets_redrive: bool) ->
         }
         request.patch.on_failure = Some(FailureAction::DeadLetter);
     }
-    let kept = queue.settings.config.iter().filter(|(name, _)| !Attributes::owns_entry(name));
-    request.config_set.extend(kept.cloned());
+    request.config_set.extend(queue.kept_config());
     // SQS has no confirmations, and the messages of a previous dead-letter queue stay readable.
     request.confirmed = true;
     client.caller.call(ops::ModuleDeploy(request.into())).await?;
@@ -344,7 +343,7 @@ pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Re
             let text = "FifoQueue cannot be changed; create a new queue";
             return Err(Error::new(Kind::BadAttributeName, text));
         }
-        queue.attributes.set(&queue.name, name, value)?;
+        queue.set_attribute(name, value)?;
     }
     let topic = queue.topic()?.clone();
     let policy = queue.attributes.policy(&queue.name);
