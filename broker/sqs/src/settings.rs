@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use logmill_model::{
-    DeploymentKind, DeploymentName, DeploymentSpec, Order, QueuePolicy, Timestamp, TopicName,
-    TopicPolicy,
+    DeliverySpec, DeploymentKind, DeploymentName, DeploymentSpec, Order, QueuePolicy, Timestamp,
+    TopicName, TopicPolicy,
 };
 use logmill_service::Queue as Handle;
 use serde::Deserialize;
@@ -21,8 +21,6 @@ pub const ACCOUNT: &str = "000000000000";
 pub const FIFO: &str = ".fifo";
 /// How long a FIFO queue or topic remembers deduplication ids, in milliseconds.
 pub const DEDUPE_WINDOW_MS: u64 = 5 * 60 * 1000;
-/// Maximum receives before dead-lettering without a redrive policy. This is the engine's limit.
-const ATTEMPTS_MAX: u32 = 10_000;
 const PREFIX: &str = "sqs.";
 const TAG: &str = "tag.";
 const OWN_TOPIC: &str = "own-topic";
@@ -429,7 +427,7 @@ impl Attributes {
 
     /// Returns the number of receives before a message is dead-lettered.
     pub(crate) fn attempts_max(&self) -> u32 {
-        self.redrive_policy().map_or(ATTEMPTS_MAX, |policy| policy.receives_max)
+        self.redrive_policy().map_or(DeliverySpec::UNLIMITED_ATTEMPTS, |policy| policy.receives_max)
     }
 }
 
@@ -568,6 +566,24 @@ mod tests {
             assert!(!attributes.has(&queue, REDRIVE, stored).unwrap());
             settings.config = attributes.to_config(&queue);
         }
+    }
+
+    #[test]
+    fn only_a_redrive_policy_limits_the_attempts() {
+        let queue: DeploymentName = "q".parse().unwrap();
+        let mut attributes = Attributes::default();
+        let policy = r#"{"deadLetterTargetArn":"d","maxReceiveCount":2}"#;
+        attributes.set(&queue, REDRIVE, policy).unwrap();
+        assert_eq!(attributes.attempts_max(), 2);
+        attributes.set(&queue, REDRIVE, "").unwrap();
+        assert_eq!(attributes.attempts_max(), DeliverySpec::UNLIMITED_ATTEMPTS);
+
+        // Earlier releases created queues with a limit.
+        let mut settings = DeploymentSpec::new(&queue, logmill_model::World::Queue);
+        if let DeploymentKind::Queue { delivery, .. } = &mut settings.kind {
+            delivery.max_attempts = DeliverySpec::ATTEMPTS_MAX;
+        }
+        assert_eq!(Attributes::from_settings(&queue, &settings).redrive_policy(), None);
     }
 
     #[test]
