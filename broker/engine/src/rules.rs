@@ -8,7 +8,7 @@
 
 mod copies;
 mod fan_out;
-mod queue_policies;
+pub(crate) mod queue_policies;
 pub(crate) mod route_only;
 pub(crate) mod routers;
 pub(crate) mod table;

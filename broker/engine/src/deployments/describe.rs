@@ -16,6 +16,7 @@ use crate::deployments::Deployments;
 use crate::deployments::lifetimes::own_topics;
 use crate::deployments::stream_lanes::partition_status;
 use crate::limits::QUEUE_REMOVAL_REPORTED_MS;
+use crate::rules::queue_policies::describe_unenforced;
 use crate::rules::routers::describe_bypass;
 use crate::rules::wait::{FormatReason, WaitReason};
 use crate::supervisor::deployment::{Deployment, ModuleStatus};
@@ -89,7 +90,8 @@ impl Deployments {
         let record = catalog.deployment(name)?;
         let version = catalog.active_version(name)?;
         let running = self.supervisor.get(name);
-        let (state, reason) = self.state(catalog, record, &version.settings, running.as_deref());
+        let (state, reason) =
+            self.state(catalog, name, record, &version.settings, running.as_deref());
         let is_running = state == DeploymentStatus::Running;
         let now = self.db.now();
         let is_abandoned =
@@ -191,6 +193,7 @@ impl Deployments {
     fn state(
         &self,
         catalog: &Catalog,
+        name: &DeploymentName,
         record: &DeploymentRecord,
         settings: &DeploymentSpec,
         running: Option<&Deployment>,
@@ -212,7 +215,9 @@ impl Deployments {
             }
             (DesiredState::Running, _) => {
                 let is_replayed_to = |topic: &TopicName| self.replays.writes_to(topic);
-                (DeploymentStatus::Running, describe_bypass(catalog, settings, is_replayed_to))
+                let warning = describe_bypass(catalog, settings, is_replayed_to)
+                    .or_else(|| describe_unenforced(name, settings));
+                (DeploymentStatus::Running, warning)
             }
         }
     }

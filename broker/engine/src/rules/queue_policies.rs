@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use logmill_model::internal::PlacedName;
-use logmill_model::{DeploymentName, QueuePolicy, TopicName};
+use logmill_model::{DeploymentName, DeploymentSpec, QueuePolicy, TopicName};
 use logmill_state::views::catalog::Catalog;
 
 /// The policies of the queues of a shard and, in the first shard, of all others.
@@ -65,10 +65,21 @@ impl QueuePolicies {
     }
 }
 
+/// Why a queue accepts every SNS topic, if an earlier release has stored a policy that is unsupported.
+pub(crate) fn describe_unenforced(
+    name: &DeploymentName,
+    settings: &DeploymentSpec,
+) -> Option<String> {
+    let json = settings.queue_policy()?;
+    QueuePolicy::from_stored(json, name.as_str()).is_none().then(|| {
+        "its SQS Policy is not supported, so it accepts the messages of every SNS topic; replace or remove the policy with SetQueueAttributes".to_owned()
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use logmill_model::internal::{CatalogRecord, PlacedPolicy, PlacementRecord};
-    use logmill_model::{ShardId, TopicId};
+    use logmill_model::{ShardId, TopicId, World};
 
     use super::*;
 
@@ -109,5 +120,17 @@ mod tests {
         assert!(!same.denies(&topic, "a") && same.denies(&topic, "b"));
         let changed = build("b", Some(&same));
         assert!(changed.denies(&topic, "a") && !changed.denies(&topic, "b"));
+    }
+
+    #[test]
+    fn only_a_policy_that_is_not_enforced_is_reported() {
+        let queue: DeploymentName = "q".parse().unwrap();
+        let mut settings = DeploymentSpec::new(&queue, World::Queue);
+        assert_eq!(describe_unenforced(&queue, &settings), None);
+        for (effect, is_reported) in [("Allow", false), ("Deny", true)] {
+            let json = allowing("a").replace("Allow", effect);
+            settings.config = vec![(DeploymentSpec::QUEUE_POLICY.to_owned(), json)];
+            assert_eq!(describe_unenforced(&queue, &settings).is_some(), is_reported, "{effect}");
+        }
     }
 }

@@ -105,7 +105,8 @@ pub struct DeploymentDescription {
     pub world: World,
     /// Its status.
     pub state: DeploymentStatus,
-    /// Why it is paused or failed. For a running router, why it misses records.
+    /// Why it is paused or failed. For a running router, why it misses records; for a running queue, why its
+    /// policy is not enforced.
     pub reason: Option<String>,
     /// The version that is active.
     pub active_version: u32,

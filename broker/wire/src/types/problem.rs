@@ -49,7 +49,8 @@ named_enum! {
         Stalled = "stalled",
         /// Records could not be handled.
         DeadLetters = "dead letters",
-        /// A deployment writes to the topic of a router, which does not see those records.
+        /// A deployment writes to the topic of a router, which does not see those records. Or the policy of
+        /// a queue is not enforced.
         Bypassed = "bypassed",
         /// A lane or a replay is waiting, and will resume automatically.
         Waiting = "waiting",
