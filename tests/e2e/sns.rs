@@ -465,7 +465,7 @@ async fn subscriptions_with_one_destination_deliver_a_copy_each() {
 }
 
 #[tokio::test]
-async fn a_filter_policy_that_is_over_budget_affects_only_its_subscription() {
+async fn a_filter_policy_that_is_over_budget_fails_the_publish_or_dead_letters_the_message() {
     let broker = Broker::start(PROGRAM).await;
     let aws = Aws::new(&broker);
     aws.subscribe_new_queue("plain").await;
@@ -473,8 +473,14 @@ async fn a_filter_policy_that_is_over_budget_affects_only_its_subscription() {
     let rules: Vec<_> = (1..=150).map(|low: u32| json!({"numeric": [">", low]})).collect();
     aws.set(&costly, "FilterPolicyScope", "MessageBody").await;
     aws.set(&costly, "FilterPolicy", &json!({"ids": rules}).to_string()).await;
+    let message = json!({"ids": vec![0; 8000]}).to_string();
+    let rejected =
+        aws.try_sns("Publish", &[("TopicArn", TOPIC), ("Message", message.as_str())]).await;
+    assert_eq!(rejected.status, 400, "{}", rejected.body);
+    assert!(broker.values("plain").await.is_empty());
+
     aws.redrive_to_new_queue(&costly, "failed").await;
-    let ids = [aws.publish(&json!({"ids": vec![0; 8000]}).to_string()).await];
+    let ids = [aws.publish(&message).await];
     aws.receive_all("plain", &ids).await;
     aws.receive_all("failed", &ids).await;
 }

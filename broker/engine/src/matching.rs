@@ -121,15 +121,20 @@ impl Matcher {
         if self.key.as_ref().is_some_and(|wanted| wanted.as_bytes() != key.unwrap_or_default())
             || self.pattern.as_ref().is_some_and(|pattern| !pattern.matches(key))
             || !self.has_headers(input)
-            || !self
-                .policy
-                .as_ref()
-                .map_or(Ok(true), |policy| policy.matches(input, self.protocol))?
         {
             return Ok(false);
         }
-        let Some(expression) = &self.expression else { return Ok(true) };
-        Ok(expression.matches(topic, input)?)
+        let by_policy =
+            self.policy.as_ref().map_or(Ok(true), |policy| policy.matches(input, self.protocol));
+        if by_policy == Ok(false) {
+            return Ok(false);
+        }
+        // A policy that is over budget is no failure if the expression excludes the record, as that of an
+        // unconfirmed SNS subscription does.
+        match &self.expression {
+            Some(expression) if !expression.matches(topic, input)? => Ok(false),
+            _ => by_policy,
+        }
     }
 
     fn has_headers(&self, input: &MatchInput<'_>) -> bool {

@@ -5,7 +5,8 @@
 //! conditions of the next bindings see them.
 //!
 //! A binding with a mark stands for a subscriber, and is independent of the others: it makes a copy of its
-//! own, also at most once, and the record is not rejected if its conditions are over budget.
+//! own, also at most once, and a record on which its conditions are over budget goes to its dead-letter queue.
+//! Without one, that copy is missing, as for any other binding.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -163,7 +164,7 @@ pub(crate) struct RouteFailures {
     pub(crate) missing_copy: Option<NoRoute>,
     /// No binding of a topic matches the record, and the unrouted policy rejects it. No copy is missing.
     pub(crate) rejection: Option<NoRoute>,
-    /// A marked binding has failed, which concerns only its subscriber.
+    /// A marked binding has failed, and its dead-letter queue gets the copy.
     pub(crate) subscriber: Option<NoRoute>,
     /// All bindings that match the record, but whose first destination lacks a queue for it.
     pub(crate) undelivered: Vec<(DeploymentName, NoQueue)>,
@@ -407,17 +408,18 @@ impl Bindings {
             let targets = match matched {
                 Ok(_) => targets,
                 Err(why) => {
-                    let first = if binding.is_marked {
-                        &mut failures.subscriber
+                    let dead_letters = if binding.is_marked && binding.needs_queue {
+                        self.first_with_queue(name, &binding.to[1..])
                     } else {
+                        &[][..]
+                    };
+                    let first = if dead_letters.is_empty() {
                         &mut failures.missing_copy
+                    } else {
+                        &mut failures.subscriber
                     };
                     first.get_or_insert_with(|| no_route(name, "deadline", why.to_string()));
-                    if !(binding.is_marked && binding.needs_queue) {
-                        continue;
-                    }
-                    // The subscriber's dead-letter queue.
-                    self.first_with_queue(name, &binding.to[1..])
+                    dead_letters
                 }
             };
             next.extend(targets.iter().map(|to| (name, to, Some(binding))));

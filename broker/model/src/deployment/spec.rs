@@ -191,7 +191,8 @@ impl DeploymentSpec {
     /// The [`config`](Self::config) entry with a text of at most 1,024 bytes that a binding with one source
     /// puts in the header [`MARK`](crate::Header::MARK) of its copies. No client can set that header, and the
     /// broker adds the source's name, so it proves where a copy comes from. The binding makes its own copy
-    /// even if others lead to the same topic, and conditions that need too much work cost only that copy.
+    /// even if others lead to the same topic. If its conditions need too much work, the copy goes to its
+    /// [second output](Self::BINDING_WITHOUT_QUEUE), or the record is rejected if that has no queue.
     pub const BINDING_MARK: &str = "binding.mark";
     /// The [`config`](Self::config) entry of a binding that copies to its first output only while a queue reads
     /// that. Until then it copies to the topic in this entry, which must be its second output and have a queue

@@ -211,3 +211,21 @@ fn the_work_for_a_hostile_body_is_bounded() {
     let deep = format!(r#"{{"k":{}1{}}}"#, "[".repeat(10_000), "]".repeat(10_000));
     assert_eq!(on_body(&policy, &deep), Ok(false));
 }
+
+#[test]
+fn the_budget_does_not_matter_if_the_expression_excludes_the_record() {
+    let rules: Vec<_> = (1..=150).map(|low: u32| json!({"numeric": [">=", low]})).collect();
+    let body = json!({"k": vec![0; 10_000]}).to_string();
+    let record = Record { value: Some(body.into()), ..Record::default() };
+    let batch = RecordBatch::from_records([&record]).unwrap().plain().unwrap();
+    let input = MatchInput::new(batch.iter().next().unwrap());
+    for (expression, expected) in [("false", Ok(false)), ("true", Err(OverBudget::FilterPolicy))] {
+        let conditions = RecordConditions {
+            expression: Some(expression.to_owned()),
+            filter_policy: Some(json!({"k": rules}).to_string()),
+            filter_policy_scope: MessageBody,
+            ..RecordConditions::default()
+        };
+        assert_eq!(Matcher::new(&conditions).unwrap().matches("t", &input), expected);
+    }
+}
