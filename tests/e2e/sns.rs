@@ -983,7 +983,7 @@ async fn the_signature_covers_the_subject() {
 }
 
 #[tokio::test]
-async fn the_policy_of_a_queue_in_another_shard_applies_to_an_existing_subscription() {
+async fn a_subscription_follows_the_policy_and_the_deletion_of_a_queue_in_another_shard() {
     let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 2, 2).await;
     let broker = cluster.other(cluster.owner().await);
     for (queue, shard) in [("denied", 0), ("far", 1)] {
@@ -1036,6 +1036,19 @@ async fn the_policy_of_a_queue_in_another_shard_applies_to_an_existing_subscript
         let received = bodies("far").await;
         assert!(received.iter().all(|body| body != "forbidden"), "{received:?}");
         received.iter().any(|body| body == "allowed").then_some(())
+    })
+    .await;
+
+    aws.sqs("DeleteQueue", json!({"QueueUrl": "far"})).await;
+    until("shard 0 knows of the deletion", async || {
+        aws.publish("orphaned").await;
+        bodies("denied").await.iter().any(|body| body == "orphaned").then_some(())
+    })
+    .await;
+    broker.run("queue create far --on far").await.ok();
+    aws.publish("first").await;
+    until("the new queue has its first message", async || {
+        broker.values("far").await.iter().any(|body| body == "first").then_some(())
     })
     .await;
 }

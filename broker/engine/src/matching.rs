@@ -49,6 +49,8 @@ pub(crate) enum InvalidBinding {
         "its destinations must be the topic of its queue, and then the one for when that queue is missing"
     )]
     WithoutQueue,
+    #[error("its queues must be TOPIC=QUEUE pairs, got {0:?}")]
+    Queues(String),
     #[error("{0} is both a source and a destination")]
     Loop(TopicName),
 }

@@ -221,6 +221,15 @@ impl Subscription {
         if self.is_queue() {
             let fallback = self.dead_letters.as_ref().map(ToString::to_string).unwrap_or_default();
             config.push((DeploymentSpec::BINDING_WITHOUT_QUEUE.to_owned(), fallback));
+            let outputs = [
+                (Some(&self.destination), self.queue()),
+                (self.dead_letters.as_ref(), self.attributes.dead_letter_queue()),
+            ];
+            let pairs: Vec<String> = outputs
+                .into_iter()
+                .filter_map(|(topic, queue)| Some(format!("{}={}", topic?, queue.ok().flatten()?)))
+                .collect();
+            config.push((DeploymentSpec::BINDING_QUEUES.to_owned(), pairs.join(" ")));
         }
         let conditions = RecordConditions {
             expression: (self.stored.state != State::Confirmed).then(|| "false".to_owned()),

@@ -29,6 +29,8 @@ pub(crate) struct Binding {
     to: Vec<TopicName>,
     /// Whether only the first destination that a queue reads gets a copy.
     needs_queue: bool,
+    /// The queue that each destination is for, as far as that is known.
+    queues: HashMap<TopicName, DeploymentName>,
     is_marked: bool,
     /// The name of the SNS topic, if it is a subscription.
     sns_topic: Option<String>,
@@ -64,6 +66,7 @@ impl Binding {
                 .with_mark(&settings.on, mark)?,
             to: settings.out.iter().map(|grant| grant.topic.clone()).collect(),
             needs_queue: fallback.is_some(),
+            queues: parse_queues(settings)?,
             is_marked: mark.is_some(),
             sns_topic: subscriber.map(|subscriber| subscriber.topic_name().to_owned()),
             unrouted: settings.unrouted().cloned().unwrap_or_default(),
@@ -77,6 +80,19 @@ impl Binding {
             self.matcher.expression.map(|expression| expression.with_failure_counter(failures));
         self
     }
+}
+
+/// Parses the entry [`DeploymentSpec::BINDING_QUEUES`].
+fn parse_queues(
+    settings: &DeploymentSpec,
+) -> Result<HashMap<TopicName, DeploymentName>, InvalidBinding> {
+    let entry = settings.config_entry(DeploymentSpec::BINDING_QUEUES).unwrap_or_default();
+    let parse = |pair: &str| -> Option<(TopicName, DeploymentName)> {
+        let (topic, queue) = pair.split_once('=')?;
+        Some((topic.parse().ok()?, queue.parse().ok()?))
+    };
+    let pairs = entry.split_whitespace();
+    pairs.map(|pair| parse(pair).ok_or_else(|| InvalidBinding::Queues(pair.to_owned()))).collect()
 }
 
 /// A binding and its name.
@@ -257,11 +273,11 @@ impl Bindings {
         self.route_only.insert(topic.clone());
     }
 
-    /// Finds the destinations that lack a queue which their binding needs. `check` also gets the binding's
-    /// SNS topic, which the queue has to accept.
+    /// Finds the destinations that lack a queue which their binding needs. `check` also gets the name of
+    /// that queue, and the binding's SNS topic, which the queue has to accept.
     pub(crate) fn check_queues(
         &mut self,
-        check: impl Fn(&TopicName, Option<&str>) -> Option<NoQueue>,
+        check: impl Fn(&TopicName, Option<&DeploymentName>, Option<&str>) -> Option<NoQueue>,
     ) {
         let mut without = HashMap::new();
         let bindings = self.by_source.values().flatten().filter(|(_, binding)| binding.needs_queue);
@@ -270,7 +286,9 @@ impl Bindings {
             let topics: Vec<(TopicName, NoQueue)> = binding
                 .to
                 .iter()
-                .filter_map(|topic| check(topic, sns_topic).map(|why| (topic.clone(), why)))
+                .filter_map(|topic| {
+                    Some((topic.clone(), check(topic, binding.queues.get(topic), sns_topic)?))
+                })
                 .collect();
             if !topics.is_empty() {
                 without.insert(name.clone(), topics);
@@ -465,6 +483,7 @@ mod tests {
             let pattern = Some(pattern.to_owned());
             let binding = Binding {
                 needs_queue: false,
+                queues: HashMap::new(),
                 is_marked: false,
                 sns_topic: None,
                 matcher: Matcher::new(&RecordConditions { pattern, ..Default::default() }).unwrap(),

@@ -8,8 +8,8 @@ use logmill_model::{
 };
 use logmill_state::Append;
 use logmill_state::database::Database;
-use logmill_state::internal::VersionRecord;
-use logmill_state::views::catalog::CatalogCopy;
+use logmill_state::internal::{PlacedName, VersionRecord};
+use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use logmill_wire::ExpressionFailures;
 
 use super::FanOut;
@@ -109,6 +109,22 @@ fn tied_topics(
     tied
 }
 
+/// Whether a topic is in another shard, in which the queue that it is for may exist. The first shard records
+/// the placement of a name before another shard may use it, so it never overlooks a new queue.
+fn may_have_remote_queue(
+    catalog: &Catalog,
+    topic: &TopicName,
+    queue: Option<&DeploymentName>,
+) -> bool {
+    if catalog.topic(topic).is_some() {
+        return false;
+    }
+    let is_placed = |name: PlacedName| catalog.place(&name).is_some();
+    // Only the first shard has placements.
+    !is_placed(PlacedName::Topic(topic.clone()))
+        || queue.is_none_or(|queue| is_placed(PlacedName::Deployment(queue.clone())))
+}
+
 impl RoutingTable {
     /// Builds the table of the durable catalog. Compiles only the bindings and policies that `previous` lacks.
     pub(super) fn build(db: &Database, previous: Option<&Self>) -> Self {
@@ -195,9 +211,8 @@ impl RoutingTable {
             }
             table.compiled.insert(name.clone(), compiled);
         }
-        table.bindings.check_queues(|topic, sns_topic| {
-            // The topic of another shard counts as having a queue.
-            if !queues.contains_key(topic) && catalog.topic(topic).is_some() {
+        table.bindings.check_queues(|topic, queue, sns_topic| {
+            if !queues.contains_key(topic) && !may_have_remote_queue(&catalog, topic, queue) {
                 return Some(NoQueue::Missing);
             }
             table.policies.denies(topic, sns_topic?).then_some(NoQueue::Denied)
@@ -349,7 +364,8 @@ mod tests {
     use std::time::Duration;
 
     use logmill_log::MemoryStore;
-    use logmill_model::{DeadLetterRoute, World};
+    use logmill_model::internal::{CatalogRecord, PlacementRecord};
+    use logmill_model::{DeadLetterRoute, ShardId, TopicId, World};
     use logmill_state::clock::Clock;
     use logmill_state::testing::Disk;
 
@@ -388,5 +404,28 @@ mod tests {
         let chain: Graph =
             (0..2 * ROUTE_DEPTH_MAX).map(|at| (topic(at), topics([at + 1]))).collect();
         assert_eq!(search(&chain, &topic(0)), topics(0..=ROUTE_DEPTH_MAX));
+    }
+
+    #[test]
+    fn a_queue_in_another_shard_is_missing_only_while_its_name_is_not_allocated() {
+        let queue: DeploymentName = "q".parse().unwrap();
+        let name = PlacedName::Deployment(queue.clone());
+        let place = PlacementRecord {
+            id: TopicId(16),
+            shard: ShardId(1),
+            claim: 7,
+            partitions: 0,
+            policy: None,
+        };
+        let may_exist = |catalog: &Catalog| may_have_remote_queue(catalog, &topic(0), Some(&queue));
+        let mut catalog = Catalog::default();
+        assert!(may_exist(&catalog), "this shard has no placements");
+        catalog.apply(&CatalogRecord::Place(PlacedName::Topic(topic(0)), Some(place.clone())));
+        assert!(!may_exist(&catalog));
+        assert!(may_have_remote_queue(&catalog, &topic(0), None));
+        catalog.apply(&CatalogRecord::Place(name.clone(), Some(place)));
+        assert!(may_exist(&catalog));
+        catalog.apply(&CatalogRecord::Place(name, None));
+        assert!(!may_exist(&catalog));
     }
 }

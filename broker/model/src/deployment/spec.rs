@@ -196,11 +196,15 @@ impl DeploymentSpec {
     pub const BINDING_MARK: &str = "binding.mark";
     /// The [`config`](Self::config) entry of a binding that copies to its first output only while a queue reads
     /// that. Until then it copies to the topic in this entry, which must be its second output and have a queue
-    /// too, or nowhere if the entry is empty. A topic of another shard counts as having a queue.
+    /// too, or nowhere if the entry is empty. A topic of another shard counts as having a queue, unless
+    /// [`BINDING_QUEUES`](Self::BINDING_QUEUES) names one that does not exist.
     pub const BINDING_WITHOUT_QUEUE: &str = "binding.without-queue";
     /// The [`config`](Self::config) entry in which the binding of an SNS subscription has its other settings, as
     /// JSON. They include its [expiry](crate::SnsSubscriber::has_expired).
     pub const BINDING_SNS_SUBSCRIPTION: &str = "sns.subscription";
+    /// The [`config`](Self::config) entry of such a binding with the queue that each output is for, as
+    /// `TOPIC=QUEUE` pairs that are separated by spaces.
+    pub const BINDING_QUEUES: &str = "binding.queues";
     /// The [`config`](Self::config) entry with the [subscriber](crate::SnsSubscriber) of a webhook that sends
     /// SNS messages.
     pub const WEBHOOK_SNS_SUBSCRIBER: &str = "webhook.sns-subscriber";

@@ -153,6 +153,8 @@ impl Database {
     }
 
     fn contents(&self, offsets: Offsets) -> ShardContents {
+        // A claim ends once the catalog has its name. In the other order, a new name could be in neither.
+        let claims = self.directory.claims.borrow().clone();
         let catalog = self.views.catalog();
         let copied = |(name, topic): (_, &Arc<_>)| (Clone::clone(name), Clone::clone(&**topic));
         let visible =
@@ -180,7 +182,7 @@ impl Database {
             policies: policies.collect(),
             proxies: catalog.proxies().keys().cloned().collect(),
             revision: if is_spreading { catalog.end() } else { Offset::ZERO },
-            claims: self.directory.claims.borrow().clone(),
+            claims,
             missing: self.directory.missing.borrow().clone(),
             places: places.collect(),
             tokens: tokens.map(|(name, token)| (name.clone(), (**token).clone())).collect(),
