@@ -887,6 +887,31 @@ async fn a_queue_gets_only_the_messages_that_its_policy_allows() {
 }
 
 #[tokio::test]
+async fn a_message_that_is_too_large_for_its_queue_is_dead_lettered() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let subscription = aws.subscribe_new_queue("q").await;
+    aws.redrive_to_new_queue(&subscription, "large").await;
+    let change = json!({"QueueUrl": "q", "Attributes": {"MaximumMessageSize": "1024"}});
+    aws.sqs("SetQueueAttributes", change).await;
+    // The attribute has 8 bytes.
+    for (bytes, queue) in [(1016, "q"), (1017, "large")] {
+        let message = "x".repeat(bytes);
+        let parameters = [
+            ("TopicArn", TOPIC),
+            ("Message", message.as_str()),
+            ("MessageAttributes.entry.1.Name", "a"),
+            ("MessageAttributes.entry.1.Value.DataType", "String"),
+            ("MessageAttributes.entry.1.Value.StringValue", "b"),
+        ];
+        aws.sns("Publish", &parameters).await;
+        assert_eq!(text(&parse(&aws.receive(queue).await), "Message"), message);
+    }
+    assert_eq!(broker.values("q").await.len(), 1);
+    assert_eq!(metric(&broker, r#"logmill_skipped_copies_total{reason="message-size"}"#).await, 1);
+}
+
+#[tokio::test]
 async fn a_deployed_policy_is_enforced_and_undelivered_messages_are_reported() {
     let broker = Broker::start(PROGRAM).await;
     let aws = Aws::new(&broker);

@@ -103,9 +103,9 @@ pub(crate) type NamedBinding = (DeploymentName, Arc<Binding>);
 pub(crate) struct Bindings {
     by_source: HashMap<TopicName, Vec<NamedBinding>>,
     route_only: HashSet<TopicName>,
-    /// For each binding that needs a queue, the destinations that lack one and so get no copies. None if the
+    /// For each binding that needs a queue, the destinations that lack one for some records. None if the
     /// queues were not checked, as in a trace, so that any destination may have a copy.
-    missing_queues: Option<HashMap<DeploymentName, Vec<(TopicName, NoQueue)>>>,
+    missing_queues: Option<HashMap<DeploymentName, Vec<(TopicName, Restriction)>>>,
     /// The number of marked bindings that lead to each topic.
     marked_counts: HashMap<TopicName, usize>,
     /// When the last queue of each topic was deleted.
@@ -130,6 +130,15 @@ pub(crate) struct NoRoute {
 pub(crate) enum NoQueue {
     Missing,
     Denied,
+    TooLarge,
+}
+
+/// The records for which a destination lacks a queue.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Restriction {
+    All(NoQueue),
+    /// The SNS messages with more than this many bytes.
+    LargerThan(u64),
 }
 
 impl NoQueue {
@@ -138,6 +147,7 @@ impl NoQueue {
         match self {
             Self::Missing => "missing-queue",
             Self::Denied => "queue-policy",
+            Self::TooLarge => "message-size",
         }
     }
 
@@ -145,6 +155,7 @@ impl NoQueue {
         match self {
             Self::Missing => "its queue does not exist",
             Self::Denied => "the Policy of its queue does not allow the topic",
+            Self::TooLarge => "a message exceeds the MaximumMessageSize of its queue",
         }
     }
 }
@@ -277,13 +288,13 @@ impl Bindings {
     /// that queue, and the binding's SNS topic, which the queue has to accept.
     pub(crate) fn check_queues(
         &mut self,
-        check: impl Fn(&TopicName, Option<&DeploymentName>, Option<&str>) -> Option<NoQueue>,
+        check: impl Fn(&TopicName, Option<&DeploymentName>, Option<&str>) -> Option<Restriction>,
     ) {
         let mut without = HashMap::new();
         let bindings = self.by_source.values().flatten().filter(|(_, binding)| binding.needs_queue);
         for (name, binding) in bindings {
             let sns_topic = binding.sns_topic.as_deref();
-            let topics: Vec<(TopicName, NoQueue)> = binding
+            let topics: Vec<(TopicName, Restriction)> = binding
                 .to
                 .iter()
                 .filter_map(|topic| {
@@ -298,8 +309,17 @@ impl Bindings {
     }
 
     /// The topics that get a copy of a record that matches a binding.
-    fn targets<'a>(&self, name: &DeploymentName, binding: &'a Binding) -> &'a [TopicName] {
-        if binding.needs_queue { self.first_with_queue(name, &binding.to) } else { &binding.to }
+    fn targets<'a>(
+        &self,
+        name: &DeploymentName,
+        binding: &'a Binding,
+        input: &MatchInput<'_>,
+    ) -> &'a [TopicName] {
+        if binding.needs_queue {
+            self.first_with_queue(name, &binding.to, input)
+        } else {
+            &binding.to
+        }
     }
 
     /// The first of these destinations of a binding that has a queue; all of them if that is not known.
@@ -307,21 +327,33 @@ impl Bindings {
         &self,
         name: &DeploymentName,
         topics: &'a [TopicName],
+        input: &MatchInput<'_>,
     ) -> &'a [TopicName] {
         if self.missing_queues.is_none() {
             return topics;
         }
         topics
             .iter()
-            .find(|topic| self.missing_queue(name, topic).is_none())
+            .find(|topic| self.missing_queue(name, topic, input).is_none())
             .map(std::slice::from_ref)
             .unwrap_or_default()
     }
 
-    /// Why a destination of a binding gets no copies, if it is known to lack a queue.
-    fn missing_queue(&self, name: &DeploymentName, topic: &TopicName) -> Option<NoQueue> {
+    /// Why a destination of a binding gets no copy of a record, if it is known to lack a queue for it.
+    fn missing_queue(
+        &self,
+        name: &DeploymentName,
+        topic: &TopicName,
+        input: &MatchInput<'_>,
+    ) -> Option<NoQueue> {
         let without = self.missing_queues.as_ref()?.get(name)?;
-        without.iter().find(|(other, _)| other == topic).map(|(_, why)| *why)
+        let (_, restriction) = without.iter().find(|(other, _)| other == topic)?;
+        match *restriction {
+            Restriction::All(why) => Some(why),
+            Restriction::LargerThan(max) => {
+                (input.sqs_message_bytes() as u64 > max).then_some(NoQueue::TooLarge)
+            }
+        }
     }
 
     /// The first binding of a topic.
@@ -417,9 +449,9 @@ impl Bindings {
             if matches!(matched, Ok(false)) {
                 continue;
             }
-            let missing = binding.to.first().and_then(|to| self.missing_queue(name, to));
+            let missing = binding.to.first().and_then(|to| self.missing_queue(name, to, input));
             failures.undelivered.extend(missing.map(|why| (name.clone(), why)));
-            let targets = self.targets(name, binding);
+            let targets = self.targets(name, binding, input);
             if targets.is_empty() {
                 continue;
             }
@@ -427,7 +459,7 @@ impl Bindings {
                 Ok(_) => targets,
                 Err(why) => {
                     let dead_letters = if binding.is_marked && binding.needs_queue {
-                        self.first_with_queue(name, &binding.to[1..])
+                        self.first_with_queue(name, &binding.to[1..], input)
                     } else {
                         &[][..]
                     };

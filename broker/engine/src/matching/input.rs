@@ -9,7 +9,9 @@ use cel::common::types::{
     CelBool, CelBytes, CelInt, CelList, CelMap, CelMapKey, CelNull, CelString,
 };
 use cel::common::value::Val;
-use logmill_model::{DeathHistory, Header, HeaderRole, RecordRef, SnsProtocol, TTL_HEADER};
+use logmill_model::{
+    DeathHistory, Header, HeaderRole, MessageAttribute, RecordRef, SnsProtocol, TTL_HEADER,
+};
 use serde::de::{DeserializeSeed, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
@@ -28,6 +30,7 @@ pub(crate) struct MatchInput<'r> {
     repaired: OnceLock<Box<dyn Val + 'r>>,
     /// The messages that replace the value for the protocols of SNS; `None` if there is no such message.
     messages: [OnceLock<Option<Box<dyn Val + 'r>>>; 3],
+    sqs_message_bytes: OnceLock<usize>,
     /// The record that this is a copy of, which parses the value for both.
     original: Option<&'r dyn Original>,
 }
@@ -59,6 +62,7 @@ impl<'r> MatchInput<'r> {
             attributes: OnceLock::new(),
             repaired: OnceLock::new(),
             messages: Default::default(),
+            sqs_message_bytes: OnceLock::new(),
             original: None,
         }
     }
@@ -132,6 +136,24 @@ impl<'r> MatchInput<'r> {
     /// A map of the headers that SQS shows as message attributes, without binary ones; null if there are none.
     pub(super) fn attributes(&self) -> &(dyn Val + 'r) {
         &**self.attributes.get_or_init(|| attributes(self.record))
+    }
+
+    /// The size of the SNS message for a queue: its text and its attributes, without an envelope.
+    pub(super) fn sqs_message_bytes(&self) -> usize {
+        *self.sqs_message_bytes.get_or_init(|| {
+            let record = self.record;
+            let types = data_types(record);
+            let body = record.control(&SnsProtocol::Sqs.message_header()).or(record.value);
+            let mut bytes = body.unwrap_or_default().len();
+            for (role, name, value) in record.headers_with_roles() {
+                if !role.is_metadata(name) && !value.is_empty() {
+                    let data_type =
+                        types.get(name).copied().unwrap_or(MessageAttribute::TEXT.as_bytes());
+                    bytes += name.len() + data_type.len() + value.len();
+                }
+            }
+            bytes
+        })
     }
 }
 

@@ -252,7 +252,7 @@ fn report_undelivered(table: &RoutingTable, undelivered: &[(DeploymentName, NoQu
     for (binding, why) in undelivered {
         table.record_undelivered(binding, *why);
     }
-    for kind in [NoQueue::Missing, NoQueue::Denied] {
+    for kind in [NoQueue::Missing, NoQueue::Denied, NoQueue::TooLarge] {
         if undelivered.iter().any(|(_, why)| *why == kind) {
             count_skipped(kind.reason());
         }

@@ -1,9 +1,9 @@
-//! The policies of queues, which decide whose SNS messages they get. Pure.
+//! The policies and size limits of queues, which decide which SNS messages they get. Pure.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use logmill_model::internal::PlacedName;
+use logmill_model::internal::{PlacedName, PlacedPolicy};
 use logmill_model::{DeploymentName, DeploymentSpec, QueuePolicy, TopicName};
 use logmill_state::views::catalog::Catalog;
 
@@ -12,6 +12,8 @@ use logmill_state::views::catalog::Catalog;
 pub(super) struct QueuePolicies {
     by_queue: HashMap<DeploymentName, Arc<Parsed>>,
     by_topic: HashMap<TopicName, Vec<Arc<Parsed>>>,
+    /// The `MaximumMessageSize` of each queue that has one, by topic.
+    size_limits: HashMap<TopicName, HashMap<DeploymentName, u64>>,
 }
 
 struct Parsed {
@@ -25,16 +27,16 @@ impl QueuePolicies {
         let mut policies = Self::default();
         for (name, _) in catalog.deployments() {
             if let Some(version) = catalog.active_version(name)
-                && let Some(json) = version.settings.queue_policy()
+                && let Some(policy) = PlacedPolicy::from_settings(&version.settings)
             {
-                policies.add(name, json, version.settings.on.iter(), previous);
+                policies.add(name, &policy, policy.on.iter(), previous);
             }
         }
         for (name, place) in catalog.places() {
             if let (PlacedName::Deployment(queue), Some(policy)) = (name, &place.policy) {
                 // A backup of the first shard that is served alone may have reused the names.
                 let topics = policy.on.iter().filter(|topic| catalog.topic(topic).is_none());
-                policies.add(queue, &policy.json, topics, previous);
+                policies.add(queue, policy, topics, previous);
             }
         }
         policies
@@ -43,10 +45,16 @@ impl QueuePolicies {
     fn add<'a>(
         &mut self,
         queue: &DeploymentName,
-        json: &str,
-        topics: impl Iterator<Item = &'a TopicName>,
+        placed: &PlacedPolicy,
+        topics: impl Iterator<Item = &'a TopicName> + Clone,
         previous: Option<&Self>,
     ) {
+        if let Some(max) = placed.message_bytes_max {
+            for topic in topics.clone() {
+                self.size_limits.entry(topic.clone()).or_default().insert(queue.clone(), max);
+            }
+        }
+        let Some(json) = placed.json.as_deref() else { return };
         let known = previous.and_then(|previous| previous.by_queue.get(queue));
         let parsed = known.filter(|known| known.json == json).cloned().unwrap_or_else(|| {
             let policy = QueuePolicy::from_stored(json, queue.as_str());
@@ -56,6 +64,15 @@ impl QueuePolicies {
             self.by_topic.entry(topic.clone()).or_default().push(Arc::clone(&parsed));
         }
         self.by_queue.insert(queue.clone(), parsed);
+    }
+
+    /// The size of the largest SNS message that a queue of this topic accepts, if it has a limit.
+    pub(super) fn message_bytes_max(
+        &self,
+        topic: &TopicName,
+        queue: &DeploymentName,
+    ) -> Option<u64> {
+        self.size_limits.get(topic)?.get(queue).copied()
     }
 
     /// Whether any queue of a topic denies an SNS topic. Each queue of a topic gets all its copies.
@@ -78,7 +95,7 @@ pub(crate) fn describe_unenforced(
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::internal::{CatalogRecord, PlacedPolicy, PlacementRecord};
+    use logmill_model::internal::{CatalogRecord, PlacementRecord};
     use logmill_model::{ShardId, TopicId, World};
 
     use super::*;
@@ -92,15 +109,22 @@ mod tests {
 
     #[test]
     fn the_policy_of_a_queue_in_another_shard_applies_until_its_placement_is_removed() {
-        let name = PlacedName::Deployment("q".parse().unwrap());
+        let queue: DeploymentName = "q".parse().unwrap();
+        let name = PlacedName::Deployment(queue.clone());
         let topic: TopicName = "t".parse().unwrap();
-        let policy = Some(PlacedPolicy { on: vec![topic.clone()], json: allowing("a") });
+        let policy = Some(PlacedPolicy {
+            on: vec![topic.clone()],
+            json: Some(allowing("a")),
+            message_bytes_max: Some(1024),
+        });
         let place =
             PlacementRecord { id: TopicId(16), shard: ShardId(1), claim: 0, partitions: 0, policy };
         let mut catalog = Catalog::default();
         catalog.apply(&CatalogRecord::Place(name.clone(), Some(place)));
         let policies = QueuePolicies::build(&catalog, None);
         assert!(!policies.denies(&topic, "a") && policies.denies(&topic, "b"));
+        assert_eq!(policies.message_bytes_max(&topic, &queue), Some(1024));
+        assert_eq!(policies.message_bytes_max(&topic, &"other".parse().unwrap()), None);
         catalog.apply(&CatalogRecord::Place(name, None));
         assert!(!QueuePolicies::build(&catalog, Some(&policies)).denies(&topic, "b"));
     }
@@ -111,7 +135,12 @@ mod tests {
         let topic: TopicName = "t".parse().unwrap();
         let build = |sns_topic: &str, previous: Option<&QueuePolicies>| {
             let mut policies = QueuePolicies::default();
-            policies.add(&queue, &allowing(sns_topic), std::iter::once(&topic), previous);
+            let policy = PlacedPolicy {
+                on: vec![topic.clone()],
+                json: Some(allowing(sns_topic)),
+                message_bytes_max: None,
+            };
+            policies.add(&queue, &policy, policy.on.iter(), previous);
             policies
         };
         let first = build("a", None);

@@ -18,7 +18,7 @@ use super::route_only::is_route_only;
 use crate::Error;
 use crate::dependencies::{is_deleted_with_queue, outlives, written_topics};
 use crate::limits::ROUTE_DEPTH_MAX;
-use crate::matching::bindings::{Binding, Bindings, NamedBinding, NoQueue};
+use crate::matching::bindings::{Binding, Bindings, NamedBinding, NoQueue, Restriction};
 use crate::matching::{FailureCounter, InvalidBinding};
 use crate::modules::active_version::NotReady;
 
@@ -213,9 +213,12 @@ impl RoutingTable {
         }
         table.bindings.check_queues(|topic, queue, sns_topic| {
             if !queues.contains_key(topic) && !may_have_remote_queue(&catalog, topic, queue) {
-                return Some(NoQueue::Missing);
+                return Some(Restriction::All(NoQueue::Missing));
             }
-            table.policies.denies(topic, sns_topic?).then_some(NoQueue::Denied)
+            if table.policies.denies(topic, sns_topic?) {
+                return Some(Restriction::All(NoQueue::Denied));
+            }
+            table.policies.message_bytes_max(topic, queue?).map(Restriction::LargerThan)
         });
         subscribed.retain(|topic| queues.get(*topic) == Some(&1));
         table.tied_topics = tied_topics(&catalog, &subscribed);

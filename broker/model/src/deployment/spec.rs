@@ -368,6 +368,11 @@ impl DeploymentSpec {
         self.queue_number("sqs.DelaySeconds").unwrap_or(0).saturating_mul(1000)
     }
 
+    /// The `MaximumMessageSize` of an SQS queue, in bytes, if it is set; `None` for other kinds.
+    pub fn queue_message_bytes_max(&self) -> Option<u64> {
+        self.queue_number("sqs.MaximumMessageSize")
+    }
+
     /// Whether this is a FIFO queue whose `DeduplicationScope` in SQS is the message group.
     pub fn deduplicates_per_group(&self) -> bool {
         self.world() == World::Queue

@@ -518,12 +518,26 @@ mod tests {
             round_trip(&CatalogRecord::Place(name, None));
         }
         let on = vec!["t".parse().unwrap()];
-        let policy = Some(crate::internal::PlacedPolicy { on, json: "{}".to_owned() });
+        let policy = Some(crate::internal::PlacedPolicy {
+            on,
+            json: Some("{}".to_owned()),
+            message_bytes_max: None,
+        });
         let name = PlacedName::Deployment("q".parse().unwrap());
+        let place = PlacementRecord { policy, ..place };
+        let record = round_trip(&CatalogRecord::Place(name.clone(), Some(place.clone())));
+        let value = b"\x1d\x01\xa5\x62id\x14\x65shard\x02\x65claim\x07\x6apartitions\x03\
+            \x66policy\xa2\x62on\x81\x61t\x64json\x62{}";
+        assert_eq!(record.value.as_deref(), Some(&value[..]));
+        let policy = Some(crate::internal::PlacedPolicy {
+            on: Vec::new(),
+            json: None,
+            message_bytes_max: Some(1024),
+        });
         let place = PlacementRecord { policy, ..place };
         let record = round_trip(&CatalogRecord::Place(name, Some(place)));
         let value = b"\x1d\x01\xa5\x62id\x14\x65shard\x02\x65claim\x07\x6apartitions\x03\
-            \x66policy\xa2\x62on\x81\x61t\x64json\x62{}";
+            \x66policy\xa2\x62on\x80\x71message_bytes_max\x19\x04\x00";
         assert_eq!(record.value.as_deref(), Some(&value[..]));
     }
 

@@ -63,13 +63,30 @@ pub struct PlacementRecord {
     pub policy: Option<PlacedPolicy>,
 }
 
-/// The policy of a queue in another shard. The first shard enforces it, because it routes all SNS messages.
+/// The SNS messages that a queue accepts. The first shard enforces this for all shards, because it routes them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacedPolicy {
     /// The topics that the queue reads.
     pub on: Vec<TopicName>,
     /// The JSON of its [`QueuePolicy`](crate::QueuePolicy).
-    pub json: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub json: Option<String>,
+    /// Its `MaximumMessageSize`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub message_bytes_max: Option<u64>,
+}
+
+impl PlacedPolicy {
+    /// The policy of a deployment with these settings; `None` unless it is a queue that restricts messages.
+    pub fn from_settings(settings: &crate::DeploymentSpec) -> Option<Self> {
+        let json = settings.queue_policy().map(str::to_owned);
+        let message_bytes_max = settings.queue_message_bytes_max();
+        (json.is_some() || message_bytes_max.is_some()).then(|| Self {
+            on: settings.on.clone(),
+            json,
+            message_bytes_max,
+        })
+    }
 }
 
 /// A shard's request to allocate a name.

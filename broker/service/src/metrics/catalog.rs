@@ -87,7 +87,7 @@ const REFUSAL_REASON: Label = Label::new(
 const RESULT: Label = Label::new("result", "`ok`, or the name of an error code.");
 const SKIP_REASON: Label = Label::new(
     "reason",
-    "`hops`, `output-limit`, `deadline`, `unrouted`, `missing-queue` or `queue-policy`.",
+    "`hops`, `output-limit`, `deadline`, `unrouted`, `missing-queue`, `queue-policy` or `message-size`.",
 );
 const STORE_KIND: Label = Label::new(
     "kind",

@@ -162,11 +162,9 @@ impl Database {
         let deployments = catalog.deployments().filter(|(name, _)| !catalog.is_replica(name));
         let wiring = self.directory.wiring(&catalog).filter(|(name, _)| !catalog.is_replica(name));
         let policies = catalog.deployments().filter_map(|(name, _)| {
-            let settings = &catalog.active_version(name)?.settings;
-            let json = settings.queue_policy()?;
-            (self.directory.shard != ShardId::FIRST && !catalog.is_replica(name)).then(|| {
-                (name.clone(), PlacedPolicy { on: settings.on.clone(), json: json.to_owned() })
-            })
+            let policy = PlacedPolicy::from_settings(&catalog.active_version(name)?.settings)?;
+            (self.directory.shard != ShardId::FIRST && !catalog.is_replica(name))
+                .then(|| (name.clone(), policy))
         });
         let places = catalog.places().iter();
         let places =
@@ -321,7 +319,11 @@ mod tests {
                 contents.deployments.insert(format!("q{number}").parse().unwrap());
             }
             if let Some(json) = json {
-                let policy = PlacedPolicy { on: vec!["t".parse().unwrap()], json: json.to_owned() };
+                let policy = PlacedPolicy {
+                    on: vec!["t".parse().unwrap()],
+                    json: Some(json.to_owned()),
+                    message_bytes_max: None,
+                };
                 let names = contents.deployments.iter();
                 contents.policies = names.map(|name| (name.clone(), policy.clone())).collect();
             }
@@ -332,7 +334,7 @@ mod tests {
             for expected in [POLICY_CHANGES_MAX, POLICY_CHANGES_MAX + 1] {
                 places(&mut catalog, queues(json), ShardContents::default());
                 let current = catalog.places().values().filter(|place| {
-                    place.policy.as_ref().map(|policy| policy.json.as_str()) == json
+                    place.policy.as_ref().and_then(|policy| policy.json.as_deref()) == json
                 });
                 assert_eq!(current.count(), expected, "{json:?}");
             }
