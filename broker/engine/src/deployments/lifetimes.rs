@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures_util::future::join;
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
     DeploymentKind, DeploymentName, DeploymentSpec, DesiredState, QueueLifetime, ShardId,
@@ -13,7 +14,7 @@ use logmill_state::database::CatalogChange;
 use logmill_state::database::directory::remote_wiring;
 use logmill_state::internal::{CatalogRecord, DeploymentRecord};
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::Deployments;
 use super::private::KnownCreators;
@@ -50,6 +51,21 @@ impl Conditions {
 /// Deletes the queues whose lifetime has ended, the private queues that their tokens may no longer have, and
 /// expired SNS subscriptions, at least once per `interval`. Never returns.
 pub(crate) async fn run(deployments: Deployments, interval: Duration, allow_anonymous: bool) {
+    let interval = interval.min(QUEUE_LIFETIME_CHECK);
+    // Separate loops, because the deletion of a subscription waits for its webhook and for other shards.
+    let queues = Box::pin(end_queues(&deployments, interval, allow_anonymous));
+    let subscriptions = Box::pin(end_subscriptions(&deployments, interval));
+    join(queues, subscriptions).await;
+}
+
+async fn end_subscriptions(deployments: &Deployments, interval: Duration) {
+    loop {
+        Box::pin(deployments.delete_expired_subscriptions()).await;
+        sleep(interval).await;
+    }
+}
+
+async fn end_queues(deployments: &Deployments, interval: Duration, allow_anonymous: bool) {
     let mut creators = KnownCreators::new();
     loop {
         // Exposes the counter before the first deletion.
@@ -66,9 +82,8 @@ pub(crate) async fn run(deployments: Deployments, interval: Duration, allow_anon
             }
         }
         Box::pin(deployments.delete_private_orphans(&mut creators, allow_anonymous)).await;
-        Box::pin(deployments.delete_expired_subscriptions()).await;
         let released = deployments.supervisor.holders.released.notified();
-        let _ = timeout(interval.min(QUEUE_LIFETIME_CHECK), released).await;
+        let _ = timeout(interval, released).await;
     }
 }
 
