@@ -65,6 +65,8 @@ pub(crate) const QUEUE_RESTART_WAIT: Duration = Duration::from_secs(5);
 pub(crate) const QUEUE_LIFETIME_CHECK: Duration = Duration::from_secs(1);
 /// How long the dead letters of an SNS subscription without a redrive policy are kept: 14 days, the maximum of SQS.
 pub(crate) const SUBSCRIBER_DEAD_LETTER_RETENTION_MS: u64 = 14 * 24 * 3_600_000;
+/// The topics of a removal whose use in other shards is checked at once.
+pub(crate) const REMOTE_CHECKS_MAX: usize = 32;
 /// Valid lease durations, in milliseconds.
 pub(crate) const LEASE_MS_RANGE: std::ops::RangeInclusive<u64> = 1_000..=12 * 3_600_000;
 

@@ -17,6 +17,7 @@ use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use super::Deployments;
 use super::removal::Removal;
 use crate::Error;
+use crate::limits::REMOTE_CHECKS_MAX;
 use crate::settings::rejected;
 
 /// The name that the webhook of a binding has, and its own topics. None unless it is an HTTP subscription.
@@ -156,13 +157,20 @@ impl Deployments {
             Parts::find(&catalog, &select(&catalog)?)
         };
         let mut local = BTreeSet::new();
-        for topic in &expected.topics {
-            match self.db.is_used_remotely(topic).await {
-                Ok(false) => {
-                    local.insert(topic.clone());
+        let topics: Vec<TopicName> = expected.topics.iter().cloned().collect();
+        // Concurrently, because each check waits for a shard that does not respond.
+        for chunk in topics.chunks(REMOTE_CHECKS_MAX) {
+            let checks: Vec<_> =
+                chunk.iter().map(|topic| self.db.is_used_remotely(topic)).collect();
+            let results = join_all(checks).await;
+            for (topic, is_used) in chunk.iter().zip(results) {
+                match is_used {
+                    Ok(false) => {
+                        local.insert(topic.clone());
+                    }
+                    Ok(true) | Err(Error::UnknownTopic(_)) => {}
+                    Err(error) => return Err(error),
                 }
-                Ok(true) | Err(Error::UnknownTopic(_)) => {}
-                Err(error) => return Err(error),
             }
         }
         // In the order of their names, so that concurrent removals cannot deadlock.
