@@ -1,5 +1,6 @@
 //! Ties the webhook and the topics of an SNS subscription to its binding: a deploy of the webhook requires the
-//! binding, and the commit that deletes the binding deletes them.
+//! binding, and the commit that unbinds it, removes its source or expires it deletes them.
+//! [`Deployments::delete`] deletes only the binding.
 //!
 //! **The right to delete the binding covers these parts.** Their names derive from the subscription's, which only
 //! the SNS API and administrators can deploy. A topic that anything else uses remains.
@@ -64,12 +65,14 @@ pub(super) fn check_deploy(
     Err(Error::UnknownDeployment(binding))
 }
 
-/// Whether a deployment is the binding of an HTTP subscription that was not confirmed in time.
+/// Whether a deployment is the binding of an HTTP subscription that was not confirmed in time. False for a
+/// replica, which only the first shard may delete.
 fn has_expired(catalog: &Catalog, name: &DeploymentName, now: Timestamp) -> bool {
     // The subscriptions of queues never expire, so their settings are not parsed.
     catalog.active_version(name).is_some_and(|version| {
         !version.settings.needs_queue() && SnsSubscriber::has_expired(&version.settings.config, now)
     }) && is_http_subscription(catalog, name)
+        && !catalog.is_replica(name)
 }
 
 /// The existing webhooks and topics of some HTTP subscriptions.
