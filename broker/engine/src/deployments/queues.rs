@@ -208,6 +208,17 @@ impl Queues {
         queues.filter_map(|(name, _)| Some((name.clone(), settings(name)?))).collect()
     }
 
+    /// The queues that read a topic, by name.
+    #[must_use]
+    pub fn readers_of(&self, topic: &TopicName) -> Vec<DeploymentName> {
+        let catalog = self.db.views.catalog();
+        let queues = catalog.deployments().filter(|(_, record)| record.world == World::Queue);
+        let readers = queues.filter(|(name, _)| {
+            catalog.active_version(name).is_some_and(|version| version.settings.on.contains(topic))
+        });
+        readers.map(|(name, _)| name.clone()).collect()
+    }
+
     /// The running queue with this name. Waits briefly if it is restarting.
     async fn queue(&self, name: &DeploymentName) -> Result<Arc<Queue>, Error> {
         let until = Instant::now() + QUEUE_RESTART_WAIT;

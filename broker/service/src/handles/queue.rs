@@ -151,9 +151,8 @@ impl Queue {
     /// has a right.
     pub fn dead_letter_queue(&self, preferred: Option<&DeploymentName>) -> Option<DeploymentName> {
         let dlq = self.settings.dlq()?;
-        let queues = self.cx.engine().queues().list().into_iter();
+        let queues = self.cx.engine().queues().readers_of(dlq).into_iter();
         queues
-            .filter_map(|(name, settings)| settings.on.contains(dlq).then_some(name))
             .filter(|name| Some(name) == preferred || any_right(&self.cx, name).is_some())
             .min_by_key(|name| (Some(name) != preferred, name.as_str() != dlq.as_str()))
     }
