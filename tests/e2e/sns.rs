@@ -339,7 +339,7 @@ async fn the_commit_that_deletes_a_subscribed_queue_deletes_its_messages() {
 async fn a_queue_can_be_subscribed_while_it_is_deleted() {
     let broker = Broker::start(PROGRAM).await;
     let aws = Aws::new(&broker);
-    aws.subscribe_new_queue("first").await;
+    let first = aws.subscribe_new_queue("first").await;
     for round in 0..10 {
         let queue = format!("q{round}");
         let arn = queue_arn(&queue);
@@ -347,6 +347,12 @@ async fn a_queue_can_be_subscribed_while_it_is_deleted() {
         let parameters = [("TopicArn", TOPIC), ("Protocol", "sqs"), ("Endpoint", arn.as_str())];
         let deletion = Box::pin(aws.sqs("DeleteQueue", json!({"QueueUrl": queue})));
         tokio::join!(deletion, Box::pin(aws.sns("Subscribe", &parameters)));
+
+        let queue = format!("failed{round}");
+        let policy = json!({"deadLetterTargetArn": queue_arn(&queue)}).to_string();
+        aws.sqs("CreateQueue", json!({"QueueName": queue})).await;
+        let deletion = Box::pin(aws.sqs("DeleteQueue", json!({"QueueUrl": queue})));
+        tokio::join!(deletion, Box::pin(aws.set(&first, "RedrivePolicy", &policy)));
     }
 }
 

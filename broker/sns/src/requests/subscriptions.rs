@@ -22,7 +22,7 @@ use crate::topic::Topic;
 use crate::xml::Xml;
 use crate::{Error, Kind};
 
-/// Enough for the deletion of both queues of a subscription while it is created.
+/// Enough for the deletion of both queues of a subscription while it is created or changed.
 const BIND_TRIES_MAX: u32 = 3;
 /// The attribute of `Subscribe` that corresponds to `--allow-private` of a webhook. AWS has none.
 const ALLOW_PRIVATE: &str = "AllowPrivateEndpoint";
@@ -399,19 +399,38 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
     let arn = cx.subscription_arn(&mut form)?;
     let change = (form.require("AttributeName")?, form.take("AttributeValue").unwrap_or_default());
     form.finish()?;
-    let (topic, mut subscription) = cx.subscription(&arn).await?;
-    // Only a new redrive policy is resolved. The queue of the stored one may now read another topic than the one
-    // that was authorized.
     let sets_redrive = change.0 == REDRIVE;
-    subscription.attributes.set(&BTreeMap::from([change]))?;
+    let changes = BTreeMap::from([change]);
+    let mut tries = 1;
+    loop {
+        let (topic, subscription) = cx.subscription(&arn).await?;
+        match Box::pin(update(cx, &topic, subscription, &changes)).await {
+            // A concurrent `DeleteQueue` may have deleted the dead-letter topic after it was resolved.
+            Err(error)
+                if error.kind == Kind::NotFound && sets_redrive && tries < BIND_TRIES_MAX => {}
+            updated => return updated,
+        }
+        tries += 1;
+    }
+}
+
+async fn update(
+    cx: &Context<'_>,
+    topic: &Topic,
+    mut subscription: Subscription,
+    changes: &BTreeMap<String, String>,
+) -> Result<(), Error> {
+    subscription.attributes.set(changes)?;
     subscription.attributes.check_endpoint(subscription.queue()?.as_ref())?;
     cx.client
         .caller
-        .authorize("binding.declare", &permission(&arn.topic.topic(), subscription.is_queue()))?;
-    if sets_redrive {
+        .authorize("binding.declare", &permission(&topic.arn.topic(), subscription.is_queue()))?;
+    // Only a new redrive policy is resolved. The queue of the stored one may now read another topic than the one
+    // that was authorized.
+    if changes.contains_key(REDRIVE) {
         subscription.dead_letters = dead_letter_topic(cx, &subscription.attributes).await?;
     }
     // Deploy the webhook first, because that may be rejected.
-    deploy_webhook(cx, &topic, &subscription).await?;
+    deploy_webhook(cx, topic, &subscription).await?;
     Ok(cx.topology.replace_binding(subscription.to_binding()).await?)
 }
