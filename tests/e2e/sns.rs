@@ -66,6 +66,19 @@ impl Aws {
         self.sns("Subscribe", &parameters).await.element("SubscriptionArn").to_owned()
     }
 
+    /// Subscribes a URL with this dead-letter queue.
+    async fn try_subscribe_with_redrive(&self, url: &str, queue: &str) -> HttpResponse {
+        let policy = json!({"deadLetterTargetArn": queue_arn(queue)}).to_string();
+        let parameters = [
+            ("TopicArn", TOPIC),
+            ("Protocol", "http"),
+            ("Endpoint", url),
+            ("Attributes.entry.1.key", "RedrivePolicy"),
+            ("Attributes.entry.1.value", policy.as_str()),
+        ];
+        self.try_sns("Subscribe", &parameters).await
+    }
+
     async fn subscribe_new_queue(&self, queue: &str) -> String {
         self.sqs("CreateQueue", json!({"QueueName": queue})).await;
         self.subscribe("sqs", &queue_arn(queue)).await
@@ -889,6 +902,36 @@ async fn a_queue_gets_only_the_messages_that_its_policy_allows() {
         aws.sqs("SetQueueAttributes", change).await;
         let id = aws.publish("m").await;
         assert_eq!(text(&parse(&aws.receive(queue).await), "MessageId"), id, "{policy}");
+    }
+}
+
+#[tokio::test]
+async fn the_dead_letter_queue_of_a_url_must_allow_the_topic() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let receiver = Receiver::start(|_, _| Reply::status(200)).await;
+    let subscription = aws.subscribe("http", &receiver.url("/")).await;
+    let other_url = receiver.url("/other");
+    for (allowed, status) in [("other", 403), ("orders", 200)] {
+        let statement = json!({
+            "Effect": "Allow",
+            "Principal": {"Service": "sns.amazonaws.com"},
+            "Action": "sqs:SendMessage",
+            "Condition": {"ArnLike": {"aws:SourceArn": TOPIC.replace("orders", allowed)}},
+        });
+        let policy = json!({"Statement": [statement]}).to_string();
+        aws.sqs("CreateQueue", json!({"QueueName": allowed, "Attributes": {"Policy": policy}}))
+            .await;
+        let redrive = json!({"deadLetterTargetArn": queue_arn(allowed)}).to_string();
+        let change = [
+            ("SubscriptionArn", subscription.as_str()),
+            ("AttributeName", "RedrivePolicy"),
+            ("AttributeValue", redrive.as_str()),
+        ];
+        let response = aws.try_sns("SetSubscriptionAttributes", &change).await;
+        assert_eq!(response.status, status, "{}", response.body);
+        let response = aws.try_subscribe_with_redrive(&other_url, allowed).await;
+        assert_eq!(response.status, status, "{}", response.body);
     }
 }
 

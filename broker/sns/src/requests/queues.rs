@@ -1,21 +1,57 @@
 //! Resolves the queues that a subscription names to their topics.
 
-use logmill_model::{DeploymentName, Right, TopicLabels, TopicName};
+use logmill_model::{DeploymentName, DeploymentSpec, QueuePolicy, Right, TopicLabels, TopicName};
 use logmill_service::ErrorCode;
 use logmill_sqs::default_queue_storage;
 
 use super::{Context, unless_missing};
-use crate::Error;
-use crate::subscription::Attributes;
+use crate::subscription::Subscription;
+use crate::{Error, Kind};
 
+/// The topic of the queue in a subscription's redrive policy.
 pub(super) async fn dead_letter_topic(
     cx: &Context<'_>,
-    attributes: &Attributes,
+    subscription: &Subscription,
 ) -> Result<Option<TopicName>, Error> {
-    match attributes.dead_letter_queue()? {
-        Some(queue) => queue_topic(cx, &queue).await.map(Some),
-        None => Ok(None),
+    let Some(queue) = subscription.attributes.dead_letter_queue()? else { return Ok(None) };
+    // A binding checks the queue's policy for each message, but a webhook does not.
+    if !subscription.is_queue() {
+        Box::pin(check_policy(cx, &queue, &subscription.arn.topic.name)).await?;
     }
+    Box::pin(queue_topic(cx, &queue)).await.map(Some)
+}
+
+/// Denies an SNS topic that the policy of a queue does not allow.
+async fn check_policy(
+    cx: &Context<'_>,
+    queue: &DeploymentName,
+    sns_topic: &str,
+) -> Result<(), Error> {
+    let settings = queue_settings(cx, queue).await?;
+    let json = settings.as_ref().and_then(DeploymentSpec::queue_policy);
+    let policy = json.and_then(|json| QueuePolicy::from_stored(json, queue.as_str()));
+    if policy.is_some_and(|policy| !policy.allows(sns_topic)) {
+        let text = format!(
+            "the Policy of queue {queue} does not allow topic {sns_topic}; allow it before setting the RedrivePolicy"
+        );
+        return Err(Error::new(Kind::Denied, text));
+    }
+    Ok(())
+}
+
+/// The settings of a queue in any shard, if it exists.
+async fn queue_settings(
+    cx: &Context<'_>,
+    queue: &DeploymentName,
+) -> Result<Option<DeploymentSpec>, Error> {
+    let caller = &cx.client.caller;
+    let settings = match caller.queue_for(queue.clone(), Right::Deploy) {
+        Err(fault) if matches!(fault.code, ErrorCode::OtherShard | ErrorCode::NotOwner) => {
+            caller.queues().await?.remove(queue)
+        }
+        opened => unless_missing(opened)?.map(|handle| handle.settings),
+    };
+    Ok(settings)
 }
 
 /// The topic of a queue in any shard. As in AWS, the queue need not exist yet: it will then adopt the topic
@@ -25,12 +61,7 @@ pub(super) async fn queue_topic(
     queue: &DeploymentName,
 ) -> Result<TopicName, Error> {
     let caller = &cx.client.caller;
-    let settings = match caller.queue_for(queue.clone(), Right::Deploy) {
-        Err(fault) if matches!(fault.code, ErrorCode::OtherShard | ErrorCode::NotOwner) => {
-            caller.queues().await?.remove(queue)
-        }
-        opened => unless_missing(opened)?.map(|handle| handle.settings),
-    };
+    let settings = queue_settings(cx, queue).await?;
     if let Some(topic) = settings.and_then(|settings| settings.on.into_iter().next()) {
         return Ok(topic);
     }

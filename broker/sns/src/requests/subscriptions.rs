@@ -170,7 +170,7 @@ async fn create(
         region: topic.arn.region.clone(),
         protocol,
         destination: source,
-        dead_letters: dead_letter_topic(cx, &attributes).await?,
+        dead_letters: None,
         attributes,
         stored: Stored {
             endpoint,
@@ -178,6 +178,7 @@ async fn create(
             ..Stored::default()
         },
     };
+    subscription.dead_letters = dead_letter_topic(cx, &subscription).await?;
     if let Some(queue) = queue {
         subscription.stored.is_authenticated = true;
         Box::pin(bind_queue(cx, &mut subscription, &queue)).await?;
@@ -231,7 +232,7 @@ async fn bind_queue(
         tries += 1;
         // The missing topic may be the SNS topic.
         cx.topic(&subscription.arn.topic).await?;
-        subscription.dead_letters = dead_letter_topic(cx, &subscription.attributes).await?;
+        subscription.dead_letters = dead_letter_topic(cx, subscription).await?;
     }
 }
 
@@ -428,7 +429,7 @@ async fn update(
     // Only a new redrive policy is resolved. The queue of the stored one may now read another topic than the one
     // that was authorized.
     if changes.contains_key(REDRIVE) {
-        subscription.dead_letters = dead_letter_topic(cx, &subscription.attributes).await?;
+        subscription.dead_letters = dead_letter_topic(cx, &subscription).await?;
     }
     // Deploy the webhook first, because that may be rejected.
     deploy_webhook(cx, topic, &subscription).await?;
