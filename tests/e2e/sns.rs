@@ -263,7 +263,7 @@ async fn a_url_that_fails_has_its_raw_messages_redriven_to_a_queue() {
         .retain(|request| request.body == "a,b" && request.headers["content-type"] == "text/csv");
     assert_eq!(attempts.len(), 2);
 
-    // The policy follows a native change of the webhook.
+    // Responses and comparisons follow a native change of the webhook.
     aws.sqs("CreateQueue", json!({"QueueName": "elsewhere"})).await;
     let subscriber = SnsSubscriber {
         protocol: logmill_model::SnsProtocol::Http,
@@ -272,13 +272,19 @@ async fn a_url_that_fails_has_its_raw_messages_redriven_to_a_queue() {
         id: subscription.rsplit(':').next().unwrap().to_owned(),
     };
     let name = subscriber.webhook(&subscriber.webhook_topic());
-    let target = broker.describe(name.as_str()).await.settings.webhook().unwrap().clone();
+    let mut target = broker.describe(name.as_str()).await.settings.webhook().unwrap().clone();
+    let moved = receiver.url("/moved");
+    target.url.clone_from(&moved);
     let patch = DeploymentPatch { dlq: Some("elsewhere".parse().unwrap()), ..Default::default() };
     let request = DeployRequest { confirmed: true, ..DeployRequest::webhook(name, target, patch) };
     broker.admin().await.call(logmill_wire::ops::ModuleDeploy(request.into())).await.unwrap();
     let parameters = [("SubscriptionArn", subscription.as_str())];
     let shown = aws.sns("GetSubscriptionAttributes", &parameters).await.body;
     assert!(shown.contains(&queue_arn("elsewhere")) && !shown.contains(":failed"), "{shown}");
+    assert_eq!(aws.sns("ListSubscriptions", &[]).await.element("Endpoint"), moved);
+    let repeated = aws.try_subscribe_with_redrive(&moved, "elsewhere").await;
+    assert_eq!(repeated.element("SubscriptionArn"), subscription);
+    aws.try_subscribe_with_redrive(&moved, "failed").await.rejected(400, "different attributes");
 }
 
 #[tokio::test]

@@ -335,26 +335,42 @@ impl Subscription {
         });
     }
 
-    /// The response to `GetSubscriptionAttributes`. The settings of its `webhook` take precedence over the stored ones.
+    /// The URL of its `webhook`, if a native change has replaced the stored one.
+    pub(crate) fn changed_url<'a>(&self, webhook: Option<&'a DeploymentSpec>) -> Option<&'a str> {
+        let url = &webhook?.webhook()?.url;
+        (*url != without_credentials(&self.stored.endpoint)).then_some(url.as_str())
+    }
+
+    /// The endpoint in effect, as responses show it.
+    pub(crate) fn shown_endpoint(&self, webhook: Option<&DeploymentSpec>) -> String {
+        masked(self.changed_url(webhook).unwrap_or(&self.stored.endpoint))
+    }
+
+    /// Its attributes and its complete delivery policy. The settings of its `webhook` take precedence over the
+    /// stored policy.
+    pub(crate) fn settings_in_effect(
+        &self,
+        defaults: &TopicDelivery,
+        webhook: Option<&DeploymentSpec>,
+    ) -> (Attributes, Delivery) {
+        let mut attributes = self.attributes.clone();
+        let intended = defaults.apply_to(attributes.delivery.as_ref());
+        let Some(settings) = webhook else { return (attributes, intended) };
+        let effective = intended.clone().with_webhook(settings);
+        if effective != intended && attributes.delivery.is_some() {
+            attributes.delivery = Some(effective.clone());
+        }
+        (attributes, effective)
+    }
+
+    /// The response to `GetSubscriptionAttributes`.
     pub(crate) fn effective_attributes(
         &self,
         defaults: &TopicDelivery,
         webhook: Option<&DeploymentSpec>,
     ) -> BTreeMap<String, String> {
-        let Self { arn, attributes, stored, .. } = self;
-        let intended = defaults.apply_to(attributes.delivery.as_ref());
-        let effective = match webhook {
-            Some(settings) => intended.clone().with_webhook(settings),
-            None => intended.clone(),
-        };
-        let delivery = attributes
-            .delivery
-            .as_ref()
-            .map(|own| if effective == intended { own } else { &effective });
-        let url = webhook.and_then(DeploymentSpec::webhook).map(|target| &target.url);
-        let endpoint = url
-            .filter(|url| **url != without_credentials(&stored.endpoint))
-            .unwrap_or(&stored.endpoint);
+        let Self { arn, stored, .. } = self;
+        let (attributes, effective) = self.settings_in_effect(defaults, webhook);
         let all = [
             ("SubscriptionArn", Some(arn.to_string())),
             ("TopicArn", Some(arn.topic.to_string())),
@@ -364,7 +380,7 @@ impl Subscription {
                 Some(format!("arn:aws:iam::{ACCOUNT}:user/{}", stored.principal)),
             ),
             ("Protocol", Some(self.protocol.to_string())),
-            ("Endpoint", Some(masked(endpoint))),
+            ("Endpoint", Some(self.shown_endpoint(webhook))),
             ("PendingConfirmation", Some((stored.state != State::Confirmed).to_string())),
             ("ConfirmationWasAuthenticated", Some(stored.is_authenticated.to_string())),
             (RAW, Some(attributes.is_raw.to_string())),
@@ -373,8 +389,8 @@ impl Subscription {
                 FILTER_SCOPE,
                 attributes.filter_policy.as_ref().map(|_| attributes.filter_scope.to_string()),
             ),
-            (REDRIVE, attributes.redrive_policy.clone()),
-            (DELIVERY, delivery.map(|policy| policy.to_json().to_string())),
+            (REDRIVE, attributes.redrive_policy),
+            (DELIVERY, attributes.delivery.as_ref().map(|policy| policy.to_json().to_string())),
             (
                 "EffectiveDeliveryPolicy",
                 (!self.is_queue()).then(|| effective.to_json().to_string()),

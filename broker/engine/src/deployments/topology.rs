@@ -674,6 +674,13 @@ impl Deployments {
         .await
     }
 
+    /// The settings of a deployment's active version, without its secrets.
+    #[must_use]
+    pub fn displayed_settings(&self, name: &DeploymentName) -> Option<DeploymentSpec> {
+        let catalog = self.db.views.catalog();
+        catalog.active_version(name).map(|version| version.settings.without_secrets())
+    }
+
     /// A binding that has one source and one destination.
     #[must_use]
     pub fn binding(&self, name: &DeploymentName) -> Option<Binding> {

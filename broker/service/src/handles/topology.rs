@@ -7,8 +7,8 @@ use logmill_engine::{
 };
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
-    DeadLetterRoute, DeploymentName, PrivateKind, PrivateName, Right, ShardId, TopicLabels,
-    TopicName, TopicPolicy,
+    DeadLetterRoute, DeploymentName, DeploymentSpec, PrivateKind, PrivateName, Right, ShardId,
+    TopicLabels, TopicName, TopicPolicy,
 };
 use logmill_wire::{ErrorCode, Fault};
 
@@ -364,6 +364,20 @@ impl Topology {
             Ok(bindings.iter().any(|binding| !self.sees(binding) && relevant(binding)))
         };
         self.find("binding.ls", &Permission::Topic(Right::Admin, source), find).await
+    }
+
+    /// The settings of a deployment without its secrets, if it exists and the caller may describe it. This is a
+    /// part of another lookup, so it is not counted, and audits no denial.
+    ///
+    /// # Errors
+    /// As [`confirm_ownership`](Self::confirm_ownership).
+    pub async fn deployment_settings(
+        &self,
+        name: &DeploymentName,
+    ) -> Result<Option<DeploymentSpec>> {
+        let found = self.cx.engine().deployments().displayed_settings(name);
+        let visible = found.filter(|_| self.cx.allows(Permission::Deployment(name)));
+        self.cx.confirmed(Ok(visible)).await
     }
 
     fn sees(&self, binding: &Binding) -> bool {

@@ -9,7 +9,7 @@ use logmill_model::{
     DeploymentName, DeploymentSpec, Right, Secret, SnsProtocol, TopicLabels, TopicName,
     TopicPolicy, WebhookSettings,
 };
-use logmill_service::{Binding, ErrorCode, Fault, Permission, ops, random_token};
+use logmill_service::{Binding, ErrorCode, Permission, ops, random_token};
 use logmill_sqs::{ACCOUNT, is_fifo};
 
 use super::queues::{dead_letter_topic, queue_topic};
@@ -57,28 +57,29 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
             "it applies only to HTTP and HTTPS subscriptions",
         ));
     }
-    let existing =
-        cx.subscriptions(Some(&arn.topic())).await?.into_iter().find(|other| match &queue {
-            Some(_) => other.queue().is_ok_and(|name| name == queue),
-            None => has_url(cx, other, &endpoint),
-        });
+    let existing = Box::pin(find_existing(cx, &topic, queue.as_ref(), &endpoint)).await?;
     let subscription = match existing {
-        Some(mut existing)
-            if existing.attributes.is_unchanged_by(&requested)?
-                && private.is_none_or(|wanted| wanted == existing.stored.allow_private) =>
-        {
-            let has_moved = !existing.is_queue() && existing.stored.api_url != cx.client.url;
+        Some(mut existing) => {
+            if private.is_some_and(|wanted| wanted != existing.stored.allow_private)
+                || !Box::pin(has_attributes(cx, &topic, &existing, &requested)).await?
+            {
+                let reason = "the subscription already exists with different attributes; change them with SetSubscriptionAttributes";
+                return Err(Error::parameter("Attributes", reason));
+            }
+            // Deploying the stored settings must not revert a native change that the request has named.
+            let may_deploy = !existing.is_queue()
+                && has_url(cx, &existing, &endpoint)
+                && existing.attributes.is_unchanged_by(&requested)?;
+            let has_moved = may_deploy && existing.stored.api_url != cx.client.url;
             if has_moved || existing.stored.state != State::Confirmed {
-                existing.stored.api_url.clone_from(&cx.client.url);
-                deploy_webhook(cx, &topic, &existing).await?;
+                if may_deploy {
+                    existing.stored.api_url.clone_from(&cx.client.url);
+                    deploy_webhook(cx, &topic, &existing).await?;
+                }
                 existing.stored.confirmation_requested_ts = Some(cx.now());
                 cx.topology.replace_binding(existing.to_binding()).await?;
             }
             existing
-        }
-        Some(_) => {
-            let reason = "the subscription already exists with different attributes; change them with SetSubscriptionAttributes";
-            return Err(Error::parameter("Attributes", reason));
         }
         None => {
             Box::pin(create(cx, &topic, protocol, endpoint, queue, attributes, private)).await?
@@ -95,7 +96,46 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
     Ok(Xml::default().text("SubscriptionArn", &returned_arn))
 }
 
-/// Whether a subscription has this URL. As in AWS, one with another password is another endpoint.
+/// Finds the subscription that delivers to `queue`, or to the URL `endpoint` if that is None.
+async fn find_existing(
+    cx: &Context<'_>,
+    topic: &Topic,
+    queue: Option<&DeploymentName>,
+    endpoint: &str,
+) -> Result<Option<Subscription>, Error> {
+    let all = cx.subscriptions(Some(&topic.arn.topic())).await?;
+    if queue.is_some() {
+        let mut all = all.into_iter();
+        return Ok(all.find(|other| other.queue().is_ok_and(|name| name.as_ref() == queue)));
+    }
+    for other in all {
+        let webhook = Box::pin(webhook_settings(cx, &other)).await?;
+        let is_same = match other.changed_url(webhook.as_ref()) {
+            Some(url) => url == endpoint,
+            None => has_url(cx, &other, endpoint),
+        };
+        if is_same {
+            return Ok(Some(other));
+        }
+    }
+    Ok(None)
+}
+
+/// Whether the attributes that are in effect for a subscription include the `requested` ones.
+async fn has_attributes(
+    cx: &Context<'_>,
+    topic: &Topic,
+    subscription: &Subscription,
+    requested: &BTreeMap<String, String>,
+) -> Result<bool, Error> {
+    let mut subscription = subscription.clone();
+    let webhook = Box::pin(webhook_settings(cx, &subscription)).await?;
+    Box::pin(resolve_redrive_policy(cx, &mut subscription, webhook.as_ref())).await?;
+    let (attributes, _) = subscription.settings_in_effect(&topic.delivery()?, webhook.as_ref());
+    attributes.is_unchanged_by(requested)
+}
+
+/// Whether a subscription was created with this URL. As in AWS, one with another password is another endpoint.
 fn has_url(cx: &Context<'_>, subscription: &Subscription, url: &str) -> bool {
     let Stored { endpoint, credentials, .. } = &subscription.stored;
     let Some(sealed) = credentials else { return endpoint == url };
@@ -329,14 +369,17 @@ async fn list(cx: &Context<'_>, mut form: Form, topic: Option<&TopicName>) -> Re
     form.finish()?;
     let all = cx.subscriptions(topic).await?;
     let (found, next) = page.select(all, |found: &Subscription| found.arn.binding().to_string());
-    let members = found.iter().map(|subscription| {
-        Xml::default()
+    let mut members = Vec::with_capacity(found.len());
+    for subscription in &found {
+        let webhook = Box::pin(webhook_settings(cx, subscription)).await?;
+        let member = Xml::default()
             .text("SubscriptionArn", &subscription.listed_arn())
             .text("Owner", ACCOUNT)
             .text("Protocol", subscription.protocol.as_str())
-            .text("Endpoint", &masked(&subscription.stored.endpoint))
-            .text("TopicArn", &subscription.arn.topic.to_string())
-    });
+            .text("Endpoint", &subscription.shown_endpoint(webhook.as_ref()))
+            .text("TopicArn", &subscription.arn.topic.to_string());
+        members.push(member);
+    }
     Ok(Xml::default().list("Subscriptions", members).optional("NextToken", next.as_deref()))
 }
 
@@ -355,17 +398,11 @@ async fn webhook_settings(
     cx: &Context<'_>,
     subscription: &Subscription,
 ) -> Result<Option<DeploymentSpec>, Error> {
-    // Checked first, so that a permitted request leaves no denial in the audit log.
-    let may_describe =
-        cx.client.caller.principal().allows(Right::Deploy, &subscription.destination);
-    if subscription.is_queue() || !may_describe {
+    if subscription.is_queue() {
         return Ok(None);
     }
     let name = subscription.subscriber().webhook(&subscription.destination);
-    match cx.client.caller.call(ops::ModuleDescribe { name }).await {
-        Err(Fault { code: ErrorCode::Forbidden, .. }) => Ok(None),
-        described => Ok(unless_missing(described)?.map(|webhook| webhook.settings)),
-    }
+    Ok(cx.topology.deployment_settings(&name).await?)
 }
 
 /// Makes the redrive policy name the queue that gets the dead letters, if a native change has redirected them.
