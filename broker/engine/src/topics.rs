@@ -197,9 +197,7 @@ impl Topics {
                 if altered != **topic {
                     change.catalog.extend(disown(catalog, topic.id));
                 }
-                if requested.retention_time_ms.is_some() || requested.remove_processed.is_some() {
-                    altered.has_custom_retention = !extras.for_queue;
-                }
+                altered.has_custom_retention |= requested.sets_retention() && !extras.for_queue;
                 if altered != **topic {
                     change.catalog.push(CatalogRecord::Topic(name.clone(), Some(altered)));
                 }

@@ -246,6 +246,17 @@ pub struct PolicyChange {
     pub kafka_cleanup: Option<KafkaCleanup>,
 }
 
+impl PolicyChange {
+    /// Whether it has a setting that decides which records a topic keeps.
+    pub fn sets_retention(&self) -> bool {
+        self.retention_time_ms.is_some()
+            || self.retention_bytes.is_some()
+            || self.on_full.is_some()
+            || self.compact.is_some()
+            || self.remove_processed.is_some()
+    }
+}
+
 /// Defines a setting that is a number, or a word for none.
 macro_rules! optional {
     ($(#[$doc:meta])* $name:ident $none:ident) => {

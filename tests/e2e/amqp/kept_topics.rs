@@ -165,19 +165,21 @@ async fn a_queue_does_not_take_over_a_topic_that_something_reads() {
 
 #[tokio::test]
 async fn a_queue_keeps_the_retention_that_an_operator_gave_to_the_topic_of_a_client() {
-    let (broker, mut client) = start().await;
-    subscribe(&broker).await;
-    call_sqs(&broker, "CreateQueue", json!({"QueueName": "q"})).await;
-    broker.run("topic alter q --retention-time 90d --yes").await.ok();
-    let policy = describe(&broker, "q").await.policy;
-    enqueue(&mut client, "q", &["kept"]).await;
-    delete(&broker, &mut client, "q", "sqs").await;
-    client.call(durable("q", &[])).await;
-    assert_eq!(describe(&broker, "q").await.policy, policy);
-    delete(&broker, &mut client, "q", "amqp").await;
-    call_sqs(&broker, "CreateQueue", json!({"QueueName": "q"})).await;
-    assert_eq!(describe(&broker, "q").await.policy, policy);
-    assert_eq!(broker.values("q").await, ["kept"]);
+    for setting in ["--retention-time 90d", "--retention-bytes 1GiB"] {
+        let (broker, mut client) = start().await;
+        subscribe(&broker).await;
+        call_sqs(&broker, "CreateQueue", json!({"QueueName": "q"})).await;
+        broker.run(&format!("topic alter q {setting} --yes")).await.ok();
+        let policy = describe(&broker, "q").await.policy;
+        enqueue(&mut client, "q", &["kept"]).await;
+        delete(&broker, &mut client, "q", "sqs").await;
+        client.call(durable("q", &[])).await;
+        assert_eq!(describe(&broker, "q").await.policy, policy);
+        delete(&broker, &mut client, "q", "amqp").await;
+        call_sqs(&broker, "CreateQueue", json!({"QueueName": "q"})).await;
+        assert_eq!(describe(&broker, "q").await.policy, policy);
+        assert_eq!(broker.values("q").await, ["kept"]);
+    }
 }
 
 #[tokio::test]

@@ -42,7 +42,8 @@ pub struct TopicRecord {
     /// Whether a queue of its name has been declared on it or deleted, but it was not created for that queue.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub is_independent: bool,
-    /// Whether its retention was last set on the topic itself, rather than through a client's queue.
+    /// Whether its [retention](crate::PolicyChange::sets_retention) was ever changed on the topic itself, rather than
+    /// through a client's queue.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub has_custom_retention: bool,
     /// The project and environment that created it, if any.
