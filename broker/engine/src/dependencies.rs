@@ -52,7 +52,26 @@ pub(crate) fn is_alternate(settings: &DeploymentSpec) -> bool {
 pub(crate) fn outlives(settings: &DeploymentSpec, topic: &TopicName) -> bool {
     is_alternate(settings)
         && leads_only_to(settings, topic)
+        && !settings.on.contains(topic)
         && ForeignName::is_custom_exchange(topic)
+}
+
+/// Whether a deployment with these settings needs this topic to exist.
+#[must_use]
+pub fn needs_topic(settings: &DeploymentSpec, topic: &TopicName) -> bool {
+    settings.topics().any(|used| used == topic) && !outlives(settings, topic)
+}
+
+/// The deployments that need a topic to exist, with their settings.
+pub(crate) fn needed_by<'a>(
+    catalog: &'a Catalog,
+    topic: &TopicName,
+) -> Vec<(&'a DeploymentName, &'a DeploymentSpec)> {
+    catalog
+        .deployments()
+        .filter_map(|(name, _)| Some((name, &catalog.active_version(name)?.settings)))
+        .filter(|(_, settings)| needs_topic(settings, topic))
+        .collect()
 }
 
 /// Whether a deployment is a binding that a client has made to this queue, and that no project owns.

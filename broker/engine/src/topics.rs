@@ -25,6 +25,7 @@ use logmill_state::secrets_key::Secrets;
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::TopicDescription;
 
+use crate::dependencies::needed_by;
 use crate::limits::TRANSACTIONAL_PRODUCER;
 use crate::rules::route_only;
 use crate::settings::{check_owner, require_owner};
@@ -357,7 +358,7 @@ impl Topics {
     /// Deletes a topic and its records.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`]; [`Error::TopicInUse`] while a deployment reads from or writes to it;
+    /// [`Error::UnknownTopic`]; [`Error::TopicInUse`] while a deployment [needs](crate::dependencies::needs_topic) it;
     /// [`Error::InvalidParameter`] if it does not have the given `owner`.
     pub async fn delete(&self, name: &TopicName, owner: Option<&Owner>) -> Result<(), Error> {
         self.delete_created_at(name, owner, None).await
@@ -385,7 +386,7 @@ impl Topics {
                 }
                 require_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner)?;
                 catalog.require_ordinary(name)?;
-                if let Some(user) = catalog.users_of(name).first() {
+                if let Some((user, _)) = needed_by(catalog, name).first() {
                     let deployment = DeploymentName::clone(user);
                     return Err(Error::TopicInUse { topic: name.clone(), deployment });
                 }

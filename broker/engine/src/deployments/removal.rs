@@ -12,7 +12,7 @@ use tokio::sync::OwnedMutexGuard;
 use super::Deployments;
 use super::subscribers::is_http_subscription;
 use crate::Error;
-use crate::dependencies::{is_alternate, is_deleted_with_queue, leads_only_to, outlives};
+use crate::dependencies::{is_alternate, is_deleted_with_queue, leads_only_to, needed_by};
 
 /// What one commit deletes.
 #[derive(Debug, Clone, Default)]
@@ -94,12 +94,9 @@ impl Removal {
         catalog: &'a Catalog,
         topic: &TopicName,
     ) -> Vec<(&'a DeploymentName, &'a DeploymentSpec)> {
-        let users = catalog.users_of(topic).into_iter();
+        let mut users = needed_by(catalog, topic);
+        users.retain(|(user, _)| !self.deployments.contains(*user));
         users
-            .filter(|user| !self.deployments.contains(*user))
-            .filter_map(|user| Some((user, &catalog.active_version(user)?.settings)))
-            .filter(|(_, settings)| !outlives(settings, topic))
-            .collect()
     }
 
     /// Adds a topic with all its users, if `is_dependent` holds for each. Otherwise returns the first other user.

@@ -239,6 +239,10 @@ async fn an_alternate_takes_effect_whenever_its_exchange_exists() {
             bench.engine.deployments().remove_topic(topic(OTHER), false).await.unwrap();
         }
     }
+    create_exchange(&bench, OTHER, false).await;
+    bench.engine.topics().delete(&topic(OTHER), None).await.unwrap();
+    let source = bench.engine.topics().delete(&topic("x"), None).await;
+    assert!(matches!(source, Err(Error::TopicInUse { .. })));
     assert!(unbind(&bench, "link").await);
     assert!(link(&bench, OTHER).await.unwrap());
     bench.engine.deployments().remove_topic(topic("x"), true).await.unwrap();

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::bail;
 use logmill_engine::dependencies::{
-    bypassed_topic, keeps_selection, unfiltered_topic, upstream_cycle,
+    bypassed_topic, keeps_selection, needs_topic, unfiltered_topic, upstream_cycle,
 };
 use logmill_model::{DeploymentName, DeploymentSpec, TopicName, World};
 use logmill_wire::{DeploymentStatus, Plan, SettingChange};
@@ -274,9 +274,8 @@ impl Deployments {
     }
 
     fn topic_user(&self, topic: &str) -> Option<String> {
-        let (user, settings) = self
-            .all()
-            .find(|(_, settings)| settings.topics().any(|used| used.as_str() == topic))?;
+        let topic: TopicName = topic.parse().ok()?;
+        let (user, settings) = self.all().find(|(_, settings)| needs_topic(settings, &topic))?;
         Some(format!("{} {user}", Kind::from(settings.world())))
     }
 }
