@@ -354,6 +354,34 @@ async fn an_export_reproduces_what_clients_have_declared() {
 }
 
 #[tokio::test]
+async fn an_export_keeps_an_alternate_whose_exchange_it_omits() {
+    let spare =
+        |auto_delete| exchange::Declare { auto_delete, ..typed_exchange("spare", "fanout") };
+    let (broker, mut client) = start().await;
+    let arguments = table(&[("alternate-exchange", string("spare"))]);
+    client.call(exchange::Declare { arguments, ..typed_exchange("x", "direct") }).await;
+    let dirs = [DataDir::new(), DataDir::new()];
+    let [omitted, declared] = dirs.each_ref().map(|dir| dir.path().to_str().unwrap());
+    for (path, auto_delete) in [(omitted, true), (declared, false)] {
+        client.call(spare(auto_delete)).await;
+        broker.logmill(&["export", "--dir", path]).await.ok();
+        client.call(exchange::Delete { exchange: "spare".into(), ..Default::default() }).await;
+    }
+
+    let (fresh, mut client) = start().await;
+    fresh.logmill(&["apply", omitted]).await.ok();
+    fresh.logmill(&["apply", declared]).await.ok();
+    fresh.logmill(&["apply", omitted, "--prune", "--yes"]).await.ok();
+    client.call(spare(true)).await;
+    client.call(durable("rest", &[])).await;
+    client.call(binding("rest", "spare", "")).await;
+    client.publish("x", "unbound", "m").await;
+    assert_eq!(client.get("rest").await.text(), "m");
+    let plan = fresh.logmill(&["plan", omitted]).await.ok();
+    assert!(plan.stdout.contains("No changes"), "{plan}");
+}
+
+#[tokio::test]
 async fn commands_explain_a_routed_failure() {
     let (broker, mut client) = start().await;
     let to_parking =

@@ -11,6 +11,7 @@ use logmill_build::project::{
 use logmill_build::values::{SecretSource, WebhookHeaderValue};
 use logmill_client::{Admin, Error, ErrorCode, ops};
 use logmill_engine::clock::Clock;
+use logmill_engine::dependencies::needs_topic;
 use logmill_model::{
     DeploymentKind, DeploymentPatch, DeploymentSpec, HeaderRole, PrivateName, ProjectName, Rights,
     ShardId, SnsSubscriber, StartPosition, Timestamp, TokenDescription, TopicName, World,
@@ -147,8 +148,9 @@ fn remove_temporary(live: &mut Live) -> bool {
 }
 
 /// Removes a topic with the bindings to it, and with those from it if `is_source`, unless it has other users.
+/// A binding that makes it an alternate exchange remains, as it does when the topic is deleted.
 fn remove_with_bindings(live: &mut Live, topic: &TopicName, is_source: bool) {
-    let uses = |user: &DeploymentDescription| user.settings.topics().any(|used| used == topic);
+    let uses = |user: &DeploymentDescription| needs_topic(&user.settings, topic);
     let is_dependent = |user: &DeploymentDescription| {
         let leads_to =
             !user.sources.contains(topic) && user.settings.outputs().all(|output| output == topic);
