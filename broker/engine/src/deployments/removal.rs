@@ -10,7 +10,7 @@ use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use tokio::sync::OwnedMutexGuard;
 
 use super::Deployments;
-use super::subscribers::is_http_subscription;
+use super::subscribers::{dead_letter_topic, is_http_subscription};
 use crate::Error;
 use crate::dependencies::{is_alternate, is_deleted_with_queue, leads_only_to, needed_by};
 
@@ -51,6 +51,11 @@ fn auto_delete_sources(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicNam
     sources
 }
 
+/// Whether a topic exists only for a queue, and neither a project nor an operator has claimed it.
+fn is_for_queue(catalog: &Catalog, topic: &TopicName) -> bool {
+    catalog.topic(topic).is_some_and(|record| record.layout.is_none() && record.is_adoptable())
+}
+
 /// The destinations of a binding that needs a queue, if they exist only for a queue. Other deployments have none.
 fn queue_outputs(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
     let Some(version) = catalog.active_version(name) else { return Vec::new() };
@@ -58,10 +63,12 @@ fn queue_outputs(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
     if !settings.needs_queue() {
         return Vec::new();
     }
-    let is_for_queue = |output: &&TopicName| {
-        catalog.topic(output).is_some_and(|topic| topic.layout.is_none() && topic.is_adoptable())
-    };
-    settings.outputs().filter(is_for_queue).cloned().collect()
+    settings.outputs().filter(|output| is_for_queue(catalog, output)).cloned().collect()
+}
+
+/// The dead-letter topic of an HTTP subscription, if it exists only for a queue. `name` is that of its binding.
+fn redrive_topic(catalog: &Catalog, name: &DeploymentName) -> Option<TopicName> {
+    dead_letter_topic(catalog, name).filter(|topic| is_for_queue(catalog, topic)).cloned()
 }
 
 /// The topics of a binding that exist only for their bindings. Other deployments have none.
@@ -197,8 +204,9 @@ impl Deployments {
                 && remote_wiring(&contents, self.db.shard())
                     .all(|(_, wiring)| !wiring.outputs.contains(topic))
         });
-        let outputs: BTreeSet<TopicName> =
+        let mut outputs: BTreeSet<TopicName> =
             removal.deployments.iter().flat_map(|name| queue_outputs(catalog, name)).collect();
+        outputs.extend(removal.deployments.iter().filter_map(|name| redrive_topic(catalog, name)));
         let implicit: BTreeSet<TopicName> =
             removal.deployments.iter().flat_map(|name| implicit_topics(catalog, name)).collect();
         for topic in outputs.into_iter().chain(implicit) {

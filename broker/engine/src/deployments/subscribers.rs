@@ -46,6 +46,15 @@ pub(super) fn is_http_subscription(catalog: &Catalog, name: &DeploymentName) -> 
     part_names(catalog, name).is_some()
 }
 
+/// The topic that gets the dead letters of an HTTP subscription. None for any deployment other than its binding.
+pub(super) fn dead_letter_topic<'a>(
+    catalog: &'a Catalog,
+    name: &DeploymentName,
+) -> Option<&'a TopicName> {
+    let (webhook, _) = part_names(catalog, name)?;
+    catalog.active_version(&webhook)?.settings.dlq()
+}
+
 /// Whether a deployment is the webhook of the subscriber that its name derives from, as its deploy has checked.
 fn is_subscriber(catalog: &Catalog, name: &DeploymentName) -> bool {
     catalog.active_version(name).is_some_and(|version| version.settings.sns_subscriber().is_some())

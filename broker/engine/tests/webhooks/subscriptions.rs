@@ -1,9 +1,9 @@
 //! The webhooks and topics of SNS subscriptions are deleted with their bindings.
 
-use logmill_engine::{Binding, BindingEnds, Error, Principal};
+use logmill_engine::{Binding, BindingEnds, Error, Principal, QueueDeclaration, RemoveIf};
 use logmill_model::{
-    DeploymentName, DeploymentPatch, DeploymentSpec, RecordConditions, SnsSubscriber, TopicExtras,
-    TopicName, TopicPolicy, WebhookSettings,
+    DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction, PolicyChange, RecordConditions,
+    SnsSubscriber, TopicExtras, TopicLabels, TopicName, TopicPolicy, WebhookSettings,
 };
 use logmill_wire::DeployRequest;
 
@@ -94,6 +94,14 @@ async fn subscribe(bench: &Bench, id: &str) -> Subscription {
     Subscription { binding, webhook, request }
 }
 
+async fn subscribe_with_redrive(bench: &Bench, id: &str, dead_letters: &TopicName) -> Subscription {
+    let mut subscription = subscribe(bench, id).await;
+    subscription.request.patch.dlq = Some(dead_letters.clone());
+    subscription.request.confirmed = true;
+    deploy(bench, subscription.request.clone()).await;
+    subscription
+}
+
 async fn add_reader(bench: &Bench, topic: TopicName) -> DeploymentName {
     let name: DeploymentName = "reader".parse().unwrap();
     let patch = DeploymentPatch { on: Some(vec![topic]), ..DeploymentPatch::default() };
@@ -130,6 +138,58 @@ async fn a_subscription_is_deleted_with_its_binding_except_for_a_topic_that_is_r
 
     unbind(&bench, &second.binding).await;
     assert_eq!(second.parts(&bench), [false; 4]);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_topic_of_a_deleted_redrive_queue_is_deleted_with_its_last_subscription() {
+    let bench = with_orders().await;
+    let deployments = bench.engine.deployments();
+    let queue: DeploymentName = "failed".parse().unwrap();
+    let topic: TopicName = "failed".parse().unwrap();
+    let exists = || bench.engine.topics().record(&topic).is_ok();
+    let mut declaration = QueueDeclaration::new(queue.clone());
+    declaration.patch.on_failure = Some(FailureAction::Drop);
+    declaration.patch.config =
+        Some(vec![(DeploymentSpec::QUEUE_DECLARED_NAME.to_owned(), "failed".to_owned())]);
+    Box::pin(deployments.declare_queue(&Principal::Operator, declaration, None)).await.unwrap();
+    let first = subscribe_with_redrive(&bench, "1", &topic).await;
+    subscribe_with_redrive(&bench, "2", &topic).await;
+    deployments.remove_queue(queue, RemoveIf::default(), None).await.unwrap();
+    unbind(&bench, &first.binding).await;
+    assert!(exists());
+
+    deployments.remove_topic(orders(), false).await.unwrap();
+    assert!(!exists());
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redrive_topic_outlives_its_subscription_unless_it_is_only_for_a_missing_queue() {
+    let bench = with_orders().await;
+    let topics = bench.engine.topics();
+    for (name, remains) in [("missing", false), ("plain", true), ("read", true), ("retained", true)]
+    {
+        let topic: TopicName = name.parse().unwrap();
+        let mut labels = TopicLabels::default();
+        if name != "plain" {
+            labels.set_for_queue();
+        }
+        let extras = TopicExtras { labels: labels.into_change(), ..TopicExtras::default() };
+        topics.create_in(None, &topic, 1, TopicPolicy::default(), &extras, None).await.unwrap();
+        if name == "read" {
+            add_reader(&bench, topic.clone()).await;
+        } else if name == "retained" {
+            let policy =
+                TopicPolicy { retention_time_ms: Some(3_600_000), ..TopicPolicy::default() };
+            let retention_time_ms = policy.as_change().retention_time_ms;
+            let change = PolicyChange { retention_time_ms, ..PolicyChange::default() };
+            topics.alter(&topic, &change, None).await.unwrap();
+        }
+        let subscription = subscribe_with_redrive(&bench, name, &topic).await;
+        unbind(&bench, &subscription.binding).await;
+        assert_eq!(topics.record(&topic).is_ok(), remains, "{name}");
+    }
     bench.engine.shutdown().await.unwrap();
 }
 
