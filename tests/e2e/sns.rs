@@ -9,7 +9,7 @@ use logmill_client::DeployRequest;
 use logmill_model::{DeploymentPatch, DeploymentSpec, ForeignName, SnsSubscriber};
 use logmill_tests::{
     Broker, Cluster, CommandResult, Connector, HttpResponse, LoadBalancer, ObjectStore, Receiver,
-    Reply, form, get, http_at, metric, require_python, until,
+    Reply, Setup, form, get, http_at, metric, require_python, until,
 };
 use ring::signature::{
     RSA_PKCS1_2048_8192_SHA1_FOR_LEGACY_USE_ONLY, RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey,
@@ -372,6 +372,25 @@ async fn a_queue_can_be_subscribed_while_it_is_deleted() {
         aws.sqs("CreateQueue", json!({"QueueName": queue})).await;
         let deletion = Box::pin(aws.sqs("DeleteQueue", json!({"QueueUrl": queue})));
         tokio::join!(deletion, Box::pin(aws.set(&first, "RedrivePolicy", &policy)));
+    }
+}
+
+#[tokio::test]
+async fn a_url_can_be_subscribed_while_the_topic_of_its_dead_letter_queue_is_deleted() {
+    // Otherwise, the deploy of the webhook creates the topic.
+    let flags = ["--create-topics", "false"].map(str::to_owned).to_vec();
+    let broker = Broker::start_with(PROGRAM, Setup { flags, ..Setup::default() }).await;
+    let aws = Aws::new(&broker);
+    let receiver = Receiver::start(|_, _| Reply::status(200)).await;
+    for round in 0..10 {
+        let queue = format!("failed{round}");
+        let url = receiver.url(&format!("/{round}"));
+        let last_user = aws.subscribe("sqs", &queue_arn(&queue)).await;
+        let parameters = [("SubscriptionArn", last_user.as_str())];
+        let subscription = Box::pin(aws.try_subscribe_with_redrive(&url, &queue));
+        let deletion = Box::pin(aws.sns("Unsubscribe", &parameters));
+        let (response, _) = tokio::join!(subscription, deletion);
+        assert_eq!(response.status, 200, "{}", response.body);
     }
 }
 

@@ -242,17 +242,27 @@ async fn create(
     if subscription.stored.allow_private {
         caller.authorize("module.deploy", &Permission::Administrator)?;
     }
-    if let Some(dead_letters) = &subscription.dead_letters {
-        caller.authorize("module.deploy", &Permission::Topic(Right::Deploy, dead_letters))?;
-    }
     seal_password(cx, &mut subscription)?;
-    if let Err(error) = create_for_url(cx, topic, &subscription).await {
+    let mut tries = 1;
+    loop {
+        if let Some(dead_letters) = &subscription.dead_letters {
+            caller.authorize("module.deploy", &Permission::Topic(Right::Deploy, dead_letters))?;
+        }
+        let created = create_for_url(cx, topic, &subscription).await;
+        let Err(error) = created else { return Ok(subscription) };
         if let Err(cleanup) = remove_rejected(cx, &subscription).await {
             tracing::warn!(topic = %subscription.destination, error = cleanup.text, "failed to remove a rejected SNS subscription");
+            return Err(error);
         }
-        return Err(error);
+        // A concurrent request may have deleted the dead-letter topic after it was resolved.
+        if error.kind != Kind::NotFound || tries == BIND_TRIES_MAX {
+            return Err(error);
+        }
+        tries += 1;
+        // The missing topic may be the SNS topic.
+        cx.topic(&topic.arn).await?;
+        subscription.dead_letters = dead_letter_topic(cx, &subscription).await?;
     }
-    Ok(subscription)
 }
 
 /// Creates the binding of a queue subscription. A concurrent `DeleteQueue` may delete the topic of either queue
