@@ -190,6 +190,23 @@ async fn envelope_with(receiver: &Receiver, field: &str, value: &str) -> Value {
     }
 }
 
+/// Waits for a request with this `authorization` header whose body contains `message`.
+async fn await_authorized(receiver: &Receiver, authorization: &str, message: &str) {
+    for count in 1..100 {
+        let request = receiver.received(count).await.remove(count - 1);
+        if request.headers["authorization"] == authorization && request.body.contains(message) {
+            return;
+        }
+    }
+    panic!("no request has {authorization} and {message}");
+}
+
+/// The webhook of an HTTP subscription, which has the name of its topic.
+fn webhook_name(subscription: &str) -> String {
+    let subscriber = SnsSubscriber::parse(&format!("sns http raw {subscription}")).unwrap();
+    subscriber.webhook_topic().to_string()
+}
+
 #[tokio::test]
 #[ignore = "needs boto3"]
 async fn boto3_fans_out_to_standard_and_fifo_queues() {
@@ -899,6 +916,49 @@ async fn a_url_gets_its_credentials_and_no_message_waits_for_its_group() {
     assert!(!settings.contains("u:pw@") && !settings.contains("dTpwdw=="), "{settings}");
     assert_eq!(aws.subscribe("http", &url).await, arn);
     assert_ne!(aws.subscribe("http", &url.replace(":pw@", ":other@")).await, arn);
+}
+
+#[tokio::test]
+async fn a_url_with_a_password_is_repaired_after_the_secrets_key_is_lost() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let receiver = Receiver::start(|_, _| Reply::status(200)).await;
+    let url =
+        |password: &str, path: &str| receiver.url(path).replace("//", &format!("//u:{password}@"));
+    let single = aws.subscribe("http", &url("pw", "/single")).await;
+    let shared = aws.subscribe("http", &url("one", "/shared")).await;
+    aws.subscribe("http", &url("two", "/shared")).await;
+    for request in receiver.received(3).await {
+        assert_eq!(visit(&broker, &parse(&request.body), "SubscribeURL").await.0, 200);
+    }
+    let data = broker.kill().await;
+    std::fs::remove_file(data.path().join("server/secrets.key")).unwrap();
+    let broker = Broker::start_on(PROGRAM, &data).await;
+    let aws = Aws::new(&broker);
+    aws.publish("a waiting message").await;
+
+    let change = [
+        ("SubscriptionArn", single.as_str()),
+        ("AttributeName", "RawMessageDelivery"),
+        ("AttributeValue", "true"),
+    ];
+    aws.try_sns("SetSubscriptionAttributes", &change).await.rejected(400, "repeat Subscribe");
+    assert_eq!(aws.subscribe("http", &url("pw", "/single")).await, single);
+    await_authorized(&receiver, "Basic dTpwdw==", "a waiting message").await;
+    aws.sns("SetSubscriptionAttributes", &change).await;
+
+    let endpoint = url("new", "/shared");
+    let ambiguous = [("TopicArn", TOPIC), ("Protocol", "http"), ("Endpoint", endpoint.as_str())];
+    aws.try_sns("Subscribe", &ambiguous).await.rejected(400, "several subscriptions");
+    let webhook = webhook_name(&shared);
+    let rotate =
+        ["webhook", "rotate", webhook.as_str(), "--header", "authorization=Basic dTpuZXc="];
+    broker.logmill(&rotate).await.ok();
+    aws.set(&shared, "RawMessageDelivery", "true").await;
+    aws.publish("a later message").await;
+    await_authorized(&receiver, "Basic dTpuZXc=", "a later message").await;
+    assert_eq!(aws.subscribe("http", &endpoint).await, shared);
+    assert_eq!(aws.sns("ListSubscriptions", &[]).await.body.matches("<member>").count(), 3);
 }
 
 #[tokio::test]

@@ -247,8 +247,12 @@ impl Subscription {
         }
     }
 
-    /// The request that creates or updates the webhook of a URL.
-    pub(crate) fn to_webhook(&self, defaults: &TopicDelivery) -> Result<DeployRequest, Error> {
+    /// The request that creates or updates the webhook of a URL, which sends these encrypted `credentials`.
+    pub(crate) fn to_webhook(
+        &self,
+        defaults: &TopicDelivery,
+        credentials: Option<SecretHeader>,
+    ) -> Result<DeployRequest, Error> {
         let delivery = defaults.apply_to(self.attributes.delivery.as_ref());
         let (max_attempts, backoff) = delivery.retries()?;
         let subscriber = self.subscriber();
@@ -269,7 +273,7 @@ impl Subscription {
             url: without_credentials(&self.stored.endpoint),
             allow_private: self.stored.allow_private,
             headers,
-            secret_headers: self.stored.credentials.iter().cloned().collect(),
+            secret_headers: credentials.into_iter().collect(),
             ..WebhookSettings::default()
         };
         let patch = DeploymentPatch {
@@ -486,7 +490,8 @@ mod tests {
             let mut binding = pending().to_binding();
             binding.config[1].1 = format!(r#"{{"settings": {settings}}}"#);
             let subscription = Subscription::from_binding("r", &binding).unwrap();
-            let request = subscription.to_webhook(&TopicDelivery::default()).unwrap();
+            let credentials = subscription.stored.credentials.clone();
+            let request = subscription.to_webhook(&TopicDelivery::default(), credentials).unwrap();
             let Some(logmill_model::BuiltIn::Webhook(target)) = request.patch.built_in else {
                 unreachable!("it deploys a webhook")
             };

@@ -361,6 +361,25 @@ impl Deployments {
             .is_ok_and(|known| Sha256::digest(known.expose()) == Sha256::digest(value.expose()))
     }
 
+    /// Returns `header` if it can be decrypted for a webhook with this name and URL. Otherwise, returns the
+    /// webhook's current header of that name if that can: an operator may have set it again.
+    #[must_use]
+    pub fn readable_header(
+        &self,
+        name: &DeploymentName,
+        url: &str,
+        header: &SecretHeader,
+    ) -> Option<SecretHeader> {
+        let url = parse_url(url).ok()?;
+        let is_readable =
+            |candidate: &SecretHeader| unseal_header(&self.secrets, name, &url, candidate).is_ok();
+        if is_readable(header) {
+            return Some(header.clone());
+        }
+        let current = self.webhook_settings(name).ok()?.secret_headers;
+        current.into_iter().find(|other| other.name == header.name && is_readable(other))
+    }
+
     /// The settings of a webhook's active version.
     fn webhook_settings(&self, name: &DeploymentName) -> Result<WebhookSettings, Error> {
         let catalog = self.db.views.catalog();

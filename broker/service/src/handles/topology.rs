@@ -7,8 +7,8 @@ use logmill_engine::{
 };
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
-    DeadLetterRoute, DeploymentName, DeploymentSpec, PrivateKind, PrivateName, Right, ShardId,
-    TopicLabels, TopicName, TopicPolicy,
+    DeadLetterRoute, DeploymentName, DeploymentSpec, PrivateKind, PrivateName, Right, SecretHeader,
+    ShardId, TopicLabels, TopicName, TopicPolicy,
 };
 use logmill_wire::{ErrorCode, Fault};
 
@@ -378,6 +378,18 @@ impl Topology {
         let found = self.cx.engine().deployments().displayed_settings(name);
         let visible = found.filter(|_| self.cx.allows(Permission::Deployment(name)));
         self.cx.confirmed(Ok(visible)).await
+    }
+
+    /// The encrypted credentials for a subscriber's webhook and URL: the `stored` ones or, if those cannot be
+    /// decrypted, the ones that the webhook was given since. None if neither can be decrypted.
+    #[must_use]
+    pub fn readable_credentials(
+        &self,
+        webhook: &DeploymentName,
+        url: &str,
+        stored: &SecretHeader,
+    ) -> Option<SecretHeader> {
+        self.cx.engine().deployments().readable_header(webhook, url, stored)
     }
 
     fn sees(&self, binding: &Binding) -> bool {

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{
-    DeploymentName, DeploymentSpec, Right, Secret, SnsProtocol, TopicLabels, TopicName,
-    TopicPolicy, WebhookSettings,
+    DeploymentName, DeploymentSpec, Right, Secret, SecretHeader, SnsProtocol, TopicLabels,
+    TopicName, TopicPolicy, WebhookSettings,
 };
 use logmill_service::{Binding, ErrorCode, Permission, ops, random_token};
 use logmill_sqs::{ACCOUNT, is_fifo};
@@ -30,7 +30,7 @@ const ALLOW_PRIVATE: &str = "AllowPrivateEndpoint";
 /// Creates a subscription, or returns the existing one if the endpoint has one with these attributes.
 ///
 /// For an existing HTTP subscription, this updates its links to the address at which the client has reached the
-/// API, and sends the confirmation request again if it is not confirmed.
+/// API, replaces a password that cannot be decrypted, and sends the confirmation request again if it is not confirmed.
 pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
     let arn = cx.topic_arn(&mut form, "TopicArn")?;
     let protocol = form.require("Protocol")?;
@@ -66,12 +66,20 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
                 let reason = "the subscription already exists with different attributes; change them with SetSubscriptionAttributes";
                 return Err(Error::parameter("Attributes", reason));
             }
+            let needs_repair = has_lost_password(cx, &existing, &endpoint);
+            if needs_repair {
+                existing.stored.endpoint.clone_from(&endpoint);
+                seal_password(cx, &mut existing)?;
+            }
             // Deploying the stored settings must not revert a native change that the request has named.
             let may_deploy = !existing.is_queue()
                 && has_url(cx, &existing, &endpoint)
                 && existing.attributes.is_unchanged_by(&requested)?;
+            if needs_repair && !may_deploy {
+                return Err(lost_password(&existing));
+            }
             let has_moved = may_deploy && existing.stored.api_url != cx.client.url;
-            if has_moved || existing.stored.state != State::Confirmed {
+            if needs_repair || has_moved || existing.stored.state != State::Confirmed {
                 if may_deploy {
                     existing.stored.api_url.clone_from(&cx.client.url);
                     deploy_webhook(cx, &topic, &existing).await?;
@@ -96,7 +104,8 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
     Ok(Xml::default().text("SubscriptionArn", &returned_arn))
 }
 
-/// Finds the subscription that delivers to `queue`, or to the URL `endpoint` if that is None.
+/// Finds the subscription that delivers to `queue`, or to the URL `endpoint` if that is None. A password that
+/// cannot be decrypted matches any other, since a second subscription would duplicate every message.
 async fn find_existing(
     cx: &Context<'_>,
     topic: &Topic,
@@ -108,17 +117,25 @@ async fn find_existing(
         let mut all = all.into_iter();
         return Ok(all.find(|other| other.queue().is_ok_and(|name| name.as_ref() == queue)));
     }
+    let mut lost = Vec::new();
     for other in all {
         let webhook = Box::pin(webhook_settings(cx, &other)).await?;
-        let is_same = match other.changed_url(webhook.as_ref()) {
-            Some(url) => url == endpoint,
-            None => has_url(cx, &other, endpoint),
+        let (is_same, is_lost) = match other.changed_url(webhook.as_ref()) {
+            Some(url) => (url == endpoint, false),
+            None => (has_url(cx, &other, endpoint), has_lost_password(cx, &other, endpoint)),
         };
         if is_same {
             return Ok(Some(other));
         }
+        if is_lost {
+            lost.push(other);
+        }
     }
-    Ok(None)
+    if lost.len() > 1 {
+        let reason = "several subscriptions have this URL and a password that cannot be decrypted; set the authorization header of each with `logmill webhook rotate`, or unsubscribe all but one";
+        return Err(Error::parameter("Endpoint", reason));
+    }
+    Ok(lost.pop())
 }
 
 /// Whether the attributes that are in effect for a subscription include the `requested` ones.
@@ -138,21 +155,43 @@ async fn has_attributes(
 /// Whether a subscription was created with this URL. As in AWS, one with another password is another endpoint.
 fn has_url(cx: &Context<'_>, subscription: &Subscription, url: &str) -> bool {
     let Stored { endpoint, credentials, .. } = &subscription.stored;
-    let Some(sealed) = credentials else { return endpoint == url };
-    *endpoint == masked(url)
-        && authorization(url).is_some_and(|value| {
-            let webhook = subscription.subscriber().webhook(&subscription.destination);
-            let shard = cx.client.caller.home();
-            shard.credentials_equal(
-                &webhook,
-                &without_credentials(url),
-                sealed,
-                &Secret::new(value),
-            )
-        })
+    if credentials.is_none() {
+        return endpoint == url;
+    }
+    if *endpoint != masked(url) {
+        return false;
+    }
+    readable_credentials(cx, subscription).zip(authorization(url)).is_some_and(|(sealed, value)| {
+        let webhook = subscription.subscriber().webhook(&subscription.destination);
+        let shard = cx.client.caller.home();
+        shard.credentials_equal(&webhook, &without_credentials(url), &sealed, &Secret::new(value))
+    })
 }
 
-/// Moves the password in the URL of a new subscription to its encrypted credentials.
+/// The credentials that the webhook of a subscription can use. None if its URL has no encrypted password, or if that
+/// cannot be decrypted and the webhook has no replacement.
+fn readable_credentials(cx: &Context<'_>, subscription: &Subscription) -> Option<SecretHeader> {
+    let stored = subscription.stored.credentials.as_ref()?;
+    let webhook = subscription.subscriber().webhook(&subscription.destination);
+    let url = without_credentials(&subscription.stored.endpoint);
+    cx.topology.readable_credentials(&webhook, &url, stored)
+}
+
+/// Whether a subscription has this URL apart from the password, and its own password cannot be decrypted.
+fn has_lost_password(cx: &Context<'_>, subscription: &Subscription, url: &str) -> bool {
+    subscription.stored.endpoint == masked(url)
+        && readable_credentials(cx, subscription) != subscription.stored.credentials
+}
+
+fn lost_password(subscription: &Subscription) -> Error {
+    let text = format!(
+        "cannot decrypt the password of {}; repeat Subscribe with the password in the URL and without attributes",
+        subscription.stored.endpoint
+    );
+    Error::new(Kind::BadParameter, text)
+}
+
+/// Moves the password in the URL of a subscription to its encrypted credentials.
 fn seal_password(cx: &Context<'_>, subscription: &mut Subscription) -> Result<(), Error> {
     let url = subscription.stored.endpoint.clone();
     let shown = masked(&url);
@@ -334,7 +373,11 @@ pub(super) async fn deploy_webhook(
     if subscription.is_queue() {
         return Ok(());
     }
-    let request = subscription.to_webhook(&topic.delivery()?)?;
+    let credentials = readable_credentials(cx, subscription);
+    if credentials.is_none() && subscription.stored.credentials.is_some() {
+        return Err(lost_password(subscription));
+    }
+    let request = subscription.to_webhook(&topic.delivery()?, credentials)?;
     let deployed = Box::pin(cx.client.caller.call(ops::ModuleDeploy(request.into()))).await;
     deployed.map_err(|mut fault| {
         let remedy = format!("an administrator to subscribe it with {ALLOW_PRIVATE}=true");
