@@ -962,6 +962,40 @@ async fn a_url_with_a_password_is_repaired_after_the_secrets_key_is_lost() {
 }
 
 #[tokio::test]
+async fn a_redrive_policy_hides_no_open_dead_letters_of_a_url() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let receiver = Receiver::start(|request, _| {
+        Reply::status(if request.body.contains("a poison") { 400 } else { 200 })
+    })
+    .await;
+    let subscription = aws.subscribe("http", &receiver.url("/")).await;
+    let confirmation = envelope_with(&receiver, "Type", "SubscriptionConfirmation").await;
+    assert_eq!(visit(&broker, &confirmation, "SubscribeURL").await.0, 200);
+    let webhook = webhook_name(&subscription);
+    aws.publish("a poison").await;
+    broker.described(&webhook, |found| found.open_dead_letters == 1).await;
+
+    aws.sqs("CreateQueue", json!({"QueueName": "first"})).await;
+    let policy = json!({"deadLetterTargetArn": queue_arn("first")}).to_string();
+    let change = [
+        ("SubscriptionArn", subscription.as_str()),
+        ("AttributeName", "RedrivePolicy"),
+        ("AttributeValue", policy.as_str()),
+    ];
+    let response = aws.try_sns("SetSubscriptionAttributes", &change).await;
+    response.rejected(400, &format!("logmill dlq redrive {webhook}"));
+    aws.set(&subscription, "DeliveryPolicy", r#"{"healthyRetryPolicy": {"numRetries": 1}}"#).await;
+
+    broker.run(&format!("dlq purge {webhook} --yes")).await.ok();
+    aws.sns("SetSubscriptionAttributes", &change).await;
+    aws.publish("a poison").await;
+    broker.described(&webhook, |found| found.open_dead_letters == 1).await;
+    aws.redrive_to_new_queue(&subscription, "second").await;
+    assert!(aws.receive("first").await.contains("a poison"));
+}
+
+#[tokio::test]
 async fn a_queue_gets_only_the_messages_that_its_policy_allows() {
     let broker = Broker::start(PROGRAM).await;
     let aws = Aws::new(&broker);

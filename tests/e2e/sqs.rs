@@ -340,6 +340,24 @@ async fn attributes_report_the_settings_in_effect_after_a_native_change() {
     assert_eq!(attribute("MessageRetentionPeriod").await.as_deref(), Some("3600"));
 }
 
+#[tokio::test]
+async fn a_redrive_policy_hides_no_open_dead_letters_of_a_queue() {
+    let broker = Broker::start(PROGRAM).await;
+    create_queue(&broker, "dead", false).await;
+    broker.run("queue create jobs --on jobs").await.ok();
+    broker.produce("jobs", &["job"]).await;
+    let leased: Value = broker.json("queue receive jobs --wait 20s").await;
+    let lease = leased["lease"]["id"].as_str().unwrap();
+    broker.run(&format!("queue reject jobs {lease} invalid")).await.ok();
+    broker.described("jobs", |queue| queue.open_dead_letters == 1).await;
+
+    let policy = json!({"deadLetterTargetArn": "dead", "maxReceiveCount": 1}).to_string();
+    let change = json!({"QueueUrl": "jobs", "Attributes": {"RedrivePolicy": policy}});
+    sqs(&broker, "SetQueueAttributes", &change).await.rejected(400, "logmill dlq redrive jobs");
+    broker.run("dlq purge jobs --yes").await.ok();
+    call(&broker, "SetQueueAttributes", change).await;
+}
+
 /// Receives a message, and makes it visible again at once.
 async fn receive_and_fail(broker: &Broker, queue: &str) -> Value {
     let receive = json!({"QueueUrl": queue, "VisibilityTimeout": 0, "WaitTimeSeconds": 20, "AttributeNames": ["All"]});

@@ -286,12 +286,7 @@ impl Subscription {
             dlq: Some(self.dead_letters.clone().unwrap_or_else(|| name.dead_letter_topic())),
             ..DeploymentPatch::default()
         };
-        // The SNS API cannot prompt for the confirmation of a change, and earlier dead letters stay readable.
-        Ok(DeployRequest {
-            complete: true,
-            confirmed: true,
-            ..DeployRequest::webhook(name, target, patch)
-        })
+        Ok(DeployRequest { complete: true, ..DeployRequest::webhook(name, target, patch) })
     }
 
     pub(crate) fn subscriber(&self) -> SnsSubscriber {

@@ -9,8 +9,8 @@ use logmill_model::{
     DeploymentName, DeploymentSpec, Right, Secret, SecretHeader, SnsProtocol, TopicLabels,
     TopicName, TopicPolicy, WebhookSettings,
 };
-use logmill_service::{Binding, ErrorCode, Permission, ops, random_token};
-use logmill_sqs::{ACCOUNT, is_fifo};
+use logmill_service::{Binding, ErrorCode, Permission, random_token};
+use logmill_sqs::{ACCOUNT, deploy_without_prompt, is_fifo};
 
 use super::queues::{dead_letter_topic, queue_topic};
 use super::{Context, Page, confirmations, new_id, unless_missing};
@@ -377,8 +377,10 @@ pub(super) async fn deploy_webhook(
     if credentials.is_none() && subscription.stored.credentials.is_some() {
         return Err(lost_password(subscription));
     }
+    let active = Box::pin(webhook_settings(cx, subscription)).await?;
     let request = subscription.to_webhook(&topic.delivery()?, credentials)?;
-    let deployed = Box::pin(cx.client.caller.call(ops::ModuleDeploy(request.into()))).await;
+    let deployed =
+        Box::pin(deploy_without_prompt(&cx.client.caller, request, active.as_ref())).await;
     deployed.map_err(|mut fault| {
         let remedy = format!("an administrator to subscribe it with {ALLOW_PRIVATE}=true");
         fault.text = fault.text.replace(WebhookSettings::PRIVATE_GRANT, &remedy);

@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentPatch, FailureAction, PolicyChange, Right, StartPosition,
-    TopicName, TopicPolicy,
+    Backoff, DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction, PolicyChange, Right,
+    StartPosition, TopicName, TopicPolicy,
 };
-use logmill_service::{ErrorCode, Fault, Queue as Handle, TopicPlacement, ops};
+use logmill_service::{Caller, ErrorCode, Fault, Queue as Handle, TopicPlacement, ops};
 use logmill_wire::DeployRequest;
 use serde::{Deserialize, Serialize};
 
@@ -324,10 +324,36 @@ pub(super) async fn deploy(client: &Client, queue: Queue, sets_redrive: bool) ->
         request.patch.on_failure = Some(FailureAction::DeadLetter);
     }
     request.config_set.extend(queue.kept_config());
-    // SQS has no confirmations, and the messages of a previous dead-letter queue stay readable.
-    request.confirmed = true;
-    client.caller.call(ops::ModuleDeploy(request.into())).await?;
-    Ok(())
+    Ok(deploy_without_prompt(&client.caller, request, Some(&queue.settings)).await?)
+}
+
+/// Deploys a queue or webhook with the `active` settings, for an API that cannot prompt for a confirmation.
+///
+/// As in AWS, a dead-letter queue can always be replaced, because its messages stay readable. The deployment's own
+/// dead-letter topic can be replaced only while it has no open dead letters, which could then not be listed.
+///
+/// # Errors
+/// As a deploy.
+pub async fn deploy_without_prompt(
+    caller: &Caller,
+    mut request: DeployRequest,
+    active: Option<&DeploymentSpec>,
+) -> Result<(), Fault> {
+    let name = request.name.clone();
+    let own = name.dead_letter_topic();
+    let replaces_own = active.and_then(DeploymentSpec::dlq) == Some(&own)
+        && request.patch.dlq.as_ref().is_some_and(|dlq| *dlq != own);
+    request.confirmed = !replaces_own;
+    let deployed = Box::pin(caller.call(ops::ModuleDeploy(request.into()))).await;
+    deployed.map(drop).map_err(|mut fault| {
+        if fault.code == ErrorCode::ConfirmationRequired {
+            fault.text = format!(
+                "this RedrivePolicy would {}; run `logmill dlq redrive {name}` or `logmill dlq purge {name}` first",
+                ErrorCode::consequence(&fault.text)
+            );
+        }
+        fault
+    })
 }
 
 pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Result<(), Error> {
