@@ -896,6 +896,8 @@ async fn a_url_gets_its_credentials_and_no_message_waits_for_its_group() {
     .await;
     let url = receiver.url("/").replace("//", "//u:pw@");
     let arn = aws.subscribe("http", &url).await;
+    let unescaped = [("TopicArn", TOPIC), ("Protocol", "http"), ("Endpoint", "http://u:p/w@host/")];
+    aws.try_sns("Subscribe", &unescaped).await.rejected(400, "percent-encode");
     let confirmation = envelope_with(&receiver, "Type", "SubscriptionConfirmation").await;
     assert_eq!(receiver.received(1).await[0].headers["authorization"], "Basic dTpwdw==");
     assert!(aws.sns("ListSubscriptions", &[]).await.body.contains("//u:****@"));

@@ -6,10 +6,13 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use percent_encoding::percent_decode_str;
 
+/// The characters that end the authority of a URL.
+const DELIMITERS: [char; 4] = ['/', '\\', '?', '#'];
+
 /// The scheme, the credentials and the rest of a URL. None if it has no credentials.
 fn split(url: &str) -> Option<(&str, &str, &str)> {
     let (scheme, rest) = url.split_once("://")?;
-    let authority = rest.split(['/', '\\', '?', '#']).next()?;
+    let authority = rest.split(DELIMITERS).next()?;
     let (credentials, _) = authority.rsplit_once('@')?;
     Some((scheme, credentials, &rest[credentials.len() + 1..]))
 }
@@ -34,6 +37,16 @@ pub(crate) fn masked(endpoint: &str) -> String {
         Some(format!("{scheme}://{user}:****@{rest}"))
     });
     masked.unwrap_or_else(|| endpoint.to_owned())
+}
+
+/// Whether a delimiter in the password ends the authority early, so that the start of the password is an invalid port.
+pub(crate) fn has_unescaped_password(url: &str) -> bool {
+    let Some((_, rest)) = url.split_once("://") else { return false };
+    let Some((authority, path)) = rest.split_once(DELIMITERS) else { return false };
+    // The colons of credentials and of an IPv6 address precede no port.
+    let host = authority.rsplit(['@', ']']).next().unwrap_or_default();
+    let is_invalid = |port: &str| !port.is_empty() && port.parse::<u16>().is_err();
+    path.contains('@') && host.split_once(':').is_some_and(|(_, port)| is_invalid(port))
 }
 
 /// Whether the host of a URL is `localhost` or a loopback address. Other names are not resolved.
@@ -61,6 +74,16 @@ mod tests {
             assert_eq!(without_credentials(plain), plain);
             assert_eq!(masked(plain), plain);
             assert_eq!(authorization(plain), None);
+        }
+    }
+
+    #[test]
+    fn an_unescaped_delimiter_in_a_password_is_detected() {
+        for password in ["a/b", "a#b", "a?b", "a\\b", "a:1/b", "99999/b"] {
+            assert!(has_unescaped_password(&format!("https://u:{password}@host/")), "{password}");
+        }
+        for rest in ["u:a%2Fb@host/@", "host:1/a@b", "[::1]/a@b", "[::1]:9/@", "host:x/", "host"] {
+            assert!(!has_unescaped_password(&format!("https://{rest}")), "{rest}");
         }
     }
 

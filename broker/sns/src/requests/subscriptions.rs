@@ -15,7 +15,9 @@ use logmill_sqs::{ACCOUNT, deploy_without_prompt, is_fifo};
 use super::queues::{dead_letter_topic, queue_topic};
 use super::{Context, Page, confirmations, new_id, unless_missing};
 use crate::arn::{SubscriptionArn, TopicArn, parse_queue};
-use crate::endpoint::{authorization, is_loopback, masked, without_credentials};
+use crate::endpoint::{
+    authorization, has_unescaped_password, is_loopback, masked, without_credentials,
+};
 use crate::form::{Form, excerpt, parse_bool};
 use crate::subscription::{Attributes, REDRIVE, State, Stored, Subscription};
 use crate::topic::Topic;
@@ -224,6 +226,11 @@ fn check_endpoint(
     }
     if !endpoint.starts_with(&format!("{protocol}://")) {
         return bad("it must be a URL whose scheme is the protocol");
+    }
+    if has_unescaped_password(endpoint) {
+        return bad(
+            "its port is invalid; percent-encode each /, \\, ? and # in a password, such as %2F for /",
+        );
     }
     Ok(None)
 }
