@@ -495,7 +495,7 @@ pub enum MemberError {
 
 fn removal_hint(asked: &Offset, start: &Offset) -> &'static str {
     if asked < start {
-        " (earlier records were removed: by retention, or once processed if the topic has remove_processed, as that of an AMQP queue does)"
+        " (earlier records were removed: by retention, or once processed if the topic has remove_processed, as that of an AMQP queue or an SNS subscription of a URL does)"
     } else {
         ""
     }
