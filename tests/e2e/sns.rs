@@ -393,20 +393,21 @@ async fn a_queue_can_be_subscribed_while_it_is_deleted() {
 }
 
 #[tokio::test]
-async fn a_url_can_be_subscribed_while_the_topic_of_its_dead_letter_queue_is_deleted() {
+async fn a_url_can_be_subscribed_while_its_dead_letter_queue_is_deleted() {
     // Otherwise, the deploy of the webhook creates the topic.
     let flags = ["--create-topics", "false"].map(str::to_owned).to_vec();
     let broker = Broker::start_with(PROGRAM, Setup { flags, ..Setup::default() }).await;
     let aws = Aws::new(&broker);
     let receiver = Receiver::start(|_, _| Reply::status(200)).await;
+    aws.sns("CreateTopic", &[("Name", "orders")]).await;
     for round in 0..10 {
         let queue = format!("failed{round}");
         let url = receiver.url(&format!("/{round}"));
-        let last_user = aws.subscribe("sqs", &queue_arn(&queue)).await;
-        let parameters = [("SubscriptionArn", last_user.as_str())];
+        broker.run(&format!("topic create {queue}.dlq")).await.ok();
+        aws.sqs("CreateQueue", json!({"QueueName": queue})).await;
+        let deletion = Box::pin(aws.sqs("DeleteQueue", json!({"QueueUrl": queue})));
         let subscription = Box::pin(aws.try_subscribe_with_redrive(&url, &queue));
-        let deletion = Box::pin(aws.sns("Unsubscribe", &parameters));
-        let (response, _) = tokio::join!(subscription, deletion);
+        let (_, response) = tokio::join!(deletion, subscription);
         assert_eq!(response.status, 200, "{}", response.body);
     }
 }
