@@ -25,7 +25,7 @@ use logmill_wire::Disposition;
 use tokio::io::AsyncRead;
 use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinError, JoinSet};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::consumer::{ChannelSender, DeadlineTimer, Lease};
 use crate::error::{Code, Error, Result};
@@ -167,6 +167,7 @@ impl Connection {
         let mut forced = Box::pin(forced(self.caller.clone()));
         // Only the time in which the loop waits for bytes counts, so backpressure never looks like silence.
         let silence_max = self.negotiated.heartbeat.map_or(Duration::MAX, |interval| 2 * interval);
+        let mut busy_since = Instant::now();
         loop {
             while let Some((number, payload)) = frames.take()? {
                 if self.handle(number, payload).await?.is_break() {
@@ -182,10 +183,16 @@ impl Connection {
             timeout(limits::REPLY_DEADLINE, self.send_buffer.wait_for_reply_capacity())
                 .await
                 .map_err(unread)?;
+            self.postpone_deadlines(busy_since);
             tokio::select! {
                 biased;
                 error = &mut forced => return Err(error),
-                Some(completed) = self.pending_batches.next() => self.confirm_batch(completed).await,
+                Some(completed) = self.pending_batches.next() => {
+                    // This may block the connection.
+                    busy_since = Instant::now();
+                    self.confirm_batch(completed).await;
+                    continue;
+                }
                 Some(joined) = self.settling.join_next() => self.handle_settled(joined),
                 Some(joined) = self.consumers.join_next() => {
                     let (number, tag, result) = joined.map_err(|error| panicked(&error))?;
@@ -202,6 +209,7 @@ impl Connection {
                     Err(_) => return Err(Code::ConnectionForced.error("missed heartbeats from the client")),
                 },
             }
+            busy_since = Instant::now();
         }
     }
 

@@ -58,6 +58,14 @@ impl<T> UnackedDeliveries<T> {
         }
     }
 
+    /// Postpones each deadline by the part of a stall that followed its delivery. The stall has ended at `now`.
+    pub(crate) fn postpone_deadlines(&mut self, stall: Duration, now: Instant) {
+        for ((deadline, tag), timeout) in std::mem::take(&mut self.timeouts) {
+            let postponed = (deadline + stall).min(now + timeout);
+            self.set_deadline(tag, postponed.max(deadline), timeout);
+        }
+    }
+
     /// The earliest deadline, and its timeout.
     pub(crate) fn next_deadline(&self) -> Option<(Instant, Duration)> {
         self.timeouts.first_key_value().map(|((deadline, _), timeout)| (*deadline, *timeout))
@@ -153,5 +161,22 @@ mod tests {
         assert_eq!(unacked.next_deadline(), Some(after(9)));
         unacked.take_all();
         assert_eq!(unacked.next_deadline(), None);
+    }
+
+    #[test]
+    fn a_stall_does_not_count_toward_a_timeout() {
+        let start = Instant::now();
+        let at = |seconds: u64| start + Duration::from_secs(seconds);
+        let timeout = Duration::from_secs(5);
+        // The stall lasts from second 2 to second 22.
+        for (sent, expected) in [(0, 25), (10, 27), (23, 28)] {
+            let mut unacked = UnackedDeliveries::new();
+            let tag = unacked.add('a', true);
+            unacked.set_deadline(tag, at(sent) + timeout, timeout);
+            unacked.postpone_deadlines(Duration::from_secs(20), at(22));
+            assert_eq!(unacked.next_deadline(), Some((at(expected), timeout)), "{sent}");
+            remove(&mut unacked, tag, false).unwrap();
+            assert_eq!(unacked.next_deadline(), None);
+        }
     }
 }

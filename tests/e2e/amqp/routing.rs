@@ -2,8 +2,8 @@
 
 use logmill_tests::Connector;
 use logmill_tests::amqp::{
-    AMQPValue, Connection, Login, OPERATOR, basic, binding, channel, connection, durable, exchange,
-    passive, persistent, queue, route, string, table, typed_exchange,
+    AMQPValue, Connection, Login, OPERATOR, basic, binding, channel, connection, consumer, durable,
+    exchange, passive, persistent, queue, route, string, table, typed_exchange,
 };
 
 use super::start;
@@ -416,6 +416,39 @@ async fn a_full_queue_blocks_a_publisher_without_confirms() {
     broker.run("topic alter q --retention-bytes 10MiB --yes").await.ok();
     client.next::<connection::Unblocked>().await.unwrap();
     assert_eq!(client.call(passive("q")).await.message_count, confirmed + 1);
+}
+
+#[tokio::test]
+async fn a_consumer_timeout_is_suspended_while_the_connection_is_blocked() {
+    let (broker, mut client) = start().await;
+    fill_queue(&broker, &mut client).await;
+    for name in ["jobs", "clock"] {
+        client.call(durable(name, &[("x-consumer-timeout", AMQPValue::LongInt(1000))])).await;
+    }
+    client.call(consumer("jobs")).await;
+    client.channel += 1;
+    client.call(channel::Open {}).await;
+    client.writer.publish(client.channel, route("", "q"), persistent(), b"waits");
+    client.next::<connection::Blocked>().await.unwrap();
+
+    let mut other = Connection::open(&broker).await;
+    other.publish("", "jobs", "acked").await;
+    let job = client.message().await;
+    client.ack(&job);
+    client.writer.flush().await.unwrap();
+    // A later delivery with the same timeout expires, so the job's time has passed too.
+    other.publish("", "clock", "tick").await;
+    other.get("clock").await;
+    other.closed().await.assert_channel(406, "1000 ms");
+
+    broker.run("topic alter q --retention-bytes 10MiB --yes").await.ok();
+    client.next::<connection::Unblocked>().await.unwrap();
+    assert_eq!(client.call(passive("jobs")).await.message_count, 0);
+
+    other.publish("", "jobs", "ignored").await;
+    assert_eq!(client.message().await.text(), "ignored");
+    let closed = client.try_message().await.map(drop).unwrap_err();
+    closed.assert_channel(406, "1000 ms");
 }
 
 #[tokio::test]

@@ -49,6 +49,23 @@ impl Connection {
         result
     }
 
+    /// Excludes the time since `busy_since` from consumer timeouts, if the connection has stalled. It was not
+    /// read in that time, so acknowledgments may be waiting in the socket.
+    pub(super) fn postpone_deadlines(&self, busy_since: Instant) {
+        let now = Instant::now();
+        let stall = now.duration_since(busy_since);
+        if stall < limits::STALL_MIN {
+            return;
+        }
+        for channel in self.channels.values() {
+            // Consumers wait only for capacity, which does not change.
+            channel.sender.unacked.send_if_modified(|unacked| {
+                unacked.postpone_deadlines(stall, now);
+                false
+            });
+        }
+    }
+
     /// Fails the channels with a delivery that has exceeded its `x-consumer-timeout`, and schedules the next
     /// check for the others.
     pub(super) fn fail_overdue(&mut self) {
