@@ -1247,4 +1247,16 @@ async fn a_subscription_follows_the_policy_and_the_deletion_of_a_queue_in_anothe
         broker.values("far").await.iter().any(|body| body == "first").then_some(())
     })
     .await;
+
+    aws.sqs("DeleteQueue", json!({"QueueUrl": "far"})).await;
+    let create = json!({"QueueName": "far", "Attributes": {"Policy": policy}});
+    until("the queue is created with the policy", async || {
+        (aws.try_sqs("CreateQueue", create.clone()).await.status == 200).then_some(())
+    })
+    .await;
+    aws.publish("early").await;
+    until("the policy has denied the first message", async || {
+        bodies("denied").await.iter().any(|body| body == "early").then_some(())
+    })
+    .await;
 }

@@ -90,12 +90,15 @@ impl PlacedPolicy {
 }
 
 /// A shard's request to allocate a name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameClaim {
     /// Unique for each claim.
     pub claim: u64,
     /// How many partitions the topic will have.
     pub partitions: u32,
+    /// The policy that the queue will have, so that the first shard enforces it from the start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy: Option<PlacedPolicy>,
 }
 
 /// The metadata that a shard publishes to the other shards.
@@ -182,6 +185,27 @@ impl ShardContents {
         match name {
             PlacedName::Topic(name) => self.topics.contains_key(name),
             PlacedName::Deployment(name) => self.deployments.contains(name),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_claim_has_golden_bytes() {
+        let limited = PlacedPolicy { on: Vec::new(), json: None, message_bytes_max: Some(1024) };
+        for (policy, json) in [
+            (None, r#"{"claim":7,"partitions":0}"#),
+            (
+                Some(limited),
+                r#"{"claim":7,"partitions":0,"policy":{"on":[],"message_bytes_max":1024}}"#,
+            ),
+        ] {
+            let claim = NameClaim { claim: 7, partitions: 0, policy };
+            assert_eq!(serde_json::to_string(&claim).unwrap(), json);
+            assert_eq!(serde_json::from_str::<NameClaim>(json).unwrap(), claim);
         }
     }
 }

@@ -23,7 +23,9 @@ use tokio::time::timeout;
 
 use crate::Error;
 use crate::database::{CatalogChange, Database};
-use crate::internal::{CatalogRecord, NameClaim, PlacedName, ShardContents, TopicRecord};
+use crate::internal::{
+    CatalogRecord, NameClaim, PlacedName, PlacedPolicy, ShardContents, TopicRecord,
+};
 use crate::views::catalog::Catalog;
 
 /// Timeout for claiming a name. Brokers exchange state once per second.
@@ -32,8 +34,8 @@ const CLAIM_WAIT: Duration = Duration::from_secs(10);
 /// How long the deletion of a name may take to reach another shard, through the first one.
 const RELEASE_WAIT: Duration = Duration::from_secs(3);
 
-/// New names, each with the number of partitions if it is a topic.
-pub type NewNames = BTreeMap<PlacedName, u32>;
+/// New names, each with the number of partitions if it is a topic, and the policy if it is a queue with one.
+pub type NewNames = BTreeMap<PlacedName, (u32, Option<PlacedPolicy>)>;
 
 /// This shard's view of the cluster, if there is one.
 pub struct Directory {
@@ -65,7 +67,9 @@ impl Drop for Claimed<'_> {
 
 impl Claimed<'_> {
     pub fn includes(&self, names: &NewNames) -> bool {
-        names.keys().all(|name| self.claims.contains_key(name))
+        names.iter().all(|(name, (_, policy))| {
+            self.claims.get(name).is_some_and(|claim| claim.policy == *policy)
+        })
     }
 }
 
@@ -217,9 +221,9 @@ impl Directory {
         let Some(cluster) = &self.cluster else {
             unreachable!("only shards of a cluster claim names")
         };
-        let claim = |(name, partitions)| {
+        let claim = |(name, (partitions, policy))| {
             let number = self.claimed.fetch_add(1, Ordering::Relaxed) + 1;
-            (name, NameClaim { claim: self.epoch.0 << 32 | number, partitions })
+            (name, NameClaim { claim: self.epoch.0 << 32 | number, partitions, policy })
         };
         let claims: BTreeMap<_, _> = names.into_iter().map(claim).collect();
         self.claims.send_modify(|all| all.extend(claims.clone()));
@@ -269,10 +273,16 @@ pub(crate) fn new_names(change: &CatalogChange, catalog: &Catalog) -> NewNames {
         CatalogRecord::Topic(name, Some(topic))
             if catalog.topic(name).is_none() && topic.moving.is_none() =>
         {
-            Some((PlacedName::Topic(name.clone()), topic.partitions))
+            Some((PlacedName::Topic(name.clone()), (topic.partitions, None)))
         }
         CatalogRecord::Deployment(name, Some(_)) if catalog.deployment(name).is_none() => {
-            Some((PlacedName::Deployment(name.clone()), 0))
+            let policy = change.catalog.iter().find_map(|other| match other {
+                CatalogRecord::Version(deployment, _, Some(version)) if deployment == name => {
+                    PlacedPolicy::from_settings(&version.settings)
+                }
+                _ => None,
+            });
+            Some((PlacedName::Deployment(name.clone()), (0, policy)))
         }
         _ => None,
     });

@@ -50,6 +50,12 @@ fn follow(change: &mut CatalogChange, catalog: &CatalogCopy, shard: ShardId, kno
     let claims = published.claims.iter().filter(|(name, _)| !published.has(name));
     let claims = claims.map(|(name, claim)| (name.clone(), Some(claim.claim), claim.partitions));
     for (name, claim, partitions) in existing.chain(claims) {
+        let is_full = change.catalog.len() >= POLICY_CHANGES_MAX;
+        let claimed_policy = claim.and_then(|_| published.claims.get(&name)?.policy.as_ref());
+        // A name is granted only together with its policy.
+        if is_full && claimed_policy.is_some() {
+            continue;
+        }
         let place = catalog.place(&name);
         // A moving topic is in both shards for a while. It belongs to the one that has not sealed it.
         let is_elsewhere = |place: &PlacementRecord| {
@@ -64,8 +70,8 @@ fn follow(change: &mut CatalogChange, catalog: &CatalogCopy, shard: ShardId, kno
         let (id, claim) =
             same.map_or((id, claim.unwrap_or_default()), |place| (place.id, place.claim));
         let policy = match &name {
-            PlacedName::Deployment(queue) if change.catalog.len() < POLICY_CHANGES_MAX => {
-                published.policies.get(queue)
+            PlacedName::Deployment(queue) if !is_full => {
+                claimed_policy.or_else(|| published.policies.get(queue))
             }
             _ => same.and_then(|place| place.policy.as_ref()),
         };
@@ -267,8 +273,9 @@ mod tests {
             owner: None,
             layout: None,
         };
-        let claim =
-            |(name, claim): &(&str, u64)| (topic(name), NameClaim { claim: *claim, partitions: 2 });
+        let claim = |(name, claim): &(&str, u64)| {
+            (topic(name), NameClaim { claim: *claim, partitions: 2, policy: None })
+        };
         ShardContents {
             topics: topics.iter().map(|name| (name.parse().unwrap(), record.clone())).collect(),
             claims: claims.iter().map(claim).collect(),
@@ -338,6 +345,35 @@ mod tests {
                 });
                 assert_eq!(current.count(), expected, "{json:?}");
             }
+        }
+    }
+
+    #[test]
+    fn the_name_of_a_queue_is_granted_only_together_with_its_policy() {
+        let policy = Some(PlacedPolicy {
+            on: vec!["t".parse().unwrap()],
+            json: Some("{}".to_owned()),
+            message_bytes_max: None,
+        });
+        let mut catalog = CatalogCopy::default();
+        // The later claims replace the placements of deleted queues.
+        for (claim, policy) in [(7, policy.clone()), (8, None), (9, policy)] {
+            let mut contents = ShardContents::default();
+            for number in 0..=POLICY_CHANGES_MAX {
+                let name = PlacedName::Deployment(format!("q{number}").parse().unwrap());
+                contents
+                    .claims
+                    .insert(name, NameClaim { claim, partitions: 0, policy: policy.clone() });
+            }
+            // The claims with policies need two commits.
+            for _ in 0..2 {
+                places(&mut catalog, contents.clone(), ShardContents::default());
+                for place in catalog.places().values().filter(|place| place.claim == claim) {
+                    assert_eq!(place.policy, policy);
+                }
+            }
+            let granted = catalog.places().values().filter(|place| place.claim == claim);
+            assert_eq!(granted.count(), POLICY_CHANGES_MAX + 1);
         }
     }
 
