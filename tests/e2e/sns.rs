@@ -372,6 +372,26 @@ async fn the_commit_that_deletes_a_subscribed_queue_deletes_its_messages() {
 }
 
 #[tokio::test]
+async fn the_topic_of_a_missing_queue_ends_with_a_replaced_or_rejected_redrive_policy() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let receiver = Receiver::start(|_, _| Reply::status(200)).await;
+    let policy = |queue: &str| json!({"deadLetterTargetArn": queue_arn(queue)}).to_string();
+    for (protocol, endpoint) in [("sqs", queue_arn("q")), ("http", receiver.url("/"))] {
+        let subscription = aws.subscribe(protocol, &endpoint).await;
+        aws.set(&subscription, "RedrivePolicy", &policy("replaced")).await;
+        aws.set(&subscription, "RedrivePolicy", &policy("removed")).await;
+        let topics = broker.run("topic ls").await.ok().to_string();
+        assert!(topics.contains("removed") && !topics.contains("replaced"), "{topics}");
+        aws.set(&subscription, "RedrivePolicy", "").await;
+        assert_ne!(broker.run("topic describe removed").await.code, Some(0));
+    }
+    let response = aws.try_subscribe_with_redrive("http://10.0.0.1/", "rejected").await;
+    response.rejected(400, "AllowPrivateEndpoint");
+    assert_ne!(broker.run("topic describe rejected").await.code, Some(0));
+}
+
+#[tokio::test]
 async fn a_queue_can_be_subscribed_while_it_is_deleted() {
     let broker = Broker::start(PROGRAM).await;
     let aws = Aws::new(&broker);

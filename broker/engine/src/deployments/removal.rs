@@ -7,6 +7,7 @@ use logmill_state::database::CatalogChange;
 use logmill_state::database::directory::remote_wiring;
 use logmill_state::internal::CatalogRecord;
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
+use logmill_state::{Precondition, Rejection};
 use tokio::sync::OwnedMutexGuard;
 
 use super::Deployments;
@@ -191,6 +192,78 @@ impl Deployments {
             && !self.replays.writes_to(topic)
     }
 
+    /// Whether a topic has no user after a removal, as far as the other shards have published theirs.
+    fn is_unused_after(&self, catalog: &Catalog, removal: &Removal, topic: &TopicName) -> bool {
+        let contents = self.db.directory.contents();
+        removal.remaining_users(catalog, topic).is_empty()
+            && self.is_removable(catalog, topic)
+            && !self.may_have_groups(topic)
+            && remote_wiring(&contents, self.db.shard())
+                .all(|(_, wiring)| !wiring.outputs.contains(topic) && !wiring.on.contains(topic))
+    }
+
+    /// Whether a topic is labeled as that of a missing queue, and is unclaimed, unused and empty.
+    #[must_use]
+    pub fn is_abandoned(&self, topic: &TopicName) -> bool {
+        self.abandoned_ends(&self.db.views.catalog(), topic).is_some()
+    }
+
+    /// The preconditions under which an [abandoned](Self::is_abandoned) topic is still empty. None for any other.
+    fn abandoned_ends(&self, catalog: &Catalog, topic: &TopicName) -> Option<Vec<Precondition>> {
+        let record = catalog.topic(topic)?;
+        let is_unused = record.labels.is_for_queue()
+            && is_for_queue(catalog, topic)
+            && self.is_unused_after(catalog, &Removal::default(), topic);
+        if !is_unused {
+            return None;
+        }
+        let is_scheduled = {
+            let schedules = self.db.views.schedules();
+            schedules.count(record.id) > 0
+                || schedules.crons().values().any(|cron| cron.entry.topic == *topic)
+        };
+        if is_scheduled {
+            return None;
+        }
+        let mut ends = Vec::new();
+        for partition in record.local_partitions() {
+            let end = self.db.log.end_offset(partition);
+            if self.db.log.start_offset(partition) < end {
+                return None;
+            }
+            ends.push(Precondition::EndOffset { partition, end });
+        }
+        Some(ends)
+    }
+
+    /// Deletes a topic if it is [abandoned](Self::is_abandoned) at the time of the commit, and returns whether it was.
+    ///
+    /// # Errors
+    /// [`Error::UnknownTopic`]; those of a request to another shard, and of a change of the catalog.
+    pub async fn remove_abandoned(&self, topic: &TopicName) -> Result<bool, Error> {
+        if self.db.is_used_remotely(topic).await? {
+            return Ok(false);
+        }
+        let plan = |catalog: &CatalogCopy| -> Result<(CatalogChange, bool), Error> {
+            let Some(ends) = self.abandoned_ends(catalog, topic) else {
+                return Ok((CatalogChange::default(), false));
+            };
+            let mut removal = Removal::default();
+            removal.topics.insert(topic.clone());
+            let mut change = self.plan_removal(catalog, &mut removal)?;
+            change.preconditions.extend(ends);
+            Ok((change, true))
+        };
+        match self.db.change_catalog(plan).await {
+            Err(Error::Rejected(Rejection::EndMoved { partition, .. }))
+                if !partition.topic.is_internal() =>
+            {
+                Ok(false)
+            }
+            removed => removed,
+        }
+    }
+
     /// Adds to a removal the auto-delete topics, and the implicit topics and those of missing queues that lose
     /// their last user. Returns the change that applies it.
     pub(super) fn plan_removal(
@@ -210,13 +283,7 @@ impl Deployments {
         let implicit: BTreeSet<TopicName> =
             removal.deployments.iter().flat_map(|name| implicit_topics(catalog, name)).collect();
         for topic in outputs.into_iter().chain(implicit) {
-            if removal.remaining_users(catalog, &topic).is_empty()
-                && self.is_removable(catalog, &topic)
-                && !self.may_have_groups(&topic)
-                && remote_wiring(&contents, self.db.shard()).all(|(_, wiring)| {
-                    !wiring.outputs.contains(&topic) && !wiring.on.contains(&topic)
-                })
-            {
+            if self.is_unused_after(catalog, removal, &topic) {
                 removal.topics.insert(topic);
             }
         }

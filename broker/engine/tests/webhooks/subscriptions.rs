@@ -2,8 +2,9 @@
 
 use logmill_engine::{Binding, BindingEnds, Error, Principal, QueueDeclaration, RemoveIf};
 use logmill_model::{
-    DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction, PolicyChange, RecordConditions,
-    SnsSubscriber, TopicExtras, TopicLabels, TopicName, TopicPolicy, WebhookSettings,
+    DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction, PolicyChange, Record,
+    RecordBatch, RecordConditions, SnsSubscriber, TopicExtras, TopicLabels, TopicName, TopicPolicy,
+    WebhookSettings,
 };
 use logmill_wire::DeployRequest;
 
@@ -189,6 +190,42 @@ async fn a_redrive_topic_outlives_its_subscription_unless_it_is_only_for_a_missi
         let subscription = subscribe_with_redrive(&bench, name, &topic).await;
         unbind(&bench, &subscription.binding).await;
         assert_eq!(topics.record(&topic).is_ok(), remains, "{name}");
+    }
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_topic_of_a_missing_queue_is_abandoned_only_if_it_is_unclaimed_unused_and_empty() {
+    let bench = with_orders().await;
+    let topics = bench.engine.topics();
+    let deployments = bench.engine.deployments();
+    for name in ["abandoned", "plain", "read", "subscribed", "retained", "filled"] {
+        let topic: TopicName = name.parse().unwrap();
+        let mut labels = TopicLabels::default();
+        if name != "plain" {
+            labels.set_for_queue();
+        }
+        let extras = TopicExtras { labels: labels.into_change(), ..TopicExtras::default() };
+        topics.create_in(None, &topic, 1, TopicPolicy::default(), &extras, None).await.unwrap();
+        if name == "read" {
+            add_reader(&bench, topic.clone()).await;
+        } else if name == "subscribed" {
+            subscribe_with_redrive(&bench, name, &topic).await;
+        } else if name == "retained" {
+            let policy =
+                TopicPolicy { retention_time_ms: Some(3_600_000), ..TopicPolicy::default() };
+            let retention_time_ms = policy.as_change().retention_time_ms;
+            let change = PolicyChange { retention_time_ms, ..PolicyChange::default() };
+            topics.alter(&topic, &change, None).await.unwrap();
+        } else if name == "filled" {
+            let records = [Record { value: Some("a".to_owned().into()), ..Record::default() }];
+            let batch = RecordBatch::from_records(&records).unwrap();
+            topics.produce(&topic, 0, batch).await.unwrap().await.unwrap();
+        }
+        let is_abandoned = name == "abandoned";
+        assert_eq!(deployments.is_abandoned(&topic), is_abandoned, "{name}");
+        assert_eq!(deployments.remove_abandoned(&topic).await.unwrap(), is_abandoned, "{name}");
+        assert_eq!(topics.record(&topic).is_err(), is_abandoned, "{name}");
     }
     bench.engine.shutdown().await.unwrap();
 }

@@ -19,7 +19,7 @@ use crate::authentication::random_token;
 use crate::caller::{Caller, Context, Handler};
 use crate::handlers::topology::{
     BindingDeclare, BindingRemove, Holder, QueueDeclare, QueueExtendRoute, QueueRemove,
-    QueueSkipReady, TopicDeclare, TopicRemove,
+    QueueSkipReady, TopicDeclare, TopicRemove, TopicRemoveAbandoned,
 };
 use crate::permission::Permission;
 
@@ -252,6 +252,20 @@ impl Topology {
     /// and it is the source of a binding.
     pub async fn remove_topic(&self, topic: TopicName, if_unused: bool) -> Result<()> {
         self.change(TopicRemove { topic, if_unused }).await
+    }
+
+    /// Deletes a topic with the label [`TopicLabels::FOR_QUEUE`] if it is unclaimed, unused and empty, and the caller
+    /// has `deploy` on it. Otherwise, this changes and audits nothing.
+    ///
+    /// # Errors
+    /// Unknown topic if it is deleted meanwhile; unauthenticated, shutting down.
+    pub async fn remove_if_abandoned(&self, topic: &TopicName) -> Result<()> {
+        if self.cx.principal().allows(Right::Deploy, topic)
+            && self.cx.engine().deployments().is_abandoned(topic)
+        {
+            self.change(TopicRemoveAbandoned { topic: topic.clone() }).await?;
+        }
+        Ok(())
     }
 
     /// Checks that the caller may bind to a topic, which need not exist.

@@ -55,7 +55,8 @@ async fn queue_settings(
 }
 
 /// The topic of a queue in any shard. As in AWS, the queue need not exist yet: it will then adopt the topic
-/// of its name, which this creates.
+/// of its name, which this creates. Until a subscription uses that topic, another request may [`release`] it, so the
+/// caller must retry if it is missing.
 pub(super) async fn queue_topic(
     cx: &Context<'_>,
     queue: &DeploymentName,
@@ -72,8 +73,9 @@ pub(super) async fn queue_topic(
         labels.set_for_queue();
         let declared =
             cx.topology.declare_topic(&topic, default_queue_storage(queue), labels).await;
-        // Another shard may just have created it.
+        // Another shard may just have created it, or another request may already have released it.
         if let Err(fault) = declared
+            && fault.code != ErrorCode::UnknownTopic
             && (fault.code != ErrorCode::BadRequest
                 || unless_missing(caller.await_topic(&topic).await)?.is_none())
         {
@@ -81,4 +83,13 @@ pub(super) async fn queue_topic(
         }
     }
     Ok(topic)
+}
+
+/// Deletes a topic that [`queue_topic`] has created, unless it is in use or has records. A failure does not change the
+/// outcome of the request.
+pub(super) async fn release(cx: &Context<'_>, topic: Option<&TopicName>) {
+    let Some(topic) = topic else { return };
+    if let Err(error) = unless_missing(Box::pin(cx.topology.remove_if_abandoned(topic)).await) {
+        tracing::warn!(%topic, error = error.text, "failed to delete the unused topic of a missing queue");
+    }
 }

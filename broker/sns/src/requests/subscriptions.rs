@@ -12,7 +12,7 @@ use logmill_model::{
 use logmill_service::{Binding, ErrorCode, Permission, random_token};
 use logmill_sqs::{ACCOUNT, deploy_without_prompt, is_fifo};
 
-use super::queues::{dead_letter_topic, queue_topic};
+use super::queues::{dead_letter_topic, queue_topic, release};
 use super::{Context, Page, confirmations, new_id, unless_missing};
 use crate::arn::{SubscriptionArn, TopicArn, parse_queue};
 use crate::endpoint::{
@@ -265,11 +265,28 @@ async fn create(
         },
     };
     subscription.dead_letters = dead_letter_topic(cx, &subscription).await?;
-    if let Some(queue) = queue {
+    let bound = if let Some(queue) = &queue {
         subscription.stored.is_authenticated = true;
-        Box::pin(bind_queue(cx, &mut subscription, &queue)).await?;
-        return Ok(subscription);
+        Box::pin(bind_queue(cx, &mut subscription, queue)).await
+    } else {
+        Box::pin(bind_url(cx, topic, &mut subscription, allow_private)).await
+    };
+    if bound.is_err() {
+        let named = queue.and_then(|queue| queue.as_str().parse::<TopicName>().ok());
+        release(cx, named.as_ref()).await;
+        release(cx, subscription.dead_letters.as_ref()).await;
     }
+    bound.map(|()| subscription)
+}
+
+/// Creates the parts of an HTTP subscription, and removes them if one is rejected.
+async fn bind_url(
+    cx: &Context<'_>,
+    topic: &Topic,
+    subscription: &mut Subscription,
+    allow_private: Option<bool>,
+) -> Result<(), Error> {
+    let caller = &cx.client.caller;
     subscription.destination = subscription.subscriber().webhook_topic();
     // Otherwise, the removal of a rejected subscription would be denied too.
     caller
@@ -288,15 +305,15 @@ async fn create(
     if subscription.stored.allow_private {
         caller.authorize("module.deploy", &Permission::Administrator)?;
     }
-    seal_password(cx, &mut subscription)?;
+    seal_password(cx, subscription)?;
     let mut tries = 1;
     loop {
         if let Some(dead_letters) = &subscription.dead_letters {
             caller.authorize("module.deploy", &Permission::Topic(Right::Deploy, dead_letters))?;
         }
-        let created = create_for_url(cx, topic, &subscription).await;
-        let Err(error) = created else { return Ok(subscription) };
-        if let Err(cleanup) = remove_rejected(cx, &subscription).await {
+        let created = create_for_url(cx, topic, subscription).await;
+        let Err(error) = created else { return Ok(()) };
+        if let Err(cleanup) = remove_rejected(cx, subscription).await {
             tracing::warn!(topic = %subscription.destination, error = cleanup.text, "failed to remove a rejected SNS subscription");
             return Err(error);
         }
@@ -307,11 +324,11 @@ async fn create(
         tries += 1;
         // The missing topic may be the SNS topic.
         cx.topic(&topic.arn).await?;
-        subscription.dead_letters = dead_letter_topic(cx, &subscription).await?;
+        subscription.dead_letters = dead_letter_topic(cx, subscription).await?;
     }
 }
 
-/// Creates the binding of a queue subscription. A concurrent `DeleteQueue` may delete the topic of either queue
+/// Creates the binding of a queue subscription. A concurrent request may delete the topic of either queue
 /// after it was resolved. Since a queue need not exist, both are then resolved again.
 async fn bind_queue(
     cx: &Context<'_>,
@@ -503,11 +520,17 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
     let changes = BTreeMap::from([change]);
     let mut tries = 1;
     loop {
-        let (topic, subscription) = cx.subscription(&arn).await?;
-        match Box::pin(update(cx, &topic, subscription, &changes)).await {
-            // A concurrent `DeleteQueue` may have deleted the dead-letter topic after it was resolved.
-            Err(error)
-                if error.kind == Kind::NotFound && sets_redrive && tries < BIND_TRIES_MAX => {}
+        let (topic, mut subscription) = cx.subscription(&arn).await?;
+        let previous = subscription.dead_letters.clone();
+        let updated = Box::pin(update(cx, &topic, &mut subscription, &changes)).await;
+        if sets_redrive {
+            // The topic that is in effect has a user, and so remains.
+            release(cx, previous.as_ref()).await;
+            release(cx, subscription.dead_letters.as_ref()).await;
+        }
+        match updated {
+            // A concurrent request may have deleted the dead-letter topic after it was read or resolved.
+            Err(error) if error.kind == Kind::NotFound && tries < BIND_TRIES_MAX => {}
             updated => return updated,
         }
         tries += 1;
@@ -517,7 +540,7 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
 async fn update(
     cx: &Context<'_>,
     topic: &Topic,
-    mut subscription: Subscription,
+    subscription: &mut Subscription,
     changes: &BTreeMap<String, String>,
 ) -> Result<(), Error> {
     subscription.attributes.set(changes)?;
@@ -528,9 +551,9 @@ async fn update(
     // Only a new redrive policy is resolved. The queue of the stored one may now read another topic than the one
     // that was authorized.
     if changes.contains_key(REDRIVE) {
-        subscription.dead_letters = dead_letter_topic(cx, &subscription).await?;
+        subscription.dead_letters = dead_letter_topic(cx, subscription).await?;
     }
     // Deploy the webhook first, because that may be rejected.
-    deploy_webhook(cx, topic, &subscription).await?;
+    deploy_webhook(cx, topic, subscription).await?;
     Ok(cx.topology.replace_binding(subscription.to_binding()).await?)
 }
