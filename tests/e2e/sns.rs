@@ -302,6 +302,14 @@ async fn a_url_that_fails_has_its_raw_messages_redriven_to_a_queue() {
     let repeated = aws.try_subscribe_with_redrive(&moved, "elsewhere").await;
     assert_eq!(repeated.element("SubscriptionArn"), subscription);
     aws.try_subscribe_with_redrive(&moved, "failed").await.rejected(400, "different attributes");
+
+    // The next change restores the stored policy, whose topic nothing has kept.
+    aws.sqs("DeleteQueue", json!({"QueueUrl": "failed"})).await;
+    assert_ne!(broker.run("topic describe failed").await.code, Some(0));
+    aws.set(&subscription, "RawMessageDelivery", "false").await;
+    broker.run("topic describe failed").await.ok();
+    aws.sns("Unsubscribe", &parameters).await;
+    assert_ne!(broker.run("topic describe failed").await.code, Some(0));
 }
 
 #[tokio::test]
@@ -414,7 +422,6 @@ async fn a_queue_can_be_subscribed_while_it_is_deleted() {
 
 #[tokio::test]
 async fn a_url_can_be_subscribed_while_its_dead_letter_queue_is_deleted() {
-    // Otherwise, the deploy of the webhook creates the topic.
     let flags = ["--create-topics", "false"].map(str::to_owned).to_vec();
     let broker = Broker::start_with(PROGRAM, Setup { flags, ..Setup::default() }).await;
     let aws = Aws::new(&broker);

@@ -209,6 +209,10 @@ impl Deployments {
                     change.create_topic(catalog, topic, 1, policy, None);
                     created.push(topic.clone());
                 }
+                // The topic of a redrive queue, which would outlive the subscription without its label.
+                None if spec.sns_subscriber().is_some() => {
+                    return Err(Error::UnknownTopic(topic.clone()));
+                }
                 None if !self.create_topics && spec.timers() != Some(topic) => {
                     return Err(Error::UnknownTopic(topic.clone()));
                 }

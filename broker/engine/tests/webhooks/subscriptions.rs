@@ -231,6 +231,19 @@ async fn the_topic_of_a_missing_queue_is_abandoned_only_if_it_is_unclaimed_unuse
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_webhook_of_a_subscription_does_not_create_the_topic_of_a_redrive_queue() {
+    let bench = with_orders().await;
+    let topic: TopicName = "deleted".parse().unwrap();
+    let mut request = subscribe(&bench, "1").await.request;
+    request.patch.dlq = Some(topic.clone());
+    request.confirmed = true;
+    let deployed = Box::pin(bench.engine.deployments().deploy(&Principal::Operator, request)).await;
+    assert!(matches!(deployed, Err(Error::UnknownTopic(missing)) if missing == topic));
+    assert!(bench.engine.topics().record(&topic).is_err());
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_binding_that_imitates_a_subscription_deletes_none_of_its_parts() {
     let bench = with_orders().await;
     let genuine = subscribe(&bench, "1").await;

@@ -403,8 +403,21 @@ pub(super) async fn deploy_webhook(
     }
     let active = Box::pin(webhook_settings(cx, subscription)).await?;
     let request = subscription.to_webhook(&topic.delivery()?, credentials)?;
-    let deployed =
-        Box::pin(deploy_without_prompt(&cx.client.caller, request, active.as_ref())).await;
+    let deploy =
+        || Box::pin(deploy_without_prompt(&cx.client.caller, request.clone(), active.as_ref()));
+    let mut deployed = deploy().await;
+    // Only the webhook keeps the dead-letter topic. After an interrupted request or a native change, the binding may
+    // name one that was deleted since.
+    if deployed.as_ref().is_err_and(|fault| fault.code == ErrorCode::UnknownTopic)
+        && let Some(queue) = subscription.attributes.dead_letter_queue()?
+        && subscription.dead_letters.as_ref().is_some_and(|name| name.as_str() == queue.as_str())
+    {
+        Box::pin(queue_topic(cx, &queue)).await?;
+        deployed = deploy().await;
+        if deployed.is_err() {
+            release(cx, subscription.dead_letters.as_ref()).await;
+        }
+    }
     deployed.map_err(|mut fault| {
         let remedy = format!("an administrator to subscribe it with {ALLOW_PRIVATE}=true");
         fault.text = fault.text.replace(WebhookSettings::PRIVATE_GRANT, &remedy);

@@ -106,10 +106,12 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
     // Redeploy even if the policy is unchanged, so that a retry completes an interrupted request.
     if name == DELIVERY_POLICY {
         for subscription in cx.subscriptions(Some(&arn.topic())).await? {
-            match subscriptions::deploy_webhook(cx, &topic, &subscription).await {
-                // It was deleted meanwhile.
-                Err(error) if error.kind == Kind::NotFound => {}
-                deployed => deployed?,
+            let deployed = Box::pin(subscriptions::deploy_webhook(cx, &topic, &subscription)).await;
+            // It may have been deleted meanwhile, but the missing resource may also be its dead-letter topic.
+            let is_deleted = deployed.as_ref().is_err_and(|error| error.kind == Kind::NotFound)
+                && cx.topology.binding(&subscription.arn.binding()).await?.is_none();
+            if !is_deleted {
+                deployed?;
             }
         }
     }
