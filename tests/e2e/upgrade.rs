@@ -2,6 +2,7 @@
 //! `tests/golden/make.rs` creates them.
 
 mod features;
+mod gateways;
 mod kafka;
 mod spread;
 mod streams;

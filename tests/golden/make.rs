@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "it fails as a test does, by panicking")]
 
 mod features;
+mod gateways;
 mod kafka;
 mod spread;
 mod storage;
@@ -21,6 +22,7 @@ async fn main() {
     let program = Program::new(binary.canonicalize().unwrap().display().to_string().leak());
     for store in [Store::Directory, Store::Bucket] {
         features::write(program, store, &to.join(store.name())).await;
+        Box::pin(gateways::write(program, store, &to)).await;
     }
     Box::pin(spread::write(program, &to)).await;
     storage::write(&to).await;

@@ -1,6 +1,8 @@
 //! Golden data with every internal topic and deployment kind: what its generator
 //! (`tests/golden/features.rs`) and its test (`tests/e2e/upgrade/features.rs`) share.
 
+pub mod gateways;
+
 use std::collections::BTreeMap;
 use std::fs::Permissions;
 use std::net::SocketAddr;
