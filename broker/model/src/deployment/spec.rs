@@ -202,8 +202,8 @@ impl DeploymentSpec {
     /// The [`config`](Self::config) entry in which the binding of an SNS subscription has its other settings, as
     /// JSON. They include its [expiry](crate::SnsSubscriber::has_expired).
     pub const BINDING_SNS_SUBSCRIPTION: &str = "sns.subscription";
-    /// The [`config`](Self::config) entry of such a binding with the queue that each output is for, as
-    /// `TOPIC=QUEUE` pairs that are separated by spaces.
+    /// The [`config`](Self::config) entry of a binding that [needs a queue](Self::BINDING_WITHOUT_QUEUE) with the
+    /// queue that each output is for, as `TOPIC=QUEUE` pairs that are separated by spaces.
     pub const BINDING_QUEUES: &str = "binding.queues";
     /// The [`config`](Self::config) entry with the [subscriber](crate::SnsSubscriber) of a webhook that sends
     /// SNS messages.

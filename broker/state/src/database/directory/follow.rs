@@ -68,7 +68,7 @@ fn follow(change: &mut CatalogChange, catalog: &CatalogCopy, shard: ShardId, kno
         let id = TopicId(TopicId::FIRST_USER + change.next_offset(catalog));
         let same = place.filter(|place| claim.is_none_or(|claim| claim == place.claim));
         let (id, claim) =
-            same.map_or((id, claim.unwrap_or_default()), |place| (place.id, place.claim));
+            same.map_or_else(|| (id, claim.unwrap_or_default()), |place| (place.id, place.claim));
         let policy = match &name {
             PlacedName::Deployment(queue) if !is_full => {
                 claimed_policy.or_else(|| published.policies.get(queue))
