@@ -1,12 +1,13 @@
 //! Exclusive, auto-delete and expiring queues.
 
 use logmill_tests::amqp::{
-    AMQPValue, Connection, basic, binding, consumer, durable, exchange, passive, persistent, queue,
-    route, typed_exchange,
+    AMQPValue, Connection, Login, OPERATOR, basic, binding, consumer, durable, exchange, passive,
+    persistent, queue, route, typed_exchange,
 };
-use logmill_tests::until;
+use logmill_tests::{Broker, Cluster, ObjectStore, Setup, until};
 
 use super::{deleted, enqueue, start};
+use crate::PROGRAM;
 
 #[tokio::test]
 async fn an_exclusive_queue_belongs_to_its_connection() {
@@ -83,6 +84,49 @@ async fn unused_queues_and_exchanges_are_deleted_if_declared_so() {
     until("idle has expired", async || (!broker.has_topic("idle").await).then_some(())).await;
     client.publish("", "consumed", "m").await;
     assert_eq!(client.message().await.text(), "m");
+}
+
+/// Declares the durable auto-delete queue `auto`, and consumes its only message without acknowledging it.
+async fn hold_message(client: &mut Connection) {
+    client.call(queue::Declare { auto_delete: true, ..durable("auto", &[]) }).await;
+    enqueue(client, "auto", &["kept"]).await;
+    client.call(consumer("auto")).await;
+    assert_eq!(client.message().await.text(), "kept");
+}
+
+/// Asserts that the queue of [`hold_message`] still has its message, and ends with its next consumer.
+async fn assert_survived(broker: &Broker) {
+    let login = Login::from_connector(broker, OPERATOR);
+    let mut client = until("the broker serves AMQP", async || login.connect().await.ok()).await;
+    client.call(consumer("auto")).await;
+    assert_eq!(client.message().await.text(), "kept");
+    client.replace_channel().await;
+    deleted(&mut client, "auto").await;
+}
+
+#[tokio::test]
+async fn a_durable_auto_delete_queue_survives_a_graceful_shutdown() {
+    let (broker, mut client) = start().await;
+    hold_message(&mut client).await;
+    let (status, _, data) = broker.terminate().await;
+    assert!(status.success(), "{status}");
+
+    let broker = Broker::start_with(PROGRAM, Setup::on(&data).with_amqp()).await;
+    assert_survived(&broker).await;
+}
+
+#[tokio::test]
+async fn a_durable_auto_delete_queue_survives_a_handoff() {
+    let mut cluster = Cluster::with_amqp(PROGRAM, ObjectStore::directory(), 2).await;
+    let owner = cluster.owner().await;
+    let leaving = cluster.brokers.remove(&owner).unwrap();
+    let mut client = Connection::open(&leaving).await;
+    hold_message(&mut client).await;
+    let (status, ..) = leaving.terminate().await;
+    assert!(status.success(), "{status}");
+
+    let successor = cluster.owner().await;
+    assert_survived(&cluster.brokers[&successor]).await;
 }
 
 #[tokio::test]
