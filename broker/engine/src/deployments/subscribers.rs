@@ -230,3 +230,92 @@ impl Deployments {
             && !self.may_have_groups(topic)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::internal::{
+        CatalogRecord, DeploymentRecord, FormerInputs, TopicLayout, TopicRecord, VersionRecord,
+    };
+    use logmill_model::{
+        DeploymentId, DesiredState, KafkaSettings, ModuleLimits, OutputGrant, ShardId, TopicId,
+        TopicLabels, TopicPolicy,
+    };
+
+    use super::*;
+
+    /// A topic that is spread over two shards, as the shard `here` stores it.
+    fn spread_topic(here: ShardId) -> TopicRecord {
+        TopicRecord {
+            id: TopicId(16),
+            partitions: 2,
+            created_ts: Timestamp(0),
+            policy: TopicPolicy::default(),
+            moving: None,
+            identity: None,
+            webhook: None,
+            queue_deleted_ts: None,
+            is_independent: false,
+            has_custom_retention: false,
+            owner: None,
+            layout: Some(TopicLayout {
+                shards: vec![ShardId::FIRST, ShardId(1)],
+                here: Some(here),
+            }),
+            kafka_settings: KafkaSettings::default(),
+            labels: TopicLabels::default(),
+        }
+    }
+
+    /// Adds the binding of an HTTP subscription to `orders` that was never confirmed, and returns its name.
+    fn add_pending(catalog: &mut Catalog, source: &TopicName) -> DeploymentName {
+        let mark = "sns https raw arn:aws:sns:us-east-1:000000000000:orders:1";
+        let stored = r#"{"settings": {"state": "pending", "asked_ts": 1}}"#;
+        let name = SnsSubscriber::binding_name("orders", "1");
+        let topic = SnsSubscriber::parse(mark).unwrap().webhook_topic();
+        let mut settings = DeploymentSpec::new(&name, World::Binding);
+        settings.on = vec![source.clone()];
+        settings.out = vec![OutputGrant { alias: None, topic }];
+        settings.config = vec![
+            (DeploymentSpec::BINDING_MARK.to_owned(), mark.to_owned()),
+            (DeploymentSpec::BINDING_SNS_SUBSCRIPTION.to_owned(), stored.to_owned()),
+        ];
+        let record = DeploymentRecord {
+            id: DeploymentId(1),
+            world: World::Binding,
+            active_version: 1,
+            state: DesiredState::Running,
+            limits: ModuleLimits::default(),
+            records_before: 0,
+            lease_key: None,
+            secret: None,
+            upgrade: None,
+            declared: BTreeSet::new(),
+            owner: None,
+            own_topics: Vec::new(),
+            had_session: false,
+            former_inputs: FormerInputs::default(),
+        };
+        let version = VersionRecord {
+            digest: None,
+            settings,
+            created_ts: Timestamp(0),
+            note: None,
+            records: 0,
+        };
+        catalog.apply(&CatalogRecord::Deployment(name.clone(), Some(record)));
+        catalog.apply(&CatalogRecord::Version(name.clone(), 1, Some(version)));
+        name
+    }
+
+    #[test]
+    fn the_replica_of_a_subscription_does_not_expire() {
+        let source: TopicName = "topic..orders".parse().unwrap();
+        let now = Timestamp(4_000_000_000_000);
+        for (here, expires) in [(ShardId::FIRST, true), (ShardId(1), false)] {
+            let mut catalog = Catalog::default();
+            catalog.apply(&CatalogRecord::Topic(source.clone(), Some(spread_topic(here))));
+            let name = add_pending(&mut catalog, &source);
+            assert_eq!(has_expired(&catalog, &name, now), expires, "{here:?}");
+        }
+    }
+}
