@@ -56,7 +56,7 @@ const SUBJECTS: [(&str, &str); 28] = [
     ("broker/server/src/config.rs", "serve"),
     ("broker/http/src/console/broker.rs", "serve"),
     ("broker/http/src/guard.rs", "serve"),
-    ("broker/server/src/http_client/address.rs", "module deploy"),
+    ("broker/model/src/outgoing_webhook.rs", "module deploy"),
     ("broker/service/src/caller.rs", "serve"),
     ("broker/model/src/deployment/patch.rs", "module deploy"),
     ("broker/model/src/topic.rs", "topic alter"),
