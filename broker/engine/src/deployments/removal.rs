@@ -210,13 +210,18 @@ impl Deployments {
 
     /// The preconditions under which an [abandoned](Self::is_abandoned) topic is still empty. None for any other.
     fn abandoned_ends(&self, catalog: &Catalog, topic: &TopicName) -> Option<Vec<Precondition>> {
-        let record = catalog.topic(topic)?;
-        let is_unused = record.labels.is_for_queue()
+        let is_unused = catalog.topic(topic)?.labels.is_for_queue()
             && is_for_queue(catalog, topic)
             && self.is_unused_after(catalog, &Removal::default(), topic);
         if !is_unused {
             return None;
         }
+        self.empty_ends(catalog, topic)
+    }
+
+    /// The preconditions under which a topic is still empty. None if it has records, or any are scheduled.
+    fn empty_ends(&self, catalog: &Catalog, topic: &TopicName) -> Option<Vec<Precondition>> {
+        let record = catalog.topic(topic)?;
         let is_scheduled = {
             let schedules = self.db.views.schedules();
             schedules.count(record.id) > 0
@@ -265,7 +270,8 @@ impl Deployments {
     }
 
     /// Adds to a removal the auto-delete topics, and the implicit topics and those of missing queues that lose
-    /// their last user. Returns the change that applies it.
+    /// their last user. The redrive topic of an HTTP subscription is added only if it is empty. Returns the change
+    /// that applies it.
     pub(super) fn plan_removal(
         &self,
         catalog: &CatalogCopy,
@@ -279,7 +285,9 @@ impl Deployments {
         });
         let mut outputs: BTreeSet<TopicName> =
             removal.deployments.iter().flat_map(|name| queue_outputs(catalog, name)).collect();
-        outputs.extend(removal.deployments.iter().filter_map(|name| redrive_topic(catalog, name)));
+        let redrive: BTreeSet<TopicName> =
+            removal.deployments.iter().filter_map(|name| redrive_topic(catalog, name)).collect();
+        outputs.retain(|topic| !redrive.contains(topic));
         let implicit: BTreeSet<TopicName> =
             removal.deployments.iter().flat_map(|name| implicit_topics(catalog, name)).collect();
         for topic in outputs.into_iter().chain(implicit) {
@@ -289,6 +297,14 @@ impl Deployments {
         }
         let mut change =
             CatalogChange { class: CommitClass::Housekeeping, ..CatalogChange::default() };
+        for topic in redrive {
+            if self.is_unused_after(catalog, removal, &topic)
+                && let Some(ends) = self.empty_ends(catalog, &topic)
+            {
+                change.preconditions.extend(ends);
+                removal.topics.insert(topic);
+            }
+        }
         for name in &removal.deployments {
             let deletion = self.plan_deletion(catalog, name)?;
             change.catalog.extend(deletion.catalog);

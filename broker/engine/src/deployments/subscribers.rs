@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use logmill_model::{
     DeploymentName, DeploymentSpec, SnsProtocol, SnsSubscriber, Timestamp, TopicName, World,
 };
+use logmill_state::Rejection;
 use logmill_state::database::CatalogChange;
 use logmill_state::limits::CATALOG_TRIES_MAX;
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
@@ -158,7 +159,8 @@ impl Deployments {
         Err(rejected("subscriptions are being created concurrently; try again"))
     }
 
-    /// Returns None, and changes nothing, if a part was created after the webhooks were selected.
+    /// Returns None, and changes nothing, if a part was created after the webhooks were selected, or an empty redrive
+    /// topic got a record before the commit.
     async fn try_removal(
         &self,
         select: &(impl Fn(&CatalogCopy) -> Result<Removal, Error> + Send + Sync),
@@ -219,7 +221,14 @@ impl Deployments {
                 self.replays.end_all_of(id).await;
             }
         }
-        removed
+        match removed {
+            Err(Error::Rejected(Rejection::EndMoved { partition, .. }))
+                if !partition.topic.is_internal() =>
+            {
+                Ok(None)
+            }
+            removed => removed,
+        }
     }
 
     /// Whether nothing in this shard needs the topic of a subscriber after a removal.

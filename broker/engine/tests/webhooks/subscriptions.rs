@@ -166,10 +166,12 @@ async fn the_topic_of_a_deleted_redrive_queue_is_deleted_with_its_last_subscript
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_redrive_topic_outlives_its_subscription_unless_it_is_only_for_a_missing_queue() {
+async fn a_redrive_topic_outlives_its_subscription_unless_it_is_empty_and_only_for_a_missing_queue()
+{
     let bench = with_orders().await;
     let topics = bench.engine.topics();
-    for (name, remains) in [("missing", false), ("plain", true), ("read", true), ("retained", true)]
+    for (name, remains) in
+        [("missing", false), ("plain", true), ("read", true), ("retained", true), ("filled", true)]
     {
         let topic: TopicName = name.parse().unwrap();
         let mut labels = TopicLabels::default();
@@ -186,6 +188,10 @@ async fn a_redrive_topic_outlives_its_subscription_unless_it_is_only_for_a_missi
             let retention_time_ms = policy.as_change().retention_time_ms;
             let change = PolicyChange { retention_time_ms, ..PolicyChange::default() };
             topics.alter(&topic, &change, None).await.unwrap();
+        } else if name == "filled" {
+            let records = [Record { value: Some("a".to_owned().into()), ..Record::default() }];
+            let batch = RecordBatch::from_records(&records).unwrap();
+            topics.produce(&topic, 0, batch).await.unwrap().await.unwrap();
         }
         let subscription = subscribe_with_redrive(&bench, name, &topic).await;
         unbind(&bench, &subscription.binding).await;
