@@ -400,6 +400,24 @@ async fn the_topic_of_a_missing_queue_ends_with_a_replaced_or_rejected_redrive_p
 }
 
 #[tokio::test]
+async fn a_queue_can_be_created_and_deleted_while_its_topic_is_released() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let subscription = aws.subscribe("sqs", &queue_arn("q")).await;
+    for round in 0..10 {
+        let queue = format!("failed{round}");
+        let policy = json!({"deadLetterTargetArn": queue_arn(&queue)}).to_string();
+        for (operation, field) in [("CreateQueue", "QueueName"), ("DeleteQueue", "QueueUrl")] {
+            aws.set(&subscription, "RedrivePolicy", &policy).await;
+            let release = Box::pin(aws.set(&subscription, "RedrivePolicy", ""));
+            tokio::join!(release, Box::pin(aws.sqs(operation, json!({field: queue}))));
+        }
+    }
+    let topics = broker.run("topic ls").await.ok().to_string();
+    assert!((0..10).all(|round| !topics.contains(&format!("failed{round}.dlq"))), "{topics}");
+}
+
+#[tokio::test]
 async fn a_queue_can_be_subscribed_while_it_is_deleted() {
     let broker = Broker::start(PROGRAM).await;
     let aws = Aws::new(&broker);

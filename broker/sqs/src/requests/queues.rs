@@ -21,6 +21,8 @@ use crate::settings::{
 use crate::{Error, Kind};
 
 const LISTED_MAX: usize = 1000;
+/// How often `CreateQueue` starts if the existing topic of its name is deleted meanwhile.
+const CREATE_TRIES_MAX: u32 = 5;
 /// Read-only attributes.
 const READ_ONLY: [&str; 6] = [
     "ApproximateNumberOfMessages",
@@ -31,7 +33,7 @@ const READ_ONLY: [&str; 6] = [
     "QueueArn",
 ];
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Named {
     queue_name: String,
@@ -48,6 +50,17 @@ pub(crate) struct Address {
 
 /// Creates a queue. Succeeds without changes if the queue exists with these attributes.
 pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, Error> {
+    let mut tries = 1;
+    loop {
+        match Box::pin(try_create(client, request.clone())).await {
+            // SNS deletes the topic of a missing queue when no subscription names it any longer.
+            Err(error) if error.kind == Kind::NoQueue && tries < CREATE_TRIES_MAX => tries += 1,
+            created => return created,
+        }
+    }
+}
+
+async fn try_create(client: &Client, request: Named) -> Result<Address, Error> {
     let Named { queue_name, attributes: requested, tags } = request;
     let name = parse_name(&queue_name)?;
     let topic: TopicName = queue_name.parse()?;
@@ -107,17 +120,32 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
     let mut request = deploy_request(client, &name, &attributes, true)?;
     request.patch.on = Some(vec![topic.clone()]);
     request.patch.from = from;
-    if let Err(error) = client.caller.call(ops::ModuleDeploy(request.into())).await {
-        // Otherwise a later queue of this name would not own the topic.
-        if is_created
-            && let Err(fault) =
-                caller.call(ops::TopicDelete { topic, owner: None, created_ts: None }).await
-        {
+    let deployed = client.caller.call(ops::ModuleDeploy(request.into())).await;
+    // Otherwise a later queue of this name would not own the topic.
+    if deployed.is_err() && is_created {
+        let delete = ops::TopicDelete { topic: topic.clone(), owner: None, created_ts: None };
+        if let Err(fault) = caller.call(delete).await {
             tracing::warn!(%name, error = fault.text, "failed to delete the topic of a rejected queue");
         }
-        return Err(error.into());
+    }
+    let is_recreated = deployed?.created.contains(&topic);
+    if is_recreated {
+        Box::pin(own_recreated(client, &name, topic, attributes)).await?;
     }
     Ok(address)
+}
+
+/// Makes a new queue own the plain topic that its deploy has created, because the adopted one had been deleted.
+async fn own_recreated(
+    client: &Client,
+    name: &DeploymentName,
+    topic: TopicName,
+    mut attributes: Attributes,
+) -> Result<(), Error> {
+    attributes.set_own_topic(client.caller.await_topic(&topic).await?.id);
+    let request = deploy_request(client, name, &attributes, true)?;
+    client.caller.call(ops::ModuleDeploy(request.into())).await?;
+    alter_topic(client, topic, attributes.policy(name).as_change()).await
 }
 
 /// Prepares the existing topic of a new queue, and returns where the queue starts.
@@ -144,6 +172,8 @@ async fn adopt(
             alter_topic(client, topic.clone(), change).await?;
         }
     } else if sets_retention {
+        // A topic that was deleted meanwhile cannot be taken over either, but is no reason to reject the request.
+        client.caller.await_topic(topic).await?;
         check_retention(topic, &policy, &wanted)?;
     }
     if let Some(time) = queue_deleted_ts {
@@ -397,12 +427,16 @@ pub(crate) async fn delete(client: &Client, request: QueueRequest) -> Result<(),
     let (handle, queue) = client.queue(&request.queue_url, Right::Admin)?;
     let caller = &client.caller;
     let may_delete = |topic: &TopicName| caller.principal().allows(Right::Admin, topic);
-    let own = queue.own_topic(&handle).filter(may_delete);
+    // Described first, because SNS may delete the topic as soon as the queue is missing.
+    let mut own = None;
+    if let Some(topic) = queue.own_topic(&handle).filter(may_delete) {
+        let created_ts = caller.call(ops::TopicDescribe { topic: topic.clone() }).await?.created_ts;
+        own = Some((topic, created_ts));
+    }
     caller
         .call(ops::ModuleDelete { name: queue.name.clone(), owner: None, discards_messages: true })
         .await?;
-    let Some(own) = own else { return Ok(()) };
-    let created_ts = caller.call(ops::TopicDescribe { topic: own.clone() }).await?.created_ts;
+    let Some((own, created_ts)) = own else { return Ok(()) };
     let dlq = queue.name.dead_letter_topic();
     let is_unused = queue.settings.dlq() == Some(&dlq)
         && may_delete(&dlq)
