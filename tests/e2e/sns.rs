@@ -1010,6 +1010,23 @@ async fn a_url_with_a_password_is_repaired_after_the_secrets_key_is_lost() {
 }
 
 #[tokio::test]
+async fn a_failed_confirmation_does_not_block_a_redrive_policy() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let receiver = Receiver::start(|_, _| Reply::status(400)).await;
+    for (count, queue) in [(1, "pending"), (2, "confirmed")] {
+        let subscription = aws.subscribe("http", &receiver.url(&format!("/{queue}"))).await;
+        let request = receiver.received(count).await.remove(count - 1);
+        let webhook = webhook_name(&subscription);
+        broker.described(&webhook, |found| found.open_dead_letters == 1).await;
+        if queue == "confirmed" {
+            assert_eq!(visit(&broker, &parse(&request.body), "SubscribeURL").await.0, 200);
+        }
+        aws.redrive_to_new_queue(&subscription, queue).await;
+    }
+}
+
+#[tokio::test]
 async fn a_redrive_policy_hides_no_open_dead_letters_of_a_url() {
     let broker = Broker::start(PROGRAM).await;
     let aws = Aws::new(&broker);

@@ -238,7 +238,7 @@ fn text(record: &Record, header: &str) -> Option<String> {
 }
 
 /// A copy of a published record has a mark, and is never a confirmation, whatever headers its producer has set.
-fn message_type(record: &Record) -> SnsMessageType {
+pub(crate) fn message_type(record: &Record) -> SnsMessageType {
     let name = text(record, sns_header::TYPE).filter(|_| record.control(Header::MARK).is_none());
     name.and_then(|name| name.parse().ok()).unwrap_or(SnsMessageType::Notification)
 }

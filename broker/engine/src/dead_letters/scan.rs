@@ -5,16 +5,17 @@ use std::ops::Range;
 
 use logmill_log::StoredBatch;
 use logmill_model::limits::{BATCH_BYTES_MAX, DEAD_LETTERS_PAGE_MAX};
-use logmill_model::{DeploymentName, Offset, PartitionId, RecordBatch, TopicName};
+use logmill_model::{DeploymentName, Offset, PartitionId, RecordBatch, SnsMessageType, TopicName};
 use logmill_state::database::Database;
 use logmill_state::internal::RecordPosition;
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::{DeadLetterSummary, DeadLettersPage};
 
-use super::find::Dlq;
+use super::find::{DeadLetterEntry, Dlq, Lookup};
 use crate::Error;
 use crate::dead_letters::DeadLetters;
 use crate::limits::{READ_BYTES_MAX, SCAN_BYTES_MAX};
+use crate::notifications::message_type;
 
 impl DeadLetters {
     /// The dead letters of a deployment in a range of one partition of its dead-letter topic, at most `max`
@@ -94,6 +95,35 @@ impl DeadLetters {
             self.count_open_range(id, start..end)
         });
         open.sum()
+    }
+
+    /// Whether all open dead letters of an SNS subscription's webhook are confirmations, which nobody has published.
+    /// Reads only the first partition of their topic.
+    pub(crate) async fn has_only_confirmations(
+        &self,
+        name: &DeploymentName,
+    ) -> Result<bool, Error> {
+        let dlq = self.dlq(name, 0)?;
+        let end = self.db.log.end_offset(dlq.partition);
+        let mut next = Some(Offset(0));
+        while let Some(start) = next {
+            let page = self.list(name, 0, start..end, u32::MAX).await?;
+            let open: BTreeSet<Offset> = (page.dead_letters.iter())
+                .map(|letter| letter.offset)
+                .filter(|offset| {
+                    self.count_open_range(dlq.partition, *offset..Offset(offset.0 + 1)) > 0
+                })
+                .collect();
+            let is_confirmation = |entry: DeadLetterEntry| {
+                message_type(&entry.record) != SnsMessageType::Notification
+            };
+            let found = dlq.find(&self.db, open, is_confirmation).await?;
+            if !found.values().all(|letter| matches!(letter, Lookup::Letter(true))) {
+                return Ok(false);
+            }
+            next = page.next;
+        }
+        Ok(true)
     }
 
     /// The number of readable offsets in a range that are neither redriven nor purged.

@@ -122,9 +122,16 @@ impl Deployments {
         if let Some(dlq) = active.settings.dlq().filter(|dlq| Some(*dlq) != settings.dlq())
             && let open @ 1.. = self.dead_letters.count_open_in(&catalog, dlq)
         {
-            losses.push(format!(
-                "leave open dead letters ({open}) in the previous dead-letter topic of {name}, where they cannot be listed or redriven"
-            ));
+            let may_be_confirmations = active.settings.sns_subscriber().is_some()
+                && *dlq == name.dead_letter_topic()
+                && catalog.topic(dlq).is_some_and(|topic| topic.partitions == 1);
+            if !may_be_confirmations
+                || !Box::pin(self.dead_letters.has_only_confirmations(name)).await?
+            {
+                losses.push(format!(
+                    "leave open dead letters ({open}) in the previous dead-letter topic of {name}, where they cannot be listed or redriven"
+                ));
+            }
         }
         if settings.drops_failed() && !active.settings.drops_failed() {
             losses
