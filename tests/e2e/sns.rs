@@ -975,7 +975,7 @@ async fn a_url_with_a_password_is_repaired_after_the_secrets_key_is_lost() {
         |password: &str, path: &str| receiver.url(path).replace("//", &format!("//u:{password}@"));
     let single = aws.subscribe("http", &url("pw", "/single")).await;
     let shared = aws.subscribe("http", &url("one", "/shared")).await;
-    aws.subscribe("http", &url("two", "/shared")).await;
+    let second = aws.subscribe("http", &url("two", "/shared")).await;
     for request in receiver.received(3).await {
         assert_eq!(visit(&broker, &parse(&request.body), "SubscribeURL").await.0, 200);
     }
@@ -1006,6 +1006,12 @@ async fn a_url_with_a_password_is_repaired_after_the_secrets_key_is_lost() {
     aws.publish("a later message").await;
     await_authorized(&receiver, "Basic dTpuZXc=", "a later message").await;
     assert_eq!(aws.subscribe("http", &endpoint).await, shared);
+    assert_eq!(aws.subscribe("http", &url("two", "/shared")).await, second);
+    let other = url("other", "/shared");
+    let overwrite = [("TopicArn", TOPIC), ("Protocol", "http"), ("Endpoint", other.as_str())];
+    aws.try_sns("Subscribe", &overwrite).await.rejected(400, "use that password");
+    aws.publish("the last message").await;
+    await_authorized(&receiver, "Basic dTpuZXc=", "the last message").await;
     assert_eq!(aws.sns("ListSubscriptions", &[]).await.body.matches("<member>").count(), 3);
 }
 

@@ -68,7 +68,8 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
                 let reason = "the subscription already exists with different attributes; change them with SetSubscriptionAttributes";
                 return Err(Error::parameter("Attributes", reason));
             }
-            let needs_repair = has_lost_password(cx, &existing, &endpoint);
+            let needs_repair = has_lost_password(cx, &existing, &endpoint)
+                && readable_credentials(cx, &existing).is_none();
             if needs_repair {
                 existing.stored.endpoint.clone_from(&endpoint);
                 seal_password(cx, &mut existing)?;
@@ -107,7 +108,8 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
 }
 
 /// Finds the subscription that delivers to `queue`, or to the URL `endpoint` if that is None. A password that
-/// cannot be decrypted matches any other, since a second subscription would duplicate every message.
+/// cannot be decrypted matches any other, since a second subscription would duplicate every message. If an operator has
+/// replaced it, another password is rejected instead, so that it does not overwrite a working header.
 async fn find_existing(
     cx: &Context<'_>,
     topic: &Topic,
@@ -120,6 +122,7 @@ async fn find_existing(
         return Ok(all.find(|other| other.queue().is_ok_and(|name| name.as_ref() == queue)));
     }
     let mut lost = Vec::new();
+    let mut replaced = None;
     for other in all {
         let webhook = Box::pin(webhook_settings(cx, &other)).await?;
         let (is_same, is_lost) = match other.changed_url(webhook.as_ref()) {
@@ -129,12 +132,20 @@ async fn find_existing(
         if is_same {
             return Ok(Some(other));
         }
-        if is_lost {
+        if is_lost && readable_credentials(cx, &other).is_some() {
+            replaced = Some(other.subscriber().webhook(&other.destination));
+        } else if is_lost {
             lost.push(other);
         }
     }
     if lost.len() > 1 {
         let reason = "several subscriptions have this URL and a password that cannot be decrypted; set the authorization header of each with `logmill webhook rotate`, or unsubscribe all but one";
+        return Err(Error::parameter("Endpoint", reason));
+    }
+    if let Some(webhook) = replaced.filter(|_| lost.is_empty()) {
+        let reason = format!(
+            "a subscription has this URL and another password, which an operator has set; use that password, change it with `logmill webhook rotate {webhook} --header`, or unsubscribe first"
+        );
         return Err(Error::parameter("Endpoint", reason));
     }
     Ok(lost.pop())
