@@ -97,7 +97,7 @@ impl DeadLetters {
         open.sum()
     }
 
-    /// Whether all open dead letters of an SNS subscription's webhook are confirmations, which nobody has published.
+    /// Whether all open dead letters of an SNS subscription's webhook are confirmations, rather than published messages.
     /// Reads only the first partition of their topic.
     pub(crate) async fn has_only_confirmations(
         &self,
