@@ -89,8 +89,12 @@ async fn settings_are_kept_until_they_are_reset() {
 async fn a_topic_that_is_created_with_a_maximum_lag_is_compacted() {
     let broker = Broker::start(PROGRAM).await;
     broker.run("topic create t --compact --kafka-setting max.compaction.lag.ms=1").await.ok();
-    broker.run("produce t old --key k").await.ok();
-    broker.run("produce t new --key k").await.ok();
+    let client = broker.client().await;
+    let producer = client.producer("t".parse().unwrap()).await.unwrap();
+    // One batch: after a pass that saw only the old value, the cleaner would pause for a minute.
+    let records = ["old", "new"].map(|value| logmill_tests::record("k", value));
+    let batch = logmill_model::RecordBatch::from_records(&records).unwrap();
+    producer.send_batch(0, batch).await.unwrap().wait().await.unwrap();
     until("the old value is removed", async || (broker.values("t").await == ["new"]).then_some(()))
         .await;
 }
