@@ -103,6 +103,32 @@ async fn subscribe_with_redrive(bench: &Bench, id: &str, dead_letters: &TopicNam
     subscription
 }
 
+/// Creates the empty topic of a missing queue. By its name, it instead lacks the label (`plain`), or has a reader
+/// (`read`), an operator's retention (`retained`) or a record (`filled`).
+async fn create_queue_topic(bench: &Bench, name: &str) -> TopicName {
+    let topics = bench.engine.topics();
+    let topic: TopicName = name.parse().unwrap();
+    let mut labels = TopicLabels::default();
+    if name != "plain" {
+        labels.set_for_queue();
+    }
+    let extras = TopicExtras { labels: labels.into_change(), ..TopicExtras::default() };
+    topics.create_in(None, &topic, 1, TopicPolicy::default(), &extras, None).await.unwrap();
+    if name == "read" {
+        add_reader(bench, topic.clone()).await;
+    } else if name == "retained" {
+        let policy = TopicPolicy { retention_time_ms: Some(3_600_000), ..TopicPolicy::default() };
+        let retention_time_ms = policy.as_change().retention_time_ms;
+        let change = PolicyChange { retention_time_ms, ..PolicyChange::default() };
+        topics.alter(&topic, &change, None).await.unwrap();
+    } else if name == "filled" {
+        let records = [Record { value: Some("a".to_owned().into()), ..Record::default() }];
+        let batch = RecordBatch::from_records(&records).unwrap();
+        topics.produce(&topic, 0, batch).await.unwrap().await.unwrap();
+    }
+    topic
+}
+
 async fn add_reader(bench: &Bench, topic: TopicName) -> DeploymentName {
     let name: DeploymentName = "reader".parse().unwrap();
     let patch = DeploymentPatch { on: Some(vec![topic]), ..DeploymentPatch::default() };
@@ -173,26 +199,7 @@ async fn a_redrive_topic_outlives_its_subscription_unless_it_is_empty_and_only_f
     for (name, remains) in
         [("missing", false), ("plain", true), ("read", true), ("retained", true), ("filled", true)]
     {
-        let topic: TopicName = name.parse().unwrap();
-        let mut labels = TopicLabels::default();
-        if name != "plain" {
-            labels.set_for_queue();
-        }
-        let extras = TopicExtras { labels: labels.into_change(), ..TopicExtras::default() };
-        topics.create_in(None, &topic, 1, TopicPolicy::default(), &extras, None).await.unwrap();
-        if name == "read" {
-            add_reader(&bench, topic.clone()).await;
-        } else if name == "retained" {
-            let policy =
-                TopicPolicy { retention_time_ms: Some(3_600_000), ..TopicPolicy::default() };
-            let retention_time_ms = policy.as_change().retention_time_ms;
-            let change = PolicyChange { retention_time_ms, ..PolicyChange::default() };
-            topics.alter(&topic, &change, None).await.unwrap();
-        } else if name == "filled" {
-            let records = [Record { value: Some("a".to_owned().into()), ..Record::default() }];
-            let batch = RecordBatch::from_records(&records).unwrap();
-            topics.produce(&topic, 0, batch).await.unwrap().await.unwrap();
-        }
+        let topic = create_queue_topic(&bench, name).await;
         let subscription = subscribe_with_redrive(&bench, name, &topic).await;
         unbind(&bench, &subscription.binding).await;
         assert_eq!(topics.record(&topic).is_ok(), remains, "{name}");
@@ -206,27 +213,9 @@ async fn the_topic_of_a_missing_queue_is_abandoned_only_if_it_is_unclaimed_unuse
     let topics = bench.engine.topics();
     let deployments = bench.engine.deployments();
     for name in ["abandoned", "plain", "read", "subscribed", "retained", "filled"] {
-        let topic: TopicName = name.parse().unwrap();
-        let mut labels = TopicLabels::default();
-        if name != "plain" {
-            labels.set_for_queue();
-        }
-        let extras = TopicExtras { labels: labels.into_change(), ..TopicExtras::default() };
-        topics.create_in(None, &topic, 1, TopicPolicy::default(), &extras, None).await.unwrap();
-        if name == "read" {
-            add_reader(&bench, topic.clone()).await;
-        } else if name == "subscribed" {
+        let topic = create_queue_topic(&bench, name).await;
+        if name == "subscribed" {
             subscribe_with_redrive(&bench, name, &topic).await;
-        } else if name == "retained" {
-            let policy =
-                TopicPolicy { retention_time_ms: Some(3_600_000), ..TopicPolicy::default() };
-            let retention_time_ms = policy.as_change().retention_time_ms;
-            let change = PolicyChange { retention_time_ms, ..PolicyChange::default() };
-            topics.alter(&topic, &change, None).await.unwrap();
-        } else if name == "filled" {
-            let records = [Record { value: Some("a".to_owned().into()), ..Record::default() }];
-            let batch = RecordBatch::from_records(&records).unwrap();
-            topics.produce(&topic, 0, batch).await.unwrap().await.unwrap();
         }
         let is_abandoned = name == "abandoned";
         assert_eq!(deployments.is_abandoned(&topic), is_abandoned, "{name}");
