@@ -1099,30 +1099,27 @@ async fn a_queue_gets_only_the_messages_that_its_policy_allows() {
 async fn the_dead_letter_queue_of_a_url_must_allow_the_topic() {
     let broker = Broker::start(PROGRAM).await;
     let aws = Aws::new(&broker);
-    let receiver = Receiver::start(|_, _| Reply::status(200)).await;
-    let subscription = aws.subscribe("http", &receiver.url("/")).await;
-    let other_url = receiver.url("/other");
-    for (allowed, status) in [("other", 403), ("orders", 200)] {
-        let statement = json!({
-            "Effect": "Allow",
-            "Principal": {"Service": "sns.amazonaws.com"},
-            "Action": "sqs:SendMessage",
-            "Condition": {"ArnLike": {"aws:SourceArn": TOPIC.replace("orders", allowed)}},
-        });
-        let policy = json!({"Statement": [statement]}).to_string();
-        aws.sqs("CreateQueue", json!({"QueueName": allowed, "Attributes": {"Policy": policy}}))
-            .await;
-        let redrive = json!({"deadLetterTargetArn": queue_arn(allowed)}).to_string();
-        let change = [
-            ("SubscriptionArn", subscription.as_str()),
-            ("AttributeName", "RedrivePolicy"),
-            ("AttributeValue", redrive.as_str()),
-        ];
-        let response = aws.try_sns("SetSubscriptionAttributes", &change).await;
-        assert_eq!(response.status, status, "{}", response.body);
-        let response = aws.try_subscribe_with_redrive(&other_url, allowed).await;
-        assert_eq!(response.status, status, "{}", response.body);
-    }
+    let receiver = Receiver::start(|_, _| Reply::status(400)).await;
+    let statement = json!({
+        "Effect": "Allow",
+        "Principal": {"Service": "sns.amazonaws.com"},
+        "Action": "sqs:SendMessage",
+        "Condition": {"ArnLike": {"aws:SourceArn": TOPIC.replace("orders", "other")}},
+    });
+    let policy = json!({"Statement": [statement]}).to_string();
+    aws.sqs("CreateQueue", json!({"QueueName": "failed", "Attributes": {"Policy": policy}})).await;
+    aws.sns("CreateTopic", &[("Name", "orders")]).await;
+    let response = aws.try_subscribe_with_redrive(&receiver.url("/"), "failed").await;
+    assert_eq!(response.status, 200, "{}", response.body);
+    let confirmation = envelope_with(&receiver, "Type", "SubscriptionConfirmation").await;
+    let (status, confirmed) = visit(&broker, &confirmation, "SubscribeURL").await;
+    assert_eq!(status, 200, "{confirmed}");
+    let listed = aws.sns("ListSubscriptionsByTopic", &[("TopicArn", TOPIC)]).await;
+    let webhook = webhook_name(listed.element("SubscriptionArn"));
+    aws.publish("m").await;
+    // The confirmation request has failed too.
+    let found = broker.described(&webhook, |found| found.counts.dropped == 2).await;
+    assert_eq!(found.counts.dead_lettered, 0);
 }
 
 #[tokio::test]

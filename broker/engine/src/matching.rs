@@ -16,7 +16,7 @@ pub(crate) use expression::{Expression, InvalidExpression, TooSlow};
 pub(crate) use failures::FailureCounter;
 use filter_policy::{FilterPolicy, STEPS_MAX};
 pub use filter_policy::{InvalidFilterPolicy, check_filter_policy};
-pub(crate) use input::MatchInput;
+pub(crate) use input::{MatchInput, sns_message_bytes};
 use key_pattern::{KeyPattern, WORDS_MAX};
 
 /// Headers that a binding may name.

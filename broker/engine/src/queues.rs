@@ -17,6 +17,7 @@ mod selected;
 pub(crate) mod selection;
 pub(crate) mod sessions;
 mod settle;
+mod subscriber;
 mod sweep;
 
 use std::sync::Arc;

@@ -31,7 +31,7 @@ use crate::Error;
 use crate::limits::INLINE_RECORDS_MAX;
 use crate::modules::pool::Pool;
 use copies::Copier;
-pub(crate) use copies::Fit;
+pub(crate) use copies::{Fit, report_undelivered};
 pub(crate) use fan_out::FanOut;
 use route_only::{Copied, Reach};
 use table::RoutingTable;

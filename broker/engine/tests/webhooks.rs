@@ -52,12 +52,16 @@ impl HttpClient for Receiver {
     fn send(&self, request: HttpRequest) -> TaskFuture<'_, Result<HttpResponse, HttpError>> {
         let header = |name| request.headers.get(name).unwrap().to_str().unwrap().to_owned();
         let key = header("idempotency-key");
-        let signatures = header("webhook-signature");
-        assert_eq!(key, header("webhook-id"));
+        let is_sns = request.headers.contains_key("x-amz-sns-message-type");
+        let signatures = if is_sns {
+            0
+        } else {
+            assert_eq!(key, header("webhook-id"));
+            header("webhook-signature").split(' ').count()
+        };
         let body = String::from_utf8(request.body.to_vec()).unwrap();
         let before = self.sent.borrow().iter().filter(|request| request.body == body).count();
         let status = (self.respond)(&body, before);
-        let signatures = signatures.split(' ').count();
         let tenant = request.headers.contains_key("x-tenant").then(|| header("x-tenant"));
         self.sent.send_modify(|sent| sent.push(Sent { body, key, signatures, tenant }));
         Box::pin(async move {

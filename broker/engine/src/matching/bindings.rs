@@ -141,6 +141,16 @@ pub(crate) enum Restriction {
     LargerThan(u64),
 }
 
+impl Restriction {
+    /// Why the queue does not get a message of this size, if the restriction applies to it.
+    pub(crate) fn check(self, message_bytes: impl FnOnce() -> usize) -> Option<NoQueue> {
+        match self {
+            Self::All(why) => Some(why),
+            Self::LargerThan(max) => (message_bytes() as u64 > max).then_some(NoQueue::TooLarge),
+        }
+    }
+}
+
 impl NoQueue {
     /// The label in metrics.
     pub(crate) fn reason(self) -> &'static str {
@@ -348,12 +358,7 @@ impl Bindings {
     ) -> Option<NoQueue> {
         let without = self.missing_queues.as_ref()?.get(name)?;
         let (_, restriction) = without.iter().find(|(other, _)| other == topic)?;
-        match *restriction {
-            Restriction::All(why) => Some(why),
-            Restriction::LargerThan(max) => {
-                (input.sqs_message_bytes() as u64 > max).then_some(NoQueue::TooLarge)
-            }
-        }
+        restriction.check(|| input.sqs_message_bytes())
     }
 
     /// The first binding of a topic.

@@ -138,23 +138,24 @@ impl<'r> MatchInput<'r> {
         &**self.attributes.get_or_init(|| attributes(self.record))
     }
 
-    /// The size of the SNS message for a queue: its text and its attributes, without an envelope.
+    /// The [size](sns_message_bytes) of the message for a subscribed queue.
     pub(super) fn sqs_message_bytes(&self) -> usize {
-        *self.sqs_message_bytes.get_or_init(|| {
-            let record = self.record;
-            let types = data_types(record);
-            let body = record.control(&SnsProtocol::Sqs.message_header()).or(record.value);
-            let mut bytes = body.unwrap_or_default().len();
-            for (role, name, value) in record.headers_with_roles() {
-                if !role.is_metadata(name) && !value.is_empty() {
-                    let data_type =
-                        types.get(name).copied().unwrap_or(MessageAttribute::TEXT.as_bytes());
-                    bytes += name.len() + data_type.len() + value.len();
-                }
-            }
-            bytes
-        })
+        *self.sqs_message_bytes.get_or_init(|| sns_message_bytes(self.record, SnsProtocol::Sqs))
     }
+}
+
+/// The size of the SNS message for a protocol: its text and its attributes, without an envelope.
+pub(crate) fn sns_message_bytes(record: RecordRef<'_>, protocol: SnsProtocol) -> usize {
+    let types = data_types(record);
+    let body = record.control(&protocol.message_header()).or(record.value);
+    let mut bytes = body.unwrap_or_default().len();
+    for (role, name, value) in record.headers_with_roles() {
+        if !role.is_metadata(name) && !value.is_empty() {
+            let data_type = types.get(name).copied().unwrap_or(MessageAttribute::TEXT.as_bytes());
+            bytes += name.len() + data_type.len() + value.len();
+        }
+    }
+    bytes
 }
 
 /// The data types of the headers that have one, by header name. The first of each name wins.

@@ -225,7 +225,7 @@ impl QueueLane {
         &mut self,
         lease: u64,
         offset: Offset,
-        result: AttemptResult,
+        mut result: AttemptResult,
         detail: String,
         is_late: bool,
     ) -> SettleOutcome {
@@ -239,7 +239,8 @@ impl QueueLane {
             && self.driver.delivery.is_last_leased(lease, offset, result)
         {
             match self.prepare_dead_letter(lease, offset, place, reason).await {
-                Continue(letter) => prepared = Some(letter),
+                Continue(Some(letter)) => prepared = Some(letter),
+                Continue(None) => result = AttemptResult::Dropped,
                 Break(outcome) => return outcome,
             }
         }
@@ -313,13 +314,14 @@ impl QueueLane {
 
     /// Reads a record whose last attempt has failed, and checks its destination. Breaks with the outcome
     /// if the record no longer exists, if it stays in the queue, or if its dead letter cannot be written now.
+    /// Continues with `None` if its destination does not accept it, and it is dropped.
     async fn prepare_dead_letter(
         &mut self,
         lease: u64,
         offset: Offset,
         place: Option<RecordPosition>,
         reason: FailureReason,
-    ) -> ControlFlow<SettleOutcome, PreparedLetter> {
+    ) -> ControlFlow<SettleOutcome, Option<PreparedLetter>> {
         if let Some((at, why)) = &self.undeliverable
             && *at > Instant::now()
         {
@@ -348,10 +350,14 @@ impl QueueLane {
                     Err(why) => Err(why),
                 }
             }
-            None => self.check_dead_letter_topic().map(|()| PreparedLetter::Stored(stored)),
+            None => match self.check_redrive_queue(offset, &stored.record) {
+                Ok(true) => self.check_dead_letter_topic().map(|()| PreparedLetter::Stored(stored)),
+                Ok(false) => return Continue(None),
+                Err(error) => Err(error.into()),
+            },
         };
         match prepared {
-            Ok(letter) => Continue(letter),
+            Ok(letter) => Continue(Some(letter)),
             Err(why) => Break(self.defer_dead_letters(why.context("cannot write dead letters"))),
         }
     }

@@ -248,7 +248,7 @@ fn count_skipped(reason: &'static str) {
 }
 
 /// Reports the queues that miss a record. It is not logged, since every later record may miss them too.
-fn report_undelivered(table: &RoutingTable, undelivered: &[(DeploymentName, NoQueue)]) {
+pub(crate) fn report_undelivered(table: &RoutingTable, undelivered: &[(DeploymentName, NoQueue)]) {
     for (binding, why) in undelivered {
         table.record_undelivered(binding, *why);
     }

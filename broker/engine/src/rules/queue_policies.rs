@@ -4,12 +4,19 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use logmill_model::internal::{PlacedName, PlacedPolicy};
-use logmill_model::{DeploymentName, DeploymentSpec, QueuePolicy, TopicName};
+use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::{
+    DeploymentName, DeploymentSpec, QueuePolicy, Record, RecordBatch, SnsSubscriber, TopicName,
+};
 use logmill_state::views::catalog::Catalog;
+
+use crate::Error;
+use crate::matching::bindings::{NoQueue, Restriction};
+use crate::matching::sns_message_bytes;
 
 /// The policies of the queues of a shard and, in the first shard, of all others.
 #[derive(Default)]
-pub(super) struct QueuePolicies {
+pub(crate) struct QueuePolicies {
     by_queue: HashMap<DeploymentName, Arc<Parsed>>,
     by_topic: HashMap<TopicName, Vec<Arc<Parsed>>>,
     /// The `MaximumMessageSize` of each queue that has one, by topic.
@@ -66,17 +73,44 @@ impl QueuePolicies {
         self.by_queue.insert(queue.clone(), parsed);
     }
 
-    /// The size of the largest SNS message that a queue of this topic accepts, if it has a limit.
-    pub(super) fn message_bytes_max(
+    /// The messages of an SNS topic that a queue of this topic does not accept.
+    pub(super) fn restriction(
         &self,
         topic: &TopicName,
-        queue: &DeploymentName,
-    ) -> Option<u64> {
+        queue: Option<&DeploymentName>,
+        sns_topic: &str,
+    ) -> Option<Restriction> {
+        if self.denies(topic, sns_topic) {
+            return Some(Restriction::All(NoQueue::Denied));
+        }
+        self.message_bytes_max(topic, queue?).map(Restriction::LargerThan)
+    }
+
+    /// Why the queues of a topic do not accept the failed message of an HTTP subscriber. Its webhook names only
+    /// the topic, so the smallest size limit applies.
+    pub(crate) fn check_dead_letter(
+        &self,
+        topic: &TopicName,
+        subscriber: &SnsSubscriber,
+        record: &Record,
+    ) -> Result<Option<NoQueue>, Error> {
+        let limits = self.size_limits.get(topic).into_iter().flatten();
+        let queue = limits.min_by_key(|(_, max)| **max).map(|(queue, _)| queue);
+        let Some(restriction) = self.restriction(topic, queue, subscriber.topic_name()) else {
+            return Ok(None);
+        };
+        let records = RecordBatch::from_records([record])?.decompressed(BATCH_BYTES_MAX)?;
+        let Some(record) = records.iter().next() else { return Ok(None) };
+        Ok(restriction.check(|| sns_message_bytes(record, subscriber.protocol)))
+    }
+
+    /// The size of the largest SNS message that a queue of this topic accepts, if it has a limit.
+    fn message_bytes_max(&self, topic: &TopicName, queue: &DeploymentName) -> Option<u64> {
         self.size_limits.get(topic)?.get(queue).copied()
     }
 
     /// Whether any queue of a topic denies an SNS topic. Each queue of a topic gets all its copies.
-    pub(super) fn denies(&self, topic: &TopicName, sns_topic: &str) -> bool {
+    fn denies(&self, topic: &TopicName, sns_topic: &str) -> bool {
         let all = self.by_topic.get(topic).into_iter().flatten();
         all.filter_map(|parsed| parsed.policy.as_ref()).any(|policy| !policy.allows(sns_topic))
     }
@@ -96,7 +130,7 @@ pub(crate) fn describe_unenforced(
 #[cfg(test)]
 mod tests {
     use logmill_model::internal::{CatalogRecord, PlacementRecord};
-    use logmill_model::{ShardId, TopicId, World};
+    use logmill_model::{Header, ShardId, TopicId, World};
 
     use super::*;
 
@@ -125,6 +159,17 @@ mod tests {
         assert!(!policies.denies(&topic, "a") && policies.denies(&topic, "b"));
         assert_eq!(policies.message_bytes_max(&topic, &queue), Some(1024));
         assert_eq!(policies.message_bytes_max(&topic, &"other".parse().unwrap()), None);
+        for (sns_topic, bytes, expected) in [
+            ("a", 1024, None),
+            ("a", 1025, Some(NoQueue::TooLarge)),
+            ("b", 1, Some(NoQueue::Denied)),
+        ] {
+            let mark = format!("sns http raw arn:aws:sns:r:1:{sns_topic}:1");
+            let subscriber = SnsSubscriber::parse(&mark).unwrap();
+            let message = Header::new(subscriber.protocol.message_header(), "x".repeat(bytes));
+            let record = Record { headers: vec![message], ..Record::default() };
+            assert_eq!(policies.check_dead_letter(&topic, &subscriber, &record).unwrap(), expected);
+        }
         catalog.apply(&CatalogRecord::Place(name, None));
         assert!(!QueuePolicies::build(&catalog, Some(&policies)).denies(&topic, "b"));
     }

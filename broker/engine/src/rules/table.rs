@@ -31,7 +31,7 @@ pub(crate) struct RoutingTable {
     /// The bindings of each topic, in name order.
     pub(crate) bindings: Bindings,
     compiled: HashMap<DeploymentName, Compiled>,
-    policies: QueuePolicies,
+    pub(crate) policies: QueuePolicies,
     /// The destinations of each topic's bindings, whatever their state.
     edges: Graph,
     /// Each topic with bindings, followed by all topics that they lead to. Later tables reuse it.
@@ -215,10 +215,7 @@ impl RoutingTable {
             if !queues.contains_key(topic) && !may_have_remote_queue(&catalog, topic, queue) {
                 return Some(Restriction::All(NoQueue::Missing));
             }
-            if table.policies.denies(topic, sns_topic?) {
-                return Some(Restriction::All(NoQueue::Denied));
-            }
-            table.policies.message_bytes_max(topic, queue?).map(Restriction::LargerThan)
+            table.policies.restriction(topic, queue, sns_topic?)
         });
         subscribed.retain(|topic| queues.get(*topic) == Some(&1));
         table.tied_topics = tied_topics(&catalog, &subscribed);

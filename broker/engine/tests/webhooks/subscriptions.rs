@@ -1,4 +1,5 @@
-//! The webhooks and topics of SNS subscriptions are deleted with their bindings.
+//! The webhooks and topics of SNS subscriptions are deleted with their bindings, and their dead letters obey
+//! the policies of queues.
 
 use logmill_engine::{Binding, BindingEnds, Error, Principal, QueueDeclaration, RemoveIf};
 use logmill_model::{
@@ -302,5 +303,45 @@ async fn an_expired_subscription_is_deleted_with_all_its_parts() {
         }
     }
     assert!(kept.iter().all(|subscription| subscription.parts(&bench) == [true; 4]));
+    bench.engine.shutdown().await.unwrap();
+}
+
+/// Creates or changes the queue `failed`, which allows one SNS topic, and messages of up to 1,024 bytes.
+async fn restrict_queue(bench: &Bench, sns_topic: &str) {
+    let policy = r#"{"Statement": {"Effect": "Allow", "Principal": "*", "Action": "sqs:*",
+        "Condition": {"ArnLike": {"aws:SourceArn": "arn:aws:sns:r:1:NAME"}}}}"#;
+    let config = vec![
+        (DeploymentSpec::QUEUE_POLICY.to_owned(), policy.replace("NAME", sns_topic)),
+        ("sqs.MaximumMessageSize".to_owned(), "1024".to_owned()),
+    ];
+    let on = Some(vec!["failed".parse().unwrap()]);
+    let patch = DeploymentPatch { on, config: Some(config), ..DeploymentPatch::default() };
+    let request = DeployRequest::queue("failed".parse().unwrap(), Some(30_000), patch);
+    deploy(bench, DeployRequest { confirmed: true, ..request }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_message_is_dropped_unless_its_dead_letter_queue_accepts_it() {
+    let bench = Bench::new(|_, _| Some(400)).await;
+    let failed: TopicName = "failed".parse().unwrap();
+    create_topic(&bench, &orders()).await;
+    create_topic(&bench, &failed).await;
+    let subscription = subscribe_with_redrive(&bench, "1", &failed).await;
+    let describe = |name| bench.engine.deployments().describe(name).unwrap();
+    for (allowed, bytes, dropped, dead_lettered) in
+        [("other", 1, 1, 0), ("orders", 1025, 2, 0), ("orders", 1024, 2, 1)]
+    {
+        restrict_queue(&bench, allowed).await;
+        let records = [Record { value: Some("x".repeat(bytes).into()), ..Record::default() }];
+        let batch = RecordBatch::from_records(&records).unwrap();
+        bench.engine.topics().produce(&orders(), 0, batch).await.unwrap().await.unwrap();
+        until("the message has its outcome", || {
+            let counts = describe(&subscription.webhook).counts;
+            (counts.dropped, counts.dead_lettered) == (dropped, dead_lettered)
+        })
+        .await;
+    }
+    let failures = describe(&subscription.binding.name).expression_failures;
+    assert_eq!(failures.map(|failures| failures.count), Some(2));
     bench.engine.shutdown().await.unwrap();
 }

@@ -1,12 +1,12 @@
 //! Resolves the queues that a subscription names to their topics.
 
-use logmill_model::{DeploymentName, DeploymentSpec, QueuePolicy, Right, TopicLabels, TopicName};
+use logmill_model::{DeploymentName, DeploymentSpec, Right, TopicLabels, TopicName};
 use logmill_service::ErrorCode;
 use logmill_sqs::default_queue_storage;
 
 use super::{Context, unless_missing};
+use crate::Error;
 use crate::subscription::Subscription;
-use crate::{Error, Kind};
 
 /// The topic of the queue in a subscription's redrive policy.
 pub(super) async fn dead_letter_topic(
@@ -14,29 +14,7 @@ pub(super) async fn dead_letter_topic(
     subscription: &Subscription,
 ) -> Result<Option<TopicName>, Error> {
     let Some(queue) = subscription.attributes.dead_letter_queue()? else { return Ok(None) };
-    // A binding checks the queue's policy for each message, but a webhook does not.
-    if !subscription.is_queue() {
-        Box::pin(check_policy(cx, &queue, &subscription.arn.topic.name)).await?;
-    }
     Box::pin(queue_topic(cx, &queue)).await.map(Some)
-}
-
-/// Denies an SNS topic that the policy of a queue does not allow.
-async fn check_policy(
-    cx: &Context<'_>,
-    queue: &DeploymentName,
-    sns_topic: &str,
-) -> Result<(), Error> {
-    let settings = queue_settings(cx, queue).await?;
-    let json = settings.as_ref().and_then(DeploymentSpec::queue_policy);
-    let policy = json.and_then(|json| QueuePolicy::from_stored(json, queue.as_str()));
-    if policy.is_some_and(|policy| !policy.allows(sns_topic)) {
-        let text = format!(
-            "the Policy of queue {queue} does not allow topic {sns_topic}; allow it before setting the RedrivePolicy"
-        );
-        return Err(Error::new(Kind::Denied, text));
-    }
-    Ok(())
 }
 
 /// The settings of a queue in any shard, if it exists.

@@ -1,0 +1,41 @@
+//! Applies the policy and the size limit of a queue to the dead letters of an SNS subscription's webhook.
+
+use logmill_model::{LogLevel, Offset, Record, SnsSubscriber};
+
+use super::lane::QueueLane;
+use crate::Error;
+use crate::lanes::driver::LaneDriver;
+use crate::rules::report_undelivered;
+
+impl QueueLane {
+    /// Whether the queue in the subscription's redrive policy accepts a failed record. True without such a policy.
+    /// Otherwise, this reports the record as dropped, which is what AWS does with it.
+    pub(super) fn check_redrive_queue(
+        &self,
+        offset: Offset,
+        record: &Record,
+    ) -> Result<bool, Error> {
+        let LaneDriver { spec, db, .. } = &self.driver;
+        let table = self.commits.rules.table();
+        let version = table.catalog.active_version(&spec.deployment);
+        let subscriber = version.and_then(|version| version.settings.sns_subscriber());
+        let Some(subscriber) =
+            subscriber.filter(|_| spec.dlq != spec.deployment.dead_letter_topic())
+        else {
+            return Ok(true);
+        };
+        let Some(why) = table.policies.check_dead_letter(&spec.dlq, &subscriber, record)? else {
+            return Ok(true);
+        };
+        let text = format!(
+            "the failed record at offset {offset} of {} is dropped; dead-letter topic {} does not accept it: {}",
+            spec.topic,
+            spec.dlq,
+            why.detail()
+        );
+        spec.log.write(db.clock.now(), LogLevel::Error, None, &text);
+        let binding = SnsSubscriber::binding_name(subscriber.topic_name(), &subscriber.id);
+        report_undelivered(&table, &[(binding, why)]);
+        Ok(false)
+    }
+}
