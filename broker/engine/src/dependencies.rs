@@ -2,10 +2,10 @@
 //!
 //! A deploy checks them against the catalog, and `logmill apply` orders its steps by them.
 
-use logmill_model::internal::Wiring;
+use logmill_model::internal::{PlacedName, Wiring};
 use logmill_model::{
-    DeploymentKind, DeploymentName, DeploymentSpec, ForeignName, RecordConditions, TopicName,
-    Unrouted, World,
+    DeadLetterRoute, DeploymentKind, DeploymentName, DeploymentSpec, ForeignName, RecordConditions,
+    TopicName, Unrouted, World,
 };
 use logmill_state::views::catalog::Catalog;
 
@@ -48,12 +48,50 @@ pub(crate) fn is_alternate(settings: &DeploymentSpec) -> bool {
 }
 
 /// Whether these are the settings of an alternate that names this exchange, but does not need it to exist. It
-/// is neither a reason to create the topic, nor deleted with it, and has no effect while the topic is missing.
+/// is neither a reason to create the topic, nor deleted with it, and has no effect while the exchange is missing.
 pub(crate) fn outlives(settings: &DeploymentSpec, topic: &TopicName) -> bool {
     is_alternate(settings)
         && leads_only_to(settings, topic)
         && !settings.on.contains(topic)
-        && ForeignName::is_custom_exchange(topic)
+        && (ForeignName::is_custom_exchange(topic)
+            || settings.config_entry(DeploymentSpec::BINDING_EXCHANGE).is_some())
+}
+
+/// The topic other than its output that an alternate may lead to.
+pub(crate) fn second_topic(settings: &DeploymentSpec) -> Option<TopicName> {
+    let entry = settings.config_entry(DeploymentSpec::BINDING_SECOND_TOPIC);
+    entry.filter(|_| is_alternate(settings))?.parse().ok()
+}
+
+/// Whether a binding names no exchange, or is an alternate that has only topics of that exchange.
+pub(crate) fn has_valid_exchange(settings: &DeploymentSpec) -> bool {
+    let second = settings.config_entry(DeploymentSpec::BINDING_SECOND_TOPIC);
+    let Some(name) = settings.config_entry(DeploymentSpec::BINDING_EXCHANGE) else {
+        return second.is_none();
+    };
+    DeadLetterRoute::exchange_topics(name).is_some_and(|own| {
+        own.iter().any(|topic| outlives(settings, topic))
+            && second.is_none_or(|second| own.iter().any(|topic| topic.as_str() == second))
+    })
+}
+
+/// The topic that is now the exchange of this plain name. It may not exist.
+pub(crate) fn exchange_topic(catalog: &Catalog, exchange: &str) -> Option<TopicName> {
+    let [declared, plain] = DeadLetterRoute::exchange_topics(exchange)?;
+    let declared_ts = catalog.reachable_topic(&declared).map(|topic| topic.created_ts);
+    let has_queue = || {
+        let name = exchange.parse::<DeploymentName>().ok();
+        name.and_then(|name| catalog.deployment(&name))
+            .is_some_and(|record| record.world == World::Queue)
+    };
+    let is_plain = match catalog.reachable_topic(&plain) {
+        Some(topic) => topic.acts_as_exchange(declared_ts, has_queue),
+        // Another shard may have it.
+        None => {
+            declared_ts.is_none() && catalog.place(&PlacedName::Topic(declared.clone())).is_none()
+        }
+    };
+    Some(if is_plain { plain } else { declared })
 }
 
 /// Whether a deployment with these settings needs this topic to exist.

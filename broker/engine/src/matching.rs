@@ -51,6 +51,10 @@ pub(crate) enum InvalidBinding {
     WithoutQueue,
     #[error("its queues must be TOPIC=QUEUE pairs, got {0:?}")]
     Queues(String),
+    #[error(
+        "binding.exchange and binding.second-topic are only for the binding to an alternate exchange, and must name that exchange and one of its topics; remove these entries"
+    )]
+    Exchange,
     #[error("{0} is both a source and a destination")]
     Loop(TopicName),
 }

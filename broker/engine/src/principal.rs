@@ -19,6 +19,7 @@ use logmill_state::views::catalog::Catalog;
 use logmill_wire::CronEntry;
 
 use crate::Error;
+use crate::dependencies::second_topic;
 use crate::egress::access::HttpAccess;
 use crate::limits::TOKEN_DEPLOYMENTS_DEFAULT;
 
@@ -469,6 +470,9 @@ impl Principal {
                 };
                 return Err(self.denial(Right::Deploy, &resource));
             }
+        }
+        if second_topic(settings).is_some_and(|topic| !self.allows(Right::Deploy, &topic)) {
+            return Err(self.denial(Right::Deploy, "the second topic of the alternate exchange"));
         }
         if let Some(timers) = settings.timers().filter(|topic| !self.allows(Right::Deploy, topic)) {
             return Err(self.denial(Right::Deploy, &format!("topic {timers}, the timers topic")));

@@ -6,6 +6,7 @@
 //! records are stored already, nor a lane's append to its own timers topic, which all others are denied.
 //! A TTL needs no step here: it counts from the append, and readers check it.
 
+mod alternates;
 mod copies;
 mod fan_out;
 pub(crate) mod queue_policies;

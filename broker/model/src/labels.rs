@@ -49,6 +49,8 @@ pub struct TopicExtras {
 impl TopicLabels {
     /// If this label is `true`, a route-only topic is deleted with the last binding from it.
     pub const AUTO_DELETE: &str = "logmill.auto-delete";
+    /// The name of the alternate exchange with which an exchange was declared.
+    pub const ALTERNATE_EXCHANGE: &str = "amqp.alternate-exchange";
 
     /// Whether [`AUTO_DELETE`](Self::AUTO_DELETE) is `true`.
     pub fn is_auto_delete(&self) -> bool {

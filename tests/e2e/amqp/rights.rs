@@ -48,6 +48,41 @@ async fn naming_a_missing_alternate_exchange_needs_deploy_on_it() {
 }
 
 #[tokio::test]
+async fn a_later_topic_is_an_alternate_exchange_only_with_a_right_on_it() {
+    let (broker, mut operator) = start().await;
+    let source = |name: &str| exchange::Declare {
+        arguments: table(&[("alternate-exchange", string("pay"))]),
+        ..typed_exchange(name, "direct")
+    };
+    let flags = "--allow produce --allow deploy --topic exchange..*";
+    let mut tenant = connect(&broker, "tenant", flags, "/").await;
+    tenant.call(source("denied")).await;
+    operator.call(source("allowed")).await;
+    broker.run("topic create pay").await.ok();
+    operator.call(durable("q", &[])).await;
+    operator.call(binding("q", "pay", "#")).await;
+    // A token with fewer rights does not narrow the binding.
+    tenant.call(source("allowed")).await;
+    operator.publish("allowed", "k", "allowed").await;
+    assert!(!operator.try_publish(route("denied", "k"), persistent(), b"denied").await.unwrap());
+
+    // One with more rights extends it.
+    tenant.call(typed_exchange("spare", "fanout")).await;
+    let arguments = table(&[("alternate-exchange", string("spare"))]);
+    let extended = exchange::Declare { arguments, ..source("extended") };
+    tenant.call(extended.clone()).await;
+    operator.call(extended).await;
+    operator.call(exchange::Delete { exchange: "spare".into(), ..Default::default() }).await;
+    broker.run("topic create spare").await.ok();
+    operator.call(binding("q", "spare", "#")).await;
+    operator.publish("extended", "k", "extended").await;
+
+    operator.call(source("denied")).await;
+    operator.publish("denied", "k", "redeclared").await;
+    assert_eq!(operator.drain("q").await, ["allowed", "extended", "redeclared"]);
+}
+
+#[tokio::test]
 async fn any_right_repeats_a_declaration_and_only_deploy_changes_one() {
     let (broker, mut operator) = start().await;
     declare(&mut operator).await;

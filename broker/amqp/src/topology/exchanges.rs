@@ -5,7 +5,9 @@
 //! declared before it. Clients can declare such a native exchange, but neither change nor delete it.
 
 use amq_protocol::protocol::exchange;
-use logmill_model::{ForeignName, Right, TopicLabels, TopicName, TopicPolicy};
+use logmill_model::{
+    DeadLetterRoute, DeploymentSpec, ForeignName, Right, TopicLabels, TopicName, TopicPolicy,
+};
 use logmill_service::{Binding, BindingEnds, ErrorCode, ImplicitTopics};
 
 use super::{RESERVED_PREFIX, VirtualHost, reserved, unless_missing};
@@ -16,7 +18,7 @@ use crate::limits;
 
 const TYPE: &str = "amqp.type";
 const INTERNAL: &str = "amqp.internal";
-const ALTERNATE: &str = "amqp.alternate-exchange";
+const ALTERNATE: &str = TopicLabels::ALTERNATE_EXCHANGE;
 const PREDECLARED: Flags = Flags { durable: true, auto_delete: false, internal: false };
 
 /// The flags with which an exchange is declared.
@@ -117,6 +119,16 @@ impl VirtualHost {
         Ok(topic.filter(|topic| *topic != self.exchange_topic(name)))
     }
 
+    /// Those of `exchange..NAME` and `NAME` on which the caller may deploy. None unless the exchange can be native.
+    pub(super) fn deployable_topics(&self, name: &str) -> Option<Vec<TopicName>> {
+        let can_be_native =
+            self.namespace.is_empty() && ExchangeType::from_predeclared_name(name).is_none();
+        let topics = DeadLetterRoute::exchange_topics(name).filter(|_| can_be_native)?;
+        let mut allowed = Vec::from(topics);
+        allowed.retain(|topic| self.caller.principal().allows(Right::Deploy, topic));
+        Some(allowed)
+    }
+
     /// The error for an operation that a native exchange does not support.
     pub(super) fn native_error(&self, name: &str, reason: &str) -> Error {
         let exchange = self.describe("exchange", name);
@@ -215,14 +227,52 @@ impl VirtualHost {
         }
         let topics = [source.as_str(), destination.as_str()].map(str::as_bytes);
         let name = ForeignName::Binding(&topics).deployment(&self.namespace);
-        let binding = Binding::alternate(name, source, destination);
+        let config = self.alternate_config(alternate, &destination);
+        let binding = Binding { config, ..Binding::alternate(name, source, destination) };
         let ends = BindingEnds {
             implicit: self.predeclared_topics([alternate]),
             source_label: Some((ALTERNATE.to_owned(), alternate.to_owned())),
             queue: None,
         };
-        match Box::pin(self.topology.bind_between(binding, ends)).await {
+        match Box::pin(self.topology.bind_between(binding.clone(), ends.clone())).await {
+            Ok(false) => Box::pin(self.extend_alternate(binding, ends)).await,
             Err(fault) if fault.code != ErrorCode::UnknownTopic => Err(fault.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// The config entries that make a binding resolve the name of an alternate exchange that can be native. It
+    /// may lead only to the topics on which the caller has the rights to name it.
+    fn alternate_config(&self, alternate: &str, destination: &TopicName) -> Vec<(String, String)> {
+        let Some(allowed) = self.deployable_topics(alternate) else { return Vec::new() };
+        let second = allowed.iter().find(|topic| {
+            *topic != destination && self.caller.principal().allows(Right::Produce, topic)
+        });
+        let mut config = vec![(DeploymentSpec::BINDING_EXCHANGE.to_owned(), alternate.to_owned())];
+        config.extend(
+            second
+                .map(|topic| (DeploymentSpec::BINDING_SECOND_TOPIC.to_owned(), topic.to_string())),
+        );
+        config
+    }
+
+    /// Adds the config entries that the binding to an alternate exchange lacks, because an earlier release or a
+    /// token with fewer rights has created it. Removes none.
+    async fn extend_alternate(&self, declared: Binding, ends: BindingEnds) -> Result<()> {
+        let Some(mut current) = self.topology.binding(&declared.name).await? else { return Ok(()) };
+        let may_change = [&current.source, &current.destination]
+            .into_iter()
+            .all(|topic| self.caller.principal().allows(Right::Deploy, topic));
+        let is_alternate = current.takes_unrouted && current.conditions == declared.conditions;
+        let mut added = declared.config;
+        added.retain(|(key, _)| current.config.iter().all(|(other, _)| other != key));
+        if added.is_empty() || !may_change || !is_alternate {
+            return Ok(());
+        }
+        current.config.extend(added);
+        let deleted = [ErrorCode::UnknownTopic, ErrorCode::UnknownDeployment];
+        match Box::pin(self.topology.replace_binding_between(current, ends)).await {
+            Err(fault) if !deleted.contains(&fault.code) => Err(fault.into()),
             _ => Ok(()),
         }
     }

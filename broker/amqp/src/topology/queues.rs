@@ -7,7 +7,7 @@ use logmill_model::{
 use logmill_service::{ErrorCode, Fault, QueueSession, QueueState, RemoveIf, SessionRole};
 
 use super::{RESERVED_PREFIX, VirtualHost, reserved};
-use crate::arguments::{self, ExchangeType, QueueArguments};
+use crate::arguments::{self, QueueArguments};
 use crate::error::{Code, Error, Result};
 use crate::message::DIRECT_REPLY_TO;
 
@@ -93,11 +93,7 @@ impl VirtualHost {
     /// of `NAME` and `exchange..NAME` on which the caller may deploy.
     fn native_route(&self, route: &DeadLetterRoute) -> Option<(String, Vec<TopicName>)> {
         let name = route.target_alias.clone()?;
-        let can_be_native =
-            self.namespace.is_empty() && ExchangeType::from_predeclared_name(&name).is_none();
-        let topics = DeadLetterRoute::exchange_topics(&name).filter(|_| can_be_native)?;
-        let mut allowed = Vec::from(topics);
-        allowed.retain(|topic| self.caller.principal().allows(Right::Deploy, topic));
+        let allowed = self.deployable_topics(&name)?;
         Some((name, allowed))
     }
 

@@ -15,7 +15,7 @@ use logmill_state::views::tokens::Tokens;
 
 use super::Deployments;
 use super::topology::{Binding, RemoveIf};
-use crate::queues::routed::exchange_topic;
+use crate::dependencies::exchange_topic;
 use crate::{Error, Principal, Token};
 
 /// The tokens of the private names that the previous check has found. Finding one takes a hash per token.

@@ -190,7 +190,8 @@ pub(super) fn create_implicit(
 impl Binding {
     /// A binding that copies only the records that no other binding of `source` matches. It does not count as a
     /// use of its source, so it neither prevents nor causes the removal of that. A destination that is a
-    /// [custom exchange](ForeignName::is_custom_exchange) may be missing, and is looked up for each write.
+    /// [custom exchange](ForeignName::is_custom_exchange) may be missing, and is looked up for each write. So is
+    /// the exchange in the entry [`DeploymentSpec::BINDING_EXCHANGE`].
     #[must_use]
     pub fn alternate(name: DeploymentName, source: TopicName, destination: TopicName) -> Self {
         Self {
@@ -256,9 +257,10 @@ impl Binding {
     /// The topics that it needs, but that do not exist.
     fn missing_topics(&self, catalog: &Catalog) -> BTreeSet<TopicName> {
         let is_alternate = self.takes_unrouted && self.conditions == never();
-        let outputs = self
-            .outputs()
-            .filter(|topic| !(is_alternate && ForeignName::is_custom_exchange(topic)));
+        let is_named = self.config.iter().any(|(key, _)| key == DeploymentSpec::BINDING_EXCHANGE);
+        let outputs = self.outputs().filter(|topic| {
+            !(is_alternate && (is_named || ForeignName::is_custom_exchange(topic)))
+        });
         let topics = std::iter::once(self.source.clone()).chain(outputs);
         topics.filter(|topic| catalog.reachable_topic(topic).is_none()).collect()
     }

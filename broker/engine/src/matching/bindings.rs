@@ -19,6 +19,7 @@ use tokio::sync::Semaphore;
 
 use super::constant_headers::ConstantHeaders;
 use super::{FailureCounter, InvalidBinding, MatchInput, Matcher};
+use crate::dependencies::has_valid_exchange;
 use crate::limits::{BATCHES_MAX, HOPS_MAX, ROUTE_DEPTH_MAX};
 
 /// A binding with its compiled conditions.
@@ -55,6 +56,9 @@ impl Binding {
         let others = settings.out[1..].iter().map(|grant| grant.topic.as_str());
         if fallback.is_some() && !others.eq(fallback.filter(|topic| !topic.is_empty())) {
             return Err(InvalidBinding::WithoutQueue);
+        }
+        if !has_valid_exchange(settings) {
+            return Err(InvalidBinding::Exchange);
         }
         let mark = settings.config_entry(DeploymentSpec::BINDING_MARK);
         let mut matcher = Matcher::new(conditions)?;
@@ -112,7 +116,12 @@ pub(crate) struct Bindings {
     queue_deleted: HashMap<TopicName, Timestamp>,
     /// The topics of the queues that deduplicate within each message group.
     per_group: HashSet<TopicName>,
+    /// The exchange of each alternate that looks it up by name.
+    exchanges: HashMap<DeploymentName, Exchange>,
 }
+
+/// The topic that is now an alternate exchange, or why records cannot reach that.
+pub(crate) type Exchange = Result<TopicName, &'static str>;
 
 /// A topic that a binding sends a record to, with that binding unless the topic is its alternate.
 type Step<'a> = (&'a DeploymentName, &'a TopicName, Option<&'a Binding>);
@@ -287,6 +296,11 @@ impl Bindings {
             own.extend_from_slice(format!("{}{}", Idempotency::AFTER, time.0).as_bytes());
         }
         if own == key { headers } else { headers.with_idempotency_key(own) }
+    }
+
+    /// Replaces the alternate topic of a binding.
+    pub(crate) fn set_exchange(&mut self, binding: &DeploymentName, exchange: Exchange) {
+        self.exchanges.insert(binding.clone(), exchange);
     }
 
     /// Marks a topic as route-only. A binding that leads there makes no copy, so it is not a hop.
@@ -482,15 +496,25 @@ impl Bindings {
         if !next.is_empty() {
             return next;
         }
+        let mut obstacle = None;
         for (name, binding) in bindings {
             match &binding.unrouted {
                 Unrouted::Keep => {}
-                Unrouted::Alternate(to) => next.push((name, to, None)),
+                Unrouted::Alternate(to) => match self.exchanges.get(name) {
+                    None => next.push((name, to, None)),
+                    Some(Ok(exchange)) => next.push((name, exchange, None)),
+                    Some(Err(why)) => obstacle = Some((name, *why)),
+                },
                 Unrouted::Refuse => {
                     let detail = format!("no binding of topic {topic} matches it");
                     failures.rejection.get_or_insert_with(|| no_route(name, "unrouted", detail));
                 }
             }
+        }
+        // A later declaration may have added a binding that reaches the exchange.
+        if let Some((name, why)) = obstacle.filter(|_| next.is_empty()) {
+            let detail = format!("no binding matches it, and the alternate exchange {why}");
+            failures.missing_copy.get_or_insert_with(|| no_route(name, "unrouted", detail));
         }
         next
     }

@@ -13,6 +13,7 @@ use logmill_state::views::catalog::Catalog;
 
 use super::lane::QueueLane;
 use super::records::StoredRecord;
+use crate::dependencies::exchange_topic;
 use crate::lanes::driver::LaneDriver;
 use crate::limits::{LONE_RECORD_BYTES_MAX, QUEUE_UNROUTABLE_MS};
 use crate::rules::Fit;
@@ -40,23 +41,6 @@ fn has_queue(catalog: &Catalog, topic: &TopicName) -> bool {
     name.and_then(|name| catalog.active_version(&name)).is_some_and(|version| {
         version.settings.world() == World::Queue && version.settings.on.contains(topic)
     })
-}
-
-/// The topic that is now the exchange of this plain name. It may not exist.
-pub(crate) fn exchange_topic(catalog: &Catalog, exchange: &str) -> Option<TopicName> {
-    let [declared, plain] = DeadLetterRoute::exchange_topics(exchange)?;
-    let declared_ts = catalog.reachable_topic(&declared).map(|topic| topic.created_ts);
-    let has_queue = || {
-        let name = exchange.parse::<DeploymentName>().ok();
-        name.and_then(|name| catalog.deployment(&name))
-            .is_some_and(|record| record.world == World::Queue)
-    };
-    let is_plain = match catalog.reachable_topic(&plain) {
-        Some(topic) => topic.acts_as_exchange(declared_ts, has_queue),
-        // Another shard may have it.
-        None => declared_ts.is_none(),
-    };
-    Some(if is_plain { plain } else { declared })
 }
 
 impl QueueLane {

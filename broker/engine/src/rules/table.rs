@@ -13,10 +13,11 @@ use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use logmill_wire::ExpressionFailures;
 
 use super::FanOut;
+use super::alternates::find_exchange;
 use super::queue_policies::QueuePolicies;
 use super::route_only::is_route_only;
 use crate::Error;
-use crate::dependencies::{is_deleted_with_queue, outlives, written_topics};
+use crate::dependencies::{is_deleted_with_queue, outlives, routed_topics, written_topics};
 use crate::limits::ROUTE_DEPTH_MAX;
 use crate::matching::bindings::{Binding, Bindings, NamedBinding, NoQueue, Restriction};
 use crate::matching::{FailureCounter, InvalidBinding};
@@ -57,10 +58,16 @@ struct Compiled {
     failures: Arc<FailureCounter>,
 }
 
-/// Whether these are the settings of an alternate whose exchange does not exist now.
-fn awaits_exchange(catalog: &CatalogCopy, settings: &DeploymentSpec) -> bool {
-    let alternate = settings.unrouted().and_then(Unrouted::alternate);
-    alternate.is_some_and(|to| catalog.reachable_topic(to).is_none() && outlives(settings, to))
+/// The routers of each topic, in name order.
+fn routers(catalog: &Catalog) -> HashMap<TopicName, Vec<DeploymentName>> {
+    let mut routers: HashMap<TopicName, Vec<DeploymentName>> = HashMap::new();
+    for (name, _) in catalog.deployments() {
+        let Some(version) = catalog.active_version(name) else { continue };
+        for topic in routed_topics(&version.settings) {
+            routers.entry(topic.clone()).or_default().push(name.clone());
+        }
+    }
+    routers
 }
 
 /// The topics that are deleted with a temporary queue.
@@ -129,7 +136,7 @@ impl RoutingTable {
     /// Builds the table of the durable catalog. Compiles only the bindings and policies that `previous` lacks.
     pub(super) fn build(db: &Database, previous: Option<&Self>) -> Self {
         let catalog = db.views.catalog();
-        let (bindings, compiled, edges, reachable, blocked, routers) = Default::default();
+        let (bindings, compiled, edges, reachable, blocked) = Default::default();
         let mut table = Self {
             catalog: Arc::clone(&catalog),
             bindings,
@@ -140,7 +147,7 @@ impl RoutingTable {
             fan_outs: HashMap::new(),
             queue_fan_out: OnceLock::new(),
             blocked,
-            routers,
+            routers: routers(&catalog),
             tied_topics: HashMap::new(),
         };
         for (name, topic) in catalog.topics() {
@@ -165,17 +172,12 @@ impl RoutingTable {
                     *queues.entry(topic).or_default() += 1;
                 }
             }
-            if let DeploymentKind::Router { .. } = version.settings.kind {
-                for topic in &version.settings.on {
-                    table.routers.entry(topic.clone()).or_default().push(name.clone());
-                }
-            }
             let DeploymentKind::Binding { conditions, .. } = &version.settings.kind else {
                 continue;
             };
-            if awaits_exchange(&catalog, &version.settings) {
+            let Some(outputs) = table.resolve_outputs(db, name, &version.settings) else {
                 continue;
-            }
+            };
             if version.settings.needs_queue() {
                 subscribed.extend(version.settings.outputs());
             }
@@ -199,8 +201,7 @@ impl RoutingTable {
                 }
             };
             for topic in &version.settings.on {
-                let edges = version.settings.outputs().cloned();
-                table.edges.entry(topic.clone()).or_default().extend(edges);
+                table.edges.entry(topic.clone()).or_default().extend_from_slice(&outputs);
                 match &ready {
                     Ok(binding) => table.bindings.push(topic, (name.clone(), Arc::clone(binding))),
                     Err(state) => {
@@ -225,6 +226,30 @@ impl RoutingTable {
         };
         table.fan_outs = table.edges.keys().map(|topic| (topic.clone(), OnceLock::new())).collect();
         table
+    }
+
+    /// Returns the topics that a binding leads to now, and records the exchange of an alternate. None while that
+    /// exchange does not exist, since the binding then has no effect.
+    fn resolve_outputs(
+        &mut self,
+        db: &Database,
+        name: &DeploymentName,
+        settings: &DeploymentSpec,
+    ) -> Option<Vec<TopicName>> {
+        let Some(output) = settings.outputs().next().filter(|topic| outlives(settings, topic))
+        else {
+            return Some(settings.outputs().cloned().collect());
+        };
+        // Only the first shard has placements.
+        let may_be_remote = |topic: &TopicName| {
+            db.directory.needs_claims()
+                || db.directory.place(&PlacedName::Topic(topic.clone()), &self.catalog).is_some()
+        };
+        let has_router = |topic: &TopicName| self.routers.contains_key(topic);
+        let exchange = find_exchange(&self.catalog, settings, output, may_be_remote, has_router)?;
+        let outputs: Vec<TopicName> = exchange.iter().cloned().collect();
+        self.bindings.set_exchange(name, exchange);
+        Some(outputs)
     }
 
     /// Sets [`Append::ends_with_queue`] in those copies of `sources` that exist only because of one queue. The

@@ -251,6 +251,34 @@ async fn an_alternate_takes_effect_whenever_its_exchange_exists() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_alternate_follows_whichever_topic_is_its_exchange() {
+    let mut bench = Bench::new(settings()).await;
+    declare(&bench, declaration()).await;
+    create_exchange(&bench, "x", false).await;
+    let config = [("binding.exchange", "other"), ("binding.second-topic", "exchange..other")];
+    let binding = Binding {
+        config: config.map(|(key, value)| (key.to_owned(), value.to_owned())).to_vec(),
+        ..Binding::alternate("link".parse().unwrap(), topic("x"), topic("other"))
+    };
+    let ends = BindingEnds::default();
+    Box::pin(bench.engine.deployments().bind(&Principal::Operator, binding, ends, false, None))
+        .await
+        .unwrap();
+    for (name, ready) in [("other", 1), ("exchange..other", 2), ("other", 3)] {
+        produce(&bench, "x", 1).await;
+        Box::pin(bench.restart()).await;
+        create_exchange(&bench, name, false).await;
+        bind(&bench, name, "jobs").await.unwrap();
+        // The cycle ends at the source.
+        bind(&bench, name, "x").await.unwrap();
+        produce(&bench, "x", 1).await;
+        assert_eq!(counts(&bench), (ready, 0));
+        bench.engine.deployments().remove_topic(topic(name), false).await.unwrap();
+    }
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_auto_delete_topic_is_deleted_with_its_last_binding() {
     let bench = Bench::new(settings()).await;
     declare(&bench, declaration()).await;

@@ -205,6 +205,13 @@ impl DeploymentSpec {
     /// The [`config`](Self::config) entry of a binding that [needs a queue](Self::BINDING_WITHOUT_QUEUE) with the
     /// queue that each output is for, as `TOPIC=QUEUE` pairs that are separated by spaces.
     pub const BINDING_QUEUES: &str = "binding.queues";
+    /// The [`config`](Self::config) entry of a binding that takes only unrouted records, with the plain name of
+    /// the exchange that they go to. Its output is one of the
+    /// [two topics](crate::DeadLetterRoute::exchange_topics) of that name, and need not exist.
+    pub const BINDING_EXCHANGE: &str = "binding.exchange";
+    /// The [`config`](Self::config) entry with the other topic of [that exchange](Self::BINDING_EXCHANGE), if the
+    /// records may go there too.
+    pub const BINDING_SECOND_TOPIC: &str = "binding.second-topic";
     /// The [`config`](Self::config) entry with the [subscriber](crate::SnsSubscriber) of a webhook that sends
     /// SNS messages.
     pub const WEBHOOK_SNS_SUBSCRIBER: &str = "webhook.sns-subscriber";
