@@ -14,6 +14,7 @@ use logmill_tests::golden::gateways::{
     typed_properties,
 };
 use logmill_tests::{Broker, DataDir, Program, Received, Receiver, Reply, until};
+use logmill_wire::{GroupPoll, ops};
 use serde_json::{Value, json};
 
 use crate::storage::copy_kept;
@@ -24,6 +25,7 @@ pub(crate) async fn write(program: Program, store: Store, version: &Path) {
     let log = DataDir::new();
     let broker = Broker::start_with(program, store.setup(&log).with_amqp()).await;
     add_routing(&broker).await;
+    add_uncommitted_group(&broker).await;
     let mut client = Connection::open(&broker).await;
     add_deleted_queues(&broker, &mut client).await;
     add_queue_subscriptions(&broker, store).await;
@@ -59,6 +61,20 @@ async fn add_routing(broker: &Broker) {
     ] {
         broker.run(line).await.ok();
     }
+}
+
+/// A group that has never committed, on a topic that removes processed records.
+async fn add_uncommitted_group(broker: &Broker) {
+    broker.run("topic create held --remove-processed").await.ok();
+    let poll = GroupPoll {
+        group: "uncommitted".parse().unwrap(),
+        member: "m".to_owned(),
+        client: "c".to_owned(),
+        topics: vec!["held".parse().unwrap()],
+        owned: Vec::new(),
+        wait_ms: 0,
+    };
+    broker.admin().await.call(ops::GroupPoll(poll)).await.unwrap();
 }
 
 /// Two topics with a message of a deleted queue. An operator has created `shared`, and has set the

@@ -218,6 +218,10 @@ impl Engine {
         self.supervise_cancelable("replication", move || shards.clone().replicate());
         let groups = Arc::clone(&self.0.groups);
         self.supervise("idle groups", move |_, stop| groups::idle::run(Arc::clone(&groups), stop));
+        let groups = Arc::clone(&self.0.groups);
+        self.supervise("group readers", move |_, stop| {
+            groups::readers::run(Arc::clone(&groups), interval, stop)
+        });
         let transactions = self.transactions().clone();
         self.supervise("transactions", move |_, stop| transactions.clone().maintain(stop));
         let topics = self.topics().clone();

@@ -15,6 +15,7 @@ mod kafka;
 pub(crate) mod member;
 mod memory;
 mod native;
+pub(crate) mod readers;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -213,6 +214,7 @@ impl Groups {
         };
         // Wait for the in-flight commits of previous owners.
         drop(group.commits.write().await);
+        self.record_reader(&poll.group, &group, &poll.topics).await?;
         // A new member must not resolve its position during a removal that has not seen it.
         self.db.wait_for_removal().await;
         let catalog = self.db.views.catalog();
@@ -290,7 +292,7 @@ impl Groups {
                 committed_ts,
                 leader_epoch,
             });
-            records.push(GroupsRecord(name.clone(), id, committed));
+            records.push(GroupsRecord::Offset(name.clone(), id, committed));
         }
         let group = self.get(name)?;
         let check = |members: &mut Members| match by {
@@ -373,7 +375,13 @@ pub(crate) async fn commit_records(
     if records.is_empty() {
         return Ok(check(&mut group.members())?);
     }
-    let partitions: BTreeSet<PartitionId> = records.iter().map(|record| record.1).collect();
+    let partitions: BTreeSet<PartitionId> = records
+        .iter()
+        .filter_map(|record| match record {
+            GroupsRecord::Offset(_, partition, _) => Some(*partition),
+            GroupsRecord::Reader(..) => None,
+        })
+        .collect();
     let records: Vec<_> = records.iter().map(GroupsRecord::encode).collect();
     for _ in 0..TRIES_MAX {
         // First, so that an offset is committed in the views before it is no longer pending.

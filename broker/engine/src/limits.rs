@@ -19,6 +19,8 @@ pub(crate) const MEMBERS_KIB_MAX: usize = 64 * 1024;
 pub(crate) const TOKEN_QUOTA_DIVISOR: usize = 8;
 /// Maximum number of members of a group.
 pub(crate) const GROUP_MEMBERS_MAX: usize = 2000;
+/// Maximum number of reader records of a group in one commit.
+pub(crate) const GROUP_READERS_MAX: usize = 1000;
 /// Offsets of a group without members are deleted after this time without a commit.
 pub(crate) const GROUP_IDLE_MS: u64 = 30 * 24 * 3600 * 1000;
 /// Maximum number of such groups that are deleted at once.

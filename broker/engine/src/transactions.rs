@@ -342,7 +342,7 @@ impl Transactions {
                         committed_ts,
                         leader_epoch,
                     });
-                    records.push(GroupsRecord(group.clone(), partition, committed));
+                    records.push(GroupsRecord::Offset(group.clone(), partition, committed));
                 }
             }
         }

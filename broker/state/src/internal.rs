@@ -30,6 +30,7 @@
 //! | 28 | [`TokenRecord`] | `_tokens` | `token/NAME` |
 //! | 29 | [`PlacementRecord`] | `_catalog` | `place/topic/NAME`, `place/deployment/NAME` |
 //! | 32 | [`Lease`] | `_cursors` | as of a cursor, the lease's id u64, and a zero |
+//! | 33 | [`ReaderRecord`] | `_groups` | `reader/TOPIC ID/GROUP` |
 //! | 40 | [`ScheduleRecord`] | `_schedules` | `schedule/`, and the id as 16 bytes |
 //! | 41 | [`SchedulesRecord::Delivered`] | `_schedules` | the same |
 //! | 42 | [`SchedulesRecord::Places`] | `_schedules` | `placement/`, in snapshots only |
@@ -73,7 +74,7 @@ pub use decisions::{
     AttemptOutcome, DecisionRange, DecisionsRecord, DuplicateOutput, RecordedAttempt,
     RecordedClaim, RecordedDeadLetter, StoredOutput, StreamDecisions,
 };
-pub use groups::{CommittedRecord, GroupsRecord};
+pub use groups::{CommittedRecord, GroupsRecord, ReaderRecord};
 pub use producers::{CheckpointRecord, ProducerRecord, ProducersRecord, SequencesRecord};
 pub use replays::{
     InputPosition, RecordedOrder, ReplayInput, ReplayLane, ReplayPosition, ReplayProgressRecord,

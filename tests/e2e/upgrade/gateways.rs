@@ -59,6 +59,10 @@ async fn continues(store: Store, path: &Path, log: &DataDir) {
     send_to_group(&broker, "b", "other group").await;
     assert_eq!(broker.values("groups.fifo").await, ["first", "other group"]);
     routing_continues(&broker).await;
+    if !path.parent().unwrap().ends_with("v13") {
+        let group: Value = broker.json("group describe uncommitted").await;
+        assert_eq!(group["partitions"][0]["topic"], "held");
+    }
     subscriptions_continue(&broker, &receiver, &manifest).await;
     let mut client = Connection::open(&broker).await;
     messages_are_delivered(&mut client).await;

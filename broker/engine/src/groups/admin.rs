@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use logmill_model::{GroupName, Offset, PartitionId, Right, ShardId, StartPosition, TopicName};
+use logmill_model::{
+    GroupName, Offset, PartitionId, Right, ShardId, StartPosition, TopicId, TopicName,
+};
 use logmill_state::database::backlog::Backlog;
 use logmill_state::database::peers::PeerRequest;
 use logmill_state::internal::{CommittedRecord, GroupsRecord};
@@ -18,32 +20,34 @@ use crate::groups::{Groups, Members, commit_records};
 use crate::{Error, MemberError, Principal};
 
 impl Groups {
-    /// The names of all groups: those with committed offsets, and those with members.
+    /// The names of all groups: those that are [stored](Self::is_stored), and those with members.
     #[must_use]
     pub fn names(&self) -> Vec<GroupName> {
-        let mut names: Vec<GroupName> = self.db.views.groups().by_name.keys().cloned().collect();
+        let mut names: Vec<GroupName> = self.db.views.groups().names().cloned().collect();
         names.extend(self.active_names());
         names.sort_unstable();
         names.dedup();
         names
     }
 
-    /// The topics in which a group has offsets, and those that its members read.
+    /// The topics in which a group has offsets or retains records, and those that its members read.
     #[must_use]
     pub fn topics_of(&self, name: &GroupName) -> BTreeSet<TopicName> {
-        let catalog = self.db.views.catalog();
-        let groups = self.db.views.groups();
-        let committed = groups.by_name.get(name).into_iter().flatten();
-        let committed =
-            committed.filter_map(|(partition, _)| catalog.topic_name(partition.topic).cloned());
         let members = self.describe_members(name).map(|(_, members)| members).unwrap_or_default();
         let read =
             members.into_iter().flat_map(|member| member.partitions).map(|owned| owned.topic);
-        committed.chain(read).collect()
+        self.stored_topics(name).into_iter().chain(read).collect()
+    }
+
+    /// The topics in which a group has offsets or a reader record.
+    fn stored_topics(&self, name: &GroupName) -> BTreeSet<TopicName> {
+        let catalog = self.db.views.catalog();
+        let groups = self.db.views.groups();
+        groups.topics(name).filter_map(|id| catalog.topic_name(id).cloned()).collect()
     }
 
     /// Authorizes any use of a group. It requires the `consume` right on every topic in which the group
-    /// has subscriptions or offsets, including pending ones.
+    /// has subscriptions or offsets, including pending ones, or retains records.
     ///
     /// # Errors
     /// [`Error::Forbidden`].
@@ -65,11 +69,10 @@ impl Groups {
         });
         let pending = self.db.pending_partitions(name);
         let groups = self.db.views.groups();
-        let mut offsets = groups.by_name.get(name).into_iter().flatten();
         if principal.has(Right::Consume)
             && is_admitted
             && pending.iter().all(|partition| principal.allows(Right::Consume, &partition.topic))
-            && offsets.all(|(partition, _)| allows(partition.topic))
+            && groups.topics(name).all(allows)
         {
             return Ok(());
         }
@@ -83,7 +86,8 @@ impl Groups {
     pub async fn describe(&self, name: &GroupName) -> Result<GroupDescription, Error> {
         let (state, members) = self.describe_members(name)?;
         let committed = self.committed_offsets(name, None).await?;
-        if members.is_empty() && committed.is_empty() {
+        let topics = self.stored_topics(name);
+        if members.is_empty() && topics.is_empty() {
             return Err(Error::UnknownGroup(name.clone()));
         }
         let mut partitions: BTreeMap<TopicPartition, Option<Offset>> = members
@@ -91,8 +95,7 @@ impl Groups {
             .flat_map(|member| &member.partitions)
             .map(|owned| (owned.clone(), None))
             .collect();
-        let topics: BTreeSet<_> = committed.iter().map(|entry| &entry.partition.topic).collect();
-        for topic in topics {
+        for topic in &topics {
             // Fails if the topic was deleted concurrently.
             let count = self.partitions_for_groups(topic).unwrap_or(0);
             let unread = |partition| (TopicPartition { topic: topic.clone(), partition }, None);
@@ -235,10 +238,10 @@ impl Groups {
         Ok(())
     }
 
-    /// Whether a group has committed offsets.
+    /// Whether a group has committed offsets, or retains the records of a topic without any.
     #[must_use]
-    pub fn has_offsets(&self, name: &GroupName) -> bool {
-        self.db.views.groups().by_name.contains_key(name)
+    pub fn is_stored(&self, name: &GroupName) -> bool {
+        self.db.views.groups().topics(name).next().is_some()
     }
 
     /// Durably moves the committed offsets of an empty group; `dry_run` only reports the changes.
@@ -272,7 +275,7 @@ impl Groups {
             let metadata = String::new();
             let committed_ts = db.clock.now();
             let committed = CommittedRecord { offset, metadata, committed_ts, leader_epoch: None };
-            records.push(GroupsRecord(name.clone(), id, Some(committed)));
+            records.push(GroupsRecord::Offset(name.clone(), id, Some(committed)));
             moved.push(MovedOffset {
                 topic: topic.clone(),
                 partition: index,
@@ -380,7 +383,7 @@ impl Groups {
     }
 
     /// The topics that members subscribe to; None if their protocol does not reveal that.
-    fn subscriptions(&self, members: &mut Members) -> Option<BTreeSet<TopicName>> {
+    pub(super) fn subscriptions(&self, members: &mut Members) -> Option<BTreeSet<TopicName>> {
         members.expire(Instant::now());
         match &*members {
             Members::None => Some(BTreeSet::new()),
@@ -392,7 +395,8 @@ impl Groups {
         }
     }
 
-    /// The records that delete a group's offsets: all, or those in these partitions. The group must exist.
+    /// The records that delete a group's offsets: all, or those in these partitions. They also delete the
+    /// reader records of these topics, in which any remaining offset retains as much. The group must exist.
     async fn deletions(
         &self,
         name: &GroupName,
@@ -408,7 +412,21 @@ impl Groups {
         }
         deleted.extend(offsets.into_iter().map(|entry| entry.partition));
         let ids = deleted.iter().filter_map(|partition| self.db.group_partition(partition).ok());
-        Ok(ids.map(|id| GroupsRecord(name.clone(), id, None)).collect())
+        let mut records: Vec<GroupsRecord> =
+            ids.map(|id| GroupsRecord::Offset(name.clone(), id, None)).collect();
+        let wanted: Option<BTreeSet<TopicId>> = partitions.map(|all| {
+            all.iter()
+                .filter_map(|partition| self.find_partition(partition))
+                .map(|id| id.topic)
+                .collect()
+        });
+        let groups = self.db.views.groups();
+        for topic in groups.readers.get(name).into_iter().flat_map(BTreeMap::keys) {
+            if wanted.as_ref().is_none_or(|wanted| wanted.contains(topic)) {
+                records.push(GroupsRecord::Reader(name.clone(), *topic, None));
+            }
+        }
+        Ok(records)
     }
 
     /// Commits records unless the group has members, or `has_other_use` returns true.

@@ -72,10 +72,11 @@ impl Groups {
     ///
     /// # Errors
     /// [`Error::Member`].
-    pub async fn join(&self, group: &GroupName, join: Join) -> Result<Joined, Error> {
-        let group = self.get(group)?;
+    pub async fn join(&self, name: &GroupName, join: Join) -> Result<Joined, Error> {
+        let group = self.get(name)?;
+        let topics = Vec::from_iter(join.topics());
         // The topics are also kept in parsed form.
-        let entries = join.protocols.len() + join.topics().len();
+        let entries = join.protocols.len() + topics.len();
         let names = join.protocol_type.len() + join.instance.as_ref().map_or(0, String::len);
         let bytes: usize =
             join.protocols.iter().map(|(name, metadata)| name.len() + metadata.len()).sum();
@@ -87,6 +88,8 @@ impl Groups {
         let join = Join { protocols, ..join };
         let new_id = |client: &str| format!("{client}-{}", self.new_member_id());
         let id = group.change(|classic, now| classic.join(now, join, memory, new_id))?;
+        drop(group.commits.write().await);
+        self.record_reader(name, &group, &topics).await?;
         group.wait(|classic, now| classic.joined(now, &id)).await
     }
 

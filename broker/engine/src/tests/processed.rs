@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use bytes::Bytes;
 use logmill_model::{
     DeploymentName, DeploymentPatch, GroupName, Offset, OnFull, PartitionId, PolicyChange, Record,
     RecordBatch, StartPosition, TopicName, TopicPolicy,
@@ -13,7 +15,7 @@ use logmill_wire::{
 };
 
 use super::{Machine, create, send, topic};
-use crate::{CommittedOffset, Committer, Engine, Error, Polled, Principal, WaitReason};
+use crate::{CommittedOffset, Committer, Engine, Error, Join, Polled, Principal, WaitReason};
 
 fn policy() -> TopicPolicy {
     TopicPolicy { remove_processed: true, ..TopicPolicy::default() }
@@ -145,7 +147,70 @@ async fn a_member_without_an_offset_holds_the_start() {
     drop(hold);
     assert_eq!(pass(&engine).await, 0);
     engine.groups().leave(&join.group, "m").unwrap();
+    assert_eq!(pass(&engine).await, 0, "a member that has left may return");
+    engine.shutdown().await.unwrap();
+    drop(engine);
+
+    let engine = Box::pin(machine.start()).await;
+    assert_eq!(pass(&engine).await, 0);
+    let described = Box::pin(engine.groups().describe(&join.group)).await.unwrap();
+    assert_eq!((described.partitions[0].committed, described.partitions[0].lag), (None, 3));
+    Box::pin(engine.groups().delete(&join.group)).await.unwrap();
     assert_eq!(pass(&engine).await, 3);
+    engine.shutdown().await.unwrap();
+}
+
+/// Adds a Kafka member that subscribes to the topic, and returns its group.
+async fn join_kafka(engine: &Engine) -> GroupName {
+    let name: GroupName = "kafka".parse().unwrap();
+    let join = Join {
+        principal: Principal::Operator,
+        member: String::new(),
+        instance: None,
+        client: "c".to_owned(),
+        host: [127, 0, 0, 1].into(),
+        protocol_type: "consumer".to_owned(),
+        protocols: vec![("range".to_owned(), Bytes::from_static(b"\0\0\0\0\0\x01\0\x01t"))],
+        session: Duration::from_secs(90),
+        rebalance: Duration::from_secs(90),
+        requires_member_id: false,
+    };
+    Box::pin(engine.groups().join(&name, join)).await.unwrap();
+    name
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_kafka_group_without_an_offset_holds_the_start_after_a_restart() {
+    let machine = Machine::new();
+    let engine = start_with(&machine, policy()).await;
+    let name = join_kafka(&engine).await;
+    reset_group(&engine, StartPosition::Latest).await;
+    engine.shutdown().await.unwrap();
+    drop(engine);
+
+    let engine = Box::pin(machine.start()).await;
+    assert_eq!(pass(&engine).await, 0);
+    assert!(engine.groups().committed_offsets(&name, None).await.unwrap().is_empty());
+    let partitions = vec![TopicPartition { topic: topic(), partition: 0 }];
+    Box::pin(engine.groups().delete_offsets(&name, partitions)).await.unwrap();
+    assert_eq!(pass(&engine).await, 3);
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn enabling_the_policy_stores_the_groups_that_have_members() {
+    let machine = Machine::new();
+    let engine = start_with(&machine, TopicPolicy::default()).await;
+    let name = join_kafka(&engine).await;
+    assert!(!engine.groups().is_stored(&name));
+    let change = PolicyChange { remove_processed: Some(true), ..PolicyChange::default() };
+    engine.topics().alter(&topic(), &change, None).await.unwrap();
+    let stored = async {
+        while !engine.groups().is_stored(&name) {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), stored).await.unwrap();
     engine.shutdown().await.unwrap();
 }
 

@@ -305,7 +305,11 @@ async fn copy_group_offsets(db: &Database, from: TopicId, to: TopicId) -> Result
         for (partition, committed) in offsets.iter().filter(|(id, _)| id.topic == from) {
             let to = PartitionId::new(to, partition.index);
             let committed = committed.clone();
-            records.push(GroupsRecord(group.clone(), to, Some::<CommittedRecord>(committed)));
+            records.push(GroupsRecord::Offset(
+                group.clone(),
+                to,
+                Some::<CommittedRecord>(committed),
+            ));
         }
     }
     db.commit_groups(&records).await

@@ -39,7 +39,7 @@ impl Caller {
         })
     }
 
-    /// Describes a group; None if it has neither members nor offsets.
+    /// Describes a group; None if it has no members, and nothing is stored for it.
     ///
     /// # Errors
     /// As [`group`](Self::group).
@@ -49,7 +49,7 @@ impl Caller {
             .engine()
             .groups()
             .describe_classic(name)
-            .or_else(|| cx.engine().groups().has_offsets(name).then(empty));
+            .or_else(|| cx.engine().groups().is_stored(name).then(empty));
         cx.confirmed(Ok(group)).await
     }
 

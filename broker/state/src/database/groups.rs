@@ -20,7 +20,9 @@ impl Database {
                 let offset = Offset::ZERO;
                 let metadata = String::new();
                 let start = CommittedRecord { offset, metadata, committed_ts, leader_epoch: None };
-                records.extend(new.map(|id| GroupsRecord(group.clone(), id, Some(start.clone()))));
+                records.extend(
+                    new.map(|id| GroupsRecord::Offset(group.clone(), id, Some(start.clone()))),
+                );
             }
         }
         self.commit_groups(&records).await

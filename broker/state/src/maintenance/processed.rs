@@ -97,7 +97,8 @@ impl Candidates {
         }
     }
 
-    /// A group reads all partitions of a topic in which it has a member or an offset.
+    /// A group reads all partitions of a topic in which it has an offset or a reader record. Its members count
+    /// too, because their record follows a change of the policy.
     fn add_groups(
         &mut self,
         db: &Database,
@@ -121,9 +122,9 @@ impl Candidates {
         }
         let topics: HashSet<TopicId> = self.0.keys().map(|partition| partition.topic).collect();
         let groups = db.views.groups();
-        for (group, offsets) in &groups.by_name {
-            let read = offsets.keys().filter(|partition| topics.contains(&partition.topic));
-            readers.extend(read.map(|partition| (group.clone(), partition.topic)));
+        for group in groups.names() {
+            let read = groups.topics(group).filter(|topic| topics.contains(topic));
+            readers.extend(read.map(|topic| (group.clone(), topic)));
         }
         for (group, topic) in readers.iter().filter(|(_, topic)| topics.contains(topic)) {
             let Some(topic) = catalog.topic_name(*topic).and_then(|name| catalog.topic(name))

@@ -1,17 +1,19 @@
-//! The view of `_groups`: the committed offsets of consumer groups.
+//! The view of `_groups`: the committed offsets of consumer groups, and the topics that retain records for them.
 
 use std::collections::BTreeMap;
 
-use logmill_model::{Error, GroupName, Offset, PartitionId, Record, RecordRef, Timestamp};
+use logmill_model::{Error, GroupName, Offset, PartitionId, Record, RecordRef, Timestamp, TopicId};
 
 use super::view::{AppendPoint, LogChange, View};
-use crate::internal::{CommittedRecord, GroupsRecord};
+use crate::internal::{CommittedRecord, GroupsRecord, ReaderRecord};
 use crate::limits::EXPIRED_MAX;
 
 /// The committed offsets of each group.
 #[derive(Debug, Clone, Default)]
 pub struct Groups {
     pub by_name: BTreeMap<GroupName, BTreeMap<PartitionId, CommittedRecord>>,
+    /// The topics that retain records for each group, even if it has no offset in them.
+    pub readers: BTreeMap<GroupName, BTreeMap<TopicId, ReaderRecord>>,
 }
 
 impl Groups {
@@ -19,15 +21,46 @@ impl Groups {
     pub fn committed(&self, group: &GroupName, partition: PartitionId) -> Option<&CommittedRecord> {
         self.by_name.get(group)?.get(&partition)
     }
+
+    /// The groups that have offsets or are readers, each once.
+    pub fn names(&self) -> impl Iterator<Item = &GroupName> {
+        let others = self.readers.keys().filter(|name| !self.by_name.contains_key(*name));
+        self.by_name.keys().chain(others)
+    }
+
+    /// The topics in which a group has offsets or is a reader, with repetitions.
+    pub fn topics(&self, group: &GroupName) -> impl Iterator<Item = TopicId> {
+        let partitions = self.by_name.get(group).into_iter().flat_map(BTreeMap::keys);
+        let read = self.readers.get(group).into_iter().flat_map(BTreeMap::keys);
+        partitions.map(|partition| partition.topic).chain(read.copied())
+    }
+
+    /// Groups that have neither committed nor become a reader for this long.
+    pub fn idle(&self, now: Timestamp, idle_ms: u64) -> impl Iterator<Item = &GroupName> {
+        self.names().filter(move |name| {
+            let offsets = self.by_name.get(*name).into_iter().flat_map(BTreeMap::values);
+            let readers = self.readers.get(*name).into_iter().flat_map(BTreeMap::values);
+            (offsets.map(|committed| committed.committed_ts))
+                .chain(readers.map(|reader| reader.joined_ts))
+                .all(|time| time.ms_until(now) > idle_ms)
+        })
+    }
 }
 
-impl Groups {
-    /// Groups that have committed nothing for this long.
-    pub fn idle(&self, now: Timestamp, idle_ms: u64) -> impl Iterator<Item = &GroupName> {
-        let is_idle =
-            move |committed: &CommittedRecord| committed.committed_ts.ms_until(now) > idle_ms;
-        let groups = self.by_name.iter();
-        groups.filter(move |(_, offsets)| offsets.values().all(is_idle)).map(|(name, _)| name)
+/// Sets or removes an entry of a group, and removes the group with its last entry.
+fn set_entry<K: Ord, V>(
+    groups: &mut BTreeMap<GroupName, BTreeMap<K, V>>,
+    group: GroupName,
+    key: K,
+    value: Option<V>,
+) {
+    if let Some(value) = value {
+        groups.entry(group).or_default().insert(key, value);
+    } else if let Some(entries) = groups.get_mut(&group) {
+        entries.remove(&key);
+        if entries.is_empty() {
+            groups.remove(&group);
+        }
     }
 }
 
@@ -39,41 +72,52 @@ impl View for Groups {
     }
 
     fn fold(&mut self, _: AppendPoint, record: GroupsRecord) -> Option<LogChange> {
-        let GroupsRecord(group, partition, committed) = record;
-        match committed {
-            Some(committed) => {
-                self.by_name.entry(group).or_default().insert(partition, committed);
+        match record {
+            GroupsRecord::Offset(group, partition, committed) => {
+                set_entry(&mut self.by_name, group, partition, committed);
             }
-            None => {
-                if let Some(offsets) = self.by_name.get_mut(&group) {
-                    offsets.remove(&partition);
-                    if offsets.is_empty() {
-                        self.by_name.remove(&group);
-                    }
-                }
+            GroupsRecord::Reader(group, topic, reader) => {
+                set_entry(&mut self.readers, group, topic, reader);
             }
         }
         None
     }
 
-    /// The offsets in partitions that were deleted.
+    /// The offsets in partitions that were deleted, and the readers of deleted topics.
     fn expired(&self, start_of: &dyn Fn(PartitionId) -> Option<Offset>) -> Vec<Record> {
         let all = self
             .by_name
             .iter()
             .flat_map(|(group, offsets)| offsets.keys().map(move |partition| (group, *partition)));
-        let deleted = all.filter(|(_, partition)| start_of(*partition).is_none()).take(EXPIRED_MAX);
-        deleted
-            .map(|(group, partition)| GroupsRecord(group.clone(), partition, None).encode())
-            .collect()
+        let offsets = all
+            .filter(|(_, partition)| start_of(*partition).is_none())
+            .map(|(group, partition)| GroupsRecord::Offset(group.clone(), partition, None));
+        let readers = (self.readers.iter())
+            .flat_map(|(group, topics)| topics.keys().map(move |topic| (group, *topic)))
+            .filter(|(_, topic)| start_of(PartitionId::new(*topic, 0)).is_none())
+            .map(|(group, topic)| GroupsRecord::Reader(group.clone(), topic, None));
+        offsets.chain(readers).take(EXPIRED_MAX).map(|record| record.encode()).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::TopicId;
-
     use super::*;
+
+    #[test]
+    fn a_reader_expires_like_an_offset() {
+        let mut groups = Groups::default();
+        let name = "g".parse::<GroupName>().unwrap();
+        let at = AppendPoint { offset: Offset(0), time: Timestamp(0) };
+        let record = |reader| GroupsRecord::Reader(name.clone(), TopicId(17), reader);
+        groups.fold(at, record(Some(ReaderRecord { joined_ts: Timestamp(1) })));
+        let idle = |now| groups.idle(Timestamp(now), 10).count();
+        assert_eq!((idle(11), idle(12)), (0, 1));
+        assert!(groups.expired(&|_| Some(Offset::ZERO)).is_empty());
+        assert_eq!(groups.expired(&|_| None), [record(None).encode()]);
+        groups.fold(at, record(None));
+        assert_eq!(groups.names().count(), 0);
+    }
 
     #[test]
     fn a_group_exists_as_long_as_it_has_an_offset() {
@@ -88,16 +132,19 @@ mod tests {
             leader_epoch: None,
         };
         for topic in [17, 18] {
-            groups.fold(at, GroupsRecord(name.clone(), partition(topic), Some(committed.clone())));
+            groups.fold(
+                at,
+                GroupsRecord::Offset(name.clone(), partition(topic), Some(committed.clone())),
+            );
         }
         assert_eq!(groups.committed(&name, partition(17)), Some(&committed));
         let idle = |now| groups.idle(Timestamp(now), 10).count();
         assert_eq!((idle(11), idle(12)), (0, 1));
         let exists = |id: PartitionId| (id.topic == TopicId(18)).then_some(Offset::ZERO);
         let expired = groups.expired(&exists);
-        assert_eq!(expired, [GroupsRecord(name.clone(), partition(17), None).encode()]);
+        assert_eq!(expired, [GroupsRecord::Offset(name.clone(), partition(17), None).encode()]);
         for topic in [17, 18] {
-            groups.fold(at, GroupsRecord(name.clone(), partition(topic), None));
+            groups.fold(at, GroupsRecord::Offset(name.clone(), partition(topic), None));
         }
         assert!(groups.by_name.is_empty());
     }

@@ -1,0 +1,91 @@
+//! Makes a group a durable reader of the topics with `remove_processed` that its members subscribe to.
+//!
+//! Membership does not survive a restart, and a group may not have committed an offset yet. A reader record then
+//! retains the topic's records. It is not an offset, so members still start as their settings say. It is deleted
+//! and expires with the group's offsets.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use logmill_model::{GroupName, TopicId, TopicName};
+use logmill_state::internal::{GroupsRecord, ReaderRecord};
+use tokio_util::sync::CancellationToken;
+
+use super::{Group, Groups, Members, commit_records};
+use crate::limits::GROUP_READERS_MAX;
+use crate::{Error, MemberError};
+
+/// Records the readers of topics that got the policy after the members had joined, until the engine stops. Kafka
+/// members do not join again for that.
+pub(crate) async fn run(groups: Arc<Groups>, interval: Duration, stop: CancellationToken) {
+    let mut policies = groups.db.policies.subscribe();
+    loop {
+        policies.mark_unchanged();
+        match groups.record_all_readers().await {
+            Ok(()) => {}
+            Err(Error::ShuttingDown | Error::Unknown) => return,
+            Err(error) => tracing::warn!(%error, "failed to record a group's topics; will retry"),
+        }
+        tokio::select! {
+            () = tokio::time::sleep(interval) => {}
+            _ = policies.changed() => {}
+            () = stop.cancelled() => return,
+        }
+    }
+}
+
+impl Groups {
+    async fn record_all_readers(&self) -> Result<(), Error> {
+        let is_needed =
+            self.db.views.catalog().topics().any(|(_, topic)| topic.policy.remove_processed);
+        if !is_needed {
+            return Ok(());
+        }
+        for name in self.active_names() {
+            let Some(group) = self.find(&name) else { continue };
+            let topics = self.subscriptions(&mut group.members()).unwrap_or_default();
+            self.record_reader(&name, &group, &Vec::from_iter(topics)).await?;
+        }
+        Ok(())
+    }
+
+    /// Records that a group reads those of `topics` that remove processed records. A member's request first waits
+    /// for the group's commits in flight, since one may delete such a record.
+    pub(super) async fn record_reader(
+        &self,
+        name: &GroupName,
+        group: &Group,
+        topics: &[TopicName],
+    ) -> Result<(), Error> {
+        let missing = self.unrecorded_topics(name, topics);
+        for chunk in missing.chunks(GROUP_READERS_MAX) {
+            let reader = ReaderRecord { joined_ts: self.db.clock.now() };
+            let record = |topic: &TopicId| GroupsRecord::Reader(name.clone(), *topic, Some(reader));
+            let records: Vec<GroupsRecord> = chunk.iter().map(record).collect();
+            // A group without members may have been deleted meanwhile.
+            let check = |members: &mut Members| {
+                if members.is_empty() { Err(MemberError::Rebalancing) } else { Ok(()) }
+            };
+            match Box::pin(commit_records(&self.db, name, group, records, check)).await {
+                Ok(()) | Err(Error::Member(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    fn unrecorded_topics(&self, name: &GroupName, topics: &[TopicName]) -> Vec<TopicId> {
+        // Nothing is removed while the groups are unknown.
+        if self.db.quarantine.groups().is_some() {
+            return Vec::new();
+        }
+        let catalog = self.db.views.catalog();
+        let groups = self.db.views.groups();
+        let recorded = groups.readers.get(name);
+        (topics.iter().filter_map(|topic| catalog.topic(topic)))
+            .filter(|topic| topic.policy.remove_processed)
+            .map(|topic| topic.id)
+            .filter(|id| recorded.is_none_or(|recorded| !recorded.contains_key(id)))
+            .collect()
+    }
+}
