@@ -854,6 +854,16 @@ async fn a_publisher_can_neither_read_nor_write_nor_delete_an_http_subscription(
     let forged = publisher.run(&format!("produce {topic} forged")).await;
     assert!(forged.stderr.contains("lacks the"), "{forged}");
     assert_eq!(aws.try_sns("Unsubscribe", &[("SubscriptionArn", arn.as_str())]).await.status, 403);
+
+    // A native deletion names what it destroys, and needs the right on each part.
+    let command = format!("webhook delete {topic}");
+    let unconfirmed = broker.run(&command).await;
+    assert!(unconfirmed.stderr.contains("undelivered messages and dead letters"), "{unconfirmed}");
+    let partial = broker.with_token("partial", &format!("--allow deploy --topic {topic}*")).await;
+    let denied = partial.run(&format!("{command} --yes")).await;
+    assert!(denied.stderr.contains("a part of the SNS subscription"), "{denied}");
+    broker.run(&format!("{command} --yes")).await.ok();
+    assert!(!broker.has_topic(topic.as_str()).await);
 }
 
 #[tokio::test]

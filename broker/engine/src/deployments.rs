@@ -368,7 +368,8 @@ impl Deployments {
     /// Deletes a deployment with its versions, its cursors and its timers topic. Its other topics remain,
     /// except the unused own topics of a temporary queue, and the auto-delete sources of a binding. A queue
     /// that a client has declared is [removed](Self::remove_queue) as by that client, unless a project owns it.
-    /// Any queue is deleted with the bindings that clients have made to it.
+    /// Any queue is deleted with the bindings that clients have made to it. The binding or the webhook of an SNS
+    /// subscription is deleted with [all its parts](Self::subscription_parts).
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`] if it is the filter of a webhook;
@@ -416,6 +417,16 @@ impl Deployments {
             .catalog()
             .deployment(name)
             .map_or(Ok(()), |record| check(record.owner.as_ref()))?;
+        let subscription = subscribers::subscription_binding(&self.db.views.catalog(), name);
+        if let Some(binding) = subscription {
+            // This may be the lock of the webhook, which the removal takes itself.
+            drop(lock);
+            let lock = self.supervisor.control.lock_begun(&binding).await;
+            let mut removal = Box::pin(self.delete_binding(&binding, lock)).await?;
+            removal.deployments.insert(binding);
+            removal.deployments.remove(name);
+            return Ok(removal);
+        }
         let is_declared = lifetimes::belongs_to_client(&self.db.views.catalog(), name);
         if is_declared || lifetimes::is_temporary(&self.db.views.catalog(), name) {
             let requested = (is_declared || discards_messages).then(topology::RemoveIf::default);

@@ -10,7 +10,8 @@ use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 
 use crate::{
-    DeploymentName, DeploymentSpec, ForeignName, Header, Record, Timestamp, TopicName, named_enum,
+    DeploymentName, DeploymentSpec, ForeignName, Header, Record, Timestamp, TopicName, World,
+    named_enum,
 };
 
 /// How long an endpoint has to confirm a subscription: two days, as in AWS.
@@ -151,6 +152,18 @@ impl SnsSubscriber {
         *name == Self::binding_name(self.topic_name(), &self.id)
             && *source == ForeignName::Topic(self.topic_name()).topic("")
             && (self.protocol == SnsProtocol::Sqs || self.has_webhook_topic(destination))
+    }
+
+    /// The subscriber of an HTTP subscription, if this deployment is its [binding](Self::has_binding).
+    pub fn from_http_binding(name: &DeploymentName, settings: &DeploymentSpec) -> Option<Self> {
+        let subscriber = Self::parse(settings.config_entry(DeploymentSpec::BINDING_MARK)?)?;
+        let ([source], [output]) = (settings.on.as_slice(), settings.out.as_slice()) else {
+            return None;
+        };
+        let is_genuine = settings.world() == World::Binding
+            && subscriber.protocol != SnsProtocol::Sqs
+            && subscriber.has_binding(name, source, &output.topic);
+        is_genuine.then_some(subscriber)
     }
 
     /// Whether the endpoint of the subscription whose binding has this config has failed to confirm it in time. It

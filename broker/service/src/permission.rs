@@ -284,6 +284,22 @@ pub(crate) fn authorize_exclusive(
     Ok(())
 }
 
+/// Authorizes the deletion of each part of an SNS subscription, if a deployment is its binding or webhook.
+pub(crate) fn authorize_subscription(
+    principal: &Principal,
+    engine: &Engine,
+    name: &DeploymentName,
+) -> Result<(), Error> {
+    let parts = engine.deployments().subscription_parts(name);
+    let is_allowed = parts.topics.iter().all(|topic| principal.allows(Deploy, topic))
+        && (parts.deployments.iter())
+            .all(|part| Permission::Deployment(part).check(principal, engine).is_ok());
+    if is_allowed {
+        return Ok(());
+    }
+    Err(principal.denial(Deploy, &format!("a part of the SNS subscription of deployment {name}")))
+}
+
 /// Authorizes reading a deployment's state.
 fn authorize_state(
     principal: &Principal,

@@ -34,7 +34,7 @@ pub(crate) enum Commands {
     /// List bindings
     #[command(after_help = "Example:\n  logmill binding ls")]
     Ls,
-    /// Delete a binding, but not its topics
+    /// Delete a binding but not its topics, or a whole SNS subscription
     #[command(after_help = "Example:\n  logmill binding delete eu-orders --yes")]
     Delete {
         /// The binding
@@ -152,13 +152,15 @@ impl Commands {
                 })
             }
             Self::Delete { name, confirm } => {
-                confirm.check(&format!("delete the binding {name}"))?;
-                let world = session.admin().await?.deployment(name.clone()).await?.world;
+                let what = format!("delete the binding {name}");
+                super::module::check_deletion(confirm, &name, &what)?;
+                let found = session.admin().await?.deployment(name.clone()).await?;
+                let world = found.world;
                 if world != World::Binding {
                     let text = format!("{name} is a {world}; use `logmill module delete {name}`");
                     return Err(usage(text));
                 }
-                confirm.require(&format!("delete the binding {name}"))?;
+                super::module::confirm_deletion(confirm, &found, &what)?;
                 super::module::delete(session, name).await
             }
         }

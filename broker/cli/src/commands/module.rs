@@ -15,12 +15,13 @@ mod versions;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use logmill_model::{DeploymentName, LimitsChange};
+use logmill_model::{DeploymentName, ForeignName, LimitsChange, SnsSubscriber};
+use logmill_wire::DeploymentDescription;
 
 use crate::confirm::ConfirmFlag;
 use crate::project;
 use crate::quantity::{format_bytes, parse_bytes, parse_ms};
-use crate::{Result, Session};
+use crate::{Result, Session, terminal};
 
 /// Build, deploy and manage modules
 #[derive(Debug, Subcommand)]
@@ -168,13 +169,48 @@ impl Commands {
             Self::Delete { name, confirm } => {
                 let what =
                     format!("{name} and its cursors, module state, idempotency keys and versions");
-                confirm.check(&format!("delete {what}"))?;
-                let kind = session.admin().await?.deployment(name.clone()).await?.kind();
-                confirm.require(&format!("delete the {kind} {what}"))?;
+                check_deletion(confirm, &name, &format!("delete {what}"))?;
+                let found = session.admin().await?.deployment(name.clone()).await?;
+                confirm_deletion(confirm, &found, &format!("delete the {} {what}", found.kind()))?;
                 delete(session, name).await
             }
         }
     }
+}
+
+/// Like [`ConfirmFlag::check`], unless the name may belong to an SNS subscription. Only its settings show what a
+/// deletion then destroys.
+pub(super) fn check_deletion(
+    confirm: ConfirmFlag,
+    name: &DeploymentName,
+    what: &str,
+) -> Result<()> {
+    if ForeignName::is_subscription(name) || ForeignName::is_subscriber(name.as_str()) {
+        return Ok(());
+    }
+    confirm.check(what)
+}
+
+/// Asks for confirmation of `what`, or of the deletion of the SNS HTTP subscription that a deployment is part of.
+pub(super) fn confirm_deletion(
+    confirm: ConfirmFlag,
+    deployment: &DeploymentDescription,
+    what: &str,
+) -> Result<()> {
+    let DeploymentDescription { name, settings, .. } = deployment;
+    let subscriber =
+        SnsSubscriber::from_http_binding(name, settings).or_else(|| settings.sns_subscriber());
+    let Some(subscriber) = subscriber else { return confirm.require(what) };
+    let what = format!(
+        "delete {name} and its whole subscription to SNS topic {}: the binding, the webhook with its \
+         credentials, and their topics with all undelivered messages and dead letters",
+        subscriber.topic_name()
+    );
+    confirm.require(&what)?;
+    if confirm.yes {
+        terminal::note(&format!("this will {what}"));
+    }
+    Ok(())
 }
 
 /// Deletes a deployment and reports it. The caller has asked for confirmation.

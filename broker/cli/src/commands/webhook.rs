@@ -43,7 +43,7 @@ pub(crate) enum Commands {
         #[command(flatten)]
         changes: HeaderChanges,
     },
-    /// Delete a webhook and its cursors, but not its topics
+    /// Delete a webhook and its cursors but not its topics, or a whole SNS subscription
     #[command(after_help = "Example:\n  logmill webhook delete billing --yes")]
     Delete {
         /// The webhook
@@ -227,14 +227,16 @@ impl Commands {
                 session.output.list(&webhooks, &columns, row)
             }
             Self::Delete { name, confirm } => {
-                confirm.check(&format!("delete webhook {name} and its cursors"))?;
-                let world = session.admin().await?.deployment(name.clone()).await?.world;
+                let what = format!("delete webhook {name} and its cursors");
+                super::module::check_deletion(confirm, &name, &what)?;
+                let found = session.admin().await?.deployment(name.clone()).await?;
+                let world = found.world;
                 if world != World::Webhook {
                     let text =
                         format!("{name} is a {world}; delete it with `logmill module delete`");
                     return Err(usage(text));
                 }
-                confirm.require(&format!("delete webhook {name} and its cursors"))?;
+                super::module::confirm_deletion(confirm, &found, &what)?;
                 super::module::delete(session, name).await
             }
         }

@@ -1,16 +1,14 @@
 //! Ties the webhook and the topics of an SNS subscription to its binding: a deploy of the webhook requires the
 //! binding, and the commit that unbinds it, removes its source or expires it deletes them.
-//! [`Deployments::delete`] deletes only the binding.
+//! [`Deployments::delete`] of the binding or the webhook also deletes all parts.
 //!
-//! **The right to delete the binding covers these parts.** Their names derive from the subscription's, which only
+//! **The right to unbind the binding covers these parts.** Their names derive from the subscription's, which only
 //! the SNS API and administrators can deploy. A topic that anything else uses remains.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
-use logmill_model::{
-    DeploymentName, DeploymentSpec, SnsProtocol, SnsSubscriber, Timestamp, TopicName, World,
-};
+use logmill_model::{DeploymentName, DeploymentSpec, SnsSubscriber, Timestamp, TopicName};
 use logmill_state::Rejection;
 use logmill_state::database::CatalogChange;
 use logmill_state::limits::CATALOG_TRIES_MAX;
@@ -28,18 +26,34 @@ fn part_names(
     name: &DeploymentName,
 ) -> Option<(DeploymentName, [TopicName; 2])> {
     let settings = &catalog.active_version(name)?.settings;
-    let subscriber = SnsSubscriber::parse(settings.config_entry(DeploymentSpec::BINDING_MARK)?)?;
-    let ([source], [output]) = (settings.on.as_slice(), settings.out.as_slice()) else {
-        return None;
-    };
-    let is_genuine = settings.world() == World::Binding
-        && subscriber.protocol != SnsProtocol::Sqs
-        && subscriber.has_binding(name, source, &output.topic);
-    is_genuine.then(|| {
-        let webhook = subscriber.webhook(&output.topic);
-        let dead_letters = webhook.dead_letter_topic();
-        (webhook, [output.topic.clone(), dead_letters])
-    })
+    let subscriber = SnsSubscriber::from_http_binding(name, settings)?;
+    let topic = &settings.out.first()?.topic;
+    let webhook = subscriber.webhook(topic);
+    let dead_letters = webhook.dead_letter_topic();
+    Some((webhook, [topic.clone(), dead_letters]))
+}
+
+/// The binding of the HTTP subscription whose webhook has this name and these settings, if it exists.
+fn binding_for_webhook(
+    catalog: &Catalog,
+    name: &DeploymentName,
+    settings: &DeploymentSpec,
+) -> Option<DeploymentName> {
+    let subscriber = settings.sns_subscriber()?;
+    let binding = SnsSubscriber::binding_name(subscriber.topic_name(), &subscriber.id);
+    let (webhook, _) = part_names(catalog, &binding)?;
+    (webhook == *name).then_some(binding)
+}
+
+/// The binding of the HTTP subscription of which a deployment is the binding or the webhook.
+pub(super) fn subscription_binding(
+    catalog: &Catalog,
+    name: &DeploymentName,
+) -> Option<DeploymentName> {
+    if is_http_subscription(catalog, name) {
+        return Some(name.clone());
+    }
+    binding_for_webhook(catalog, name, &catalog.active_version(name)?.settings)
 }
 
 /// Whether a deployment is the binding of an HTTP subscription.
@@ -68,10 +82,10 @@ pub(super) fn check_deploy(
     settings: &DeploymentSpec,
 ) -> Result<(), Error> {
     let Some(subscriber) = settings.sns_subscriber() else { return Ok(()) };
-    let binding = SnsSubscriber::binding_name(subscriber.topic_name(), &subscriber.id);
-    if part_names(catalog, &binding).is_some_and(|(webhook, _)| webhook == *name) {
+    if binding_for_webhook(catalog, name, settings).is_some() {
         return Ok(());
     }
+    let binding = SnsSubscriber::binding_name(subscriber.topic_name(), &subscriber.id);
     Err(Error::UnknownDeployment(binding))
 }
 
@@ -109,6 +123,19 @@ impl Parts {
 }
 
 impl Deployments {
+    /// The existing parts of the HTTP subscription of which a deployment is the binding or the webhook. A
+    /// [deletion](Self::delete) of either deletes them. Empty for any other deployment.
+    #[must_use]
+    pub fn subscription_parts(&self, name: &DeploymentName) -> Removal {
+        let catalog = self.db.views.catalog();
+        let mut removal = Removal::default();
+        removal.deployments.extend(subscription_binding(&catalog, name));
+        let parts = Parts::find(&catalog, &removal);
+        removal.deployments.extend(parts.webhooks);
+        removal.topics = parts.topics;
+        removal
+    }
+
     /// Deletes the expired subscriptions, each in one commit.
     pub(super) async fn delete_expired_subscriptions(&self) {
         let now = self.db.clock.confirmed_now();
@@ -247,7 +274,7 @@ mod tests {
     };
     use logmill_model::{
         DeploymentId, DesiredState, KafkaSettings, ModuleLimits, OutputGrant, ShardId, TopicId,
-        TopicLabels, TopicPolicy,
+        TopicLabels, TopicPolicy, World,
     };
 
     use super::*;

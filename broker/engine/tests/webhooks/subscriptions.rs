@@ -170,6 +170,21 @@ async fn a_subscription_is_deleted_with_its_binding_except_for_a_topic_that_is_r
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn deleting_the_binding_or_the_webhook_deletes_the_whole_subscription() {
+    let bench = with_orders().await;
+    let first = subscribe(&bench, "1").await;
+    let second = subscribe(&bench, "2").await;
+    let deployments = bench.engine.deployments();
+    deployments.delete(&first.binding.name, None).await.unwrap();
+    assert_eq!([first.parts(&bench), second.parts(&bench)], [[false; 4], [true; 4]]);
+
+    let removal = deployments.delete_with(&second.webhook, None, false).await.unwrap();
+    assert_eq!(second.parts(&bench), [false; 4]);
+    assert_eq!(Vec::from_iter(removal.deployments), [second.binding.name]);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_topic_of_a_deleted_redrive_queue_is_deleted_with_its_last_subscription() {
     let bench = with_orders().await;
     let deployments = bench.engine.deployments();

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::{Result, list, parameters, redact_topic, report_all};
 use crate::caller::{Context, Cost, Handler};
-use crate::permission::{Permission, authorize_exclusive};
+use crate::permission::{Permission, authorize_exclusive, authorize_subscription};
 
 /// Compiles and stores a module. It has no effect until it is deployed.
 #[derive(Debug, Clone)]
@@ -258,6 +258,7 @@ impl Handler for ops::ModuleDelete {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         authorize_exclusive(cx.principal(), cx.engine(), self.name.as_str())?;
+        authorize_subscription(cx.principal(), cx.engine(), &self.name)?;
         let Self { name, owner, discards_messages } = self;
         let deployments = cx.engine().deployments();
         let removal = deployments.delete_with(&name, owner.as_ref(), discards_messages).await?;
