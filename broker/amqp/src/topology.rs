@@ -8,7 +8,7 @@ mod queues;
 use std::collections::BTreeSet;
 
 use logmill_model::{DeploymentName, ForeignName, TopicName};
-use logmill_service::{Caller, ErrorCode, Fault, Topology, random_token};
+use logmill_service::{Caller, Topology, random_token};
 
 use crate::error::{Code, Error, Result};
 
@@ -40,14 +40,6 @@ pub(crate) fn saturate(count: u64) -> u32 {
 
 fn reserved(kind: &str, name: &str) -> Error {
     Code::AccessRefused.error(format!("{kind} name '{name}' contains reserved prefix 'amq.*'"))
-}
-
-/// Converts the fault for a missing topic to None.
-fn unless_missing<T>(found: Result<T, Fault>) -> Result<Option<T>> {
-    match found {
-        Err(fault) if fault.code == ErrorCode::UnknownTopic => Ok(None),
-        found => Ok(Some(found?)),
-    }
 }
 
 impl VirtualHost {

@@ -74,3 +74,14 @@ pub mod ops {
 
 /// The result of a request.
 pub type Result<T, E = Fault> = std::result::Result<T, E>;
+
+/// Converts the fault for a missing topic or deployment to None.
+///
+/// # Errors
+/// Any other fault.
+pub fn unless_missing<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(Fault { code: ErrorCode::UnknownTopic | ErrorCode::UnknownDeployment, .. }) => Ok(None),
+        result => result.map(Some),
+    }
+}

@@ -9,7 +9,7 @@ pub(crate) mod topics;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use logmill_model::{Right, SnsSubscriber, Timestamp, TopicName};
-use logmill_service::{Binding, ErrorCode, Fault, Topology, random_token};
+use logmill_service::{Binding, Topology, random_token, unless_missing};
 use logmill_sqs::Client;
 
 use crate::arn::{SubscriptionArn, TopicArn};
@@ -96,15 +96,6 @@ impl<'a> Context<'a> {
     fn read_subscription(&self, region: &str, binding: &Binding) -> Option<Subscription> {
         Subscription::from_binding(region, binding)
             .filter(|_| !SnsSubscriber::has_expired(&binding.config, self.now()))
-    }
-}
-
-/// Converts the error for a missing topic or deployment to None.
-fn unless_missing<T>(result: Result<T, Fault>) -> Result<Option<T>, Error> {
-    match result {
-        Ok(found) => Ok(Some(found)),
-        Err(Fault { code: ErrorCode::UnknownTopic | ErrorCode::UnknownDeployment, .. }) => Ok(None),
-        Err(fault) => Err(fault.into()),
     }
 }
 

@@ -1,9 +1,9 @@
 //! Resolves the exchange and routing key of a published message to a topic.
 
 use logmill_model::{ForeignName, PrivateName, Right, TopicName};
-use logmill_service::{ErrorCode, TopicWriter};
+use logmill_service::{ErrorCode, TopicWriter, unless_missing};
 
-use super::{VirtualHost, unless_missing};
+use super::VirtualHost;
 use crate::error::{Code, Result};
 
 /// A topic that messages are produced to.

@@ -8,9 +8,9 @@ use amq_protocol::protocol::exchange;
 use logmill_model::{
     DeadLetterRoute, DeploymentSpec, ForeignName, Right, TopicLabels, TopicName, TopicPolicy,
 };
-use logmill_service::{Binding, BindingEnds, ErrorCode, ImplicitTopics};
+use logmill_service::{Binding, BindingEnds, ErrorCode, ImplicitTopics, unless_missing};
 
-use super::{RESERVED_PREFIX, VirtualHost, reserved, unless_missing};
+use super::{RESERVED_PREFIX, VirtualHost, reserved};
 use crate::arguments::{self, ExchangeType, NAME, PREFIX};
 use crate::error::{Code, Error, Result};
 use crate::frame::check_name;

@@ -1,10 +1,10 @@
 //! Resolves the queues that a subscription names to their topics.
 
 use logmill_model::{DeploymentName, DeploymentSpec, Right, TopicLabels, TopicName};
-use logmill_service::ErrorCode;
+use logmill_service::{ErrorCode, unless_missing};
 use logmill_sqs::default_queue_storage;
 
-use super::{Context, unless_missing};
+use super::Context;
 use crate::Error;
 use crate::subscription::Subscription;
 

@@ -9,11 +9,11 @@ use logmill_model::{
     DeploymentName, DeploymentSpec, Right, Secret, SecretHeader, SnsProtocol, TopicLabels,
     TopicName, TopicPolicy, WebhookSettings,
 };
-use logmill_service::{Binding, ErrorCode, Permission, random_token};
+use logmill_service::{Binding, ErrorCode, Permission, random_token, unless_missing};
 use logmill_sqs::{ACCOUNT, deploy_without_prompt, is_fifo};
 
 use super::queues::{dead_letter_topic, queue_topic, release};
-use super::{Context, Page, confirmations, new_id, unless_missing};
+use super::{Context, Page, confirmations, new_id};
 use crate::arn::{SubscriptionArn, TopicArn, parse_queue};
 use crate::endpoint::{
     authorization, has_unescaped_password, is_loopback, masked, without_credentials,

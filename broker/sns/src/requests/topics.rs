@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{LabelChange, PolicyChange, Right, TopicLabels};
-use logmill_service::{Permission, ops};
+use logmill_service::{Permission, ops, unless_missing};
 
-use super::{Context, Page, subscriptions, unless_missing};
+use super::{Context, Page, subscriptions};
 use crate::arn::TopicArn;
 use crate::form::{Form, parse_bool};
 use crate::subscription::State;
@@ -59,7 +59,8 @@ pub(crate) async fn delete(cx: &Context<'_>, mut form: Form) -> Result<(), Error
     if cx.find_topic(&arn, Right::Deploy).await?.is_none() {
         return Ok(());
     }
-    unless_missing(cx.topology.remove_topic(arn.topic(), false).await).map(drop)
+    unless_missing(cx.topology.remove_topic(arn.topic(), false).await)?;
+    Ok(())
 }
 
 pub(crate) async fn list(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
