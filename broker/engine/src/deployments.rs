@@ -58,6 +58,7 @@ pub use lag::Lag;
 
 use crate::settings::ResolvedSettings;
 pub(crate) use breaker::handle_pause_requests;
+use topology::{DeclaredTopics, plan_declared};
 
 /// Deploys, describes and controls modules, queues, bindings and webhooks.
 #[derive(Clone)]
@@ -90,11 +91,24 @@ impl Deployments {
         principal: &Principal,
         request: DeployRequest,
     ) -> Result<Deployed, Error> {
+        Box::pin(self.deploy_with_topics(principal, request, DeclaredTopics::new())).await
+    }
+
+    /// Like [`deploy`](Self::deploy), but creates a missing dead-letter topic as it is `declared`.
+    ///
+    /// # Errors
+    /// As [`deploy`](Self::deploy).
+    pub async fn deploy_with_topics(
+        &self,
+        principal: &Principal,
+        request: DeployRequest,
+        declared: DeclaredTopics,
+    ) -> Result<Deployed, Error> {
         let principal = principal.clone();
         let this = self.clone();
         self.run_change(request.name.clone(), async move {
             let _quota = this.lock_quota(&principal).await;
-            let deployed = this.prepare_deploy(&principal, &request).await?;
+            let deployed = this.prepare_deploy(&principal, &request, &declared).await?;
             this.remove_unused_modules().await;
             Ok(deployed)
         })
@@ -114,6 +128,7 @@ impl Deployments {
         &self,
         principal: &Principal,
         request: &DeployRequest,
+        declared: &DeclaredTopics,
     ) -> Result<Deployed, Error> {
         principal.authorize_definition(&request.name)?;
         self.require_deployment(&request.name, request.patch.topics())?;
@@ -139,7 +154,7 @@ impl Deployments {
             require_complete_reset(&self.db.views.catalog(), name)?;
             if resolve()? == plan {
                 let _rewiring = Box::pin(self.begin_rewiring(name, &plan.settings)).await?;
-                return self.apply_deploy(request, plan).await;
+                return self.apply_deploy(request, plan, declared).await;
             }
         }
         Err(Error::DeploymentRejected(format!("{name} is being modified concurrently; try again")))
@@ -198,6 +213,7 @@ impl Deployments {
         &self,
         request: &DeployRequest,
         plan: ResolvedSettings,
+        declared: &DeclaredTopics,
     ) -> Result<Deployed, Error> {
         let name = &request.name;
         if plan.keeps_version() {
@@ -207,8 +223,11 @@ impl Deployments {
         self.supervisor.stop_lanes(name).await;
         let max_state = Some(plan.limits.max_state_bytes);
         let prepared = self.prepare_version(name, &plan.settings, max_state, request.confirmed);
+        let add_dlq = |catalog: &CatalogCopy| -> Result<CatalogChange, Error> {
+            Ok(plan_declared(catalog, declared, |topic| plan.settings.dlq() == Some(topic)))
+        };
         let deployed = match prepared.await {
-            Ok(()) => self.commit_deploy(request, &plan, |_| Ok(CatalogChange::default())).await,
+            Ok(()) => self.commit_deploy(request, &plan, add_dlq).await,
             Err(error) => Err(error),
         };
         if deployed.is_ok()

@@ -62,7 +62,8 @@ pub use crate::deployments::queues::session::{Credit, Session};
 pub use crate::deployments::queues::{Polled, Queues};
 pub use crate::deployments::removal::Removal;
 pub use crate::deployments::topology::{
-    Binding, BindingEnds, ImplicitTopics, QueueDeclaration, QueueState, RemoveIf, RemovedQueue,
+    Binding, BindingEnds, DeclaredTopics, ImplicitTopics, QueueDeclaration, QueueState, RemoveIf,
+    RemovedQueue,
 };
 pub use crate::deployments::{Deployments, Lag};
 pub use crate::engine::{Engine, Unavailable};

@@ -46,10 +46,10 @@ pub use handles::transaction::Transaction;
 pub use handles::writer::{Batches, Published, Stored, Storing, TopicWriter};
 pub use logmill_engine::{
     Ack, ActiveProducer, Binding, BindingEnds, BrokerAddress, BrokerView, ClassicGroup,
-    CommittedOffset, Credit, EssentialTasks, ImplicitTopics, Isolation, Join, Joined,
-    LinkCredential, MemberError, PartitionChunk, Polled, Produce, QueueDeclaration, QueueState,
-    QueuedRecord, RemoveIf, SecretsKey, SessionRole, TransactionRecord, TransactionResult,
-    TransactionState, Unavailable, clock, spawn_logged,
+    CommittedOffset, Credit, DeclaredTopics, EssentialTasks, ImplicitTopics, Isolation, Join,
+    Joined, LinkCredential, MemberError, PartitionChunk, Polled, Produce, QueueDeclaration,
+    QueueState, QueuedRecord, RemoveIf, SecretsKey, SessionRole, TransactionRecord,
+    TransactionResult, TransactionState, Unavailable, clock, spawn_logged,
 };
 pub use logmill_engine::{
     InvalidFilterPolicy, Notification, SigningCertificate, check_filter_policy,
@@ -66,7 +66,7 @@ pub mod ops {
     pub use logmill_wire::ops::*;
 
     pub use crate::handlers::dead_letters::DlqEdit;
-    pub use crate::handlers::deployments::ModuleUpload;
+    pub use crate::handlers::deployments::{DeployWithTopics, ModuleUpload};
     pub use crate::handlers::groups::GroupDeleteOffsets;
     pub use crate::handlers::queues::QueuePurge;
     pub use crate::handlers::topics::{TopicCopy, TopicTrim};

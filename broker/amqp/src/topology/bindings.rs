@@ -39,7 +39,8 @@ impl VirtualHost {
             Target::Queue(_) => self.predeclared_topics([route.source]),
             Target::Exchange(name) => self.predeclared_topics([route.source, name]),
         };
-        let ends = BindingEnds { implicit, source_label: source.type_label(), queue };
+        let source_label = source.type_label();
+        let ends = BindingEnds { implicit, source_label, queue, ..BindingEnds::default() };
         Ok((self.binding_between(source, destination, route)?, ends))
     }
 

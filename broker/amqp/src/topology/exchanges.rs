@@ -232,7 +232,7 @@ impl VirtualHost {
         let ends = BindingEnds {
             implicit: self.predeclared_topics([alternate]),
             source_label: Some((ALTERNATE.to_owned(), alternate.to_owned())),
-            queue: None,
+            ..BindingEnds::default()
         };
         match Box::pin(self.topology.bind_between(binding.clone(), ends.clone())).await {
             Ok(false) => Box::pin(self.extend_alternate(binding, ends)).await,

@@ -143,12 +143,18 @@ pub struct Binding {
 /// binding, so the quota of deployments also limits these topics.
 pub type ImplicitTopics = BTreeMap<TopicName, TopicLabels>;
 
+/// The policy and labels that a protocol predefines for topics, by name. A missing one is created with one partition
+/// in the commit of a deployment that writes to it, so it cannot be deleted as unused in between.
+pub type DeclaredTopics = BTreeMap<TopicName, (TopicPolicy, TopicLabels)>;
+
 /// What a declaration has found at the ends of a binding. The binding's commit checks it again, because another
 /// client may have deleted an end meanwhile, and declared it differently. By default, both topics must just exist.
 #[derive(Debug, Clone, Default)]
 pub struct BindingEnds {
     /// The topics that are created if they are missing.
     pub implicit: ImplicitTopics,
+    /// The destinations that are created if they are missing, and that store records.
+    pub declared: DeclaredTopics,
     /// The name and value of a label that the source must have, because the binding was derived from it.
     pub source_label: Option<(String, String)>,
     /// The queue that the binding is for, and its [ID](QueueState::id). Its topic may outlive it.
@@ -185,6 +191,22 @@ pub(super) fn create_implicit(
     change.create_topic(catalog, topic, 1, policy, None);
     change.configure_topic(&KafkaSettings::default(), &labels);
     Ok(())
+}
+
+/// The change that creates the missing topics for which `is_written` holds. A deploy needs `deploy` on those.
+pub(super) fn plan_declared(
+    catalog: &CatalogCopy,
+    declared: &DeclaredTopics,
+    is_written: impl Fn(&TopicName) -> bool,
+) -> CatalogChange {
+    let mut change = CatalogChange::default();
+    for (topic, (policy, labels)) in declared {
+        if is_written(topic) && catalog.reachable_topic(topic).is_none() {
+            change.create_topic(catalog, topic, 1, *policy, None);
+            change.configure_topic(&KafkaSettings::default(), labels);
+        }
+    }
+    change
 }
 
 impl Binding {
@@ -265,14 +287,18 @@ impl Binding {
         topics.filter(|topic| catalog.reachable_topic(topic).is_none()).collect()
     }
 
-    /// The change that creates its missing topics. Fails unless all of those are implicit.
+    /// The change that creates its missing topics. Fails unless all of those are implicit or declared.
     fn plan_topics(
         &self,
         catalog: &CatalogCopy,
-        implicit: &ImplicitTopics,
+        ends: &BindingEnds,
     ) -> Result<CatalogChange, Error> {
-        let mut change = CatalogChange::default();
-        for topic in self.missing_topics(catalog) {
+        let BindingEnds { implicit, declared, .. } = ends;
+        let mut missing = self.missing_topics(catalog);
+        let is_written = |topic: &TopicName| missing.contains(topic) && *topic != self.source;
+        let mut change = plan_declared(catalog, declared, is_written);
+        missing.retain(|topic| *topic == self.source || !declared.contains_key(topic));
+        for topic in missing {
             let labels = implicit.get(&topic).ok_or_else(|| Error::UnknownTopic(topic.clone()))?;
             create_implicit(&mut change, catalog, &topic, labels.clone())?;
         }
@@ -593,8 +619,8 @@ impl Deployments {
 
     /// Creates a binding unless it exists, and returns whether it has. With `replace`, changes an existing
     /// one instead, and creates none. It creates those of the binding's topics that are missing and
-    /// [implicit](BindingEnds::implicit), which needs no further right. For a binding that only subscribes,
-    /// [less than `deploy`](Principal::may_bind_from) on its source may be enough.
+    /// [implicit](BindingEnds::implicit), which needs no further right, or [declared](BindingEnds::declared). For a binding
+    /// that only subscribes, [less than `deploy`](Principal::may_bind_from) on its source may be enough.
     ///
     /// # Errors
     /// Those of a [deploy](Self::deploy) and of [`is_bound`](Self::is_bound); [`Error::UnknownTopic`];
@@ -626,7 +652,7 @@ impl Deployments {
                     return Err(Error::UnknownDeployment(binding.name.clone()));
                 }
                 ends.check(catalog, &binding.source)?;
-                let change = binding.plan_topics(catalog, &ends.implicit)?;
+                let change = binding.plan_topics(catalog, &ends)?;
                 binding.check_holder(catalog, holder)?;
                 Ok(change)
             };

@@ -1,7 +1,9 @@
 //! The webhooks and topics of SNS subscriptions are deleted with their bindings, and their dead letters obey
 //! the policies of queues.
 
-use logmill_engine::{Binding, BindingEnds, Error, Principal, QueueDeclaration, RemoveIf};
+use logmill_engine::{
+    Binding, BindingEnds, DeclaredTopics, Error, Principal, QueueDeclaration, RemoveIf,
+};
 use logmill_model::{
     DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction, PolicyChange, Record,
     RecordBatch, RecordConditions, SnsSubscriber, TopicExtras, TopicLabels, TopicName, TopicPolicy,
@@ -251,6 +253,65 @@ async fn the_webhook_of_a_subscription_does_not_create_the_topic_of_a_redrive_qu
     let deployed = Box::pin(bench.engine.deployments().deploy(&Principal::Operator, request)).await;
     assert!(matches!(deployed, Err(Error::UnknownTopic(missing)) if missing == topic));
     assert!(bench.engine.topics().record(&topic).is_err());
+    bench.engine.shutdown().await.unwrap();
+}
+
+/// Declares these as the topics of missing queues.
+fn queue_topics(topics: &[&TopicName]) -> DeclaredTopics {
+    let mut labels = TopicLabels::default();
+    labels.set_for_queue();
+    let policy = TopicPolicy { retention_time_ms: Some(3_600_000), ..TopicPolicy::default() };
+    topics.iter().map(|&topic| (topic.clone(), (policy, labels.clone()))).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_declared_topic_is_created_only_with_a_binding_to_it() {
+    let bench = with_orders().await;
+    let topics = bench.engine.topics();
+    let [missing, jobs, unused] =
+        ["missing", "jobs", "unused"].map(|name| name.parse::<TopicName>().unwrap());
+    let declared = queue_topics(&[&missing, &jobs, &unused]);
+    for (source, is_bound) in [(missing.clone(), false), (orders(), true)] {
+        let binding = Binding {
+            name: "copy".parse().unwrap(),
+            source,
+            destination: jobs.clone(),
+            conditions: RecordConditions::default(),
+            takes_unrouted: false,
+            config: Vec::new(),
+        };
+        let ends = BindingEnds { declared: declared.clone(), ..BindingEnds::default() };
+        let deployments = bench.engine.deployments();
+        let bound =
+            Box::pin(deployments.bind(&Principal::Operator, binding, ends, false, None)).await;
+        assert_eq!((bound.is_ok(), topics.record(&jobs).is_ok()), (is_bound, is_bound));
+    }
+    let created = topics.record(&jobs).unwrap();
+    assert_eq!((created.policy, created.labels.clone()), declared[&jobs]);
+    assert!(topics.record(&missing).is_err() && topics.record(&unused).is_err());
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_declared_redrive_topic_is_created_only_with_its_webhook() {
+    let bench = with_orders().await;
+    let topics = bench.engine.topics();
+    let deployments = bench.engine.deployments();
+    for (id, is_bound) in [("unbound", false), ("bound", true)] {
+        let topic: TopicName = id.parse().unwrap();
+        let Subscription { binding, mut request, .. } = subscribe(&bench, id).await;
+        if !is_bound {
+            unbind(&bench, &binding).await;
+        }
+        request.patch.dlq = Some(topic.clone());
+        request.confirmed = true;
+        let declared = queue_topics(&[&topic]);
+        let deployed =
+            Box::pin(deployments.deploy_with_topics(&Principal::Operator, request, declared)).await;
+        assert_eq!(deployed.is_ok(), is_bound);
+        let is_labeled = topics.record(&topic).ok().map(|record| record.labels.is_for_queue());
+        assert_eq!(is_labeled, is_bound.then_some(true));
+    }
     bench.engine.shutdown().await.unwrap();
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use logmill_engine::{Error, WaitReason};
+use logmill_engine::{DeclaredTopics, Error, WaitReason};
 use logmill_model::{
     BuiltIn, DeploymentPatch, LimitsChange, ModuleDescription, RecordConditions, RecordSelection,
     Right,
@@ -66,6 +66,31 @@ impl Handler for ops::ModuleDeploy {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         with_all_lanes(cx, cx.engine().deployments().deploy(cx.principal(), *self.0).await?).await
+    }
+}
+
+/// A deploy that creates a missing dead-letter topic as it is declared. It is not forwarded to another broker.
+#[derive(Debug, Clone)]
+pub struct DeployWithTopics(pub ops::ModuleDeploy, pub DeclaredTopics);
+operation!("module.deploy" DeployWithTopics -> logmill_wire::Deployed, Admin);
+
+impl Handler for DeployWithTopics {
+    fn permission(&self) -> Permission<'_> {
+        self.0.permission()
+    }
+
+    fn detail(&self) -> String {
+        self.0.detail()
+    }
+
+    fn resolved_detail(deployed: &Self::Response) -> Option<String> {
+        ops::ModuleDeploy::resolved_detail(deployed)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        let Self(ops::ModuleDeploy(request), declared) = self;
+        let deployments = cx.engine().deployments();
+        Box::pin(deployments.deploy_with_topics(cx.principal(), *request, declared)).await
     }
 }
 

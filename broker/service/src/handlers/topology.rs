@@ -229,9 +229,11 @@ impl Handler for BindingDeclare {
 
     fn detail(&self) -> String {
         let Binding { name, destination, conditions, takes_unrouted, .. } = &*self.binding;
+        let declared: Vec<&TopicName> = self.ends.declared.keys().collect();
         parameters([
             json!({"binding": name, "to": destination, "replace": self.replace.then_some(true)}),
             json!({"takes_unrouted": takes_unrouted.then_some(true)}),
+            json!({"declares": (!declared.is_empty()).then_some(&declared)}),
             built_in_parameters(&BuiltIn::Binding(conditions.clone())),
         ])
     }
