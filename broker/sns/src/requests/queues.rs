@@ -1,7 +1,7 @@
 //! Resolves the queues that a subscription names to their topics.
 
-use logmill_model::{DeploymentName, DeploymentSpec, Right, TopicLabels, TopicName};
-use logmill_service::{ErrorCode, unless_missing};
+use logmill_model::{DeploymentName, DeploymentSpec, Right, TopicLabels, TopicName, TopicPolicy};
+use logmill_service::{DeclaredTopics, ErrorCode, unless_missing};
 use logmill_sqs::default_queue_storage;
 
 use super::Context;
@@ -33,8 +33,7 @@ async fn queue_settings(
 }
 
 /// The topic of a queue in any shard. As in AWS, the queue need not exist yet: it will then adopt the topic
-/// of its name, which this creates. Until a subscription uses that topic, another request may [`release`] it, so the
-/// caller must retry if it is missing.
+/// of its name, which is among the [`declared_topics`].
 pub(super) async fn queue_topic(
     cx: &Context<'_>,
     queue: &DeploymentName,
@@ -46,27 +45,37 @@ pub(super) async fn queue_topic(
     }
     let topic =
         queue.as_str().parse::<TopicName>().map_err(|error| Error::parameter("Endpoint", error))?;
-    if unless_missing(caller.topic(&topic))?.is_none() {
-        let mut labels = TopicLabels::default();
-        labels.set_for_queue();
-        let declared =
-            cx.topology.declare_topic(&topic, default_queue_storage(queue), labels).await;
-        // Another shard may just have created it, or another request may already have released it.
-        if let Err(fault) = declared
-            && fault.code != ErrorCode::UnknownTopic
-            && (fault.code != ErrorCode::BadRequest
-                || unless_missing(caller.await_topic(&topic).await)?.is_none())
-        {
-            return Err(fault.into());
-        }
+    // The name may belong to another shard that is still creating the topic.
+    if unless_missing(caller.topic(&topic))?.is_none()
+        && cx.topology.topic(&topic).await.is_err_and(|fault| fault.code == ErrorCode::BadRequest)
+    {
+        unless_missing(caller.await_topic(&topic).await)?;
     }
     Ok(topic)
 }
 
-/// Deletes a topic that [`queue_topic`] has created, unless it is in use or has records. A failure does not change the
+/// The topics that the engine creates with the binding or the webhook of a subscription, if it writes to them.
+pub(super) fn declared_topics(subscription: &Subscription) -> Result<DeclaredTopics, Error> {
+    let mut topics = DeclaredTopics::new();
+    let mut labels = TopicLabels::default();
+    if !subscription.is_queue() {
+        let policy = TopicPolicy { remove_processed: true, ..TopicPolicy::default() };
+        topics.insert(subscription.destination.clone(), (policy, labels.clone()));
+    }
+    labels.set_for_queue();
+    for queue in
+        subscription.queue()?.into_iter().chain(subscription.attributes.dead_letter_queue()?)
+    {
+        if let Ok(topic) = queue.as_str().parse::<TopicName>() {
+            topics.insert(topic, (default_queue_storage(&queue), labels.clone()));
+        }
+    }
+    Ok(topics)
+}
+
+/// Deletes the topic of a missing queue, unless it is in use or has records. A failure does not change the
 /// outcome of the request.
-pub(super) async fn release(cx: &Context<'_>, topic: Option<&TopicName>) {
-    let Some(topic) = topic else { return };
+pub(super) async fn release(cx: &Context<'_>, topic: &TopicName) {
     if let Err(error) = unless_missing(Box::pin(cx.topology.remove_if_abandoned(topic)).await) {
         tracing::warn!(%topic, error = error.text, "failed to delete the unused topic of a missing queue");
     }

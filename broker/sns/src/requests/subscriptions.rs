@@ -1,18 +1,19 @@
 //! Creates, lists, changes and deletes subscriptions.
 //!
 //! A subscription is deleted in one commit, and that of a queue is also created in one. An HTTP subscription takes
-//! several. Its binding is created before its webhook, so a client can complete an interrupted request by repeating it.
+//! two. Its binding is created before its webhook, so a client can complete an interrupted request by repeating it.
+//! Each commit also creates the topics that it needs.
 
 use std::collections::BTreeMap;
 
 use logmill_model::{
-    DeploymentName, DeploymentSpec, Right, Secret, SecretHeader, SnsProtocol, TopicLabels,
-    TopicName, TopicPolicy, WebhookSettings,
+    DeploymentName, DeploymentSpec, Right, Secret, SecretHeader, SnsProtocol, TopicName,
+    WebhookSettings,
 };
-use logmill_service::{Binding, ErrorCode, Permission, random_token, unless_missing};
+use logmill_service::{Binding, BindingEnds, Permission, ops, random_token};
 use logmill_sqs::{ACCOUNT, deploy_without_prompt, is_fifo};
 
-use super::queues::{dead_letter_topic, queue_topic, release};
+use super::queues::{dead_letter_topic, declared_topics, queue_topic, release};
 use super::{Context, Page, confirmations, new_id};
 use crate::arn::{SubscriptionArn, TopicArn, parse_queue};
 use crate::endpoint::{
@@ -24,8 +25,6 @@ use crate::topic::Topic;
 use crate::xml::Xml;
 use crate::{Error, Kind};
 
-/// Enough for the deletion of both queues of a subscription while it is created or changed.
-const BIND_TRIES_MAX: u32 = 3;
 /// The attribute of `Subscribe` that corresponds to `--allow-private` of a webhook. AWS has none.
 const ALLOW_PRIVATE: &str = "AllowPrivateEndpoint";
 
@@ -258,7 +257,6 @@ async fn create(
     let caller = &cx.client.caller;
     let source = topic.arn.topic();
     attributes.check_endpoint(queue.as_ref())?;
-    // Authorize first, so that a denied request creates no topic.
     caller.authorize("binding.declare", &permission(&source, queue.is_some()))?;
     // Generates the signing key now, and not while a receiver holds leases.
     caller.home().signing_certificate().await?;
@@ -276,21 +274,17 @@ async fn create(
         },
     };
     subscription.dead_letters = dead_letter_topic(cx, &subscription).await?;
-    let bound = if let Some(queue) = &queue {
+    if let Some(queue) = &queue {
         subscription.stored.is_authenticated = true;
-        Box::pin(bind_queue(cx, &mut subscription, queue)).await
+        subscription.destination = Box::pin(queue_topic(cx, queue)).await?;
+        bind(cx, &subscription).await?;
     } else {
-        Box::pin(bind_url(cx, topic, &mut subscription, allow_private)).await
-    };
-    if bound.is_err() {
-        let named = queue.and_then(|queue| queue.as_str().parse::<TopicName>().ok());
-        release(cx, named.as_ref()).await;
-        release(cx, subscription.dead_letters.as_ref()).await;
+        Box::pin(bind_url(cx, topic, &mut subscription, allow_private)).await?;
     }
-    bound.map(|()| subscription)
+    Ok(subscription)
 }
 
-/// Creates the parts of an HTTP subscription, and removes them if one is rejected.
+/// Creates the binding and the webhook of an HTTP subscription, and unbinds it if one is rejected.
 async fn bind_url(
     cx: &Context<'_>,
     topic: &Topic,
@@ -317,63 +311,30 @@ async fn bind_url(
         caller.authorize("module.deploy", &Permission::Administrator)?;
     }
     seal_password(cx, subscription)?;
-    let mut tries = 1;
-    loop {
-        if let Some(dead_letters) = &subscription.dead_letters {
-            caller.authorize("module.deploy", &Permission::Topic(Right::Deploy, dead_letters))?;
-        }
-        let created = create_for_url(cx, topic, subscription).await;
-        let Err(error) = created else { return Ok(()) };
-        if let Err(cleanup) = remove_rejected(cx, subscription).await {
-            tracing::warn!(topic = %subscription.destination, error = cleanup.text, "failed to remove a rejected SNS subscription");
-            return Err(error);
-        }
-        // A concurrent request may have deleted the dead-letter topic after it was resolved.
-        if error.kind != Kind::NotFound || tries == BIND_TRIES_MAX {
-            return Err(error);
-        }
-        tries += 1;
-        // The missing topic may be the SNS topic.
-        cx.topic(&topic.arn).await?;
-        subscription.dead_letters = dead_letter_topic(cx, subscription).await?;
+    if let Some(dead_letters) = &subscription.dead_letters {
+        caller.authorize("module.deploy", &Permission::Topic(Right::Deploy, dead_letters))?;
     }
+    let created = match bind(cx, subscription).await {
+        Ok(()) => deploy_webhook(cx, topic, subscription).await,
+        rejected => rejected,
+    };
+    if created.is_err()
+        && let Err(fault) = cx.topology.unbind(subscription.arn.binding()).await
+    {
+        tracing::warn!(topic = %subscription.destination, error = fault.text, "failed to remove a rejected SNS subscription");
+    }
+    created
 }
 
-/// Creates the binding of a queue subscription. A concurrent request may delete the topic of either queue
-/// after it was resolved. Since a queue need not exist, both are then resolved again.
-async fn bind_queue(
-    cx: &Context<'_>,
-    subscription: &mut Subscription,
-    queue: &DeploymentName,
-) -> Result<(), Error> {
-    let mut tries = 1;
-    loop {
-        subscription.destination = queue_topic(cx, queue).await?;
-        match cx.topology.bind(subscription.to_binding()).await {
-            Err(fault) if fault.code == ErrorCode::UnknownTopic && tries < BIND_TRIES_MAX => {}
-            bound => return bound.map(drop).map_err(Error::from),
-        }
-        tries += 1;
-        // The missing topic may be the SNS topic.
-        cx.topic(&subscription.arn.topic).await?;
-        subscription.dead_letters = dead_letter_topic(cx, subscription).await?;
-    }
+async fn bind(cx: &Context<'_>, subscription: &Subscription) -> Result<(), Error> {
+    let ends = BindingEnds { declared: declared_topics(subscription)?, ..BindingEnds::default() };
+    Box::pin(cx.topology.bind_between(subscription.to_binding(), ends)).await?;
+    Ok(())
 }
 
 /// The permission on its topic that is required to create or change a subscription.
 fn permission(topic: &TopicName, is_queue: bool) -> Permission<'_> {
     if is_queue { Permission::Bind(topic) } else { Permission::Topic(Right::Deploy, topic) }
-}
-
-async fn create_for_url(
-    cx: &Context<'_>,
-    topic: &Topic,
-    subscription: &Subscription,
-) -> Result<(), Error> {
-    let policy = TopicPolicy { remove_processed: true, ..TopicPolicy::default() };
-    cx.topology.declare_topic(&subscription.destination, policy, TopicLabels::default()).await?;
-    cx.topology.bind(subscription.to_binding()).await?;
-    deploy_webhook(cx, topic, subscription).await
 }
 
 /// Authorizes updating the webhooks of all subscriptions of a topic, so that a request changes all or none.
@@ -414,21 +375,10 @@ pub(super) async fn deploy_webhook(
     }
     let active = Box::pin(webhook_settings(cx, subscription)).await?;
     let request = subscription.to_webhook(&topic.delivery()?, credentials)?;
-    let deploy =
-        || Box::pin(deploy_without_prompt(&cx.client.caller, request.clone(), active.as_ref()));
-    let mut deployed = deploy().await;
-    // Only the webhook keeps the dead-letter topic. After an interrupted request or a native change, the binding may
-    // name one that was deleted since.
-    if deployed.as_ref().is_err_and(|fault| fault.code == ErrorCode::UnknownTopic)
-        && let Some(queue) = subscription.attributes.dead_letter_queue()?
-        && subscription.dead_letters.as_ref().is_some_and(|name| name.as_str() == queue.as_str())
-    {
-        Box::pin(queue_topic(cx, &queue)).await?;
-        deployed = deploy().await;
-        if deployed.is_err() {
-            release(cx, subscription.dead_letters.as_ref()).await;
-        }
-    }
+    let declared = declared_topics(subscription)?;
+    let deploy = |request| ops::DeployWithTopics(ops::ModuleDeploy(request), declared);
+    let deployed =
+        Box::pin(deploy_without_prompt(&cx.client.caller, request, active.as_ref(), deploy)).await;
     deployed.map_err(|mut fault| {
         let remedy = format!("an administrator to subscribe it with {ALLOW_PRIVATE}=true");
         fault.text = fault.text.replace(WebhookSettings::PRIVATE_GRANT, &remedy);
@@ -445,14 +395,6 @@ pub(crate) async fn unsubscribe(cx: &Context<'_>, mut form: Form) -> Result<(), 
     // Without a visible binding, the subscription is missing or hidden. If it is hidden, `unbind` denies the request.
     if is_found || cx.topology.binding(&arn.binding()).await?.is_none() {
         cx.topology.unbind(arn.binding()).await?;
-    }
-    Ok(())
-}
-
-/// Deletes what [`create_for_url`] has created before it failed, which may be only the topic.
-async fn remove_rejected(cx: &Context<'_>, subscription: &Subscription) -> Result<(), Error> {
-    if !cx.topology.unbind(subscription.arn.binding()).await? {
-        unless_missing(cx.topology.remove_topic(subscription.destination.clone(), false).await)?;
     }
     Ok(())
 }
@@ -540,25 +482,15 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
     let arn = cx.subscription_arn(&mut form)?;
     let change = (form.require("AttributeName")?, form.take("AttributeValue").unwrap_or_default());
     form.finish()?;
-    let sets_redrive = change.0 == REDRIVE;
+    let (topic, mut subscription) = cx.subscription(&arn).await?;
+    let previous = subscription.dead_letters.clone().filter(|_| change.0 == REDRIVE);
     let changes = BTreeMap::from([change]);
-    let mut tries = 1;
-    loop {
-        let (topic, mut subscription) = cx.subscription(&arn).await?;
-        let previous = subscription.dead_letters.clone();
-        let updated = Box::pin(update(cx, &topic, &mut subscription, &changes)).await;
-        if sets_redrive {
-            // The topic that is in effect has a user, and so remains.
-            release(cx, previous.as_ref()).await;
-            release(cx, subscription.dead_letters.as_ref()).await;
-        }
-        match updated {
-            // A concurrent request may have deleted the dead-letter topic after it was read or resolved.
-            Err(error) if error.kind == Kind::NotFound && tries < BIND_TRIES_MAX => {}
-            updated => return updated,
-        }
-        tries += 1;
+    let updated = Box::pin(update(cx, &topic, &mut subscription, &changes)).await;
+    // If it is still in effect, it has a user, and so remains.
+    if let Some(previous) = &previous {
+        release(cx, previous).await;
     }
+    updated
 }
 
 async fn update(
@@ -579,5 +511,6 @@ async fn update(
     }
     // Deploy the webhook first, because that may be rejected.
     deploy_webhook(cx, topic, subscription).await?;
-    Ok(cx.topology.replace_binding(subscription.to_binding()).await?)
+    let ends = BindingEnds { declared: declared_topics(subscription)?, ..BindingEnds::default() };
+    Ok(Box::pin(cx.topology.replace_binding_between(subscription.to_binding(), ends)).await?)
 }

@@ -8,7 +8,7 @@ use logmill_model::{
     Backoff, DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction, PolicyChange, Right,
     StartPosition, TopicName, TopicPolicy,
 };
-use logmill_service::{Caller, ErrorCode, Fault, Queue as Handle, TopicPlacement, ops};
+use logmill_service::{Caller, ErrorCode, Fault, Handler, Queue as Handle, TopicPlacement, ops};
 use logmill_wire::DeployRequest;
 use serde::{Deserialize, Serialize};
 
@@ -354,7 +354,8 @@ pub(super) async fn deploy(client: &Client, queue: Queue, sets_redrive: bool) ->
         request.patch.on_failure = Some(FailureAction::DeadLetter);
     }
     request.config_set.extend(queue.kept_config());
-    Ok(deploy_without_prompt(&client.caller, request, Some(&queue.settings)).await?)
+    Ok(deploy_without_prompt(&client.caller, request, Some(&queue.settings), ops::ModuleDeploy)
+        .await?)
 }
 
 /// Deploys a queue or webhook with the `active` settings, for an API that cannot prompt for a confirmation.
@@ -364,17 +365,18 @@ pub(super) async fn deploy(client: &Client, queue: Queue, sets_redrive: bool) ->
 ///
 /// # Errors
 /// As a deploy.
-pub async fn deploy_without_prompt(
+pub async fn deploy_without_prompt<O: Handler>(
     caller: &Caller,
     mut request: DeployRequest,
     active: Option<&DeploymentSpec>,
+    to_operation: impl FnOnce(Box<DeployRequest>) -> O,
 ) -> Result<(), Fault> {
     let name = request.name.clone();
     let own = name.dead_letter_topic();
     let replaces_own = active.and_then(DeploymentSpec::dlq) == Some(&own)
         && request.patch.dlq.as_ref().is_some_and(|dlq| *dlq != own);
     request.confirmed = !replaces_own;
-    let deployed = Box::pin(caller.call(ops::ModuleDeploy(request.into()))).await;
+    let deployed = Box::pin(caller.call(to_operation(request.into()))).await;
     deployed.map(drop).map_err(|mut fault| {
         if fault.code == ErrorCode::ConfirmationRequired {
             fault.text = format!(
