@@ -702,6 +702,27 @@ impl Deployments {
         .await
     }
 
+    /// Deletes the topics of a `replaced` version that are now [abandoned](Self::is_abandoned), if the principal has
+    /// `deploy` on them, and returns them. A failure is only logged, since the new version is in effect.
+    pub async fn release(
+        &self,
+        principal: &Principal,
+        replaced: Option<DeploymentSpec>,
+    ) -> Removal {
+        let mut removal = Removal::default();
+        let Some(replaced) = replaced else { return removal };
+        let mut topics: Vec<TopicName> = replaced.topics().cloned().collect();
+        topics.retain(|topic| principal.allows(Right::Deploy, topic) && self.is_abandoned(topic));
+        for topic in topics {
+            match Box::pin(self.remove_abandoned(&topic)).await {
+                Ok(is_deleted) => removal.topics.extend(is_deleted.then_some(topic)),
+                Err(Error::UnknownTopic(_)) => {}
+                Err(error) => tracing::warn!(%topic, %error, "failed to delete an unused topic"),
+            }
+        }
+        removal
+    }
+
     /// The settings of a deployment's active version, without its secrets.
     #[must_use]
     pub fn displayed_settings(&self, name: &DeploymentName) -> Option<DeploymentSpec> {

@@ -69,7 +69,7 @@ impl Handler for ops::ModuleDeploy {
     }
 }
 
-/// A deploy that creates a missing dead-letter topic as it is declared. It is not forwarded to another broker.
+/// A deploy on this broker that creates a missing dead-letter topic as declared, and releases a replaced one.
 #[derive(Debug, Clone)]
 pub struct DeployWithTopics(pub ops::ModuleDeploy, pub DeclaredTopics);
 operation!("module.deploy" DeployWithTopics -> logmill_wire::Deployed, Admin);
@@ -90,7 +90,11 @@ impl Handler for DeployWithTopics {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let Self(ops::ModuleDeploy(request), declared) = self;
         let deployments = cx.engine().deployments();
-        Box::pin(deployments.deploy_with_topics(cx.principal(), *request, declared)).await
+        let replaced = deployments.displayed_settings(&request.name);
+        let deployed =
+            Box::pin(deployments.deploy_with_topics(cx.principal(), *request, declared)).await?;
+        cx.audit_removal(&deployments.release(cx.principal(), replaced).await);
+        Ok(deployed)
     }
 }
 

@@ -187,31 +187,6 @@ impl Handler for TopicRemove {
     }
 }
 
-/// Deletes the topic of a missing queue if it is unused and empty, and returns whether it was.
-#[derive(Clone)]
-pub(crate) struct TopicRemoveAbandoned {
-    pub(crate) topic: TopicName,
-}
-operation!("topic.remove" TopicRemoveAbandoned -> bool, Admin);
-
-impl Handler for TopicRemoveAbandoned {
-    fn permission(&self) -> Permission<'_> {
-        Permission::Topic(Right::Deploy, &self.topic)
-    }
-
-    fn detail(&self) -> String {
-        parameters([json!({"if_unused": true, "if_empty": true})])
-    }
-
-    fn resolved_detail(is_deleted: &Self::Response) -> Option<String> {
-        Some(format!("deleted={is_deleted}"))
-    }
-
-    async fn run(self, cx: &Context) -> Result<Self::Response> {
-        Box::pin(cx.engine().deployments().remove_abandoned(&self.topic)).await
-    }
-}
-
 /// Creates or replaces a binding, and returns whether it is new. The engine authorizes its destination.
 #[derive(Clone)]
 pub(crate) struct BindingDeclare {
@@ -241,7 +216,11 @@ impl Handler for BindingDeclare {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let Self { binding, ends, replace, holder } = self;
         let deployments = cx.engine().deployments();
-        Box::pin(deployments.bind(cx.principal(), *binding, *ends, replace, holder.get())).await
+        let replaced = deployments.displayed_settings(&binding.name);
+        let bound = deployments.bind(cx.principal(), *binding, *ends, replace, holder.get());
+        let is_new = Box::pin(bound).await?;
+        cx.audit_removal(&deployments.release(cx.principal(), replaced).await);
+        Ok(is_new)
     }
 }
 

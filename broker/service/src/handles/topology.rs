@@ -19,7 +19,7 @@ use crate::authentication::random_token;
 use crate::caller::{Caller, Context, Handler};
 use crate::handlers::topology::{
     BindingDeclare, BindingRemove, Holder, QueueDeclare, QueueExtendRoute, QueueRemove,
-    QueueSkipReady, TopicDeclare, TopicRemove, TopicRemoveAbandoned,
+    QueueSkipReady, TopicDeclare, TopicRemove,
 };
 use crate::permission::Permission;
 
@@ -254,20 +254,6 @@ impl Topology {
         self.change(TopicRemove { topic, if_unused }).await
     }
 
-    /// Deletes a topic with the label [`TopicLabels::FOR_QUEUE`] if it is unclaimed, unused and empty, and the caller
-    /// has `deploy` on it. Otherwise, this changes and audits nothing.
-    ///
-    /// # Errors
-    /// Unknown topic if it is deleted meanwhile; unauthenticated, shutting down.
-    pub async fn remove_if_abandoned(&self, topic: &TopicName) -> Result<()> {
-        if self.cx.principal().allows(Right::Deploy, topic)
-            && self.cx.engine().deployments().is_abandoned(topic)
-        {
-            self.change(TopicRemoveAbandoned { topic: topic.clone() }).await?;
-        }
-        Ok(())
-    }
-
     /// Checks that the caller may bind to a topic, which need not exist.
     ///
     /// # Errors
@@ -306,7 +292,7 @@ impl Topology {
         self.change(BindingDeclare { binding, ends, replace: false, holder }).await
     }
 
-    /// Replaces the conditions and configuration of a binding.
+    /// Replaces the conditions and configuration of a binding, and releases a missing queue's topic that it had.
     ///
     /// # Errors
     /// As [`bind`](Self::bind); unknown deployment.

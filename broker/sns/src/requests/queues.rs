@@ -72,11 +72,3 @@ pub(super) fn declared_topics(subscription: &Subscription) -> Result<DeclaredTop
     }
     Ok(topics)
 }
-
-/// Deletes the topic of a missing queue, unless it is in use or has records. A failure does not change the
-/// outcome of the request.
-pub(super) async fn release(cx: &Context<'_>, topic: &TopicName) {
-    if let Err(error) = unless_missing(Box::pin(cx.topology.remove_if_abandoned(topic)).await) {
-        tracing::warn!(%topic, error = error.text, "failed to delete the unused topic of a missing queue");
-    }
-}

@@ -13,7 +13,7 @@ use logmill_model::{
 use logmill_service::{Binding, BindingEnds, Permission, ops, random_token};
 use logmill_sqs::{ACCOUNT, deploy_without_prompt, is_fifo};
 
-use super::queues::{dead_letter_topic, declared_topics, queue_topic, release};
+use super::queues::{dead_letter_topic, declared_topics, queue_topic};
 use super::{Context, Page, confirmations, new_id};
 use crate::arn::{SubscriptionArn, TopicArn, parse_queue};
 use crate::endpoint::{
@@ -483,23 +483,8 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
     let change = (form.require("AttributeName")?, form.take("AttributeValue").unwrap_or_default());
     form.finish()?;
     let (topic, mut subscription) = cx.subscription(&arn).await?;
-    let previous = subscription.dead_letters.clone().filter(|_| change.0 == REDRIVE);
     let changes = BTreeMap::from([change]);
-    let updated = Box::pin(update(cx, &topic, &mut subscription, &changes)).await;
-    // If it is still in effect, it has a user, and so remains.
-    if let Some(previous) = &previous {
-        release(cx, previous).await;
-    }
-    updated
-}
-
-async fn update(
-    cx: &Context<'_>,
-    topic: &Topic,
-    subscription: &mut Subscription,
-    changes: &BTreeMap<String, String>,
-) -> Result<(), Error> {
-    subscription.attributes.set(changes)?;
+    subscription.attributes.set(&changes)?;
     subscription.attributes.check_endpoint(subscription.queue()?.as_ref())?;
     cx.client
         .caller
@@ -507,10 +492,10 @@ async fn update(
     // Only a new redrive policy is resolved. The queue of the stored one may now read another topic than the one
     // that was authorized.
     if changes.contains_key(REDRIVE) {
-        subscription.dead_letters = dead_letter_topic(cx, subscription).await?;
+        subscription.dead_letters = dead_letter_topic(cx, &subscription).await?;
     }
     // Deploy the webhook first, because that may be rejected.
-    deploy_webhook(cx, topic, subscription).await?;
-    let ends = BindingEnds { declared: declared_topics(subscription)?, ..BindingEnds::default() };
+    Box::pin(deploy_webhook(cx, &topic, &subscription)).await?;
+    let ends = BindingEnds { declared: declared_topics(&subscription)?, ..BindingEnds::default() };
     Ok(Box::pin(cx.topology.replace_binding_between(subscription.to_binding(), ends)).await?)
 }
