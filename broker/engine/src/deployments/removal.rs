@@ -192,12 +192,22 @@ impl Deployments {
             && !self.replays.writes_to(topic)
     }
 
-    /// Whether a topic has no user after a removal, as far as the other shards have published theirs.
-    fn is_unused_after(&self, catalog: &Catalog, removal: &Removal, topic: &TopicName) -> bool {
-        let contents = self.db.directory.contents();
+    /// Whether nothing in this shard needs a topic after a removal. The caller checks the other shards.
+    pub(super) fn is_unused_locally(
+        &self,
+        catalog: &Catalog,
+        removal: &Removal,
+        topic: &TopicName,
+    ) -> bool {
         removal.remaining_users(catalog, topic).is_empty()
             && self.is_removable(catalog, topic)
             && !self.may_have_groups(topic)
+    }
+
+    /// Whether a topic has no user after a removal, as far as the other shards have published theirs.
+    fn is_unused_after(&self, catalog: &Catalog, removal: &Removal, topic: &TopicName) -> bool {
+        let contents = self.db.directory.contents();
+        self.is_unused_locally(catalog, removal, topic)
             && remote_wiring(&contents, self.db.shard())
                 .all(|(_, wiring)| !wiring.outputs.contains(topic) && !wiring.on.contains(topic))
     }

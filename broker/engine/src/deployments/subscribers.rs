@@ -261,9 +261,7 @@ impl Deployments {
     /// Whether nothing in this shard needs the topic of a subscriber after a removal.
     fn is_left_unused(&self, catalog: &Catalog, removal: &Removal, topic: &TopicName) -> bool {
         catalog.topic(topic).is_some_and(|record| record.layout.is_none() && record.owner.is_none())
-            && removal.remaining_users(catalog, topic).is_empty()
-            && self.is_removable(catalog, topic)
-            && !self.may_have_groups(topic)
+            && self.is_unused_locally(catalog, removal, topic)
     }
 }
 
