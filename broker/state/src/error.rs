@@ -605,6 +605,12 @@ impl Error {
         }
     }
 
+    /// Whether the commit required an end offset of a user's topic, and that partition ends elsewhere.
+    #[must_use]
+    pub fn is_end_moved(&self) -> bool {
+        matches!(self, Self::Rejected(Rejection::EndMoved { .. })) && !self.is_conflict()
+    }
+
     /// Whether it is certain that nothing was changed.
     #[must_use]
     pub fn has_no_side_effects(&self) -> bool {

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use logmill_model::{CommitClass, DeploymentName, DeploymentSpec, TopicName, World};
+use logmill_state::Precondition;
 use logmill_state::database::CatalogChange;
 use logmill_state::database::directory::remote_wiring;
 use logmill_state::internal::CatalogRecord;
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
-use logmill_state::{Precondition, Rejection};
 use tokio::sync::OwnedMutexGuard;
 
 use super::Deployments;
@@ -270,11 +270,7 @@ impl Deployments {
             Ok((change, true))
         };
         match self.db.change_catalog(plan).await {
-            Err(Error::Rejected(Rejection::EndMoved { partition, .. }))
-                if !partition.topic.is_internal() =>
-            {
-                Ok(false)
-            }
+            Err(error) if error.is_end_moved() => Ok(false),
             removed => removed,
         }
     }

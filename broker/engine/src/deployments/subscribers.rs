@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 use logmill_model::{DeploymentName, DeploymentSpec, SnsSubscriber, Timestamp, TopicName};
-use logmill_state::Rejection;
 use logmill_state::database::CatalogChange;
 use logmill_state::limits::CATALOG_TRIES_MAX;
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
@@ -249,11 +248,7 @@ impl Deployments {
             }
         }
         match removed {
-            Err(Error::Rejected(Rejection::EndMoved { partition, .. }))
-                if !partition.topic.is_internal() =>
-            {
-                Ok(None)
-            }
+            Err(error) if error.is_end_moved() => Ok(None),
             removed => removed,
         }
     }

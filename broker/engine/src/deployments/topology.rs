@@ -11,7 +11,6 @@ use logmill_model::{
     FilterPolicyScope, ForeignName, KafkaSettings, OutputGrant, PolicyChange, RecordConditions,
     Right, StartPosition, TopicLabels, TopicName, TopicPolicy, Unrouted, World,
 };
-use logmill_state::Rejection;
 use logmill_state::database::CatalogChange;
 use logmill_state::internal::CatalogRecord;
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
@@ -567,14 +566,9 @@ impl Deployments {
                 return Err(Error::QueueRejected(format!("queue {name} is in use")));
             }
             let removed = Box::pin(this.delete_with_topics(&name, Some(only))).await;
-            removed.inspect_err(|_| running.sessions.cancel_end()).map_err(|error| match error {
-                Error::Rejected(Rejection::EndMoved { partition, .. })
-                    if !partition.topic.is_internal() =>
-                {
-                    not_empty(&name)
-                }
-                error => error,
-            })
+            removed
+                .inspect_err(|_| running.sessions.cancel_end())
+                .map_err(|error| if error.is_end_moved() { not_empty(&name) } else { error })
         })
         .await
     }
