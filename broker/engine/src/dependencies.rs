@@ -105,11 +105,7 @@ pub(crate) fn needed_by<'a>(
     catalog: &'a Catalog,
     topic: &TopicName,
 ) -> Vec<(&'a DeploymentName, &'a DeploymentSpec)> {
-    catalog
-        .deployments()
-        .filter_map(|(name, _)| Some((name, &catalog.active_version(name)?.settings)))
-        .filter(|(_, settings)| needs_topic(settings, topic))
-        .collect()
+    catalog.active_settings().filter(|(_, settings)| needs_topic(settings, topic)).collect()
 }
 
 /// Whether a deployment is a binding that a client has made to this queue, and that no project owns.

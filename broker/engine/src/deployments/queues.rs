@@ -212,10 +212,9 @@ impl Queues {
     #[must_use]
     pub fn readers_of(&self, topic: &TopicName) -> Vec<DeploymentName> {
         let catalog = self.db.views.catalog();
-        let queues = catalog.deployments().filter(|(_, record)| record.world == World::Queue);
-        let readers = queues.filter(|(name, _)| {
-            catalog.active_version(name).is_some_and(|version| version.settings.on.contains(topic))
-        });
+        let queues =
+            catalog.active_settings().filter(|(_, settings)| settings.world() == World::Queue);
+        let readers = queues.filter(|(_, settings)| settings.on.contains(topic));
         readers.map(|(name, _)| name.clone()).collect()
     }
 

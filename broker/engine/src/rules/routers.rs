@@ -9,11 +9,6 @@ use logmill_state::views::catalog::Catalog;
 use crate::Error;
 use crate::dependencies::{bypassed_topic, routed_topics, routes, writes, written_topics};
 
-fn active_settings(catalog: &Catalog) -> impl Iterator<Item = (&DeploymentName, &DeploymentSpec)> {
-    let names = catalog.deployments().map(|(name, _)| name);
-    names.filter_map(move |name| Some((name, &catalog.active_version(name)?.settings)))
-}
-
 /// Checks the settings that a deploy or rollback activates. A combination that the active version already
 /// has is accepted, so that deployments of older brokers can still be changed. `is_replayed_to` returns
 /// whether an unfinished replay writes to a topic.
@@ -27,7 +22,7 @@ pub(crate) fn check_deploy(
     is_replayed_to: impl Fn(&TopicName) -> bool,
 ) -> Result<(), Error> {
     let before = catalog.active_version(name).map(|version| &version.settings);
-    let others = active_settings(catalog).filter(|(other, _)| *other != name);
+    let others = catalog.active_settings().filter(|(other, _)| *other != name);
     let mut all = others.map(|(_, other)| other).chain([settings]);
     if let Some(topic) = all.find_map(|other| bypassed_topic(before, settings, other)) {
         return Err(Error::DeploymentRejected(match writes(settings, topic) {
@@ -59,7 +54,7 @@ pub(crate) fn check_replay(
     for topic in topics {
         catalog.require_ordinary(topic)?;
         let is_new = !active.is_some_and(|active| writes(active, topic));
-        if is_new && active_settings(catalog).any(|(_, other)| routes(other, topic)) {
+        if is_new && catalog.active_settings().any(|(_, other)| routes(other, topic)) {
             return Err(Error::ReplayRejected(format!(
                 "topic {topic} has a router, which sees only produced records, not those of a replay; replay a version with other topics, or replace the router with a binding or a consumer"
             )));
@@ -75,7 +70,7 @@ pub(crate) fn describe_bypass(
     is_replayed_to: impl Fn(&TopicName) -> bool,
 ) -> Option<String> {
     let is_written = |topic: &&TopicName| {
-        let mut written = active_settings(catalog).flat_map(|(_, other)| written_topics(other));
+        let mut written = catalog.active_settings().flat_map(|(_, other)| written_topics(other));
         written.any(|written| written == *topic)
     };
     let topics = routed_topics(settings);

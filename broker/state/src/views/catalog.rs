@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use logmill_model::{
-    CATALOG_LOSS, CATALOG_REPAIR_EFFECT, DeploymentId, DeploymentName, LaneId, ModuleDigest,
-    PartitionId, Record, RecordRef, ShardId, TopicId, TopicName,
+    CATALOG_LOSS, CATALOG_REPAIR_EFFECT, DeploymentId, DeploymentName, DeploymentSpec, LaneId,
+    ModuleDigest, PartitionId, Record, RecordRef, ShardId, TopicId, TopicName,
 };
 
 use super::view::{AppendPoint, LogChange, View, ViewCopy};
@@ -369,6 +369,13 @@ impl Catalog {
         self.version(name, self.deployment(name)?.active_version)
     }
 
+    /// All deployments by name, with the settings of their active versions.
+    pub fn active_settings(&self) -> impl Iterator<Item = (&DeploymentName, &DeploymentSpec)> {
+        self.deployments
+            .keys()
+            .filter_map(|name| Some((name, &self.active_version(name)?.settings)))
+    }
+
     /// The stream module whose timers topic this is.
     pub fn timers_owner(&self, topic: &TopicName) -> Option<DeploymentName> {
         let name = DeploymentName::from_timers_topic(topic)?;
@@ -389,9 +396,10 @@ impl Catalog {
     /// The deployments whose active version reads from a topic, writes to it, or sends dead letters
     /// to it.
     pub fn users_of(&self, topic: &TopicName) -> Vec<&DeploymentName> {
-        let uses =
-            |version: &Arc<VersionRecord>| version.settings.topics().any(|used| used == topic);
-        self.deployments.keys().filter(|name| self.active_version(name).is_some_and(uses)).collect()
+        self.active_settings()
+            .filter(|(_, settings)| settings.topics().any(|used| used == topic))
+            .map(|(name, _)| name)
+            .collect()
     }
 
     /// The lanes of a deployment on those of these topics that exist.
