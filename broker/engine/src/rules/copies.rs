@@ -37,6 +37,15 @@ pub(crate) enum Fit {
     },
 }
 
+/// A limit that keeps a record from being copied.
+#[derive(Debug, thiserror::Error)]
+enum CopyLimit {
+    #[error("the record has passed more than {HOPS_MAX} hops; check for a loop")]
+    Hops,
+    #[error("more than {RECORD_COPIES_MAX} copies of one record")]
+    Count,
+}
+
 /// Copies the records of one commit.
 pub(super) struct Copier<'a> {
     table: &'a RoutingTable,
@@ -110,8 +119,8 @@ impl<'a> Copier<'a> {
             reason,
             detail,
         };
-        if let Err(detail) = check_hops(source.append.hops) {
-            self.report_skipped(source.topic, &failure("hops", detail));
+        if let Err(limit) = check_hops(source.append.hops) {
+            self.report_skipped(source.topic, &failure("hops", limit.to_string()));
             return Ok(());
         }
         let table = self.table;
@@ -127,7 +136,8 @@ impl<'a> Copier<'a> {
         };
         let too_large =
             || failure("output-limit", format!("more than {bytes_max} bytes for one batch"));
-        let too_many = check_count(copies).err().map(|detail| failure("output-limit", detail));
+        let too_many =
+            check_count(copies).err().map(|limit| failure("output-limit", limit.to_string()));
         let has_failed = deaths.is_some() || record.control(DeadLetter::MARKER).is_some();
         if self.on_failure == OnFailure::Store || has_failed {
             if let Some(failure) = too_many.or_else(|| (bytes > bytes_max).then(too_large)) {
@@ -274,17 +284,17 @@ fn measure(
 
 /// Checks that a record with this many hops is still copied. This ends cycles that pass a lane. Queues and
 /// webhooks have no other limit.
-fn check_hops(hops: u8) -> Result<(), String> {
+fn check_hops(hops: u8) -> Result<(), CopyLimit> {
     if hops > HOPS_MAX {
-        return Err(format!("the record has passed more than {HOPS_MAX} hops; check for a loop"));
+        return Err(CopyLimit::Hops);
     }
     Ok(())
 }
 
 /// Checks that a commit can hold this many copies of one record.
-fn check_count(copies: usize) -> Result<(), String> {
+fn check_count(copies: usize) -> Result<(), CopyLimit> {
     if copies > RECORD_COPIES_MAX {
-        return Err(format!("more than {RECORD_COPIES_MAX} copies of one record"));
+        return Err(CopyLimit::Count);
     }
     Ok(())
 }
@@ -307,8 +317,8 @@ pub(super) fn fit(table: &RoutingTable, write: &RecordWrite) -> Result<Fit, Erro
     let deaths = DeathHistory::from_record(&write.record);
     let (copies, bytes) = measure(table, &destinations, record, deaths.as_ref());
     let checked = check_hops(write.hops).and_then(|()| check_count(copies));
-    if let (Err(detail), Some((binding, _))) = (checked, table.bindings.first_of(&write.topic)) {
-        return Ok(Fit::Incomplete { binding: binding.clone(), detail });
+    if let (Err(limit), Some((binding, _))) = (checked, table.bindings.first_of(&write.topic)) {
+        return Ok(Fit::Incomplete { binding: binding.clone(), detail: limit.to_string() });
     }
     Ok(if bytes <= ROUTE_BYTES_MAX {
         Fit::Shared
