@@ -74,6 +74,8 @@ pub struct Deployments {
     pub(crate) webhook_changes: Arc<tokio::sync::Mutex<()>>,
     /// Limits the blocking threads that read module state for queries.
     pub(crate) state_queries: Arc<tokio::sync::Semaphore>,
+    /// When a failed read for the lag of a queue was last logged.
+    pub(crate) lag_warned_at: Arc<parking_lot::Mutex<Option<std::time::Instant>>>,
     /// Whether a deploy creates the topics that it needs.
     pub(crate) create_topics: bool,
 }

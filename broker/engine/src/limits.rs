@@ -36,6 +36,8 @@ pub(crate) const INSTANCES_MEMORY_PART: u64 = 4;
 pub(crate) const QUEUE_ABANDONED_AFTER_MS: u64 = 60_000;
 /// The bytes of a lane's oldest records whose TTLs decide whether its queue only delays records.
 pub(crate) const QUEUE_DELAY_SAMPLE_BYTES: usize = 64 << 10;
+/// Minimum time between a shard's warnings that those records cannot be read.
+pub(crate) const LAG_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 /// Records and acks that a queue's lane handles for one commit: their changes must fit one batch.
 pub(crate) const QUEUE_STEP_MAX: usize = 2000;
 /// New records that a queue scans per receive. Those whose key is leased elsewhere are parked.

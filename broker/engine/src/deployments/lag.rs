@@ -1,5 +1,7 @@
 //! Measures the lag of consumers, for the metrics and for descriptions.
 
+use std::time::Instant;
+
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     Counts, DeploymentName, DeploymentSpec, DesiredState, Offset, PartitionId, RecordBatch, expiry,
@@ -7,10 +9,11 @@ use logmill_model::{
 use logmill_state::database::backlog::Backlog;
 use logmill_wire::{DeploymentDescription, DeploymentStatus, LaneDescription};
 
+use crate::Error;
 use crate::deployments::Deployments;
 use crate::deployments::lifetimes::is_temporary;
 use crate::deployments::stream_lanes::partition_status;
-use crate::limits::QUEUE_DELAY_SAMPLE_BYTES;
+use crate::limits::{LAG_WARNING_INTERVAL, QUEUE_DELAY_SAMPLE_BYTES};
 use crate::rules::wait::WaitReason;
 
 /// The lag of a consumer, over all its lanes.
@@ -68,15 +71,23 @@ impl Deployments {
         if let Some(ttl_ms) = settings.queue_ttl_ms() {
             return Some(ttl_ms);
         }
-        let batches = Box::pin(self.db.read(source, from, QUEUE_DELAY_SAMPLE_BYTES)).await.ok()?;
+        let sampled = Box::pin(self.oldest_ttl_ms(source, from)).await;
+        sampled.inspect_err(|error| self.report_unreadable(source, error)).ok()?
+    }
+
+    /// The TTL of the record at `from`, in milliseconds. None unless all of the oldest records have one.
+    async fn oldest_ttl_ms(&self, source: PartitionId, from: Offset) -> Result<Option<u64>, Error> {
+        let batches = self.db.read(source, from, QUEUE_DELAY_SAMPLE_BYTES).await?;
         let mut oldest_ms = None;
         let mut bytes = 0;
         for stored in &batches {
             let envelope = &stored.envelope;
-            let records = stored.batch.decompressed(BATCH_BYTES_MAX).ok()?;
+            let records = stored.batch.decompressed(BATCH_BYTES_MAX)?;
             for (delta, record) in records.to_records() {
                 if RecordBatch::offset_at(envelope.base_offset, delta) >= from {
-                    let expiry_ts = expiry(None, envelope.append_ts, &record)?;
+                    let Some(expiry_ts) = expiry(None, envelope.append_ts, &record) else {
+                        return Ok(None);
+                    };
                     oldest_ms.get_or_insert_with(|| envelope.append_ts.ms_until(expiry_ts));
                 }
             }
@@ -86,7 +97,24 @@ impl Deployments {
                 break;
             }
         }
-        oldest_ms
+        Ok(oldest_ms)
+    }
+
+    /// Logs a failed read of a queue's oldest records, unless one was logged recently: each scrape repeats it.
+    fn report_unreadable(&self, source: PartitionId, error: &Error) {
+        // Records may be removed after the cursor was read.
+        if matches!(error, Error::OffsetOutOfRange { .. } | Error::ShuttingDown) {
+            return;
+        }
+        {
+            let mut warned_at = self.lag_warned_at.lock();
+            if warned_at.is_some_and(|at| at.elapsed() < LAG_WARNING_INTERVAL) {
+                return;
+            }
+            *warned_at = Some(Instant::now());
+        }
+        let topic = self.db.views.catalog().display_topic(source.topic);
+        tracing::warn!(%topic, partition = source.index, %error, "failed to read the TTLs of a queue's oldest records; their delay counts as lag");
     }
 
     /// Stops reporting a missing worker for the lanes whose records only await their expiry.
