@@ -169,12 +169,15 @@ impl SnsSubscriber {
     /// Whether the endpoint of the subscription whose binding has this config has failed to confirm it in time. It
     /// then counts as deleted. False for other bindings.
     pub fn has_expired(config: &[(String, String)], now: Timestamp) -> bool {
+        Self::expiry_ts(config).is_some_and(|expiry_ts| expiry_ts <= now)
+    }
+
+    /// When that subscription [expires](Self::has_expired). None if it is confirmed, and for other bindings.
+    pub fn expiry_ts(config: &[(String, String)]) -> Option<Timestamp> {
         let entry = config.iter().find(|(key, _)| key == DeploymentSpec::BINDING_SNS_SUBSCRIPTION);
-        let lifetime = entry.and_then(|(_, json)| serde_json::from_str::<Lifetime>(json).ok());
-        lifetime.is_some_and(|Lifetime { settings }| {
-            matches!(settings.state.as_str(), "pending" | "deleted")
-                && settings.requested_ts.plus_ms(CONFIRMATION_TIMEOUT_MS) <= now
-        })
+        let Lifetime { settings } = serde_json::from_str::<Lifetime>(&entry?.1).ok()?;
+        matches!(settings.state.as_str(), "pending" | "deleted")
+            .then(|| settings.requested_ts.plus_ms(CONFIRMATION_TIMEOUT_MS))
     }
 
     /// The topic for the webhook of a new HTTP subscriber. Its name starts with that of the SNS topic, so one

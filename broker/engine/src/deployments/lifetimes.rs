@@ -19,6 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::Deployments;
 use super::private::KnownCreators;
 use super::removal::{Removal, subscribes};
+use super::subscribers::Expiries;
 use super::topology::{RemoveIf, RemovedQueue, not_empty};
 use crate::Error;
 use crate::limits::QUEUE_LIFETIME_CHECK;
@@ -59,8 +60,9 @@ pub(crate) async fn run(deployments: Deployments, interval: Duration, allow_anon
 }
 
 async fn end_subscriptions(deployments: &Deployments, interval: Duration) {
+    let mut expiries = Expiries::default();
     loop {
-        Box::pin(deployments.delete_expired_subscriptions()).await;
+        Box::pin(deployments.delete_expired_subscriptions(&mut expiries)).await;
         sleep(interval).await;
     }
 }

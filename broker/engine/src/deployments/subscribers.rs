@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
-use logmill_model::{DeploymentName, DeploymentSpec, SnsSubscriber, Timestamp, TopicName};
+use logmill_model::{DeploymentName, DeploymentSpec, Offset, SnsSubscriber, Timestamp, TopicName};
 use logmill_state::database::CatalogChange;
 use logmill_state::limits::CATALOG_TRIES_MAX;
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
@@ -88,14 +88,37 @@ pub(super) fn check_deploy(
     Err(Error::UnknownDeployment(binding))
 }
 
-/// Whether a deployment is the binding of an HTTP subscription that was not confirmed in time. False for a
+/// When the binding of an HTTP subscription expires unless it is confirmed. None for other deployments, and for a
 /// replica, which only the first shard may delete.
-fn has_expired(catalog: &Catalog, name: &DeploymentName, now: Timestamp) -> bool {
+fn expiry_ts(catalog: &Catalog, name: &DeploymentName) -> Option<Timestamp> {
     // The subscriptions of queues never expire, so their settings are not parsed.
-    catalog.active_version(name).is_some_and(|version| {
-        !version.settings.needs_queue() && SnsSubscriber::has_expired(&version.settings.config, now)
-    }) && is_http_subscription(catalog, name)
-        && !catalog.is_replica(name)
+    let version = catalog.active_version(name).filter(|version| !version.settings.needs_queue())?;
+    SnsSubscriber::expiry_ts(&version.settings.config)
+        .filter(|_| is_http_subscription(catalog, name) && !catalog.is_replica(name))
+}
+
+fn has_expired(catalog: &Catalog, name: &DeploymentName, now: Timestamp) -> bool {
+    expiry_ts(catalog, name).is_some_and(|expiry_ts| expiry_ts <= now)
+}
+
+/// The unconfirmed subscriptions, so that their settings are parsed only after a change of the catalog.
+#[derive(Default)]
+pub(super) struct Expiries {
+    catalog_end: Option<Offset>,
+    pending: Vec<(DeploymentName, Timestamp)>,
+}
+
+impl Expiries {
+    fn expired(&mut self, catalog: &CatalogCopy, now: Timestamp) -> Vec<DeploymentName> {
+        if self.catalog_end != Some(catalog.end()) {
+            self.catalog_end = Some(catalog.end());
+            self.pending = catalog
+                .deployments()
+                .filter_map(|(name, _)| expiry_ts(catalog, name).map(|at| (name.clone(), at)))
+                .collect();
+        }
+        self.pending.iter().filter(|(_, at)| *at <= now).map(|(name, _)| name.clone()).collect()
+    }
 }
 
 /// The existing webhooks and topics of some HTTP subscriptions.
@@ -136,13 +159,9 @@ impl Deployments {
     }
 
     /// Deletes the expired subscriptions, each in one commit.
-    pub(super) async fn delete_expired_subscriptions(&self) {
+    pub(super) async fn delete_expired_subscriptions(&self, expiries: &mut Expiries) {
         let now = self.db.clock.confirmed_now();
-        let expired: Vec<DeploymentName> = {
-            let catalog = self.db.views.catalog();
-            let names = catalog.deployments().map(|(name, _)| name);
-            names.filter(|name| has_expired(&catalog, name, now)).cloned().collect()
-        };
+        let expired = expiries.expired(&self.db.views.catalog(), now);
         for name in expired {
             let this = self.clone();
             let binding = name.clone();
