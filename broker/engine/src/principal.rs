@@ -609,10 +609,7 @@ impl Token {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::internal::FormerInputs;
-    use logmill_model::{
-        DeploymentId, DeploymentKind, DesiredState, ModuleLimits, SecretHeader, World,
-    };
+    use logmill_model::{DeploymentId, DeploymentKind, SecretHeader, World};
     use logmill_state::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
 
     use super::*;
@@ -621,22 +618,7 @@ mod tests {
         let name: DeploymentName = format!("q{number}").parse().unwrap();
         let mut settings = DeploymentSpec::new(&name, World::Queue);
         settings.on = vec!["a.jobs".parse().unwrap()];
-        let record = DeploymentRecord {
-            id: DeploymentId(number),
-            world: World::Queue,
-            active_version: 1,
-            state: DesiredState::Running,
-            limits: ModuleLimits::default(),
-            records_before: 0,
-            lease_key: None,
-            secret: None,
-            upgrade: None,
-            declared: BTreeSet::new(),
-            owner: None,
-            former_inputs: FormerInputs::default(),
-            own_topics: Vec::new(),
-            had_session: false,
-        };
+        let record = DeploymentRecord::new(DeploymentId(number), World::Queue);
         let version = VersionRecord {
             digest: None,
             settings,

@@ -282,35 +282,20 @@ impl Deployments {
 #[cfg(test)]
 mod tests {
     use logmill_model::internal::{
-        CatalogRecord, DeploymentRecord, FormerInputs, TopicLayout, TopicRecord, VersionRecord,
+        CatalogRecord, DeploymentRecord, TopicLayout, TopicRecord, VersionRecord,
     };
-    use logmill_model::{
-        DeploymentId, DesiredState, KafkaSettings, ModuleLimits, OutputGrant, ShardId, TopicId,
-        TopicLabels, TopicPolicy, World,
-    };
+    use logmill_model::{DeploymentId, OutputGrant, ShardId, TopicId, World};
 
     use super::*;
 
     /// A topic that is spread over two shards, as the shard `here` stores it.
     fn spread_topic(here: ShardId) -> TopicRecord {
         TopicRecord {
-            id: TopicId(16),
-            partitions: 2,
-            created_ts: Timestamp(0),
-            policy: TopicPolicy::default(),
-            moving: None,
-            identity: None,
-            webhook: None,
-            queue_deleted_ts: None,
-            is_independent: false,
-            has_custom_retention: false,
-            owner: None,
             layout: Some(TopicLayout {
                 shards: vec![ShardId::FIRST, ShardId(1)],
                 here: Some(here),
             }),
-            kafka_settings: KafkaSettings::default(),
-            labels: TopicLabels::default(),
+            ..TopicRecord::new(TopicId(16), 2, Timestamp(0))
         }
     }
 
@@ -327,22 +312,7 @@ mod tests {
             (DeploymentSpec::BINDING_MARK.to_owned(), mark.to_owned()),
             (DeploymentSpec::BINDING_SNS_SUBSCRIPTION.to_owned(), stored.to_owned()),
         ];
-        let record = DeploymentRecord {
-            id: DeploymentId(1),
-            world: World::Binding,
-            active_version: 1,
-            state: DesiredState::Running,
-            limits: ModuleLimits::default(),
-            records_before: 0,
-            lease_key: None,
-            secret: None,
-            upgrade: None,
-            declared: BTreeSet::new(),
-            owner: None,
-            own_topics: Vec::new(),
-            had_session: false,
-            former_inputs: FormerInputs::default(),
-        };
+        let record = DeploymentRecord::new(DeploymentId(1), World::Binding);
         let version = VersionRecord {
             digest: None,
             settings,

@@ -24,8 +24,8 @@ use std::time::Duration;
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{MemoryStore, StoredBatch};
 use logmill_model::{
-    Backoff, Counts, DeadLetter, DeploymentId, DesiredState, FailureReason, Idempotency, LaneId,
-    Message, ModuleDigest, ModuleLimits, Offset, Order, Output, OutputGrant, PartitionId, Record,
+    Backoff, Counts, DeadLetter, DeploymentId, FailureReason, Idempotency, LaneId, Message,
+    ModuleDigest, ModuleLimits, Offset, Order, Output, OutputGrant, PartitionId, Record,
     RecordBatch, RetryRequest, TopicId, TopicName, Verdict, World,
 };
 use logmill_state::database::Database;
@@ -183,22 +183,7 @@ impl Bench {
         for (name, topic) in [("in", SOURCE), ("out", OUT), ("dead", DEAD)] {
             self.create(name, topic.topic).await;
         }
-        let deployment = DeploymentRecord {
-            id: LANE.deployment,
-            world: World::Consumer,
-            active_version: 1,
-            state: DesiredState::Running,
-            limits: ModuleLimits::default(),
-            records_before: 0,
-            lease_key: None,
-            secret: None,
-            upgrade: None,
-            declared: Default::default(),
-            owner: None,
-            own_topics: Vec::new(),
-            had_session: false,
-            former_inputs: logmill_model::internal::FormerInputs::default(),
-        };
+        let deployment = DeploymentRecord::new(LANE.deployment, World::Consumer);
         let deployment = CatalogRecord::Deployment("scripted".parse().unwrap(), Some(deployment));
         self.append(PartitionId::CATALOG, &[deployment.encode()]).await;
         let cursor = LaneCursor::new(1, Offset(0)).record;
@@ -213,23 +198,7 @@ impl Bench {
     }
 
     async fn create(&self, name: &str, id: TopicId) {
-        let (created_ts, policy) = Default::default();
-        let topic = TopicRecord {
-            id,
-            partitions: 1,
-            created_ts,
-            policy,
-            moving: None,
-            identity: None,
-            webhook: None,
-            queue_deleted_ts: None,
-            is_independent: false,
-            has_custom_retention: false,
-            kafka_settings: logmill_model::KafkaSettings::default(),
-            labels: Default::default(),
-            owner: None,
-            layout: None,
-        };
+        let topic = TopicRecord::new(id, 1, Timestamp(0));
         let record = CatalogRecord::Topic(name.parse().unwrap(), Some(topic));
         self.append(PartitionId::CATALOG, &[record.encode()]).await;
     }

@@ -483,23 +483,7 @@ mod tests {
     #[test]
     fn records_with_different_hops_go_to_separate_batches_in_order() {
         let mut catalog = Catalog::default();
-        let (created_ts, policy) = Default::default();
-        let topic = TopicRecord {
-            id: TopicId(16),
-            partitions: 1,
-            created_ts,
-            policy,
-            moving: None,
-            identity: None,
-            webhook: None,
-            queue_deleted_ts: None,
-            is_independent: false,
-            has_custom_retention: false,
-            kafka_settings: logmill_model::KafkaSettings::default(),
-            labels: Default::default(),
-            owner: None,
-            layout: None,
-        };
+        let topic = TopicRecord::new(TopicId(16), 1, Timestamp(0));
         let name: TopicName = "t".parse().unwrap();
         catalog.apply(&CatalogRecord::Topic(name.clone(), Some(topic)));
         let mut accumulator = BatchAccumulator::default();
@@ -523,23 +507,7 @@ mod tests {
     #[test]
     fn a_full_batch_is_followed_by_another_in_the_same_partition() {
         let mut catalog = Catalog::default();
-        let (created_ts, policy) = Default::default();
-        let topic = TopicRecord {
-            id: TopicId(16),
-            partitions: 1,
-            created_ts,
-            policy,
-            moving: None,
-            identity: None,
-            webhook: None,
-            queue_deleted_ts: None,
-            is_independent: false,
-            has_custom_retention: false,
-            kafka_settings: logmill_model::KafkaSettings::default(),
-            labels: Default::default(),
-            owner: None,
-            layout: None,
-        };
+        let topic = TopicRecord::new(TopicId(16), 1, Timestamp(0));
         let name: TopicName = "t".parse().unwrap();
         catalog.apply(&CatalogRecord::Topic(name.clone(), Some(topic)));
         let record = Record { value: Some(vec![0; 900_000].into()), ..Record::default() };

@@ -59,8 +59,7 @@ pub(super) fn find_exchange(
 mod tests {
     use logmill_model::internal::{CatalogRecord, PlacedName, PlacementRecord, TopicRecord};
     use logmill_model::{
-        DeploymentKind, KafkaSettings, OutputGrant, ShardId, Timestamp, TopicId, TopicPolicy,
-        Unrouted, World,
+        DeploymentKind, OutputGrant, ShardId, Timestamp, TopicId, Unrouted, World,
     };
 
     use super::*;
@@ -75,22 +74,7 @@ mod tests {
     }
 
     fn record(id: u64) -> TopicRecord {
-        TopicRecord {
-            id: TopicId(id),
-            partitions: 1,
-            created_ts: Timestamp(id),
-            policy: TopicPolicy::default(),
-            moving: None,
-            identity: None,
-            webhook: None,
-            queue_deleted_ts: None,
-            is_independent: false,
-            has_custom_retention: false,
-            owner: None,
-            layout: None,
-            kafka_settings: KafkaSettings::default(),
-            labels: TopicLabels::default(),
-        }
+        TopicRecord::new(TopicId(id), 1, Timestamp(id))
     }
 
     fn alternate(config: &[(&str, &str)]) -> DeploymentSpec {

@@ -92,30 +92,13 @@ fn bypassed(topic: &TopicName) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
-    use logmill_model::{DeploymentId, DesiredState, ModuleLimits, OutputGrant, Timestamp, World};
+    use logmill_model::{DeploymentId, OutputGrant, Timestamp, World};
     use logmill_state::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
 
     use super::*;
 
     fn deploy(catalog: &mut Catalog, name: &DeploymentName, settings: &DeploymentSpec) {
-        let record = DeploymentRecord {
-            id: DeploymentId(1),
-            world: settings.world(),
-            active_version: 1,
-            state: DesiredState::Running,
-            limits: ModuleLimits::default(),
-            records_before: 0,
-            lease_key: None,
-            secret: None,
-            upgrade: None,
-            declared: BTreeSet::new(),
-            owner: None,
-            own_topics: Vec::new(),
-            had_session: false,
-            former_inputs: logmill_model::internal::FormerInputs::default(),
-        };
+        let record = DeploymentRecord::new(DeploymentId(1), settings.world());
         let version = VersionRecord {
             digest: None,
             settings: settings.clone(),

@@ -30,10 +30,8 @@ pub(super) fn find(catalog: &Catalog, wanted: &Definitions) -> Unapplied {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
-    use logmill_model::internal::{CatalogRecord, DeploymentRecord, FormerInputs, VersionRecord};
-    use logmill_model::{DeploymentId, DeploymentSpec, DesiredState, ModuleLimits, Timestamp};
+    use logmill_model::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
+    use logmill_model::{DeploymentId, DeploymentSpec, Timestamp};
 
     use super::*;
 
@@ -45,20 +43,8 @@ mod tests {
             let mut settings = DeploymentSpec::new(&name, world);
             settings.on.push(topic.clone());
             let record = |active_version| DeploymentRecord {
-                id: DeploymentId(1),
-                world,
                 active_version,
-                state: DesiredState::Running,
-                limits: ModuleLimits::default(),
-                records_before: 0,
-                lease_key: None,
-                secret: None,
-                upgrade: None,
-                declared: BTreeSet::new(),
-                owner: None,
-                own_topics: Vec::new(),
-                had_session: false,
-                former_inputs: FormerInputs::default(),
+                ..DeploymentRecord::new(DeploymentId(1), world)
             };
             let created_ts = Timestamp(0);
             let version =

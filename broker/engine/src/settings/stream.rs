@@ -183,9 +183,7 @@ fn misfit(settings: &DeploymentSpec, count: impl Fn(&TopicName) -> Option<u32>) 
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::{
-        DeploymentId, DeploymentPatch, ModuleDigest, Order, Timestamp, TopicId, TopicPolicy,
-    };
+    use logmill_model::{DeploymentId, DeploymentPatch, ModuleDigest, Order, Timestamp, TopicId};
     use logmill_state::internal::{CatalogRecord, DeploymentRecord, TopicRecord, VersionRecord};
     use serde_json::{Value, json};
 
@@ -196,22 +194,7 @@ mod tests {
     fn catalog(topics: &[(&str, u32)]) -> Catalog {
         let mut catalog = Catalog::default();
         for (id, (name, partitions)) in (TopicId::FIRST_USER..).zip(topics) {
-            let topic = TopicRecord {
-                id: TopicId(id),
-                partitions: *partitions,
-                created_ts: Timestamp(0),
-                policy: TopicPolicy::default(),
-                moving: None,
-                identity: None,
-                webhook: None,
-                queue_deleted_ts: None,
-                is_independent: false,
-                has_custom_retention: false,
-                kafka_settings: logmill_model::KafkaSettings::default(),
-                labels: Default::default(),
-                owner: None,
-                layout: None,
-            };
+            let topic = TopicRecord::new(TopicId(id), *partitions, Timestamp(0));
             catalog.apply(&CatalogRecord::Topic(name.parse().unwrap(), Some(topic)));
         }
         catalog
@@ -234,20 +217,10 @@ mod tests {
             ResolvedSettings::resolve_for_worlds(operator, &request, worlds, is_stream, catalog)?;
         check_deploy(catalog, &name, &settings)?;
         let record = DeploymentRecord {
-            id: DeploymentId(1),
-            world: World::Consumer,
-            active_version: 1,
             state,
             limits,
-            records_before: 0,
-            lease_key: None,
-            secret: None,
-            upgrade: None,
             declared,
-            owner: None,
-            own_topics: Vec::new(),
-            had_session: false,
-            former_inputs: logmill_model::internal::FormerInputs::default(),
+            ..DeploymentRecord::new(DeploymentId(1), World::Consumer)
         };
         let version = VersionRecord {
             digest: request.digest,

@@ -84,6 +84,26 @@ impl TopicRecord {
     /// replaces with the time of the deletion. It is never stored.
     pub const QUEUE_DELETED_NOW: Timestamp = Timestamp(u64::MAX);
 
+    /// A topic with the default settings and no owner, in one shard.
+    pub fn new(id: TopicId, partitions: u32, created_ts: Timestamp) -> Self {
+        Self {
+            id,
+            partitions,
+            created_ts,
+            policy: TopicPolicy::default(),
+            moving: None,
+            identity: None,
+            webhook: None,
+            queue_deleted_ts: None,
+            is_independent: false,
+            has_custom_retention: false,
+            owner: None,
+            layout: None,
+            kafka_settings: KafkaSettings::default(),
+            labels: crate::TopicLabels::default(),
+        }
+    }
+
     /// Whether the topic is being moved here, and so is not yet visible to clients.
     pub fn is_arriving(&self) -> bool {
         matches!(self.moving, Some(Moving::From(_)))
@@ -234,6 +254,26 @@ const OLD_STATE_BYTES: u64 = 16 << 20;
 const CHOSEN_STATE_LIMIT: &str = "chosen_max_state_bytes";
 
 impl DeploymentRecord {
+    /// A running deployment at its first version, with the default limits. It has no secret and no lease key.
+    pub fn new(id: DeploymentId, world: World) -> Self {
+        Self {
+            id,
+            world,
+            active_version: 1,
+            state: DesiredState::Running,
+            limits: ModuleLimits::default(),
+            records_before: 0,
+            lease_key: None,
+            secret: None,
+            upgrade: None,
+            declared: BTreeSet::new(),
+            owner: None,
+            own_topics: Vec::new(),
+            had_session: false,
+            former_inputs: FormerInputs::default(),
+        }
+    }
+
     fn into_stored(mut self) -> Self {
         if self.limits.max_state_bytes == OLD_STATE_BYTES {
             self.declared.insert(CHOSEN_STATE_LIMIT.to_owned());
@@ -353,23 +393,7 @@ mod tests {
 
     #[test]
     fn a_topic_has_golden_bytes() {
-        let policy = TopicPolicy::default();
-        let topic = TopicRecord {
-            id: TopicId(16),
-            partitions: 3,
-            created_ts: Timestamp(1),
-            policy,
-            moving: None,
-            identity: None,
-            webhook: None,
-            queue_deleted_ts: None,
-            is_independent: false,
-            has_custom_retention: false,
-            kafka_settings: KafkaSettings::default(),
-            labels: Default::default(),
-            owner: None,
-            layout: None,
-        };
+        let topic = TopicRecord::new(TopicId(16), 3, Timestamp(1));
         let record = CatalogRecord::Topic("a.b".parse().unwrap(), Some(topic.clone()));
         let record = round_trip(&record);
         assert_eq!(record.key.as_deref(), Some(&b"topic/a.b"[..]));
@@ -460,20 +484,9 @@ mod tests {
     fn deployments_and_versions_round_trip() {
         let name: DeploymentName = "triage".parse().unwrap();
         let deployment = DeploymentRecord {
-            id: DeploymentId(4),
-            world: World::Consumer,
             active_version: 2,
             state: DesiredState::Paused { reason: "by hand".into() },
-            limits: ModuleLimits::default(),
-            records_before: 0,
-            lease_key: None,
-            secret: None,
-            upgrade: None,
-            declared: Default::default(),
-            owner: None,
-            own_topics: Vec::new(),
-            had_session: false,
-            former_inputs: FormerInputs::default(),
+            ..DeploymentRecord::new(DeploymentId(4), World::Consumer)
         };
         round_trip(&CatalogRecord::Deployment(name.clone(), Some(deployment.clone())));
         let own_topics = vec![TopicId(20)];

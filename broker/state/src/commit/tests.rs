@@ -13,23 +13,7 @@ use crate::{Append, Precondition};
 
 /// A change of the catalog that requires `_catalog` to be empty.
 fn first_topic(id: u64) -> Commit {
-    let (created_ts, policy) = Default::default();
-    let topic = TopicRecord {
-        id: TopicId(id),
-        partitions: 1,
-        created_ts,
-        policy,
-        moving: None,
-        identity: None,
-        webhook: None,
-        queue_deleted_ts: None,
-        is_independent: false,
-        has_custom_retention: false,
-        kafka_settings: logmill_model::KafkaSettings::default(),
-        labels: Default::default(),
-        owner: None,
-        layout: None,
-    };
+    let topic = TopicRecord::new(TopicId(id), 1, Timestamp(0));
     let record = CatalogRecord::Topic(format!("t{id}").parse().unwrap(), Some(topic)).encode();
     let partition = PartitionId::CATALOG;
     let end = Offset(0);

@@ -124,22 +124,7 @@ impl CatalogChange {
     ) {
         let id = self.next_topic_id(catalog);
         let created_ts = crate::clock::now();
-        let topic = TopicRecord {
-            id,
-            partitions,
-            created_ts,
-            policy,
-            moving: None,
-            identity: None,
-            webhook: None,
-            queue_deleted_ts: None,
-            is_independent: false,
-            has_custom_retention: false,
-            kafka_settings: logmill_model::KafkaSettings::default(),
-            labels: Default::default(),
-            owner,
-            layout: None,
-        };
+        let topic = TopicRecord { policy, owner, ..TopicRecord::new(id, partitions, created_ts) };
         self.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
     }
 

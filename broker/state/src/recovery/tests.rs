@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{Durability, Error as LogError, NewEntry, Settings, StoredBatch};
-use logmill_model::{Counts, Csn, DeploymentId, LaneId, Record, Timestamp, TopicId, TopicPolicy};
+use logmill_model::{Counts, Csn, DeploymentId, LaneId, Record, Timestamp, TopicId};
 
 use super::*;
 use crate::internal::{
@@ -48,22 +48,7 @@ fn to(partition: PartitionId, records: &[Record]) -> Commit {
 }
 
 fn topic(id: u64, there: bool) -> Commit {
-    let record = TopicRecord {
-        id: TopicId(id),
-        partitions: 2,
-        created_ts: Timestamp(0),
-        policy: TopicPolicy::default(),
-        moving: None,
-        identity: None,
-        webhook: None,
-        queue_deleted_ts: None,
-        is_independent: false,
-        has_custom_retention: false,
-        kafka_settings: logmill_model::KafkaSettings::default(),
-        labels: Default::default(),
-        owner: None,
-        layout: None,
-    };
+    let record = TopicRecord::new(TopicId(id), 2, Timestamp(0));
     let name = format!("t{id}").parse().unwrap();
     to(PartitionId::CATALOG, &[CatalogRecord::Topic(name, there.then_some(record)).encode()])
 }

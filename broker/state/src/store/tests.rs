@@ -10,9 +10,7 @@ use std::time::Duration;
 
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{LogStore as _, MemoryStore, ObjectFiles, Objects};
-use logmill_model::{
-    DeploymentId, DesiredState, Due, ModuleLimits, Record, TimeDomain, TopicId, World,
-};
+use logmill_model::{DeploymentId, Due, Record, TimeDomain, TopicId, World};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use tokio_util::sync::CancellationToken;
@@ -115,22 +113,7 @@ impl Site {
             StateTask::new(Arc::clone(&db), objects, recovered.cluster, self.cache(), budget);
         let broker = Broker { db, task, state: DeploymentState::new(DEPLOYMENT) };
         if broker.db.views.catalog().deployments().next().is_none() {
-            let record = DeploymentRecord {
-                id: DEPLOYMENT,
-                world: World::Consumer,
-                active_version: 1,
-                state: DesiredState::Running,
-                limits: ModuleLimits::default(),
-                records_before: 0,
-                lease_key: None,
-                secret: None,
-                upgrade: None,
-                declared: Default::default(),
-                owner: None,
-                own_topics: Vec::new(),
-                had_session: false,
-                former_inputs: logmill_model::internal::FormerInputs::default(),
-            };
+            let record = DeploymentRecord::new(DEPLOYMENT, World::Consumer);
             broker.append(PartitionId::CATALOG, &deployment(Some(record))).await;
         }
         broker.state.recover(&broker.db).await.unwrap();

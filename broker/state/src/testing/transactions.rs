@@ -31,20 +31,8 @@ pub(crate) fn set_topic(partitions: Option<u32>) -> Commit {
 
 pub(crate) fn set_topic_with(partitions: Option<u32>, policy: TopicPolicy) -> Commit {
     let topic = partitions.map(|partitions| TopicRecord {
-        id: partition(0).topic,
-        partitions,
-        created_ts: Timestamp::ZERO,
         policy,
-        moving: None,
-        identity: None,
-        webhook: None,
-        queue_deleted_ts: None,
-        is_independent: false,
-        has_custom_retention: false,
-        kafka_settings: logmill_model::KafkaSettings::default(),
-        labels: Default::default(),
-        owner: None,
-        layout: None,
+        ..TopicRecord::new(partition(0).topic, partitions, Timestamp::ZERO)
     });
     append(PartitionId::CATALOG, &CatalogRecord::Topic("t".parse().unwrap(), topic).encode())
 }

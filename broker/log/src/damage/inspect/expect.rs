@@ -96,30 +96,14 @@ fn update<K: Eq + Hash>(items: &mut HashMap<K, Item>, name: K, at: u64, item: Op
 
 #[cfg(test)]
 mod tests {
+    use logmill_model::Timestamp;
     use logmill_model::internal::TopicRecord;
-    use logmill_model::{Timestamp, TopicPolicy};
 
     use super::*;
 
     fn topic(offset: u64) -> CatalogRecord {
         let id = TopicId(TopicId::FIRST_USER + offset);
-        let policy = TopicPolicy::default();
-        let topic = TopicRecord {
-            id,
-            partitions: 1,
-            created_ts: Timestamp(0),
-            policy,
-            moving: None,
-            identity: None,
-            webhook: None,
-            queue_deleted_ts: None,
-            is_independent: false,
-            has_custom_retention: false,
-            kafka_settings: logmill_model::KafkaSettings::default(),
-            labels: Default::default(),
-            owner: None,
-            layout: None,
-        };
+        let topic = TopicRecord::new(id, 1, Timestamp(0));
         CatalogRecord::Topic("t".parse().unwrap(), Some(topic))
     }
 

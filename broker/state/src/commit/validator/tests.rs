@@ -1,8 +1,7 @@
 //! Tests commit ordering and preconditions, and that rejected commits change nothing.
 
 use logmill_model::{
-    Compression, Counts, DeploymentId, DesiredState, LaneId, ModuleLimits, Record, RecordBatch,
-    TopicId, World,
+    Compression, Counts, DeploymentId, LaneId, Record, RecordBatch, TopicId, World,
 };
 
 use super::*;
@@ -19,23 +18,7 @@ fn to(partition: PartitionId, records: usize) -> Commit {
 }
 
 fn topic(name: &str, id: u64, partitions: u32) -> CatalogRecord {
-    let policy = Default::default();
-    let record = TopicRecord {
-        id: TopicId(id),
-        partitions,
-        created_ts: NOW,
-        policy,
-        moving: None,
-        identity: None,
-        webhook: None,
-        queue_deleted_ts: None,
-        is_independent: false,
-        has_custom_retention: false,
-        kafka_settings: logmill_model::KafkaSettings::default(),
-        labels: Default::default(),
-        owner: None,
-        layout: None,
-    };
+    let record = TopicRecord::new(TopicId(id), partitions, NOW);
     CatalogRecord::Topic(name.parse().unwrap(), Some(record))
 }
 
@@ -279,22 +262,7 @@ fn a_start_must_be_within_an_existing_partition() {
 }
 
 fn deployment(name: &str, id: u64, world: World, exists: bool) -> Commit {
-    let record = DeploymentRecord {
-        id: DeploymentId(id),
-        world,
-        active_version: 1,
-        state: DesiredState::Running,
-        limits: ModuleLimits::default(),
-        records_before: 0,
-        lease_key: None,
-        secret: None,
-        upgrade: None,
-        declared: Default::default(),
-        owner: None,
-        own_topics: Vec::new(),
-        had_session: false,
-        former_inputs: logmill_model::internal::FormerInputs::default(),
-    };
+    let record = DeploymentRecord::new(DeploymentId(id), world);
     catalog(&[CatalogRecord::Deployment(name.parse().unwrap(), exists.then_some(record))])
 }
 

@@ -257,22 +257,7 @@ mod tests {
 
     /// A shard with these topics, which claims others.
     fn shard(topics: &[&str], claims: &[(&str, u64)]) -> ShardContents {
-        let record = TopicRecord {
-            id: TopicId(16),
-            partitions: 2,
-            created_ts: Timestamp(1),
-            policy: TopicPolicy::default(),
-            moving: None,
-            identity: None,
-            webhook: None,
-            queue_deleted_ts: None,
-            is_independent: false,
-            has_custom_retention: false,
-            kafka_settings: logmill_model::KafkaSettings::default(),
-            labels: Default::default(),
-            owner: None,
-            layout: None,
-        };
+        let record = TopicRecord::new(TopicId(16), 2, Timestamp(1));
         let claim = |(name, claim): &(&str, u64)| {
             (topic(name), NameClaim { claim: *claim, partitions: 2, policy: None })
         };

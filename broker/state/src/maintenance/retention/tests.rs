@@ -3,8 +3,8 @@
 use logmill_log::StoredBatch;
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
-    DeploymentId, DeploymentName, DeploymentSpec, DesiredState, Idempotency, ModuleDigest,
-    ModuleLimits, PolicyChange, Record, RecordBatch, TopicPolicy, World,
+    DeploymentId, DeploymentName, DeploymentSpec, Idempotency, ModuleDigest, PolicyChange, Record,
+    RecordBatch, TopicPolicy, World,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -44,22 +44,7 @@ impl Bench {
 
     async fn set(&self, policy: TopicPolicy) {
         let created_ts = Timestamp(0);
-        let topic = TopicRecord {
-            id: TOPIC,
-            partitions: 1,
-            created_ts,
-            policy,
-            moving: None,
-            identity: None,
-            webhook: None,
-            queue_deleted_ts: None,
-            is_independent: false,
-            has_custom_retention: false,
-            kafka_settings: logmill_model::KafkaSettings::default(),
-            labels: Default::default(),
-            owner: None,
-            layout: None,
-        };
+        let topic = TopicRecord { policy, ..TopicRecord::new(TOPIC, 1, created_ts) };
         let record = CatalogRecord::Topic("t".parse().unwrap(), Some(topic));
         self.append(PartitionId::CATALOG, &[record.encode()]).await;
     }
@@ -329,22 +314,7 @@ fn version(settings: DeploymentSpec) -> VersionRecord {
 
 /// The catalog records of deployment 3.
 fn deployment(name: DeploymentName, settings: DeploymentSpec) -> [Record; 2] {
-    let deployment = DeploymentRecord {
-        id: DeploymentId(3),
-        world: World::Consumer,
-        active_version: 1,
-        state: DesiredState::Running,
-        limits: ModuleLimits::default(),
-        records_before: 0,
-        lease_key: None,
-        secret: None,
-        upgrade: None,
-        declared: Default::default(),
-        owner: None,
-        own_topics: Vec::new(),
-        had_session: false,
-        former_inputs: logmill_model::internal::FormerInputs::default(),
-    };
+    let deployment = DeploymentRecord::new(DeploymentId(3), World::Consumer);
     [
         CatalogRecord::Deployment(name.clone(), Some(deployment)).encode(),
         CatalogRecord::Version(name, 1, Some(version(settings))).encode(),
