@@ -9,6 +9,7 @@
 mod alternates;
 mod copies;
 mod fan_out;
+pub(crate) mod order;
 pub(crate) mod queue_policies;
 pub(crate) mod route_only;
 pub(crate) mod routers;
@@ -34,6 +35,7 @@ use crate::modules::pool::Pool;
 use copies::Copier;
 pub(crate) use copies::{Fit, report_undelivered};
 pub(crate) use fan_out::FanOut;
+use order::InputOrder;
 use route_only::{Copied, Reach};
 use table::RoutingTable;
 use unapplied::Unapplied;
@@ -127,7 +129,7 @@ impl Rules {
     }
 
     /// Adds the copies of a commit's records after its appends, and the idempotency keys of all of them.
-    /// Removes the records of route-only topics. `delayed` are the records for which a router has delayed an output.
+    /// Removes the records of route-only topics.
     ///
     /// Returns the permit that limits how many batches of copies are in memory, if there are bindings, and
     /// the [`Reach`], with which the caller counts the unrouted records once they are committed.
@@ -140,6 +142,18 @@ impl Rules {
         table: &Arc<RoutingTable>,
         appends: &mut Vec<Append>,
         on_failure: OnFailure,
+    ) -> Result<(Option<OwnedSemaphorePermit>, Reach), Error> {
+        self.apply_in_order(table, appends, on_failure, InputOrder::default(), Vec::new()).await
+    }
+
+    /// Like [`apply`](Self::apply), for produced batches that the outputs of routers follow. Only the produced
+    /// batches keep their indices. `delayed` are the records for which a router has delayed an output.
+    pub(crate) async fn apply_in_order(
+        &self,
+        table: &Arc<RoutingTable>,
+        appends: &mut Vec<Append>,
+        on_failure: OnFailure,
+        order: InputOrder,
         delayed: Vec<RecordIndex>,
     ) -> Result<(Option<OwnedSemaphorePermit>, Reach), Error> {
         for append in &*appends {
@@ -152,8 +166,7 @@ impl Rules {
             }
         }
         add_keys(table, appends).await?;
-        let count = appends.len();
-        let (permit, copied) = self.add_copies(table, appends, on_failure).await?;
+        let (permit, count, copied) = self.add_copies(table, appends, on_failure, order).await?;
         let reach = Reach::new(&table.catalog, &appends[..count], delayed, copied);
         route_only::omit_records(&table.catalog, appends);
         Ok((permit, reach))
@@ -173,35 +186,45 @@ impl Rules {
         self.pool.run(Some(binding), move || copies::fit(&table, &write)).await?
     }
 
-    /// Adds the copies and their keys. Also returns where those that a [`Reach`] needs are.
+    /// Adds the copies and their keys. Also returns the number of appends that precede them, and where those that a
+    /// [`Reach`] needs are.
     async fn add_copies(
         &self,
         table: &Arc<RoutingTable>,
         appends: &mut Vec<Append>,
         on_failure: OnFailure,
-    ) -> Result<(Option<OwnedSemaphorePermit>, Vec<Copied>), Error> {
+        order: InputOrder,
+    ) -> Result<(Option<OwnedSemaphorePermit>, usize, Vec<Copied>), Error> {
         let Some((name, binding)) = table.first_binding(appends)? else {
-            return Ok((None, Vec::new()));
+            return Ok((None, appends.len(), Vec::new()));
         };
         let permit = Arc::clone(&binding.permits).acquire_owned().await;
         let permit = permit.map_err(|_| Error::ShuttingDown)?;
-        let count = appends.len();
+        let count = copies::move_merged_last(table, appends, &order);
         let mut all = std::mem::take(appends);
         let db = Arc::clone(&self.db);
         let shared = Arc::clone(table);
         let copy = move || -> Result<(Vec<Append>, Vec<Copied>), Error> {
-            let (copies, copied) = Copier::copy_all(&shared, &all, on_failure)?;
+            let (copies, copied) = Copier::copy_all(&shared, &all, count, &order, on_failure)?;
             // The table may still have a binding that the sequencer has deleted with its destination.
             let copies = copies.into_appends(&db.schedule_ids);
-            all.extend(copies.map(|copy| Append { ends_with_topic: true, ..copy }));
-            let (sources, copies) = all.split_at_mut(count);
-            shared.tie_to_queues(sources, copies);
+            let mut copies: Vec<Append> =
+                copies.map(|copy| Append { ends_with_topic: true, ..copy }).collect();
+            shared.tie_to_queues(&all, &mut copies);
+            let merged = all.split_off(count);
+            for copy in &mut copies {
+                // The outputs of routers do not end with a queue.
+                if merged.iter().any(|outputs| outputs.partition == copy.partition) {
+                    copy.ends_with_queue = None;
+                }
+            }
+            all.extend(copies);
             Ok((all, copied))
         };
         let (all, copied) = self.pool.run(Some(name.clone()), copy).await??;
         *appends = all;
         add_keys(table, &mut appends[count..]).await?;
-        Ok((Some(permit), copied))
+        Ok((Some(permit), count, copied))
     }
 }
 

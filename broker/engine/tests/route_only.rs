@@ -124,6 +124,23 @@ async fn a_record_passes_more_route_only_topics_than_it_has_hops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn copies_have_the_order_of_the_list_that_was_split_into_batches() {
+    let modules = tempfile::tempdir().unwrap();
+    let engine = open(options(&FaultyStorage::new(), modules.path())).await;
+    let wide = name("wide");
+    engine.topics().create(&wide, 2, route_only()).await.unwrap();
+    bind(&engine, "wide", "k.*", "copies", None).await;
+    let batches = vec![
+        Produce { indexes: vec![1, 2, 4], ..batch(&["k.1", "x", "k.4"]) },
+        Produce { partition: 1, indexes: vec![0, 3], ..batch(&["k.0", "k.3"]) },
+    ];
+    let acks = engine.topics().produce_all(&wide, batches).await.unwrap().await.unwrap();
+    assert_eq!(keys(&engine, "copies").await, "k.0 k.1 k.3 k.4");
+    assert_eq!(acks[0].unrouted, [1]);
+    assert!(acks[1].unrouted.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_copies_are_stored_and_the_ack_lists_records_without_any() {
     let modules = tempfile::tempdir().unwrap();
     let engine = open(options(&FaultyStorage::new(), modules.path())).await;

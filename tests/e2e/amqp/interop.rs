@@ -7,7 +7,7 @@ use logmill_tests::amqp::{
     string, table, typed_exchange,
 };
 use logmill_tests::{
-    Broker, DataDir, Setup, form, http_at, kafka, metric, read_all, sqs, text, until,
+    Broker, DataDir, Setup, form, guest, http_at, kafka, metric, read_all, sqs, text, until,
 };
 use serde_json::{Value, json};
 
@@ -166,6 +166,34 @@ async fn messages_for_different_addresses_and_partitions_keep_their_order_in_a_q
         }
         while client.next::<basic::Ack>().await.unwrap().delivery_tag < sent.len() as u64 {}
         assert_eq!(broker.values("q").await, sent);
+    }
+}
+
+#[tokio::test]
+async fn router_outputs_and_copies_keep_the_order_of_their_messages_in_a_queue() {
+    let (broker, mut client) = start().await;
+    broker.run("topic create orders --partitions 4").await.ok();
+    broker.run("topic create via --route-only").await.ok();
+    for queue in ["q", "next"] {
+        client.call(durable(queue, &[])).await;
+    }
+    for (on, to) in [("orders", "q"), ("via", "q"), ("q", "next")] {
+        broker.run(&format!("binding create {on}-{to} --on {on} --to {to}")).await.ok();
+    }
+    let component = guest("simulated-router").await;
+    for (name, to) in [("a", "q"), ("b", "q"), ("c", "via")] {
+        let flags = format!("--on orders --out {to} --config tag={name}");
+        broker.deploy(name, World::Router, &component, &flags).await;
+    }
+    let mut expected = Vec::new();
+    // The client sends them in one write, so that the broker batches them.
+    for key in ["a", "b", "c", "d", "e", "f"] {
+        client.writer.publish(client.channel, route("orders", key), persistent(), key.as_bytes());
+        expected.extend(["", "c:", "a:", "b:"].map(|tag| format!("{tag}{key}")));
+    }
+    while client.next::<basic::Ack>().await.unwrap().delivery_tag < 6 {}
+    for queue in ["q", "next"] {
+        assert_eq!(broker.values(queue).await, expected, "{queue}");
     }
 }
 

@@ -15,7 +15,7 @@ use std::pin::Pin;
 use amq_protocol::protocol::{AMQPClass, basic, connection};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use logmill_model::{BatchBuilder, Record, TopicName, partition_of_key};
+use logmill_model::{BatchBuilder, Record, TopicName};
 use logmill_service::{Batches, ErrorCode, Fault, MemoryPermit, Stored, Storing};
 use tokio::time::{Instant, sleep};
 
@@ -63,8 +63,6 @@ struct Address {
     destination: Option<Destination>,
     /// The only topic that messages to this address reach; None for an exchange, or if there may be others.
     sole_topic: Option<TopicName>,
-    /// See [`Destination::merges_partitions`].
-    merges_partitions: bool,
 }
 
 struct Publication {
@@ -124,16 +122,7 @@ impl Batch {
             sole_topic(address).zip(sole_topic(other)).is_some_and(|(own, other)| own != other)
         };
         let nearest = self.groups.iter_mut().rev().find(|group| !may_overtake(group.address));
-        // A commit copies its records partition by partition. Those without a key share one.
-        let partition = |record: &Record| {
-            record.key.as_ref().map(|key| partition_of_key(key, destination.partitions))
-        };
-        let keeps_order = |group: &Group| {
-            !self.addresses[address].merges_partitions
-                || group.records.last().is_some_and(|last| partition(last) == partition(&record))
-        };
-        let joined = nearest.filter(|group| group.address == address && keeps_order(group));
-        match joined {
+        match nearest.filter(|group| group.address == address) {
             Some(group) => {
                 group.records.push(record);
                 group.messages.push(index);
@@ -263,14 +252,11 @@ impl Connection {
             let destination = self.host.destination(exchange, queue)?;
             let direct = destination.as_ref().filter(|_| exchange.is_empty());
             let sole_topic = direct.and_then(|direct| direct.writer.sole_destination());
-            let merges_partitions =
-                destination.as_ref().is_some_and(Destination::merges_partitions);
             addresses.push(Address {
                 exchange: exchange.to_owned(),
                 queue: queue.to_owned(),
                 destination,
                 sole_topic,
-                merges_partitions,
             });
         }
         channel.published = channel.published.map(|count| count + 1);

@@ -13,16 +13,6 @@ pub(crate) struct Destination {
     pub(crate) partitions: u32,
 }
 
-impl Destination {
-    /// Whether one commit may copy the records of several partitions to one queue. False for a spread topic, whose
-    /// shards forward their copies independently in any case.
-    pub(crate) fn merges_partitions(&self) -> bool {
-        self.partitions > 1
-            && self.writer.record().is_some_and(|record| record.layout.is_none())
-            && self.writer.sole_destination().is_none()
-    }
-}
-
 impl VirtualHost {
     /// The topic with the plain name `name`, if it exists and the caller has a right on it.
     fn plain_topic(&self, name: &str) -> Result<Option<TopicName>> {

@@ -57,8 +57,7 @@ impl DeadLetters {
         let mut written = vec![Append { hops, ..Append::new(dlq.partition, batch) }];
         let rules = &self.supervisor.rules;
         // A dead-letter topic is never route-only, so nothing is unrouted.
-        let (_copying, _) =
-            rules.apply(&rules.table(), &mut written, OnFailure::Store, Vec::new()).await?;
+        let (_copying, _) = rules.apply(&rules.table(), &mut written, OnFailure::Store).await?;
         for _ in 0..DEAD_LETTERS_TRIES_MAX {
             let marking = {
                 let marks = self.db.views.dead_letters();

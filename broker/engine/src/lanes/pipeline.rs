@@ -119,7 +119,7 @@ impl<T> CommitPipeline<T> {
         let is_requests = self.lane.source.topic.is_internal();
         let on_failure = if is_requests { OnFailure::Store } else { OnFailure::Reject };
         let table = self.rules.table();
-        match self.rules.apply(&table, &mut commit.appends, on_failure, Vec::new()).await {
+        match self.rules.apply(&table, &mut commit.appends, on_failure).await {
             Ok((_, reach)) => Ok(Ok(reach)),
             Err(Error::ShuttingDown) => Err(Error::ShuttingDown),
             Err(error) => Ok(Err(to_rejection(error))),

@@ -336,7 +336,8 @@ impl BatchAccumulator {
         }
     }
 
-    fn add_to(&mut self, partition: PartitionId, write: &RecordWrite) {
+    /// Adds a record to this partition, whatever its key.
+    pub(crate) fn add_to(&mut self, partition: PartitionId, write: &RecordWrite) {
         self.records += 1;
         self.bytes += BatchBuilder::encoded_bytes(&write.record);
         // The sequencer decides appends in order, so a record must follow its sources.

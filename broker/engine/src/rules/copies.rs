@@ -1,5 +1,6 @@
 //! Builds the copies that bindings make of the records of a commit.
 
+use std::collections::HashSet;
 use std::time::Instant;
 
 use logmill_model::limits::BATCH_BYTES_MAX;
@@ -11,6 +12,7 @@ use logmill_state::Append;
 use logmill_state::delivery::RecordWrite;
 
 use super::OnFailure;
+use super::order::{InputBatch, InputOrder};
 use super::route_only::{Copied, is_route_only, may_be_unrouted};
 use super::table::RoutingTable;
 use crate::Error;
@@ -64,7 +66,7 @@ pub(super) struct Copier<'a> {
     has_logged: bool,
 }
 
-/// An append to a topic with bindings.
+/// An append to a topic with bindings, or one that is merged.
 struct Source<'a> {
     /// Its index in the commit.
     number: usize,
@@ -72,15 +74,45 @@ struct Source<'a> {
     records: PlainBatch,
     topic: &'a TopicName,
     /// The first binding of the topic, which errors name if they concern all of them.
-    binding: &'a DeploymentName,
+    binding: Option<&'a DeploymentName>,
+    /// Whether its records are stored among the copies: see [`move_merged_last`].
+    is_merged: bool,
+}
+
+/// Moves the outputs of routers to the end if bindings may copy to their topic as well, and returns the number of
+/// the other appends. These outputs are *merged* with the copies, so that the topic gets both in the order of the list.
+///
+/// A producer's own batches are exempt: each change of hops starts an append, so they could exceed the limit of a
+/// commit, and clients resend a batch unchanged.
+pub(super) fn move_merged_last(
+    table: &RoutingTable,
+    appends: &mut [Append],
+    order: &InputOrder,
+) -> usize {
+    if !order.is_list() || appends.iter().all(|append| append.sources.is_none()) {
+        return appends.len();
+    }
+    let catalog = &table.catalog;
+    let topics = appends.iter().filter_map(|append| catalog.topic_name(append.partition.topic));
+    let reached = topics.flat_map(|topic| table.reachable(topic).iter().skip(1));
+    let storing: HashSet<&TopicName> =
+        reached.filter(|topic| !is_route_only(catalog, topic)).collect();
+    let is_merged = |append: &Append| {
+        let topic = catalog.topic_name(append.partition.topic);
+        append.sources.is_some() && topic.is_some_and(|topic| storing.contains(topic))
+    };
+    appends.sort_by_key(is_merged);
+    appends.partition_point(|append| !is_merged(append))
 }
 
 impl<'a> Copier<'a> {
-    /// The copies of all records, to follow these appends in their commit, and where those of the records
-    /// that may be unrouted are.
+    /// The copies of all records, to follow the first `kept` appends in their commit, and where those of the
+    /// records that may be unrouted are. The other appends are merged with the copies.
     pub(super) fn copy_all(
         table: &'a RoutingTable,
         appends: &[Append],
+        kept: usize,
+        order: &InputOrder,
         on_failure: OnFailure,
     ) -> Result<(BatchAccumulator, Vec<Copied>), Error> {
         let routed = appends.iter().filter(|append| append.sources.is_some());
@@ -91,7 +123,7 @@ impl<'a> Copier<'a> {
         let mut copier = Self {
             table,
             on_failure,
-            copies: BatchAccumulator::after(appends.len(), is_transactional),
+            copies: BatchAccumulator::after(kept, is_transactional),
             copied: Vec::new(),
             bytes: routed.map(|append| append.batch.bytes().len()).sum(),
             is_lone: external.map(|append| append.batch.record_count()).eq([1_u32]),
@@ -99,23 +131,39 @@ impl<'a> Copier<'a> {
             started: Instant::now(),
             has_logged: false,
         };
-        for (number, append) in appends.iter().enumerate() {
-            let Some(topic) = table.catalog.topic_name(append.partition.topic) else { continue };
-            let Some((binding, _)) = table.bindings.first_of(topic) else { continue };
-            let records = append.batch.decompressed(BATCH_BYTES_MAX)?;
-            let source = Source { number, append, records, topic, binding };
-            for record in &source.records {
-                // Expressions cannot be preempted, so yield between records.
-                yield_if_preempted(&|| false);
-                copier.copy(&source, record)?;
+        let sources = appends.iter().enumerate().filter_map(|(number, append)| {
+            let topic = table.catalog.topic_name(append.partition.topic)?;
+            let binding = table.bindings.first_of(topic).map(|(name, _)| name);
+            let is_merged = number >= kept;
+            if binding.is_none() && !is_merged {
+                return None;
             }
-        }
+            let records = append.batch.decompressed(BATCH_BYTES_MAX).map_err(Error::from);
+            Some(records.map(|records| Source {
+                number,
+                append,
+                records,
+                topic,
+                binding,
+                is_merged,
+            }))
+        });
+        order.visit(sources, |source, record| {
+            // Expressions cannot be preempted, so yield between records.
+            yield_if_preempted(&|| false);
+            copier.copy(source, record)
+        })?;
         Ok((copier.copies, copier.copied))
     }
 
     fn copy(&mut self, source: &Source<'_>, record: RecordRef<'_>) -> Result<(), Error> {
+        let own = match source.is_merged {
+            true => self.merge(source, record),
+            false => RecordIndex { append: source.number, index: record.offset_delta },
+        };
+        let Some(binding) = source.binding else { return Ok(()) };
         let failure = |reason: &'static str, detail: String| NoRoute {
-            binding: source.binding.clone(),
+            binding: binding.clone(),
             reason,
             detail,
         };
@@ -160,20 +208,39 @@ impl<'a> Copier<'a> {
             let failure =
                 failure.or_else(|| (self.started.elapsed() > ROUTE_TIME_MAX).then(too_slow));
             if let Some(NoRoute { binding, reason, detail }) = failure {
-                let index = source.produced_index(record.offset_delta);
+                let index = source.produced(record.offset_delta).index;
                 let reason = reason.to_owned();
                 return Err(Error::RouterRejected { deployment: binding, index, reason, detail });
             }
         }
         report_undelivered(table, &destinations.failures.undelivered);
-        self.add(source, record, &destinations, deaths.as_ref())
+        self.add(source, binding, record, own, &destinations, deaths.as_ref())
+    }
+
+    /// Adds an output of a router, and returns its new place in the commit.
+    fn merge(&mut self, source: &Source<'_>, record: RecordRef<'_>) -> RecordIndex {
+        let partition = source.append.partition;
+        let produced = source.produced(record.offset_delta);
+        let write = RecordWrite {
+            topic: source.topic.clone(),
+            record: record.to_record(source.records.bytes()),
+            hops: source.append.hops,
+            deliver_at: None,
+        };
+        self.copies.sources = vec![produced];
+        self.copies.add_to(partition, &write);
+        let place = self.copies.newest(partition).expect("it was just added");
+        self.copied.push((produced, place.append));
+        place
     }
 
     /// Adds the copies of a record. Each is stored only if the record is stored in a topic that leads to it.
     fn add(
         &mut self,
         source: &Source<'_>,
+        binding: &DeploymentName,
         record: RecordRef<'_>,
+        own: RecordIndex,
         destinations: &Destinations<'_>,
         deaths: Option<&DeathHistory>,
     ) -> Result<(), Error> {
@@ -181,10 +248,9 @@ impl<'a> Copier<'a> {
             return Ok(());
         }
         let catalog = &self.table.catalog;
-        let Source { number, append, .. } = *source;
+        let append = source.append;
         let has_key = record.control(Idempotency::HEADER).is_some();
         let may_be_dropped = append.sources.is_some() || (has_key && append.keys.is_some());
-        let own = RecordIndex { append: number, index: record.offset_delta };
         let needs_copy = may_be_unrouted(catalog, append);
         // For each destination so far: it stores the record if any of these is stored; empty for always.
         let mut conditions: Vec<Option<Vec<RecordIndex>>> = vec![None; destinations.found.len()];
@@ -220,7 +286,7 @@ impl<'a> Copier<'a> {
                 self.copies.add(catalog, &copy, keyless)
             };
             let partition = added.map_err(|TopicMissing(topic)| Error::RouterNotReady {
-                deployment: destination.binding.unwrap_or(source.binding).clone(),
+                deployment: destination.binding.unwrap_or(binding).clone(),
                 state: format!("waiting for topic {topic}, which does not exist"),
             })?;
             if needs_copy {
@@ -245,11 +311,16 @@ impl<'a> Copier<'a> {
     }
 }
 
-impl Source<'_> {
-    /// The index of a record in its producer's batch. For a router's output, that of its source.
-    fn produced_index(&self, index: u32) -> u32 {
-        let mut sources = self.append.sources.iter().flat_map(|outputs| &outputs.sources);
-        sources.find(|(output, _)| *output == index).map_or(index, |(_, source)| source.index)
+impl InputBatch for Source<'_> {
+    fn records(&self) -> &PlainBatch {
+        &self.records
+    }
+
+    fn produced(&self, index: u32) -> RecordIndex {
+        let own = RecordIndex { append: self.number, index };
+        let Some(outputs) = &self.append.sources else { return own };
+        let found = outputs.sources.binary_search_by_key(&index, |(output, _)| *output);
+        found.map_or(own, |at| outputs.sources[at].1)
     }
 }
 

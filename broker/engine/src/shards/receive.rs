@@ -63,7 +63,7 @@ pub(super) async fn receive(
                 route_only::omit_records(&table.catalog, &mut commit.appends);
                 (None, route_only::Reach::default())
             }
-            false => rules.apply(&table, &mut commit.appends, OnFailure::Store, Vec::new()).await?,
+            false => rules.apply(&table, &mut commit.appends, OnFailure::Store).await?,
         };
         let cursors = RecordBatch::pack(cursors.iter().map(CursorsRecord::encode))?;
         commit

@@ -21,6 +21,7 @@ use logmill_state::{
 
 use crate::Error;
 use crate::limits::{ABORTED_RANGES_MAX, TRANSACTIONAL_PRODUCER};
+use crate::rules::order::InputOrder;
 use crate::rules::route_only::{self, Reach};
 use crate::rules::{OnFailure, count_duplicates, with_records};
 use crate::topics::Topics;
@@ -47,6 +48,9 @@ pub struct Produce {
     /// The transactional ID of the producer, if the batch is part of its open transaction. The same for
     /// all batches of a commit.
     pub transaction: Option<TransactionalId>,
+    /// The index of each record in the list that was split into the batches of this commit; empty in all of them if
+    /// the producer gave batches. Each partition gets its copies and router outputs in the order of that list.
+    pub indexes: Vec<usize>,
 }
 
 impl Produce {
@@ -60,6 +64,7 @@ impl Produce {
             expected_end: None,
             queue: None,
             transaction: None,
+            indexes: Vec::new(),
         }
     }
 }
@@ -225,7 +230,7 @@ impl Topics {
     pub(crate) async fn produce_with(
         &self,
         topic: &TopicName,
-        batches: Vec<Produce>,
+        mut batches: Vec<Produce>,
         others: Vec<Append>,
     ) -> Result<Producing, Error> {
         let db = &self.db;
@@ -276,20 +281,24 @@ impl Topics {
             Some(router) => Some(router.permits.acquire().await.map_err(|_| Error::ShuttingDown)?),
             None => None,
         };
+        let indexes = batches.iter_mut().map(|produce| std::mem::take(&mut produce.indexes));
+        let order = InputOrder(indexes.take_while(|indexes| !indexes.is_empty()).collect());
         let mut delayed = Vec::new();
         if let Some(first) = routers.first() {
             let db = Arc::clone(&self.db);
             let topic = topic.clone();
             let payer = Some(first.deployment.clone());
             let has_keys = commit.appends.iter().any(|append| append.keys.is_some());
-            let route = move || Route::all(&db, &topic, &batches, &routers, has_keys);
+            let order = order.clone();
+            let route = move || Route::all(&db, &topic, &batches, &order, &routers, has_keys);
             let mut routed = self.supervisor.workers.front_pool.run(payer, route).await??;
             delayed = std::mem::take(&mut routed.delayed_sources);
             commit.appends.extend(routed.into_appends(&self.db.schedule_ids));
         }
         commit.appends.extend(others);
-        let (_copying, reach) =
-            rules.apply(&table, &mut commit.appends, OnFailure::Reject, delayed).await?;
+        let (_copying, reach) = rules
+            .apply_in_order(&table, &mut commit.appends, OnFailure::Reject, order, delayed)
+            .await?;
         for append in &mut commit.appends[count..] {
             append.transaction = transaction.map(|producer| (producer, TransactionRole::Copies));
         }

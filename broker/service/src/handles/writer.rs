@@ -27,8 +27,8 @@ use crate::forwarding::calls::{Call, Reply, mismatch};
 use crate::permission::Permission;
 use crate::{Result, limits, metrics};
 
-/// The partition, bytes and checksum of each batch for another shard.
-pub(crate) type SentBatches = Vec<(u32, Bytes, u32)>;
+/// The partition, bytes, checksum and [indexes](Produce::indexes) of each batch for another shard.
+pub(crate) type SentBatches = Vec<(u32, Bytes, u32, Vec<usize>)>;
 
 /// Produces to one topic.
 #[derive(Clone)]
@@ -352,9 +352,10 @@ impl TopicWriter {
         let count = batches.len();
         let published = match shards.first().copied() {
             Some(shard) if shard != self.cx.shard.id() => {
-                let sent = batches.into_iter().map(|Produce { partition, batch, .. }| {
-                    (partition, batch.bytes().clone(), batch.crc())
-                });
+                let sent =
+                    batches.into_iter().map(|Produce { partition, batch, indexes, .. }| {
+                        (partition, batch.bytes().clone(), batch.crc(), indexes)
+                    });
                 let call = Call::Publish(Box::new((self.topic.clone(), sent.collect())));
                 let Reply::Publish(published) = self.call(shard, call).await? else {
                     return Err(mismatch());
@@ -380,8 +381,9 @@ impl TopicWriter {
     /// Appends the batches that another shard has admitted.
     pub(crate) async fn publish_here(&self, sent: SentBatches) -> Result<Vec<Published>> {
         let mut batches = Vec::new();
-        for (partition, bytes, crc) in sent {
-            batches.push(Produce::new(partition, RecordBatch::check(bytes, crc)?));
+        for (partition, bytes, crc, indexes) in sent {
+            let batch = RecordBatch::check(bytes, crc)?;
+            batches.push(Produce { indexes, ..Produce::new(partition, batch) });
         }
         self.commit_here(batches).await
     }
@@ -544,8 +546,8 @@ impl Batches {
         for (partition, (builder, indexes)) in builders {
             let batch = builder.seal();
             batch.plain().map_or(Ok(()), |records| records.check_produced(RECORD_BYTES_MAX))?;
-            all.batches.push(Produce::new(partition, batch));
-            all.indexes.extend(indexes);
+            all.indexes.extend_from_slice(&indexes);
+            all.batches.push(Produce { indexes, ..Produce::new(partition, batch) });
         }
         Ok(all)
     }

@@ -141,7 +141,7 @@ impl LaneReplay<'_> {
         let mut appends: Vec<Append> = unsent.outputs.into_appends(&job.db.schedule_ids).collect();
         // A shadow replay gets the rules of its shadow topics, not those of the topics that they stand for.
         let table = job.rules.table();
-        let applying = job.rules.apply(&table, &mut appends, OnFailure::Reject, Vec::new());
+        let applying = job.rules.apply(&table, &mut appends, OnFailure::Reject);
         let (_copying, reach) = match job.wait(applying) {
             Ok(applied) => applied,
             Err(Error::ShuttingDown) => return Err(Error::ShuttingDown),

@@ -5,7 +5,8 @@ use std::time::Instant;
 
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
-    DeploymentName, LogLevel, Message, PlainBatch, RecordIndex, Timestamp, TopicName, Unrouted,
+    DeploymentName, LogLevel, Message, PlainBatch, RecordIndex, RecordRef, Timestamp, TopicName,
+    Unrouted,
 };
 use logmill_state::database::Database;
 use logmill_state::delivery::RecordWrite;
@@ -18,10 +19,14 @@ use crate::Error;
 use crate::limits::{ROUTE_BYTES_MAX, ROUTE_TIME_MAX};
 use crate::modules::active_version::Router;
 use crate::modules::outputs::{BatchAccumulator, TopicMissing, demote_inherited_keys};
+use crate::rules::order::{InputBatch, InputOrder};
 
 /// One batch that the topic's routers handle.
 pub(super) struct Route<'a> {
-    db: &'a Database,
+    catalog: &'a Catalog,
+    now: Timestamp,
+    /// When the routers began with the commit.
+    started: Instant,
     topic: &'a TopicName,
     partition: u32,
     /// The index of its append.
@@ -31,36 +36,77 @@ pub(super) struct Route<'a> {
     records: PlainBatch,
     /// The checksum of the batch as it was sent.
     crc: u32,
+    /// The seed of each router for the partition.
+    seeds: Vec<u64>,
 }
 
-impl<'a> Route<'a> {
-    /// The outputs of the routers for all batches together.
+impl InputBatch for Route<'_> {
+    fn records(&self) -> &PlainBatch {
+        &self.records
+    }
+
+    fn produced(&self, index: u32) -> RecordIndex {
+        RecordIndex { append: self.append, index }
+    }
+}
+
+impl Route<'_> {
+    /// The outputs of the routers for all batches together. Each record passes all routers before the next one,
+    /// since several routers may write to one topic.
     pub(super) fn all(
-        db: &'a Database,
-        topic: &'a TopicName,
+        db: &Database,
+        topic: &TopicName,
         batches: &[Produce],
+        order: &InputOrder,
         routers: &[Router],
         has_keys: bool,
     ) -> Result<BatchAccumulator, Error> {
         let is_transactional = batches.iter().any(|produce| produce.transaction.is_some());
         let mut outputs = BatchAccumulator::after(batches.len(), is_transactional);
-        let started = Instant::now();
-        for (append, Produce { partition, batch, .. }) in batches.iter().enumerate() {
-            let records = batch.decompressed(BATCH_BYTES_MAX)?;
-            let crc = batch.crc();
-            let route = Self { db, topic, partition: *partition, append, has_keys, records, crc };
-            routers
-                .iter()
-                .try_for_each(|router| route.run_router(router, started, &mut outputs))?;
+        if batches.is_empty() {
+            return Ok(outputs);
         }
-        Ok(outputs)
+        let started = Instant::now();
+        let now = db.clock.now();
+        let mut instances = Vec::with_capacity(routers.len());
+        for router in routers {
+            let taken = router.active.take_instance(now);
+            instances.push(taken.map_err(|failure| failed(router, now, 0, None, &failure))?);
+        }
+        let catalog = db.views.catalog();
+        let routes = batches.iter().enumerate().map(|(append, produce)| {
+            let partition = produce.partition;
+            let seeds = routers.iter().map(|router| seed(&router.deployment, topic, partition));
+            let records = produce.batch.decompressed(BATCH_BYTES_MAX).map_err(Error::from);
+            records.map(|records| Route {
+                catalog: &catalog,
+                now,
+                started,
+                topic,
+                partition,
+                append,
+                has_keys,
+                records,
+                crc: produce.batch.crc(),
+                seeds: seeds.collect(),
+            })
+        });
+        let result = order.visit(routes, |route, record| {
+            for ((router, instance), seed) in routers.iter().zip(&mut instances).zip(&route.seeds) {
+                route.run_router(router, instance, *seed, record, &mut outputs)?;
+            }
+            Ok(())
+        });
+        for (router, instance) in routers.iter().zip(instances) {
+            router.active.put_instance(instance);
+        }
+        result.map(|()| outputs)
     }
 
     /// Adds an output. Those without a key are spread by batch checksum, so retries are
     /// deterministic.
     fn add(
         &self,
-        catalog: &Catalog,
         write: &RecordWrite,
         router: &DeploymentName,
         index: u32,
@@ -72,7 +118,7 @@ impl<'a> Route<'a> {
             let detail = "its topic has a dedupe window, so its outputs cannot be delayed; delay them in a consumer";
             return Err(rejected(router, index, "invalid-output", detail.to_owned()));
         }
-        let added = outputs.add(catalog, write, u64::from(self.crc));
+        let added = outputs.add(self.catalog, write, u64::from(self.crc));
         added.map(drop).map_err(|TopicMissing(topic)| {
             rejected(router, index, "not-granted", format!("topic {topic} does not exist"))
         })
@@ -81,78 +127,59 @@ impl<'a> Route<'a> {
     fn run_router(
         &self,
         router: &Router,
-        started: Instant,
-        outputs: &mut BatchAccumulator,
-    ) -> Result<(), Error> {
-        let now = self.db.clock.now();
-        let taken = router.active.take_instance(now);
-        let mut instance = taken.map_err(|failure| failed(router, now, 0, None, &failure))?;
-        let result = self.route_records(router, &mut instance, now, started, outputs);
-        router.active.put_instance(instance);
-        result
-    }
-
-    fn route_records(
-        &self,
-        router: &Router,
         instance: &mut Instance,
-        now: Timestamp,
-        started: Instant,
+        seed: u64,
+        record: RecordRef<'_>,
         outputs: &mut BatchAccumulator,
     ) -> Result<(), Error> {
         let active = &router.active;
         let name = &router.deployment;
-        let catalog = self.db.views.catalog();
-        let seed = seed(&router.deployment, self.topic, self.partition);
-        for record in &self.records {
-            let index = record.offset_delta;
-            let message = self.message(record.to_record(self.records.bytes()));
-            let mut log =
-                |level, text: &str| active.guest.log.write(now, level, Some(&message), text);
-            // The record has no offset yet, and routers are never replayed.
-            let number = active.calls.fetch_add(1, Ordering::Relaxed);
-            let seed = active.guest.seed_key.for_call(seed, number, now, 1);
-            let call = CallContext { now, seed, log: &mut log, state: None };
-            let routed = instance.route(&message, call);
-            let routed = routed.and_then(|returned| match returned.is_empty() {
-                true => Ok(Vec::new()),
-                false => active.grants.writes(returned, 1, now),
-            });
-            let reject = |failure: Failure| failed(router, now, index, Some(&message), &failure);
-            let mut writes = match (routed, &active.unrouted) {
-                (Err(failure), Unrouted::Alternate(_)) => {
-                    let text = format!("{failure}; the record goes to the alternate topic");
-                    active.guest.log.write(now, LogLevel::Error, Some(&message), &text);
-                    if failure.instance_lost {
-                        *instance = active.take_instance(now).map_err(reject)?;
-                    }
-                    Vec::new()
+        let now = self.now;
+        let index = record.offset_delta;
+        let message = self.message(record.to_record(self.records.bytes()));
+        let mut log = |level, text: &str| active.guest.log.write(now, level, Some(&message), text);
+        // The record has no offset yet, and routers are never replayed.
+        let number = active.calls.fetch_add(1, Ordering::Relaxed);
+        let seed = active.guest.seed_key.for_call(seed, number, now, 1);
+        let call = CallContext { now, seed, log: &mut log, state: None };
+        let routed = instance.route(&message, call);
+        let routed = routed.and_then(|returned| match returned.is_empty() {
+            true => Ok(Vec::new()),
+            false => active.grants.writes(returned, 1, now),
+        });
+        let reject = |failure: Failure| failed(router, now, index, Some(&message), &failure);
+        let mut writes = match (routed, &active.unrouted) {
+            (Err(failure), Unrouted::Alternate(_)) => {
+                let text = format!("{failure}; the record goes to the alternate topic");
+                active.guest.log.write(now, LogLevel::Error, Some(&message), &text);
+                if failure.instance_lost {
+                    *instance = active.take_instance(now).map_err(reject)?;
                 }
-                (routed, _) => routed.map_err(reject)?,
-            };
-            demote_inherited_keys(&mut writes, &message.record);
-            match &active.unrouted {
-                Unrouted::Refuse if writes.is_empty() => {
-                    let detail = "the router returned no output".to_owned();
-                    return Err(rejected(name, index, "unrouted", detail));
-                }
-                Unrouted::Alternate(topic) if writes.is_empty() => {
-                    let record = message.record.clone();
-                    writes.push(RecordWrite {
-                        topic: topic.clone(),
-                        record,
-                        hops: 1,
-                        deliver_at: None,
-                    });
-                }
-                _ => {}
+                Vec::new()
             }
-            outputs.sources.clear();
-            outputs.sources.push(RecordIndex { append: self.append, index });
-            writes.iter().try_for_each(|write| self.add(&catalog, write, name, index, outputs))?;
-            check_limits(name, index, started, outputs)?;
+            (routed, _) => routed.map_err(reject)?,
+        };
+        demote_inherited_keys(&mut writes, &message.record);
+        match &active.unrouted {
+            Unrouted::Refuse if writes.is_empty() => {
+                let detail = "the router returned no output".to_owned();
+                return Err(rejected(name, index, "unrouted", detail));
+            }
+            Unrouted::Alternate(topic) if writes.is_empty() => {
+                let record = message.record.clone();
+                writes.push(RecordWrite {
+                    topic: topic.clone(),
+                    record,
+                    hops: 1,
+                    deliver_at: None,
+                });
+            }
+            _ => {}
         }
-        Ok(())
+        outputs.sources.clear();
+        outputs.sources.push(self.produced(index));
+        writes.iter().try_for_each(|write| self.add(write, name, index, outputs))?;
+        check_limits(name, index, self.started, outputs)
     }
 
     fn message(&self, record: logmill_model::Record) -> Message {
