@@ -47,13 +47,17 @@ impl Cluster {
     /// Starts `count` brokers that spread topics over `shards` shards, and waits until these are balanced.
     /// Otherwise a handoff would interrupt a request of the test.
     pub async fn spread(program: Program, store: ObjectStore, count: usize, shards: u16) -> Self {
-        let mut cluster = Self::start(program, store, 0).await;
+        Self::start(program, store, 0).await.add_spreading(count, shards).await
+    }
+
+    /// Adds the brokers of [`spread`](Self::spread) to a cluster that has none.
+    pub async fn add_spreading(mut self, count: usize, shards: u16) -> Self {
         for number in 0..count {
-            cluster.add(number, &DataDir::new(), &["--shards", &shards.to_string()]).await;
+            self.add(number, &DataDir::new(), &["--shards", &shards.to_string()]).await;
         }
         let share = usize::from(shards) / count;
         until("the shards are balanced", async || {
-            let members = describe_cluster(&cluster.brokers[&0]).await?.brokers;
+            let members = describe_cluster(&self.brokers[&0]).await?.brokers;
             let owned: Vec<_> = members.iter().map(|member| member.shards.len()).collect();
             let is_even = owned.iter().all(|owned| (share..=share + 1).contains(owned));
             let is_complete =
@@ -61,7 +65,7 @@ impl Cluster {
             (is_even && is_complete).then_some(())
         })
         .await;
-        cluster
+        self
     }
 
     /// Starts a broker with this data directory and these flags.

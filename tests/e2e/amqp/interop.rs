@@ -1,17 +1,18 @@
 //! AMQP together with the other protocols and with operations.
 
 use logmill_client::DeployRequest;
-use logmill_model::{DeadLetterRoute, DeploymentPatch, RecordConditions, World};
+use logmill_model::{DeadLetterRoute, DeploymentPatch, RecordConditions, World, partition_of_key};
 use logmill_tests::amqp::{
     AMQPValue, Connection, Login, basic, binding, durable, exchange, persistent, queue, route,
     string, table, typed_exchange,
 };
 use logmill_tests::{
-    Broker, DataDir, Setup, form, guest, http_at, kafka, metric, read_all, sqs, text, until,
+    Broker, Cluster, DataDir, ObjectStore, Setup, form, guest, http_at, kafka, metric, read_all,
+    sqs, text, until,
 };
 use serde_json::{Value, json};
 
-use super::{deleted, enqueue, start};
+use super::{deleted, enqueue, ready, start};
 use crate::PROGRAM;
 
 #[tokio::test]
@@ -194,6 +195,52 @@ async fn router_outputs_and_copies_keep_the_order_of_their_messages_in_a_queue()
     while client.next::<basic::Ack>().await.unwrap().delivery_tag < 6 {}
     for queue in ["q", "next"] {
         assert_eq!(broker.values(queue).await, expected, "{queue}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_keep_their_order_through_the_partitions_of_other_shards() {
+    let cluster = Cluster::with_amqp(PROGRAM, ObjectStore::directory(), 0).await;
+    let cluster = Box::pin(cluster.add_spreading(2, 2)).await;
+    let broker = &cluster.brokers[&cluster.owner().await];
+    let [even, odd] = [0, 1].map(|partition| {
+        let mut keys = (0..64).map(|number| format!("k.{number}"));
+        keys.find(|key| partition_of_key(key.as_bytes(), 2) == partition).unwrap()
+    });
+    for (topic, flags) in [("spread", "--partitions 2"), ("remote", "--partitions 2 --shard 1")] {
+        let queue = format!("{topic}-q");
+        let mut client = Connection::open(broker).await;
+        client.call(durable(&queue, &[])).await;
+        client.call(durable("other", &[])).await;
+        broker.run(&format!("topic create {topic} {flags}")).await.ok();
+        let flags = format!("--on {topic} --to {queue} --pattern k.* --unrouted refuse");
+        broker.run(&format!("binding create {topic}-b {flags}")).await.ok();
+        until("shard 0 knows the topic", async || {
+            let sent = client.try_publish(route(topic, "rejected"), persistent(), b"").await;
+            client.open_channel().await.unwrap();
+            sent.ok()
+        })
+        .await;
+        // Each round is a commit for shard 1, one for both partitions, and one that is rejected and bisected.
+        let commits: [&[&str]; 3] =
+            [&[&odd], &[&odd, &even, &odd], &[&odd, "rejected", &even, &odd]];
+        let mut expected = Vec::new();
+        let mut tag = 0_u64;
+        for keys in commits.repeat(3) {
+            for &key in keys {
+                tag += 1;
+                let body = tag.to_string();
+                let channel = client.channel;
+                client.writer.publish(channel, route(topic, key), persistent(), body.as_bytes());
+                expected.extend((key != "rejected").then_some(body));
+            }
+            // A message for another address ends the commit.
+            client.writer.publish(client.channel, route("", "other"), persistent(), b"");
+            tag += 1;
+        }
+        while client.next::<basic::Ack>().await.unwrap().delivery_tag < tag {}
+        ready(&mut client, &queue, u32::try_from(expected.len()).unwrap()).await;
+        assert_eq!(client.drain(&queue).await, expected, "{topic}");
     }
 }
 

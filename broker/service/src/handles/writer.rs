@@ -66,7 +66,7 @@ pub struct Published {
 pub enum Stored {
     /// They are in one shard, at these positions, in the order of the input.
     At(Vec<Published>),
-    /// They span shards, so their offsets are not known. None of them is a duplicate.
+    /// They pass forwarding queues, so their offsets are not known. None of them is a duplicate.
     Forwarded {
         /// Their number.
         records: usize,
@@ -266,36 +266,36 @@ impl TopicWriter {
         if shards.len() <= 1 {
             return self.publish(batches).await.map(Stored::At);
         }
-        let Batches { batches, indexes } = batches;
-        let received = self.admit(&batches).await?;
-        self.check_forwarding(&shards)?;
-        let count = batches.len();
-        let (has_arrived, queued) = Box::pin(self.commit_across(batches)).await?;
-        metrics::acked(self.cx.caller.peer().protocol, count, received.elapsed());
-        let (_, queued) = in_input_order(indexes, queued);
-        let unrouted = (0..queued.len()).filter(|index| queued[*index].is_unrouted).collect();
-        Ok(Stored::Forwarded { records: queued.len(), has_arrived, unrouted })
+        let (_, storing) = Box::pin(self.propose_across(batches, &shards)).await?;
+        storing.await
     }
 
-    /// Like [`store`](Self::store), in the two steps of [`append`](Self::append). Records for other shards are
-    /// durable after the first step.
+    /// Like [`store`](Self::store), in the two steps of [`append`](Self::append). Records for a topic that has no
+    /// partition in a local shard are durable after the first step.
+    ///
+    /// The records of a spread topic are always committed here, even if all are for one other shard. Sent there
+    /// directly, they could overtake those in a forwarding queue, and later copies could overtake theirs.
     ///
     /// # Errors
     /// As [`store`](Self::store). **Only the first step rejects records**, so a caller can resubmit them
     /// before any later ones. The second step fails only if their outcome is unknown.
     pub async fn submit(&self, batches: Batches) -> Result<Storing> {
-        if self.record().is_none()
-            || self.shards_of(&batches.batches) != BTreeSet::from([self.cx.shard.id()])
-        {
+        if self.record().is_none() {
             let stored = Box::pin(self.store(batches)).await?;
             return Ok(Box::pin(std::future::ready(Ok(stored))));
         }
-        let Batches { batches, indexes } = batches;
-        let sizes = sizes_of(&batches);
-        let (is_sequenced, durable) = self.propose(batches).await?;
-        let storing: Storing = Box::pin(async move {
-            Ok(Stored::At(in_input_order(indexes, positions(&durable.await?, &sizes)).1))
-        });
+        let shards = self.shards_of(&batches.batches);
+        let (is_sequenced, storing) = if shards.iter().all(|shard| *shard == self.cx.shard.id()) {
+            let Batches { batches, indexes } = batches;
+            let sizes = sizes_of(&batches);
+            let (is_sequenced, durable) = self.propose(batches).await?;
+            let storing: Storing = Box::pin(async move {
+                Ok(Stored::At(in_input_order(indexes, positions(&durable.await?, &sizes)).1))
+            });
+            (is_sequenced, storing)
+        } else {
+            Box::pin(self.propose_across(batches, &shards)).await?
+        };
         if is_sequenced {
             return Ok(storing);
         }
@@ -405,24 +405,39 @@ impl TopicWriter {
         Err(forwarding_fault(topic, shard, code, &reason, cx.principal().is_administrator()))
     }
 
-    /// Commits batches through the forwarding queues. Returns whether their shards have received them in time,
-    /// and the positions of the records in this shard.
-    async fn commit_across(&self, batches: Vec<Produce>) -> Result<(bool, Vec<Published>)> {
-        let Self { cx, topic, .. } = self;
+    /// Like [`propose`](Self::propose), through the forwarding queues for these shards. The future also waits for a
+    /// limited time until the shards have received the records.
+    async fn propose_across(
+        &self,
+        Batches { batches, indexes }: Batches,
+        shards: &BTreeSet<ShardId>,
+    ) -> Result<(bool, Storing)> {
+        let received = self.admit(&batches).await?;
+        self.check_forwarding(shards)?;
+        let cx = self.cx.clone();
+        let topic = self.topic.clone();
         let sizes = sizes_of(&batches);
-        let durable = cx.engine().topics().produce_across(topic, batches).await;
-        let acks = durable.map_err(|error| cx.fault(error))?.await;
-        let acks = acks.map_err(|error| cx.fault(error))?;
-        // A spread topic has no dedupe window, so all records were appended.
-        let mut ends = Vec::new();
-        for (ack, &(partition, records)) in acks.iter().zip(&sizes) {
-            if cx.remote_shard(topic, partition).is_some() {
-                ends.push((partition, Offset(ack.base_offset.0 + u64::from(records))));
+        let durable = cx.engine().topics().produce_across(&topic, batches).await;
+        let durable = durable.map_err(|error| cx.fault(error))?;
+        let is_sequenced = durable.is_sequenced();
+        let storing: Storing = Box::pin(async move {
+            let acks = durable.await.map_err(|error| cx.fault(error))?;
+            // A spread topic has no dedupe window, so all records were appended.
+            let mut ends = Vec::new();
+            for (ack, &(partition, records)) in acks.iter().zip(&sizes) {
+                if cx.remote_shard(&topic, partition).is_some() {
+                    ends.push((partition, Offset(ack.base_offset.0 + u64::from(records))));
+                }
             }
-        }
-        let forwarded = cx.engine().shards().wait_until_forwarded(topic, &ends);
-        let waited = timeout(limits::FORWARDED_WAIT, cx.shard.unless_stopping(forwarded)).await;
-        Ok((matches!(waited, Ok(Ok(()))), positions(&acks, &sizes)))
+            let forwarded = cx.engine().shards().wait_until_forwarded(&topic, &ends);
+            let waited = timeout(limits::FORWARDED_WAIT, cx.shard.unless_stopping(forwarded)).await;
+            let has_arrived = matches!(waited, Ok(Ok(())));
+            metrics::acked(cx.caller.peer().protocol, acks.len(), received.elapsed());
+            let (_, queued) = in_input_order(indexes, positions(&acks, &sizes));
+            let unrouted = (0..queued.len()).filter(|index| queued[*index].is_unrouted).collect();
+            Ok(Stored::Forwarded { records: queued.len(), has_arrived, unrouted })
+        });
+        Ok((is_sequenced, storing))
     }
 
     /// The original record of a duplicate; None if `record` is not a duplicate, or retention has removed the
