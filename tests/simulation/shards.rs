@@ -13,6 +13,7 @@
 pub(crate) mod churn;
 pub(crate) mod declared;
 pub(crate) mod dropping;
+mod events;
 mod model;
 pub(crate) mod processed;
 pub(crate) mod route_only;
@@ -27,14 +28,14 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use logmill_engine::{Engine, Error, Principal};
+use logmill_engine::{Credit, Engine, Error, Principal, Session};
 use logmill_model::{
     DeploymentName, DeploymentPatch, Header, Idempotency, ModuleDigest, Order, OutputGrant, Record,
     RecordBatch, RecordConditions, ShardId, StartPosition, TopicName, TopicPolicy, World,
 };
 use logmill_service::Fault;
 use logmill_tests::{DEADLINE, Rng, pause, rounds, soaks};
-use logmill_wire::{DeployRequest, DeploymentStatus};
+use logmill_wire::{DeployRequest, DeploymentStatus, LeaseId};
 
 use crate::broker::Machine;
 use crate::broker::clock::MockClock;
@@ -304,6 +305,22 @@ impl Driver {
                 fault => Err(fault.into()),
             },
         }
+    }
+
+    /// Leases `count` records in a session that has no leases. Returns each lease with the value of its record.
+    async fn receive(&self, session: &Session, count: usize) -> Checked<Vec<(LeaseId, String)>> {
+        let credit = Credit { records: count as u32, bytes: 1 << 20 };
+        let receiving = async {
+            let mut leased = Vec::new();
+            while leased.len() < count {
+                let polled = session.receive(&Principal::Operator, credit, 30_000).await?;
+                let records = polled.records.into_iter();
+                leased
+                    .extend(records.map(|(id, queued)| (id, Content::from(&queued.record).value)));
+            }
+            Ok(leased)
+        };
+        self.response(Box::pin(receiving)).await?
     }
 
     async fn start_all(&mut self) -> Checked {

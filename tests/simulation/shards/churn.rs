@@ -1,6 +1,8 @@
 //! Pipelined batches to a route-only topic, while bound queues are created and deleted, through kills and
 //! power cuts.
 
+mod races;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use logmill_engine::{Binding, BindingEnds, Engine, Principal, QueueDeclaration, RemoveIf};
@@ -8,12 +10,10 @@ use logmill_model::{
     DeploymentPatch, DeploymentSpec, FailureAction, Record, RecordBatch, RecordConditions, ShardId,
     TopicPolicy,
 };
-use logmill_tests::rounds;
 
+use super::events::cover;
 use super::{Driver, deployment, drive, read, topic};
-use crate::driver::{module, panics};
 use crate::model::topics::Content;
-use crate::search::only_seed;
 use crate::violation::{Checked, ensure};
 
 const SEEDS: u64 = 2;
@@ -21,18 +21,14 @@ const STEPS: u64 = 4;
 /// The queues that a step creates and deletes.
 const QUEUES: u64 = 4;
 
-/// Runs the fixed seeds, or that of `LOGMILL_SEED`. Reports the first failure.
+/// Runs the steps of this file and those of [`races`] for each seed.
 pub(crate) fn run() -> Result<(), String> {
-    module::prepare();
-    panics::watch();
-    match only_seed() {
-        Some(seed) => run_seed(seed),
-        None => rounds(SEEDS).try_for_each(run_seed),
-    }
-}
-
-fn run_seed(seed: u64) -> Result<(), String> {
-    drive(seed, 1, async |driver: &mut Driver| Box::pin(run_steps(driver)).await)
+    cover("deletion races", SEEDS, &races::EVENTS, |seed, events| {
+        drive(seed, 1, async |driver: &mut Driver| {
+            Box::pin(run_steps(driver)).await?;
+            Box::pin(races::run(driver, events)).await
+        })
+    })
 }
 
 async fn run_steps(driver: &mut Driver) -> Checked {

@@ -1,6 +1,8 @@
 //! Declared queues on a standalone broker, through kills and power cuts: holders, idle expiry, purges, and
 //! bindings with constant headers.
 
+mod auto_delete;
+
 use std::time::{Duration, Instant};
 
 use logmill_engine::{
@@ -10,12 +12,11 @@ use logmill_engine::{
 use logmill_model::{
     DeploymentPatch, FailureAction, Record, RecordBatch, RecordConditions, ShardId, TopicPolicy,
 };
-use logmill_tests::{DEADLINE, pause, rounds};
+use logmill_tests::{DEADLINE, pause};
 use logmill_wire::{Disposition, SettleOutcome};
 
+use super::events::cover;
 use super::{Driver, deployment, drive, topic};
-use crate::driver::{module, panics};
-use crate::search::only_seed;
 use crate::violation::{Checked, ensure};
 
 const SEEDS: u64 = 3;
@@ -25,18 +26,14 @@ const EXPIRES_MS: u64 = 600_000;
 const CREDIT: Credit = Credit { records: 1, bytes: 1 << 20 };
 const QUEUES: [&str; 3] = ["kept", "held", "idle"];
 
-/// Runs the fixed seeds, or that of `LOGMILL_SEED`. Reports the first failure.
+/// Runs the steps of this file and those of [`auto_delete`] for each seed.
 pub(crate) fn run() -> Result<(), String> {
-    module::prepare();
-    panics::watch();
-    match only_seed() {
-        Some(seed) => run_seed(seed),
-        None => rounds(SEEDS).try_for_each(run_seed),
-    }
-}
-
-fn run_seed(seed: u64) -> Result<(), String> {
-    drive(seed, 1, async |driver: &mut Driver| Box::pin(run_steps(driver)).await)
+    cover("auto-delete queues", SEEDS, &auto_delete::EVENTS, |seed, events| {
+        drive(seed, 1, async |driver: &mut Driver| {
+            Box::pin(run_steps(driver)).await?;
+            Box::pin(auto_delete::run(driver, events)).await
+        })
+    })
 }
 
 async fn run_steps(driver: &mut Driver) -> Checked {

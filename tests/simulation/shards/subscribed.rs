@@ -1,17 +1,17 @@
 //! A binding that needs a queue, as that of an SNS subscription does, on a standalone broker through kills and
 //! power cuts. Each marked one makes its own copy.
 
+mod policies;
+
 use logmill_engine::{Binding, BindingEnds, Principal};
 use logmill_model::{
     DeploymentPatch, DeploymentSpec, FailureAction, Record, RecordBatch, RecordConditions, ShardId,
     TopicPolicy,
 };
-use logmill_tests::rounds;
 use logmill_wire::DeployRequest;
 
+use super::events::cover;
 use super::{Driver, deployment, drive, topic};
-use crate::driver::{module, panics};
-use crate::search::only_seed;
 use crate::violation::{Checked, ensure};
 
 const SEEDS: u64 = 3;
@@ -21,18 +21,14 @@ const QUEUES: [&str; 2] = ["first", "second"];
 /// The names and marks of further bindings with the same destinations.
 const MARKS: [&str; 2] = ["one", "two"];
 
-/// Runs the fixed seeds, or that of `LOGMILL_SEED`. Reports the first failure.
+/// Runs the steps of this file and those of [`policies`] for each seed.
 pub(crate) fn run() -> Result<(), String> {
-    module::prepare();
-    panics::watch();
-    match only_seed() {
-        Some(seed) => run_seed(seed),
-        None => rounds(SEEDS).try_for_each(run_seed),
-    }
-}
-
-fn run_seed(seed: u64) -> Result<(), String> {
-    drive(seed, 1, async |driver: &mut Driver| Box::pin(run_steps(driver)).await)
+    cover("queue policies", SEEDS, &policies::EVENTS, |seed, events| {
+        drive(seed, 1, async |driver: &mut Driver| {
+            Box::pin(run_steps(driver)).await?;
+            Box::pin(policies::run(driver, events)).await
+        })
+    })
 }
 
 async fn run_steps(driver: &mut Driver) -> Checked {

@@ -11,7 +11,6 @@
 mod model;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{BuildHasher, RandomState};
 use std::time::Instant;
 
 use logmill_engine::{
@@ -23,20 +22,20 @@ use logmill_model::{
     RecordBatch, ShardId, StartPosition, TopicPolicy, TransactionalId, partition_of_key,
 };
 use logmill_service::{ErrorCode, Fault};
-use logmill_tests::{DEADLINE, Rng, rounds, soaks};
+use logmill_tests::{DEADLINE, Rng};
 use logmill_wire::{DeployRequest, Disposition, QueuePoll, TopicPartition};
 
+use super::events::{Events, cover};
 use super::{Driver, binding, consumer, deployment, drive, read, topic};
-use crate::driver::{module, panics};
+use crate::driver::module;
 use crate::model::topics::Content;
 use crate::operation::{BACKOFF_MS, Kind, LEASE_MS};
-use crate::search::{only_seed, patience};
+use crate::search::patience;
 use crate::violation::{Checked, Violation, ensure};
 use model::{Fate, Model, TOPICS};
 
-/// The seeds from 0 that always run. More follow, up to the second number, while an event has not occurred.
+/// The seeds from 0 that always run.
 const SEEDS: u64 = 2;
-const SEEDS_MAX: u64 = 20;
 const STEPS: usize = 100;
 const PARTITIONS: u32 = 3;
 const CLIENTS: usize = 2;
@@ -46,34 +45,19 @@ const TRIES: usize = 4;
 
 /// What the seeds must cover.
 const EVENTS: [&str; 6] = ["committed", "aborted", "fenced", "expired", "interrupted", "zombie"];
-type Counts = BTreeMap<&'static str, u64>;
 
 /// Runs the fixed seeds, that of `LOGMILL_SEED`, or fresh ones for `LOGMILL_SOAK`. Reports the first failure.
 pub(crate) fn run(shards: u16) -> Result<(), String> {
-    module::prepare();
-    panics::watch();
-    let mut counts: Counts = EVENTS.into_iter().map(|event| (event, 0)).collect();
-    if let Some(seed) = only_seed() {
-        return run_seed(seed, shards, &mut counts);
-    }
-    let first = if soaks() { RandomState::new().hash_one(()) / 2 } else { 0 };
-    let mut seeds = 0;
-    let mut required = rounds(SEEDS);
-    let is_covered = |counts: &Counts| counts.values().all(|count| *count > 0);
-    while required.next().is_some() || (seeds < SEEDS_MAX && !is_covered(&counts)) {
-        run_seed(first + seeds, shards, &mut counts)?;
-        seeds += 1;
-    }
-    eprintln!("{seeds} seeds from {first} on {shards} shards: {counts:?}");
-    if is_covered(&counts) { Ok(()) } else { Err(format!("not all events occurred: {counts:?}")) }
+    let scenario = format!("transactions on {shards} shards");
+    cover(&scenario, SEEDS, &EVENTS, |seed, events| run_seed(seed, shards, events))
 }
 
-fn run_seed(seed: u64, shards: u16, counts: &mut Counts) -> Result<(), String> {
+fn run_seed(seed: u64, shards: u16, events: &mut Events) -> Result<(), String> {
     drive(seed, shards, async |driver: &mut Driver| {
         let mut run = Run {
             rng: driver.rng.fork(),
             driver,
-            counts: &mut *counts,
+            events: &mut *events,
             model: Model::default(),
             clients: Default::default(),
             has_crashes: false,
@@ -164,7 +148,7 @@ struct Run<'a> {
     driver: &'a mut Driver,
     /// Each step has its own, so that its timing does not change the later ones.
     rng: Rng,
-    counts: &'a mut Counts,
+    events: &'a mut Events,
     model: Model,
     clients: [Client; CLIENTS],
     /// Whether disks stop during requests.
@@ -284,7 +268,7 @@ impl Run<'_> {
     }
 
     fn count(&mut self, event: &'static str) {
-        *self.counts.get_mut(event).unwrap() += 1;
+        self.events.count(event);
     }
 
     async fn wait_until(&self, rule: &str, holds: impl Fn() -> bool) -> Checked {

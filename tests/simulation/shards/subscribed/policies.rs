@@ -1,0 +1,228 @@
+//! Two SNS topics with the same queue and dead-letter queue, whose policies and size limits change.
+
+use logmill_engine::{Binding, BindingEnds, Principal};
+use logmill_model::{
+    DeploymentPatch, DeploymentSpec, FailureAction, ForeignName, Header, Record, RecordBatch,
+    RecordConditions, ShardId, SnsSubscriber, TopicName, TopicPolicy,
+};
+use logmill_wire::DeployRequest;
+
+use crate::shards::events::Events;
+use crate::shards::{Driver, deployment, read, topic};
+use crate::violation::{Checked, ensure};
+
+/// What each queue does with a message, and the changes after which a message was published.
+pub(super) const EVENTS: [&str; 12] = [
+    "target accepts",
+    "target is missing",
+    "target denies",
+    "target is too small",
+    "fallback accepts",
+    "fallback is missing",
+    "fallback denies",
+    "fallback is too small",
+    "fits exactly",
+    "policy changes",
+    "limit changes",
+    "restriction after a crash",
+];
+const STEPS: u64 = 16;
+/// The queue of the subscriptions, and their dead-letter queue. Each is also the name of a topic.
+const QUEUES: [&str; 2] = ["target", "fallback"];
+const SNS_TOPICS: [&str; 2] = ["orders", "offers"];
+/// What a policy allows: one topic, both, or neither.
+const ALLOWED: [Option<&str>; 5] = [None, Some("orders"), Some("offers"), Some("o*"), Some("x")];
+const LIMITS: [Option<usize>; 3] = [None, Some(1024), Some(1100)];
+const SIZES: [usize; 4] = [1024, 1025, 1100, 1101];
+/// The name, data type and value of an attribute count for the size of a message.
+const ATTRIBUTE: [&str; 3] = ["color", "String", "red"];
+
+#[derive(Debug, Clone, Copy)]
+struct Attributes {
+    /// The name of the SNS topic in its policy, which may end with `*`.
+    allowed: Option<&'static str>,
+    bytes_max: Option<usize>,
+}
+
+impl Attributes {
+    fn allows(self, sns_topic: &str) -> bool {
+        self.allowed.is_none_or(|allowed| match allowed.strip_suffix('*') {
+            Some(prefix) => sns_topic.starts_with(prefix),
+            None => sns_topic == allowed,
+        })
+    }
+
+    fn to_config(self) -> Vec<(String, String)> {
+        let policy = self.allowed.map(|name| {
+            let statement = serde_json::json!({
+                "Effect": "Allow",
+                "Principal": {"Service": "sns.amazonaws.com"},
+                "Action": "sqs:SendMessage",
+                "Condition": {"ArnLike": {"aws:SourceArn": arn(name)}},
+            });
+            let policy = serde_json::json!({"Statement": [statement]});
+            (DeploymentSpec::QUEUE_POLICY.to_owned(), policy.to_string())
+        });
+        let limit =
+            self.bytes_max.map(|max| ("sqs.MaximumMessageSize".to_owned(), max.to_string()));
+        policy.into_iter().chain(limit).collect()
+    }
+}
+
+#[derive(Default)]
+struct Queue {
+    /// None while it is missing.
+    attributes: Option<Attributes>,
+    /// The IDs of the messages in its topic.
+    copies: Vec<String>,
+}
+
+fn arn(sns_topic: &str) -> String {
+    format!("arn:aws:sns:us-east-1:000000000000:{sns_topic}")
+}
+
+fn source(sns_topic: &str) -> TopicName {
+    ForeignName::Topic(sns_topic).topic("")
+}
+
+pub(super) async fn run(driver: &mut Driver, events: &mut Events) -> Checked {
+    driver.response(Box::pin(subscribe(driver))).await??;
+    let mut queues: [Queue; 2] = Default::default();
+    for number in 0..STEPS {
+        let changed = usize::from(driver.rng.once_in(2));
+        Box::pin(change(driver, QUEUES[changed], &mut queues[changed], events)).await?;
+        if driver.rng.once_in(4) {
+            let crash = Box::pin(driver.crash(ShardId::FIRST)).await?;
+            driver.history.push(crash);
+            driver.start_all().await?;
+            let first = queues[0].attributes;
+            if first.is_some_and(|first| first.allowed.is_some() && first.bytes_max.is_some()) {
+                events.count("restriction after a crash");
+            }
+        }
+        for sns_topic in SNS_TOPICS {
+            Box::pin(publish(driver, sns_topic, number, &mut queues, events)).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn subscribe(driver: &Driver) -> Checked {
+    let engine = driver.engine(ShardId::FIRST).unwrap();
+    for name in QUEUES {
+        Box::pin(engine.topics().create(&topic(name), 1, TopicPolicy::default())).await?;
+    }
+    for sns_topic in SNS_TOPICS {
+        let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
+        Box::pin(engine.topics().create(&source(sns_topic), 1, policy)).await?;
+        let config = [
+            (DeploymentSpec::BINDING_MARK, format!("sns sqs raw {}:id", arn(sns_topic))),
+            (DeploymentSpec::BINDING_WITHOUT_QUEUE, QUEUES[1].to_owned()),
+            (DeploymentSpec::BINDING_QUEUES, QUEUES.map(|name| format!("{name}={name}")).join(" ")),
+        ];
+        let binding = Binding {
+            name: SnsSubscriber::binding_name(sns_topic, "id"),
+            source: source(sns_topic),
+            destination: topic(QUEUES[0]),
+            conditions: RecordConditions::default(),
+            takes_unrouted: false,
+            config: config.map(|(key, value)| (key.to_owned(), value)).into(),
+        };
+        let ends = BindingEnds::default();
+        Box::pin(engine.deployments().bind(&Principal::Operator, binding, ends, false, None))
+            .await?;
+    }
+    Ok(())
+}
+
+/// Creates, changes or deletes a queue. Its topic stays.
+async fn change(
+    driver: &mut Driver,
+    name: &str,
+    queue: &mut Queue,
+    events: &mut Events,
+) -> Checked {
+    let new = Attributes { allowed: driver.pick(&ALLOWED), bytes_max: driver.pick(&LIMITS) };
+    let deletes = queue.attributes.is_some() && driver.rng.once_in(4);
+    let old = std::mem::replace(&mut queue.attributes, (!deletes).then_some(new));
+    driver.history.push(format!("set {name} to {:?}", queue.attributes));
+    let engine = driver.engine(ShardId::FIRST).unwrap();
+    if deletes {
+        driver.response(Box::pin(engine.deployments().delete(&deployment(name), None))).await??;
+        return Ok(());
+    }
+    let patch = DeploymentPatch {
+        on: Some(vec![topic(name)]),
+        on_failure: Some(FailureAction::Drop),
+        config: Some(new.to_config()),
+        ..DeploymentPatch::default()
+    };
+    let request = DeployRequest::queue(deployment(name), None, patch);
+    driver.response(Box::pin(engine.deployments().deploy(&Principal::Operator, request))).await??;
+    let Some(old) = old else { return Ok(()) };
+    if old.allowed.and(new.allowed).is_some() && old.allows("orders") != new.allows("orders") {
+        events.count("policy changes");
+    }
+    if old.bytes_max != new.bytes_max {
+        events.count("limit changes");
+    }
+    Ok(())
+}
+
+/// The queue that gets a message, if any does.
+fn route(queues: &[Queue], sns_topic: &str, bytes: usize, events: &mut Events) -> Option<usize> {
+    queues.iter().zip(QUEUES).position(|(queue, name)| {
+        let decision = match queue.attributes {
+            None => "is missing",
+            Some(attributes) if !attributes.allows(sns_topic) => "denies",
+            Some(Attributes { bytes_max: Some(max), .. }) if bytes > max => "is too small",
+            Some(Attributes { bytes_max, .. }) => {
+                if bytes_max == Some(bytes) {
+                    events.count("fits exactly");
+                }
+                "accepts"
+            }
+        };
+        events.count(&format!("{name} {decision}"));
+        decision == "accepts"
+    })
+}
+
+/// Publishes a batch with a message of each size, and checks the ack and the topics of both queues.
+async fn publish(
+    driver: &Driver,
+    sns_topic: &str,
+    number: u64,
+    queues: &mut [Queue],
+    events: &mut Events,
+) -> Checked {
+    let mut records = Vec::new();
+    let mut dropped = Vec::new();
+    for (index, bytes) in (0..).zip(SIZES) {
+        let id = format!("{number}-{sns_topic}-{bytes}");
+        let width = bytes - ATTRIBUTE.concat().len();
+        records.push(Record {
+            value: Some(format!("{id:width$}").into()),
+            headers: vec![Header::new(ATTRIBUTE[0], ATTRIBUTE[2])],
+            ..Record::default()
+        });
+        match route(queues, sns_topic, bytes, events) {
+            Some(at) => queues[at].copies.push(id),
+            None => dropped.push(index),
+        }
+    }
+    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let source = source(sns_topic);
+    let batch = RecordBatch::from_records(&records).unwrap();
+    let produce = async { engine.topics().produce(&source, 0, batch).await?.await };
+    let unrouted = driver.response(Box::pin(produce)).await??.unrouted;
+    for (name, Queue { copies, .. }) in QUEUES.into_iter().zip(&*queues) {
+        let found = Box::pin(read(&engine, name, 0)).await?.records;
+        let found: Vec<_> = found.iter().map(|content| content.value.trim_end()).collect();
+        let rule = "a message goes to the first queue that allows its topic and its size";
+        ensure!(found == *copies, rule, "{name} has {found:?} instead of {copies:?}");
+    }
+    let rule = "an ack names the messages that no queue accepts";
+    ensure!(unrouted == dropped, rule, "{sns_topic}: {unrouted:?} instead of {dropped:?}");
+    Ok(())
+}
