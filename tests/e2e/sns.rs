@@ -336,6 +336,10 @@ async fn a_missing_queue_gets_no_messages_and_its_dead_letter_queue_gets_them_in
 
     aws.sqs("DeleteQueue", json!({"QueueUrl": "late"})).await;
     broker.run("topic describe late").await.ok();
+    let deployments = broker.admin().await.deployments().await.unwrap();
+    let binding = deployments.iter().find(|found| found.settings.needs_queue()).unwrap();
+    let delete = format!("binding delete {}", binding.name);
+    broker.run(&delete).await.rejected(2, "and topic late with its records if");
     aws.sns("Unsubscribe", &[("SubscriptionArn", subscription.as_str())]).await;
     assert_ne!(broker.run("topic describe late").await.code, Some(0));
     broker.run("topic describe failed").await.ok();

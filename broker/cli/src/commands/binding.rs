@@ -34,7 +34,10 @@ pub(crate) enum Commands {
     /// List bindings
     #[command(after_help = "Example:\n  logmill binding ls")]
     Ls,
-    /// Delete a binding but not its topics, or a whole SNS subscription
+    /// Delete a binding, or a whole SNS subscription
+    ///
+    /// Its topics remain, unless it is the last binding of an auto-delete topic or of an `amq.*` exchange,
+    /// or the last subscription of a missing queue. The topic of that queue is deleted with its records.
     #[command(after_help = "Example:\n  logmill binding delete eu-orders --yes")]
     Delete {
         /// The binding
@@ -153,14 +156,14 @@ impl Commands {
             }
             Self::Delete { name, confirm } => {
                 let what = format!("delete the binding {name}");
-                super::module::check_deletion(confirm, &name, &what)?;
-                let found = session.admin().await?.deployment(name.clone()).await?;
+                let admin = session.admin().await?;
+                let found = admin.deployment(name.clone()).await?;
                 let world = found.world;
                 if world != World::Binding {
                     let text = format!("{name} is a {world}; use `logmill module delete {name}`");
                     return Err(usage(text));
                 }
-                super::module::confirm_deletion(confirm, &found, &what)?;
+                super::module::confirm_deletion(&admin, confirm, &found, &what).await?;
                 super::module::delete(session, name).await
             }
         }

@@ -15,7 +15,8 @@ mod versions;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use logmill_model::{DeploymentName, ForeignName, LimitsChange, SnsSubscriber};
+use logmill_client::Admin;
+use logmill_model::{DeploymentName, ForeignName, LimitsChange, SnsSubscriber, World};
 use logmill_wire::DeploymentDescription;
 
 use crate::confirm::ConfirmFlag;
@@ -112,7 +113,10 @@ pub(crate) enum Commands {
         confirm: ConfirmFlag,
     },
     State(state::Args),
-    /// Delete a deployment with its cursors and state, but not its topics
+    /// Delete a deployment with its cursors and state
+    ///
+    /// Its topics remain, with the exceptions of `logmill binding delete`, `logmill queue delete`
+    /// and `logmill webhook delete`.
     #[command(after_help = "Example:\n  logmill module delete triage --yes")]
     Delete {
         /// The deployment
@@ -170,29 +174,32 @@ impl Commands {
                 let what =
                     format!("{name} and its cursors, module state, idempotency keys and versions");
                 check_deletion(confirm, &name, &format!("delete {what}"))?;
-                let found = session.admin().await?.deployment(name.clone()).await?;
-                confirm_deletion(confirm, &found, &format!("delete the {} {what}", found.kind()))?;
+                let admin = session.admin().await?;
+                let found = admin.deployment(name.clone()).await?;
+                let what = format!("delete the {} {what}", found.kind());
+                confirm_deletion(&admin, confirm, &found, &what).await?;
                 delete(session, name).await
             }
         }
     }
 }
 
-/// Like [`ConfirmFlag::check`], unless the name may belong to an SNS subscription. Only its settings show what a
-/// deletion then destroys.
+/// Like [`ConfirmFlag::check`], unless the name may belong to an SNS subscription or an AMQP binding. Only its
+/// settings show what a deletion then destroys.
 pub(super) fn check_deletion(
     confirm: ConfirmFlag,
     name: &DeploymentName,
     what: &str,
 ) -> Result<()> {
-    if ForeignName::is_subscription(name) || ForeignName::is_subscriber(name.as_str()) {
+    if ForeignName::is_generated(name) || ForeignName::is_subscriber(name.as_str()) {
         return Ok(());
     }
     confirm.check(what)
 }
 
-/// Asks for confirmation of `what`, or of the deletion of the SNS HTTP subscription that a deployment is part of.
-pub(super) fn confirm_deletion(
+/// Asks for confirmation of `what`, and of anything that the broker deletes with the deployment.
+pub(super) async fn confirm_deletion(
+    admin: &Admin,
     confirm: ConfirmFlag,
     deployment: &DeploymentDescription,
     what: &str,
@@ -200,14 +207,36 @@ pub(super) fn confirm_deletion(
     let DeploymentDescription { name, settings, .. } = deployment;
     let subscriber =
         SnsSubscriber::from_http_binding(name, settings).or_else(|| settings.sns_subscriber());
-    let Some(subscriber) = subscriber else { return confirm.require(what) };
-    let what = format!(
-        "delete {name} and its whole subscription to SNS topic {}: the binding, the webhook with its \
-         credentials, and their topics with all undelivered messages and dead letters",
-        subscriber.topic_name()
-    );
+    let mut effects = vec![what.to_owned()];
+    if let Some(subscriber) = subscriber {
+        effects.push(format!(
+            "its whole subscription to SNS topic {}: the binding, the webhook with its credentials, \
+             and their topics with all undelivered messages and dead letters",
+            subscriber.topic_name()
+        ));
+    }
+    // Only the broker knows all users of a topic, so these effects state their conditions.
+    if settings.needs_queue() {
+        effects.extend(settings.outputs().map(|topic| {
+            format!(
+                "topic {topic} with its records if it is unused and exists only for a missing queue"
+            )
+        }));
+    }
+    if settings.world() == World::Binding {
+        for source in &settings.on {
+            // An unavailable topic must not prevent the deletion.
+            let topic = admin.topic(source.clone()).await;
+            if topic.is_ok_and(|topic| topic.policy.route_only && topic.labels.is_auto_delete()) {
+                effects.push(format!(
+                    "auto-delete topic {source} with the bindings to it if this is the last binding from it"
+                ));
+            }
+        }
+    }
+    let what = effects.join(", and ");
     confirm.require(&what)?;
-    if confirm.yes {
+    if confirm.yes && effects.len() > 1 {
         terminal::note(&format!("this will {what}"));
     }
     Ok(())

@@ -229,14 +229,15 @@ impl Commands {
             Self::Delete { name, confirm } => {
                 let what = format!("delete webhook {name} and its cursors");
                 super::module::check_deletion(confirm, &name, &what)?;
-                let found = session.admin().await?.deployment(name.clone()).await?;
+                let admin = session.admin().await?;
+                let found = admin.deployment(name.clone()).await?;
                 let world = found.world;
                 if world != World::Webhook {
                     let text =
                         format!("{name} is a {world}; delete it with `logmill module delete`");
                     return Err(usage(text));
                 }
-                super::module::confirm_deletion(confirm, &found, &what)?;
+                super::module::confirm_deletion(&admin, confirm, &found, &what).await?;
                 super::module::delete(session, name).await
             }
         }
