@@ -99,7 +99,7 @@ pub enum Error {
     TopicExists(TopicName),
     /// A deployment reads from or writes to the topic.
     #[error(
-        "topic {topic} is in use by deployment {deployment}; delete or redeploy the deployment first"
+        "topic {topic} is in use by deployment {deployment}; first delete or redeploy that and any other deployment that uses the topic"
     )]
     TopicInUse {
         /// The topic.
