@@ -273,13 +273,17 @@ impl TopicWriter {
     /// Like [`store`](Self::store), in the two steps of [`append`](Self::append). Records for a topic that has no
     /// partition in a local shard are durable after the first step.
     ///
+    /// Each partition gets its copies and router outputs in the order of the input. That can take more appends than
+    /// a commit may have, so the caller must be able to split its records.
+    ///
     /// The records of a spread topic are always committed here, even if all are for one other shard. Sent there
     /// directly, they could overtake those in a forwarding queue, and later copies could overtake theirs.
     ///
     /// # Errors
     /// As [`store`](Self::store). **Only the first step rejects records**, so a caller can resubmit them
     /// before any later ones. The second step fails only if their outcome is unknown.
-    pub async fn submit(&self, batches: Batches) -> Result<Storing> {
+    pub async fn submit(&self, mut batches: Batches) -> Result<Storing> {
+        batches.keep_input_order();
         if self.record().is_none() {
             let stored = Box::pin(self.store(batches)).await?;
             return Ok(Box::pin(std::future::ready(Ok(stored))));
@@ -561,10 +565,18 @@ impl Batches {
         for (partition, (builder, indexes)) in builders {
             let batch = builder.seal();
             batch.plain().map_or(Ok(()), |records| records.check_produced(RECORD_BYTES_MAX))?;
-            all.indexes.extend_from_slice(&indexes);
-            all.batches.push(Produce { indexes, ..Produce::new(partition, batch) });
+            all.batches.push(Produce::new(partition, batch));
+            all.indexes.extend(indexes);
         }
         Ok(all)
+    }
+
+    /// Makes routers and bindings handle the records in the order of the input, rather than batch by batch.
+    fn keep_input_order(&mut self) {
+        let mut indexes = self.indexes.iter().copied();
+        for Produce { batch, indexes: own, .. } in &mut self.batches {
+            *own = indexes.by_ref().take(batch.record_count() as usize).collect();
+        }
     }
 
     /// The batches.
@@ -576,6 +588,20 @@ impl Batches {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn batches_have_the_order_of_their_input_only_on_request() {
+        let keys = ["a", "b", "c", "d", "e", "f"];
+        let records = keys.map(|key| Record { key: Some(key.into()), ..Record::default() });
+        let mut batches = Batches::new(&records, None, 4).unwrap();
+        assert!(batches.batches.iter().all(|produce| produce.indexes.is_empty()));
+        batches.keep_input_order();
+        assert!(batches.batches.len() > 1);
+        for Produce { partition, indexes, .. } in &batches.batches {
+            let is_own = |index: &usize| partition_of_key(keys[*index].as_bytes(), 4) == *partition;
+            assert_eq!(*indexes, (0..keys.len()).filter(is_own).collect::<Vec<_>>());
+        }
+    }
 
     #[test]
     fn a_position_reports_whether_its_record_is_unrouted() {
