@@ -2,7 +2,7 @@
 //!
 //! A deploy checks them against the catalog, and `logmill apply` orders its steps by them.
 
-use logmill_model::internal::{PlacedName, Wiring};
+use logmill_model::internal::{PlacedName, TopicRecord, Wiring};
 use logmill_model::{
     DeadLetterRoute, DeploymentKind, DeploymentName, DeploymentSpec, ForeignName, RecordConditions,
     TopicName, Unrouted, World,
@@ -73,6 +73,34 @@ pub(crate) fn has_valid_exchange(settings: &DeploymentSpec) -> bool {
         own.iter().any(|topic| outlives(settings, topic))
             && second.is_none_or(|second| own.iter().any(|topic| topic.as_str() == second))
     })
+}
+
+/// Whether the settings of a queue name `topic` as its [own](DeploymentSpec::QUEUE_OWN_TOPIC).
+pub(crate) fn is_named_as_own(
+    catalog: &Catalog,
+    name: &DeploymentName,
+    topic: &TopicRecord,
+) -> bool {
+    let Some(version) = catalog.active_version(name) else { return false };
+    let settings = &version.settings;
+    // Earlier releases stored `true` instead of the topic's ID.
+    settings.queue_own_topic_id() == Some(topic.identity())
+        || (settings.config_entry(DeploymentSpec::QUEUE_OWN_TOPIC) == Some("true")
+            && catalog.version(name, 1).is_some_and(|first| topic.created_ts <= first.created_ts))
+}
+
+/// Whether a client's queue or subscription has created `topic`, which has the name of this queue.
+pub(crate) fn is_made_for(catalog: &Catalog, name: &DeploymentName, topic: &TopicRecord) -> bool {
+    let Some(version) = catalog.active_version(name) else { return false };
+    let settings = &version.settings;
+    // A declaration marks a topic that it has not created as independent.
+    let is_declared = settings.is_declared_queue()
+        && topic.policy.remove_processed
+        && !topic.is_independent
+        && topic.owner.is_none();
+    let is_source = settings.on.iter().any(|source| source.as_str() == name.as_str());
+    is_named_as_own(catalog, name, topic)
+        || (is_source && (is_declared || topic.exists_for_queue()))
 }
 
 /// The topic that is now the exchange of this plain name. It may not exist.

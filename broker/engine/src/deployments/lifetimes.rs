@@ -22,6 +22,7 @@ use super::removal::{Removal, subscribes};
 use super::subscribers::Expiries;
 use super::topology::{RemoveIf, RemovedQueue, not_empty};
 use crate::Error;
+use crate::dependencies::{is_made_for, is_named_as_own};
 use crate::limits::QUEUE_LIFETIME_CHECK;
 use crate::settings::{placement, rejected};
 
@@ -123,30 +124,6 @@ pub(super) fn require_holder(
 pub(super) fn belongs_to_client(catalog: &Catalog, name: &DeploymentName) -> bool {
     catalog.deployment(name).is_some_and(|record| record.owner.is_none())
         && catalog.active_version(name).is_some_and(|version| version.settings.is_declared_queue())
-}
-
-/// Whether the settings of a queue name `topic` as its [own](DeploymentSpec::QUEUE_OWN_TOPIC).
-fn is_named_as_own(catalog: &Catalog, name: &DeploymentName, topic: &TopicRecord) -> bool {
-    let Some(version) = catalog.active_version(name) else { return false };
-    let settings = &version.settings;
-    // Earlier releases stored `true` instead of the topic's ID.
-    settings.queue_own_topic_id() == Some(topic.identity())
-        || (settings.config_entry(DeploymentSpec::QUEUE_OWN_TOPIC) == Some("true")
-            && catalog.version(name, 1).is_some_and(|first| topic.created_ts <= first.created_ts))
-}
-
-/// Whether a client's queue or subscription has created `topic`, which has the name of this queue.
-fn is_made_for(catalog: &Catalog, name: &DeploymentName, topic: &TopicRecord) -> bool {
-    let Some(version) = catalog.active_version(name) else { return false };
-    let settings = &version.settings;
-    // A declaration marks a topic that it has not created as independent.
-    let is_declared = settings.is_declared_queue()
-        && topic.policy.remove_processed
-        && !topic.is_independent
-        && topic.owner.is_none();
-    let is_source = settings.on.iter().any(|source| source.as_str() == name.as_str());
-    is_named_as_own(catalog, name, topic)
-        || (is_source && (is_declared || topic.exists_for_queue()))
 }
 
 /// The source topic with the name of a queue, if it was [made for it](is_made_for), and removes processed
