@@ -103,21 +103,23 @@ pub(crate) fn is_made_for(catalog: &Catalog, name: &DeploymentName, topic: &Topi
         || (is_source && (is_declared || topic.exists_for_queue()))
 }
 
-/// The topic that is now the exchange of this plain name. It may not exist.
+/// The topic that now gets the dead letters and unroutable records for the exchange of this plain name. It may not
+/// exist. While no exchange of that name is declared, a topic keeps getting them after a queue of its name is added.
 pub(crate) fn exchange_topic(catalog: &Catalog, exchange: &str) -> Option<TopicName> {
     let [declared, plain] = DeadLetterRoute::exchange_topics(exchange)?;
     let declared_ts = catalog.reachable_topic(&declared).map(|topic| topic.created_ts);
-    let has_queue = || {
-        let name = exchange.parse::<DeploymentName>().ok();
-        name.and_then(|name| catalog.deployment(&name))
-            .is_some_and(|record| record.world == World::Queue)
+    // Another shard may have either topic.
+    let is_declared =
+        declared_ts.is_some() || catalog.place(&PlacedName::Topic(declared.clone())).is_some();
+    let belongs_to_queue = |topic: &TopicRecord| {
+        exchange.parse::<DeploymentName>().is_ok_and(|name| {
+            catalog.deployment(&name).is_some_and(|record| record.world == World::Queue)
+                && (is_declared || is_made_for(catalog, &name, topic))
+        })
     };
     let is_plain = match catalog.reachable_topic(&plain) {
-        Some(topic) => topic.acts_as_exchange(declared_ts, has_queue),
-        // Another shard may have it.
-        None => {
-            declared_ts.is_none() && catalog.place(&PlacedName::Topic(declared.clone())).is_none()
-        }
+        Some(topic) => topic.acts_as_exchange(declared_ts, || belongs_to_queue(topic)),
+        None => !is_declared,
     };
     Some(if is_plain { plain } else { declared })
 }

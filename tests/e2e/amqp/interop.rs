@@ -171,6 +171,21 @@ async fn messages_for_different_addresses_and_partitions_keep_their_order_in_a_q
 }
 
 #[tokio::test]
+async fn a_topic_remains_an_alternate_and_dead_letter_exchange_when_it_gets_a_queue() {
+    let (broker, mut client) = start().await;
+    broker.run("topic create rest --partitions 1").await.ok();
+    let arguments = table(&[("alternate-exchange", string("rest"))]);
+    client.call(exchange::Declare { arguments, ..typed_exchange("x", "direct") }).await;
+    let arguments =
+        [("x-dead-letter-exchange", string("rest")), ("x-message-ttl", AMQPValue::LongInt(1))];
+    client.call(durable("q", &arguments)).await;
+    broker.run("queue create rest --on rest").await.ok();
+    client.publish("x", "k", "unroutable").await;
+    client.publish("", "q", "expired").await;
+    until("both arrive", async || (broker.values("rest").await.len() == 2).then_some(())).await;
+}
+
+#[tokio::test]
 async fn router_outputs_and_copies_keep_the_order_of_their_messages_in_a_queue() {
     let (broker, mut client) = start().await;
     broker.run("topic create orders --partitions 4").await.ok();
