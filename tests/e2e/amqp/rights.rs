@@ -80,6 +80,8 @@ async fn a_later_topic_is_an_alternate_exchange_only_with_a_right_on_it() {
     operator.call(source("denied")).await;
     operator.publish("denied", "k", "redeclared").await;
     assert_eq!(operator.drain("q").await, ["allowed", "extended", "redeclared"]);
+    let listed = broker.run("binding ls").await.ok().stdout;
+    assert_eq!(listed.matches("exchange..denied").count(), 1, "{listed}");
 }
 
 #[tokio::test]

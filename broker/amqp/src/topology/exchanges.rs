@@ -225,15 +225,25 @@ impl VirtualHost {
         if source == destination {
             return Ok(());
         }
-        let topics = [source.as_str(), destination.as_str()].map(str::as_bytes);
-        let name = ForeignName::Binding(&topics).deployment(&self.namespace);
-        let config = self.alternate_config(alternate, &destination);
-        let binding = Binding { config, ..Binding::alternate(name, source, destination) };
+        let binding_to = |destination: TopicName| {
+            let topics = [source.as_str(), destination.as_str()].map(str::as_bytes);
+            let name = ForeignName::Binding(&topics).deployment(&self.namespace);
+            let config = self.alternate_config(alternate, &destination);
+            Binding { config, ..Binding::alternate(name, source.clone(), destination) }
+        };
         let ends = BindingEnds {
             implicit: self.predeclared_topics([alternate]),
             source_label: Some((ALTERNATE.to_owned(), alternate.to_owned())),
             ..BindingEnds::default()
         };
+        // An existing binding is named after the topic that was the exchange at its creation.
+        for topic in self.deployable_topics(alternate).unwrap_or_default() {
+            let binding = binding_to(topic);
+            if self.topology.binding(&binding.name).await?.is_some() {
+                return Box::pin(self.extend_alternate(binding, ends)).await;
+            }
+        }
+        let binding = binding_to(destination);
         match Box::pin(self.topology.bind_between(binding.clone(), ends.clone())).await {
             Ok(false) => Box::pin(self.extend_alternate(binding, ends)).await,
             Err(fault) if fault.code != ErrorCode::UnknownTopic => Err(fault.into()),
