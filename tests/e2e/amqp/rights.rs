@@ -65,6 +65,8 @@ async fn a_later_topic_is_an_alternate_exchange_only_with_a_right_on_it() {
     tenant.call(source("allowed")).await;
     operator.publish("allowed", "k", "allowed").await;
     assert!(!operator.try_publish(route("denied", "k"), persistent(), b"denied").await.unwrap());
+    let listed = broker.run("binding ls").await.ok().stdout;
+    assert!(listed.contains("the alternate exchange is an unauthorized topic"), "{listed}");
 
     // One with more rights extends it.
     tenant.call(typed_exchange("spare", "fanout")).await;

@@ -513,8 +513,7 @@ impl Bindings {
         }
         // A later declaration may have added a binding that reaches the exchange.
         if let Some((name, why)) = obstacle.filter(|_| next.is_empty()) {
-            let detail = format!("no binding matches it, and the alternate exchange {why}");
-            failures.missing_copy.get_or_insert_with(|| no_route(name, "unrouted", detail));
+            failures.missing_copy.get_or_insert_with(|| no_route(name, "unrouted", why.to_owned()));
         }
         next
     }

@@ -6,11 +6,10 @@ use logmill_state::views::catalog::Catalog;
 use crate::dependencies::{exchange_topic, second_topic};
 use crate::matching::bindings::Exchange;
 
-// Publishers may have no right on the topic, so these do not name it.
-const DENIED: &str = "is a topic that its binding was not authorized for; declare the first exchange again, with `produce` and `deploy` on that topic";
-const REMOTE: &str =
-    "is or may be in another shard; move its topic to the shard of the first exchange";
-const ROUTED: &str = "has a router, which sees only produced records; replace that with a binding";
+// Publishers may have no right on the topic, so these do not name it. Each must fit in an AMQP reply text.
+const DENIED: &str = "the alternate exchange is an unauthorized topic; redeclare the first exchange with `produce` and `deploy` on that topic";
+const REMOTE: &str = "the alternate exchange may be in another shard; move its topic to the shard of the first exchange";
+const ROUTED: &str = "the alternate exchange has a router; replace that with a binding";
 
 /// The plain name of an alternate's exchange, if it has one.
 fn exchange_name<'a>(
@@ -129,6 +128,19 @@ mod tests {
             assert_eq!(find(&catalog, &[NAME, SECOND], false), Some(Err(REMOTE)), "{name}");
             catalog.apply(&CatalogRecord::Proxy(topic(name), Some(record(16).to_proxy(shard))));
             assert_eq!(find(&catalog, &[NAME, SECOND], false), Some(with_proxy), "{name}");
+        }
+    }
+
+    #[test]
+    fn each_reason_fits_in_an_amqp_reply_text() {
+        for detail in [DENIED, REMOTE, ROUTED] {
+            let error = crate::Error::RouterRejected {
+                deployment: logmill_model::ForeignName::Binding(&[]).deployment(""),
+                index: 9999,
+                reason: "unrouted".to_owned(),
+                detail: detail.to_owned(),
+            };
+            assert!(format!("PRECONDITION_FAILED - {error}").len() <= 255, "{error}");
         }
     }
 

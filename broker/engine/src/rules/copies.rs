@@ -176,6 +176,12 @@ impl<'a> Copier<'a> {
         if let Some(skipped) = &destinations.failures.subscriber {
             self.report_skipped(source.topic, skipped);
         }
+        // The alternate exchange cannot be reached, and a `basic.nack` has no reason.
+        if let Some(missing) = &destinations.failures.missing_copy
+            && missing.reason == "unrouted"
+        {
+            table.record_undelivered(&missing.binding, &missing.detail);
+        }
         let deaths = record.control(DeathHistory::HEADER).and_then(DeathHistory::decode);
         let (copies, bytes) = measure(table, &destinations, record, deaths.as_ref());
         let bytes_max = match self.is_lone {
@@ -331,7 +337,7 @@ fn count_skipped(reason: &'static str) {
 /// Reports the queues that miss a record. It is not logged, since every later record may miss them too.
 pub(crate) fn report_undelivered(table: &RoutingTable, undelivered: &[(DeploymentName, NoQueue)]) {
     for (binding, why) in undelivered {
-        table.record_undelivered(binding, *why);
+        table.record_undelivered(binding, why.detail());
     }
     for kind in [NoQueue::Missing, NoQueue::Denied, NoQueue::TooLarge] {
         if undelivered.iter().any(|(_, why)| *why == kind) {

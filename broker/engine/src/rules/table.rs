@@ -285,10 +285,10 @@ impl RoutingTable {
         self.compiled.get(name)?.failures.get()
     }
 
-    /// Adds a record that a binding could not deliver to its queue to the failures of that binding.
-    pub(super) fn record_undelivered(&self, name: &DeploymentName, why: NoQueue) {
+    /// Adds a record that a binding could not deliver to the failures of that binding.
+    pub(super) fn record_undelivered(&self, name: &DeploymentName, detail: &str) {
         if let Some(compiled) = self.compiled.get(name) {
-            compiled.failures.record(why.detail());
+            compiled.failures.record(detail);
         }
     }
 
