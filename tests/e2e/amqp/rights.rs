@@ -84,6 +84,9 @@ async fn a_later_topic_is_an_alternate_exchange_only_with_a_right_on_it() {
     assert_eq!(operator.drain("q").await, ["allowed", "extended", "redeclared"]);
     let listed = broker.run("binding ls").await.ok().stdout;
     assert_eq!(listed.matches("exchange..denied").count(), 1, "{listed}");
+    for shown in [listed, broker.run("status").await.ok().stdout] {
+        assert!(shown.contains("exchange pay") && !shown.contains("exchange..pay"), "{shown}");
+    }
 }
 
 #[tokio::test]

@@ -140,14 +140,18 @@ impl Commands {
                 let columns =
                     ["binding", "state", "on", "copies", "to", "unrouted", "expression failures"];
                 session.output.list(&bindings, &columns, |binding| {
-                    let (conditions, unrouted) = match &binding.settings.kind {
+                    let (conditions, mut unrouted) = match &binding.settings.kind {
                         DeploymentKind::Binding { conditions, unrouted } => {
                             (conditions.to_string(), unrouted.to_string())
                         }
                         _ => Default::default(),
                     };
                     let to = binding.settings.out.iter().map(|grant| &grant.topic);
-                    let to = to.format(", ");
+                    let mut to = to.format(", ").to_string();
+                    if let Some(exchange) = binding.alternate_exchange() {
+                        unrouted = format!("copy to {exchange}");
+                        to = exchange;
+                    }
                     let on = binding.sources.iter().format(", ");
                     let failures = binding.expression_failures.as_ref();
                     let failures = failures.map_or_else(|| "0".to_owned(), ToString::to_string);

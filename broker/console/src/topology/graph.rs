@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use logmill_model::TopicName;
+use logmill_model::{DeploymentSpec, TopicName};
 use logmill_wire::{DeploymentDescription, ProblemKind, TopicDescription};
 
 use crate::{History, overview, text};
@@ -72,7 +72,11 @@ impl Graph {
             let writes = |class: &'static str| move |to: usize| Edge { from: own, to, class };
             edges.extend(deployment.sources.iter().filter_map(index).map(reads("records")));
             edges.extend(spec.tables().iter().filter_map(index).map(reads("table")));
-            edges.extend(spec.outputs().filter_map(index).map(writes("records")));
+            // The output of the binding to an alternate exchange may not exist.
+            let second = spec.config_entry(DeploymentSpec::BINDING_SECOND_TOPIC);
+            let second = second.and_then(|name| index(&name.parse::<TopicName>().ok()?));
+            let outputs = spec.outputs().filter_map(|topic| index(topic).or(second));
+            edges.extend(outputs.map(writes("records")));
             edges.extend(spec.dlq().and_then(index).map(writes("dead-letters")));
         }
         graph.edges.extend(edges);

@@ -175,9 +175,17 @@ impl DeploymentDescription {
 
     /// The destination of an AMQP binding or an SNS subscription, whose name is only a hash.
     #[must_use]
-    pub fn unnamed_destination(&self) -> Option<&TopicName> {
+    pub fn unnamed_destination(&self) -> Option<String> {
         let is_unnamed = self.world == World::Binding && self.name.as_str().contains(".._h");
-        self.settings.outputs().next().filter(|_| is_unnamed)
+        let output = self.settings.outputs().next().filter(|_| is_unnamed)?;
+        Some(self.alternate_exchange().unwrap_or_else(|| output.to_string()))
+    }
+
+    /// `exchange NAME`, if it is a binding that looks up its destination by that name. Its output may not exist.
+    #[must_use]
+    pub fn alternate_exchange(&self) -> Option<String> {
+        let name = self.settings.config_entry(DeploymentSpec::BINDING_EXCHANGE)?;
+        Some(format!("exchange {name}"))
     }
 
     /// The total lag of its lanes, in records.
