@@ -2,11 +2,12 @@
 
 use logmill_engine::{
     Binding, BindingEnds, Credit, Error, Principal, Produce, QueueDeclaration, QueueState,
-    RemoveIf, Session, SessionRole, WaitReason,
+    RemoveIf, ScanQuota, Session, SessionRole, WaitReason,
 };
 use logmill_model::{
     DeadLetterRoute, DeliverAt, DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction,
-    Record, RecordBatch, RecordConditions, TopicExtras, TopicLabels, TopicName, TopicPolicy,
+    Offset, Record, RecordBatch, RecordConditions, TopicExtras, TopicLabels, TopicName,
+    TopicPolicy,
 };
 use logmill_wire::{Disposition, ErrorCode, Fault, ScheduleRequest, SettleOutcome};
 
@@ -275,6 +276,34 @@ async fn an_alternate_follows_whichever_topic_is_its_exchange() {
         assert_eq!(counts(&bench), (ready, 0));
         bench.engine.deployments().remove_topic(topic(name), false).await.unwrap();
     }
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trace_follows_an_alternate_to_its_second_topic() {
+    let bench = Bench::new(settings()).await;
+    let (source, rest) = (topic("source"), topic("rest"));
+    for name in [&source, &rest] {
+        bench.engine.topics().create(name, 1, TopicPolicy::default()).await.unwrap();
+    }
+    let config = [("binding.exchange", "rest"), ("binding.second-topic", "rest")];
+    let binding = Binding {
+        config: config.map(|(key, value)| (key.to_owned(), value.to_owned())).to_vec(),
+        ..Binding::alternate("link".parse().unwrap(), topic("x"), topic("exchange..rest"))
+    };
+    create_exchange(&bench, "x", false).await;
+    bind(&bench, "source", "x").await.unwrap();
+    let ends = BindingEnds::default();
+    Box::pin(bench.engine.deployments().bind(&Principal::Operator, binding, ends, false, None))
+        .await
+        .unwrap();
+    produce(&bench, "source", 1).await;
+    let quota = ScanQuota::unlimited();
+    let traced =
+        Box::pin(bench.engine.traces().trace(&source, 0, Offset(0), |_| true, &quota)).await;
+    assert!(traced.unwrap().copies.iter().any(|copy| copy.topic == rest));
+    let traced = Box::pin(bench.engine.traces().trace(&rest, 0, Offset(0), |_| true, &quota)).await;
+    assert!(traced.unwrap().sources.iter().any(|from| from.topic == "source"));
     bench.engine.shutdown().await.unwrap();
 }
 
