@@ -26,7 +26,7 @@ pub(crate) use groups::{
 };
 pub(crate) use log_dirs::describe_log_dirs;
 pub(crate) use offsets::{offset_commit, offset_delete, offset_fetch, txn_offset_commit};
-pub(crate) use produce::produce;
+pub(crate) use produce::{Retries, produce};
 pub(crate) use producers::{describe_producers, describe_transactions, list_transactions};
 pub(crate) use sasl::{raw_credentials, sasl_authenticate, sasl_handshake};
 pub(crate) use topics::{create_partitions, create_topics, delete_records, delete_topics};

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use logmill_model::ShardId;
 use logmill_service::{BrokerView, Caller, MemoryPermit, Peer, ScramExchange, ScramHash, Shard};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 
 use crate::api::{self, Rejected};
 use crate::backlog::Backlog;
 use crate::listener::split_host;
+use crate::requests::Retries;
 
 /// The broker ID of a standalone broker.
 const BROKER: i32 = 1;
@@ -66,6 +67,8 @@ pub struct Session {
     pub(crate) expects_raw_credentials: bool,
     /// The partitions in which the client is behind.
     pub(crate) backlog: Backlog,
+    /// Shared with the pending responses to produce requests.
+    pub(crate) retries: Arc<Mutex<Retries>>,
     /// The route-only topics whose fetches were logged.
     pub(crate) route_only_topics: BTreeSet<String>,
     /// The SCRAM mechanism that the client has selected; None for PLAIN.
@@ -89,6 +92,7 @@ impl Session {
             reserved: None,
             expects_raw_credentials: false,
             backlog: Backlog::default(),
+            retries: Arc::default(),
             route_only_topics: BTreeSet::new(),
             scram: None,
             scram_exchange: None,

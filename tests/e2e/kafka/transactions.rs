@@ -12,6 +12,7 @@ use logmill_tests::{Broker, Cluster, DataDir, ObjectStore, guest, until};
 use self::raw::{COMMITTED, Producer, UNCOMMITTED, batches, fetched, group_offset, latest};
 use crate::PROGRAM;
 
+const REQUEST_TIMED_OUT: i16 = 7;
 const ILLEGAL_GENERATION: i16 = 22;
 const UNKNOWN_MEMBER_ID: i16 = 25;
 const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
@@ -119,6 +120,18 @@ async fn a_timeout_aborts_the_transaction_and_bumps_the_epoch() {
     producer.write("t", "next").await;
     assert_eq!(producer.commit().await, 0);
     assert_eq!(fetched(&mut kafka, "t", COMMITTED).await, ["next"]);
+}
+
+#[tokio::test]
+async fn the_gap_that_a_retriable_error_leaves_is_retriable_too() {
+    let (broker, mut producer, _) = start().await;
+    producer.write("t", "stored").await;
+    broker.run("binding create b --on t --to copies").await.ok();
+    broker.run("module pause b").await.ok();
+    assert_eq!(producer.produce("t", "blocked").await.0, REQUEST_TIMED_OUT);
+    broker.run("module resume b").await.ok();
+    producer.skip_sequence("t");
+    assert_eq!(producer.produce("t", "pipelined").await.0, REQUEST_TIMED_OUT);
 }
 
 /// librdkafka does not reuse the sequences of a rejected batch, and bumps its epoch only after this error.

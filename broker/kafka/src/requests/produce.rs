@@ -1,12 +1,16 @@
 //! Produces batches. Each partition of a request is a separate commit.
 
+mod retries;
 mod rules;
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_model::limits::KAFKA_EPOCHS;
 use logmill_model::{ProducerStamp, RecordBatch, Timestamp, TransactionalId};
 use logmill_service::{Ack, Permission, Produce, TopicWriter};
 
+pub(crate) use self::retries::Retries;
 use self::rules::{RECORD_ERRORS_MAX, Rules, Violation};
 use super::translation::{INLINE_BYTES_MAX, Translator};
 use super::{index, signed};
@@ -58,6 +62,7 @@ pub(crate) async fn produce(
         }
         pending.push((name, rules, appends));
     }
+    let retries = Arc::clone(&session.retries);
     async move {
         let mut topics = Vec::new();
         for (name, rules, appends) in pending {
@@ -68,7 +73,8 @@ pub(crate) async fn produce(
                     Err(error) => Err(error),
                 };
                 let response = partition_response(partition, rules, outcome);
-                partitions.push(ProducedPartition { record_errors, ..response });
+                let error = retries.lock().await.report(&name, partition, response.error);
+                partitions.push(ProducedPartition { error, record_errors, ..response });
             }
             topics.push(ProducedTopic { name, partitions });
         }
