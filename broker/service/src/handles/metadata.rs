@@ -189,7 +189,7 @@ impl Caller {
         self.place(topic)
     }
 
-    fn place(&self, topic: &TopicName) -> Option<TopicPlacement> {
+    pub(super) fn place(&self, topic: &TopicName) -> Option<TopicPlacement> {
         self.read_topic(topic, TopicPlacement::new)
     }
 

@@ -339,7 +339,13 @@ impl TopicWriter {
     }
 
     fn shard_of(&self, partition: u32) -> ShardId {
-        self.cx.remote_shard(&self.topic, partition).unwrap_or_else(|| self.cx.shard.id())
+        let Self { cx, topic, .. } = self;
+        let remote = match self.record() {
+            Some(_) => cx.remote_shard(topic, partition),
+            // An AMQP client cannot be redirected to the broker that has the topic.
+            None => cx.caller.place(topic).map(|placement| placement.shard_of(partition)),
+        };
+        remote.unwrap_or_else(|| cx.shard.id())
     }
 
     fn shards_of(&self, batches: &[Produce]) -> BTreeSet<ShardId> {
