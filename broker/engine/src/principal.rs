@@ -658,6 +658,19 @@ mod tests {
     }
 
     #[test]
+    fn the_second_topic_of_an_alternate_needs_the_deploy_right() {
+        let mut settings = DeploymentSpec::new(&"b".parse().unwrap(), World::Binding);
+        let unrouted = logmill_model::Unrouted::Alternate("exchange..pay".parse().unwrap());
+        settings.kind =
+            DeploymentKind::Binding { conditions: crate::dependencies::never(), unrouted };
+        let tenant = token(Right::Deploy, "exchange..*", None);
+        tenant.authorize_version(&settings, None).unwrap();
+        settings.config.push((DeploymentSpec::BINDING_SECOND_TOPIC.to_owned(), "pay".to_owned()));
+        assert!(tenant.authorize_version(&settings, None).is_err());
+        token(Right::Deploy, "*", None).authorize_version(&settings, None).unwrap();
+    }
+
+    #[test]
     fn a_token_without_a_quota_has_a_default_limit_of_deployments() {
         let mut catalog = Catalog::default();
         for number in 1..TOKEN_DEPLOYMENTS_DEFAULT {
