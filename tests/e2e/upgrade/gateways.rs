@@ -59,7 +59,8 @@ async fn continues(store: Store, path: &Path, log: &DataDir) {
     send_to_group(&broker, "b", "other group").await;
     assert_eq!(broker.values("groups.fifo").await, ["first", "other group"]);
     routing_continues(&broker).await;
-    if !path.parent().unwrap().ends_with("v13") {
+    let is_v13 = path.parent().unwrap().ends_with("v13");
+    if !is_v13 {
         let group: Value = broker.json("group describe uncommitted").await;
         assert_eq!(group["partitions"][0]["topic"], "held");
     }
@@ -67,7 +68,7 @@ async fn continues(store: Store, path: &Path, log: &DataDir) {
     let mut client = Connection::open(&broker).await;
     messages_are_delivered(&mut client).await;
     temporary_queues_have_ended(&broker, &mut client).await;
-    exchanges_continue(&broker, &mut client).await;
+    exchanges_continue(&broker, &mut client, is_v13).await;
     recreated_queues_keep_their_topics(&broker, &mut client).await;
     let bearer = format!("Bearer {}", manifest.monitor_token);
     let headers = [("authorization", bearer.as_str())];
@@ -171,7 +172,7 @@ async fn temporary_queues_have_ended(broker: &Broker, client: &mut Connection) {
     client.call(passive("unused")).await;
 }
 
-async fn exchanges_continue(broker: &Broker, client: &mut Connection) {
+async fn exchanges_continue(broker: &Broker, client: &mut Connection, is_v13: bool) {
     client.publish("shop", "a.*", "matched").await;
     client.publish("shop", "a.b", "unmatched").await;
     client.publish_with(route("amq.match", ""), typed_properties(), "with headers").await;
@@ -180,9 +181,15 @@ async fn exchanges_continue(broker: &Broker, client: &mut Connection) {
     assert_eq!(client.drain("unrouted").await, ["unmatched", "with headers"]);
 
     // Last, because it would restore anything that is missing.
-    let before = deployment_versions(broker).await;
+    let mut expected = deployment_versions(broker).await;
+    if is_v13 {
+        // The first declaration adds the name of the alternate exchange to its binding.
+        let alternate = "binding.._h81989bfd0c105a9a12f12f8da3380531";
+        expected.iter_mut().find(|found| found[0] == alternate).unwrap()[1] = json!(2);
+        declare(client).await;
+    }
     declare(client).await;
-    assert_eq!(deployment_versions(broker).await, before);
+    assert_eq!(deployment_versions(broker).await, expected);
 }
 
 async fn deployment_versions(broker: &Broker) -> Vec<Value> {
