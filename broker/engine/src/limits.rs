@@ -21,7 +21,9 @@ pub(crate) const TOKEN_QUOTA_DIVISOR: usize = 8;
 pub(crate) const GROUP_MEMBERS_MAX: usize = 2000;
 /// Maximum number of reader records of a group in one commit.
 pub(crate) const GROUP_READERS_MAX: usize = 1000;
-/// Offsets of a group without members are deleted after this time without a commit.
+/// How often the reader records of a group with members are renewed, so that it does not count as idle.
+pub(crate) const GROUP_READER_RENEWAL_MS: u64 = 24 * 3600 * 1000;
+/// A group without members is deleted after this time without a commit or a reader record.
 pub(crate) const GROUP_IDLE_MS: u64 = 30 * 24 * 3600 * 1000;
 /// Maximum number of such groups that are deleted at once.
 pub(crate) const GROUPS_EXPIRED_MAX: usize = 1000;

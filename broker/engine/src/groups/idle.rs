@@ -1,4 +1,4 @@
-//! Deletes the offsets of idle groups.
+//! Deletes idle groups.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub(crate) async fn run(groups: Arc<Groups>, stop: CancellationToken) {
         let idle: Vec<GroupName> = db.views.groups().idle(now, GROUP_IDLE_MS).cloned().collect();
         for group in idle.iter().take(GROUPS_EXPIRED_MAX) {
             match groups.delete_idle(group).await {
-                Ok(()) => tracing::info!(%group, "deleted the offsets of an idle group"),
+                Ok(()) => tracing::info!(%group, "deleted an idle group"),
                 Err(Error::GroupInUse(_) | Error::UnknownGroup(_)) => {}
                 Err(error) => tracing::warn!(%group, %error, "failed to delete an idle group"),
             }

@@ -12,11 +12,11 @@ use logmill_state::internal::{GroupsRecord, ReaderRecord};
 use tokio_util::sync::CancellationToken;
 
 use super::{Group, Groups, Members, commit_records};
-use crate::limits::GROUP_READERS_MAX;
+use crate::limits::{GROUP_READER_RENEWAL_MS, GROUP_READERS_MAX};
 use crate::{Error, MemberError};
 
-/// Records the readers of topics that got the policy after the members had joined, until the engine stops. Kafka
-/// members do not join again for that.
+/// Renews reader records, and adds those for topics that got the policy after the members had joined, until the
+/// engine stops. Kafka members do not join again for that.
 pub(crate) async fn run(groups: Arc<Groups>, interval: Duration, stop: CancellationToken) {
     let mut policies = groups.db.policies.subscribe();
     loop {
@@ -74,6 +74,7 @@ impl Groups {
         Ok(())
     }
 
+    /// The topics whose reader record is missing, or is due for renewal.
     fn unrecorded_topics(&self, name: &GroupName, topics: &[TopicName]) -> Vec<TopicId> {
         // Nothing is removed while the groups are unknown.
         if self.db.quarantine.groups().is_some() {
@@ -81,11 +82,15 @@ impl Groups {
         }
         let catalog = self.db.views.catalog();
         let groups = self.db.views.groups();
-        let recorded = groups.readers.get(name);
+        let now = self.db.clock.now();
+        let is_current = |id: &TopicId| {
+            let recorded = groups.readers.get(name).and_then(|readers| readers.get(id));
+            recorded.is_some_and(|reader| reader.joined_ts.ms_until(now) < GROUP_READER_RENEWAL_MS)
+        };
         (topics.iter().filter_map(|topic| catalog.topic(topic)))
             .filter(|topic| topic.policy.remove_processed)
             .map(|topic| topic.id)
-            .filter(|id| recorded.is_none_or(|recorded| !recorded.contains_key(id)))
+            .filter(|id| !is_current(id))
             .collect()
     }
 }

@@ -15,6 +15,7 @@ use logmill_wire::{
 };
 
 use super::{Machine, create, send, topic};
+use crate::limits::GROUP_READER_RENEWAL_MS;
 use crate::{CommittedOffset, Committer, Engine, Error, Join, Polled, Principal, WaitReason};
 
 fn policy() -> TopicPolicy {
@@ -146,6 +147,11 @@ async fn a_member_without_an_offset_holds_the_start() {
     engine.groups().poll(&join).await.unwrap();
     drop(hold);
     assert_eq!(pass(&engine).await, 0);
+    machine.mock_clock.advance(2 * GROUP_READER_RENEWAL_MS);
+    engine.groups().poll(&join).await.unwrap();
+    let now = engine.topics().db.clock.now();
+    let is_idle = |name: &GroupName| *name == join.group;
+    assert!(!engine.topics().db.views.groups().idle(now, GROUP_READER_RENEWAL_MS).any(is_idle));
     engine.groups().leave(&join.group, "m").unwrap();
     assert_eq!(pass(&engine).await, 0, "a member that has left may return");
     engine.shutdown().await.unwrap();

@@ -26,7 +26,7 @@ pub struct CommittedRecord {
 /// States that a member of a group has subscribed to a topic that removes processed records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReaderRecord {
-    /// When it was recorded.
+    /// When it was recorded, or last renewed.
     pub joined_ts: Timestamp,
 }
 
