@@ -268,11 +268,13 @@ impl Topics {
         }
         route_only::check_unread(&self.db.views.catalog(), name)?;
         let id = self.db.topic(name)?.id;
-        let has_group = (self.db.views.groups().by_name.values())
-            .any(|offsets| offsets.keys().any(|partition| partition.topic == id));
+        let has_group = {
+            let groups = self.db.views.groups();
+            groups.names().any(|group| groups.topics(group).any(|topic| topic == id))
+        };
         if has_group {
             return Err(Error::InvalidParameter(format!(
-                "topic {name} cannot become route-only while a consumer group has offsets in it; delete the group first"
+                "topic {name} cannot become route-only while a consumer group has offsets or retains records in it; delete the group first"
             )));
         }
         if self.db.is_used_remotely(name).await? {
