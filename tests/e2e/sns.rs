@@ -1134,6 +1134,10 @@ async fn the_dead_letter_queue_of_a_url_must_allow_the_topic() {
     // The confirmation request has failed too.
     let found = broker.described(&webhook, |found| found.counts.dropped == 2).await;
     assert_eq!(found.counts.dead_lettered, 0);
+    let log = broker.run(&format!("module logs {webhook}")).await.ok().stdout;
+    for reason in ["does not allow the topic", "attempt at offset 1 of"] {
+        assert!(log.contains(reason), "{log}");
+    }
 }
 
 #[tokio::test]

@@ -235,12 +235,17 @@ impl QueueLane {
         let place = leased.place.as_deref().copied();
         let mut attempt = if is_late { TracedAttempt::LATE_ACK } else { attempt_of(leased) };
         let mut prepared = None;
+        let mut failure = None;
         if let AttemptResult::Failed { reason, .. } = result
             && self.driver.delivery.is_last_leased(lease, offset, result)
         {
             match self.prepare_dead_letter(lease, offset, place, reason).await {
                 Continue(Some(letter)) => prepared = Some(letter),
-                Continue(None) => result = AttemptResult::Dropped,
+                Continue(None) => {
+                    result = AttemptResult::Dropped;
+                    self.last_failures.take(offset);
+                    failure = Some(self.report_failure(offset, attempt, reason, detail.clone()));
+                }
                 Break(outcome) => return outcome,
             }
         }
@@ -250,7 +255,6 @@ impl QueueLane {
         }
         let settlement = self.driver.delivery.settle_leased(lease, offset, result);
         let mut dead_letter = None;
-        let mut failure = None;
         let decision = match result {
             AttemptResult::Released | AttemptResult::Postponed { .. } => {
                 return SettleOutcome::Done;
@@ -266,13 +270,7 @@ impl QueueLane {
                     }
                     _ => detail,
                 };
-                let failure = failure.insert(Failure { reason, detail, instance_lost: false });
-                let LaneDriver { spec, db, .. } = &self.driver;
-                let text =
-                    format!("attempt at offset {offset} of {} failed: {failure}", spec.topic);
-                spec.log.write(db.clock.now(), LogLevel::Warn, None, &text);
-                let position = RecordPosition { partition: self.driver.id.source, offset };
-                spec.log.failures.add(db.clock.now(), position, attempt, failure);
+                let failure = failure.insert(self.report_failure(offset, attempt, reason, detail));
                 if let Some(Settlement::DeadLetter(failed)) = &settlement {
                     // An expiry is not an attempt.
                     attempt = failed.attempts.max(1);
@@ -310,6 +308,23 @@ impl QueueLane {
             self.commit_if_full(is_alone).await;
         }
         SettleOutcome::Done
+    }
+
+    /// Adds a failed attempt to the deployment's log and to its recent failures.
+    fn report_failure(
+        &self,
+        offset: Offset,
+        attempt: u32,
+        reason: FailureReason,
+        detail: String,
+    ) -> Failure {
+        let LaneDriver { id, spec, db, .. } = &self.driver;
+        let failure = Failure { reason, detail, instance_lost: false };
+        let text = format!("attempt at offset {offset} of {} failed: {failure}", spec.topic);
+        spec.log.write(db.clock.now(), LogLevel::Warn, None, &text);
+        let position = RecordPosition { partition: id.source, offset };
+        spec.log.failures.add(db.clock.now(), position, attempt, &failure);
+        failure
     }
 
     /// Reads a record whose last attempt has failed, and checks its destination. Breaks with the outcome
