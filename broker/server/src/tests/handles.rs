@@ -10,8 +10,8 @@ use logmill_model::{
     TopicName, TopicPolicy,
 };
 use logmill_service::{
-    Binding, Caller, Credit, Phase, Polled, Produce, Queue, QueueDeclaration, QueueSession,
-    Service, SessionRole, Shard, TopicReader, hash_token,
+    Binding, BindingEnds, Caller, Credit, Phase, Polled, Produce, Queue, QueueDeclaration,
+    QueueSession, Service, SessionRole, Shard, TopicReader, hash_token,
 };
 use logmill_wire::{DeployRequest, Disposition, ErrorCode, Fault, Protocol, SettleOutcome, ops};
 use tempfile::TempDir;
@@ -285,15 +285,18 @@ async fn a_restricted_token_binds_its_own_topics_whatever_the_name_of_the_bindin
     };
     let denied = Some(ErrorCode::Forbidden);
     for foreign in [binding("t", "app.jobs"), binding("app.events", "t")] {
-        assert_eq!(error_code(Box::pin(topology.bind(foreign)).await), denied);
+        assert_eq!(
+            error_code(Box::pin(topology.bind_between(foreign, BindingEnds::default())).await),
+            denied
+        );
     }
     let own = binding("app.events", "app.jobs");
-    assert!(Box::pin(topology.bind(own.clone())).await.unwrap());
+    assert!(Box::pin(topology.bind_between(own.clone(), BindingEnds::default())).await.unwrap());
 
     // A token that may not deploy can redeclare, but changes nothing.
     let tenant = fixture.tenant.topology().unwrap();
     assert!(!Box::pin(tenant.declare_queue(jobs())).await.unwrap().is_created);
-    assert!(!Box::pin(tenant.bind(own.clone())).await.unwrap());
+    assert!(!Box::pin(tenant.bind_between(own.clone(), BindingEnds::default())).await.unwrap());
     assert_eq!(error_code(Box::pin(tenant.unbind(own.name.clone())).await), denied);
     assert!(Box::pin(topology.unbind(own.name)).await.unwrap());
 }

@@ -262,21 +262,13 @@ impl Topology {
         self.cx.caller.authorize("binding.open", &Permission::Topic(Right::Deploy, topic))
     }
 
-    /// Creates a binding, or leaves the existing one unchanged. Returns whether it is new.
+    /// Creates a binding while its `ends` are as the caller has found them, or leaves the existing one unchanged.
+    /// Returns whether it is new. Creating the [implicit](BindingEnds::implicit) topics needs no further right, so
+    /// list only topics that the protocol predefines, with no settings from the client.
     ///
     /// # Errors
     /// Forbidden, unknown topic, queue locked, quota exceeded; deployment rejected for invalid conditions, or
-    /// if its topics are the same.
-    pub async fn bind(&self, binding: Binding) -> Result<bool> {
-        Box::pin(self.bind_between(binding, BindingEnds::default())).await
-    }
-
-    /// Like [`bind`](Self::bind), but only while its `ends` are as the caller has found them. Creating the
-    /// [implicit](BindingEnds::implicit) topics needs no further right, so list only topics that the protocol
-    /// predefines, with no settings from the client.
-    ///
-    /// # Errors
-    /// As [`bind`](Self::bind); unknown deployment if the queue was deleted.
+    /// if its topics are the same; unknown deployment if the queue was deleted.
     pub async fn bind_between(&self, binding: Binding, ends: BindingEnds) -> Result<bool> {
         let binding = Box::new(binding);
         let ends = Box::new(ends);
@@ -295,7 +287,7 @@ impl Topology {
     /// Replaces the conditions and configuration of a binding, and releases a missing queue's topic that it had.
     ///
     /// # Errors
-    /// As [`bind`](Self::bind); unknown deployment.
+    /// As [`bind_between`](Self::bind_between); unknown deployment.
     pub async fn replace_binding(&self, binding: Binding) -> Result<()> {
         Box::pin(self.replace_binding_between(binding, BindingEnds::default())).await
     }
