@@ -1,6 +1,6 @@
 //! Applies the rules of topics to every write: their bindings, dedupe windows and route-only policies.
 //!
-//! Each commit that appends to a user's topic passes [`Rules::apply`]: those of producers, delayed records,
+//! Each commit that appends to a user's topic passes [`Rules::apply_in_order`]: those of producers, delayed records,
 //! cron entries, lanes, replays and edits of dead letters. It adds the copies to the same commit, and gives
 //! the sequencer the idempotency keys. Only a topic's move to another shard does not pass it, because its
 //! records are stored already, nor a lane's append to its own timers topic, which all others are denied.

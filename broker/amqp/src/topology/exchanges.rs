@@ -280,11 +280,8 @@ impl VirtualHost {
             return Ok(());
         }
         current.config.extend(added);
-        let deleted = [ErrorCode::UnknownTopic, ErrorCode::UnknownDeployment];
-        match Box::pin(self.topology.replace_binding_between(current, ends)).await {
-            Err(fault) if !deleted.contains(&fault.code) => Err(fault.into()),
-            _ => Ok(()),
-        }
+        unless_missing(Box::pin(self.topology.replace_binding_between(current, ends)).await)?;
+        Ok(())
     }
 
     fn remember_native_exchange(&mut self, name: &str) {

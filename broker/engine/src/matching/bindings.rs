@@ -134,6 +134,11 @@ pub(crate) struct NoRoute {
     pub(crate) detail: String,
 }
 
+impl NoRoute {
+    /// The reason if no binding matches, and no alternate takes the record.
+    pub(crate) const UNROUTED: &str = "unrouted";
+}
+
 /// Why a destination lacks the queue that its binding needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NoQueue {
@@ -507,13 +512,17 @@ impl Bindings {
                 },
                 Unrouted::Refuse => {
                     let detail = format!("no binding of topic {topic} matches it");
-                    failures.rejection.get_or_insert_with(|| no_route(name, "unrouted", detail));
+                    failures
+                        .rejection
+                        .get_or_insert_with(|| no_route(name, NoRoute::UNROUTED, detail));
                 }
             }
         }
         // A later declaration may have added a binding that reaches the exchange.
         if let Some((name, why)) = obstacle.filter(|_| next.is_empty()) {
-            failures.missing_copy.get_or_insert_with(|| no_route(name, "unrouted", why.to_owned()));
+            failures
+                .missing_copy
+                .get_or_insert_with(|| no_route(name, NoRoute::UNROUTED, why.to_owned()));
         }
         next
     }

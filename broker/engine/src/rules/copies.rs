@@ -178,7 +178,7 @@ impl<'a> Copier<'a> {
         }
         // The alternate exchange cannot be reached, and a `basic.nack` has no reason.
         if let Some(missing) = &destinations.failures.missing_copy
-            && missing.reason == "unrouted"
+            && missing.reason == NoRoute::UNROUTED
         {
             table.record_undelivered(&missing.binding, &missing.detail);
         }

@@ -61,9 +61,8 @@ struct Compiled {
 /// The routers of each topic, in name order.
 fn routers(catalog: &Catalog) -> HashMap<TopicName, Vec<DeploymentName>> {
     let mut routers: HashMap<TopicName, Vec<DeploymentName>> = HashMap::new();
-    for (name, _) in catalog.deployments() {
-        let Some(version) = catalog.active_version(name) else { continue };
-        for topic in routed_topics(&version.settings) {
+    for (name, settings) in catalog.active_settings() {
+        for topic in routed_topics(settings) {
             routers.entry(topic.clone()).or_default().push(name.clone());
         }
     }
