@@ -124,6 +124,21 @@ pub(crate) fn exchange_topic(catalog: &Catalog, exchange: &str) -> Option<TopicN
     Some(if is_plain { plain } else { declared })
 }
 
+/// The existing topic that deployments now route to by the name of the exchange whose topic would be `new`.
+pub(crate) fn displaced_topic(catalog: &Catalog, new: &TopicName) -> Option<TopicName> {
+    let name = new.as_str().strip_prefix("exchange..")?;
+    let topic = exchange_topic(catalog, name)
+        .filter(|topic| topic != new && catalog.reachable_topic(topic).is_some())?;
+    let names_it = |settings: &DeploymentSpec| {
+        outlives(settings, &topic)
+            || second_topic(settings).as_ref() == Some(&topic)
+            || (settings.dead_letter_route())
+                .is_some_and(|route| route.exchange.is_some() && route.topics().contains(&topic))
+    };
+    let is_named = catalog.active_settings().any(|(_, settings)| names_it(settings));
+    is_named.then_some(topic)
+}
+
 /// Whether a deployment with these settings needs this topic to exist.
 #[must_use]
 pub fn needs_topic(settings: &DeploymentSpec, topic: &TopicName) -> bool {

@@ -180,6 +180,12 @@ async fn a_topic_remains_an_alternate_and_dead_letter_exchange_when_it_gets_a_qu
         [("x-dead-letter-exchange", string("rest")), ("x-message-ttl", AMQPValue::LongInt(1))];
     client.call(durable("q", &arguments)).await;
     broker.run("queue create rest --on rest").await.ok();
+    // A token without a right on the topic cannot divert its messages.
+    let tenant = broker.with_token("tenant", "--allow admin --topic exchange..*").await;
+    let denied = tenant.run("topic create exchange..rest").await;
+    assert!(denied.stderr.contains("now acts as this exchange"), "{denied}");
+    let mut tenant = Login::from_connector(&tenant, "tenant").connect().await.unwrap();
+    assert_eq!(tenant.try_call(typed_exchange("rest", "fanout")).await.unwrap_err().code, 403);
     client.publish("x", "k", "unroutable").await;
     client.publish("", "q", "expired").await;
     until("both arrive", async || (broker.values("rest").await.len() == 2).then_some(())).await;

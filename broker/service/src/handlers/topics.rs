@@ -45,6 +45,7 @@ impl Handler for ops::TopicCreate {
         let Self { topic, partitions, policy, kafka_settings, labels, shard, like, owner } = self;
         let extras = TopicExtras { kafka_settings, labels: labels.into_change(), for_queue: false };
         let topics = cx.engine().topics();
+        cx.engine().deployments().authorize_new_topic(cx.principal(), &topic)?;
         authorize_shard(cx, shard)?;
         if let Some(like) = &like {
             Permission::Describe(like).check(cx.principal(), cx.engine())?;

@@ -158,6 +158,7 @@ impl Handler for TopicDeclare {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let Self { topic, policy, labels } = self;
+        cx.engine().deployments().authorize_new_topic(cx.principal(), &topic)?;
         let extras = TopicExtras { labels: labels.into_change(), ..TopicExtras::default() };
         cx.engine().topics().create_in(None, &topic, 1, policy, &extras, None).await.map(drop)
     }
