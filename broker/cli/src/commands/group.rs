@@ -50,8 +50,8 @@ pub(crate) enum Commands {
     },
     /// Delete a group's offsets
     ///
-    /// The group must have no members: stop them first. A topic with `--remove-processed` then no longer
-    /// retains records for it.
+    /// The group must have no members: stop them first. A topic that removes processed records then no
+    /// longer retains records for it.
     #[command(after_help = "Example:\n  logmill group delete mailers --yes")]
     Delete {
         /// The group
@@ -90,8 +90,8 @@ impl Commands {
             }
             Self::Delete { group, confirm } => {
                 confirm.require(&format!(
-                    "delete the offsets of group {group}, and let topics with --remove-processed \
-                     remove the records that only this group retains, within seconds"
+                    "delete the offsets of group {group}, and let topics that remove processed records \
+                     remove those that only this group retains, within seconds"
                 ))?;
                 session.admin().await?.delete_group(group.clone()).await?;
                 let deleted = serde_json::json!({"deleted": group});
