@@ -250,10 +250,15 @@ impl Driver {
         for (name, _) in CONSUMERS {
             Box::pin(first.deployments().resume(&deployment(name), None)).await?;
         }
+        self.eventually(async || Box::pin(self.check()).await).await
+    }
+
+    /// Lets time pass until a check succeeds, or returns its last violation.
+    async fn eventually(&self, check: impl AsyncFn() -> Checked) -> Checked {
         let began = Instant::now();
         loop {
             self.tick().await;
-            let checked = Box::pin(self.check()).await;
+            let checked = check().await;
             if checked.is_ok() || began.elapsed() > patience(DEADLINE) {
                 return checked;
             }
@@ -431,6 +436,13 @@ impl Driver {
             self.start_all().await?;
         }
         Ok(format!("kill {shard}: power cut {power_cut:?}, stays down {stays_down}"))
+    }
+
+    /// Crashes the first shard, and starts it again.
+    async fn restart(&mut self) -> Checked {
+        let crash = Box::pin(self.crash(ShardId::FIRST)).await?;
+        self.history.push(crash);
+        self.start_all().await
     }
 
     async fn repair(&mut self) -> Checked<String> {

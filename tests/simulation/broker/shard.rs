@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use logmill_engine::{Engine, Options};
 use logmill_model::ShardId;
-use logmill_service::{Phase, Shard};
+use logmill_service::{Caller, Phase, Shard};
 use tokio::sync::watch;
 
 use super::Machine;
@@ -38,6 +38,11 @@ impl ShardRun {
         let (phase, phases) = watch::channel(Phase::Serving);
         let served = Arc::new(Shard::new(engine.clone(), phases));
         Ok(Self { engine, served, disk, phase, network })
+    }
+
+    /// A client of a broker that has only this shard.
+    pub(crate) async fn caller(&self) -> Checked<Caller> {
+        super::serve(std::slice::from_ref(self), self.network.as_deref()).await
     }
 
     /// For a run in which no model takes snapshots.

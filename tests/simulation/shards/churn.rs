@@ -121,9 +121,7 @@ async fn step(driver: &mut Driver, sent: &mut Vec<Content>) -> Checked {
     let publishing = Box::pin(publish(&engine, depth, &is_done, sent));
     driver.response(futures_util::future::try_join(churning, publishing)).await??;
     drop(engine);
-    let crash = Box::pin(driver.crash(ShardId::FIRST)).await?;
-    driver.history.push(crash);
-    driver.start_all().await?;
+    Box::pin(driver.restart()).await?;
     let engine = driver.engine(ShardId::FIRST).unwrap();
     let found = Box::pin(read(&engine, "stable", 0)).await?.records;
     let rule = "the deletion of a destination loses and reorders no copy for another";

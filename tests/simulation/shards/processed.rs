@@ -1,5 +1,7 @@
 //! A topic that removes processed records, under crashes, while its queue and its group move back and forth.
 
+mod readers;
+
 use std::collections::BTreeSet;
 use std::time::Instant;
 
@@ -11,6 +13,7 @@ use logmill_tests::DEADLINE;
 use logmill_wire::ops::QueueSeek;
 use logmill_wire::{DeployRequest, Disposition, GroupReset, QueuePoll};
 
+use super::events::cover;
 use super::{Driver, deployment, drive, topic};
 use crate::driver::{module, panics};
 use crate::operation::LEASE_MS;
@@ -20,13 +23,16 @@ use crate::violation::{Checked, ensure};
 const SEEDS: u64 = 2;
 const STEPS: usize = 60;
 
-/// Runs the fixed seeds, or that of `LOGMILL_SEED`. Reports the first failure.
+/// Runs the fixed seeds, or that of `LOGMILL_SEED`, and then those of [`readers`]. Reports the first failure.
 pub(crate) fn run() -> Result<(), String> {
     module::prepare();
     panics::watch();
     let seeds: Vec<u64> = only_seed().map_or_else(|| (0..SEEDS).collect(), |seed| vec![seed]);
     seeds.into_iter().try_for_each(|seed| {
         drive(seed, 1, async |driver: &mut Driver| Box::pin(scenario(driver)).await)
+    })?;
+    cover("groups without offsets", SEEDS, &readers::EVENTS, |seed, events| {
+        drive(seed, 1, async |driver: &mut Driver| Box::pin(readers::run(driver, events)).await)
     })
 }
 
@@ -48,11 +54,11 @@ async fn scenario(driver: &mut Driver) -> Checked {
         ]);
         driver.history.push(what.to_owned());
         match what {
-            "produce" => Box::pin(produce(driver)).await?,
+            "produce" => Box::pin(produce(driver, "jobs")).await?,
             "work" => received.extend(Box::pin(work(driver)).await?),
             "seek" => Box::pin(seek(driver)).await?,
-            "commit" => Box::pin(move_group(driver, StartPosition::Latest)).await?,
-            "rewind" => Box::pin(move_group(driver, StartPosition::Earliest)).await?,
+            "commit" => Box::pin(move_group(driver, "jobs", StartPosition::Latest)).await?,
+            "rewind" => Box::pin(move_group(driver, "jobs", StartPosition::Earliest)).await?,
             _ => {
                 driver.crash(ShardId::FIRST).await?;
                 driver.start_all().await?;
@@ -63,7 +69,7 @@ async fn scenario(driver: &mut Driver) -> Checked {
         }
         Box::pin(check(driver)).await?;
     }
-    Box::pin(move_group(driver, StartPosition::Latest)).await?;
+    Box::pin(move_group(driver, "jobs", StartPosition::Latest)).await?;
     let began = Instant::now();
     let end = loop {
         received.extend(Box::pin(work(driver)).await?);
@@ -97,12 +103,12 @@ async fn set_up(driver: &Driver) -> Checked {
     let queue = DeployRequest::queue(deployment("work"), Some(LEASE_MS), patch);
     let request = DeployRequest { confirmed: true, ..queue };
     Box::pin(engine.deployments().deploy(&Principal::Operator, request)).await?;
-    Box::pin(move_group(driver, StartPosition::Earliest)).await
+    Box::pin(move_group(driver, "jobs", StartPosition::Earliest)).await
 }
 
-async fn produce(driver: &Driver) -> Checked {
+async fn produce(driver: &Driver, name: &str) -> Checked {
     let engine = engine(driver);
-    let name = topic("jobs");
+    let name = topic(name);
     let record = Record { value: Some("job".into()), ..Record::default() };
     let batch = RecordBatch::from_records([&record, &record, &record]).unwrap();
     let request = async { engine.topics().produce(&name, 0, batch).await?.await };
@@ -135,10 +141,10 @@ async fn seek(driver: &Driver) -> Checked {
     driver.attempt(Box::pin(engine.deployments().seek(request))).await.map(drop)
 }
 
-async fn move_group(driver: &Driver, to: StartPosition) -> Checked {
+async fn move_group(driver: &Driver, name: &str, to: StartPosition) -> Checked {
     let engine = engine(driver);
     let reset =
-        GroupReset { group: group(), topic: topic("jobs"), partition: None, to, dry_run: false };
+        GroupReset { group: group(), topic: topic(name), partition: None, to, dry_run: false };
     driver.response(Box::pin(engine.groups().reset(&reset))).await??;
     Ok(())
 }

@@ -21,14 +21,15 @@ const QUEUES: [&str; 2] = ["first", "second"];
 /// The names and marks of further bindings with the same destinations.
 const MARKS: [&str; 2] = ["one", "two"];
 
-/// Runs the steps of this file and those of [`policies`] for each seed.
+/// Runs the steps of this file and those of [`policies`] for each seed, and then [`policies::redrive`].
 pub(crate) fn run() -> Result<(), String> {
     cover("queue policies", SEEDS, &policies::EVENTS, |seed, events| {
         drive(seed, 1, async |driver: &mut Driver| {
             Box::pin(run_steps(driver)).await?;
             Box::pin(policies::run(driver, events)).await
         })
-    })
+    })?;
+    policies::redrive::run()
 }
 
 async fn run_steps(driver: &mut Driver) -> Checked {
@@ -41,9 +42,7 @@ async fn run_steps(driver: &mut Driver) -> Checked {
         exists[changed] = !exists[changed];
         Box::pin(set_queue(driver, QUEUES[changed], exists[changed])).await?;
         if driver.rng.once_in(3) {
-            let crash = Box::pin(driver.crash(ShardId::FIRST)).await?;
-            driver.history.push(crash);
-            driver.start_all().await?;
+            Box::pin(driver.restart()).await?;
         }
         if let Some(first) = exists.iter().position(|exists| *exists) {
             expected[first] += 1 + MARKS.len() as u64;

@@ -22,10 +22,17 @@ use crate::shards::{Driver, deployment, read, topic};
 use crate::violation::{Checked, ensure};
 
 /// The first are the names of the targets: a record was routed to it while its deletion was not yet durable.
-pub(super) const EVENTS: [&str; 6] =
-    ["owned", "kept", "subscribed", "exchange", "declared in the race", "declared after a crash"];
-const TARGETS: [Target; 4] = [Target::Owned, Target::Kept, Target::Subscribed, Target::Exchange];
-const EXCHANGE: &str = "between";
+pub(super) const EVENTS: [&str; 7] = [
+    "owned",
+    "kept",
+    "subscribed",
+    "exchange",
+    "alternate",
+    "declared in the race",
+    "declared after a crash",
+];
+const TARGETS: [Target; 5] =
+    [Target::Owned, Target::Kept, Target::Subscribed, Target::Exchange, Target::Alternate];
 
 /// What is deleted. Each has its own route-only source, and a queue with its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,6 +45,8 @@ enum Target {
     Subscribed,
     /// A route-only topic between the source and the queue, with both bindings. The queue stays.
     Exchange,
+    /// The same as an alternate exchange, whose binding from the source stays.
+    Alternate,
 }
 
 impl Target {
@@ -49,11 +58,20 @@ impl Target {
         topic(&format!("for-{}", self.name()))
     }
 
+    /// The topic between the source and the queue, if there is one.
+    fn exchange(self) -> Option<&'static str> {
+        match self {
+            Self::Exchange => Some("between"),
+            Self::Alternate => Some("exchange..rest"),
+            _ => None,
+        }
+    }
+
     /// Whether it is in the durable catalog.
     fn exists(self, engine: &Engine) -> bool {
-        match self {
-            Self::Exchange => engine.topics().record(&topic(EXCHANGE)).is_ok(),
-            _ => engine.deployments().displayed_settings(&deployment(self.name())).is_some(),
+        match self.exchange() {
+            Some(exchange) => engine.topics().record(&topic(exchange)).is_ok(),
+            None => engine.deployments().displayed_settings(&deployment(self.name())).is_some(),
         }
     }
 }
@@ -97,6 +115,12 @@ async fn set_up(driver: &Driver, target: Target) -> Checked {
     if target != Target::Owned {
         Box::pin(engine.topics().create(&topic(target.name()), 1, TopicPolicy::default())).await?;
     }
+    if let (Target::Alternate, Some(exchange)) = (target, target.exchange()) {
+        let binding = Binding::alternate(deployment("unrouted"), target.source(), topic(exchange));
+        let ends = BindingEnds::default();
+        Box::pin(engine.deployments().bind(&Principal::Operator, binding, ends, false, None))
+            .await?;
+    }
     driver.response(Box::pin(declare(&engine, target))).await?
 }
 
@@ -121,10 +145,13 @@ async fn declare(engine: &Engine, target: Target) -> Checked {
         Target::Subscribed => entry(DeploymentSpec::BINDING_WITHOUT_QUEUE, ""),
         _ => entry(DeploymentSpec::BINDING_DECLARED_DESTINATION, name),
     };
-    if target == Target::Exchange {
-        Box::pin(create_route_only(engine, &topic(EXCHANGE))).await?;
-        Box::pin(bind(engine, topic(EXCHANGE), name, config)).await?;
-        return Box::pin(bind(engine, target.source(), EXCHANGE, Vec::new())).await;
+    if let Some(exchange) = target.exchange() {
+        Box::pin(create_route_only(engine, &topic(exchange))).await?;
+        Box::pin(bind(engine, topic(exchange), name, config)).await?;
+        if target == Target::Alternate {
+            return Ok(());
+        }
+        return Box::pin(bind(engine, target.source(), exchange, Vec::new())).await;
     }
     Box::pin(bind(engine, target.source(), name, config)).await
 }
@@ -150,8 +177,8 @@ async fn bind(
 
 async fn delete(engine: &Engine, target: Target) -> Checked {
     let deployments = engine.deployments();
-    if target == Target::Exchange {
-        Box::pin(deployments.remove_topic(topic(EXCHANGE), false)).await?;
+    if let Some(exchange) = target.exchange() {
+        Box::pin(deployments.remove_topic(topic(exchange), false)).await?;
     } else {
         let queue = deployment(target.name());
         Box::pin(deployments.remove_queue(queue, RemoveIf::default(), None)).await?;
@@ -241,9 +268,7 @@ async fn step(
     check_acks(target, &sent, events)?;
     let crashes = driver.rng.once_in(2);
     if crashes {
-        let crash = Box::pin(driver.crash(ShardId::FIRST)).await?;
-        driver.history.push(crash);
-        driver.start_all().await?;
+        Box::pin(driver.restart()).await?;
     }
     let engine = driver.engine(ShardId::FIRST).unwrap();
     if last == Phase::Declared {
@@ -263,7 +288,7 @@ async fn step(
         let rule = "a record is either stored or reported as unrouted";
         ensure!(found == *stored, rule, "{target:?} has {found:?} instead of {stored:?}");
     }
-    let queued = routed.filter(|sent| target == Target::Exchange || sent.phase > Phase::Deleting);
+    let queued = routed.filter(|sent| target.exchange().is_some() || sent.phase > Phase::Deleting);
     let queued: Vec<_> = queued.map(|record| record.value.clone()).collect();
     Box::pin(drain(driver, target, &queued)).await
 }
@@ -281,7 +306,7 @@ fn check_acks(target: Target, sent: &[Sent], events: &mut Events) -> Checked {
         ensure!(is_right, rule, "{target:?}: {record:?} of {sent:?}");
         is_deleted |= !record.is_routed;
         // The copy behind a deleted exchange is stored, so an ack does not show that race.
-        let may_be_late = target == Target::Exchange || !record.is_routed;
+        let may_be_late = target.exchange().is_some() || !record.is_routed;
         if record.phase == Phase::Deleting && record.has_seen_target && may_be_late {
             events.count(target.name());
         }

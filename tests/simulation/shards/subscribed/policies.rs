@@ -1,5 +1,7 @@
 //! Two SNS topics with the same queue and dead-letter queue, whose policies and size limits change.
 
+pub(super) mod redrive;
+
 use logmill_engine::{Binding, BindingEnds, Principal};
 use logmill_model::{
     DeploymentPatch, DeploymentSpec, FailureAction, ForeignName, Header, Record, RecordBatch,
@@ -92,9 +94,7 @@ pub(super) async fn run(driver: &mut Driver, events: &mut Events) -> Checked {
         let changed = usize::from(driver.rng.once_in(2));
         Box::pin(change(driver, QUEUES[changed], &mut queues[changed], events)).await?;
         if driver.rng.once_in(4) {
-            let crash = Box::pin(driver.crash(ShardId::FIRST)).await?;
-            driver.history.push(crash);
-            driver.start_all().await?;
+            Box::pin(driver.restart()).await?;
             let first = queues[0].attributes;
             if first.is_some_and(|first| first.allowed.is_some() && first.bytes_max.is_some()) {
                 events.count("restriction after a crash");
@@ -169,20 +169,35 @@ async fn change(
     Ok(())
 }
 
+/// What a queue does with a message.
+fn decide(queue: &Queue, sns_topic: &str, bytes: usize, events: &mut Events) -> &'static str {
+    match queue.attributes {
+        None => "is missing",
+        Some(attributes) if !attributes.allows(sns_topic) => "denies",
+        Some(Attributes { bytes_max: Some(max), .. }) if bytes > max => "is too small",
+        Some(Attributes { bytes_max, .. }) => {
+            if bytes_max == Some(bytes) {
+                events.count("fits exactly");
+            }
+            "accepts"
+        }
+    }
+}
+
+/// A message of this size, whose text is padded with spaces.
+fn message(text: &str, bytes: usize) -> Record {
+    let width = bytes - ATTRIBUTE.concat().len();
+    Record {
+        value: Some(format!("{text:width$}").into()),
+        headers: vec![Header::new(ATTRIBUTE[0], ATTRIBUTE[2])],
+        ..Record::default()
+    }
+}
+
 /// The queue that gets a message, if any does.
 fn route(queues: &[Queue], sns_topic: &str, bytes: usize, events: &mut Events) -> Option<usize> {
     queues.iter().zip(QUEUES).position(|(queue, name)| {
-        let decision = match queue.attributes {
-            None => "is missing",
-            Some(attributes) if !attributes.allows(sns_topic) => "denies",
-            Some(Attributes { bytes_max: Some(max), .. }) if bytes > max => "is too small",
-            Some(Attributes { bytes_max, .. }) => {
-                if bytes_max == Some(bytes) {
-                    events.count("fits exactly");
-                }
-                "accepts"
-            }
-        };
+        let decision = decide(queue, sns_topic, bytes, events);
         events.count(&format!("{name} {decision}"));
         decision == "accepts"
     })
@@ -200,12 +215,7 @@ async fn publish(
     let mut dropped = Vec::new();
     for (index, bytes) in (0..).zip(SIZES) {
         let id = format!("{number}-{sns_topic}-{bytes}");
-        let width = bytes - ATTRIBUTE.concat().len();
-        records.push(Record {
-            value: Some(format!("{id:width$}").into()),
-            headers: vec![Header::new(ATTRIBUTE[0], ATTRIBUTE[2])],
-            ..Record::default()
-        });
+        records.push(message(&id, bytes));
         match route(queues, sns_topic, bytes, events) {
             Some(at) => queues[at].copies.push(id),
             None => dropped.push(index),

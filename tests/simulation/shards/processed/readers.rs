@@ -1,0 +1,204 @@
+//! Groups that subscribe to a topic that removes processed records, but never commit.
+//!
+//! Another group processes each record at once, and is the only reader of a second topic. Once that is empty, the
+//! broker has also decided on the first, so the start of that is exact.
+
+use bytes::Bytes;
+use logmill_engine::{Join, Principal};
+use logmill_model::{GroupName, StartPosition, TopicPolicy};
+use logmill_tests::DEADLINE;
+use logmill_wire::GroupPoll;
+
+use super::{engine, move_group, produce};
+use crate::shards::events::Events;
+use crate::shards::{Driver, topic};
+use crate::violation::{Checked, ensure};
+
+/// The first are the names of the groups: that one alone has retained records after a restart had ended its member.
+pub(super) const EVENTS: [&str; 8] = [
+    "native",
+    "kafka",
+    "retained after a crash",
+    "retained after a shutdown",
+    "retained while idle",
+    "retained by a renewal",
+    "removed after a deletion",
+    "removed after an expiry",
+];
+const STEPS: usize = 20;
+const TOPICS: [&str; 2] = ["t", "witness"];
+/// A Kafka member's subscription to the first topic.
+const SUBSCRIPTION: &[u8] = b"\0\0\0\0\0\x01\0\x01t";
+const DAY_MS: u64 = 24 * 3_600_000;
+/// No sum of these is near the time after which a group expires.
+const WAIT_DAYS: [u64; 2] = [14, 17];
+const IDLE_DAYS: u64 = 30;
+/// How often the broker looks for idle groups.
+const IDLE_CHECK_MS: u64 = 600_000;
+
+/// A group that exists.
+#[derive(Debug, Clone, Copy, Default)]
+struct Reader {
+    age_days: u64,
+    /// The time since it last had a member.
+    idle_days: u64,
+    /// The event that it covers if it retains records, unless its last member has left by itself.
+    restart: Option<&'static str>,
+}
+
+fn group(at: usize) -> GroupName {
+    EVENTS[at].parse().unwrap()
+}
+
+pub(super) async fn run(driver: &mut Driver, events: &mut Events) -> Checked {
+    driver.start_all().await?;
+    for name in TOPICS {
+        let policy = TopicPolicy { remove_processed: true, ..TopicPolicy::default() };
+        Box::pin(engine(driver).topics().create(&topic(name), 1, policy)).await?;
+    }
+    let mut readers = [None::<Reader>; 2];
+    let mut start = 0;
+    for _ in 0..STEPS {
+        let at = usize::from(driver.rng.once_in(2));
+        let what = driver.pick(&["join", "join", "wait", "wait", "wait", "delete", "crash"]);
+        driver.history.push(format!("{what} {} of {readers:?}", EVENTS[at]));
+        let was_retained = readers.iter().any(Option::is_some);
+        match what {
+            "join" => {
+                let restart = Box::pin(subscribe(driver, at)).await?;
+                let reader = readers[at].unwrap_or_default();
+                readers[at] = Some(Reader { idle_days: 0, restart, ..reader });
+            }
+            "wait" => Box::pin(wait(driver, &mut readers)).await?,
+            "delete" if readers[at].take().is_some() => {
+                driver.response(Box::pin(engine(driver).groups().delete(&group(at)))).await??;
+            }
+            _ => Box::pin(driver.restart()).await?,
+        }
+        let is_retained = readers.iter().any(Option::is_some);
+        let (found, end) = Box::pin(process(driver, is_retained)).await?;
+        match readers {
+            [None, None] => {
+                start = end;
+                if was_retained {
+                    events.count(if what == "wait" {
+                        "removed after an expiry"
+                    } else {
+                        "removed after a deletion"
+                    });
+                }
+            }
+            [Some(only), None] => count(events, 0, only),
+            [None, Some(only)] => count(events, 1, only),
+            _ => {}
+        }
+        let rule = "a group without offsets retains records until it is deleted or expires";
+        ensure!(found == start, rule, "the start is {found} instead of {start}: {readers:?}");
+    }
+    Ok(())
+}
+
+fn count(events: &mut Events, at: usize, only: Reader) {
+    if let Some(restart) = only.restart {
+        events.count(EVENTS[at]);
+        events.count(restart);
+    }
+    if only.idle_days > IDLE_DAYS - 3 {
+        events.count("retained while idle");
+    }
+    if only.age_days > IDLE_DAYS {
+        events.count("retained by a renewal");
+    }
+}
+
+/// Adds a member, and ends it right after the response. Returns the event for a restart that has ended it.
+async fn subscribe(driver: &mut Driver, at: usize) -> Checked<Option<&'static str>> {
+    let ending = driver.pick(&[None, Some(EVENTS[2]), Some(EVENTS[3])]);
+    let engine = engine(driver);
+    let (groups, name) = (engine.groups(), group(at));
+    if EVENTS[at] == "native" {
+        let poll = GroupPoll {
+            group: name.clone(),
+            // A member that has left cannot return.
+            member: format!("member-{}", driver.history.len()),
+            client: "client".to_owned(),
+            topics: vec![topic(TOPICS[0])],
+            owned: Vec::new(),
+            wait_ms: 0,
+        };
+        driver.response(Box::pin(groups.poll(&poll))).await??;
+        if ending.is_none() {
+            groups.leave(&name, &poll.member)?;
+        }
+    } else {
+        let join = Join {
+            principal: Principal::Operator,
+            member: String::new(),
+            instance: None,
+            client: "client".to_owned(),
+            host: [127, 0, 0, 1].into(),
+            protocol_type: "consumer".to_owned(),
+            protocols: vec![("range".to_owned(), Bytes::from_static(SUBSCRIPTION))],
+            session: DEADLINE,
+            rebalance: DEADLINE,
+            requires_member_id: false,
+        };
+        let joined = driver.response(Box::pin(groups.join(&name, join))).await??;
+        if ending.is_none() {
+            groups.leave_classic(&name, &joined.member, None)?;
+        }
+    }
+    drop(engine);
+    if ending == Some(EVENTS[2]) {
+        Box::pin(driver.restart()).await?;
+    } else if ending.is_some() {
+        driver.history.push("shut down".to_owned());
+        Box::pin(driver.runs[0].take().unwrap().shut_down()).await?;
+        driver.machines[0].storage.restart();
+        driver.start_all().await?;
+    }
+    Ok(ending)
+}
+
+/// Lets days pass, and waits until the groups that are due have expired.
+async fn wait(driver: &mut Driver, readers: &mut [Option<Reader>]) -> Checked {
+    let days = driver.pick(&WAIT_DAYS);
+    driver.clock.advance(days * DAY_MS).await;
+    for (at, slot) in readers.iter_mut().enumerate() {
+        let Some(reader) = slot else { continue };
+        reader.age_days += days;
+        reader.idle_days += days;
+        if reader.idle_days > IDLE_DAYS {
+            *slot = None;
+            let has_expired = async || {
+                let is_stored = engine(driver).groups().is_stored(&group(at));
+                ensure!(!is_stored, "an idle group expires", "{}", EVENTS[at]);
+                Ok(())
+            };
+            driver.clock.advance(IDLE_CHECK_MS).await;
+            driver.eventually(has_expired).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Produces to both topics, and commits their ends. Returns the start and the end of the first.
+async fn process(driver: &Driver, is_retained: bool) -> Checked<(u64, u64)> {
+    for name in TOPICS {
+        Box::pin(produce(driver, name)).await?;
+        Box::pin(move_group(driver, name, StartPosition::Latest)).await?;
+    }
+    let range = |name| -> Checked<(u64, u64)> {
+        let described = engine(driver).topics().describe(&topic(name))?;
+        Ok((described.partitions[0].start.0, described.partitions[0].end.0))
+    };
+    let is_empty = async || {
+        for name in TOPICS.into_iter().skip(usize::from(is_retained)) {
+            let (start, end) = range(name)?;
+            ensure!(start == end, "processed records are removed", "{name} has {start} to {end}");
+        }
+        Ok(())
+    };
+    driver.eventually(is_empty).await?;
+    range(TOPICS[0])
+}

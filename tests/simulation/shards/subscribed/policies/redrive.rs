@@ -1,0 +1,148 @@
+//! The HTTP subscriptions of both SNS topics, with one dead-letter queue whose policy and size limit change.
+
+use logmill_engine::{Binding, BindingEnds, Principal};
+use logmill_model::{
+    DeploymentName, DeploymentPatch, DeploymentSpec, RecordBatch, RecordConditions, ShardId,
+    SnsSubscriber, TopicPolicy, WebhookSettings,
+};
+use logmill_wire::DeployRequest;
+
+use super::{Queue, SIZES, SNS_TOPICS, arn, change, decide, message, source};
+use crate::broker::receiver::host;
+use crate::shards::events::{Events, cover};
+use crate::shards::{Driver, drive, read, topic};
+use crate::violation::{Checked, ensure};
+
+const SEEDS: u64 = 2;
+const STEPS: u64 = 8;
+/// What the queue does with a failed message, its changes, and the decisions that a crash has overlapped.
+const EVENTS: [&str; 9] = [
+    "accepts",
+    "is missing",
+    "denies",
+    "is too small",
+    "fits exactly",
+    "policy changes",
+    "limit changes",
+    "crash before a drop",
+    "crash before a dead letter",
+];
+/// The dead-letter queue, and its topic.
+const QUEUE: &str = "failed";
+
+pub(crate) fn run() -> Result<(), String> {
+    cover("redrive policies", SEEDS, &EVENTS, |seed, events| {
+        drive(seed, 1, async |driver: &mut Driver| Box::pin(scenario(driver, events)).await)
+    })
+}
+
+fn subscriber(sns_topic: &str) -> SnsSubscriber {
+    SnsSubscriber::parse(&format!("sns https raw {}:id", arn(sns_topic))).unwrap()
+}
+
+fn webhook(sns_topic: &str) -> DeploymentName {
+    let subscriber = subscriber(sns_topic);
+    subscriber.webhook(&subscriber.webhook_topic())
+}
+
+/// The numbers of a webhook's messages that are done, dropped and dead-lettered.
+fn counts(driver: &Driver, sns_topic: &str) -> Checked<[u64; 3]> {
+    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let counts = engine.deployments().describe(&webhook(sns_topic))?.counts;
+    Ok([counts.done, counts.dropped, counts.dead_lettered])
+}
+
+async fn scenario(driver: &mut Driver, events: &mut Events) -> Checked {
+    driver.start_all().await?;
+    driver.response(Box::pin(subscribe(driver))).await??;
+    let mut queue = Queue::default();
+    let mut expected = [[0_u64; 3]; 2];
+    for number in 0..STEPS {
+        for (sns_topic, expected) in SNS_TOPICS.into_iter().zip(&mut expected) {
+            // The endpoint accepts this one, so no limit applies to it.
+            let mut records = vec![message(&format!("{number} pass"), SIZES[3])];
+            expected[0] += 1;
+            for bytes in SIZES {
+                let id = format!("{number}-{sns_topic}-{bytes} reject");
+                records.push(message(&id, bytes));
+                let decision = decide(&queue, sns_topic, bytes, events);
+                events.count(decision);
+                // The topic of a missing queue keeps the messages.
+                let is_kept = matches!(decision, "accepts" | "is missing");
+                expected[1 + usize::from(is_kept)] += 1;
+                queue.copies.extend(is_kept.then_some(id));
+            }
+            let engine = driver.engine(ShardId::FIRST).unwrap();
+            let source = source(sns_topic);
+            let batch = RecordBatch::from_records(&records).unwrap();
+            let produce = async { engine.topics().produce(&source, 0, batch).await?.await };
+            driver.response(Box::pin(produce)).await??;
+        }
+        if driver.rng.once_in(2) {
+            let found = counts(driver, SNS_TOPICS[1])?;
+            for (at, event) in [(1, "crash before a drop"), (2, "crash before a dead letter")] {
+                if found[at] < expected[1][at] {
+                    events.count(event);
+                }
+            }
+            Box::pin(driver.restart()).await?;
+        }
+        queue.copies.sort();
+        driver.eventually(async || Box::pin(check(driver, &queue, expected)).await).await?;
+        Box::pin(change(driver, QUEUE, &mut queue, events)).await?;
+    }
+    Ok(())
+}
+
+async fn subscribe(driver: &Driver) -> Checked {
+    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let (topics, deployments) = (engine.topics(), engine.deployments());
+    Box::pin(topics.create(&topic(QUEUE), 1, TopicPolicy::default())).await?;
+    for sns_topic in SNS_TOPICS {
+        let subscriber = subscriber(sns_topic);
+        let destination = subscriber.webhook_topic();
+        let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
+        Box::pin(topics.create(&source(sns_topic), 1, policy)).await?;
+        Box::pin(topics.create(&destination, 1, TopicPolicy::default())).await?;
+        let config = vec![
+            (DeploymentSpec::WEBHOOK_SNS_SUBSCRIBER.to_owned(), subscriber.to_string()),
+            (DeploymentSpec::WEBHOOK_SNS_URL.to_owned(), "http://localhost/sns".to_owned()),
+        ];
+        let patch = DeploymentPatch {
+            on: Some(vec![destination.clone()]),
+            config: Some(config),
+            dlq: Some(topic(QUEUE)),
+            ..DeploymentPatch::default()
+        };
+        let binding = Binding {
+            name: SnsSubscriber::binding_name(sns_topic, &subscriber.id),
+            source: source(sns_topic),
+            destination,
+            conditions: RecordConditions::default(),
+            takes_unrouted: false,
+            config: vec![(DeploymentSpec::BINDING_MARK.to_owned(), subscriber.to_string())],
+        };
+        let ends = BindingEnds::default();
+        Box::pin(deployments.bind(&Principal::Operator, binding, ends, false, None)).await?;
+        let url = format!("https://{}/", host(sns_topic));
+        let target = WebhookSettings { url, ..WebhookSettings::default() };
+        let request = DeployRequest::webhook(webhook(sns_topic), target, patch);
+        let request = DeployRequest { confirmed: true, ..request };
+        Box::pin(deployments.deploy(&Principal::Operator, request)).await?;
+    }
+    Ok(())
+}
+
+async fn check(driver: &Driver, queue: &Queue, expected: [[u64; 3]; 2]) -> Checked {
+    for (sns_topic, expected) in SNS_TOPICS.into_iter().zip(expected) {
+        let found = counts(driver, sns_topic)?;
+        let rule = "a failed message that its queue rejects counts as dropped";
+        ensure!(found == expected, rule, "{sns_topic} has {found:?} instead of {expected:?}");
+    }
+    let found = Box::pin(read(&driver.engine(ShardId::FIRST).unwrap(), QUEUE, 0)).await?.records;
+    let mut found: Vec<_> = found.iter().map(|content| content.value.trim_end()).collect();
+    found.sort_unstable();
+    let rule = "a failed message that its queue accepts arrives once";
+    ensure!(found == queue.copies, rule, "{found:?} instead of {:?}", queue.copies);
+    Ok(())
+}
