@@ -35,6 +35,7 @@ use logmill_model::{
 };
 use logmill_service::Fault;
 use logmill_tests::{DEADLINE, Rng, pause, rounds, soaks};
+use logmill_wire::ops::TopicCreate;
 use logmill_wire::{DeployRequest, DeploymentStatus, LeaseId};
 
 use crate::broker::Machine;
@@ -364,28 +365,9 @@ impl Driver {
             };
             self.model.partitions.insert(name, vec![partitions]);
             let engine = self.engine(home(name)).unwrap();
-            let (topics, name) = (engine.topics(), topic(name));
-            if shard.is_some() {
-                Box::pin(topics.create_in(
-                    shard,
-                    &name,
-                    partitions,
-                    policy,
-                    &Default::default(),
-                    None,
-                ))
-                .await?;
-            } else {
-                Box::pin(topics.create_placed(
-                    None,
-                    &name,
-                    partitions,
-                    policy,
-                    &Default::default(),
-                    None,
-                ))
-                .await?;
-            }
+            let request =
+                TopicCreate { shard, ..TopicCreate::new(topic(name), partitions, policy) };
+            Box::pin(engine.topics().create_as(&Principal::Operator, request, true)).await?;
         }
         first.shards().wait_for_replicas(&shards).await?;
         // In a real cluster, the shards share their modules.

@@ -15,8 +15,8 @@ use logmill_state::response;
 use std::sync::Arc;
 
 use logmill_model::{
-    CommitClass, DeploymentName, KafkaSettings, OnExpired, Owner, PolicyChange, ShardId, Timestamp,
-    TopicExtras, TopicId, TopicLabels, TopicName, TopicPolicy, limits,
+    CommitClass, DeploymentName, KafkaSettings, OnExpired, Owner, PolicyChange, Right, ShardId,
+    Timestamp, TopicExtras, TopicId, TopicLabels, TopicName, TopicPolicy, limits,
 };
 use logmill_state::database::{CatalogChange, Database};
 use logmill_state::internal::{CatalogRecord, PlacedName, TopicRecord};
@@ -24,8 +24,9 @@ use logmill_state::maintenance::retention;
 use logmill_state::secrets_key::Secrets;
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::TopicDescription;
+use logmill_wire::ops::TopicCreate;
 
-use crate::dependencies::needed_by;
+use crate::dependencies::{displaced_topic, needed_by};
 use crate::limits::TRANSACTIONAL_PRODUCER;
 use crate::rules::route_only;
 use crate::settings::{check_owner, require_owner};
@@ -98,38 +99,47 @@ impl Topics {
         self.describe(name)
     }
 
-    /// Creates a topic in a shard of the cluster; None is this one.
+    /// Creates the topic that a client requests. Unless the request names a shard, it gets the shards of the topic
+    /// that it is `like`, or with `may_spread` those that suit it.
     ///
     /// # Errors
-    /// As [`create_topic`](Self::create). [`Error::OtherShard`] if it belongs in another one; [`Error::NoCluster`],
-    /// [`Error::ShardNumber`].
-    pub async fn create_in(
+    /// As [`create`](Self::create). [`Error::OtherShard`] if it belongs in that shard alone; [`Error::NoCluster`],
+    /// [`Error::ShardNumber`]; [`Error::InvalidParameter`] if its settings do not suit the shards of `like`.
+    /// [`Error::Forbidden`] for an exchange that would divert the messages of a topic without `deploy` on that.
+    pub async fn create_as(
         &self,
-        shard: Option<ShardId>,
-        name: &TopicName,
-        partitions: u32,
-        policy: TopicPolicy,
-        extras: &TopicExtras,
-        owner: Option<Owner>,
+        principal: &Principal,
+        request: TopicCreate,
+        may_spread: bool,
     ) -> Result<TopicDescription, Error> {
-        self.require_shard(name, shard)?;
-        self.create_owned(name, partitions, policy, extras, owner, &[]).await
+        let TopicCreate { topic, partitions, policy, kafka_settings, labels, shard, like, owner } =
+            request;
+        // Before any redirect, because the other shard does not know the deployments of this one.
+        let displaced = displaced_topic(&self.db.views.catalog(), &topic);
+        if displaced.is_some_and(|topic| !principal.allows(Right::Deploy, &topic)) {
+            return Err(principal.denial(Right::Deploy, "the topic that now acts as this exchange"));
+        }
+        let shards = match (shard, like) {
+            (Some(_), Some(_)) => Err(Error::InvalidParameter(
+                "a topic gets either a shard or those of another topic; specify only one"
+                    .to_owned(),
+            )),
+            (None, like) if like.is_some() || may_spread => {
+                self.choose_shards(like.as_ref(), &topic, partitions, policy)
+            }
+            _ => self.require_shard(&topic, shard).map(|()| Vec::new()),
+        }?;
+        let extras = TopicExtras { kafka_settings, labels: labels.into_change(), for_queue: false };
+        self.create_owned(&topic, partitions, policy, &extras, owner, &shards).await
     }
 
-    /// Creates a topic in the shards of the topic that it is `like`, or else in those that suit it.
-    ///
-    /// # Errors
-    /// As [`create`](Self::create). [`Error::OtherShard`] if it belongs in that shard alone: create it there with
-    /// [`create_in`](Self::create_in). [`Error::InvalidParameter`] if its settings do not suit the shards of `like`.
-    pub async fn create_placed(
+    fn choose_shards(
         &self,
         like: Option<&TopicName>,
         name: &TopicName,
         partitions: u32,
         policy: TopicPolicy,
-        extras: &TopicExtras,
-        owner: Option<Owner>,
-    ) -> Result<TopicDescription, Error> {
+    ) -> Result<Vec<ShardId>, Error> {
         check_settings(partitions, policy)?;
         self.require_shard(name, None)?;
         let catalog = self.db.views.catalog();
@@ -148,7 +158,7 @@ impl Topics {
         if let [shard] = shards[..] {
             self.require_shard(name, Some(shard))?;
         }
-        self.create_owned(name, partitions, policy, extras, owner, &shards).await
+        Ok(shards)
     }
 
     /// Durably changes the policy of a topic. Settings absent from `requested` are kept.

@@ -10,7 +10,7 @@ use logmill_model::{
     RecordConditions, RecordSelection, Right, Rights, Secret, ShardId, StartPosition, TopicExtras,
     TopicLabels, TopicPolicy, WebhookScheme, World,
 };
-use logmill_wire::ops::{TokenPlan, TopicPlan};
+use logmill_wire::ops::{TokenPlan, TopicCreate, TopicPlan};
 use logmill_wire::{DeployRequest, Deployed, DeploymentStatus, Plan};
 use tempfile::TempDir;
 
@@ -199,12 +199,9 @@ async fn a_topic_is_compared_with_its_specification() {
         owner: Some(owner("prod")),
     };
     assert_eq!(bench.plan_topic(&desired()).await.unwrap(), Plan::default());
-    bench
-        .engine
-        .topics()
-        .create_in(None, &topic(), 2, policy, &Default::default(), Some(owner("prod")))
-        .await
-        .unwrap();
+    let request =
+        TopicCreate { owner: Some(owner("prod")), ..TopicCreate::new(topic(), 2, policy) };
+    bench.engine.topics().create_as(&Principal::Operator, request, false).await.unwrap();
     let plan = bench.plan_topic(&desired()).await.unwrap();
     assert!(changed(&plan) == ["webhook_secret"] && plan.confirmation.is_none(), "{plan:?}");
     bench.engine.topics().set_webhook(&topic(), secret("first"), false, None).await.unwrap();
@@ -273,12 +270,9 @@ async fn labels_are_stored_planned_and_changed() {
     let only = |name: &str| TopicLabels([(name.to_owned(), "1".to_owned())].into());
     let extras =
         |name: &str| TopicExtras { labels: only(name).into_change(), ..Default::default() };
-    let created = bench
-        .engine
-        .topics()
-        .create_in(None, &topic(), 1, policy, &extras("a"), None)
-        .await
-        .unwrap();
+    let request = TopicCreate { labels: only("a"), ..TopicCreate::new(topic(), 1, policy) };
+    let created =
+        bench.engine.topics().create_as(&Principal::Operator, request, false).await.unwrap();
     assert_eq!(created.labels, only("a"));
     let desired = |labels| TopicPlan {
         topic: topic(),

@@ -10,10 +10,11 @@ use logmill_engine::{
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
     DeploymentPatch, DeploymentSpec, Header, Offset, OutputGrant, ProducerIdentity, ProducerStamp,
-    Record, RecordBatch, RecordConditions, TopicExtras, TopicLabels, TopicName, TopicPolicy,
-    TransactionalId, Unrouted,
+    Record, RecordBatch, RecordConditions, TopicLabels, TopicName, TopicPolicy, TransactionalId,
+    Unrouted,
 };
 use logmill_state::testing::MockClock;
+use logmill_wire::ops::TopicCreate;
 use logmill_wire::{DeployRequest, TopicPartition};
 use tokio::time::timeout;
 
@@ -56,8 +57,8 @@ async fn bind(engine: &Engine, on: &str, pattern: &str, to: &str, unrouted: Opti
 async fn create_queue_topic(engine: &Engine, topic: &str, policy: TopicPolicy) {
     let mut labels = TopicLabels::default();
     labels.set_for_queue();
-    let extras = TopicExtras { labels: labels.into_change(), ..TopicExtras::default() };
-    engine.topics().create_in(None, &name(topic), 1, policy, &extras, None).await.unwrap();
+    let request = TopicCreate { labels, ..TopicCreate::new(name(topic), 1, policy) };
+    engine.topics().create_as(&Principal::Operator, request, false).await.unwrap();
     deploy(engine, DeployRequest::queue(topic.parse().unwrap(), None, reading(topic)))
         .await
         .unwrap();

@@ -723,6 +723,15 @@ pub struct PendingPage {
     pub next: Option<(TopicPartition, Offset)>,
 }
 
+impl TopicCreate {
+    /// A request without Kafka settings, labels, a placement or an owner.
+    #[must_use]
+    pub fn new(topic: TopicName, partitions: u32, policy: TopicPolicy) -> Self {
+        let (kafka_settings, labels, shard, like, owner) = Default::default();
+        Self { topic, partitions, policy, kafka_settings, labels, shard, like, owner }
+    }
+}
+
 impl PendingPage {
     /// Maximum number of records in a page.
     pub const LEASES_MAX: u32 = 1000;

@@ -11,6 +11,7 @@ use logmill_model::{
     TopicPolicy,
 };
 use logmill_tests::DEADLINE;
+use logmill_wire::ops::TopicCreate;
 use logmill_wire::{DeployRequest, Disposition, QueuePoll};
 
 use super::{Driver, SHARDS, all_shards, deployment, drive, topic};
@@ -67,9 +68,9 @@ async fn scenario(driver: &mut Driver) -> Checked {
 async fn set_up(driver: &Driver) -> Checked {
     let shards = driver.shards();
     let first = driver.engine(ShardId::FIRST).unwrap();
-    let (name, policy, kafka) = (topic("jobs"), TopicPolicy::default(), Default::default());
-    let partitions = u32::from(SHARDS);
-    Box::pin(first.topics().create_placed(None, &name, partitions, policy, &kafka, None)).await?;
+    let name = topic("jobs");
+    let request = TopicCreate::new(name.clone(), u32::from(SHARDS), TopicPolicy::default());
+    Box::pin(first.topics().create_as(&Principal::Operator, request, true)).await?;
     Box::pin(first.shards().wait_for_replicas(&shards)).await?;
     let patch = DeploymentPatch {
         on: Some(vec![name.clone()]),

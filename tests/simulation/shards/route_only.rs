@@ -7,6 +7,7 @@ use std::time::Instant;
 use logmill_engine::{Principal, Produce};
 use logmill_model::{Record, RecordBatch, ShardId, TopicPolicy};
 use logmill_tests::DEADLINE;
+use logmill_wire::ops::TopicCreate;
 
 use super::{Driver, SHARDS, all_shards, binding, drive, read, topic};
 use crate::driver::{module, panics};
@@ -66,9 +67,8 @@ async fn set_up(driver: &Driver) -> Checked {
     let topics = first.topics();
     for (name, route_only) in [("in", true), ("copies", false)] {
         let policy = TopicPolicy { route_only, ..TopicPolicy::default() };
-        let name = topic(name);
-        Box::pin(topics.create_placed(None, &name, PARTITIONS, policy, &Default::default(), None))
-            .await?;
+        let request = TopicCreate::new(topic(name), PARTITIONS, policy);
+        Box::pin(topics.create_as(&Principal::Operator, request, true)).await?;
     }
     first.shards().wait_for_replicas(&shards).await?;
     let request = binding("to-copies", "in", "copies");

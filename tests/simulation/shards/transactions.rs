@@ -23,6 +23,7 @@ use logmill_model::{
 };
 use logmill_service::{ErrorCode, Fault};
 use logmill_tests::{DEADLINE, Rng};
+use logmill_wire::ops::TopicCreate;
 use logmill_wire::{DeployRequest, Disposition, QueuePoll, TopicPartition};
 
 use super::events::{Events, cover};
@@ -178,9 +179,8 @@ impl Run<'_> {
     async fn set_up(&self) -> Checked {
         let first = self.driver.engine(ShardId::FIRST).unwrap();
         for name in TOPICS.into_iter().chain(["count-dead", "work-dead"]) {
-            let (name, policy, kafka) = (topic(name), TopicPolicy::default(), Default::default());
-            Box::pin(first.topics().create_placed(None, &name, PARTITIONS, policy, &kafka, None))
-                .await?;
+            let request = TopicCreate::new(topic(name), PARTITIONS, TopicPolicy::default());
+            Box::pin(first.topics().create_as(&Principal::Operator, request, true)).await?;
         }
         self.wait_for_replicas(&first).await?;
         let mut digest = None;

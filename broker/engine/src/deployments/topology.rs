@@ -20,7 +20,7 @@ use super::lifetimes::require_holder;
 use super::queues::require_queue;
 use super::removal::Removal;
 use super::{Deployments, run_to_completion};
-use crate::dependencies::{displaced_topic, never};
+use crate::dependencies::never;
 use crate::settings::{ResolvedSettings, rejected};
 use crate::{Error, Principal, QueueHolder};
 
@@ -715,19 +715,6 @@ impl Deployments {
             }
         }
         removal
-    }
-
-    /// Authorizes creating a topic. That of an exchange can take the dead letters and unroutable records of the
-    /// topic with its plain name, and so needs `deploy` on that one.
-    ///
-    /// # Errors
-    /// [`Error::Forbidden`].
-    pub fn authorize_new_topic(&self, principal: &Principal, new: &TopicName) -> Result<(), Error> {
-        let displaced = displaced_topic(&self.db.views.catalog(), new);
-        if displaced.is_some_and(|topic| !principal.allows(Right::Deploy, &topic)) {
-            return Err(principal.denial(Right::Deploy, "the topic that now acts as this exchange"));
-        }
-        Ok(())
     }
 
     /// The settings of a deployment's active version, without its secrets.

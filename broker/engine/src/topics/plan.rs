@@ -17,7 +17,7 @@ impl Topics {
     /// Reports what it takes to bring a topic to a specification. Names only the consumers that are `visible`.
     ///
     /// # Errors
-    /// As [`create_in`](Self::create_in) and [`set_webhook`](Self::set_webhook); [`Error::FewerPartitions`];
+    /// As [`create_as`](Self::create_as) and [`set_webhook`](Self::set_webhook); [`Error::FewerPartitions`];
     /// [`Error::InvalidParameter`] if the topic has another shard or owner.
     pub async fn plan(
         &self,

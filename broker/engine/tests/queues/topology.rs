@@ -6,9 +6,9 @@ use logmill_engine::{
 };
 use logmill_model::{
     DeadLetterRoute, DeliverAt, DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction,
-    Offset, Record, RecordBatch, RecordConditions, TopicExtras, TopicLabels, TopicName,
-    TopicPolicy,
+    Offset, Record, RecordBatch, RecordConditions, TopicLabels, TopicName, TopicPolicy,
 };
+use logmill_wire::ops::TopicCreate;
 use logmill_wire::{Disposition, ErrorCode, Fault, ScheduleRequest, SettleOutcome};
 
 use super::{Bench, settings};
@@ -52,9 +52,9 @@ async fn open(bench: &Bench, role: SessionRole) -> Session {
 async fn create_exchange(bench: &Bench, name: &str, auto_delete: bool) {
     let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
     let label = (TopicLabels::AUTO_DELETE.to_owned(), auto_delete.to_string());
-    let labels = TopicLabels([label].into()).into_change();
-    let extras = TopicExtras { labels, ..TopicExtras::default() };
-    bench.engine.topics().create_in(None, &topic(name), 1, policy, &extras, None).await.unwrap();
+    let labels = TopicLabels([label].into());
+    let request = TopicCreate { labels, ..TopicCreate::new(topic(name), 1, policy) };
+    bench.engine.topics().create_as(&Principal::Operator, request, false).await.unwrap();
 }
 
 async fn bind(bench: &Bench, source: &str, destination: &str) -> Result<bool, Error> {

@@ -6,10 +6,11 @@ use logmill_engine::{
 };
 use logmill_model::{
     DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction, PolicyChange, Record,
-    RecordBatch, RecordConditions, SnsSubscriber, TopicExtras, TopicLabels, TopicName, TopicPolicy,
+    RecordBatch, RecordConditions, SnsSubscriber, TopicLabels, TopicName, TopicPolicy,
     WebhookSettings,
 };
 use logmill_wire::DeployRequest;
+use logmill_wire::ops::TopicCreate;
 
 use super::Bench;
 use crate::harness::until;
@@ -38,9 +39,7 @@ impl Subscription {
 }
 
 async fn create_topic(bench: &Bench, name: &TopicName) {
-    let extras = TopicExtras::default();
-    let policy = TopicPolicy::default();
-    bench.engine.topics().create_in(None, name, 1, policy, &extras, None).await.unwrap();
+    bench.engine.topics().create(name, 1, TopicPolicy::default()).await.unwrap();
 }
 
 async fn with_orders() -> Bench {
@@ -115,8 +114,9 @@ async fn create_queue_topic(bench: &Bench, name: &str) -> TopicName {
     if name != "plain" {
         labels.set_for_queue();
     }
-    let extras = TopicExtras { labels: labels.into_change(), ..TopicExtras::default() };
-    topics.create_in(None, &topic, 1, TopicPolicy::default(), &extras, None).await.unwrap();
+    let request =
+        TopicCreate { labels, ..TopicCreate::new(topic.clone(), 1, TopicPolicy::default()) };
+    topics.create_as(&Principal::Operator, request, false).await.unwrap();
     if name == "read" {
         add_reader(bench, topic.clone()).await;
     } else if name == "retained" {

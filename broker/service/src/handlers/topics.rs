@@ -42,26 +42,11 @@ impl Handler for ops::TopicCreate {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self { topic, partitions, policy, kafka_settings, labels, shard, like, owner } = self;
-        let extras = TopicExtras { kafka_settings, labels: labels.into_change(), for_queue: false };
-        let topics = cx.engine().topics();
-        cx.engine().deployments().authorize_new_topic(cx.principal(), &topic)?;
-        authorize_shard(cx, shard)?;
-        if let Some(like) = &like {
+        authorize_shard(cx, self.shard)?;
+        if let Some(like) = &self.like {
             Permission::Describe(like).check(cx.principal(), cx.engine())?;
         }
-        match (shard, like) {
-            (Some(_), Some(_)) => Err(Error::InvalidParameter(
-                "a topic gets either a shard or those of another topic; specify only one"
-                    .to_owned(),
-            )),
-            (None, like) if like.is_some() || cx.service().is_spreading() => {
-                topics
-                    .create_placed(like.as_ref(), &topic, partitions, policy, &extras, owner)
-                    .await
-            }
-            _ => topics.create_in(shard, &topic, partitions, policy, &extras, owner).await,
-        }
+        cx.engine().topics().create_as(cx.principal(), self, cx.service().is_spreading()).await
     }
 }
 

@@ -6,10 +6,11 @@ use logmill_engine::{
     Binding, BindingEnds, QueueDeclaration, QueueHolder, QueueState, RemoveIf, RemovedQueue,
 };
 use logmill_model::{
-    BuiltIn, DeadLetterRoute, DeploymentName, DeploymentPatch, Right, TopicExtras, TopicLabels,
-    TopicName, TopicPolicy,
+    BuiltIn, DeadLetterRoute, DeploymentName, DeploymentPatch, Right, TopicLabels, TopicName,
+    TopicPolicy,
 };
 use logmill_wire::DeployRequest;
+use logmill_wire::ops::TopicCreate;
 use serde_json::json;
 
 use super::deployments::built_in_parameters;
@@ -158,9 +159,8 @@ impl Handler for TopicDeclare {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let Self { topic, policy, labels } = self;
-        cx.engine().deployments().authorize_new_topic(cx.principal(), &topic)?;
-        let extras = TopicExtras { labels: labels.into_change(), ..TopicExtras::default() };
-        cx.engine().topics().create_in(None, &topic, 1, policy, &extras, None).await.map(drop)
+        let request = TopicCreate { labels, ..TopicCreate::new(topic, 1, policy) };
+        cx.engine().topics().create_as(cx.principal(), request, false).await.map(drop)
     }
 }
 

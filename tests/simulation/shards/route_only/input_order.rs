@@ -10,6 +10,7 @@ use logmill_model::{
 use logmill_service::{Batches, Stored};
 use logmill_tests::pause;
 use logmill_wire::DeployRequest;
+use logmill_wire::ops::TopicCreate;
 
 use crate::driver::module;
 use crate::operation::Kind;
@@ -51,9 +52,8 @@ async fn set_up(driver: &Driver, route_only: bool) -> Checked {
         DESTINATIONS.map(|(name, _)| (name, PARTITIONS, false)).into_iter().chain([source])
     {
         let policy = TopicPolicy { route_only, ..TopicPolicy::default() };
-        let (name, extras) = (topic(name), Default::default());
-        Box::pin(first.topics().create_placed(None, &name, partitions, policy, &extras, None))
-            .await?;
+        let request = TopicCreate::new(topic(name), partitions, policy);
+        Box::pin(first.topics().create_as(&Principal::Operator, request, true)).await?;
     }
     let mut digest = None;
     for (shard, machine) in shards.iter().zip(&driver.machines) {
