@@ -126,7 +126,7 @@ pub(crate) fn exchange_topic(catalog: &Catalog, exchange: &str) -> Option<TopicN
 
 /// The existing topic that deployments now route to by the name of the exchange whose topic would be `new`.
 pub(crate) fn displaced_topic(catalog: &Catalog, new: &TopicName) -> Option<TopicName> {
-    let name = new.as_str().strip_prefix("exchange..")?;
+    let name = ForeignName::strip_exchange_prefix(new)?;
     let topic = exchange_topic(catalog, name)
         .filter(|topic| topic != new && catalog.reachable_topic(topic).is_some())?;
     let names_it = |settings: &DeploymentSpec| {

@@ -89,16 +89,21 @@ impl ForeignName<'_> {
         Self::is_fan_out(name) && !Self::is_subscriber(name.as_str())
     }
 
+    /// The rest of a name that has the prefix of an exchange. It is still escaped, and includes any namespace.
+    pub fn strip_exchange_prefix(name: &TopicName) -> Option<&str> {
+        name.as_str().strip_prefix("exchange..")
+    }
+
     /// Whether a name is that of an exchange that clients create and delete.
     pub fn is_custom_exchange(name: &TopicName) -> bool {
-        name.as_str().starts_with("exchange..") && !Self::is_predeclared(name)
+        Self::strip_exchange_prefix(name).is_some() && !Self::is_predeclared(name)
     }
 
     /// Whether a name is that of an exchange that AMQP predeclares in every namespace.
     pub fn is_predeclared(name: &TopicName) -> bool {
-        let name = name.as_str();
-        let last = name.rsplit_once(SEPARATOR).map(|(_, last)| last);
-        name.starts_with("exchange..") && last.and_then(Self::predeclared_type).is_some()
+        let last = name.as_str().rsplit_once(SEPARATOR).map(|(_, last)| last);
+        Self::strip_exchange_prefix(name).is_some()
+            && last.and_then(Self::predeclared_type).is_some()
     }
 
     /// The type of the exchange that AMQP predeclares under this name, if there is one.
