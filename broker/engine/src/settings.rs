@@ -443,8 +443,7 @@ fn check_route(
     }
     let Some(topic) = route.topic(None) else { return Ok(()) };
     catalog.require_ordinary(&topic)?;
-    let mut versions = catalog.deployments().filter_map(|(other, _)| catalog.active_version(other));
-    if versions.any(|version| routes(&version.settings, &topic)) {
+    if catalog.active_settings().any(|(_, other)| routes(other, &topic)) {
         return Err(rejected(format!(
             "topic {topic} has a router, which sees only produced records, not the failed ones of {name}; replace the router with a binding"
         )));

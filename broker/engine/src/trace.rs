@@ -124,11 +124,7 @@ impl Traces {
             links = Box::pin(lineage.source_before(found)).await?;
         }
         is_whole &= !links.is_cut;
-        let is_dlq = catalog.deployments().any(|(name, _)| {
-            catalog
-                .active_version(name)
-                .is_some_and(|version| version.settings.dlq() == Some(topic))
-        });
+        let is_dlq = catalog.active_settings().any(|(_, settings)| settings.dlq() == Some(topic));
         let stored =
             if is_dlq && !is_copy { read_record(db, source, offset, quota).await? } else { None };
         let is_dead_letter =

@@ -78,11 +78,9 @@ impl Deployments {
         }
         let catalog = self.db.views.catalog();
         let has_reader = |topic: &TopicName| {
-            let mut versions =
-                catalog.deployments().filter_map(|(name, _)| catalog.active_version(name));
-            versions.any(|version| {
-                version.settings.world().has_lanes() && version.settings.on.contains(topic)
-            })
+            catalog
+                .active_settings()
+                .any(|(_, other)| other.world().has_lanes() && other.on.contains(topic))
         };
         let topic = settings.on.iter().find(|topic| {
             let record = catalog.topic(topic).filter(|record| record.policy.remove_processed);

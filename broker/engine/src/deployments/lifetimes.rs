@@ -187,10 +187,7 @@ pub(super) fn mark_deleted(
 
 /// Whether a subscription of a queue leads to this topic, and so keeps it when the queue is deleted.
 fn is_subscribed(catalog: &Catalog, topic: &TopicName) -> bool {
-    catalog.deployments().any(|(deployment, _)| {
-        let active = catalog.active_version(deployment);
-        active.is_some_and(|version| subscribes(&version.settings, topic))
-    })
+    catalog.active_settings().any(|(_, settings)| subscribes(settings, topic))
 }
 
 /// The topics that are deleted with a queue, unless something else uses them.
@@ -378,11 +375,9 @@ impl Deployments {
                     && shard.topics.get(topic).is_some_and(|record| record.is_adoptable())
             }),
         };
-        let mut active = catalog.deployments().filter_map(|(name, _)| catalog.active_version(name));
+        let mut active = catalog.active_settings();
         is_adoptable
-            && !active.any(|version| {
-                version.settings.on.contains(topic) || version.settings.tables().contains(topic)
-            })
+            && !active.any(|(_, other)| other.on.contains(topic) || other.tables().contains(topic))
             && remote_wiring(&contents, self.db.shard())
                 .all(|(_, wiring)| !wiring.on.contains(topic))
             && !self.may_have_groups(topic)

@@ -203,9 +203,8 @@ impl Queues {
     #[must_use]
     pub fn list(&self) -> Vec<(DeploymentName, DeploymentSpec)> {
         let catalog = self.db.views.catalog();
-        let queues = catalog.deployments().filter(|(_, record)| record.world == World::Queue);
-        let settings = |name| Some(catalog.active_version(name)?.settings.clone());
-        queues.filter_map(|(name, _)| Some((name.clone(), settings(name)?))).collect()
+        let queues = catalog.active_settings().filter(|(_, spec)| spec.world() == World::Queue);
+        queues.map(|(name, spec)| (name.clone(), spec.clone())).collect()
     }
 
     /// The queues that read a topic, by name.

@@ -32,8 +32,7 @@ pub(super) fn check_filter_users(
     on: &[TopicName],
 ) -> Result<(), Error> {
     let Some(filter) = catalog.active_version(name) else { return Ok(()) };
-    let needed = catalog.deployments().find_map(|(other, _)| {
-        let user = &catalog.active_version(other)?.settings;
+    let needed = catalog.active_settings().find_map(|(_, user)| {
         Some((user.world(), unfiltered_topic(name.as_str(), &filter.settings, on, user)?))
     });
     match needed {

@@ -32,10 +32,8 @@ impl QueuePolicies {
     /// Parses only the policies that `previous` lacks.
     pub(super) fn build(catalog: &Catalog, previous: Option<&Self>) -> Self {
         let mut policies = Self::default();
-        for (name, _) in catalog.deployments() {
-            if let Some(version) = catalog.active_version(name)
-                && let Some(policy) = PlacedPolicy::from_settings(&version.settings)
-            {
+        for (name, settings) in catalog.active_settings() {
+            if let Some(policy) = PlacedPolicy::from_settings(settings) {
                 policies.add(name, &policy, policy.on.iter(), previous);
             }
         }

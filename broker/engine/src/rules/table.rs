@@ -88,9 +88,7 @@ fn tied_topics(
 ) -> HashMap<TopicName, HashSet<TopicName>> {
     let mut tied: HashMap<TopicName, HashSet<TopicName>> = HashMap::new();
     let mut lasting: Vec<(&TopicName, &[TopicName])> = Vec::new();
-    for (name, _) in catalog.deployments() {
-        let Some(version) = catalog.active_version(name) else { continue };
-        let settings = &version.settings;
+    for (name, settings) in catalog.active_settings() {
         if !matches!(settings.kind, DeploymentKind::Binding { .. }) {
             continue;
         }

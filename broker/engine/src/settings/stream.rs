@@ -126,8 +126,8 @@ pub(crate) fn check_deploy(
     if let Some(why) = misfit(settings, count) {
         return Err(rejected(format!("{name} {why}")));
     }
-    let others = catalog.deployments().filter(|(other, _)| *other != name);
-    let others = others.filter_map(|(other, _)| Some(&catalog.active_version(other)?.settings));
+    let others = catalog.active_settings().filter(|(other, _)| *other != name);
+    let others = others.map(|(_, other)| other);
     upstream_cycle(settings, others).map_or(Ok(()), |topic| Err(watermark_cycle(name, topic)))
 }
 

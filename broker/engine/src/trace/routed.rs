@@ -18,11 +18,7 @@ impl Lineage<'_> {
     ) -> Result<Option<Record>, Error> {
         let db = &self.traces.db;
         let catalog = db.views.catalog();
-        let has_routes = catalog.deployments().any(|(name, _)| {
-            (catalog.active_version(name))
-                .is_some_and(|version| version.settings.dead_letter_route().is_some())
-        });
-        if !has_routes {
+        if !catalog.active_settings().any(|(_, settings)| settings.dead_letter_route().is_some()) {
             return Ok(None);
         }
         let found = read_record(db, partition, offset, self.quota).await?;

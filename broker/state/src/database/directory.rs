@@ -202,9 +202,8 @@ impl Directory {
         &'a self,
         catalog: &'a Catalog,
     ) -> impl Iterator<Item = (&'a DeploymentName, Wiring)> {
-        catalog.deployments().filter_map(|(name, _)| {
-            let settings = &catalog.active_version(name)?.settings;
-            Some((name, Wiring::new(settings, self.shards_running(catalog, name))))
+        catalog.active_settings().map(|(name, settings)| {
+            (name, Wiring::new(settings, self.shards_running(catalog, name)))
         })
     }
 

@@ -93,10 +93,9 @@ pub(crate) fn has_downstream(db: &Database, name: &DeploymentName) -> bool {
 /// Whether a stream module of any shard takes its watermark from the writers of a topic.
 pub(crate) fn is_followed(db: &Database, topic: &TopicName) -> bool {
     let catalog = db.views.catalog();
-    let mut readers = catalog.deployments().filter_map(|(name, _)| catalog.active_version(name));
-    readers.any(|reader| {
-        reader.settings.stream().is_some_and(|stream| stream.event_time == EventTime::Upstream)
-            && reader.settings.on.contains(topic)
+    catalog.active_settings().any(|(_, reader)| {
+        reader.stream().is_some_and(|stream| stream.event_time == EventTime::Upstream)
+            && reader.on.contains(topic)
     }) || remote_wiring(&db.directory.contents(), db.shard())
         .any(|(_, reader)| reader.follows_upstream && reader.on.contains(topic))
 }

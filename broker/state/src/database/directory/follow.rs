@@ -167,8 +167,8 @@ impl Database {
             catalog.topics().filter(|(_, topic)| !topic.is_arriving() && !topic.is_replica());
         let deployments = catalog.deployments().filter(|(name, _)| !catalog.is_replica(name));
         let wiring = self.directory.wiring(&catalog).filter(|(name, _)| !catalog.is_replica(name));
-        let policies = catalog.deployments().filter_map(|(name, _)| {
-            let policy = PlacedPolicy::from_settings(&catalog.active_version(name)?.settings)?;
+        let policies = catalog.active_settings().filter_map(|(name, settings)| {
+            let policy = PlacedPolicy::from_settings(settings)?;
             (self.directory.shard != ShardId::FIRST && !catalog.is_replica(name))
                 .then(|| (name.clone(), policy))
         });
