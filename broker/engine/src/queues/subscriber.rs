@@ -16,14 +16,15 @@ impl QueueLane {
         record: &Record,
     ) -> Result<bool, Error> {
         let LaneDriver { spec, db, .. } = &self.driver;
-        let table = self.commits.rules.table();
-        let version = table.catalog.active_version(&spec.deployment);
+        let catalog = db.views.catalog();
+        let version = catalog.active_version(&spec.deployment);
         let subscriber = version.and_then(|version| version.settings.sns_subscriber());
         let Some(subscriber) =
             subscriber.filter(|_| spec.dlq != spec.deployment.dead_letter_topic())
         else {
             return Ok(true);
         };
+        let table = self.commits.rules.table();
         let Some(why) = table.policies.check_dead_letter(&spec.dlq, &subscriber, record)? else {
             return Ok(true);
         };
