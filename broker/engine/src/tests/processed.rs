@@ -1,10 +1,13 @@
 //! Tests that a topic removes the records that all its readers have processed, and no others.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use logmill_log::storage::DiskStorage;
+use logmill_log::{JournalStore, Settings};
 use logmill_model::{
     DeploymentName, DeploymentPatch, GroupName, Offset, OnFull, PartitionId, PolicyChange, Record,
     RecordBatch, StartPosition, TopicName, TopicPolicy,
@@ -16,7 +19,10 @@ use logmill_wire::{
 
 use super::{Machine, create, send, topic};
 use crate::limits::GROUP_READER_RENEWAL_MS;
-use crate::{CommittedOffset, Committer, Engine, Error, Join, Polled, Principal, WaitReason};
+use crate::{
+    CommittedOffset, Committer, Engine, Error, Isolation, Join, Options, Polled, Principal,
+    WaitReason,
+};
 
 fn policy() -> TopicPolicy {
     TopicPolicy { remove_processed: true, ..TopicPolicy::default() }
@@ -78,6 +84,18 @@ async fn reset_group(engine: &Engine, to: StartPosition) {
     Box::pin(engine.groups().reset(&reset)).await.unwrap();
 }
 
+/// The poll with which a member joins a group that has no offsets.
+fn first_poll() -> GroupPoll {
+    GroupPoll {
+        group: "other".parse().unwrap(),
+        member: "m".to_owned(),
+        client: "c".to_owned(),
+        topics: vec![topic()],
+        owned: Vec::new(),
+        wait_ms: 0,
+    }
+}
+
 fn start(engine: &Engine) -> u64 {
     engine.topics().describe(&topic()).unwrap().partitions[0].start.0
 }
@@ -136,14 +154,7 @@ async fn a_member_without_an_offset_holds_the_start() {
     let engine = start_with(&machine, policy()).await;
     let hold = engine.topics().db.hold_starts(vec![topic()]).await;
     reset_group(&engine, StartPosition::Latest).await;
-    let join = GroupPoll {
-        group: "other".parse().unwrap(),
-        member: "m".to_owned(),
-        client: "c".to_owned(),
-        topics: vec![topic()],
-        owned: Vec::new(),
-        wait_ms: 0,
-    };
+    let join = first_poll();
     engine.groups().poll(&join).await.unwrap();
     drop(hold);
     assert_eq!(pass(&engine).await, 0);
@@ -163,6 +174,52 @@ async fn a_member_without_an_offset_holds_the_start() {
     assert_eq!((described.partitions[0].committed, described.partitions[0].lag), (None, 3));
     Box::pin(engine.groups().delete(&join.group)).await.unwrap();
     assert_eq!(pass(&engine).await, 3);
+    engine.shutdown().await.unwrap();
+}
+
+async fn start_on_disk(directory: &Path) -> Engine {
+    let storage = Arc::new(DiskStorage::open(directory).unwrap());
+    let settings = Settings { journal_file_bytes: 64 << 10, ..Settings::default() };
+    let log = Arc::new(JournalStore::new(storage, settings));
+    Box::pin(Engine::open(Options::new(log, directory.to_owned()))).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_backup_retains_the_records_of_a_group_without_an_offset() {
+    let data = tempfile::tempdir().unwrap();
+    let backup = tempfile::tempdir().unwrap();
+    let engine = start_on_disk(data.path()).await;
+    create(&engine, policy()).await;
+    for key in ["a", "b", "c"] {
+        send(&engine, key).await;
+    }
+    engine.groups().poll(&first_poll()).await.unwrap();
+    reset_group(&engine, StartPosition::Latest).await;
+    Box::pin(engine.backups().create(backup.path().to_owned())).await.unwrap();
+    engine.shutdown().await.unwrap();
+    drop(engine);
+
+    let engine = start_on_disk(backup.path()).await;
+    assert_eq!(pass(&engine).await, 0);
+    let join = GroupPoll { wait_ms: 2000, ..first_poll() };
+    let mut assigned = Vec::new();
+    for _ in 0..30 {
+        assigned = engine.groups().poll(&join).await.unwrap().partitions;
+        if !assigned.is_empty() {
+            break;
+        }
+    }
+    assert_eq!(assigned, [(TopicPartition { topic: topic(), partition: 0 }, None)]);
+    let name = topic();
+    let read =
+        engine.topics().read_partition(&name, 0, Offset::ZERO, 1 << 20, Isolation::Committed);
+    let chunk = Box::pin(read).await.unwrap();
+    let ends: Vec<u64> =
+        chunk.batches.iter().map(|stored| stored.envelope.end_offset().0).collect();
+    assert_eq!(ends, [1, 2, 3]);
+    engine.groups().leave(&join.group, "m").unwrap();
+    Box::pin(engine.groups().delete(&join.group)).await.unwrap();
+    assert_eq!(pass(&engine).await, 3, "only that group has retained them");
     engine.shutdown().await.unwrap();
 }
 
