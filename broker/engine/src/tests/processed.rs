@@ -223,6 +223,29 @@ async fn a_restored_backup_retains_the_records_of_a_group_without_an_offset() {
     engine.shutdown().await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_route_only_topic_has_no_group_as_a_reader() {
+    let machine = Machine::new();
+    let engine = start_with(&machine, policy()).await;
+    let join = first_poll();
+    engine.groups().poll(&join).await.unwrap();
+    engine.groups().leave(&join.group, "m").unwrap();
+    engine.groups().require_stored(&topic()).unwrap();
+    let change = TopicPolicy { route_only: true, ..TopicPolicy::default() }.as_change();
+    let error = engine.topics().alter(&topic(), &change, None).await.unwrap_err().to_string();
+    assert!(error.contains("cannot become route-only while a consumer group"), "{error}");
+
+    Box::pin(engine.groups().delete(&join.group)).await.unwrap();
+    engine.topics().alter(&topic(), &change, None).await.unwrap();
+    let error = engine.groups().require_stored(&topic()).unwrap_err().to_string();
+    assert!(error.contains("is route-only"), "{error}");
+    // A member that has left cannot return.
+    let join = GroupPoll { member: "later".to_owned(), ..join };
+    engine.groups().poll(&join).await.unwrap();
+    assert!(!engine.groups().is_stored(&join.group));
+    engine.shutdown().await.unwrap();
+}
+
 /// Adds a Kafka member that subscribes to the topic, and returns its group.
 async fn join_kafka(engine: &Engine) -> GroupName {
     let name: GroupName = "kafka".parse().unwrap();
