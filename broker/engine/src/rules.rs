@@ -4,6 +4,7 @@
 //! cron entries, lanes, replays and edits of dead letters. It adds the copies to the same commit, and gives
 //! the sequencer the idempotency keys. Only a topic's move to another shard does not pass it, because its
 //! records are stored already, nor a lane's append to its own timers topic, which all others are denied.
+//! A [direct](crate::Produce::is_direct) batch was routed on receipt, and gets only its keys.
 //! A TTL needs no step here: it counts from the append, and readers check it.
 
 mod alternates;
@@ -101,6 +102,15 @@ impl Rules {
         self.db.directory.needs_claims()
             && !self.db.peers.is_current()
             && catalog.topic(topic).is_some_and(|topic| topic.is_replica())
+    }
+
+    /// Whether a topic stores its records, and is known to have no binding or router.
+    pub(crate) fn only_stores(&self, topic: &logmill_model::TopicName) -> bool {
+        let table = self.table();
+        !table.has_routes(topic)
+            && !route_only::is_route_only(&table.catalog, topic)
+            && !self.is_outdated(&table.catalog, topic)
+            && self.check_applied(&table, topic).is_ok()
     }
 
     /// Blocks exactly the topics whose bindings or routers in this shard differ from their definitions.

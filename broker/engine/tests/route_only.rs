@@ -142,6 +142,23 @@ async fn copies_have_the_order_of_the_list_that_was_split_into_batches() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_direct_batch_skips_later_bindings_unless_its_topic_is_route_only() {
+    let modules = tempfile::tempdir().unwrap();
+    let engine = open(options(&FaultyStorage::new(), modules.path())).await;
+    engine.topics().create(&name("stored"), 1, TopicPolicy::default()).await.unwrap();
+    for (source, only_stores) in [("stored", true), ("t", false)] {
+        assert_eq!(engine.topics().only_stores(&name(source)), only_stores, "{source}");
+        bind(&engine, source, "#", "copies", None).await;
+        assert!(!engine.topics().only_stores(&name(source)), "{source}");
+        let direct = Produce { is_direct: true, ..batch(&[source]) };
+        assert!(send(&engine, source, direct).await.unwrap().unrouted.is_empty(), "{source}");
+    }
+    assert_eq!(keys(&engine, "stored").await, "stored");
+    assert_eq!(keys(&engine, "copies").await, "t");
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_copies_are_stored_and_the_ack_lists_records_without_any() {
     let modules = tempfile::tempdir().unwrap();
     let engine = open(options(&FaultyStorage::new(), modules.path())).await;

@@ -467,3 +467,31 @@ async fn later_messages_do_not_overtake_one_that_waits_for_a_full_queue() {
     broker.run("topic alter q --retention-bytes 10MiB --yes").await.ok();
     assert_eq!(client.drain("free").await, ["first", "second"]);
 }
+
+#[tokio::test]
+async fn a_binding_that_is_created_while_messages_wait_does_not_reorder_them() {
+    let (broker, mut client) = start().await;
+    fill_queue(&broker, &mut client).await;
+    for name in ["early", "source", "late"] {
+        client.call(durable(name, &[])).await;
+    }
+    client.channel += 1;
+    client.call(channel::Open {}).await;
+    // They are one batch. Both messages for `early` are submitted before `q` blocks the others.
+    let names = ["early", "q", "source", "late", "early", "source", "late"];
+    for (number, name) in names.into_iter().enumerate() {
+        let body = number.to_string();
+        client.writer.publish(client.channel, route("", name), persistent(), body.as_bytes());
+    }
+    client.next::<connection::Blocked>().await.unwrap();
+    for name in ["early", "late"] {
+        broker.run(&format!("binding create to-{name} --on source --to {name}")).await.ok();
+    }
+
+    broker.run("topic alter q --retention-bytes 10MiB --yes").await.ok();
+    client.next::<connection::Unblocked>().await.unwrap();
+    client.writer.publish(client.channel, route("", "source"), persistent(), b"7");
+    assert_eq!(client.drain("early").await, ["0", "4", "7"]);
+    assert_eq!(client.drain("source").await, ["2", "5", "7"]);
+    assert_eq!(client.drain("late").await, ["3", "6", "7"]);
+}

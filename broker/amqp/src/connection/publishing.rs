@@ -6,7 +6,7 @@
 //! Two rules keep the order of messages in each queue:
 //!
 //! - [`Batch::push`] adds a message to an earlier commit only if it then overtakes no message with which it may
-//!   share a queue.
+//!   share a queue. Both are then direct, so a binding or router that is created while they wait does not change that.
 //! - The service rejects a commit only when it is submitted, never while it is in flight. A rejected commit is
 //!   retried or bisected before the next one is submitted, so no later message overtakes it.
 
@@ -61,7 +61,8 @@ struct Address {
     /// The routing key if the exchange is the default one, or else empty.
     queue: String,
     destination: Option<Destination>,
-    /// The only topic that messages to this address reach; None for an exchange, or if there may be others.
+    /// The only topic that messages to this address reach; None for an exchange, or if there may be others. It is
+    /// determined after all messages of the batch have arrived, since the socket is not read while they are buffered.
     sole_topic: Option<TopicName>,
 }
 
@@ -85,6 +86,8 @@ struct Group {
     /// The index of its address.
     address: usize,
     destination: Destination,
+    /// Whether its address has a sole topic.
+    is_direct: bool,
     records: Vec<Record>,
     /// The index of each record's message.
     messages: Vec<usize>,
@@ -129,9 +132,10 @@ impl Batch {
             }
             None => {
                 let destination = destination.clone();
+                let is_direct = sole_topic(address).is_some();
                 let records = vec![record];
                 let messages = vec![index];
-                self.groups.push(Group { address, destination, records, messages });
+                self.groups.push(Group { address, destination, is_direct, records, messages });
             }
         }
     }
@@ -140,7 +144,11 @@ impl Batch {
 impl Group {
     /// Submits the records from `start` to `end`.
     async fn submit(&self, (start, end): (usize, usize)) -> Result<Storing, Fault> {
-        let batches = Batches::new(&self.records[start..end], None, self.destination.partitions)?;
+        let mut batches =
+            Batches::new(&self.records[start..end], None, self.destination.partitions)?;
+        if self.is_direct {
+            batches.set_direct();
+        }
         Box::pin(self.destination.writer.submit(batches)).await
     }
 

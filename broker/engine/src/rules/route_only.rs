@@ -14,7 +14,7 @@ use crate::Error;
 
 /// Whether a topic of this shard is route-only. A proxy is not, because only the topic's own shard knows
 /// its bindings.
-pub(super) fn is_route_only(catalog: &Catalog, topic: &TopicName) -> bool {
+pub(crate) fn is_route_only(catalog: &Catalog, topic: &TopicName) -> bool {
     catalog.topic(topic).is_some_and(|topic| topic.policy.route_only)
 }
 

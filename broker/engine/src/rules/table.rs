@@ -277,6 +277,11 @@ impl RoutingTable {
         self.routers.get(topic).map_or(&[][..], Vec::as_slice)
     }
 
+    /// Whether a topic has a router or a binding, even one that only rejects records.
+    pub(super) fn has_routes(&self, topic: &TopicName) -> bool {
+        self.edges.contains_key(topic) || self.routers.contains_key(topic)
+    }
+
     /// The failures of a binding's expression since its version became active.
     pub(crate) fn expression_failures(&self, name: &DeploymentName) -> Option<ExpressionFailures> {
         self.compiled.get(name)?.failures.get()

@@ -51,6 +51,10 @@ pub struct Produce {
     /// The index of each record in the list that was split into the batches of this commit; empty in all of them if
     /// the producer gave batches. Each partition gets its copies and router outputs in the order of that list.
     pub indexes: Vec<usize>,
+    /// Whether the batch was routed on receipt, when its topic [only stored](Topics::only_stores) records. It skips
+    /// the bindings and routers that were created since, unless the topic has become route-only and would lose
+    /// it. The same for all batches of a commit.
+    pub is_direct: bool,
 }
 
 impl Produce {
@@ -65,6 +69,7 @@ impl Produce {
             queue: None,
             transaction: None,
             indexes: Vec::new(),
+            is_direct: false,
         }
     }
 }
@@ -218,11 +223,10 @@ impl Topics {
         self.produce_with(topic, batches, Vec::new()).await
     }
 
-    /// Whether a topic of this shard has a binding or a router, so that its records may reach other topics.
+    /// Whether a topic of this shard stores its records, and is known to have no binding or router.
     #[must_use]
-    pub fn passes_records_on(&self, topic: &TopicName) -> bool {
-        let table = self.supervisor.rules.table();
-        table.reachable(topic).len() > 1 || !table.routers_of(topic).is_empty()
+    pub fn only_stores(&self, topic: &TopicName) -> bool {
+        self.supervisor.rules.only_stores(topic)
     }
 
     /// Like [`produce_all`](Self::produce_all), with other appends in the same commit. Batches for partitions of
@@ -241,7 +245,10 @@ impl Topics {
             Box::pin(db.peers.wait_until_current()).await;
             table = rules.table();
         }
-        let routers = self.supervisor.routers_of(&table, topic)?;
+        let is_direct = batches.iter().any(|produce| produce.is_direct)
+            && !route_only::is_route_only(&table.catalog, topic);
+        let routers =
+            if is_direct { Vec::new() } else { self.supervisor.routers_of(&table, topic)? };
         let mut commit = Commit::default();
         let count = batches.len();
         let mut decompressed = 0;
@@ -296,9 +303,13 @@ impl Topics {
             commit.appends.extend(routed.into_appends(&self.db.schedule_ids));
         }
         commit.appends.extend(others);
-        let (_copying, reach) = rules
-            .apply_in_order(&table, &mut commit.appends, OnFailure::Reject, order, delayed)
-            .await?;
+        let (_copying, reach) = if is_direct {
+            table.catalog.require_ordinary(topic)?;
+            (None, Reach::default())
+        } else {
+            let appends = &mut commit.appends;
+            rules.apply_in_order(&table, appends, OnFailure::Reject, order, delayed).await?
+        };
         for append in &mut commit.appends[count..] {
             append.transaction = transaction.map(|producer| (producer, TransactionRole::Copies));
         }

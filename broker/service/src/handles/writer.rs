@@ -183,11 +183,13 @@ impl TopicWriter {
         self.cx.engine().topics().record(&self.topic).ok()
     }
 
-    /// The topic, if a local shard has it and a commit to it reaches no other one.
+    /// The topic, if it is that of a queue in a local shard, and has no binding or router now. It cannot become
+    /// route-only while the queue exists, so [direct](Batches::set_direct) records reach no other topic.
     #[must_use]
     pub fn sole_destination(&self) -> Option<TopicName> {
+        let has_queue = self.queue.is_some() || PrivateName::parse(self.topic.as_str()).is_some();
         let topics = self.cx.engine().topics();
-        let is_sole = self.record().is_some() && !topics.passes_records_on(&self.topic);
+        let is_sole = has_queue && self.record().is_some() && topics.only_stores(&self.topic);
         is_sole.then(|| self.topic.clone())
     }
 
@@ -575,6 +577,14 @@ impl Batches {
             all.indexes.extend(indexes);
         }
         Ok(all)
+    }
+
+    /// Makes the records skip bindings and routers. Only for records that were received before their writer
+    /// reported a [sole destination](TopicWriter::sole_destination).
+    pub fn set_direct(&mut self) {
+        for produce in &mut self.batches {
+            produce.is_direct = true;
+        }
     }
 
     /// Makes routers and bindings handle the records in the order of the input, rather than batch by batch.
