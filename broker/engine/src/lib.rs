@@ -87,7 +87,7 @@ pub use crate::replay::module_test::{
 };
 pub use crate::rules::wait::{BlockedBy, FormatReason, WaitReason};
 pub use crate::schedules::Schedules;
-pub use crate::shards::Shards;
+pub use crate::shards::{RoomPermit, Shards};
 pub use crate::spans::{Span, Tracer, Work};
 pub use crate::supervisor::holders::QueueHolder;
 pub use crate::tokens::{AccessKey, NewToken, Tokens};

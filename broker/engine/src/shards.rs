@@ -9,6 +9,7 @@ mod forwarder;
 mod proxies;
 mod receive;
 mod replication;
+mod room;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,6 +27,8 @@ use crate::topics::Topics;
 use crate::trace::Traces;
 use crate::transactions::Transactions;
 
+pub use room::RoomPermit;
+
 /// Connects a shard to the others. All clones share one state.
 #[derive(Clone)]
 pub struct Shards {
@@ -39,6 +42,7 @@ pub struct Shards {
     /// In the first shard: what the others have reported since it was opened.
     replication: watch::Sender<BTreeMap<ShardId, Replication>>,
     first_starts: Arc<FirstStarts>,
+    room_locks: Arc<room::Locks>,
 }
 
 impl Shards {
@@ -57,6 +61,7 @@ impl Shards {
             progress: watch::Sender::new(()),
             replication,
             first_starts,
+            room_locks: Arc::default(),
         }
     }
 
@@ -111,6 +116,9 @@ impl Shards {
             PeerRequest::Grown(name, identity, partitions) => {
                 db.grow_proxy(&name, identity, partitions).await?;
                 PeerResponse::Done
+            }
+            PeerRequest::Room(name, identity, partitions) => {
+                PeerResponse::Room(self.local_room(name, identity, &partitions)?)
             }
             PeerRequest::Uses(name) => PeerResponse::Uses(self.uses(&name).await),
             PeerRequest::Offsets(name, partitions, at) => {

@@ -8,7 +8,7 @@ use logmill_model::limits::{BATCH_BYTES_MAX, MODULE_BYTES_MAX};
 pub const HELLO_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a request waits for a shard's owner that this broker can reach.
 pub const OWNER_WAIT: Duration = Duration::from_secs(10);
-/// How long a request whose records span shards waits until they are forwarded.
+/// How long a request whose records span shards waits for room there, and until they are forwarded.
 pub const FORWARDED_WAIT: Duration = Duration::from_secs(10);
 /// How long a page of the console waits for a shard's owner before it omits the shard.
 pub const LISTING_WAIT: Duration = Duration::from_secs(2);

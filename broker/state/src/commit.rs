@@ -126,6 +126,17 @@ impl Sequencer {
         Ok((handle.await, identity))
     }
 
+    /// The bytes by which a partition is below its limit, or the rejection of an append if it is full.
+    pub fn room(&self, partition: PartitionId) -> Result<Result<u64, Rejection>, Error> {
+        self.with_order(|order| order.capacity.room(order.validator.catalog(), partition))
+    }
+
+    /// The size of a forwarding queue whose topic has a limit. That includes batches in flight, and forwarded ones
+    /// that are not removed yet.
+    pub fn queued_bytes(&self, queue: PartitionId) -> Result<u64, Error> {
+        self.with_order(|order| order.capacity.bytes(queue))
+    }
+
     /// The topics that the holder of a producer name has written to.
     pub fn topics_of_producer(&self, name: &ProducerName) -> Result<BTreeSet<TopicId>, Error> {
         self.with_order(|order| order.validator.producers().topics(name))

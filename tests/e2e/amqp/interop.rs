@@ -219,15 +219,18 @@ async fn router_outputs_and_copies_keep_the_order_of_their_messages_in_a_queue()
     }
 }
 
+/// A routing key for one of a topic's partitions.
+fn key_of_partition(partition: u32, partitions: u32) -> String {
+    let mut keys = (0..64).map(|number| format!("k.{number}"));
+    keys.find(|key| partition_of_key(key.as_bytes(), partitions) == partition).unwrap()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_keep_their_order_through_the_partitions_of_other_shards() {
     let cluster = Cluster::with_amqp(PROGRAM, ObjectStore::directory(), 0).await;
     let cluster = Box::pin(cluster.add_spreading(2, 2)).await;
     let broker = &cluster.brokers[&cluster.owner().await];
-    let [even, odd] = [0, 1].map(|partition| {
-        let mut keys = (0..64).map(|number| format!("k.{number}"));
-        keys.find(|key| partition_of_key(key.as_bytes(), 2) == partition).unwrap()
-    });
+    let [even, odd] = [0, 1].map(|partition| key_of_partition(partition, 2));
     for (topic, flags) in [("spread", "--partitions 2"), ("remote", "--partitions 2 --shard 1")] {
         let queue = format!("{topic}-q");
         let mut client = Connection::open(broker).await;
@@ -263,6 +266,34 @@ async fn messages_keep_their_order_through_the_partitions_of_other_shards() {
         ready(&mut client, &queue, u32::try_from(expected.len()).unwrap()).await;
         assert_eq!(client.drain(&queue).await, expected, "{topic}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_for_a_full_partition_of_another_shard_gets_a_nack() {
+    let cluster = Cluster::with_amqp(PROGRAM, ObjectStore::directory(), 0).await;
+    let cluster = Box::pin(cluster.add_spreading(2, 2)).await;
+    let broker = &cluster.brokers[&cluster.owner().await];
+    // Both are in shard 1.
+    let [full, free] = [1, 3].map(|partition| key_of_partition(partition, 4));
+    broker.run("topic create t --partitions 4 --retention-bytes 64KiB --on-full reject").await.ok();
+    let mut client = Connection::open(broker).await;
+    client.call(durable("other", &[])).await;
+    // Six pipelined commits, of which two fill the partition. A message for another address ends each.
+    let body = vec![b'x'; 40_000];
+    for _ in 0..6 {
+        client.writer.publish(client.channel, route("t", &full), persistent(), &body);
+        client.writer.publish(client.channel, route("", "other"), persistent(), b"");
+    }
+    for tag in [5, 7, 9, 11] {
+        assert_eq!(client.next::<basic::Nack>().await.unwrap().delivery_tag, tag);
+    }
+    while client.next::<basic::Ack>().await.unwrap().delivery_tag < 12 {}
+    assert!(!client.try_publish(route("t", &full), persistent(), b"").await.unwrap());
+    client.publish("t", &free, "the other partition has room").await;
+    broker.run("topic alter t --retention-bytes 1GiB --yes").await.ok();
+    client.publish("t", &full, "there is room again").await;
+    let described = broker.admin().await.topic("t".parse().unwrap()).await.unwrap();
+    assert_eq!(described.records(), 4);
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use logmill_engine::{Ack, Error, Isolation, Produce, TransactionError};
+use logmill_engine::{Ack, Error, Isolation, Produce, RoomPermit, TransactionError};
 use logmill_model::internal::TopicRecord;
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
@@ -268,7 +268,8 @@ impl TopicWriter {
         if shards.len() <= 1 {
             return self.publish(batches).await.map(Stored::At);
         }
-        let (_, storing) = Box::pin(self.propose_across(batches, &shards)).await?;
+        let received = self.admit_across(&batches.batches, &shards).await?;
+        let (_, storing) = Box::pin(self.propose_across(batches, received)).await?;
         storing.await
     }
 
@@ -279,7 +280,8 @@ impl TopicWriter {
     /// a commit may have, so the caller must be able to split its records.
     ///
     /// The records of a spread topic are always committed here, even if all are for one other shard. Sent there
-    /// directly, they could overtake those in a forwarding queue, and later copies could overtake theirs.
+    /// directly, they could overtake those in a forwarding queue, and later copies could overtake theirs. They are
+    /// rejected all the same if their partition is full.
     ///
     /// # Errors
     /// As [`store`](Self::store). **Only the first step rejects records**, so a caller can resubmit them
@@ -300,7 +302,9 @@ impl TopicWriter {
             });
             (is_sequenced, storing)
         } else {
-            Box::pin(self.propose_across(batches, &shards)).await?
+            let received = self.admit_across(&batches.batches, &shards).await?;
+            let _room = Box::pin(self.reserve_room(&batches.batches)).await?;
+            Box::pin(self.propose_across(batches, received)).await?
         };
         if is_sequenced {
             return Ok(storing);
@@ -409,23 +413,47 @@ impl TopicWriter {
         Ok(positions(&acks, &sizes))
     }
 
-    /// Fails while one of these shards accepts no records of the topic, which would only pile up here.
-    fn check_forwarding(&self, shards: &BTreeSet<ShardId>) -> Result<()> {
+    /// Like [`admit`](Self::admit), but fails while one of these shards accepts no records of the topic, which
+    /// would only pile up here.
+    async fn admit_across(
+        &self,
+        batches: &[Produce],
+        shards: &BTreeSet<ShardId>,
+    ) -> Result<Instant> {
         let Self { cx, topic, .. } = self;
+        let received = self.admit(batches).await?;
         let failed = cx.engine().shards().forwarding_failure(topic, shards);
-        let Some((shard, code, reason)) = failed else { return Ok(()) };
+        let Some((shard, code, reason)) = failed else { return Ok(received) };
         Err(forwarding_fault(topic, shard, code, &reason, cx.principal().is_administrator()))
     }
 
-    /// Like [`propose`](Self::propose), through the forwarding queues for these shards. The future also waits for a
-    /// limited time until the shards have received the records.
+    /// Fails unless the partitions of other shards have room for the batches.
+    async fn reserve_room(&self, batches: &[Produce]) -> Result<RoomPermit> {
+        let Self { cx, topic, .. } = self;
+        let partitions: Vec<_> = batches.iter().map(|produce| produce.partition).collect();
+        let reserving = Box::pin(cx.engine().shards().reserve_room(topic, &partitions));
+        let Ok(reserved) = cx.interruptible(timeout(limits::FORWARDED_WAIT, reserving)).await?
+        else {
+            let text = format!(
+                "no record was stored, because a shard of topic {topic} did not respond in time; try again later"
+            );
+            return Err(Fault::new(ErrorCode::Unavailable, text));
+        };
+        reserved.map_err(|error| match error {
+            Error::ShardUnavailable { shard, code, cause } => {
+                forwarding_fault(topic, shard, code, &cause, cx.principal().is_administrator())
+            }
+            error => cx.fault(error),
+        })
+    }
+
+    /// Like [`propose`](Self::propose), for admitted batches, through the forwarding queues. The future also waits
+    /// for a limited time until the other shards have received the records.
     async fn propose_across(
         &self,
         Batches { batches, indexes }: Batches,
-        shards: &BTreeSet<ShardId>,
+        received: Instant,
     ) -> Result<(bool, Storing)> {
-        let received = self.admit(&batches).await?;
-        self.check_forwarding(shards)?;
         let cx = self.cx.clone();
         let topic = self.topic.clone();
         let sizes = sizes_of(&batches);

@@ -70,16 +70,27 @@ impl Capacity {
                 }
                 continue;
             }
-            let Some(max) = catalog.full_at_bytes(partition.topic) else { continue };
-            // In this order, a batch that becomes durable in between counts twice, instead of not
-            // at all.
-            let pending = self.in_flight.lock().get(&partition).copied().unwrap_or(0);
-            let bytes = self.log.partition_bytes(partition).saturating_add(pending);
-            if bytes >= max {
-                return Err(Rejection::Full { partition, bytes, max });
-            }
+            self.room(catalog, partition)?;
         }
         Ok(())
+    }
+
+    /// The bytes by which a partition is below its limit; `u64::MAX` if it has none. Fails if it is full.
+    pub(super) fn room(&self, catalog: &Catalog, partition: PartitionId) -> Result<u64, Rejection> {
+        let Some(max) = catalog.full_at_bytes(partition.topic) else { return Ok(u64::MAX) };
+        let bytes = self.bytes(partition);
+        if bytes >= max {
+            return Err(Rejection::Full { partition, bytes, max });
+        }
+        Ok(max - bytes)
+    }
+
+    /// The size of a partition or forwarding queue. If its topic has a limit, that includes the batches in flight.
+    pub(super) fn bytes(&self, partition: PartitionId) -> u64 {
+        // In this order, a batch that becomes durable in between counts twice, instead of not
+        // at all.
+        let pending = self.in_flight.lock().get(&partition).copied().unwrap_or(0);
+        self.log.partition_bytes(partition).saturating_add(pending)
     }
 
     /// Counts an entry until the returned value is dropped.

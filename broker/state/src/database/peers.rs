@@ -92,6 +92,9 @@ pub enum PeerRequest {
     Replays,
     /// A step of a Kafka transaction.
     Transaction(Box<TransactionRequest>),
+    /// How far these partitions of a topic with this identity are below their limit. Fails if one is full.
+    /// Response: [`PeerResponse::Room`].
+    Room(TopicName, u64, Vec<u32>),
 }
 
 /// A request between the coordinator of a transaction and another shard.
@@ -149,6 +152,8 @@ pub enum PeerResponse {
     Lanes(LaneReport),
     /// All that the shard keeps.
     Replays(ReplayParts),
+    /// The bytes for each partition of the request; `u64::MAX` without a limit.
+    Room(Vec<u64>),
 }
 
 /// What a trace asks another shard.
