@@ -7,7 +7,7 @@
 //! A [direct](crate::Produce::is_direct) batch was routed on receipt, and gets only its keys.
 //! A TTL needs no step here: it counts from the append, and readers check it.
 
-mod alternates;
+pub(crate) mod alternates;
 mod copies;
 mod fan_out;
 pub(crate) mod order;
@@ -79,13 +79,15 @@ impl Rules {
     /// so a binding is in effect from its commit on, and has no state in which it is not ready.
     pub(crate) fn table(&self) -> Arc<RoutingTable> {
         let end = self.db.views.catalog().end();
+        let is_current =
+            |table: &RoutingTable| table.catalog.end() >= end && !table.has_old_contents(&self.db);
         let table = Arc::clone(&self.table.read());
-        if table.catalog.end() >= end {
+        if is_current(&table) {
             return table;
         }
         let _building = self.building.lock();
         let table = Arc::clone(&self.table.read());
-        if table.catalog.end() >= end {
+        if is_current(&table) {
             return table;
         }
         let built = Arc::new(RoutingTable::build(&self.db, Some(&table)));

@@ -266,6 +266,32 @@ async fn messages_keep_their_order_through_the_partitions_of_other_shards() {
         ready(&mut client, &queue, u32::try_from(expected.len()).unwrap()).await;
         assert_eq!(client.drain(&queue).await, expected, "{topic}");
     }
+    Box::pin(check_alternates_in_another_shard(broker)).await;
+}
+
+/// A topic that is created later becomes the alternate exchange, but that of a queue does not.
+async fn check_alternates_in_another_shard(broker: &Broker) {
+    let source = |alternate: &str| exchange::Declare {
+        arguments: table(&[("alternate-exchange", string(alternate))]),
+        ..typed_exchange(&format!("to-{alternate}"), "direct")
+    };
+    let mut client = Connection::open(broker).await;
+    client.call(source("later")).await;
+    broker.run("topic create later --shard 1").await.ok();
+    client.publish("to-later", "k", "first").await;
+    client.call(source("later")).await;
+    client.publish("to-later", "k", "second").await;
+    until("the messages have arrived", async || {
+        (broker.values("later").await == ["first", "second"]).then_some(())
+    })
+    .await;
+
+    broker.run("topic create jobs --shard 1").await.ok();
+    broker.run("queue create jobs --on jobs").await.ok();
+    client.call(source("jobs")).await;
+    let mandatory = basic::Publish { mandatory: true, ..route("to-jobs", "k") };
+    client.publish_with(mandatory, persistent(), "unroutable").await;
+    assert_eq!(client.received().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -20,7 +20,7 @@ use super::lifetimes::require_holder;
 use super::queues::require_queue;
 use super::removal::Removal;
 use super::{Deployments, run_to_completion};
-use crate::dependencies::never;
+use crate::dependencies::{never, second_topic};
 use crate::settings::{ResolvedSettings, rejected};
 use crate::{Error, Principal, QueueHolder};
 
@@ -327,10 +327,14 @@ impl Binding {
     /// Whether it exists, perhaps with other conditions. Fails if its name belongs to something else.
     fn exists(&self, catalog: &Catalog) -> Result<bool, Error> {
         let name = &self.name;
+        // The two topics of an alternate may have been swapped.
+        let leads_there = |found: &Self| {
+            let active = catalog.active_version(name);
+            let second = active.and_then(|version| second_topic(&version.settings));
+            found.destination == self.destination || second.as_ref() == Some(&self.destination)
+        };
         match Self::find(catalog, name) {
-            Some(found) if found.source == self.source && found.destination == self.destination => {
-                Ok(true)
-            }
+            Some(found) if found.source == self.source && leads_there(&found) => Ok(true),
             None if catalog.deployment(name).is_none() => Ok(false),
             _ => Err(rejected(format!("{name} exists, and is no binding between these topics"))),
         }
@@ -655,6 +659,34 @@ impl Deployments {
             Ok(!replace)
         })
         .await
+    }
+
+    /// Lets an alternate of this catalog forward to its exchange, which has appeared in another shard. If that is
+    /// its second topic, a new version swaps the two, because only an output is checked against the deployments of
+    /// other shards. The deploy of the active version has authorized both.
+    pub(crate) async fn link_exchange(
+        &self,
+        catalog: &Catalog,
+        name: &DeploymentName,
+        exchange: &TopicName,
+    ) -> Result<(), Error> {
+        let Some(version) = catalog.active_version(name) else { return Ok(()) };
+        if version.settings.outputs().any(|output| output == exchange) {
+            return Box::pin(self.link_topics(name, &version.settings)).await;
+        }
+        let Some(mut binding) = Binding::find(catalog, name) else {
+            return Err(rejected(format!(
+                "{name} has several sources; make {exchange} its output"
+            )));
+        };
+        let former = std::mem::replace(&mut binding.destination, exchange.clone());
+        for (key, value) in &mut binding.config {
+            if key.as_str() == DeploymentSpec::BINDING_SECOND_TOPIC {
+                *value = former.to_string();
+            }
+        }
+        let ends = BindingEnds::default();
+        Box::pin(self.bind(&Principal::Operator, binding, ends, true, None)).await.map(drop)
     }
 
     /// Deletes a binding, and returns what was deleted with it; `None` if it did not exist.

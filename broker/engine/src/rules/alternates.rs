@@ -1,15 +1,76 @@
 //! Looks up the exchange of an [alternate](crate::Binding::alternate) by its name. Pure.
 
-use logmill_model::{DeadLetterRoute, DeploymentSpec, TopicLabels, TopicName};
+use logmill_log::Contents;
+use logmill_model::internal::PlacedName;
+use logmill_model::{
+    DeadLetterRoute, DeploymentName, DeploymentSpec, TopicLabels, TopicName, World,
+};
 use logmill_state::views::catalog::Catalog;
 
 use crate::dependencies::{exchange_topic, second_topic};
-use crate::matching::bindings::Exchange;
 
 // Publishers may have no right on the topic, so these do not name it. Each must fit in an AMQP reply text.
 const DENIED: &str = "the alternate exchange is an unauthorized topic; redeclare the first exchange with `produce` and `deploy` on that topic";
 const REMOTE: &str = "the alternate exchange may be in another shard; move its topic to the shard of the first exchange";
 const ROUTED: &str = "the alternate exchange has a router; replace that with a binding";
+const CHAINED: &str =
+    "the alternate exchange is in another shard and has a router or bindings; remove those";
+const UNPUBLISHED: &str = "waiting for the shard of its alternate exchange";
+pub(super) const UNLINKED: &str = "being connected to its alternate exchange in another shard";
+
+/// Whether an [obstacle](Exchange::obstacle) ends without a user's action, so that the write can be retried.
+pub(super) fn is_temporary(obstacle: &str) -> bool {
+    [UNPUBLISHED, UNLINKED].contains(&obstacle)
+}
+
+/// The current exchange of an alternate.
+pub(crate) struct Exchange {
+    pub(crate) topic: TopicName,
+    /// Why records cannot reach it.
+    pub(crate) obstacle: Option<&'static str>,
+}
+
+/// What a shard knows about an exchange whose topic it does not have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Remote {
+    /// Only the first shard has placements.
+    Unknown,
+    /// The topic does not exist, or belongs to a queue.
+    Missing,
+    /// Its name is allocated, but its shard has not published it yet.
+    Unpublished,
+    /// It has a router or bindings, so a binding cannot forward to it.
+    Chained,
+    /// A binding can forward to it.
+    Plain,
+}
+
+impl Remote {
+    /// Looks up a topic in the first shard's catalog, and in what the other shards have published.
+    pub(super) fn find(catalog: &Catalog, contents: &Contents, topic: &TopicName) -> Self {
+        let Some(place) = catalog.place(&PlacedName::Topic(topic.clone())) else {
+            return Self::Missing;
+        };
+        let Some(home) = contents.get(&place.shard) else { return Self::Unpublished };
+        let Some(record) = home.topics.get(topic) else { return Self::Unpublished };
+        if record.exists_for_queue() {
+            return Self::Missing;
+        }
+        if let Ok(name) = topic.as_str().parse::<DeploymentName>()
+            && (catalog.place(&PlacedName::Deployment(name.clone())))
+                .is_some_and(|other| other.shard == place.shard)
+        {
+            let Some(wiring) = home.wiring.get(&name) else { return Self::Unpublished };
+            if wiring.world == World::Queue && wiring.on.contains(topic) {
+                return Self::Missing;
+            }
+        }
+        let is_chained = home.wiring.values().any(|wiring| {
+            matches!(wiring.world, World::Router | World::Binding) && wiring.on.contains(topic)
+        });
+        if is_chained { Self::Chained } else { Self::Plain }
+    }
+}
 
 /// The plain name of an alternate's exchange, if it has one.
 fn exchange_name<'a>(
@@ -27,39 +88,48 @@ fn exchange_name<'a>(
 }
 
 /// The exchange of an alternate that [outlives](crate::dependencies::outlives) its output. None if it does not exist.
-pub(super) fn find_exchange(
+pub(crate) fn find_exchange(
     catalog: &Catalog,
     settings: &DeploymentSpec,
     output: &TopicName,
-    may_be_remote: impl Fn(&TopicName) -> bool,
+    mut find_remote: impl FnMut(&TopicName) -> Remote,
     has_router: impl Fn(&TopicName) -> bool,
 ) -> Option<Exchange> {
-    let topic = exchange_name(catalog, settings, output)
-        .and_then(|name| exchange_topic(catalog, name))
-        .unwrap_or_else(|| output.clone());
-    if catalog.reachable_topic(&topic).is_none() {
-        return may_be_remote(&topic).then_some(Err(REMOTE));
-    }
+    let name = exchange_name(catalog, settings, output);
+    let mut topic =
+        name.and_then(|name| exchange_topic(catalog, name)).unwrap_or_else(|| output.clone());
+    let is_local = |topic: &TopicName| catalog.topic(topic).is_some();
     // Deploys check only the output against routers and the deployments of other shards.
-    Some(if topic == *output {
-        Ok(topic)
-    } else if second_topic(settings).as_ref() != Some(&topic) {
-        Err(DENIED)
-    } else if catalog.topic(&topic).is_none() {
-        Err(REMOTE)
-    } else if has_router(&topic) {
-        Err(ROUTED)
-    } else {
-        Ok(topic)
-    })
+    let is_linked = |topic: &TopicName| {
+        is_local(topic) || (topic == output && catalog.reachable_topic(topic).is_some())
+    };
+    // The catalog does not show whether a topic of another shard belongs to a queue.
+    if let Some([declared, _]) = name.and_then(DeadLetterRoute::exchange_topics)
+        && !is_local(&topic)
+        && (!is_linked(&topic) || is_local(&declared))
+        && find_remote(&topic) == Remote::Missing
+    {
+        topic = declared;
+    }
+    let remote = (!is_linked(&topic)).then(|| find_remote(&topic));
+    let obstacle = match remote {
+        Some(Remote::Missing) => return None,
+        Some(Remote::Unknown) => Some(REMOTE),
+        Some(Remote::Unpublished) => Some(UNPUBLISHED),
+        _ if topic != *output && second_topic(settings).as_ref() != Some(&topic) => Some(DENIED),
+        Some(Remote::Chained) => Some(CHAINED),
+        Some(Remote::Plain) => Some(UNLINKED),
+        None => (topic != *output && has_router(&topic)).then_some(ROUTED),
+    };
+    Some(Exchange { topic, obstacle })
 }
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::internal::{CatalogRecord, PlacedName, PlacementRecord, TopicRecord};
-    use logmill_model::{
-        DeploymentKind, OutputGrant, ShardId, Timestamp, TopicId, Unrouted, World,
+    use logmill_model::internal::{
+        CatalogRecord, PlacementRecord, ShardContents, TopicRecord, Wiring,
     };
+    use logmill_model::{DeploymentKind, OutputGrant, ShardId, Timestamp, TopicId, Unrouted};
 
     use super::*;
     use crate::dependencies::{has_valid_exchange, never};
@@ -87,10 +157,38 @@ mod tests {
         settings
     }
 
-    fn find(catalog: &Catalog, config: &[(&str, &str)], has_router: bool) -> Option<Exchange> {
-        let is_placed =
-            |name: &TopicName| catalog.place(&PlacedName::Topic(name.clone())).is_some();
-        find_exchange(catalog, &alternate(config), &topic(DECLARED), is_placed, |_| has_router)
+    type Found = Option<Result<TopicName, &'static str>>;
+
+    fn find_in(
+        catalog: &Catalog,
+        home: &ShardContents,
+        config: &[(&str, &str)],
+        has_router: bool,
+    ) -> Found {
+        let contents = Contents::from([(ShardId(1), home.clone())]);
+        let remote = |name: &TopicName| Remote::find(catalog, &contents, name);
+        let found =
+            find_exchange(catalog, &alternate(config), &topic(DECLARED), remote, |_| has_router)?;
+        Some(found.obstacle.map_or(Ok(found.topic), Err))
+    }
+
+    fn find(catalog: &Catalog, config: &[(&str, &str)], has_router: bool) -> Found {
+        find_in(catalog, &ShardContents::default(), config, has_router)
+    }
+
+    fn place(catalog: &mut Catalog, name: PlacedName) {
+        let shard = ShardId(1);
+        let place =
+            PlacementRecord { id: TopicId(16), shard, claim: 7, partitions: 1, policy: None };
+        catalog.apply(&CatalogRecord::Place(name, Some(place)));
+    }
+
+    /// Publishes a deployment `rest` on the topic of that name.
+    fn publish_reader(home: &mut ShardContents, world: World) {
+        let name: DeploymentName = "rest".parse().unwrap();
+        let mut settings = DeploymentSpec::new(&name, world);
+        settings.on = vec![topic("rest")];
+        home.wiring.insert(name, Wiring::new(&settings, vec![ShardId(1)]));
     }
 
     #[test]
@@ -119,21 +217,50 @@ mod tests {
 
     #[test]
     fn an_exchange_in_another_shard_needs_a_proxy_that_is_the_output() {
-        for (name, with_proxy) in [(DECLARED, Ok(topic(DECLARED))), ("rest", Err(REMOTE))] {
+        for (name, with_proxy) in [(DECLARED, Ok(topic(DECLARED))), ("rest", Err(UNLINKED))] {
             let mut catalog = Catalog::default();
-            let shard = ShardId(1);
-            let place =
-                PlacementRecord { id: TopicId(16), shard, claim: 7, partitions: 1, policy: None };
-            catalog.apply(&CatalogRecord::Place(PlacedName::Topic(topic(name)), Some(place)));
-            assert_eq!(find(&catalog, &[NAME, SECOND], false), Some(Err(REMOTE)), "{name}");
-            catalog.apply(&CatalogRecord::Proxy(topic(name), Some(record(16).to_proxy(shard))));
-            assert_eq!(find(&catalog, &[NAME, SECOND], false), Some(with_proxy), "{name}");
+            place(&mut catalog, PlacedName::Topic(topic(name)));
+            assert_eq!(find(&catalog, &[NAME, SECOND], false), Some(Err(UNPUBLISHED)), "{name}");
+            let mut home = ShardContents::default();
+            home.topics.insert(topic(name), record(16));
+            let found = find_in(&catalog, &home, &[NAME, SECOND], false);
+            assert_eq!(found, Some(Err(UNLINKED)), "{name}");
+            let proxy = record(16).to_proxy(ShardId(1));
+            catalog.apply(&CatalogRecord::Proxy(topic(name), Some(proxy)));
+            let found = find_in(&catalog, &home, &[NAME, SECOND], false);
+            assert_eq!(found, Some(with_proxy), "{name}");
         }
     }
 
     #[test]
+    fn the_readers_of_a_topic_in_another_shard_decide_whether_it_is_the_exchange() {
+        let mut catalog = Catalog::default();
+        place(&mut catalog, PlacedName::Topic(topic("rest")));
+        let mut home = ShardContents::default();
+        home.topics.insert(topic("rest"), record(16));
+        assert_eq!(find_in(&catalog, &home, &[NAME], false), Some(Err(DENIED)));
+        place(&mut catalog, PlacedName::Deployment("rest".parse().unwrap()));
+        assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), Some(Err(UNPUBLISHED)));
+        for (world, expected) in [
+            (World::Consumer, Some(Err(UNLINKED))),
+            (World::Router, Some(Err(CHAINED))),
+            (World::Binding, Some(Err(CHAINED))),
+            (World::Queue, None),
+        ] {
+            publish_reader(&mut home, world);
+            assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), expected, "{world}");
+        }
+        // Another deployment writes to the queue.
+        let proxy = record(16).to_proxy(ShardId(1));
+        catalog.apply(&CatalogRecord::Proxy(topic("rest"), Some(proxy)));
+        assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), None);
+        catalog.apply(&CatalogRecord::Topic(topic(DECLARED), Some(record(17))));
+        assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), Some(Ok(topic(DECLARED))));
+    }
+
+    #[test]
     fn each_reason_fits_in_an_amqp_reply_text() {
-        for detail in [DENIED, REMOTE, ROUTED] {
+        for detail in [DENIED, REMOTE, ROUTED, CHAINED] {
             let error = crate::Error::RouterRejected {
                 deployment: logmill_model::ForeignName::Binding(&[]).deployment(""),
                 index: 9999,

@@ -12,6 +12,7 @@ use logmill_state::Append;
 use logmill_state::delivery::RecordWrite;
 
 use super::OnFailure;
+use super::alternates::is_temporary;
 use super::order::{InputBatch, InputOrder};
 use super::route_only::{Copied, is_route_only, may_be_unrouted};
 use super::table::RoutingTable;
@@ -180,6 +181,10 @@ impl<'a> Copier<'a> {
         if let Some(missing) = &destinations.failures.missing_copy
             && missing.reason == NoRoute::UNROUTED
         {
+            if is_temporary(&missing.detail) {
+                let deployment = missing.binding.clone();
+                return Err(Error::RouterNotReady { deployment, state: missing.detail.clone() });
+            }
             table.record_undelivered(&missing.binding, &missing.detail);
         }
         let deaths = record.control(DeathHistory::HEADER).and_then(DeathHistory::decode);

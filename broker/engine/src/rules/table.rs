@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
 
+use logmill_log::Contents;
 use logmill_model::{
     DeploymentKind, DeploymentName, DeploymentSpec, DesiredState, TopicName, Unrouted,
 };
@@ -13,7 +14,7 @@ use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use logmill_wire::ExpressionFailures;
 
 use super::FanOut;
-use super::alternates::find_exchange;
+use super::alternates::{Exchange, Remote, UNLINKED, find_exchange};
 use super::queue_policies::QueuePolicies;
 use super::route_only::is_route_only;
 use crate::Error;
@@ -29,6 +30,10 @@ type Graph = HashMap<TopicName, Vec<TopicName>>;
 pub(crate) struct RoutingTable {
     /// The catalog that it was built from.
     pub(crate) catalog: Arc<CatalogCopy>,
+    /// What the shards had published, if an alternate exchange depends on that.
+    contents: Option<Arc<Contents>>,
+    /// The alternates that cannot forward to their exchange in another shard yet, each with its topic.
+    pub(crate) unlinked: Vec<(DeploymentName, TopicName)>,
     /// The bindings of each topic, in name order.
     pub(crate) bindings: Bindings,
     compiled: HashMap<DeploymentName, Compiled>,
@@ -136,6 +141,8 @@ impl RoutingTable {
         let (bindings, compiled, edges, reachable, blocked) = Default::default();
         let mut table = Self {
             catalog: Arc::clone(&catalog),
+            contents: None,
+            unlinked: Vec::new(),
             bindings,
             compiled,
             policies: QueuePolicies::build(&catalog, previous.map(|table| &table.policies)),
@@ -237,16 +244,31 @@ impl RoutingTable {
         else {
             return Some(settings.outputs().cloned().collect());
         };
-        // Only the first shard has placements.
-        let may_be_remote = |topic: &TopicName| {
-            db.directory.needs_claims()
-                || db.directory.place(&PlacedName::Topic(topic.clone()), &self.catalog).is_some()
+        let find_remote = |topic: &TopicName| {
+            if db.directory.needs_claims() {
+                return Remote::Unknown;
+            }
+            if db.directory.place(&PlacedName::Topic(topic.clone()), &self.catalog).is_none() {
+                return Remote::Missing;
+            }
+            let contents = self.contents.get_or_insert_with(|| db.directory.contents());
+            Remote::find(&self.catalog, contents, topic)
         };
         let has_router = |topic: &TopicName| self.routers.contains_key(topic);
-        let exchange = find_exchange(&self.catalog, settings, output, may_be_remote, has_router)?;
+        let Exchange { topic, obstacle } =
+            find_exchange(&self.catalog, settings, output, find_remote, has_router)?;
+        if obstacle == Some(UNLINKED) {
+            self.unlinked.push((name.clone(), topic.clone()));
+        }
+        let exchange = obstacle.map_or(Ok(topic), Err);
         let outputs: Vec<TopicName> = exchange.iter().cloned().collect();
         self.bindings.set_exchange(name, exchange);
         Some(outputs)
+    }
+
+    /// Whether it depends on contents that the shards have replaced since.
+    pub(super) fn has_old_contents(&self, db: &Database) -> bool {
+        self.contents.as_ref().is_some_and(|used| !Arc::ptr_eq(used, &db.directory.contents()))
     }
 
     /// Sets [`Append::ends_with_queue`] in those copies of `sources` that exist only because of one queue. The

@@ -1,4 +1,5 @@
 //! Keeps proxies and table copies up to date with the topics of other shards, and removes unused proxies.
+//! Links alternates to the exchanges that appear in other shards.
 
 use std::time::Duration;
 
@@ -51,8 +52,24 @@ impl Shards {
                 self.update_tables().await;
             }
         };
+        let alternates = async {
+            loop {
+                sleep(FORWARD_UPDATE_EVERY).await;
+                self.link_alternates().await;
+            }
+        };
         if self.db.directory.cluster.is_some() {
-            tokio::join!(proxies, tables);
+            tokio::join!(proxies, tables, alternates);
+        }
+    }
+
+    async fn link_alternates(&self) {
+        let table = self.topics.supervisor.rules.table();
+        for (name, exchange) in &table.unlinked {
+            let linked = Box::pin(self.deployments.link_exchange(&table.catalog, name, exchange));
+            if let Err(error) = linked.await {
+                tracing::warn!(deployment = %name, %error, "failed to link an alternate exchange in another shard; will retry");
+            }
         }
     }
 
