@@ -14,8 +14,8 @@ use futures_util::future::join_all;
 use logmill_model::internal::TopicRecord;
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
-    Csn, DeploymentKind, DeploymentName, DeploymentSpec, Header, Idempotency, Offset, OutputGrant,
-    PartitionId, Record, RecordBatch, Timestamp, TopicName, Unrouted,
+    Csn, DeploymentKind, DeploymentName, Header, Idempotency, Offset, OutputGrant, PartitionId,
+    Record, RecordBatch, Timestamp, TopicName, Unrouted,
 };
 use logmill_state::database::peers::{CommitQuery, Direction, ForwardedRecord, Links, Source};
 use logmill_state::internal::{RecordPosition, VersionRecord};
@@ -26,13 +26,14 @@ use super::forwarded::{Lineage, commit_time, is_queued};
 use super::{read_record, search_bytes_max, source_at};
 use crate::Error;
 use crate::backward::batch_bytes;
-use crate::dependencies::{exchange_topic, never, second_topic};
+use crate::dependencies::{never, second_topic};
 use crate::limits::{
     TRACE_EQUAL_MAX, TRACE_FORWARD_DELAY_MS, TRACE_PARTITIONS_MAX, TRACE_READ_BYTES,
 };
 use crate::matching::MatchInput;
 use crate::matching::bindings::{Binding, Bindings};
 use crate::matching::constant_headers::ConstantHeaders;
+use crate::rules::alternates::{Remote, find_exchange};
 
 /// For a record in another shard: its forwarding queue here, and its offset there.
 type Position = (PartitionId, Offset);
@@ -486,11 +487,11 @@ fn bindings_at(catalog: &Catalog, ts: Timestamp) -> Vec<(DeploymentName, u32, Ar
 
 /// Makes the second topic of an alternate its output if that is the exchange now. Earlier exchanges are not known.
 fn with_current_exchange(catalog: &Catalog, stored: &Arc<VersionRecord>) -> Arc<VersionRecord> {
-    let name = stored.settings.config_entry(DeploymentSpec::BINDING_EXCHANGE);
-    let current = name.and_then(|name| exchange_topic(catalog, name));
     let mut version = Arc::clone(stored);
     if let Some(topic) = second_topic(&stored.settings)
-        && current.as_ref() == Some(&topic)
+        && let Some(output) = stored.settings.outputs().next()
+        && find_exchange(catalog, &stored.settings, output, |_| Remote::Unknown, |_| false)
+            .is_some_and(|exchange| exchange.topic == topic)
     {
         let settings = &mut Arc::make_mut(&mut version).settings;
         settings.out = vec![OutputGrant { alias: None, topic: topic.clone() }];
