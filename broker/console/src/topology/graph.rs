@@ -39,6 +39,13 @@ pub(super) struct Edge {
     pub(super) class: &'static str,
 }
 
+/// The nodes of a deployment's outputs. That of the binding to an alternate exchange may not exist.
+fn output_nodes(spec: &DeploymentSpec, index: impl Fn(&TopicName) -> Option<usize>) -> Vec<usize> {
+    let second = spec.config_entry(DeploymentSpec::BINDING_SECOND_TOPIC);
+    let second = second.and_then(|name| index(&name.parse::<TopicName>().ok()?));
+    spec.outputs().filter_map(|topic| index(topic).or(second)).collect()
+}
+
 impl Graph {
     /// Builds the graph. A topic that is not in `topics` is hidden from the visitor, and has no node.
     pub(super) fn new(
@@ -72,11 +79,7 @@ impl Graph {
             let writes = |class: &'static str| move |to: usize| Edge { from: own, to, class };
             edges.extend(deployment.sources.iter().filter_map(index).map(reads("records")));
             edges.extend(spec.tables().iter().filter_map(index).map(reads("table")));
-            // The output of the binding to an alternate exchange may not exist.
-            let second = spec.config_entry(DeploymentSpec::BINDING_SECOND_TOPIC);
-            let second = second.and_then(|name| index(&name.parse::<TopicName>().ok()?));
-            let outputs = spec.outputs().filter_map(|topic| index(topic).or(second));
-            edges.extend(outputs.map(writes("records")));
+            edges.extend(output_nodes(spec, index).into_iter().map(writes("records")));
             edges.extend(spec.dlq().and_then(index).map(writes("dead-letters")));
         }
         graph.edges.extend(edges);
@@ -187,12 +190,27 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
+    use logmill_model::{OutputGrant, World};
+
     use super::*;
 
     fn chain(count: usize) -> Graph {
         let node = |index: usize| Node { name: index.to_string(), ..Node::default() };
         let edge = |to: usize| Edge { from: to - 1, to, class: "records" };
         Graph { nodes: (0..count).map(node).collect(), edges: (1..count).map(edge).collect() }
+    }
+
+    #[test]
+    fn an_alternate_leads_to_the_topic_of_its_exchange_that_exists() {
+        let mut spec = DeploymentSpec::new(&"link".parse().unwrap(), World::Binding);
+        spec.out = vec![OutputGrant { alias: None, topic: "exchange..rest".parse().unwrap() }];
+        spec.config = vec![(DeploymentSpec::BINDING_SECOND_TOPIC.to_owned(), "rest".to_owned())];
+        let nodes = |topics: &[&str]| {
+            output_nodes(&spec, |topic| topics.iter().position(|name| *name == topic.as_str()))
+        };
+        assert!(nodes(&["x"]).is_empty());
+        assert_eq!(nodes(&["x", "rest"]), [1]);
+        assert_eq!(nodes(&["x", "rest", "exchange..rest"]), [2]);
     }
 
     #[test]
