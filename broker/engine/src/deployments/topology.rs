@@ -8,7 +8,7 @@ use std::sync::Arc;
 use logmill_model::internal::{PlacedName, TopicRecord};
 use logmill_model::{
     DeploymentId, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
-    FilterPolicyScope, ForeignName, KafkaSettings, OutputGrant, PolicyChange, RecordConditions,
+    FilterPolicyScope, KafkaSettings, ModuleLimits, OutputGrant, PolicyChange, RecordConditions,
     Right, StartPosition, TopicLabels, TopicName, TopicPolicy, Unrouted, World,
 };
 use logmill_state::database::CatalogChange;
@@ -20,7 +20,7 @@ use super::lifetimes::require_holder;
 use super::queues::require_queue;
 use super::removal::Removal;
 use super::{Deployments, run_to_completion};
-use crate::dependencies::{never, second_topic};
+use crate::dependencies::{never, outlives, second_topic};
 use crate::settings::{ResolvedSettings, rejected};
 use crate::{Error, Principal, QueueHolder};
 
@@ -211,7 +211,7 @@ pub(super) fn plan_declared(
 impl Binding {
     /// A binding that copies only the records that no other binding of `source` matches. It does not count as a
     /// use of its source, so it neither prevents nor causes the removal of that. A destination that is a
-    /// [custom exchange](ForeignName::is_custom_exchange) may be missing, and is looked up for each write. So is
+    /// [custom exchange](logmill_model::ForeignName::is_custom_exchange) may be missing, and is looked up for each write. So is
     /// the exchange in the entry [`DeploymentSpec::BINDING_EXCHANGE`].
     #[must_use]
     pub fn alternate(name: DeploymentName, source: TopicName, destination: TopicName) -> Self {
@@ -277,11 +277,10 @@ impl Binding {
 
     /// The topics that it needs, but that do not exist.
     fn missing_topics(&self, catalog: &Catalog) -> BTreeSet<TopicName> {
-        let is_alternate = self.takes_unrouted && self.conditions == never();
-        let is_named = self.config.iter().any(|(key, _)| key == DeploymentSpec::BINDING_EXCHANGE);
-        let outputs = self.outputs().filter(|topic| {
-            !(is_alternate && (is_named || ForeignName::is_custom_exchange(topic)))
-        });
+        let mut settings = DeploymentSpec::new(&self.name, World::Binding);
+        let is_valid =
+            self.to_request().patch.apply(&mut settings, &mut ModuleLimits::default()).is_ok();
+        let outputs = self.outputs().filter(|topic| !(is_valid && outlives(&settings, topic)));
         let topics = std::iter::once(self.source.clone()).chain(outputs);
         topics.filter(|topic| catalog.reachable_topic(topic).is_none()).collect()
     }
