@@ -238,14 +238,13 @@ impl VirtualHost {
         };
         // An existing binding is named after the topic that was the exchange at its creation.
         for topic in self.deployable_topics(alternate).unwrap_or_default() {
-            let binding = binding_to(topic);
-            if self.topology.binding(&binding.name).await?.is_some() {
-                return Box::pin(self.extend_alternate(binding, ends)).await;
+            if Box::pin(self.extend_alternate(binding_to(topic), ends.clone())).await? {
+                return Ok(());
             }
         }
         let binding = binding_to(destination);
         match Box::pin(self.topology.bind_between(binding.clone(), ends.clone())).await {
-            Ok(false) => Box::pin(self.extend_alternate(binding, ends)).await,
+            Ok(false) => Box::pin(self.extend_alternate(binding, ends)).await.map(drop),
             Err(fault) if fault.code != ErrorCode::UnknownTopic => Err(fault.into()),
             _ => Ok(()),
         }
@@ -267,21 +266,22 @@ impl VirtualHost {
     }
 
     /// Adds the config entries that the binding to an alternate exchange lacks, because an earlier release or a
-    /// token with fewer rights has created it. Removes none.
-    async fn extend_alternate(&self, declared: Binding, ends: BindingEnds) -> Result<()> {
-        let Some(mut current) = self.topology.binding(&declared.name).await? else { return Ok(()) };
+    /// token with fewer rights has created it. Removes none. Returns whether the binding exists.
+    async fn extend_alternate(&self, declared: Binding, ends: BindingEnds) -> Result<bool> {
+        let Some(mut current) = self.topology.binding(&declared.name).await? else {
+            return Ok(false);
+        };
         let may_change = [&current.source, &current.destination]
             .into_iter()
             .all(|topic| self.caller.principal().allows(Right::Deploy, topic));
         let is_alternate = current.takes_unrouted && current.conditions == declared.conditions;
         let mut added = declared.config;
         added.retain(|(key, _)| current.config.iter().all(|(other, _)| other != key));
-        if added.is_empty() || !may_change || !is_alternate {
-            return Ok(());
+        if !added.is_empty() && may_change && is_alternate {
+            current.config.extend(added);
+            unless_missing(Box::pin(self.topology.replace_binding_between(current, ends)).await)?;
         }
-        current.config.extend(added);
-        unless_missing(Box::pin(self.topology.replace_binding_between(current, ends)).await)?;
-        Ok(())
+        Ok(true)
     }
 
     fn remember_native_exchange(&mut self, name: &str) {
