@@ -6,7 +6,7 @@ use askama::Template;
 use axum::extract::Path;
 use axum::routing::get;
 use axum::{Extension, Form, Router};
-use logmill_model::{GroupName, ShardId, StartPosition};
+use logmill_model::{GroupName, ShardId, StartPosition, TopicName};
 use logmill_wire::{GroupDescription, GroupReset, ops};
 use serde::Deserialize;
 
@@ -67,6 +67,19 @@ async fn show(Extension(broker): BrokerExt, Path(name): Path<String>) -> Page {
 struct Reset {
     topic: String,
     to: String,
+    #[serde(default)]
+    confirmed: bool,
+}
+
+#[derive(Template)]
+#[template(path = "confirm_reset.html")]
+struct ConfirmReset {
+    frame: Frame,
+    group: GroupName,
+    topic: TopicName,
+    to: StartPosition,
+    /// Whether the topic is known to remove processed records.
+    is_certain: bool,
 }
 
 async fn reset(
@@ -76,8 +89,19 @@ async fn reset(
 ) -> Page {
     let group: GroupName = name.parse()?;
     let to: StartPosition = form::required("position", &reset.to)?;
-    let reset =
-        GroupReset { group, topic: reset.topic.parse()?, partition: None, to, dry_run: false };
+    let topic: TopicName = reset.topic.parse()?;
+    if !reset.confirmed && to != StartPosition::Earliest {
+        // A token that does not see the topic may not reset a group in it either.
+        let topics = broker.call_all(ops::TopicLs).await?;
+        let is_certain =
+            topics.iter().any(|found| found.name == topic && found.policy.remove_processed);
+        // All topics that remove processed records are in the first shard.
+        if is_certain || broker.missing_shards().contains(&ShardId::FIRST) {
+            let frame = Frame::new(&*broker, "/groups", "Confirm reset");
+            return render(&ConfirmReset { frame, group, topic, to, is_certain });
+        }
+    }
+    let reset = GroupReset { group, topic, partition: None, to, dry_run: false };
     let moved = broker.call(ops::GroupReset(reset)).await?;
     let moved = text::counted(&(moved.len() as u64), "partition");
     done(&format!("/groups/{}", text::encoded(&name)), &format!("Reset {moved} of {name} to {to}."))

@@ -37,6 +37,12 @@ fn topic(name: &str) -> Value {
     json!({"name": name, "created_ts": 1, "partitions": [{"partition": 0, "start": 0, "end": 3, "bytes": 300}]})
 }
 
+fn removing_topic(name: &str) -> Value {
+    let mut topic = topic(name);
+    topic["policy"] = json!({"remove_processed": true});
+    topic
+}
+
 fn deployment() -> Value {
     json!({
         "name": "triage", "world": "consumer", "state": "paused", "reason": HOSTILE, "active_version": 2,
@@ -94,7 +100,7 @@ fn respond(request: &Request) -> Value {
                 "topics": [topic("in")], "deployments": [deployment()],
             }),
         ),
-        R::TopicLs(ops::TopicLs) => ("topics", json!([topic("in")])),
+        R::TopicLs(ops::TopicLs) => ("topics", json!([removing_topic("in")])),
         R::TopicDescribe(ops::TopicDescribe { topic: name }) => ("topic", topic(name.as_str())),
         R::ModuleLs(ops::ModuleLs) => ("deployments", json!([deployment()])),
         R::QueueLs(ops::QueueLs) => ("deployments", json!([])),
@@ -146,6 +152,7 @@ fn respond(request: &Request) -> Value {
         ),
         R::GroupLs(ops::GroupLs) => ("groups", json!([group()])),
         R::GroupDescribe(_) => ("group", group()),
+        R::GroupReset(_) => ("moved_offsets", json!([])),
         R::ClusterStatus(ops::ClusterStatus) => (
             "cluster",
             json!({"cluster": "c", "brokers": [{"id": 1, "address": "a:1", "http": "a:2", "shards": [0]}],
@@ -615,6 +622,30 @@ async fn change_sends_request_and_redirects() {
         assert_eq!(response.headers()[LOCATION], to, "{path}");
         let all = format!("{:?}", broker.requests.lock().unwrap());
         assert!(all.contains(expected), "{path}: {all}");
+    }
+}
+
+#[tokio::test]
+async fn a_reset_that_may_remove_records_needs_confirmation() {
+    for (form, missing, warning) in [
+        ("topic=in&to=latest", None, Some("Topic in removes processed records")),
+        ("topic=other&to=latest", Some(ShardId::FIRST), Some("If topic other removes")),
+        ("topic=in&to=latest&confirmed=true", None, None),
+        ("topic=in&to=earliest", None, None),
+        ("topic=other&to=latest", None, None),
+    ] {
+        let (console, broker) = console(false);
+        broker.unavailable.lock().unwrap().extend(missing);
+        let request = HttpRequest::post("/groups/billing")
+            .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
+            .body(Body::from(form))
+            .unwrap();
+        let response = console.oneshot(request).await.unwrap();
+        let body = to_bytes(response.into_body(), 1 << 20).await.unwrap();
+        let page = String::from_utf8_lossy(&body);
+        assert!(warning.is_none_or(|text| page.contains(text)), "{form}: {page}");
+        let all = format!("{:?}", broker.requests.lock().unwrap());
+        assert_eq!(all.contains("GroupReset"), warning.is_none(), "{form}: {all}");
     }
 }
 
