@@ -169,7 +169,7 @@ async fn a_group_is_listed_reset_and_deleted() {
     broker.run("group reset mailers --topic orders --from latest --yes").await.rejected(1, message);
     broker.run("group delete mailers --yes").await.rejected(1, message);
     member.close().await;
-    broker.run("group delete mailers").await.rejected(2, "that only this group retains");
+    broker.run("group delete mailers").await.rejected(2, "offsets of group mailers; add --yes");
     broker.run("group delete mailers --yes").await.ok();
     broker.run("group describe mailers").await.rejected(1, "group mailers does not exist");
 }

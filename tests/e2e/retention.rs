@@ -186,8 +186,29 @@ async fn processed_records_are_removed_in_the_background() {
     broker.produce("t", &["a", "b"]).await;
     broker.run("group reset g --topic t --from latest --yes").await.ok();
     starts_at(&broker, "t", 2).await;
+
+    broker.run("queue create q --on t").await.ok();
+    let commands = [
+        "group reset g --topic t --from latest",
+        "group delete g",
+        "queue seek q --to latest",
+        "module reset q --to latest",
+        "queue delete q",
+        "module delete q",
+    ];
+    for command in commands {
+        broker.run(command).await.rejected(2, "let topic t, which removes processed records,");
+    }
+    broker.run("group reset g --topic t --from earliest").await.rejected(2, "in t; add --yes");
+    let stranger = broker.with_token("stranger", "--allow consume --topic other").await;
+    stranger.run(commands[0]).await.rejected(2, "let any topic that removes processed records");
+
     let altered = broker.json::<Value>("topic alter t --remove-processed=false").await;
     assert_eq!(altered["policy"].get("remove_processed"), None);
+    for command in commands {
+        let unconfirmed = broker.run(command).await.rejected(2, "add --yes");
+        assert!(!unconfirmed.stderr.contains("permanently remove"), "{unconfirmed}");
+    }
 }
 
 /// Lets a group process the topic `t`, and checks that a later removal leaves its records.

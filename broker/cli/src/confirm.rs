@@ -1,8 +1,9 @@
 //! Confirmation of destructive actions, by prompt or with `--yes`.
 
 use anyhow::anyhow;
-use logmill_client::{Error, ErrorCode};
+use logmill_client::{Admin, Error, ErrorCode};
 
+use crate::losses::{self, Action};
 use crate::{Result, terminal, usage};
 
 /// The flag of every command that destroys data.
@@ -20,19 +21,37 @@ impl ConfirmFlag {
         self,
         request: impl AsyncFn(bool) -> Result<T, Error>,
     ) -> Result<T> {
+        self.send_with("", request).await
+    }
+
+    /// Like [`send`](Self::send), and adds [`losses`](Self::losses) to the side effect.
+    pub(crate) async fn send_with<T>(
+        self,
+        losses: &str,
+        request: impl AsyncFn(bool) -> Result<T, Error>,
+    ) -> Result<T> {
         let text = match request(false).await {
             Err(Error::Rejected { code: ErrorCode::ConfirmationRequired, text, .. }) => text,
             result => return Ok(result?),
         };
         let consequence = ErrorCode::consequence(&text);
-        self.require(consequence)?;
+        self.require(&format!("{consequence}{losses}"))?;
         if self.yes {
             terminal::note(&format!("this will {consequence}"));
         }
         Ok(request(true).await?)
     }
 
-    /// Fails if `--yes` is absent and there is no terminal to prompt on. Called before connecting.
+    /// What an action costs the topics that it affects, as the continuation of its confirmation. With the
+    /// flag, it is empty and needs no request.
+    pub(crate) async fn losses(self, admin: &Admin, action: Action<'_>) -> String {
+        if self.yes {
+            return String::new();
+        }
+        Box::pin(losses::look_up(admin, action)).await
+    }
+
+    /// Fails if `--yes` is absent and there is no terminal to prompt on.
     /// `what` is the action, as in `delete topic orders`.
     pub(crate) fn check(self, what: &str) -> Result<()> {
         if self.yes || terminal::is_interactive() {

@@ -20,6 +20,7 @@ mod hooks;
 mod input;
 mod lane_flags;
 mod logging;
+mod losses;
 mod mapping;
 mod output;
 mod pointer_misses;

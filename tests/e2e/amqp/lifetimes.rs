@@ -73,7 +73,9 @@ async fn unused_queues_and_exchanges_are_deleted_if_declared_so() {
     let deployments = broker.admin().await.deployments().await.unwrap();
     let bound = deployments.iter().find(|found| found.name.as_str().starts_with("binding.."));
     let delete = format!("binding delete {}", bound.unwrap().name);
-    broker.run(&delete).await.rejected(2, "and auto-delete topic exchange..x");
+    for command in [delete.as_str(), "queue delete bound"] {
+        broker.run(command).await.rejected(2, "and auto-delete topic exchange..x");
+    }
     client.call(queue::Delete { queue: "bound".into(), ..Default::default() }).await;
     let exists = || exchange::Declare { passive: true, ..typed_exchange("x", "fanout") };
     let closed = until("x is deleted", async || client.try_call(exists()).await.err()).await;

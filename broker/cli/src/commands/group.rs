@@ -5,6 +5,7 @@ use logmill_model::{GroupName, StartPosition, TopicName};
 use logmill_wire::{GroupDescription, GroupPartition, GroupReset, MovedOffset, TopicPartition};
 
 use crate::confirm::ConfirmFlag;
+use crate::losses::Action;
 use crate::output::row;
 use crate::quantity::format_duration;
 use crate::{Output, Result, Session};
@@ -75,11 +76,14 @@ impl Commands {
                 describe(&mut session.output, &group)
             }
             Self::Reset { group, topic, partition, from: to, dry_run, confirm } => {
+                let admin = session.admin().await?;
                 if !dry_run {
-                    confirm.require(&format!("move group {group} to {to} in {topic}"))?;
+                    let losses =
+                        confirm.losses(&admin, Action::ResetGroup { topic: &topic, to }).await;
+                    confirm.require(&format!("move group {group} to {to} in {topic}{losses}"))?;
                 }
                 let reset = GroupReset { group, topic, partition, to, dry_run };
-                for moved in session.admin().await?.reset_group(reset).await? {
+                for moved in admin.reset_group(reset).await? {
                     let MovedOffset { topic, partition, from, to, .. } = &moved;
                     let from = from.map_or_else(|| "nothing".to_owned(), |from| from.to_string());
                     let verb = if dry_run { "would move" } else { "moved" };
@@ -89,11 +93,10 @@ impl Commands {
                 Ok(())
             }
             Self::Delete { group, confirm } => {
-                confirm.require(&format!(
-                    "delete the offsets of group {group}, and let topics that remove processed records \
-                     remove those that only this group retains, within seconds"
-                ))?;
-                session.admin().await?.delete_group(group.clone()).await?;
+                let admin = session.admin().await?;
+                let losses = confirm.losses(&admin, Action::DeleteGroup(&group)).await;
+                confirm.require(&format!("delete the offsets of group {group}{losses}"))?;
+                admin.delete_group(group.clone()).await?;
                 let deleted = serde_json::json!({"deleted": group});
                 session.output.show(&deleted, format_args!("deleted group {group}"))
             }

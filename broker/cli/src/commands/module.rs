@@ -16,10 +16,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use logmill_client::Admin;
-use logmill_model::{DeploymentName, ForeignName, LimitsChange, SnsSubscriber, World};
+use logmill_model::{DeploymentName, LimitsChange, SnsSubscriber};
 use logmill_wire::DeploymentDescription;
 
 use crate::confirm::ConfirmFlag;
+use crate::losses::{Action, is_client_queue};
 use crate::project;
 use crate::quantity::{format_bytes, parse_bytes, parse_ms};
 use crate::{Result, Session, terminal};
@@ -171,30 +172,17 @@ impl Commands {
             }
             Self::State(args) => args.run(session).await,
             Self::Delete { name, confirm } => {
-                let what =
-                    format!("{name} and its cursors, module state, idempotency keys and versions");
-                check_deletion(confirm, &name, &format!("delete {what}"))?;
                 let admin = session.admin().await?;
                 let found = admin.deployment(name.clone()).await?;
-                let what = format!("delete the {} {what}", found.kind());
+                let what = format!(
+                    "delete the {} {name} and its cursors, module state, idempotency keys and versions",
+                    found.kind()
+                );
                 confirm_deletion(&admin, confirm, &found, &what).await?;
                 delete(session, name).await
             }
         }
     }
-}
-
-/// Like [`ConfirmFlag::check`], unless the name may belong to an SNS subscription or an AMQP binding. Only its
-/// settings show what a deletion then destroys.
-pub(super) fn check_deletion(
-    confirm: ConfirmFlag,
-    name: &DeploymentName,
-    what: &str,
-) -> Result<()> {
-    if ForeignName::is_generated(name) || ForeignName::is_subscriber(name.as_str()) {
-        return Ok(());
-    }
-    confirm.check(what)
 }
 
 /// Asks for confirmation of `what`, and of anything that the broker deletes with the deployment.
@@ -208,6 +196,9 @@ pub(super) async fn confirm_deletion(
     let subscriber =
         SnsSubscriber::from_http_binding(name, settings).or_else(|| settings.sns_subscriber());
     let mut effects = vec![what.to_owned()];
+    if is_client_queue(deployment) {
+        effects.push("its messages and bindings".to_owned());
+    }
     if let Some(subscriber) = subscriber {
         effects.push(format!(
             "its whole subscription to SNS topic {}: the binding, the webhook with its credentials, \
@@ -215,7 +206,7 @@ pub(super) async fn confirm_deletion(
             subscriber.topic_name()
         ));
     }
-    // Only the broker knows all users of a topic, so these effects state their conditions.
+    // Only the broker knows all users of a topic, so this effect states its conditions.
     if settings.needs_queue() {
         effects.extend(settings.outputs().map(|topic| {
             format!(
@@ -223,19 +214,9 @@ pub(super) async fn confirm_deletion(
             )
         }));
     }
-    if settings.world() == World::Binding {
-        for source in &settings.on {
-            // An unavailable topic must not prevent the deletion.
-            let topic = admin.topic(source.clone()).await;
-            if topic.is_ok_and(|topic| topic.policy.route_only && topic.labels.is_auto_delete()) {
-                effects.push(format!(
-                    "auto-delete topic {source} with the bindings to it if this is the last binding from it"
-                ));
-            }
-        }
-    }
     let what = effects.join(", and ");
-    confirm.require(&what)?;
+    let losses = confirm.losses(admin, Action::DeleteDeployment(deployment)).await;
+    confirm.require(&format!("{what}{losses}"))?;
     if confirm.yes && effects.len() > 1 {
         terminal::note(&format!("this will {what}"));
     }

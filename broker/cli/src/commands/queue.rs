@@ -262,9 +262,8 @@ impl Commands {
             }
             Self::Delete { queue, confirm } => {
                 let found = describe_queue(&admin, queue.clone()).await?;
-                let is_declared = found.settings.is_declared_queue() && found.owner.is_none();
-                let also = if is_declared { " with its messages and bindings" } else { "" };
-                confirm.require(&format!("delete queue {queue}{also}"))?;
+                let what = format!("delete queue {queue}");
+                super::module::confirm_deletion(&admin, confirm, &found, &what).await?;
                 admin.delete_deployment(queue.clone()).await?;
                 let deleted = serde_json::json!({"deleted": queue});
                 output.show(&deleted, format_args!("deleted queue {queue}"))

@@ -228,7 +228,6 @@ impl Commands {
             }
             Self::Delete { name, confirm } => {
                 let what = format!("delete webhook {name} and its cursors");
-                super::module::check_deletion(confirm, &name, &what)?;
                 let admin = session.admin().await?;
                 let found = admin.deployment(name.clone()).await?;
                 let world = found.world;

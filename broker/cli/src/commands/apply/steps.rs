@@ -11,6 +11,7 @@ use super::order;
 use super::placement::{self, Location, Placement, Placements};
 use super::resources::{Desired, Kind, Live, Request, Resource};
 use crate::Result;
+use crate::losses::{Affected, TopicFacts};
 use crate::quantity::{counted, format_time};
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -162,7 +163,9 @@ pub(super) fn decide<'a>(
     notes.extend(undeclared.iter().map(|(kind, name)| {
         format!("{kind} {name} is no longer declared; `logmill apply --prune` deletes it")
     }));
-    let deletions = pruned.into_iter().map(|(kind, name)| deletion(kind, name, live)).collect();
+    let facts = |topic: &TopicName| topic_facts(topic, desired, live, &pruned);
+    let deletions =
+        pruned.iter().map(|(kind, name)| deletion(*kind, name.clone(), live, facts)).collect();
     let mut steps = order::sort(steps, deletions, live, &undeclared)?;
     place(&mut steps, desired, live, &placements)?;
     Ok(Changes { steps, unchanged, undeclared, notes })
@@ -289,8 +292,31 @@ fn place(
     Ok(())
 }
 
-fn deletion<'a>(kind: Kind, name: String, live: &Live) -> Step<'a> {
-    let consequence = match kind {
+/// The settings that a topic has when deployments are pruned, which is after the changes of topics.
+fn topic_facts(
+    topic: &TopicName,
+    desired: &Desired,
+    live: &Live,
+    pruned: &[(Kind, String)],
+) -> Option<TopicFacts> {
+    // Its own step names what is lost.
+    if pruned.iter().any(|(kind, name)| *kind == Kind::Topic && name == topic.as_str()) {
+        return Some(TopicFacts::default());
+    }
+    let mut facts = TopicFacts::from(live.topic(topic.as_str())?);
+    if let Some(declared) = desired.topic(topic) {
+        facts.removes_processed = declared.policy.remove_processed;
+    }
+    Some(facts)
+}
+
+fn deletion<'a>(
+    kind: Kind,
+    name: String,
+    live: &Live,
+    facts: impl Fn(&TopicName) -> Option<TopicFacts>,
+) -> Step<'a> {
+    let mut consequence = match kind {
         Kind::Topic => {
             let records = live.topic(&name).map_or(0, TopicDescription::records);
             format!("delete topic {name} and its {}", counted(records, "record"))
@@ -312,6 +338,9 @@ fn deletion<'a>(kind: Kind, name: String, live: &Live) -> Step<'a> {
         Kind::Cron => format!("delete cron entry {name}"),
         Kind::Token => format!("revoke token {name} and disconnect its clients"),
     };
+    if let Some(deployment) = live.deployment(&name).filter(|_| kind.is_deployment()) {
+        consequence.push_str(&Affected::by_deletion(deployment, &live.deployments).losses(facts));
+    }
     let plan = Plan { exists: true, confirmation: Some(consequence), ..Plan::default() };
     Step::new(kind, name, None, plan)
 }

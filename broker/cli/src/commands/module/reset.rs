@@ -5,6 +5,7 @@ use logmill_wire::{MovedLane, ResetRequest};
 
 use crate::confirm::ConfirmFlag;
 use crate::lane_flags::LaneFlags;
+use crate::losses::Action;
 use crate::{Result, Session};
 
 /// Reset a deployment's cursors to reprocess or skip records
@@ -46,10 +47,16 @@ impl Args {
             true => format!("delete the state and timers of {name}, move its cursors to {to}"),
             false => format!("move cursors of {name} to {to}"),
         };
-        confirm.check(&format!("{what}, and reprocess or skip records; HTTP requests of reprocessed records are sent again under new idempotency keys, and their dead letters stay open until a redrive closes them as superseded"))?;
         let admin = session.admin().await?;
         let deployment = admin.deployment(name.clone()).await?;
-        confirm.require(&format!("{what}; it is a {}, {}", deployment.kind(), deployment.state))?;
+        let action = Action::ResetDeployment { name: &name, topic: topic.as_ref(), to };
+        let losses = confirm.losses(&admin, action).await;
+        confirm.check(&format!("{what}, and reprocess or skip records{losses}; HTTP requests of reprocessed records are sent again under new idempotency keys, and their dead letters stay open until a redrive closes them as superseded"))?;
+        confirm.require(&format!(
+            "{what}{losses}; {name} is a {}, {}",
+            deployment.kind(),
+            deployment.state
+        ))?;
         let confirmed = false;
         let request =
             ResetRequest { name, to, topic, partition, forget_claims, forget_state, confirmed };
