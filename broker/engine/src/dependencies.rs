@@ -103,14 +103,20 @@ pub(crate) fn is_made_for(catalog: &Catalog, name: &DeploymentName, topic: &Topi
         || (is_source && (is_declared || topic.exists_for_queue()))
 }
 
+/// Whether any shard has the topic that a client's declaration of this plain name creates.
+pub(crate) fn is_declared_exchange(catalog: &Catalog, exchange: &str) -> bool {
+    DeadLetterRoute::exchange_topics(exchange).is_some_and(|[declared, _]| {
+        catalog.reachable_topic(&declared).is_some()
+            || catalog.place(&PlacedName::Topic(declared)).is_some()
+    })
+}
+
 /// The topic that now gets the dead letters and unroutable records for the exchange of this plain name. It may not
 /// exist. While no exchange of that name is declared, a topic keeps getting them after a queue of its name is added.
 pub(crate) fn exchange_topic(catalog: &Catalog, exchange: &str) -> Option<TopicName> {
     let [declared, plain] = DeadLetterRoute::exchange_topics(exchange)?;
     let declared_ts = catalog.reachable_topic(&declared).map(|topic| topic.created_ts);
-    // Another shard may have either topic.
-    let is_declared =
-        declared_ts.is_some() || catalog.place(&PlacedName::Topic(declared.clone())).is_some();
+    let is_declared = is_declared_exchange(catalog, exchange);
     let belongs_to_queue = |topic: &TopicRecord| {
         exchange.parse::<DeploymentName>().is_ok_and(|name| {
             catalog.deployment(&name).is_some_and(|record| record.world == World::Queue)

@@ -269,7 +269,7 @@ async fn messages_keep_their_order_through_the_partitions_of_other_shards() {
     Box::pin(check_alternates_in_another_shard(broker)).await;
 }
 
-/// A topic that is created later becomes the alternate exchange, but that of a queue does not.
+/// As on a standalone broker, a topic becomes the alternate exchange if it is created later, or has a queue.
 async fn check_alternates_in_another_shard(broker: &Broker) {
     let source = |alternate: &str| exchange::Declare {
         arguments: table(&[("alternate-exchange", string(alternate))]),
@@ -289,9 +289,11 @@ async fn check_alternates_in_another_shard(broker: &Broker) {
     broker.run("topic create jobs --shard 1").await.ok();
     broker.run("queue create jobs --on jobs").await.ok();
     client.call(source("jobs")).await;
-    let mandatory = basic::Publish { mandatory: true, ..route("to-jobs", "k") };
-    client.publish_with(mandatory, persistent(), "unroutable").await;
-    assert_eq!(client.received().len(), 1);
+    client.publish("to-jobs", "k", "third").await;
+    until("the message has arrived", async || {
+        (broker.values("jobs").await == ["third"]).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

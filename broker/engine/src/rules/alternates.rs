@@ -7,7 +7,7 @@ use logmill_model::{
 };
 use logmill_state::views::catalog::Catalog;
 
-use crate::dependencies::{exchange_topic, second_topic};
+use crate::dependencies::{exchange_topic, is_declared_exchange, second_topic};
 
 // Publishers may have no right on the topic, so these do not name it. Each must fit in an AMQP reply text.
 const DENIED: &str = "the alternate exchange is an unauthorized topic; redeclare the first exchange with `produce` and `deploy` on that topic";
@@ -35,7 +35,7 @@ pub(crate) struct Exchange {
 pub(crate) enum Remote {
     /// Only the first shard has placements.
     Unknown,
-    /// The topic does not exist, or belongs to a queue.
+    /// The topic does not exist, or belongs to a queue by the rule of [`exchange_topic`].
     Missing,
     /// Its name is allocated, but its shard has not published it yet.
     Unpublished,
@@ -56,7 +56,9 @@ impl Remote {
         if record.exists_for_queue() {
             return Self::Missing;
         }
-        if let Ok(name) = topic.as_str().parse::<DeploymentName>()
+        // Clients create the topics of their queues in the first shard, so a queue has only adopted this one.
+        if is_declared_exchange(catalog, topic.as_str())
+            && let Ok(name) = topic.as_str().parse::<DeploymentName>()
             && (catalog.place(&PlacedName::Deployment(name.clone())))
                 .is_some_and(|other| other.shard == place.shard)
         {
@@ -240,12 +242,11 @@ mod tests {
         home.topics.insert(topic("rest"), record(16));
         assert_eq!(find_in(&catalog, &home, &[NAME], false), Some(Err(DENIED)));
         place(&mut catalog, PlacedName::Deployment("rest".parse().unwrap()));
-        assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), Some(Err(UNPUBLISHED)));
         for (world, expected) in [
             (World::Consumer, Some(Err(UNLINKED))),
             (World::Router, Some(Err(CHAINED))),
             (World::Binding, Some(Err(CHAINED))),
-            (World::Queue, None),
+            (World::Queue, Some(Err(UNLINKED))),
         ] {
             publish_reader(&mut home, world);
             assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), expected, "{world}");
@@ -253,9 +254,21 @@ mod tests {
         // Another deployment writes to the queue.
         let proxy = record(16).to_proxy(ShardId(1));
         catalog.apply(&CatalogRecord::Proxy(topic("rest"), Some(proxy)));
-        assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), None);
+        assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), Some(Err(UNLINKED)));
         catalog.apply(&CatalogRecord::Topic(topic(DECLARED), Some(record(17))));
         assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), Some(Ok(topic(DECLARED))));
+        home.wiring.clear();
+        assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), Some(Err(UNPUBLISHED)));
+    }
+
+    #[test]
+    fn a_topic_in_another_shard_that_has_outlived_its_queue_is_no_exchange() {
+        let mut catalog = Catalog::default();
+        place(&mut catalog, PlacedName::Topic(topic("rest")));
+        let mut home = ShardContents::default();
+        let kept = TopicRecord { queue_deleted_ts: Some(Timestamp(1)), ..record(16) };
+        home.topics.insert(topic("rest"), kept);
+        assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), None);
     }
 
     #[test]
