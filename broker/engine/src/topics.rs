@@ -15,8 +15,9 @@ use logmill_state::response;
 use std::sync::Arc;
 
 use logmill_model::{
-    CommitClass, DeploymentName, KafkaSettings, OnExpired, Owner, PolicyChange, Right, ShardId,
-    Timestamp, TopicExtras, TopicId, TopicLabels, TopicName, TopicPolicy, limits,
+    CommitClass, DeadLetterRoute, DeploymentName, ForeignName, KafkaSettings, OnExpired, Owner,
+    PolicyChange, Right, ShardId, Timestamp, TopicExtras, TopicId, TopicLabels, TopicName,
+    TopicPolicy, limits,
 };
 use logmill_state::database::{CatalogChange, Database};
 use logmill_state::internal::{CatalogRecord, PlacedName, TopicRecord};
@@ -114,11 +115,7 @@ impl Topics {
     ) -> Result<TopicDescription, Error> {
         let TopicCreate { topic, partitions, policy, kafka_settings, labels, shard, like, owner } =
             request;
-        // Before any redirect, because the other shard does not know the deployments of this one.
-        let displaced = displaced_topic(&self.db.views.catalog(), &topic);
-        if displaced.is_some_and(|topic| !principal.allows(Right::Deploy, &topic)) {
-            return Err(principal.denial(Right::Deploy, "the topic that now acts as this exchange"));
-        }
+        self.authorize_exchange(principal, &topic, shard)?;
         let shards = match (shard, like) {
             (Some(_), Some(_)) => Err(Error::InvalidParameter(
                 "a topic gets either a shard or those of another topic; specify only one"
@@ -131,6 +128,30 @@ impl Topics {
         }?;
         let extras = TopicExtras { kafka_settings, labels: labels.into_change(), for_queue: false };
         self.create_owned(&topic, partitions, policy, &extras, owner, &shards).await
+    }
+
+    /// The topic of an exchange can take the dead letters and unroutable records of the topic with its plain name,
+    /// and then needs `deploy` on that one.
+    fn authorize_exchange(
+        &self,
+        principal: &Principal,
+        new: &TopicName,
+        shard: Option<ShardId>,
+    ) -> Result<(), Error> {
+        // Only the first shard knows the declarations of clients, and a request can bypass it.
+        let (displaced, what) =
+            if self.db.directory.needs_claims() && shard == Some(self.db.shard()) {
+                let topics = ForeignName::strip_exchange_prefix(new)
+                    .and_then(DeadLetterRoute::exchange_topics);
+                (topics.map(|[_, plain]| plain), "the topic with the plain name of this exchange")
+            } else {
+                let displaced = displaced_topic(&self.db.views.catalog(), new);
+                (displaced, "the topic that now acts as this exchange")
+            };
+        if displaced.is_some_and(|topic| !principal.allows(Right::Deploy, &topic)) {
+            return Err(principal.denial(Right::Deploy, what));
+        }
+        Ok(())
     }
 
     fn choose_shards(

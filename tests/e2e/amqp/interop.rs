@@ -294,6 +294,11 @@ async fn check_alternates_in_another_shard(broker: &Broker) {
         (broker.values("jobs").await == ["third"]).then_some(())
     })
     .await;
+
+    // Shard 1 cannot tell whether an exchange would divert messages.
+    let tenant = broker.with_token("tenant", "--allow admin --topic exchange..*").await;
+    let denied = tenant.run("topic create exchange..any --shard 1").await;
+    assert!(denied.stderr.contains("the plain name of this exchange"), "{denied}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
