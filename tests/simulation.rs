@@ -61,6 +61,12 @@ fn a_route_only_topic_stores_only_copies_through_outages() {
 }
 
 #[test]
+fn copies_keep_the_input_order() {
+    let report = shards::route_only::input_order::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
 fn deleting_a_bound_queue_fails_no_producer() {
     let report = shards::churn::run().err().unwrap_or_default();
     assert!(report.is_empty(), "{report}");
@@ -73,8 +79,20 @@ fn declared_queues_end_with_their_topics_and_bindings() {
 }
 
 #[test]
+fn an_alternate_exchange_is_looked_up_by_name() {
+    let report = shards::declared::alternates::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
 fn a_subscription_copies_to_the_first_destination_that_has_a_queue() {
     let report = shards::subscribed::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
+fn a_redrive_queue_applies_its_policy_to_dead_letters() {
+    let report = shards::subscribed::policies::redrive::run().err().unwrap_or_default();
     assert!(report.is_empty(), "{report}");
 }
 
@@ -105,6 +123,12 @@ fn routed_records_are_neither_lost_nor_duplicated() {
 #[test]
 fn removing_processed_records_passes_no_reader() {
     let report = shards::processed::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
+fn a_group_without_offsets_retains_records() {
+    let report = shards::processed::readers::run().err().unwrap_or_default();
     assert!(report.is_empty(), "{report}");
 }
 

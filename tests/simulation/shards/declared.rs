@@ -1,7 +1,7 @@
 //! Declared queues on a standalone broker, through kills and power cuts: holders, idle expiry, purges, and
 //! bindings with constant headers.
 
-mod alternates;
+pub(crate) mod alternates;
 mod auto_delete;
 
 use std::time::{Duration, Instant};
@@ -27,15 +27,14 @@ const EXPIRES_MS: u64 = 600_000;
 const CREDIT: Credit = Credit { records: 1, bytes: 1 << 20 };
 const QUEUES: [&str; 3] = ["kept", "held", "idle"];
 
-/// Runs the steps of this file and those of [`auto_delete`] for each seed, and then [`alternates`].
+/// Runs the steps of this file and those of [`auto_delete`] for each seed.
 pub(crate) fn run() -> Result<(), String> {
     cover("auto-delete queues", SEEDS, &auto_delete::EVENTS, |seed, events| {
         drive(seed, 1, async |driver: &mut Driver| {
             Box::pin(run_steps(driver)).await?;
             Box::pin(auto_delete::run(driver, events)).await
         })
-    })?;
-    alternates::run()
+    })
 }
 
 async fn run_steps(driver: &mut Driver) -> Checked {

@@ -1,6 +1,6 @@
 //! A topic that removes processed records, under crashes, while its queue and its group move back and forth.
 
-mod readers;
+pub(crate) mod readers;
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -13,7 +13,6 @@ use logmill_tests::DEADLINE;
 use logmill_wire::ops::QueueSeek;
 use logmill_wire::{DeployRequest, Disposition, GroupReset, QueuePoll};
 
-use super::events::cover;
 use super::{Driver, deployment, drive, topic};
 use crate::driver::{module, panics};
 use crate::operation::LEASE_MS;
@@ -23,16 +22,13 @@ use crate::violation::{Checked, ensure};
 const SEEDS: u64 = 2;
 const STEPS: usize = 60;
 
-/// Runs the fixed seeds, or that of `LOGMILL_SEED`, and then those of [`readers`]. Reports the first failure.
+/// Runs the fixed seeds, or that of `LOGMILL_SEED`. Reports the first failure.
 pub(crate) fn run() -> Result<(), String> {
     module::prepare();
     panics::watch();
     let seeds: Vec<u64> = only_seed().map_or_else(|| (0..SEEDS).collect(), |seed| vec![seed]);
     seeds.into_iter().try_for_each(|seed| {
         drive(seed, 1, async |driver: &mut Driver| Box::pin(scenario(driver)).await)
-    })?;
-    cover("groups without offsets", SEEDS, &readers::EVENTS, |seed, events| {
-        drive(seed, 1, async |driver: &mut Driver| Box::pin(readers::run(driver, events)).await)
     })
 }
 

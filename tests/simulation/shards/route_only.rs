@@ -1,6 +1,6 @@
 //! A spread route-only topic with a binding, on the machines and with the faults of the busy shards.
 
-mod input_order;
+pub(crate) mod input_order;
 
 use std::time::Instant;
 
@@ -19,12 +19,11 @@ const SEEDS: u64 = 2;
 const STEPS: usize = 40;
 const PARTITIONS: u32 = 3;
 
-/// Runs the fixed seeds, or that of `LOGMILL_SEED`, and then [`input_order`]. Reports the first failure.
+/// Runs the fixed seeds, or that of `LOGMILL_SEED`. Reports the first failure.
 pub(crate) fn run() -> Result<(), String> {
     module::prepare();
     panics::watch();
-    only_seed().map_or_else(|| (0..SEEDS).try_for_each(run_seed), run_seed)?;
-    input_order::run()
+    only_seed().map_or_else(|| (0..SEEDS).try_for_each(run_seed), run_seed)
 }
 
 fn run_seed(seed: u64) -> Result<(), String> {

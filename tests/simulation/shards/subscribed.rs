@@ -1,7 +1,7 @@
 //! A binding that needs a queue, as that of an SNS subscription does, on a standalone broker through kills and
 //! power cuts. Each marked one makes its own copy.
 
-mod policies;
+pub(crate) mod policies;
 
 use logmill_engine::{Binding, BindingEnds, Principal};
 use logmill_model::{
@@ -21,15 +21,14 @@ const QUEUES: [&str; 2] = ["first", "second"];
 /// The names and marks of further bindings with the same destinations.
 const MARKS: [&str; 2] = ["one", "two"];
 
-/// Runs the steps of this file and those of [`policies`] for each seed, and then [`policies::redrive`].
+/// Runs the steps of this file and those of [`policies`] for each seed.
 pub(crate) fn run() -> Result<(), String> {
     cover("queue policies", SEEDS, &policies::EVENTS, |seed, events| {
         drive(seed, 1, async |driver: &mut Driver| {
             Box::pin(run_steps(driver)).await?;
             Box::pin(policies::run(driver, events)).await
         })
-    })?;
-    policies::redrive::run()
+    })
 }
 
 async fn run_steps(driver: &mut Driver) -> Checked {

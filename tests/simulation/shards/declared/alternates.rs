@@ -27,7 +27,7 @@ const EXCHANGES: [&str; 2] = ["rest", "exchange..rest"];
 /// The topics that keep the records of each of those, and the records with the key `bound`.
 const STORES: [&str; 3] = ["plain", "declared", "bound"];
 
-pub(super) fn run() -> Result<(), String> {
+pub(crate) fn run() -> Result<(), String> {
     cover("alternate exchanges", SEEDS, &EVENTS, |seed, events| {
         let output = usize::from(seed % 2 == 1);
         drive(seed, 1, async |driver: &mut Driver| Box::pin(scenario(driver, output, events)).await)

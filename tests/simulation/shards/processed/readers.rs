@@ -9,13 +9,13 @@ use logmill_model::{GroupName, StartPosition, TopicPolicy};
 use logmill_tests::DEADLINE;
 use logmill_wire::GroupPoll;
 
-use super::{engine, move_group, produce};
-use crate::shards::events::Events;
-use crate::shards::{Driver, topic};
+use super::{SEEDS, engine, move_group, produce};
+use crate::shards::events::{Events, cover};
+use crate::shards::{Driver, drive, topic};
 use crate::violation::{Checked, ensure};
 
 /// The first are the names of the groups: that one alone has retained records after a restart had ended its member.
-pub(super) const EVENTS: [&str; 8] = [
+const EVENTS: [&str; 8] = [
     "native",
     "kafka",
     "retained after a crash",
@@ -50,7 +50,13 @@ fn group(at: usize) -> GroupName {
     EVENTS[at].parse().unwrap()
 }
 
-pub(super) async fn run(driver: &mut Driver, events: &mut Events) -> Checked {
+pub(crate) fn run() -> Result<(), String> {
+    cover("groups without offsets", SEEDS, &EVENTS, |seed, events| {
+        drive(seed, 1, async |driver: &mut Driver| Box::pin(scenario(driver, events)).await)
+    })
+}
+
+async fn scenario(driver: &mut Driver, events: &mut Events) -> Checked {
     driver.start_all().await?;
     for name in TOPICS {
         let policy = TopicPolicy { remove_processed: true, ..TopicPolicy::default() };

@@ -33,7 +33,7 @@ const PARTITIONS: u32 = 2;
 /// The key and the number of a record. The numbers ascend in the order of the input.
 type Input = (String, usize);
 
-pub(super) fn run() -> Result<(), String> {
+pub(crate) fn run() -> Result<(), String> {
     cover("input order", SEEDS, &EVENTS, |seed, events| {
         let shards = if seed % 2 == 1 { SHARDS } else { 1 };
         drive(seed, shards, async |driver: &mut Driver| {

@@ -1,6 +1,6 @@
 //! Two SNS topics with the same queue and dead-letter queue, whose policies and size limits change.
 
-pub(super) mod redrive;
+pub(crate) mod redrive;
 
 use logmill_engine::{Binding, BindingEnds, Principal};
 use logmill_model::{
