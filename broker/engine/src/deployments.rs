@@ -3,6 +3,7 @@
 mod breaker;
 mod cleanup;
 mod commit;
+mod dependents;
 mod describe;
 mod lag;
 pub(crate) mod lifetimes;
@@ -58,6 +59,7 @@ pub use lag::Lag;
 
 use crate::settings::ResolvedSettings;
 pub(crate) use breaker::handle_pause_requests;
+use dependents::Deletion;
 use topology::{DeclaredTopics, plan_declared};
 
 /// Deploys, describes and controls modules, queues, bindings and webhooks.
@@ -438,23 +440,22 @@ impl Deployments {
             .catalog()
             .deployment(name)
             .map_or(Ok(()), |record| check(record.owner.as_ref()))?;
-        let subscription = subscribers::subscription_binding(&self.db.views.catalog(), name);
-        if let Some(binding) = subscription {
-            // This may be the lock of the webhook, which the removal takes itself.
-            drop(lock);
-            let lock = self.supervisor.control.lock_begun(&binding).await;
-            let mut removal = Box::pin(self.delete_binding(&binding, lock)).await?;
-            removal.deployments.insert(binding);
-            removal.deployments.remove(name);
-            return Ok(removal);
-        }
-        let is_declared = lifetimes::belongs_to_client(&self.db.views.catalog(), name);
-        if is_declared || lifetimes::is_temporary(&self.db.views.catalog(), name) {
-            let requested = (is_declared || discards_messages).then(topology::RemoveIf::default);
-            return Ok(Box::pin(self.delete_with_topics(name, requested)).await?.dependents);
-        }
-        if removal::has_dependent_topics(&self.db.views.catalog(), name) {
-            return Box::pin(self.delete_binding(name, lock)).await;
+        let deletion = Deletion::select(&self.db.views.catalog(), name, discards_messages);
+        match deletion {
+            Deletion::Subscription(binding) => {
+                // This may be the lock of the webhook, which the removal takes itself.
+                drop(lock);
+                let lock = self.supervisor.control.lock_begun(&binding).await;
+                let mut removal = Box::pin(self.delete_binding(&binding, lock)).await?;
+                removal.deployments.insert(binding);
+                removal.deployments.remove(name);
+                return Ok(removal);
+            }
+            Deletion::Queue(requested) => {
+                return Ok(Box::pin(self.delete_with_topics(name, requested)).await?.dependents);
+            }
+            Deletion::Binding => return Box::pin(self.delete_binding(name, lock)).await,
+            Deletion::Plain => {}
         }
         let discard =
             if discards_messages { lifetimes::Discard::All } else { lifetimes::Discard::Nothing };
@@ -464,10 +465,7 @@ impl Deployments {
             .change_catalog(|catalog| {
                 let record = catalog.existing(name)?;
                 check(record.owner.as_ref())?;
-                webhooks::check_filter_users(catalog, name, &[])?;
-                let mut removal = removal::Removal::for_deployment(catalog, name);
-                let mut change = self.plan_removal(catalog, &mut removal)?;
-                removal.topics.extend(delete_timers(catalog, name, &mut change)?);
+                let (mut change, removal) = self.plan_plain_deletion(catalog, name)?;
                 change.catalog.extend(lifetimes::mark_deleted(catalog, name, &removal, discard));
                 Ok((change, (record.id, removal)))
             })
@@ -485,6 +483,19 @@ impl Deployments {
         removal.deployments.remove(name);
         Box::pin(self.finish_removal(&removal)).await;
         Ok(removal)
+    }
+
+    /// The change of a [`Deletion::Plain`], with what it deletes.
+    fn plan_plain_deletion(
+        &self,
+        catalog: &CatalogCopy,
+        name: &DeploymentName,
+    ) -> Result<(CatalogChange, removal::Removal), Error> {
+        webhooks::check_filter_users(catalog, name, &[])?;
+        let mut removal = removal::Removal::for_deployment(catalog, name);
+        let mut change = self.plan_removal(catalog, &mut removal)?;
+        removal.topics.extend(delete_timers(catalog, name, &mut change)?);
+        Ok((change, removal))
     }
 
     /// Runs a change of a deployment to completion, and restarts the deployment if the change panics.

@@ -11,7 +11,8 @@ use logmill_model::{
     RecordConditions, Right, WebhookSettings, World,
 };
 use logmill_wire::{
-    BrokerStatus, DeploymentDescription, DeploymentStatus, LaneDescription, LaneState,
+    BrokerStatus, DependentTopic, Dependents, DeploymentDescription, DeploymentStatus,
+    LaneDescription, LaneState,
 };
 
 use crate::caller::Context;
@@ -61,6 +62,18 @@ impl Context {
         for waiting in &mut status.waiting_replays {
             if !self.allows(Permission::Replay(waiting.replay)) {
                 HIDDEN.clone_into(&mut waiting.reason);
+            }
+        }
+    }
+
+    /// Leaves only the number of the dependents that the caller may not see.
+    pub(crate) fn redact_dependents(&self, dependents: &mut Dependents) {
+        for deployment in &mut dependents.deployments {
+            deployment.name = deployment.name.take().filter(|name| !self.hides(name));
+        }
+        for topic in &mut dependents.topics {
+            if !topic.name.as_ref().is_some_and(|name| self.principal().sees(name)) {
+                *topic = DependentTopic::default();
             }
         }
     }

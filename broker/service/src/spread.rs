@@ -223,7 +223,7 @@ impl Parts {
             // The first shard has the definition, and the delayed records and cron entries of a topic.
             R::TopicCreate(_) | R::TopicPlan(_) | R::TopicDelete(_) | R::TopicMove(_) | R::ModuleDeploy(_) | R::ModulePlan(_) | R::ModuleDownload(_)
             | R::ModulePause(_) | R::ModuleResume(_) | R::ModuleDiff(_) | R::ModuleRollback(_) | R::ModuleLimits(_) | R::ModuleDelete(_)
-            | R::WebhookCreate(_) | R::WebhookAlter(_) | R::WebhookReplace(_) | R::WebhookPlan(_) | R::WebhookRotate(_)
+            | R::ModuleDependents(_) | R::WebhookCreate(_) | R::WebhookAlter(_) | R::WebhookReplace(_) | R::WebhookPlan(_) | R::WebhookRotate(_)
             | R::ScheduleCreate(_) | R::CronCreate(_) | R::CronReplace(_) | R::CronPlan(_) | R::GroupReset(_)
             // These are not about one topic or deployment.
             | R::TopicLs(_) | R::ProducerRegister(_) | R::Status(_) | R::UsageLs(_) | R::ClockAccept(_) | R::Backup(_) | R::ModuleLs(_)

@@ -287,7 +287,12 @@ operations! {
         /// Its new state: paused, running or canceled.
         pub state: ReplayState,
     } -> ReplayDescription, Admin;
-    /// Deletes a deployment with its cursors; its topics are kept.
+    /// Reports what [`ModuleDelete`] without `discards_messages` would now delete with a deployment.
+    "module.dependents" ModuleDependents {
+        /// The deployment name.
+        pub name: DeploymentName,
+    } -> crate::Dependents, Read;
+    /// Deletes a deployment with its cursors and its [dependents](ModuleDependents).
     "module.delete" ModuleDelete {
         /// The deployment name.
         pub name: DeploymentName,
@@ -653,6 +658,8 @@ responses! {
     Audit(Vec<AuditEntry>),
     /// The difference between a resource and its specification.
     Plan(Plan),
+    /// What would be deleted with a deployment.
+    Dependents(crate::Dependents),
     /// Totals with their limits.
     Usage(Vec<Usage>),
     /// A part of a component.

@@ -45,7 +45,7 @@ pub use module_state::{
     StateQuery, StateRequest, StateValue,
 };
 pub use outgoing_webhook::{AlterWebhook, CreateWebhook, WebhookHeader, WebhookSecret};
-pub use plan::{Plan, Total, Usage};
+pub use plan::{DependentDeployment, DependentTopic, Dependents, Plan, Total, Usage};
 pub use problem::{Problem, ProblemKind};
 pub use queue::{
     Disposition, LeaseDescription, LeaseId, LeasedRecords, QueuePoll, QueueReply, SettleOutcome,

@@ -84,6 +84,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         control("module.ls", none()).access(Authenticated).shows("acme.worker"),
         worker("module.describe", none()).shows("acme.out"),
         worker("module.versions", none()),
+        worker("module.dependents", none()),
         worker("module.diff", json!({"from": 1, "to": 2})),
         worker("module.state", json!({"max": 10})),
         worker("state.read", none()),

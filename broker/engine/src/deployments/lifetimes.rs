@@ -336,12 +336,7 @@ impl Deployments {
     ) -> Result<RemovedQueue, Error> {
         let catalog = self.db.views.catalog();
         let record = catalog.existing(name)?;
-        let mut topics = Vec::new();
-        for topic in topics_to_delete(&catalog, name, requested) {
-            if !self.db.is_used_remotely(&topic).await? && !self.may_have_groups(&topic) {
-                topics.push(topic);
-            }
-        }
+        let topics = self.unshared_queue_topics(&catalog, name, requested).await?;
         self.supervisor.stop_lanes(name).await;
         let plan = |catalog: &CatalogCopy| self.plan_end(catalog, name, &topics, requested);
         let (mut removal, ready) = match self.db.change_catalog(plan).await {
@@ -356,6 +351,22 @@ impl Deployments {
         removal.deployments.remove(name);
         self.finish_removal(&removal).await;
         Ok(RemovedQueue { ready, dependents: removal })
+    }
+
+    /// Those of the [`topics_to_delete`] that no other shard and no consumer group uses.
+    pub(super) async fn unshared_queue_topics(
+        &self,
+        catalog: &Catalog,
+        name: &DeploymentName,
+        requested: Option<RemoveIf>,
+    ) -> Result<Vec<TopicName>, Error> {
+        let mut topics = Vec::new();
+        for topic in topics_to_delete(catalog, name, requested) {
+            if !self.db.is_used_remotely(&topic).await? && !self.may_have_groups(&topic) {
+                topics.push(topic);
+            }
+        }
+        Ok(topics)
     }
 
     /// Whether a client's new queue takes over the existing topic of its name, and so sets its retention: a
@@ -400,7 +411,7 @@ impl Deployments {
 
     /// The change that deletes a queue with those of `topics` that are unused, with what it deletes and
     /// the number of ready records.
-    fn plan_end(
+    pub(super) fn plan_end(
         &self,
         catalog: &CatalogCopy,
         name: &DeploymentName,

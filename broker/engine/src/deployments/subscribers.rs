@@ -215,23 +215,7 @@ impl Deployments {
             let catalog = self.db.views.catalog();
             Parts::find(&catalog, &select(&catalog)?)
         };
-        let mut local = BTreeSet::new();
-        let topics: Vec<TopicName> = expected.topics.iter().cloned().collect();
-        // Concurrently, because each check waits for a shard that does not respond.
-        for chunk in topics.chunks(REMOTE_CHECKS_MAX) {
-            let checks: Vec<_> =
-                chunk.iter().map(|topic| self.db.is_used_remotely(topic)).collect();
-            let results = join_all(checks).await;
-            for (topic, is_used) in chunk.iter().zip(results) {
-                match is_used {
-                    Ok(false) => {
-                        local.insert(topic.clone());
-                    }
-                    Ok(true) | Err(Error::UnknownTopic(_)) => {}
-                    Err(error) => return Err(error),
-                }
-            }
-        }
+        let local = self.unshared_topics(&expected).await?;
         // In the order of their names, so that concurrent removals cannot deadlock.
         let mut locked = BTreeMap::new();
         for name in &expected.webhooks {
@@ -248,13 +232,7 @@ impl Deployments {
             if !is_stopped || !parts.topics.is_subset(&expected.topics) {
                 return Ok((CatalogChange::default(), None));
             }
-            removal.deployments.extend(parts.webhooks);
-            for topic in parts.topics {
-                if local.contains(&topic) && self.is_left_unused(catalog, &removal, &topic) {
-                    removal.topics.insert(topic);
-                }
-            }
-            let change = self.plan_removal(catalog, &mut removal)?;
+            let change = self.plan_with_parts(catalog, &mut removal, parts, &local)?;
             Ok((change, Some(removal)))
         };
         let removed = self.db.change_catalog(plan).await;
@@ -270,6 +248,60 @@ impl Deployments {
             Err(error) if error.is_end_moved() => Ok(None),
             removed => removed,
         }
+    }
+
+    /// What [`commit_removal`](Self::commit_removal) would delete for a binding.
+    pub(super) async fn binding_removal(
+        &self,
+        catalog: &CatalogCopy,
+        name: &DeploymentName,
+    ) -> Result<Removal, Error> {
+        let mut removal = Removal::default();
+        removal.deployments.insert(name.clone());
+        let parts = Parts::find(catalog, &removal);
+        let local = self.unshared_topics(&parts).await?;
+        self.plan_with_parts(catalog, &mut removal, parts, &local)?;
+        Ok(removal)
+    }
+
+    /// The topics among `parts` that no other shard uses.
+    async fn unshared_topics(&self, parts: &Parts) -> Result<BTreeSet<TopicName>, Error> {
+        let mut local = BTreeSet::new();
+        let topics: Vec<TopicName> = parts.topics.iter().cloned().collect();
+        // Concurrently, because each check waits for a shard that does not respond.
+        for chunk in topics.chunks(REMOTE_CHECKS_MAX) {
+            let checks: Vec<_> =
+                chunk.iter().map(|topic| self.db.is_used_remotely(topic)).collect();
+            let results = join_all(checks).await;
+            for (topic, is_used) in chunk.iter().zip(results) {
+                match is_used {
+                    Ok(false) => {
+                        local.insert(topic.clone());
+                    }
+                    Ok(true) | Err(Error::UnknownTopic(_)) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(local)
+    }
+
+    /// Adds the webhooks of `parts` to a removal, and their unused topics that are `local`. Then
+    /// [plans](Self::plan_removal) it.
+    fn plan_with_parts(
+        &self,
+        catalog: &CatalogCopy,
+        removal: &mut Removal,
+        parts: Parts,
+        local: &BTreeSet<TopicName>,
+    ) -> Result<CatalogChange, Error> {
+        removal.deployments.extend(parts.webhooks);
+        for topic in parts.topics {
+            if local.contains(&topic) && self.is_left_unused(catalog, removal, &topic) {
+                removal.topics.insert(topic);
+            }
+        }
+        self.plan_removal(catalog, removal)
     }
 
     /// Whether nothing in this shard needs the topic of a subscriber after a removal.

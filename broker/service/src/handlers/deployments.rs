@@ -280,6 +280,23 @@ impl Handler for ops::ModuleReset {
     }
 }
 
+impl Handler for ops::ModuleDependents {
+    const COST: Cost = Cost::Large;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        authorize_exclusive(cx.principal(), cx.engine(), self.name.as_str())?;
+        authorize_subscription(cx.principal(), cx.engine(), &self.name)?;
+        let deployments = cx.engine().deployments();
+        let mut dependents = Box::pin(deployments.dependents(&self.name)).await?;
+        cx.redact_dependents(&mut dependents);
+        Ok(dependents)
+    }
+}
+
 impl Handler for ops::ModuleDelete {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)

@@ -1,6 +1,6 @@
 //! The result of comparing a resource with its desired specification, and the limits on several resources.
 
-use logmill_model::{ShardId, TopicName};
+use logmill_model::{DeploymentName, ShardId, TopicName, World};
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
@@ -31,6 +31,38 @@ impl Plan {
     pub fn is_unchanged(&self) -> bool {
         self.exists && self.changed.is_empty()
     }
+}
+
+/// What the broker would delete with a deployment.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Dependents {
+    /// Bindings, and the webhooks of subscriptions.
+    pub deployments: Vec<DependentDeployment>,
+    /// Topics, which are deleted with their records.
+    pub topics: Vec<DependentTopic>,
+}
+
+/// A deployment that is deleted with another.
+#[skip_serializing_none]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DependentDeployment {
+    /// Its name; absent if the client may not see it.
+    pub name: Option<DeploymentName>,
+    /// Its world.
+    pub world: World,
+}
+
+/// A topic that is deleted with a deployment. The default describes one that the client may not see.
+#[skip_serializing_none]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct DependentTopic {
+    /// Its name.
+    pub name: Option<TopicName>,
+    /// The number of its records, including delayed ones; absent if it is spread over shards.
+    pub records: Option<u64>,
+    /// Whether it is a route-only topic that is deleted with its last binding.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_auto_delete: bool,
 }
 
 /// A total over several resources that the broker limits.
