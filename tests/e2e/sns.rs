@@ -339,10 +339,28 @@ async fn a_missing_queue_gets_no_messages_and_its_dead_letter_queue_gets_them_in
     let deployments = broker.admin().await.deployments().await.unwrap();
     let binding = deployments.iter().find(|found| found.settings.needs_queue()).unwrap();
     let delete = format!("binding delete {}", binding.name);
-    broker.run(&delete).await.rejected(2, "and topic late with its records if");
+    broker.run(&delete).await.rejected(2, " topic late");
     aws.sns("Unsubscribe", &[("SubscriptionArn", subscription.as_str())]).await;
     assert_ne!(broker.run("topic describe late").await.code, Some(0));
     broker.run("topic describe failed").await.ok();
+}
+
+#[tokio::test]
+async fn the_confirmation_names_the_topic_of_a_missing_queue_only_if_it_is_deleted() {
+    let broker = Broker::start(PROGRAM).await;
+    Aws::new(&broker).subscribe("sqs", &queue_arn("late")).await;
+    broker.produce("late", &["m"; 23]).await;
+    let deployments = broker.admin().await.deployments().await.unwrap();
+    let binding = deployments.iter().find(|found| found.settings.needs_queue()).unwrap();
+    let delete = format!("binding delete {}", binding.name);
+    broker.run(&delete).await.rejected(2, "to late, and topic late with its 23 records; add --yes");
+
+    broker.run("queue create audit --on late --from earliest").await.ok();
+    broker.run(&delete).await.rejected(2, "from topic..orders to late; add --yes");
+    let abandoned = "delete queue audit, and abandon its 23 unprocessed records";
+    broker.run("queue delete audit").await.rejected(2, abandoned);
+    broker.run(&format!("{delete} --yes")).await.ok();
+    assert!(broker.has_topic("late").await);
 }
 
 #[tokio::test]
@@ -862,7 +880,10 @@ async fn a_publisher_can_neither_read_nor_write_nor_delete_an_http_subscription(
     // A native deletion names what it destroys, and needs the right on each part.
     let command = format!("webhook delete {topic}");
     let unconfirmed = broker.run(&command).await;
-    assert!(unconfirmed.stderr.contains("undelivered messages and dead letters"), "{unconfirmed}");
+    let parts = "with its subscription to SNS topic orders and 1 binding";
+    assert!(unconfirmed.stderr.contains(parts), "{unconfirmed}");
+    // Its messages and its dead letters.
+    assert_eq!(unconfirmed.stderr.matches(&format!("topic {topic}")).count(), 2, "{unconfirmed}");
     let partial = broker.with_token("partial", &format!("--allow deploy --topic {topic}*")).await;
     let denied = partial.run(&format!("{command} --yes")).await;
     assert!(denied.stderr.contains("a part of the SNS subscription"), "{denied}");

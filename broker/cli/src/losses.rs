@@ -1,15 +1,13 @@
 //! What an action costs the topics that it does not name, for its confirmation.
 //!
-//! A topic that removes processed records follows its slowest reader, and an auto-delete topic is deleted with its
-//! last binding. The text names such topics, and states a condition only for those that cannot be described.
+//! A topic that removes processed records follows its slowest reader. The text names such topics, and states a
+//! condition only for those that cannot be described.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools as _;
 use logmill_client::Admin;
-use logmill_model::{
-    DeploymentName, DeploymentSpec, ForeignName, GroupName, StartPosition, TopicName, World,
-};
+use logmill_model::{DeploymentName, GroupName, StartPosition, TopicName};
 use logmill_wire::{DeploymentDescription, TopicDescription, ops};
 
 /// An action that may cause losses.
@@ -17,7 +15,7 @@ use logmill_wire::{DeploymentDescription, TopicDescription, ops};
 pub(crate) enum Action<'a> {
     DeleteGroup(&'a GroupName),
     ResetGroup { topic: &'a TopicName, to: StartPosition },
-    DeleteDeployment(&'a DeploymentDescription),
+    DeleteDeployment { deployment: &'a DeploymentDescription, with_topics: &'a [&'a TopicName] },
     ResetDeployment { name: &'a DeploymentName, topic: Option<&'a TopicName>, to: StartPosition },
 }
 
@@ -40,31 +38,15 @@ impl From<&TopicDescription> for TopicFacts {
 /// What happens to a topic, in the order of the text.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Effect {
-    BindingDeleted,
     ReaderDeleted,
     ReaderMoved,
 }
 
 impl Effect {
-    fn causes_loss(self, topic: TopicFacts) -> bool {
-        match self {
-            Self::BindingDeleted => topic.is_auto_delete,
-            Self::ReaderDeleted | Self::ReaderMoved => topic.removes_processed,
-        }
-    }
-
     /// The loss of these topics. Without any, that of whichever topics meet the condition.
     fn phrase(self, topics: &[&TopicName]) -> String {
         let names = topics.iter().join(", ");
         let records = match self {
-            Self::BindingDeleted => {
-                let topic = match topics.len() {
-                    0 => "any auto-delete source topic".to_owned(),
-                    1 => format!("auto-delete topic {names}"),
-                    _ => format!("each of the auto-delete topics {names}"),
-                };
-                return format!("{topic} with the bindings to it if no binding from it remains");
-            }
             Self::ReaderDeleted => "the records that the remaining readers have processed",
             Self::ReaderMoved => "the skipped records that no other reader needs",
         };
@@ -82,25 +64,13 @@ impl Effect {
 pub(crate) struct Affected(BTreeSet<(Effect, Option<TopicName>)>);
 
 impl Affected {
-    /// The topics of a deleted deployment, and of those among `others` that are deleted with it.
-    pub(crate) fn by_deletion(
-        deployment: &DeploymentDescription,
-        others: &[DeploymentDescription],
-    ) -> Self {
-        let DeploymentDescription { name, settings, .. } = deployment;
+    /// The topics that a deleted deployment reads, apart from those that are deleted with it.
+    pub(crate) fn by_reader(deployment: &DeploymentDescription, deleted: &[&TopicName]) -> Self {
+        let settings = &deployment.settings;
         let mut affected = Self::default();
-        if settings.world() == World::Binding {
-            affected.add(Effect::BindingDeleted, &settings.on);
-        }
-        for binding in others.iter().filter(|other| is_bound_to(other, deployment)) {
-            affected.add(Effect::BindingDeleted, &binding.settings.on);
-        }
-        // The confirmation already names the messages of a subscription and of a client's queue.
-        if settings.world().has_lanes() && settings.sns_subscriber().is_none() {
+        if settings.world().has_lanes() {
             let read = settings.on.iter().chain(settings.tables());
-            let shared = read
-                .filter(|topic| !is_client_queue(deployment) || topic.as_str() != name.as_str());
-            affected.add(Effect::ReaderDeleted, shared);
+            affected.add(Effect::ReaderDeleted, read.filter(|topic| !deleted.contains(topic)));
         }
         affected
     }
@@ -131,16 +101,9 @@ impl Affected {
                     Err(_) => affected.add_unknown(Effect::ReaderDeleted),
                 }
             }
-            Action::DeleteDeployment(queue) if queue.world == World::Queue => {
-                let others = Box::pin(admin.deployments()).await.ok();
-                affected = Self::by_deletion(queue, others.as_deref().unwrap_or_default());
-                if queue.settings.is_declared_queue()
-                    && (others.is_none() || is_restricted(admin).await)
-                {
-                    affected.add_unknown(Effect::BindingDeleted);
-                }
+            Action::DeleteDeployment { deployment, with_topics } => {
+                affected = Self::by_reader(deployment, with_topics);
             }
-            Action::DeleteDeployment(deployment) => affected = Self::by_deletion(deployment, &[]),
         }
         affected
     }
@@ -161,7 +124,7 @@ impl Affected {
             let mut has_unknown = false;
             for (_, topic) in self.0.iter().filter(|(other, _)| *other == effect) {
                 match topic.as_ref().and_then(|name| Some((name, facts(name)?))) {
-                    Some((name, found)) => named.extend(effect.causes_loss(found).then_some(name)),
+                    Some((name, found)) => named.extend(found.removes_processed.then_some(name)),
                     None => has_unknown = true,
                 }
             }
@@ -189,29 +152,6 @@ pub(crate) async fn look_up(admin: &Admin, action: Action<'_>) -> String {
     affected.losses(|topic| facts.get(topic).copied())
 }
 
-/// Whether this is a queue that a client has declared and no project owns, which is deleted with its messages.
-pub(crate) fn is_client_queue(deployment: &DeploymentDescription) -> bool {
-    deployment.settings.is_declared_queue() && deployment.owner.is_none()
-}
-
-/// Whether this is a binding that a client has made to a queue, and that is deleted with it.
-fn is_bound_to(binding: &DeploymentDescription, queue: &DeploymentDescription) -> bool {
-    let declared = queue.settings.config_entry(DeploymentSpec::QUEUE_DECLARED_NAME);
-    let destination = binding.settings.config_entry(DeploymentSpec::BINDING_DECLARED_DESTINATION);
-    queue.world == World::Queue
-        && ForeignName::is_generated(&binding.name)
-        && binding.owner.is_none()
-        && destination == Some(declared.unwrap_or_else(|| queue.name.as_str()))
-        && binding.settings.outputs().all(|topic| queue.settings.on.contains(topic))
-}
-
-/// Whether the broker may omit deployments from the client's listing.
-async fn is_restricted(admin: &Admin) -> bool {
-    let Some(own) = admin.token_name() else { return false };
-    let tokens = admin.tokens().await.unwrap_or_default();
-    !tokens.iter().any(|token| token.name == *own && token.rights.is_administrator())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -233,7 +173,6 @@ mod tests {
     #[test]
     fn only_topics_with_a_loss_are_named() {
         assert_eq!(losses(Effect::ReaderDeleted, &["plain", "a"]), "");
-        assert_eq!(losses(Effect::BindingDeleted, &["plain", "r"]), "");
         assert_eq!(
             losses(Effect::ReaderMoved, &["plain", "r", "r"]),
             ", and let topic r, which removes processed records, permanently remove the skipped records that no other reader needs"
@@ -241,10 +180,6 @@ mod tests {
         assert_eq!(
             losses(Effect::ReaderDeleted, &["r2", "r1"]),
             ", and let topics r1, r2, which remove processed records, permanently remove the records that the remaining readers have processed"
-        );
-        assert_eq!(
-            losses(Effect::BindingDeleted, &["a"]),
-            ", and auto-delete topic a with the bindings to it if no binding from it remains"
         );
     }
 
@@ -255,10 +190,7 @@ mod tests {
         let named = losses(Effect::ReaderMoved, &["r"]);
         assert_eq!(losses(Effect::ReaderMoved, &["hidden", "r"]), named + conditional);
         let mut unlisted = Affected::default();
-        unlisted.add_unknown(Effect::BindingDeleted);
-        assert_eq!(
-            unlisted.losses(|_| Some(TopicFacts::default())),
-            ", and any auto-delete source topic with the bindings to it if no binding from it remains"
-        );
+        unlisted.add_unknown(Effect::ReaderMoved);
+        assert_eq!(unlisted.losses(|_| Some(TopicFacts::default())), conditional);
     }
 }

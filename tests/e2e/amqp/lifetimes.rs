@@ -6,7 +6,7 @@ use logmill_tests::amqp::{
 };
 use logmill_tests::{Broker, Cluster, ObjectStore, Setup, until};
 
-use super::{deleted, enqueue, start};
+use super::{deleted, enqueue, ready, start};
 use crate::PROGRAM;
 
 #[tokio::test]
@@ -73,13 +73,21 @@ async fn unused_queues_and_exchanges_are_deleted_if_declared_so() {
     let deployments = broker.admin().await.deployments().await.unwrap();
     let bound = deployments.iter().find(|found| found.name.as_str().starts_with("binding.."));
     let delete = format!("binding delete {}", bound.unwrap().name);
-    for command in [delete.as_str(), "queue delete bound"] {
-        broker.run(command).await.rejected(2, "and auto-delete topic exchange..x");
-    }
+    let unbound = "from exchange..x to bound, and auto-delete topic exchange..x; add --yes";
+    broker.run(&delete).await.rejected(2, unbound);
+    client.call(exchange::Declare { auto_delete: true, ..typed_exchange("up", "fanout") }).await;
+    let (source, destination) = ("up".into(), "x".into());
+    client.call(exchange::Bind { source, destination, ..Default::default() }).await;
+    enqueue(&mut client, "bound", &["a", "b"]).await;
+    ready(&mut client, "bound", 2).await;
+    let cascade = "delete queue bound with its 2 messages and 2 bindings, and auto-delete topic exchange..up, \
+                   and auto-delete topic exchange..x; add --yes";
+    broker.run("queue delete bound").await.rejected(2, cascade);
     client.call(queue::Delete { queue: "bound".into(), ..Default::default() }).await;
     let exists = || exchange::Declare { passive: true, ..typed_exchange("x", "fanout") };
     let closed = until("x is deleted", async || client.try_call(exists()).await.err()).await;
     closed.assert_channel(404, "x");
+    assert!(!broker.has_topic("exchange..up").await);
     client.open_channel().await.unwrap();
 
     let expires = [("x-expires", AMQPValue::LongInt(2000))];

@@ -159,7 +159,6 @@ impl Commands {
                 })
             }
             Self::Delete { name, confirm } => {
-                let what = format!("delete the binding {name}");
                 let admin = session.admin().await?;
                 let found = admin.deployment(name.clone()).await?;
                 let world = found.world;
@@ -167,6 +166,11 @@ impl Commands {
                     let text = format!("{name} is a {world}; use `logmill module delete {name}`");
                     return Err(usage(text));
                 }
+                let from = found.sources.iter().join(", ");
+                let to = found.alternate_exchange();
+                let to = to
+                    .unwrap_or_else(|| found.settings.out.iter().map(|out| &out.topic).join(", "));
+                let what = format!("delete binding {name} from {from} to {to}");
                 super::module::confirm_deletion(&admin, confirm, &found, &what).await?;
                 super::module::delete(session, name).await
             }

@@ -15,14 +15,15 @@ mod versions;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use itertools::Itertools as _;
 use logmill_client::Admin;
-use logmill_model::{DeploymentName, LimitsChange, SnsSubscriber};
-use logmill_wire::DeploymentDescription;
+use logmill_model::{DeploymentName, LimitsChange, SnsSubscriber, TopicName, World};
+use logmill_wire::{DependentTopic, Dependents, DeploymentDescription, ops};
 
 use crate::confirm::ConfirmFlag;
-use crate::losses::{Action, is_client_queue};
+use crate::losses::Action;
 use crate::project;
-use crate::quantity::{format_bytes, parse_bytes, parse_ms};
+use crate::quantity::{counted, format_bytes, parse_bytes, parse_ms};
 use crate::{Result, Session, terminal};
 
 /// Build, deploy and manage modules
@@ -192,35 +193,70 @@ pub(super) async fn confirm_deletion(
     deployment: &DeploymentDescription,
     what: &str,
 ) -> Result<()> {
-    let DeploymentDescription { name, settings, .. } = deployment;
-    let subscriber =
-        SnsSubscriber::from_http_binding(name, settings).or_else(|| settings.sns_subscriber());
-    let mut effects = vec![what.to_owned()];
-    if is_client_queue(deployment) {
-        effects.push("its messages and bindings".to_owned());
-    }
-    if let Some(subscriber) = subscriber {
-        effects.push(format!(
-            "its whole subscription to SNS topic {}: the binding, the webhook with its credentials, \
-             and their topics with all undelivered messages and dead letters",
-            subscriber.topic_name()
-        ));
-    }
-    // Only the broker knows all users of a topic, so this effect states its conditions.
-    if settings.needs_queue() {
-        effects.extend(settings.outputs().map(|topic| {
-            format!(
-                "topic {topic} with its records if it is unused and exists only for a missing queue"
-            )
-        }));
-    }
-    let what = effects.join(", and ");
-    let losses = confirm.losses(admin, Action::DeleteDeployment(deployment)).await;
-    confirm.require(&format!("{what}{losses}"))?;
-    if confirm.yes && effects.len() > 1 {
+    let report = admin.call(ops::ModuleDependents { name: deployment.name.clone() }).await;
+    let (dependents, unknown) = match report {
+        Ok(dependents) => (dependents, String::new()),
+        Err(error) => (
+            Dependents::default(),
+            format!("; which topics and bindings are deleted with it is unknown ({error})"),
+        ),
+    };
+    let deleted: Vec<&TopicName> =
+        dependents.topics.iter().filter_map(|topic| topic.name.as_ref()).collect();
+    let what = format!("{what}{}", format_dependents(deployment, &dependents, &deleted));
+    let action = Action::DeleteDeployment { deployment, with_topics: &deleted };
+    let losses = confirm.losses(admin, action).await;
+    confirm.require(&format!("{what}{losses}{unknown}"))?;
+    if confirm.yes && dependents != Dependents::default() {
         terminal::note(&format!("this will {what}"));
     }
     Ok(())
+}
+
+/// The continuation of `delete queue NAME`. `deleted` has the names of the dependent topics.
+fn format_dependents(
+    deployment: &DeploymentDescription,
+    dependents: &Dependents,
+    deleted: &[&TopicName],
+) -> String {
+    let DeploymentDescription { name, settings, world, lanes, .. } = deployment;
+    let remaining = lanes.iter().filter(|lane| !deleted.contains(&&lane.topic));
+    let abandoned: u64 = remaining.map(|lane| lane.lag).sum();
+    let messages = if *world == World::Queue { deployment.lag() - abandoned } else { 0 };
+    let mut parts = Vec::new();
+    if messages > 0 {
+        parts.push(format!("its {}", counted(messages, "message")));
+    }
+    if let Some(subscriber) =
+        SnsSubscriber::from_http_binding(name, settings).or_else(|| settings.sns_subscriber())
+    {
+        parts.push(format!("its subscription to SNS topic {}", subscriber.topic_name()));
+    }
+    let worlds = dependents.deployments.iter().map(|other| other.world.as_str()).sorted();
+    parts.extend(worlds.dedup_with_count().map(|(count, noun)| counted(count as u64, noun)));
+    let mut text =
+        if parts.is_empty() { String::new() } else { format!(" with {}", parts.join(" and ")) };
+    for DependentTopic { name: topic, records, is_auto_delete } in &dependents.topics {
+        let phrase = match (topic, *records) {
+            (None, _) => "a topic that this token cannot access".to_owned(),
+            (Some(topic), Some(0)) if *is_auto_delete => format!("auto-delete topic {topic}"),
+            (Some(topic), Some(0)) => format!("empty topic {topic}"),
+            // These are the messages above.
+            (Some(topic), Some(count)) if count == messages && topic.as_str() == name.as_str() => {
+                continue;
+            }
+            (Some(topic), Some(count)) => {
+                format!("topic {topic} with its {}", counted(count, "record"))
+            }
+            (Some(topic), None) => format!("topic {topic} with its records"),
+        };
+        text.push_str(", and ");
+        text.push_str(&phrase);
+    }
+    if abandoned > 0 {
+        text.push_str(&format!(", and abandon its {}", counted(abandoned, "unprocessed record")));
+    }
+    text
 }
 
 /// Deletes a deployment and reports it. The caller has asked for confirmation.

@@ -227,7 +227,7 @@ impl Commands {
                 session.output.list(&webhooks, &columns, row)
             }
             Self::Delete { name, confirm } => {
-                let what = format!("delete webhook {name} and its cursors");
+                let what = format!("delete webhook {name}");
                 let admin = session.admin().await?;
                 let found = admin.deployment(name.clone()).await?;
                 let world = found.world;

@@ -1,10 +1,12 @@
 //! Decides which steps bring a broker to the declared state, and checks what involves several resources.
 //! Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail};
-use logmill_model::{DeploymentName, DeploymentSpec, Offset, StartPosition, Timestamp, TopicName};
+use logmill_model::{
+    DeploymentName, DeploymentSpec, Offset, StartPosition, Timestamp, TopicName, World,
+};
 use logmill_wire::{DeploymentStatus, Plan, ReplayDescription, TopicDescription};
 
 use super::order;
@@ -339,7 +341,24 @@ fn deletion<'a>(
         Kind::Token => format!("revoke token {name} and disconnect its clients"),
     };
     if let Some(deployment) = live.deployment(&name).filter(|_| kind.is_deployment()) {
-        consequence.push_str(&Affected::by_deletion(deployment, &live.deployments).losses(facts));
+        // The broker reports the dependents of one deletion, but a prune has several. So this states a condition.
+        let is_queue_source =
+            |topic: &TopicName| kind == Kind::Queue && deployment.settings.on.contains(topic);
+        let sources: BTreeSet<&TopicName> = (live.deployments.iter())
+            .filter(|other| other.world == World::Binding)
+            .filter(|binding| {
+                binding.name == deployment.name || binding.settings.outputs().any(is_queue_source)
+            })
+            .flat_map(|binding| &binding.settings.on)
+            .collect();
+        for source in sources {
+            if facts(source).is_some_and(|topic| topic.is_auto_delete) {
+                consequence.push_str(&format!(
+                    ", and auto-delete topic {source} with the bindings to it if no binding from it remains"
+                ));
+            }
+        }
+        consequence.push_str(&Affected::by_reader(deployment, &[]).losses(facts));
     }
     let plan = Plan { exists: true, confirmation: Some(consequence), ..Plan::default() };
     Step::new(kind, name, None, plan)
