@@ -379,6 +379,9 @@ async fn an_invalid_project_is_reported_with_its_place_and_changes_nothing() {
     let project = Project::new("").await;
     let empty = state(&broker).await;
     let queue = |keys: &str| format!("[[queue]]\nname = 'q'\non = ['t']\n{keys}");
+    let binding =
+        |on: &str, to: &str| format!("[[binding]]\nname = 'b'\non = ['{on}']\nto = ['{to}']\n");
+    let exchange = "[[topic]]\nname = 'exchange..x'\nroute_only = true";
     let router = module("r", "router", "on = ['q.dlq'], out = ['u']");
     for (resources, expected) in [
         (queue("leese = '1s'"), "logmill.toml:7:1: "),
@@ -392,6 +395,13 @@ async fn an_invalid_project_is_reported_with_its_place_and_changes_nothing() {
         (module("m", "consumer", "on = ['t'], config = { init = 'fail' }"), "init failed"),
         ("[[topic]]\nname = 'u'\nwebhook_secret = 'github:env:UNSET'".into(), "UNSET is not set"),
         ("[[cron]]\nname = 'c'\nschedule = '0 3 * * *'\non = 'u'".into(), "u does not exist"),
+        (binding("exchange..x", "t"), "topic exchange..x does not exist; declare it in a"),
+        (binding("t", "topic..n"), "[[topic]] table with `route_only = true`"),
+        (queue("dlq = 'exchange..amq.topic'"), "exchange..amq.topic does not exist; declare it"),
+        (
+            queue(&format!("dlq = 'exchange..x'\n{exchange}")),
+            "queue q: topic exchange..x is route-only",
+        ),
     ] {
         project.declare(&format!("[[topic]]\nname = 't'\n{resources}"));
         project.run(&broker, "apply --yes").await.rejected(1, expected);
@@ -402,6 +412,10 @@ async fn an_invalid_project_is_reported_with_its_place_and_changes_nothing() {
     broker.create_topic("t", 1).await;
     project.declare(&queue("from = 1"));
     project.run(&broker, "plan").await.rejected(1, "offset out of range");
+
+    // A predeclared exchange needs no table.
+    project.declare(&(binding("exchange..x", "exchange..amq.topic") + exchange));
+    project.run(&broker, "apply --yes").await.ok();
 }
 
 #[tokio::test]

@@ -151,6 +151,28 @@ pub fn needs_topic(settings: &DeploymentSpec, topic: &TopicName) -> bool {
     settings.topics().any(|used| used == topic) && !outlives(settings, topic)
 }
 
+/// The topics whose stored records a deployment needs, each with its use.
+pub(crate) fn needed_topics(
+    settings: &DeploymentSpec,
+) -> impl Iterator<Item = (&TopicName, &'static str)> {
+    let reads = !matches!(settings.world(), World::Router | World::Binding);
+    let sources = settings.inputs().filter(move |_| reads).map(|topic| (topic, "a source"));
+    let tables = settings.tables().iter().map(|topic| (topic, "a table"));
+    sources.chain(tables).chain(settings.dlq().map(|topic| (topic, "a dead-letter topic")))
+}
+
+/// Why a deployment cannot have these settings, if it needs the records of a route-only topic.
+#[must_use]
+pub fn route_only_conflict(
+    settings: &DeploymentSpec,
+    is_route_only: impl Fn(&TopicName) -> bool,
+) -> Option<String> {
+    let (topic, role) = needed_topics(settings).find(|(topic, _)| is_route_only(topic))?;
+    Some(format!(
+        "topic {topic} is route-only and stores no records, so it cannot be {role}; bind it to another topic, and use that one"
+    ))
+}
+
 /// The deployments that need a topic to exist, with their settings.
 pub(crate) fn needed_by<'a>(
     catalog: &'a Catalog,

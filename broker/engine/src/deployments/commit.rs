@@ -198,55 +198,64 @@ impl Deployments {
                 Some(record) if record.moving.is_some() => {
                     return Err(super::remote::moving(topic));
                 }
-                Some(_) => {}
-                None if has_topic(change, topic) || outlives(spec, topic) => {}
-                // A part of the subscription, which must not be created without its webhook.
-                None if spec.sns_subscriber().is_some() && *topic == name.dead_letter_topic() => {
-                    let policy = TopicPolicy {
-                        retention_time_ms: Some(SUBSCRIBER_DEAD_LETTER_RETENTION_MS),
-                        ..TopicPolicy::default()
-                    };
-                    change.create_topic(catalog, topic, 1, policy, None);
-                    created.push(topic.clone());
-                }
-                // The topic of a redrive queue, which would outlive the subscription without its label.
-                None if spec.sns_subscriber().is_some() => {
-                    return Err(Error::UnknownTopic(topic.clone()));
-                }
-                None if !self.create_topics && spec.timers() != Some(topic) => {
-                    return Err(Error::UnknownTopic(topic.clone()));
-                }
-                None if ForeignName::needs_declaration(topic) => {
-                    if !ForeignName::is_predeclared(topic)
-                        || self.db.shard() != ShardId::FIRST
-                        || route_only::needs_records(spec, topic)
-                    {
-                        return Err(rejected(format!(
-                            "topic {topic} does not exist, and its name is that of an AMQP exchange or SNS topic; declare it through that protocol, and read it through a binding"
-                        )));
-                    }
-                    create_implicit(change, catalog, topic, TopicLabels::default())?;
-                    created.push(topic.clone());
-                }
-                None => {
-                    let partitions = if spec.outputs().any(|output| output == topic) {
-                        output_partitions
-                    } else if spec.inputs().any(|input| input == topic) {
-                        lanes
-                    } else if spec.dlq() == Some(topic) {
-                        shard_count
-                    } else {
-                        1
-                    };
-                    change.create_topic(catalog, topic, partitions, TopicPolicy::default(), None);
-                    if partitions.is_multiple_of(shard_count) {
-                        change.spread_topic(shards);
-                    }
-                    created.push(topic.clone());
+                Some(_) => continue,
+                None if has_topic(change, topic) || outlives(spec, topic) => continue,
+                None => self.check_creatable(name, spec, topic)?,
+            }
+            if spec.sns_subscriber().is_some() {
+                let policy = TopicPolicy {
+                    retention_time_ms: Some(SUBSCRIBER_DEAD_LETTER_RETENTION_MS),
+                    ..TopicPolicy::default()
+                };
+                change.create_topic(catalog, topic, 1, policy, None);
+            } else if ForeignName::needs_declaration(topic) {
+                create_implicit(change, catalog, topic, TopicLabels::default())?;
+            } else {
+                let partitions = if spec.outputs().any(|output| output == topic) {
+                    output_partitions
+                } else if spec.inputs().any(|input| input == topic) {
+                    lanes
+                } else if spec.dlq() == Some(topic) {
+                    shard_count
+                } else {
+                    1
+                };
+                change.create_topic(catalog, topic, partitions, TopicPolicy::default(), None);
+                if partitions.is_multiple_of(shard_count) {
+                    change.spread_topic(shards);
                 }
             }
+            created.push(topic.clone());
         }
         Ok(created)
+    }
+
+    /// Checks that a deploy may create this missing topic of a version.
+    pub(super) fn check_creatable(
+        &self,
+        name: &DeploymentName,
+        spec: &DeploymentSpec,
+        topic: &TopicName,
+    ) -> Result<(), Error> {
+        let is_subscription = spec.sns_subscriber().is_some();
+        // A part of the subscription, which must not be created without its webhook.
+        if is_subscription && *topic == name.dead_letter_topic() {
+            return Ok(());
+        }
+        // The topic of a redrive queue would outlive the subscription without its label.
+        if is_subscription || (!self.create_topics && spec.timers() != Some(topic)) {
+            return Err(Error::UnknownTopic(topic.clone()));
+        }
+        if ForeignName::needs_declaration(topic)
+            && (!ForeignName::is_predeclared(topic)
+                || self.db.shard() != ShardId::FIRST
+                || route_only::needs_records(spec, topic))
+        {
+            return Err(rejected(format!(
+                "topic {topic} does not exist, and its name is that of an AMQP exchange or SNS topic; declare it through that protocol, and read it through a binding"
+            )));
+        }
+        Ok(())
     }
 }
 

@@ -68,7 +68,7 @@ impl Deployments {
             principal.check_quotas(&catalog, name, memory_bytes)?;
         }
         let settings = &resolved.settings;
-        let missing = self.missing_topics(name, settings, &catalog).await?;
+        let required_topics = self.required_topics(name, settings, &catalog).await?;
         if resolved.previous.is_none() {
             self.check_start(settings, &catalog)?;
         }
@@ -102,7 +102,7 @@ impl Deployments {
             exists: resolved.previous.is_some(),
             changed: resolved.previous.map(|previous| previous.changed).unwrap_or_default(),
             confirmation,
-            required_topics: if self.create_topics { Vec::new() } else { missing },
+            required_topics,
             conflict: conflict.map(|error| error.to_string()),
         })
     }
@@ -127,8 +127,8 @@ impl Deployments {
         Ok(())
     }
 
-    /// The topics of a version that do not exist in any shard, except its timers topic.
-    async fn missing_topics(
+    /// The topics of a version that do not exist in any shard, and that its deploy does not create.
+    async fn required_topics(
         &self,
         name: &DeploymentName,
         settings: &DeploymentSpec,
@@ -145,6 +145,7 @@ impl Deployments {
                     && !is_remote(topic)
                     && settings.timers() != Some(*topic)
                     && !outlives(settings, topic)
+                    && self.check_creatable(name, settings, topic).is_err()
             })
             .collect();
         Ok(missing.into_iter().cloned().collect())

@@ -6,11 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use logmill_model::{DeploymentSpec, RecordBatch, RecordIndex, TopicName, World};
+use logmill_model::{DeploymentSpec, RecordBatch, RecordIndex, TopicName};
 use logmill_state::views::catalog::Catalog;
 use logmill_state::{Append, Committed};
 
 use crate::Error;
+use crate::dependencies::{needed_topics, route_only_conflict};
 
 /// Whether a topic of this shard is route-only. A proxy is not, because only the topic's own shard knows
 /// its bindings.
@@ -117,14 +118,6 @@ pub(crate) fn count_unrouted(records: usize) {
     }
 }
 
-/// The topics whose stored records a deployment needs, each with its use.
-fn needed_topics(settings: &DeploymentSpec) -> impl Iterator<Item = (&TopicName, &'static str)> {
-    let reads = !matches!(settings.world(), World::Router | World::Binding);
-    let sources = settings.inputs().filter(move |_| reads).map(|topic| (topic, "a source"));
-    let tables = settings.tables().iter().map(|topic| (topic, "a table"));
-    sources.chain(tables).chain(settings.dlq().map(|topic| (topic, "a dead-letter topic")))
-}
-
 /// Whether a deployment needs the stored records of a topic.
 pub(crate) fn needs_records(settings: &DeploymentSpec, topic: &TopicName) -> bool {
     needed_topics(settings).any(|(needed, _)| needed == topic)
@@ -135,14 +128,11 @@ pub(crate) fn needs_records(settings: &DeploymentSpec, topic: &TopicName) -> boo
 /// # Errors
 /// [`Error::DeploymentRejected`] if they need the records of a route-only topic.
 pub(crate) fn check_deploy(catalog: &Catalog, settings: &DeploymentSpec) -> Result<(), Error> {
-    for (topic, role) in needed_topics(settings) {
-        if catalog.reachable_topic(topic).is_some_and(|record| record.policy.route_only) {
-            return Err(Error::DeploymentRejected(format!(
-                "topic {topic} is route-only and stores no records, so it cannot be {role}; bind it to another topic, and use that one"
-            )));
-        }
-    }
-    Ok(())
+    let is_route_only = |topic: &TopicName| {
+        catalog.reachable_topic(topic).is_some_and(|record| record.policy.route_only)
+    };
+    route_only_conflict(settings, is_route_only)
+        .map_or(Ok(()), |why| Err(Error::DeploymentRejected(why)))
 }
 
 /// Checks that a topic can become route-only.

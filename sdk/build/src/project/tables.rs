@@ -126,7 +126,8 @@ table! {
         /// The name of the queue: 1 to 100 characters from `A-Z a-z 0-9 . _ -`. Queues, bindings, webhooks and
         /// modules cannot share a name.
         "name" name: DeploymentName;
-        /// The source topics, such as `["orders"]`. They are created if they are missing.
+        /// The source topics, such as `["orders"]`. They are created if they are missing, except for
+        /// AMQP exchanges and SNS topics.
         "on" on: Vec<TopicName>;
         /// Delivers only the records for which this CEL expression is true, such as `"value.amount > 100"`.
         /// Default: all records.
@@ -172,9 +173,11 @@ table! {
         /// The name of the binding: 1 to 100 characters from `A-Z a-z 0-9 . _ -`. Queues, bindings, webhooks and
         /// modules cannot share a name.
         "name" name: DeploymentName;
-        /// The source topics, such as `["orders"]`. They are created if they are missing.
+        /// The source topics, such as `["orders"]`. They are created if they are missing, except for
+        /// AMQP exchanges and SNS topics.
         "on" on: Vec<TopicName>;
-        /// The destination topics, such as `["orders.eu"]`. They are created if they are missing.
+        /// The destination topics, such as `["orders.eu"]`. They are created if they are missing, except for
+        /// AMQP exchanges and SNS topics.
         "to" to: Vec<TopicName>;
         /// The exact key that a record must have, such as `"eu"`; `*` and `#` are ordinary characters. Default: any key.
         "key" key: Option<String> = None;
@@ -323,10 +326,11 @@ table! {
 table! {
     /// The settings of a module's deployment, as `logmill module deploy` configures them.
     Deploy: Default checked by Deploy::conflict {
-        /// The source topics, such as `["orders"]`. They are created if they are missing.
+        /// The source topics, such as `["orders"]`. They are created if they are missing, except for
+        /// AMQP exchanges and SNS topics.
         "on" on: Option<Vec<TopicName>> = None;
         /// The output topics as `[ALIAS=]TOPIC`, such as `["alerts", "paid=orders.paid"]`. They are created if they
-        /// are missing. Not for filters. Default: none.
+        /// are missing, except for AMQP exchanges and SNS topics. Not for filters. Default: none.
         "out" out: Option<Vec<OutputGrant>> = None;
         /// The start position, which applies only to the first deployment: `"earliest"`, `"latest"`, an offset, a
         /// time such as `"@2026-07-01T12:00:00Z"`, or a duration before now such as `"-15m"`. Consumers only.
@@ -365,7 +369,7 @@ table! {
         /// Requires an `event_time` other than `"upstream"`. Default: `"never"`.
         "idle" idle_ms: Option<u64> as Option<Idle> = None;
         /// The topics whose latest value per key the module may look up, such as `["rates"]`. They are created if
-        /// they are missing. Stream modules only. Default: none.
+        /// they are missing, except for AMQP exchanges and SNS topics. Stream modules only. Default: none.
         "tables" tables: Option<Vec<TopicName>> = None;
         /// The policy for a record whose key belongs to another lane: `"halt"` the lane, `"dead-letter"` the record,
         /// or `"allow"` it. Stream modules only. Default: `"halt"`.

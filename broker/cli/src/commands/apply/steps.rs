@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail};
+use logmill_engine::dependencies::{needs_topic, route_only_conflict};
 use logmill_model::{
-    DeploymentName, DeploymentSpec, Offset, StartPosition, Timestamp, TopicName, World,
+    DeploymentName, DeploymentSpec, ForeignName, Offset, StartPosition, Timestamp, TopicName, World,
 };
 use logmill_wire::{DeploymentStatus, Plan, ReplayDescription, TopicDescription};
 
@@ -206,7 +207,7 @@ fn note(resource: &Resource, live: &Live, now: Timestamp) -> Option<String> {
         .then(|| format!("{kind} {name} stays paused{reason}; `paused = false` resumes it"))
 }
 
-/// Checks that the topics of a resource will exist, and will have its start offset.
+/// Checks that the topics of a resource will exist, store the records that it needs, and have its start offset.
 fn check(resource: &Resource, plan: &Plan, desired: &Desired, live: &Live) -> Result<()> {
     let is_cron = resource.kind == Kind::Cron;
     let deployments = || desired.resources.iter().filter_map(|other| other.settings.as_ref());
@@ -214,10 +215,22 @@ fn check(resource: &Resource, plan: &Plan, desired: &Desired, live: &Live) -> Re
         let module = DeploymentName::from_timers_topic(topic);
         desired.declares(Kind::Topic, topic.as_str())
             || module.is_some_and(|module| desired.declares(Kind::Module, module.as_str()))
-            || (is_cron && deployments().any(|other| other.topics().any(|used| used == topic)))
+            || (is_cron && deployments().any(|other| needs_topic(other, topic)))
     };
     if let Some(topic) = plan.required_topics.iter().find(|topic| !will_exist(topic)) {
-        bail!("topic {topic} does not exist; declare it in a [[topic]] table");
+        let hint = if ForeignName::needs_declaration(topic) {
+            " with `route_only = true` and the labels of an AMQP exchange or SNS topic, as `logmill export` writes them, or create it through that protocol first"
+        } else {
+            ""
+        };
+        bail!("topic {topic} does not exist; declare it in a [[topic]] table{hint}");
+    }
+    let is_route_only =
+        |topic: &TopicName| desired.topic(topic).is_some_and(|declared| declared.policy.route_only);
+    if let Some(settings) = &resource.settings
+        && let Some(why) = route_only_conflict(settings, is_route_only)
+    {
+        bail!("{why}");
     }
     if is_cron && !plan.exists && live.cron(&resource.name).is_some() {
         bail!("an entry cannot move to a topic in another shard; use another name");
