@@ -1,10 +1,9 @@
 //! Confirmation of destructive actions, by prompt or with `--yes`.
 
-use anyhow::anyhow;
 use logmill_client::{Admin, Error, ErrorCode};
 
 use crate::losses::{self, Action};
-use crate::{Result, terminal, usage};
+use crate::{Failure, Result, terminal, usage};
 
 /// The flag of every command that destroys data.
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -66,6 +65,6 @@ impl ConfirmFlag {
         if self.yes || terminal::confirm(&format!("This will {what}."))? {
             return Ok(());
         }
-        Err(anyhow!("canceled; nothing was changed"))
+        Err(Failure::Declined.into())
     }
 }

@@ -12,6 +12,9 @@ pub(crate) enum Failure {
     /// The command line is invalid.
     #[error("{0}")]
     Usage(String),
+    /// The user did not confirm a destructive action at its prompt.
+    #[error("canceled; nothing was changed")]
+    Declined,
     /// The command ran, and the result is negative.
     #[error("{0}")]
     Negative(String),
@@ -38,7 +41,7 @@ pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
     match error.downcast_ref() {
         None if code == Some(ErrorCode::ConfirmationRequired) => 2,
         None => 1,
-        Some(Failure::Usage(_)) => 2,
+        Some(Failure::Usage(_) | Failure::Declined) => 2,
         Some(Failure::Negative(_) | Failure::NegativeShown) => 3,
         Some(Failure::HelpShown(code)) => *code,
         Some(Failure::StdoutClosed) => 0,
@@ -142,6 +145,7 @@ mod tests {
             (Failure::StdoutClosed.into(), 0),
             (anyhow::anyhow!("x"), 1),
             (usage("x"), 2),
+            (Failure::Declined.into(), 2),
             (Failure::Negative("x".into()).into(), 3),
         ] {
             assert_eq!(exit_code(&failure), code);

@@ -127,7 +127,8 @@ async fn deploy_all(session: &mut Session, modules: Vec<Module>, flags: &Flags) 
 
 /// Adds to a missing confirmation that it would also apply to the modules that follow.
 fn with_following(error: anyhow::Error, following: &[String]) -> anyhow::Error {
-    if following.is_empty() || exit_code(&error) != 2 {
+    let is_declined = matches!(error.downcast_ref(), Some(Failure::Declined));
+    if following.is_empty() || is_declined || exit_code(&error) != 2 {
         return error;
     }
     let following = following.join(", ");
