@@ -1,8 +1,11 @@
 //! `logmill group`: lists, describes, resets and deletes consumer groups.
 
 use clap::Subcommand;
+use logmill_client::{Admin, Error, ErrorCode};
 use logmill_model::{GroupName, StartPosition, TopicName};
-use logmill_wire::{GroupDescription, GroupPartition, GroupReset, MovedOffset, TopicPartition};
+use logmill_wire::{
+    GroupDescription, GroupPartition, GroupReset, MovedOffset, TopicPartition, ops,
+};
 
 use crate::confirm::ConfirmFlag;
 use crate::losses::Action;
@@ -80,7 +83,13 @@ impl Commands {
                 if !dry_run {
                     let losses =
                         confirm.losses(&admin, Action::ResetGroup { topic: &topic, to }).await;
-                    confirm.require(&format!("move group {group} to {to} in {topic}{losses}"))?;
+                    let what = match check_exists(&admin, &group, confirm).await {
+                        Ok(()) => format!("move group {group}"),
+                        Err(_) => {
+                            format!("create group {group}, which does not exist, and move it")
+                        }
+                    };
+                    confirm.require(&format!("{what} to {to} in {topic}{losses}"))?;
                 }
                 let reset = GroupReset { group, topic, partition, to, dry_run };
                 for moved in admin.reset_group(reset).await? {
@@ -94,6 +103,7 @@ impl Commands {
             }
             Self::Delete { group, confirm } => {
                 let admin = session.admin().await?;
+                check_exists(&admin, &group, confirm).await?;
                 let losses = confirm.losses(&admin, Action::DeleteGroup(&group)).await;
                 confirm.require(&format!("delete the offsets of group {group}{losses}"))?;
                 admin.delete_group(group.clone()).await?;
@@ -101,6 +111,18 @@ impl Commands {
                 session.output.show(&deleted, format_args!("deleted group {group}"))
             }
         }
+    }
+}
+
+/// Before a prompt, fails if the broker reports that the group does not exist. Other errors are left to the
+/// action, which may be allowed although describing the group is not.
+async fn check_exists(admin: &Admin, group: &GroupName, confirm: ConfirmFlag) -> Result<(), Error> {
+    if confirm.yes {
+        return Ok(());
+    }
+    match Box::pin(admin.call(ops::GroupDescribe { group: group.clone() })).await {
+        Err(error) if error.code() == Some(ErrorCode::UnknownGroup) => Err(error),
+        _ => Ok(()),
     }
 }
 
