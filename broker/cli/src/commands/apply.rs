@@ -23,10 +23,10 @@ use logmill_model::{EnvironmentName, World};
 use logmill_wire::{ReplayState, ops};
 
 use crate::commands::module::deploy::dry_run;
-use crate::commands::replay;
+use crate::commands::{replay, topic};
 use crate::confirm::ConfirmFlag;
 use crate::project::{Builds, EnvironmentFlag};
-use crate::quantity::{counted, parse_ms};
+use crate::quantity::parse_ms;
 use crate::{Failure, Result, Session, terminal};
 use resources::{Desired, Kind, Request};
 use steps::{Changes, Options, Step};
@@ -234,17 +234,9 @@ async fn add_topic_losses(admin: &Admin, step: &mut Step<'_>) -> Result<()> {
     let (Kind::Topic, Some(consequence)) = (step.kind, &mut step.plan.confirmation) else {
         return Ok(());
     };
-    if let count @ 1.. = admin.schedules(Some(step.name.parse()?), 0).await?.total {
-        consequence.push_str(&format!(", and cancel {}", counted(count, "delayed record")));
-    }
-    let mut groups = admin.call(ops::GroupLs).await?;
-    groups.retain(|group| {
-        group.partitions.iter().any(|at| at.topic.as_str() == step.name && at.committed.is_some())
-    });
-    if !groups.is_empty() {
-        let count = counted(groups.len() as u64, "consumer group");
-        let names = groups.iter().map(|group| &group.group).join(", ");
-        consequence.push_str(&format!(", and discard the offsets of {count} ({names})"));
+    for loss in topic::deletion_losses(admin, &step.name.parse()?).await? {
+        consequence.push_str(", and ");
+        consequence.push_str(&loss);
     }
     Ok(())
 }

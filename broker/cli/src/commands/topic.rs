@@ -7,6 +7,7 @@ mod webhook;
 
 use anyhow::{Context as _, ensure};
 use clap::Subcommand;
+use itertools::Itertools as _;
 use logmill_client::Admin;
 use logmill_model::{LabelChange, PolicyChange, ShardId, TopicName, TopicPolicy};
 use logmill_wire::{PartitionDescription, TopicDescription, ops};
@@ -223,8 +224,8 @@ async fn delete(session: &mut Session, topic: TopicName, confirm: ConfirmFlag) -
     let admin = session.admin().await?;
     let records = admin.topic(topic.clone()).await?.records();
     let mut effects = vec![format!("delete topic {topic} and its {}", counted(records, "record"))];
-    if let count @ 1.. = admin.schedules(Some(topic.clone()), 0).await?.total {
-        effects.push(format!("cancel {}", counted(count, "delayed record")));
+    if !confirm.yes {
+        effects.extend(Box::pin(deletion_losses(&admin, &topic)).await?);
     }
     let crons = admin.crons().await?;
     let crons = crons.iter().filter(|cron| cron.entry.topic == topic);
@@ -235,6 +236,24 @@ async fn delete(session: &mut Session, topic: TopicName, confirm: ConfirmFlag) -
     admin.delete_topic(topic.clone()).await?;
     let deleted = serde_json::json!({"deleted": topic, "records": records});
     session.output.show(&deleted, format_args!("deleted topic {topic}"))
+}
+
+/// The delayed records and the group offsets that are lost with a topic, as phrases that start with a verb.
+pub(crate) async fn deletion_losses(admin: &Admin, topic: &TopicName) -> Result<Vec<String>> {
+    let mut losses = Vec::new();
+    if let count @ 1.. = admin.schedules(Some(topic.clone()), 0).await?.total {
+        losses.push(format!("cancel {}", counted(count, "delayed record")));
+    }
+    let mut groups = admin.call(ops::GroupLs).await?;
+    groups.retain(|group| {
+        group.partitions.iter().any(|at| at.topic == *topic && at.committed.is_some())
+    });
+    if !groups.is_empty() {
+        let count = counted(groups.len() as u64, "consumer group");
+        let names = groups.iter().map(|group| &group.group).join(", ");
+        losses.push(format!("discard the offsets of {count} ({names})"));
+    }
+    Ok(losses)
 }
 
 /// The shard that a topic moves to.
