@@ -19,8 +19,8 @@ use crate::{Output, Result, Session, terminal, usage};
 /// Trace a record: each consumer's attempts and their outputs
 ///
 /// Shows the records it was derived from, and follows its outputs and copies through other consumers
-/// and bindings. Also shows consumers that have not processed it yet. Routers and filters are not
-/// traced.
+/// and bindings. Also shows consumers that have not processed it yet. Consumer groups, routers
+/// and filters are not traced.
 ///
 /// With --of, lists all records that a deployment has handled.
 #[derive(Debug, clap::Args)]
