@@ -673,11 +673,7 @@ impl Deployments {
         if version.settings.outputs().any(|output| output == exchange) {
             return Box::pin(self.link_topics(name, &version.settings)).await;
         }
-        let Some(mut binding) = Binding::find(catalog, name) else {
-            return Err(rejected(format!(
-                "{name} has several sources; make {exchange} its output"
-            )));
-        };
+        let Some(mut binding) = Binding::find(catalog, name) else { return Ok(()) };
         let former = std::mem::replace(&mut binding.destination, exchange.clone());
         for (key, value) in &mut binding.config {
             if key.as_str() == DeploymentSpec::BINDING_SECOND_TOPIC {

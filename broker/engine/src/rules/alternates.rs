@@ -15,6 +15,8 @@ const REMOTE: &str = "the alternate exchange may be in another shard; move its t
 const ROUTED: &str = "the alternate exchange has a router; replace that with a binding";
 const CHAINED: &str =
     "the alternate exchange is in another shard and has a router or bindings; remove those";
+const FIXED: &str =
+    "the alternate exchange is in another shard; make its topic the destination of the binding";
 const UNPUBLISHED: &str = "waiting for the shard of its alternate exchange";
 pub(super) const UNLINKED: &str = "being connected to its alternate exchange in another shard";
 
@@ -35,7 +37,7 @@ pub(crate) struct Exchange {
 pub(crate) enum Remote {
     /// Only the first shard has placements.
     Unknown,
-    /// The topic does not exist, or belongs to a queue by the rule of [`exchange_topic`].
+    /// The topic does not exist, belongs to a queue by the rule of [`exchange_topic`], or would drop every record.
     Missing,
     /// Its name is allocated, but its shard has not published it yet.
     Unpublished,
@@ -70,7 +72,11 @@ impl Remote {
         let is_chained = home.wiring.values().any(|wiring| {
             matches!(wiring.world, World::Router | World::Binding) && wiring.on.contains(topic)
         });
-        if is_chained { Self::Chained } else { Self::Plain }
+        match (is_chained, record.policy.route_only) {
+            (true, _) => Self::Chained,
+            (false, true) => Self::Missing,
+            (false, false) => Self::Plain,
+        }
     }
 }
 
@@ -92,6 +98,7 @@ fn exchange_name<'a>(
 /// The exchange of an alternate that [outlives](crate::dependencies::outlives) its output. None if it does not exist.
 pub(crate) fn find_exchange(
     catalog: &Catalog,
+    binding: &DeploymentName,
     settings: &DeploymentSpec,
     output: &TopicName,
     mut find_remote: impl FnMut(&TopicName) -> Remote,
@@ -113,6 +120,11 @@ pub(crate) fn find_exchange(
     {
         topic = declared;
     }
+    // The next `apply` would revert a change of a project's binding.
+    let is_swappable = || {
+        settings.on.len() == 1
+            && catalog.deployment(binding).is_none_or(|record| record.owner.is_none())
+    };
     let remote = (!is_linked(&topic)).then(|| find_remote(&topic));
     let obstacle = match remote {
         Some(Remote::Missing) => return None,
@@ -120,7 +132,8 @@ pub(crate) fn find_exchange(
         Some(Remote::Unpublished) => Some(UNPUBLISHED),
         _ if topic != *output && second_topic(settings).as_ref() != Some(&topic) => Some(DENIED),
         Some(Remote::Chained) => Some(CHAINED),
-        Some(Remote::Plain) => Some(UNLINKED),
+        Some(Remote::Plain) if topic == *output || is_swappable() => Some(UNLINKED),
+        Some(Remote::Plain) => Some(FIXED),
         None => (topic != *output && has_router(&topic)).then_some(ROUTED),
     };
     Some(Exchange { topic, obstacle })
@@ -129,9 +142,11 @@ pub(crate) fn find_exchange(
 #[cfg(test)]
 mod tests {
     use logmill_model::internal::{
-        CatalogRecord, PlacementRecord, ShardContents, TopicRecord, Wiring,
+        CatalogRecord, DeploymentRecord, PlacementRecord, ShardContents, TopicRecord, Wiring,
     };
-    use logmill_model::{DeploymentKind, OutputGrant, ShardId, Timestamp, TopicId, Unrouted};
+    use logmill_model::{
+        DeploymentId, DeploymentKind, OutputGrant, Owner, ShardId, Timestamp, TopicId, Unrouted,
+    };
 
     use super::*;
     use crate::dependencies::{has_valid_exchange, never};
@@ -169,8 +184,9 @@ mod tests {
     ) -> Found {
         let contents = Contents::from([(ShardId(1), home.clone())]);
         let remote = |name: &TopicName| Remote::find(catalog, &contents, name);
+        let (name, output) = ("link".parse().unwrap(), topic(DECLARED));
         let found =
-            find_exchange(catalog, &alternate(config), &topic(DECLARED), remote, |_| has_router)?;
+            find_exchange(catalog, &name, &alternate(config), &output, remote, |_| has_router)?;
         Some(found.obstacle.map_or(Ok(found.topic), Err))
     }
 
@@ -262,18 +278,36 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_in_another_shard_that_has_outlived_its_queue_is_no_exchange() {
+    fn the_topics_of_a_projects_binding_are_not_swapped() {
+        let mut catalog = Catalog::default();
+        place(&mut catalog, PlacedName::Topic(topic("rest")));
+        let mut home = ShardContents::default();
+        home.topics.insert(topic("rest"), record(16));
+        let owner =
+            Owner { project: "shop".parse().unwrap(), environment: "prod".parse().unwrap() };
+        let binding = DeploymentRecord::new(DeploymentId(17), World::Binding);
+        let binding = DeploymentRecord { owner: Some(owner), ..binding };
+        catalog.apply(&CatalogRecord::Deployment("link".parse().unwrap(), Some(binding)));
+        assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), Some(Err(FIXED)));
+    }
+
+    #[test]
+    fn a_topic_in_another_shard_that_has_outlived_its_queue_or_leads_nowhere_is_no_exchange() {
         let mut catalog = Catalog::default();
         place(&mut catalog, PlacedName::Topic(topic("rest")));
         let mut home = ShardContents::default();
         let kept = TopicRecord { queue_deleted_ts: Some(Timestamp(1)), ..record(16) };
-        home.topics.insert(topic("rest"), kept);
-        assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), None);
+        let mut route_only = record(16);
+        route_only.policy.route_only = true;
+        for record in [kept, route_only] {
+            home.topics.insert(topic("rest"), record);
+            assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), None);
+        }
     }
 
     #[test]
     fn each_reason_fits_in_an_amqp_reply_text() {
-        for detail in [DENIED, REMOTE, ROUTED, CHAINED] {
+        for detail in [DENIED, REMOTE, ROUTED, CHAINED, FIXED] {
             let error = crate::Error::RouterRejected {
                 deployment: logmill_model::ForeignName::Binding(&[]).deployment(""),
                 index: 9999,

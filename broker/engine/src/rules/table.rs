@@ -256,7 +256,7 @@ impl RoutingTable {
         };
         let has_router = |topic: &TopicName| self.routers.contains_key(topic);
         let Exchange { topic, obstacle } =
-            find_exchange(&self.catalog, settings, output, find_remote, has_router)?;
+            find_exchange(&self.catalog, name, settings, output, find_remote, has_router)?;
         if obstacle == Some(UNLINKED) {
             self.unlinked.push((name.clone(), topic.clone()));
         }

@@ -479,18 +479,22 @@ fn bindings_at(catalog: &Catalog, ts: Timestamp) -> Vec<(DeploymentName, u32, Ar
         if let Some((number, version)) = found
             && matches!(version.settings.kind, DeploymentKind::Binding { .. })
         {
-            bindings.push((name.clone(), number, with_current_exchange(catalog, version)));
+            bindings.push((name.clone(), number, with_current_exchange(catalog, name, version)));
         }
     }
     bindings
 }
 
 /// Makes the second topic of an alternate its output if that is the exchange now. Earlier exchanges are not known.
-fn with_current_exchange(catalog: &Catalog, stored: &Arc<VersionRecord>) -> Arc<VersionRecord> {
+fn with_current_exchange(
+    catalog: &Catalog,
+    name: &DeploymentName,
+    stored: &Arc<VersionRecord>,
+) -> Arc<VersionRecord> {
     let mut version = Arc::clone(stored);
     if let Some(topic) = second_topic(&stored.settings)
         && let Some(output) = stored.settings.outputs().next()
-        && find_exchange(catalog, &stored.settings, output, |_| Remote::Unknown, |_| false)
+        && find_exchange(catalog, name, &stored.settings, output, |_| Remote::Unknown, |_| false)
             .is_some_and(|exchange| exchange.topic == topic)
     {
         let settings = &mut Arc::make_mut(&mut version).settings;
