@@ -483,13 +483,18 @@ impl Topics {
         Ok(self.db.describe(name, &topic))
     }
 
+    /// Whether a missing topic is created when a client uses it. Exchanges and SNS topics never are.
+    pub(crate) fn is_created_on_demand(&self, name: &TopicName) -> bool {
+        self.topics_on_demand && !ForeignName::needs_declaration(name)
+    }
+
     /// One topic. If it is missing and the broker creates topics on demand, creates it.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`].
     pub async fn open(&self, name: &TopicName) -> Result<TopicDescription, Error> {
         match self.describe(name) {
-            Err(Error::UnknownTopic(_)) if self.topics_on_demand => {
+            Err(Error::UnknownTopic(_)) if self.is_created_on_demand(name) => {
                 let partitions = self.db.directory.default_partitions();
                 match self.create(name, partitions, TopicPolicy::default()).await {
                     Err(Error::TopicExists(_)) => self.describe(name),

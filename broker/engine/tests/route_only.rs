@@ -502,3 +502,15 @@ async fn a_batch_is_stored_without_its_copy_for_a_topic_that_is_being_deleted() 
     assert_eq!(keys(&engine, "copies").await, "a b");
     engine.shutdown().await.unwrap();
 }
+
+#[tokio::test]
+async fn an_exchange_or_sns_topic_is_not_created_on_demand() {
+    let modules = tempfile::tempdir().unwrap();
+    let options = options(&FaultyStorage::new(), modules.path());
+    let engine = open(Options { topics_on_demand: true, ..options }).await;
+    engine.topics().open(&name("plain")).await.unwrap();
+    for missing in ["exchange..x", "topic..x"] {
+        let opened = engine.topics().open(&name(missing)).await;
+        assert!(matches!(opened, Err(Error::UnknownTopic(_))), "{opened:?}");
+    }
+}

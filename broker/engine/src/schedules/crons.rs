@@ -97,7 +97,9 @@ impl Schedules {
         let mut plan = Plan { exists: old.is_some(), changed, ..Plan::default() };
         if !plan.is_unchanged() {
             first_occurrence(entry, self.db.clock.now())?;
-            if !self.topics.topics_on_demand && self.db.topic(&entry.topic).is_err() {
+            if !self.topics.is_created_on_demand(&entry.topic)
+                && self.db.topic(&entry.topic).is_err()
+            {
                 plan.required_topics.push(entry.topic.clone());
             }
         }
