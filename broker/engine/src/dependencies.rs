@@ -42,7 +42,8 @@ pub(crate) fn never() -> RecordConditions {
 }
 
 /// Whether these are the settings of an [alternate](crate::Binding::alternate).
-pub(crate) fn is_alternate(settings: &DeploymentSpec) -> bool {
+#[must_use]
+pub fn is_alternate(settings: &DeploymentSpec) -> bool {
     settings.unrouted().and_then(Unrouted::alternate).is_some()
         && matches!(&settings.kind, DeploymentKind::Binding { conditions, .. } if *conditions == never())
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail};
-use logmill_engine::dependencies::{needs_topic, route_only_conflict};
+use logmill_engine::dependencies::{is_alternate, needs_topic, route_only_conflict};
 use logmill_model::{
     DeploymentName, DeploymentSpec, ForeignName, Offset, StartPosition, Timestamp, TopicName, World,
 };
@@ -358,7 +358,7 @@ fn deletion<'a>(
         let is_queue_source =
             |topic: &TopicName| kind == Kind::Queue && deployment.settings.on.contains(topic);
         let sources: BTreeSet<&TopicName> = (live.deployments.iter())
-            .filter(|other| other.world == World::Binding)
+            .filter(|other| other.world == World::Binding && !is_alternate(&other.settings))
             .filter(|binding| {
                 binding.name == deployment.name || binding.settings.outputs().any(is_queue_source)
             })
