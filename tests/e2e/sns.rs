@@ -339,7 +339,7 @@ async fn a_missing_queue_gets_no_messages_and_its_dead_letter_queue_gets_them_in
     let deployments = broker.admin().await.deployments().await.unwrap();
     let binding = deployments.iter().find(|found| found.settings.needs_queue()).unwrap();
     let delete = format!("binding delete {}", binding.name);
-    broker.run(&delete).await.rejected(2, " topic late");
+    broker.run(&delete).await.rejected(2, "and topic late with its 3 records; add --yes");
     aws.sns("Unsubscribe", &[("SubscriptionArn", subscription.as_str())]).await;
     assert_ne!(broker.run("topic describe late").await.code, Some(0));
     broker.run("topic describe failed").await.ok();
@@ -885,6 +885,10 @@ async fn a_publisher_can_neither_read_nor_write_nor_delete_an_http_subscription(
     // Its messages and its dead letters.
     assert_eq!(unconfirmed.stderr.matches(&format!("topic {topic}")).count(), 2, "{unconfirmed}");
     let partial = broker.with_token("partial", &format!("--allow deploy --topic {topic}*")).await;
+    partial
+        .run(&command)
+        .await
+        .rejected(2, "which topics and bindings are deleted with it is unknown");
     let denied = partial.run(&format!("{command} --yes")).await;
     assert!(denied.stderr.contains("a part of the SNS subscription"), "{denied}");
     broker.run(&format!("{command} --yes")).await.ok();

@@ -83,6 +83,10 @@ async fn unused_queues_and_exchanges_are_deleted_if_declared_so() {
     let cascade = "delete queue bound with its 2 messages and 2 bindings, and auto-delete topic exchange..up, \
                    and auto-delete topic exchange..x; add --yes";
     broker.run("queue delete bound").await.rejected(2, cascade);
+    let owner = broker.with_token("owner", "--allow admin --topic bound").await;
+    let redacted = owner.run("queue delete bound").await;
+    assert_eq!(redacted.stderr.matches("this token cannot access").count(), 2, "{redacted}");
+    assert!(!redacted.stderr.contains("exchange.."), "{redacted}");
     client.call(queue::Delete { queue: "bound".into(), ..Default::default() }).await;
     let exists = || exchange::Declare { passive: true, ..typed_exchange("x", "fanout") };
     let closed = until("x is deleted", async || client.try_call(exists()).await.err()).await;
