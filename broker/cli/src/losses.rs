@@ -35,8 +35,8 @@ impl From<&TopicDescription> for TopicFacts {
     }
 }
 
-/// What happens to a topic, in the order of the text.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// What happens to a reader of the affected topics.
+#[derive(Clone, Copy)]
 enum Effect {
     ReaderDeleted,
     ReaderMoved,
@@ -59,36 +59,45 @@ impl Effect {
     }
 }
 
-/// The topics that an action affects. `None` stands for those that the client could not list.
-#[derive(Default)]
-pub(crate) struct Affected(BTreeSet<(Effect, Option<TopicName>)>);
+/// The topics that an action affects.
+pub(crate) struct Affected {
+    effect: Effect,
+    /// None if the client could not list them.
+    topics: Option<BTreeSet<TopicName>>,
+}
 
 impl Affected {
+    fn new<'a>(effect: Effect, topics: impl IntoIterator<Item = &'a TopicName>) -> Self {
+        Self { effect, topics: Some(topics.into_iter().cloned().collect()) }
+    }
+
+    fn unknown(effect: Effect) -> Self {
+        Self { effect, topics: None }
+    }
+
     /// The topics that a deleted deployment reads, apart from those that are deleted with it.
     pub(crate) fn by_reader(deployment: &DeploymentDescription, deleted: &[&TopicName]) -> Self {
         let settings = &deployment.settings;
-        let mut affected = Self::default();
-        if settings.world().has_lanes() {
-            let read = settings.on.iter().chain(settings.tables());
-            affected.add(Effect::ReaderDeleted, read.filter(|topic| !deleted.contains(topic)));
-        }
-        affected
+        let is_reader = settings.world().has_lanes();
+        let read = settings.on.iter().chain(settings.tables());
+        Self::new(Effect::ReaderDeleted, read.filter(|topic| is_reader && !deleted.contains(topic)))
     }
 
     /// A request that fails makes the result less specific, and never prevents the action.
     async fn find(admin: &Admin, action: Action<'_>) -> Self {
-        let mut affected = Self::default();
         match action {
             Action::ResetGroup { to: StartPosition::Earliest, .. }
-            | Action::ResetDeployment { to: StartPosition::Earliest, .. } => {}
+            | Action::ResetDeployment { to: StartPosition::Earliest, .. } => {
+                Self::new(Effect::ReaderMoved, [])
+            }
             Action::ResetGroup { topic, .. }
             | Action::ResetDeployment { topic: Some(topic), .. } => {
-                affected.add(Effect::ReaderMoved, [topic]);
+                Self::new(Effect::ReaderMoved, [topic])
             }
             Action::ResetDeployment { name, topic: None, .. } => {
                 match admin.deployment(name.clone()).await {
-                    Ok(found) => affected.add(Effect::ReaderMoved, &found.settings.on),
-                    Err(_) => affected.add_unknown(Effect::ReaderMoved),
+                    Ok(found) => Self::new(Effect::ReaderMoved, &found.settings.on),
+                    Err(_) => Self::unknown(Effect::ReaderMoved),
                 }
             }
             Action::DeleteGroup(group) => {
@@ -96,43 +105,33 @@ impl Affected {
                     Ok(found) => {
                         // Only topics in the shard of the groups can remove processed records.
                         let local = found.partitions.iter().filter(|at| at.shard.is_none());
-                        affected.add(Effect::ReaderDeleted, local.map(|at| &at.topic));
+                        Self::new(Effect::ReaderDeleted, local.map(|at| &at.topic))
                     }
-                    Err(_) => affected.add_unknown(Effect::ReaderDeleted),
+                    Err(_) => Self::unknown(Effect::ReaderDeleted),
                 }
             }
             Action::DeleteDeployment { deployment, with_topics } => {
-                affected = Self::by_reader(deployment, with_topics);
+                Self::by_reader(deployment, with_topics)
             }
         }
-        affected
-    }
-
-    fn add<'a>(&mut self, effect: Effect, topics: impl IntoIterator<Item = &'a TopicName>) {
-        self.0.extend(topics.into_iter().map(|topic| (effect, Some(topic.clone()))));
-    }
-
-    fn add_unknown(&mut self, effect: Effect) {
-        self.0.insert((effect, None));
     }
 
     /// The continuation of a confirmation, such as `, and let topic …`. Empty if nothing is lost.
     pub(crate) fn losses(&self, facts: impl Fn(&TopicName) -> Option<TopicFacts>) -> String {
+        let mut named = Vec::new();
+        let mut has_unknown = self.topics.is_none();
+        for topic in self.topics.iter().flatten() {
+            match facts(topic) {
+                Some(found) => named.extend(found.removes_processed.then_some(topic)),
+                None => has_unknown = true,
+            }
+        }
         let mut text = String::new();
-        for effect in self.0.iter().map(|(effect, _)| *effect).dedup() {
-            let mut named = Vec::<&TopicName>::new();
-            let mut has_unknown = false;
-            for (_, topic) in self.0.iter().filter(|(other, _)| *other == effect) {
-                match topic.as_ref().and_then(|name| Some((name, facts(name)?))) {
-                    Some((name, found)) => named.extend(found.removes_processed.then_some(name)),
-                    None => has_unknown = true,
-                }
-            }
-            let certain = (!named.is_empty()).then(|| effect.phrase(&named));
-            for phrase in certain.into_iter().chain(has_unknown.then(|| effect.phrase(&[]))) {
-                text.push_str(", and ");
-                text.push_str(&phrase);
-            }
+        if !named.is_empty() {
+            text.push_str(&format!(", and {}", self.effect.phrase(&named)));
+        }
+        if has_unknown {
+            text.push_str(&format!(", and {}", self.effect.phrase(&[])));
         }
         text
     }
@@ -142,10 +141,8 @@ impl Affected {
 pub(crate) async fn look_up(admin: &Admin, action: Action<'_>) -> String {
     let affected = Box::pin(Affected::find(admin, action)).await;
     let mut facts = BTreeMap::new();
-    for (_, topic) in &affected.0 {
-        if let Some(topic) = topic
-            && let Ok(found) = admin.topic(topic.clone()).await
-        {
+    for topic in affected.topics.iter().flatten() {
+        if let Ok(found) = admin.topic(topic.clone()).await {
             facts.insert(topic, TopicFacts::from(&found));
         }
     }
@@ -159,9 +156,7 @@ mod tests {
     /// The first letter of a topic's name gives its settings. `hidden` cannot be described.
     fn losses(effect: Effect, topics: &[&str]) -> String {
         let topics: Vec<TopicName> = topics.iter().map(|name| name.parse().unwrap()).collect();
-        let mut affected = Affected::default();
-        affected.add(effect, &topics);
-        affected.losses(|topic| {
+        Affected::new(effect, &topics).losses(|topic| {
             let name = topic.as_str();
             (name != "hidden").then_some(TopicFacts {
                 removes_processed: name.starts_with('r'),
@@ -189,8 +184,7 @@ mod tests {
         assert_eq!(losses(Effect::ReaderMoved, &["hidden", "plain"]), conditional);
         let named = losses(Effect::ReaderMoved, &["r"]);
         assert_eq!(losses(Effect::ReaderMoved, &["hidden", "r"]), named + conditional);
-        let mut unlisted = Affected::default();
-        unlisted.add_unknown(Effect::ReaderMoved);
+        let unlisted = Affected::unknown(Effect::ReaderMoved);
         assert_eq!(unlisted.losses(|_| Some(TopicFacts::default())), conditional);
     }
 }
