@@ -201,6 +201,15 @@ mod tests {
         catalog.apply(&CatalogRecord::Place(name, Some(place)));
     }
 
+    /// The first shard's catalog and the contents of shard 1, which has the topic `rest`.
+    fn with_remote_topic(record: TopicRecord) -> (Catalog, ShardContents) {
+        let mut catalog = Catalog::default();
+        place(&mut catalog, PlacedName::Topic(topic("rest")));
+        let mut home = ShardContents::default();
+        home.topics.insert(topic("rest"), record);
+        (catalog, home)
+    }
+
     /// Publishes a deployment `rest` on the topic of that name.
     fn publish_reader(home: &mut ShardContents, world: World) {
         let name: DeploymentName = "rest".parse().unwrap();
@@ -252,10 +261,7 @@ mod tests {
 
     #[test]
     fn the_readers_of_a_topic_in_another_shard_decide_whether_it_is_the_exchange() {
-        let mut catalog = Catalog::default();
-        place(&mut catalog, PlacedName::Topic(topic("rest")));
-        let mut home = ShardContents::default();
-        home.topics.insert(topic("rest"), record(16));
+        let (mut catalog, mut home) = with_remote_topic(record(16));
         assert_eq!(find_in(&catalog, &home, &[NAME], false), Some(Err(DENIED)));
         place(&mut catalog, PlacedName::Deployment("rest".parse().unwrap()));
         for (world, expected) in [
@@ -279,10 +285,7 @@ mod tests {
 
     #[test]
     fn the_topics_of_a_projects_binding_are_not_swapped() {
-        let mut catalog = Catalog::default();
-        place(&mut catalog, PlacedName::Topic(topic("rest")));
-        let mut home = ShardContents::default();
-        home.topics.insert(topic("rest"), record(16));
+        let (mut catalog, home) = with_remote_topic(record(16));
         let owner =
             Owner { project: "shop".parse().unwrap(), environment: "prod".parse().unwrap() };
         let binding = DeploymentRecord::new(DeploymentId(17), World::Binding);
@@ -293,14 +296,11 @@ mod tests {
 
     #[test]
     fn a_topic_in_another_shard_that_has_outlived_its_queue_or_leads_nowhere_is_no_exchange() {
-        let mut catalog = Catalog::default();
-        place(&mut catalog, PlacedName::Topic(topic("rest")));
-        let mut home = ShardContents::default();
         let kept = TopicRecord { queue_deleted_ts: Some(Timestamp(1)), ..record(16) };
         let mut route_only = record(16);
         route_only.policy.route_only = true;
         for record in [kept, route_only] {
-            home.topics.insert(topic("rest"), record);
+            let (catalog, home) = with_remote_topic(record);
             assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), None);
         }
     }
