@@ -58,6 +58,13 @@ pub(crate) fn outlives(settings: &DeploymentSpec, topic: &TopicName) -> bool {
             || settings.config_entry(DeploymentSpec::BINDING_EXCHANGE).is_some())
 }
 
+/// The outputs that each shard of a deployment must have if they are route-only. A binding cannot forward to a
+/// topic with bindings, so a route-only topic of another shard could only discard its copies.
+pub fn chained_outputs(settings: &DeploymentSpec) -> impl Iterator<Item = &TopicName> {
+    let is_binding = settings.world() == World::Binding;
+    settings.outputs().filter(move |topic| is_binding && !outlives(settings, topic))
+}
+
 /// The topic other than its output that an alternate may lead to.
 pub(crate) fn second_topic(settings: &DeploymentSpec) -> Option<TopicName> {
     let entry = settings.config_entry(DeploymentSpec::BINDING_SECOND_TOPIC);

@@ -120,6 +120,11 @@ pub(crate) fn find_exchange(
     {
         topic = declared;
     }
+    // The chain rule keeps bindings from the output, so a route-only one would discard a forwarded record.
+    let is_dead_end = catalog.proxies().get(&topic).is_some_and(|proxy| proxy.policy.route_only);
+    if topic == *output && !is_local(&topic) && is_dead_end {
+        return None;
+    }
     // The next `apply` would revert a change of a project's binding.
     let is_swappable = || {
         settings.on.len() == 1
@@ -303,6 +308,15 @@ mod tests {
             let (catalog, home) = with_remote_topic(record);
             assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), None);
         }
+    }
+
+    #[test]
+    fn a_route_only_output_in_another_shard_is_no_exchange() {
+        let mut proxy = record(16).to_proxy(ShardId(1));
+        proxy.policy.route_only = true;
+        let mut catalog = Catalog::default();
+        catalog.apply(&CatalogRecord::Proxy(topic(DECLARED), Some(proxy)));
+        assert_eq!(find(&catalog, &[NAME], false), None);
     }
 
     #[test]

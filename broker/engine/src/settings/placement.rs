@@ -4,14 +4,14 @@
 
 use logmill_model::internal::{PlacedName, TopicRecord, Wiring};
 use logmill_model::{
-    DeploymentName, DeploymentSpec, Offset, ShardId, StartPosition, TopicName, World,
+    DeploymentName, DeploymentSpec, ForeignName, Offset, ShardId, StartPosition, TopicName, World,
 };
 use logmill_state::views::catalog::Catalog;
 
 use super::rejected;
 use super::stream::watermark_cycle;
 use crate::Error;
-use crate::dependencies::wiring_cycle;
+use crate::dependencies::{chained_outputs, wiring_cycle};
 
 /// The shards that run a deployment, if its sources are spread; otherwise empty.
 pub(crate) fn spread_over<'a>(
@@ -82,7 +82,28 @@ pub(crate) fn check_deploy(
     if !shards.is_empty() {
         check_spread(name, settings, shards.len(), catalog.deployment(name).is_none())?;
     }
-    check_pairs(&wiring_of(catalog, own, name, settings), others)
+    let wiring = wiring_of(catalog, own, name, settings);
+    for topic in settings.on.iter().chain(chained_outputs(settings)) {
+        if let Some(home) = route_only_shards(catalog, own, topic)
+            && wiring.shards.iter().any(|shard| !home.contains(shard))
+        {
+            return Err(rejected(format!(
+                "route-only topic {topic} is in {}, but {name} runs in {}, and a chain of bindings cannot cross shards; keep its sources in that topic's shard, or use a consumer module",
+                describe(&home, own),
+                describe(shards, own),
+            )));
+        }
+    }
+    check_pairs(&wiring, others)
+}
+
+/// The shards of a topic if it is route-only. The first shard creates a missing predeclared exchange.
+fn route_only_shards(catalog: &Catalog, own: ShardId, topic: &TopicName) -> Option<Vec<ShardId>> {
+    let Some(record) = catalog.reachable_topic(topic) else {
+        return ForeignName::is_predeclared(topic).then(|| vec![ShardId::FIRST]);
+    };
+    let shards = if record.shards().is_empty() { vec![own] } else { record.shards().to_vec() };
+    record.policy.route_only.then_some(shards)
 }
 
 /// How a deployment of shard `own` would use topics with these settings.
@@ -233,7 +254,43 @@ fn check_pair(writer: &Wiring, reader: &Wiring) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
+    use logmill_model::internal::CatalogRecord;
+    use logmill_model::{OutputGrant, Timestamp, TopicId};
+
     use super::*;
+
+    #[test]
+    fn a_binding_cannot_forward_to_a_route_only_topic() {
+        let topic = |name: &str| name.parse::<TopicName>().unwrap();
+        let mut catalog = Catalog::default();
+        for (id, name) in [(16, "in"), (17, "local"), (18, "remote"), (19, "storing")] {
+            let mut record = TopicRecord::new(TopicId(id), 1, Timestamp(id));
+            record.policy.route_only = ["local", "remote"].contains(&name);
+            catalog.apply(&match id {
+                16 | 17 => CatalogRecord::Topic(topic(name), Some(record)),
+                _ => CatalogRecord::Proxy(topic(name), Some(record.to_proxy(ShardId(2)))),
+            });
+        }
+        let name: DeploymentName = "d".parse().unwrap();
+        let predeclared = "exchange..amq.topic";
+        for (own, world, on, out, is_accepted) in [
+            (1, World::Binding, "in", "local", true),
+            (1, World::Binding, "in", "storing", true),
+            (1, World::Binding, "in", "remote", false),
+            (1, World::Consumer, "in", "remote", true),
+            (0, World::Binding, "in", predeclared, true),
+            (1, World::Binding, "in", predeclared, false),
+            (1, World::Consumer, "in", predeclared, true),
+            (0, World::Binding, predeclared, "storing", true),
+            (1, World::Binding, predeclared, "storing", false),
+        ] {
+            let mut settings = DeploymentSpec::new(&name, world);
+            settings.on = vec![topic(on)];
+            settings.out = vec![OutputGrant { alias: None, topic: topic(out) }];
+            let checked = check_deploy(&catalog, ShardId(own), &name, &settings, &[]);
+            assert_eq!(checked.is_ok(), is_accepted, "{world} from {on} to {out} in shard {own}");
+        }
+    }
 
     #[test]
     fn claims_on_spread_sources_are_rejected_if_the_imports_prove_them() {
