@@ -26,8 +26,8 @@ pub(crate) mod webhooks;
 use std::sync::Arc;
 
 use logmill_model::{
-    CommitClass, DeploymentName, DeploymentSpec, DesiredState, ModuleLimits, Owner, ShardId,
-    TopicName,
+    CommitClass, DeploymentName, DeploymentSpec, DesiredState, ForeignName, ModuleLimits, Owner,
+    ShardId, TopicName,
 };
 use logmill_state::database::lanes::start_of;
 use logmill_state::database::{CatalogChange, Database};
@@ -522,7 +522,7 @@ impl Deployments {
     }
 
     /// Checks that a deployment belongs here: it exists, or the first of its topics that exists is here.
-    /// The sources come first. The first shard defines all that are spread.
+    /// The sources come first. The first shard defines all that are spread, and has the predeclared exchanges.
     fn require_deployment<'a>(
         &self,
         name: &DeploymentName,
@@ -534,7 +534,8 @@ impl Deployments {
         let shard_of = |topic: &TopicName| match catalog.topic(topic) {
             Some(topic) if topic.is_replica() => Some(ShardId::FIRST),
             Some(_) => Some(directory.shard),
-            None => directory.place(&PlacedName::Topic(topic.clone()), &catalog),
+            None => (directory.place(&PlacedName::Topic(topic.clone()), &catalog))
+                .or_else(|| ForeignName::is_predeclared(topic).then_some(ShardId::FIRST)),
         };
         let shard = match directory.place(&placed, &catalog) {
             _ if catalog.is_replica(name) => ShardId::FIRST,

@@ -117,6 +117,10 @@ impl Shards {
                 db.grow_proxy(&name, identity, partitions).await?;
                 PeerResponse::Done
             }
+            PeerRequest::Predeclare(name) => {
+                deployments.create_predeclared(&name).await?;
+                PeerResponse::Done
+            }
             PeerRequest::Room(name, identity, partitions) => {
                 PeerResponse::Room(self.local_room(name, identity, &partitions)?)
             }

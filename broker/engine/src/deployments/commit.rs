@@ -1,12 +1,10 @@
 //! Commits a deploy: a version with the topics and lanes that it needs.
 
-use crate::settings::placement;
-use logmill_model::DeploymentName;
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
-    DeploymentId, DeploymentSpec, ForeignName, HttpGrants, LaneId, Offset, PartitionId, ShardId,
-    StartPosition, TopicId, TopicLabels, TopicName, TopicPolicy,
+    DeploymentId, DeploymentName, DeploymentSpec, ForeignName, HttpGrants, LaneId, Offset,
+    PartitionId, ShardId, StartPosition, TopicId, TopicLabels, TopicName, TopicPolicy,
 };
 use logmill_state::database::CatalogChange;
 use logmill_state::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
@@ -21,7 +19,7 @@ use crate::deployments::webhooks::check_filter_users;
 use crate::deployments::{Deployments, subscribers};
 use crate::limits::{SUBSCRIBER_DEAD_LETTER_RETENTION_MS, VERSIONS_MAX, VERSIONS_REMOVED_MAX};
 use crate::rules::{route_only, routers};
-use crate::settings::{ResolvedSettings, rejected, stream};
+use crate::settings::{ResolvedSettings, placement, rejected, stream};
 
 impl Deployments {
     /// `prepare` returns what the same commit changes first.
@@ -209,6 +207,10 @@ impl Deployments {
                 };
                 change.create_topic(catalog, topic, 1, policy, None);
             } else if ForeignName::needs_declaration(topic) {
+                // Otherwise the first shard has created it, and it was deleted again.
+                if self.db.shard() != ShardId::FIRST {
+                    return Err(Error::UnknownTopic(topic.clone()));
+                }
                 create_implicit(change, catalog, topic, TopicLabels::default())?;
             } else {
                 let partitions = if spec.outputs().any(|output| output == topic) {
@@ -247,9 +249,7 @@ impl Deployments {
             return Err(Error::UnknownTopic(topic.clone()));
         }
         if ForeignName::needs_declaration(topic)
-            && (!ForeignName::is_predeclared(topic)
-                || self.db.shard() != ShardId::FIRST
-                || route_only::needs_records(spec, topic))
+            && (!ForeignName::is_predeclared(topic) || route_only::needs_records(spec, topic))
         {
             return Err(rejected(format!(
                 "topic {topic} does not exist, and its name is that of an AMQP exchange or SNS topic; declare it through that protocol, and read it through a binding"

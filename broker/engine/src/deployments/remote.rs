@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use logmill_model::internal::{CatalogRecord, PlacedName, TopicRecord, Wiring};
-use logmill_model::{DeploymentName, DeploymentSpec, ShardId, TopicName};
+use logmill_model::{DeploymentName, DeploymentSpec, ForeignName, ShardId, TopicLabels, TopicName};
 use logmill_state::database::peers::PeerRequest;
 use logmill_state::database::{CatalogChange, Database};
 use logmill_state::response;
@@ -13,6 +13,7 @@ use logmill_wasm::Module;
 use logmill_wire::Deployed;
 
 use super::Deployments;
+use super::topology::create_implicit;
 use crate::Error;
 use crate::settings::{placement, rejected};
 
@@ -80,15 +81,27 @@ impl Deployments {
         Ok(found)
     }
 
-    /// Creates the proxies that a version needs, and removes those of its topics that no longer exist.
+    /// Creates the proxies that a version needs, and removes those of its topics that no longer exist. Has the
+    /// first shard create the predeclared exchanges that it writes to.
     pub(super) async fn link_topics(
         &self,
         name: &DeploymentName,
         settings: &DeploymentSpec,
     ) -> Result<(), Error> {
-        let found = self.find_remote_topics(name, settings).await?;
+        let mut found = self.find_remote_topics(name, settings).await?;
         if found.is_empty() {
             return Ok(());
+        }
+        for (topic, proxy) in &mut found {
+            if proxy.is_none()
+                && self.db.shard() != ShardId::FIRST
+                && ForeignName::is_predeclared(topic)
+            {
+                self.check_creatable(name, settings, topic)?;
+                let request = PeerRequest::Predeclare(topic.clone());
+                self.db.peers.call(ShardId::FIRST, request, response!(Done)).await?;
+                *proxy = self.db.find_remote_topic(topic).await?;
+            }
         }
         let plan = |catalog: &CatalogCopy| {
             let mut change = CatalogChange::default();
@@ -108,6 +121,19 @@ impl Deployments {
             let mut change = CatalogChange::default();
             let proxies = found.iter().filter_map(|(topic, proxy)| Some((topic, proxy.as_ref()?)));
             add_proxies(&self.db, catalog, proxies, &mut change);
+            Ok((change, ()))
+        };
+        self.db.change_catalog(plan).await
+    }
+
+    /// Creates the topic of a predeclared exchange for a deployment of another shard, unless it exists.
+    pub(crate) async fn create_predeclared(&self, topic: &TopicName) -> Result<(), Error> {
+        let plan = |catalog: &CatalogCopy| {
+            let mut change = CatalogChange::default();
+            let place = self.db.directory.place(&PlacedName::Topic(topic.clone()), catalog);
+            if catalog.topic(topic).is_none() && place.is_none() {
+                create_implicit(&mut change, catalog, topic, TopicLabels::default())?;
+            }
             Ok((change, ()))
         };
         self.db.change_catalog(plan).await

@@ -95,6 +95,9 @@ pub enum PeerRequest {
     /// How far these partitions of a topic with this identity are below their limit. Fails if one is full.
     /// Response: [`PeerResponse::Room`].
     Room(TopicName, u64, Vec<u32>),
+    /// Asks the first shard to create the topic of a predeclared exchange, unless it exists.
+    /// Response: [`PeerResponse::Done`].
+    Predeclare(TopicName),
 }
 
 /// A request between the coordinator of a transaction and another shard.
