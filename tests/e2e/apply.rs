@@ -839,6 +839,37 @@ async fn a_project_is_checked_against_spread_topics_and_exported_with_its_pins()
     project.declare(&format!("{topics}{new}{wide}"));
     project.run(broker, "apply").await.ok();
     project.assert_applied(broker, "").await;
+    Box::pin(check_outputs_with_bindings(broker)).await;
+}
+
+/// A binding runs in the shard of an exchange or of other bindings that it leads to. A module may run anywhere.
+async fn check_outputs_with_bindings(broker: &Broker) {
+    let binding = |name: &str, on: &str, to: &str| {
+        format!("[[binding]]\nname = '{name}'\non = ['{on}']\nto = ['{to}']\n")
+    };
+    broker.run("binding create existing --on a.pinned --to a.far").await.ok();
+    let project = Project::new("").await;
+    let mut text = module("m", "consumer", "on = ['a.far'], out = ['exchange..amq.topic']");
+    text.push_str(&binding("from-exchange", "exchange..amq.fanout", "a.far"));
+    for (source, output) in [("b.in", "exchange..amq.direct"), ("c.in", "a.pinned")] {
+        let topic = format!("{}[[topic]]\nname = '{source}'\n", binding(source, source, output));
+        project.declare(&format!("{topic}shard = 1"));
+        project.run(broker, "apply").await.rejected(1, "cannot get records from another shard");
+        assert!(!broker.has_topic(source).await);
+        text.push_str(&format!("{topic}partitions = 4\n"));
+    }
+    project.declare(&text);
+    project.run(broker, "apply").await.ok();
+    project.assert_applied(broker, "").await;
+    for exchange in ["topic", "direct"] {
+        let flags = format!("--on exchange..amq.{exchange} --to via-{exchange}");
+        broker.run(&format!("binding create from-{exchange} {flags}")).await.ok();
+    }
+    broker.produce("a.far", &["1 done"]).await;
+    until("the output has passed the exchange", async || {
+        (broker.values("via-topic").await.len() == 1).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use anyhow::bail;
+use logmill_engine::dependencies::chained_outputs;
 use logmill_model::internal::{Wiring, shards_for};
-use logmill_model::{DeploymentSpec, ShardId, TopicName};
+use logmill_model::{DeploymentSpec, ForeignName, ShardId, TopicName};
 
 use super::resources::{Desired, Live, Request};
 use crate::Result;
@@ -39,6 +40,16 @@ impl Location {
     pub(super) fn home(&self) -> Self {
         if matches!(self, Self::Spread(_)) { Self::FIRST } else { self.clone() }
     }
+
+    /// Whether these shards include all of the other ones, in a cluster that spreads topics over `shard_count`.
+    pub(super) fn contains(&self, other: &Self, shard_count: u16) -> bool {
+        let Self::Spread(count) = *self else { return self == other };
+        match other {
+            Self::Shard(shard) => usize::from(shard.0) < count,
+            Self::Spread(other) => *other <= count,
+            Self::Chosen(_) => usize::from(shard_count) <= count,
+        }
+    }
 }
 
 impl fmt::Display for Location {
@@ -51,7 +62,7 @@ impl fmt::Display for Location {
     }
 }
 
-/// The location of a topic that exists or is declared.
+/// The location of a topic that exists, or that the project or AMQP declares.
 pub(super) fn locate(
     topic: &TopicName,
     desired: &Desired,
@@ -64,7 +75,9 @@ pub(super) fn locate(
             count => Location::Spread(count),
         });
     }
-    let declared = desired.topic(topic)?;
+    let Some(declared) = desired.topic(topic) else {
+        return ForeignName::is_predeclared(topic).then_some(Location::FIRST);
+    };
     let count = shards_for(declared.partitions, live.shard_count).len();
     Some(match (placements.get(topic), declared.shard) {
         (Some(Placement::Like(like)), _) => locate(like, desired, live, placements)?,
@@ -99,15 +112,45 @@ pub(super) fn joined(settings: &DeploymentSpec) -> impl Iterator<Item = &TopicNa
     settings.inputs().chain(settings.dlq())
 }
 
+/// The outputs that each shard of a deployment must have, because their bindings run in its commits.
+pub(super) fn local_outputs<'a>(
+    settings: &'a DeploymentSpec,
+    desired: &Desired,
+    live: &Live,
+) -> BTreeSet<&'a TopicName> {
+    let is_route_only = |topic: &&TopicName| {
+        let policy = desired.topic(topic).map(|declared| declared.policy);
+        let policy = policy.or_else(|| Some(live.topic(topic.as_str())?.policy));
+        policy.map_or_else(|| ForeignName::is_predeclared(topic), |policy| policy.route_only)
+    };
+    let declared = desired.resources.iter().filter_map(|resource| resource.settings.as_ref());
+    let others = (live.deployments.iter())
+        .filter(|found| !desired.declares(found.world.into(), found.name.as_str()))
+        .map(|found| &found.settings);
+    let writer = Wiring::new(settings, Vec::new());
+    let readers = declared.chain(others);
+    let needs_commit = |output: &&TopicName| {
+        let mut readers = readers.clone().filter(|reader| reader.on.contains(output));
+        readers.any(|reader| Wiring::new(reader, Vec::new()).needs_commit_of(&writer))
+    };
+    let route_only = chained_outputs(settings).filter(is_route_only);
+    route_only.chain(settings.outputs().filter(needs_commit)).collect()
+}
+
 pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
     let mut topics = BTreeMap::new();
     let mut joins = Vec::new();
     let all_settings = desired.resources.iter().filter_map(|resource| resource.settings.as_ref());
-    let readers: Vec<_> =
-        all_settings.clone().map(|settings| Wiring::new(settings, Vec::new())).collect();
+    let unplaced = Placements::new();
+    for topic in all_settings.clone().flat_map(DeploymentSpec::topics) {
+        // Replaced below if it exists or is declared.
+        if ForeignName::is_predeclared(topic) && live.shard_count > 1 {
+            topics.insert(topic, Topic::Fixed(ShardId::FIRST));
+        }
+    }
     // Such a topic gets the shards of the first deployment that uses it, even as an output.
     let mut implicit: BTreeSet<_> = all_settings.flat_map(joined).collect();
-    implicit.retain(|topic| desired.topic(topic).is_none() && live.topic(topic.as_str()).is_none());
+    implicit.retain(|topic| locate(topic, desired, live, &unplaced).is_none());
     for resource in &desired.resources {
         if let Request::Topic(request) = &resource.request
             && live.topic(&resource.name).is_none()
@@ -125,20 +168,11 @@ pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
         if after.uses_claims() {
             multiples.push(1);
         }
-        let writer = Wiring::new(after, Vec::new());
-        let needs_commit = |output: &&TopicName| {
-            // Nothing is forwarded to a shard without the bindings, if all shards have them.
-            let everywhere = Location::Spread(live.shard_count.into());
-            locate(output, desired, live, &Placements::new()) != Some(everywhere)
-                && readers
-                    .iter()
-                    .any(|reader| reader.on.contains(output) && reader.needs_commit_of(&writer))
-        };
-        let all = before
-            .into_iter()
-            .chain([after])
-            .flat_map(joined)
-            .chain(after.outputs().filter(needs_commit));
+        let mut local = local_outputs(after, desired, live);
+        // Nothing is forwarded to a shard without the bindings, if all shards have them.
+        let everywhere = Some(Location::Spread(live.shard_count.into()));
+        local.retain(|output| locate(output, desired, live, &unplaced) != everywhere);
+        let all = before.into_iter().chain([after]).flat_map(joined).chain(local);
         let created = after.managed_topics().filter(|topic| implicit.remove(*topic));
         joins.push(Join { topics: all.chain(created).collect(), multiples });
     }

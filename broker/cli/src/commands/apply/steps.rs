@@ -253,7 +253,7 @@ fn check(resource: &Resource, plan: &Plan, desired: &Desired, live: &Live) -> Re
 }
 
 /// Sets the location of each step, and checks that the old and new sources and dead-letter topics of a
-/// deployment will be in the same shards. The first step that uses a missing topic creates it in its own shards.
+/// deployment will be in the same shards, and that it can reach its outputs. The first step that uses a missing topic creates it in its own shards.
 fn place(
     steps: &mut [Step<'_>],
     desired: &Desired,
@@ -294,6 +294,16 @@ fn place(
         {
             bail!(
                 "{resource}: its sources and its dead-letter topic must be in the same shards, but it would run in {location} because of {anchor}, and {topic} would be in {at}"
+            );
+        }
+        if let Some(resource) = step.resource
+            && let Some(after) = &resource.settings
+            && let Some((topic, at)) = (placement::local_outputs(after, desired, live).into_iter())
+                .filter_map(|topic| Some((topic, find(topic)?)))
+                .find(|(_, at)| !at.contains(&location, live.shard_count))
+        {
+            bail!(
+                "{resource}: it would run in {location}, and its output {topic} would be in {at}, but the bindings of that topic cannot get records from another shard; keep its sources in that topic's shards"
             );
         }
         for table in settings.iter().copied().flat_map(DeploymentSpec::tables) {
