@@ -295,6 +295,12 @@ async fn check_alternates_in_another_shard(broker: &Broker) {
     })
     .await;
 
+    broker.run("topic create nowhere --shard 1 --route-only").await.ok();
+    client.call(source("nowhere")).await;
+    let mandatory = basic::Publish { mandatory: true, ..route("to-nowhere", "k") };
+    client.publish_with(mandatory, persistent(), "returned").await;
+    assert_eq!(client.received().len(), 1);
+
     // Shard 1 cannot tell whether an exchange would divert messages.
     let tenant = broker.with_token("tenant", "--allow admin --topic exchange..*").await;
     let denied = tenant.run("topic create exchange..any --shard 1").await;
