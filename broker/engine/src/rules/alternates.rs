@@ -8,28 +8,13 @@ use logmill_model::{
 use logmill_state::views::catalog::Catalog;
 
 use crate::dependencies::{exchange_topic, is_declared_exchange, second_topic};
-
-// Publishers may have no right on the topic, so these do not name it. Each must fit in an AMQP reply text.
-const DENIED: &str = "the alternate exchange is an unauthorized topic; redeclare the first exchange with `produce` and `deploy` on that topic";
-const REMOTE: &str = "the alternate exchange may be in another shard; move its topic to the shard of the first exchange";
-const ROUTED: &str = "the alternate exchange has a router; replace that with a binding";
-const CHAINED: &str =
-    "the alternate exchange is in another shard and has a router or bindings; remove those";
-const FIXED: &str =
-    "the alternate exchange is in another shard; make its topic the destination of the binding";
-const UNPUBLISHED: &str = "waiting for the shard of its alternate exchange";
-pub(super) const UNLINKED: &str = "being connected to its alternate exchange in another shard";
-
-/// Whether an [obstacle](Exchange::obstacle) ends without a user's action, so that the write can be retried.
-pub(super) fn is_temporary(obstacle: &str) -> bool {
-    [UNPUBLISHED, UNLINKED].contains(&obstacle)
-}
+use crate::matching::bindings::NoExchange;
 
 /// The current exchange of an alternate.
 pub(crate) struct Exchange {
     pub(crate) topic: TopicName,
     /// Why records cannot reach it.
-    pub(crate) obstacle: Option<&'static str>,
+    pub(crate) obstacle: Option<NoExchange>,
 }
 
 /// What a shard knows about an exchange whose topic it does not have.
@@ -133,13 +118,15 @@ pub(crate) fn find_exchange(
     let remote = (!is_linked(&topic)).then(|| find_remote(&topic));
     let obstacle = match remote {
         Some(Remote::Missing) => return None,
-        Some(Remote::Unknown) => Some(REMOTE),
-        Some(Remote::Unpublished) => Some(UNPUBLISHED),
-        _ if topic != *output && second_topic(settings).as_ref() != Some(&topic) => Some(DENIED),
-        Some(Remote::Chained) => Some(CHAINED),
-        Some(Remote::Plain) if topic == *output || is_swappable() => Some(UNLINKED),
-        Some(Remote::Plain) => Some(FIXED),
-        None => (topic != *output && has_router(&topic)).then_some(ROUTED),
+        Some(Remote::Unknown) => Some(NoExchange::Remote),
+        Some(Remote::Unpublished) => Some(NoExchange::Unpublished),
+        _ if topic != *output && second_topic(settings).as_ref() != Some(&topic) => {
+            Some(NoExchange::Denied)
+        }
+        Some(Remote::Chained) => Some(NoExchange::Chained),
+        Some(Remote::Plain) if topic == *output || is_swappable() => Some(NoExchange::Unlinked),
+        Some(Remote::Plain) => Some(NoExchange::Fixed),
+        None => (topic != *output && has_router(&topic)).then_some(NoExchange::Routed),
     };
     Some(Exchange { topic, obstacle })
 }
@@ -179,7 +166,7 @@ mod tests {
         settings
     }
 
-    type Found = Option<Result<TopicName, &'static str>>;
+    type Found = Option<Result<TopicName, NoExchange>>;
 
     fn find_in(
         catalog: &Catalog,
@@ -230,8 +217,8 @@ mod tests {
         catalog.apply(&CatalogRecord::Topic(topic("rest"), Some(record(16))));
         catalog.apply(&CatalogRecord::Topic(topic(DECLARED), Some(record(17))));
         assert_eq!(find(&catalog, &[NAME, SECOND], false), Some(Ok(topic("rest"))));
-        assert_eq!(find(&catalog, &[NAME, SECOND], true), Some(Err(ROUTED)));
-        assert_eq!(find(&catalog, &[NAME], false), Some(Err(DENIED)));
+        assert_eq!(find(&catalog, &[NAME, SECOND], true), Some(Err(NoExchange::Routed)));
+        assert_eq!(find(&catalog, &[NAME], false), Some(Err(NoExchange::Denied)));
     }
 
     #[test]
@@ -242,21 +229,27 @@ mod tests {
         catalog
             .apply(&CatalogRecord::Topic(topic("x"), Some(TopicRecord { labels, ..record(16) })));
         catalog.apply(&CatalogRecord::Topic(topic("rest"), Some(record(18))));
-        assert_eq!(find(&catalog, &[], false), Some(Err(DENIED)));
+        assert_eq!(find(&catalog, &[], false), Some(Err(NoExchange::Denied)));
         catalog.apply(&CatalogRecord::Topic(topic(DECLARED), Some(record(17))));
         assert_eq!(find(&catalog, &[], false), Some(Ok(topic(DECLARED))));
     }
 
     #[test]
     fn an_exchange_in_another_shard_needs_a_proxy_that_is_the_output() {
-        for (name, with_proxy) in [(DECLARED, Ok(topic(DECLARED))), ("rest", Err(UNLINKED))] {
+        for (name, with_proxy) in
+            [(DECLARED, Ok(topic(DECLARED))), ("rest", Err(NoExchange::Unlinked))]
+        {
             let mut catalog = Catalog::default();
             place(&mut catalog, PlacedName::Topic(topic(name)));
-            assert_eq!(find(&catalog, &[NAME, SECOND], false), Some(Err(UNPUBLISHED)), "{name}");
+            assert_eq!(
+                find(&catalog, &[NAME, SECOND], false),
+                Some(Err(NoExchange::Unpublished)),
+                "{name}"
+            );
             let mut home = ShardContents::default();
             home.topics.insert(topic(name), record(16));
             let found = find_in(&catalog, &home, &[NAME, SECOND], false);
-            assert_eq!(found, Some(Err(UNLINKED)), "{name}");
+            assert_eq!(found, Some(Err(NoExchange::Unlinked)), "{name}");
             let proxy = record(16).to_proxy(ShardId(1));
             catalog.apply(&CatalogRecord::Proxy(topic(name), Some(proxy)));
             let found = find_in(&catalog, &home, &[NAME, SECOND], false);
@@ -267,13 +260,13 @@ mod tests {
     #[test]
     fn the_readers_of_a_topic_in_another_shard_decide_whether_it_is_the_exchange() {
         let (mut catalog, mut home) = with_remote_topic(record(16));
-        assert_eq!(find_in(&catalog, &home, &[NAME], false), Some(Err(DENIED)));
+        assert_eq!(find_in(&catalog, &home, &[NAME], false), Some(Err(NoExchange::Denied)));
         place(&mut catalog, PlacedName::Deployment("rest".parse().unwrap()));
         for (world, expected) in [
-            (World::Consumer, Some(Err(UNLINKED))),
-            (World::Router, Some(Err(CHAINED))),
-            (World::Binding, Some(Err(CHAINED))),
-            (World::Queue, Some(Err(UNLINKED))),
+            (World::Consumer, Some(Err(NoExchange::Unlinked))),
+            (World::Router, Some(Err(NoExchange::Chained))),
+            (World::Binding, Some(Err(NoExchange::Chained))),
+            (World::Queue, Some(Err(NoExchange::Unlinked))),
         ] {
             publish_reader(&mut home, world);
             assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), expected, "{world}");
@@ -281,11 +274,17 @@ mod tests {
         // Another deployment writes to the queue.
         let proxy = record(16).to_proxy(ShardId(1));
         catalog.apply(&CatalogRecord::Proxy(topic("rest"), Some(proxy)));
-        assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), Some(Err(UNLINKED)));
+        assert_eq!(
+            find_in(&catalog, &home, &[NAME, SECOND], false),
+            Some(Err(NoExchange::Unlinked))
+        );
         catalog.apply(&CatalogRecord::Topic(topic(DECLARED), Some(record(17))));
         assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), Some(Ok(topic(DECLARED))));
         home.wiring.clear();
-        assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), Some(Err(UNPUBLISHED)));
+        assert_eq!(
+            find_in(&catalog, &home, &[NAME, SECOND], false),
+            Some(Err(NoExchange::Unpublished))
+        );
     }
 
     #[test]
@@ -296,7 +295,7 @@ mod tests {
         let binding = DeploymentRecord::new(DeploymentId(17), World::Binding);
         let binding = DeploymentRecord { owner: Some(owner), ..binding };
         catalog.apply(&CatalogRecord::Deployment("link".parse().unwrap(), Some(binding)));
-        assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), Some(Err(FIXED)));
+        assert_eq!(find_in(&catalog, &home, &[NAME, SECOND], false), Some(Err(NoExchange::Fixed)));
     }
 
     #[test]
@@ -321,12 +320,18 @@ mod tests {
 
     #[test]
     fn each_reason_fits_in_an_amqp_reply_text() {
-        for detail in [DENIED, REMOTE, ROUTED, CHAINED, FIXED] {
+        for obstacle in [
+            NoExchange::Denied,
+            NoExchange::Remote,
+            NoExchange::Routed,
+            NoExchange::Chained,
+            NoExchange::Fixed,
+        ] {
             let error = crate::Error::RouterRejected {
                 deployment: logmill_model::ForeignName::Binding(&[]).deployment(""),
                 index: 9999,
                 reason: "unrouted".to_owned(),
-                detail: detail.to_owned(),
+                detail: obstacle.to_string(),
             };
             assert!(format!("PRECONDITION_FAILED - {error}").len() <= 255, "{error}");
         }

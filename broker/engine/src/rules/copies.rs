@@ -12,7 +12,6 @@ use logmill_state::Append;
 use logmill_state::delivery::RecordWrite;
 
 use super::OnFailure;
-use super::alternates::is_temporary;
 use super::order::{InputBatch, InputOrder};
 use super::route_only::{Copied, is_route_only, may_be_unrouted};
 use super::table::RoutingTable;
@@ -177,15 +176,16 @@ impl<'a> Copier<'a> {
         if let Some(skipped) = &destinations.failures.subscriber {
             self.report_skipped(source.topic, skipped);
         }
-        // The alternate exchange cannot be reached, and a `basic.nack` has no reason.
-        if let Some(missing) = &destinations.failures.missing_copy
-            && missing.reason == NoRoute::UNROUTED
-        {
-            if is_temporary(&missing.detail) {
-                let deployment = missing.binding.clone();
-                return Err(Error::RouterNotReady { deployment, state: missing.detail.clone() });
+        match &destinations.failures.missing_copy {
+            Some(NoRoute { binding, reason: NoRoute::PENDING, detail }) => {
+                let deployment = binding.clone();
+                return Err(Error::RouterNotReady { deployment, state: detail.clone() });
             }
-            table.record_undelivered(&missing.binding, &missing.detail);
+            // The alternate exchange cannot be reached, and a `basic.nack` has no reason.
+            Some(NoRoute { binding, reason: NoRoute::UNROUTED, detail }) => {
+                table.record_undelivered(binding, detail);
+            }
+            _ => {}
         }
         let deaths = record.control(DeathHistory::HEADER).and_then(DeathHistory::decode);
         let (copies, bytes) = measure(table, &destinations, record, deaths.as_ref());

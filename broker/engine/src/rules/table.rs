@@ -14,13 +14,15 @@ use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use logmill_wire::ExpressionFailures;
 
 use super::FanOut;
-use super::alternates::{Exchange, Remote, UNLINKED, find_exchange};
+use super::alternates::{Exchange, Remote, find_exchange};
 use super::queue_policies::QueuePolicies;
 use super::route_only::is_route_only;
 use crate::Error;
 use crate::dependencies::{is_deleted_with_queue, outlives, routed_topics, written_topics};
 use crate::limits::ROUTE_DEPTH_MAX;
-use crate::matching::bindings::{Binding, Bindings, NamedBinding, NoQueue, Restriction};
+use crate::matching::bindings::{
+    Binding, Bindings, NamedBinding, NoExchange, NoQueue, Restriction,
+};
 use crate::matching::{FailureCounter, InvalidBinding};
 use crate::modules::active_version::NotReady;
 
@@ -257,7 +259,7 @@ impl RoutingTable {
         let has_router = |topic: &TopicName| self.routers.contains_key(topic);
         let Exchange { topic, obstacle } =
             find_exchange(&self.catalog, name, settings, output, find_remote, has_router)?;
-        if obstacle == Some(UNLINKED) {
+        if obstacle == Some(NoExchange::Unlinked) {
             self.unlinked.push((name.clone(), topic.clone()));
         }
         let exchange = obstacle.map_or(Ok(topic), Err);
