@@ -30,7 +30,7 @@ impl From<&TopicDescription> for TopicFacts {
     fn from(topic: &TopicDescription) -> Self {
         Self {
             removes_processed: topic.policy.remove_processed,
-            is_auto_delete: topic.policy.route_only && topic.labels.is_auto_delete(),
+            is_auto_delete: topic.labels.is_auto_delete(&topic.policy),
         }
     }
 }

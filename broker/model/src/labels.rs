@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, KafkaChange};
+use crate::{Error, KafkaChange, TopicPolicy};
 
 const LABELS_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 255;
@@ -52,9 +52,9 @@ impl TopicLabels {
     /// The name of the alternate exchange with which an exchange was declared.
     pub const ALTERNATE_EXCHANGE: &str = "amqp.alternate-exchange";
 
-    /// Whether [`AUTO_DELETE`](Self::AUTO_DELETE) is `true`.
-    pub fn is_auto_delete(&self) -> bool {
-        self.0.get(Self::AUTO_DELETE).is_some_and(|value| value == "true")
+    /// Whether [`AUTO_DELETE`](Self::AUTO_DELETE) is `true`, and applies to a topic with this policy.
+    pub fn is_auto_delete(&self, policy: &TopicPolicy) -> bool {
+        policy.route_only && self.0.get(Self::AUTO_DELETE).is_some_and(|value| value == "true")
     }
 
     /// If this label is `true`, a route-only topic exists only for the bindings from and to it. It is deleted

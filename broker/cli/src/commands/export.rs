@@ -137,9 +137,10 @@ fn remove_temporary(live: &mut Live) -> bool {
         remove_with_bindings(live, topic, false);
     }
     // A project that declares such a topic keeps it.
-    let auto_delete = live.topics.iter().filter(|topic| {
-        topic.policy.route_only && topic.labels.is_auto_delete() && topic.owner.is_none()
-    });
+    let auto_delete = live
+        .topics
+        .iter()
+        .filter(|topic| topic.labels.is_auto_delete(&topic.policy) && topic.owner.is_none());
     let auto_delete: Vec<_> = auto_delete.map(|topic| topic.name.clone()).collect();
     for topic in &auto_delete {
         remove_with_bindings(live, topic, true);

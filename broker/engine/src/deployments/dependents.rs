@@ -73,7 +73,7 @@ impl Deployments {
         Some(DependentTopic {
             name: Some(name.clone()),
             records: topic.layout.is_none().then_some(records),
-            is_auto_delete: topic.policy.route_only && topic.labels.is_auto_delete(),
+            is_auto_delete: topic.labels.is_auto_delete(&topic.policy),
         })
     }
 }

@@ -46,7 +46,7 @@ fn auto_delete_sources(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicNam
     let mut sources = binding.map(|version| version.settings.on.clone()).unwrap_or_default();
     sources.retain(|source| {
         catalog.topic(source).is_some_and(|topic| {
-            topic.policy.route_only && topic.layout.is_none() && topic.labels.is_auto_delete()
+            topic.layout.is_none() && topic.labels.is_auto_delete(&topic.policy)
         })
     });
     sources
