@@ -495,13 +495,18 @@ impl Topics {
     pub async fn open(&self, name: &TopicName) -> Result<TopicDescription, Error> {
         match self.describe(name) {
             Err(Error::UnknownTopic(_)) if self.is_created_on_demand(name) => {
-                let partitions = self.db.directory.default_partitions();
-                match self.create(name, partitions, TopicPolicy::default()).await {
-                    Err(Error::TopicExists(_)) => self.describe(name),
-                    created => created,
-                }
+                self.create_with_defaults(name).await
             }
             found => found,
+        }
+    }
+
+    /// Creates a topic on first use. If a concurrent request has created it, describes that one.
+    async fn create_with_defaults(&self, name: &TopicName) -> Result<TopicDescription, Error> {
+        let partitions = self.db.directory.default_partitions();
+        match self.create(name, partitions, TopicPolicy::default()).await {
+            Err(Error::TopicExists(_)) => self.describe(name),
+            created => created,
         }
     }
 

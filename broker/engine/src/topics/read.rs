@@ -1,7 +1,7 @@
 //! Reads single partitions, for protocols whose clients keep their own positions.
 
 use logmill_log::StoredBatch;
-use logmill_model::{Offset, StartPosition, TopicName, TopicPolicy};
+use logmill_model::{Offset, StartPosition, TopicName};
 use logmill_state::database::Isolation;
 use logmill_wire::TopicDescription;
 use tokio::sync::watch;
@@ -133,13 +133,7 @@ impl Topics {
                 self.db.directory.request_topic(name);
                 Err(Error::NoFirstShard)
             }
-            Err(Error::UnknownTopic(_)) => {
-                let partitions = self.db.directory.default_partitions();
-                match self.create(name, partitions, TopicPolicy::default()).await {
-                    Err(Error::TopicExists(_)) => self.describe(name),
-                    created => created,
-                }
-            }
+            Err(Error::UnknownTopic(_)) => self.create_with_defaults(name).await,
             found => found,
         }
     }
