@@ -7,16 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools as _;
 use logmill_client::Admin;
-use logmill_model::{DeploymentName, GroupName, StartPosition, TopicName};
-use logmill_wire::{DeploymentDescription, TopicDescription, ops};
+use logmill_model::{DeploymentName, StartPosition, TopicName};
+use logmill_wire::{DeploymentDescription, GroupDescription, TopicDescription};
 
-/// An action that may cause losses.
+/// An action that may cause losses. A group is None if the client could not describe it.
 #[derive(Clone, Copy)]
 pub(crate) enum Action<'a> {
-    DeleteGroup(&'a GroupName),
-    ResetGroup { topic: &'a TopicName, to: StartPosition },
+    DeleteGroup(Option<&'a GroupDescription>),
+    Reset { topics: &'a [TopicName], to: StartPosition },
     DeleteDeployment { deployment: &'a DeploymentDescription, with_topics: &'a [&'a TopicName] },
-    ResetDeployment { name: &'a DeploymentName, topic: Option<&'a TopicName>, to: StartPosition },
+    SeekQueue { name: &'a DeploymentName, topic: Option<&'a TopicName>, to: StartPosition },
 }
 
 /// The settings of a topic that decide whether it loses anything.
@@ -86,30 +86,24 @@ impl Affected {
     /// A request that fails makes the result less specific, and never prevents the action.
     async fn find(admin: &Admin, action: Action<'_>) -> Self {
         match action {
-            Action::ResetGroup { to: StartPosition::Earliest, .. }
-            | Action::ResetDeployment { to: StartPosition::Earliest, .. } => {
+            Action::Reset { to: StartPosition::Earliest, .. }
+            | Action::SeekQueue { to: StartPosition::Earliest, .. } => {
                 Self::new(Effect::ReaderMoved, [])
             }
-            Action::ResetGroup { topic, .. }
-            | Action::ResetDeployment { topic: Some(topic), .. } => {
-                Self::new(Effect::ReaderMoved, [topic])
-            }
-            Action::ResetDeployment { name, topic: None, .. } => {
+            Action::Reset { topics, .. } => Self::new(Effect::ReaderMoved, topics),
+            Action::SeekQueue { topic: Some(topic), .. } => Self::new(Effect::ReaderMoved, [topic]),
+            Action::SeekQueue { name, topic: None, .. } => {
                 match admin.deployment(name.clone()).await {
                     Ok(found) => Self::new(Effect::ReaderMoved, &found.settings.on),
                     Err(_) => Self::unknown(Effect::ReaderMoved),
                 }
             }
-            Action::DeleteGroup(group) => {
-                match admin.call(ops::GroupDescribe { group: group.clone() }).await {
-                    Ok(found) => {
-                        // Only topics in the shard of the groups can remove processed records.
-                        let local = found.partitions.iter().filter(|at| at.shard.is_none());
-                        Self::new(Effect::ReaderDeleted, local.map(|at| &at.topic))
-                    }
-                    Err(_) => Self::unknown(Effect::ReaderDeleted),
-                }
+            Action::DeleteGroup(Some(group)) => {
+                // Only topics in the shard of the groups can remove processed records.
+                let local = group.partitions.iter().filter(|at| at.shard.is_none());
+                Self::new(Effect::ReaderDeleted, local.map(|at| &at.topic))
             }
+            Action::DeleteGroup(None) => Self::unknown(Effect::ReaderDeleted),
             Action::DeleteDeployment { deployment, with_topics } => {
                 Self::by_reader(deployment, with_topics)
             }

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use logmill_client::{Admin, Error, ErrorCode};
 use logmill_model::{GroupName, StartPosition, TopicName};
 use logmill_wire::{
-    GroupDescription, GroupPartition, GroupReset, MovedOffset, TopicPartition, ops,
+    Control, GroupDescription, GroupPartition, GroupReset, MovedOffset, TopicPartition, ops,
 };
 
 use crate::confirm::ConfirmFlag;
@@ -81,10 +81,21 @@ impl Commands {
             Self::Reset { group, topic, partition, from: to, dry_run, confirm } => {
                 let admin = session.admin().await?;
                 if !dry_run {
-                    let losses =
-                        confirm.losses(&admin, Action::ResetGroup { topic: &topic, to }).await;
-                    let what = match check_exists(&admin, &group, confirm).await {
-                        Ok(()) => format!("move group {group}"),
+                    let trial = GroupReset {
+                        group: group.clone(),
+                        topic: topic.clone(),
+                        partition,
+                        to,
+                        dry_run: true,
+                    };
+                    look_up(&admin, confirm, ops::GroupReset(trial), ErrorCode::UnknownTopic)
+                        .await?;
+                    let action = Action::Reset { topics: std::slice::from_ref(&topic), to };
+                    let losses = confirm.losses(&admin, action).await;
+                    let request = ops::GroupDescribe { group: group.clone() };
+                    let found = look_up(&admin, confirm, request, ErrorCode::UnknownGroup).await;
+                    let what = match found {
+                        Ok(_) => format!("move group {group}"),
                         Err(_) => {
                             format!("create group {group}, which does not exist, and move it")
                         }
@@ -103,8 +114,9 @@ impl Commands {
             }
             Self::Delete { group, confirm } => {
                 let admin = session.admin().await?;
-                check_exists(&admin, &group, confirm).await?;
-                let losses = confirm.losses(&admin, Action::DeleteGroup(&group)).await;
+                let request = ops::GroupDescribe { group: group.clone() };
+                let found = look_up(&admin, confirm, request, ErrorCode::UnknownGroup).await?;
+                let losses = confirm.losses(&admin, Action::DeleteGroup(found.as_ref())).await;
                 confirm.require(&format!("delete the offsets of group {group}{losses}"))?;
                 admin.delete_group(group.clone()).await?;
                 let deleted = serde_json::json!({"deleted": group});
@@ -114,15 +126,20 @@ impl Commands {
     }
 }
 
-/// Before a prompt, fails if the broker reports that the group does not exist. Other errors are left to the
-/// action, which may be allowed although describing the group is not.
-async fn check_exists(admin: &Admin, group: &GroupName, confirm: ConfirmFlag) -> Result<(), Error> {
+/// Before a prompt, sends a request that changes nothing, and fails if the broker reports `missing`. Other errors
+/// are left to the action, which may succeed although this request does not.
+async fn look_up<O: Control>(
+    admin: &Admin,
+    confirm: ConfirmFlag,
+    request: O,
+    missing: ErrorCode,
+) -> Result<Option<O::Response>, Error> {
     if confirm.yes {
-        return Ok(());
+        return Ok(None);
     }
-    match Box::pin(admin.call(ops::GroupDescribe { group: group.clone() })).await {
-        Err(error) if error.code() == Some(ErrorCode::UnknownGroup) => Err(error),
-        _ => Ok(()),
+    match Box::pin(admin.call(request)).await {
+        Err(error) if error.code() == Some(missing) => Err(error),
+        found => Ok(found.ok()),
     }
 }
 

@@ -49,8 +49,8 @@ impl Args {
         };
         let admin = session.admin().await?;
         let deployment = admin.deployment(name.clone()).await?;
-        let action = Action::ResetDeployment { name: &name, topic: topic.as_ref(), to };
-        let losses = confirm.losses(&admin, action).await;
+        let topics = if topic.is_some() { topic.as_slice() } else { &deployment.settings.on[..] };
+        let losses = confirm.losses(&admin, Action::Reset { topics, to }).await;
         confirm.check(&format!("{what}, and reprocess or skip records{losses}; HTTP requests of reprocessed records are sent again under new idempotency keys, and their dead letters stay open until a redrive closes them as superseded"))?;
         confirm.require(&format!(
             "{what}{losses}; {name} is a {}, {}",

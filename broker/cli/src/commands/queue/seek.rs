@@ -47,7 +47,7 @@ impl Args {
     pub(super) async fn run(self, admin: &Admin, output: &mut Output) -> Result<()> {
         let Self { queue, time, to, lanes: LaneFlags { topic, partition }, confirm } = self;
         let to = time.or(to).context("specify --time or --to")?;
-        let action = Action::ResetDeployment { name: &queue, topic: topic.as_ref(), to };
+        let action = Action::SeekQueue { name: &queue, topic: topic.as_ref(), to };
         let losses = confirm.losses(admin, action).await;
         let request = ops::QueueSeek { queue, to, topic, partition, confirmed: false };
         let seek =
