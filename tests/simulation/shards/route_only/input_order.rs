@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
-use logmill_engine::Principal;
+use logmill_engine::{Principal, Produce};
 use logmill_model::{
-    DeploymentPatch, OutputGrant, Record, ShardId, TopicPolicy, World, partition_of_key,
+    DeploymentPatch, OutputGrant, Record, RecordBatch, ShardId, TopicPolicy, World,
+    partition_of_key,
 };
 use logmill_service::{Batches, Stored};
 use logmill_tests::pause;
@@ -38,7 +39,11 @@ pub(crate) fn run() -> Result<(), String> {
         let shards = if seed % 2 == 1 { SHARDS } else { 1 };
         drive(seed, shards, async |driver: &mut Driver| {
             driver.start_all().await?;
-            Box::pin(set_up(driver, seed % 4 >= 2)).await?;
+            let route_only = seed % 4 >= 2;
+            Box::pin(set_up(driver, route_only)).await?;
+            if !route_only && !driver.is_cluster() {
+                Box::pin(check_direct_batch(driver)).await?;
+            }
             Box::pin(scenario(driver, events)).await
         })
     })
@@ -83,6 +88,20 @@ async fn set_up(driver: &Driver, route_only: bool) -> Checked {
         Box::pin(first.shards().wait_for_replicas(&shards)).await?;
     }
     Ok(())
+}
+
+/// A direct batch was received before the routers and bindings were deployed, so only its own topic gets it.
+async fn check_direct_batch(driver: &Driver) -> Checked {
+    let first = driver.engine(ShardId::FIRST).unwrap();
+    let record = Record { value: Some("direct".to_owned().into()), ..Record::default() };
+    let batch = RecordBatch::from_records([&record]).unwrap();
+    let batches = vec![Produce { is_direct: true, ..Produce::new(0, batch) }];
+    let source = topic("in");
+    let request = async { first.topics().produce_all(&source, batches).await?.await };
+    driver.response(Box::pin(request)).await??;
+    let stored = read(&first, "in", 0).await?.records.len();
+    ensure!(stored == 1, "a direct batch is stored", "{stored} records instead of 1");
+    Box::pin(check(driver, &[])).await
 }
 
 async fn scenario(driver: &mut Driver, events: &mut Events) -> Checked {
