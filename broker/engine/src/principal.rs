@@ -437,6 +437,20 @@ impl Principal {
         Ok(())
     }
 
+    /// Authorizes the creation of a topic. That of an exchange can take the dead letters and unroutable records of
+    /// the topic with its plain name, and then needs `deploy` on that one.
+    pub(crate) fn authorize_exchange(
+        &self,
+        catalog: &Catalog,
+        new: &TopicName,
+    ) -> Result<(), Error> {
+        let displaced = crate::dependencies::displaced_topic(catalog, new);
+        if displaced.is_some_and(|topic| !self.allows(Right::Deploy, &topic)) {
+            return Err(self.denial(Right::Deploy, "the topic that now acts as this exchange"));
+        }
+        Ok(())
+    }
+
     /// Authorizes replacing the `active` version of a deployment with one that has these settings.
     pub(crate) fn authorize_version(
         &self,

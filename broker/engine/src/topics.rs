@@ -15,9 +15,8 @@ use logmill_state::response;
 use std::sync::Arc;
 
 use logmill_model::{
-    CommitClass, DeadLetterRoute, DeploymentName, ForeignName, KafkaSettings, OnExpired, Owner,
-    PolicyChange, Right, ShardId, Timestamp, TopicExtras, TopicId, TopicLabels, TopicName,
-    TopicPolicy, limits,
+    CommitClass, DeploymentName, ForeignName, KafkaSettings, OnExpired, Owner, PolicyChange,
+    ShardId, Timestamp, TopicExtras, TopicId, TopicLabels, TopicName, TopicPolicy, limits,
 };
 use logmill_state::database::{CatalogChange, Database};
 use logmill_state::internal::{CatalogRecord, PlacedName, TopicRecord};
@@ -27,7 +26,7 @@ use logmill_state::views::catalog::Catalog;
 use logmill_wire::TopicDescription;
 use logmill_wire::ops::TopicCreate;
 
-use crate::dependencies::{displaced_topic, needed_by};
+use crate::dependencies::needed_by;
 use crate::limits::TRANSACTIONAL_PRODUCER;
 use crate::rules::route_only;
 use crate::settings::{check_owner, require_owner};
@@ -83,6 +82,7 @@ impl Topics {
     ) -> Result<TopicDescription, Error> {
         check_settings(partitions, policy)?;
         placement::check_removal(name, self.db.shard(), shards, &policy)?;
+        placement::check_exchange(name, self.db.shard(), shards)?;
         let kafka_settings = KafkaSettings::default().changed(&extras.kafka_settings)?;
         let labels = TopicLabels::default().changed(&extras.labels)?;
         self.db
@@ -115,7 +115,7 @@ impl Topics {
     ) -> Result<TopicDescription, Error> {
         let TopicCreate { topic, partitions, policy, kafka_settings, labels, shard, like, owner } =
             request;
-        self.authorize_exchange(principal, &topic, shard)?;
+        principal.authorize_exchange(&self.db.views.catalog(), &topic)?;
         let shards = match (shard, like) {
             (Some(_), Some(_)) => Err(Error::InvalidParameter(
                 "a topic gets either a shard or those of another topic; specify only one"
@@ -128,30 +128,6 @@ impl Topics {
         }?;
         let extras = TopicExtras { kafka_settings, labels: labels.into_change(), for_queue: false };
         self.create_owned(&topic, partitions, policy, &extras, owner, &shards).await
-    }
-
-    /// The topic of an exchange can take the dead letters and unroutable records of the topic with its plain name,
-    /// and then needs `deploy` on that one.
-    fn authorize_exchange(
-        &self,
-        principal: &Principal,
-        new: &TopicName,
-        shard: Option<ShardId>,
-    ) -> Result<(), Error> {
-        // Only the first shard knows the declarations of clients, and a request can bypass it.
-        let (displaced, what) =
-            if self.db.directory.needs_claims() && shard == Some(self.db.shard()) {
-                let topics = ForeignName::strip_exchange_prefix(new)
-                    .and_then(DeadLetterRoute::exchange_topics);
-                (topics.map(|[_, plain]| plain), "the topic with the plain name of this exchange")
-            } else {
-                let displaced = displaced_topic(&self.db.views.catalog(), new);
-                (displaced, "the topic that now acts as this exchange")
-            };
-        if displaced.is_some_and(|topic| !principal.allows(Right::Deploy, &topic)) {
-            return Err(principal.denial(Right::Deploy, what));
-        }
-        Ok(())
     }
 
     fn choose_shards(
@@ -170,6 +146,7 @@ impl Topics {
         let shards = placement::choose(
             &catalog,
             self.db.directory.shard_count(),
+            name,
             like,
             partitions,
             &policy,

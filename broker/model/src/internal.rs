@@ -16,7 +16,7 @@ pub use catalog::{
     CatalogRecord, DeploymentRecord, FormerInputs, Moving, TopicRecord, UpgradePoint,
     VersionRecord, WebhookRecord,
 };
-pub use layout::{TopicLayout, shard_of_partition, shards_for};
+pub use layout::{TopicLayout, needs_first_shard, shard_of_partition, shards_for};
 pub use placement::{NameClaim, PlacedName, PlacedPolicy, PlacementRecord, ShardContents, Wiring};
 pub use segments::{
     AcceptedRange, AcceptedRecord, CsnRange, RemovedRecord, SegmentRecord, SegmentsRecord,

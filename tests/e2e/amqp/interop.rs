@@ -301,10 +301,13 @@ async fn check_alternates_in_another_shard(broker: &Broker) {
     client.publish_with(mandatory, persistent(), "returned").await;
     assert_eq!(client.received().len(), 1);
 
-    // Shard 1 cannot tell whether an exchange would divert messages.
+    // Clients could not reach an exchange in shard 1, which also cannot tell whether it would divert messages.
     let tenant = broker.with_token("tenant", "--allow admin --topic exchange..*").await;
-    let denied = tenant.run("topic create exchange..any --shard 1").await;
-    assert!(denied.stderr.contains("the plain name of this exchange"), "{denied}");
+    tenant.run("topic create exchange..any --shard 1").await.rejected(1, "must be in shard 0");
+    broker.run("topic create exchange..any --route-only --partitions 2").await.ok();
+    broker.run("topic move exchange..any --shard 1").await.rejected(1, "must be in shard 0");
+    let described = broker.admin().await.topic("exchange..any".parse().unwrap()).await.unwrap();
+    assert!(described.shards.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,7 +1,7 @@
 //! Chooses the shards of a new topic, and checks the settings of a spread one. Pure.
 
-use logmill_model::internal::{PlacedName, shards_for};
-use logmill_model::{ShardId, TopicName, TopicPolicy};
+use logmill_model::internal::{PlacedName, needs_first_shard, shards_for};
+use logmill_model::{ForeignName, ShardId, TopicName, TopicPolicy};
 use logmill_state::views::catalog::Catalog;
 
 use crate::Error;
@@ -10,6 +10,7 @@ use crate::Error;
 pub(super) fn choose(
     catalog: &Catalog,
     shard_count: u16,
+    name: &TopicName,
     like: Option<&TopicName>,
     partitions: u32,
     policy: &TopicPolicy,
@@ -24,7 +25,7 @@ pub(super) fn choose(
             ))),
         };
     }
-    if policy.remove_processed {
+    if needs_first_shard(name, policy) {
         return Ok(vec![ShardId::FIRST]);
     }
     let shards = shards_for(partitions, shard_count);
@@ -73,6 +74,21 @@ pub(super) fn check_removal(
     )))
 }
 
+/// Rejects placing an exchange or SNS topic outside the first shard, where its clients could not reach it.
+/// `shards` is empty if the topic is only in `home`.
+pub(super) fn check_exchange(
+    name: &TopicName,
+    home: ShardId,
+    shards: &[ShardId],
+) -> Result<(), Error> {
+    if !ForeignName::needs_declaration(name) || (home == ShardId::FIRST && shards.len() <= 1) {
+        return Ok(());
+    }
+    Err(Error::InvalidParameter(format!(
+        "topic {name} must be in shard 0, because its name is that of an AMQP exchange or SNS topic"
+    )))
+}
+
 /// Rejects a dedupe window on a spread topic: a duplicate could reach another shard than its original.
 pub(super) fn check_policy(
     name: &TopicName,
@@ -92,10 +108,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_exchange_or_sns_topic_is_in_the_first_shard() {
+        for name in ["exchange..x", "topic..t"] {
+            let name: TopicName = name.parse().unwrap();
+            let chosen = choose(&Catalog::default(), 3, &name, None, 6, &TopicPolicy::default());
+            assert_eq!(chosen.unwrap(), [ShardId::FIRST]);
+            assert!(check_exchange(&name, ShardId::FIRST, &[]).is_ok());
+            assert!(check_exchange(&name, ShardId::FIRST, &[ShardId::FIRST, ShardId(1)]).is_err());
+            assert!(check_exchange(&name, ShardId(1), &[]).is_err());
+        }
+    }
+
+    #[test]
     fn a_topic_that_removes_processed_records_is_in_the_first_shard() {
         let name: TopicName = "t".parse().unwrap();
         let policy = TopicPolicy { remove_processed: true, ..TopicPolicy::default() };
-        assert_eq!(choose(&Catalog::default(), 3, None, 6, &policy).unwrap(), [ShardId::FIRST]);
+        assert_eq!(
+            choose(&Catalog::default(), 3, &name, None, 6, &policy).unwrap(),
+            [ShardId::FIRST]
+        );
         let spread = [ShardId::FIRST, ShardId(1)];
         assert!(check_removal(&name, ShardId::FIRST, &[], &policy).is_ok());
         assert!(check_removal(&name, ShardId::FIRST, &spread, &policy).is_err());

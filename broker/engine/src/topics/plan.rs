@@ -48,7 +48,10 @@ impl Topics {
         // A topic that is still being moved here exists in its old shard.
         let exists = self.db.views.catalog().topic(name).is_some();
         let topic = match self.db.topic(name) {
-            Err(Error::UnknownTopic(_)) if !exists => return Ok(Plan::default()),
+            Err(Error::UnknownTopic(_)) if !exists => {
+                super::placement::check_exchange(name, shard.unwrap_or(own), &[])?;
+                return Ok(Plan::default());
+            }
             topic => topic?,
         };
         check_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner.as_ref())?;

@@ -61,7 +61,11 @@ impl Topics {
 
     async fn mark_moving(&self, name: &TopicName, to: Moving) -> Result<(), Error> {
         let (Moving::To(shard) | Moving::Sealed(shard) | Moving::From(shard)) = to;
-        if self.db.topic(name)?.layout.is_some() {
+        let current = self.db.topic(name)?;
+        if current.moving.is_none() {
+            super::placement::check_exchange(name, shard, &[])?;
+        }
+        if current.layout.is_some() {
             return Err(rejected(
                 name,
                 "its partitions are spread over shards; create another topic with `logmill topic create --shard`, and copy the records with a binding",

@@ -105,6 +105,12 @@ impl TopicRecord {
     }
 }
 
+/// Whether a new topic must be in the first shard, which has the consumer groups and serves AMQP and SNS.
+#[must_use]
+pub fn needs_first_shard(name: &crate::TopicName, policy: &crate::TopicPolicy) -> bool {
+    policy.remove_processed || crate::ForeignName::needs_declaration(name)
+}
+
 impl PartitionId {
     /// The log partition with the local copy of this remote partition, for lanes that read it as a table.
     #[must_use]

@@ -53,7 +53,7 @@ impl Caller {
 fn reject_redirect(fault: Fault) -> Fault {
     match fault.code {
         ErrorCode::OtherShard => Fault::bad_request(
-            "the name belongs to a shard other than 0, which this protocol cannot reach; use another name",
+            "the name belongs to a shard other than 0, which this protocol cannot reach; move its topic there, or use another name",
         ),
         _ => fault,
     }

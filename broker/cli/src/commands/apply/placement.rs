@@ -6,7 +6,7 @@ use std::fmt;
 
 use anyhow::bail;
 use logmill_engine::dependencies::chained_outputs;
-use logmill_model::internal::{Wiring, shards_for};
+use logmill_model::internal::{Wiring, needs_first_shard, shards_for};
 use logmill_model::{DeploymentSpec, ForeignName, ShardId, TopicName};
 
 use super::resources::{Desired, Live, Request};
@@ -82,7 +82,7 @@ pub(super) fn locate(
     Some(match (placements.get(topic), declared.shard) {
         (Some(Placement::Like(like)), _) => locate(like, desired, live, placements)?,
         (Some(&Placement::Shard(shard)), _) | (None, Some(shard)) => Location::Shard(shard),
-        _ if live.shard_count <= 1 => Location::FIRST,
+        _ if live.shard_count <= 1 || needs_first_shard(topic, &declared.policy) => Location::FIRST,
         _ if count > 1 && declared.policy.dedupe_window_ms.is_none() => Location::Spread(count),
         _ => Location::Chosen(topic.clone()),
     })
@@ -142,9 +142,10 @@ pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
     let mut joins = Vec::new();
     let all_settings = desired.resources.iter().filter_map(|resource| resource.settings.as_ref());
     let unplaced = Placements::new();
+    let is_spreading = live.shard_count > 1;
     for topic in all_settings.clone().flat_map(DeploymentSpec::topics) {
         // Replaced below if it exists or is declared.
-        if ForeignName::is_predeclared(topic) && live.shard_count > 1 {
+        if ForeignName::is_predeclared(topic) && is_spreading {
             topics.insert(topic, Topic::Fixed(ShardId::FIRST));
         }
     }
@@ -158,6 +159,9 @@ pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
             let has_dedupe_window = request.policy.dedupe_window_ms.is_some();
             let topic = match request.shard {
                 Some(shard) => Topic::Fixed(shard),
+                None if is_spreading && needs_first_shard(&request.topic, &request.policy) => {
+                    Topic::Fixed(ShardId::FIRST)
+                }
                 None => Topic::New { partitions: request.partitions, has_dedupe_window },
             };
             topics.insert(&request.topic, topic);
@@ -183,7 +187,7 @@ pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
         };
         topics.extend(topic.map(|topic| (&found.name, topic)));
     }
-    decide(&topics, joins, live.shard_count > 1)
+    decide(&topics, joins, is_spreading)
 }
 
 /// Without `is_spreading`, all topics that the cluster places are in the first shard anyway.
