@@ -228,7 +228,7 @@ impl Deployments {
         let max_state = Some(plan.limits.max_state_bytes);
         let prepared = self.prepare_version(name, &plan.settings, max_state, request.confirmed);
         let add_dlq = |catalog: &CatalogCopy| -> Result<CatalogChange, Error> {
-            Ok(plan_declared(catalog, declared, |topic| plan.settings.dlq() == Some(topic)))
+            plan_declared(catalog, declared, |topic| plan.settings.dlq() == Some(topic))
         };
         let deployed = match prepared.await {
             Ok(()) => self.commit_deploy(request, &plan, add_dlq).await,

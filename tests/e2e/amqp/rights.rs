@@ -216,6 +216,22 @@ async fn an_exclusive_queue_is_not_reached_through_its_topic() {
 }
 
 #[tokio::test]
+async fn an_exchange_is_not_created_without_the_binding_to_its_alternate() {
+    let (broker, _) = start().await;
+    let flags = "--allow deploy --allow produce --max-deployments 1";
+    let token = broker.with_token("limited", flags).await;
+    let mut client = Login::from_connector(&token, "limited").connect().await.unwrap();
+    let with_alternate = |name: &str| exchange::Declare {
+        arguments: table(&[("alternate-exchange", string("rest"))]),
+        ..typed_exchange(name, "direct")
+    };
+    client.call(with_alternate("first")).await;
+    assert!(client.rejected(with_alternate("second")).await.text.contains("quota"));
+    assert!(broker.has_topic("exchange..first").await);
+    assert!(!broker.has_topic("exchange..second").await);
+}
+
+#[tokio::test]
 async fn a_subscriber_binds_with_the_right_to_consume_and_within_its_quota() {
     let (broker, mut operator) = start().await;
     declare(&mut operator).await;

@@ -51,6 +51,11 @@ fn require_named(exchange: &str) -> Result<()> {
     Ok(())
 }
 
+/// The policy of an exchange's topic.
+fn policy() -> TopicPolicy {
+    TopicPolicy { route_only: true, ..TopicPolicy::default() }
+}
+
 /// The labels of an exchange.
 fn labels(name: &str, kind: ExchangeType, flags: Flags) -> TopicLabels {
     let Flags { durable, auto_delete, internal } = flags;
@@ -191,11 +196,13 @@ impl VirtualHost {
                 if is_new {
                     self.check_exchange_name_is_free(name)?;
                 }
-                // Checked first, so that a denial creates nothing.
+                // One commit creates both, so that no failure leaves an exchange that discards its unroutable messages.
                 if let Some(alternate) = alternate.filter(|_| is_new) {
                     let destination = self.alternate_topic(alternate)?;
                     self.caller.writer(&destination)?;
                     self.topology.authorize_destination(&destination)?;
+                    let labels = Some(received.clone());
+                    Box::pin(self.link_alternate(topic.clone(), alternate, labels)).await?;
                 }
                 self.declare_topic(&topic, received.clone()).await?
             }
@@ -203,7 +210,7 @@ impl VirtualHost {
         let exchange = self.describe("exchange", name);
         arguments::check_equivalent(&exchange, &entries(&received), &entries(&current))?;
         if let Some(alternate) = alternate {
-            match Box::pin(self.link_alternate(topic, alternate)).await {
+            match Box::pin(self.link_alternate(topic, alternate, None)).await {
                 // Any right allows redeclaring an existing exchange.
                 Err(error) if error.code == Code::AccessRefused && !is_new => {}
                 linked => linked?,
@@ -219,8 +226,14 @@ impl VirtualHost {
     }
 
     /// Binds an exchange's topic to its alternate exchange, if the topic still names it. The alternate need not
-    /// exist, so only the rights of a client that names it are used, and never those of its creator.
-    async fn link_alternate(&self, source: TopicName, alternate: &str) -> Result<()> {
+    /// exist, so only the rights of a client that names it are used, and never those of its creator. With
+    /// `labels`, the same commit creates a missing source.
+    async fn link_alternate(
+        &self,
+        source: TopicName,
+        alternate: &str,
+        labels: Option<TopicLabels>,
+    ) -> Result<()> {
         let destination = self.alternate_topic(alternate)?;
         if source == destination {
             return Ok(());
@@ -233,6 +246,10 @@ impl VirtualHost {
         };
         let ends = BindingEnds {
             implicit: self.predeclared_topics([alternate]),
+            declared: labels
+                .map(|labels| (source.clone(), (policy(), labels)))
+                .into_iter()
+                .collect(),
             source_label: Some((ALTERNATE.to_owned(), alternate.to_owned())),
             ..BindingEnds::default()
         };
@@ -294,8 +311,7 @@ impl VirtualHost {
 
     /// Returns the labels of the new or existing topic.
     async fn declare_topic(&self, topic: &TopicName, labels: TopicLabels) -> Result<TopicLabels> {
-        let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
-        let record = Box::pin(self.topology.declare_topic(topic, policy, labels)).await?;
+        let record = Box::pin(self.topology.declare_topic(topic, policy(), labels)).await?;
         Ok(record.labels.clone())
     }
 

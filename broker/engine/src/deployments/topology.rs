@@ -143,7 +143,7 @@ pub struct Binding {
 pub type ImplicitTopics = BTreeMap<TopicName, TopicLabels>;
 
 /// The policy and labels that a protocol predefines for topics, by name. A missing one is created with one partition
-/// in the commit of a deployment that writes to it, so it cannot be deleted as unused in between.
+/// in the commit of a deployment that uses it, so it cannot be deleted as unused in between.
 pub type DeclaredTopics = BTreeMap<TopicName, (TopicPolicy, TopicLabels)>;
 
 /// What a declaration has found at the ends of a binding. The binding's commit checks it again, because another
@@ -152,7 +152,8 @@ pub type DeclaredTopics = BTreeMap<TopicName, (TopicPolicy, TopicLabels)>;
 pub struct BindingEnds {
     /// The topics that are created if they are missing.
     pub implicit: ImplicitTopics,
-    /// The destinations that are created if they are missing, and that store records.
+    /// The destinations that are created if they are missing. An [alternate](Binding::alternate) may also have its
+    /// source here.
     pub declared: DeclaredTopics,
     /// The name and value of a label that the source must have, because the binding was derived from it.
     pub source_label: Option<(String, String)>,
@@ -163,13 +164,15 @@ pub struct BindingEnds {
 impl BindingEnds {
     /// An end that was replaced is reported as missing, which it was in between.
     fn check(&self, catalog: &Catalog, source: &TopicName) -> Result<(), Error> {
+        let labels = catalog.topic(source).map(|topic| &topic.labels);
+        let labels = labels.or_else(|| self.declared.get(source).map(|(_, labels)| labels));
         if let Some((queue, id)) = &self.queue
             && catalog.existing(queue)?.id != *id
         {
             return Err(Error::UnknownDeployment(queue.clone()));
         }
         if let Some((label, value)) = &self.source_label
-            && catalog.topic(source).and_then(|topic| topic.labels.0.get(label)) != Some(value)
+            && labels.and_then(|labels| labels.0.get(label)) != Some(value)
         {
             return Err(Error::UnknownTopic(source.clone()));
         }
@@ -192,20 +195,21 @@ pub(super) fn create_implicit(
     Ok(())
 }
 
-/// The change that creates the missing topics for which `is_written` holds. A deploy needs `deploy` on those.
+/// The change that creates the missing topics for which `is_used` holds. A deploy needs `deploy` on those.
 pub(super) fn plan_declared(
     catalog: &CatalogCopy,
     declared: &DeclaredTopics,
-    is_written: impl Fn(&TopicName) -> bool,
-) -> CatalogChange {
+    is_used: impl Fn(&TopicName) -> bool,
+) -> Result<CatalogChange, Error> {
     let mut change = CatalogChange::default();
     for (topic, (policy, labels)) in declared {
-        if is_written(topic) && catalog.reachable_topic(topic).is_none() {
+        if is_used(topic) && catalog.reachable_topic(topic).is_none() {
+            let labels = TopicLabels::default().changed(&labels.clone().into_change())?;
             change.create_topic(catalog, topic, 1, *policy, None);
-            change.configure_topic(&KafkaSettings::default(), labels);
+            change.configure_topic(&KafkaSettings::default(), &labels);
         }
     }
-    change
+    Ok(change)
 }
 
 impl Binding {
@@ -288,14 +292,23 @@ impl Binding {
     /// The change that creates its missing topics. Fails unless all of those are implicit or declared.
     fn plan_topics(
         &self,
+        principal: &Principal,
         catalog: &CatalogCopy,
         ends: &BindingEnds,
     ) -> Result<CatalogChange, Error> {
         let BindingEnds { implicit, declared, .. } = ends;
         let mut missing = self.missing_topics(catalog);
-        let is_written = |topic: &TopicName| missing.contains(topic) && *topic != self.source;
-        let mut change = plan_declared(catalog, declared, is_written);
-        missing.retain(|topic| *topic == self.source || !declared.contains_key(topic));
+        // Other bindings may lack `deploy` on their source.
+        let is_declared = |topic: &TopicName| {
+            declared.contains_key(topic) && (*topic != self.source || self.takes_unrouted)
+        };
+        if missing.contains(&self.source) && is_declared(&self.source) {
+            principal.authorize_exchange(catalog, &self.source)?;
+        }
+        let mut change = plan_declared(catalog, declared, |topic| {
+            missing.contains(topic) && is_declared(topic)
+        })?;
+        missing.retain(|topic| !is_declared(topic));
         for topic in missing {
             let labels = implicit.get(&topic).ok_or_else(|| Error::UnknownTopic(topic.clone()))?;
             create_implicit(&mut change, catalog, &topic, labels.clone())?;
@@ -649,7 +662,7 @@ impl Deployments {
                     return Err(Error::UnknownDeployment(binding.name.clone()));
                 }
                 ends.check(catalog, &binding.source)?;
-                let change = binding.plan_topics(catalog, &ends)?;
+                let change = binding.plan_topics(&principal, catalog, &ends)?;
                 binding.check_holder(catalog, holder)?;
                 Ok(change)
             };
