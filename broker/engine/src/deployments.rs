@@ -149,11 +149,11 @@ impl Deployments {
         for _ in 0..CATALOG_TRIES_MAX {
             let plan = resolve()?;
             self.check_dependencies(name, &plan.settings)?;
-            self.link_topics(name, &plan.settings).await?;
             if let Some(module) = module.as_ref().filter(|_| !plan.keeps_version()) {
                 self.check_spread_module(name, &plan.settings, module)?;
                 self.try_init(&plan.settings, plan.limits, module).await?;
             }
+            let _linked = Box::pin(self.link_topics(name, &plan.settings)).await?;
             let _control = control.lock_begun(name).await;
             require_complete_reset(&self.db.views.catalog(), name)?;
             if resolve()? == plan {

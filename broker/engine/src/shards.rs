@@ -14,8 +14,8 @@ mod room;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use logmill_model::ShardId;
 use logmill_model::internal::{PlacedName, TopicRecord};
+use logmill_model::{ShardId, TopicName};
 use logmill_state::database::Database;
 use logmill_state::database::peers::{PeerRequest, PeerResponse, Replication, ShardLinks};
 use tokio::sync::watch;
@@ -89,6 +89,13 @@ impl Shards {
         Traces::new(&self.topics.supervisor)
     }
 
+    fn look_up(&self, name: TopicName) -> PeerResponse {
+        let db = &self.db;
+        let topic = db.topic(&name).ok().map(|topic| Box::new(TopicRecord::clone(&topic)));
+        let place = db.directory.place(&PlacedName::Topic(name), &db.views.catalog());
+        PeerResponse::Topic(topic, place)
+    }
+
     /// Runs the request of another shard. Confirm the ownership of this shard before responding.
     ///
     /// # Errors
@@ -106,12 +113,10 @@ impl Shards {
                         .map_err(|_| Error::Panicked("appending forwarded records panicked"))??,
                 )
             }
-            PeerRequest::Topic(name) => {
-                let topic = db.topic(&name).ok().map(|topic| Box::new(TopicRecord::clone(&topic)));
-                PeerResponse::Topic(
-                    topic,
-                    db.directory.place(&PlacedName::Topic(name), &db.views.catalog()),
-                )
+            PeerRequest::Topic(name) => self.look_up(name),
+            PeerRequest::Pin(name) => {
+                db.pin_topic(&name).await;
+                self.look_up(name)
             }
             PeerRequest::Grown(name, identity, partitions) => {
                 db.grow_proxy(&name, identity, partitions).await?;

@@ -8,6 +8,7 @@ mod holds;
 pub mod lanes;
 pub mod panics;
 pub mod peers;
+mod pins;
 mod position;
 mod read;
 mod remote;
@@ -244,6 +245,7 @@ impl Database {
                 return Ok(Changed::Done(planned));
             }
             directory::require_definer(&change, &catalog)?;
+            self.check_pins(&change, &catalog)?;
             let names = new_names(&change, &catalog);
             let place =
                 |name: &PlacedName| Some((name.to_string(), self.directory.place(name, &catalog)?));

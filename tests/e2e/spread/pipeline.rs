@@ -28,6 +28,7 @@ async fn spread_topics_and_modules_keep_the_guarantees_of_one_shard() {
         }),
         Box::pin(check_binding_and_delayed_output(broker)),
         Box::pin(check_rules_between_shards(broker)),
+        Box::pin(check_deletion_during_a_deploy(broker)),
         Box::pin(check_dead_letters(broker)),
         Box::pin(check_changes(broker)),
         Box::pin(check_restored_source(broker)),
@@ -150,6 +151,20 @@ async fn check_rejected_readers(broker: &Broker) {
     refusing.rejected(1, "a binding cannot reject them as unrouted");
     broker.run("binding create first --on even --to zero").await.ok();
     broker.run(bind).await.rejected(1, "a chain of bindings");
+}
+
+/// Whichever comes first, the binding has its output: the deletion fails, or the deploy creates the topic again.
+async fn check_deletion_during_a_deploy(broker: &Broker) {
+    broker.run("topic create racing --shard 1").await.ok();
+    for round in 0..4 {
+        let output = format!("raced{round}");
+        broker.run(&format!("topic create {output} --shard 0")).await.ok();
+        let bind = format!("binding create {output} --on racing --to {output}");
+        let delete = format!("topic delete {output} --yes");
+        let (bound, _) = tokio::join!(broker.run(&bind), broker.run(&delete));
+        bound.ok();
+        until("the output exists", async || broker.has_topic(&output).await.then_some(())).await;
+    }
 }
 
 /// Each second deploy follows at once, before the shard of the first has published it.

@@ -134,7 +134,7 @@ impl Deployments {
         settings: &DeploymentSpec,
         catalog: &Catalog,
     ) -> Result<Vec<TopicName>, Error> {
-        let remote = self.find_remote_topics(name, settings).await?;
+        let remote = self.find_remote_topics(name, settings, super::remote::Lookup::Plan).await?;
         let is_remote = |topic: &TopicName| {
             remote.iter().any(|(found, proxy)| found == topic && proxy.is_some())
         };

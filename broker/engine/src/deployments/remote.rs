@@ -20,6 +20,16 @@ use crate::settings::{placement, rejected};
 /// Shows a deploy to the checks of concurrent ones until it is dropped, which must be after its commit.
 pub(super) type Rewiring = Arc<(DeploymentName, Wiring)>;
 
+/// Keeps other shards from deleting the topics of a deploy until it is dropped, which must be after its commit.
+pub(super) type Linked = Arc<BTreeSet<TopicName>>;
+
+/// Whether a lookup pins the topics that it finds.
+#[derive(Clone, Copy)]
+pub(super) enum Lookup {
+    Plan,
+    Deploy,
+}
+
 /// Adds the proxies to a change that the catalog lacks, or has only for a deleted topic of the same name.
 pub(super) fn add_proxies<'a>(
     db: &Database,
@@ -43,6 +53,7 @@ impl Deployments {
         &self,
         name: &DeploymentName,
         settings: &DeploymentSpec,
+        lookup: Lookup,
     ) -> Result<Vec<(TopicName, Option<TopicRecord>)>, Error> {
         let mut found = Vec::new();
         if self.db.directory.cluster.is_none() {
@@ -68,7 +79,10 @@ impl Deployments {
             {
                 continue;
             }
-            let proxy = self.db.find_remote_topic(topic).await?;
+            let proxy = match lookup {
+                Lookup::Plan => self.db.find_remote_topic(topic).await?,
+                Lookup::Deploy => self.db.pin_remote_topic(topic).await?,
+            };
             if proxy.as_ref().is_some_and(|proxy| proxy.moving.is_some()) {
                 return Err(moving(topic));
             }
@@ -87,10 +101,11 @@ impl Deployments {
         &self,
         name: &DeploymentName,
         settings: &DeploymentSpec,
-    ) -> Result<(), Error> {
-        let mut found = self.find_remote_topics(name, settings).await?;
+    ) -> Result<Linked, Error> {
+        let linked = self.db.announce_topics(settings.topics().cloned().collect());
+        let mut found = self.find_remote_topics(name, settings, Lookup::Deploy).await?;
         if found.is_empty() {
-            return Ok(());
+            return Ok(linked);
         }
         for (topic, proxy) in &mut found {
             if proxy.is_none()
@@ -100,7 +115,7 @@ impl Deployments {
                 self.check_creatable(name, settings, topic)?;
                 let request = PeerRequest::Predeclare(topic.clone());
                 self.db.peers.call(ShardId::FIRST, request, response!(Done)).await?;
-                *proxy = self.db.find_remote_topic(topic).await?;
+                *proxy = self.db.pin_remote_topic(topic).await?;
             }
         }
         let plan = |catalog: &CatalogCopy| {
@@ -123,7 +138,8 @@ impl Deployments {
             add_proxies(&self.db, catalog, proxies, &mut change);
             Ok((change, ()))
         };
-        self.db.change_catalog(plan).await
+        self.db.change_catalog(plan).await?;
+        Ok(linked)
     }
 
     /// Creates the topic of a predeclared exchange for a deployment of another shard, unless it exists.

@@ -190,6 +190,7 @@ impl Deployments {
     pub(super) fn is_removable(&self, catalog: &Catalog, topic: &TopicName) -> bool {
         catalog.topic(topic).is_some_and(|record| record.moving.is_none() && !record.is_replica())
             && !self.replays.writes_to(topic)
+            && !self.db.is_pinned(topic)
     }
 
     /// Whether nothing in this shard needs a topic after a removal. The caller checks the other shards.

@@ -543,7 +543,7 @@ impl Deployments {
         }
         self.require_deployment(name, &plan.settings.on)?;
         self.check_dependencies(name, &plan.settings)?;
-        Box::pin(self.link_topics(name, &plan.settings)).await?;
+        let _linked = Box::pin(self.link_topics(name, &plan.settings)).await?;
         let _rewiring = Box::pin(self.begin_rewiring(name, &plan.settings)).await?;
         Box::pin(self.prepare_version(name, &plan.settings, None, request.confirmed)).await?;
         Box::pin(self.commit_deploy(request, &plan, prepare)).await?;
@@ -684,7 +684,7 @@ impl Deployments {
     ) -> Result<(), Error> {
         let Some(version) = catalog.active_version(name) else { return Ok(()) };
         if version.settings.outputs().any(|output| output == exchange) {
-            return Box::pin(self.link_topics(name, &version.settings)).await;
+            return Box::pin(self.link_topics(name, &version.settings)).await.map(drop);
         }
         let Some(mut binding) = Binding::find(catalog, name) else { return Ok(()) };
         let former = std::mem::replace(&mut binding.destination, exchange.clone());

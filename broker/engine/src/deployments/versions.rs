@@ -110,7 +110,7 @@ impl Deployments {
         principal.authorize_reads(&catalog, target)?;
         require_complete_reset(&catalog, name)?;
         self.check_dependencies(name, target)?;
-        self.link_topics(name, target).await?;
+        let _linked = self.link_topics(name, target).await?;
         let _rewiring = Box::pin(self.begin_rewiring(name, target)).await?;
         let mut effects = rollback_effects(name, to, active, target);
         if !effects.is_empty() && !confirmed {

@@ -115,6 +115,9 @@ impl Shards {
 
     /// Whether this shard depends on a topic of another. Waits a moment for its last records to be forwarded.
     pub(super) async fn uses(&self, name: &TopicName) -> bool {
+        if self.db.is_announced(name) {
+            return true;
+        }
         let catalog = self.db.views.catalog();
         // The first shard knows the spread deployments, but not those that run only here.
         if catalog.topic(name).is_some_and(|topic| topic.is_replica())

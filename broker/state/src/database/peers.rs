@@ -98,6 +98,8 @@ pub enum PeerRequest {
     /// Asks the first shard to create the topic of a predeclared exchange, unless it exists.
     /// Response: [`PeerResponse::Done`].
     Predeclare(TopicName),
+    /// Pins a topic for a deploy, and looks it up. Response: [`PeerResponse::Topic`].
+    Pin(TopicName),
 }
 
 /// A request between the coordinator of a transaction and another shard.
@@ -396,6 +398,7 @@ pub struct Peers {
     pub(super) table_updates: Mutex<HashMap<TopicId, Arc<tokio::sync::Mutex<Option<Instant>>>>>,
     /// The deploys, rollbacks and starts of replays in progress that change how a deployment uses topics.
     pub rewirings: Mutex<Vec<Weak<(DeploymentName, Wiring)>>>,
+    pub(super) pins: Mutex<super::pins::Pins>,
     /// Whether this shard's replicas are known to match the first shard's definitions.
     pub are_replicas_current: AtomicBool,
 }

@@ -30,6 +30,22 @@ impl Database {
     /// # Errors
     /// [`Error::ShardUnavailable`].
     pub async fn find_remote_topic(&self, name: &TopicName) -> Result<Option<TopicRecord>, Error> {
+        self.look_up(name, PeerRequest::Topic(name.clone())).await
+    }
+
+    /// Like [`find_remote_topic`](Self::find_remote_topic), and pins the topic. [Announce](Self::announce_topics) it first.
+    ///
+    /// # Errors
+    /// [`Error::ShardUnavailable`].
+    pub async fn pin_remote_topic(&self, name: &TopicName) -> Result<Option<TopicRecord>, Error> {
+        self.look_up(name, PeerRequest::Pin(name.clone())).await
+    }
+
+    async fn look_up(
+        &self,
+        name: &TopicName,
+        request: PeerRequest,
+    ) -> Result<Option<TopicRecord>, Error> {
         let catalog = self.views.catalog();
         if catalog.topic(name).is_some() {
             return Ok(None);
@@ -40,9 +56,8 @@ impl Database {
         // The first shard names the topic's shard, which names no other.
         for _ in 0..2 {
             let Some(shard) = next.filter(|shard| *shard != self.shard()) else { break };
-            let request = PeerRequest::Topic(name.clone());
             let (topic, place) =
-                self.peers.call(shard, request, response!(Topic(topic, place))).await?;
+                self.peers.call(shard, request.clone(), response!(Topic(topic, place))).await?;
             if let Some(topic) = topic {
                 return Ok(Some(topic.to_proxy(shard)));
             }
@@ -130,6 +145,7 @@ impl Database {
     /// [`Error::UnknownTopic`]; [`Error::ShardUnavailable`], if that shard has a proxy or a part of the topic.
     pub async fn is_used_remotely(&self, name: &TopicName) -> Result<bool, Error> {
         let topic = self.topic(name)?;
+        let pins = self.peers.pins.lock().count();
         let request = PeerRequest::Uses(name.clone());
         let answers = self.ask_others(name, topic.shards(), request, response!(Uses(uses))).await;
         for (_, answer) in answers {
@@ -137,6 +153,7 @@ impl Database {
                 return Ok(true);
             }
         }
+        self.peers.pins.lock().release(name, pins);
         Ok(false)
     }
 
