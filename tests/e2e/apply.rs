@@ -842,7 +842,8 @@ async fn a_project_is_checked_against_spread_topics_and_exported_with_its_pins()
     Box::pin(check_outputs_with_bindings(broker)).await;
 }
 
-/// A binding runs in the shard of an exchange or of other bindings that it leads to. A module may run anywhere.
+/// A binding runs in the shard of an exchange or of other bindings that it leads to, and a queue in that of its
+/// route. A module may run anywhere.
 async fn check_outputs_with_bindings(broker: &Broker) {
     let binding = |name: &str, on: &str, to: &str| {
         format!("[[binding]]\nname = '{name}'\non = ['{on}']\nto = ['{to}']\n")
@@ -854,10 +855,19 @@ async fn check_outputs_with_bindings(broker: &Broker) {
     for (source, output) in [("b.in", "exchange..amq.direct"), ("c.in", "a.pinned")] {
         let topic = format!("{}[[topic]]\nname = '{source}'\n", binding(source, source, output));
         project.declare(&format!("{topic}shard = 1"));
-        project.run(broker, "apply").await.rejected(1, "cannot get records from another shard");
+        project.run(broker, "apply").await.rejected(1, "a chain of bindings cannot cross shards");
         assert!(!broker.has_topic(source).await);
         text.push_str(&format!("{topic}partitions = 4\n"));
     }
+    for (name, route) in [("d", "exchange..events"), ("e", "a.pinned")] {
+        let queue = format!("[[queue]]\nname = '{name}'\non = ['{name}']\nroute_to = '{route}'\n");
+        let topic = format!("{queue}[[topic]]\nname = '{name}'\n");
+        project.declare(&format!("{topic}shard = 1"));
+        project.run(broker, "apply").await.rejected(1, "cannot route failed records");
+        assert!(!broker.has_topic(name).await);
+        text.push_str(&format!("{topic}partitions = 2\n"));
+    }
+    text.push_str("[[topic]]\nname = 'exchange..events'\nroute_only = true\npartitions = 2\n");
     project.declare(&text);
     project.run(broker, "apply").await.ok();
     project.assert_applied(broker, "").await;

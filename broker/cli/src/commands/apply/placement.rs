@@ -62,7 +62,7 @@ impl fmt::Display for Location {
     }
 }
 
-/// The location of a topic that exists, or that the project or AMQP declares.
+/// The location of a topic that exists, is declared, or can only be in the first shard.
 pub(super) fn locate(
     topic: &TopicName,
     desired: &Desired,
@@ -76,7 +76,7 @@ pub(super) fn locate(
         });
     }
     let Some(declared) = desired.topic(topic) else {
-        return ForeignName::is_predeclared(topic).then_some(Location::FIRST);
+        return ForeignName::needs_declaration(topic).then_some(Location::FIRST);
     };
     let count = shards_for(declared.partitions, live.shard_count).len();
     Some(match (placements.get(topic), declared.shard) {
@@ -105,11 +105,18 @@ struct Join<'a> {
     topics: BTreeSet<&'a TopicName>,
     /// The number of their shards must divide each of these, which 0 does not restrict.
     multiples: Vec<u32>,
+    /// A spread output that must have all of their shards, with the number of its own.
+    within: Option<(u32, &'a TopicName)>,
 }
 
 /// The topics that must be in the shards that run a deployment.
 pub(super) fn joined(settings: &DeploymentSpec) -> impl Iterator<Item = &TopicName> {
     settings.inputs().chain(settings.dlq())
+}
+
+/// The topic that a queue routes its failed records to. If it exists, it must be in the one shard of the queue.
+pub(super) fn route_topic(settings: &DeploymentSpec) -> Option<TopicName> {
+    settings.dead_letter_route()?.topic(None)
 }
 
 /// The outputs that each shard of a deployment must have, because their bindings run in its commits.
@@ -138,21 +145,26 @@ pub(super) fn local_outputs<'a>(
 }
 
 pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
+    let routes: Vec<_> = (desired.resources.iter())
+        .map(|resource| route_topic(resource.settings.as_ref()?))
+        .collect();
     let mut topics = BTreeMap::new();
     let mut joins = Vec::new();
     let all_settings = desired.resources.iter().filter_map(|resource| resource.settings.as_ref());
     let unplaced = Placements::new();
     let is_spreading = live.shard_count > 1;
-    for topic in all_settings.clone().flat_map(DeploymentSpec::topics) {
+    for topic in
+        all_settings.clone().flat_map(DeploymentSpec::topics).chain(routes.iter().flatten())
+    {
         // Replaced below if it exists or is declared.
-        if ForeignName::is_predeclared(topic) && is_spreading {
+        if ForeignName::needs_declaration(topic) && is_spreading {
             topics.insert(topic, Topic::Fixed(ShardId::FIRST));
         }
     }
     // Such a topic gets the shards of the first deployment that uses it, even as an output.
     let mut implicit: BTreeSet<_> = all_settings.flat_map(joined).collect();
     implicit.retain(|topic| locate(topic, desired, live, &unplaced).is_none());
-    for resource in &desired.resources {
+    for (resource, route) in desired.resources.iter().zip(&routes) {
         if let Request::Topic(request) = &resource.request
             && live.topic(&resource.name).is_none()
         {
@@ -169,16 +181,23 @@ pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
         let Some(after) = &resource.settings else { continue };
         let before = live.deployment(&resource.name).map(|found| &found.settings);
         let mut multiples = Vec::from_iter(after.stream().map(|stream| stream.lanes));
-        if after.uses_claims() {
+        if after.uses_claims() || after.dead_letter_route().is_some() {
             multiples.push(1);
         }
         let mut local = local_outputs(after, desired, live);
         // Nothing is forwarded to a shard without the bindings, if all shards have them.
         let everywhere = Some(Location::Spread(live.shard_count.into()));
         local.retain(|output| locate(output, desired, live, &unplaced) != everywhere);
+        local.extend(route);
+        let spread = |output: &TopicName| {
+            let count = live.topic(output.as_str())?.shards.len();
+            u32::try_from(count).ok().filter(|count| *count > 0)
+        };
+        let within = local.iter().filter_map(|output| Some((spread(output)?, *output))).min();
+        local.retain(|output| spread(output).is_none());
         let all = before.into_iter().chain([after]).flat_map(joined).chain(local);
         let created = after.managed_topics().filter(|topic| implicit.remove(*topic));
-        joins.push(Join { topics: all.chain(created).collect(), multiples });
+        joins.push(Join { topics: all.chain(created).collect(), multiples, within });
     }
     for found in &live.topics {
         let topic = match u32::try_from(found.shards.len())? {
@@ -197,7 +216,7 @@ fn decide(
     is_spreading: bool,
 ) -> Result<Placements> {
     let mut placements = Placements::new();
-    for Join { topics: names, mut multiples } in merge(joins) {
+    for Join { topics: names, mut multiples, within } in merge(joins) {
         let mut fixed = None;
         let mut spread = None;
         // Each with the most shards that it can get.
@@ -226,6 +245,15 @@ fn decide(
             }
             fixed = Some(Placement::Like(like.clone()));
         }
+        let fixed = fixed.or_else(|| {
+            let (shards, like) = within?;
+            let fits = multiples.iter().all(|other| other.is_multiple_of(shards));
+            Some(if fits {
+                Placement::Like(like.clone())
+            } else {
+                Placement::Shard(ShardId::FIRST)
+            })
+        });
         let (placement, followers) = match fixed {
             Some(placement) => (placement, &new[..]),
             None if !is_spreading => continue,
@@ -249,6 +277,7 @@ fn merge(joins: Vec<Join<'_>>) -> Vec<Join<'_>> {
             let other = merged.swap_remove(at);
             join.topics.extend(other.topics);
             join.multiples.extend(other.multiples);
+            join.within = join.within.into_iter().chain(other.within).min();
         }
         merged.push(join);
     }
@@ -261,7 +290,8 @@ mod tests {
 
     use super::*;
 
-    /// Topic `pN` is new and has N partitions. Each join has topics and a multiple.
+    /// Topic `pN` is new and has N partitions. Each join has topics and a multiple. With `within`, it has
+    /// `spread` as an output.
     fn placed(joins: &[(&str, u32)], is_spreading: bool) -> String {
         let names = ["p2", "p4", "p6", "p8", "dedupe", "pinned", "spread", "implicit"];
         let names = names.map(|name| name.parse::<TopicName>().unwrap());
@@ -276,6 +306,7 @@ mod tests {
         });
         let joins = joins.iter().map(|(text, multiple)| Join {
             topics: names.iter().filter(|name| text.contains(name.as_str())).collect(),
+            within: text.contains("within").then_some((4, &names[6])),
             multiples: vec![*multiple],
         });
         let Ok(placements) = decide(&topics.collect(), joins.collect(), is_spreading) else {
@@ -300,6 +331,9 @@ mod tests {
             (&[("p4", 4)], ""),
             (&[("p4 pinned", 1)], "p4:3"),
             (&[("p8 spread", 0)], "p8:spread"),
+            (&[("p8 within", 0)], "p8:spread"),
+            (&[("p6 within", 0)], "p6:0"),
+            (&[("p6 pinned within", 0)], "p6:3"),
             (&[("p6 spread", 0)], "rejected"),
             (&[("dedupe spread", 0)], "rejected"),
             (&[("p8 spread", 1)], "rejected"),

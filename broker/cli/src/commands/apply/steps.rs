@@ -298,13 +298,9 @@ fn place(
         }
         if let Some(resource) = step.resource
             && let Some(after) = &resource.settings
-            && let Some((topic, at)) = (placement::local_outputs(after, desired, live).into_iter())
-                .filter_map(|topic| Some((topic, find(topic)?)))
-                .find(|(_, at)| !at.contains(&location, live.shard_count))
         {
-            bail!(
-                "{resource}: it would run in {location}, and its output {topic} would be in {at}, but the bindings of that topic cannot get records from another shard; keep its sources in that topic's shards"
-            );
+            check_outputs(after, &location, find, desired, live)
+                .with_context(|| resource.to_string())?;
         }
         for table in settings.iter().copied().flat_map(DeploymentSpec::tables) {
             created.entry(table).or_insert_with(|| location.home());
@@ -313,6 +309,43 @@ fn place(
             created.entry(topic).or_insert_with(|| location.clone());
         }
         step.location = location;
+    }
+    Ok(())
+}
+
+/// Checks the topics that a deployment cannot reach from another shard. `find` locates them.
+fn check_outputs(
+    settings: &DeploymentSpec,
+    location: &Location,
+    find: impl Fn(&TopicName) -> Option<Location>,
+    desired: &Desired,
+    live: &Live,
+) -> Result<()> {
+    for topic in placement::local_outputs(settings, desired, live) {
+        if let Some(at) = find(topic).filter(|at| !at.contains(location, live.shard_count)) {
+            let why = match settings.world() {
+                World::Binding => "a chain of bindings cannot cross shards; use a consumer module",
+                _ => "a binding cannot reject the records of another shard; remove its `unrouted`",
+            };
+            bail!(
+                "it would run in {location}, and its output {topic} would be in {at}, but {why}, or declare the sources in that topic's shards"
+            );
+        }
+    }
+    if settings.dead_letter_route().is_some() && matches!(location, Location::Spread(_)) {
+        bail!("it would run in {location}, but only a queue in one shard can have `route_to`");
+    }
+    // The broker accepts an unchanged route, whose records stay in the queue.
+    let is_routed = |topic: &TopicName| {
+        let mut same = live.deployments.iter().filter(|found| found.settings.on == settings.on);
+        same.any(|found| placement::route_topic(&found.settings).as_ref() == Some(topic))
+    };
+    if let Some(topic) = placement::route_topic(settings).filter(|topic| !is_routed(topic))
+        && let Some(at) = find(&topic).filter(|at| !at.contains(location, live.shard_count))
+    {
+        bail!(
+            "it would run in {location}, and cannot route failed records to topic {topic} in {at}; route them to a topic in its own shard, and add a binding"
+        );
     }
     Ok(())
 }
