@@ -455,7 +455,7 @@ impl Deployments {
                 return Ok(Box::pin(self.delete_with_topics(name, requested)).await?.dependents);
             }
             Deletion::Binding => return Box::pin(self.delete_binding(name, lock)).await,
-            Deletion::Plain => {}
+            Deletion::Plain => Box::pin(self.db.release_route_only_pins()).await,
         }
         let discard =
             if discards_messages { lifetimes::Discard::All } else { lifetimes::Discard::Nothing };

@@ -267,6 +267,19 @@ async fn messages_keep_their_order_through_the_partitions_of_other_shards() {
         assert_eq!(client.drain(&queue).await, expected, "{topic}");
     }
     Box::pin(check_alternates_in_another_shard(broker)).await;
+    Box::pin(check_auto_delete_after_a_rejected_deploy(broker)).await;
+}
+
+/// The deploy in shard 1 has pinned the exchange.
+async fn check_auto_delete_after_a_rejected_deploy(broker: &Broker) {
+    let mut client = Connection::open(broker).await;
+    client.call(exchange::Declare { auto_delete: true, ..typed_exchange("brief", "fanout") }).await;
+    client.call(durable("bound", &[])).await;
+    client.call(binding("bound", "brief", "")).await;
+    let rejected = broker.run("binding create into --on remote --to exchange..brief").await;
+    rejected.rejected(1, "a chain of bindings cannot cross shards");
+    client.call(queue::Delete { queue: "bound".into(), ..Default::default() }).await;
+    assert!(!broker.has_topic("exchange..brief").await);
 }
 
 /// As on a standalone broker, a topic becomes the alternate exchange if it is created later, or has a queue.

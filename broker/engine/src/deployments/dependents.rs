@@ -55,7 +55,10 @@ impl Deployments {
                 let (_, (removal, _)) = self.plan_end(&catalog, name, &topics, requested)?;
                 removal
             }
-            Deletion::Plain => self.plan_plain_deletion(&catalog, name)?.1,
+            Deletion::Plain => {
+                Box::pin(self.db.release_route_only_pins()).await;
+                self.plan_plain_deletion(&catalog, name)?.1
+            }
         };
         removal.deployments.remove(name);
         let deployments = removal.deployments.into_iter().filter_map(|name| {

@@ -360,6 +360,7 @@ impl Deployments {
         name: &DeploymentName,
         requested: Option<RemoveIf>,
     ) -> Result<Vec<TopicName>, Error> {
+        Box::pin(self.db.release_route_only_pins()).await;
         let mut topics = Vec::new();
         for topic in topics_to_delete(catalog, name, requested) {
             if !self.db.is_used_remotely(&topic).await? && !self.may_have_groups(&topic) {

@@ -266,6 +266,7 @@ impl Deployments {
 
     /// The topics among `parts` that no other shard uses.
     async fn unshared_topics(&self, parts: &Parts) -> Result<BTreeSet<TopicName>, Error> {
+        Box::pin(self.db.release_route_only_pins()).await;
         let mut local = BTreeSet::new();
         let topics: Vec<TopicName> = parts.topics.iter().cloned().collect();
         // Concurrently, because each check waits for a shard that does not respond.

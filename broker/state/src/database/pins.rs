@@ -96,6 +96,21 @@ impl Database {
         self.peers.pins.lock().has(topic, Instant::now())
     }
 
+    /// Releases the pins of route-only topics that no other shard uses. Call this before a removal that may leave
+    /// such a topic unbound, since the broker deletes it only then, and only if it has no pin.
+    pub async fn release_route_only_pins(&self) {
+        let mut pinned: Vec<TopicName> = self.peers.pins.lock().latest.keys().cloned().collect();
+        pinned.retain(|name| {
+            self.is_pinned(name) && self.topic(name).is_ok_and(|topic| topic.policy.route_only)
+        });
+        let checks: Vec<_> = pinned.iter().map(|name| self.is_used_remotely(name)).collect();
+        for (topic, used) in pinned.iter().zip(futures_util::future::join_all(checks).await) {
+            if let Err(error) = used {
+                tracing::warn!(%topic, %error, "failed to ask whether another shard uses a topic; keeping it");
+            }
+        }
+    }
+
     /// Rejects a change that breaks the users of a pinned topic.
     pub(super) fn check_pins(
         &self,
