@@ -867,6 +867,11 @@ async fn check_outputs_with_bindings(broker: &Broker) {
         assert!(!broker.has_topic(name).await);
         text.push_str(&format!("{topic}partitions = 2\n"));
     }
+    // Queues of both shards can route to a new topic that is spread.
+    for on in ["a.pinned", "a.far"] {
+        text.push_str(&format!("[[queue]]\nname = '{on}'\non = ['{on}']\nroute_to = 'failed'\n"));
+    }
+    text.push_str("[[topic]]\nname = 'failed'\npartitions = 2\n");
     text.push_str("[[topic]]\nname = 'exchange..events'\nroute_only = true\npartitions = 2\n");
     project.declare(&text);
     project.run(broker, "apply").await.ok();

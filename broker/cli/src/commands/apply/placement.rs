@@ -107,6 +107,8 @@ struct Join<'a> {
     multiples: Vec<u32>,
     /// A spread output that must have all of their shards, with the number of its own.
     within: Option<(u32, &'a TopicName)>,
+    /// Whether a queue routes failed records. If it creates its source, it runs in the first shard.
+    has_route: bool,
 }
 
 /// The topics that must be in the shards that run a deployment.
@@ -185,10 +187,10 @@ pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
             multiples.push(1);
         }
         let mut local = local_outputs(after, desired, live);
+        local.extend(route);
         // Nothing is forwarded to a shard without the bindings, if all shards have them.
         let everywhere = Some(Location::Spread(live.shard_count.into()));
         local.retain(|output| locate(output, desired, live, &unplaced) != everywhere);
-        local.extend(route);
         let spread = |output: &TopicName| {
             let count = live.topic(output.as_str())?.shards.len();
             u32::try_from(count).ok().filter(|count| *count > 0)
@@ -197,7 +199,12 @@ pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
         local.retain(|output| spread(output).is_none());
         let all = before.into_iter().chain([after]).flat_map(joined).chain(local);
         let created = after.managed_topics().filter(|topic| implicit.remove(*topic));
-        joins.push(Join { topics: all.chain(created).collect(), multiples, within });
+        joins.push(Join {
+            topics: all.chain(created).collect(),
+            multiples,
+            within,
+            has_route: route.is_some(),
+        });
     }
     for found in &live.topics {
         let topic = match u32::try_from(found.shards.len())? {
@@ -216,7 +223,7 @@ fn decide(
     is_spreading: bool,
 ) -> Result<Placements> {
     let mut placements = Placements::new();
-    for Join { topics: names, mut multiples, within } in merge(joins) {
+    for Join { topics: names, mut multiples, within, has_route } in merge(joins) {
         let mut fixed = None;
         let mut spread = None;
         // Each with the most shards that it can get.
@@ -258,7 +265,7 @@ fn decide(
             Some(placement) => (placement, &new[..]),
             None if !is_spreading => continue,
             // Whichever divisor of `count` the cluster chooses then suits all.
-            None if multiples.iter().all(|other| other.is_multiple_of(count)) => {
+            None if !has_route && multiples.iter().all(|other| other.is_multiple_of(count)) => {
                 (Placement::Like(first.clone()), &new[1..])
             }
             None => (Placement::Shard(ShardId::FIRST), &new[..]),
@@ -278,6 +285,7 @@ fn merge(joins: Vec<Join<'_>>) -> Vec<Join<'_>> {
             join.topics.extend(other.topics);
             join.multiples.extend(other.multiples);
             join.within = join.within.into_iter().chain(other.within).min();
+            join.has_route |= other.has_route;
         }
         merged.push(join);
     }
@@ -307,6 +315,7 @@ mod tests {
         let joins = joins.iter().map(|(text, multiple)| Join {
             topics: names.iter().filter(|name| text.contains(name.as_str())).collect(),
             within: text.contains("within").then_some((4, &names[6])),
+            has_route: text.contains("route"),
             multiples: vec![*multiple],
         });
         let Ok(placements) = decide(&topics.collect(), joins.collect(), is_spreading) else {
@@ -331,6 +340,7 @@ mod tests {
             (&[("p4", 4)], ""),
             (&[("p4 pinned", 1)], "p4:3"),
             (&[("p8 spread", 0)], "p8:spread"),
+            (&[("dedupe implicit route", 1)], "dedupe:0"),
             (&[("p8 within", 0)], "p8:spread"),
             (&[("p6 within", 0)], "p6:0"),
             (&[("p6 pinned within", 0)], "p6:3"),

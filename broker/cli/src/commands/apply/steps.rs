@@ -253,7 +253,8 @@ fn check(resource: &Resource, plan: &Plan, desired: &Desired, live: &Live) -> Re
 }
 
 /// Sets the location of each step, and checks that the old and new sources and dead-letter topics of a
-/// deployment will be in the same shards, and that it can reach its outputs. The first step that uses a missing topic creates it in its own shards.
+/// deployment will be in the same shards, and that it can reach its outputs. The first step that uses a missing
+/// topic creates it in its own shards.
 fn place(
     steps: &mut [Step<'_>],
     desired: &Desired,
@@ -261,7 +262,7 @@ fn place(
     placements: &Placements,
 ) -> Result<()> {
     let mut created = BTreeMap::<&TopicName, Location>::new();
-    for step in steps {
+    for step in &mut *steps {
         let mut settings: Vec<&DeploymentSpec> = Vec::new();
         let mut topics: Vec<&TopicName> = Vec::new();
         if step.kind.is_deployment() {
@@ -296,12 +297,6 @@ fn place(
                 "{resource}: its sources and its dead-letter topic must be in the same shards, but it would run in {location} because of {anchor}, and {topic} would be in {at}"
             );
         }
-        if let Some(resource) = step.resource
-            && let Some(after) = &resource.settings
-        {
-            check_outputs(after, &location, find, desired, live)
-                .with_context(|| resource.to_string())?;
-        }
         for table in settings.iter().copied().flat_map(DeploymentSpec::tables) {
             created.entry(table).or_insert_with(|| location.home());
         }
@@ -309,6 +304,18 @@ fn place(
             created.entry(topic).or_insert_with(|| location.clone());
         }
         step.location = location;
+    }
+    // A later step may create the topic that a queue routes to.
+    let find = |topic: &TopicName| {
+        placement::locate(topic, desired, live, placements).or_else(|| created.get(topic).cloned())
+    };
+    for step in &*steps {
+        if let Some(resource) = step.resource
+            && let Some(settings) = &resource.settings
+        {
+            check_outputs(settings, &step.location, find, desired, live)
+                .with_context(|| resource.to_string())?;
+        }
     }
     Ok(())
 }
