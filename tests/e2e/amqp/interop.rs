@@ -309,6 +309,13 @@ async fn check_alternates_in_another_shard(broker: &Broker) {
     .await;
 
     broker.run("topic create nowhere --shard 1 --route-only").await.ok();
+    // Only then does the binding lead to that topic.
+    until("shard 0 knows the topic", async || {
+        let sent = client.try_publish(route("nowhere", "k"), persistent(), b"").await;
+        client.open_channel().await.unwrap();
+        sent.ok()
+    })
+    .await;
     client.call(source("nowhere")).await;
     let mandatory = basic::Publish { mandatory: true, ..route("to-nowhere", "k") };
     client.publish_with(mandatory, persistent(), "returned").await;
