@@ -867,6 +867,7 @@ async fn check_outputs_with_bindings(broker: &Broker) {
         assert!(!broker.has_topic(name).await);
         text.push_str(&format!("{topic}partitions = 2\n"));
     }
+    text.push_str("[[topic]]\nname = 'f'\n[[queue]]\nname = 'f'\non = ['f']\nroute_to = 'a.far'\n");
     // Queues of both shards can route to a new topic that is spread.
     for on in ["a.pinned", "a.far"] {
         text.push_str(&format!("[[queue]]\nname = '{on}'\non = ['{on}']\nroute_to = 'failed'\n"));

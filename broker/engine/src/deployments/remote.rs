@@ -23,7 +23,7 @@ pub(super) type Rewiring = Arc<(DeploymentName, Wiring)>;
 /// Keeps other shards from deleting the topics of a deploy until it is dropped, which must be after its commit.
 pub(super) type Linked = Arc<BTreeSet<TopicName>>;
 
-/// Whether a lookup pins the topics that it finds.
+/// The purpose of a lookup. Only a deploy pins the topics that it finds.
 #[derive(Clone, Copy)]
 pub(super) enum Lookup {
     Plan,
@@ -62,7 +62,10 @@ impl Deployments {
         let mut catalog = Catalog::clone(&self.db.views.catalog());
         let active = catalog.active_version(name).map(|version| version.settings.clone());
         let routed = |settings: &DeploymentSpec| settings.dead_letter_route()?.topic(None);
-        if let Some(topic) = routed(settings)
+        // A project may create the sources in the shard of the route first.
+        let is_placed = matches!(lookup, Lookup::Deploy)
+            || settings.on.iter().any(|source| catalog.topic(source).is_some());
+        if let Some(topic) = routed(settings).filter(|_| is_placed)
             && active.as_ref().and_then(routed).as_ref() != Some(&topic)
             && self.db.find_remote_topic(&topic).await?.is_some()
         {
