@@ -19,9 +19,15 @@ pub(crate) fn routed_topics(settings: &DeploymentSpec) -> &[TopicName] {
     if settings.world() == World::Router { &settings.on } else { &[] }
 }
 
+/// The topic that a queue routes its failed records to, unless it depends on their keys.
+#[must_use]
+pub fn route_topic(settings: &DeploymentSpec) -> Option<TopicName> {
+    settings.dead_letter_route()?.topic(None)
+}
+
 pub(crate) fn writes(settings: &DeploymentSpec, topic: &TopicName) -> bool {
-    let routed = || settings.dead_letter_route().and_then(|route| route.topic(None));
-    written_topics(settings).any(|written| written == topic) || routed().as_ref() == Some(topic)
+    written_topics(settings).any(|written| written == topic)
+        || route_topic(settings).as_ref() == Some(topic)
 }
 
 pub(crate) fn routes(settings: &DeploymentSpec, topic: &TopicName) -> bool {

@@ -15,6 +15,7 @@ use logmill_wire::Deployed;
 use super::Deployments;
 use super::topology::create_implicit;
 use crate::Error;
+use crate::dependencies::route_topic;
 use crate::settings::{placement, rejected};
 
 /// Shows a deploy to the checks of concurrent ones until it is dropped, which must be after its commit.
@@ -61,12 +62,11 @@ impl Deployments {
         }
         let mut catalog = Catalog::clone(&self.db.views.catalog());
         let active = catalog.active_version(name).map(|version| version.settings.clone());
-        let routed = |settings: &DeploymentSpec| settings.dead_letter_route()?.topic(None);
         // A project may create the sources in the shard of the route first.
         let is_placed = matches!(lookup, Lookup::Deploy)
             || settings.on.iter().any(|source| catalog.topic(source).is_some());
-        if let Some(topic) = routed(settings).filter(|_| is_placed)
-            && active.as_ref().and_then(routed).as_ref() != Some(&topic)
+        if let Some(topic) = route_topic(settings).filter(|_| is_placed)
+            && active.as_ref().and_then(route_topic).as_ref() != Some(&topic)
             && self.db.find_remote_topic(&topic).await?.is_some()
         {
             return Err(rejected(format!(

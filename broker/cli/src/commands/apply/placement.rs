@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use anyhow::bail;
-use logmill_engine::dependencies::chained_outputs;
+use logmill_engine::dependencies::{chained_outputs, route_topic};
 use logmill_model::internal::{Wiring, needs_first_shard, shards_for};
 use logmill_model::{DeploymentSpec, ForeignName, ShardId, TopicName};
 
@@ -114,11 +114,6 @@ struct Join<'a> {
 /// The topics that must be in the shards that run a deployment.
 pub(super) fn joined(settings: &DeploymentSpec) -> impl Iterator<Item = &TopicName> {
     settings.inputs().chain(settings.dlq())
-}
-
-/// The topic that a queue routes its failed records to. If it exists, it must be in the one shard of the queue.
-pub(super) fn route_topic(settings: &DeploymentSpec) -> Option<TopicName> {
-    settings.dead_letter_route()?.topic(None)
 }
 
 /// The outputs that each shard of a deployment must have, because their bindings run in its commits.

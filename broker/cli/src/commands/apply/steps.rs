@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail};
-use logmill_engine::dependencies::{is_alternate, needs_topic, route_only_conflict};
+use logmill_engine::dependencies::{is_alternate, needs_topic, route_only_conflict, route_topic};
 use logmill_model::{
     DeploymentName, DeploymentSpec, ForeignName, Offset, StartPosition, Timestamp, TopicName, World,
 };
@@ -345,9 +345,9 @@ fn check_outputs(
     // The broker accepts an unchanged route, whose records stay in the queue.
     let is_routed = |topic: &TopicName| {
         let mut same = live.deployments.iter().filter(|found| found.settings.on == settings.on);
-        same.any(|found| placement::route_topic(&found.settings).as_ref() == Some(topic))
+        same.any(|found| route_topic(&found.settings).as_ref() == Some(topic))
     };
-    if let Some(topic) = placement::route_topic(settings).filter(|topic| !is_routed(topic))
+    if let Some(topic) = route_topic(settings).filter(|topic| !is_routed(topic))
         && let Some(at) = find(&topic).filter(|at| !at.contains(location, live.shard_count))
     {
         bail!(
