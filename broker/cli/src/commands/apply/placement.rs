@@ -158,6 +158,13 @@ pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
             topics.insert(topic, Topic::Fixed(ShardId::FIRST));
         }
     }
+    for found in &live.topics {
+        let topic = match u32::try_from(found.shards.len())? {
+            0 => found.shard.map(Topic::Fixed),
+            count => Some(Topic::Spread(count)),
+        };
+        topics.extend(topic.map(|topic| (&found.name, topic)));
+    }
     // Such a topic gets the shards of the first deployment that uses it, even as an output.
     let mut implicit: BTreeSet<_> = all_settings.flat_map(joined).collect();
     implicit.retain(|topic| locate(topic, desired, live, &unplaced).is_none());
@@ -186,9 +193,9 @@ pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
         // Nothing is forwarded to a shard without the bindings, if all shards have them.
         let everywhere = Some(Location::Spread(live.shard_count.into()));
         local.retain(|output| locate(output, desired, live, &unplaced) != everywhere);
-        let spread = |output: &TopicName| {
-            let count = live.topic(output.as_str())?.shards.len();
-            u32::try_from(count).ok().filter(|count| *count > 0)
+        let spread = |output: &TopicName| match topics.get(output) {
+            Some(Topic::Spread(count)) => Some(*count),
+            _ => None,
         };
         let within = local.iter().filter_map(|output| Some((spread(output)?, *output))).min();
         local.retain(|output| spread(output).is_none());
@@ -200,13 +207,6 @@ pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
             within,
             has_route: route.is_some(),
         });
-    }
-    for found in &live.topics {
-        let topic = match u32::try_from(found.shards.len())? {
-            0 => found.shard.map(Topic::Fixed),
-            count => Some(Topic::Spread(count)),
-        };
-        topics.extend(topic.map(|topic| (&found.name, topic)));
     }
     decide(&topics, joins, is_spreading)
 }
