@@ -3,7 +3,7 @@
 //! Such a change first asks the other shards whether they use the topic, and commits later. A deploy first
 //! [announces](Database::announce_topics) its topics in its own shard, and then *pins* them in theirs. So either the
 //! change is told that the topic is in use, or it finds a pin at its commit, or the deploy sees its result.
-//! Pins are only in memory, since the question and the commit cannot span a failover.
+//! Pins are only in memory, since the request and the commit cannot span a failover.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
@@ -90,7 +90,7 @@ impl Database {
         }
     }
 
-    /// Whether another shard may have begun to use a topic since it was last asked, or has published its deployments.
+    /// Whether another shard has recently begun to deploy a user of a topic, which its published contents may lack.
     #[must_use]
     pub fn is_pinned(&self, topic: &TopicName) -> bool {
         self.peers.pins.lock().has(topic, Instant::now())
