@@ -186,6 +186,11 @@ async fn a_topic_remains_an_alternate_and_dead_letter_exchange_when_it_gets_a_qu
     assert!(denied.stderr.contains("now acts as this exchange"), "{denied}");
     let mut tenant = Login::from_connector(&tenant, "tenant").connect().await.unwrap();
     assert_eq!(tenant.try_call(typed_exchange("rest", "fanout")).await.unwrap_err().code, 403);
+    // With an alternate, the commit of that binding creates the exchange.
+    tenant.open_channel().await.unwrap();
+    let arguments = table(&[("alternate-exchange", string("other"))]);
+    let declare = exchange::Declare { arguments, ..typed_exchange("rest", "fanout") };
+    tenant.try_call(declare).await.unwrap_err().assert_channel(403, "now acts as this exchange");
     client.publish("x", "k", "unroutable").await;
     client.publish("", "q", "expired").await;
     until("both arrive", async || (broker.values("rest").await.len() == 2).then_some(())).await;
