@@ -226,6 +226,17 @@ async fn a_redrive_topic_outlives_its_subscription_unless_it_is_empty_and_only_f
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_topic_that_another_shard_has_pinned_is_not_abandoned() {
+    let bench = with_orders().await;
+    let topic = create_queue_topic(&bench, "abandoned").await;
+    assert!(bench.engine.deployments().is_abandoned(&topic));
+    let pin = logmill_state::database::peers::PeerRequest::Pin(topic.clone());
+    Box::pin(bench.engine.shards().serve(pin)).await.unwrap();
+    assert!(!bench.engine.deployments().is_abandoned(&topic));
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_topic_of_a_missing_queue_is_abandoned_only_if_it_is_unclaimed_unused_and_empty() {
     let bench = with_orders().await;
     let topics = bench.engine.topics();
