@@ -175,8 +175,13 @@ async fn a_group_is_listed_reset_and_deleted() {
     broker.run("group delete mailers").await.rejected(1, "group mailers does not exist");
     let creation = "create group mailers, which does not exist, and move it to latest in orders";
     broker.run("group reset mailers --topic orders --from latest").await.rejected(2, creation);
-    let missing = "topic typo does not exist";
-    broker.run("group reset mailers --topic typo --from latest").await.rejected(1, missing);
+    for (flags, message) in [
+        ("--topic typo --from latest", "topic typo does not exist"),
+        ("--topic orders --partition 9 --from latest", "partition 9"),
+        ("--topic orders --partition 0 --from 999", "offset out of range"),
+    ] {
+        broker.run(&format!("group reset mailers {flags}")).await.rejected(1, message);
+    }
 }
 
 #[tokio::test]

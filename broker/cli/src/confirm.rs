@@ -1,6 +1,7 @@
 //! Confirmation of destructive actions, by prompt or with `--yes`.
 
 use logmill_client::{Admin, Error, ErrorCode};
+use logmill_wire::Control;
 
 use crate::losses::{self, Action};
 use crate::{Failure, Result, terminal, usage};
@@ -39,6 +40,15 @@ impl ConfirmFlag {
             terminal::note(&format!("this will {consequence}"));
         }
         Ok(request(true).await?)
+    }
+
+    /// Sends the dry run of an action, so that an invalid request fails before the prompt. With the flag, there is
+    /// no prompt, and it sends nothing.
+    pub(crate) async fn validate(self, admin: &Admin, dry_run: impl Control) -> Result<()> {
+        if !self.yes {
+            Box::pin(admin.call(dry_run)).await?;
+        }
+        Ok(())
     }
 
     /// What an action costs the topics that it affects, as the continuation of its confirmation. With the

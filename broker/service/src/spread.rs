@@ -205,6 +205,7 @@ impl Parts {
             R::TraceOf(op) => self.decisions(op.0).await?.into(),
 
             R::ModuleReset(op) => self.reset(op).await?.into(),
+            R::ResetCheck(op) => self.check_reset(op).await?.into(),
             R::QueueSeek(op) => self.seek(op).await?.into(),
             R::ModuleLogs(op) => self.logs(op).await?.into(),
             R::ModuleState(op) => self.module_state(op.0).await?.into(),

@@ -229,6 +229,8 @@ operations! {
         unless |op| op.memory_bytes.or(op.deadline_ms).or(op.max_state_bytes).is_none() => Read;
     /// Resets a deployment's cursors.
     "module.reset" ModuleReset(pub ResetRequest) -> Vec<MovedLane>, Admin;
+    /// Fails if `module.reset` would reject the request although it is confirmed. Changes nothing.
+    "reset.check" ResetCheck(pub ResetRequest) -> (), Read;
     /// Starts to recompute a deployment's state, or returns its unfinished rebuild.
     "rebuild.start" RebuildStart {
         /// The deployment name.

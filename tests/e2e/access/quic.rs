@@ -99,6 +99,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         worker("module.pause", none()).audited(),
         worker("module.resume", none()).audited(),
         worker("replay.start", json!({"from": "earliest", "mode": "shadow"})).audited(),
+        worker("reset.check", json!({"to": "latest"})),
         worker("module.reset", json!({"to": "latest", "confirmed": true})).audited(),
         control(
             "webhook.create",

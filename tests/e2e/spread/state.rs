@@ -46,6 +46,14 @@ async fn check_module(broker: &Broker) {
     assert_eq!(entries.len(), 4);
 
     broker.run("module reset count --to 0 --yes").await.rejected(1, "requires a single partition");
+    for (flags, code, message) in [
+        ("--to 0", 1, "requires a single partition"),
+        ("--to 99 --partition 1", 1, "offset out of range"),
+        ("--to 0 --partition 1", 2, "add --yes"),
+        ("--to latest", 2, "add --yes"),
+    ] {
+        broker.run(&format!("module reset count {flags}")).await.rejected(code, message);
+    }
     broker.run("module reset count --to latest --forget-state --yes").await.ok();
     assert!(read(all.clone()).await.values.is_empty());
 

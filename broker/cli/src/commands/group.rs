@@ -4,7 +4,7 @@ use clap::Subcommand;
 use logmill_client::{Admin, Error, ErrorCode};
 use logmill_model::{GroupName, StartPosition, TopicName};
 use logmill_wire::{
-    Control, GroupDescription, GroupPartition, GroupReset, MovedOffset, TopicPartition, ops,
+    GroupDescription, GroupPartition, GroupReset, MovedOffset, TopicPartition, ops,
 };
 
 use crate::confirm::ConfirmFlag;
@@ -80,21 +80,19 @@ impl Commands {
             }
             Self::Reset { group, topic, partition, from: to, dry_run, confirm } => {
                 let admin = session.admin().await?;
+                let reset = GroupReset {
+                    group: group.clone(),
+                    topic: topic.clone(),
+                    partition,
+                    to,
+                    dry_run,
+                };
                 if !dry_run {
-                    let trial = GroupReset {
-                        group: group.clone(),
-                        topic: topic.clone(),
-                        partition,
-                        to,
-                        dry_run: true,
-                    };
-                    look_up(&admin, confirm, ops::GroupReset(trial), ErrorCode::UnknownTopic)
-                        .await?;
+                    let trial = GroupReset { dry_run: true, ..reset.clone() };
+                    confirm.validate(&admin, ops::GroupReset(trial)).await?;
                     let action = Action::Reset { topics: std::slice::from_ref(&topic), to };
                     let losses = confirm.losses(&admin, action).await;
-                    let request = ops::GroupDescribe { group: group.clone() };
-                    let found = look_up(&admin, confirm, request, ErrorCode::UnknownGroup).await;
-                    let what = match found {
+                    let what = match look_up(&admin, confirm, &group).await {
                         Ok(_) => format!("move group {group}"),
                         Err(_) => {
                             format!("create group {group}, which does not exist, and move it")
@@ -102,7 +100,6 @@ impl Commands {
                     };
                     confirm.require(&format!("{what} to {to} in {topic}{losses}"))?;
                 }
-                let reset = GroupReset { group, topic, partition, to, dry_run };
                 for moved in admin.reset_group(reset).await? {
                     let MovedOffset { topic, partition, from, to, .. } = &moved;
                     let from = from.map_or_else(|| "nothing".to_owned(), |from| from.to_string());
@@ -114,8 +111,7 @@ impl Commands {
             }
             Self::Delete { group, confirm } => {
                 let admin = session.admin().await?;
-                let request = ops::GroupDescribe { group: group.clone() };
-                let found = look_up(&admin, confirm, request, ErrorCode::UnknownGroup).await?;
+                let found = look_up(&admin, confirm, &group).await?;
                 let losses = confirm.losses(&admin, Action::DeleteGroup(found.as_ref())).await;
                 confirm.require(&format!("delete the offsets of group {group}{losses}"))?;
                 admin.delete_group(group.clone()).await?;
@@ -126,19 +122,18 @@ impl Commands {
     }
 }
 
-/// Before a prompt, sends a request that changes nothing, and fails if the broker reports `missing`. Other errors
-/// are left to the action, which may succeed although this request does not.
-async fn look_up<O: Control>(
+/// Describes a group for a prompt, and fails if it does not exist. Other errors are left to the action, which may
+/// succeed although this request does not.
+async fn look_up(
     admin: &Admin,
     confirm: ConfirmFlag,
-    request: O,
-    missing: ErrorCode,
-) -> Result<Option<O::Response>, Error> {
+    group: &GroupName,
+) -> Result<Option<GroupDescription>, Error> {
     if confirm.yes {
         return Ok(None);
     }
-    match Box::pin(admin.call(request)).await {
-        Err(error) if error.code() == Some(missing) => Err(error),
+    match admin.group(group.clone()).await {
+        Err(error) if error.code() == Some(ErrorCode::UnknownGroup) => Err(error),
         found => Ok(found.ok()),
     }
 }

@@ -51,6 +51,14 @@ impl Deployments {
         .await
     }
 
+    /// Checks the lanes and the position of a [reset](Self::reset), and changes nothing.
+    ///
+    /// # Errors
+    /// Those of a confirmed reset.
+    pub async fn check_reset(&self, request: &ResetRequest) -> Result<(), Error> {
+        self.plan_moves(request).await.map(drop)
+    }
+
     /// Checks this shard's part of a [reset](Self::reset) of all shards, and changes nothing.
     ///
     /// # Errors

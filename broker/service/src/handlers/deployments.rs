@@ -280,6 +280,16 @@ impl Handler for ops::ModuleReset {
     }
 }
 
+impl Handler for ops::ResetCheck {
+    fn permission(&self) -> Permission<'_> {
+        Permission::DeadLetters(&self.0.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().deployments().check_reset(&self.0).await
+    }
+}
+
 impl Handler for ops::ModuleDependents {
     const COST: Cost = Cost::Large;
 

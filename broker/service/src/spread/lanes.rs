@@ -111,6 +111,14 @@ impl Parts {
         self.all(reset).await.map(merge_moves)
     }
 
+    pub(super) async fn check_reset(&self, check: ops::ResetCheck) -> Result<()> {
+        if let Some(partition) = check.0.partition {
+            return self.one(self.shard_of(partition), check).await;
+        }
+        let reset = ResetRequest { confirmed: true, ..check.0 };
+        self.check_all(&Call::Lanes(Box::new(LaneCall::CheckReset(reset)))).await
+    }
+
     pub(super) async fn seek(&self, seek: ops::QueueSeek) -> Result<Vec<MovedLane>> {
         if let Some(partition) = seek.partition {
             return self.one(self.shard_of(partition), seek).await;
@@ -124,7 +132,7 @@ impl Parts {
             forget_state: false,
             confirmed: true,
         };
-        self.check_all(&Call::Lanes(Box::new(LaneCall::CheckReset(reset)))).await?;
+        self.check_reset(ops::ResetCheck(reset)).await?;
         if !seek.confirmed {
             self.check_all(&Call::Control(seek.clone().into())).await?;
         }

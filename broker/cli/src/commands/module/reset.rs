@@ -1,7 +1,7 @@
 //! `logmill module reset`: moves the cursors of a deployment.
 
 use logmill_model::{DeploymentName, StartPosition};
-use logmill_wire::{MovedLane, ResetRequest};
+use logmill_wire::{MovedLane, ResetRequest, ops};
 
 use crate::confirm::ConfirmFlag;
 use crate::lane_flags::LaneFlags;
@@ -49,6 +49,16 @@ impl Args {
         };
         let admin = session.admin().await?;
         let deployment = admin.deployment(name.clone()).await?;
+        let request = ResetRequest {
+            name: name.clone(),
+            to,
+            topic: topic.clone(),
+            partition,
+            forget_claims,
+            forget_state,
+            confirmed: false,
+        };
+        confirm.validate(&admin, ops::ResetCheck(request.clone())).await?;
         let topics = if topic.is_some() { topic.as_slice() } else { &deployment.settings.on[..] };
         let losses = confirm.losses(&admin, Action::Reset { topics, to }).await;
         confirm.check(&format!("{what}, and reprocess or skip records{losses}; HTTP requests of reprocessed records are sent again under new idempotency keys, and their dead letters stay open until a redrive closes them as superseded"))?;
@@ -57,9 +67,6 @@ impl Args {
             deployment.kind(),
             deployment.state
         ))?;
-        let confirmed = false;
-        let request =
-            ResetRequest { name, to, topic, partition, forget_claims, forget_state, confirmed };
         let reset =
             async |confirmed| admin.reset(ResetRequest { confirmed, ..request.clone() }).await;
         for lane in confirm.send(reset).await? {
