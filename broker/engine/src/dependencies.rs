@@ -149,14 +149,21 @@ pub(crate) fn displaced_topic(catalog: &Catalog, new: &TopicName) -> Option<Topi
     let name = ForeignName::strip_exchange_prefix(new)?;
     let topic = exchange_topic(catalog, name)
         .filter(|topic| topic != new && catalog.reachable_topic(topic).is_some())?;
-    let names_it = |settings: &DeploymentSpec| {
-        outlives(settings, &topic)
-            || second_topic(settings).as_ref() == Some(&topic)
-            || (settings.dead_letter_route())
-                .is_some_and(|route| route.exchange.is_some() && route.topics().contains(&topic))
-    };
-    let is_named = catalog.active_settings().any(|(_, settings)| names_it(settings));
-    is_named.then_some(topic)
+    is_named_as_exchange(catalog, &topic).then_some(topic)
+}
+
+/// Whether these settings name a topic as an alternate or dead-letter exchange. The topic may not exist.
+#[must_use]
+pub fn names_as_exchange(settings: &DeploymentSpec, topic: &TopicName) -> bool {
+    outlives(settings, topic)
+        || second_topic(settings).as_ref() == Some(topic)
+        || (settings.dead_letter_route())
+            .is_some_and(|route| route.exchange.is_some() && route.topics().contains(topic))
+}
+
+/// Whether any deployment [names a topic as an exchange](names_as_exchange).
+pub(crate) fn is_named_as_exchange(catalog: &Catalog, topic: &TopicName) -> bool {
+    catalog.active_settings().any(|(_, settings)| names_as_exchange(settings, topic))
 }
 
 /// Whether a deployment with these settings needs this topic to exist.

@@ -272,7 +272,30 @@ async fn messages_keep_their_order_through_the_partitions_of_other_shards() {
         assert_eq!(client.drain(&queue).await, expected, "{topic}");
     }
     Box::pin(check_alternates_in_another_shard(broker)).await;
+    Box::pin(check_placement_of_named_exchanges(broker)).await;
     Box::pin(check_auto_delete_after_a_rejected_deploy(broker)).await;
+}
+
+/// The cluster would otherwise spread these topics, or choose shard 1.
+async fn check_placement_of_named_exchanges(broker: &Broker) {
+    let mut client = Connection::open(broker).await;
+    broker.run("topic create ballast --partitions 31 --shard 0").await.ok();
+    client.call(durable("failing", &[("x-dead-letter-exchange", string("failed"))])).await;
+    broker.run("topic create failed --partitions 2").await.ok();
+    let described = broker.admin().await.topic("failed".parse().unwrap()).await.unwrap();
+    assert!(described.shards.is_empty() && described.shard.is_none_or(|shard| shard.0 == 0));
+
+    let arguments = table(&[("alternate-exchange", string("late"))]);
+    client.call(exchange::Declare { arguments, ..typed_exchange("to-late", "direct") }).await;
+    // The binding makes `late` follow `early`.
+    let project = tempfile::tempdir().unwrap();
+    let text = "project = 'p'
+        topic = [{ name = 'early' }, { name = 'late' }]
+        binding = [{ name = 'both', on = ['early', 'late'], to = ['rest'] }]";
+    std::fs::write(project.path().join("logmill.toml"), text).unwrap();
+    broker.logmill(&["apply", project.path().to_str().unwrap()]).await.ok();
+    client.publish("to-late", "k", "unroutable").await;
+    assert_eq!(broker.values("rest").await, ["unroutable"]);
 }
 
 /// The deploy in shard 1 has pinned the exchange.

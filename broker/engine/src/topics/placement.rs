@@ -5,6 +5,7 @@ use logmill_model::{ForeignName, ShardId, TopicName, TopicPolicy};
 use logmill_state::views::catalog::Catalog;
 
 use crate::Error;
+use crate::dependencies::is_named_as_exchange;
 
 /// The shards of a new topic, according to the first shard's catalog.
 pub(super) fn choose(
@@ -25,7 +26,8 @@ pub(super) fn choose(
             ))),
         };
     }
-    if needs_first_shard(name, policy) {
+    // Dead letters cannot reach another shard, nor unroutable messages a topic with bindings there.
+    if needs_first_shard(name, policy) || is_named_as_exchange(catalog, name) {
         return Ok(vec![ShardId::FIRST]);
     }
     let shards = shards_for(partitions, shard_count);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use anyhow::bail;
-use logmill_engine::dependencies::{chained_outputs, route_topic};
+use logmill_engine::dependencies::{chained_outputs, names_as_exchange, route_topic};
 use logmill_model::internal::{Wiring, needs_first_shard, shards_for};
 use logmill_model::{DeploymentSpec, ForeignName, ShardId, TopicName};
 
@@ -107,8 +107,9 @@ struct Join<'a> {
     multiples: Vec<u32>,
     /// A spread output that must have all of their shards, with the number of its own.
     within: Option<(u32, &'a TopicName)>,
-    /// Whether a queue routes failed records. If it creates its source, it runs in the first shard.
-    has_route: bool,
+    /// Whether they get the first shard, unless one of them has another. A queue with a route runs there if it
+    /// creates its source, and so do the deployments of clients that name a topic as an exchange.
+    prefers_first: bool,
 }
 
 /// The topics that must be in the shards that run a deployment.
@@ -181,6 +182,17 @@ pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
                 None => Topic::New { partitions: request.partitions, has_dedupe_window },
             };
             topics.insert(&request.topic, topic);
+            if (live.deployments.iter())
+                .any(|found| names_as_exchange(&found.settings, &request.topic))
+            {
+                let topics = BTreeSet::from([&request.topic]);
+                joins.push(Join {
+                    topics,
+                    multiples: Vec::new(),
+                    within: None,
+                    prefers_first: true,
+                });
+            }
         }
         let Some(after) = &resource.settings else { continue };
         let before = live.deployment(&resource.name).map(|found| &found.settings);
@@ -205,7 +217,7 @@ pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
             topics: all.chain(created).collect(),
             multiples,
             within,
-            has_route: route.is_some(),
+            prefers_first: route.is_some(),
         });
     }
     decide(&topics, joins, is_spreading)
@@ -218,7 +230,7 @@ fn decide(
     is_spreading: bool,
 ) -> Result<Placements> {
     let mut placements = Placements::new();
-    for Join { topics: names, mut multiples, within, has_route } in merge(joins) {
+    for Join { topics: names, mut multiples, within, prefers_first } in merge(joins) {
         let mut fixed = None;
         let mut spread = None;
         // Each with the most shards that it can get.
@@ -260,7 +272,7 @@ fn decide(
             Some(placement) => (placement, &new[..]),
             None if !is_spreading => continue,
             // Whichever divisor of `count` the cluster chooses then suits all.
-            None if !has_route && multiples.iter().all(|other| other.is_multiple_of(count)) => {
+            None if !prefers_first && multiples.iter().all(|other| other.is_multiple_of(count)) => {
                 (Placement::Like(first.clone()), &new[1..])
             }
             None => (Placement::Shard(ShardId::FIRST), &new[..]),
@@ -280,7 +292,7 @@ fn merge(joins: Vec<Join<'_>>) -> Vec<Join<'_>> {
             join.topics.extend(other.topics);
             join.multiples.extend(other.multiples);
             join.within = join.within.into_iter().chain(other.within).min();
-            join.has_route |= other.has_route;
+            join.prefers_first |= other.prefers_first;
         }
         merged.push(join);
     }
@@ -310,7 +322,7 @@ mod tests {
         let joins = joins.iter().map(|(text, multiple)| Join {
             topics: names.iter().filter(|name| text.contains(name.as_str())).collect(),
             within: text.contains("within").then_some((4, &names[6])),
-            has_route: text.contains("route"),
+            prefers_first: text.contains("route"),
             multiples: vec![*multiple],
         });
         let Ok(placements) = decide(&topics.collect(), joins.collect(), is_spreading) else {
