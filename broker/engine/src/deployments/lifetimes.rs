@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures_util::future::join;
+use futures_util::future::join3;
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
     DeploymentKind, DeploymentName, DeploymentSpec, DesiredState, QueueLifetime, ShardId,
@@ -50,14 +50,22 @@ impl Conditions {
     }
 }
 
-/// Deletes the queues whose lifetime has ended, the private queues that their tokens may no longer have, and
-/// expired SNS subscriptions, at least once per `interval`. Never returns.
+/// Deletes the queues whose lifetime has ended, the private queues that their tokens may no longer have, expired SNS
+/// subscriptions and the unused topics of predeclared exchanges, at least once per `interval`. Never returns.
 pub(crate) async fn run(deployments: Deployments, interval: Duration, allow_anonymous: bool) {
     let interval = interval.min(QUEUE_LIFETIME_CHECK);
-    // Separate loops, because the deletion of a subscription waits for its webhook and for other shards.
+    // Separate loops, because a deletion may wait for a webhook or for other shards.
     let queues = Box::pin(end_queues(&deployments, interval, allow_anonymous));
     let subscriptions = Box::pin(end_subscriptions(&deployments, interval));
-    join(queues, subscriptions).await;
+    let exchanges = Box::pin(end_predeclared(&deployments, interval));
+    join3(queues, subscriptions, exchanges).await;
+}
+
+async fn end_predeclared(deployments: &Deployments, interval: Duration) {
+    loop {
+        sleep(interval).await;
+        deployments.delete_unused_predeclared().await;
+    }
 }
 
 async fn end_subscriptions(deployments: &Deployments, interval: Duration) {
