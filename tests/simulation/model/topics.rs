@@ -227,7 +227,10 @@ impl Model {
                 && *had_retention
                 && stored.append_ms + RETENTION_MS <= self.now_ms
             {
-                removed.push((offset, Removal::Retention));
+                // Compaction may have come first since the last snapshot, and then no reader has lost it.
+                let cause =
+                    if may_be_compacted() { Removal::Compaction } else { Removal::Retention };
+                removed.push((offset, cause));
                 self.exercised.mark(topic, Feature::Retention);
             } else if offset < chunk.start && *removed_processed && !may_be_compacted() {
                 // The lanes are checked once their decisions are known.
