@@ -23,11 +23,12 @@ pub(crate) mod topology;
 pub(crate) mod versions;
 pub(crate) mod webhooks;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use logmill_model::{
     CommitClass, DeploymentName, DeploymentSpec, DesiredState, ForeignName, ModuleLimits, Owner,
-    ShardId, TopicName,
+    ShardId, TopicId, TopicName,
 };
 use logmill_state::database::lanes::start_of;
 use logmill_state::database::{CatalogChange, Database};
@@ -78,6 +79,8 @@ pub struct Deployments {
     pub(crate) state_queries: Arc<tokio::sync::Semaphore>,
     /// When a failed read for the lag of a queue was last logged.
     pub(crate) lag_warned_at: Arc<parking_lot::Mutex<Option<std::time::Instant>>>,
+    /// The topics that were created for deploys in progress in other shards.
+    pub(crate) provisional_topics: Arc<parking_lot::Mutex<BTreeSet<TopicId>>>,
     /// Whether a deploy creates the topics that it needs.
     pub(crate) create_topics: bool,
 }

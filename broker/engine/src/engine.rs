@@ -619,6 +619,7 @@ fn topics_and_deployments(
     let deployments = Deployments {
         webhook_changes: Arc::default(),
         lag_warned_at: Arc::default(),
+        provisional_topics: Arc::default(),
         state_queries: Arc::new(Semaphore::new(STATE_QUERIES_MAX)),
         db: db(),
         supervisor: Arc::clone(supervisor),

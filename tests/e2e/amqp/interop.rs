@@ -273,7 +273,7 @@ async fn messages_keep_their_order_through_the_partitions_of_other_shards() {
     }
     Box::pin(check_alternates_in_another_shard(broker)).await;
     Box::pin(check_placement_of_named_exchanges(broker)).await;
-    Box::pin(check_unused_predeclared_exchanges(broker)).await;
+    Box::pin(check_predeclared_exchanges_of_modules(broker)).await;
     Box::pin(check_auto_delete_after_a_rejected_deploy(broker)).await;
 }
 
@@ -300,31 +300,24 @@ async fn check_placement_of_named_exchanges(broker: &Broker) {
 }
 
 /// Shard 0 creates their topics for the modules of shard 1, before those deploys commit.
-async fn check_unused_predeclared_exchanges(broker: &Broker) {
-    let is_deleted = async |topic: &str| {
+async fn check_predeclared_exchanges_of_modules(broker: &Broker) {
+    let module = guest("scripted").await;
+    let reject = async |topic: &str| {
+        let flags = format!("--on jobs --out {topic} --out exchange..missing");
+        let deployed = broker.try_deploy("rejected", World::Consumer, &module, &flags).await;
+        deployed.rejected(1, "exchange..missing does not exist");
         until("the topic is deleted", async || (!broker.has_topic(topic).await).then_some(()))
             .await;
     };
-    let module = guest("scripted").await;
-    broker.run("topic create labeled --route-only --label logmill.implicit=true").await.ok();
-    broker.run("topic create exchange..amq.match --route-only").await.ok();
     broker.deploy("far", World::Consumer, &module, "--on jobs --out exchange..amq.direct").await;
-    broker.deploy("near", World::Consumer, &module, "--on rest --out exchange..amq.fanout").await;
-    broker.deploy("timed", World::Consumer, &module, "--on rest --out exchange..amq.headers").await;
-    broker.run("produce exchange..amq.headers m --delay 1h").await.ok();
-    broker.run("module delete timed --yes").await.ok();
-    let flags = "--on jobs --out exchange..amq.topic --out exchange..missing";
-    let deployed = broker.try_deploy("rejected", World::Consumer, &module, flags).await;
-    deployed.rejected(1, "exchange..missing does not exist");
-    is_deleted("exchange..amq.topic").await;
-    assert!(broker.has_topic("labeled").await);
-    for kept in ["direct", "fanout", "headers", "match"] {
-        assert!(broker.has_topic(&format!("exchange..amq.{kept}")).await, "{kept}");
-    }
-    for (name, topic) in [("far", "exchange..amq.direct"), ("near", "exchange..amq.fanout")] {
-        broker.run(&format!("module delete {name} --yes")).await.ok();
-        is_deleted(topic).await;
-    }
+    // The second removal follows a whole check of the topics.
+    reject("exchange..amq.topic").await;
+    reject("exchange..amq.topic").await;
+    // A replay of the first version needs its output.
+    broker.deploy("far", World::Consumer, &module, "--on jobs --out other-output").await;
+    reject("exchange..amq.topic").await;
+    reject("exchange..amq.topic").await;
+    assert!(broker.has_topic("exchange..amq.direct").await);
 }
 
 /// The deploy in shard 1 has pinned the exchange.

@@ -51,20 +51,20 @@ impl Conditions {
 }
 
 /// Deletes the queues whose lifetime has ended, the private queues that their tokens may no longer have, expired SNS
-/// subscriptions and the unused topics of predeclared exchanges, at least once per `interval`. Never returns.
+/// subscriptions and the topics of rejected deploys, at least once per `interval`. Never returns.
 pub(crate) async fn run(deployments: Deployments, interval: Duration, allow_anonymous: bool) {
     let interval = interval.min(QUEUE_LIFETIME_CHECK);
     // Separate loops, because a deletion may wait for a webhook or for other shards.
     let queues = Box::pin(end_queues(&deployments, interval, allow_anonymous));
     let subscriptions = Box::pin(end_subscriptions(&deployments, interval));
-    let exchanges = Box::pin(end_predeclared(&deployments, interval));
-    join3(queues, subscriptions, exchanges).await;
+    let topics = Box::pin(end_provisional_topics(&deployments, interval));
+    join3(queues, subscriptions, topics).await;
 }
 
-async fn end_predeclared(deployments: &Deployments, interval: Duration) {
+async fn end_provisional_topics(deployments: &Deployments, interval: Duration) {
     loop {
         sleep(interval).await;
-        deployments.delete_unused_predeclared().await;
+        deployments.settle_provisional_topics().await;
     }
 }
 

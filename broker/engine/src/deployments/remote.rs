@@ -145,17 +145,44 @@ impl Deployments {
         Ok(linked)
     }
 
-    /// Creates the topic of a predeclared exchange for a deployment of another shard, unless it exists.
+    /// Creates the topic of a predeclared exchange for a deploy of another shard, unless it exists. It is
+    /// [provisional](Self::settle_provisional_topics), since that deploy may still be rejected.
     pub(crate) async fn create_predeclared(&self, topic: &TopicName) -> Result<(), Error> {
         let plan = |catalog: &CatalogCopy| {
             let mut change = CatalogChange::default();
             let place = self.db.directory.place(&PlacedName::Topic(topic.clone()), catalog);
-            if catalog.topic(topic).is_none() && place.is_none() {
+            let is_missing = catalog.topic(topic).is_none() && place.is_none();
+            if is_missing {
                 create_implicit(&mut change, catalog, topic, TopicLabels::default())?;
             }
-            Ok((change, ()))
+            Ok::<_, Error>((change, is_missing))
         };
-        self.db.change_catalog(plan).await
+        if self.db.change_catalog(plan).await? {
+            self.provisional_topics.lock().insert(self.db.topic(topic)?.id);
+        }
+        Ok(())
+    }
+
+    /// Keeps each provisional topic that has got a user, and deletes those whose deploy has ended without that.
+    pub(super) async fn settle_provisional_topics(&self) {
+        let provisional = self.provisional_topics.lock().clone();
+        for id in provisional {
+            let unused = |catalog: &Catalog| {
+                let topic = catalog.topic_name(id)?;
+                (catalog.users_of(topic).is_empty() && !self.has_published_user(topic))
+                    .then(|| topic.clone())
+            };
+            let Some(topic) = unused(&self.db.views.catalog()) else {
+                self.provisional_topics.lock().remove(&id);
+                continue;
+            };
+            let check = |catalog: &Catalog| {
+                (unused(catalog).is_some() && self.is_removable(catalog, &topic)).then(Vec::new)
+            };
+            if let Err(error) = Box::pin(self.remove_if(&topic, check)).await {
+                tracing::warn!(%topic, %error, "failed to delete the topic of a rejected deploy; retrying");
+            }
+        }
     }
 
     pub(super) fn check_placement(

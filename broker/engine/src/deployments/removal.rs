@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use logmill_model::internal::TopicRecord;
-use logmill_model::{CommitClass, DeploymentName, DeploymentSpec, ForeignName, TopicName, World};
+use logmill_model::{CommitClass, DeploymentName, DeploymentSpec, TopicName, World};
 use logmill_state::Precondition;
 use logmill_state::database::CatalogChange;
 use logmill_state::database::directory::remote_wiring;
@@ -73,24 +72,20 @@ fn redrive_topic(catalog: &Catalog, name: &DeploymentName) -> Option<TopicName> 
     dead_letter_topic(catalog, name).filter(|topic| is_for_queue(catalog, topic)).cloned()
 }
 
-/// Whether a topic exists only for its users, and no project has claimed it.
-fn is_implicit(topic: &TopicRecord) -> bool {
-    topic.labels.is_implicit()
-        && topic.policy.route_only
-        && topic.layout.is_none()
-        && topic.owner.is_none()
-}
-
 /// The topics of a binding that exist only for their bindings. Other deployments have none.
 fn implicit_topics(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
     let binding =
         catalog.active_version(name).filter(|version| version.settings.world() == World::Binding);
     let Some(binding) = binding else { return Vec::new() };
-    let topics = binding.settings.topics();
-    topics
-        .filter(|name| catalog.topic(name).is_some_and(|topic| is_implicit(topic)))
-        .cloned()
-        .collect()
+    let is_implicit = |topic: &&TopicName| {
+        catalog.topic(topic).is_some_and(|topic| {
+            topic.labels.is_implicit()
+                && topic.policy.route_only
+                && topic.layout.is_none()
+                && topic.owner.is_none()
+        })
+    };
+    binding.settings.topics().filter(is_implicit).cloned().collect()
 }
 
 /// Whether this is a binding whose deletion may also delete topics.
@@ -216,7 +211,7 @@ impl Deployments {
     }
 
     /// Whether another shard has published a deployment that reads or writes a topic.
-    fn has_published_user(&self, topic: &TopicName) -> bool {
+    pub(super) fn has_published_user(&self, topic: &TopicName) -> bool {
         remote_wiring(&self.db.directory.contents(), self.db.shard())
             .any(|(_, wiring)| wiring.outputs.contains(topic) || wiring.on.contains(topic))
     }
@@ -238,17 +233,15 @@ impl Deployments {
         self.empty_ends(catalog, topic)
     }
 
-    /// Whether a topic has delayed records or a cron entry.
-    fn is_scheduled(&self, topic: &TopicName, record: &TopicRecord) -> bool {
-        let schedules = self.db.views.schedules();
-        schedules.count(record.id) > 0
-            || schedules.crons().values().any(|cron| cron.entry.topic == *topic)
-    }
-
     /// The preconditions under which a topic is still empty. None if it has records, or any are scheduled.
     fn empty_ends(&self, catalog: &Catalog, topic: &TopicName) -> Option<Vec<Precondition>> {
         let record = catalog.topic(topic)?;
-        if self.is_scheduled(topic, record) {
+        let is_scheduled = {
+            let schedules = self.db.views.schedules();
+            schedules.count(record.id) > 0
+                || schedules.crons().values().any(|cron| cron.entry.topic == *topic)
+        };
+        if is_scheduled {
             return None;
         }
         let mut ends = Vec::new();
@@ -270,37 +263,8 @@ impl Deployments {
         self.remove_if(topic, |catalog| self.abandoned_ends(catalog, topic)).await
     }
 
-    /// Deletes the topics of the predeclared exchanges that no deployment names. The removal of a binding does that
-    /// in its own commit. This covers modules, other shards, and deploys that were rejected or interrupted there.
-    pub(super) async fn delete_unused_predeclared(&self) {
-        let catalog = self.db.views.catalog();
-        for (topic, record) in catalog.topics() {
-            let is_unused = |catalog: &Catalog| {
-                catalog.topic(topic).is_some_and(|now| now.id == record.id && is_implicit(now))
-                    && catalog.users_of(topic).is_empty()
-                    && !self.has_published_user(topic)
-                    && !self.is_scheduled(topic, record)
-            };
-            if !(is_implicit(record) && ForeignName::is_predeclared(topic) && is_unused(&catalog)) {
-                continue;
-            }
-            let check = |catalog: &Catalog| {
-                (is_unused(catalog) && self.is_removable(catalog, topic)).then(Vec::new)
-            };
-            match Box::pin(self.remove_if(topic, check)).await {
-                Ok(true) => {
-                    tracing::info!(%topic, "deleted the unused topic of a predeclared exchange")
-                }
-                Ok(false) | Err(Error::UnknownTopic(_)) => {}
-                Err(error) => {
-                    tracing::warn!(%topic, %error, "failed to delete an unused topic; retrying")
-                }
-            }
-        }
-    }
-
     /// Deletes a topic that no other shard uses, if `check` returns the preconditions of that commit.
-    async fn remove_if(
+    pub(super) async fn remove_if(
         &self,
         topic: &TopicName,
         check: impl Fn(&Catalog) -> Option<Vec<Precondition>>,
