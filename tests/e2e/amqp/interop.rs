@@ -277,21 +277,21 @@ async fn messages_keep_their_order_through_the_partitions_of_other_shards() {
     Box::pin(check_auto_delete_after_a_rejected_deploy(broker)).await;
 }
 
-/// The cluster would otherwise spread these topics, or choose shard 1.
+/// The cluster would otherwise choose shard 1 for these topics.
 async fn check_placement_of_named_exchanges(broker: &Broker) {
     let mut client = Connection::open(broker).await;
     broker.run("topic create ballast --partitions 31 --shard 0").await.ok();
     client.call(durable("failing", &[("x-dead-letter-exchange", string("failed"))])).await;
-    broker.run("topic create failed --partitions 2").await.ok();
+    broker.run("topic create failed").await.ok();
     let described = broker.admin().await.topic("failed".parse().unwrap()).await.unwrap();
-    assert!(described.shards.is_empty() && described.shard.is_none_or(|shard| shard.0 == 0));
+    assert!(described.shard.is_none_or(|shard| shard.0 == 0));
 
     let arguments = table(&[("alternate-exchange", string("late"))]);
     client.call(exchange::Declare { arguments, ..typed_exchange("to-late", "direct") }).await;
     // The binding makes `late` follow `early`.
     let project = tempfile::tempdir().unwrap();
     let text = "project = 'p'
-        topic = [{ name = 'early' }, { name = 'late' }]
+        topic = [{ name = 'early' }]
         binding = [{ name = 'both', on = ['early', 'late'], to = ['rest'] }]";
     std::fs::write(project.path().join("logmill.toml"), text).unwrap();
     broker.logmill(&["apply", project.path().to_str().unwrap()]).await.ok();

@@ -26,13 +26,16 @@ pub(super) fn choose(
             ))),
         };
     }
-    // Dead letters cannot reach another shard, nor unroutable messages a topic with bindings there.
-    if needs_first_shard(name, policy) || is_named_as_exchange(catalog, name) {
+    if needs_first_shard(name, policy) {
         return Ok(vec![ShardId::FIRST]);
     }
     let shards = shards_for(partitions, shard_count);
     if shards.len() > 1 && policy.dedupe_window_ms.is_none() {
         return Ok(shards);
+    }
+    // Dead letters could not reach it elsewhere, nor could unroutable messages if it has bindings.
+    if is_named_as_exchange(catalog, name) {
+        return Ok(vec![ShardId::FIRST]);
     }
     // Spread topics load their shards evenly, so only the others count.
     let own = catalog.topics().filter(|(_, topic)| topic.layout.is_none());

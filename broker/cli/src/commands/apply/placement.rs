@@ -107,9 +107,10 @@ struct Join<'a> {
     multiples: Vec<u32>,
     /// A spread output that must have all of their shards, with the number of its own.
     within: Option<(u32, &'a TopicName)>,
-    /// Whether they get the first shard, unless one of them has another. A queue with a route runs there if it
-    /// creates its source, and so do the deployments of clients that name a topic as an exchange.
-    prefers_first: bool,
+    /// Whether a queue routes failed records. If it creates its source, it runs in the first shard.
+    has_route: bool,
+    /// Whether a client has named one as an alternate or dead-letter exchange, which needs a part in the first shard.
+    has_exchange: bool,
 }
 
 /// The topics that must be in the shards that run a deployment.
@@ -182,17 +183,6 @@ pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
                 None => Topic::New { partitions: request.partitions, has_dedupe_window },
             };
             topics.insert(&request.topic, topic);
-            if (live.deployments.iter())
-                .any(|found| names_as_exchange(&found.settings, &request.topic))
-            {
-                let topics = BTreeSet::from([&request.topic]);
-                joins.push(Join {
-                    topics,
-                    multiples: Vec::new(),
-                    within: None,
-                    prefers_first: true,
-                });
-            }
         }
         let Some(after) = &resource.settings else { continue };
         let before = live.deployment(&resource.name).map(|found| &found.settings);
@@ -213,24 +203,29 @@ pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
         local.retain(|output| spread(output).is_none());
         let all = before.into_iter().chain([after]).flat_map(joined).chain(local);
         let created = after.managed_topics().filter(|topic| implicit.remove(*topic));
+        let all: BTreeSet<_> = all.chain(created).collect();
+        let is_exchange = |topic: &&TopicName| {
+            live.deployments.iter().any(|found| names_as_exchange(&found.settings, topic))
+        };
         joins.push(Join {
-            topics: all.chain(created).collect(),
+            has_exchange: all.iter().any(is_exchange),
+            topics: all,
             multiples,
             within,
-            prefers_first: route.is_some(),
+            has_route: route.is_some(),
         });
     }
-    decide(&topics, joins, is_spreading)
+    decide(&topics, joins, live.shard_count)
 }
 
-/// Without `is_spreading`, all topics that the cluster places are in the first shard anyway.
+/// With a `shard_count` of 1, all topics that the cluster places are in the first shard anyway.
 fn decide(
     topics: &BTreeMap<&TopicName, Topic>,
     joins: Vec<Join<'_>>,
-    is_spreading: bool,
+    shard_count: u16,
 ) -> Result<Placements> {
     let mut placements = Placements::new();
-    for Join { topics: names, mut multiples, within, prefers_first } in merge(joins) {
+    for Join { topics: names, mut multiples, within, has_route, has_exchange } in merge(joins) {
         let mut fixed = None;
         let mut spread = None;
         // Each with the most shards that it can get.
@@ -268,11 +263,12 @@ fn decide(
                 Placement::Shard(ShardId::FIRST)
             })
         });
+        let needs_first = has_route || (has_exchange && shards_for(count, shard_count).len() == 1);
         let (placement, followers) = match fixed {
             Some(placement) => (placement, &new[..]),
-            None if !is_spreading => continue,
+            None if shard_count <= 1 => continue,
             // Whichever divisor of `count` the cluster chooses then suits all.
-            None if !prefers_first && multiples.iter().all(|other| other.is_multiple_of(count)) => {
+            None if !needs_first && multiples.iter().all(|other| other.is_multiple_of(count)) => {
                 (Placement::Like(first.clone()), &new[1..])
             }
             None => (Placement::Shard(ShardId::FIRST), &new[..]),
@@ -292,7 +288,8 @@ fn merge(joins: Vec<Join<'_>>) -> Vec<Join<'_>> {
             join.topics.extend(other.topics);
             join.multiples.extend(other.multiples);
             join.within = join.within.into_iter().chain(other.within).min();
-            join.prefers_first |= other.prefers_first;
+            join.has_route |= other.has_route;
+            join.has_exchange |= other.has_exchange;
         }
         merged.push(join);
     }
@@ -307,7 +304,7 @@ mod tests {
 
     /// Topic `pN` is new and has N partitions. Each join has topics and a multiple. With `within`, it has
     /// `spread` as an output.
-    fn placed(joins: &[(&str, u32)], is_spreading: bool) -> String {
+    fn placed(joins: &[(&str, u32)], shard_count: u16) -> String {
         let names = ["p2", "p4", "p6", "p8", "dedupe", "pinned", "spread", "implicit"];
         let names = names.map(|name| name.parse::<TopicName>().unwrap());
         let topics = names.iter().filter_map(|name| {
@@ -322,10 +319,11 @@ mod tests {
         let joins = joins.iter().map(|(text, multiple)| Join {
             topics: names.iter().filter(|name| text.contains(name.as_str())).collect(),
             within: text.contains("within").then_some((4, &names[6])),
-            prefers_first: text.contains("route"),
+            has_route: text.contains("route"),
+            has_exchange: text.contains("exchange"),
             multiples: vec![*multiple],
         });
-        let Ok(placements) = decide(&topics.collect(), joins.collect(), is_spreading) else {
+        let Ok(placements) = decide(&topics.collect(), joins.collect(), shard_count) else {
             return "rejected".to_owned();
         };
         let mut shown = placements.iter().map(|(name, placement)| match placement {
@@ -348,6 +346,9 @@ mod tests {
             (&[("p4 pinned", 1)], "p4:3"),
             (&[("p8 spread", 0)], "p8:spread"),
             (&[("dedupe implicit route", 1)], "dedupe:0"),
+            (&[("dedupe p2", 0), ("p2 implicit exchange", 0)], "dedupe:0 p2:0"),
+            (&[("p2 exchange", 0), ("p2 dedupe", 0)], "dedupe:0 p2:0"),
+            (&[("p4 p8 exchange", 0)], "p8:p4"),
             (&[("p8 within", 0)], "p8:spread"),
             (&[("p6 within", 0)], "p6:0"),
             (&[("p6 pinned within", 0)], "p6:3"),
@@ -355,8 +356,8 @@ mod tests {
             (&[("dedupe spread", 0)], "rejected"),
             (&[("p8 spread", 1)], "rejected"),
         ] {
-            assert_eq!(placed(joins, true), expected, "{joins:?}");
+            assert_eq!(placed(joins, 4), expected, "{joins:?}");
         }
-        assert_eq!(placed(&[("p4 p8", 1), ("p2 pinned", 0)], false), "p2:3");
+        assert_eq!(placed(&[("p4 p8", 1), ("p2 pinned", 0)], 1), "p2:3");
     }
 }
