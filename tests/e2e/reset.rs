@@ -56,7 +56,9 @@ async fn an_invalid_reset_is_rejected_with_the_reason() {
     broker.create_topic("in", 2).await;
     broker.deploy("m", World::Consumer, &component, "--on in --out out").await;
     broker.running("m").await;
+    broker.run("queue create q --on in").await.ok();
     for (flags, code, message) in [
+        ("q --to latest --forget-claims", 1, "only consumers claim keys"),
         ("m --to 0 --yes", 1, "specify the topic and the partition"),
         ("m --to 7 --partition 0 --yes", 1, "offset out of range: requested 7"),
         ("m --to earliest --topic other --yes", 1, "has no such lane"),

@@ -1,7 +1,7 @@
 //! Resets the cursors of a deployment.
 
 use logmill_model::{
-    CommitClass, DeploymentName, DesiredState, LaneId, OnExpired, PartitionId, StartPosition,
+    CommitClass, DeploymentName, DesiredState, LaneId, OnExpired, PartitionId, StartPosition, World,
 };
 use logmill_state::database::CatalogChange;
 use logmill_state::delivery::{Delivery, DeliveryChanges};
@@ -280,6 +280,9 @@ impl Deployments {
         let catalog = self.db.views.catalog();
         let unknown = || self.db.quarantine.no_deployment(name);
         let record = catalog.deployment(name).ok_or_else(unknown)?;
+        if *forget_claims && record.world != World::Consumer {
+            return Err(rejected(name, "only consumers claim keys; omit --forget-claims"));
+        }
         let timers = catalog.active_version(name).and_then(|version| version.settings.timers());
         if timers.is_some() && (!request.forget_state || topic.is_some() || partition.is_some()) {
             return Err(rejected(
