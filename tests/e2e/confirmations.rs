@@ -212,6 +212,33 @@ async fn deleting_a_topic_states_its_delayed_records_and_cron_entries() {
 }
 
 #[tokio::test]
+async fn a_wrong_name_fails_before_the_prompt() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("queue create q --on t").await.ok();
+    broker.run("token create worker --allow consume").await.ok();
+    broker.logmill(&["cron", "create", "leap", "--on", "t", "0 0 29 2 *"]).await.ok();
+    for (command, message) in [
+        ("token revoke typo", "token typo does not exist"),
+        ("token alter typo --allow produce", "token typo does not exist"),
+        ("cron delete typo", "cron entry typo does not exist"),
+        ("dlq purge typo", "deployment typo does not exist"),
+        ("replay typo --from earliest --mode live", "deployment typo does not exist"),
+        ("replay q --from earliest --mode live", "only consumers can be replayed"),
+        ("topic delete t", "in use by deployment q"),
+    ] {
+        broker.run(command).await.rejected(1, message);
+    }
+    for command in [
+        "token revoke worker",
+        "token alter worker --allow produce",
+        "cron delete leap",
+        "dlq purge q",
+    ] {
+        broker.run(command).await.rejected(2, "add --yes");
+    }
+}
+
+#[tokio::test]
 async fn lowering_the_state_limit_below_the_state_needs_confirmation() {
     let broker = Broker::start(PROGRAM).await;
     let module = guest("stateful").await;

@@ -1,5 +1,6 @@
 //! `logmill cron`: produces records on a recurring schedule.
 
+use anyhow::ensure;
 use clap::Subcommand;
 use itertools::Itertools as _;
 use logmill_model::{CronName, Header, Record, TopicName};
@@ -87,8 +88,13 @@ impl Commands {
                 session.output.table(&["name", "topic", "expression", "timezone", "next"], rows)
             }
             Self::Delete { name, confirm } => {
+                let admin = session.admin().await?;
+                ensure!(
+                    confirm.yes || admin.crons().await?.iter().any(|cron| cron.entry.name == name),
+                    "cron entry {name} does not exist, or you may not see it; `logmill cron ls` lists them"
+                );
                 confirm.require(&format!("delete cron entry {name}"))?;
-                session.admin().await?.delete_cron(name.clone()).await?;
+                admin.delete_cron(name.clone()).await?;
                 let deleted = serde_json::json!({"deleted": name});
                 session.output.show(&deleted, format_args!("deleted cron entry {name}"))
             }

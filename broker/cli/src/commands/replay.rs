@@ -4,9 +4,10 @@ mod difference;
 
 use std::time::Duration;
 
+use anyhow::ensure;
 use itertools::Itertools as _;
 use logmill_client::Admin;
-use logmill_model::{DeploymentName, RecordSource, StartPosition};
+use logmill_model::{DeploymentName, RecordSource, StartPosition, World};
 use logmill_wire::{
     ReplayBaseline, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState,
 };
@@ -113,7 +114,13 @@ impl Args {
             return command.run(session).await;
         }
         let (Some(name), Some(from)) = (name, from) else { unreachable!("clap requires them") };
-        if self.mode == ReplayMode::Live {
+        let admin = session.admin().await?;
+        if self.mode == ReplayMode::Live && !confirm.yes {
+            let world = admin.deployment(name.clone()).await?.world;
+            ensure!(
+                world == World::Consumer,
+                "{name} is a {world}; only consumers can be replayed"
+            );
             let what = match self.again {
                 true => format!(
                     "reprocess all these records of {name} with real outputs, and send their HTTP requests under new idempotency keys"
@@ -137,7 +144,6 @@ impl Args {
             failed: self.failed,
             part_of: None,
         };
-        let admin = session.admin().await?;
         let replay = admin.replay(request).await?.replay;
         let Some(replay) = wait(&admin, replay).await? else {
             terminal::note(&format!(

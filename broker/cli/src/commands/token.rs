@@ -2,6 +2,7 @@
 
 use std::num::NonZeroU64;
 
+use anyhow::ensure;
 use clap::{ArgGroup, Subcommand};
 use itertools::Itertools as _;
 use logmill_build::values::parse_byte_rate;
@@ -216,6 +217,7 @@ impl Commands {
                 session.output.show_lines(&created, format_secrets(&created))
             }
             Self::Alter { name, rights, confirm } => {
+                require_listed(session, confirm, &name).await?;
                 confirm.require(&format!(
                     "replace all grants and quotas of token {name} and disconnect its clients"
                 ))?;
@@ -242,6 +244,7 @@ impl Commands {
                 session.output.list(&tokens, &head, row)
             }
             Self::Revoke { name, confirm } => {
+                require_listed(session, confirm, &name).await?;
                 confirm.require(&format!("revoke token {name} and disconnect its clients"))?;
                 session.admin().await?.revoke_token(name.clone()).await?;
                 let revoked = serde_json::json!({"revoked": name});
@@ -249,4 +252,18 @@ impl Commands {
             }
         }
     }
+}
+
+/// Fails before a prompt if the client cannot see a token.
+async fn require_listed(
+    session: &mut Session,
+    confirm: ConfirmFlag,
+    name: &TokenName,
+) -> Result<()> {
+    ensure!(
+        confirm.yes
+            || session.admin().await?.tokens().await?.iter().any(|token| token.name == *name),
+        "token {name} does not exist, or you may not see it; `logmill token ls` lists them"
+    );
+    Ok(())
 }

@@ -9,6 +9,7 @@ use anyhow::{Context as _, ensure};
 use clap::Subcommand;
 use itertools::Itertools as _;
 use logmill_client::Admin;
+use logmill_engine::dependencies::needs_topic;
 use logmill_model::{LabelChange, PolicyChange, ShardId, TopicName, TopicPolicy};
 use logmill_wire::{PartitionDescription, TopicDescription, ops};
 
@@ -225,6 +226,12 @@ async fn delete(session: &mut Session, topic: TopicName, confirm: ConfirmFlag) -
     let records = admin.topic(topic.clone()).await?.records();
     let mut effects = vec![format!("delete topic {topic} and its {}", counted(records, "record"))];
     if !confirm.yes {
+        // The broker also checks the deployments that this client cannot list.
+        let deployments = admin.deployments().await?;
+        if let Some(user) = deployments.iter().find(|found| needs_topic(&found.settings, &topic)) {
+            let deployment = user.name.clone();
+            return Err(logmill_engine::Error::TopicInUse { topic, deployment }.into());
+        }
         effects.extend(Box::pin(deletion_losses(&admin, &topic)).await?);
     }
     let crons = admin.crons().await?;

@@ -39,10 +39,10 @@ struct Purged<'a> {
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
         let Self { name, filter, confirm } = self;
-        let what = format!("purge dead letters of {name}, which cannot be redriven afterwards");
-        confirm.require(&what)?;
         let admin = session.admin().await?;
         let mut selection = Selection::open(admin.clone(), &name, filter).await?;
+        let what = format!("purge dead letters of {name}, which cannot be redriven afterwards");
+        confirm.require(&what)?;
         let progress = terminal::counter("dead letters purged");
         let mut purged = 0;
         let mut not_open = 0;
