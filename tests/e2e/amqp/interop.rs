@@ -244,12 +244,7 @@ async fn messages_keep_their_order_through_the_partitions_of_other_shards() {
         broker.run(&format!("topic create {topic} {flags}")).await.ok();
         let flags = format!("--on {topic} --to {queue} --pattern k.* --unrouted refuse");
         broker.run(&format!("binding create {topic}-b {flags}")).await.ok();
-        until("shard 0 knows the topic", async || {
-            let sent = client.try_publish(route(topic, "rejected"), persistent(), b"").await;
-            client.open_channel().await.unwrap();
-            sent.ok()
-        })
-        .await;
+        wait_for_remote_topic(&mut client, topic).await;
         // Each round is a commit for shard 1, one for both partitions, and one that is rejected and bisected.
         let commits: [&[&str]; 3] =
             [&[&odd], &[&odd, &even, &odd], &[&odd, "rejected", &even, &odd]];
@@ -275,6 +270,16 @@ async fn messages_keep_their_order_through_the_partitions_of_other_shards() {
     Box::pin(check_placement_of_named_exchanges(broker)).await;
     Box::pin(check_predeclared_exchanges_of_modules(broker)).await;
     Box::pin(check_auto_delete_after_a_rejected_deploy(broker)).await;
+}
+
+/// Waits until shard 0 knows a topic of another shard, and so all earlier definitions of that shard.
+async fn wait_for_remote_topic(client: &mut Connection, topic: &str) {
+    until("shard 0 knows the topic", async || {
+        let sent = client.try_publish(route(topic, "rejected"), persistent(), b"").await;
+        client.open_channel().await.unwrap();
+        sent.ok()
+    })
+    .await;
 }
 
 /// The cluster would otherwise choose shard 1 for these topics.
@@ -310,6 +315,8 @@ async fn check_predeclared_exchanges_of_modules(broker: &Broker) {
             .await;
     };
     broker.deploy("far", World::Consumer, &module, "--on jobs --out exchange..amq.direct").await;
+    broker.run("topic create marker --shard 1 --route-only").await.ok();
+    wait_for_remote_topic(&mut Connection::open(broker).await, "marker").await;
     // The second removal follows a whole check of the topics.
     reject("exchange..amq.topic").await;
     reject("exchange..amq.topic").await;
@@ -360,12 +367,7 @@ async fn check_alternates_in_another_shard(broker: &Broker) {
 
     broker.run("topic create nowhere --shard 1 --route-only").await.ok();
     // Only then does the binding lead to that topic.
-    until("shard 0 knows the topic", async || {
-        let sent = client.try_publish(route("nowhere", "k"), persistent(), b"").await;
-        client.open_channel().await.unwrap();
-        sent.ok()
-    })
-    .await;
+    wait_for_remote_topic(&mut client, "nowhere").await;
     client.call(source("nowhere")).await;
     let mandatory = basic::Publish { mandatory: true, ..route("to-nowhere", "k") };
     client.publish_with(mandatory, persistent(), "returned").await;
