@@ -174,7 +174,7 @@ impl Client {
         let name = parse_queue_name(address)?;
         match self.find(name.clone(), right) {
             Err(Error { kind: Kind::Unavailable, .. }) => {
-                let hint = "it does not exist in the shard of the request's queue; bring their topics together with `logmill topic move`";
+                let hint = "it does not exist in the shard of the request's queue; create it there, after `logmill topic create NAME --like QUEUE`";
                 Err(Error::parameter("queue", name, hint))
             }
             found => found.map(|(_, queue)| queue),

@@ -159,7 +159,7 @@ fn misplaced(
     own: ShardId,
 ) -> Error {
     let remedy = match (record.shards().len(), shards.len()) {
-        (0 | 1, 0) => format!("move it with `logmill topic move {topic} --shard {own}`"),
+        (0 | 1, 0) => format!("while no deployment uses it, move it with `logmill topic move {topic} --shard {own}`"),
         _ => "a spread topic cannot move, so create one with `logmill topic create NAME --like TOPIC`, and copy the records to it with a binding".to_owned(),
     };
     rejected(format!(
