@@ -235,7 +235,9 @@ pub enum Error {
     #[error(transparent)]
     Secret(#[from] crate::SecretsKeyError),
     /// The deployment does not exist.
-    #[error("deployment {0} does not exist; list deployments with `logmill module ls`")]
+    #[error(
+        "deployment {0} does not exist; list deployments with `logmill module ls`, or only queues with `logmill queue ls`"
+    )]
     UnknownDeployment(DeploymentName),
     /// A deployment's state did not become readable in time.
     #[error("the state of {0} is being loaded or rebuilt; try again later")]

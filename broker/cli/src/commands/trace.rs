@@ -340,7 +340,7 @@ fn show(output: &mut Output, trace: &Trace) -> Result<()> {
     }
     if !trace.is_whole {
         output.text(
-            "there may be later attempts: only the first decisions after the record were searched, or a link to another shard could not be followed",
+            "the trace may be incomplete: only the first decisions after the record were searched, or a link to another shard could not be followed",
         )?;
     }
     Ok(())
