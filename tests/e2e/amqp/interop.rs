@@ -311,20 +311,28 @@ async fn check_predeclared_exchanges_of_modules(broker: &Broker) {
         let flags = format!("--on jobs --out {topic} --out exchange..missing");
         let deployed = broker.try_deploy("rejected", World::Consumer, &module, &flags).await;
         deployed.rejected(1, "exchange..missing does not exist");
-        until("the topic is deleted", async || (!broker.has_topic(topic).await).then_some(()))
-            .await;
+    };
+    // The second removal follows a whole check of the topics.
+    let remove_twice = async || {
+        for topic in ["exchange..amq.topic"; 2] {
+            reject(topic).await;
+            until("the topic is deleted", async || (!broker.has_topic(topic).await).then_some(()))
+                .await;
+        }
     };
     broker.deploy("far", World::Consumer, &module, "--on jobs --out exchange..amq.direct").await;
     broker.run("topic create marker --shard 1 --route-only").await.ok();
-    wait_for_remote_topic(&mut Connection::open(broker).await, "marker").await;
-    // The second removal follows a whole check of the topics.
-    reject("exchange..amq.topic").await;
-    reject("exchange..amq.topic").await;
+    let mut client = Connection::open(broker).await;
+    wait_for_remote_topic(&mut client, "marker").await;
+    reject("exchange..amq.fanout").await;
+    client.call(binding("other", "amq.fanout", "")).await;
+    remove_twice().await;
     // A replay of the first version needs its output.
     broker.deploy("far", World::Consumer, &module, "--on jobs --out other-output").await;
-    reject("exchange..amq.topic").await;
-    reject("exchange..amq.topic").await;
-    assert!(broker.has_topic("exchange..amq.direct").await);
+    remove_twice().await;
+    for topic in ["exchange..amq.direct", "exchange..amq.fanout"] {
+        assert!(broker.has_topic(topic).await, "{topic}");
+    }
 }
 
 /// The deploy in shard 1 has pinned the exchange.
