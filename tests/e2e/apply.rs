@@ -889,6 +889,27 @@ async fn check_outputs_with_bindings(broker: &Broker) {
 }
 
 #[tokio::test]
+async fn pruning_a_binding_states_the_chain_of_auto_delete_topics() {
+    let broker = Broker::start(PROGRAM).await;
+    for topic in ["near", "far"] {
+        let flags = "--route-only --label logmill.auto-delete=true";
+        broker.run(&format!("topic create {topic} {flags}")).await.ok();
+    }
+    broker.run("binding create chain --on far --to near").await.ok();
+    let project = Project::new("[[binding]]\nname = 'b'\non = ['near']\nto = ['out']\n").await;
+    project.run(&broker, "apply").await.ok();
+    project.declare("[[topic]]\nname = 'other'\n");
+    for topic in ["near", "far"] {
+        project
+            .run(&broker, "apply --prune")
+            .await
+            .rejected(2, &format!("auto-delete topic {topic}"));
+    }
+    project.run(&broker, "apply --prune --yes").await.ok();
+    assert!(!broker.has_topic("far").await);
+}
+
+#[tokio::test]
 async fn dev_applies_an_edit_without_a_prompt_and_shows_new_secrets() {
     let input = "input = { file = 'in.ndjson', topic = 't' }\n[[topic]]\nname = 't'\n";
     let project = Project::new(input).await;

@@ -8,7 +8,9 @@ use logmill_engine::dependencies::{is_alternate, needs_topic, route_only_conflic
 use logmill_model::{
     DeploymentName, DeploymentSpec, ForeignName, Offset, StartPosition, Timestamp, TopicName, World,
 };
-use logmill_wire::{DeploymentStatus, Plan, ReplayDescription, TopicDescription};
+use logmill_wire::{
+    DeploymentDescription, DeploymentStatus, Plan, ReplayDescription, TopicDescription,
+};
 
 use super::order;
 use super::placement::{self, Location, Placement, Placements};
@@ -375,6 +377,33 @@ fn topic_facts(
     Some(facts)
 }
 
+/// The auto-delete topics that may lose their last binding with a deployment, or with another such topic.
+fn auto_delete_sources<'a>(
+    deleted: &DeploymentDescription,
+    live: &'a Live,
+    facts: impl Fn(&TopicName) -> Option<TopicFacts>,
+) -> BTreeSet<&'a TopicName> {
+    let mut found = BTreeSet::new();
+    loop {
+        let is_deleted = |topic: &TopicName| {
+            found.contains(topic)
+                || (deleted.world == World::Queue && deleted.settings.on.contains(topic))
+        };
+        let sources: BTreeSet<&TopicName> = (live.deployments.iter())
+            .filter(|other| other.world == World::Binding && !is_alternate(&other.settings))
+            .filter(|binding| {
+                binding.name == deleted.name || binding.settings.outputs().any(is_deleted)
+            })
+            .flat_map(|binding| &binding.settings.on)
+            .filter(|source| facts(source).is_some_and(|topic| topic.is_auto_delete))
+            .collect();
+        if sources == found {
+            return found;
+        }
+        found = sources;
+    }
+}
+
 fn deletion<'a>(
     kind: Kind,
     name: String,
@@ -405,21 +434,10 @@ fn deletion<'a>(
     };
     if let Some(deployment) = live.deployment(&name).filter(|_| kind.is_deployment()) {
         // The broker reports the dependents of one deletion, but a prune has several. So this states a condition.
-        let is_queue_source =
-            |topic: &TopicName| kind == Kind::Queue && deployment.settings.on.contains(topic);
-        let sources: BTreeSet<&TopicName> = (live.deployments.iter())
-            .filter(|other| other.world == World::Binding && !is_alternate(&other.settings))
-            .filter(|binding| {
-                binding.name == deployment.name || binding.settings.outputs().any(is_queue_source)
-            })
-            .flat_map(|binding| &binding.settings.on)
-            .collect();
-        for source in sources {
-            if facts(source).is_some_and(|topic| topic.is_auto_delete) {
-                consequence.push_str(&format!(
-                    ", and auto-delete topic {source} with the bindings to it if no binding from it remains"
-                ));
-            }
+        for source in auto_delete_sources(deployment, live, &facts) {
+            consequence.push_str(&format!(
+                ", and auto-delete topic {source} with the bindings to it if no binding from it remains"
+            ));
         }
         consequence.push_str(&Affected::by_reader(deployment, &[]).losses(facts));
     }
