@@ -13,6 +13,7 @@ use logmill_wasm::Module;
 use logmill_wire::Deployed;
 
 use super::Deployments;
+use super::removal::is_implicit;
 use super::topology::create_implicit;
 use crate::Error;
 use crate::dependencies::route_topic;
@@ -163,14 +164,16 @@ impl Deployments {
         Ok(())
     }
 
-    /// Keeps each provisional topic that has got a user, and deletes those whose deploy has ended without that.
+    /// Keeps each provisional topic that has got a user or was claimed, and deletes those whose deploy has ended without that.
     pub(super) async fn settle_provisional_topics(&self) {
         let provisional = self.provisional_topics.lock().clone();
         for id in provisional {
             let unused = |catalog: &Catalog| {
                 let topic = catalog.topic_name(id)?;
-                (catalog.users_of(topic).is_empty() && !self.has_published_user(topic))
-                    .then(|| topic.clone())
+                (is_implicit(catalog, topic)
+                    && catalog.users_of(topic).is_empty()
+                    && !self.has_published_user(topic))
+                .then(|| topic.clone())
             };
             let Some(topic) = unused(&self.db.views.catalog()) else {
                 self.provisional_topics.lock().remove(&id);

@@ -72,20 +72,22 @@ fn redrive_topic(catalog: &Catalog, name: &DeploymentName) -> Option<TopicName> 
     dead_letter_topic(catalog, name).filter(|topic| is_for_queue(catalog, topic)).cloned()
 }
 
+/// Whether a topic exists only for its bindings, and no project has claimed it.
+pub(super) fn is_implicit(catalog: &Catalog, topic: &TopicName) -> bool {
+    catalog.topic(topic).is_some_and(|topic| {
+        topic.labels.is_implicit()
+            && topic.policy.route_only
+            && topic.layout.is_none()
+            && topic.owner.is_none()
+    })
+}
+
 /// The topics of a binding that exist only for their bindings. Other deployments have none.
 fn implicit_topics(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
     let binding =
         catalog.active_version(name).filter(|version| version.settings.world() == World::Binding);
     let Some(binding) = binding else { return Vec::new() };
-    let is_implicit = |topic: &&TopicName| {
-        catalog.topic(topic).is_some_and(|topic| {
-            topic.labels.is_implicit()
-                && topic.policy.route_only
-                && topic.layout.is_none()
-                && topic.owner.is_none()
-        })
-    };
-    binding.settings.topics().filter(is_implicit).cloned().collect()
+    binding.settings.topics().filter(|topic| is_implicit(catalog, topic)).cloned().collect()
 }
 
 /// Whether this is a binding whose deletion may also delete topics.
