@@ -326,12 +326,22 @@ async fn check_predeclared_exchanges_of_modules(broker: &Broker) {
     wait_for_remote_topic(&mut client, "marker").await;
     reject("exchange..amq.fanout").await;
     client.call(binding("other", "amq.fanout", "")).await;
+    for (topic, command) in [
+        ("exchange..amq.match", "topic alter exchange..amq.match --route-only=false"),
+        ("exchange..amq.headers", "produce exchange..amq.headers m --delay 1h"),
+    ] {
+        until("the command precedes the removal", async || {
+            reject(topic).await;
+            (broker.run(command).await.code == Some(0)).then_some(())
+        })
+        .await;
+    }
     remove_twice().await;
     // A replay of the first version needs its output.
     broker.deploy("far", World::Consumer, &module, "--on jobs --out other-output").await;
     remove_twice().await;
-    for topic in ["exchange..amq.direct", "exchange..amq.fanout"] {
-        assert!(broker.has_topic(topic).await, "{topic}");
+    for exchange in ["direct", "fanout", "match", "headers"] {
+        assert!(broker.has_topic(&format!("exchange..amq.{exchange}")).await, "{exchange}");
     }
 }
 

@@ -164,7 +164,8 @@ impl Deployments {
         Ok(())
     }
 
-    /// Keeps each provisional topic that has got a user or was claimed, and deletes those whose deploy has ended without that.
+    /// Keeps each provisional topic that has got a user or a scheduled record, or was claimed. Deletes the others
+    /// once their deploy has ended.
     pub(super) async fn settle_provisional_topics(&self) {
         let provisional = self.provisional_topics.lock().clone();
         for id in provisional {
@@ -172,7 +173,8 @@ impl Deployments {
                 let topic = catalog.topic_name(id)?;
                 (is_implicit(catalog, topic)
                     && catalog.users_of(topic).is_empty()
-                    && !self.has_published_user(topic))
+                    && !self.has_published_user(topic)
+                    && !self.is_scheduled(topic, id))
                 .then(|| topic.clone())
             };
             let Some(topic) = unused(&self.db.views.catalog()) else {

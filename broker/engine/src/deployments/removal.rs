@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use logmill_model::{CommitClass, DeploymentName, DeploymentSpec, TopicName, World};
+use logmill_model::{CommitClass, DeploymentName, DeploymentSpec, TopicId, TopicName, World};
 use logmill_state::Precondition;
 use logmill_state::database::CatalogChange;
 use logmill_state::database::directory::remote_wiring;
@@ -235,15 +235,16 @@ impl Deployments {
         self.empty_ends(catalog, topic)
     }
 
+    /// Whether a topic has delayed records or a cron entry.
+    pub(super) fn is_scheduled(&self, topic: &TopicName, id: TopicId) -> bool {
+        let schedules = self.db.views.schedules();
+        schedules.count(id) > 0 || schedules.crons().values().any(|cron| cron.entry.topic == *topic)
+    }
+
     /// The preconditions under which a topic is still empty. None if it has records, or any are scheduled.
     fn empty_ends(&self, catalog: &Catalog, topic: &TopicName) -> Option<Vec<Precondition>> {
         let record = catalog.topic(topic)?;
-        let is_scheduled = {
-            let schedules = self.db.views.schedules();
-            schedules.count(record.id) > 0
-                || schedules.crons().values().any(|cron| cron.entry.topic == *topic)
-        };
-        if is_scheduled {
+        if self.is_scheduled(topic, record.id) {
             return None;
         }
         let mut ends = Vec::new();
