@@ -288,20 +288,26 @@ async fn check_placement_of_named_exchanges(broker: &Broker) {
     broker.run("topic create ballast --partitions 31 --shard 0").await.ok();
     client.call(durable("failing", &[("x-dead-letter-exchange", string("failed"))])).await;
     broker.run("topic create failed").await.ok();
-    let described = broker.admin().await.topic("failed".parse().unwrap()).await.unwrap();
-    assert!(described.shard.is_none_or(|shard| shard.0 == 0));
+    let assert_in_first_shard = async |topic: &str| {
+        let described = broker.admin().await.topic(topic.parse().unwrap()).await.unwrap();
+        assert!(described.shard.is_none_or(|shard| shard.0 == 0), "{topic}");
+    };
+    assert_in_first_shard("failed").await;
 
     let arguments = table(&[("alternate-exchange", string("late"))]);
     client.call(exchange::Declare { arguments, ..typed_exchange("to-late", "direct") }).await;
-    // The binding makes `late` follow `early`.
+    client.call(durable("failing-too", &[("x-dead-letter-exchange", string("output"))])).await;
+    // The bindings make `late` follow `early`, and `output` follow `input`.
     let project = tempfile::tempdir().unwrap();
     let text = "project = 'p'
-        topic = [{ name = 'early' }]
-        binding = [{ name = 'both', on = ['early', 'late'], to = ['rest'] }]";
+        topic = [{ name = 'early' }, { name = 'input' }]
+        binding = [{ name = 'both', on = ['early', 'late'], to = ['rest'] },
+                   { name = 'creates', on = ['input'], to = ['output'] }]";
     std::fs::write(project.path().join("logmill.toml"), text).unwrap();
     broker.logmill(&["apply", project.path().to_str().unwrap()]).await.ok();
     client.publish("to-late", "k", "unroutable").await;
     assert_eq!(broker.values("rest").await, ["unroutable"]);
+    assert_in_first_shard("output").await;
 }
 
 /// Shard 0 creates their topics for the modules of shard 1, before those deploys commit.

@@ -204,11 +204,14 @@ pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
         let all = before.into_iter().chain([after]).flat_map(joined).chain(local);
         let created = after.managed_topics().filter(|topic| implicit.remove(*topic));
         let all: BTreeSet<_> = all.chain(created).collect();
-        let is_exchange = |topic: &&TopicName| {
+        // Its missing outputs are created in its shards too.
+        let missing =
+            after.outputs().filter(|topic| locate(topic, desired, live, &unplaced).is_none());
+        let is_exchange = |topic: &TopicName| {
             live.deployments.iter().any(|found| names_as_exchange(&found.settings, topic))
         };
         joins.push(Join {
-            has_exchange: all.iter().any(is_exchange),
+            has_exchange: all.iter().copied().chain(missing).any(is_exchange),
             topics: all,
             multiples,
             within,
