@@ -35,8 +35,8 @@ fn dependencies_point_one_way() {
 #[test]
 fn features_do_not_import_one_another() {
     let repository = Repository::read();
-    none(layers::cycles(&repository, "broker/engine/src/"));
-    none(layers::cycles(&repository, "broker/state/src/"));
+    none(layers::cycles(&repository, "broker/execution/engine/src/"));
+    none(layers::cycles(&repository, "broker/storage/state/src/"));
 }
 
 #[test]

@@ -67,7 +67,7 @@ jobs:
           NAME: logmill-${{ github.ref_name }}-${{ matrix.arch }}-unknown-linux-gnu
         run: |
           mkdir "$NAME"
-          cp -r "$RUNNER_TEMP/installed/bin/logmill" LICENSE README.md broker/operate "$NAME"
+          cp -r "$RUNNER_TEMP/installed/bin/logmill" LICENSE README.md broker/deploy "$NAME"
           tar -czf "$NAME.tar.gz" "$NAME"
       - uses: actions/upload-artifact@v4
         with:
@@ -94,7 +94,7 @@ jobs:
           persist-credentials: false
       - name: Build
         run: |
-          docker build -f broker/operate/Dockerfile -t "$IMAGE" \
+          docker build -f broker/deploy/Dockerfile -t "$IMAGE" \
             --label "org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" .
           docker run --rm "$IMAGE" --version
       - name: Push

@@ -1,5 +1,5 @@
 //! A broker is killed between any two disk steps of recovery, cleaning, a snapshot, or a deploy.
-//! Power cuts at any step of the log are tested in `broker/log/tests`.
+//! Power cuts at any step of the log are tested in `broker/storage/log/tests`.
 
 use std::cell::Cell;
 use std::path::Path;

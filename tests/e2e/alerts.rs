@@ -1,4 +1,4 @@
-//! The alerts and the dashboard in `broker/operate` match the metrics of a real broker.
+//! The alerts and the dashboard in `broker/deploy` match the metrics of a real broker.
 
 use std::fs;
 use std::process::Command;
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::PROGRAM;
 
-const ALERTS: &str = "broker/operate/alerts.yml";
+const ALERTS: &str = "broker/deploy/alerts.yml";
 /// Labels that Prometheus adds.
 const PROMETHEUS_LABELS: [&str; 2] = ["instance", "job"];
 
@@ -49,7 +49,7 @@ fn alert_queries() -> Vec<Query> {
 }
 
 fn panel_queries() -> Vec<Query> {
-    let dashboard: Value = serde_json::from_str(&read("broker/operate/dashboard.json")).unwrap();
+    let dashboard: Value = serde_json::from_str(&read("broker/deploy/dashboard.json")).unwrap();
     let panels = dashboard["panels"].as_array().unwrap().iter();
     let targets = panels.flat_map(|panel| panel["targets"].as_array().unwrap());
     let query = |target: &Value| Query {

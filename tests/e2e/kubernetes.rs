@@ -1,4 +1,4 @@
-//! Checks `broker/operate/kubernetes.yml` against the Kubernetes schemas and against the broker.
+//! Checks `broker/deploy/kubernetes.yml` against the Kubernetes schemas and against the broker.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,7 +16,7 @@ use crate::PROGRAM;
 const KUBERNETES_VERSION: &str = "1.30";
 
 fn manifests() -> String {
-    fs::read_to_string(repository().join("broker/operate/kubernetes.yml")).unwrap()
+    fs::read_to_string(repository().join("broker/deploy/kubernetes.yml")).unwrap()
 }
 
 fn resources() -> Vec<Value> {
@@ -130,7 +130,7 @@ fn the_files_of_the_broker_are_mounted() {
     // Root owns the files, so the broker reads them as a member of their group.
     assert_eq!(volume["defaultMode"], 0o440);
     assert!(pod["securityContext"]["fsGroup"].is_u64());
-    let dockerfile = fs::read_to_string(repository().join("broker/operate/Dockerfile")).unwrap();
+    let dockerfile = fs::read_to_string(repository().join("broker/deploy/Dockerfile")).unwrap();
     let user = format!("\nUSER {}\n", pod["securityContext"]["runAsUser"]);
     assert!(dockerfile.contains(&user), "missing line:{user}");
 }

@@ -97,7 +97,7 @@ async fn the_reference_is_up_to_date() {
 /// `Routes` takes no route without its documentation, so no other code may add one.
 #[test]
 fn every_route_is_documented() {
-    let source = repository().join("broker/http/src");
+    let source = repository().join("broker/protocols/http/src");
     let mut routing = BTreeSet::new();
     for file in files(&source) {
         let code = std::fs::read_to_string(&file).unwrap();
@@ -108,7 +108,7 @@ fn every_route_is_documented() {
     }
     let allowed =
         BTreeSet::from(["console.rs", "openapi/routes.rs", "sns.rs", "sqs.rs"].map(str::to_owned));
-    assert_eq!(routing, allowed, "add routes with `Routes`; see broker/http/src/lib.rs");
+    assert_eq!(routing, allowed, "add routes with `Routes`; see broker/protocols/http/src/lib.rs");
 
     // Each module with `Routes` must also be a part of the document.
     let assembly = std::fs::read_to_string(source.join("openapi.rs")).unwrap();

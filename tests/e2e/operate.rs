@@ -1,5 +1,5 @@
 //! Runs the operator's guides verbatim, in a temporary root, on free ports and without systemd.
-//! Also checks the deployment files in `broker/operate`.
+//! Also checks the deployment files in `broker/deploy`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -27,9 +27,9 @@ const START: &str = "systemctl enable --now logmill\n";
 /// The arguments that systemd and the container pass to `logmill`.
 const SERVE: [&str; 3] = ["serve", "--config", "/etc/logmill/broker.toml"];
 
-/// A file of `broker/operate`.
+/// A file of `broker/deploy`.
 fn file(name: &str) -> String {
-    fs::read_to_string(repository().join("broker/operate").join(name)).unwrap()
+    fs::read_to_string(repository().join("broker/deploy").join(name)).unwrap()
 }
 
 /// The shell commands of a page in `broker/docs/operations`, in order.
@@ -73,7 +73,7 @@ async fn the_operators_guide_sets_up_a_broker_on_the_network() {
         .replace("/usr/local/", &format!("{root_path}/usr/local/"))
         .replace("/etc/", &format!("{root_path}/etc/"))
         .replace("target/release/logmill", PROGRAM.path())
-        .replace("broker/operate", repository().join("broker/operate").to_str().unwrap())
+        .replace("broker/deploy", repository().join("broker/deploy").to_str().unwrap())
         .replace("broker.example.com", "localhost");
     let (before, after) = script.split_once(START).unwrap();
     sh(root, &format!("{before}{START}"), None).await;

@@ -1,5 +1,5 @@
 //! Incoming webhooks of Stripe, Svix, Shopify, Slack and GitLab, from the flag to the stored record.
-//! `broker/http/src/signature/tests.rs` checks the signatures against the providers' own examples.
+//! `broker/protocols/http/src/signature/tests.rs` checks the signatures against the providers' own examples.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use logmill_engine::clock;

@@ -11,19 +11,19 @@ use super::rust::production;
 /// The crates with texts for users.
 const CRATES: [&str; 15] = [
     "broker/cli/src/",
-    "broker/engine/src/",
-    "broker/http/src/",
-    "broker/kafka/src/",
-    "broker/log/src/",
-    "broker/quic/src/",
+    "broker/execution/engine/src/",
+    "broker/protocols/http/src/",
+    "broker/protocols/kafka/src/",
+    "broker/storage/log/src/",
+    "broker/protocols/quic/src/",
     "broker/service/src/",
-    "broker/state/src/",
-    "broker/model/src/",
+    "broker/storage/state/src/",
+    "broker/core/model/src/",
     "broker/server/src/",
-    "broker/sns/src/",
-    "broker/sqs/src/",
-    "broker/wasm/src/",
-    "broker/wire/src/",
+    "broker/protocols/sns/src/",
+    "broker/protocols/sqs/src/",
+    "broker/execution/wasm/src/",
+    "broker/core/wire/src/",
     "sdk/client/src/",
 ];
 /// The directory of the commands.
@@ -35,33 +35,33 @@ const CALLERS: [&str; 1] = ["broker/cli/src/commands/demo/child.rs"];
 /// The commands that flags in other files' texts belong to.
 const SUBJECTS: [(&str, &str); 28] = [
     ("broker/cli/src/confirm.rs", "topic delete"),
-    ("broker/engine/src/deployments/cleanup.rs", "module deploy"),
-    ("broker/engine/src/deployments/queues.rs", "queue release"),
-    ("broker/engine/src/deployments/reset.rs", "module reset"),
-    ("broker/engine/src/deployments/versions.rs", "module rollback"),
-    ("broker/engine/src/engine.rs", "clock accept"),
-    ("broker/engine/src/topics.rs", "topic alter"),
-    ("broker/engine/src/topics/webhooks.rs", "topic alter"),
-    ("broker/engine/src/tokens.rs", "token create"),
-    ("broker/engine/src/settings.rs", "module deploy"),
-    ("broker/engine/src/settings/stream.rs", "module deploy"),
-    ("broker/engine/src/deployments/stream_lanes.rs", "module deploy"),
-    ("broker/engine/src/modules/outputs.rs", "module deploy"),
-    ("broker/engine/src/egress/access.rs", "module deploy"),
-    ("broker/engine/src/rebuild.rs", "module rebuild"),
-    ("broker/engine/src/replay/control.rs", "replay"),
-    ("broker/engine/src/replay/placement.rs", "replay"),
+    ("broker/execution/engine/src/deployments/cleanup.rs", "module deploy"),
+    ("broker/execution/engine/src/deployments/queues.rs", "queue release"),
+    ("broker/execution/engine/src/deployments/reset.rs", "module reset"),
+    ("broker/execution/engine/src/deployments/versions.rs", "module rollback"),
+    ("broker/execution/engine/src/engine.rs", "clock accept"),
+    ("broker/execution/engine/src/topics.rs", "topic alter"),
+    ("broker/execution/engine/src/topics/webhooks.rs", "topic alter"),
+    ("broker/execution/engine/src/tokens.rs", "token create"),
+    ("broker/execution/engine/src/settings.rs", "module deploy"),
+    ("broker/execution/engine/src/settings/stream.rs", "module deploy"),
+    ("broker/execution/engine/src/deployments/stream_lanes.rs", "module deploy"),
+    ("broker/execution/engine/src/modules/outputs.rs", "module deploy"),
+    ("broker/execution/engine/src/egress/access.rs", "module deploy"),
+    ("broker/execution/engine/src/rebuild.rs", "module rebuild"),
+    ("broker/execution/engine/src/replay/control.rs", "replay"),
+    ("broker/execution/engine/src/replay/placement.rs", "replay"),
     ("broker/service/src/spread/lanes.rs", "module reset"),
-    ("broker/state/src/secrets_key.rs", "serve"),
+    ("broker/storage/state/src/secrets_key.rs", "serve"),
     ("broker/server/src/config.rs", "serve"),
-    ("broker/http/src/console/broker.rs", "serve"),
-    ("broker/http/src/guard.rs", "serve"),
-    ("broker/model/src/outgoing_webhook.rs", "module deploy"),
+    ("broker/protocols/http/src/console/broker.rs", "serve"),
+    ("broker/protocols/http/src/guard.rs", "serve"),
+    ("broker/core/model/src/outgoing_webhook.rs", "module deploy"),
     ("broker/service/src/caller.rs", "serve"),
-    ("broker/model/src/deployment/patch.rs", "module deploy"),
-    ("broker/model/src/topic.rs", "topic alter"),
-    ("broker/wasm/src/budget.rs", "module deploy"),
-    ("broker/sns/src/requests/subscriptions.rs", "webhook create"),
+    ("broker/core/model/src/deployment/patch.rs", "module deploy"),
+    ("broker/core/model/src/topic.rs", "topic alter"),
+    ("broker/execution/wasm/src/budget.rs", "module deploy"),
+    ("broker/protocols/sns/src/requests/subscriptions.rs", "webhook create"),
 ];
 
 pub(crate) fn named(repository: &Repository) -> Vec<String> {
@@ -250,7 +250,7 @@ fn a_missing_flag_or_command_is_found() {
     let violations = |path: &str, text: &str| {
         Program::default().violations(&TextFile::new(path, &format!("const X: &str = {text:?};")))
     };
-    let settings = "broker/engine/src/settings.rs";
+    let settings = "broker/execution/engine/src/settings.rs";
     assert!(violations(settings, "say which with --on; `logmill module ls` lists them").is_empty());
     assert!(violations("broker/cli/src/commands/dlq/selection.rs", "with --reason").is_empty());
     for (path, text, expected) in [

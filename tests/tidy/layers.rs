@@ -56,7 +56,10 @@ fn in_cycles(mut imports: Imports) -> Imports {
 
 /// Features belong on their own handles.
 pub(crate) fn engine_methods(repository: &Repository) -> Vec<String> {
-    let files = repository.files.iter().filter(|file| file.path.starts_with("broker/engine/src/"));
+    let files = repository
+        .files
+        .iter()
+        .filter(|file| file.path.starts_with("broker/execution/engine/src/"));
     files
         .filter(|file| file.text.contains("impl Engine ") && !file.path.ends_with("/engine.rs"))
         .map(|file| format!("{}: add methods to a feature's handle, not to Engine", file.path))

@@ -5,7 +5,8 @@ use super::repository::{BOOK, Repository, TextFile};
 
 const SUMMARY: &str = "broker/docs/SUMMARY.md";
 /// The pages that may name the broker's source files.
-const FOR_CONTRIBUTORS: [&str; 2] = ["broker/docs/internals/", "broker/docs/CHANGELOG.md"];
+const FOR_CONTRIBUTORS: [&str; 3] =
+    ["broker/docs/internals/", "broker/docs/decisions/", "broker/docs/CHANGELOG.md"];
 
 pub(crate) fn broken(repository: &Repository) -> Vec<String> {
     let included = included_files(repository);
@@ -160,8 +161,8 @@ fn unlisted_pages_and_source_files_are_found() {
         TextFile::new(SUMMARY, "- [B](internals/b.md)"),
         TextFile::new("broker/docs/a.md", "`src/lib.rs`, docs.rs, and `log/src/lanes.rs`."),
         TextFile::new("broker/docs/internals/b.md", "`lanes.rs`"),
-        TextFile::new("broker/log/src/lanes.rs", ""),
-        TextFile::new("broker/log/src/lib.rs", ""),
+        TextFile::new("broker/storage/log/src/lanes.rs", ""),
+        TextFile::new("broker/storage/log/src/lib.rs", ""),
     ];
     let repository = Repository { root: ".".into(), files };
     assert_eq!(unlisted_pages(&repository), [format!("broker/docs/a.md: is not in {SUMMARY}")]);

@@ -180,7 +180,7 @@ pub(crate) fn sdk_versions(repository: &Repository) -> Vec<String> {
 #[test]
 fn an_edge_outside_the_table_is_found() {
     let bad = [
-        ("logmill-log", "broker/log", "logmill-wasm"),
+        ("logmill-log", "broker/storage/log", "logmill-wasm"),
         ("logmill-client", "sdk/client", "logmill-engine"),
         ("triage", "examples/github-triage", "logmill-client"),
     ];
@@ -188,7 +188,7 @@ fn an_edge_outside_the_table_is_found() {
         assert!(!is_allowed(name, dir, needs, DependencyKind::Normal), "{name}");
     }
     let good = [
-        ("logmill-engine", "broker/engine", "logmill-log"),
+        ("logmill-engine", "broker/execution/engine", "logmill-log"),
         ("produce", "examples/clients/produce", "logmill-client"),
         ("hostile", "tests/guests/hostile", "logmill-module"),
     ];

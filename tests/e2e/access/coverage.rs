@@ -11,11 +11,11 @@ use serde_json::Value;
 /// The operations that no row covers.
 pub(super) async fn missing(broker: &Connector, covered: &BTreeSet<String>) -> Vec<String> {
     let service = sources("service/src").concat();
-    let quic = sources("quic/src/connection.rs").concat();
-    let sqs = sources("sqs/src/api.rs").concat();
+    let quic = sources("protocols/quic/src/connection.rs").concat();
+    let sqs = sources("protocols/sqs/src/api.rs").concat();
     let is_sqs_operation =
         |text: &&str| text.starts_with(char::is_uppercase) && text.chars().all(char::is_alphabetic);
-    let sns = sources("sns/src/api.rs").concat();
+    let sns = sources("protocols/sns/src/api.rs").concat();
     let sns =
         sns.lines().filter_map(|line| Some(line.trim().strip_prefix('"')?.split_once("\" =>")?.0));
     let handles = [".open(\"", ".look_up(\""].into_iter();
@@ -73,8 +73,8 @@ fn routes() -> BTreeSet<String> {
     };
     let paths = |code: &str| between(code, "\"/", "\"").map(str::to_owned).collect::<Vec<_>>();
     let mut routes = BTreeSet::new();
-    let mut files = [sources("http/src"), sources("console/src")].concat();
-    let documented = sources("http/src/openapi/routes.rs");
+    let mut files = [sources("protocols/http/src"), sources("protocols/console/src")].concat();
+    let documented = sources("protocols/http/src/openapi/routes.rs");
     files.retain(|file| !documented.contains(file));
     for file in files {
         for call in file.split(".route(").skip(1).map(arguments) {

@@ -23,7 +23,7 @@ pub fn kafka_batch(input: &[u8]) -> bool {
     const ERROR_CODE: usize = 15;
     let length = u32::try_from(input.len()).unwrap();
     let mut batch = input.to_vec();
-    // broker/kafka/src/records.rs documents the layout.
+    // broker/protocols/kafka/src/records.rs documents the layout.
     if let Some(checked) = input.get(21..) {
         batch[8..12].copy_from_slice(&(length - 12).to_be_bytes());
         batch[17..21].copy_from_slice(&crc32c::crc32c(checked).to_be_bytes());

@@ -1,0 +1,62 @@
+//! Tests which modules are kept, and for how long.
+
+use logmill_log::MemoryObjects;
+use logmill_state::testing::wait;
+
+use super::*;
+use crate::limits::COMPILED_KEPT;
+
+/// A module stored by an earlier version of the broker.
+const COMPONENT: &[u8] = include_bytes!(
+    "../../../../../tests/golden/v1/stopped/modules/b93cf4ca607eba88c238026a52e6df9835c776dd1c285df816da463bbd295228.wasm"
+);
+
+async fn open(objects: &MemoryObjects) -> Modules {
+    let runtime = Runtime::new(logmill_wasm::Settings::default()).unwrap();
+    Modules::open(Arc::new(objects.clone()), runtime, &HashSet::new()).await.unwrap()
+}
+
+async fn stored(objects: &MemoryObjects) -> Vec<ModuleDigest> {
+    let mut stored = list(objects).await.unwrap();
+    stored.sort();
+    stored
+}
+
+#[test]
+fn an_unused_module_is_removed_unless_it_was_just_uploaded() {
+    let objects = MemoryObjects::default();
+    let now = Instant::now();
+    let [old, new] = [ModuleDigest([1; 32]), ModuleDigest([2; 32])];
+    wait(async {
+        let modules = open(&objects).await;
+        for digest in [old, new] {
+            modules.keep(digest, Bytes::from_static(b"component")).await.unwrap();
+        }
+        modules.mark_deployed(old).await;
+        modules.remove_unused(&HashSet::from([old]), now).await.unwrap();
+        assert_eq!(stored(&objects).await, [old, new], "the new one was only just uploaded");
+        modules.remove_unused(&HashSet::new(), now).await.unwrap();
+        assert_eq!(stored(&objects).await, [new]);
+
+        // The restart may have interrupted its deployment.
+        let modules = open(&objects).await;
+        modules.remove_unused(&HashSet::new(), now).await.unwrap();
+        assert_eq!(stored(&objects).await, [new]);
+        modules.remove_unused(&HashSet::new(), Instant::now() + FOUND_KEPT).await.unwrap();
+        assert_eq!(stored(&objects).await, []);
+    });
+}
+
+#[test]
+fn compiled_code_is_dropped_when_unused_for_a_while() {
+    let modules = wait(open(&MemoryObjects::default()));
+    let deployed = modules.compile(COMPONENT).unwrap();
+    let digest = deployed.description().digest;
+    modules.forget_unused(Instant::now() + COMPILED_KEPT);
+    assert!(modules.compiled(digest).is_some(), "a deployment uses it");
+    drop(deployed);
+    modules.forget_unused(Instant::now());
+    assert!(modules.compiled(digest).is_some(), "a deploy may follow");
+    modules.forget_unused(Instant::now() + COMPILED_KEPT);
+    assert!(modules.compiled(digest).is_none());
+}
