@@ -1,8 +1,11 @@
 //! The path of every operation: route, authorize, run, audit, confirm ownership and count.
 
-use std::pin::Pin;
+pub(crate) mod erased;
+
 use std::sync::{Arc, OnceLock};
 
+use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use logmill_engine::{Engine, Error, MissingGrants, Principal, Removal};
 use logmill_model::{Right, ShardId, TopicName};
 use logmill_wire::{Effect, ErrorCode, Fault, Operation, Request, Response, with_operation};
@@ -17,11 +20,13 @@ use crate::quota::Throttle;
 use crate::service::Service;
 use crate::shard::Shard;
 use crate::{Result, limits, metrics};
+use erased::{AnyResponse, Properties, downcast};
 
-/// Boxed, so that the steps around a handler are compiled once per response type.
-type Work<T> = Pin<Box<dyn Future<Output = Result<T>> + Send>>;
+/// An operation in progress.
+pub(crate) type Work<T> = BoxFuture<'static, Result<T>>;
 
 /// The broker's side of an operation.
+#[async_trait]
 pub trait Handler: Operation {
     /// The shard that runs it.
     const SCOPE: Scope = Scope::Owner;
@@ -53,7 +58,7 @@ pub trait Handler: Operation {
     }
 
     /// Runs it once it is authorized. Returns when its changes are durable.
-    fn run(self, cx: &Context) -> impl Future<Output = Result<Self::Response, Error>> + Send;
+    async fn run(self, cx: &Context) -> Result<Self::Response, Error>;
 }
 
 /// The shard that runs an operation.
@@ -172,34 +177,44 @@ impl Caller {
     /// # Errors
     /// Unauthenticated, forbidden, other shard, not owner, unknown, or those of the operation.
     pub async fn call<O: Handler>(&self, operation: O) -> Result<O::Response> {
-        if let Some(spread) = self.spread(&operation) {
-            return O::from_response(spread.await?).ok_or_else(mismatch);
-        }
-        // This waits before an audited operation starts, since a disconnect does not cancel that.
-        if let Some((throttle, bytes)) = self.throttle().zip(operation.stored_bytes()) {
-            let ready = self.route(|_| true).ready_to_write().await;
-            ready.or_else(|fault| self.count(O::NAME, Err(fault)))?;
-            throttle.produce.charge(bytes);
-        }
-        // This waits before a slow operation takes one of the permits that all clients share.
-        if O::RETURNS_RECORDS && self.throttle().is_some() {
-            let ready = self.route(|_| true).interruptible(self.ready_to_read()).await;
-            ready.or_else(|fault| self.count(O::NAME, Err(fault)))?;
-        }
-        let mut redirects = Vec::new();
-        for cx in self.contexts() {
-            match cx.start(operation.clone()).await {
-                Err(fault) if fault.code == ErrorCode::OtherShard => redirects.push(fault),
-                result => return self.count(O::NAME, result),
+        self.call_any(Box::new(operation)).await.map(downcast)
+    }
+
+    fn call_any(
+        &self,
+        operation: Box<dyn erased::Operation>,
+    ) -> BoxFuture<'_, Result<AnyResponse>> {
+        Box::pin(async move {
+            let Properties { name, returns_records, from_response, .. } = operation.properties();
+            if let Some(spread) = self.spread(&*operation) {
+                return from_response(spread.await?).ok_or_else(mismatch);
             }
-        }
-        match operation.to_request().filter(|_| !self.is_pinned()) {
-            // The owner counts it.
-            Some(request) => {
-                O::from_response(self.forward(request, redirects).await?).ok_or_else(mismatch)
+            // This waits before an audited operation starts, since a disconnect does not cancel that.
+            if let Some((throttle, bytes)) = self.throttle().zip(operation.stored_bytes()) {
+                let ready = self.route(|_| true).ready_to_write().await;
+                ready.or_else(|fault| self.count(name, Err(fault)))?;
+                throttle.produce.charge(bytes);
             }
-            None => self.count(O::NAME, Err(redirects.pop().unwrap_or_else(Fault::shutting_down))),
-        }
+            // This waits before a slow operation takes one of the permits that all clients share.
+            if returns_records && self.throttle().is_some() {
+                let ready = self.route(|_| true).interruptible(self.ready_to_read()).await;
+                ready.or_else(|fault| self.count(name, Err(fault)))?;
+            }
+            let mut redirects = Vec::new();
+            for cx in self.contexts() {
+                match cx.start(operation.clone_box()).await {
+                    Err(fault) if fault.code == ErrorCode::OtherShard => redirects.push(fault),
+                    result => return self.count(name, result),
+                }
+            }
+            match operation.to_request().filter(|_| !self.is_pinned()) {
+                // The owner counts it.
+                Some(request) => {
+                    from_response(self.forward(request, redirects).await?).ok_or_else(mismatch)
+                }
+                None => self.count(name, Err(redirects.pop().unwrap_or_else(Fault::shutting_down))),
+            }
+        })
     }
 
     fn forward(&self, request: Request, redirects: Vec<Fault>) -> Work<Response> {
@@ -218,9 +233,8 @@ impl Caller {
     /// As [`call`](Self::call).
     pub fn dispatch(&self, request: Request) -> Work<Response> {
         let caller = self.clone();
-        with_operation!(request, |operation| Box::pin(async move {
-            caller.call(operation).await.map(Response::from)
-        }))
+        let (operation, to_response) = erased::from_request(request);
+        Box::pin(async move { caller.call_any(operation).await.map(to_response) })
     }
 
     /// Restricts it to one shard, for clients that route their own requests.
@@ -431,9 +445,12 @@ impl Context {
         Audit::new(self.caller.peer(), &self.shard, self.principal().name(), operation, resource)
     }
 
-    fn start<O: Handler>(mut self, operation: O) -> Work<O::Response> {
+    fn start(mut self, operation: Box<dyn erased::Operation>) -> Work<AnyResponse> {
+        let Properties {
+            name, scope, cost, returns_records, changes_part, resolved_detail, ..
+        } = operation.properties();
         let permission = operation.permission();
-        if let Err(fault) = self.authorize(O::NAME, operation.effect(), &permission) {
+        if let Err(fault) = self.authorize(name, operation.effect(), &permission) {
             return Box::pin(std::future::ready(Err(fault)));
         }
         let resource = permission.to_string();
@@ -441,12 +458,12 @@ impl Context {
         let is_audited = operation.effect() == Effect::Admin;
         let is_throttled =
             !is_audited && matches!(permission, Permission::Topic(Right::Produce, _));
-        let audit = is_audited.then(|| (self.audit(O::NAME, resource.clone()), operation.detail()));
+        let audit = is_audited.then(|| (self.audit(name, resource.clone()), operation.detail()));
         self.removed = is_audited.then(Arc::default);
         let removed = self.removed.clone();
         let slow_requests = Arc::clone(&self.service().slow_requests);
-        let work: Work<O::Response> = Box::pin(async move {
-            if O::SCOPE == Scope::FirstShard {
+        let work: Work<AnyResponse> = Box::pin(async move {
+            if scope == Scope::FirstShard {
                 self.engine().require_first_shard()?;
             }
             if is_throttled {
@@ -458,41 +475,41 @@ impl Context {
             let mut result = operation.run(&self).await;
             if result.is_ok() && subject.is_some() {
                 let replicated = Box::pin(self.wait_for_replicas(subject, before)).await;
-                if !O::CHANGES_PART {
+                if !changes_part {
                     result = replicated.and(result);
                 }
             }
             let result = match effect {
-                _ if O::SCOPE == Scope::Broker => Ok(result?),
+                _ if scope == Scope::Broker => Ok(result?),
                 Effect::Read | Effect::Idempotent => self.confirmed(result).await,
                 Effect::Write | Effect::Admin => self.confirmed_write(result).await,
             };
             // The token may have been revoked while the records were read.
-            let result = if O::RETURNS_RECORDS { self.verify().and(result) } else { result };
+            let result = if returns_records { self.verify().and(result) } else { result };
             // The engine denies the settings that a request resolves to.
             if !is_audited && let Err(fault) = &result {
-                self.audit_denial(O::NAME, &resource, fault);
+                self.audit_denial(name, &resource, fault);
             }
             result
         });
         match audit {
             Some((audit, detail)) => {
-                Box::pin(run_audited(work, audit, detail, removed, O::resolved_detail))
+                Box::pin(run_audited(work, audit, detail, removed, resolved_detail))
             }
-            None if O::COST == Cost::Slow => Box::pin(run_at_low_priority(work, slow_requests)),
+            None if cost == Cost::Slow => Box::pin(run_at_low_priority(work, slow_requests)),
             None => work,
         }
     }
 }
 
 /// Runs on its own task, so that a disconnect cannot separate a change from its audit entry.
-async fn run_audited<T: Send + 'static>(
-    work: Work<T>,
+async fn run_audited(
+    work: Work<AnyResponse>,
     mut audit: Audit,
     detail: String,
     removed: Option<Arc<OnceLock<String>>>,
-    resolved_detail: fn(&T) -> Option<String>,
-) -> Result<T> {
+    resolved_detail: fn(&AnyResponse) -> Option<String>,
+) -> Result<AnyResponse> {
     let task = tokio::spawn(async move {
         audit.prepend_detail(&detail);
         audit.begin().await?;
@@ -510,10 +527,10 @@ async fn run_audited<T: Send + 'static>(
 }
 
 /// Runs on its own thread, for as long as the client waits.
-async fn run_at_low_priority<T: Send + 'static>(
-    work: Work<T>,
+async fn run_at_low_priority(
+    work: Work<AnyResponse>,
     permits: Arc<Semaphore>,
-) -> Result<T> {
+) -> Result<AnyResponse> {
     let permit = permits.acquire_owned().await;
     let runtime = Handle::current();
     let (mut sender, receiver) = oneshot::channel();

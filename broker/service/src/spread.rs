@@ -10,8 +10,6 @@ mod queues;
 mod replays;
 mod trace;
 
-use std::pin::Pin;
-
 use futures_util::future::join_all;
 use logmill_engine::{Engine, Error};
 use logmill_model::ShardId;
@@ -19,11 +17,9 @@ use logmill_model::internal::{PlacedName, shard_of_partition};
 use logmill_wire::{Control, Effect, Fault, Request, Response};
 
 use crate::Result;
-use crate::caller::{Caller, Context, Handler};
+use crate::caller::{Caller, Context, Work, erased};
 use crate::forwarding::calls::{Call, Reply, mismatch};
 use crate::permission::Permission;
-
-type Work<T> = Pin<Box<dyn Future<Output = Result<T>> + Send>>;
 
 /// Coordinates a change on its own task, so that a disconnect cannot stop it between two shards.
 pub(crate) fn run_to_end<T: Send + 'static>(work: Work<T>) -> Work<T> {
@@ -61,28 +57,24 @@ impl Caller {
     }
 
     /// Coordinates an operation, if it needs that.
-    pub(crate) fn spread<O: Handler>(&self, operation: &O) -> Option<Work<Response>> {
+    pub(crate) fn spread(&self, operation: &dyn erased::Operation) -> Option<Work<Response>> {
         if self.is_part() || !self.peer().service.is_clustered() {
             return None;
         }
-        let work = self.coordinate(operation.permission().subject(), &|| operation.to_request())?;
+        let work = self.coordinate(operation)?;
         Some(if operation.effect() == Effect::Admin { run_to_end(work) } else { work })
     }
 
-    /// Not generic, so that it is compiled once.
-    fn coordinate(
-        &self,
-        subject: Option<PlacedName>,
-        request: &dyn Fn() -> Option<Request>,
-    ) -> Option<Work<Response>> {
+    fn coordinate(&self, operation: &dyn erased::Operation) -> Option<Work<Response>> {
+        let subject = operation.permission().subject();
         if let Some(parts) = subject.and_then(|name| self.parts(&name)) {
-            let request = request()?;
+            let request = operation.to_request()?;
             return Some(Box::pin(async move { parts.run(request).await }));
         }
         // These create a resource, which may be spread afterward.
         let first = Parts { caller: self.clone().for_part(), shards: vec![ShardId::FIRST] };
         let is_spreading = self.peer().service.is_spreading();
-        match request()? {
+        match operation.to_request()? {
             Request::TopicCreate(create)
                 if create.shard.is_none() && (is_spreading || create.like.is_some()) =>
             {

@@ -1,5 +1,6 @@
 //! The broker itself: status, backups, tokens and the audit log.
 
+use async_trait::async_trait;
 use logmill_engine::{Error, NewToken, Principal, WaitReason};
 use logmill_model::{Right, Rights, Secret, TokenName};
 use logmill_wire::ops;
@@ -16,6 +17,7 @@ use crate::scram::scram_verifiers;
 const ACCESS_KEY_CHARS: usize = 20;
 const SECRET_KEY_CHARS: usize = 40;
 
+#[async_trait]
 impl Handler for ops::Status {
     const COST: Cost = Cost::Large;
 
@@ -40,6 +42,7 @@ impl Handler for ops::Status {
     }
 }
 
+#[async_trait]
 impl Handler for ops::UsageLs {
     fn permission(&self) -> Permission<'_> {
         Permission::AnyTopic(Right::Deploy)
@@ -50,6 +53,7 @@ impl Handler for ops::UsageLs {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ClusterStatus {
     const SCOPE: Scope = Scope::Broker;
 
@@ -62,6 +66,7 @@ impl Handler for ops::ClusterStatus {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ClusterDrain {
     const SCOPE: Scope = Scope::Broker;
 
@@ -78,6 +83,7 @@ impl Handler for ops::ClusterDrain {
     }
 }
 
+#[async_trait]
 impl Handler for ops::Backup {
     fn permission(&self) -> Permission<'_> {
         Permission::Administrator
@@ -96,6 +102,7 @@ impl Handler for ops::Backup {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ClockAccept {
     fn permission(&self) -> Permission<'_> {
         Permission::Administrator
@@ -106,6 +113,7 @@ impl Handler for ops::ClockAccept {
     }
 }
 
+#[async_trait]
 impl Handler for ops::AuditLs {
     const COST: Cost = Cost::Large;
 
@@ -118,6 +126,7 @@ impl Handler for ops::AuditLs {
     }
 }
 
+#[async_trait]
 impl Handler for ops::TokenCreate {
     const SCOPE: Scope = Scope::FirstShard;
 
@@ -160,6 +169,7 @@ impl Handler for ops::TokenCreate {
     }
 }
 
+#[async_trait]
 impl Handler for ops::TokenAlter {
     const SCOPE: Scope = Scope::FirstShard;
 
@@ -179,6 +189,7 @@ impl Handler for ops::TokenAlter {
     }
 }
 
+#[async_trait]
 impl Handler for ops::TokenPlan {
     const SCOPE: Scope = Scope::FirstShard;
 
@@ -192,6 +203,7 @@ impl Handler for ops::TokenPlan {
     }
 }
 
+#[async_trait]
 impl Handler for ops::TokenLs {
     const SCOPE: Scope = Scope::FirstShard;
 
@@ -209,6 +221,7 @@ impl Handler for ops::TokenLs {
     }
 }
 
+#[async_trait]
 impl Handler for ops::TokenRevoke {
     const SCOPE: Scope = Scope::FirstShard;
 

@@ -1,5 +1,6 @@
 //! Dead letters.
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use logmill_model::Offset;
 use logmill_wire::{DeadLetterEdit, ops};
@@ -9,6 +10,7 @@ use super::{Result, parameters};
 use crate::caller::{Context, Cost, Handler};
 use crate::permission::Permission;
 
+#[async_trait]
 impl Handler for ops::DlqLs {
     const COST: Cost = Cost::Slow;
 
@@ -22,6 +24,7 @@ impl Handler for ops::DlqLs {
     }
 }
 
+#[async_trait]
 impl Handler for ops::DlqRedrive {
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.name)
@@ -39,6 +42,7 @@ impl Handler for ops::DlqRedrive {
     }
 }
 
+#[async_trait]
 impl Handler for ops::DlqPurge {
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.name)
@@ -63,6 +67,7 @@ pub struct DlqEdit {
 }
 operation!("dlq.edit" DlqEdit -> Offset, Admin);
 
+#[async_trait]
 impl Handler for DlqEdit {
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.edit.name)

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use logmill_engine::{DeclaredTopics, Error, WaitReason};
 use logmill_model::{
@@ -25,6 +26,7 @@ pub struct ModuleUpload {
 }
 operation!("module.upload" ModuleUpload -> ModuleDescription, Idempotent);
 
+#[async_trait]
 impl Handler for ModuleUpload {
     fn permission(&self) -> Permission<'_> {
         Permission::AnyTopic(Right::Deploy)
@@ -37,6 +39,7 @@ impl Handler for ModuleUpload {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ModuleDeploy {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.0.name)
@@ -74,6 +77,7 @@ impl Handler for ops::ModuleDeploy {
 pub struct DeployWithTopics(pub ops::ModuleDeploy, pub DeclaredTopics);
 operation!("module.deploy" DeployWithTopics -> logmill_wire::Deployed, Admin);
 
+#[async_trait]
 impl Handler for DeployWithTopics {
     fn permission(&self) -> Permission<'_> {
         self.0.permission()
@@ -98,6 +102,7 @@ impl Handler for DeployWithTopics {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ModulePlan {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.0.name)
@@ -108,6 +113,7 @@ impl Handler for ops::ModulePlan {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ModuleDownload {
     const COST: Cost = Cost::Slow;
 
@@ -150,6 +156,7 @@ pub(super) fn built_in_parameters(built_in: &BuiltIn) -> Value {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ModuleLs {
     const COST: Cost = Cost::Large;
 
@@ -167,6 +174,7 @@ impl Handler for ops::ModuleLs {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ModuleDescribe {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)
@@ -178,6 +186,7 @@ impl Handler for ops::ModuleDescribe {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ModulePause {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)
@@ -188,6 +197,7 @@ impl Handler for ops::ModulePause {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ModuleResume {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)
@@ -207,6 +217,7 @@ impl Handler for ops::ModuleResume {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ModuleVersions {
     fn permission(&self) -> Permission<'_> {
         Permission::History(&self.name)
@@ -217,6 +228,7 @@ impl Handler for ops::ModuleVersions {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ModuleDiff {
     fn permission(&self) -> Permission<'_> {
         Permission::History(&self.name)
@@ -227,6 +239,7 @@ impl Handler for ops::ModuleDiff {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ModuleRollback {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)
@@ -248,6 +261,7 @@ impl Handler for ops::ModuleRollback {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ModuleLimits {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)
@@ -264,6 +278,7 @@ impl Handler for ops::ModuleLimits {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ModuleReset {
     const CHANGES_PART: bool = true;
 
@@ -280,6 +295,7 @@ impl Handler for ops::ModuleReset {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ResetCheck {
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.0.name)
@@ -290,6 +306,7 @@ impl Handler for ops::ResetCheck {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ModuleDependents {
     const COST: Cost = Cost::Large;
 
@@ -307,6 +324,7 @@ impl Handler for ops::ModuleDependents {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ModuleDelete {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)
@@ -323,6 +341,7 @@ impl Handler for ops::ModuleDelete {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ModuleLogs {
     fn permission(&self) -> Permission<'_> {
         Permission::History(&self.name)
@@ -349,6 +368,7 @@ impl Handler for ops::ModuleLogs {
     }
 }
 
+#[async_trait]
 impl Handler for ops::WebhookCreate {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.0.name)
@@ -364,6 +384,7 @@ impl Handler for ops::WebhookCreate {
     }
 }
 
+#[async_trait]
 impl Handler for ops::WebhookReplace {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.webhook.name)
@@ -385,6 +406,7 @@ impl Handler for ops::WebhookReplace {
     }
 }
 
+#[async_trait]
 impl Handler for ops::WebhookPlan {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.0.name)
@@ -409,6 +431,7 @@ fn webhook_detail(webhook: &CreateWebhook, confirmed: bool) -> String {
     ])
 }
 
+#[async_trait]
 impl Handler for ops::WebhookAlter {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.0.name)
@@ -435,6 +458,7 @@ impl Handler for ops::WebhookAlter {
     }
 }
 
+#[async_trait]
 impl Handler for ops::WebhookRotate {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)

@@ -1,5 +1,6 @@
 //! Traces and replays. Their results reach beyond the requested topic, so they are redacted.
 
+use async_trait::async_trait;
 use logmill_engine::Error;
 use logmill_model::{HttpOutput, Right, TopicName};
 use logmill_wire::{ReplayBaseline, ReplayDescription, ReplayState, TracedVerdict, ops};
@@ -9,6 +10,7 @@ use super::{Result, parameters, redact_topic};
 use crate::caller::{Context, Cost, Handler};
 use crate::permission::Permission;
 
+#[async_trait]
 impl Handler for ops::Trace {
     const COST: Cost = Cost::Slow;
     const RETURNS_RECORDS: bool = true;
@@ -47,6 +49,7 @@ impl Handler for ops::Trace {
     }
 }
 
+#[async_trait]
 impl Handler for ops::TraceOf {
     const COST: Cost = Cost::Slow;
     const RETURNS_RECORDS: bool = true;
@@ -60,6 +63,7 @@ impl Handler for ops::TraceOf {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ReplayStart {
     const CHANGES_PART: bool = true;
 
@@ -101,6 +105,7 @@ fn add_wait_reason(cx: &Context, replay: &mut ReplayDescription) {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ReplayLs {
     const COST: Cost = Cost::Large;
 
@@ -116,6 +121,7 @@ impl Handler for ops::ReplayLs {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ReplayShow {
     fn permission(&self) -> Permission<'_> {
         Permission::Replay(self.replay)
@@ -139,6 +145,7 @@ impl Handler for ops::ReplayShow {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ReplaySet {
     fn permission(&self) -> Permission<'_> {
         Permission::Replay(self.replay)

@@ -1,5 +1,6 @@
 //! Queries of module state.
 
+use async_trait::async_trait;
 use logmill_engine::Error;
 use logmill_model::DeploymentName;
 use logmill_wire::ops;
@@ -8,6 +9,7 @@ use super::Result;
 use crate::caller::{Context, Cost, Handler};
 use crate::permission::Permission;
 
+#[async_trait]
 impl Handler for ops::StateRead {
     const COST: Cost = Cost::Large;
 
@@ -20,6 +22,7 @@ impl Handler for ops::StateRead {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ModuleState {
     const COST: Cost = Cost::Large;
 
@@ -32,6 +35,7 @@ impl Handler for ops::ModuleState {
     }
 }
 
+#[async_trait]
 impl Handler for ops::StateWait {
     fn permission(&self) -> Permission<'_> {
         Permission::State(&self.name)

@@ -1,5 +1,6 @@
 //! Topics and producers.
 
+use async_trait::async_trait;
 use logmill_engine::Error;
 use logmill_model::{
     DeploymentName, Envelope, Offset, RecordBatch, Right, ShardId, TopicExtras, TopicLabels,
@@ -27,6 +28,7 @@ pub(super) fn label_names(labels: &TopicLabels) -> Option<Vec<&String>> {
     (!labels.0.is_empty()).then(|| labels.0.keys().collect())
 }
 
+#[async_trait]
 impl Handler for ops::TopicCreate {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
@@ -50,6 +52,7 @@ impl Handler for ops::TopicCreate {
     }
 }
 
+#[async_trait]
 impl Handler for ops::TopicAlter {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
@@ -107,6 +110,7 @@ impl Handler for ops::TopicAlter {
     }
 }
 
+#[async_trait]
 impl Handler for ops::TopicWebhook {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
@@ -124,6 +128,7 @@ impl Handler for ops::TopicWebhook {
     }
 }
 
+#[async_trait]
 impl Handler for ops::TopicPlan {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
@@ -136,6 +141,7 @@ impl Handler for ops::TopicPlan {
     }
 }
 
+#[async_trait]
 impl Handler for ops::TopicMove {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
@@ -151,6 +157,7 @@ impl Handler for ops::TopicMove {
     }
 }
 
+#[async_trait]
 impl Handler for ops::TopicDelete {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
@@ -164,6 +171,7 @@ impl Handler for ops::TopicDelete {
     }
 }
 
+#[async_trait]
 impl Handler for ops::TopicDescribe {
     const COST: Cost = Cost::Large;
 
@@ -176,6 +184,7 @@ impl Handler for ops::TopicDescribe {
     }
 }
 
+#[async_trait]
 impl Handler for ops::TopicLs {
     const COST: Cost = Cost::Large;
 
@@ -193,6 +202,7 @@ impl Handler for ops::TopicLs {
     }
 }
 
+#[async_trait]
 impl Handler for ops::ProducerRegister {
     fn permission(&self) -> Permission<'_> {
         self.name.as_ref().map_or(Permission::AnyTopic(Right::Produce), Permission::Producer)
@@ -215,6 +225,7 @@ pub struct TopicTrim {
 }
 operation!("topic.trim" TopicTrim -> Offset, Admin);
 
+#[async_trait]
 impl Handler for TopicTrim {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
@@ -239,6 +250,7 @@ pub struct TopicCopy {
 }
 operation!("topic.copy" TopicCopy -> Offset, Idempotent);
 
+#[async_trait]
 impl Handler for TopicCopy {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.to.topic)
@@ -261,6 +273,7 @@ pub(crate) struct TopicAutoCreate {
 }
 operation!("topic.auto_create" TopicAutoCreate -> (), Admin);
 
+#[async_trait]
 impl Handler for TopicAutoCreate {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Produce, &self.topic)

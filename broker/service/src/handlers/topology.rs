@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use async_trait::async_trait;
 use logmill_engine::{
     Binding, BindingEnds, QueueDeclaration, QueueHolder, QueueState, RemoveIf, RemovedQueue,
 };
@@ -30,6 +31,7 @@ pub(crate) struct QueueDeclare {
 }
 operation!("queue.declare" QueueDeclare -> Box<QueueState>, Admin);
 
+#[async_trait]
 impl Handler for QueueDeclare {
     fn permission(&self) -> Permission<'_> {
         Permission::LocalQueue(Right::Deploy, &self.declaration.name)
@@ -70,6 +72,7 @@ pub(crate) struct QueueExtendRoute {
 }
 operation!("queue.declare" QueueExtendRoute -> (), Admin);
 
+#[async_trait]
 impl Handler for QueueExtendRoute {
     fn permission(&self) -> Permission<'_> {
         Permission::LocalQueue(Right::Deploy, &self.name)
@@ -95,6 +98,7 @@ pub(crate) struct QueueRemove {
 }
 operation!("queue.remove" QueueRemove -> RemovedQueue, Admin);
 
+#[async_trait]
 impl Handler for QueueRemove {
     fn permission(&self) -> Permission<'_> {
         Permission::LocalQueue(Right::Deploy, &self.name)
@@ -124,6 +128,7 @@ pub(crate) struct QueueSkipReady {
 }
 operation!("queue.skip_ready" QueueSkipReady -> u64, Admin);
 
+#[async_trait]
 impl Handler for QueueSkipReady {
     fn permission(&self) -> Permission<'_> {
         Permission::LocalQueue(Right::Consume, &self.name)
@@ -148,6 +153,7 @@ pub(crate) struct TopicDeclare {
 }
 operation!("topic.declare" TopicDeclare -> (), Admin);
 
+#[async_trait]
 impl Handler for TopicDeclare {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Deploy, &self.topic)
@@ -172,6 +178,7 @@ pub(crate) struct TopicRemove {
 }
 operation!("topic.remove" TopicRemove -> (), Admin);
 
+#[async_trait]
 impl Handler for TopicRemove {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Deploy, &self.topic)
@@ -198,6 +205,7 @@ pub(crate) struct BindingDeclare {
 }
 operation!("binding.declare" BindingDeclare -> bool, Admin);
 
+#[async_trait]
 impl Handler for BindingDeclare {
     fn permission(&self) -> Permission<'_> {
         Permission::Bind(&self.binding.source)
@@ -233,6 +241,7 @@ pub(crate) struct BindingRemove {
 }
 operation!("binding.remove" BindingRemove -> bool, Admin);
 
+#[async_trait]
 impl Handler for BindingRemove {
     fn permission(&self) -> Permission<'_> {
         Permission::Unbind(&self.name)
