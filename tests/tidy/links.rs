@@ -37,7 +37,8 @@ fn problem(
     };
     let is_published =
         path.starts_with(BOOK) && path != SUMMARY && repository.root.join(&path).is_file();
-    if file.path.starts_with(BOOK) && !is_published {
+    let is_replaced = included_targets(file).any(|included| included == target);
+    if file.path.starts_with(BOOK) && !is_published && !is_replaced {
         return Some("is not part of the book; name it in backticks".to_owned());
     }
     if is_included && !relative.is_empty() {
@@ -81,11 +82,16 @@ fn resolve(from: &str, relative: &str) -> Option<String> {
 fn included_files(repository: &Repository) -> Vec<String> {
     let pages = repository.files.iter().filter(|file| file.is_page());
     pages
-        .flat_map(|page| {
-            let includes = page.text.split("{{#include ").skip(1);
-            includes.filter_map(|rest| resolve(&page.path, rest.split([':', '}']).next()?))
-        })
+        .flat_map(|page| included_targets(page).filter_map(|target| resolve(&page.path, target)))
         .collect()
+}
+
+/// The targets of the links that `broker/docs/assets/include.py` replaces with their documents.
+fn included_targets(page: &TextFile) -> impl Iterator<Item = &str> {
+    page.text.lines().filter_map(|line| {
+        let (_, target) = line.strip_prefix("Read this page in [")?.split_once("](")?;
+        target.strip_suffix(").")
+    })
 }
 
 /// mdBook omits a page that its summary lacks.
@@ -139,6 +145,7 @@ fn broken_links_are_found() {
     let valid = "# Top\n[a](#top) [b](install.md#a-bc) [c](../docs/install.md#a-bc-1) \
                  [d](install.md#own) [e](https://example.com) [f] `[g](none.md)`";
     assert_eq!(violations(valid), "");
+    assert_eq!(violations("Read this page in [a](../ARCHITECTURE.md)."), "");
     for (text, expected) in [
         ("\n[a](none.md)", "README.md:2: none.md does not exist"),
         ("![a](none.png)", "does not exist"),
@@ -146,6 +153,7 @@ fn broken_links_are_found() {
         ("[a][undefined]", "does not exist"),
         ("[a](/install.md)", "does not exist"),
         ("[a](../ARCHITECTURE.md)", "is not part of the book"),
+        ("Read this page in [a](../none.md).", "does not exist"),
         ("[a](concepts)", "is not part of the book"),
         ("[a](#none)", "matches no heading in GitHub"),
         ("[a](install.md#a-bc-2)", "matches no heading in GitHub"),
