@@ -7,6 +7,7 @@
 mod tidy {
     pub(crate) mod commands;
     pub(crate) mod documents;
+    pub(crate) mod includes;
     pub(crate) mod layers;
     pub(crate) mod layout;
     pub(crate) mod links;
@@ -20,7 +21,9 @@ mod tidy {
 
 use tidy::manifests::Metadata;
 use tidy::repository::Repository;
-use tidy::{commands, documents, layers, layout, links, manifests, rust, snippets, words};
+use tidy::{
+    commands, documents, includes, layers, layout, links, manifests, rust, snippets, words,
+};
 
 #[track_caller]
 fn none(violations: Vec<String>) {
@@ -132,6 +135,11 @@ fn every_page_of_the_book_is_in_its_summary() {
 #[test]
 fn pages_for_users_name_no_source_files() {
     none(links::source_files(&Repository::read()));
+}
+
+#[test]
+fn every_included_snippet_is_up_to_date() {
+    none(includes::check(&Repository::read()));
 }
 
 #[test]

@@ -38,6 +38,8 @@ enum Directive<'a> {
     Eventually,
     Exit(u8),
     File(&'a str),
+    /// `cargo bless` fills in the block. It has no effect on a run.
+    Include,
     NeedsPython,
     NotRun,
     Output(&'a str),
@@ -56,6 +58,7 @@ impl<'a> Directive<'a> {
             ("background", ready) => Some(Self::Background(ready)),
             ("exit", code) => code.parse().ok().map(Self::Exit),
             ("file", path) => Some(Self::File(path)),
+            ("include", _) => Some(Self::Include),
             ("needs", "python") => Some(Self::NeedsPython),
             ("not run", _) => Some(Self::NotRun),
             ("output", command) => Some(Self::Output(command)),
@@ -104,6 +107,7 @@ impl Page {
                     Some(Directive::Stop(command)) => {
                         page.steps.push((number, Step::Stop { command: command.to_owned() }));
                     }
+                    Some(Directive::Include) => {}
                     Some(directive) => pending.push(directive),
                 }
             } else if has_console_block(text) {
