@@ -43,19 +43,27 @@ impl Metadata {
 }
 
 /// The allowed dependencies between our packages. Describe a new one in broker/ARCHITECTURE.md.
-const EDGES: [(&str, &[&str]); 21] = [
+const EDGES: [(&str, &[&str]); 22] = [
     ("logmill-model", &[]),
     ("logmill-wire", &["logmill-model"]),
+    ("logmill-platform", &[]),
     ("logmill-headers", &["logmill-model"]),
-    ("logmill-log", &["logmill-model"]),
-    ("logmill-cluster", &["logmill-model", "logmill-log"]),
-    ("logmill-wasm", &["logmill-model"]),
-    ("logmill-state", &["logmill-model", "logmill-wire", "logmill-log"]),
+    ("logmill-log", &["logmill-model", "logmill-platform"]),
+    ("logmill-cluster", &["logmill-model", "logmill-platform", "logmill-log"]),
+    ("logmill-wasm", &["logmill-model", "logmill-platform"]),
+    ("logmill-state", &["logmill-model", "logmill-platform", "logmill-wire", "logmill-log"]),
     (
         "logmill-engine",
-        &["logmill-model", "logmill-wire", "logmill-log", "logmill-wasm", "logmill-state"],
+        &[
+            "logmill-model",
+            "logmill-platform",
+            "logmill-wire",
+            "logmill-log",
+            "logmill-wasm",
+            "logmill-state",
+        ],
     ),
-    ("logmill-service", &["logmill-model", "logmill-wire", "logmill-engine"]),
+    ("logmill-service", &["logmill-model", "logmill-platform", "logmill-wire", "logmill-engine"]),
     ("logmill-quic", &["logmill-model", "logmill-wire", "logmill-service"]),
     ("logmill-kafka", &["logmill-model", "logmill-wire", "logmill-service"]),
     ("logmill-amqp", &["logmill-model", "logmill-wire", "logmill-headers", "logmill-service"]),
@@ -91,6 +99,7 @@ const EDGES: [(&str, &[&str]); 21] = [
         &[
             "logmill-wire",
             "logmill-model",
+            "logmill-platform",
             "logmill-headers",
             "logmill-log",
             "logmill-cluster",

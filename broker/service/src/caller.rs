@@ -537,7 +537,7 @@ async fn run_at_low_priority(
     let thread = std::thread::Builder::new().name("request".to_owned()).spawn(move || {
         let _permit = permit;
         // If this fails, the request only competes with others.
-        let _ = rustix::process::nice(limits::SLOW_REQUEST_NICENESS);
+        let _ = logmill_platform::current().lower_thread_priority(limits::SLOW_REQUEST_NICENESS);
         runtime.block_on(async {
             tokio::select! {
                 result = work => drop(sender.send(result)),

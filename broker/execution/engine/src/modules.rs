@@ -10,8 +10,6 @@ pub(crate) mod filter;
 pub(crate) mod handler;
 pub(crate) mod in_flight;
 pub(crate) mod log;
-pub(crate) mod machine_memory;
-pub(crate) mod oom_kills;
 pub(crate) mod outputs;
 pub(crate) mod pool;
 pub(crate) mod seed;

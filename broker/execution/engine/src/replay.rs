@@ -288,7 +288,7 @@ pub(crate) fn spawn_background<T: Send + 'static>(
     let (done, result) = oneshot::channel();
     std::thread::Builder::new().name(name.to_owned()).spawn(move || {
         // On failure, the thread merely competes with lanes for CPU.
-        let _ = rustix::process::nice(NICENESS);
+        let _ = logmill_platform::current().lower_thread_priority(NICENESS);
         // Fails only during shutdown.
         let _ = done.send(work());
     })?;

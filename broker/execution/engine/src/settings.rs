@@ -22,7 +22,6 @@ use crate::egress::access::HttpAccess;
 use crate::egress::{url, webhook_headers};
 use crate::limits::{LEASE_MS_RANGE, PARKED_RECORDS_MAX};
 use crate::matching::bindings::Binding;
-use crate::modules::machine_memory;
 use crate::{Error, Principal};
 use previous::Previous;
 
@@ -362,7 +361,7 @@ pub(crate) fn check_limits(
     }
     let others = catalog.deployments().filter(|(other, _)| *other != name);
     let others: u64 = others.map(|(_, record)| record.limits.memory_bytes).sum();
-    let machine = machine_memory::total_bytes();
+    let machine = logmill_platform::current().memory_bytes();
     let state = limits.max_state_bytes;
     if world != World::Consumer && state != ModuleLimits::default().max_state_bytes {
         return Err(rejected(format!("--max-state applies only to consumers, not to a {world}")));

@@ -6,7 +6,6 @@ use logmill_wire::{Total, Usage};
 
 use crate::Principal;
 use crate::limits::{CRONS_MAX, TOKENS_MAX};
-use crate::modules::machine_memory;
 
 /// The totals of this shard that have a limit for the principal.
 pub(crate) fn list(db: &Database, principal: &Principal) -> Vec<Usage> {
@@ -22,7 +21,7 @@ pub(crate) fn list(db: &Database, principal: &Principal) -> Vec<Usage> {
     let all = [
         (Total::Deployments, count, deployments),
         (Total::ModuleMemory, memory, module_memory_bytes),
-        (Total::MachineMemory, all_memory, Some(machine_memory::total_bytes())),
+        (Total::MachineMemory, all_memory, Some(logmill_platform::current().memory_bytes())),
         (Total::Crons, crons.len() as u64, Some(CRONS_MAX as u64)),
         (Total::CronBytes, cron_bytes, bytes_per_second.map(|max| max.get().saturating_mul(60))),
         (Total::Tokens, tokens, manages_tokens.then_some(TOKENS_MAX as u64)),

@@ -1,7 +1,6 @@
 //! Compiles components.
 
 use std::collections::HashSet;
-use std::io;
 use std::thread;
 use std::time::Instant;
 
@@ -111,7 +110,7 @@ pub(crate) fn precompile(engine: &Engine, bytes: &[u8]) -> Result<Vec<u8>, Error
             .name("wasm-compile".to_owned())
             .stack_size(STACK_BYTES)
             .spawn_scoped(scope, || {
-                if let Err(error) = lower_priority() {
+                if let Err(error) = logmill_platform::current().lower_thread_priority(NICENESS) {
                     tracing::debug!("failed to lower the compiler's priority: {error}");
                 }
                 engine.precompile_component(bytes)
@@ -122,13 +121,6 @@ pub(crate) fn precompile(engine: &Engine, bytes: &[u8]) -> Result<Vec<u8>, Error
         thread.join().map_err(|_| Error::Invalid("the compiler panicked".to_owned()))
     })?;
     compiled.map_err(|error| Error::Invalid(format!("{error:#}")))
-}
-
-/// On Linux each thread has its own niceness.
-fn lower_priority() -> io::Result<()> {
-    #[cfg(target_os = "linux")]
-    rustix::process::nice(NICENESS)?;
-    Ok(())
 }
 
 /// Links the component's imports and checks its exports.

@@ -6,14 +6,13 @@
 //! error, from stdout.
 
 use std::ffi::OsString;
-use std::fs;
 use std::io::{self, Read, Write};
 use std::os::unix::process::ExitStatusExt;
-use std::path::PathBuf;
 use std::process::{Child, Command, ExitCode, ExitStatus, Stdio};
 
 use logmill_model::limits::MODULE_BYTES_MAX;
-use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
+use logmill_platform::ProcessLimits;
+use rustix::process::Signal;
 
 use crate::Error;
 use crate::compile::{NICENESS, precompile};
@@ -55,23 +54,11 @@ pub fn run_if_compiler_process(mut args: impl Iterator<Item = OsString>) -> Opti
 }
 
 fn limit_this_process() -> io::Result<()> {
-    limit(Resource::As, MEMORY_BYTES_MAX)?;
-    limit(Resource::Cpu, CPU_SECONDS_MAX)?;
-    limit(Resource::Core, 0)?;
-    rustix::process::nice(NICENESS)?;
-    #[cfg(target_os = "linux")]
-    {
-        rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
-        // If memory runs out, the kernel should kill this process first.
-        fs::write("/proc/self/oom_score_adj", "1000")?;
-    }
-    Ok(())
-}
-
-/// Lowers a limit, but never raises it.
-fn limit(resource: Resource, max: u64) -> io::Result<()> {
-    let max = getrlimit(resource).maximum.map_or(max, |set| set.min(max));
-    Ok(setrlimit(resource, Rlimit { current: Some(max), maximum: Some(max) })?)
+    logmill_platform::current().limit_this_process(ProcessLimits {
+        memory_bytes: MEMORY_BYTES_MAX,
+        cpu_seconds: CPU_SECONDS_MAX,
+        niceness: NICENESS,
+    })
 }
 
 fn read_standard_input() -> io::Result<Vec<u8>> {
@@ -118,13 +105,9 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Re-executes this program, even if its file has since been replaced.
+/// Re-executes this program as a compiler.
 fn start() -> io::Result<Child> {
-    let program = if cfg!(target_os = "linux") {
-        PathBuf::from("/proc/self/exe")
-    } else {
-        std::env::current_exe()?
-    };
+    let program = logmill_platform::current().executable()?;
     // The compiler needs no environment variables.
     Command::new(program)
         .arg(ARGUMENT)

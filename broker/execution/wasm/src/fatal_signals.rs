@@ -45,11 +45,11 @@ pub(crate) fn install_handler() {
 }
 
 extern "C" fn on_signal(signal: c_int, info: *mut siginfo_t, _context: *mut c_void) {
-    // SAFETY: `info` comes from the kernel, possibly through wasmtime; with a code of 0 or less, a
-    // process sent the signal, and the info names it. `getpid`, `write` and `raise` are
-    // async-signal-safe, and the file is never closed.
+    // SAFETY: `info` comes from the kernel, possibly through wasmtime; if a process sent the
+    // signal, the info names it. `getpid`, `write` and `raise` are async-signal-safe, and the file
+    // is never closed.
     unsafe {
-        let is_sent = (*info).si_code <= 0;
+        let is_sent = logmill_platform::is_sent_signal((*info).si_code);
         let is_external = is_sent && (*info).si_pid() != libc::getpid();
         if !is_external && let Some(file) = FILE.get() {
             libc::write(file.as_raw_fd(), ptr::from_ref(&1_u8).cast(), 1);

@@ -10,7 +10,6 @@ use std::time::Duration;
 use logmill_log::Error;
 use logmill_model::{Csn, as_ms};
 use parking_lot::Mutex;
-use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{Notify, watch};
 
 /// The work of a commit apart from its size, in bytes.
@@ -18,10 +17,7 @@ const ENTRY_WORK: u64 = 1024;
 
 /// Milliseconds since boot, including time spent suspended.
 pub(crate) fn boot_ms() -> u64 {
-    let now = clock_gettime(ClockId::Boottime);
-    let seconds = now.tv_sec.unsigned_abs();
-    let nanos = now.tv_nsec.unsigned_abs();
-    seconds * 1000 + nanos / 1_000_000
+    as_ms(logmill_platform::current().since_boot())
 }
 
 /// A broker's lease to serve reads for a shard.

@@ -29,7 +29,6 @@ const JUMP_MS_MAX: u64 = 60 * 60 * 1000;
 const CONFIRM_MS: u64 = 10 * 60 * 1000;
 /// Slew rate: while the wall clock is behind, time runs slower by 1/N.
 const SLEW_DIVISOR: u64 = 16;
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Identifies one boot of a machine.
 pub type BootId = [u8; 16];
@@ -47,9 +46,7 @@ pub fn now() -> Timestamp {
 
 /// Returns the ID of the current boot, if known.
 pub fn boot_id() -> Option<BootId> {
-    let text = std::fs::read_to_string(BOOT_ID).ok()?;
-    let hex: String = text.trim().chars().filter(|c| *c != '-').collect();
-    u128::from_str_radix(&hex, 16).ok().map(u128::to_le_bytes)
+    logmill_platform::current().boot_id()
 }
 
 /// A source of time: the system clocks, or a mock in tests.
@@ -74,14 +71,7 @@ impl TimeSource for SystemClock {
     }
 
     fn since_boot_ms(&self) -> u64 {
-        #[cfg(target_os = "linux")]
-        let clock = rustix::time::ClockId::Boottime;
-        #[cfg(not(target_os = "linux"))]
-        let clock = rustix::time::ClockId::Monotonic;
-        let time = rustix::time::clock_gettime(clock);
-        let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
-        let nanoseconds = u64::try_from(time.tv_nsec).unwrap_or(0);
-        seconds * 1000 + nanoseconds / 1_000_000
+        as_ms(logmill_platform::current().since_boot())
     }
 
     fn boot_id(&self) -> Option<BootId> {

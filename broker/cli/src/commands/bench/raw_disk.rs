@@ -1,13 +1,10 @@
 //! Measures the raw disk: writes chunks of the broker's size to a file that is preallocated like
 //! the journal, with an `fdatasync` after each.
 
-use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
-
-use rustix::fs::FallocateFlags;
 
 use super::latency::Latencies;
 
@@ -40,7 +37,7 @@ impl RawDisk {
             let end = measured.bytes + chunk.len() as u64;
             if end > allocated {
                 allocated = end.max(allocated + STEP_BYTES);
-                preallocate(&file, allocated)?;
+                logmill_platform::current().preallocate(&file, allocated)?;
             }
             file.write_all_at(chunk, measured.bytes)?;
             let written = Instant::now();
@@ -63,13 +60,6 @@ impl RawDisk {
     /// Throughput in MB/s.
     pub(super) fn mb_per_s(&self) -> f64 {
         self.bytes as f64 / 1e6 / self.elapsed.as_secs_f64()
-    }
-}
-
-fn preallocate(file: &File, end: u64) -> io::Result<()> {
-    match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, end) {
-        Err(rustix::io::Errno::OPNOTSUPP) => Ok(()),
-        other => Ok(other?),
     }
 }
 

@@ -10,7 +10,7 @@ use logmill_model::{StartPosition, TopicName};
 use logmill_server::{Config, Settings};
 
 use super::load::{Load, LoadResult};
-use super::machine::{CpuTicks, Machine, is_memory};
+use super::machine::{Machine, is_memory};
 use super::payload::Payload;
 use super::plan::Plan;
 use super::raw_disk::RawDisk;
@@ -114,11 +114,11 @@ async fn measure(work: Work, plan: Plan, target: &Target, topic: &TopicName) -> 
     } else {
         Some(load)
     };
-    let before = (target.synced(), CpuTicks::now());
+    let before = (target.synced(), logmill_platform::current().cpu_ticks());
     let done = transfer(plan, load, work.from(), target, topic, &progress).await;
     progress.finish_and_clear();
     let done = done?;
-    let after = (target.synced(), CpuTicks::now());
+    let after = (target.synced(), logmill_platform::current().cpu_ticks());
     if let (Some(disk), Some(again)) = (&mut disk, raw_disk(data, chunk.clone()).await?) {
         disk.add(&again);
     }

@@ -8,7 +8,7 @@ use logmill_model::TopicName;
 use logmill_server::{Config, Server, Settings};
 use tempfile::TempDir;
 
-use super::machine::{file_system_of, is_memory};
+use super::machine::is_memory;
 use crate::broker::{self, Mode};
 use crate::{Hooks, Result, Session, usage};
 
@@ -115,7 +115,7 @@ impl Target {
 /// because the benchmark needs a disk.
 fn temporary_dir() -> Result<TempDir> {
     let dir = std::env::temp_dir();
-    let dir = match file_system_of(&dir) {
+    let dir = match logmill_platform::current().file_system_type(&dir) {
         Some(kind) if is_memory(&kind) => {
             std::env::current_dir().context("cannot find the current directory")?
         }

@@ -27,12 +27,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use logmill_model::{DeploymentId, LaneId, Offset, PartitionId, TopicId};
+use logmill_platform::OomKills;
 use logmill_state::clock::{BootId, boot_id};
 use logmill_wasm::record_fatal_signals;
 use parking_lot::Mutex;
 
 use crate::modules::crash_reports::InFlight;
-use crate::modules::oom_kills::OomKills;
 
 /// The slots that a run may use: one for records and one for timers.
 pub(crate) const RUN_SLOTS: usize = 2;
@@ -98,7 +98,7 @@ impl InFlightFile {
     /// Reads the notes in the data directory, and starts a new file with `slots` slots. If the file
     /// cannot be used, the broker runs without it.
     pub(crate) fn open(data_dir: &Path, slots: usize) -> Self {
-        Self::open_after(data_dir, slots, &OomKills::now())
+        Self::open_after(data_dir, slots, &logmill_platform::current().oom_kills())
     }
 
     fn open_after(data_dir: &Path, slots: usize, kills: &OomKills) -> Self {
@@ -177,7 +177,7 @@ pub(super) fn notes_after_crash(data_dir: &Path) -> Vec<u8> {
     let (Some(boot), Ok(bytes)) = (boot_id(), std::fs::read(data_dir.join(FILE))) else {
         return Vec::new();
     };
-    let found = read(&bytes, boot, &OomKills::now());
+    let found = read(&bytes, boot, &logmill_platform::current().oom_kills());
     let notes =
         found.into_iter().flat_map(|(lane, all)| all.into_iter().map(move |ranges| (lane, ranges)));
     notes.flat_map(|(lane, ranges)| encode(ANY_BOOT, lane, &ranges)).collect()

@@ -222,7 +222,7 @@ impl Shared {
 
     fn work(self: &Arc<Self>) {
         // On failure, guests merely compete with the broker for CPU.
-        let _ = rustix::process::nice(self.niceness);
+        let _ = logmill_platform::current().lower_thread_priority(self.niceness);
         let mut state = self.lock();
         loop {
             if let Some((payer, job)) = state.granted.pop_front() {
@@ -279,7 +279,7 @@ impl RunningJob {
         if !self.is_slow && self.before + ran >= SLOW_JOB {
             self.is_slow = true;
             // On failure, the job merely keeps its priority.
-            let _ = rustix::process::nice(SLOW_NICENESS);
+            let _ = logmill_platform::current().lower_thread_priority(SLOW_NICENESS);
         }
         if self.pool.waiting.load(Ordering::Relaxed) == 0 {
             return;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
-use super::machine_memory;
 use super::pool::Pool;
 use crate::limits::{CONSUMER_NICENESS, INSTANCES_MAX, INSTANCES_MEMORY_PART};
 
@@ -45,7 +44,7 @@ impl Drop for Workers {
 
 /// The memory budget for instances that lanes cache, in MiB.
 fn instances_mib_max() -> usize {
-    let mib = (machine_memory::total_bytes() / INSTANCES_MEMORY_PART) >> 20;
+    let mib = (logmill_platform::current().memory_bytes() / INSTANCES_MEMORY_PART) >> 20;
     usize::try_from(mib).map_or(INSTANCES_MAX, |mib| mib.clamp(1, INSTANCES_MAX))
 }
 

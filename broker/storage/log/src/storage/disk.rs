@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustix::buffer::spare_capacity;
-use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
 use super::{Storage, StorageFile, StorageLock, SyncSite};
@@ -216,17 +215,7 @@ impl StorageFile for DiskFile {
     }
 
     fn preallocate(&self, end: u64) -> io::Result<()> {
-        match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, end) {
-            // A file system without `fallocate` still sets the size.
-            Err(Errno::OPNOTSUPP) => {
-                if self.file.metadata()?.len() < end {
-                    self.file.set_len(end)
-                } else {
-                    Ok(())
-                }
-            }
-            other => Ok(other?),
-        }
+        logmill_platform::current().preallocate(&self.file, end)
     }
 
     fn truncate(&self, bytes: u64) -> io::Result<()> {

@@ -1,25 +1,19 @@
-//! Reads the kernel's OOM kill counters, to detect whether the previous broker process was killed.
+//! The kernel's counters of OOM kills and CPU time.
 
-use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
-
-/// The kernel's counts since boot.
+/// The counts of OOM kills since boot. Each is `None` if it is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct OomKills {
+pub struct OomKills {
     /// On this machine.
-    pub(crate) machine: Option<u64>,
+    pub machine: Option<u64>,
     /// The ID and count of the process's cgroup. `None` in the root cgroup.
-    pub(crate) cgroup: Option<(u64, u64)>,
+    pub cgroup: Option<(u64, u64)>,
 }
 
 impl OomKills {
-    pub(crate) fn now() -> Self {
-        Self { machine: count(Path::new("/proc/vmstat")), cgroup: cgroup_count() }
-    }
-
     /// Whether the process that took the counts `before` may have been killed: each comparable
     /// count has grown.
-    pub(crate) fn has_grown_since(&self, before: &Self) -> bool {
+    #[must_use]
+    pub fn has_grown_since(&self, before: &Self) -> bool {
         let machine = self.machine.zip(before.machine).map(|(now, then)| now > then);
         // A restarted service may be in another group, which counts from 0.
         let cgroup = self.cgroup.zip(before.cgroup).filter(|(now, then)| now.0 == then.0);
@@ -29,16 +23,21 @@ impl OomKills {
     }
 }
 
-fn cgroup_count() -> Option<(u64, u64)> {
-    let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
-    let group = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
-    let dir = Path::new("/sys/fs/cgroup").join(group);
-    Some((dir.metadata().ok()?.ino(), count(&dir.join("memory.events"))?))
+/// CPU time since boot, in ticks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CpuTicks {
+    pub(crate) busy: u64,
+    pub(crate) all: u64,
 }
 
-fn count(file: &Path) -> Option<u64> {
-    let text = std::fs::read_to_string(file).ok()?;
-    text.lines().find_map(|line| line.strip_prefix("oom_kill "))?.trim().parse().ok()
+impl CpuTicks {
+    /// Returns the utilization of all CPUs since `earlier`, from 0 to 1.
+    /// `None` if no tick has passed.
+    #[must_use]
+    pub fn busy_since(self, earlier: Self) -> Option<f64> {
+        let all = self.all.checked_sub(earlier.all).filter(|all| *all > 0)?;
+        Some(self.busy.saturating_sub(earlier.busy) as f64 / all as f64)
+    }
 }
 
 #[cfg(test)]
@@ -63,7 +62,5 @@ mod tests {
         ] {
             assert_eq!(now.has_grown_since(&before), has_grown, "{now:?}");
         }
-        let now = OomKills::now();
-        assert!(!now.has_grown_since(&now));
     }
 }

@@ -1,0 +1,112 @@
+//! The operating system calls that differ between Linux and other Unix systems.
+//!
+//! [`current`] returns the [`Platform`] of this process. Production brokers run on Linux. The
+//! portable fallbacks are for local development on macOS, and are also compiled and tested on Linux.
+//!
+//! Calls that work on both systems do not belong here. For example, [`File::sync_data`] is
+//! `fdatasync` on Linux and `F_FULLFSYNC` on macOS, which are both durable.
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
+
+mod counters;
+#[cfg(target_os = "linux")]
+mod linux;
+mod portable;
+mod resources;
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+pub use counters::{CpuTicks, OomKills};
+pub use resources::ProcessLimits;
+
+use portable::Portable;
+
+#[cfg(target_os = "linux")]
+const NATIVE: &dyn Platform = &linux::Linux;
+#[cfg(not(target_os = "linux"))]
+const NATIVE: &dyn Platform = &Portable;
+
+static USES_FALLBACKS: AtomicBool = AtomicBool::new(false);
+
+/// Returns the platform of this process.
+#[must_use]
+pub fn current() -> &'static dyn Platform {
+    if USES_FALLBACKS.load(Ordering::Relaxed) { &Portable } else { NATIVE }
+}
+
+/// Makes this process use the portable fallbacks, even on Linux. Only for tests, which must call it
+/// first in `main`. Child processes are not affected.
+pub fn use_fallbacks() {
+    USES_FALLBACKS.store(true, Ordering::Relaxed);
+}
+
+/// Whether a signal with this `si_code` was sent by a process, and not caused by a fault.
+/// Async-signal-safe.
+#[must_use]
+pub const fn is_sent_signal(code: i32) -> bool {
+    // Linux numbers these codes downward from 0, and macOS upward from 0x10001.
+    !matches!(code, 1..=0x10000)
+}
+
+/// The services of an operating system.
+pub trait Platform: Sync {
+    /// Returns the time since boot, which never decreases. It includes suspended time on Linux and
+    /// macOS.
+    fn since_boot(&self) -> Duration;
+
+    /// Returns the ID of the current boot, if known. The fallback returns `None`.
+    fn boot_id(&self) -> Option<[u8; 16]>;
+
+    /// Returns the memory of the machine or container in bytes, or `u64::MAX` if it is unknown, as
+    /// in the fallback.
+    fn memory_bytes(&self) -> u64;
+
+    /// Returns the kernel's counts of OOM kills. The fallback has none.
+    fn oom_kills(&self) -> OomKills;
+
+    /// Returns the model name of the CPU, if known. The fallback returns `None`.
+    fn cpu_model(&self) -> Option<String>;
+
+    /// Returns the time of all CPUs since boot, if known. The fallback returns `None`.
+    fn cpu_ticks(&self) -> Option<CpuTicks>;
+
+    /// Returns the type of the file system that holds `path`, such as `ext4`, if known. The fallback
+    /// returns `None`.
+    fn file_system_type(&self, path: &Path) -> Option<String>;
+
+    /// Allocates the first `end` bytes of a file; `end` must be positive. The file never shrinks, and
+    /// new bytes read as zeros. The fallback only sets the size, so a later write may find the disk
+    /// full.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::StorageFull`], or any other file system error.
+    fn preallocate(&self, file: &File, end: u64) -> io::Result<()>;
+
+    /// Adds `niceness` (0 to 19) to that of the calling thread, and of no other. The fallback does
+    /// nothing.
+    ///
+    /// # Errors
+    /// If the system denies the change.
+    fn lower_thread_priority(&self, niceness: i32) -> io::Result<()>;
+
+    /// Irreversibly limits the calling process, which must have only one thread, and disables its
+    /// core dumps. On Linux, it is also killed when its parent exits, and first if memory runs out.
+    ///
+    /// # Errors
+    /// If the system rejects a limit.
+    fn limit_this_process(&self, limits: ProcessLimits) -> io::Result<()>;
+
+    /// Returns a path that executes this program again. On Linux, it does so even if the program's
+    /// file has been replaced.
+    ///
+    /// # Errors
+    /// If the fallback cannot locate the program.
+    fn executable(&self) -> io::Result<PathBuf>;
+}
+
+#[cfg(test)]
+mod tests;

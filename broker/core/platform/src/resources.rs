@@ -1,0 +1,22 @@
+//! The resource limits of this process.
+
+use std::io;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// The limits of a child process that works on untrusted input.
+#[derive(Debug, Clone, Copy)]
+pub struct ProcessLimits {
+    /// Maximum address space, in bytes. The fallback ignores it.
+    pub memory_bytes: u64,
+    /// Maximum CPU time over all cores, in seconds.
+    pub cpu_seconds: u64,
+    /// Added to the niceness of the process, from 0 to 19.
+    pub niceness: i32,
+}
+
+/// Sets the soft and the hard limit to `max`, or to the hard limit if that is lower.
+pub(crate) fn lower(resource: Resource, max: u64) -> io::Result<()> {
+    let max = getrlimit(resource).maximum.map_or(max, |hard| hard.min(max));
+    Ok(setrlimit(resource, Rlimit { current: Some(max), maximum: Some(max) })?)
+}
