@@ -68,6 +68,11 @@ fn only_the_command_line_prints_to_stdout() {
 }
 
 #[test]
+fn only_the_platform_crate_is_specific_to_linux() {
+    none(Repository::read().each_rust_file(rust::linux_calls));
+}
+
+#[test]
 fn every_recorded_metric_is_in_the_catalog() {
     none(Repository::read().each_rust_file(rust::unlisted_metrics));
 }

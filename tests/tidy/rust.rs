@@ -12,6 +12,21 @@ use super::repository::TextFile;
 const PRINTS_ALLOWED: [&str; 3] =
     ["broker/cli/src/output.rs", "broker/cli/build.rs", "examples/clients/"];
 
+/// Paths and calls that are missing on macOS, or behave differently there.
+const LINUX_ONLY: [&str; 11] = [
+    "\"/proc/",
+    "\"/sys/",
+    "target_os = \"linux\"",
+    "os::linux",
+    "rustix::thread",
+    "Boottime",
+    "Resource::As",
+    "death_signal(",
+    "fadvise(",
+    "fallocate(",
+    "nice(",
+];
+
 pub(crate) fn header(file: &TextFile) -> Vec<String> {
     let first = file.text.lines().find(|line| !line.trim().is_empty());
     if first.is_some_and(|line| line.starts_with("//! ")) {
@@ -124,6 +139,20 @@ pub(crate) fn unlisted_metrics(file: &TextFile) -> Vec<String> {
     violations
 }
 
+/// Finds Linux-specific production code outside the platform crate.
+pub(crate) fn linux_calls(file: &TextFile) -> Vec<String> {
+    let exempt = ["broker/core/platform/", "tests/"];
+    if file.is_test() || exempt.iter().any(|dir| file.path.starts_with(dir)) {
+        return Vec::new();
+    }
+    let code = production(&file.text);
+    LINUX_ONLY
+        .into_iter()
+        .filter(|pattern| code.contains(pattern))
+        .map(|pattern| format!("{}: `{pattern}` belongs in broker/core/platform", file.path))
+        .collect()
+}
+
 /// Finds sleeps in test code.
 pub(crate) fn find_sleeps(file: &TextFile) -> Vec<String> {
     let tests_from = if file.path.starts_with("tests/benches/") {
@@ -164,6 +193,16 @@ fn each_pair(stream: TokenStream, visit: &mut dyn FnMut(&TokenTree, &TokenTree))
         if let TokenTree::Group(group) = token {
             each_pair(group.stream(), visit);
         }
+    }
+}
+
+#[test]
+fn linux_calls_are_found_outside_the_platform_crate() {
+    let text = "fn f() { read(\"/proc/stat\") }";
+    for (path, violations) in
+        [("sdk/client/src/a.rs", 1), ("broker/core/platform/src/a.rs", 0), ("tests/src/a.rs", 0)]
+    {
+        assert_eq!(linux_calls(&TextFile::new(path, text)).len(), violations, "{path}");
     }
 }
 
