@@ -59,6 +59,7 @@ mod e2e {
     mod panics;
     mod patterns;
     mod payments;
+    mod platform;
     mod pointers;
     mod positions;
     mod python;

@@ -12,6 +12,10 @@ use tokio::process::Command;
 /// The deadline of a command: building the first module also builds the standard library.
 const COMMAND_DEADLINE: Duration = Duration::from_secs(300);
 
+/// Under this file name, the tests' program uses the portable fallbacks of the platform crate. Unlike
+/// an environment variable, the name also reaches the compiler process.
+pub const PORTABLE_PROGRAM_NAME: &str = "logmill-portable-broker";
+
 /// The tests' program: the command line, including the broker.
 #[derive(Debug, Clone, Copy)]
 pub struct Program(&'static str);

@@ -8,6 +8,11 @@ use logmill_engine::clock::{Clock, TimeSource};
 use logmill_model::{Timestamp, as_ms};
 
 fn main() -> ExitCode {
+    if std::env::current_exe()
+        .is_ok_and(|path| path.ends_with(logmill_tests::PORTABLE_PROGRAM_NAME))
+    {
+        logmill_platform::use_fallbacks();
+    }
     logmill_tests::lifeline::hold();
     let mut hooks = logmill_cli::Hooks::default()
         .wrap_storage(logmill_tests::kill_at::wrap)

@@ -1,0 +1,40 @@
+//! The broker's use of the operating system.
+
+use std::fs;
+
+use logmill_client::World;
+use logmill_tests::{Broker, PORTABLE_PROGRAM_NAME, Program, guest};
+
+use crate::PROGRAM;
+
+#[tokio::test]
+async fn a_broker_on_the_portable_fallbacks_runs_a_module_and_recovers() {
+    // A hard link must be on the file system of its target.
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let link = dir.path().join(PORTABLE_PROGRAM_NAME);
+    fs::hard_link(PROGRAM.path(), &link).unwrap();
+    let program = Program::new(link.display().to_string().leak());
+
+    // A custom section with a random name bypasses all code caches, so the compiler process runs.
+    let name = dir.path().file_name().unwrap().as_encoded_bytes();
+    let length = u8::try_from(name.len()).unwrap();
+    let mut bytes = fs::read(guest("scripted").await).unwrap();
+    bytes.extend_from_slice(&[0, length + 1, length]);
+    bytes.extend_from_slice(name);
+    let component = dir.path().join("scripted.wasm");
+    fs::write(&component, bytes).unwrap();
+
+    let broker = Broker::start(program).await;
+    broker.create_topic("in", 1).await;
+    broker.create_topic("out", 1).await;
+    broker.deploy("c", World::Consumer, &component, "--on in --out out --from earliest").await;
+    broker.produce("in", &["0 done"]).await;
+    broker.settled("c").await;
+    let data = broker.kill().await;
+    assert!(!data.path().join("board").exists(), "without a boot ID, there is no in-flight file");
+
+    let broker = Broker::start_on(program, &data).await;
+    broker.produce("in", &["1 done"]).await;
+    broker.settled("c").await;
+    assert_eq!(broker.values("out").await, ["0 done", "1 done"]);
+}
