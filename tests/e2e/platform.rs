@@ -3,7 +3,7 @@
 use std::fs;
 
 use logmill_client::World;
-use logmill_tests::{Broker, PORTABLE_PROGRAM_NAME, Program, guest};
+use logmill_tests::{Broker, PORTABLE_PROGRAM_NAME, Program, Setup, guest};
 
 use crate::PROGRAM;
 
@@ -37,4 +37,14 @@ async fn a_broker_on_the_portable_fallbacks_runs_a_module_and_recovers() {
     broker.produce("in", &["1 done"]).await;
     broker.settled("c").await;
     assert_eq!(broker.values("out").await, ["0 done", "1 done"]);
+}
+
+#[tokio::test]
+async fn a_broker_raises_its_open_file_limit_to_the_hard_limit() {
+    let script = r#"ulimit -Sn 256 && ulimit -Hn 1000 && exec "$0" "$@""#;
+    let wrapper = ["sh", "-c", script].map(str::to_owned).to_vec();
+    let broker = Broker::start_with(PROGRAM, Setup { wrapper, ..Setup::default() }).await;
+    let limits = fs::read_to_string(format!("/proc/{}/limits", broker.id())).unwrap();
+    let line = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
+    assert_eq!(line.split_whitespace().collect::<Vec<_>>(), ["1000", "1000", "files"]);
 }

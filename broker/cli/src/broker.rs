@@ -51,6 +51,9 @@ pub(crate) fn connect_options(server: &Server) -> Result<ConnectOptions> {
 
 /// Starts a broker. When this returns, clients can connect.
 pub(crate) async fn start(settings: Settings, mode: Mode, hooks: &Hooks) -> Result<Server> {
+    if let Err(error) = logmill_platform::current().raise_open_file_limit() {
+        tracing::warn!("{error}; set it with `ulimit -n` before starting the broker");
+    }
     let data_dir = settings.data.clone();
     logmill_server::create_data_directory(&data_dir)?;
     if let Some(store) = &settings.store {

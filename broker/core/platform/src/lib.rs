@@ -100,6 +100,13 @@ pub trait Platform: Sync {
     /// If the system rejects a limit.
     fn limit_this_process(&self, limits: ProcessLimits) -> io::Result<()>;
 
+    /// Raises the soft limit on open files to the hard limit, but at most to 1,048,576 on Linux and
+    /// 10,240 in the fallback. A higher soft limit is kept.
+    ///
+    /// # Errors
+    /// If the system rejects the new limit. The message has the old and the new one.
+    fn raise_open_file_limit(&self) -> io::Result<()>;
+
     /// Returns a path that executes this program again. On Linux, it does so even if the program's
     /// file has been replaced.
     ///

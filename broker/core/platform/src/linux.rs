@@ -14,6 +14,9 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::portable::Portable;
 use crate::{CpuTicks, OomKills, Platform, ProcessLimits, resources};
 
+/// The kernel's default for `fs.nr_open`.
+const OPEN_FILES_MAX: u64 = 1 << 20;
+
 pub(crate) struct Linux;
 
 impl Platform for Linux {
@@ -69,6 +72,10 @@ impl Platform for Linux {
         Portable.limit_this_process(limits)?;
         set_parent_process_death_signal(Some(Signal::KILL))?;
         fs::write("/proc/self/oom_score_adj", "1000")
+    }
+
+    fn raise_open_file_limit(&self) -> io::Result<()> {
+        resources::raise_open_files(OPEN_FILES_MAX)
     }
 
     fn executable(&self) -> io::Result<PathBuf> {

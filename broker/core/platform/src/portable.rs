@@ -10,6 +10,9 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::{CpuTicks, OomKills, Platform, ProcessLimits, resources};
 
+/// `OPEN_MAX` of macOS, which may reject a higher soft limit even if the hard limit is unlimited.
+const OPEN_FILES_MAX: u64 = 10_240;
+
 pub(crate) struct Portable;
 
 impl Platform for Portable {
@@ -56,6 +59,10 @@ impl Platform for Portable {
         resources::lower(Resource::Core, 0)?;
         nice(limits.niceness)?;
         Ok(())
+    }
+
+    fn raise_open_file_limit(&self) -> io::Result<()> {
+        resources::raise_open_files(OPEN_FILES_MAX)
     }
 
     fn executable(&self) -> io::Result<PathBuf> {

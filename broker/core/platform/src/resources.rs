@@ -20,3 +20,14 @@ pub(crate) fn lower(resource: Resource, max: u64) -> io::Result<()> {
     let max = getrlimit(resource).maximum.map_or(max, |hard| hard.min(max));
     Ok(setrlimit(resource, Rlimit { current: Some(max), maximum: Some(max) })?)
 }
+
+/// Raises the soft limit on open files to `max`, or to the hard limit if that is lower.
+pub(crate) fn raise_open_files(max: u64) -> io::Result<()> {
+    let limit = getrlimit(Resource::Nofile);
+    let new = limit.maximum.map_or(max, |hard| hard.min(max));
+    let Some(old) = limit.current.filter(|old| *old < new) else { return Ok(()) };
+    setrlimit(Resource::Nofile, Rlimit { current: Some(new), ..limit }).map_err(|error| {
+        let message = format!("cannot raise the open-file limit from {old} to {new}: {error}");
+        io::Error::new(error.kind(), message)
+    })
+}

@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::time::Instant;
 use std::{fs, thread};
 
-use rustix::process::getpriority_process;
+use rustix::process::{Resource, Rlimit, getpriority_process, getrlimit, setrlimit};
 
 use super::*;
 
@@ -60,6 +60,21 @@ fn lowering_the_priority_of_a_thread_does_not_affect_others() {
         let before = getpriority_process(None).unwrap();
         thread::spawn(move || platform.lower_thread_priority(1)).join().unwrap().unwrap();
         assert_eq!(getpriority_process(None).unwrap(), before, "{name}");
+    }
+}
+
+#[test]
+fn the_open_file_limit_is_raised_and_never_lowered() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    for (name, platform) in PLATFORMS {
+        setrlimit(Resource::Nofile, Rlimit { current: Some(256), maximum }).unwrap();
+        platform.raise_open_file_limit().unwrap();
+        let raised = getrlimit(Resource::Nofile);
+        assert!(raised.current.unwrap() >= maximum.unwrap_or(u64::MAX).min(10_240), "{name}");
+        assert_eq!(raised.maximum, maximum, "{name}");
+        // The fallback has the lower ceiling.
+        Portable.raise_open_file_limit().unwrap();
+        assert_eq!(getrlimit(Resource::Nofile), raised, "{name}");
     }
 }
 
