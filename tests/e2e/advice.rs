@@ -183,9 +183,9 @@ async fn status_reports_disk_usage() {
     })
     .await;
     let mut du = tokio::process::Command::new("du");
-    du.args(["-s", "-B1"]).arg(broker.data().path());
+    du.arg("-sk").arg(broker.data().path());
     let du = logmill_tests::CommandResult::run(&mut du, b"").await.ok().stdout;
-    let du: u64 = du.split_whitespace().next().unwrap().parse().unwrap();
+    let du = du.split_whitespace().next().unwrap().parse::<u64>().unwrap() * 1024;
     assert!(du.abs_diff(status.disk.used_bytes) < 1 << 20, "{du} {:?}", status.disk);
     let known = status.journal_bytes + status.disk.preallocated_bytes;
     assert!(du.abs_diff(known) < 2 << 20, "{du} {:?}", status.disk);

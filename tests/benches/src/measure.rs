@@ -21,7 +21,7 @@ use logmill_model::{
     TopicPolicy,
 };
 use logmill_tests::{Rng, files, memory_of};
-use rustix::fs::{Advice, FallocateFlags};
+use rustix::fs::FallocateFlags;
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
@@ -267,12 +267,13 @@ pub fn memory() -> (u64, u64) {
     memory_of(std::process::id())
 }
 
-/// Evicts a directory's files from the page cache.
+/// Evicts a directory's files from the page cache. On systems other than Linux, it only syncs them.
 pub fn evict_page_cache(dir: &Path) {
     for path in files(dir) {
         let file = File::open(path).unwrap();
         // Only clean pages are evicted.
         file.sync_all().unwrap();
-        rustix::fs::fadvise(&file, 0, None, Advice::DontNeed).unwrap();
+        #[cfg(target_os = "linux")]
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
     }
 }
