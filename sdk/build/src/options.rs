@@ -1,6 +1,7 @@
 //! The options of a build.
 
 use std::ffi::OsString;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 /// The environment variable that, set to `1`, forbids installing anything.
@@ -33,13 +34,18 @@ pub struct Options<'a> {
     pub search_path: Option<OsString>,
     /// Whether anything may be installed. Default: yes, unless [`NO_INSTALL_VARIABLE`] is `1`.
     pub install: bool,
-    /// Called with the command before packages are installed system-wide. Default: yes; a command
-    /// line prompts the user.
+    /// Called with the command before packages are installed system-wide. Default: prints the
+    /// command to stderr and allows it; a command line prompts the user.
     #[debug(skip)]
     pub may_install: &'a dyn Fn(&str) -> bool,
     /// Receives the progress. Default: ignored.
     #[debug(skip)]
     pub progress: &'a dyn Fn(Progress<'_>),
+}
+
+/// Allows an installation if it can be announced. Unlike `eprintln!`, this is visible in a test.
+fn announce_installation(command: &str) -> bool {
+    writeln!(std::io::stderr(), "installing system packages: `{command}`").is_ok()
 }
 
 impl Default for Options<'_> {
@@ -48,7 +54,7 @@ impl Default for Options<'_> {
             target_dir: None,
             search_path: None,
             install: std::env::var_os(NO_INSTALL_VARIABLE).is_none_or(|value| value != "1"),
-            may_install: &|_| true,
+            may_install: &announce_installation,
             progress: &|_| (),
         }
     }

@@ -72,7 +72,8 @@ fn apt_is_used_when_rustup_fails() {
 
     for rustup in [Err("no network"), Ok(false)] {
         let mut machine = Fake { rustup: Some(rustup), apt: Some(Ok(true)), ..Fake::default() };
-        assert_eq!(search(&mut machine, &Options::default()).unwrap(), debian());
+        let options = Options { may_install: &|_| true, ..Options::default() };
+        assert_eq!(search(&mut machine, &options).unwrap(), debian());
         assert_eq!(machine.installed, [Installer::Rustup, Installer::Apt]);
     }
 }
