@@ -43,3 +43,22 @@ jobs:
           name: sdks
           path: target/sdks
           if-no-files-found: error
+
+  # macOS is only for local development: many tests need Linux, and releases do not depend on this job.
+  macos:
+    if: github.ref_type != 'tag'
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Install the oldest supported Rust
+        run: |
+          version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
+          rustup toolchain install "$version" --profile minimal --target wasm32-unknown-unknown
+          rustup default "$version"
+      - run: cargo test --locked --package logmill-platform
+      - run: cargo build --locked
+      - run: cargo run --locked -- demo
+      - run: cargo test --locked --workspace --no-run
