@@ -34,6 +34,7 @@ mod e2e {
     mod filters;
     mod first_minutes;
     mod following;
+    mod formats;
     mod forwarding;
     mod groups;
     mod growth;

@@ -348,7 +348,7 @@ async fn a_foreign_newer_or_missing_file_is_rejected_by_name() {
     (bytes[8], bytes[2048 + 8]) = (200, 200);
     std::fs::write(&path, bytes).unwrap();
     let name = path.file_name().unwrap().to_str().unwrap();
-    assert_start_fails(&newer, &[name, "version 200", "start a newer broker"]).await;
+    assert_start_fails(&newer, &[name, "format 200", "use the version that wrote it"]).await;
 
     let missing = data.copy();
     std::fs::remove_file(&journal_files(&missing)[0]).unwrap();

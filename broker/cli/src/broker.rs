@@ -98,6 +98,7 @@ pub(crate) async fn start(settings: Settings, mode: Mode, hooks: &Hooks) -> Resu
     };
     let storage = DiskStorage::open(&data_dir)
         .with_context(|| format!("cannot use the data directory {}", data_dir.display()))?;
+    logmill_log::require_format(&storage)?;
     let storage: Arc<dyn Storage> = Arc::new(storage);
     let storage = match &hooks.storage {
         Some(wrap) => wrap(storage),

@@ -123,6 +123,7 @@ impl Directory {
     async fn open(dir: &Path, opened: io::Result<DiskStorage>) -> Result<Self> {
         let storage =
             opened.with_context(|| format!("cannot open data directory {}", dir.display()))?;
+        logmill_log::require_format(&storage)?;
         let journal = dir.join("journal");
         let entries = std::fs::read_dir(&journal);
         if entries.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {

@@ -64,7 +64,7 @@ impl Kind {
             return Err(self.bad(format!("expected type {}, got {kind}", self.0)));
         }
         if *version != VERSION {
-            return Err(self.bad(format!("version {version} is newer than this broker")));
+            return Err(self.bad(format!("expected version {VERSION}, got {version}")));
         }
         Ok(body)
     }

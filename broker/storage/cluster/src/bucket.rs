@@ -2,7 +2,7 @@
 //!
 //! | object | content |
 //! |---|---|
-//! | `cluster.json` | the cluster ID and the shard count; creating it bootstraps the cluster |
+//! | `cluster.json` | the format, the cluster ID and the shard count; creating it bootstraps the cluster |
 //! | `brokers/ID-REVISION.json` | a broker's addresses; rewritten on every heartbeat |
 //! | `brokers/ID.drained` | present while a broker is drained |
 //! | `retired/ID-HASH` | names the token hash of a broker whose heartbeat object was removed |
@@ -18,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use logmill_log::storage::is_volume_entry;
+use logmill_log::{FORMAT_VERSION, require_json_format};
 use logmill_model::limits::SHARDS_MAX;
 use logmill_model::{ClusterId, ShardId};
 use object_store::path::Path;
@@ -32,9 +33,6 @@ use crate::self_test;
 const CLUSTER: &str = "cluster.json";
 /// The marker that keeps all shards closed while the backup of a cluster is restored.
 pub(crate) const RESTORING: &str = "restoring";
-/// The newest version of the bucket layout. Version 2 adds the shard count. A cluster with a count
-/// of 1 is still created with version 1.
-const FORMAT: u32 = 2;
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// Prefixes of the environment variables for credentials and endpoints, as read by the vendors' own
 /// tools.
@@ -58,10 +56,9 @@ pub struct Bucket {
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Cluster {
-    format: u32,
+    format: u8,
     cluster: String,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    shard_count: Option<u16>,
+    shard_count: u16,
 }
 
 impl Bucket {
@@ -114,18 +111,13 @@ impl Bucket {
                 },
             },
         };
+        require_json_format(&found)
+            .map_err(|mismatch| Error::Format { place: url.to_owned(), mismatch })?;
         let bad = |what: String| Error::Foreign { url: url.to_owned(), what };
         let found: Cluster = serde_json::from_slice(&found)
             .map_err(|error| bad(format!("failed to parse {CLUSTER}: {error}")))?;
-        if found.format > FORMAT {
-            let what = format!(
-                "format version is {}, but this broker supports up to {FORMAT}",
-                found.format
-            );
-            return Err(bad(what));
-        }
         let cluster = found.cluster.parse().map_err(|error| bad(format!("{CLUSTER}: {error}")))?;
-        let shard_count = found.shard_count.unwrap_or(1);
+        let shard_count = found.shard_count;
         if !(1..=SHARDS_MAX).contains(&shard_count) {
             return Err(bad(format!("{CLUSTER} has a shard count of {shard_count}")));
         }
@@ -317,9 +309,9 @@ async fn create_cluster(
         url: url.to_owned(),
         what: format!("failed to generate a cluster ID: {error}"),
     })?;
-    let shard_count = shard_count.filter(|count| *count > 1);
-    let format = if shard_count.is_some() { FORMAT } else { 1 };
-    let cluster = Cluster { format, cluster: ClusterId(id).to_string(), shard_count };
+    let shard_count = shard_count.unwrap_or(1).max(1);
+    let cluster =
+        Cluster { format: FORMAT_VERSION, cluster: ClusterId(id).to_string(), shard_count };
     let json = serde_json::to_vec(&cluster).expect("it has only plain fields");
     let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
     let created = store.put_opts(path, PutPayload::from(json), options).await;

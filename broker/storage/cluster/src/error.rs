@@ -14,6 +14,9 @@ pub enum Error {
         "{url} is not a valid cluster location: {what}; use an empty prefix or this cluster's prefix"
     )]
     Foreign { url: String, what: String },
+    /// The bucket or the data directory has another format.
+    #[error("cannot use {place}: {mismatch}")]
+    Format { place: String, mismatch: logmill_log::FormatMismatch },
     /// The data directory is unusable.
     #[error("cannot use the data directory {path}: {cause}")]
     Data { path: String, cause: std::io::Error },

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_log::storage::{DiskStorage, Storage as _};
-use logmill_log::{Cluster, has_journal};
+use logmill_log::{Cluster, FORMAT_VERSION, has_journal, require_format, require_json_format};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -26,6 +26,7 @@ const WARN_EVERY: u32 = 15;
 /// The identity persisted in a data directory.
 #[derive(Serialize, Deserialize)]
 struct Identity {
+    format: u8,
     cluster: String,
     broker: u32,
 }
@@ -63,6 +64,13 @@ pub async fn join(
 ) -> Result<Arc<dyn Cluster>, Error> {
     let failed = |cause: io::Error| Error::Data { path: data.display().to_string(), cause };
     let storage = DiskStorage::open(data).map_err(failed)?;
+    let path = data.join(FILE);
+    // Checked before the lock file is created.
+    require_format(&storage).map_err(|error| failed(io::Error::other(error)))?;
+    if let Ok(json) = std::fs::read(&path) {
+        require_json_format(&json)
+            .map_err(|mismatch| Error::Format { place: data.display().to_string(), mismatch })?;
+    }
     let lock = storage.lock().map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => Error::Locked { path: data.display().to_string() },
         _ => failed(error),
@@ -77,14 +85,13 @@ pub async fn join(
         bucket = bucket.with_write_interval(interval);
     }
     let cluster = bucket.cluster().to_string();
-    let path = data.join(FILE);
     let known = match std::fs::read(&path) {
         Ok(json) => serde_json::from_slice(&json).map_err(|error| failed(error.into()))?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             // Kafka clients require a positive broker ID.
             let broker = getrandom::u32().map_err(|error| failed(error.into()))? >> 1;
-            let known = Identity { cluster: cluster.clone(), broker };
-            let json = serde_json::to_vec(&known).expect("two plain fields");
+            let known = Identity { format: FORMAT_VERSION, cluster: cluster.clone(), broker };
+            let json = serde_json::to_vec(&known).expect("it has only plain fields");
             std::fs::write(&path, json).map_err(failed)?;
             known
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::TryStreamExt as _;
 use logmill_log::backup::ClusterBackup;
 use logmill_log::storage::{DiskStorage, Storage as _, StorageLock, is_volume_entry};
-use logmill_log::{JournalStore, Settings, has_journal};
+use logmill_log::{JournalStore, Settings, has_journal, require_format};
 use logmill_model::ShardId;
 use object_store::{ObjectStoreExt as _, PutMode, PutOptions, PutPayload};
 
@@ -19,12 +19,14 @@ fn rejected(from: &Path, cause: &dyn std::fmt::Display) -> Error {
 }
 
 /// The manifest, if `from` is the backup of a cluster. It must be complete, and have the shard
-/// count that is `asked` for.
+/// count that is `asked` for. Rejects any backup of another format.
 pub(crate) fn read_manifest(
     from: &Path,
     asked: Option<u16>,
 ) -> Result<Option<ClusterBackup>, Error> {
     if !ClusterBackup::is_in(from) {
+        let storage = DiskStorage::read_only(from).map_err(|error| rejected(from, &error))?;
+        require_format(&storage).map_err(|error| rejected(from, &error))?;
         return Ok(None);
     }
     let backup = ClusterBackup::read(from).map_err(|cause| rejected(from, &cause))?;

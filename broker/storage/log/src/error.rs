@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use logmill_model::{Csn, Offset, PartitionId};
 
+use crate::format::FormatMismatch;
 use crate::storage::SyncSite;
 
 /// An error from opening, writing or reading the log. Cheap to clone, so that one failure can be
@@ -57,16 +58,9 @@ pub enum Error {
         "{path} is corrupt at byte {position}: {what}; a backup cannot include unaccepted losses: restore the data directory from an older backup, or stop the broker, run `logmill inspect repair --accept-loss` on the data directory, and back up again"
     )]
     NotAccepted { path: String, position: u64, what: String },
-    /// A newer Logmill wrote the file. Nothing was changed on disk.
-    #[error(
-        "journal file {path} has format version {version}, but this broker supports up to {newest}; start a newer broker"
-    )]
-    NewerFormat {
-        path: String,
-        version: u8,
-        /// The newest version that this broker supports.
-        newest: u8,
-    },
+    /// A file has another format. Nothing was changed on disk.
+    #[error("cannot open {path}: {mismatch}")]
+    Format { path: String, mismatch: FormatMismatch },
     /// A file does not belong to this journal: it is from another cluster or a backup, or was
     /// renamed. Nothing was changed on disk.
     #[error("journal file {path} does not belong to this journal: {what}; move it elsewhere")]

@@ -6,6 +6,7 @@ mod file_header;
 mod file_name;
 mod layout;
 mod mark;
+mod version;
 
 pub(crate) use coverage::Coverage;
 pub(crate) use entry::{
@@ -14,8 +15,7 @@ pub(crate) use entry::{
 };
 pub use entry::{entry_bytes, fuzzing};
 pub(crate) use file_header::{
-    DecodedFileHeader, FILE_HEADER_BYTES, FORMAT_VERSION, FileHeader, FileKind, Salt,
-    StartIdentity, random_bytes,
+    DecodedFileHeader, FILE_HEADER_BYTES, FileHeader, FileKind, Salt, StartIdentity, random_bytes,
 };
 pub(crate) use file_name::{
     FOLDER, FileName, INDEX_SUFFIX, PART_SUFFIX, SEGMENT_FOLDER, SEGMENT_SUFFIX, SUFFIX,
@@ -24,3 +24,4 @@ pub(crate) use file_name::{
 pub use file_name::{INCOMPLETE, MANIFEST};
 pub(crate) use layout::{array_at, u32_at, u64_at};
 pub(crate) use mark::{Newest, mark};
+pub use version::{FORMAT_VERSION, FormatMismatch, require_json_format};

@@ -53,9 +53,9 @@ pub use damage::inspect::{
 };
 pub use damage::scrubber::Scrubber;
 pub use error::{Error, Stopped};
-pub use format::entry_bytes;
 #[doc(hidden)]
 pub use format::fuzzing;
+pub use format::{FORMAT_VERSION, FormatMismatch, entry_bytes, require_json_format};
 pub use journal::preallocate::OnDiskLevel;
 pub use objects::{MemoryObjects, ObjectFiles, Objects};
 pub use on_panic::{EssentialTasks, OnPanic, spawn_logged};
@@ -64,7 +64,7 @@ pub use recover::expected::{ExpectedEntry, ExpectedState};
 pub use recover::{Opened, Repairs, has_journal, open, open_expecting, require_journal};
 pub use settings::{OnFatal, Settings};
 pub use stats::Stats;
-pub use storage::faulty;
+pub use storage::{faulty, require_format};
 pub use store::{
     CleanerStats, CompactionRules, CompactionTimes, JournalStore, LogHost, LogMaintenance,
     LogStore, MaintenanceTask, MemoryStore, NotCommitted, OpenLog, Recovered, StateHistory,

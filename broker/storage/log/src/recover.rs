@@ -74,7 +74,7 @@ pub struct Repairs {
 ///
 /// # Errors
 /// [`Error::Locked`] when another broker has the directory; [`Error::Corrupt`], [`Error::Missing`],
-/// [`Error::NewerFormat`] and [`Error::Foreign`] for files that can't be served, with nothing
+/// [`Error::Format`] and [`Error::Foreign`] for files that can't be served, with nothing
 /// changed on disk; [`Error::Io`], [`Error::Sync`].
 pub fn open(storage: Arc<dyn Storage>, settings: Settings) -> Result<Opened, Error> {
     open_expecting(storage, settings, &ExpectedState::default())

@@ -18,6 +18,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub use disk::DiskStorage;
+pub use operations::require_format;
 pub use sync_site::SyncSite;
 pub use volume::{is_unused, is_volume_entry};
 

@@ -180,15 +180,19 @@ fn a_missing_file_is_rejected_with_its_entries() {
 }
 
 #[test]
-fn a_newer_format_is_rejected_by_name_and_left_unchanged() {
+fn another_format_is_rejected_by_name_and_left_unchanged() {
     let mut snapshot = history(|running| running.close().unwrap());
     let path = newest_file(&snapshot);
-    let file = snapshot.get_mut(&path).unwrap();
-    file[8] = 2;
-    file[2048 + 8] = 2;
-    let error = open_error(&snapshot);
-    assert!(matches!(error, Error::NewerFormat { version: 2, newest: 1, .. }));
-    assert!(error.to_string().contains(&path));
+    for format in [logmill_log::FORMAT_VERSION - 1, logmill_log::FORMAT_VERSION + 1] {
+        let file = snapshot.get_mut(&path).unwrap();
+        file[8] = format;
+        file[2048 + 8] = format;
+        let error = open_error(&snapshot);
+        assert!(
+            matches!(error, Error::Format { mismatch, .. } if mismatch.found == u32::from(format))
+        );
+        assert!(error.to_string().contains(&path));
+    }
 }
 
 #[test]

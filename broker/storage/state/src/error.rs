@@ -436,9 +436,9 @@ pub enum Error {
     /// The broker is shutting down.
     #[error("the broker is shutting down; reconnect after it restarts")]
     ShuttingDown,
-    /// An internal record cannot be decoded: it is invalid, or a newer broker wrote it.
+    /// An internal record cannot be decoded.
     #[error(
-        "cannot read the internal record at or after offset {offset} of {partition}: {source}; upgrade the broker, or restore the data directory from a backup"
+        "cannot read the internal record at or after offset {offset} of {partition}: {source}; restore the data directory from a backup"
     )]
     UnreadableState {
         /// The internal topic.

@@ -1,8 +1,8 @@
 //! The records of the broker's internal topics.
 //!
 //! The record's type determines the form of its key. Its value begins with two bytes, type and
-//! version, followed by a CBOR map (RFC 8949) with the struct's field names. Later versions add
-//! fields and never rename one. A record without a value deletes its key.
+//! version, followed by a CBOR map (RFC 8949) with the struct's field names. A record
+//! without a value deletes its key.
 //!
 //! | type | struct | topic | key |
 //! |---:|---|---|---|

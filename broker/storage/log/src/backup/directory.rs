@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::{INCOMPLETE, MANIFEST};
 use crate::Error;
-use crate::storage::{DiskStorage, is_unused};
+use crate::storage::{DiskStorage, is_unused, require_format};
 
 /// Opens a directory that is empty or contains a backup. Rejects any other directory, in particular
 /// the log's own.
@@ -34,7 +34,9 @@ pub(super) fn open(to: &Path, log: &Path) -> Result<DiskStorage, Error> {
             "{shown} is neither empty nor a backup; choose an empty directory"
         )));
     }
-    DiskStorage::open(to).map_err(failed)
+    let storage = DiskStorage::open(to).map_err(failed)?;
+    require_format(&storage).map_err(|error| rejected(format!("cannot use {shown}: {error}")))?;
+    Ok(storage)
 }
 
 pub(super) fn rejected(why: String) -> Error {

@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 
 use super::directory::rejected;
 use crate::Error;
+use crate::format::{FORMAT_VERSION, require_json_format};
 use crate::journal::spare::is_spare;
 use crate::storage::is_unused;
 
 const MANIFEST: &str = "shards.json";
-const FORMAT: u32 = 1;
 
 /// A state of a shared log that any broker can read from the store.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ pub struct Checkpoint {
 /// The manifest of a cluster's backup.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ClusterBackup {
-    format: u32,
+    format: u8,
     pub created: Timestamp,
     /// The number of shards that topics are spread over.
     pub shard_count: u16,
@@ -76,7 +76,8 @@ impl ClusterBackup {
         shards: &[ShardId],
     ) -> Result<(), Error> {
         let write = || -> io::Result<()> {
-            let mut backup = Self { format: FORMAT, created, shard_count, shards: BTreeMap::new() };
+            let mut backup =
+                Self { format: FORMAT_VERSION, created, shard_count, shards: BTreeMap::new() };
             for shard in shards {
                 let files = backup.shards.entry(*shard).or_default();
                 list(&Self::shard_directory(dir, *shard), Path::new(""), files)?;
@@ -97,11 +98,9 @@ impl ClusterBackup {
         let incomplete = |what: String| format!("the backup is incomplete: {what}");
         let json = fs::read(dir.join(MANIFEST))
             .map_err(|error| incomplete(format!("cannot read {MANIFEST}: {error}")))?;
+        require_json_format(&json).map_err(|mismatch| mismatch.to_string())?;
         let backup: Self = serde_json::from_slice(&json)
             .map_err(|error| format!("{MANIFEST} is damaged: {error}"))?;
-        if backup.format > FORMAT {
-            return Err("a newer release has written the backup; upgrade the broker".to_owned());
-        }
         let has = |shard: u16| backup.shards.contains_key(&ShardId(shard));
         if backup.shard_count == 0 || !(0..backup.shard_count).all(has) {
             return Err(format!("{MANIFEST} is damaged: it does not list all shards"));

@@ -1,6 +1,6 @@
 //! The header of a log file: its kind, owner and salt.
 //!
-//! # Layout, version 1: 4096 bytes (little-endian)
+//! # Layout: 4096 bytes (little-endian)
 //!
 //! | at | bytes | file header |
 //! |---:|---:|---|
@@ -11,7 +11,7 @@
 //! | at | bytes | field |
 //! |---:|---:|---|
 //! | 0 | 8 | magic, `LOGMILLJ` |
-//! | 8 | 1 | format version, 1 |
+//! | 8 | 1 | [`FORMAT_VERSION`] |
 //! | 9 | 1 | kind: 0 journal, 1 segment |
 //! | 10 | 2 | shard |
 //! | 12 | 4 | 0 |
@@ -29,12 +29,11 @@
 use logmill_model::{ClusterId, Csn, Epoch, ShardId};
 
 use super::layout::{array_at, u16_at, u32_at, u64_at};
+use super::version::{FORMAT_VERSION, FormatMismatch};
 use crate::Error;
 
 /// The size of a file's header, after which entries begin.
 pub(crate) const FILE_HEADER_BYTES: usize = 4096;
-/// The newest format that this crate reads, and the one it writes.
-pub(crate) const FORMAT_VERSION: u8 = 1;
 const MAGIC: [u8; 8] = *b"LOGMILLJ";
 const FIELDS_BYTES: usize = 80;
 const CRC_AT: usize = 76;
@@ -92,8 +91,7 @@ pub(crate) struct FileHeader {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DecodedFileHeader {
     Header(FileHeader),
-    /// Written in a newer format.
-    Newer(u8),
+    OtherFormat(FormatMismatch),
     /// Neither copy is valid.
     Bad,
 }
@@ -133,15 +131,14 @@ impl FileHeader {
     }
 
     fn decode_copy(fields: &[u8]) -> DecodedFileHeader {
-        if fields[..8] != MAGIC {
+        // No format has the number 0, but a torn write may end after the magic.
+        if fields[..8] != MAGIC || fields[8] == 0 {
             return DecodedFileHeader::Bad;
         }
-        if fields[8] > FORMAT_VERSION {
-            return DecodedFileHeader::Newer(fields[8]);
+        if fields[8] != FORMAT_VERSION {
+            return DecodedFileHeader::OtherFormat(FormatMismatch { found: fields[8].into() });
         }
-        if fields[8] != FORMAT_VERSION
-            || u32_at(fields, CRC_AT) != crc32c::crc32c(&fields[..CRC_AT])
-        {
+        if u32_at(fields, CRC_AT) != crc32c::crc32c(&fields[..CRC_AT]) {
             return DecodedFileHeader::Bad;
         }
         let kind = match fields[9] {
@@ -182,12 +179,12 @@ mod tests {
     fn the_layout_is_the_documented_one() {
         let mut golden = Vec::new();
         golden.extend(b"LOGMILLJ");
-        golden.extend([1, 0, 0x21, 0, 0, 0, 0, 0]);
+        golden.extend([15, 0, 0x21, 0, 0, 0, 0, 0]);
         golden.extend([0x11; 16]);
         golden.extend([0x22; 16]);
         golden.extend([0x33, 0, 0, 0, 0, 0, 0, 0, 0x44, 0, 0, 0, 0, 0, 0, 0]);
         golden.extend([0x33, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
-        golden.extend(0x8261_9ed9_u32.to_le_bytes());
+        golden.extend(0x2afe_679b_u32.to_le_bytes());
         let bytes = example().encode();
         assert_eq!(bytes[..80], golden);
         assert_eq!(bytes[2048..2128], golden);
@@ -219,11 +216,14 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_distinguished_from_garbage() {
+    fn another_format_is_distinguished_from_garbage() {
         let mut bytes = example().encode();
-        bytes[8] = 2;
-        bytes[2048 + 8] = 2;
-        assert_eq!(FileHeader::decode(&bytes), DecodedFileHeader::Newer(2));
+        for format in [FORMAT_VERSION - 1, FORMAT_VERSION + 1] {
+            bytes[8] = format;
+            bytes[2048 + 8] = format;
+            let mismatch = FormatMismatch { found: format.into() };
+            assert_eq!(FileHeader::decode(&bytes), DecodedFileHeader::OtherFormat(mismatch));
+        }
         assert_eq!(FileHeader::decode(&[0xff; 4096]), DecodedFileHeader::Bad);
     }
 }

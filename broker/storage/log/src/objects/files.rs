@@ -18,8 +18,6 @@ use crate::{Error, LogFuture};
 
 /// The suffix of a file that is being written.
 const PARTIAL: &str = ".partial";
-/// A partial snapshot left by an earlier version.
-const OLD_PARTIAL: &str = "state.new";
 
 /// Handle to the objects in a data directory. Clones share the same state.
 #[derive(Debug, Clone)]
@@ -111,7 +109,7 @@ impl Objects for ObjectFiles {
 }
 
 fn is_partial(name: &str) -> bool {
-    name.ends_with(PARTIAL) || name == OLD_PARTIAL
+    name.ends_with(PARTIAL)
 }
 
 /// Removes the files of interrupted writes at startup. On failure, the next startup retries.

@@ -10,9 +10,9 @@ use crate::Error;
 use crate::error::IoContext as _;
 use crate::files::{IndexEntry, IndexRange, ReadBuffer, Summary, index_file};
 use crate::format::{
-    DecodedFileHeader, ENTRY_HEADER_BYTES, EntryHeader, FILE_HEADER_BYTES, FOLDER, FORMAT_VERSION,
-    FileHeader, FileKind, FileName, INDEX_SUFFIX, Kind, PART_SUFFIX, SEGMENT_FOLDER,
-    SEGMENT_SUFFIX, SUFFIX, SegmentName, TORN_SUFFIX, array_at, index_path,
+    DecodedFileHeader, ENTRY_HEADER_BYTES, EntryHeader, FILE_HEADER_BYTES, FOLDER, FileHeader,
+    FileKind, FileName, INDEX_SUFFIX, Kind, PART_SUFFIX, SEGMENT_FOLDER, SEGMENT_SUFFIX, SUFFIX,
+    SegmentName, TORN_SUFFIX, array_at, index_path,
 };
 use crate::journal::AHEAD_PREFIX;
 use crate::storage::{Storage, StorageFile};
@@ -268,9 +268,7 @@ fn read_file(
             let storage = Arc::clone(storage);
             Ok(Found::File(JournalFile { path, header, storage }))
         }
-        DecodedFileHeader::Newer(version) => {
-            Err(Error::NewerFormat { path, version, newest: FORMAT_VERSION })
-        }
+        DecodedFileHeader::OtherFormat(mismatch) => Err(Error::Format { path, mismatch }),
         DecodedFileHeader::Bad if kind == FileKind::Segment => Ok(Found::Blank(path)),
         DecodedFileHeader::Bad => {
             let begin = FILE_HEADER_BYTES as u64;

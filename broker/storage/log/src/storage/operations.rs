@@ -8,13 +8,39 @@ use bytes::Bytes;
 use super::{Storage, StorageFile, StorageLock, SyncSite};
 use crate::Error;
 use crate::error::IoContext as _;
+use crate::format::{
+    DecodedFileHeader, FILE_HEADER_BYTES, FOLDER, FileHeader, SEGMENT_FOLDER, SEGMENT_SUFFIX,
+    SUFFIX,
+};
+
+/// Rejects a data directory or a backup that has a log file of another format. Writes nothing and
+/// needs no lock. Skips unreadable files, which recovery reports.
+///
+/// # Errors
+/// [`Error::Format`].
+pub fn require_format(storage: &dyn Storage) -> Result<(), Error> {
+    for (dir, suffix) in [(FOLDER, SUFFIX), (SEGMENT_FOLDER, SEGMENT_SUFFIX)] {
+        let names = storage.list(dir).unwrap_or_default();
+        for name in names.iter().filter(|name| name.ends_with(suffix)) {
+            let path = format!("{dir}/{name}");
+            if let Ok(bytes) =
+                storage.open(&path).and_then(|file| file.read_at(0, FILE_HEADER_BYTES))
+                && let DecodedFileHeader::OtherFormat(mismatch) = FileHeader::decode(&bytes)
+            {
+                return Err(Error::Format { path, mismatch });
+            }
+        }
+    }
+    Ok(())
+}
 
 impl dyn Storage + '_ {
     /// Takes the lock of the directory.
     ///
     /// # Errors
-    /// [`Error::Locked`] when another process has it.
+    /// [`Error::Locked`] when another process has it; [`Error::Format`], without creating the lock file.
     pub(crate) fn own(&self) -> Result<Box<dyn StorageLock>, Error> {
+        require_format(self)?;
         match self.lock() {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 Err(Error::Locked { place: self.place() })

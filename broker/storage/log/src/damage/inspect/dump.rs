@@ -63,12 +63,12 @@ pub fn dump(
     Ok(())
 }
 
-/// The header of a file, if it is intact and of a known version.
+/// The header of a file, if it is intact.
 pub(super) fn read_header(buffer: &mut ReadBuffer) -> Result<Option<FileHeader>, Error> {
     let bytes = buffer.at(0, FILE_HEADER_BYTES)?;
     Ok(match FileHeader::decode(&bytes[..bytes.len().min(FILE_HEADER_BYTES)]) {
         DecodedFileHeader::Header(header) => Some(header),
-        DecodedFileHeader::Newer(_) | DecodedFileHeader::Bad => None,
+        DecodedFileHeader::OtherFormat(_) | DecodedFileHeader::Bad => None,
     })
 }
 

@@ -144,9 +144,7 @@ fn rejected(error: Error) -> Result<FileReport, Error> {
         Error::SegmentMissing { file, .. } => (format!("{SEGMENT_FOLDER}/{file}"), 0),
         Error::JournalMissing { .. } => (FOLDER.to_owned(), 0),
         Error::IncompleteBackup { .. } => (INCOMPLETE.to_owned(), 0),
-        Error::Missing { path, .. }
-        | Error::Foreign { path, .. }
-        | Error::NewerFormat { path, .. } => (path.clone(), 0),
+        Error::Missing { path, .. } | Error::Foreign { path, .. } => (path.clone(), 0),
         _ => return Err(error),
     };
     let mut report = FileReport { path, entries: 0, bytes: 0, findings: Vec::new() };

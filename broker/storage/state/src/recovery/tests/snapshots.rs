@@ -130,7 +130,7 @@ fn a_flipped_bit_in_a_snapshot_only_slows_down_startup() {
         let mut bad = good.clone();
         bad[bit / 8] ^= 1 << (bit % 8);
         copy.set_contents("views/state", &bad);
-        copy.set_contents("views/state.new", &bad[..bit / 8]);
+        copy.set_contents("views/state.partial", &bad[..bit / 8]);
         let (state, read_bytes) = state(&copy);
         assert_eq!(state, expected, "bit {bit}");
         assert!(read_bytes > 0, "bit {bit}: the damaged snapshot was used");
