@@ -36,6 +36,7 @@ mod e2e {
     mod following;
     mod formats;
     mod forwarding;
+    mod golden;
     mod groups;
     mod growth;
     mod headers;
@@ -89,7 +90,6 @@ mod e2e {
     mod tokens;
     mod trace;
     mod triage;
-    mod upgrade;
     mod versions;
     mod webhook_providers;
 }

@@ -370,7 +370,7 @@ async fn a_data_directory_without_its_journal_is_rejected_and_left_unchanged() {
     std::fs::remove_dir_all(data.path().join("journal")).unwrap();
     let fragments = ["but no journal file", "views/state", "restore it from a backup"];
     assert_start_fails(&data, &fragments).await;
-    let golden = DataDir::copy_of(&repository().join("tests/golden/v1/stopped"));
+    let golden = DataDir::copy_of(&super::golden::unpack().path().join("stopped"));
     std::fs::remove_dir_all(golden.path().join("journal")).unwrap();
     std::fs::remove_dir_all(golden.path().join("views")).unwrap();
     let fragments = ["but no journal file", "modules/", "restore it from a backup"];

@@ -19,7 +19,7 @@ use crate::kafka::{add_compressed_batches, add_topic_settings, add_transactions}
 use crate::storage::copy_kept;
 use crate::streams::{SERVE_FLAGS, add_module_with_a_loss, add_rebuilt_module, add_stream_module};
 
-/// The commands whose output every later version must reproduce.
+/// The commands whose output the test must reproduce.
 const QUERIES: [&str; 17] = [
     "audit --principal tenant",
     "cron ls",
@@ -63,11 +63,11 @@ pub(crate) async fn write(program: Program, store: Store, to: &Path) {
     }
     add_routing(&broker).await;
     add_consumers(&broker).await;
-    let state_token = Some(add_stream_module(&broker).await);
+    let state_token = add_stream_module(&broker).await;
     add_rebuilt_module(&broker).await;
     add_module_with_a_loss(&broker).await;
     add_queue(&broker).await;
-    let ended_lease = Some(add_slow_queue(&broker).await);
+    let ended_lease = add_slow_queue(&broker).await;
     add_topics(&broker).await;
     add_duplicate_output(&broker).await;
     add_kafka(&broker).await;

@@ -1,4 +1,4 @@
-//! Writes the golden data of a format version. See `tests/golden/README.md`.
+//! Writes the golden data. See `tests/golden/README.md`.
 #![expect(clippy::unwrap_used, reason = "it fails as a test does, by panicking")]
 
 mod features;
@@ -8,24 +8,41 @@ mod spread;
 mod storage;
 mod streams;
 
-use std::path::PathBuf;
+use std::fs::File;
+use std::path::{Path, PathBuf};
 
-use logmill_tests::Program;
-use logmill_tests::golden::Store;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use logmill_tests::golden::{ARCHIVE, Store};
+use logmill_tests::{DataDir, Program, files, repository};
 
 #[tokio::main]
 async fn main() {
-    let [binary, to] = [1, 2].map(|nth| {
-        PathBuf::from(std::env::args_os().nth(nth).expect("usage: golden LOGMILL_BINARY DIRECTORY"))
-    });
-    assert!(!to.exists(), "{} exists; golden data is never regenerated", to.display());
+    let binary = PathBuf::from(std::env::args_os().nth(1).expect("usage: golden LOGMILL_BINARY"));
+    let dir = DataDir::new();
+    let to = dir.path();
     let program = Program::new(binary.canonicalize().unwrap().display().to_string().leak());
     for store in [Store::Directory, Store::Bucket] {
         features::write(program, store, &to.join(store.name())).await;
-        Box::pin(gateways::write(program, store, &to)).await;
+        Box::pin(gateways::write(program, store, to)).await;
     }
-    Box::pin(spread::write(program, &to)).await;
-    storage::write(&to).await;
+    Box::pin(spread::write(program, to)).await;
+    storage::write(to).await;
+    pack(to, &repository().join(ARCHIVE));
+}
+
+/// Archives the files of a directory, without their owners and times.
+fn pack(dir: &Path, archive: &Path) {
+    let encoder = GzEncoder::new(File::create(archive).unwrap(), Compression::best());
+    let mut builder = tar::Builder::new(encoder);
+    builder.mode(tar::HeaderMode::Deterministic);
+    builder.sparse(false);
+    let mut paths = files(dir);
+    paths.sort();
+    for path in paths {
+        builder.append_path_with_name(&path, path.strip_prefix(dir).unwrap()).unwrap();
+    }
+    builder.into_inner().unwrap().finish().unwrap();
 }
 
 /// Builds a guest and blanks the directory of its dependencies, which panic messages contain.

@@ -1,5 +1,5 @@
 //! Golden data with every internal topic and deployment kind: what its generator
-//! (`tests/golden/features.rs`) and its test (`tests/e2e/upgrade/features.rs`) share.
+//! (`tests/golden/features.rs`) and its test (`tests/e2e/golden/features.rs`) share.
 
 pub mod gateways;
 
@@ -20,6 +20,9 @@ use sha2::{Digest as _, Sha256};
 
 use crate::kafka::{Api, Connection, Fields, after_partition, fields, record};
 use crate::{Connector, DataDir, HttpResponse, Setup, http, text, until};
+
+/// The path of the golden data in the repository.
+pub const ARCHIVE: &str = "tests/golden/data.tar.gz";
 
 /// The secret that the module `caller` sends, and that signs requests to the topic `hooks`.
 pub const SECRET: &str = "golden-secret";
@@ -82,14 +85,11 @@ pub struct Manifest {
     pub pending_request: String,
     /// The receipt handle of the leased SQS message.
     pub receipt_handle: String,
-    /// An ended lease of the queue `slow`, whose ack still counts. From version 5.
-    #[serde(default)]
-    pub ended_lease: Option<String>,
-    /// The token `reader`, which may only read the state of `streamer`. From version 8.
-    #[serde(default)]
-    pub state_token: Option<String>,
-    /// The transactions `resumed` and `abandoned`. From version 12.
-    #[serde(default)]
+    /// An ended lease of the queue `slow`, whose ack still counts.
+    pub ended_lease: String,
+    /// The token `reader`, which may only read the state of `streamer`.
+    pub state_token: String,
+    /// The transactions `resumed` and `abandoned`.
     pub open_transactions: Vec<Transaction>,
     /// The response to `GetQueueAttributes`.
     pub sqs_attributes: Value,
@@ -236,7 +236,7 @@ pub fn hmac_sha256(key: &[u8], message: &str) -> Bytes {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), message.as_bytes()).as_ref().to_vec().into()
 }
 
-/// A Kafka record with a header of each role. In golden data since v3.
+/// A Kafka record with a header of each role.
 pub fn kafka_record() -> Fields {
     record("value", &[("plain", Some("1")), ("ttl", Some("0")), ("null", None)])
 }

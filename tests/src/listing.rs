@@ -1,5 +1,4 @@
-//! Lists a broker's content in a text format that is the same for all versions, to compare data
-//! directories.
+//! Lists a broker's content as text, to compare data directories.
 //!
 //! Omits what a broker may change on its own: sizes, uptime, and in compacted topics all but the
 //! last value of each key.

@@ -1,5 +1,5 @@
 //! Golden data of AMQP and SNS: what its generator (`tests/golden/gateways.rs`) and its test
-//! (`tests/e2e/upgrade/gateways.rs`) share. Existing data has these values, so they must not change.
+//! (`tests/e2e/golden/gateways.rs`) share. The golden data contains these values.
 
 use std::net::SocketAddr;
 

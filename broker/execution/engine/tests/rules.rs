@@ -27,9 +27,8 @@ use crate::dedupe::values;
 use crate::harness::{options, topic, until};
 
 /// A stored build of `tests/guests/stateful`.
-pub(crate) const STATEFUL: &[u8] = include_bytes!(
-    "../../../../tests/golden/v5/directory/modules/e3911ccdc5aa7c15166da7e2132e07848020eaa3db53a6288392a7d510ac4b68.wasm"
-);
+pub(crate) const STATEFUL: &[u8] =
+    include_bytes!("../../../../tests/golden/modules/stateful-0.1.0.wasm");
 const WINDOW_MS: u64 = 90_000;
 const TTL_MS: u64 = 300_000;
 const WAIT_MAX: Duration = Duration::from_secs(30);

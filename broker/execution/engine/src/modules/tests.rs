@@ -6,10 +6,8 @@ use logmill_state::testing::wait;
 use super::*;
 use crate::limits::COMPILED_KEPT;
 
-/// A module stored by an earlier version of the broker.
-const COMPONENT: &[u8] = include_bytes!(
-    "../../../../../tests/golden/v1/stopped/modules/b93cf4ca607eba88c238026a52e6df9835c776dd1c285df816da463bbd295228.wasm"
-);
+/// A stored build of `tests/guests/scripted`.
+const COMPONENT: &[u8] = include_bytes!("../../../../../tests/golden/modules/scripted-0.1.0.wasm");
 
 async fn open(objects: &MemoryObjects) -> Modules {
     let runtime = Runtime::new(logmill_wasm::Settings::default()).unwrap();

@@ -1,11 +1,11 @@
-//! The stream modules of the golden data, from version 8. `tests/golden/streams.rs` writes them.
+//! The stream modules of the golden data. `tests/golden/streams.rs` writes them.
 
 use logmill_tests::golden::{Manifest, Store, produce, produce_timed};
 use logmill_tests::{Broker, DataDir, files, http, metric, until};
 use serde_json::Value;
 
 use super::features::{ends_with, read_manifest, start};
-use super::golden;
+use super::unpack;
 
 const OUT: &str = "streamed.out";
 const CHECKPOINT_FAILURES: &str = "logmill_state_checkpoint_failures_total";
@@ -14,36 +14,28 @@ const CHECKPOINT_FAILURES: &str = "logmill_state_checkpoint_failures_total";
 #[tokio::test]
 async fn golden_checkpoints_are_read() {
     for store in [Store::Directory, Store::Bucket] {
-        let mut checked = 0;
-        for path in golden(store.name()) {
-            let log = DataDir::copy_of(&path);
-            let mut chunks = files(log.path());
-            chunks.retain(|file| {
-                file.parent().is_some_and(|dir| dir.ends_with("checkpoints"))
-                    && file.extension().is_some_and(|extension| extension != "manifest")
-            });
-            if chunks.is_empty() {
-                continue;
-            }
-            for chunk in chunks {
-                let mut bytes = std::fs::read(&chunk).unwrap();
-                *bytes.last_mut().unwrap() ^= 1;
-                std::fs::write(chunk, bytes).unwrap();
-            }
-            let broker = start(store, &log, read_manifest(&path).time).await;
-            wait_until_loaded(&broker).await;
-            assert!(metric(&broker, CHECKPOINT_FAILURES).await > 0, "{}", path.display());
-            checked += 1;
+        let golden = unpack();
+        let path = golden.path().join(store.name());
+        let log = DataDir::copy_of(&path);
+        let mut chunks = files(log.path());
+        chunks.retain(|file| {
+            file.parent().is_some_and(|dir| dir.ends_with("checkpoints"))
+                && file.extension().is_some_and(|extension| extension != "manifest")
+        });
+        assert!(!chunks.is_empty(), "the golden {store:?} has no checkpoint");
+        for chunk in chunks {
+            let mut bytes = std::fs::read(&chunk).unwrap();
+            *bytes.last_mut().unwrap() ^= 1;
+            std::fs::write(chunk, bytes).unwrap();
         }
-        assert!(checked > 0, "no golden {store:?} has a checkpoint");
+        let broker = start(store, &log, read_manifest(&path).time).await;
+        wait_until_loaded(&broker).await;
+        assert!(metric(&broker, CHECKPOINT_FAILURES).await > 0, "{}", path.display());
     }
 }
 
 pub(super) async fn wait_until_loaded(broker: &Broker) {
-    let deployments = broker.admin().await.deployments().await.unwrap();
-    // The first is only in later versions.
-    let has_lossy = deployments.iter().any(|found| found.name.as_str() == "lossy");
-    for name in has_lossy.then_some("lossy").into_iter().chain(["rebuilt", "streamer"]) {
+    for name in ["lossy", "rebuilt", "streamer"] {
         broker.running(name).await;
         broker.described(name, |found| found.stream_lanes[0].state_bytes.is_some()).await;
     }
@@ -52,7 +44,7 @@ pub(super) async fn wait_until_loaded(broker: &Broker) {
 /// At the time when the data was written.
 pub(super) async fn streams_continue(broker: &Broker, manifest: &Manifest) {
     assert_eq!(metric(broker, CHECKPOINT_FAILURES).await, 0);
-    let bearer = format!("Bearer {}", manifest.state_token.as_ref().unwrap());
+    let bearer = format!("Bearer {}", manifest.state_token);
     let get = async |path: &str| {
         http(broker, &format!("GET {path}"), &[("authorization", &bearer)], b"").await
     };

@@ -1,26 +1,31 @@
-//! Data directories of earlier versions: the broker reads them as they were written, and continues.
-//! `tests/golden/make.rs` creates them.
+//! The broker reads the golden data as it was written, and continues its unfinished work. See
+//! `tests/golden/README.md`.
 
 mod features;
 mod gateways;
 mod kafka;
+mod modules;
 mod spread;
 mod streams;
 
-use std::path::PathBuf;
+use std::fs::File;
 
+use flate2::read::GzDecoder;
 use logmill_client::{ConsumedRecord, LaneState};
+use logmill_tests::golden::ARCHIVE;
 use logmill_tests::{Broker, DataDir, Setup, listing, read_all, repository, text};
 
 use crate::PROGRAM;
 
-/// The golden directories with this name, of all versions.
-fn golden(name: &str) -> Vec<PathBuf> {
-    let versions = repository().join("tests/golden").read_dir().unwrap();
-    let paths = versions.map(|version| version.unwrap().path().join(name));
-    let found: Vec<PathBuf> = paths.filter(|path| path.is_dir()).collect();
-    assert!(!found.is_empty(), "there is no golden directory named {name}");
-    found
+/// Unpacks the golden data into a temporary directory.
+pub(super) fn unpack() -> DataDir {
+    let file = File::open(repository().join(ARCHIVE)).unwrap();
+    let mut archive = tar::Archive::new(GzDecoder::new(file));
+    // The age of an object in a bucket decides when it is collected as garbage.
+    archive.set_preserve_mtime(false);
+    let dir = DataDir::new();
+    archive.unpack(dir.path()).unwrap();
+    dir
 }
 
 async fn start(data: &DataDir) -> Broker {
@@ -51,15 +56,15 @@ async fn wait_until_lost(broker: &Broker) {
 /// Finishes everything that was in progress.
 async fn work(broker: &Broker) {
     for (topic, value) in [
-        ("plain", "of a later version"),
-        ("compacted", "of a later version"),
+        ("plain", "after the restart"),
+        ("compacted", "after the restart"),
         ("in", "100 done"),
         ("routed", "101 to elsewhere"),
     ] {
         let line = ["produce", topic, value, "--key", "key 2", "--partition", "0"];
         broker.logmill(&line).await.ok();
     }
-    assert_eq!(text(&last(broker, "compacted").await.record), "of a later version");
+    assert_eq!(text(&last(broker, "compacted").await.record), "after the restart");
     assert_eq!(text(&last(broker, "elsewhere").await.record), "101 to elsewhere");
     let filtered = broker.run("consume routed --filter filter").await.ok().stdout;
     let routed = read_all(&broker.client().await, "routed").await.len();
@@ -80,8 +85,10 @@ async fn work(broker: &Broker) {
 }
 
 #[tokio::test]
-async fn data_directories_of_every_version_are_read_unchanged_and_continue() {
-    for golden in ["stopped", "killed"].into_iter().flat_map(golden) {
+async fn golden_data_directories_are_read_unchanged_and_continue() {
+    let unpacked = unpack();
+    for name in ["stopped", "killed"] {
+        let golden = unpacked.path().join(name);
         let expected = std::fs::read_to_string(golden.with_extension("txt")).unwrap();
         for derived in [true, false] {
             let context = format!("{}, with derived files: {derived}", golden.display());

@@ -20,35 +20,25 @@ use logmill_wire::Disposition;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-use super::{assert_listing, golden, kafka, streams};
+use super::{assert_listing, kafka, streams, unpack};
 use crate::PROGRAM;
 
 const HOUR_MS: u64 = 3_600_000;
 
 #[tokio::test]
 async fn every_feature_continues_from_a_golden_data_directory() {
-    for path in golden(Store::Directory.name()) {
-        let copy = DataDir::copy_of(&path);
-        continues(Store::Directory, &path, &copy.copy_of_log()).await;
-        continues(Store::Directory, &path, &copy).await;
-    }
+    let golden = unpack();
+    let path = golden.path().join(Store::Directory.name());
+    let copy = DataDir::copy_of(&path);
+    continues(Store::Directory, &path, &copy.copy_of_log()).await;
+    continues(Store::Directory, &path, &copy).await;
 }
 
 #[tokio::test]
 async fn every_feature_continues_from_a_golden_bucket() {
-    for path in golden(Store::Bucket.name()) {
-        continues(Store::Bucket, &path, &DataDir::copy_of(&path)).await;
-    }
-}
-
-#[tokio::test]
-async fn a_deployment_from_before_secrets_replays_its_random_numbers() {
-    for path in golden("random") {
-        let time = std::fs::read_to_string(path.with_extension("time")).unwrap();
-        let variables = vec![(START_TIME_VARIABLE.to_owned(), time.trim().to_owned())];
-        let setup = Setup { variables, ..Setup::on(&DataDir::copy_of(&path)) };
-        random_numbers_are_replayed(&Broker::start_with(PROGRAM, setup).await).await;
-    }
+    let golden = unpack();
+    let path = golden.path().join(Store::Bucket.name());
+    continues(Store::Bucket, &path, &DataDir::copy_of(&path)).await;
 }
 
 #[tokio::test]
@@ -57,16 +47,14 @@ async fn a_backup_continues_the_golden_backup_history() {
         let history = std::fs::read(dir.join("backup-history.json")).ok()?;
         serde_json::from_slice::<Value>(&history).unwrap()["commits"].as_array().cloned()
     };
-    let paths = golden(Store::Directory.name());
-    let histories: Vec<_> = paths.iter().filter_map(|path| Some((path, read(path)?))).collect();
-    assert!(!histories.is_empty());
-    for (path, history) in histories {
-        let log = DataDir::copy_of(path);
-        let broker = start(Store::Directory, &log, read_manifest(path).time).await;
-        let backup = DataDir::new();
-        broker.run(&format!("backup {}", backup.path().display())).await.ok();
-        assert!(read(backup.path()).unwrap().starts_with(&history));
-    }
+    let golden = unpack();
+    let path = golden.path().join(Store::Directory.name());
+    let history = read(&path).unwrap();
+    let log = DataDir::copy_of(&path);
+    let broker = start(Store::Directory, &log, read_manifest(&path).time).await;
+    let backup = DataDir::new();
+    broker.run(&format!("backup {}", backup.path().display())).await.ok();
+    assert!(read(backup.path()).unwrap().starts_with(&history));
 }
 
 /// Fails when an internal topic or a deployment kind is added without golden data.
@@ -79,22 +67,21 @@ async fn golden_data_has_every_internal_topic_and_deployment_kind() {
     }
     for store in [Store::Directory, Store::Bucket] {
         let mut topics = BTreeSet::new();
-        let mut kinds = Vec::new();
-        for path in golden(store.name()) {
-            let log = DataDir::copy_of(&path);
-            let broker = start(store, &log, read_manifest(&path).time).await;
-            let deployments = broker.admin().await.deployments().await.unwrap();
-            kinds.extend(deployments.iter().map(|deployment| deployment.world));
-            // A backup has the format of a data directory, whatever the store.
-            let backup = DataDir::new();
-            broker.run(&format!("backup {} --shard 0", backup.path().display())).await.ok();
-            let storage: Arc<dyn Storage> = Arc::new(DiskStorage::open(backup.path()).unwrap());
-            let dumped = logmill_log::dump(&storage, &mut |entry| {
-                topics.extend(entry.batches.iter().map(|batch| batch.partition.topic.0));
-                ControlFlow::Continue(())
-            });
-            dumped.unwrap();
-        }
+        let golden = unpack();
+        let path = golden.path().join(store.name());
+        let log = DataDir::copy_of(&path);
+        let broker = start(store, &log, read_manifest(&path).time).await;
+        let deployments = broker.admin().await.deployments().await.unwrap();
+        let kinds: Vec<World> = deployments.iter().map(|deployment| deployment.world).collect();
+        // A backup has the format of a data directory, whatever the store.
+        let backup = DataDir::new();
+        broker.run(&format!("backup {} --shard 0", backup.path().display())).await.ok();
+        let storage: Arc<dyn Storage> = Arc::new(DiskStorage::open(backup.path()).unwrap());
+        let dumped = logmill_log::dump(&storage, &mut |entry| {
+            topics.extend(entry.batches.iter().map(|batch| batch.partition.topic.0));
+            ControlFlow::Continue(())
+        });
+        dumped.unwrap();
         let advice = "see tests/golden/README.md";
         for (id, name) in logmill_model::internal_topics!(ids_and_names) {
             assert!(topics.contains(&id), "no golden {store:?} has {name}; {advice}");
@@ -120,10 +107,7 @@ pub(super) async fn start(store: Store, log: &DataDir, time: Timestamp) -> Broke
 }
 
 async fn continues(store: Store, golden: &Path, log: &DataDir) {
-    eprintln!("opening {}", golden.display());
     let manifest = read_manifest(golden);
-    let version = golden.parent().and_then(Path::file_name).unwrap().to_str().unwrap();
-    let version: u32 = version.trim_start_matches('v').parse().unwrap();
     let address = store.receiver();
     let listener =
         until("no other test run has the address", async || TcpListener::bind(address).await.ok())
@@ -132,9 +116,7 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
     let receiver = Receiver::start_on(listener, Arc::default(), reply);
 
     let broker = start(store, log, manifest.time).await;
-    if version >= 8 {
-        streams::wait_until_loaded(&broker).await;
-    }
+    streams::wait_until_loaded(&broker).await;
     assert_listing(
         &broker,
         &std::fs::read_to_string(golden.with_extension("txt")).unwrap(),
@@ -145,44 +127,30 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
         let found = Value::Array(broker.run(&format!("{query} -o json")).await.ok().json());
         assert_includes(&found, expected, query);
     }
-    owners_are_kept(&broker, version).await;
-    if version >= 12 {
-        kafka::clients_continue(&broker, &manifest).await;
-    }
+    owners_are_kept(&broker).await;
+    kafka::clients_continue(&broker, &manifest).await;
     routing_continues(&broker).await;
     consumers_continue(&broker).await;
     queues_continue(&broker, &manifest).await;
-    if version >= 3 {
-        let fetched = Connection::authenticated(&broker, "").await.fetch("kafka").await;
-        assert!(fetched.ends_with(&kafka_record().0));
-        random_numbers_are_replayed(&broker).await;
-    }
-    if version >= 5 {
-        queue_selection_and_worker_are_kept(&broker).await;
-        let trace = broker.run("trace keyed/0@1").await.ok().stdout;
-        assert!(trace.contains("dropped a duplicate of keyed.out/0@0"), "{trace}");
-    }
-    if version >= 6 {
-        let trace = broker.run("trace errands/0@0").await.ok().stdout;
-        assert!(trace.contains("late ack"), "{trace}");
-        let dead_letter = broker.run("consume resent.dlq -o json").await.ok().stdout;
-        assert!(dead_letter.contains("dlq-reset-ts"), "{dead_letter}");
-        // Only from version 10 does the cursor tell that the reset has repeated the record.
-        let earlier = if version >= 10 { "superseded" } else { "skipped" };
-        let redrive = broker.run("dlq redrive resent --dry-run -o json").await.json_line();
-        assert_includes(&redrive, &json!({"redriven": 1, earlier: 1}), "dlq redrive");
-        a_recreated_sqs_queue_starts_at_the_deletion(&broker, &manifest).await;
-        a_chain_of_dead_letters_has_one_message_id(&broker, &manifest).await;
-    }
-    if version >= 8 {
-        streams::streams_continue(&broker, &manifest).await;
-    }
+    let fetched = Connection::authenticated(&broker, "").await.fetch("kafka").await;
+    assert!(fetched.ends_with(&kafka_record().0));
+    random_numbers_are_replayed(&broker).await;
+    queue_selection_and_worker_are_kept(&broker).await;
+    let trace = broker.run("trace keyed/0@1").await.ok().stdout;
+    assert!(trace.contains("dropped a duplicate of keyed.out/0@0"), "{trace}");
+    let trace = broker.run("trace errands/0@0").await.ok().stdout;
+    assert!(trace.contains("late ack"), "{trace}");
+    let dead_letter = broker.run("consume resent.dlq -o json").await.ok().stdout;
+    assert!(dead_letter.contains("dlq-reset-ts"), "{dead_letter}");
+    let redrive = broker.run("dlq redrive resent --dry-run -o json").await.json_line();
+    assert_includes(&redrive, &json!({"redriven": 1, "superseded": 1}), "dlq redrive");
+    a_recreated_sqs_queue_starts_at_the_deletion(&broker, &manifest).await;
+    a_chain_of_dead_letters_has_one_message_id(&broker, &manifest).await;
+    streams::streams_continue(&broker, &manifest).await;
     assert!(post_delivery(&broker).await, "the deduplication window was lost");
-    if version >= 5 {
-        let token = [("x-gitlab-token", SECRET)];
-        let response = http(&broker, "POST /topics/hooks.gitlab/records", &token, b"{}").await;
-        assert_eq!(response.status, 200, "{response:?}");
-    }
+    let token = [("x-gitlab-token", SECRET)];
+    let response = http(&broker, "POST /topics/hooks.gitlab/records", &token, b"{}").await;
+    assert_eq!(response.status, 200, "{response:?}");
     the_token_keeps_its_rights(&broker, &manifest).await;
     assert!(broker.values("jobs").await.is_empty() && receiver.ledger.borrow().is_empty());
     broker.kill().await;
@@ -196,17 +164,11 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
     })
     .await;
     requests_are_retried(&broker, &receiver, &manifest).await;
-    if version >= 5 {
-        let headers = &receiver.received(1).await[0].headers;
-        assert_eq!(headers["x-tenant"], "eu");
-        assert_eq!(headers["authorization"], SECRET);
-    }
-    if version >= 8 {
-        streams::timers_and_retries_become_due(&broker).await;
-    }
-    if version >= 12 {
-        kafka::the_abandoned_transaction_is_aborted(&broker, &manifest).await;
-    }
+    let headers = &receiver.received(1).await[0].headers;
+    assert_eq!(headers["x-tenant"], "eu");
+    assert_eq!(headers["authorization"], SECRET);
+    streams::timers_and_retries_become_due(&broker).await;
+    kafka::the_abandoned_transaction_is_aborted(&broker, &manifest).await;
 }
 
 async fn the_token_keeps_its_rights(broker: &Broker, manifest: &Manifest) {
@@ -222,20 +184,9 @@ async fn the_token_keeps_its_rights(broker: &Broker, manifest: &Manifest) {
     .await;
 }
 
-/// Compares JSON, allowing for fields that later versions have added.
+/// Compares JSON, ignoring the fields that `expected` lacks.
 fn assert_includes(found: &Value, expected: &Value, path: &str) {
     match (found, expected) {
-        // Version 8 named the lane of a stream module's entry by its partition of the timers topic.
-        (Value::Object(_), Value::Object(fields))
-            if path.starts_with("module state ")
-                && expected["topic"].as_str().is_some_and(|topic| topic.contains(".timers")) =>
-        {
-            let mut fields = fields.clone();
-            fields.remove("topic");
-            let lane = fields.remove("partition").unwrap();
-            fields.insert("lane".to_owned(), lane);
-            assert_includes(found, &Value::Object(fields), path);
-        }
         (Value::Object(_), Value::Object(fields)) => {
             for (name, expected) in fields {
                 assert_includes(&found[name], expected, &format!("{path}/{name}"));
@@ -245,10 +196,6 @@ fn assert_includes(found: &Value, expected: &Value, path: &str) {
             for (index, expected) in items.iter().enumerate() {
                 assert_includes(&found[index], expected, &format!("{path}/{index}"));
             }
-        }
-        // An upgrade replaces the default of earlier versions.
-        _ if path.ends_with("/max_state_bytes") && expected.as_u64() == Some(16 << 20) => {
-            assert_eq!(found.as_u64(), Some(8 << 30), "{path}");
         }
         _ => assert_eq!(found, expected, "{path}"),
     }
@@ -261,10 +208,9 @@ pub(super) async fn ends_with(broker: &Broker, topic: &str, expected: &[&str]) {
         .await;
 }
 
-/// From version 7, one resource of each kind has an owner. No other has.
-async fn owners_are_kept(broker: &Broker, version: u32) {
-    let owned = json!(["owned", {"project": "shop", "environment": "prod"}]);
-    let expected = Vec::from_iter((version >= 7).then_some(owned));
+/// One resource of each kind has an owner. No other has.
+async fn owners_are_kept(broker: &Broker) {
+    let expected = [json!(["owned", {"project": "shop", "environment": "prod"}])];
     for kind in ["topic", "module", "cron", "token"] {
         let all: Vec<Value> = broker.run(&format!("{kind} ls -o json")).await.ok().json();
         let owned = all.iter().filter(|resource| !resource["owner"].is_null());
@@ -295,7 +241,7 @@ async fn consumers_continue(broker: &Broker) {
     ends_with(broker, "counts.out", &["b -", "edited 1"]).await;
 }
 
-/// Covers a record from before the upgrade and one from after it.
+/// Covers a record of the golden data and a new one.
 async fn random_numbers_are_replayed(broker: &Broker) {
     produce(broker, "throws", "k", &["2 random"]).await;
     assert_eq!(broker.settled("dice").await.counts.done, 2);
@@ -312,12 +258,11 @@ async fn queue_selection_and_worker_are_kept(broker: &Broker) {
 
 async fn queues_continue(broker: &Broker, manifest: &Manifest) {
     assert_eq!(settle_next(broker, Disposition::Ack).await, "waiting");
-    if let Some(lease) = &manifest.ended_lease {
-        broker.run(&format!("queue ack slow {lease}")).await.ok();
-        let slow = broker.describe("slow").await;
-        assert_eq!((slow.counts.done, slow.counts.lost), (1, 1));
-        assert!(slow.lanes[0].removed_ts.is_some());
-    }
+    let lease = &manifest.ended_lease;
+    broker.run(&format!("queue ack slow {lease}")).await.ok();
+    let slow = broker.describe("slow").await;
+    assert_eq!((slow.counts.done, slow.counts.lost), (1, 1));
+    assert!(slow.lanes[0].removed_ts.is_some());
     let sqs = async |operation, mut body: Value| {
         body["QueueUrl"] = "sqs.fifo".into();
         manifest.credentials.sqs(broker, manifest.time, operation, body).await

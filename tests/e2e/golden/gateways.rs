@@ -1,4 +1,4 @@
-//! AMQP and SNS in the golden data, from version 13. `tests/golden/gateways.rs` writes them.
+//! AMQP and SNS in the golden data. `tests/golden/gateways.rs` writes them.
 //!
 //! The broker's clock starts a minute after the data was written. A TTL and a retry are then due, and
 //! the five minutes of a deduplication ID are not over.
@@ -18,27 +18,26 @@ use logmill_tests::{Broker, DataDir, Receiver, Reply, START_TIME_VARIABLE, http,
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-use super::golden;
+use super::unpack;
 use crate::PROGRAM;
 
 #[tokio::test]
 async fn amqp_and_sns_continue_from_a_golden_data_directory() {
-    for path in golden(&name(Store::Directory)) {
-        let copy = DataDir::copy_of(&path);
-        Box::pin(continues(Store::Directory, &path, &copy.copy_of_log())).await;
-        Box::pin(continues(Store::Directory, &path, &copy)).await;
-    }
+    let golden = unpack();
+    let path = golden.path().join(name(Store::Directory));
+    let copy = DataDir::copy_of(&path);
+    Box::pin(continues(Store::Directory, &path, &copy.copy_of_log())).await;
+    Box::pin(continues(Store::Directory, &path, &copy)).await;
 }
 
 #[tokio::test]
 async fn amqp_and_sns_continue_from_a_golden_bucket() {
-    for path in golden(&name(Store::Bucket)) {
-        Box::pin(continues(Store::Bucket, &path, &DataDir::copy_of(&path))).await;
-    }
+    let golden = unpack();
+    let path = golden.path().join(name(Store::Bucket));
+    Box::pin(continues(Store::Bucket, &path, &DataDir::copy_of(&path))).await;
 }
 
 async fn continues(store: Store, path: &Path, log: &DataDir) {
-    eprintln!("opening {}", path.display());
     let manifest = std::fs::read(path.with_extension("json")).unwrap();
     let manifest: Manifest = serde_json::from_slice(&manifest).unwrap();
     let address = endpoint(store);
@@ -59,16 +58,13 @@ async fn continues(store: Store, path: &Path, log: &DataDir) {
     send_to_group(&broker, "b", "other group").await;
     assert_eq!(broker.values("groups.fifo").await, ["first", "other group"]);
     routing_continues(&broker).await;
-    let is_v13 = path.parent().unwrap().ends_with("v13");
-    if !is_v13 {
-        let group: Value = broker.json("group describe uncommitted").await;
-        assert_eq!(group["partitions"][0]["topic"], "held");
-    }
+    let group: Value = broker.json("group describe uncommitted").await;
+    assert_eq!(group["partitions"][0]["topic"], "held");
     subscriptions_continue(&broker, &receiver, &manifest).await;
     let mut client = Connection::open(&broker).await;
     messages_are_delivered(&mut client).await;
     temporary_queues_have_ended(&broker, &mut client).await;
-    exchanges_continue(&broker, &mut client, is_v13).await;
+    exchanges_continue(&broker, &mut client).await;
     recreated_queues_keep_their_topics(&broker, &mut client).await;
     let bearer = format!("Bearer {}", manifest.monitor_token);
     let headers = [("authorization", bearer.as_str())];
@@ -172,7 +168,7 @@ async fn temporary_queues_have_ended(broker: &Broker, client: &mut Connection) {
     client.call(passive("unused")).await;
 }
 
-async fn exchanges_continue(broker: &Broker, client: &mut Connection, is_v13: bool) {
+async fn exchanges_continue(broker: &Broker, client: &mut Connection) {
     client.publish("shop", "a.*", "matched").await;
     client.publish("shop", "a.b", "unmatched").await;
     client.publish_with(route("amq.match", ""), typed_properties(), "with headers").await;
@@ -181,13 +177,7 @@ async fn exchanges_continue(broker: &Broker, client: &mut Connection, is_v13: bo
     assert_eq!(client.drain("unrouted").await, ["unmatched", "with headers"]);
 
     // Last, because it would restore anything that is missing.
-    let mut expected = deployment_versions(broker).await;
-    if is_v13 {
-        // The first declaration adds the name of the alternate exchange to its binding.
-        let alternate = "binding.._h81989bfd0c105a9a12f12f8da3380531";
-        expected.iter_mut().find(|found| found[0] == alternate).unwrap()[1] = json!(2);
-        declare(client).await;
-    }
+    let expected = deployment_versions(broker).await;
     declare(client).await;
     assert_eq!(deployment_versions(broker).await, expected);
 }

@@ -1,37 +1,36 @@
-//! Spread topics and forwarding in the golden data, from version 11. `tests/golden/spread.rs` writes them.
+//! Spread topics and forwarding in the golden data. `tests/golden/spread.rs` writes them.
 
 use std::path::Path;
 
 use logmill_tests::golden::{SPREAD_KEYS, Store, produce, produce_spread, wait_until_queued};
 use logmill_tests::{Broker, DataDir, START_TIME_VARIABLE, Setup, until};
 
-use super::golden;
+use super::unpack;
 use crate::PROGRAM;
 
-/// The outputs for each key: two that have arrived, two that are pending, and two after the upgrade.
+/// The outputs for each key: two that have arrived, two that are pending, and two after the restart.
 const OUTPUTS: [&str; 6] = ["n=1", "rate=7", "n=2", "rate=7", "n=3", "rate=8"];
 
 #[tokio::test]
 async fn forwarding_continues_from_a_golden_bucket() {
-    for path in golden("spread") {
-        let log = DataDir::copy_of(&path);
-        Box::pin(continues(&path, Store::Bucket.setup(&log))).await;
-    }
+    let golden = unpack();
+    let path = golden.path().join("spread");
+    let log = DataDir::copy_of(&path);
+    Box::pin(continues(&path, Store::Bucket.setup(&log))).await;
 }
 
 #[tokio::test]
 async fn forwarding_continues_from_the_golden_backup_of_a_cluster() {
-    for path in golden("spread-backup") {
-        let backup = DataDir::copy_of(&path);
-        let log = DataDir::new();
-        let mut setup = Store::Bucket.setup(&log);
-        setup.flags.extend(["--restore-from".to_owned(), backup.path().display().to_string()]);
-        Box::pin(continues(&path, setup)).await;
-    }
+    let golden = unpack();
+    let path = golden.path().join("spread-backup");
+    let backup = DataDir::copy_of(&path);
+    let log = DataDir::new();
+    let mut setup = Store::Bucket.setup(&log);
+    setup.flags.extend(["--restore-from".to_owned(), backup.path().display().to_string()]);
+    Box::pin(continues(&path, setup)).await;
 }
 
 async fn continues(path: &Path, mut setup: Setup) {
-    eprintln!("opening {}", path.display());
     let time = std::fs::read_to_string(path.with_file_name("spread.time")).unwrap();
     setup.variables.push((START_TIME_VARIABLE.to_owned(), time.trim().to_owned()));
     let broker = Broker::start_with(PROGRAM, setup).await;

@@ -1,4 +1,4 @@
-//! Kafka's transactions, SCRAM, topic settings and codecs in the golden data, from version 12.
+//! Kafka's transactions, SCRAM, topic settings and codecs in the golden data.
 //! `tests/golden/kafka.rs` writes them.
 
 use bytes::Buf as _;
@@ -28,7 +28,7 @@ pub(super) async fn clients_continue(broker: &Broker, manifest: &Manifest) {
     assert_eq!(offsets(&mut kafka).await, [1, -1, -1, -1]);
     let resumed = &manifest.open_transactions[0];
     resumed.produce(&mut kafka, 0, "a duplicate").await;
-    resumed.produce(&mut kafka, 1, "upgraded").await;
+    resumed.produce(&mut kafka, 1, "continued").await;
     assert_eq!(resumed.end(&mut kafka, true).await, 0);
     // The second record is behind the abandoned transaction.
     expect_records(broker, &["committed", "plain", "resumed"]).await;
@@ -37,7 +37,7 @@ pub(super) async fn clients_continue(broker: &Broker, manifest: &Manifest) {
 
 /// The broker's clock must be past the timeout.
 pub(super) async fn the_abandoned_transaction_is_aborted(broker: &Broker, manifest: &Manifest) {
-    expect_records(broker, &["committed", "plain", "resumed", "upgraded"]).await;
+    expect_records(broker, &["committed", "plain", "resumed", "continued"]).await;
     let mut kafka = Connection::authenticated(broker, "").await;
     assert_eq!(manifest.open_transactions[1].end(&mut kafka, true).await, INVALID_PRODUCER_EPOCH);
     assert_eq!(offsets(&mut kafka).await, [1, -1, 1, -1]);
