@@ -5,9 +5,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use logmill_client::{AuditQuery, Record, RecordBatch, ops};
-use logmill_tests::{
-    Broker, DataDir, RawConnection, RawStream, Setup, encoded, read_all, record, repository,
-};
+use logmill_tests::{Broker, DataDir, RawConnection, RawStream, Setup, encoded, read_all, record};
 use logmill_wire::{
     Accepts, ErrorCode, Fault, Frame, Message as _, Produce, ProduceOpen, StreamKind,
 };

@@ -13,8 +13,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use catalog::{
-    CatalogRecord, DeploymentRecord, FormerInputs, Moving, TopicRecord, UpgradePoint,
-    VersionRecord, WebhookRecord,
+    CatalogRecord, DeploymentRecord, FormerInputs, Moving, TopicRecord, VersionRecord,
+    WebhookRecord,
 };
 pub use layout::{TopicLayout, needs_first_shard, shard_of_partition, shards_for};
 pub use placement::{NameClaim, PlacedName, PlacedPolicy, PlacementRecord, ShardContents, Wiring};

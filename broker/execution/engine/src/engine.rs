@@ -14,13 +14,11 @@ use logmill_model::{
 use logmill_state::Outcome;
 use logmill_state::database::directory::follow;
 use logmill_state::database::{Database, Started};
-use logmill_state::internal::UpgradePoint;
 use logmill_state::maintenance::snapshots::SnapshotTask;
 use logmill_state::maintenance::{expired, processed, retention};
 use logmill_state::recovery::recover;
 use logmill_state::secrets_key::Secrets;
 use logmill_state::store::StateTask;
-use logmill_state::upgrade::add_secrets;
 use logmill_wire::{BrokerStatus, Usage};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
@@ -171,8 +169,6 @@ impl Engine {
         }));
         engine.spawn_background(maintenance, pauses, read_bytes);
 
-        let point = UpgradePoint { csn: engine.durable_csn(), time: engine.recovered().last_time };
-        add_secrets(&engine.0.db, point).await?;
         if engine.recovered().is_restored {
             Box::pin(engine.transactions().abort_restored()).await?;
         }
@@ -352,11 +348,6 @@ impl Engine {
     /// The broker's time.
     pub fn now(&self) -> Timestamp {
         self.0.db.now()
-    }
-
-    /// See [`Database::upgrade_time`].
-    pub fn upgrade_time(&self) -> Option<Timestamp> {
-        self.0.db.upgrade_time()
     }
 
     /// See [`Database::redirect`].

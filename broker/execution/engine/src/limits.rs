@@ -245,8 +245,6 @@ pub(crate) const EXPRESSION_TIME_MAX: Duration = Duration::from_millis(5);
 pub(crate) const INITS_MAX: usize = 32;
 /// Versions that are kept of a deployment, with the active one.
 pub(crate) const VERSIONS_MAX: usize = 20;
-/// Old versions that one deploy removes: an older broker may have left thousands.
-pub(crate) const VERSIONS_REMOVED_MAX: usize = 1000;
 /// How long an uploaded module is kept without being deployed.
 pub(crate) const UPLOAD_KEPT: Duration = Duration::from_secs(3600);
 /// The same for a module found at the start, whose client the restart may have interrupted.

@@ -150,7 +150,7 @@ fn check_types(
     let mut store = new_store(shared, &TRIAL_LIMITS, CancelFlag::default());
     let call = CallContext {
         now: Timestamp::ZERO,
-        seed: Seed::Insecure(0),
+        seed: Seed::fixed(0),
         log: &mut |_, _| {},
         state: None,
     };

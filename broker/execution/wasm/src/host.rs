@@ -51,7 +51,7 @@ impl Host {
             cancel,
             meter: Meter::default(),
             lines: SharedLines::new(limits.log_bytes),
-            random: Random::Unused(Seed::Insecure(0)),
+            random: Random::Unused(Seed::fixed(0)),
             now: Timestamp::ZERO,
             state: None,
             requests: Requests { bytes_max: limits.output_bytes, ..Requests::default() },

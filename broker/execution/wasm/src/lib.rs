@@ -34,7 +34,6 @@ mod cancel;
 mod host;
 mod lines;
 mod meter;
-mod splitmix;
 mod ticker;
 mod wasi;
 

@@ -177,30 +177,20 @@ pub fn is_xml_character(character: char) -> bool {
         || character >= '\u{10000}'
 }
 
-/// Derives message IDs from a record's position and append time. The time distinguishes records
-/// that get the same offset before and after a restore.
-#[derive(Clone, Copy)]
-pub(crate) struct MessageIds {
-    /// Records up to this time keep an id without their append time.
-    pub(crate) upgrade_ts: Option<Timestamp>,
-}
-
-impl MessageIds {
-    /// `topic` is the topic's identity.
-    pub(crate) fn id(
-        self,
-        topic: u64,
-        partition: u32,
-        offset: Offset,
-        append_ts: Option<Timestamp>,
-    ) -> String {
-        let mut input =
-            [&topic.to_be_bytes()[..], &partition.to_be_bytes(), &offset.0.to_be_bytes()].concat();
-        if let Some(time) = append_ts.filter(|_| append_ts > self.upgrade_ts) {
-            input.extend(time.0.to_be_bytes());
-        }
-        as_uuid(digest::digest(&digest::SHA256, &input).as_ref())
+/// Derives a message ID from a record's position and append time. The time distinguishes records
+/// that get the same offset before and after a restore. `topic` is the topic's identity.
+pub(crate) fn message_id(
+    topic: u64,
+    partition: u32,
+    offset: Offset,
+    append_ts: Option<Timestamp>,
+) -> String {
+    let mut input =
+        [&topic.to_be_bytes()[..], &partition.to_be_bytes(), &offset.0.to_be_bytes()].concat();
+    if let Some(time) = append_ts {
+        input.extend(time.0.to_be_bytes());
     }
+    as_uuid(digest::digest(&digest::SHA256, &input).as_ref())
 }
 
 /// The sequence number of a message in a FIFO queue. It grows within each group.
@@ -259,7 +249,6 @@ pub(crate) struct Received<'a> {
     pub(crate) now: Timestamp,
     /// The visibility timeout of this receive.
     pub(crate) visibility_ms: u64,
-    pub(crate) ids: MessageIds,
 }
 
 impl Received<'_> {
@@ -281,11 +270,11 @@ impl Received<'_> {
             record.control(MESSAGE_ID).map(|bytes| String::from_utf8_lossy(bytes).into_owned());
         let id = id.unwrap_or_else(|| match origin {
             Some(RecordOrigin { source, append_ts, topic_id }) => {
-                // Dead letters from older brokers have only the topic's name.
+                // The dead letters of HTTP requests have only the topic's name.
                 let topic_id = topic_id.unwrap_or_else(|| identity(&source.topic));
-                self.ids.id(topic_id, source.partition, source.offset, append_ts)
+                message_id(topic_id, source.partition, source.offset, append_ts)
             }
-            None => self.ids.id(identity(topic), self.partition, *offset, Some(queued.append_ts)),
+            None => message_id(identity(topic), self.partition, *offset, Some(queued.append_ts)),
         });
         let attributes = attributes::from_record(record, |name| wanted.has(name));
         let source = dead_letter.map(|letter| arn(self.region, &letter.deployment));

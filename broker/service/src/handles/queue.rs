@@ -304,11 +304,6 @@ impl Queue {
         may_have_other_readers(&self.cx, &self.name, topic)
     }
 
-    /// The time up to which message IDs were derived from positions alone.
-    pub fn upgrade_time(&self) -> Option<Timestamp> {
-        self.cx.engine().upgrade_time()
-    }
-
     fn parts(&self) -> Option<Parts> {
         self.cx.caller.parts(&PlacedName::Deployment(self.name.clone()))
     }

@@ -25,7 +25,6 @@ pub mod seed;
 pub mod store;
 pub mod testing;
 
-pub mod upgrade;
 pub mod views;
 
 pub use change::{

@@ -247,7 +247,7 @@ fn measure_baseline(
         InstanceOptions { world: World::Consumer, limits, config: &config, cancel: &cancel };
     let mut log = |_, _: &str| {};
     let now = Timestamp::ZERO;
-    let call = CallContext { now, seed: Seed::Insecure(0), log: &mut log, state: None };
+    let call = CallContext { now, seed: Seed::fixed(0), log: &mut log, state: None };
     let mut instance = module.instantiate(options, call)?;
     let topic: TopicName = "bench".parse()?;
     let batch = payload.batch(0, batch, now)?;
@@ -266,7 +266,7 @@ fn measure_baseline(
     let mut calls = 0_u64;
     while started.elapsed() < BASELINE_DURATION {
         for message in &messages {
-            let call = CallContext { now, seed: Seed::Insecure(0), log: &mut log, state: None };
+            let call = CallContext { now, seed: Seed::fixed(0), log: &mut log, state: None };
             match instance.handle(message, call)? {
                 Called::Verdict(Verdict::Done(_)) => calls += 1,
                 other => anyhow::bail!("the module returned {other:?}"),

@@ -8,9 +8,9 @@ use serde_with::skip_serializing_none;
 use super::placement::PLACE;
 use super::{Kind, PlacedName, PlacementRecord, key_parts};
 use crate::{
-    Csn, DeploymentId, DeploymentName, DeploymentSpec, DesiredState, Error, KafkaCodec,
-    KafkaSettings, ModuleDigest, ModuleLimits, Owner, PartitionId, Record, SealedSecret, Secret,
-    ShardId, Timestamp, TopicId, TopicName, TopicPolicy, WebhookScheme, World,
+    DeploymentId, DeploymentName, DeploymentSpec, DesiredState, Error, KafkaCodec, KafkaSettings,
+    ModuleDigest, ModuleLimits, Owner, PartitionId, Record, SealedSecret, Secret, ShardId,
+    Timestamp, TopicId, TopicName, TopicPolicy, WebhookScheme, World,
 };
 
 const TOPIC: Kind = Kind(1, "topic");
@@ -27,7 +27,7 @@ pub struct TopicRecord {
     pub partitions: u32,
     /// When it was created.
     pub created_ts: Timestamp,
-    /// How long its records are kept. Topics from before policies existed have the default.
+    /// How long its records are kept.
     #[serde(default, skip_serializing_if = "TopicPolicy::is_default")]
     pub policy: TopicPolicy,
     /// Set while the topic is moving to or from another shard.
@@ -192,10 +192,8 @@ pub struct DeploymentRecord {
     /// The key that authenticates the ids of leases. Queues only.
     pub lease_key: Option<[u64; 2]>,
     /// The source of its module's random numbers. No API returns it. It is not sealed, so that a replay
-    /// does not depend on the secrets key. None until the broker has upgraded an older record.
-    pub secret: Option<Secret>,
-    /// Where the log ended when an older record got its secret.
-    pub upgrade: Option<UpgradePoint>,
+    /// does not depend on the secrets key.
+    pub secret: Secret,
     /// The settings that a project file set last; see [`DeploymentPatch::names`](crate::DeploymentPatch::names).
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub declared: BTreeSet<String>,
@@ -238,23 +236,8 @@ impl FormerInputs {
     }
 }
 
-/// The last commit of a broker that derived random numbers and ids from positions alone. Records up to
-/// here keep those.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UpgradePoint {
-    /// Its number.
-    pub csn: Csn,
-    /// Its time.
-    pub time: Timestamp,
-}
-
-/// The default of `max_state_bytes` while state had to fit in memory. Those brokers stored it.
-const OLD_STATE_BYTES: u64 = 16 << 20;
-/// In a stored `declared`, tells a limit of [`OLD_STATE_BYTES`] that was chosen from the old default.
-const CHOSEN_STATE_LIMIT: &str = "chosen_max_state_bytes";
-
 impl DeploymentRecord {
-    /// A running deployment at its first version, with the default limits. It has no secret and no lease key.
+    /// A running deployment at its first version, with the default limits. It has an empty secret and no lease key.
     pub fn new(id: DeploymentId, world: World) -> Self {
         Self {
             id,
@@ -264,32 +247,13 @@ impl DeploymentRecord {
             limits: ModuleLimits::default(),
             records_before: 0,
             lease_key: None,
-            secret: None,
-            upgrade: None,
+            secret: Secret::new(Vec::<u8>::new()),
             declared: BTreeSet::new(),
             owner: None,
             own_topics: Vec::new(),
             had_session: false,
             former_inputs: FormerInputs::default(),
         }
-    }
-
-    fn into_stored(mut self) -> Self {
-        if self.limits.max_state_bytes == OLD_STATE_BYTES {
-            self.declared.insert(CHOSEN_STATE_LIMIT.to_owned());
-        }
-        self
-    }
-
-    /// Reverses [`into_stored`](Self::into_stored), and replaces the old default state limit.
-    fn upgraded(mut self) -> Self {
-        let is_declared =
-            self.world == World::Consumer && self.declared.contains("max_state_bytes");
-        let is_chosen = self.declared.remove(CHOSEN_STATE_LIMIT) || is_declared;
-        if self.limits.max_state_bytes == OLD_STATE_BYTES && !is_chosen {
-            self.limits.max_state_bytes = ModuleLimits::default().max_state_bytes;
-        }
-        self
     }
 
     /// Its own partitions of internal topics; only consumers have any.
@@ -341,8 +305,7 @@ impl CatalogRecord {
             Self::Topic(name, topic) => TOPIC.record(format!("topic/{name}"), topic.as_ref()),
             Self::Proxy(name, topic) => TOPIC.record(format!("proxy/{name}"), topic.as_ref()),
             Self::Deployment(name, deployment) => {
-                let stored = deployment.clone().map(DeploymentRecord::into_stored);
-                DEPLOYMENT.record(format!("deployment/{name}"), stored.as_ref())
+                DEPLOYMENT.record(format!("deployment/{name}"), deployment.as_ref())
             }
             Self::Version(name, number, version) => {
                 VERSION.record(format!("version/{name}/{number}"), version.as_ref())
@@ -363,7 +326,7 @@ impl CatalogRecord {
             ["topic", name] => Self::Topic(name.parse().map_err(|_| bad())?, TOPIC.decode(value)?),
             ["proxy", name] => Self::Proxy(name.parse().map_err(|_| bad())?, TOPIC.decode(value)?),
             ["deployment", name] => {
-                let deployment = DEPLOYMENT.decode(value)?.map(DeploymentRecord::upgraded);
+                let deployment = DEPLOYMENT.decode(value)?;
                 Self::Deployment(name.parse().map_err(|_| bad())?, deployment)
             }
             ["version", name, number] => {
@@ -466,20 +429,6 @@ mod tests {
         }
     }
 
-    /// The old default becomes the new one, unless a project file or this broker has set it.
-    fn check_old_state_limit(name: &DeploymentName, mut deployment: DeploymentRecord) {
-        deployment.limits.max_state_bytes = OLD_STATE_BYTES;
-        round_trip(&CatalogRecord::Deployment(name.clone(), Some(deployment.clone())));
-        for (declared, max_state_bytes) in [("on", 8 << 30), ("max_state_bytes", OLD_STATE_BYTES)] {
-            deployment.declared = [declared.to_owned()].into();
-            let old = DEPLOYMENT.record(format!("deployment/{name}"), Some(&deployment));
-            let limits = ModuleLimits { max_state_bytes, ..deployment.limits };
-            let expected = Some(DeploymentRecord { limits, ..deployment.clone() });
-            let decoded = CatalogRecord::decode(old.key.as_deref(), old.value.as_deref());
-            assert_eq!(decoded.unwrap(), CatalogRecord::Deployment(name.clone(), expected));
-        }
-    }
-
     #[test]
     fn deployments_and_versions_round_trip() {
         let name: DeploymentName = "triage".parse().unwrap();
@@ -490,10 +439,9 @@ mod tests {
         };
         round_trip(&CatalogRecord::Deployment(name.clone(), Some(deployment.clone())));
         let own_topics = vec![TopicId(20)];
-        let temporary = DeploymentRecord { own_topics, had_session: true, ..deployment.clone() };
+        let temporary = DeploymentRecord { own_topics, had_session: true, ..deployment };
         let record = round_trip(&CatalogRecord::Deployment(name.clone(), Some(temporary)));
         assert!(record.value.unwrap().ends_with(b"\x6aown_topics\x81\x14\x6bhad_session\xf5"));
-        check_old_state_limit(&name, deployment);
         let mut settings = DeploymentSpec::new(&name, World::Consumer);
         let patch = DeploymentPatch {
             on: Some(vec!["in".parse().unwrap()]),
@@ -553,20 +501,6 @@ mod tests {
         let value = b"\x1d\x01\xa5\x62id\x14\x65shard\x02\x65claim\x07\x6apartitions\x03\
             \x66policy\xa2\x62on\x80\x71message_bytes_max\x19\x04\x00";
         assert_eq!(record.value.as_deref(), Some(&value[..]));
-    }
-
-    #[test]
-    fn a_version_without_idempotency_is_read() {
-        let value = b"\x03\x01\xa3\x66digest\x78\x40\
-            0707070707070707070707070707070707070707070707070707070707070707\
-            \x68settings\xa9\x65world\x68consumer\x62on\x81\x62in\x63out\x80\x66config\x80\
-            \x64from\x66latest\x6cmax_attempts\x05\x67backoff\x68fixed:1s\x63dlq\x61d\
-            \x68unrouted\x64keep\x6acreated_ts\x09";
-        let read = CatalogRecord::decode(Some(b"version/a/1"), Some(value)).unwrap();
-        let CatalogRecord::Version(_, 1, Some(version)) = read else { unreachable!() };
-        let consumer = version.settings.consumer().unwrap();
-        assert_eq!(consumer.idempotency, Idempotency::None);
-        assert_eq!(consumer.idempotency_window_ms, 24 * 3_600_000);
     }
 
     #[test]

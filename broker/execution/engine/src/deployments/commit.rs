@@ -17,7 +17,7 @@ use crate::dependencies::outlives;
 use crate::deployments::topology::create_implicit;
 use crate::deployments::webhooks::check_filter_users;
 use crate::deployments::{Deployments, subscribers};
-use crate::limits::{SUBSCRIBER_DEAD_LETTER_RETENTION_MS, VERSIONS_MAX, VERSIONS_REMOVED_MAX};
+use crate::limits::{SUBSCRIBER_DEAD_LETTER_RETENTION_MS, VERSIONS_MAX};
 use crate::rules::{route_only, routers};
 use crate::settings::{ResolvedSettings, placement, rejected, stream};
 
@@ -90,7 +90,7 @@ impl Deployments {
         };
         let versions = catalog.version_numbers(name);
         let version = versions.last().copied().unwrap_or(0) + 1;
-        let old = versions.len().saturating_sub(VERSIONS_MAX - 1).min(VERSIONS_REMOVED_MAX);
+        let old = versions.len().saturating_sub(VERSIONS_MAX - 1);
         let mut former_inputs =
             existing.map(|record| record.former_inputs.clone()).unwrap_or_default();
         for removed in versions[..old].iter().filter_map(|number| catalog.version(name, *number)) {
@@ -111,9 +111,7 @@ impl Deployments {
                 limits: plan.limits,
                 records_before,
                 lease_key,
-                secret: existing
-                    .map_or_else(|| new_secret().map(Some), |record| Ok(record.secret.clone()))?,
-                upgrade: existing.and_then(|record| record.upgrade),
+                secret: existing.map_or_else(new_secret, |record| Ok(record.secret.clone()))?,
                 declared: plan.declared.clone(),
                 owner: existing.map_or(&request.owner, |record| &record.owner).clone(),
                 own_topics,

@@ -31,7 +31,7 @@ pub(crate) struct RequestSource {
 }
 
 impl RequestSource {
-    /// Reads the [attached](Origin::attach) origin. `None` for a request from before origins were stored.
+    /// Reads the [attached](Origin::attach) origin. `None` if the record has none.
     pub(crate) fn from_request(request: &Record) -> Option<Self> {
         let text = std::str::from_utf8(request.control(ORIGIN_HEADER)?).ok()?;
         let mut parts = text.split('/');

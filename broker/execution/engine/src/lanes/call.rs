@@ -12,7 +12,6 @@ use logmill_model::{
 use logmill_state::clock::Clock;
 use logmill_state::delivery::{AttemptResult, FailedRecord, InputOffset, RecordWrite};
 use logmill_state::internal::{FailedAttempts, RecordPosition, VersionRecord};
-use logmill_state::seed::mix;
 use logmill_state::views::catalog::Catalog;
 use logmill_wasm::{CallContext, Called, Failure, Seed};
 use tokio::sync::Semaphore;
@@ -54,8 +53,6 @@ pub(crate) struct Consumer {
     pub(crate) window_ms: u64,
     pub(crate) max_state_bytes: u64,
     pub(crate) seed_key: SeedKey,
-    /// Set when replaying calls of a broker that used unkeyed seeds.
-    pub(crate) uses_legacy_seeds: bool,
 }
 
 /// Context shared by all runs of a lane.
@@ -104,7 +101,6 @@ impl Call {
     pub(crate) fn into_redriven(mut self) -> Self {
         let original = DeadLetter::original(&self.message.record);
         let dead_letter = std::mem::replace(&mut self.message.record, original);
-        // Dead letters written by older brokers lack the source append time.
         self.message.append_ts =
             DeadLetter::from_record(&dead_letter).and_then(|letter| letter.source_append_ts);
         Self { dead_letter: Some(Box::new(dead_letter)), hops: self.hops.saturating_sub(1), ..self }
@@ -187,7 +183,6 @@ impl Consumer {
             window_ms: settings.idempotency_window_ms,
             max_state_bytes: guest.limits.max_state_bytes,
             seed_key: guest.seed_key,
-            uses_legacy_seeds: false,
         }
     }
 
@@ -438,10 +433,7 @@ impl Consumer {
     }
 
     fn init_seed(&self) -> Seed {
-        match self.uses_legacy_seeds {
-            true => Seed::Insecure(mix(0, self.spec().version.into(), 0)),
-            false => self.seed_key.for_init(self.created_ts),
-        }
+        self.seed_key.for_init(self.created_ts)
     }
 
     pub(crate) fn call_seed(&self, call: &Call) -> Seed {
@@ -449,12 +441,7 @@ impl Consumer {
         let attempt = call.message.attempt;
         // A replay of another version gives timers other offsets.
         let offset = if call.timer().is_some() { 0 } else { call.at.offset.0 };
-        match self.uses_legacy_seeds {
-            true => Seed::Insecure(mix(lane, offset, attempt)),
-            false => {
-                self.seed_key.for_call(lane, offset, call.identity().unwrap_or_default(), attempt)
-            }
-        }
+        self.seed_key.for_call(lane, offset, call.identity().unwrap_or_default(), attempt)
     }
 
     /// Classifies a call's result. Invalid outputs or delays turn it into a failure.

@@ -254,7 +254,6 @@ impl Bench {
             window_ms: self.window_ms,
             max_state_bytes: ModuleLimits::default().max_state_bytes,
             seed_key: crate::modules::seed::SeedKey::FIXED,
-            uses_legacy_seeds: false,
         };
         let context = LaneContext {
             consumer,

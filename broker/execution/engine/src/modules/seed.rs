@@ -1,7 +1,7 @@
 //! Seeds of modules. They are keyed with the secret of the deployment, so that an attempt can be
 //! repeated but not predicted.
 
-use logmill_model::{Secret, Timestamp};
+use logmill_model::Timestamp;
 use logmill_state::internal::DeploymentRecord;
 use logmill_wasm::Seed;
 use sha2::{Digest, Sha256};
@@ -12,8 +12,7 @@ pub(crate) struct SeedKey([u8; 32]);
 
 impl From<&DeploymentRecord> for SeedKey {
     fn from(record: &DeploymentRecord) -> Self {
-        // Only a quarantined catalog lacks secrets, and then no module runs.
-        Self(Sha256::digest(record.secret.as_ref().map_or(&[][..], Secret::expose)).into())
+        Self(Sha256::digest(record.secret.expose()).into())
     }
 }
 
@@ -29,7 +28,7 @@ impl SeedKey {
         appended: Timestamp,
         attempt: u32,
     ) -> Seed {
-        Seed::Keyed { key: self.0, nonce: [lane, offset, appended.0, attempt.into()] }
+        Seed { key: self.0, nonce: [lane, offset, appended.0, attempt.into()] }
     }
 
     /// The seed of `init`, which is given this time.

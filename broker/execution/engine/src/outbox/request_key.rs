@@ -11,26 +11,20 @@ use crate::queues::QueuedRecord;
 pub(crate) struct KeyScope {
     pub(crate) lane: LaneId,
     pub(crate) reset_ts: Option<Timestamp>,
-    /// Records up to this time may have been sent by a broker that used only their position.
-    pub(crate) upgrade_ts: Option<Timestamp>,
 }
 
 impl KeyScope {
     /// The key of a record's request, as 32 hexadecimal digits.
     pub(super) fn key(self, secret: &hmac::Key, queued: &QueuedRecord) -> String {
-        let Self { lane: LaneId { deployment, source }, reset_ts, upgrade_ts } = self;
+        let Self { lane: LaneId { deployment, source }, reset_ts } = self;
         let QueuedRecord { offset, append_ts, edited_ts, ref record, .. } = *queued;
-        // A redriven record keeps the key of its first delivery, unless an older broker did not store that.
+        // A redriven record keeps the key of its first delivery.
         let first = queued.redriven_from.as_deref().and_then(DeadLetter::from_record);
-        let first = first.filter(|first| first.source_topic_id.is_some());
         let reset_ts = first.map_or(reset_ts, |first| first.reset_ts);
         // A webhook on a dead-letter topic also sees this header, on records of other deployments.
         let attached = record.control(ORIGIN_HEADER).filter(|_| source.topic.is_internal());
         let identity = match attached {
             Some(origin) => [&origin[..], &edited_ts.unwrap_or_default().0.to_be_bytes()].concat(),
-            None if Some(append_ts) <= upgrade_ts && reset_ts.or(edited_ts).is_none() => {
-                [source.topic.0, source.index.into(), offset.0].map(u64::to_be_bytes).concat()
-            }
             None => Origin { source, offset, append_ts: Some(append_ts), reset_ts, edited_ts }
                 .encode(0)
                 .into_bytes(),

@@ -15,10 +15,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use logmill_model::{Csn, FailureReason, LaneId, Offset, PartitionId};
+use logmill_model::{FailureReason, LaneId, Offset, PartitionId};
 use logmill_state::internal::{
     DecisionsRecord, RecordPosition, ReplayPosition, ReplayProgressRecord, ReplayedVersion,
-    ReplaysRecord, UpgradePoint,
+    ReplaysRecord,
 };
 use logmill_state::store::{LaneState, scratch_state};
 use logmill_wire::{Decision, ReplayCounts, ReplayMode};
@@ -61,7 +61,6 @@ struct LaneReplay<'a> {
     /// Runs the version that the outcomes are compared with, if there is one.
     baseline: Option<Runner>,
     durable: Option<Arc<ReplayProgressRecord>>,
-    upgrade: Option<UpgradePoint>,
     /// The progress, as in [`ReplayProgressRecord`].
     next: Offset,
     position: ReplayPosition,
@@ -150,7 +149,6 @@ impl<'a> LaneReplay<'a> {
             runner,
             baseline,
             durable,
-            upgrade: job.db.views.catalog().existing(&job.record.name)?.upgrade,
             next: progress.next,
             position: progress.position,
             has_state: progress.has_state,
@@ -183,12 +181,6 @@ impl<'a> LaneReplay<'a> {
     fn note_state(&mut self) {
         let has_changed = self.runners().any(|runner| runner.store.has_changed());
         self.has_state |= has_changed;
-    }
-
-    /// Selects the seeds that the lane had in a commit; with `None`, the current ones.
-    fn use_seeds_of(&mut self, commit: Option<Csn>) {
-        let is_legacy = commit.zip(self.upgrade).is_some_and(|(csn, upgrade)| csn <= upgrade.csn);
-        self.runners().for_each(|runner| runner.use_legacy_seeds(is_legacy));
     }
 
     fn is_live(&self) -> bool {

@@ -46,8 +46,6 @@ pub(super) struct RecordedOutcome {
     pub(super) time: Option<Timestamp>,
     /// The offset of the decision in `_decisions`.
     pub(super) at: Offset,
-    /// The commit of the decision.
-    pub(super) csn: Csn,
 }
 
 impl RecordedOutcome {
@@ -56,8 +54,7 @@ impl RecordedOutcome {
         // A dead letter is not an output.
         let outputs = attempt.outputs.iter().filter(|_| decision == Decision::Done);
         let outputs = outputs.map(|(_, count)| count).sum();
-        let RecordedCommit { offset: at, csn, .. } = *commit;
-        Self { decision, outputs, hash, time: commit.decisions.time, at, csn }
+        Self { decision, outputs, hash, time: commit.decisions.time, at: commit.offset }
     }
 }
 

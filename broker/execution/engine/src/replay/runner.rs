@@ -76,13 +76,6 @@ impl Runner {
         self.handler = None;
     }
 
-    /// Selects the seeds of the next records. A change drops the instance, as the upgrade did.
-    pub(crate) fn use_legacy_seeds(&mut self, is_legacy: bool) {
-        if std::mem::replace(&mut self.consumer.uses_legacy_seeds, is_legacy) != is_legacy {
-            self.restart();
-        }
-    }
-
     /// The memory of the instance, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.handler.as_ref().map_or(0, |handler| handler.memory_bytes())

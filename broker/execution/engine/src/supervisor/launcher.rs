@@ -225,8 +225,7 @@ impl<'a> Launcher<'a> {
         let leasing = self.leasing(LeaseHolder::Sender, SEND_LEASE_MS);
         let available = leasing.available.clone();
         let Some(requests) = self.start_leased(lane, leasing, selection) else { return };
-        let upgrade_ts = self.record.upgrade.map(|upgrade| upgrade.time);
-        let keys = KeyScope { lane: lane.id, reset_ts: lane.cursor.record.reset_ts, upgrade_ts };
+        let keys = KeyScope { lane: lane.id, reset_ts: lane.cursor.record.reset_ts };
         let status = lane.status.clone();
         let connection = SenderLane { keys, requests, available, status };
         self.spawn(lane, None, Arc::clone(sender).run(connection, self.stop.child_token()));

@@ -107,7 +107,7 @@ fn record() -> Record {
 
 /// The first two records of a batch have the same seed, and the next two another.
 fn attempt(index: usize) -> BatchCall {
-    BatchCall { now: Timestamp(2000 + index as u64), seed: Seed::Insecure(index as u64 / 2) }
+    BatchCall { now: Timestamp(2000 + index as u64), seed: Seed::fixed(index as u64 / 2) }
 }
 
 /// Keeps what the host reports about a batch.

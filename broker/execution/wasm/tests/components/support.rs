@@ -116,7 +116,7 @@ pub(crate) fn start_with(
     let mut log = Vec::new();
     let mut keep = |level: LogLevel, text: &str| log.push((level, text.to_owned()));
     let call =
-        CallContext { now: Timestamp(1000), seed: Seed::Insecure(1), log: &mut keep, state: None };
+        CallContext { now: Timestamp(1000), seed: Seed::fixed(1), log: &mut keep, state: None };
     let options = InstanceOptions { world, limits, config: &[], cancel };
     let instance = module.instantiate(options, call)?;
     Ok(Guest { instance, log })
@@ -152,7 +152,7 @@ impl Guest {
         self.log.clear();
         let mut keep = |level: LogLevel, text: &str| self.log.push((level, text.to_owned()));
         let call =
-            CallContext { now: Timestamp(2000), seed: Seed::Insecure(42), log: &mut keep, state };
+            CallContext { now: Timestamp(2000), seed: Seed::fixed(42), log: &mut keep, state };
         self.instance.handle(&message(b"value"), call)
     }
 
@@ -164,7 +164,7 @@ impl Guest {
             Timer { key: "key".into(), entry, domain, at: Timestamp(800), hops: 0, depth: 0 };
         let call = CallContext {
             now: Timestamp(2000),
-            seed: Seed::Insecure(42),
+            seed: Seed::fixed(42),
             log: &mut |_, _| {},
             state: Some(state),
         };

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::Error;
 use crate::api::{Client, json};
 use crate::attempts::{Attempt, Attempts};
-use crate::messages::{AttributeFilter, Message, MessageIds, Received};
+use crate::messages::{AttributeFilter, Message, Received};
 use crate::notifications::render;
 
 #[derive(Debug, Default, Deserialize)]
@@ -75,7 +75,6 @@ pub(crate) async fn receive(
         partition: polled.partition,
         now: client.now(),
         visibility_ms: visibility * 1000,
-        ids: MessageIds { upgrade_ts: handle.upgrade_time() },
     };
     let messages = polled.records.iter().map(|(lease, record)| {
         received.message(&polled.topic, lease.to_string(), record, &wanted, |topic| {

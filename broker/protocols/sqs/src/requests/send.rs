@@ -5,7 +5,7 @@ use logmill_service::{Batches, Queue as Handle};
 
 use super::batch::{self, Batch, Results};
 use crate::api::Client;
-use crate::messages::{MessageIds, NewMessage, Sent, sequence_number};
+use crate::messages::{NewMessage, Sent, message_id, sequence_number};
 use crate::settings::Queue;
 use crate::{Error, Kind};
 
@@ -102,7 +102,6 @@ async fn produce(
     let batches = Batches::new(&records, None, writer.partitions(None).await?)?;
     let commits = writer.publish_by_shard(batches).await;
     let topic_id = handle.topic_id(topic.as_str());
-    let ids = MessageIds { upgrade_ts: handle.upgrade_time() };
     for (indexes, outcome) in commits {
         let outcome = outcome.map_err(Error::from);
         for (at, index) in indexes.into_iter().enumerate() {
@@ -115,7 +114,7 @@ async fn produce(
             };
             let time = writer.append_time(record).await?;
             if let Ok(sent) = &mut responses[index] {
-                sent.message_id = ids.id(topic_id, record.partition, record.offset, time);
+                sent.message_id = message_id(topic_id, record.partition, record.offset, time);
                 sent.sequence_number = queue.is_fifo().then(|| sequence_number(record.offset));
             }
         }

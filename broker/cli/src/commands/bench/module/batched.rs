@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 use crate::Result;
 
-const CALL: BatchCall = BatchCall { now: Timestamp::ZERO, seed: Seed::Insecure(0) };
+const CALL: BatchCall = BatchCall { now: Timestamp::ZERO, seed: Seed::fixed(0) };
 
 /// Encodes and handles `batch` repeatedly for `duration`, and returns the records per second.
 pub(super) fn measure(

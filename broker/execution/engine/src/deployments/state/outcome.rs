@@ -17,8 +17,6 @@ pub(super) struct Lookup {
     is_compacted: bool,
     /// The decisions before this offset did not contribute to the current state.
     state_start: Offset,
-    /// Records up to this time may have been handled by a broker that recorded no decisions.
-    upgrade_ts: Option<Timestamp>,
 }
 
 impl Lookup {
@@ -48,7 +46,6 @@ impl Lookup {
             is_module: settings.consumer().is_some(),
             is_compacted: topic.is_some_and(|topic| topic.policy.compact),
             state_start: start.map_or(Offset::ZERO, |start| start.decisions),
-            upgrade_ts: catalog.existing(name)?.upgrade.map(|upgrade| upgrade.time),
         })
     }
 
@@ -93,7 +90,7 @@ impl Lookup {
             self.cursor.history_start.as_ref().is_some_and(|own| own.decisions > self.state_start);
         let is_complete = db.log.start_offset(decisions) <= self.state_start
             || (is_stored && !self.is_compacted && !is_added);
-        if !self.is_module || !is_complete || Some(append_ts) <= self.upgrade_ts {
+        if !self.is_module || !is_complete {
             return Ok(None);
         }
         let reason = if self.is_compacted || self.cursor.counts.lost > 0 {

@@ -98,8 +98,6 @@ impl<'a> RepeatedCommit<'a> {
     pub(super) fn run(mut self, lane: &mut RebuiltLane) -> Result<(), Error> {
         let commit = self.commit;
         let stream = commit.decisions.stream.as_ref();
-        let upgrade = self.rebuild.record.upgrade;
-        self.runner.use_legacy_seeds(upgrade.is_some_and(|upgrade| commit.csn <= upgrade.csn));
         self.runner.store.set_commit(Some(commit.csn));
         if self.runner.has_tables() {
             commit.require_tables(&self.runner.consumer)?;

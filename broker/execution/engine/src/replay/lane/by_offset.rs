@@ -1,7 +1,6 @@
 //! Replays a partition in offset order, each record to its final outcome.
 //!
-//! This is for replays that select records by their outcome, and so depart from what the lane did, and
-//! for those that an older broker began.
+//! This is for replays that select records by their outcome, and so depart from what the lane did.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -12,7 +11,7 @@ use logmill_state::delivery::InputOffset;
 use logmill_state::internal::{RecordPosition, ReplayRange};
 use logmill_state::store::{scratch_state, state_before};
 use logmill_state::views::cursors::LaneCursor;
-use logmill_wire::{DeadLetterStatus, Decision, ReplayMode};
+use logmill_wire::{DeadLetterStatus, ReplayMode};
 
 use super::differences::{Before, Subject};
 use super::{LaneReplay, claim_check, is_expired, rejected};
@@ -133,9 +132,6 @@ impl<'a> ByOffset<'a> {
         job.pace()?;
         let was_claimed = first.map(|first| claim_check(first.decision));
         let is_real = self.lane.is_live() && !is_silent;
-        // A record that completes for the first time must not get predictable random numbers.
-        let repeated = first.filter(|first| !is_real || first.decision == Decision::Done);
-        self.lane.use_seeds_of(repeated.map(|first| first.csn));
         self.lane.runner.store.expect(was_claimed.clone().filter(|_| !is_real));
         let recorded_time = |attempt, due| recorded.time(offset, attempt).or(Some(due));
         let mut handled = loop {

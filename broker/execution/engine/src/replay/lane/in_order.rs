@@ -384,7 +384,6 @@ impl<'a> InOrder<'a> {
         let is_last = !matches!(decision, Decision::Retried(_));
         let failure = self.misplaced_key(commit, attempt, stored);
         let may_get_ahead = commit.offset < self.last_rebuild && self.is_attempted_again(attempt);
-        self.lane.use_seeds_of(Some(commit.csn));
         for (index, (runner, run)) in self.lane.runners().zip(&mut attempts.runs).enumerate() {
             let input = runner.input_of(position.partition).filter(|_| !run.is_over());
             let Some(input) = input else { continue };

@@ -176,7 +176,6 @@ impl InOrder<'_> {
             return Ok(());
         }
         self.lane.job.pace()?;
-        self.lane.use_seeds_of(None);
         let StoredRecord { envelope, record } = stored;
         let now = envelope.append_ts.max(attempts.first_ts.unwrap_or_default());
         let clocks = self.clocks.as_mut().map(|lane| match is_between {
