@@ -183,7 +183,7 @@ impl Peer {
         message: &str,
     ) -> Result<(Caller, String)> {
         let denial = || {
-            let text = "unknown token; use a token's name as the username and its secret as the password. Operator tokens and tokens from releases without SCRAM work only with the mechanism PLAIN";
+            let text = "unknown token; use a token's name as the username and its secret as the password. Operator tokens work only with the mechanism PLAIN";
             Fault::new(ErrorCode::Unauthenticated, text)
         };
         // A new token takes a moment to reach the other shards.

@@ -55,7 +55,7 @@ pub struct RecordSource {
 pub struct RecordOrigin {
     /// Its position.
     pub source: RecordSource,
-    /// When it was appended there. None in dead letters from older brokers.
+    /// When it was appended there, if that is known.
     pub append_ts: Option<Timestamp>,
     /// As [`DeadLetter::source_topic_id`].
     pub topic_id: Option<u64>,
@@ -122,13 +122,13 @@ pub struct DeadLetter {
     pub first_failed_ts: Timestamp,
     /// Time of the last failed attempt.
     pub last_failed_ts: Timestamp,
-    /// When the record was appended to its source. None in dead letters from older brokers.
+    /// When the record was appended to its source, as in [`Message::append_ts`](crate::Message::append_ts).
     pub source_append_ts: Option<Timestamp>,
     /// The identity of the source topic, which a later topic of the same name does not have. None for
-    /// HTTP requests, and in dead letters from older brokers.
+    /// HTTP requests.
     pub source_topic_id: Option<u64>,
     /// When its lane was last reset before the record failed, which is part of the idempotency key of a
-    /// webhook's request. Older brokers stored it only for webhooks, and only with `source_topic_id`.
+    /// webhook's request.
     pub reset_ts: Option<Timestamp>,
     /// Later failures as text, oldest first: each a [`LaterFailure`].
     pub history: Vec<String>,
@@ -214,12 +214,6 @@ impl DeadLetter {
         encoded
     }
 
-    /// Whether the record came from the topic with this identity and creation time, and not from a
-    /// deleted one of the same name.
-    pub fn is_from(&self, topic_id: u64, created_ts: Timestamp) -> bool {
-        self.source_topic_id.map_or_else(|| !self.predates(created_ts), |id| id == topic_id)
-    }
-
     /// Whether the record is known to have failed before this time.
     pub fn predates(&self, time: Timestamp) -> bool {
         self.last_failed_ts != Timestamp::ZERO && self.last_failed_ts < time
@@ -267,8 +261,8 @@ impl DeadLetter {
             return self;
         };
         (self.attempts, self.last_failed_ts) = (attempts, failed_ts);
-        // An unchanged cause keeps its first failure time. Older brokers stored no later detail.
-        let is_same = reason == self.reason && (detail.is_empty() || detail == self.detail);
+        // An unchanged cause keeps its first failure time.
+        let is_same = reason == self.reason && detail == self.detail;
         if !is_same {
             (self.reason, self.detail, self.version) = (reason, detail, version);
             self.first_failed_ts = failed_ts;
@@ -353,16 +347,6 @@ mod tests {
         encoded.headers.retain(|header| header.name != SOURCE_APPEND_TS);
         let before = DeadLetter { source_append_ts: None, ..dead_letter(FailureReason::Trap) };
         assert_eq!(DeadLetter::from_record(&encoded), Some(before));
-    }
-
-    #[test]
-    fn the_source_topic_is_recognized_by_its_identity_or_else_by_its_age() {
-        let current = dead_letter(FailureReason::Trap);
-        assert!(current.is_from(41, Timestamp(10)));
-        assert!(!current.is_from(42, Timestamp(1)));
-        let older = DeadLetter { source_topic_id: None, source_append_ts: None, ..current };
-        assert!(older.is_from(42, Timestamp(9)));
-        assert!(!older.is_from(42, Timestamp(10)));
     }
 
     #[test]

@@ -117,7 +117,7 @@ impl Header {
         self.role == HeaderRole::Native && self.name == name
     }
 
-    /// Whether it is the `ttl` control with a value that is not a duration. Older brokers stored those.
+    /// Whether it is the `ttl` control with a value that is not a duration.
     pub fn is_invalid_ttl(&self) -> bool {
         self.is_control(TTL_HEADER) && expiry::parse(&self.value).is_none()
     }
@@ -168,7 +168,7 @@ fn is_protocol_name(name: &str) -> bool {
     name.starts_with(Header::SQS_PREFIX) || is_amqp_name(name)
 }
 
-/// Not the whole prefix: older brokers stored an application's headers with it as native ones.
+/// Not the whole prefix: an application's own headers may have it too.
 fn is_amqp_name(name: &str) -> bool {
     [Header::AMQP_PROPERTIES, Header::AMQP_EXCHANGE, Header::AMQP_OPAQUE].contains(&name)
 }

@@ -6,7 +6,7 @@ use crate::{DeadLetter, RecordSource, Timestamp};
 
 /// Why a record failed again.
 ///
-/// As text: `TIME REASON of DEPLOYMENT vVERSION at TOPIC/PARTITION@OFFSET after ATTEMPTS: DETAIL`. Older brokers wrote no detail.
+/// As text: `TIME REASON of DEPLOYMENT vVERSION at TOPIC/PARTITION@OFFSET after ATTEMPTS: DETAIL`. An empty detail is omitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LaterFailure {
     /// Time of the last failed attempt.

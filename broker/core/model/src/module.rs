@@ -160,8 +160,7 @@ named_enum! {
         /// The record has no idempotency key although its deployment declares one, or the module
         /// claimed an empty key.
         MissingKey = "missing-key",
-        /// The record has passed through too many modules, and is dropped. Older brokers
-        /// dead-lettered it instead, because of its outputs.
+        /// The record has passed through too many modules, and is dropped.
         Hops = "hops",
         /// The broker's process repeatedly crashed while handling the record.
         Crash = "crash",

@@ -712,7 +712,7 @@ pub struct PendingLease {
     pub partition: u32,
     /// The record's offset.
     pub offset: Offset,
-    /// The name that the worker gave, or else `PROTOCOL://ADDRESS`. None if an older broker granted the lease.
+    /// The name that the worker gave, or else `PROTOCOL://ADDRESS`. None if the broker holds the lease itself.
     pub worker: Option<String>,
     /// Milliseconds since the record was leased, including extensions. None if `worker` is.
     pub age_ms: Option<u64>,

@@ -108,10 +108,8 @@ pub(crate) fn restore_roles(outputs: &mut [Output], input: &[Header]) {
     }
     let mut roles = HashMap::new();
     for header in input {
-        // It had no effect in the input, so copying it is not the module's mistake.
-        let role = if header.is_invalid_ttl() { HeaderRole::Data } else { header.role };
-        if role != HeaderRole::Native {
-            roles.insert((header.name.as_str(), &header.value), role);
+        if header.role != HeaderRole::Native {
+            roles.insert((header.name.as_str(), &header.value), header.role);
         }
     }
     if roles.is_empty() {

@@ -48,7 +48,7 @@ impl QuicLinks {
 
     async fn connection(&self, broker: &BrokerView) -> io::Result<Connection> {
         let Some(credential) = &broker.address.link else {
-            return Err(io::Error::other("it runs an earlier release, which accepts no links"));
+            return Err(io::Error::other("it has published no link credential"));
         };
         let link = self.link(&credential.fingerprint);
         let mut link = link.lock().await;

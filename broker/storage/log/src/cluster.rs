@@ -91,7 +91,7 @@ pub struct BrokerAddress {
     /// The SHA-256 of the token that it has created, in hexadecimal.
     #[serde(default)]
     pub token: Option<String>,
-    /// The credential of its links to other brokers; None for a broker of an earlier release.
+    /// The credential of its links to other brokers; None for a standalone broker.
     #[serde(default)]
     pub link: Option<LinkCredential>,
 }

@@ -33,7 +33,7 @@ use crate::limits::PARKED_BYTES_MAX;
 use crate::views::cursors::LaneCursor;
 use attempt::postponed;
 use leases::Leases;
-use parked::{ParkedQueue, UNKNOWN_KEY};
+use parked::ParkedQueue;
 
 pub use attempt::{AttemptResult, Settlement};
 pub use changes::DeliveryChanges;
@@ -154,15 +154,6 @@ impl Delivery {
                 failed.retry_at = failed.retry_at.minus_ms(ahead_ms);
             }
             loaded.parked.insert(*offset, record);
-        }
-        // Old brokers kept the failed attempts at the next record in the cursor.
-        if let Some(failed) = loaded.cursor.failed.take() {
-            let record = ParkedRecord::from(RecordInfo { key: UNKNOWN_KEY, bytes: 0 });
-            loaded.park(
-                loaded.cursor.next,
-                ParkedRecord { failed: Some(Box::new(failed)), ..record },
-            );
-            loaded.cursor.next = loaded.cursor.next.next();
         }
         loaded
     }

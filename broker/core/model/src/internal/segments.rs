@@ -25,7 +25,7 @@ pub struct StartRecord {
     /// The removed offsets from this one on had only transaction markers and aborted records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub empty_from: Option<Offset>,
-    /// The append time of the last removed record, if it is known. Old brokers did not store it.
+    /// The append time of the last removed record, if it is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_ts: Option<Timestamp>,
 }

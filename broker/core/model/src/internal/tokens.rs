@@ -24,7 +24,7 @@ pub struct TokenRecord {
     pub access_key: Option<AccessKeyRecord>,
     /// The project and environment that created it, if any.
     pub owner: Option<Owner>,
-    /// None for the anonymous token, and for those of releases without SCRAM.
+    /// None for the anonymous token.
     pub scram: Option<Box<ScramVerifiers>>,
 }
 

@@ -27,8 +27,7 @@ macro_rules! internal_topics {
                 11 TOKENS "_tokens" tokens: Tokens,
                 /// `_schedules`: delayed records and cron entries.
                 14 SCHEDULES "_schedules" schedules: Schedules,
-                /// `__transaction_state`: the transactions of Kafka producers. It has Kafka's name, which
-                /// no topic of an earlier release is likely to have.
+                /// `__transaction_state`: the transactions of Kafka producers. It has Kafka's name.
                 15 TRANSACTIONS "__transaction_state" transactions: Transactions,
             }
             consumer {

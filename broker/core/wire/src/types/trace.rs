@@ -272,7 +272,6 @@ impl From<Decision> for (u8, u8) {
             Decision::Retried(reason) => (2, reason as u8),
             Decision::DeadLettered(reason) => (3, reason as u8),
             Decision::Duplicate => (4, 0),
-            // An older broker reads this as a dropped record.
             Decision::TooManyHops => (1, FailureReason::Hops as u8),
             Decision::Expired => (1, FailureReason::Expired as u8),
         }
@@ -281,7 +280,6 @@ impl From<Decision> for (u8, u8) {
 
 impl From<(u8, u8)> for Decision {
     fn from((kind, reason): (u8, u8)) -> Self {
-        // Reasons of newer brokers decode as an error; the dead letter has the actual one.
         let reason = FailureReason::ALL.get(usize::from(reason)).copied();
         let reason = reason.unwrap_or(FailureReason::Error);
         match kind {

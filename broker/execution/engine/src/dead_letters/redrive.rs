@@ -156,7 +156,7 @@ impl DeadLetters {
             ))
         };
         let topic = topic
-            .filter(|topic| provenance.is_from(topic.identity(), topic.created_ts))
+            .filter(|topic| provenance.source_topic_id == Some(topic.identity()))
             .ok_or_else(deleted)?;
         let partition = PartitionId::new(topic.id, source.partition);
         let lane = LaneId { deployment: dlq.deployment.id, source: partition };

@@ -3,8 +3,6 @@
 //! Memory is bounded by a few batches for each partition. All methods block, so they must not be called
 //! on a thread of the runtime.
 
-mod dead_letters;
-
 use std::collections::{HashMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -26,7 +24,6 @@ use crate::Error;
 use crate::lanes::call::{Call, Consumer};
 use crate::lanes::run::{Blocker, OpenBatch};
 use crate::limits::REPLAY_READ_BYTES;
-use dead_letters::RedrivenLetters;
 
 /// A key of a lane's state, and its new value; `None` deletes it.
 pub(crate) type Change = (Bytes, Option<Bytes>);
@@ -43,7 +40,6 @@ pub(crate) struct History {
     state_next: Offset,
     state: VecDeque<StoredBatch>,
     inputs: HashMap<PartitionId, Input>,
-    dead_letters: RedrivenLetters,
 }
 
 /// A commit of a lane.
@@ -72,7 +68,6 @@ pub(crate) struct StoredRecord {
     pub(crate) record: Record,
 }
 
-#[derive(Clone)]
 struct BlockingLog {
     db: Arc<Database>,
     runtime: Handle,
@@ -113,7 +108,6 @@ impl History {
             state_next: state_from,
             state: VecDeque::new(),
             inputs: HashMap::new(),
-            dead_letters: RedrivenLetters::default(),
         }
     }
 
@@ -198,17 +192,9 @@ impl History {
     /// compaction has removed it. A timer's record has no value if its first attempt succeeded.
     pub(crate) fn record(
         &mut self,
-        commit: &RecordedCommit,
         attempt: &RecordedAttempt<'_>,
     ) -> Result<Option<StoredRecord>, Error> {
-        let position = match attempt.dead_letter {
-            Some(dead_letter) => Some(dead_letter),
-            None if attempt.is_redriven => {
-                self.dead_letters.find(&self.log, self.lane, attempt.position, commit.csn)?
-            }
-            None => Some(attempt.position),
-        };
-        let Some(position) = position else { return Ok(None) };
+        let position = attempt.dead_letter.unwrap_or(attempt.position);
         let found = self.first_from(position)?;
         Ok(found.filter(|(offset, _)| *offset == position.offset).map(|(_, stored)| stored))
     }
@@ -226,14 +212,9 @@ impl History {
 }
 
 impl RecordedCommit {
-    /// The time that a timer sees if it fires in this commit.
+    /// The time that the module saw in this commit.
     pub(crate) fn now(&self) -> Timestamp {
-        self.decisions.time.unwrap_or(self.append_ts)
-    }
-
-    /// The time that the module saw. Old brokers did not record it, so it is that of the record.
-    pub(crate) fn time(&self, stored: &StoredRecord) -> Timestamp {
-        self.decisions.time.unwrap_or(stored.envelope.append_ts)
+        self.decisions.time
     }
 
     /// Describes one of its attempts, which is to be retried.
@@ -295,7 +276,7 @@ impl RecordedCommit {
         stored: StoredRecord,
         first_failed_ts: Option<Timestamp>,
     ) -> Call {
-        let now = self.time(&stored);
+        let now = self.now();
         let at = InputOffset { input, offset: attempt.position.offset };
         let mut call = consumer.first_attempt(at, &stored.envelope, stored.record, now);
         resume(&mut call, attempt.attempt.saturating_sub(1), first_failed_ts);

@@ -43,7 +43,7 @@ pub(super) struct RecordedOutcome {
     /// Their hash; None if it is not known.
     pub(super) hash: Option<u32>,
     /// The time that the module was given.
-    pub(super) time: Option<Timestamp>,
+    pub(super) time: Timestamp,
     /// The offset of the decision in `_decisions`.
     pub(super) at: Offset,
 }
@@ -125,7 +125,7 @@ impl Recorded {
                 continue;
             }
             if let Decision::Retried(_) = attempt.decision {
-                self.retries.entry(offset).or_default().extend(decisions.time);
+                self.retries.entry(offset).or_default().push(decisions.time);
             } else {
                 record.first = Some(RecordedOutcome::new(commit, &attempt));
                 self.missing -= 1;
@@ -157,7 +157,7 @@ impl Recorded {
     /// The time that the module was given in an attempt, numbered from 1.
     pub(super) fn time(&self, offset: Offset, attempt: u32) -> Option<Timestamp> {
         let retries = self.retries.get(&offset).map_or(&[][..], |times| times);
-        let last = || self.first(offset).and_then(|first| first.time);
+        let last = || self.first(offset).map(|first| first.time);
         let at = usize::try_from(attempt).ok()?.checked_sub(1)?;
         retries.get(at).copied().or_else(|| last().filter(|_| at == retries.len()))
     }

@@ -147,7 +147,7 @@ impl Members {
     }
 }
 
-/// Updates `known` with the decodable tokens of undecodable contents, such as those of a newer broker.
+/// Updates `known` with the decodable tokens of undecodable contents.
 /// All other tokens expire, since they may have been revoked.
 fn salvage_tokens(mut known: ShardContents, json: &[u8]) -> ShardContents {
     for token in known.tokens.values_mut() {

@@ -11,8 +11,6 @@ use super::Delivery;
 use crate::internal::Pass;
 use crate::limits::PASSES_MAX;
 
-const ALL: Range<Offset> = Offset::ZERO..Offset(u64::MAX);
-
 /// Whether a record was handled again. The maximum over several passes is their combined result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Repeated {
@@ -104,11 +102,7 @@ impl Delivery {
     }
 
     fn passes(&self) -> Vec<Pass> {
-        match &self.cursor.passes {
-            Some(passes) => passes.to_vec(),
-            // Old brokers stored only the time of the last reset.
-            None => Vec::from_iter(self.cursor.reset_ts.map(|time| Pass::unknown(time, ALL))),
-        }
+        self.cursor.passes.as_deref().unwrap_or_default().to_vec()
     }
 
     fn push_pass(&mut self, now: Timestamp, new: impl FnOnce(Timestamp) -> Pass) {
@@ -246,16 +240,5 @@ mod tests {
         reset(&mut delivery, 3);
         settle(&mut delivery, &[3], DONE);
         assert_eq!(repeated(&delivery, 4), [Unknown, Unknown, Unknown, Yes]);
-    }
-
-    #[test]
-    fn a_reset_by_an_old_broker_is_unknown() {
-        let mut delivery = lane();
-        delivery.cursor.reset_ts = Some(Timestamp(5));
-        assert_eq!(repeated(&delivery, 5), [Unknown; 4]);
-        reset(&mut delivery, 3);
-        settle(&mut delivery, &[3], DONE);
-        assert_eq!(repeated(&delivery, 5), [Unknown, Unknown, Unknown, Yes]);
-        assert_eq!(repeated(&delivery, 6), [No, No, No, Yes]);
     }
 }

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::Precondition;
-use crate::internal::{CursorsRecord, FailedAttempts, RecordPosition};
+use crate::internal::{CursorsRecord, RecordPosition};
 use crate::views::cursors::{Cursors, revision_precondition};
 
 const LANE: LaneId =
@@ -65,25 +65,6 @@ fn a_failure_that_is_ahead_of_the_clock_waits_no_longer_than_its_backoff() {
     delivery.commit().records(LANE).for_each(|record| cursors.apply(&record));
     let delivery = Delivery::load(policy(Order::Key, 9), &cursors.by_lane[&LANE], now);
     assert_eq!(delivery.next_due(), Some(now.plus_ms(BACKOFF_MS)));
-}
-
-#[test]
-fn failed_attempts_in_a_legacy_cursor_become_a_parked_record() {
-    let at = Timestamp(50);
-    let attempts =
-        FailedAttempts { attempts: 2, first_failed_ts: at, last_failed_ts: at, retry_at: at };
-    let mut cursor = LaneCursor::new(1, Offset(10));
-    cursor.record.failed = Some(attempts.clone());
-    let mut delivery = Delivery::load(policy(Order::Key, 9), &cursor, LATER);
-    assert_eq!((delivery.low_watermark(), delivery.next_due()), (Offset(10), Some(at)));
-    assert_eq!(delivery.admit(Offset(11), info), Admission::Later, "its key is unknown");
-    let changes = delivery.commit();
-    assert_eq!((changes.after.next, &changes.after.failed), (Offset(12), &None));
-    let CursorsRecord::Parked(_, offset, Some(parked)) = changes.records(LANE).nth(1).unwrap()
-    else {
-        panic!("{changes:?}")
-    };
-    assert_eq!((offset, parked.failed), (Offset(10), Some(Box::new(attempts))));
 }
 
 #[test]

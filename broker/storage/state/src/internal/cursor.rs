@@ -41,8 +41,6 @@ pub struct CursorRecord {
     /// The first offset that the lane has not fetched. Earlier records have their outcome, except
     /// parked ones.
     pub next: Offset,
-    /// Failed attempts at the record at `next`. Only in cursors from before parked records existed.
-    pub failed: Option<FailedAttempts>,
     /// Counts of the records before `next`.
     pub counts: Counts,
     /// When an operator last reset it. Part of the idempotency keys of HTTP requests: unlike the
@@ -215,7 +213,7 @@ pub struct LeasedRecord {
     pub until: Timestamp,
     /// Its delivery state, as for a parked record.
     pub record: ParkedRecord,
-    /// The same for all records of a lease. None for the broker's own sender, and in old leases.
+    /// The same for all records of a lease. None for the broker's own sender.
     pub lessee: Option<Arc<Lessee>>,
 }
 
@@ -410,7 +408,6 @@ mod tests {
             generation: 1,
             revision: 2,
             next,
-            failed: None,
             counts,
         };
         let cursor = CursorsRecord::Cursor(lane(), Some(cursor));
@@ -437,17 +434,6 @@ mod tests {
             &LEASE.encode(&lessee)[..],
             &b"\x20\x01\xa3\x66worker\x61w\x65since\x09\x67session\x07"[..]
         );
-    }
-
-    #[test]
-    fn a_cursor_without_a_count_of_lost_records_is_read() {
-        let value = b"\x04\x01\xa4\x6ageneration\x01\x68revision\x02\x64next\x03\x66counts\xa9\
-            \x64done\x05\x67outputs\x00\x67retried\x00\x6ddead_lettered\x00\x67dropped\x00\
-            \x6aduplicates\x00\x66errors\x00\x67trapped\x00\x69timed_out\x00";
-        let read = CursorsRecord::decode(Some(&[0; LANE_BYTES]), Some(value)).unwrap();
-        let CursorsRecord::Cursor(_, Some(cursor)) = read else { unreachable!("{read:?}") };
-        let counts = Counts { done: 5, ..Counts::default() };
-        assert_eq!((cursor.next, cursor.counts), (Offset(3), counts));
     }
 
     #[test]
@@ -526,32 +512,6 @@ mod tests {
         assert_eq!(decoded(&record), Ok(lease));
         let settled = CursorsRecord::Leased(lane(), 7, None);
         assert_eq!(decoded(&settled.encode()), Ok(settled));
-    }
-
-    #[test]
-    fn failed_attempts_in_a_cursor_are_read() {
-        let failed = FailedAttempts {
-            attempts: 2,
-            first_failed_ts: Timestamp(5),
-            last_failed_ts: Timestamp(6),
-            retry_at: Timestamp(7),
-        };
-        let cursor = CursorRecord {
-            reset_ts: None,
-            removed_ts: Some(Timestamp(8)),
-            event_ts: None,
-            stream: None,
-            history_start: None,
-            last_lost: None,
-            passes: None,
-            generation: 1,
-            revision: 2,
-            next: Offset(3),
-            failed: Some(failed),
-            counts: Counts { retried: 2, ..Counts::default() },
-        };
-        let cursor = CursorsRecord::Cursor(lane(), Some(cursor));
-        assert_eq!(decoded(&cursor.encode()), Ok(cursor));
     }
 
     #[test]

@@ -26,11 +26,9 @@ pub struct DecisionsRecord {
     /// The outcomes, in the order of the decisions.
     #[serde(rename = "stretches")]
     pub ranges: Vec<DecisionRange>,
-    /// The time that the module was given in all calls of the run. Old brokers did not store it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub time: Option<Timestamp>,
+    /// The time that the module was given in all calls of the run.
+    pub time: Timestamp,
     /// A hash of the outputs of each `done` record that has outputs, in the order of the decisions.
-    /// Old brokers stored none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hashes: Vec<u32>,
     /// The records that were reprocessed as redriven dead letters, unless `stream` has them.
@@ -50,11 +48,10 @@ pub struct DecisionsRecord {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_rebuilt: bool,
     /// The results of the module's own claims, in the order of the decisions. `_claims` keeps only the
-    /// successful ones, and only within the window. Old brokers stored none.
+    /// successful ones, and only within the window.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub claims: Vec<RecordedClaim>,
     /// The dead letter that each redriven attempt of a module has read, in the order of the decisions.
-    /// Old brokers stored none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dead_letters: Vec<RecordedDeadLetter>,
 }
@@ -107,7 +104,7 @@ pub struct StreamDecisions {
     /// they are ahead of `settled`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub swept: Option<Clocks>,
-    /// The topics that the names of the tables stood for. Old brokers did not store them.
+    /// The topics that the names of the tables stood for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tables: Vec<(TopicName, TopicId)>,
     sources: Vec<PartitionId>,
@@ -171,7 +168,7 @@ pub struct RecordedAttempt<'a> {
     pub hash: Option<u32>,
     /// Whether it was handled as a redriven dead letter.
     pub is_redriven: bool,
-    /// The position of that dead letter. Queues, webhooks and old brokers do not record it.
+    /// The position of that dead letter. Queues and webhooks do not record it.
     pub dead_letter: Option<RecordPosition>,
     /// The clocks that a stream module saw.
     pub clocks: Option<Clocks>,
@@ -247,7 +244,7 @@ impl DecisionsRecord {
             version,
             written,
             ranges,
-            time: Some(time),
+            time,
             hashes,
             redriven,
             replay: None,
@@ -494,8 +491,7 @@ pub struct AttemptOutcome {
     /// Its outputs: the partition, and the index among the commit's outputs there, from 0. See
     /// [`DecisionsRecord::stored`].
     pub outputs: Vec<(PartitionId, u64)>,
-    /// A hash of the outputs of a record that is done. None if it has none, or if an old broker
-    /// handled it.
+    /// A hash of the outputs of a record that is done. None if it has none.
     pub hash: Option<u32>,
     /// Whether it was handled as a redriven dead letter.
     pub is_redriven: bool,
@@ -580,7 +576,7 @@ mod tests {
     }
 
     fn decisions() -> DecisionsRecord {
-        DecisionsRecord { time: None, ..DecisionsRecord::new(SOURCE, 2, Timestamp::ZERO) }
+        DecisionsRecord::new(SOURCE, 2, Timestamp::ZERO)
     }
 
     #[test]
@@ -593,9 +589,9 @@ mod tests {
         assert_eq!(record.key, None);
         assert_eq!(
             record.value.as_deref().unwrap(),
-            &b"\x17\x01\xa4\x66source\xa2\x65topic\x10\x65index\x03\x67version\x02\x67written\x82\
+            &b"\x17\x01\xa5\x66source\xa2\x65topic\x10\x65index\x03\x67version\x02\x67written\x82\
                \xa2\x65topic\x11\x65index\x00\xa2\x65topic\x12\x65index\x01\x69stretches\x82\
-               \x85\x05\x02\x01\x82\x00\x00\x81\x82\x00\x01\x85\x08\x01\x03\x82\x03\x03\x81\x82\x01\x01"[..]
+               \x85\x05\x02\x01\x82\x00\x00\x81\x82\x00\x01\x85\x08\x01\x03\x82\x03\x03\x81\x82\x01\x01\x64time\x00"[..]
         );
         assert_eq!(DecisionsRecord::decode(record.value.as_deref()), Ok(decisions));
         assert!(DecisionsRecord::decode(None).is_err());

@@ -65,7 +65,6 @@ fn cursor(lane: LaneId, revision: u64) -> Record {
         generation: 1,
         revision,
         next: Offset(revision),
-        failed: None,
         counts: Counts::default(),
     };
     CursorsRecord::Cursor(lane, Some(record)).encode()

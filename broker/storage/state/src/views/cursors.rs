@@ -34,13 +34,11 @@ pub struct LaneCursor {
 
 impl LaneCursor {
     pub fn new(generation: u32, next: Offset) -> Self {
-        let failed = None;
         let counts = Counts::default();
         let record = CursorRecord {
             generation,
             revision: 1,
             next,
-            failed,
             counts,
             reset_ts: None,
             removed_ts: None,
@@ -55,13 +53,11 @@ impl LaneCursor {
 
     /// The position of a lane whose cursor records are all lost.
     fn unknown(parked_records: ParkedRecords, leases: Leases) -> Self {
-        let failed = None;
         let counts = Counts::default();
         let record = CursorRecord {
             generation: 0,
             revision: 0,
             next: Offset::ZERO,
-            failed,
             counts,
             reset_ts: None,
             removed_ts: None,
@@ -108,15 +104,13 @@ impl LaneCursor {
 
     /// Number of records that await a retry, or are blocked by one that does.
     pub fn parked(&self) -> u64 {
-        self.parked_records.len() as u64 + u64::from(self.record.failed.is_some())
+        self.parked_records.len() as u64
     }
 
     /// The first record without an outcome, if it has failed.
     pub fn first_failed(&self) -> Option<(Offset, &FailedAttempts)> {
-        match self.parked_records.first_key_value() {
-            Some((offset, parked_record)) => Some((*offset, parked_record.failed.as_deref()?)),
-            None => Some((self.record.next, self.record.failed.as_ref()?)),
-        }
+        let (offset, parked_record) = self.parked_records.first_key_value()?;
+        Some((*offset, parked_record.failed.as_deref()?))
     }
 
     /// Number of records without an outcome. `untouched` is their number from the next offset on.
@@ -357,7 +351,6 @@ fn records_of<'a>(
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::Timestamp;
 
     use super::*;
 
@@ -421,21 +414,5 @@ mod tests {
         let again: Vec<_> =
             cleared.into_iter().chain(with_parked_records().into_iter().take(1)).collect();
         assert!(folded(&again).by_lane[&LANE].parked_records.is_empty());
-    }
-
-    #[test]
-    fn failed_attempts_in_a_cursor_count_until_their_record_has_an_outcome() {
-        let at = Timestamp(1);
-        let failed =
-            FailedAttempts { attempts: 2, first_failed_ts: at, last_failed_ts: at, retry_at: at };
-        let mut before = LaneCursor::new(1, Offset(10)).record;
-        before.failed = Some(failed.clone());
-        let before = CursorsRecord::Cursor(LANE, Some(before));
-        let lane = folded(std::slice::from_ref(&before)).by_lane[&LANE].clone();
-        assert_eq!((lane.low_watermark(), lane.parked(), lane.lag(2)), (Offset(10), 1, 2));
-        assert_eq!(lane.first_failed(), Some((Offset(10), &failed)));
-        let after = CursorsRecord::Cursor(LANE, Some(LaneCursor::new(1, Offset(11)).record));
-        let lane = folded(&[before, after]).by_lane[&LANE].clone();
-        assert_eq!((lane.low_watermark(), lane.parked()), (Offset(11), 0), "it has its outcome");
     }
 }

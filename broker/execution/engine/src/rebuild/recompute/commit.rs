@@ -202,7 +202,7 @@ impl<'a> RepeatedCommit<'a> {
         attempt: &RecordedAttempt<'_>,
     ) -> Result<Option<StoredRecord>, Error> {
         loop {
-            match lane.history.record(self.commit, attempt) {
+            match lane.history.record(attempt) {
                 Err(Error::ReadInterrupted) => self.rebuild.check_stop()?,
                 stored => return stored,
             }

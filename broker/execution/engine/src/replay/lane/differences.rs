@@ -73,7 +73,7 @@ impl LaneReplay<'_> {
         }
         let after = handled.map_or(Outcome::NOT_FIRED, Outcome::from);
         let (old, old_ts) = match before {
-            Before::Recorded(recorded) => (Outcome::from(recorded), recorded.time),
+            Before::Recorded(recorded) => (Outcome::from(recorded), Some(recorded.time)),
             Before::Baseline(baseline) => (
                 Outcome::from(baseline),
                 baseline.outputs.first().map(|write| write.record.create_ts),

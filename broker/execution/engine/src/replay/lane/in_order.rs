@@ -280,7 +280,7 @@ impl<'a> InOrder<'a> {
             }
             return Ok(());
         }
-        let stored = self.history.record(commit, attempt)?;
+        let stored = self.history.record(attempt)?;
         let is_omitted =
             stored.is_none() || self.lane.runner.input_of(position.partition).is_none();
         if is_omitted && is_handled(attempt) && !is_timer && !is_repeated {
@@ -342,7 +342,7 @@ impl<'a> InOrder<'a> {
         let key = stored.record.key.as_deref();
         let mut attempts = Attempts {
             holder: key.filter(|_| self.clocks.is_some()).map(holder),
-            first_ts: Some(commit.time(stored)),
+            first_ts: Some(commit.now()),
             ..Attempts::default()
         };
         if attempt.is_redriven {
@@ -352,7 +352,7 @@ impl<'a> InOrder<'a> {
             }
         }
         let Some(clocks) = attempt.clocks else { return Ok(attempts) };
-        let now = commit.time(stored);
+        let now = commit.now();
         match (timer, key) {
             // A redriven timer may precede those that are due, but the lane has removed the expired entries.
             (Some(_), Some(key)) if attempt.is_redriven => {
@@ -390,7 +390,7 @@ impl<'a> InOrder<'a> {
             let consumer = &runner.consumer;
             let mut call = match run.timer.clone().zip(attempt.clocks) {
                 Some((timer, clocks)) => {
-                    let call = consumer.fire(timer, position.offset, clocks, commit.time(stored));
+                    let call = consumer.fire(timer, position.offset, clocks, commit.now());
                     run.resume(call, attempts.first_ts)
                 }
                 None => commit.call(consumer, input, attempt, stored.clone(), attempts.first_ts),

@@ -55,7 +55,6 @@ fn cursor(revision: u64, condition: u64) -> Commit {
         generation: 1,
         revision,
         next: Offset(revision),
-        failed: None,
         counts: Counts::default(),
     };
     Commit {

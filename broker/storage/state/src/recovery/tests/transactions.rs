@@ -98,7 +98,6 @@ fn a_snapshot_between_the_appends_of_a_commit_hides_none_of_them() {
     assert_eq!((view.index.first_open(partition(0)), view.index.aborted_count()), (None, 2));
 }
 
-/// Earlier releases wrote such snapshots.
 #[test]
 fn a_snapshot_without_transactions_is_completed_from_the_log() {
     let storage = log_of(history());
