@@ -2,9 +2,8 @@
 
 use std::process::Stdio;
 
-use logmill_client::{DeploymentPatch, DeploymentStatus};
+use logmill_client::DeploymentStatus;
 use logmill_tests::{Broker, CommandResult, Connector, Setup, require_python, sqs, until};
-use logmill_wire::{DeployRequest, ops};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
@@ -129,68 +128,34 @@ async fn celery_runs_tasks_and_retries_them() {
     assert_eq!(lines().lines().count(), 3, "{}", lines());
 }
 
-/// Creates a queue. A legacy one has a flag instead of its topic's ID, as earlier releases stored it.
-async fn create_queue(broker: &Broker, name: &str, is_legacy: bool) {
-    call(broker, "CreateQueue", json!({"QueueName": name})).await;
-    if is_legacy {
-        let config = Some(vec![("sqs.own-topic".to_owned(), "true".to_owned())]);
-        let patch = DeploymentPatch { config, ..DeploymentPatch::default() };
-        let request = DeployRequest::queue(name.parse().unwrap(), None, patch);
-        broker.admin().await.call(ops::ModuleDeploy(request.into())).await.unwrap();
-    }
-}
-
 #[tokio::test]
 async fn a_queue_changes_and_deletes_only_the_topic_that_it_created() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("precious", 1).await;
     broker.produce("precious", &["p1"]).await;
-    for is_legacy in [false, true] {
-        create_queue(&broker, "q", is_legacy).await;
-        broker.run("queue create q --on precious --yes").await.ok();
-        let retention = json!({"QueueUrl": "q", "Attributes": {"MessageRetentionPeriod": "60"}});
-        sqs(&broker, "SetQueueAttributes", &retention).await.rejected(400, "does not apply");
-        call(&broker, "DeleteQueue", json!({"QueueUrl": "q"})).await;
-        assert_eq!(broker.values("precious").await, ["p1"]);
-        assert!(!broker.has_topic("q").await);
-        assert!(!broker.has_topic("q.dlq").await);
-    }
+    call(&broker, "CreateQueue", json!({"QueueName": "q"})).await;
+    broker.run("queue create q --on precious --yes").await.ok();
+    let retention = json!({"QueueUrl": "q", "Attributes": {"MessageRetentionPeriod": "60"}});
+    sqs(&broker, "SetQueueAttributes", &retention).await.rejected(400, "does not apply");
+    call(&broker, "DeleteQueue", json!({"QueueUrl": "q"})).await;
+    assert_eq!(broker.values("precious").await, ["p1"]);
+    assert!(!broker.has_topic("q").await);
+    assert!(!broker.has_topic("q.dlq").await);
 }
 
 #[tokio::test]
 async fn deleting_a_queue_keeps_a_later_topic_of_the_same_name() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("other", 1).await;
-    for (name, is_legacy) in [("new", false), ("legacy", true)] {
-        create_queue(&broker, name, is_legacy).await;
-        broker.run(&format!("queue create {name} --on other --yes")).await.ok();
-        broker.run(&format!("topic delete {name} --yes")).await.ok();
-        broker.create_topic(name, 1).await;
-        broker.produce(name, &["kept"]).await;
-        broker.run(&format!("queue create {name} --on {name} --yes")).await.ok();
-        call(&broker, "DeleteQueue", json!({"QueueUrl": name})).await;
-        assert_eq!(broker.values(name).await, ["kept"]);
-    }
-}
-
-#[tokio::test]
-async fn a_queue_of_an_earlier_release_knows_its_topic_after_many_versions() {
-    let broker = Broker::start(PROGRAM).await;
-    broker.create_topic("other", 1).await;
-    create_queue(&broker, "own", true).await;
-    create_queue(&broker, "later", true).await;
-    broker.run("queue create later --on other --yes").await.ok();
-    broker.run("topic delete later --yes").await.ok();
-    broker.create_topic("later", 1).await;
-    for (name, keeps_topic) in [("own", false), ("later", true)] {
-        // More than are kept.
-        for version in 0..21 {
-            let tags = json!({"QueueUrl": name, "Tags": {"version": version.to_string()}});
-            call(&broker, "TagQueue", tags).await;
-        }
-        call(&broker, "DeleteQueue", json!({"QueueUrl": name})).await;
-        assert_eq!(broker.has_topic(name).await, keeps_topic, "{name}");
-    }
+    let name = "q";
+    call(&broker, "CreateQueue", json!({"QueueName": name})).await;
+    broker.run(&format!("queue create {name} --on other --yes")).await.ok();
+    broker.run(&format!("topic delete {name} --yes")).await.ok();
+    broker.create_topic(name, 1).await;
+    broker.produce(name, &["kept"]).await;
+    broker.run(&format!("queue create {name} --on {name} --yes")).await.ok();
+    call(&broker, "DeleteQueue", json!({"QueueUrl": name})).await;
+    assert_eq!(broker.values(name).await, ["kept"]);
 }
 
 #[tokio::test]

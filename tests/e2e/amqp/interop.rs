@@ -1,7 +1,7 @@
 //! AMQP together with the other protocols and with operations.
 
 use logmill_client::DeployRequest;
-use logmill_model::{DeadLetterRoute, DeploymentPatch, RecordConditions, World, partition_of_key};
+use logmill_model::{DeploymentPatch, RecordConditions, World, partition_of_key};
 use logmill_tests::amqp::{
     AMQPValue, Connection, Login, basic, binding, durable, exchange, persistent, queue, route,
     string, table, typed_exchange,
@@ -461,29 +461,6 @@ async fn a_dead_letter_exchange_is_looked_up_when_a_message_fails() {
     client.call(exchange::Delete { exchange: "failed".into(), ..Default::default() }).await;
     assert_routed(&mut client, "a topic after an exchange").await;
     assert_eq!(read_all(&broker.client().await, "failed").await.len(), 1);
-}
-
-#[tokio::test]
-async fn a_redeclaration_upgrades_a_route_without_an_exchange_name() {
-    let (broker, mut client) = start().await;
-    let work = || durable("work", &[("x-dead-letter-exchange", string("failed"))]);
-    client.call(work()).await;
-    let mut old = DeployRequest::queue("work".parse().unwrap(), None, DeploymentPatch::default());
-    old.config_unset =
-        vec![DeadLetterRoute::EXCHANGE.to_owned(), DeadLetterRoute::SECOND_TOPIC.to_owned()];
-    broker.admin().await.deploy(old).await.unwrap();
-    let token = broker.with_token("worker", "--allow consume").await;
-    let mut worker = Login::from_connector(&token, "worker").connect().await.unwrap();
-    worker.call(work()).await;
-
-    client.call(work()).await;
-    broker.run("topic create failed").await.ok();
-    client.call(durable("parking", &[])).await;
-    client.call(binding("parking", "failed", "#")).await;
-    client.publish("", "work", "m").await;
-    let delivery_tag = client.get("work").await.tag;
-    client.send(basic::Reject { delivery_tag, requeue: false });
-    assert_eq!(client.drain("parking").await, ["m"]);
 }
 
 #[tokio::test]

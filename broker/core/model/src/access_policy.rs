@@ -183,12 +183,6 @@ impl QueuePolicy {
         Ok(Self { topics })
     }
 
-    /// Parses a policy that a queue already has. `None` for an unsupported one: those were stored when no
-    /// policy was enforced, so they still allow every topic.
-    pub fn from_stored(policy: &str, queue: &str) -> Option<Self> {
-        Self::parse(policy, queue).ok()
-    }
-
     /// Whether the SNS topic of this name may send to the queue.
     pub fn allows(&self, topic: &str) -> bool {
         self.topics.iter().any(|pattern| matches_wildcards(pattern, topic))
@@ -264,7 +258,7 @@ mod tests {
             settings
                 .config
                 .push(("sqs.Policy".to_owned(), json!({"Statement": statement}).to_string()));
-            QueuePolicy::from_stored(settings.queue_policy().unwrap(), name.as_str())
+            QueuePolicy::parse(settings.queue_policy().unwrap(), name.as_str()).ok()
         };
         let policy = stored("a*").unwrap();
         assert!(policy.allows("ab") && !policy.allows("b"));

@@ -65,12 +65,12 @@ impl Idempotency {
 
     /// The key of a message in a FIFO queue. `group` is its group if the queue deduplicates within each group.
     ///
-    /// Neither a group nor a deduplication ID has a space, so the two scopes share no key. Earlier releases
-    /// stored `GROUP/ID` in either scope, so an ID that resembles a key with a group gets an empty group.
+    /// Neither a group nor a deduplication ID has a space, so the two scopes share no key. Any other
+    /// ID that resembles a key with a group gets an empty group.
     pub fn key_in_queue(group: Option<&str>, id: &str) -> String {
         match group {
             Some(group) => format!("{group} {id}"),
-            None if id.contains(['/', ' ']) => format!(" {id}"),
+            None if id.contains(' ') => format!(" {id}"),
             None => id.to_owned(),
         }
     }
@@ -79,9 +79,7 @@ impl Idempotency {
     pub fn deduplication_id<'a>(key: &'a str, group: Option<&str>) -> &'a str {
         let split = key.rsplit_once(Self::AFTER).filter(|(_, time)| time.parse::<u64>().is_ok());
         let key = split.map_or(key, |(key, _)| key);
-        key.strip_prefix(' ')
-            .or_else(|| key.strip_prefix(group?)?.strip_prefix(['/', ' ']))
-            .unwrap_or(key)
+        key.strip_prefix(' ').or_else(|| key.strip_prefix(group?)?.strip_prefix(' ')).unwrap_or(key)
     }
 
     /// Whether no key is declared.
@@ -166,7 +164,7 @@ mod tests {
     fn the_keys_of_a_fifo_queue_are_distinct_in_both_scopes_and_keep_their_ids() {
         for (group, id, stored) in [
             (None, "x", "x"),
-            (None, "g/x", " g/x"),
+            (None, "g/x", "g/x"),
             (None, "g x", " g x"),
             (Some("g"), "x", "g x"),
             (Some("g"), "g/x", "g g/x"),
@@ -178,7 +176,6 @@ mod tests {
                 assert_eq!(Idempotency::deduplication_id(&key, group.or(Some("g"))), id, "{key}");
             }
         }
-        assert_eq!(Idempotency::deduplication_id("g/x", Some("g")), "x", "an earlier release");
     }
 
     #[test]

@@ -89,20 +89,6 @@ pub(crate) fn has_valid_exchange(settings: &DeploymentSpec) -> bool {
     })
 }
 
-/// Whether the settings of a queue name `topic` as its [own](DeploymentSpec::QUEUE_OWN_TOPIC).
-pub(crate) fn is_named_as_own(
-    catalog: &Catalog,
-    name: &DeploymentName,
-    topic: &TopicRecord,
-) -> bool {
-    let Some(version) = catalog.active_version(name) else { return false };
-    let settings = &version.settings;
-    // Earlier releases stored `true` instead of the topic's ID.
-    settings.queue_own_topic_id() == Some(topic.identity())
-        || (settings.config_entry(DeploymentSpec::QUEUE_OWN_TOPIC) == Some("true")
-            && catalog.version(name, 1).is_some_and(|first| topic.created_ts <= first.created_ts))
-}
-
 /// Whether a client's queue or subscription has created `topic`, which has the name of this queue.
 pub(crate) fn is_made_for(catalog: &Catalog, name: &DeploymentName, topic: &TopicRecord) -> bool {
     let Some(version) = catalog.active_version(name) else { return false };
@@ -113,7 +99,7 @@ pub(crate) fn is_made_for(catalog: &Catalog, name: &DeploymentName, topic: &Topi
         && !topic.is_independent
         && topic.owner.is_none();
     let is_source = settings.on.iter().any(|source| source.as_str() == name.as_str());
-    is_named_as_own(catalog, name, topic)
+    settings.queue_own_topic_id() == Some(topic.identity())
         || (is_source && (is_declared || topic.exists_for_queue()))
 }
 
@@ -225,21 +211,15 @@ pub(crate) fn is_deleted_with_queue(
         && catalog.active_version(binding).is_some_and(|active| leads_to_queue(&active.settings))
 }
 
-/// A topic on which records would bypass a router if a deployment changed from `before` to `after`: it starts
-/// to write to a topic that `other` routes, or the reverse. `other` may be `after` itself.
+/// A topic on which records would bypass a router: `settings` writes to it and `other` routes it, or the
+/// reverse. `other` may be `settings` itself.
 #[must_use]
 pub fn bypassed_topic<'a>(
-    before: Option<&DeploymentSpec>,
-    after: &'a DeploymentSpec,
+    settings: &'a DeploymentSpec,
     other: &DeploymentSpec,
 ) -> Option<&'a TopicName> {
-    let written = written_topics(after)
-        .find(|topic| routes(other, topic) && !before.is_some_and(|before| writes(before, topic)));
-    written.or_else(|| {
-        routed_topics(after).iter().find(|topic| {
-            writes(other, topic) && !before.is_some_and(|before| routes(before, topic))
-        })
-    })
+    let written = written_topics(settings).find(|topic| routes(other, topic));
+    written.or_else(|| routed_topics(settings).iter().find(|topic| writes(other, topic)))
 }
 
 /// A topic on which `user` would lose its filter if the deployment `name`, whose settings are `filter`, ran only on

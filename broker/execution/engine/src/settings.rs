@@ -159,7 +159,7 @@ impl ResolvedSettings {
         stream::resolve_lanes(&mut settings, request, active, catalog)?;
         check(&settings)?;
         check_route(&settings, request, catalog)?;
-        check_policy(name, &settings, active)?;
+        check_policy(name, &settings)?;
         principal.authorize_version(&settings, active)?;
         principal.authorize_reads(catalog, &settings)?;
         let owner = existing.and_then(|record| record.owner.as_ref());
@@ -450,16 +450,11 @@ fn check_route(
     Ok(())
 }
 
-/// Checks a queue's SQS policy if it changes. An unsupported one from an earlier release blocks no other change.
-fn check_policy(
-    name: &DeploymentName,
-    settings: &DeploymentSpec,
-    active: Option<&DeploymentSpec>,
-) -> Result<(), Error> {
+/// Checks a queue's SQS policy.
+fn check_policy(name: &DeploymentName, settings: &DeploymentSpec) -> Result<(), Error> {
     let key = DeploymentSpec::QUEUE_POLICY;
     let Some(policy) = settings.config_entry(key) else { return Ok(()) };
-    let is_kept = active.and_then(|active| active.config_entry(key)) == Some(policy);
-    if is_kept || settings.world() != World::Queue {
+    if settings.world() != World::Queue {
         return Ok(());
     }
     QueuePolicy::parse(policy, name.as_str())

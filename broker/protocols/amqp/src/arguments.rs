@@ -398,10 +398,7 @@ impl QueueArguments {
         let derived = derived
             .into_iter()
             .filter_map(|(argument, value)| Some((format!("{PREFIX}{argument}"), value?)));
-        // Earlier releases also recorded the arguments.
-        let recorded = self.config.iter().filter(|(key, _)| {
-            key.strip_prefix(PREFIX).is_some_and(|argument| !argument.starts_with("x-"))
-        });
+        let recorded = self.config.iter().filter(|(key, _)| key.starts_with(PREFIX));
         recorded.cloned().chain(derived).collect()
     }
 }
@@ -587,9 +584,5 @@ mod tests {
         assert!(ttl.check("q", "", &plain).is_err());
         assert_eq!(plain.check("q", "", &foreign), Ok(()));
         assert!(ttl.check("q", "", &foreign).is_err());
-
-        let mut outdated = ttl.clone();
-        outdated.config.push(("amqp.x-message-ttl".to_owned(), "1".to_owned()));
-        assert_eq!(ttl.check("q", "", &outdated), Ok(()));
     }
 }

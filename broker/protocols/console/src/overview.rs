@@ -175,8 +175,7 @@ fn dedup_problems(mut problems: Vec<Problem>) -> Vec<Problem> {
 pub(crate) fn class(kind: &ProblemKind) -> &'static str {
     match kind {
         ProblemKind::Waiting => "off",
-        ProblemKind::Bypassed
-        | ProblemKind::Stalled
+        ProblemKind::Stalled
         | ProblemKind::DeadLetters
         | ProblemKind::NoWorker
         | ProblemKind::Retention => "warn",

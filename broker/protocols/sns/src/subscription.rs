@@ -70,7 +70,7 @@ pub(crate) struct Attributes {
 pub(crate) struct Stored {
     /// Its queue's ARN or its URL. The password is masked if there are `credentials`.
     pub(crate) endpoint: String,
-    /// The encrypted `authorization` header of a URL with a password. Earlier releases left that in the URL.
+    /// The encrypted `authorization` header of a URL with a password.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) credentials: Option<SecretHeader>,
     /// The name of the token that created it.
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn a_webhook_gets_stored_credentials_in_either_format() {
+    fn a_webhook_gets_a_plain_user_name_or_an_encrypted_password() {
         let target = |settings: &str| {
             let mut binding = pending().to_binding();
             binding.config[1].1 = format!(r#"{{"settings": {settings}}}"#);
@@ -493,9 +493,9 @@ mod tests {
             assert_eq!(target.url, "http://h/");
             target
         };
-        let earlier = target(r#"{"endpoint": "http://u:pw@h/"}"#);
-        assert_eq!(earlier.headers[1], ("authorization".to_owned(), "Basic dTpwdw==".to_owned()));
-        assert!(earlier.secret_headers.is_empty());
+        let plain = target(r#"{"endpoint": "http://u@h/"}"#);
+        assert_eq!(plain.headers[1], ("authorization".to_owned(), "Basic dTo=".to_owned()));
+        assert!(plain.secret_headers.is_empty());
         let sealed = target(
             r#"{"endpoint": "http://u:****@h/",
                 "credentials": {"name": "authorization", "value": {"key_id": "0a", "sealed": [1, 2]}}}"#,

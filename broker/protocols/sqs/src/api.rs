@@ -164,8 +164,7 @@ impl Client {
             }
             handle => handle?,
         };
-        let mut queue = Queue::new(name, handle.settings.clone());
-        queue.upgrade_own_topic(&handle);
+        let queue = Queue::new(name, handle.settings.clone());
         Ok((handle, queue))
     }
 

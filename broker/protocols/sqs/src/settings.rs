@@ -96,16 +96,6 @@ impl Queue {
         (id == handle.topic_id(topic.as_str())).then_some(topic)
     }
 
-    /// Replaces the `true` that earlier releases stored with the topic's ID. The next change of the
-    /// queue's attributes stores it.
-    pub(crate) fn upgrade_own_topic(&mut self, handle: &Handle) {
-        if self.settings.queue_own_topic_id().is_none()
-            && let Some(id) = handle.own_topic_id()
-        {
-            self.attributes.set_own_topic(id);
-        }
-    }
-
     /// Makes the redrive policy name the queue that gets the dead letters, or removes it if there is none. The
     /// result depends on the caller's rights, so it must not be stored.
     pub(crate) fn resolve_redrive_policy(&mut self, handle: &Handle, region: &str) {
@@ -578,7 +568,7 @@ mod tests {
         attributes.set(&queue, REDRIVE, "").unwrap();
         assert_eq!(attributes.attempts_max(), DeliverySpec::UNLIMITED_ATTEMPTS);
 
-        // Earlier releases created queues with a limit.
+        // A queue that was created natively may have a limit.
         let mut settings = DeploymentSpec::new(&queue, logmill_model::World::Queue);
         if let DeploymentKind::Queue { delivery, .. } = &mut settings.kind {
             delivery.max_attempts = DeliverySpec::ATTEMPTS_MAX;

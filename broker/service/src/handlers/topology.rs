@@ -6,11 +6,7 @@ use async_trait::async_trait;
 use logmill_engine::{
     Binding, BindingEnds, QueueDeclaration, QueueHolder, QueueState, RemoveIf, RemovedQueue,
 };
-use logmill_model::{
-    BuiltIn, DeadLetterRoute, DeploymentName, DeploymentPatch, Right, TopicLabels, TopicName,
-    TopicPolicy,
-};
-use logmill_wire::DeployRequest;
+use logmill_model::{BuiltIn, DeploymentName, Right, TopicLabels, TopicName, TopicPolicy};
 use logmill_wire::ops::TopicCreate;
 use serde_json::json;
 
@@ -60,32 +56,6 @@ impl Handler for QueueDeclare {
         let deployments = cx.engine().deployments();
         let declared = deployments.declare_queue(cx.principal(), *declaration, holder.get());
         Box::pin(declared).await.map(Box::new)
-    }
-}
-
-/// Sets the config entries of a queue's route. It is part of a redeclaration, and needs the same rights as
-/// creating the queue.
-#[derive(Clone)]
-pub(crate) struct QueueExtendRoute {
-    pub(crate) name: DeploymentName,
-    pub(crate) route: Box<DeadLetterRoute>,
-}
-operation!("queue.declare" QueueExtendRoute -> (), Admin);
-
-#[async_trait]
-impl Handler for QueueExtendRoute {
-    fn permission(&self) -> Permission<'_> {
-        Permission::LocalQueue(Right::Deploy, &self.name)
-    }
-
-    fn detail(&self) -> String {
-        parameters([json!({"route": self.route.topics()})])
-    }
-
-    async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let mut request = DeployRequest::queue(self.name, None, DeploymentPatch::default());
-        request.config_set = self.route.to_config();
-        Box::pin(cx.engine().deployments().deploy(cx.principal(), request)).await.map(drop)
     }
 }
 

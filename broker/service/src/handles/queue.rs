@@ -294,11 +294,6 @@ impl Queue {
             .unwrap_or_default()
     }
 
-    /// The ID of the topic of its name, if that still is the one that its settings name as its own.
-    pub fn own_topic_id(&self) -> Option<u64> {
-        self.cx.engine().deployments().own_topic_id(&self.name)
-    }
-
     /// Whether another deployment or a consumer group may need a topic of the queue's shard.
     pub fn shares(&self, topic: &TopicName) -> bool {
         may_have_other_readers(&self.cx, &self.name, topic)

@@ -7,8 +7,8 @@ use logmill_engine::{
 };
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
-    DeadLetterRoute, DeploymentName, DeploymentSpec, PrivateKind, PrivateName, Right, SecretHeader,
-    ShardId, TopicLabels, TopicName, TopicPolicy,
+    DeploymentName, DeploymentSpec, PrivateKind, PrivateName, Right, SecretHeader, ShardId,
+    TopicLabels, TopicName, TopicPolicy,
 };
 use logmill_wire::{ErrorCode, Fault};
 
@@ -18,8 +18,8 @@ use crate::Result;
 use crate::authentication::random_token;
 use crate::caller::{Caller, Context, Handler};
 use crate::handlers::topology::{
-    BindingDeclare, BindingRemove, Holder, QueueDeclare, QueueExtendRoute, QueueRemove,
-    QueueSkipReady, TopicDeclare, TopicRemove,
+    BindingDeclare, BindingRemove, Holder, QueueDeclare, QueueRemove, QueueSkipReady, TopicDeclare,
+    TopicRemove,
 };
 use crate::permission::Permission;
 
@@ -111,14 +111,6 @@ impl Topology {
         }
         let declare = QueueDeclare { declaration, holder: Arc::clone(&self.holder) };
         Ok(*self.change(declare).await?)
-    }
-
-    /// Sets the config entries of a route for failed records in an existing queue. Its other entries stay.
-    ///
-    /// # Errors
-    /// Forbidden without `deploy` on the topics of the queue and the route; deployment rejected.
-    pub async fn extend_route(&self, name: DeploymentName, route: &DeadLetterRoute) -> Result<()> {
-        self.change(QueueExtendRoute { name, route: Box::new(route.clone()) }).await
     }
 
     /// Deletes a queue with its topic and the bindings to that in one commit. Returns the number of its

@@ -200,7 +200,7 @@ impl Deployments {
         for (other, settings) in
             self.all().filter(|(other, _)| *other != name).chain([(name, after)])
         {
-            if let Some(topic) = bypassed_topic(before, after, settings) {
+            if let Some(topic) = bypassed_topic(after, settings) {
                 let why = format!(
                     "no deployment may write to a topic with a router, so on topic {topic} it conflicts with {other}"
                 );

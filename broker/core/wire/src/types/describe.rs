@@ -105,8 +105,7 @@ pub struct DeploymentDescription {
     pub world: World,
     /// Its status.
     pub state: DeploymentStatus,
-    /// Why it is paused or failed. For a running router, why it misses records; for a running queue, why its
-    /// policy is not enforced.
+    /// Why it is paused or failed.
     pub reason: Option<String>,
     /// The version that is active.
     pub active_version: u32,

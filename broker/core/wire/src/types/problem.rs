@@ -49,9 +49,6 @@ named_enum! {
         Stalled = "stalled",
         /// Records could not be handled.
         DeadLetters = "dead letters",
-        /// A deployment writes to the topic of a router, which does not see those records. Or the policy of
-        /// a queue is not enforced.
-        Bypassed = "bypassed",
         /// A lane or a replay is waiting, and will resume automatically.
         Waiting = "waiting",
     }
@@ -227,8 +224,7 @@ impl DeploymentDescription {
         let halted = match self.state {
             DeploymentStatus::Failed => Some(ProblemKind::Failed),
             DeploymentStatus::Paused => Some(ProblemKind::Paused),
-            DeploymentStatus::Running => self.reason.as_ref().map(|_| ProblemKind::Bypassed),
-            DeploymentStatus::Compiling => None,
+            DeploymentStatus::Running | DeploymentStatus::Compiling => None,
         };
         if let Some(kind) = halted {
             problems.push(new(kind, self.reason.as_deref().unwrap_or("no reason given").into()));

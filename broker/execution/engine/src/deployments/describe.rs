@@ -1,8 +1,7 @@
 //! Describes deployments and their lanes, and reads their logs.
 
 use logmill_model::{
-    Counts, DeploymentId, DeploymentName, DeploymentSpec, DesiredState, Offset, Order, Timestamp,
-    TopicName,
+    Counts, DeploymentId, DeploymentName, DesiredState, Offset, Order, Timestamp, TopicName,
 };
 use logmill_state::internal::{DeploymentRecord, FailedAttempts};
 use logmill_state::views::catalog::Catalog;
@@ -16,8 +15,6 @@ use crate::deployments::Deployments;
 use crate::deployments::lifetimes::own_topics;
 use crate::deployments::stream_lanes::partition_status;
 use crate::limits::QUEUE_REMOVAL_REPORTED_MS;
-use crate::rules::queue_policies::describe_unenforced;
-use crate::rules::routers::describe_bypass;
 use crate::rules::wait::{FormatReason, WaitReason};
 use crate::supervisor::deployment::{Deployment, ModuleStatus};
 
@@ -90,8 +87,7 @@ impl Deployments {
         let record = catalog.deployment(name)?;
         let version = catalog.active_version(name)?;
         let running = self.supervisor.get(name);
-        let (state, reason) =
-            self.state(catalog, name, record, &version.settings, running.as_deref());
+        let (state, reason) = self.state(catalog, record, running.as_deref());
         let is_running = state == DeploymentStatus::Running;
         let now = self.db.now();
         let is_abandoned =
@@ -189,13 +185,11 @@ impl Deployments {
         })
     }
 
-    /// The state of a deployment, and the reason for it or a warning.
+    /// The state of a deployment, and the reason for it.
     fn state(
         &self,
         catalog: &Catalog,
-        name: &DeploymentName,
         record: &DeploymentRecord,
-        settings: &DeploymentSpec,
         running: Option<&Deployment>,
     ) -> (DeploymentStatus, Option<String>) {
         let condition = running.map_or(ModuleStatus::Compiling, Deployment::module_status);
@@ -213,12 +207,7 @@ impl Deployments {
                     || format!("shard {} waits for its definition from shard 0", self.db.shard());
                 (DeploymentStatus::Compiling, waits.then(reason))
             }
-            (DesiredState::Running, _) => {
-                let is_replayed_to = |topic: &TopicName| self.replays.writes_to(topic);
-                let warning = describe_bypass(catalog, settings, is_replayed_to)
-                    .or_else(|| describe_unenforced(name, settings));
-                (DeploymentStatus::Running, warning)
-            }
+            (DesiredState::Running, _) => (DeploymentStatus::Running, None),
         }
     }
 

@@ -22,7 +22,7 @@ use super::removal::{Removal, subscribes};
 use super::subscribers::Expiries;
 use super::topology::{RemoveIf, RemovedQueue, not_empty};
 use crate::Error;
-use crate::dependencies::{is_made_for, is_named_as_own};
+use crate::dependencies::is_made_for;
 use crate::limits::QUEUE_LIFETIME_CHECK;
 use crate::settings::{placement, rejected};
 
@@ -401,15 +401,6 @@ impl Deployments {
             && remote_wiring(&contents, self.db.shard())
                 .all(|(_, wiring)| !wiring.on.contains(topic))
             && !self.may_have_groups(topic)
-    }
-
-    /// The identity of the topic of a queue's name, if the queue's settings name it as its
-    /// [own](DeploymentSpec::QUEUE_OWN_TOPIC) in any format.
-    #[must_use]
-    pub fn own_topic_id(&self, name: &DeploymentName) -> Option<u64> {
-        let catalog = self.db.views.catalog();
-        let topic = catalog.topic(&name.as_str().parse().ok()?)?;
-        is_named_as_own(&catalog, name, topic).then(|| topic.identity())
     }
 
     /// Only the first shard knows the consumer groups.

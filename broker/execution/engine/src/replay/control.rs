@@ -127,7 +127,7 @@ impl Replays {
         let id = placement::id_of(db, &request)?;
         authorize(principal, id, &record)?;
         let outputs = destinations(id, &record);
-        routers::check_replay(&db.views.catalog(), name, &outputs)?;
+        routers::check_replay(&db.views.catalog(), &outputs)?;
         let _announced = Box::pin(placement::check_readers(db, &record, outputs)).await?;
         if mode == ReplayMode::Shadow {
             self.create_shadow_topics(id, &record).await?;

@@ -2,9 +2,7 @@
 
 use logmill_log::Contents;
 use logmill_model::internal::PlacedName;
-use logmill_model::{
-    DeadLetterRoute, DeploymentName, DeploymentSpec, TopicLabels, TopicName, World,
-};
+use logmill_model::{DeadLetterRoute, DeploymentName, DeploymentSpec, TopicName, World};
 use logmill_state::views::catalog::Catalog;
 
 use crate::dependencies::{exchange_topic, is_declared_exchange, second_topic};
@@ -66,17 +64,8 @@ impl Remote {
 }
 
 /// The plain name of an alternate's exchange, if it has one.
-fn exchange_name<'a>(
-    catalog: &'a Catalog,
-    settings: &'a DeploymentSpec,
-    output: &TopicName,
-) -> Option<&'a str> {
-    // Earlier releases stored the name only in the source.
-    let label = || {
-        let source = catalog.topic(settings.on.first()?)?;
-        source.labels.0.get(TopicLabels::ALTERNATE_EXCHANGE).map(String::as_str)
-    };
-    let name = settings.config_entry(DeploymentSpec::BINDING_EXCHANGE).or_else(label)?;
+fn exchange_name<'a>(settings: &'a DeploymentSpec, output: &TopicName) -> Option<&'a str> {
+    let name = settings.config_entry(DeploymentSpec::BINDING_EXCHANGE)?;
     DeadLetterRoute::exchange_topics(name)?.contains(output).then_some(name)
 }
 
@@ -89,7 +78,7 @@ pub(crate) fn find_exchange(
     mut find_remote: impl FnMut(&TopicName) -> Remote,
     has_router: impl Fn(&TopicName) -> bool,
 ) -> Option<Exchange> {
-    let name = exchange_name(catalog, settings, output);
+    let name = exchange_name(settings, output);
     let mut topic =
         name.and_then(|name| exchange_topic(catalog, name)).unwrap_or_else(|| output.clone());
     let is_local = |topic: &TopicName| catalog.topic(topic).is_some();
@@ -219,19 +208,6 @@ mod tests {
         assert_eq!(find(&catalog, &[NAME, SECOND], false), Some(Ok(topic("rest"))));
         assert_eq!(find(&catalog, &[NAME, SECOND], true), Some(Err(NoExchange::Routed)));
         assert_eq!(find(&catalog, &[NAME], false), Some(Err(NoExchange::Denied)));
-    }
-
-    #[test]
-    fn a_binding_of_an_earlier_release_takes_the_name_from_its_source() {
-        let mut catalog = Catalog::default();
-        let labels =
-            TopicLabels([("amqp.alternate-exchange".to_owned(), "rest".to_owned())].into());
-        catalog
-            .apply(&CatalogRecord::Topic(topic("x"), Some(TopicRecord { labels, ..record(16) })));
-        catalog.apply(&CatalogRecord::Topic(topic("rest"), Some(record(18))));
-        assert_eq!(find(&catalog, &[], false), Some(Err(NoExchange::Denied)));
-        catalog.apply(&CatalogRecord::Topic(topic(DECLARED), Some(record(17))));
-        assert_eq!(find(&catalog, &[], false), Some(Ok(topic(DECLARED))));
     }
 
     #[test]

@@ -5,9 +5,7 @@ use std::sync::Arc;
 
 use logmill_model::internal::{PlacedName, PlacedPolicy};
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{
-    DeploymentName, DeploymentSpec, QueuePolicy, Record, RecordBatch, SnsSubscriber, TopicName,
-};
+use logmill_model::{DeploymentName, QueuePolicy, Record, RecordBatch, SnsSubscriber, TopicName};
 use logmill_state::views::catalog::Catalog;
 
 use crate::Error;
@@ -25,6 +23,7 @@ pub(crate) struct QueuePolicies {
 
 struct Parsed {
     json: String,
+    /// `None` denies every topic, although a deploy stores no invalid policy.
     policy: Option<QueuePolicy>,
 }
 
@@ -62,7 +61,7 @@ impl QueuePolicies {
         let Some(json) = placed.json.as_deref() else { return };
         let known = previous.and_then(|previous| previous.by_queue.get(queue));
         let parsed = known.filter(|known| known.json == json).cloned().unwrap_or_else(|| {
-            let policy = QueuePolicy::from_stored(json, queue.as_str());
+            let policy = QueuePolicy::parse(json, queue.as_str()).ok();
             Arc::new(Parsed { json: json.to_owned(), policy })
         });
         for topic in topics {
@@ -109,26 +108,15 @@ impl QueuePolicies {
 
     /// Whether any queue of a topic denies an SNS topic. Each queue of a topic gets all its copies.
     fn denies(&self, topic: &TopicName, sns_topic: &str) -> bool {
-        let all = self.by_topic.get(topic).into_iter().flatten();
-        all.filter_map(|parsed| parsed.policy.as_ref()).any(|policy| !policy.allows(sns_topic))
+        let mut all = self.by_topic.get(topic).into_iter().flatten();
+        all.any(|parsed| parsed.policy.as_ref().is_none_or(|policy| !policy.allows(sns_topic)))
     }
-}
-
-/// Why a queue accepts every SNS topic, if an earlier release has stored a policy that is unsupported.
-pub(crate) fn describe_unenforced(
-    name: &DeploymentName,
-    settings: &DeploymentSpec,
-) -> Option<String> {
-    let json = settings.queue_policy()?;
-    QueuePolicy::from_stored(json, name.as_str()).is_none().then(|| {
-        "its SQS Policy is not supported, so it accepts the messages of every SNS topic; replace or remove the policy with SetQueueAttributes".to_owned()
-    })
 }
 
 #[cfg(test)]
 mod tests {
     use logmill_model::internal::{CatalogRecord, PlacementRecord};
-    use logmill_model::{Header, ShardId, TopicId, World};
+    use logmill_model::{Header, ShardId, TopicId};
 
     use super::*;
 
@@ -192,17 +180,5 @@ mod tests {
         assert!(!same.denies(&topic, "a") && same.denies(&topic, "b"));
         let changed = build("b", Some(&same));
         assert!(changed.denies(&topic, "a") && !changed.denies(&topic, "b"));
-    }
-
-    #[test]
-    fn only_a_policy_that_is_not_enforced_is_reported() {
-        let queue: DeploymentName = "q".parse().unwrap();
-        let mut settings = DeploymentSpec::new(&queue, World::Queue);
-        assert_eq!(describe_unenforced(&queue, &settings), None);
-        for (effect, is_reported) in [("Allow", false), ("Deny", true)] {
-            let json = allowing("a").replace("Allow", effect);
-            settings.config = vec![(DeploymentSpec::QUEUE_POLICY.to_owned(), json)];
-            assert_eq!(describe_unenforced(&queue, &settings).is_some(), is_reported, "{effect}");
-        }
     }
 }

@@ -7,10 +7,9 @@ use logmill_model::{DeploymentName, DeploymentSpec, TopicName};
 use logmill_state::views::catalog::Catalog;
 
 use crate::Error;
-use crate::dependencies::{bypassed_topic, routed_topics, routes, writes, written_topics};
+use crate::dependencies::{bypassed_topic, routed_topics, routes, writes};
 
-/// Checks the settings that a deploy or rollback activates. A combination that the active version already
-/// has is accepted, so that deployments of older brokers can still be changed. `is_replayed_to` returns
+/// Checks the settings that a deploy or rollback activates. `is_replayed_to` returns
 /// whether an unfinished replay writes to a topic.
 ///
 /// # Errors
@@ -21,10 +20,9 @@ pub(crate) fn check_deploy(
     settings: &DeploymentSpec,
     is_replayed_to: impl Fn(&TopicName) -> bool,
 ) -> Result<(), Error> {
-    let before = catalog.active_version(name).map(|version| &version.settings);
     let others = catalog.active_settings().filter(|(other, _)| *other != name);
     let mut all = others.map(|(_, other)| other).chain([settings]);
-    if let Some(topic) = all.find_map(|other| bypassed_topic(before, settings, other)) {
+    if let Some(topic) = all.find_map(|other| bypassed_topic(settings, other)) {
         return Err(Error::DeploymentRejected(match writes(settings, topic) {
             true => format!(
                 "topic {topic} has a router, which sees only produced records, not those of {name}; write to another topic, or replace the router with a binding or a consumer"
@@ -33,49 +31,28 @@ pub(crate) fn check_deploy(
         }));
     }
     for topic in routed_topics(settings) {
-        if !before.is_some_and(|before| routes(before, topic)) && is_replayed_to(topic) {
+        if is_replayed_to(topic) {
             return Err(Error::DeploymentRejected(bypassed_by_replay(topic)));
         }
     }
     Ok(())
 }
 
-/// Checks the topics that a new replay writes to. As for a deploy, those of the active version are accepted.
+/// Checks the topics that a new replay writes to.
 ///
 /// # Errors
 /// [`Error::ReplayRejected`], which does not name the router, since the caller may not see it;
 /// [`Error::TimersTopic`].
-pub(crate) fn check_replay(
-    catalog: &Catalog,
-    name: &DeploymentName,
-    topics: &[TopicName],
-) -> Result<(), Error> {
-    let active = catalog.active_version(name).map(|version| &version.settings);
+pub(crate) fn check_replay(catalog: &Catalog, topics: &[TopicName]) -> Result<(), Error> {
     for topic in topics {
         catalog.require_ordinary(topic)?;
-        let is_new = !active.is_some_and(|active| writes(active, topic));
-        if is_new && catalog.active_settings().any(|(_, other)| routes(other, topic)) {
+        if catalog.active_settings().any(|(_, other)| routes(other, topic)) {
             return Err(Error::ReplayRejected(format!(
                 "topic {topic} has a router, which sees only produced records, not those of a replay; replay a version with other topics, or replace the router with a binding or a consumer"
             )));
         }
     }
     Ok(())
-}
-
-/// Why a router misses records, if an older broker has let a deployment or replay write to one of its topics.
-pub(crate) fn describe_bypass(
-    catalog: &Catalog,
-    settings: &DeploymentSpec,
-    is_replayed_to: impl Fn(&TopicName) -> bool,
-) -> Option<String> {
-    let is_written = |topic: &&TopicName| {
-        let mut written = catalog.active_settings().flat_map(|(_, other)| written_topics(other));
-        written.any(|written| written == *topic)
-    };
-    let topics = routed_topics(settings);
-    let by_replay = || topics.iter().find(|topic| is_replayed_to(topic)).map(bypassed_by_replay);
-    topics.iter().find(is_written).map(bypassed).or_else(by_replay)
 }
 
 fn bypassed_by_replay(topic: &TopicName) -> String {
@@ -111,9 +88,8 @@ mod tests {
     }
 
     #[test]
-    fn an_existing_bypass_is_reported_and_can_be_redeployed() {
-        let [router, writer, other] =
-            ["r", "w", "o"].map(|name| name.parse::<DeploymentName>().unwrap());
+    fn a_router_excludes_writers_of_its_topic() {
+        let [router, writer] = ["r", "w"].map(|name| name.parse::<DeploymentName>().unwrap());
         let topic: TopicName = "t".parse().unwrap();
         let mut routing = DeploymentSpec::new(&router, World::Router);
         routing.on.push(topic.clone());
@@ -121,17 +97,15 @@ mod tests {
         writing.out.push(OutputGrant { alias: None, topic });
         let mut catalog = Catalog::default();
         deploy(&mut catalog, &router, &routing);
-        assert_eq!(describe_bypass(&catalog, &routing, |_| false), None);
-        assert!(describe_bypass(&catalog, &routing, |_| true).unwrap().contains("a replay writes"));
-        assert!(check_replay(&catalog, &writer, &routing.on).is_err());
+        assert!(check_replay(&catalog, &routing.on).is_err());
+        assert!(check_deploy(&catalog, &router, &routing, |_| false).is_ok());
+        assert!(check_deploy(&catalog, &writer, &writing, |_| false).is_err());
+
+        let mut catalog = Catalog::default();
+        assert!(check_deploy(&catalog, &router, &routing, |_| true).is_err());
         deploy(&mut catalog, &writer, &writing);
-        assert!(
-            describe_bypass(&catalog, &routing, |_| false).unwrap().contains("writes to topic t")
-        );
-        assert!(check_replay(&catalog, &writer, &routing.on).is_ok());
-        for (name, settings) in [(&router, &routing), (&writer, &writing)] {
-            assert!(check_deploy(&catalog, name, settings, |_| false).is_ok());
-            assert!(check_deploy(&catalog, &other, settings, |_| false).is_err());
-        }
+        assert!(check_replay(&catalog, &routing.on).is_ok());
+        assert!(check_deploy(&catalog, &writer, &writing, |_| false).is_ok());
+        assert!(check_deploy(&catalog, &router, &routing, |_| false).is_err());
     }
 }

@@ -282,7 +282,7 @@ impl VirtualHost {
         config
     }
 
-    /// Adds the config entries that the binding to an alternate exchange lacks, because an earlier release or a
+    /// Adds the config entries that the binding to an alternate exchange lacks, because a
     /// token with fewer rights has created it. Removes none. Returns whether the binding exists.
     async fn extend_alternate(&self, declared: Binding, ends: BindingEnds) -> Result<bool> {
         let Some(mut current) = self.topology.binding(&declared.name).await? else {

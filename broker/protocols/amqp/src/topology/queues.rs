@@ -114,17 +114,6 @@ impl VirtualHost {
         Ok(())
     }
 
-    /// The route of a queue from a release that did not [resolve the name](Self::route_by_exchange_name) of its
-    /// exchange, changed to do so. None if there is no such route, or the caller may not change it.
-    fn upgraded_route(&self, queue: &QueueState) -> Option<DeadLetterRoute> {
-        let route = queue.settings.dead_letter_route().filter(|route| route.exchange.is_none())?;
-        let (name, allowed) = self.native_route(&route)?;
-        let first = route.topic(None).filter(|topic| allowed.contains(topic))?;
-        self.caller.principal().require(Right::Deploy, &queue.settings.on).ok()?;
-        let second_topic = allowed.into_iter().find(|topic| *topic != first);
-        Some(DeadLetterRoute { exchange: Some(name), second_topic, ..route })
-    }
-
     async fn create_queue(&self, name: &str, declare: &queue::Declare) -> Result<QueueState> {
         let mut declaration = arguments::queue_declaration(&self.namespace, name, declare)?;
         Box::pin(self.check_queue_name_is_free(name)).await?;
@@ -138,9 +127,6 @@ impl VirtualHost {
         }
         let queue = self.describe("queue", name);
         received.check(&queue, &self.namespace, &QueueArguments::from_settings(&state.settings))?;
-        if let Some(route) = self.upgraded_route(&state) {
-            Box::pin(self.topology.extend_route(self.queue_name(name), &route)).await?;
-        }
         Ok(state)
     }
 
