@@ -1,7 +1,7 @@
 //! A broker's whole state is a function of its log: one that only has the log recovers the same
 //! cursors, counts, module state, claims and dead letters.
 
-use logmill_client::StateQuery;
+use logmill_client::{StateRequest, StateValue};
 use logmill_tests::Broker;
 
 use crate::PROGRAM;
@@ -30,7 +30,7 @@ pub(crate) async fn assert_same_state(brokers: &[Broker; 2], deployments: &[&str
     assert_eq!(ours.stdout, theirs.stdout);
 }
 
-async fn state(broker: &Broker, deployment: &str) -> Vec<logmill_client::StateEntry> {
-    let query = StateQuery::all(deployment.parse().unwrap());
-    broker.admin().await.module_state(query).await.unwrap()
+async fn state(broker: &Broker, deployment: &str) -> Vec<StateValue> {
+    let request = StateRequest { unkeyed: true, ..StateRequest::new(deployment.parse().unwrap()) };
+    broker.admin().await.read_state(request).await.unwrap().values
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use logmill_client::{Counts, StateQuery, World};
+use logmill_client::{Counts, StateLane, StateRequest, World};
 use logmill_tests::{Broker, DataDir, Rng, Setup, guest, read_all, rounds, text};
 
 use crate::PROGRAM;
@@ -102,11 +102,16 @@ async fn counted(broker: &Broker) -> Counted {
 }
 
 async fn stored_counts(broker: &Broker) -> Counted {
-    let query = StateQuery::all("r".parse().unwrap());
-    let entries = broker.admin().await.module_state(query).await.unwrap();
+    let request = StateRequest::new("r".parse().unwrap());
+    let entries = broker.admin().await.read_state(request).await.unwrap().values;
     let number = |value: &[u8]| std::str::from_utf8(value).unwrap().parse().unwrap();
     entries
         .into_iter()
-        .map(|entry| ((entry.place.partition, entry.place.key), number(&entry.value)))
+        .map(|entry| {
+            let (StateLane::Partition { partition, .. } | StateLane::Stream { lane: partition }) =
+                entry.lane;
+            let key = String::from_utf8_lossy(&entry.key).into_owned();
+            ((partition, key), number(&entry.value))
+        })
         .collect()
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logmill_client::{Admin, ErrorCode, StateQuery, StateValue, World};
+use logmill_client::{Admin, ErrorCode, StateValue, World};
 use logmill_tests::{
     Broker, Cluster, Connector, HttpResponse, ObjectStore, guest, http, until, within,
 };
@@ -71,14 +71,6 @@ async fn keys_and_prefixes_are_read_through_every_interface() {
     assert!(admin.state("r".parse().unwrap(), "eu").await.unwrap().is_empty());
     let listed = admin.state_prefix("r".parse().unwrap(), "eu/").await.unwrap();
     assert_eq!(keys(&listed), ["eu/b", "eu/é"]);
-
-    // Older clients continue after the last key.
-    let mut query = StateQuery { max: 2, ..StateQuery::all("r".parse().unwrap()) };
-    for expected in [vec!["eu/b", "eu/é"], vec!["us"], vec![]] {
-        let page = admin.module_state(query.clone()).await.unwrap();
-        assert_eq!(Vec::from_iter(page.iter().map(|entry| entry.place.key.as_str())), expected);
-        query.after = page.last().map(|entry| entry.place.clone());
-    }
 }
 
 #[tokio::test]

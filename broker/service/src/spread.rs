@@ -200,7 +200,6 @@ impl Parts {
             R::ResetCheck(op) => self.check_reset(op).await?.into(),
             R::QueueSeek(op) => self.seek(op).await?.into(),
             R::ModuleLogs(op) => self.logs(op).await?.into(),
-            R::ModuleState(op) => self.module_state(op.0).await?.into(),
             R::StateRead(op) => self.read_state(*op.0).await?.into(),
 
             R::QueuePoll(op) => self.poll_reply(*op.0).await?.into(),

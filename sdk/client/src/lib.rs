@@ -105,11 +105,11 @@ pub use logmill_wire::{
     ReplayMode, ReplayOutcome, ReplayOutput, ReplayPartition, ReplayRemoval, ReplayRequest,
     ReplayState, ReplayTimer, ReplayVerdict, ReplayVerdicts, RequestsDescription, ResetRequest,
     ScheduleDescription, ScheduleRequest, SchedulesPage, SealedTopic, SettingChange, SettleOutcome,
-    Sharded, SkippedDeadLetters, SkippedLane, SourceOffset, StartOffset, StateEntry, StateKey,
-    StateLane, StatePage, StateQuery, StateRequest, StateValue, StreamLaneDescription, TaskPanics,
-    TopicDescription, TopicPartition, Total, Trace, TracedAttempt, TracedCopy, TracedDecision,
-    TracedForwarding, TracedOutput, TracedSource, TracedVerdict, UnconfirmedClock, Usage,
-    VersionDescription, Waiting, WaitingReplay, WebhookHeader, WebhookSecret, Welcome, ops,
+    Sharded, SkippedDeadLetters, SkippedLane, SourceOffset, StartOffset, StateLane, StatePage,
+    StateRequest, StateValue, StreamLaneDescription, TaskPanics, TopicDescription, TopicPartition,
+    Total, Trace, TracedAttempt, TracedCopy, TracedDecision, TracedForwarding, TracedOutput,
+    TracedSource, TracedVerdict, UnconfirmedClock, Usage, VersionDescription, Waiting,
+    WaitingReplay, WebhookHeader, WebhookSecret, Welcome, ops,
 };
 pub use logmill_wire::{
     TimelineCause, TimelineChange, TimelineEvent, TimelineFailure, TimelineKind, TimelineOmission,

@@ -86,7 +86,6 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         worker("module.versions", none()),
         worker("module.dependents", none()),
         worker("module.diff", json!({"from": 1, "to": 2})),
-        worker("module.state", json!({"max": 10})),
         worker("state.read", none()),
         worker(
             "state.wait",

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use logmill_model::World;
 use logmill_tests::{Broker, Cluster, ObjectStore, guest, sqs, until};
-use logmill_wire::{Disposition, QueuePoll, SettleOutcome, StateQuery, StateRequest, ops};
+use logmill_wire::{Disposition, QueuePoll, SettleOutcome, StateRequest, ops};
 use serde_json::json;
 
 use crate::PROGRAM;
@@ -42,8 +42,7 @@ async fn check_module(broker: &Broker) {
     }
     assert_eq!(after, None);
     assert_eq!(lanes, ["t/0", "t/2", "t/1", "t/3"]);
-    let entries = admin.call(ops::ModuleState(StateQuery::all(all.name.clone()))).await.unwrap();
-    assert_eq!(entries.len(), 4);
+    assert_eq!(read(all.clone()).await.values.len(), 4);
 
     broker.run("module reset count --to 0 --yes").await.rejected(1, "requires a single partition");
     for (flags, code, message) in [

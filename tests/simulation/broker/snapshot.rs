@@ -10,8 +10,8 @@ use logmill_model::{
 use logmill_service::{Batches, ErrorCode, Fault, Produce, ops};
 use logmill_wire::ops::{LeaseFilter, PendingLease};
 use logmill_wire::{
-    BrokerStatus, CronDescription, DecisionQuery, ReplayDescription, Sharded as _, StateQuery,
-    TracedDecision,
+    BrokerStatus, CronDescription, DecisionQuery, ReplayDescription, Sharded as _, StateLane,
+    StateRequest, TracedDecision,
 };
 
 use super::receiver::Exchange;
@@ -291,10 +291,14 @@ impl Broker {
         }
         if reads_state {
             let state = progress.state.get_or_insert_default();
-            let query = StateQuery::all(name.parse().unwrap());
-            for entry in engine.deployments().module_state(&query).await? {
+            let request =
+                StateRequest { unkeyed: true, ..StateRequest::new(name.parse().unwrap()) };
+            for entry in engine.deployments().read_state(&request).await?.values {
+                let (StateLane::Partition { partition, .. }
+                | StateLane::Stream { lane: partition }) = entry.lane;
+                let key = String::from_utf8_lossy(&entry.key).into_owned();
                 let count = String::from_utf8_lossy(&entry.value).parse().unwrap();
-                state.insert((entry.place.partition, entry.place.key), count);
+                state.insert((partition, key), count);
             }
         }
         Ok(())

@@ -17,8 +17,8 @@ use crate::{
     GroupDescription, ModuleLogLine, MoveStep, MovedLane, MovedOffset, OpenTransaction, Plan,
     QueueReply, RebuildDescription, ReplayDescription, ReplayId, ReplayMode, ReplayRequest,
     ReplayState, ResetRequest, ScheduleDescription, ScheduleRequest, SchedulesPage, SettingChange,
-    SkippedLane, StateEntry, StateQuery, TopicDescription, TopicPartition, Usage,
-    VersionDescription, WebhookHeader, WebhookSecret,
+    SkippedLane, TopicDescription, TopicPartition, Usage, VersionDescription, WebhookHeader,
+    WebhookSecret,
 };
 
 operations! {
@@ -304,9 +304,6 @@ operations! {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub discards_messages: bool,
     } -> (), Admin;
-    /// Reads a deployment's module state by lane and key, at most
-    /// [`STATE_ENTRIES_MAX`](crate::limits::STATE_ENTRIES_MAX) keys.
-    "module.state" ModuleState(pub StateQuery) -> Vec<StateEntry>, Read;
     /// Reads a page of a module's state, including the entries of a stream module.
     "state.read" StateRead(pub Box<crate::StateRequest>) -> crate::StatePage, Read;
     /// Waits until a record has its final outcome in a deployment. Later reads of the state include its
@@ -609,8 +606,6 @@ responses! {
     Replay(ReplayDescription) in Box,
     /// All replays, oldest first.
     Replays(Vec<ReplayDescription>),
-    /// A page of module state; an empty one is the end.
-    State(Vec<StateEntry>),
     /// A page of module state, with the position of the next one.
     #[serde(rename = "state_page")]
     StatePage(crate::StatePage),

@@ -41,8 +41,7 @@ pub use group::{
     GroupState, MovedOffset, TopicPartition,
 };
 pub use module_state::{
-    InvalidSourceOffset, SourceOffset, StateEntry, StateJson, StateKey, StateLane, StatePage,
-    StateQuery, StateRequest, StateValue,
+    InvalidSourceOffset, SourceOffset, StateJson, StateLane, StatePage, StateRequest, StateValue,
 };
 pub use outgoing_webhook::{AlterWebhook, CreateWebhook, WebhookHeader, WebhookSecret};
 pub use plan::{DependentDeployment, DependentTopic, Dependents, Plan, Total, Usage};

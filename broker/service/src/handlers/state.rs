@@ -22,20 +22,6 @@ impl Handler for ops::StateRead {
     }
 }
 
-#[async_trait]
-impl Handler for ops::ModuleState {
-    const COST: Cost = Cost::Large;
-
-    fn permission(&self) -> Permission<'_> {
-        Permission::State(&self.0.name)
-    }
-
-    async fn run(self, cx: &Context) -> Result<Self::Response> {
-        query(cx, &self.0.name, cx.engine().deployments().module_state(&self.0)).await
-    }
-}
-
-#[async_trait]
 impl Handler for ops::StateWait {
     fn permission(&self) -> Permission<'_> {
         Permission::State(&self.name)

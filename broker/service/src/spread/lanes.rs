@@ -7,8 +7,7 @@ use logmill_engine::Error;
 use logmill_model::ShardId;
 use logmill_wire::limits::{LOG_LINES_MAX, STATE_ENTRIES_MAX};
 use logmill_wire::{
-    ErrorCode, Fault, ModuleLogLine, MovedLane, ResetRequest, StateEntry, StatePage, StateQuery,
-    StateRequest, ops,
+    ErrorCode, Fault, ModuleLogLine, MovedLane, ResetRequest, StatePage, StateRequest, ops,
 };
 
 use super::Parts;
@@ -70,37 +69,6 @@ impl Parts {
             }
         }
         Ok(StatePage { values, next: None })
-    }
-
-    /// Reads the shards in order, from that of the lane in `after`.
-    pub(super) async fn module_state(&self, mut query: StateQuery) -> Result<Vec<StateEntry>> {
-        if let Some(partition) = query.partition {
-            return self.one(self.shard_of(partition), ops::ModuleState(query)).await;
-        }
-        let first = self.shard_of(query.after.as_ref().map_or(0, |after| after.partition));
-        query.max = query.max.min(STATE_ENTRIES_MAX);
-        let mut entries = Vec::new();
-        let mut bytes = 0;
-        for shard in &self.shards[usize::from(first.0)..] {
-            // Only an empty page is the end of a shard.
-            loop {
-                let page = self.one(*shard, ops::ModuleState(query.clone())).await?;
-                query.after = page.last().map(|entry| entry.place.clone());
-                query.max = query.max.saturating_sub(u32::try_from(page.len()).unwrap_or(u32::MAX));
-                bytes += page
-                    .iter()
-                    .map(|entry| entry.place.key.len() + entry.value.len())
-                    .sum::<usize>();
-                entries.extend(page);
-                if query.max == 0 || bytes >= PAGE_BYTES {
-                    return Ok(entries);
-                }
-                if query.after.is_none() {
-                    break;
-                }
-            }
-        }
-        Ok(entries)
     }
 
     pub(super) async fn reset(&self, reset: ops::ModuleReset) -> Result<Vec<MovedLane>> {

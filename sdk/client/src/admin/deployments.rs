@@ -5,8 +5,8 @@ use logmill_model::limits::MODULE_BYTES_MAX;
 use logmill_model::{DeploymentName, LimitsChange, ModuleDigest, ModuleLimits, as_ms};
 use logmill_wire::{
     AlterWebhook, CreateWebhook, DeployRequest, Deployed, DeploymentDescription, ModuleLogLine,
-    MovedLane, QueuePoll, QueueReply, ResetRequest, SettingChange, SkippedLane, StateEntry,
-    StateQuery, VersionDescription, WebhookHeader, WebhookSecret, ops,
+    MovedLane, QueuePoll, QueueReply, ResetRequest, SettingChange, SkippedLane, VersionDescription,
+    WebhookHeader, WebhookSecret, ops,
 };
 use sha2::{Digest as _, Sha256};
 
@@ -107,16 +107,6 @@ impl Admin {
     /// [`Error::Rejected`]: unknown deployment.
     pub async fn delete_deployment(&self, name: DeploymentName) -> Result<(), Error> {
         self.call(ops::ModuleDelete { name, owner: None, discards_messages: false }).await
-    }
-
-    /// Reads a page of the values of the `state` interface, by lane and key; an empty page is the end.
-    /// The next page starts `after` the last entry of this one. [`read_state`](Self::read_state) also
-    /// has prefixes and the entries of stream modules.
-    ///
-    /// # Errors
-    /// As [`read_state`](Self::read_state).
-    pub async fn module_state(&self, query: StateQuery) -> Result<Vec<StateEntry>, Error> {
-        self.call(ops::ModuleState(query)).await
     }
 
     /// Reads a deployment's log.

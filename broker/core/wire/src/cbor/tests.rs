@@ -13,8 +13,8 @@ use crate::{
     BrokerStatus, CronDescription, CronEntry, DelayedRecord, DeployRequest, DeploymentDescription,
     DeploymentStatus, Hello, LaneDescription, LaneState, Limits, LostOffsets, ModuleLogLine,
     MovedLane, PartitionDescription, ProduceOpen, ProduceOpened, Request, ResetRequest, Response,
-    ScheduleDescription, ScheduleRequest, SchedulesPage, StartOffset, StateEntry, StateKey,
-    StateQuery, SubscribeOpen, SubscribeOpened, TopicDescription, Upload, Welcome, ops,
+    ScheduleDescription, ScheduleRequest, SchedulesPage, StartOffset, SubscribeOpen,
+    SubscribeOpened, TopicDescription, Upload, Welcome, ops,
 };
 
 fn round_trip<M: Message + PartialEq + std::fmt::Debug>(message: M) {
@@ -144,10 +144,6 @@ fn deployment() -> DeploymentDescription {
     }
 }
 
-fn state_place() -> StateKey {
-    StateKey { topic: name("t"), partition: 1, key: "é".into() }
-}
-
 fn alter(change: PolicyChange) -> Request {
     let partitions = None;
     let accepts_moved_keys = false;
@@ -259,14 +255,6 @@ fn every_other_request_round_trips() {
             owner: None,
             discards_messages: false,
         }),
-        Request::ModuleState(ops::ModuleState(StateQuery::all(deployment()))),
-        Request::ModuleState(ops::ModuleState(StateQuery {
-            topic: Some(name("t")),
-            partition: Some(1),
-            key: Some("k".into()),
-            after: Some(state_place()),
-            ..StateQuery::all(deployment())
-        })),
         Request::ModuleLogs(ops::ModuleLogs {
             name: deployment(),
             after: None,
@@ -412,10 +400,6 @@ fn every_response_round_trips() {
             to: Offset(3),
         }]),
         Response::Skipped(vec![skipped]),
-        Response::State(vec![StateEntry {
-            place: state_place(),
-            value: Bytes::from_static(&[0xff, 0]),
-        }]),
         Response::Module(module),
     ] {
         round_trip(response);
@@ -708,7 +692,7 @@ fn unknown_request_parameters_are_rejected() {
     }
     for request in &[
         alter(PolicyChange::default()),
-        Request::ModuleState(ops::ModuleState(StateQuery::all(name("m")))),
+        Request::StateRead(ops::StateRead(Box::new(crate::StateRequest::new(name("m"))))),
         Request::ModuleDeploy(ops::ModuleDeploy(Box::new(deploy_request()))),
     ] {
         assert!(

@@ -12,9 +12,7 @@ use logmill_model::{DeploymentId, DeploymentName, DeploymentSpec, LaneId, Partit
 use logmill_state::internal::CursorRecord;
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::limits::STATE_WAIT_MS_MAX;
-use logmill_wire::{
-    SourceOffset, StateEntry, StateKey, StateLane, StatePage, StateQuery, StateRequest,
-};
+use logmill_wire::{SourceOffset, StateLane, StatePage, StateRequest};
 use tokio::time::timeout;
 
 use crate::deployments::Deployments;
@@ -24,7 +22,7 @@ use crate::state_value::lane_label;
 use crate::supervisor::deployment::Deployment;
 use crate::{Error, MissingGrants, Principal};
 use outcome::Lookup;
-use page::{PagePosition, PageQuery, QueriedLane};
+use page::{PageQuery, QueriedLane};
 
 impl Deployments {
     /// The grants that a principal lacks to read the state of an existing deployment.
@@ -88,43 +86,6 @@ impl Deployments {
         // A deployment that was deleted meanwhile may have seemed empty.
         active_settings(&self.db.views.catalog(), name, id)?;
         page
-    }
-
-    /// A page of the values of the `state` interface, ordered by lane and key. An empty page is the end.
-    ///
-    /// # Errors
-    /// As [`read_state`](Self::read_state).
-    pub async fn module_state(&self, query: &StateQuery) -> Result<Vec<StateEntry>, Error> {
-        let StateQuery { name, topic, partition, key, after, max } = query.clone();
-        let catalog = self.db.views.catalog();
-        let settings = active_settings(&catalog, &name, self.deployment_id(&name)?)?;
-        // This operation names a lane by the partition under which it keeps its state.
-        let topics = settings.timers().map_or(&settings.on[..], std::slice::from_ref);
-        let position = |after: StateKey| {
-            let record = catalog.topic(&after.topic).filter(|_| topics.contains(&after.topic));
-            let record = record.ok_or_else(|| no_lanes(&name, &after.topic))?;
-            let source = PartitionId::new(record.id, after.partition);
-            Ok::<_, Error>(PagePosition { source, key: after.key.into() }.encode())
-        };
-        let request = StateRequest {
-            key: key.map(Into::into),
-            unkeyed: true,
-            topic,
-            partition,
-            after: after.map(position).transpose()?,
-            max: Some(max.max(1)),
-            ..StateRequest::new(name)
-        };
-        let values = self.read_state(&request).await?.values.into_iter().take(max as usize);
-        let entries = values.map(|value| {
-            let key = String::from_utf8_lossy(&value.key).into_owned();
-            let (topic, partition) = match value.lane {
-                StateLane::Partition { topic, partition } => (topic, partition),
-                StateLane::Stream { lane } => (topics[0].clone(), lane),
-            };
-            StateEntry { place: StateKey { topic, partition, key }, value: value.value }
-        });
-        Ok(entries.collect())
     }
 
     /// Waits until a record of a source has its final outcome, or precedes the lane's start. Later reads
