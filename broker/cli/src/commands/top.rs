@@ -192,7 +192,8 @@ mod tests {
         };
         let status = serde_json::json!({
             "version": "1", "cluster": "c", "epoch": 1, "uptime_ms": 5, "journal_bytes": 7, "disk_free_bytes": 8,
-            "durable_csn": 9, "topics": [], "deployments": [],
+            "durable_csn": 9, "topics": [], "deployments": [], "open_dead_letters": 0,
+            "disk": logmill_model::DiskUsage::default(), "disk_level": logmill_model::DiskLevel::default(),
         });
         let status: BrokerStatus = serde_json::from_value(status).unwrap();
         let view = View::new(status, &totals(10, 5), &totals(30, 15), Duration::from_secs(2));

@@ -88,19 +88,14 @@ pub struct ModuleLimits {
     pub deadline_ms: u64,
     /// Module state of one lane, in bytes: its keys, their values, and 128 for each. A lane halts before
     /// it exceeds this. Consumers only.
-    #[serde(default = "default_state_bytes")]
     pub max_state_bytes: u64,
 }
 
 impl Default for ModuleLimits {
     /// 64 MiB of memory, one second, and 8 GiB of state.
     fn default() -> Self {
-        Self { memory_bytes: 64 << 20, deadline_ms: 1000, max_state_bytes: default_state_bytes() }
+        Self { memory_bytes: 64 << 20, deadline_ms: 1000, max_state_bytes: 8 << 30 }
     }
-}
-
-fn default_state_bytes() -> u64 {
-    8 << 30
 }
 
 /// Changes of [`ModuleLimits`]; None keeps a limit.
@@ -260,7 +255,6 @@ impl fmt::Display for Backoff {
 /// Record counts of a lane, or of all lanes of a deployment. They are stored in the lane's cursor
 /// record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
 pub struct Counts {
     /// Records handled with `done`.
     pub done: u64,
@@ -284,7 +278,7 @@ pub struct Counts {
     /// Offsets that retention removed before they were handled. A module counts them when an operator skips them.
     pub lost: u64,
     /// Records dropped because their TTL expired.
-    #[serde(skip_serializing_if = "crate::is_default")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub expired: u64,
 }
 

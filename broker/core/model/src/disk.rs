@@ -49,7 +49,6 @@ impl DiskLevel {
 
 /// Disk usage of a data directory, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
 pub struct DiskUsage {
     /// Size of all files, as `du` reports it.
     pub used_bytes: u64,

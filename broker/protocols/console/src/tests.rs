@@ -10,9 +10,9 @@ use axum::http::{Request as HttpRequest, StatusCode};
 use axum::{Extension, Router};
 use bytes::Bytes;
 use logmill_model::{
-    DeadLetter, DeploymentName, FailureReason, ModuleDigest, Offset, ReadRecord, ReadRecords,
-    Record, RecordSource, Search, SearchFailure, SearchMatch, SearchPage, ShardId, StartPosition,
-    Timestamp, TopicName,
+    Counts, DeadLetter, DeliverySpec, DeploymentName, FailureReason, Idempotency, ModuleDigest,
+    Offset, Order, ReadRecord, ReadRecords, Record, RecordSource, Search, SearchFailure,
+    SearchMatch, SearchPage, ShardId, StartPosition, Timestamp, TopicName,
 };
 use logmill_wire::{BrokerStatus, DeadLetterEdit, Request, Response, Sharded as _, ops};
 use serde_json::{Value, json};
@@ -34,7 +34,8 @@ struct FakeBroker {
 }
 
 fn topic(name: &str) -> Value {
-    json!({"name": name, "created_ts": 1, "partitions": [{"partition": 0, "start": 0, "end": 3, "bytes": 300}]})
+    json!({"name": name, "created_ts": 1, "policy": {},
+        "partitions": [{"partition": 0, "start": 0, "end": 3, "bytes": 300, "lost": 0}]})
 }
 
 fn removing_topic(name: &str) -> Value {
@@ -44,16 +45,19 @@ fn removing_topic(name: &str) -> Value {
 }
 
 fn deployment() -> Value {
+    let counts = Counts { done: 9, ..Counts::default() };
     json!({
         "name": "triage", "world": "consumer", "state": "paused", "reason": HOSTILE, "active_version": 2,
         "digest": "0".repeat(64),
         "settings": {"world": "consumer", "on": ["in"], "config": [["k", HOSTILE]], "from": "latest",
-            "max_attempts": 5, "backoff": "fixed:1s", "dlq": "triage.dlq", "unrouted": "keep"},
-        "limits": {"memory_bytes": 1 << 26, "deadline_ms": 1000},
+            "max_attempts": 5, "backoff": "fixed:1s", "dlq": "triage.dlq", "unrouted": "keep", "out": [],
+            "order": Order::default(), "max_parked": DeliverySpec::MAX_PARKED,
+            "idempotency": Idempotency::None, "idempotency_window_ms": Idempotency::WINDOW_MS},
+        "limits": {"memory_bytes": 1 << 26, "deadline_ms": 1000, "max_state_bytes": 8_u64 << 30},
         "sources": ["in"],
         "lanes": [{"topic": "in", "partition": 0, "cursor": 1, "lag": 1204, "parked": 1, "in_flight": 0,
             "state": "lost", "waiting": HOSTILE}],
-        "counts": {"done": 9}, "open_dead_letters": 1,
+        "counts": counts, "open_dead_letters": 1,
     })
 }
 
@@ -64,7 +68,8 @@ fn described(name: &str) -> Value {
         deployment["settings"]["stream"] = json!({"lanes": 1, "timers": "triage.timers",
             "event_time": "create-time", "grace_ms": 5000});
         deployment["stream_lanes"] = json!([{"lane": 0, "watermark": 20_000, "next_event_timer": 50_000,
-            "watermark_held_by": "in/0, which has no newer records"}]);
+            "watermark_held_by": "in/0, which has no newer records", "is_stalled": false,
+            "timer_lag_ms": 0, "table_lag": 0, "future_records": 0}]);
     }
     if name == "router" {
         deployment["world"] = json!("router");
@@ -79,7 +84,7 @@ fn replay() -> Value {
     };
     json!({
         "replay": 7, "name": "triage", "mode": "dry-run", "version": 1, "compare": "recorded", "state": "done",
-        "created_ts": 1, "elapsed_ms": 5,
+        "created_ts": 1, "elapsed_ms": 5, "skipped": 0, "not_compared": 0,
         "partitions": [{"topic": "in", "partition": 0, "from": 0, "to": 3, "next": 3}],
         "records": 3, "differences": 1, "verdicts": {"done": 2, "retry": 0, "dead_letter": 1, "drop": 0, "duplicate": 0},
         "changes": [{"before": {"verdict": "done"}, "after": {"verdict": "drop"}, "outputs": "vanished", "records": 1,
@@ -96,7 +101,8 @@ fn respond(request: &Request) -> Value {
             "status",
             json!({
                 "version": "1", "cluster": "c", "epoch": 1, "uptime_ms": 5000, "journal_bytes": 7, "disk_free_bytes": 100,
-                "disk": {"used_bytes": 50, "reserved_bytes": 10}, "disk_level": "full", "durable_csn": 9, "open_dead_letters": 1,
+                "disk": {"used_bytes": 50, "preallocated_bytes": 0, "cleanable_bytes": 0, "reserved_bytes": 10},
+                "disk_level": "full", "durable_csn": 9, "open_dead_letters": 1,
                 "topics": [topic("in")], "deployments": [deployment()],
             }),
         ),
@@ -131,9 +137,12 @@ fn respond(request: &Request) -> Value {
         ),
         R::ModuleRollback(_) => (
             "deployed",
-            json!({"name": "triage", "version": 1, "digest": "07".repeat(32), "start": []}),
+            json!({"name": "triage", "version": 1, "digest": "07".repeat(32), "start": [], "changed": []}),
         ),
-        R::ModuleLimits(_) => ("limits", json!({"memory_bytes": 64 << 20, "deadline_ms": 1000})),
+        R::ModuleLimits(_) => (
+            "limits",
+            json!({"memory_bytes": 64 << 20, "deadline_ms": 1000, "max_state_bytes": 8_u64 << 30}),
+        ),
         R::DlqRedrive(_) | R::DlqPurge(_) => ("marked", json!({"marked": 1, "not_open": 0})),
         R::Trace(ops::Trace { offset: Offset(1), .. }) => ("trace", redriven_trace()),
         R::Trace(_) => (

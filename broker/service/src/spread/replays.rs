@@ -252,6 +252,7 @@ mod tests {
                 "replay": 1, "name": "m", "mode": "dry-run", "version": 1, "compare": "recorded",
                 "state": "done", "created_ts": 0, "elapsed_ms": 0, "partitions": [],
                 "missing_shards": [shard], "records": 0, "differences": 0,
+                "skipped": 0, "not_compared": 0, "changes": [],
                 "verdicts": {"done": 0, "retry": 0, "dead_letter": 0, "drop": 0, "duplicate": 0},
             });
             merge_replays(vec![serde_json::from_value(part).unwrap()])

@@ -67,7 +67,6 @@ struct Heartbeat {
     /// Incremented on every heartbeat.
     beat: u64,
     /// The newest entry of each shard that it owns.
-    #[serde(default)]
     newest: BTreeMap<ShardId, u64>,
     member: Member,
 }

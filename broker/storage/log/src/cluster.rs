@@ -82,17 +82,14 @@ pub struct BrokerAddress {
     /// `HOST:PORT` for Logmill's clients.
     pub quic: String,
     /// `HOST:PORT` for Kafka's clients.
-    #[serde(default)]
     pub kafka: Option<String>,
     /// `HOST:PORT` for health checks and metrics.
     pub http: String,
     /// The SHA-256 of its certificate, in hexadecimal.
     pub fingerprint: String,
     /// The SHA-256 of the token that it has created, in hexadecimal.
-    #[serde(default)]
     pub token: Option<String>,
     /// The credential of its links to other brokers; None for a standalone broker.
-    #[serde(default)]
     pub link: Option<LinkCredential>,
 }
 

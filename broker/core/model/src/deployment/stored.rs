@@ -14,23 +14,17 @@ use crate::{
 pub(super) struct StoredSpec {
     world: World,
     on: Vec<TopicName>,
-    #[serde(default)]
     out: Vec<OutputGrant>,
-    #[serde(default)]
     config: Vec<(String, String)>,
     from: StartPosition,
     max_attempts: u32,
     backoff: Backoff,
-    #[serde(default)]
     order: Order,
-    #[serde(default = "default_max_parked")]
     max_parked: u32,
     #[serde(default, skip_serializing_if = "crate::is_default")]
     on_failure: FailureAction,
     dlq: TopicName,
-    #[serde(default)]
     idempotency: Idempotency,
-    #[serde(default = "default_window_ms")]
     idempotency_window_ms: u64,
     unrouted: Unrouted,
     #[serde(default, skip_serializing_if = "HttpGrants::is_empty")]
@@ -61,14 +55,6 @@ pub enum BuiltIn {
     Binding(RecordConditions),
     /// Those of a webhook.
     Webhook(Box<WebhookSettings>),
-}
-
-fn default_max_parked() -> u32 {
-    DeliverySpec::MAX_PARKED
-}
-
-fn default_window_ms() -> u64 {
-    Idempotency::WINDOW_MS
 }
 
 impl From<DeploymentSpec> for StoredSpec {

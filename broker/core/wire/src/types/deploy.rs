@@ -109,10 +109,8 @@ pub struct Deployed {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub created: Vec<TopicName>,
     /// The previous active version; None for a new deployment.
-    #[serde(default)]
     pub previous_version: Option<u32>,
     /// The settings that changed; empty for a new deployment.
-    #[serde(default)]
     pub changed: Vec<SettingChange>,
     /// Whether it is a stream module.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -141,10 +139,8 @@ pub struct StartOffset {
     /// The offset of the next new record: the new version handles all records from there on.
     pub offset: Offset,
     /// Number of earlier records awaiting retry, which the new version retries.
-    #[serde(default)]
     pub parked: u64,
     /// How many existing records a new lane skips because it starts after them.
-    #[serde(default)]
     pub skipped: u64,
 }
 

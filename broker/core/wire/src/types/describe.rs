@@ -22,7 +22,6 @@ pub struct TopicDescription {
     /// When it was created.
     pub created_ts: Timestamp,
     /// How long records are kept.
-    #[serde(default)]
     pub policy: TopicPolicy,
     /// Its settings that have Kafka's names, apart from the policy.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
@@ -56,11 +55,9 @@ pub struct PartitionDescription {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stable_end: Option<Offset>,
     /// Size of the existing batches with their envelopes, which retention uses.
-    #[serde(default)]
     pub bytes: u64,
     /// Number of offsets lost to corruption, accepted or not. An upper bound for the lost records:
     /// if their number is unknown, the end moves past every offset they may have had.
-    #[serde(default)]
     pub lost: u64,
 }
 
@@ -128,7 +125,6 @@ pub struct DeploymentDescription {
     pub counts: Counts,
     /// Number of open records in its dead-letter topic. In a shared topic only its own count, and
     /// those that the broker has not indexed yet.
-    #[serde(default)]
     pub open_dead_letters: u64,
     /// The number of open sessions of a queue; absent if 0.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
@@ -320,7 +316,6 @@ pub struct LaneDescription {
     /// Records being handled.
     pub in_flight: u64,
     /// Its state.
-    #[serde(default)]
     pub state: LaneState,
     /// The lost offsets of this partition, if it is lost. For a table, see
     /// [`StreamLaneDescription::lost_table`].
@@ -344,7 +339,6 @@ impl LaneDescription {
 /// A lane of a stream module. Lane `i` reads each partition `p` with `p % lanes == i`.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
 pub struct StreamLaneDescription {
     /// Its number, from 0.
     pub lane: u32,
@@ -549,10 +543,8 @@ pub struct BrokerStatus {
     /// Bytes free on the disk of its data directory.
     pub disk_free_bytes: u64,
     /// Disk usage of the data directory.
-    #[serde(default)]
     pub disk: DiskUsage,
     /// The free-space level, which determines the writes that are rejected.
-    #[serde(default)]
     pub disk_level: DiskLevel,
     /// The newest durable commit.
     pub durable_csn: u64,
@@ -590,7 +582,6 @@ pub struct BrokerStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sealed_topics: Vec<SealedTopic>,
     /// Number of open dead letters.
-    #[serde(default)]
     pub open_dead_letters: u64,
     /// Topics, without the internal ones.
     pub topics: Vec<TopicDescription>,

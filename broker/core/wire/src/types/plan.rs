@@ -13,7 +13,6 @@ pub struct Plan {
     /// Whether the resource exists.
     pub exists: bool,
     /// The settings that differ; empty if it does not exist. They contain no secrets.
-    #[serde(default)]
     pub changed: Vec<SettingChange>,
     /// The destructive effects of the change, as a phrase that starts with a verb. It is present if the
     /// broker would require a confirmation now, and also if records that arrive later may be lost.

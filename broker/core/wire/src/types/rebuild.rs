@@ -105,7 +105,6 @@ pub struct RebuildCounts {
     /// The timers that it has fired before their new due times, since the lane had already fired them.
     pub fired_early: u64,
     /// The records and timers whose outputs or HTTP requests differ from those that the lane committed.
-    #[serde(default)]
     pub different_outputs: u64,
     /// Keys that only the rebuilt state has.
     pub added: u64,

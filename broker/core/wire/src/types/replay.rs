@@ -336,10 +336,8 @@ pub struct ReplayCounts {
     pub records: u64,
     /// Records that were skipped because they had expired, have no open dead letter or only an edited one,
     /// or have not been handled by the deployment yet.
-    #[serde(default)]
     pub skipped: u64,
     /// Records whose outcome could not be compared, because none is recorded.
-    #[serde(default)]
     pub not_compared: u64,
     /// Records that the lane handled between the replayed ones, but that the replayed version did not get:
     /// they no longer exist, or it may not read their topic. Its state lacks their changes.
@@ -350,7 +348,6 @@ pub struct ReplayCounts {
     /// The outcomes.
     pub verdicts: ReplayVerdicts,
     /// The differences, grouped by kind of change. At most [`ReplayCounts::CHANGES_MAX`].
-    #[serde(default)]
     pub changes: Vec<ReplayChange>,
 }
 

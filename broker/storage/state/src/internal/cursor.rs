@@ -89,24 +89,23 @@ pub struct HistoryStart {
 
 /// The state of a stream module's lane besides its entries and cursors. Each commit of the lane has it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
 pub struct StreamProgress {
     /// The lane's clocks.
     pub clocks: Clocks,
     /// No later output has an earlier event time, unless its cause was late.
     pub output_watermark: Timestamp,
     /// The number of records and timers that the lane has parked.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub arrivals: u64,
     /// The next offset to copy of each partition of the lane's tables, in order.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tables: Vec<(PartitionId, Offset)>,
     /// The [`Partitioner`](logmill_model::Partitioner)s that the deployment's keys have ruled out, as
     /// a bit for each index.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub excluded_partitioners: u8,
     /// The number of records whose event time was too far ahead of their append time to move a watermark.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub future_records: u64,
 }
 
