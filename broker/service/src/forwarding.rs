@@ -19,6 +19,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use logmill_engine::BrokerView;
 use logmill_model::ShardId;
 use logmill_wire::{ErrorCode, Fault, Protocol};
@@ -175,57 +176,59 @@ impl Service {
     }
 
     /// Waits until the resource's shard is served here, or its owner has accepted a stream.
-    async fn reach(
-        &self,
-        resource: &Resource,
+    fn reach<'a>(
+        &'a self,
+        resource: &'a Resource,
         protocol: Protocol,
         purpose: Purpose,
-    ) -> Result<Reached> {
-        let start = Instant::now();
-        let deadline = start + limits::OWNER_WAIT;
-        let count = |result| {
-            if !matches!(purpose, Purpose::Peer) {
-                metrics::forwarded(protocol, result);
-            }
-        };
-        loop {
-            let shard = self.shard_for(resource);
-            if let Some(local) = self.shard(shard) {
-                return Ok(Reached::Local(local));
-            }
-            if self.is_ending() {
-                return Err(Fault::shutting_down());
-            }
-            if self.cluster.is_none() {
-                return Err(Fault::new(
-                    ErrorCode::NotOwner,
-                    "the log is being recovered; try again",
-                ));
-            }
-            let header = Header { shard, protocol, purpose: purpose.clone() };
-            let fault = match self.offer(&header, deadline).await {
-                Ok(reached) => {
-                    count("ok");
-                    return Ok(reached);
-                }
-                Err(Declined::Fault(fault)) => fault,
-                Err(Declined::Unreachable(owner, error)) => {
-                    if start.elapsed() >= UNREACHABLE_AFTER {
-                        self.report_unreachable(&owner, &error);
-                    }
-                    let text = format!(
-                        "cannot reach broker {}, which owns shard {shard}; try again, or send the request to another broker",
-                        owner.id
-                    );
-                    Fault::new(ErrorCode::NotOwner, text)
+    ) -> BoxFuture<'a, Result<Reached>> {
+        Box::pin(async move {
+            let start = Instant::now();
+            let deadline = start + limits::OWNER_WAIT;
+            let count = |result| {
+                if !matches!(purpose, Purpose::Peer) {
+                    metrics::forwarded(protocol, result);
                 }
             };
-            if !fault.retryable || Instant::now() + RETRY_DELAY >= deadline {
-                count(fault.code.name());
-                return Err(fault);
+            loop {
+                let shard = self.shard_for(resource);
+                if let Some(local) = self.shard(shard) {
+                    return Ok(Reached::Local(local));
+                }
+                if self.is_ending() {
+                    return Err(Fault::shutting_down());
+                }
+                if self.cluster.is_none() {
+                    return Err(Fault::new(
+                        ErrorCode::NotOwner,
+                        "the log is being recovered; try again",
+                    ));
+                }
+                let header = Header { shard, protocol, purpose: purpose.clone() };
+                let fault = match self.offer(&header, deadline).await {
+                    Ok(reached) => {
+                        count("ok");
+                        return Ok(reached);
+                    }
+                    Err(Declined::Fault(fault)) => fault,
+                    Err(Declined::Unreachable(owner, error)) => {
+                        if start.elapsed() >= UNREACHABLE_AFTER {
+                            self.report_unreachable(&owner, &error);
+                        }
+                        let text = format!(
+                            "cannot reach broker {}, which owns shard {shard}; try again, or send the request to another broker",
+                            owner.id
+                        );
+                        Fault::new(ErrorCode::NotOwner, text)
+                    }
+                };
+                if !fault.retryable || Instant::now() + RETRY_DELAY >= deadline {
+                    count(fault.code.name());
+                    return Err(fault);
+                }
+                sleep(RETRY_DELAY).await;
             }
-            sleep(RETRY_DELAY).await;
-        }
+        })
     }
 
     /// Offers a stream to the current owner of a shard. Gives up as soon as another broker owns it.
@@ -279,31 +282,36 @@ impl Service {
     }
 
     /// Serves a stream that an authenticated broker has opened.
-    pub async fn serve_link_stream(self: Arc<Self>, mut stream: Box<dyn LinkStream>) {
-        let in_flight = InFlight(self.forwarding.in_flight.subscribe());
-        let served = async {
-            let header = timeout(limits::HELLO_DEADLINE, messages::read(&mut stream)).await??;
-            let accepted = self.accept(header).await;
-            let receipt = accepted.as_ref().map(drop).map_err(|fault| fault.clone().into());
-            messages::write(&mut stream, &Receipt(receipt)).await?;
-            match accepted {
-                Ok(Accepted::Tunnel(listener, origin)) => {
-                    listener.send(Tunnel { stream, origin, in_flight });
-                    Ok(())
+    pub fn serve_link_stream(
+        self: Arc<Self>,
+        mut stream: Box<dyn LinkStream>,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let in_flight = InFlight(self.forwarding.in_flight.subscribe());
+            let served = async {
+                let header = timeout(limits::HELLO_DEADLINE, messages::read(&mut stream)).await??;
+                let accepted = self.accept(header).await;
+                let receipt = accepted.as_ref().map(drop).map_err(|fault| fault.clone().into());
+                messages::write(&mut stream, &Receipt(receipt)).await?;
+                match accepted {
+                    Ok(Accepted::Tunnel(listener, origin)) => {
+                        listener.send(Tunnel { stream, origin, in_flight });
+                        Ok(())
+                    }
+                    Ok(Accepted::Call(caller)) => calls::serve(&caller, stream).await,
+                    Ok(Accepted::Peer(shard)) => {
+                        // Its sender repeats it, so it need not delay a shutdown.
+                        drop(in_flight);
+                        peers::serve(&shard, stream).await
+                    }
+                    Err(_) => Ok(()),
                 }
-                Ok(Accepted::Call(caller)) => calls::serve(&caller, stream).await,
-                Ok(Accepted::Peer(shard)) => {
-                    // Its sender repeats it, so it need not delay a shutdown.
-                    drop(in_flight);
-                    peers::serve(&shard, stream).await
-                }
-                Err(_) => Ok(()),
+            };
+            let served: std::io::Result<()> = served.await;
+            if let Err(error) = served {
+                tracing::debug!(%error, "a stream from another broker failed");
             }
-        };
-        let served: std::io::Result<()> = served.await;
-        if let Err(error) = served {
-            tracing::debug!(%error, "a stream from another broker failed");
-        }
+        })
     }
 
     async fn accept(self: &Arc<Self>, header: Header) -> Result<Accepted> {

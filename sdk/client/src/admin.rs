@@ -13,6 +13,7 @@ pub(crate) mod topics;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use logmill_model::limits::{MODULE_BYTES_MAX, RECORD_BYTES_MAX};
 use logmill_model::{BackupReport, ModuleDescription, ProducerIdentity, ProducerName};
 use logmill_wire::{
@@ -102,17 +103,24 @@ impl Admin {
     }
 
     /// Uploads a module, or the new value of a dead letter, and returns the response.
-    async fn send(&self, edit: Option<DeadLetterEdit>, bytes: Bytes) -> Result<Response, Error> {
-        let (max, code) = match edit {
-            Some(_) => (RECORD_BYTES_MAX, ErrorCode::RecordTooLarge),
-            None => (MODULE_BYTES_MAX, ErrorCode::ModuleRejected),
-        };
-        if bytes.len() > max {
-            let text = format!("the upload has {} bytes, at most {max} are allowed", bytes.len());
-            return Err(Fault::new(code, text).into());
-        }
-        let upload = Upload { length: bytes.len() as u64, edit, copy: None };
-        self.client.run(|connection| send(connection, upload.clone(), bytes.clone())).await
+    fn send(
+        &self,
+        edit: Option<DeadLetterEdit>,
+        bytes: Bytes,
+    ) -> BoxFuture<'_, Result<Response, Error>> {
+        Box::pin(async move {
+            let (max, code) = match edit {
+                Some(_) => (RECORD_BYTES_MAX, ErrorCode::RecordTooLarge),
+                None => (MODULE_BYTES_MAX, ErrorCode::ModuleRejected),
+            };
+            if bytes.len() > max {
+                let text =
+                    format!("the upload has {} bytes, at most {max} are allowed", bytes.len());
+                return Err(Fault::new(code, text).into());
+            }
+            let upload = Upload { length: bytes.len() as u64, edit, copy: None };
+            self.client.run(|connection| send(connection, upload.clone(), bytes.clone())).await
+        })
     }
 
     /// Runs any operation of [`ops`] on the shard that owns its resource.
@@ -137,8 +145,10 @@ impl Admin {
     }
 
     /// Not generic, so that the retry loop is compiled once.
-    async fn exchange(&self, request: Request, effect: Effect) -> Result<Response, Error> {
-        self.client.run(|connection| exchange(connection, request.clone(), effect)).await
+    fn exchange(&self, request: Request, effect: Effect) -> BoxFuture<'_, Result<Response, Error>> {
+        Box::pin(async move {
+            self.client.run(|connection| exchange(connection, request.clone(), effect)).await
+        })
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use logmill_model::{ShardId, TopicName};
 use logmill_wire::{BrokerName, Welcome};
 use parking_lot::Mutex;
@@ -187,13 +188,15 @@ impl Client {
     }
 
     /// A client for each shard that existed when this one connected, or that it has used.
-    pub(crate) async fn all_shards(&self) -> Result<Vec<Self>, Error> {
-        let used: BTreeSet<ShardId> = self.inner.others.lock().keys().copied().collect();
-        let mut all = vec![self.clone()];
-        for shard in used.union(&self.inner.welcome.shards.iter().copied().collect()) {
-            all.push(self.wait_for_shard(*shard).await?);
-        }
-        Ok(all)
+    pub(crate) fn all_shards(&self) -> BoxFuture<'_, Result<Vec<Self>, Error>> {
+        Box::pin(async move {
+            let used: BTreeSet<ShardId> = self.inner.others.lock().keys().copied().collect();
+            let mut all = vec![self.clone()];
+            for shard in used.union(&self.inner.welcome.shards.iter().copied().collect()) {
+                all.push(self.wait_for_shard(*shard).await?);
+            }
+            Ok(all)
+        })
     }
 
     /// Like [`shard`](Self::shard), but retries while the shard has no owner.
@@ -276,27 +279,34 @@ impl Client {
     }
 
     /// Concurrently tries all brokers that may own the shard or know its owner.
-    async fn find_owner(&self, options: &ConnectOptions) -> Result<(Link, Welcome), Error> {
-        let brokers = self.inner.brokers.lock().clone();
-        let others = brokers.iter().filter(|broker| broker.address != options.address);
-        let mut attempts = JoinSet::new();
-        for options in others.map(|broker| options.at(broker)).chain([options.clone()]) {
-            attempts.spawn(async move {
-                Link::await_owner(&options, FIRST_RESPONSE_TIMEOUT, FIRST_RESPONSE_TIMEOUT).await
-            });
-        }
-        let mut failure = None;
-        while let Some(attempt) = attempts.join_next().await {
-            match attempt {
-                Ok(Ok(found)) => return Ok(found),
-                // An error from a broker is more informative than a timeout.
-                Ok(Err(error)) if failure.is_none() || error.code().is_some() => {
-                    failure = Some(error)
-                }
-                _ => {}
+    fn find_owner<'a>(
+        &'a self,
+        options: &'a ConnectOptions,
+    ) -> BoxFuture<'a, Result<(Link, Welcome), Error>> {
+        Box::pin(async move {
+            let brokers = self.inner.brokers.lock().clone();
+            let others = brokers.iter().filter(|broker| broker.address != options.address);
+            let mut attempts = JoinSet::new();
+            for options in others.map(|broker| options.at(broker)).chain([options.clone()]) {
+                attempts.spawn(async move {
+                    Link::await_owner(&options, FIRST_RESPONSE_TIMEOUT, FIRST_RESPONSE_TIMEOUT)
+                        .await
+                });
             }
-        }
-        Err(failure.unwrap_or_else(|| Error::Options("the runtime is shutting down".to_owned())))
+            let mut failure = None;
+            while let Some(attempt) = attempts.join_next().await {
+                match attempt {
+                    Ok(Ok(found)) => return Ok(found),
+                    // An error from a broker is more informative than a timeout.
+                    Ok(Err(error)) if failure.is_none() || error.code().is_some() => {
+                        failure = Some(error)
+                    }
+                    _ => {}
+                }
+            }
+            Err(failure
+                .unwrap_or_else(|| Error::Options("the runtime is shutting down".to_owned())))
+        })
     }
 
     /// Creates a retry policy with the configured time limit.

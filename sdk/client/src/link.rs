@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use logmill_wire::{Accepts, BrokerName, ErrorCode, Fault, Hello, StreamKind, Welcome};
 use quinn::{Connection, ConnectionError, Endpoint, TransportErrorCode};
 use rustls::AlertDescription;
@@ -30,22 +31,24 @@ pub(crate) struct Link {
 impl Link {
     /// Connects to the broker that owns the shard. If it has no owner, retries for up to `limit`:
     /// brokers elect a new owner within seconds.
-    pub(crate) async fn await_owner(
+    pub(crate) fn await_owner(
         options: &ConnectOptions,
         response_timeout: Duration,
         limit: Duration,
-    ) -> Result<(Self, Welcome), Error> {
-        let begin = Instant::now();
-        loop {
-            match Self::establish(options, response_timeout).await {
-                Err(error)
-                    if error.code() == Some(ErrorCode::NotOwner) && begin.elapsed() < limit =>
-                {
-                    sleep(NO_OWNER_WAIT).await;
+    ) -> BoxFuture<'_, Result<(Self, Welcome), Error>> {
+        Box::pin(async move {
+            let begin = Instant::now();
+            loop {
+                match Self::establish(options, response_timeout).await {
+                    Err(error)
+                        if error.code() == Some(ErrorCode::NotOwner) && begin.elapsed() < limit =>
+                    {
+                        sleep(NO_OWNER_WAIT).await;
+                    }
+                    linked => return linked,
                 }
-                linked => return linked,
             }
-        }
+        })
     }
 
     /// Connects to the shard's owner: the broker at this address, or the one that it redirects to.

@@ -8,6 +8,7 @@ mod sender;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use futures_util::future::BoxFuture;
 use logmill_model::{
     BatchBuilder, Header, Idempotency, Offset, Record, RecordBatch, Timestamp, TopicName, limits,
 };
@@ -105,38 +106,42 @@ impl Shared {
 }
 
 impl Producer {
-    pub(crate) async fn open(
+    pub(crate) fn open(
         client: &Client,
         topic: TopicName,
         options: ProducerOptions,
-    ) -> Result<Self, Error> {
-        let limits = client.welcome().limits;
-        let at_most = |max: u64, limit: usize| usize::try_from(max).map_or(limit, |n| n.min(limit));
-        let batch_bytes_max = at_most(limits.batch_bytes_max, limits::BATCH_BYTES_MAX);
-        let options = options.clamped(batch_bytes_max);
-        let started = Box::pin(sender::start_all(client, &topic, &options)).await?;
-        // The shards differ for a moment after partitions are added.
-        let partitions = started.iter().map(|shard| shard.partitions).min().unwrap_or(1);
-        let count = u32::try_from(started.len()).unwrap_or(u32::MAX);
-        let room = Arc::new(Semaphore::new(options.buffer_bytes));
-        let mut shards = Vec::new();
-        for (index, Started { sender, stream, .. }) in (0..count).zip(started) {
-            let queue = Queue::new(partitions, &options).for_shard(index, count, Arc::clone(&room));
-            let shard = Arc::new(Shared { queue: Mutex::new(queue), work: Notify::new() });
-            tokio::spawn(sender::drive(Arc::clone(&shard), sender, stream));
-            shards.push(shard);
-        }
-        let inner = Inner {
-            shards,
-            room,
-            keyless: AtomicU32::new(0),
-            topic,
-            partitions,
-            buffer_bytes: options.buffer_bytes,
-            record_bytes_max: at_most(limits.record_bytes_max, limits::RECORD_BYTES_MAX),
-            batch_bytes_max,
-        };
-        Ok(Self { inner: Arc::new(inner) })
+    ) -> BoxFuture<'_, Result<Self, Error>> {
+        Box::pin(async move {
+            let limits = client.welcome().limits;
+            let at_most =
+                |max: u64, limit: usize| usize::try_from(max).map_or(limit, |n| n.min(limit));
+            let batch_bytes_max = at_most(limits.batch_bytes_max, limits::BATCH_BYTES_MAX);
+            let options = options.clamped(batch_bytes_max);
+            let started = Box::pin(sender::start_all(client, &topic, &options)).await?;
+            // The shards differ for a moment after partitions are added.
+            let partitions = started.iter().map(|shard| shard.partitions).min().unwrap_or(1);
+            let count = u32::try_from(started.len()).unwrap_or(u32::MAX);
+            let room = Arc::new(Semaphore::new(options.buffer_bytes));
+            let mut shards = Vec::new();
+            for (index, Started { sender, stream, .. }) in (0..count).zip(started) {
+                let queue =
+                    Queue::new(partitions, &options).for_shard(index, count, Arc::clone(&room));
+                let shard = Arc::new(Shared { queue: Mutex::new(queue), work: Notify::new() });
+                tokio::spawn(sender::drive(Arc::clone(&shard), sender, stream));
+                shards.push(shard);
+            }
+            let inner = Inner {
+                shards,
+                room,
+                keyless: AtomicU32::new(0),
+                topic,
+                partitions,
+                buffer_bytes: options.buffer_bytes,
+                record_bytes_max: at_most(limits.record_bytes_max, limits::RECORD_BYTES_MAX),
+                batch_bytes_max,
+            };
+            Ok(Self { inner: Arc::new(inner) })
+        })
     }
 
     /// The topic.

@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Offset, ShardId};
 use logmill_wire::{ErrorCode, SubscribeOpen, SubscribeOpened};
@@ -88,61 +89,69 @@ struct Membership {
 }
 
 impl Subscriber {
-    pub(crate) async fn open(client: &Client, options: SubscribeOptions) -> Result<Self, Error> {
-        let (sender, events) = mpsc::channel(EVENTS_MAX);
-        if let Some(group) = &options.group {
-            if options.partition.is_some() || options.to.is_some() || options.to_time.is_some() {
-                let text = "a group subscription cannot set partition, to or to_time; use until_end to stop";
-                return Err(Error::Options(text.to_owned()));
-            }
-            // If the topic is missing, it may be created now.
-            client.admin().topic(options.topic.clone()).await?;
-            let member = Member::new(client, group, &options.topic);
-            let progress = Arc::<Progress>::default();
-            let reader = GroupReader {
-                member: member.clone(),
-                options,
-                events: Some(sender),
-                progress: Arc::clone(&progress),
-            };
-            let task = tokio::spawn(reader.run());
-            let membership = Some(Membership { member, progress, task });
-            return Ok(Self { membership, ..Self::new(events) });
-        }
-        let partitions = match options.partition {
-            Some(partition) => partition..partition.saturating_add(1),
-            None => {
-                let topic = client.admin().topic(options.topic.clone()).await?;
-                let count = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
-                if count > streamed_max(client, &options) {
-                    let reader = RoundRobinReader::open(client, options, sender, &topic).await?;
-                    tokio::spawn(reader.run(topic));
-                    return Ok(Self::new(events));
+    pub(crate) fn open(
+        client: &Client,
+        options: SubscribeOptions,
+    ) -> BoxFuture<'_, Result<Self, Error>> {
+        Box::pin(async move {
+            let (sender, events) = mpsc::channel(EVENTS_MAX);
+            if let Some(group) = &options.group {
+                if options.partition.is_some() || options.to.is_some() || options.to_time.is_some()
+                {
+                    let text = "a group subscription cannot set partition, to or to_time; use until_end to stop";
+                    return Err(Error::Options(text.to_owned()));
                 }
-                0..count
+                // If the topic is missing, it may be created now.
+                client.admin().topic(options.topic.clone()).await?;
+                let member = Member::new(client, group, &options.topic);
+                let progress = Arc::<Progress>::default();
+                let reader = GroupReader {
+                    member: member.clone(),
+                    options,
+                    events: Some(sender),
+                    progress: Arc::clone(&progress),
+                };
+                let task = tokio::spawn(reader.run());
+                let membership = Some(Membership { member, progress, task });
+                return Ok(Self { membership, ..Self::new(events) });
             }
-        };
-        let credit = options.credit_per_partition(partitions.len());
-        let count = partitions.end;
-        let mut readers = Vec::new();
-        for partition in partitions {
-            readers.push(open_reader(client, &options, partition, credit, sender.clone()).await?);
-        }
-        if options.partition.is_none() && !options.until_end {
-            let topic_id = readers.first().and_then(|reader| reader.open.topic_id);
-            let from = options.start_of_added_partition();
-            let watcher = PartitionWatcher {
-                client: client.clone(),
-                options: SubscribeOptions { from, topic_id, ..options },
-                events: sender.downgrade(),
-                partitions: count,
+            let partitions = match options.partition {
+                Some(partition) => partition..partition.saturating_add(1),
+                None => {
+                    let topic = client.admin().topic(options.topic.clone()).await?;
+                    let count = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
+                    if count > streamed_max(client, &options) {
+                        let reader =
+                            RoundRobinReader::open(client, options, sender, &topic).await?;
+                        tokio::spawn(reader.run(topic));
+                        return Ok(Self::new(events));
+                    }
+                    0..count
+                }
             };
-            tokio::spawn(watcher.run());
-        }
-        for reader in readers {
-            tokio::spawn(reader.run());
-        }
-        Ok(Self::new(events))
+            let credit = options.credit_per_partition(partitions.len());
+            let count = partitions.end;
+            let mut readers = Vec::new();
+            for partition in partitions {
+                readers
+                    .push(open_reader(client, &options, partition, credit, sender.clone()).await?);
+            }
+            if options.partition.is_none() && !options.until_end {
+                let topic_id = readers.first().and_then(|reader| reader.open.topic_id);
+                let from = options.start_of_added_partition();
+                let watcher = PartitionWatcher {
+                    client: client.clone(),
+                    options: SubscribeOptions { from, topic_id, ..options },
+                    events: sender.downgrade(),
+                    partitions: count,
+                };
+                tokio::spawn(watcher.run());
+            }
+            for reader in readers {
+                tokio::spawn(reader.run());
+            }
+            Ok(Self::new(events))
+        })
     }
 
     fn new(events: mpsc::Receiver<Event>) -> Self {

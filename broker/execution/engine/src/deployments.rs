@@ -26,6 +26,7 @@ pub(crate) mod webhooks;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use logmill_model::{
     CommitClass, DeploymentName, DeploymentSpec, DesiredState, ForeignName, ModuleLimits, Owner,
     ShardId, TopicId, TopicName,
@@ -507,9 +508,7 @@ impl Deployments {
         name: DeploymentName,
         change: impl Future<Output = Result<T, Error>> + Send + 'static,
     ) -> impl Future<Output = Result<T, Error>> {
-        let supervisor = Arc::clone(&self.supervisor);
-        let change = Box::pin(change);
-        run_to_completion(async move { supervisor.catch_panic("change", &name, change).await? })
+        run_to_completion(catch_panic(Arc::clone(&self.supervisor), name, Box::pin(change)))
     }
 
     /// Locks a deployment and runs `change` while its lanes are stopped.
@@ -604,6 +603,15 @@ async fn run_to_completion<T: Send + 'static>(
 ) -> Result<T, Error> {
     let done = tokio::spawn(change).await;
     done.map_err(|_| Error::Panicked("a change of a deployment panicked"))?
+}
+
+/// Takes a boxed change, so that it and its task are compiled once for each result type.
+async fn catch_panic<T>(
+    supervisor: Arc<Supervisor>,
+    name: DeploymentName,
+    change: BoxFuture<'static, Result<T, Error>>,
+) -> Result<T, Error> {
+    supervisor.catch_panic("change", &name, change).await?
 }
 
 #[cfg(test)]

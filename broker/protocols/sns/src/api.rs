@@ -3,6 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use logmill_service::{Peer, Shard};
 use logmill_sqs::Client;
 use tokio::sync::Mutex;
@@ -79,23 +80,30 @@ impl Api {
     ///
     /// # Errors
     /// The SNS error to return to the client.
-    pub async fn handle(&self, client: &Client, request: Request) -> Result<Response, Error> {
-        let Request { action, form, trace } = request;
-        let cx = Context::new(client)?;
-        let publisher = Publisher { cx: &cx, sequencer: &self.sequencer, trace: trace.as_deref() };
-        let work = match action.as_str() {
-            "Publish" => with_result(publisher.one(form)),
-            "PublishBatch" => with_result(publisher.batch(form)),
-            "ListTopics" => with_result(topics::list(&cx, form)),
-            "GetTopicAttributes" => with_result(topics::attributes(&cx, form)),
-            "ListTagsForResource" => with_result(topics::list_tags(&cx, form)),
-            "ListSubscriptions" => with_result(subscriptions::list_all(&cx, form)),
-            "ListSubscriptionsByTopic" => with_result(subscriptions::list_by_topic(&cx, form)),
-            "GetSubscriptionAttributes" => with_result(subscriptions::attributes(&cx, form)),
-            _ => self.serialized(change(&cx, &action, form)?),
-        };
-        let result = work.await?;
-        Ok(Response { action, result })
+    pub fn handle<'a>(
+        &'a self,
+        client: &'a Client,
+        request: Request,
+    ) -> BoxFuture<'a, Result<Response, Error>> {
+        Box::pin(async move {
+            let Request { action, form, trace } = request;
+            let cx = Context::new(client)?;
+            let publisher =
+                Publisher { cx: &cx, sequencer: &self.sequencer, trace: trace.as_deref() };
+            let work = match action.as_str() {
+                "Publish" => with_result(publisher.one(form)),
+                "PublishBatch" => with_result(publisher.batch(form)),
+                "ListTopics" => with_result(topics::list(&cx, form)),
+                "GetTopicAttributes" => with_result(topics::attributes(&cx, form)),
+                "ListTagsForResource" => with_result(topics::list_tags(&cx, form)),
+                "ListSubscriptions" => with_result(subscriptions::list_all(&cx, form)),
+                "ListSubscriptionsByTopic" => with_result(subscriptions::list_by_topic(&cx, form)),
+                "GetSubscriptionAttributes" => with_result(subscriptions::attributes(&cx, form)),
+                _ => self.serialized(change(&cx, &action, form)?),
+            };
+            let result = work.await?;
+            Ok(Response { action, result })
+        })
     }
 
     /// Handles a request without credentials, which must be the `SubscribeURL` or the `UnsubscribeURL` of a
@@ -103,34 +111,36 @@ impl Api {
     ///
     /// # Errors
     /// The SNS error to return to the client.
-    pub async fn follow_link(
-        &self,
-        peer: &Peer,
-        shard: &Arc<Shard>,
-        url: &str,
+    pub fn follow_link<'a>(
+        &'a self,
+        peer: &'a Peer,
+        shard: &'a Arc<Shard>,
+        url: &'a str,
         request: Request,
-    ) -> Result<Response, Error> {
-        let link = LinkRequest { peer, shard, url };
-        match request.action.as_str() {
-            "ConfirmSubscription" => {
-                let client = link.authenticate_confirmation(&request.form)?;
-                self.handle(&client, request).await
+    ) -> BoxFuture<'a, Result<Response, Error>> {
+        Box::pin(async move {
+            let link = LinkRequest { peer, shard, url };
+            match request.action.as_str() {
+                "ConfirmSubscription" => {
+                    let client = link.authenticate_confirmation(&request.form)?;
+                    self.handle(&client, request).await
+                }
+                "Unsubscribe" => {
+                    let client = link.authenticate_unsubscribe(&request.form)?;
+                    let cx = Context::new(&client)?;
+                    let work = without_result(confirmations::deactivate(&cx, request.form));
+                    let result = self.serialized(work).await?;
+                    Ok(Response { action: request.action, result })
+                }
+                _ => {
+                    peer.authentication_failed(shard);
+                    Err(Error::new(
+                        Kind::NoKey,
+                        "this operation requires credentials; sign the request",
+                    ))
+                }
             }
-            "Unsubscribe" => {
-                let client = link.authenticate_unsubscribe(&request.form)?;
-                let cx = Context::new(&client)?;
-                let work = without_result(confirmations::deactivate(&cx, request.form));
-                let result = self.serialized(work).await?;
-                Ok(Response { action: request.action, result })
-            }
-            _ => {
-                peer.authentication_failed(shard);
-                Err(Error::new(
-                    Kind::NoKey,
-                    "this operation requires credentials; sign the request",
-                ))
-            }
-        }
+        })
     }
 
     fn serialized<'a>(&'a self, work: Work<'a>) -> Work<'a> {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use logmill_model::{DeploymentName, Right, Timestamp};
 use logmill_service::{Caller, ErrorCode, Queue as Handle, Resource};
 use serde::Serialize;
@@ -59,52 +60,55 @@ impl Api {
     ///
     /// # Errors
     /// The SQS error to return to the client.
-    pub async fn handle(
-        &self,
-        client: &Client,
-        operation: &str,
-        body: &[u8],
-    ) -> Result<Vec<u8>, Error> {
-        let _change = match operation {
-            "CreateQueue" | "SetQueueAttributes" | "TagQueue" | "UntagQueue" => {
-                Some(self.changes.lock().await)
+    pub fn handle<'a>(
+        &'a self,
+        client: &'a Client,
+        operation: &'a str,
+        body: &'a [u8],
+    ) -> BoxFuture<'a, Result<Vec<u8>, Error>> {
+        Box::pin(async move {
+            let _change = match operation {
+                "CreateQueue" | "SetQueueAttributes" | "TagQueue" | "UntagQueue" => {
+                    Some(self.changes.lock().await)
+                }
+                _ => None,
+            };
+            match operation {
+                "SendMessage" => json(&send::one(client, parse(body)?).await?),
+                "SendMessageBatch" => json(&send::batch(client, parse(body)?).await?),
+                "ReceiveMessage" => receive::receive(&self.attempts, client, parse(body)?).await,
+                "DeleteMessage" => done(settle::delete(client, parse(body)?).await),
+                "DeleteMessageBatch" => json(&settle::delete_batch(client, parse(body)?).await?),
+                "ChangeMessageVisibility" => done(settle::change(client, parse(body)?).await),
+                "ChangeMessageVisibilityBatch" => {
+                    json(&settle::change_batch(client, parse(body)?).await?)
+                }
+                "CreateQueue" => json(&queues::create(client, parse(body)?).await?),
+                "DeleteQueue" => done(queues::delete(client, parse(body)?).await),
+                "PurgeQueue" => done(queues::purge(client, parse(body)?).await),
+                "GetQueueUrl" => json(&queues::url(client, parse(body)?)?),
+                "ListQueues" => json(&queues::list(client, parse(body)?).await?),
+                "ListDeadLetterSourceQueues" => json(&queues::list_sources(client, parse(body)?)?),
+                "GetQueueAttributes" => json(&queues::attributes(client, parse(body)?).await?),
+                "SetQueueAttributes" => done(queues::set_attributes(client, parse(body)?).await),
+                "ListQueueTags" => json(&tags::list(client, parse(body)?)?),
+                "TagQueue" => done(tags::add(client, parse(body)?).await),
+                "UntagQueue" => done(tags::remove(client, parse(body)?).await),
+                "StartMessageMoveTask" => {
+                    json(&moves::start(&self.moves, client, parse(body)?).await?)
+                }
+                "ListMessageMoveTasks" => json(&moves::list(&self.moves, client, parse(body)?)?),
+                "CancelMessageMoveTask" => json(&moves::cancel(&self.moves, client, parse(body)?)?),
+                "AddPermission" | "RemovePermission" => {
+                    let text = "SQS permissions are not supported; grant rights with `logmill token create`";
+                    Err(Error::new(Kind::Unsupported, text))
+                }
+                _ => {
+                    let text = format!("unknown SQS operation {operation}");
+                    Err(Error::new(Kind::NoOperation, text))
+                }
             }
-            _ => None,
-        };
-        match operation {
-            "SendMessage" => json(&send::one(client, parse(body)?).await?),
-            "SendMessageBatch" => json(&send::batch(client, parse(body)?).await?),
-            "ReceiveMessage" => receive::receive(&self.attempts, client, parse(body)?).await,
-            "DeleteMessage" => done(settle::delete(client, parse(body)?).await),
-            "DeleteMessageBatch" => json(&settle::delete_batch(client, parse(body)?).await?),
-            "ChangeMessageVisibility" => done(settle::change(client, parse(body)?).await),
-            "ChangeMessageVisibilityBatch" => {
-                json(&settle::change_batch(client, parse(body)?).await?)
-            }
-            "CreateQueue" => json(&queues::create(client, parse(body)?).await?),
-            "DeleteQueue" => done(queues::delete(client, parse(body)?).await),
-            "PurgeQueue" => done(queues::purge(client, parse(body)?).await),
-            "GetQueueUrl" => json(&queues::url(client, parse(body)?)?),
-            "ListQueues" => json(&queues::list(client, parse(body)?).await?),
-            "ListDeadLetterSourceQueues" => json(&queues::list_sources(client, parse(body)?)?),
-            "GetQueueAttributes" => json(&queues::attributes(client, parse(body)?).await?),
-            "SetQueueAttributes" => done(queues::set_attributes(client, parse(body)?).await),
-            "ListQueueTags" => json(&tags::list(client, parse(body)?)?),
-            "TagQueue" => done(tags::add(client, parse(body)?).await),
-            "UntagQueue" => done(tags::remove(client, parse(body)?).await),
-            "StartMessageMoveTask" => json(&moves::start(&self.moves, client, parse(body)?).await?),
-            "ListMessageMoveTasks" => json(&moves::list(&self.moves, client, parse(body)?)?),
-            "CancelMessageMoveTask" => json(&moves::cancel(&self.moves, client, parse(body)?)?),
-            "AddPermission" | "RemovePermission" => {
-                let text =
-                    "SQS permissions are not supported; grant rights with `logmill token create`";
-                Err(Error::new(Kind::Unsupported, text))
-            }
-            _ => {
-                let text = format!("unknown SQS operation {operation}");
-                Err(Error::new(Kind::NoOperation, text))
-            }
-        }
+        })
     }
 }
 

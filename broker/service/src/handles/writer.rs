@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::future::join_all;
 use logmill_engine::{Ack, Error, Isolation, Produce, RoomPermit, TransactionError};
 use logmill_model::internal::TopicRecord;
@@ -286,31 +287,34 @@ impl TopicWriter {
     /// # Errors
     /// As [`store`](Self::store). **Only the first step rejects records**, so a caller can resubmit them
     /// before any later ones. The second step fails only if their outcome is unknown.
-    pub async fn submit(&self, mut batches: Batches) -> Result<Storing> {
-        batches.keep_input_order();
-        if self.record().is_none() {
-            let stored = Box::pin(self.store(batches)).await?;
-            return Ok(Box::pin(std::future::ready(Ok(stored))));
-        }
-        let shards = self.shards_of(&batches.batches);
-        let (is_sequenced, storing) = if shards.iter().all(|shard| *shard == self.cx.shard.id()) {
-            let Batches { batches, indexes } = batches;
-            let sizes = sizes_of(&batches);
-            let (is_sequenced, durable) = self.propose(batches).await?;
-            let storing: Storing = Box::pin(async move {
-                Ok(Stored::At(in_input_order(indexes, positions(&durable.await?, &sizes)).1))
-            });
-            (is_sequenced, storing)
-        } else {
-            let received = self.admit_across(&batches.batches, &shards).await?;
-            let _room = Box::pin(self.reserve_room(&batches.batches)).await?;
-            Box::pin(self.propose_across(batches, received)).await?
-        };
-        if is_sequenced {
-            return Ok(storing);
-        }
-        let duplicates = storing.await?;
-        Ok(Box::pin(std::future::ready(Ok(duplicates))))
+    pub fn submit(&self, mut batches: Batches) -> BoxFuture<'_, Result<Storing>> {
+        Box::pin(async move {
+            batches.keep_input_order();
+            if self.record().is_none() {
+                let stored = Box::pin(self.store(batches)).await?;
+                return Ok(Box::pin(std::future::ready(Ok(stored))) as Storing);
+            }
+            let shards = self.shards_of(&batches.batches);
+            let (is_sequenced, storing) = if shards.iter().all(|shard| *shard == self.cx.shard.id())
+            {
+                let Batches { batches, indexes } = batches;
+                let sizes = sizes_of(&batches);
+                let (is_sequenced, durable) = self.propose(batches).await?;
+                let storing: Storing = Box::pin(async move {
+                    Ok(Stored::At(in_input_order(indexes, positions(&durable.await?, &sizes)).1))
+                });
+                (is_sequenced, storing)
+            } else {
+                let received = self.admit_across(&batches.batches, &shards).await?;
+                let _room = Box::pin(self.reserve_room(&batches.batches)).await?;
+                Box::pin(self.propose_across(batches, received)).await?
+            };
+            if is_sequenced {
+                return Ok(storing);
+            }
+            let duplicates = storing.await?;
+            Ok(Box::pin(std::future::ready(Ok(duplicates))))
+        })
     }
 
     /// Appends records in one commit per shard. For each commit, returns the ascending indexes of its records

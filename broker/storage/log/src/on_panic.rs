@@ -3,6 +3,8 @@
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use crate::TaskFuture;
+
 /// Calls a function if it is dropped by a panic. The function must not panic.
 pub struct OnPanic<F: Fn()>(pub F);
 
@@ -26,9 +28,8 @@ impl EssentialTasks {
         future: impl Future<Output = ()> + Send + 'static,
     ) -> JoinHandle<()> {
         let first = self.0.clone();
-        spawn_guarded(task, future, move || {
-            first.send_modify(|first| *first = first.or(Some(task)))
-        })
+        let on_panic = move || first.send_modify(|first| *first = first.or(Some(task)));
+        spawn_guarded(task, Box::pin(future), Box::new(on_panic))
     }
 
     /// Waits until a task has panicked, and returns the name of the first that did.
@@ -45,13 +46,13 @@ pub fn spawn_logged(
     task: &'static str,
     future: impl Future<Output = ()> + Send + 'static,
 ) -> JoinHandle<()> {
-    spawn_guarded(task, future, || ())
+    spawn_guarded(task, Box::pin(future), Box::new(|| ()))
 }
 
 fn spawn_guarded(
     task: &'static str,
-    future: impl Future<Output = ()> + Send + 'static,
-    on_panic: impl Fn() + Send + 'static,
+    future: TaskFuture<'static, ()>,
+    on_panic: Box<dyn Fn() + Send>,
 ) -> JoinHandle<()> {
     tokio::spawn(async move {
         let _guard = OnPanic(move || {

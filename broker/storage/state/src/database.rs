@@ -21,6 +21,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use logmill_log::{Cluster, Log, LogMaintenance, OpenLog, Recovered};
 use logmill_model::{
     CommitClass, DiskLevel, Epoch, Offset, PartitionId, Record, RecordBatch, ShardId, Timestamp,
@@ -97,9 +98,12 @@ pub struct CatalogChange {
     pub is_replication: bool,
 }
 
+/// Returns the change for the current catalog.
+type Plan<'a> = dyn FnMut(&CatalogCopy) -> Result<CatalogChange, Error> + Send + 'a;
+
 /// The result of an attempt to change the catalog.
-enum Changed<T> {
-    Done(T),
+enum Changed {
+    Done,
     /// These names must be claimed first.
     NeedsClaim(NewNames),
 }
@@ -213,24 +217,37 @@ impl Database {
 
     /// Changes the catalog. `plan` returns the change for the current catalog, and runs again if another
     /// change was committed first.
-    pub async fn change_catalog<T>(
+    pub async fn change_catalog<T: Send>(
         &self,
-        mut plan: impl FnMut(&CatalogCopy) -> Result<(CatalogChange, T), Error>,
+        mut plan: impl FnMut(&CatalogCopy) -> Result<(CatalogChange, T), Error> + Send,
     ) -> Result<T, Error> {
-        let mut claimed = None;
-        loop {
-            match self.try_change_catalog(&mut plan, claimed.as_ref()).await? {
-                Changed::Done(planned) => return Ok(planned),
-                Changed::NeedsClaim(names) => claimed = Some(self.directory.claim(names).await?),
-            }
-        }
+        let mut planned = None;
+        self.commit_plan(&mut |catalog| {
+            let (change, result) = plan(catalog)?;
+            planned = Some(result);
+            Ok(change)
+        })
+        .await?;
+        Ok(planned.expect("a change succeeds only after it is planned"))
     }
 
-    async fn try_change_catalog<T>(
+    fn commit_plan<'a>(&'a self, plan: &'a mut Plan<'a>) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            let mut claimed = None;
+            while let Changed::NeedsClaim(names) =
+                self.try_change_catalog(plan, claimed.as_ref()).await?
+            {
+                claimed = Some(self.directory.claim(names).await?);
+            }
+            Ok(())
+        })
+    }
+
+    async fn try_change_catalog(
         &self,
-        plan: &mut impl FnMut(&CatalogCopy) -> Result<(CatalogChange, T), Error>,
+        plan: &mut Plan<'_>,
         claimed: Option<&Claimed<'_>>,
-    ) -> Result<Changed<T>, Error> {
+    ) -> Result<Changed, Error> {
         if let Some(why) = self.quarantine.everything() {
             return Err(Error::Quarantined(why.to_owned()));
         }
@@ -240,9 +257,9 @@ impl Database {
         let mut conflict = None;
         for _ in 0..CATALOG_TRIES_MAX {
             let catalog = self.views.catalog();
-            let (change, planned) = plan(&catalog)?;
+            let change = plan(&catalog)?;
             if change.is_empty() {
-                return Ok(Changed::Done(planned));
+                return Ok(Changed::Done);
             }
             directory::require_definer(&change, &catalog)?;
             self.check_pins(&change, &catalog)?;
@@ -267,7 +284,7 @@ impl Database {
                     if let Err(error) = self.clear_orphans().await {
                         tracing::warn!(%error, "failed to discard the parked records of deleted lanes; the next change of the catalog will retry");
                     }
-                    return Ok(Changed::Done(planned));
+                    return Ok(Changed::Done);
                 }
                 Err(Error::Rejected(
                     rejection @ Rejection::EndMoved { partition: PartitionId::CATALOG, .. },

@@ -270,7 +270,7 @@ impl Deployments {
     pub(super) async fn remove_if(
         &self,
         topic: &TopicName,
-        check: impl Fn(&Catalog) -> Option<Vec<Precondition>>,
+        check: impl Fn(&Catalog) -> Option<Vec<Precondition>> + Sync,
     ) -> Result<bool, Error> {
         if self.db.is_used_remotely(topic).await? {
             return Ok(false);

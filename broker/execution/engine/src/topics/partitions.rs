@@ -25,7 +25,7 @@ impl Topics {
         partitions: u32,
         accepts_moved_keys: bool,
         owner: Option<&Owner>,
-        visible: impl Fn(&DeploymentName) -> bool,
+        visible: impl Fn(&DeploymentName) -> bool + Sync,
     ) -> Result<(), Error> {
         if partitions > limits::PARTITIONS_MAX {
             return Err(Error::PartitionCount { asked: partitions });

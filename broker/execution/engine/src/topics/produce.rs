@@ -8,6 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use futures_util::future::BoxFuture;
 use logmill_model::{
     BatchKeys, Compression, Csn, DeploymentName, DuplicateRecord, Epoch, Offset, ProducerIdentity,
     ProducerName, ProducerStamp, RecordBatch, RecordIndex, SequencedBatch, Timestamp, TopicId,
@@ -231,97 +232,102 @@ impl Topics {
 
     /// Like [`produce_all`](Self::produce_all), with other appends in the same commit. Batches for partitions of
     /// other shards go to their forwarding queues.
-    pub(crate) async fn produce_with(
-        &self,
-        topic: &TopicName,
+    pub(crate) fn produce_with<'a>(
+        &'a self,
+        topic: &'a TopicName,
         mut batches: Vec<Produce>,
         others: Vec<Append>,
-    ) -> Result<Producing, Error> {
-        let db = &self.db;
-        let traced = TracedProduce::begin(self, topic, &batches).await?;
-        let rules = &self.supervisor.rules;
-        let mut table = rules.table();
-        if rules.is_outdated(&table.catalog, topic) {
-            Box::pin(db.peers.wait_until_current()).await;
-            table = rules.table();
-        }
-        let is_direct = batches.iter().any(|produce| produce.is_direct)
-            && !route_only::is_route_only(&table.catalog, topic);
-        let routers =
-            if is_direct { Vec::new() } else { self.supervisor.routers_of(&table, topic)? };
-        let mut commit = Commit::default();
-        let count = batches.len();
-        let mut decompressed = 0;
-        let mut transaction = None;
-        for produce in &batches {
-            transaction = self.transaction_of(produce)?;
-        }
-        for Produce { partition, batch, producer, expected_end, queue, .. } in &batches {
-            let partition = db.partition_or_queue(topic, *partition)?;
-            let keys = if table.catalog.dedupe_window_ms(partition.topic).is_some() {
-                // These records stay in memory as well.
-                decompressed += decompressed_bytes(batch);
-                Some(keys_of(batch.clone()).await?)
-            } else {
-                None
-            };
-            let append = Append::new(partition, batch.clone());
-            let transaction = transaction.map(|producer| (producer, TransactionRole::Records));
-            commit.appends.push(Append { producer: *producer, keys, transaction, ..append });
-            let condition = expected_end.map(|end| Precondition::EndOffset { partition, end });
-            commit.preconditions.extend(condition);
-            if let Some(queue) = queue
-                && table.catalog.topic(topic).is_some_and(|record| record.layout.is_none())
-            {
-                commit.preconditions.push(Precondition::Deployment(queue.clone()));
+    ) -> BoxFuture<'a, Result<Producing, Error>> {
+        Box::pin(async move {
+            let db = &self.db;
+            let traced = TracedProduce::begin(self, topic, &batches).await?;
+            let rules = &self.supervisor.rules;
+            let mut table = rules.table();
+            if rules.is_outdated(&table.catalog, topic) {
+                Box::pin(db.peers.wait_until_current()).await;
+                table = rules.table();
             }
-        }
-        // Check early, before waiting for other commits and before running routers. Batches of registered
-        // producers skip this: they may be duplicates, which succeed on a full disk, and only the sequencer
-        // can detect those.
-        if batches.iter().all(|produce| produce.producer.is_none()) {
-            db.check_space(commit.class)?;
-        }
-        // The permits are held until memory for the outputs is reserved.
-        let router = routers.first().map(|first| Arc::clone(&first.active));
-        let _routing = match &router {
-            Some(router) => Some(router.permits.acquire().await.map_err(|_| Error::ShuttingDown)?),
-            None => None,
-        };
-        let indexes = batches.iter_mut().map(|produce| std::mem::take(&mut produce.indexes));
-        let order = InputOrder(indexes.take_while(|indexes| !indexes.is_empty()).collect());
-        let mut delayed = Vec::new();
-        if let Some(first) = routers.first() {
-            let db = Arc::clone(&self.db);
-            let topic = topic.clone();
-            let payer = Some(first.deployment.clone());
-            let has_keys = commit.appends.iter().any(|append| append.keys.is_some());
-            let order = order.clone();
-            let route = move || Route::all(&db, &topic, &batches, &order, &routers, has_keys);
-            let mut routed = self.supervisor.workers.front_pool.run(payer, route).await??;
-            delayed = std::mem::take(&mut routed.delayed_sources);
-            commit.appends.extend(routed.into_appends(&self.db.schedule_ids));
-        }
-        commit.appends.extend(others);
-        let (_copying, reach) = if is_direct {
-            table.catalog.require_ordinary(topic)?;
-            (None, Reach::default())
-        } else {
-            let appends = &mut commit.appends;
-            rules.apply_in_order(&table, appends, OnFailure::Reject, order, delayed).await?
-        };
-        for append in &mut commit.appends[count..] {
-            append.transaction = transaction.map(|producer| (producer, TransactionRole::Copies));
-        }
-        if let Some(producer) = transaction {
-            self.check_aborted_ranges(producer, &commit.appends)?;
-        }
-        let permit = db.sequencer.reserve(commit.batch_bytes() + decompressed).await?;
-        let id = commit.appends[..count].first().map(|append| append.partition.topic);
-        let handle = db.sequencer.propose_in(permit, commit)?;
-        let views = Arc::clone(&db.views);
-        let epoch = db.epoch();
-        Ok(Producing { handle, count, topic: (topic.clone(), id), reach, traced, views, epoch })
+            let is_direct = batches.iter().any(|produce| produce.is_direct)
+                && !route_only::is_route_only(&table.catalog, topic);
+            let routers =
+                if is_direct { Vec::new() } else { self.supervisor.routers_of(&table, topic)? };
+            let mut commit = Commit::default();
+            let count = batches.len();
+            let mut decompressed = 0;
+            let mut transaction = None;
+            for produce in &batches {
+                transaction = self.transaction_of(produce)?;
+            }
+            for Produce { partition, batch, producer, expected_end, queue, .. } in &batches {
+                let partition = db.partition_or_queue(topic, *partition)?;
+                let keys = if table.catalog.dedupe_window_ms(partition.topic).is_some() {
+                    // These records stay in memory as well.
+                    decompressed += decompressed_bytes(batch);
+                    Some(keys_of(batch.clone()).await?)
+                } else {
+                    None
+                };
+                let append = Append::new(partition, batch.clone());
+                let transaction = transaction.map(|producer| (producer, TransactionRole::Records));
+                commit.appends.push(Append { producer: *producer, keys, transaction, ..append });
+                let condition = expected_end.map(|end| Precondition::EndOffset { partition, end });
+                commit.preconditions.extend(condition);
+                if let Some(queue) = queue
+                    && table.catalog.topic(topic).is_some_and(|record| record.layout.is_none())
+                {
+                    commit.preconditions.push(Precondition::Deployment(queue.clone()));
+                }
+            }
+            // Check early, before waiting for other commits and before running routers. Batches of registered
+            // producers skip this: they may be duplicates, which succeed on a full disk, and only the sequencer
+            // can detect those.
+            if batches.iter().all(|produce| produce.producer.is_none()) {
+                db.check_space(commit.class)?;
+            }
+            // The permits are held until memory for the outputs is reserved.
+            let router = routers.first().map(|first| Arc::clone(&first.active));
+            let _routing = match &router {
+                Some(router) => {
+                    Some(router.permits.acquire().await.map_err(|_| Error::ShuttingDown)?)
+                }
+                None => None,
+            };
+            let indexes = batches.iter_mut().map(|produce| std::mem::take(&mut produce.indexes));
+            let order = InputOrder(indexes.take_while(|indexes| !indexes.is_empty()).collect());
+            let mut delayed = Vec::new();
+            if let Some(first) = routers.first() {
+                let db = Arc::clone(&self.db);
+                let topic = topic.clone();
+                let payer = Some(first.deployment.clone());
+                let has_keys = commit.appends.iter().any(|append| append.keys.is_some());
+                let order = order.clone();
+                let route = move || Route::all(&db, &topic, &batches, &order, &routers, has_keys);
+                let mut routed = self.supervisor.workers.front_pool.run(payer, route).await??;
+                delayed = std::mem::take(&mut routed.delayed_sources);
+                commit.appends.extend(routed.into_appends(&self.db.schedule_ids));
+            }
+            commit.appends.extend(others);
+            let (_copying, reach) = if is_direct {
+                table.catalog.require_ordinary(topic)?;
+                (None, Reach::default())
+            } else {
+                let appends = &mut commit.appends;
+                rules.apply_in_order(&table, appends, OnFailure::Reject, order, delayed).await?
+            };
+            for append in &mut commit.appends[count..] {
+                append.transaction =
+                    transaction.map(|producer| (producer, TransactionRole::Copies));
+            }
+            if let Some(producer) = transaction {
+                self.check_aborted_ranges(producer, &commit.appends)?;
+            }
+            let permit = db.sequencer.reserve(commit.batch_bytes() + decompressed).await?;
+            let id = commit.appends[..count].first().map(|append| append.partition.topic);
+            let handle = db.sequencer.propose_in(permit, commit)?;
+            let views = Arc::clone(&db.views);
+            let epoch = db.epoch();
+            Ok(Producing { handle, count, topic: (topic.clone(), id), reach, traced, views, epoch })
+        })
     }
 
     /// The producer of a transactional batch. The caller was authorized for the transactional ID, so the
