@@ -159,7 +159,7 @@ impl FakeBroker {
 
 pub(crate) fn welcome() -> Welcome {
     Welcome {
-        version: 1,
+        version: logmill_wire::VERSION,
         server: "0.1.0".into(),
         shard: ShardId(0),
         epoch: Epoch(3),

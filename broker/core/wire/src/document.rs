@@ -86,7 +86,7 @@ fn append() -> Append {
 
 fn welcome() -> Welcome {
     Welcome {
-        version: 1,
+        version: crate::VERSION,
         server: "0.1.0".into(),
         shard: ShardId(0),
         epoch: Epoch(3),
@@ -115,7 +115,12 @@ fn reply<M: Message>(message: &M) -> Frame {
 
 fn openings() -> Vec<(&'static str, Frame)> {
     let topic = || "t".parse().unwrap();
-    let hello = Hello { version: 1, client: "c".into(), token: "abc".into(), shard: ShardId(0) };
+    let hello = Hello {
+        version: crate::VERSION,
+        client: "c".into(),
+        token: "abc".into(),
+        shard: ShardId(0),
+    };
     let policy = TopicPolicy::default();
     let create = Request::TopicCreate(ops::TopicCreate {
         topic: topic(),
@@ -163,8 +168,8 @@ fn examples() -> Vec<(&'static str, Frame)> {
     examples.extend([
         ("welcome", reply(&welcome())),
         ("reply", reply(&Response::Done)),
-        ("page", Frame::Page(Response::Done.to_bytes().unwrap().slice(..8))),
-        ("last-page", Frame::Reply(Response::Done.to_bytes().unwrap().slice(8..))),
+        ("page", Frame::Page(Response::Done.to_bytes().unwrap().slice(..3))),
+        ("last-page", Frame::Reply(Response::Done.to_bytes().unwrap().slice(3..))),
         ("produce-opened", reply(&ProduceOpened { partitions: 3, shards: Vec::new() })),
         ("subscribe-opened", reply(&opened)),
         ("produce", Frame::Produce(Produce::new(1, 2, &batch()))),

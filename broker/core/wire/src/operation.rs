@@ -109,9 +109,9 @@ macro_rules! responses {
     (@unbox $value:ident) => { $value };
     (@unbox $value:ident, Box) => { *$value };
     ($($(#[$meta:meta])* $name:ident($value:ty) $(in $boxed:ident)?,)*) => {
-        /// Any response: `{"result": …, "value": …}`. An error is a [`Fault`](crate::Fault) instead.
+        /// Any response: `"done"`, or `{RESULT: VALUE}`. An error is a [`Fault`](crate::Fault) instead.
         #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-        #[serde(tag = "result", content = "value", rename_all = "lowercase")]
+        #[serde(rename_all = "lowercase")]
         pub enum Response {
             /// Success, without a value.
             Done,

@@ -169,11 +169,7 @@ fn respond(request: &Request) -> Value {
         ),
         _ => ("done", Value::Null),
     };
-    if value.is_null() {
-        json!({"result": result})
-    } else {
-        json!({"result": result, "value": value})
-    }
+    if value.is_null() { json!(result) } else { json!({result: value}) }
 }
 
 fn redriven_trace() -> Value {
