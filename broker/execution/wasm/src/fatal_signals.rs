@@ -59,6 +59,8 @@ extern "C" fn on_signal(signal: c_int, info: *mut siginfo_t, _context: *mut c_vo
             // The faulting instruction runs again, and its signal goes to the previous handler.
             Some((before, at)) if !is_sent && signal != SIGSYS => {
                 replace(signal, Some(&before[at]));
+                // That handler may abort. With AVX-512, its stack has no room for a second signal.
+                replace(SIGABRT, Some(&default()));
             }
             _ => {
                 replace(signal, Some(&default()));
