@@ -314,7 +314,8 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 /// `fragments`, and leaves the directory unchanged.
 async fn assert_start_fails(data: &DataDir, fragments: &[&str]) {
     let before = files(data.path());
-    let exit = Broker::try_start(PROGRAM, Setup::on(data)).await.unwrap_err();
+    let setup = Setup { has_own_code_cache: true, ..Setup::on(data) };
+    let exit = Broker::try_start(PROGRAM, setup).await.unwrap_err();
     assert_eq!(exit.status.code(), Some(1), "{}", exit.stderr);
     for fragment in fragments {
         assert!(exit.stderr.contains(fragment), "{fragment} is not in: {}", exit.stderr);

@@ -31,7 +31,7 @@ pub(crate) fn setup(data: &DataDir) -> Setup {
 fn with_file_size(size: &str, data: &DataDir) -> Setup {
     let size = format!("LOGMILL_JOURNAL_FILE_BYTES={size}");
     let wrapper = ["env".to_owned(), size, "LOGMILL_RESERVE_BYTES=64MiB".to_owned()];
-    Setup { wrapper: wrapper.into(), ..Setup::on(data) }
+    Setup { wrapper: wrapper.into(), has_own_code_cache: true, ..Setup::on(data) }
 }
 
 /// Produces until the disk is full; returns the number of acknowledged records.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use logmill_client::{TopicDescription, World};
-use logmill_tests::{Broker, DataDir, guest};
+use logmill_tests::{Broker, DataDir, Setup, guest};
 use serde_json::Value;
 
 use crate::PROGRAM;
@@ -30,7 +30,8 @@ async fn a_module_is_removed_with_the_last_version_that_uses_it() {
     let first = guest("scripted").await;
     let dir = tempfile::tempdir().unwrap();
     let second = varied(&first, dir.path());
-    let broker = Broker::start(PROGRAM).await;
+    let broker =
+        Broker::start_with(PROGRAM, Setup { has_own_code_cache: true, ..Setup::default() }).await;
     let data = broker.data().clone();
     let old = broker.deploy("m", World::Consumer, &first, "--on in --out out").await;
     let deploy = async |number: u32| {

@@ -3,12 +3,12 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
-use logmill_tests::{Broker, CommandResult, repository, require};
+use logmill_tests::{Broker, CommandResult, caches, repository, require};
 
 use crate::PROGRAM;
 
 /// Runs a command under strace, and checks that neither it nor its child processes use a path in
-/// the checkout, apart from the binary itself.
+/// the checkout, apart from the binary itself and the caches.
 async fn run_without_checkout(dir: &Path, args: &[impl AsRef<OsStr>]) -> CommandResult {
     let trace = tempfile::NamedTempFile::new().unwrap();
     let mut wrapper = vec![require("strace").display().to_string()];
@@ -18,6 +18,9 @@ async fn run_without_checkout(dir: &Path, args: &[impl AsRef<OsStr>]) -> Command
     // The harness and Cargo add directories of the checkout to these.
     command.env("PATH", std::env::var_os("PATH").unwrap()).env_remove("LD_LIBRARY_PATH");
     command.env_remove("PWD").env_remove("OLDPWD");
+    let cache = tempfile::tempdir().unwrap();
+    caches::link_from(cache.path());
+    command.env("XDG_CACHE_HOME", cache.path());
     // `languages.rs` installs the toolchains of the other languages.
     if args.iter().any(|arg| arg.as_ref() == "--lang") {
         command.env("LOGMILL_NO_INSTALL", "1");
@@ -27,7 +30,10 @@ async fn run_without_checkout(dir: &Path, args: &[impl AsRef<OsStr>]) -> Command
     let calls = std::fs::read_to_string(trace.path()).unwrap();
     assert!(calls.contains("execve("), "strace recorded nothing: {result}");
     let binary = Path::new(PROGRAM.path()).canonicalize().unwrap();
-    let calls = calls.replace(PROGRAM.path(), "").replace(binary.to_str().unwrap(), "");
+    let allowed = [PROGRAM.path().into(), binary, caches::guests(), caches::code()];
+    let calls = allowed.iter().fold(calls, |calls, path| calls.replace(path.to_str().unwrap(), ""));
+    // Resolving a link to a cache visits its parent.
+    let calls = calls.replace(&format!("{:?}", repository().join("target")), "");
     let checkout = format!("\"{}/", repository().display());
     let used: Vec<&str> = calls.lines().filter(|call| call.contains(&checkout)).take(10).collect();
     assert!(used.is_empty(), "{} used the checkout: {used:#?}", result.command);

@@ -9,7 +9,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use logmill_tests::expected::{Expected, outputs};
-use logmill_tests::{Broker, CommandResult, example, read_all, require, search_path, soaks, text};
+use logmill_tests::{
+    Broker, CommandResult, Setup, caches, example, read_all, require, search_path, soaks, text,
+};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::process::Command;
@@ -169,16 +171,20 @@ impl Project {
             }
             if soaks() {
                 self.logmill("module test .").await.ok();
-                let broker = Broker::start(PROGRAM).await;
-                self.deploy(&broker).await;
+                self.deploy().await;
             }
         }
     }
 
-    async fn deploy(&self, broker: &Broker) {
+    /// Deploys it on a new broker, which uses the code that `module test` has compiled.
+    async fn deploy(&self) -> Broker {
+        let code = self.cache.join("logmill/compiled").display().to_string();
+        let variables = vec![(caches::CODE_VARIABLE.to_owned(), code)];
+        let broker = Broker::start_with(PROGRAM, Setup { variables, ..Setup::default() }).await;
         let data = broker.data().path().display();
         self.logmill(&format!("module deploy . --connect {data}")).await.ok();
         broker.running("m").await;
+        broker
     }
 
     /// Tests and deploys the consumer as the base class of a probe.
@@ -200,8 +206,7 @@ impl Project {
         assert_eq!(checked["compile_ms"], 0);
         assert_eq!(cached(), before);
 
-        let broker = Broker::start(PROGRAM).await;
-        self.deploy(&broker).await;
+        let broker = self.deploy().await;
         assert_host_functions_work(&broker).await;
         if self.lang != "python" {
             assert_an_unhandled_rejection_fails(&broker, file).await;

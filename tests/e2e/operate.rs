@@ -145,7 +145,11 @@ async fn a_broker_needs_no_system_call_that_the_unit_forbids() {
     let mut wrapper = wrapper.map(str::to_owned).to_vec();
     let forbidden = format!("trace=!{}", allowed.join(","));
     wrapper.extend([trace.to_str().unwrap().to_owned(), "-e".to_owned(), forbidden]);
-    let broker = Broker::start_with(PROGRAM, Setup { wrapper, ..Setup::default() }).await;
+    let broker = Broker::start_with(
+        PROGRAM,
+        Setup { wrapper, has_own_code_cache: true, ..Setup::default() },
+    )
+    .await;
     let component = guest("scripted").await;
     broker.deploy("m", World::Consumer, &component, "--on in --out out --from earliest").await;
     broker.run("produce in done").await.ok();

@@ -31,12 +31,9 @@ fn run_in(root: &Path, markdown: &str, patience: Duration) -> Result<(), Failure
         require("kcat");
         require("curl");
     }
-    let guests = repository().join("target/guests");
-    fs::create_dir_all(&guests).unwrap();
     let environment = Environment {
         program: PROGRAM.path().into(),
         root: root.canonicalize().unwrap(),
-        guests: guests.canonicalize().unwrap(),
         search_path: search_path(),
         patience,
     };

@@ -123,7 +123,7 @@ async fn assert_history_is_reproducible(broker: &Connector) {
     assert_eq!(broker.json::<Value>("replay billing --from earliest").await["differences"], 0);
 }
 
-/// The example, with a directory for the cache and the broker's data.
+/// The example, with a directory for the broker's data.
 struct Project {
     dir: PathBuf,
     scratch: TempDir,
@@ -133,7 +133,6 @@ impl Project {
     fn logmill(&self, args: &[&str]) -> Command {
         let mut command = PROGRAM.command();
         command.args(args).current_dir(&self.dir);
-        command.env("XDG_CACHE_HOME", self.scratch.path().join("cache"));
         command
     }
 }

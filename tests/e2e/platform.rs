@@ -15,16 +15,10 @@ async fn a_broker_on_the_portable_fallbacks_runs_a_module_and_recovers() {
     fs::hard_link(PROGRAM.path(), &link).unwrap();
     let program = Program::new(link.display().to_string().leak());
 
-    // A custom section with a random name bypasses all code caches, so the compiler process runs.
-    let name = dir.path().file_name().unwrap().as_encoded_bytes();
-    let length = u8::try_from(name.len()).unwrap();
-    let mut bytes = fs::read(guest("scripted").await).unwrap();
-    bytes.extend_from_slice(&[0, length + 1, length]);
-    bytes.extend_from_slice(name);
-    let component = dir.path().join("scripted.wasm");
-    fs::write(&component, bytes).unwrap();
-
-    let broker = Broker::start(program).await;
+    // With an empty cache, the compiler process runs too.
+    let component = guest("scripted").await;
+    let broker =
+        Broker::start_with(program, Setup { has_own_code_cache: true, ..Setup::default() }).await;
     broker.create_topic("in", 1).await;
     broker.create_topic("out", 1).await;
     broker.deploy("c", World::Consumer, &component, "--on in --out out --from earliest").await;

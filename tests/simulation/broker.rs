@@ -62,6 +62,7 @@ impl Machine {
     fn options(&self, disk: &Disk) -> Options {
         let mut options = Options {
             create_topics: false,
+            shared_code_cache: Some(logmill_tests::caches::code()),
             clock: Clock::new(Box::new(self.clock.clone())),
             retention_interval: clock::TICK,
             secrets_key: Some(Arc::new(SecretsKey::new(&[7; SecretsKey::BYTES]))),

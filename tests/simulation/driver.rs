@@ -86,7 +86,6 @@ impl Driver {
         for _ in 1..layout.shards {
             machines.push(machines[0].for_another_shard());
         }
-        machines.iter().for_each(module::install);
         let network = layout.is_cluster().then(|| Arc::new(Network::new(layout.shards)));
         if let Some((network, seed)) = network.as_ref().zip(layout.link_faults) {
             network.disturb_forwarding(Rng::from_seed(seed));

@@ -333,7 +333,6 @@ impl Driver {
         for shard in self.shards() {
             let at = usize::from(shard.0);
             if self.runs[at].is_none() {
-                module::install(&self.machines[at]);
                 let network = self.is_cluster().then(|| Arc::clone(&self.network));
                 let run = Box::pin(ShardRun::start(&self.machines[at], shard, network)).await?;
                 run.admit_cleaner_always();
@@ -372,8 +371,7 @@ impl Driver {
         first.shards().wait_for_replicas(&shards).await?;
         // In a real cluster, the shards share their modules.
         let mut digest = None;
-        for (shard, machine) in all_shards().zip(&self.machines) {
-            module::install(machine);
+        for shard in all_shards() {
             let engine = self.engine(shard).unwrap();
             let component = module::upload(Kind::Consumer).component;
             digest = Some(Box::pin(engine.deployments().upload_module(component)).await?.digest);

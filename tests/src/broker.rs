@@ -14,7 +14,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 use tokio::process::{Child, ChildStdin};
 use tokio::sync::watch;
 
-use crate::{Connector, DataDir, KillAt, Program, kill_at, lifeline, within};
+use crate::{Connector, DataDir, KillAt, Program, caches, kill_at, lifeline, within};
 
 const STDERR_LINES_MAX: usize = 2000;
 pub(crate) const AMQP_FLAGS: [&str; 2] = ["--amqp", "127.0.0.1:0"];
@@ -37,6 +37,9 @@ pub struct Setup {
     pub variables: Vec<(String, String)>,
     /// The step at which it kills itself.
     pub kill_at: Option<KillAt>,
+    /// Whether it keeps compiled code in its data directory, as in production, instead of the
+    /// [shared cache](caches::code).
+    pub has_own_code_cache: bool,
 }
 
 impl Setup {
@@ -160,6 +163,9 @@ impl Broker {
             && !setup.flags.iter().any(|flag| flag == "--store")
         {
             command.arg("--store").arg(format!("file://{}", data.join("bucket").display()));
+        }
+        if !setup.has_own_code_cache {
+            command.env(caches::CODE_VARIABLE, caches::code());
         }
         command.args(&setup.flags).envs(setup.variables.iter().cloned());
         if let Some(config) = &setup.config {

@@ -1,10 +1,14 @@
 //! Builds test modules once, with the same builder as for users.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use logmill_build::{Options, Progress, build};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OnceCell};
+
+use crate::{caches, files};
 
 /// The root of the repository.
 #[must_use]
@@ -25,15 +29,38 @@ pub fn example(path: &str) -> PathBuf {
 pub async fn guest(name: &'static str) -> PathBuf {
     once(name, move || {
         let dir = repository().join("tests/guests").join(name);
+        let stored =
+            caches::guests().join("tests").join(format!("{name}-{:x}.wasm", sources_hash(&dir)));
+        if stored.exists() {
+            return stored;
+        }
         let note = |progress: Progress<'_>| {
             if let Progress::Note(text) = progress {
                 eprintln!("{name}: {text}");
             }
         };
         let options = Options { progress: &note, ..Options::default() };
-        build(&dir, &options).unwrap_or_else(|error| panic!("{name}: {error}")).path
+        let built = build(&dir, &options).unwrap_or_else(|error| panic!("{name}: {error}"));
+        let unfinished = stored.with_extension(std::process::id().to_string());
+        std::fs::create_dir_all(stored.parent().unwrap()).unwrap();
+        std::fs::write(&unfinished, built.content).unwrap();
+        std::fs::rename(unfinished, &stored).unwrap();
+        stored
     })
     .await
+}
+
+/// Identifies the sources of a guest, the SDK and the builder. Cargo's own check is not enough to build a
+/// guest only once, because the build of any other project removes its artifacts.
+fn sources_hash(guest: &Path) -> u64 {
+    let root = repository();
+    let dirs = ["sdk/module/src", "sdk/build/src", "wit"].map(|dir| root.join(dir));
+    let mut paths: Vec<_> = dirs.iter().flat_map(|dir| files(dir)).chain(files(guest)).collect();
+    paths.extend(["Cargo.toml", "Cargo.lock", "sdk/module/Cargo.toml"].map(|file| root.join(file)));
+    paths.sort();
+    let mut hasher = DefaultHasher::new();
+    paths.iter().for_each(|path| std::fs::read(path).unwrap().hash(&mut hasher));
+    hasher.finish()
 }
 
 /// Builds the Python guest. Requires componentize-py.
@@ -42,7 +69,7 @@ pub async fn python_guest() -> PathBuf {
 }
 
 fn build_python() -> PathBuf {
-    let dir = repository().join("target/guests/components");
+    let dir = caches::guests().join("components");
     std::fs::create_dir_all(&dir).unwrap();
     let component = dir.join("python-consumer.wasm");
     // Copied because Python writes its compiled files next to the sources.
@@ -63,14 +90,9 @@ fn build_python() -> PathBuf {
     component
 }
 
-/// Runs the function once per process. Builds are serialized anyway.
+/// Runs the function once per process and name, without blocking the users of other names.
 async fn once(name: &'static str, work: impl FnOnce() -> PathBuf + Send + 'static) -> PathBuf {
-    static BUILT: Mutex<BTreeMap<&str, PathBuf>> = Mutex::const_new(BTreeMap::new());
-    let mut built = BUILT.lock().await;
-    if let Some(component) = built.get(name) {
-        return component.clone();
-    }
-    let component = tokio::task::spawn_blocking(work).await.unwrap();
-    built.insert(name, component.clone());
-    component
+    static BUILT: Mutex<BTreeMap<&str, Arc<OnceCell<PathBuf>>>> = Mutex::const_new(BTreeMap::new());
+    let built = Arc::clone(BUILT.lock().await.entry(name).or_default());
+    built.get_or_init(async || tokio::task::spawn_blocking(work).await.unwrap()).await.clone()
 }

@@ -9,6 +9,7 @@
 pub mod amqp;
 mod attacks;
 mod broker;
+pub mod caches;
 mod cluster;
 mod connector;
 mod data_dir;

@@ -38,6 +38,12 @@ impl Hooks {
         Self { clock: Some(clock), ..self }
     }
 
+    /// Keeps compiled modules in a directory that other processes share, instead of the data directory.
+    #[must_use]
+    pub fn with_shared_code_cache(self, dir: PathBuf) -> Self {
+        Self { shared_code_cache: Some(dir), ..self }
+    }
+
     /// Runs a function before each call of a consumer, so that a test can kill the broker at a
     /// record.
     #[must_use]

@@ -1,6 +1,6 @@
 //! The conformance module of a language, built and compiled once, and its deployments.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use logmill_engine::ModuleTest;
 use logmill_tests::manual_clock::ManualClock;
@@ -18,7 +18,6 @@ pub(super) struct Component {
     #[serde(skip)]
     pub(super) dir: PathBuf,
     path: PathBuf,
-    digest: String,
 }
 
 /// A new broker with the deployment `conformance`, at the time at which a module test starts.
@@ -52,24 +51,9 @@ impl Component {
         let dir = project.path();
         std::fs::copy(scenario.dir.join("test.ndjson"), dir.join("test.ndjson")).unwrap();
         let mut command = PROGRAM.command();
-        command.env("XDG_CACHE_HOME", cache()).args(["module", "test", "--update"]).arg(dir);
+        command.args(["module", "test", "--update"]).arg(dir);
         CommandResult::run(&mut command, b"").await.ok();
         std::fs::read_to_string(dir.join("expected.ndjson")).unwrap()
-    }
-
-    /// Copies the component's compiled code, if any, from a directory or its descendants.
-    fn copy_code(&self, from: &Path, to: &Path) {
-        for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
-            let name = entry.file_name().into_string().unwrap();
-            if entry.file_type().unwrap().is_dir() {
-                self.copy_code(&entry.path(), to);
-            } else if name.starts_with(&self.digest)
-                && name.ends_with(".code")
-                && !to.join(&name).exists()
-            {
-                std::fs::copy(entry.path(), to.join(name)).unwrap();
-            }
-        }
     }
 }
 
@@ -78,22 +62,11 @@ impl Deployment {
         let clock = ManualClock::at(ModuleTest::START);
         let setup = Setup { variables: vec![clock.variable()], ..Setup::default() };
         let broker = Broker::start_with(PROGRAM, setup).await;
-        // Only now, because a broker that starts removes the code of modules that it doesn't have.
-        let code = broker.data().path().join("cache");
-        component.copy_code(&cache(), &code);
         let project = component.project(settings);
         broker.logmill(&["module", "deploy", project.path().to_str().unwrap()]).await.ok();
         broker.running("conformance").await;
-        component.copy_code(&code, &cache());
         Self { broker, clock }
     }
-}
-
-/// The cache directory through which `module test` and the brokers share compiled code.
-fn cache() -> PathBuf {
-    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("scenarios");
-    std::fs::create_dir_all(&dir).unwrap();
-    dir
 }
 
 /// Apart from objects, the settings have the same syntax in JSON and TOML.

@@ -133,7 +133,6 @@ impl Driver {
         place: Place,
         module: ops::ModuleUpload,
     ) -> Result<ModuleDigest, Fault> {
-        self.machines.iter().for_each(module::install);
         self.broker.upload(&self.model.layout.shards_of(place), module).await
     }
 

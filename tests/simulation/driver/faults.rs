@@ -112,7 +112,6 @@ impl Driver {
         self.lose_sessions();
         self.model.restart_idle_times();
         let machine = &self.machines[usize::from(shard.0)];
-        module::install(machine);
         if std::mem::take(&mut self.deletes_cache) {
             machine.delete_state_cache();
         }

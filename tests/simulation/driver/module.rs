@@ -1,6 +1,5 @@
 //! The simulation's modules, which are built and compiled once per process.
 
-use std::ffi::OsString;
 use std::fs;
 use std::sync::LazyLock;
 
@@ -15,8 +14,6 @@ struct Modules {
     consumer: Bytes,
     router: Bytes,
     stream: Bytes,
-    /// The files of the cache of compiled code.
-    cache: Vec<(OsString, Vec<u8>)>,
 }
 
 static MODULES: LazyLock<Modules> = LazyLock::new(|| {
@@ -33,11 +30,7 @@ static MODULES: LazyLock<Modules> = LazyLock::new(|| {
         let router = compile("simulated-router").await;
         let stream = compile("simulated-stream").await;
         broker.shard(ShardId::FIRST).shut_down().await.unwrap();
-        let files =
-            fs::read_dir(machine.data_dir.path().join("cache")).unwrap().map(Result::unwrap);
-        let files = files.filter(|file| file.path().is_file());
-        let cache = files.map(|file| (file.file_name(), fs::read(file.path()).unwrap())).collect();
-        Modules { consumer, router, stream, cache }
+        Modules { consumer, router, stream }
     }))
 });
 
@@ -53,13 +46,4 @@ pub(crate) fn upload(kind: Kind) -> ops::ModuleUpload {
 
 pub(super) fn upload_stream() -> ops::ModuleUpload {
     ops::ModuleUpload { component: MODULES.stream.clone() }
-}
-
-/// Fills a machine's cache of compiled code. The broker removes the code that no deployment uses.
-pub(crate) fn install(machine: &Machine) {
-    let cache = machine.data_dir.path().join("cache");
-    fs::create_dir_all(&cache).unwrap();
-    for (name, bytes) in MODULES.cache.iter().filter(|(name, _)| !cache.join(name).exists()) {
-        fs::write(cache.join(name), bytes).unwrap();
-    }
 }

@@ -184,8 +184,7 @@ impl Run<'_> {
         }
         self.wait_for_replicas(&first).await?;
         let mut digest = None;
-        for (shard, machine) in self.driver.shards().into_iter().zip(&self.driver.machines) {
-            module::install(machine);
+        for shard in self.driver.shards() {
             let engine = self.driver.engine(shard).unwrap();
             let component = module::upload(Kind::Consumer).component;
             digest = Some(Box::pin(engine.deployments().upload_module(component)).await?.digest);

@@ -17,6 +17,9 @@ fn main() -> ExitCode {
     let mut hooks = logmill_cli::Hooks::default()
         .wrap_storage(logmill_tests::kill_at::wrap)
         .call_before(logmill_tests::lethal::strike);
+    if let Some(dir) = std::env::var_os(logmill_tests::caches::CODE_VARIABLE) {
+        hooks = hooks.with_shared_code_cache(dir.into());
+    }
     if let Ok(millis) = std::env::var(logmill_tests::START_TIME_VARIABLE) {
         let origin = Timestamp(millis.parse().expect("the start time is a number"));
         hooks = hooks

@@ -44,8 +44,6 @@ pub struct Environment {
     /// The directory for everything that the page writes. It is empty, apart from any files that the
     /// page expects in its home directory, `user`.
     pub root: PathBuf,
-    /// The shared target directory of modules.
-    pub guests: PathBuf,
     /// The `PATH` of other programs.
     pub search_path: OsString,
     /// How long to wait for output that is expected eventually.
@@ -103,7 +101,7 @@ impl<'a> Session<'a> {
             DirBuilder::new().recursive(true).mode(0o700).create(root.join(name))?;
         }
         symlink(&environment.program, root.join("bin/logmill"))?;
-        symlink(&environment.guests, root.join("cache/logmill/guests"))?;
+        crate::caches::link_from(&root.join("cache"));
         fs::write(root.join(EXPORTS), "")?;
         let ports = Ports::reserve(&page.inputs())?;
         let dir = root.join("user");
@@ -264,11 +262,11 @@ impl<'a> Session<'a> {
 
     /// Converts output to what a reader would see: the page's ports and the usual directories.
     fn as_shown(&self, printed: &str) -> String {
-        let Environment { root, guests, .. } = self.environment;
+        let root = &self.environment.root;
         let lines = printed.lines().filter(|line| !line.contains(UNOPTIMIZED));
         let mut text: String = lines.flat_map(|line| [line, "\n"]).collect();
         for (dir, shown) in [
-            (guests, "~/.cache/logmill/guests"),
+            (&crate::caches::guests(), "~/.cache/logmill/guests"),
             (&root.join("cache"), "~/.cache"),
             (&root.join("run"), "/run/user/1000"),
             (&root.join("tmp"), "/tmp"),

@@ -61,8 +61,7 @@ async fn set_up(driver: &Driver, route_only: bool) -> Checked {
         Box::pin(first.topics().create_as(&Principal::Operator, request, true)).await?;
     }
     let mut digest = None;
-    for (shard, machine) in shards.iter().zip(&driver.machines) {
-        module::install(machine);
+    for shard in &shards {
         let engine = driver.engine(*shard).unwrap();
         let component = module::upload(Kind::Router).component;
         digest = Some(Box::pin(engine.deployments().upload_module(component)).await?.digest);

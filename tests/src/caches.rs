@@ -1,0 +1,56 @@
+//! The caches that all tests share, so that each module is built and compiled once. They are in `target`.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+use crate::repository;
+
+/// The environment variable with the directory in which a test broker keeps compiled code.
+pub const CODE_VARIABLE: &str = "HARNESS_CODE_CACHE";
+
+/// The target directory of module builds. The builder also chooses it for the repository's own modules.
+#[must_use]
+pub fn guests() -> PathBuf {
+    create("guests")
+}
+
+/// The directory of compiled code.
+#[must_use]
+pub fn code() -> PathBuf {
+    create("compiled")
+}
+
+/// The `XDG_CACHE_HOME` of commands.
+pub(crate) fn home() -> &'static Path {
+    static HOME: LazyLock<PathBuf> = LazyLock::new(|| {
+        let home = create("cache");
+        link_from(&home);
+        home
+    });
+    &HOME
+}
+
+/// Lets commands with `home` as their `XDG_CACHE_HOME` use the shared caches.
+pub fn link_from(home: &Path) {
+    let dir = home.join("logmill");
+    fs::create_dir_all(&dir).unwrap();
+    for (name, shared) in [("guests", guests()), ("compiled", code())] {
+        let link = dir.join(name);
+        // The checkout may have moved since the last run.
+        if fs::read_link(&link).is_ok_and(|target| target != shared) {
+            fs::remove_file(&link).unwrap();
+        }
+        if let Err(error) = symlink(shared, link) {
+            assert_eq!(error.kind(), ErrorKind::AlreadyExists, "{error}");
+        }
+    }
+}
+
+fn create(name: &str) -> PathBuf {
+    let dir = repository().join("target").join(name);
+    fs::create_dir_all(&dir).unwrap();
+    dir.canonicalize().unwrap()
+}
