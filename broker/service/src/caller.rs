@@ -4,7 +4,6 @@ pub(crate) mod erased;
 
 use std::sync::{Arc, OnceLock};
 
-use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use logmill_engine::{Engine, Error, MissingGrants, Principal, Removal};
 use logmill_model::{Right, ShardId, TopicName};
@@ -26,7 +25,6 @@ use erased::{AnyResponse, Properties, downcast};
 pub(crate) type Work<T> = BoxFuture<'static, Result<T>>;
 
 /// The broker's side of an operation.
-#[async_trait]
 pub trait Handler: Operation {
     /// The shard that runs it.
     const SCOPE: Scope = Scope::Owner;
@@ -58,7 +56,7 @@ pub trait Handler: Operation {
     }
 
     /// Runs it once it is authorized. Returns when its changes are durable.
-    async fn run(self, cx: &Context) -> Result<Self::Response, Error>;
+    fn run(self, cx: &Context) -> impl Future<Output = Result<Self::Response, Error>> + Send;
 }
 
 /// The shard that runs an operation.

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use axum::http::StatusCode;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use logmill_model::{
     DeploymentName, Offset, ReadRecord, ReadRecords, Record, RecordSource, Search, SearchPage,
     ShardId, StartPosition, Timestamp, TopicName,
@@ -16,14 +16,13 @@ use logmill_wire::{Control, DeadLetterEdit, Request, Response, Sharded};
 use crate::{Event, History};
 
 /// A broker, accessed with the rights of the signed-in user.
-#[async_trait]
 pub trait Broker: Send + Sync {
     /// Runs a request on the shard that owns its resource.
-    async fn dispatch(&self, request: Request) -> Result<Response, ErrorResponse>;
+    fn dispatch(&self, request: Request) -> BoxFuture<'_, Result<Response, ErrorResponse>>;
 
     /// Runs a request on each available shard, of which there is at least one. The others become
     /// [missing](Self::missing_shards), so **no action may rely on the result being complete**.
-    async fn broadcast(&self, request: Request) -> Result<Vec<Response>, ErrorResponse>;
+    fn broadcast(&self, request: Request) -> BoxFuture<'_, Result<Vec<Response>, ErrorResponse>>;
 
     /// The shards that broadcasts and metrics have omitted so far for this page.
     fn missing_shards(&self) -> BTreeSet<ShardId>;
@@ -32,35 +31,42 @@ pub trait Broker: Send + Sync {
     fn id(&self) -> Option<u32>;
 
     /// Reads a partition's records starting at `from`, without waiting for new ones.
-    async fn read(
-        &self,
-        topic: &TopicName,
+    fn read<'a>(
+        &'a self,
+        topic: &'a TopicName,
         partition: u32,
         from: StartPosition,
         max: usize,
-    ) -> Result<ReadRecords, ErrorResponse>;
+    ) -> BoxFuture<'a, Result<ReadRecords, ErrorResponse>>;
 
     /// Returns the next page of a search in a topic.
-    async fn search(&self, topic: &TopicName, search: &Search)
-    -> Result<SearchPage, ErrorResponse>;
+    fn search<'a>(
+        &'a self,
+        topic: &'a TopicName,
+        search: &'a Search,
+    ) -> BoxFuture<'a, Result<SearchPage, ErrorResponse>>;
 
     /// Appends a record and returns its position once it is durable. The key, if any, selects the
     /// partition.
-    async fn produce(
-        &self,
-        topic: &TopicName,
+    fn produce<'a>(
+        &'a self,
+        topic: &'a TopicName,
         record: Record,
-    ) -> Result<RecordSource, ErrorResponse>;
+    ) -> BoxFuture<'a, Result<RecordSource, ErrorResponse>>;
 
     /// Replaces a dead letter's value and returns the new dead letter's offset.
-    async fn edit(&self, edit: DeadLetterEdit, value: Bytes) -> Result<Offset, ErrorResponse>;
+    fn edit(
+        &self,
+        edit: DeadLetterEdit,
+        value: Bytes,
+    ) -> BoxFuture<'_, Result<Offset, ErrorResponse>>;
 
     /// Recent warnings of this broker, newest first.
     fn warnings(&self) -> Vec<Event>;
 
     /// An [excerpt](History::excerpt) of the metrics of all available brokers. It is not filtered by
     /// rights: look up only resources that the visitor may see.
-    async fn history(&self, chart: Option<&DeploymentName>) -> History;
+    fn history<'a>(&'a self, chart: Option<&'a DeploymentName>) -> BoxFuture<'a, History>;
 
     /// The broker's time.
     fn now(&self) -> Timestamp;

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
-use async_trait::async_trait;
 use axum::body::{Body, to_bytes};
 use axum::http::header::{CONTENT_TYPE, LOCATION};
 use axum::http::{Request as HttpRequest, StatusCode};
 use axum::{Extension, Router};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use logmill_model::{
     Counts, DeadLetter, DeliverySpec, DeploymentName, FailureReason, Idempotency, ModuleDigest,
     Offset, Order, ReadRecord, ReadRecords, Record, RecordSource, Search, SearchFailure,
@@ -198,25 +198,28 @@ fn group() -> Value {
         [{"topic": "in", "partition": 0, "committed": 1, "end": 3, "lag": 2, "lag_ms": 5000}]})
 }
 
-#[async_trait]
 impl Broker for FakeBroker {
-    async fn broadcast(&self, request: Request) -> Result<Vec<Response>, ErrorResponse> {
-        self.missing.lock().unwrap().clone_from(&self.unavailable.lock().unwrap());
-        Ok(vec![self.dispatch(request).await?])
+    fn broadcast(&self, request: Request) -> BoxFuture<'_, Result<Vec<Response>, ErrorResponse>> {
+        Box::pin(async move {
+            self.missing.lock().unwrap().clone_from(&self.unavailable.lock().unwrap());
+            Ok(vec![self.dispatch(request).await?])
+        })
     }
 
-    async fn dispatch(&self, request: Request) -> Result<Response, ErrorResponse> {
-        let failure = *self.describe_failure.lock().unwrap();
-        if let (Request::TopicDescribe(_), Some(status)) = (&request, failure) {
-            return Err(ErrorResponse { status, text: "failed to describe".to_owned() });
-        }
-        let mut response = respond(&request);
-        // A restricted token sees nothing.
-        if !self.visitor.is_administrator && response["value"].is_array() {
-            response["value"] = json!([]);
-        }
-        self.requests.lock().unwrap().push(request);
-        Ok(serde_json::from_value(response).unwrap())
+    fn dispatch(&self, request: Request) -> BoxFuture<'_, Result<Response, ErrorResponse>> {
+        Box::pin(async move {
+            let failure = *self.describe_failure.lock().unwrap();
+            if let (Request::TopicDescribe(_), Some(status)) = (&request, failure) {
+                return Err(ErrorResponse { status, text: "failed to describe".to_owned() });
+            }
+            let mut response = respond(&request);
+            // A restricted token sees nothing.
+            if !self.visitor.is_administrator && response["value"].is_array() {
+                response["value"] = json!([]);
+            }
+            self.requests.lock().unwrap().push(request);
+            Ok(serde_json::from_value(response).unwrap())
+        })
     }
 
     fn missing_shards(&self) -> BTreeSet<ShardId> {
@@ -227,70 +230,86 @@ impl Broker for FakeBroker {
         Some(1)
     }
 
-    async fn read(
-        &self,
-        topic: &TopicName,
+    fn read<'a>(
+        &'a self,
+        topic: &'a TopicName,
         partition: u32,
         from: StartPosition,
         max: usize,
-    ) -> Result<ReadRecords, ErrorResponse> {
-        let mut record = Record {
-            key: Some(HOSTILE.into()),
-            value: Some(format!("{{\"a\":\"{HOSTILE}\"}}").into()),
-            ..Record::default()
-        };
-        if topic.as_str() == "triage.dlq" {
-            // Partition 7 has the dead letters of HTTP requests.
-            let source = if partition == 7 { "_requests" } else { "in" };
-            let source = RecordSource { topic: source.into(), partition: 0, offset: Offset(2) };
-            let reason = FailureReason::Rejected;
-            let digest = ModuleDigest([0; 32]);
-            record =
-                DeadLetter::new(reason, HOSTILE, source, "triage", 2, digest).attach_to(&record);
-        }
-        let from = if let StartPosition::Offset(offset) = from { offset.0 } else { 0 };
-        let record = |offset| ReadRecord {
-            offset: Offset(offset),
-            append_ts: Timestamp(offset),
-            record: record.clone(),
-        };
-        let records = (from..3).take(max).map(record).collect();
-        Ok(ReadRecords { records, next: Offset(3), start: Offset(0), end: Offset(3) })
-    }
-
-    async fn search(
-        &self,
-        _topic: &TopicName,
-        search: &Search,
-    ) -> Result<SearchPage, ErrorResponse> {
-        if search.expression.as_deref().is_some_and(|expression| expression.starts_with('<')) {
-            return Err(ErrorResponse::bad(format!("invalid expression: 1:1: {HOSTILE}")));
-        }
-        let (partition, offset) = (1, Offset(2));
-        let (key, value) = (Some(Bytes::from(HOSTILE)), Some(Bytes::from(HOSTILE)));
-        Ok(SearchPage {
-            matches: vec![SearchMatch { partition, offset, append_ts: Timestamp(1), key, value }],
-            records: 1204,
-            bytes: 1536,
-            failures: 3,
-            first_failure: Some(SearchFailure { partition, offset, error: HOSTILE.to_owned() }),
-            corrupt: 4,
-            is_limited: true,
-            is_unordered: false,
-            next: Some("7.0".parse().unwrap()),
+    ) -> BoxFuture<'a, Result<ReadRecords, ErrorResponse>> {
+        Box::pin(async move {
+            let mut record = Record {
+                key: Some(HOSTILE.into()),
+                value: Some(format!("{{\"a\":\"{HOSTILE}\"}}").into()),
+                ..Record::default()
+            };
+            if topic.as_str() == "triage.dlq" {
+                // Partition 7 has the dead letters of HTTP requests.
+                let source = if partition == 7 { "_requests" } else { "in" };
+                let source = RecordSource { topic: source.into(), partition: 0, offset: Offset(2) };
+                let reason = FailureReason::Rejected;
+                let digest = ModuleDigest([0; 32]);
+                record = DeadLetter::new(reason, HOSTILE, source, "triage", 2, digest)
+                    .attach_to(&record);
+            }
+            let from = if let StartPosition::Offset(offset) = from { offset.0 } else { 0 };
+            let record = |offset| ReadRecord {
+                offset: Offset(offset),
+                append_ts: Timestamp(offset),
+                record: record.clone(),
+            };
+            let records = (from..3).take(max).map(record).collect();
+            Ok(ReadRecords { records, next: Offset(3), start: Offset(0), end: Offset(3) })
         })
     }
 
-    async fn produce(
-        &self,
-        topic: &TopicName,
-        _record: Record,
-    ) -> Result<RecordSource, ErrorResponse> {
-        Ok(RecordSource { topic: topic.to_string(), partition: 0, offset: Offset(3) })
+    fn search<'a>(
+        &'a self,
+        _topic: &'a TopicName,
+        search: &'a Search,
+    ) -> BoxFuture<'a, Result<SearchPage, ErrorResponse>> {
+        Box::pin(async move {
+            if search.expression.as_deref().is_some_and(|expression| expression.starts_with('<')) {
+                return Err(ErrorResponse::bad(format!("invalid expression: 1:1: {HOSTILE}")));
+            }
+            let (partition, offset) = (1, Offset(2));
+            let (key, value) = (Some(Bytes::from(HOSTILE)), Some(Bytes::from(HOSTILE)));
+            Ok(SearchPage {
+                matches: vec![SearchMatch {
+                    partition,
+                    offset,
+                    append_ts: Timestamp(1),
+                    key,
+                    value,
+                }],
+                records: 1204,
+                bytes: 1536,
+                failures: 3,
+                first_failure: Some(SearchFailure { partition, offset, error: HOSTILE.to_owned() }),
+                corrupt: 4,
+                is_limited: true,
+                is_unordered: false,
+                next: Some("7.0".parse().unwrap()),
+            })
+        })
     }
 
-    async fn edit(&self, _edit: DeadLetterEdit, _value: Bytes) -> Result<Offset, ErrorResponse> {
-        Ok(Offset(1))
+    fn produce<'a>(
+        &'a self,
+        topic: &'a TopicName,
+        _record: Record,
+    ) -> BoxFuture<'a, Result<RecordSource, ErrorResponse>> {
+        Box::pin(async move {
+            Ok(RecordSource { topic: topic.to_string(), partition: 0, offset: Offset(3) })
+        })
+    }
+
+    fn edit(
+        &self,
+        _edit: DeadLetterEdit,
+        _value: Bytes,
+    ) -> BoxFuture<'_, Result<Offset, ErrorResponse>> {
+        Box::pin(async move { Ok(Offset(1)) })
     }
 
     fn warnings(&self) -> Vec<Event> {
@@ -298,13 +317,15 @@ impl Broker for FakeBroker {
         vec![Event { at, who: Some(HOSTILE.into()), text: HOSTILE.into(), count: 2 }]
     }
 
-    async fn history(&self, chart: Option<&DeploymentName>) -> History {
-        let mut history = History::default();
-        for at in 0..9 {
-            let metrics = format!("logmill_received_records_total {}", at * 1000);
-            history.add(Timestamp(at * 10_000), &metrics);
-        }
-        history.excerpt(chart)
+    fn history<'a>(&'a self, chart: Option<&'a DeploymentName>) -> BoxFuture<'a, History> {
+        Box::pin(async move {
+            let mut history = History::default();
+            for at in 0..9 {
+                let metrics = format!("logmill_received_records_total {}", at * 1000);
+                history.add(Timestamp(at * 10_000), &metrics);
+            }
+            history.excerpt(chart)
+        })
     }
 
     fn now(&self) -> Timestamp {

@@ -73,8 +73,10 @@ impl<O: Handler> Operation for O {
         Box::new(self.clone())
     }
 
+    // Other crates then link to this crate's instance, instead of compiling the handler again.
+    #[inline(never)]
     fn run(self: Box<Self>, cx: &Context) -> BoxFuture<'_, Result<AnyResponse, Error>> {
-        Box::pin(erase_result(Handler::run(*self, cx)))
+        Box::pin(async move { Handler::run(*self, cx).await.map(erase) })
     }
 }
 
@@ -95,10 +97,4 @@ pub(super) fn downcast<T: 'static>(response: AnyResponse) -> T {
 
 fn erase<T: Send + 'static>(response: T) -> AnyResponse {
     Box::new(response)
-}
-
-async fn erase_result<T: Send + 'static>(
-    running: BoxFuture<'_, Result<T, Error>>,
-) -> Result<AnyResponse, Error> {
-    running.await.map(erase)
 }

@@ -4,7 +4,6 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use logmill_engine::{Engine, Error, Options, Principal, WaitReason};
 use logmill_log::MemoryStore;
 use logmill_model::{
@@ -73,7 +72,6 @@ impl Operation for RevokedScan {
     }
 }
 
-#[async_trait]
 impl Handler for RevokedScan {
     const RETURNS_RECORDS: bool = ops::Timeline::RETURNS_RECORDS;
 

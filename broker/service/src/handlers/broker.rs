@@ -1,6 +1,5 @@
 //! The broker itself: status, backups, tokens and the audit log.
 
-use async_trait::async_trait;
 use logmill_engine::{Error, NewToken, Principal, WaitReason};
 use logmill_model::{Right, Rights, Secret, TokenName};
 use logmill_wire::ops;
@@ -17,7 +16,6 @@ use crate::scram::scram_verifiers;
 const ACCESS_KEY_CHARS: usize = 20;
 const SECRET_KEY_CHARS: usize = 40;
 
-#[async_trait]
 impl Handler for ops::Status {
     const COST: Cost = Cost::Large;
 
@@ -42,7 +40,6 @@ impl Handler for ops::Status {
     }
 }
 
-#[async_trait]
 impl Handler for ops::UsageLs {
     fn permission(&self) -> Permission<'_> {
         Permission::AnyTopic(Right::Deploy)
@@ -53,7 +50,6 @@ impl Handler for ops::UsageLs {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ClusterStatus {
     const SCOPE: Scope = Scope::Broker;
 
@@ -66,7 +62,6 @@ impl Handler for ops::ClusterStatus {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ClusterDrain {
     const SCOPE: Scope = Scope::Broker;
 
@@ -83,7 +78,6 @@ impl Handler for ops::ClusterDrain {
     }
 }
 
-#[async_trait]
 impl Handler for ops::Backup {
     fn permission(&self) -> Permission<'_> {
         Permission::Administrator
@@ -102,7 +96,6 @@ impl Handler for ops::Backup {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ClockAccept {
     fn permission(&self) -> Permission<'_> {
         Permission::Administrator
@@ -113,7 +106,6 @@ impl Handler for ops::ClockAccept {
     }
 }
 
-#[async_trait]
 impl Handler for ops::AuditLs {
     const COST: Cost = Cost::Large;
 
@@ -126,7 +118,6 @@ impl Handler for ops::AuditLs {
     }
 }
 
-#[async_trait]
 impl Handler for ops::TokenCreate {
     const SCOPE: Scope = Scope::FirstShard;
 
@@ -169,7 +160,6 @@ impl Handler for ops::TokenCreate {
     }
 }
 
-#[async_trait]
 impl Handler for ops::TokenAlter {
     const SCOPE: Scope = Scope::FirstShard;
 
@@ -189,7 +179,6 @@ impl Handler for ops::TokenAlter {
     }
 }
 
-#[async_trait]
 impl Handler for ops::TokenPlan {
     const SCOPE: Scope = Scope::FirstShard;
 
@@ -203,7 +192,6 @@ impl Handler for ops::TokenPlan {
     }
 }
 
-#[async_trait]
 impl Handler for ops::TokenLs {
     const SCOPE: Scope = Scope::FirstShard;
 
@@ -221,7 +209,6 @@ impl Handler for ops::TokenLs {
     }
 }
 
-#[async_trait]
 impl Handler for ops::TokenRevoke {
     const SCOPE: Scope = Scope::FirstShard;
 

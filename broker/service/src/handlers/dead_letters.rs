@@ -1,6 +1,5 @@
 //! Dead letters.
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use logmill_model::Offset;
 use logmill_wire::{DeadLetterEdit, ops};
@@ -10,7 +9,6 @@ use super::{Result, parameters};
 use crate::caller::{Context, Cost, Handler};
 use crate::permission::Permission;
 
-#[async_trait]
 impl Handler for ops::DlqLs {
     const COST: Cost = Cost::Slow;
 
@@ -24,7 +22,6 @@ impl Handler for ops::DlqLs {
     }
 }
 
-#[async_trait]
 impl Handler for ops::DlqRedrive {
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.name)
@@ -42,7 +39,6 @@ impl Handler for ops::DlqRedrive {
     }
 }
 
-#[async_trait]
 impl Handler for ops::DlqPurge {
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.name)
@@ -67,7 +63,6 @@ pub struct DlqEdit {
 }
 operation!("dlq.edit" DlqEdit -> Offset, Admin);
 
-#[async_trait]
 impl Handler for DlqEdit {
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.edit.name)

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use logmill_engine::{DeclaredTopics, Error, WaitReason};
 use logmill_model::{
@@ -26,7 +25,6 @@ pub struct ModuleUpload {
 }
 operation!("module.upload" ModuleUpload -> ModuleDescription, Idempotent);
 
-#[async_trait]
 impl Handler for ModuleUpload {
     fn permission(&self) -> Permission<'_> {
         Permission::AnyTopic(Right::Deploy)
@@ -39,7 +37,6 @@ impl Handler for ModuleUpload {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ModuleDeploy {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.0.name)
@@ -77,7 +74,6 @@ impl Handler for ops::ModuleDeploy {
 pub struct DeployWithTopics(pub ops::ModuleDeploy, pub DeclaredTopics);
 operation!("module.deploy" DeployWithTopics -> logmill_wire::Deployed, Admin);
 
-#[async_trait]
 impl Handler for DeployWithTopics {
     fn permission(&self) -> Permission<'_> {
         self.0.permission()
@@ -102,7 +98,6 @@ impl Handler for DeployWithTopics {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ModulePlan {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.0.name)
@@ -113,7 +108,6 @@ impl Handler for ops::ModulePlan {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ModuleDownload {
     const COST: Cost = Cost::Slow;
 
@@ -156,7 +150,6 @@ pub(super) fn built_in_parameters(built_in: &BuiltIn) -> Value {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ModuleLs {
     const COST: Cost = Cost::Large;
 
@@ -174,7 +167,6 @@ impl Handler for ops::ModuleLs {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ModuleDescribe {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)
@@ -186,7 +178,6 @@ impl Handler for ops::ModuleDescribe {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ModulePause {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)
@@ -197,7 +188,6 @@ impl Handler for ops::ModulePause {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ModuleResume {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)
@@ -217,7 +207,6 @@ impl Handler for ops::ModuleResume {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ModuleVersions {
     fn permission(&self) -> Permission<'_> {
         Permission::History(&self.name)
@@ -228,7 +217,6 @@ impl Handler for ops::ModuleVersions {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ModuleDiff {
     fn permission(&self) -> Permission<'_> {
         Permission::History(&self.name)
@@ -239,7 +227,6 @@ impl Handler for ops::ModuleDiff {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ModuleRollback {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)
@@ -261,7 +248,6 @@ impl Handler for ops::ModuleRollback {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ModuleLimits {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)
@@ -278,7 +264,6 @@ impl Handler for ops::ModuleLimits {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ModuleReset {
     const CHANGES_PART: bool = true;
 
@@ -295,7 +280,6 @@ impl Handler for ops::ModuleReset {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ResetCheck {
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.0.name)
@@ -306,7 +290,6 @@ impl Handler for ops::ResetCheck {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ModuleDependents {
     const COST: Cost = Cost::Large;
 
@@ -324,7 +307,6 @@ impl Handler for ops::ModuleDependents {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ModuleDelete {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)
@@ -341,7 +323,6 @@ impl Handler for ops::ModuleDelete {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ModuleLogs {
     fn permission(&self) -> Permission<'_> {
         Permission::History(&self.name)
@@ -368,7 +349,6 @@ impl Handler for ops::ModuleLogs {
     }
 }
 
-#[async_trait]
 impl Handler for ops::WebhookCreate {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.0.name)
@@ -384,7 +364,6 @@ impl Handler for ops::WebhookCreate {
     }
 }
 
-#[async_trait]
 impl Handler for ops::WebhookReplace {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.webhook.name)
@@ -406,7 +385,6 @@ impl Handler for ops::WebhookReplace {
     }
 }
 
-#[async_trait]
 impl Handler for ops::WebhookPlan {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.0.name)
@@ -431,7 +409,6 @@ fn webhook_detail(webhook: &CreateWebhook, confirmed: bool) -> String {
     ])
 }
 
-#[async_trait]
 impl Handler for ops::WebhookAlter {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.0.name)
@@ -458,7 +435,6 @@ impl Handler for ops::WebhookAlter {
     }
 }
 
-#[async_trait]
 impl Handler for ops::WebhookRotate {
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)

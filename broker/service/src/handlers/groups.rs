@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use async_trait::async_trait;
 use logmill_engine::{CommittedOffset, Committer, Error};
 use logmill_model::{GroupName, TopicName};
 use logmill_wire::{TopicPartition, ops};
@@ -12,7 +11,6 @@ use super::{Result, parameters};
 use crate::caller::{Context, Cost, Handler, Scope};
 use crate::permission::Permission;
 
-#[async_trait]
 impl Handler for ops::GroupPoll {
     const SCOPE: Scope = Scope::FirstShard;
 
@@ -25,7 +23,6 @@ impl Handler for ops::GroupPoll {
     }
 }
 
-#[async_trait]
 impl Handler for ops::GroupCommit {
     const SCOPE: Scope = Scope::FirstShard;
 
@@ -51,7 +48,6 @@ impl Handler for ops::GroupCommit {
     }
 }
 
-#[async_trait]
 impl Handler for ops::GroupLeave {
     const SCOPE: Scope = Scope::FirstShard;
 
@@ -64,7 +60,6 @@ impl Handler for ops::GroupLeave {
     }
 }
 
-#[async_trait]
 impl Handler for ops::GroupLs {
     const SCOPE: Scope = Scope::FirstShard;
     const COST: Cost = Cost::Large;
@@ -88,7 +83,6 @@ impl Handler for ops::GroupLs {
     }
 }
 
-#[async_trait]
 impl Handler for ops::GroupDescribe {
     const SCOPE: Scope = Scope::FirstShard;
 
@@ -101,7 +95,6 @@ impl Handler for ops::GroupDescribe {
     }
 }
 
-#[async_trait]
 impl Handler for ops::GroupReset {
     const SCOPE: Scope = Scope::FirstShard;
 
@@ -118,7 +111,6 @@ impl Handler for ops::GroupReset {
     }
 }
 
-#[async_trait]
 impl Handler for ops::GroupDelete {
     const SCOPE: Scope = Scope::FirstShard;
 
@@ -141,7 +133,6 @@ pub struct GroupDeleteOffsets {
 }
 operation!("group.delete_offsets" GroupDeleteOffsets -> BTreeSet<TopicName>, Admin);
 
-#[async_trait]
 impl Handler for GroupDeleteOffsets {
     const SCOPE: Scope = Scope::FirstShard;
 

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
 use logmill_engine::{Error, Polled};
 use logmill_model::{DeploymentName, Right};
 use logmill_wire::limits::LOG_LINES_MAX;
@@ -68,7 +67,6 @@ impl LaneCall {
 struct PollPart(QueuePoll);
 operation!("queue.poll" PollPart -> Polled, Idempotent);
 
-#[async_trait]
 impl Handler for PollPart {
     fn permission(&self) -> Permission<'_> {
         Permission::Queue(Right::Consume, &self.0.queue)
@@ -90,7 +88,6 @@ impl Handler for PollPart {
 struct Watch(DeploymentName);
 operation!("queue.poll" Watch -> (), Read);
 
-#[async_trait]
 impl Handler for Watch {
     fn permission(&self) -> Permission<'_> {
         Permission::Queue(Right::Consume, &self.0)
@@ -108,7 +105,6 @@ impl Handler for Watch {
 struct CheckReset(ResetRequest);
 operation!("module.reset" CheckReset -> (), Read);
 
-#[async_trait]
 impl Handler for CheckReset {
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.0.name)
@@ -123,7 +119,6 @@ impl Handler for CheckReset {
 struct LogPart(ops::ModuleLogs, u64);
 operation!("module.logs" LogPart -> (Vec<ModuleLogLine>, u64), Read);
 
-#[async_trait]
 impl Handler for LogPart {
     fn permission(&self) -> Permission<'_> {
         Permission::History(&self.0.name)

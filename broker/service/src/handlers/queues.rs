@@ -1,6 +1,5 @@
 //! Workers of queues.
 
-use async_trait::async_trait;
 use logmill_engine::{Error, Polled, QueuedRecord, WaitReason};
 use logmill_model::{
     BatchBuilder, DeploymentKind, DeploymentName, RecordSelection, Right, ShardId, StartPosition,
@@ -57,7 +56,6 @@ pub(crate) async fn wait_for_response_memory(caller: &Caller) {
     caller.peer().responses.permit().grow(QueuePoll::BYTES_MAX as usize, 0).await;
 }
 
-#[async_trait]
 impl Handler for ops::QueuePoll {
     fn permission(&self) -> Permission<'_> {
         Permission::Queue(Right::Consume, &self.0.queue)
@@ -85,7 +83,6 @@ pub(crate) fn to_reply(polled: Polled) -> Result<QueueReply> {
     Ok(QueueReply { outcomes, records })
 }
 
-#[async_trait]
 impl Handler for ops::QueueLs {
     const COST: Cost = Cost::Large;
 
@@ -133,7 +130,6 @@ fn visible_queue(cx: &Context, mut queue: DeploymentDescription) -> Option<Deplo
     Some(queue)
 }
 
-#[async_trait]
 impl Handler for ops::QueuePending {
     const COST: Cost = Cost::Large;
 
@@ -146,7 +142,6 @@ impl Handler for ops::QueuePending {
     }
 }
 
-#[async_trait]
 impl Handler for ops::QueueRelease {
     const CHANGES_PART: bool = true;
 
@@ -168,7 +163,6 @@ impl Handler for ops::QueueRelease {
     }
 }
 
-#[async_trait]
 impl Handler for ops::QueueSeek {
     const CHANGES_PART: bool = true;
 
@@ -212,7 +206,6 @@ pub struct QueuePurge {
 }
 operation!("queue.purge" QueuePurge -> (), Admin);
 
-#[async_trait]
 impl Handler for QueuePurge {
     const CHANGES_PART: bool = true;
 
@@ -259,7 +252,6 @@ impl Handler for QueuePurge {
 pub(crate) struct QueueRedrive(pub(crate) ops::DlqRedrive);
 operation!("dlq.redrive" QueueRedrive -> DeadLettersMarked, Admin);
 
-#[async_trait]
 impl Handler for QueueRedrive {
     fn permission(&self) -> Permission<'_> {
         Permission::Queue(Right::Produce, &self.0.name)

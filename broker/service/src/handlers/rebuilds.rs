@@ -1,13 +1,11 @@
 //! Rebuilds of module state. They read redriven records from the dead-letter topic.
 
-use async_trait::async_trait;
 use logmill_wire::{RebuildCounts, ops};
 
 use super::Result;
 use crate::caller::{Context, Handler};
 use crate::permission::Permission;
 
-#[async_trait]
 impl Handler for ops::RebuildStart {
     const CHANGES_PART: bool = true;
 
@@ -25,7 +23,6 @@ impl Handler for ops::RebuildStart {
     }
 }
 
-#[async_trait]
 impl Handler for ops::RebuildShow {
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.name)
@@ -37,7 +34,6 @@ impl Handler for ops::RebuildShow {
     }
 }
 
-#[async_trait]
 impl Handler for ops::RebuildConfirm {
     const CHANGES_PART: bool = true;
 
@@ -60,7 +56,6 @@ impl Handler for ops::RebuildConfirm {
     }
 }
 
-#[async_trait]
 impl Handler for ops::RebuildCancel {
     const CHANGES_PART: bool = true;
 

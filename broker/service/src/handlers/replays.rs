@@ -1,6 +1,5 @@
 //! Traces and replays. Their results reach beyond the requested topic, so they are redacted.
 
-use async_trait::async_trait;
 use logmill_engine::Error;
 use logmill_model::{HttpOutput, Right, TopicName};
 use logmill_wire::{ReplayBaseline, ReplayDescription, ReplayState, TracedVerdict, ops};
@@ -10,7 +9,6 @@ use super::{Result, parameters, redact_topic};
 use crate::caller::{Context, Cost, Handler};
 use crate::permission::Permission;
 
-#[async_trait]
 impl Handler for ops::Trace {
     const COST: Cost = Cost::Slow;
     const RETURNS_RECORDS: bool = true;
@@ -49,7 +47,6 @@ impl Handler for ops::Trace {
     }
 }
 
-#[async_trait]
 impl Handler for ops::TraceOf {
     const COST: Cost = Cost::Slow;
     const RETURNS_RECORDS: bool = true;
@@ -63,7 +60,6 @@ impl Handler for ops::TraceOf {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ReplayStart {
     const CHANGES_PART: bool = true;
 
@@ -105,7 +101,6 @@ fn add_wait_reason(cx: &Context, replay: &mut ReplayDescription) {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ReplayLs {
     const COST: Cost = Cost::Large;
 
@@ -121,7 +116,6 @@ impl Handler for ops::ReplayLs {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ReplayShow {
     fn permission(&self) -> Permission<'_> {
         Permission::Replay(self.replay)
@@ -145,7 +139,6 @@ impl Handler for ops::ReplayShow {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ReplaySet {
     fn permission(&self) -> Permission<'_> {
         Permission::Replay(self.replay)

@@ -1,6 +1,5 @@
 //! Delayed records and cron schedules.
 
-use async_trait::async_trait;
 use logmill_engine::Error;
 use logmill_model::{BatchBuilder, DeploymentName, Right};
 use logmill_wire::{CronEntry, ScheduleDescription, ScheduleRequest, ops};
@@ -10,7 +9,6 @@ use super::Result;
 use crate::caller::{Context, Handler};
 use crate::permission::Permission;
 
-#[async_trait]
 impl Handler for ops::ScheduleCreate {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Produce, &self.0.topic)
@@ -30,7 +28,6 @@ pub(crate) struct QueueSchedule {
 }
 operation!("schedule.create" QueueSchedule -> ScheduleDescription, Write);
 
-#[async_trait]
 impl Handler for QueueSchedule {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Produce, &self.request.topic)
@@ -42,7 +39,6 @@ impl Handler for QueueSchedule {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ScheduleLs {
     fn permission(&self) -> Permission<'_> {
         Permission::Authenticated
@@ -55,7 +51,6 @@ impl Handler for ops::ScheduleLs {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ScheduleDescribe {
     fn permission(&self) -> Permission<'_> {
         Permission::Schedule(Right::Consume, self.id)
@@ -66,7 +61,6 @@ impl Handler for ops::ScheduleDescribe {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ScheduleCancel {
     fn permission(&self) -> Permission<'_> {
         Permission::Schedule(Right::Produce, self.id)
@@ -77,7 +71,6 @@ impl Handler for ops::ScheduleCancel {
     }
 }
 
-#[async_trait]
 impl Handler for ops::CronCreate {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Deploy, &self.0.topic)
@@ -93,7 +86,6 @@ impl Handler for ops::CronCreate {
     }
 }
 
-#[async_trait]
 impl Handler for ops::CronReplace {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Deploy, &self.0.topic)
@@ -110,7 +102,6 @@ impl Handler for ops::CronReplace {
     }
 }
 
-#[async_trait]
 impl Handler for ops::CronPlan {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Deploy, &self.0.topic)
@@ -156,7 +147,6 @@ async fn reserve_cron_quota<'a>(
     Err(Error::QuotaExceeded { token, quota, max: max.get(), needed })
 }
 
-#[async_trait]
 impl Handler for ops::CronLs {
     fn permission(&self) -> Permission<'_> {
         Permission::Authenticated
@@ -174,7 +164,6 @@ impl Handler for ops::CronLs {
     }
 }
 
-#[async_trait]
 impl Handler for ops::CronDelete {
     fn permission(&self) -> Permission<'_> {
         Permission::Cron(&self.name)

@@ -1,6 +1,5 @@
 //! Queries of module state.
 
-use async_trait::async_trait;
 use logmill_engine::Error;
 use logmill_model::DeploymentName;
 use logmill_wire::ops;
@@ -9,7 +8,6 @@ use super::Result;
 use crate::caller::{Context, Cost, Handler};
 use crate::permission::Permission;
 
-#[async_trait]
 impl Handler for ops::StateRead {
     const COST: Cost = Cost::Large;
 

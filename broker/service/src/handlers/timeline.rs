@@ -1,6 +1,5 @@
 //! The timeline of a key. Each of its parts needs the right of the operation that shows it by itself.
 
-use async_trait::async_trait;
 use logmill_engine::{Error, TimelinePart};
 use logmill_model::Right;
 use logmill_wire::{TimelineKind, TimelinePage, ops};
@@ -10,7 +9,6 @@ use crate::caller::{Context, Cost, Handler};
 use crate::metrics;
 use crate::permission::Permission;
 
-#[async_trait]
 impl Handler for ops::Timeline {
     const COST: Cost = Cost::Slow;
     const RETURNS_RECORDS: bool = true;

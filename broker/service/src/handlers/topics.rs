@@ -1,6 +1,5 @@
 //! Topics and producers.
 
-use async_trait::async_trait;
 use logmill_engine::Error;
 use logmill_model::{
     DeploymentName, Envelope, Offset, RecordBatch, Right, ShardId, TopicExtras, TopicLabels,
@@ -28,7 +27,6 @@ pub(super) fn label_names(labels: &TopicLabels) -> Option<Vec<&String>> {
     (!labels.0.is_empty()).then(|| labels.0.keys().collect())
 }
 
-#[async_trait]
 impl Handler for ops::TopicCreate {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
@@ -52,7 +50,6 @@ impl Handler for ops::TopicCreate {
     }
 }
 
-#[async_trait]
 impl Handler for ops::TopicAlter {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
@@ -110,7 +107,6 @@ impl Handler for ops::TopicAlter {
     }
 }
 
-#[async_trait]
 impl Handler for ops::TopicWebhook {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
@@ -128,7 +124,6 @@ impl Handler for ops::TopicWebhook {
     }
 }
 
-#[async_trait]
 impl Handler for ops::TopicPlan {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
@@ -141,7 +136,6 @@ impl Handler for ops::TopicPlan {
     }
 }
 
-#[async_trait]
 impl Handler for ops::TopicMove {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
@@ -157,7 +151,6 @@ impl Handler for ops::TopicMove {
     }
 }
 
-#[async_trait]
 impl Handler for ops::TopicDelete {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
@@ -171,7 +164,6 @@ impl Handler for ops::TopicDelete {
     }
 }
 
-#[async_trait]
 impl Handler for ops::TopicDescribe {
     const COST: Cost = Cost::Large;
 
@@ -184,7 +176,6 @@ impl Handler for ops::TopicDescribe {
     }
 }
 
-#[async_trait]
 impl Handler for ops::TopicLs {
     const COST: Cost = Cost::Large;
 
@@ -202,7 +193,6 @@ impl Handler for ops::TopicLs {
     }
 }
 
-#[async_trait]
 impl Handler for ops::ProducerRegister {
     fn permission(&self) -> Permission<'_> {
         self.name.as_ref().map_or(Permission::AnyTopic(Right::Produce), Permission::Producer)
@@ -225,7 +215,6 @@ pub struct TopicTrim {
 }
 operation!("topic.trim" TopicTrim -> Offset, Admin);
 
-#[async_trait]
 impl Handler for TopicTrim {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
@@ -250,7 +239,6 @@ pub struct TopicCopy {
 }
 operation!("topic.copy" TopicCopy -> Offset, Idempotent);
 
-#[async_trait]
 impl Handler for TopicCopy {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.to.topic)
@@ -273,7 +261,6 @@ pub(crate) struct TopicAutoCreate {
 }
 operation!("topic.auto_create" TopicAutoCreate -> (), Admin);
 
-#[async_trait]
 impl Handler for TopicAutoCreate {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Produce, &self.topic)

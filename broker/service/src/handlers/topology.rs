@@ -2,7 +2,6 @@
 
 use std::sync::{Arc, OnceLock};
 
-use async_trait::async_trait;
 use logmill_engine::{
     Binding, BindingEnds, QueueDeclaration, QueueHolder, QueueState, RemoveIf, RemovedQueue,
 };
@@ -27,7 +26,6 @@ pub(crate) struct QueueDeclare {
 }
 operation!("queue.declare" QueueDeclare -> Box<QueueState>, Admin);
 
-#[async_trait]
 impl Handler for QueueDeclare {
     fn permission(&self) -> Permission<'_> {
         Permission::LocalQueue(Right::Deploy, &self.declaration.name)
@@ -68,7 +66,6 @@ pub(crate) struct QueueRemove {
 }
 operation!("queue.remove" QueueRemove -> RemovedQueue, Admin);
 
-#[async_trait]
 impl Handler for QueueRemove {
     fn permission(&self) -> Permission<'_> {
         Permission::LocalQueue(Right::Deploy, &self.name)
@@ -98,7 +95,6 @@ pub(crate) struct QueueSkipReady {
 }
 operation!("queue.skip_ready" QueueSkipReady -> u64, Admin);
 
-#[async_trait]
 impl Handler for QueueSkipReady {
     fn permission(&self) -> Permission<'_> {
         Permission::LocalQueue(Right::Consume, &self.name)
@@ -123,7 +119,6 @@ pub(crate) struct TopicDeclare {
 }
 operation!("topic.declare" TopicDeclare -> (), Admin);
 
-#[async_trait]
 impl Handler for TopicDeclare {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Deploy, &self.topic)
@@ -148,7 +143,6 @@ pub(crate) struct TopicRemove {
 }
 operation!("topic.remove" TopicRemove -> (), Admin);
 
-#[async_trait]
 impl Handler for TopicRemove {
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Deploy, &self.topic)
@@ -175,7 +169,6 @@ pub(crate) struct BindingDeclare {
 }
 operation!("binding.declare" BindingDeclare -> bool, Admin);
 
-#[async_trait]
 impl Handler for BindingDeclare {
     fn permission(&self) -> Permission<'_> {
         Permission::Bind(&self.binding.source)
@@ -211,7 +204,6 @@ pub(crate) struct BindingRemove {
 }
 operation!("binding.remove" BindingRemove -> bool, Admin);
 
-#[async_trait]
 impl Handler for BindingRemove {
     fn permission(&self) -> Permission<'_> {
         Permission::Unbind(&self.name)

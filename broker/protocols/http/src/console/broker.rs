@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use logmill_console::{Broker, ErrorResponse, Event, History, Visitor};
 use logmill_model::{
     DeploymentName, Offset, ReadRecords, Record, RecordSource, Search, SearchPage, ShardId,
@@ -32,14 +32,15 @@ impl ConsoleBroker {
     }
 }
 
-#[async_trait]
 impl Broker for ConsoleBroker {
-    async fn dispatch(&self, request: Request) -> Result<Response, ErrorResponse> {
-        self.caller.dispatch(request).await.map_err(rejection)
+    fn dispatch(&self, request: Request) -> BoxFuture<'_, Result<Response, ErrorResponse>> {
+        Box::pin(async move { self.caller.dispatch(request).await.map_err(rejection) })
     }
 
-    async fn broadcast(&self, request: Request) -> Result<Vec<Response>, ErrorResponse> {
-        self.caller.broadcast(request, &self.missing).await.map_err(rejection)
+    fn broadcast(&self, request: Request) -> BoxFuture<'_, Result<Vec<Response>, ErrorResponse>> {
+        Box::pin(
+            async move { self.caller.broadcast(request, &self.missing).await.map_err(rejection) },
+        )
     }
 
     fn missing_shards(&self) -> BTreeSet<ShardId> {
@@ -50,47 +51,56 @@ impl Broker for ConsoleBroker {
         self.caller.peer().service.own_id()
     }
 
-    async fn read(
-        &self,
-        topic: &TopicName,
+    fn read<'a>(
+        &'a self,
+        topic: &'a TopicName,
         partition: u32,
         from: StartPosition,
         max: usize,
-    ) -> Result<ReadRecords, ErrorResponse> {
-        self.caller.read_records(topic, partition, from, max).await.map_err(rejection)
+    ) -> BoxFuture<'a, Result<ReadRecords, ErrorResponse>> {
+        Box::pin(async move {
+            self.caller.read_records(topic, partition, from, max).await.map_err(rejection)
+        })
     }
 
-    async fn search(
-        &self,
-        topic: &TopicName,
-        search: &Search,
-    ) -> Result<SearchPage, ErrorResponse> {
-        self.caller.search_topic(topic, search).await.map_err(rejection)
+    fn search<'a>(
+        &'a self,
+        topic: &'a TopicName,
+        search: &'a Search,
+    ) -> BoxFuture<'a, Result<SearchPage, ErrorResponse>> {
+        Box::pin(async move { self.caller.search_topic(topic, search).await.map_err(rejection) })
     }
 
-    async fn produce(
-        &self,
-        topic: &TopicName,
+    fn produce<'a>(
+        &'a self,
+        topic: &'a TopicName,
         record: Record,
-    ) -> Result<RecordSource, ErrorResponse> {
-        self.caller.produce_record(topic, record).await.map_err(rejection)
+    ) -> BoxFuture<'a, Result<RecordSource, ErrorResponse>> {
+        Box::pin(async move { self.caller.produce_record(topic, record).await.map_err(rejection) })
     }
 
-    async fn edit(&self, edit: DeadLetterEdit, value: Bytes) -> Result<Offset, ErrorResponse> {
-        self.caller.edit_dead_letter(edit, value).await.map_err(rejection)
+    fn edit(
+        &self,
+        edit: DeadLetterEdit,
+        value: Bytes,
+    ) -> BoxFuture<'_, Result<Offset, ErrorResponse>> {
+        Box::pin(async move { self.caller.edit_dead_letter(edit, value).await.map_err(rejection) })
     }
 
     fn warnings(&self) -> Vec<Event> {
         warnings::newest_first()
     }
 
-    async fn history(&self, chart: Option<&DeploymentName>) -> History {
-        let others = self.caller.remote_histories(chart, &self.missing, History::from_bytes).await;
-        let mut all = self.history.excerpt(chart);
-        for other in others {
-            all.merge(other);
-        }
-        all
+    fn history<'a>(&'a self, chart: Option<&'a DeploymentName>) -> BoxFuture<'a, History> {
+        Box::pin(async move {
+            let others =
+                self.caller.remote_histories(chart, &self.missing, History::from_bytes).await;
+            let mut all = self.history.excerpt(chart);
+            for other in others {
+                all.merge(other);
+            }
+            all
+        })
     }
 
     fn now(&self) -> Timestamp {
