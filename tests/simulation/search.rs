@@ -20,9 +20,8 @@ const SEEDS: u64 = 80;
 const TOPOLOGY_SEEDS: u64 = 20;
 /// More seeds run, up to this number, while a pair of features has not met.
 const SEEDS_MAX: u64 = 400;
-/// On several shards, the first number of seeds always runs, and more up to the second while there is time.
-const CLUSTER_SEEDS: (u64, u64) = (5, 40);
-const CLUSTER_TIME: Duration = Duration::from_secs(30);
+/// The seeds from 0 that run on several shards.
+const CLUSTER_SEEDS: u64 = 40;
 const THREADS: usize = 2;
 /// The patience with a candidate while shrinking. The result is confirmed with the full patience.
 const SHRINK_PATIENCE: Duration = Duration::from_millis(150);
@@ -115,10 +114,9 @@ impl Report {
     fn next_seed(&mut self) -> Option<u64> {
         let (least, most) = match self.shards {
             Shards::One => (SEEDS + TOPOLOGY_SEEDS, SEEDS_MAX),
-            Shards::Several => CLUSTER_SEEDS,
+            Shards::Several => (CLUSTER_SEEDS, CLUSTER_SEEDS),
         };
-        let has_time = self.shards == Shards::Several && self.began.elapsed() < CLUSTER_TIME;
-        let wants_more = self.seeds < most && (has_time || !self.is_covered());
+        let wants_more = self.seeds < most && !self.is_covered();
         let continues = match self.only {
             Some(_) => self.seeds == 0,
             None if self.began.elapsed() < soak() => true,
