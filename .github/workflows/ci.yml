@@ -36,6 +36,7 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - uses: Swatinem/rust-cache@v2
       - run: .ci/run
       # The release workflow publishes these.
       - uses: actions/upload-artifact@v4

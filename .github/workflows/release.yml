@@ -59,6 +59,8 @@ jobs:
           rustup default "$version"
       - name: Build
         run: cargo install --locked --path broker/cli --root "$RUNNER_TEMP/installed"
+      - name: Build the publishable crates from their archives
+        run: cargo package --locked --package=logmill-{model,wire,client,module,build}
       - name: Run the demo outside of the checkout
         working-directory: ${{ runner.temp }}
         run: installed/bin/logmill demo
