@@ -50,7 +50,6 @@ mod e2e {
     mod languages;
     mod module_test;
     mod monitoring;
-    mod neighbors;
     mod network;
     mod nexmark;
     mod openapi;

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use rustix::process::{Pid, Signal};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 use tokio::process::{Child, ChildStdin};
@@ -115,35 +116,39 @@ impl Broker {
     ///
     /// # Errors
     /// If the broker exited.
-    pub async fn try_start(program: Program, setup: Setup) -> Result<Self, Exit> {
-        let mut child = Self::spawn(program, &setup);
-        let stdout = child.stdout.take().expect("stdout is a pipe");
-        let stderr = Arc::new(Mutex::new(VecDeque::new()));
-        let errors = child.stderr.take().expect("stderr is a pipe");
-        let (end, exit) = watch::channel(false);
-        let capturing = capture(errors, Arc::clone(&stderr));
-        let captured = tokio::spawn(async move {
-            capturing.await;
-            end.send_replace(true);
-        });
-        let ready = async {
-            let mut lines = BufReader::new(stdout).lines();
-            while let Some(line) = lines.next_line().await.unwrap() {
-                if line.starts_with("ready") {
-                    tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
-                    return true;
+    pub fn try_start(program: Program, setup: Setup) -> BoxFuture<'static, Result<Self, Exit>> {
+        Box::pin(async move {
+            let mut child = Self::spawn(program, &setup);
+            let stdout = child.stdout.take().expect("stdout is a pipe");
+            let stderr = Arc::new(Mutex::new(VecDeque::new()));
+            let errors = child.stderr.take().expect("stderr is a pipe");
+            let (end, exit) = watch::channel(false);
+            let capturing = capture(errors, Arc::clone(&stderr));
+            let captured = tokio::spawn(async move {
+                capturing.await;
+                end.send_replace(true);
+            });
+            let ready = async {
+                let mut lines = BufReader::new(stdout).lines();
+                while let Some(line) = lines.next_line().await.unwrap() {
+                    if line.starts_with("ready") {
+                        tokio::spawn(
+                            async move { while let Ok(Some(_)) = lines.next_line().await {} },
+                        );
+                        return true;
+                    }
                 }
+                false
+            };
+            if !within("the broker becomes ready or exits", ready).await {
+                let status = child.wait().await.unwrap();
+                captured.await.unwrap();
+                return Err(Exit { status, stderr: joined(&stderr) });
             }
-            false
-        };
-        if !within("the broker becomes ready or exits", ready).await {
-            let status = child.wait().await.unwrap();
-            captured.await.unwrap();
-            return Err(Exit { status, stderr: joined(&stderr) });
-        }
-        let connector = Connector::new(program, &setup.data.path().join("connection.json"));
-        let lifeline = child.stdin.take();
-        Ok(Self { data: setup.data, child, lifeline, stderr, exit, connector })
+            let connector = Connector::new(program, &setup.data.path().join("connection.json"));
+            let lifeline = child.stdin.take();
+            Ok(Self { data: setup.data, child, lifeline, stderr, exit, connector })
+        })
     }
 
     /// Starts a broker, and kills it after this time, ready or not.

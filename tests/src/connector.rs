@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use logmill_client::{Admin, Client, ConnectOptions, ConnectionFile};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -85,8 +86,8 @@ impl Connector {
     }
 
     /// Runs a `logmill` command line against it, whose words have no spaces.
-    pub async fn run(&self, line: &str) -> CommandResult {
-        self.logmill(&line.split_whitespace().collect::<Vec<_>>()).await
+    pub fn run<'a>(&'a self, line: &'a str) -> BoxFuture<'a, CommandResult> {
+        Box::pin(async move { self.logmill(&line.split_whitespace().collect::<Vec<_>>()).await })
     }
 
     /// Runs a command line with `-o json`, and parses its only line of output.

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
@@ -90,28 +91,30 @@ pub struct CommandResult {
 
 impl CommandResult {
     /// Runs a command with this input to completion.
-    pub async fn run(command: &mut Command, stdin: &[u8]) -> Self {
-        let typed = format!("{:?}", command.as_std());
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let started = Instant::now();
-        let mut child = command.spawn().unwrap_or_else(|error| panic!("{typed}: {error}"));
-        let mut input = child.stdin.take().expect("stdin is a pipe");
-        let feed = async move {
-            // This fails if the command doesn't read its input.
-            let _ = input.write_all(stdin).await;
-        };
-        let both = async { tokio::join!(feed, child.wait_with_output()).1 };
-        let output = match tokio::time::timeout(COMMAND_DEADLINE, both).await {
-            Ok(output) => output.unwrap(),
-            Err(_) => panic!("{typed}: not within {COMMAND_DEADLINE:?}"),
-        };
-        Self {
-            command: typed,
-            code: output.status.code(),
-            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
-            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
-            took: started.elapsed(),
-        }
+    pub fn run<'a>(command: &'a mut Command, stdin: &'a [u8]) -> BoxFuture<'a, Self> {
+        Box::pin(async move {
+            let typed = format!("{:?}", command.as_std());
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+            let started = Instant::now();
+            let mut child = command.spawn().unwrap_or_else(|error| panic!("{typed}: {error}"));
+            let mut input = child.stdin.take().expect("stdin is a pipe");
+            let feed = async move {
+                // This fails if the command doesn't read its input.
+                let _ = input.write_all(stdin).await;
+            };
+            let both = async { tokio::join!(feed, child.wait_with_output()).1 };
+            let output = match tokio::time::timeout(COMMAND_DEADLINE, both).await {
+                Ok(output) => output.unwrap(),
+                Err(_) => panic!("{typed}: not within {COMMAND_DEADLINE:?}"),
+            };
+            Self {
+                command: typed,
+                code: output.status.code(),
+                stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+                stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+                took: started.elapsed(),
+            }
+        })
     }
 
     /// Checks that the command succeeded.

@@ -1,5 +1,6 @@
 //! Creates and reads records.
 
+use futures_util::future::BoxFuture;
 use logmill_client::{Client, ConsumedRecord, Record, SubscribeOptions};
 
 use crate::{Connector, within};
@@ -21,19 +22,21 @@ pub fn text(record: &Record) -> &str {
 }
 
 /// All records of a topic, by partition and offset.
-pub async fn read_all(client: &Client, topic: &str) -> Vec<ConsumedRecord> {
-    let options = SubscribeOptions::new(topic.parse().unwrap()).until_end();
-    let reading = async {
-        let mut subscriber = client.subscribe(options).await.unwrap();
-        let mut records = Vec::new();
-        while let Some(record) = subscriber.next().await {
-            records.push(record.unwrap());
-        }
+pub fn read_all<'a>(client: &'a Client, topic: &'a str) -> BoxFuture<'a, Vec<ConsumedRecord>> {
+    Box::pin(async move {
+        let options = SubscribeOptions::new(topic.parse().unwrap()).until_end();
+        let reading = async {
+            let mut subscriber = client.subscribe(options).await.unwrap();
+            let mut records = Vec::new();
+            while let Some(record) = subscriber.next().await {
+                records.push(record.unwrap());
+            }
+            records
+        };
+        let mut records = within("all records of the topic", reading).await;
+        records.sort_by_key(|record| (record.partition, record.offset));
         records
-    };
-    let mut records = within("all records of the topic", reading).await;
-    records.sort_by_key(|record| (record.partition, record.offset));
-    records
+    })
 }
 
 impl Connector {

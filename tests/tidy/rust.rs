@@ -9,8 +9,8 @@ use super::repository::TextFile;
 
 /// Where `println!` is allowed: the module for the CLI's output, its build script, and example
 /// clients.
-const PRINTS_ALLOWED: [&str; 3] =
-    ["broker/cli/src/output.rs", "broker/cli/build.rs", "examples/clients/"];
+const PRINTS_ALLOWED: [&str; 4] =
+    ["broker/cli/src/output.rs", "broker/cli/build.rs", "tests/build.rs", "examples/clients/"];
 
 /// Paths and calls that are missing on macOS, or behave differently there.
 const LINUX_ONLY: [&str; 11] = [

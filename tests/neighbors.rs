@@ -1,14 +1,19 @@
 //! Noisy neighbors cannot starve other clients.
+//!
+//! A suite of its own, because an attack takes all cores from the brokers of other tests.
+#![expect(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::time::{Duration, Instant};
 
 use logmill_tests::kafka::{Connection, record};
-use logmill_tests::{Abuse, Attack, Broker, Connector, Neighbor, Protocol, Setup, amqp, get, sqs};
+use logmill_tests::{
+    Abuse, Attack, Broker, Connector, Neighbor, Program, Protocol, Setup, amqp, get, sqs,
+};
 use serde_json::json;
 use tokio::runtime::Builder;
 use tokio::sync::Mutex;
 
-use crate::PROGRAM;
+const PROGRAM: Program = Program::new(env!("CARGO_BIN_EXE_logmill-test-broker"));
 
 /// Timeout for each operation of a well-behaved client.
 const TIMEOUT: Duration = Duration::from_secs(5);
