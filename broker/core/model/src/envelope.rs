@@ -133,6 +133,7 @@ impl Envelope {
     ///
     /// # Errors
     /// [`Error::Layout`].
+    #[inline]
     pub fn decode(bytes: &[u8; ENVELOPE_BYTES]) -> Result<Self, Error> {
         let u64_at = |at: usize| {
             u64::from_le_bytes(bytes[at..at + 8].try_into().expect("slice has 8 bytes"))
