@@ -162,7 +162,7 @@ async fn deleting_a_queue_keeps_a_later_topic_of_the_same_name() {
 async fn deleting_a_queue_keeps_a_dead_letter_topic_that_existed_before() {
     let broker = Broker::start(PROGRAM).await;
     broker.run("topic create q.dlq").await.ok();
-    create_queue(&broker, "q", false).await;
+    create_queue(&broker, "q").await;
     call(&broker, "DeleteQueue", json!({"QueueUrl": "q"})).await;
     assert!(!broker.has_topic("q").await);
     assert!(broker.has_topic("q.dlq").await);
@@ -171,7 +171,7 @@ async fn deleting_a_queue_keeps_a_dead_letter_topic_that_existed_before() {
 #[tokio::test]
 async fn deleting_a_queue_keeps_a_topic_that_a_group_reads() {
     let broker = Broker::start(PROGRAM).await;
-    create_queue(&broker, "q", false).await;
+    create_queue(&broker, "q").await;
     for body in ["m1", "m2"] {
         call(&broker, "SendMessage", json!({"QueueUrl": "q", "MessageBody": body})).await;
     }
@@ -184,14 +184,14 @@ async fn deleting_a_queue_keeps_a_topic_that_a_group_reads() {
 #[tokio::test]
 async fn a_queue_that_is_created_again_on_its_kept_topic_is_empty() {
     let broker = Broker::start(PROGRAM).await;
-    create_queue(&broker, "q", false).await;
+    create_queue(&broker, "q").await;
     let bodies = ["m1", "m2", "m3"];
     for body in bodies {
         call(&broker, "SendMessage", json!({"QueueUrl": "q", "MessageBody": body})).await;
         assert_eq!(receive_ten(&broker, "q", 10).await.0, [body]);
         broker.run("consume q --group g --max 1").await.ok();
         call(&broker, "DeleteQueue", json!({"QueueUrl": "q"})).await;
-        create_queue(&broker, "q", false).await;
+        create_queue(&broker, "q").await;
     }
     assert_eq!(broker.values("q").await, bodies);
 }
@@ -199,12 +199,12 @@ async fn a_queue_that_is_created_again_on_its_kept_topic_is_empty() {
 #[tokio::test]
 async fn the_delayed_messages_of_a_deleted_queue_reach_only_the_other_readers() {
     let broker = Broker::start(PROGRAM).await;
-    create_queue(&broker, "q", false).await;
+    create_queue(&broker, "q").await;
     broker.run("queue create other --on q").await.ok();
     let delayed = |body: &str| json!({"QueueUrl": "q", "MessageBody": body, "DelaySeconds": 2});
     call(&broker, "SendMessage", delayed("old")).await;
     call(&broker, "DeleteQueue", json!({"QueueUrl": "q"})).await;
-    create_queue(&broker, "q", false).await;
+    create_queue(&broker, "q").await;
     // A new version of the queue still drops them.
     call(&broker, "TagQueue", json!({"QueueUrl": "q", "Tags": {"team": "a"}})).await;
     call(&broker, "SendMessage", delayed("new")).await;
@@ -222,7 +222,7 @@ async fn a_dead_letter_that_was_delayed_can_be_moved_to_a_queue_that_was_created
     assert_eq!(receive_and_fail(&broker, "q").await["Body"], "m");
     broker.described("dead", |dead| dead.lanes[0].lag == 1).await;
     call(&broker, "DeleteQueue", json!({"QueueUrl": "q"})).await;
-    create_queue(&broker, "q", false).await;
+    create_queue(&broker, "q").await;
     call(&broker, "StartMessageMoveTask", json!({"SourceArn": "dead", "DestinationArn": "q"}))
         .await;
     assert_eq!(receive_ten(&broker, "q", 20).await.0, ["m"]);
@@ -254,7 +254,7 @@ async fn a_queue_on_any_other_existing_topic_begins_with_its_records() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("q", 1).await;
     broker.produce("q", &["earlier"]).await;
-    create_queue(&broker, "q", false).await;
+    create_queue(&broker, "q").await;
     assert_eq!(receive_ten(&broker, "q", 10).await.0, ["earlier"]);
 }
 
@@ -262,7 +262,7 @@ async fn a_queue_on_any_other_existing_topic_begins_with_its_records() {
 async fn a_denied_create_queue_names_the_admin_right() {
     let broker = Broker::start(PROGRAM).await;
     let tenant = broker.with_token("a", "--allow admin --topic a.*").await;
-    create_queue(&broker, "b.jobs", false).await;
+    create_queue(&broker, "b.jobs").await;
     for name in ["b.jobs", "b.missing"] {
         let denied = sqs(&tenant, "CreateQueue", &json!({"QueueName": name})).await;
         denied.rejected(403, &format!("lacks the admin right on queue {name};"));
@@ -271,7 +271,7 @@ async fn a_denied_create_queue_names_the_admin_right() {
 
 /// Creates `source` with the dead-letter queue `dead`, which gets a message after one receive.
 async fn create_with_dead_letter_queue(broker: &Broker, source: &str, dead: &str) {
-    create_queue(broker, dead, false).await;
+    create_queue(broker, dead).await;
     let policy = json!({"deadLetterTargetArn": dead, "maxReceiveCount": 1}).to_string();
     let create = json!({"QueueName": source, "Attributes": {"RedrivePolicy": policy}});
     call(broker, "CreateQueue", create).await;
@@ -281,7 +281,7 @@ async fn create_with_dead_letter_queue(broker: &Broker, source: &str, dead: &str
 async fn attributes_report_the_settings_in_effect_after_a_native_change() {
     let broker = Broker::start(PROGRAM).await;
     create_with_dead_letter_queue(&broker, "jobs", "old").await;
-    create_queue(&broker, "new", false).await;
+    create_queue(&broker, "new").await;
     let attribute = async |name: &str| {
         let request = json!({"QueueUrl": "jobs", "AttributeNames": [name]});
         let response = call(&broker, "GetQueueAttributes", request).await;
@@ -308,7 +308,7 @@ async fn attributes_report_the_settings_in_effect_after_a_native_change() {
 #[tokio::test]
 async fn a_redrive_policy_hides_no_open_dead_letters_of_a_queue() {
     let broker = Broker::start(PROGRAM).await;
-    create_queue(&broker, "dead", false).await;
+    create_queue(&broker, "dead").await;
     broker.run("queue create jobs --on jobs").await.ok();
     broker.produce("jobs", &["job"]).await;
     let leased: Value = broker.json("queue receive jobs --wait 20s").await;
@@ -453,7 +453,7 @@ async fn a_recreated_dead_letter_queue_has_the_dead_letters_since_its_last_delet
         call(&broker, "DeleteQueue", json!({"QueueUrl": "dead"})).await;
         call(&broker, "SendMessage", json!({"QueueUrl": "q", "MessageBody": body})).await;
         assert_eq!(receive_and_fail(&broker, "q").await["Body"], body);
-        create_queue(&broker, "dead", false).await;
+        create_queue(&broker, "dead").await;
         assert_eq!(receive_ten(&broker, "dead", 10).await.0, [body]);
     }
 }
@@ -461,7 +461,7 @@ async fn a_recreated_dead_letter_queue_has_the_dead_letters_since_its_last_delet
 #[tokio::test]
 async fn the_time_of_the_first_receive_precedes_the_expiry_of_its_lease() {
     let broker = Broker::start(PROGRAM).await;
-    create_queue(&broker, "q", false).await;
+    create_queue(&broker, "q").await;
     call(&broker, "SendMessage", json!({"QueueUrl": "q", "MessageBody": "m"})).await;
     let receive = async || {
         let request = json!({"QueueUrl": "q", "VisibilityTimeout": 3, "WaitTimeSeconds": 20,
@@ -480,7 +480,7 @@ async fn a_move_task_does_not_name_a_foreign_destination() {
     let broker = Broker::start(PROGRAM).await;
     let tenant = broker.with_token("a", "--allow admin --topic a.*").await;
     for name in ["a.dead", "b.jobs"] {
-        create_queue(&broker, name, false).await;
+        create_queue(&broker, name).await;
     }
     let start = json!({"SourceArn": "a.dead", "DestinationArn": "b.jobs"});
     call(&broker, "StartMessageMoveTask", start).await;
@@ -566,4 +566,8 @@ async fn a_fifo_queue_with_a_delay_keeps_order_and_deduplicates() {
         call(&broker, "DeleteMessage", delete).await;
     }
     assert_eq!(broker.describe("q.fifo").await.lag(), 0);
+}
+
+async fn create_queue(broker: &Broker, name: &str) {
+    call(broker, "CreateQueue", json!({"QueueName": name})).await;
 }

@@ -15,7 +15,7 @@ use logmill_tests::golden::{
     Manifest, SECRET, Store, hmac_sha256, kafka_record, post_delivery, produce, settle_next,
 };
 use logmill_tests::kafka::Connection;
-use logmill_tests::{Broker, DataDir, Receiver, Reply, START_TIME_VARIABLE, Setup, http, until};
+use logmill_tests::{Broker, DataDir, Receiver, Reply, START_TIME_VARIABLE, http, until};
 use logmill_wire::Disposition;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;

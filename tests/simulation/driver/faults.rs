@@ -6,7 +6,7 @@ use logmill_model::ShardId;
 use logmill_service::{Fault, ops};
 use logmill_tests::pause;
 
-use super::{Driver, module};
+use super::Driver;
 use crate::broker::Machine;
 use crate::feature::Feature;
 use crate::operation::{Kind, Place, TOPICS};
