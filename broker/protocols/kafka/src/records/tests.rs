@@ -38,7 +38,9 @@ fn encoded(batch: &RecordBatch, encoding: Encoding) -> Bytes {
 fn records() -> impl Strategy<Value = Vec<Record>> {
     let bytes =
         || prop::option::of(prop::collection::vec(any::<u8>(), 0..200).prop_map(Bytes::from));
-    let header = ("[a-zé]{0,5}", prop::collection::vec(any::<u8>(), 0..70));
+    // Kafka's `ttl` header is data, so it does not return as a native one.
+    let name = "[a-zé]{0,5}".prop_filter("a control header", |name| name != "ttl");
+    let header = (name, prop::collection::vec(any::<u8>(), 0..70));
     let headers = prop::collection::vec(header, 0..4);
     let record = (bytes(), bytes(), headers, 1..1_u64 << 42);
     let record = record.prop_map(|(key, value, headers, time)| Record {
