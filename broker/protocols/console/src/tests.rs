@@ -214,8 +214,11 @@ impl Broker for FakeBroker {
             }
             let mut response = respond(&request);
             // A restricted token sees nothing.
-            if !self.visitor.is_administrator && response["value"].is_array() {
-                response["value"] = json!([]);
+            let value = response.as_object_mut().and_then(|map| map.values_mut().next());
+            if !self.visitor.is_administrator
+                && let Some(Value::Array(list)) = value
+            {
+                list.clear();
             }
             self.requests.lock().unwrap().push(request);
             Ok(serde_json::from_value(response).unwrap())
@@ -442,7 +445,7 @@ async fn pages_with_lists_name_the_unavailable_shards() {
 
 #[test]
 fn the_status_has_the_clock_problems_of_any_shard() {
-    let mut status = respond(&Request::Status(ops::Status))["value"].take();
+    let mut status = respond(&Request::Status(ops::Status))["status"].take();
     let mut all: BrokerStatus = serde_json::from_value(status.clone()).unwrap();
     status["clock_jump"] = json!({"wall": 9, "believed": 8});
     status["clock_unconfirmed"] = json!({"last_entry": 7});
