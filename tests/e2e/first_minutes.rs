@@ -254,7 +254,8 @@ impl Terminal {
             }
             None
         };
-        let shown = logmill_tests::within(&format!("the command prints {words:?}"), shown).await;
+        let shown = tokio::time::timeout(logmill_tests::COMMAND_DEADLINE, shown).await;
+        let shown = shown.unwrap_or_else(|_| panic!("the command did not print {words:?}"));
         shown.expect("the command exited early")
     }
 

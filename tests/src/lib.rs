@@ -57,7 +57,7 @@ pub use listing::listing;
 pub use load_balancer::LoadBalancer;
 pub use neighbor::Neighbor;
 pub use object_store::ObjectStore;
-pub use program::{CommandResult, PORTABLE_PROGRAM_NAME, Program};
+pub use program::{COMMAND_DEADLINE, CommandResult, PORTABLE_PROGRAM_NAME, Program};
 pub use raw::{RawConnection, RawStream, encoded};
 pub use receiver::{Ledger, Received, Receiver, Reply};
 pub use records::{read_all, record, text};

@@ -10,8 +10,8 @@ use serde::de::DeserializeOwned;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
-/// The deadline of a command: building the first module also builds the standard library.
-const COMMAND_DEADLINE: Duration = Duration::from_secs(300);
+/// The deadline of a command. It may build a module and its dependencies, after the builds of other tests.
+pub const COMMAND_DEADLINE: Duration = Duration::from_secs(600);
 
 /// Under this file name, the tests' program uses the portable fallbacks of the platform crate. Unlike
 /// an environment variable, the name also reaches the compiler process.

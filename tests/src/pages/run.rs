@@ -13,9 +13,8 @@ use super::ports::{Forwarder, LISTENERS, Ports};
 use super::script::{is_read_only, simple_commands};
 use super::terminal::Terminal;
 use super::{Failure, diff};
+use crate::COMMAND_DEADLINE;
 
-/// The deadline of a command. It may wait for the module builds of other tests.
-const COMMAND_DEADLINE: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs commands that are terminated by NUL, and keeps `$?` from one to the next. After the output
