@@ -105,6 +105,7 @@ impl Engine {
         {
             return Err(needs_cluster());
         }
+        options.create_data_dir()?;
         let objects = options.log.objects();
         let used = state.views.catalog.snapshot().modules();
         let modules = Modules::open(Arc::clone(&objects), runtime_of(&options)?, &used).await?;

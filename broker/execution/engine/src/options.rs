@@ -1,5 +1,7 @@
 //! The options of an engine.
 
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,6 +84,13 @@ impl Options {
             before_call: None,
             before_lane_poll: None,
         }
+    }
+
+    /// Creates the directory of local files, which a further shard of a cluster does not have yet.
+    pub(crate) fn create_data_dir(&self) -> Result<(), Error> {
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.data_dir);
+        let what = format!("failed to create {}", self.data_dir.display());
+        created.map_err(|source| Error::Io { what, source })
     }
 }
 
