@@ -4,7 +4,7 @@ use std::env;
 use std::num::NonZero;
 
 /// Many tests wait for a timeout or a lease, so more of them run at once than there are cores.
-const EXTRA_THREADS: usize = 2;
+const EXTRA_THREADS: usize = 1;
 
 fn main() {
     println!("cargo::rerun-if-env-changed=RUST_TEST_THREADS");
