@@ -1,9 +1,10 @@
-//! Generates the references of the book from the code, and checks the committed pages against them.
+//! Generates the references of the book and the Rust SDK's bindings, and checks the committed files.
 //!
-//! `cargo bless` rewrites the pages.
+//! `cargo bless` rewrites them.
 #![expect(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod references {
+    mod bindings;
     mod cli;
     mod configuration;
     mod errors;

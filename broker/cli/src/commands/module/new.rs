@@ -235,6 +235,7 @@ mod tests {
             (Lang::Js, "package.json", "src/index.js"),
         ] {
             let sdk = format!("{VENDOR_DIR}/{}", lang.layout().sdk);
+            let interface = if lang == Lang::Rust { "src/bindings.rs" } else { "wit/module.wit" };
             for kind in Kind::ALL {
                 let files = files("greeter", kind, lang);
                 for expected in [
@@ -246,7 +247,7 @@ mod tests {
                     "expected.ndjson",
                     format!("{sdk}/{manifest}").as_str(),
                     format!("{sdk}/README.md").as_str(),
-                    format!("{sdk}/wit/module.wit").as_str(),
+                    format!("{sdk}/{interface}").as_str(),
                     "vendor/logmill/wit/module.wit",
                 ] {
                     let count =
