@@ -60,22 +60,15 @@ impl<'a> ByOffset<'a> {
         })
     }
 
-    /// Whether the replay skips records based on their earlier outcome.
-    fn selects(&self) -> bool {
-        self.lane.is_live() || self.lane.job.record.failed
-    }
-
     pub(super) fn run(mut self) -> Result<(), Error> {
         let LaneReplay { job, id, .. } = self.lane;
         let continues = self.lane.durable.is_some() && !self.lane.has_state;
         let mut at = if continues { self.lane.next } else { self.state_from };
         while at < self.range.to {
             let chunk = chunk(at, self.range.to);
-            let recorded = job.wait(Recorded::read(&job.db, id, &chunk, self.selects()))?;
-            let cursor = match job.db.views.cursor(id) {
-                None if self.selects() => return Err(rejected("its source was removed from it")),
-                cursor => cursor.filter(|_| self.selects()),
-            };
+            let recorded = job.wait(Recorded::read(&job.db, id, &chunk, true))?;
+            let cursor = job.db.views.cursor(id);
+            let cursor = cursor.ok_or_else(|| rejected("its source was removed from it"))?;
             while at < chunk.end {
                 let batches = job.wait(job.db.read(self.range.source, at, READ_BYTES_MAX))?;
                 let Some(last) = batches.last() else {
@@ -92,7 +85,7 @@ impl<'a> ByOffset<'a> {
                             continue;
                         }
                         let record = record.to_record(records.bytes());
-                        self.handle(offset, &stored.envelope, &record, &recorded, cursor.as_ref())?;
+                        self.handle(offset, &stored.envelope, &record, &recorded, &cursor)?;
                         self.lane.commit_if_due()?;
                     }
                 }
@@ -109,16 +102,12 @@ impl<'a> ByOffset<'a> {
         envelope: &Envelope,
         record: &Record,
         recorded: &Recorded,
-        cursor: Option<&LaneCursor>,
+        cursor: &LaneCursor,
     ) -> Result<(), Error> {
         let job = self.lane.job;
         let is_reprocessed = offset < self.lane.next;
         let first = recorded.first(offset);
-        let (is_skipped, open) = match cursor {
-            Some(cursor) => self.is_skipped(offset, recorded, cursor)?,
-            // An expired record never reached the module.
-            None => (first.is_some_and(|first| is_expired(first.decision)), Vec::new()),
-        };
+        let (is_skipped, open) = self.is_skipped(offset, recorded, cursor)?;
         if is_skipped && !is_reprocessed {
             self.lane.counts.skipped += 1;
             self.lane.next = offset.next();
@@ -172,10 +161,10 @@ impl<'a> ByOffset<'a> {
     }
 
     /// The origin of a record's HTTP requests. A replay with `again` gives them new keys, as a reset does.
-    fn origin(&self, offset: Offset, envelope: &Envelope, cursor: Option<&LaneCursor>) -> Origin {
+    fn origin(&self, offset: Offset, envelope: &Envelope, cursor: &LaneCursor) -> Origin {
         let reset_ts = match self.lane.job.record.again {
             true => Some(self.lane.job.record.created_ts),
-            false => cursor.and_then(|cursor| cursor.record.reset_ts),
+            false => cursor.record.reset_ts,
         };
         Origin {
             source: self.range.source,
