@@ -234,7 +234,7 @@ impl From<Decision> for TracedVerdict {
 
 /// The outcome of an attempt. Encoded as its kind and its reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(into = "(u8, u8)", from = "(u8, u8)")]
+#[serde(into = "(u8, u8)", try_from = "(u8, u8)")]
 pub enum Decision {
     /// The module handled it.
     Done,
@@ -278,18 +278,20 @@ impl From<Decision> for (u8, u8) {
     }
 }
 
-impl From<(u8, u8)> for Decision {
-    fn from((kind, reason): (u8, u8)) -> Self {
-        let reason = FailureReason::ALL.get(usize::from(reason)).copied();
-        let reason = reason.unwrap_or(FailureReason::Error);
-        match kind {
-            0 => Self::Done,
-            1 if reason == FailureReason::Hops => Self::TooManyHops,
-            1 if reason == FailureReason::Expired => Self::Expired,
-            1 => Self::Dropped,
-            2 => Self::Retried(reason),
-            3 => Self::DeadLettered(reason),
-            _ => Self::Duplicate,
-        }
+impl TryFrom<(u8, u8)> for Decision {
+    type Error = &'static str;
+
+    fn try_from((kind, reason): (u8, u8)) -> Result<Self, Self::Error> {
+        let reason = FailureReason::ALL.get(usize::from(reason)).ok_or("unknown failure reason")?;
+        Ok(match (kind, *reason) {
+            (0, _) => Self::Done,
+            (1, FailureReason::Hops) => Self::TooManyHops,
+            (1, FailureReason::Expired) => Self::Expired,
+            (1, _) => Self::Dropped,
+            (2, reason) => Self::Retried(reason),
+            (3, reason) => Self::DeadLettered(reason),
+            (4, _) => Self::Duplicate,
+            _ => return Err("unknown kind of decision"),
+        })
     }
 }
