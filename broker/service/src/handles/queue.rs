@@ -168,10 +168,8 @@ impl Queue {
         let is_local = topics.record(&request.topic).is_ok_and(|topic| topic.layout.is_none());
         let request = Box::new(request);
         match is_local {
-            true => {
-                Box::pin(caller.call(QueueSchedule { request, queue: self.name.clone() })).await
-            }
-            false => Box::pin(caller.call(ops::ScheduleCreate(request))).await,
+            true => caller.call(QueueSchedule { request, queue: self.name.clone() }).await,
+            false => caller.call(ops::ScheduleCreate(request)).await,
         }
     }
 

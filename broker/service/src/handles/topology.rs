@@ -393,6 +393,6 @@ impl Topology {
     }
 
     async fn change<O: Handler>(&self, operation: O) -> Result<O::Response> {
-        Box::pin(self.cx.caller.call(operation)).await.map_err(reject_redirect)
+        self.cx.caller.call(operation).await.map_err(reject_redirect)
     }
 }

@@ -4,14 +4,12 @@
 //! committed here, through the forwarding queues, so that all of them are stored or none.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use logmill_engine::{Ack, Error, Isolation, Produce, RoomPermit, TransactionError};
 use logmill_model::internal::TopicRecord;
 use logmill_model::limits::RECORD_BYTES_MAX;
@@ -90,7 +88,7 @@ impl Stored {
 }
 
 /// A future that resolves when submitted records are durable. Their order in the log is already fixed.
-pub type Storing = Pin<Box<dyn Future<Output = Result<Stored>> + Send>>;
+pub type Storing = BoxFuture<'static, Result<Stored>>;
 
 impl Caller {
     /// Opens a topic for producing. Over AMQP, which never creates a topic for a message, the unguessable name
@@ -389,11 +387,7 @@ impl TopicWriter {
     }
 
     /// Boxed, because a call may publish.
-    fn call(
-        &self,
-        shard: ShardId,
-        call: Call,
-    ) -> Pin<Box<dyn Future<Output = Result<Reply>> + Send>> {
+    fn call(&self, shard: ShardId, call: Call) -> BoxFuture<'static, Result<Reply>> {
         let caller = self.cx.caller.clone();
         Box::pin(async move { caller.call_shard(shard, &call).await })
     }

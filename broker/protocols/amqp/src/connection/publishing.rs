@@ -149,7 +149,7 @@ impl Group {
         if self.is_direct {
             batches.set_direct();
         }
-        Box::pin(self.destination.writer.submit(batches)).await
+        self.destination.writer.submit(batches).await
     }
 
     async fn store(&self, part: (usize, usize)) -> Result<Stored, Fault> {

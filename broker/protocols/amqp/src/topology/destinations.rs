@@ -230,7 +230,7 @@ mod tests {
             replace: false,
             owner: None,
         };
-        let token = Box::pin(operator.call(create)).await.unwrap().token;
+        let token = operator.call(create).await.unwrap().token;
         let caller = operator.peer().authenticate(operator.home(), None, &token).await.unwrap();
         let host = VirtualHost::open(caller, "/".to_owned()).unwrap();
         // The token can be revoked between the opening of a writer and these lookups.
@@ -245,7 +245,7 @@ mod tests {
         };
         assert_eq!(look_up(), [Ok(false); 3]);
         let revoke = ops::TokenRevoke { name: "app".parse().unwrap(), owner: None };
-        Box::pin(operator.call(revoke)).await.unwrap();
+        operator.call(revoke).await.unwrap();
         assert_eq!(look_up(), [Err(Code::ConnectionForced); 3]);
     }
 }

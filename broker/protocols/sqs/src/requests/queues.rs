@@ -376,7 +376,7 @@ pub async fn deploy_without_prompt<O: Handler>(
     let replaces_own = active.and_then(DeploymentSpec::dlq) == Some(&own)
         && request.patch.dlq.as_ref().is_some_and(|dlq| *dlq != own);
     request.confirmed = !replaces_own;
-    let deployed = Box::pin(caller.call(to_operation(request.into()))).await;
+    let deployed = caller.call(to_operation(request.into())).await;
     deployed.map(drop).map_err(|mut fault| {
         if fault.code == ErrorCode::ConfirmationRequired {
             fault.text = format!(
