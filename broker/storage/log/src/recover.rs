@@ -1,6 +1,6 @@
 //! Recovers the log when a broker starts.
 //!
-//! Recovery first reads everything without changing anything: a foreign, newer or corrupt file
+//! Recovery first reads everything without changing anything: a foreign, incompatible or corrupt file
 //! fails startup with an error that names it. Sealed files are loaded from their indexes; the last
 //! file and those without an index are scanned. It then makes the journal's tail durable, in the
 //! steps described in `successor.rs`. Only then can the log be read.
