@@ -33,7 +33,7 @@ const TABLE: &str = "broker/cli/src/cli.rs";
 /// These run other programs, or this one, with arbitrary flags.
 const CALLERS: [&str; 1] = ["broker/cli/src/commands/demo/child.rs"];
 /// The commands that flags in other files' texts belong to.
-const SUBJECTS: [(&str, &str); 28] = [
+const SUBJECTS: [(&str, &str); 27] = [
     ("broker/cli/src/confirm.rs", "topic delete"),
     ("broker/execution/engine/src/deployments/cleanup.rs", "module deploy"),
     ("broker/execution/engine/src/deployments/queues.rs", "queue release"),
@@ -54,7 +54,6 @@ const SUBJECTS: [(&str, &str); 28] = [
     ("broker/service/src/spread/lanes.rs", "module reset"),
     ("broker/storage/state/src/secrets_key.rs", "serve"),
     ("broker/server/src/config.rs", "serve"),
-    ("broker/protocols/http/src/console/broker.rs", "serve"),
     ("broker/protocols/http/src/guard.rs", "serve"),
     ("broker/core/model/src/outgoing_webhook.rs", "module deploy"),
     ("broker/service/src/caller.rs", "serve"),

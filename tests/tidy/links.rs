@@ -5,8 +5,7 @@ use super::repository::{BOOK, Repository, TextFile};
 
 const SUMMARY: &str = "broker/docs/SUMMARY.md";
 /// The pages that may name the broker's source files.
-const FOR_CONTRIBUTORS: [&str; 3] =
-    ["broker/docs/internals/", "broker/docs/decisions/", "broker/docs/CHANGELOG.md"];
+const FOR_CONTRIBUTORS: [&str; 2] = ["broker/docs/internals/", "broker/docs/decisions/"];
 
 pub(crate) fn broken(repository: &Repository) -> Vec<String> {
     let included = included_files(repository);

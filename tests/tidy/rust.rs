@@ -7,8 +7,7 @@ use syn::visit::Visit;
 
 use super::repository::TextFile;
 
-/// Where `println!` is allowed: the module for the CLI's output, its build script, and example
-/// clients.
+/// Where `println!` is allowed: the module for the CLI's output, build scripts, and example clients.
 const PRINTS_ALLOWED: [&str; 4] =
     ["broker/cli/src/output.rs", "broker/cli/build.rs", "tests/build.rs", "examples/clients/"];
 

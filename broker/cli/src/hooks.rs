@@ -32,7 +32,7 @@ impl Hooks {
         Self { storage: Some(Arc::new(wrap)), ..self }
     }
 
-    /// Replaces the engine's clock, so that a test can open old data at the time it was written.
+    /// Replaces the engine's clock, so that a test can open stored data at the time it was written.
     #[must_use]
     pub fn with_clock(self, clock: Clock) -> Self {
         Self { clock: Some(clock), ..self }

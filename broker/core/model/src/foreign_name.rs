@@ -1,6 +1,6 @@
 //! Maps the names that the clients of other protocols choose to those of topics and deployments.
 //!
-//! The results are stored, so this mapping must never change.
+//! The results are stored, so a change of this mapping needs a new format number.
 //!
 //! | Resource | Name |
 //! |---|---|

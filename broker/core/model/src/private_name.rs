@@ -2,7 +2,7 @@
 //!
 //! A name is a prefix, 128 random bits, and 64 bits of the SHA-256 of those and of its creator's name, both in
 //! hexadecimal. So the name alone decides who owns the queue, also before it is created and after it is deleted.
-//! The names are stored, so this format must never change.
+//! The names are stored, so a change needs a new format number.
 
 use sha2::{Digest as _, Sha256};
 
