@@ -133,7 +133,7 @@ async fn a_queue_changes_and_deletes_only_the_topic_that_it_created() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("precious", 1).await;
     broker.produce("precious", &["p1"]).await;
-    call(&broker, "CreateQueue", json!({"QueueName": "q"})).await;
+    create_queue(&broker, "q").await;
     broker.run("queue create q --on precious --yes").await.ok();
     let retention = json!({"QueueUrl": "q", "Attributes": {"MessageRetentionPeriod": "60"}});
     sqs(&broker, "SetQueueAttributes", &retention).await.rejected(400, "does not apply");
@@ -147,15 +147,14 @@ async fn a_queue_changes_and_deletes_only_the_topic_that_it_created() {
 async fn deleting_a_queue_keeps_a_later_topic_of_the_same_name() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("other", 1).await;
-    let name = "q";
-    call(&broker, "CreateQueue", json!({"QueueName": name})).await;
-    broker.run(&format!("queue create {name} --on other --yes")).await.ok();
-    broker.run(&format!("topic delete {name} --yes")).await.ok();
-    broker.create_topic(name, 1).await;
-    broker.produce(name, &["kept"]).await;
-    broker.run(&format!("queue create {name} --on {name} --yes")).await.ok();
-    call(&broker, "DeleteQueue", json!({"QueueUrl": name})).await;
-    assert_eq!(broker.values(name).await, ["kept"]);
+    create_queue(&broker, "q").await;
+    broker.run("queue create q --on other --yes").await.ok();
+    broker.run("topic delete q --yes").await.ok();
+    broker.create_topic("q", 1).await;
+    broker.produce("q", &["kept"]).await;
+    broker.run("queue create q --on q --yes").await.ok();
+    call(&broker, "DeleteQueue", json!({"QueueUrl": "q"})).await;
+    assert_eq!(broker.values("q").await, ["kept"]);
 }
 
 #[tokio::test]
