@@ -21,7 +21,8 @@ async fn cargo(line: &str, variables: &[(&str, &str)]) -> CommandResult {
     // Unset the outer cargo's variables, or build scripts that depend on them would run again.
     for (name, _) in std::env::vars_os() {
         let is_from_cargo = name.to_str().is_some_and(|name| {
-            let prefixes = ["CARGO_PKG_", "CARGO_MANIFEST_", "CARGO_BIN_", "CARGO_CRATE_"];
+            let prefixes =
+                ["CARGO_PKG_", "CARGO_MANIFEST_", "CARGO_BIN_", "CARGO_CRATE_", "OUT_DIR"];
             prefixes.iter().any(|prefix| name.starts_with(prefix))
         });
         if is_from_cargo {
