@@ -49,7 +49,7 @@ async fn each_violation_is_stopped_with_its_reason() {
     let values: Vec<&str> = violations.iter().map(|(value, _)| *value).chain(innocent).collect();
     broker.produce("in", &values).await;
     let flags = "--on in --out out --from earliest --max-attempts 2 --backoff fixed:5ms \
-                 --deadline 500ms";
+                 --deadline 2s";
     broker.deploy("h", World::Consumer, &component, flags).await;
     let counts = broker.settled("h").await.counts;
     let expected: BTreeMap<_, _> = violations
@@ -187,7 +187,8 @@ async fn a_failing_router_rejects_only_batches_of_its_own_topic() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
     broker.create_topic("other", 1).await;
-    let flags = "--on t --out a --deadline 200ms --memory 16MiB";
+    // Page faults count as CPU time, and `grow` must reach its own limit first.
+    let flags = "--on t --out a --deadline 2s --memory 16MiB";
     broker.deploy("r", World::Router, &component, flags).await;
     broker.running("r").await;
     let producer = broker.client().await.producer("t".parse().unwrap()).await.unwrap();
