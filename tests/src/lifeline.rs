@@ -8,11 +8,11 @@ use std::io::Read as _;
 pub const VARIABLE: &str = "HARNESS_LIFELINE";
 
 /// Exits the broker as soon as its stdin is closed, if the variable is set. This does not apply to
-/// the broker's subprocesses, which have their own stdin.
-pub fn hold() {
+/// the broker's subprocesses, which have their own stdin. Returns whether it applies.
+pub fn hold() -> bool {
     let serves = std::env::args_os().nth(1).is_some_and(|verb| verb == "serve");
     if !serves || std::env::var_os(VARIABLE).is_none() {
-        return;
+        return false;
     }
     std::thread::spawn(|| {
         let mut byte = [0];
@@ -20,4 +20,5 @@ pub fn hold() {
         while matches!(stdin.read(&mut byte), Ok(1)) {}
         std::process::exit(1);
     });
+    true
 }

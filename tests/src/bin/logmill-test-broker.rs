@@ -13,7 +13,11 @@ fn main() -> ExitCode {
     {
         logmill_platform::use_fallbacks();
     }
-    logmill_tests::lifeline::hold();
+    if logmill_tests::lifeline::hold() {
+        // Linux shares the cores among sessions (autogroups in sched(7)), so that other tests cannot
+        // starve this broker's low-priority threads.
+        rustix::process::setsid().expect("a test's broker leads no process group");
+    }
     let mut hooks = logmill_cli::Hooks::default()
         .wrap_storage(logmill_tests::kill_at::wrap)
         .call_before(logmill_tests::lethal::strike);
