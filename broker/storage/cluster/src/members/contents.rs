@@ -8,12 +8,10 @@ use std::time::Duration;
 use futures_util::TryStreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use logmill_log::Contents;
-use logmill_model::internal::{ShardContents, TokenRecord};
+use logmill_model::internal::ShardContents;
 use logmill_model::{Epoch, ShardId, Timestamp};
 use object_store::path::Path;
 use object_store::{ObjectStoreExt as _, PutPayload};
-use serde::Deserialize as _;
-use serde_json::Value;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
@@ -123,12 +121,12 @@ impl Members {
             let contents = match serde_json::from_slice(&json) {
                 Ok(contents) => contents,
                 Err(error) => {
-                    tracing::error!(%shard, %error, "failed to decode the contents of a shard; this broker keeps its last known topics and denies tokens that it cannot decode");
+                    tracing::error!(%shard, %error, "failed to decode the contents of a shard; this broker keeps its last known topics and denies its tokens");
                     let known = self.contents.contents.borrow().get(&shard).cloned();
                     match known {
                         // Empty contents would release the shard's names.
                         None if shard != ShardId::FIRST => continue,
-                        known => salvage_tokens(known.unwrap_or_default(), &json),
+                        known => expire_tokens(known.unwrap_or_default()),
                     }
                 }
             };
@@ -147,17 +145,10 @@ impl Members {
     }
 }
 
-/// Updates `known` with the decodable tokens of undecodable contents.
-/// All other tokens expire, since they may have been revoked.
-fn salvage_tokens(mut known: ShardContents, json: &[u8]) -> ShardContents {
+/// Expires the last known tokens of undecodable contents, since they may have been revoked.
+fn expire_tokens(mut known: ShardContents) -> ShardContents {
     for token in known.tokens.values_mut() {
         token.expires_ts = Some(Timestamp::ZERO);
-    }
-    let json: Value = serde_json::from_slice(json).unwrap_or_default();
-    for (name, token) in json["tokens"].as_object().into_iter().flatten() {
-        if let (Ok(name), Ok(token)) = (name.parse(), TokenRecord::deserialize(token)) {
-            known.tokens.insert(name, token);
-        }
     }
     known
 }
@@ -165,7 +156,7 @@ fn salvage_tokens(mut known: ShardContents, json: &[u8]) -> ShardContents {
 #[cfg(test)]
 mod tests {
     use logmill_model::Rights;
-    use serde_json::json;
+    use logmill_model::internal::TokenRecord;
 
     use super::*;
 
@@ -180,13 +171,8 @@ mod tests {
             owner: None,
             scram: None,
         };
-        let tokens =
-            ["changed", "kept", "revoked"].map(|name| (name.parse().unwrap(), token.clone()));
-        let known = ShardContents { tokens: tokens.into(), ..ShardContents::default() };
-        let newer = json!({"topics": 1, "tokens": {"kept": token, "changed": 1}}).to_string();
-        for (json, expected) in [(newer.as_str(), [false, true, false]), ("{", [false; 3])] {
-            let tokens = salvage_tokens(known.clone(), json.as_bytes()).tokens;
-            assert!(tokens.values().map(|token| token.expires_ts.is_none()).eq(expected));
-        }
+        let tokens = [("app".parse().unwrap(), token)].into();
+        let tokens = expire_tokens(ShardContents { tokens, ..ShardContents::default() }).tokens;
+        assert!(tokens.values().map(|token| token.expires_ts).eq([Some(Timestamp::ZERO)]));
     }
 }
