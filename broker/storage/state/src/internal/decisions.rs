@@ -602,14 +602,15 @@ mod tests {
     fn each_reason_has_a_number_and_decodes_to_itself() {
         for reason in FailureReason::ALL {
             for decision in [Decision::Retried(reason), Decision::DeadLettered(reason)] {
-                assert_eq!(Decision::from(<(u8, u8)>::from(decision)), decision);
+                assert_eq!(Decision::try_from(<(u8, u8)>::from(decision)), Ok(decision));
             }
         }
         for decision in
             [Decision::Done, Decision::Dropped, Decision::Duplicate, Decision::TooManyHops]
         {
-            assert_eq!(Decision::from(<(u8, u8)>::from(decision)), decision);
+            assert_eq!(Decision::try_from(<(u8, u8)>::from(decision)), Ok(decision));
         }
+        assert!(Decision::try_from((5, 0)).is_err() && Decision::try_from((2, u8::MAX)).is_err());
     }
 
     #[test]
