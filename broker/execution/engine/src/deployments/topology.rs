@@ -420,13 +420,15 @@ impl Deployments {
         let running = self.supervisor.get(name);
         let mut ready = 0;
         for (lane, cursor) in self.db.views.lanes_of(id) {
-            let leased = cursor.leased().filter(|leased| {
-                let session = leased.lessee.as_ref().and_then(|lessee| lessee.session);
+            // All records of a lease have the same lessee.
+            let held = cursor.leases.values().filter(|lease| {
+                let session = lease.0.first().and_then(|leased| leased.lessee.as_ref()?.session);
                 session.is_none_or(|session| {
                     running.as_ref().is_some_and(|queue| queue.sessions.is_open(session))
                 })
             });
-            ready += self.db.lag(lane, &cursor).saturating_sub(leased.count() as u64);
+            let leased = held.map(|lease| lease.0.len() as u64).sum();
+            ready += self.db.lag(lane, &cursor).saturating_sub(leased);
         }
         ready
     }

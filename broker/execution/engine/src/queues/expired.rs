@@ -204,9 +204,9 @@ impl QueueLane {
         hops: u8,
         record: &Record,
     ) -> Timestamp {
-        let has_grace_period =
-            self.sessions.borrow().precedes(session, self.driver.spec.source, offset)
-                && policy.expires_at(append_ts, hops, record) == Some(append_ts);
+        // The second condition may visit every consumer.
+        let has_grace_period = policy.expires_at(append_ts, hops, record) == Some(append_ts)
+            && self.sessions.borrow().precedes(session, self.driver.spec.source, offset);
         if has_grace_period { append_ts.plus_ms(QUEUE_ZERO_TTL_GRACE_MS) } else { append_ts }
     }
 
