@@ -82,6 +82,16 @@ impl Renumbered {
         self.assert_rejected(exit.status.code(), &exit.stderr);
     }
 
+    async fn assert_commands_fail(&self) {
+        for command in
+            ["dev --data", "inspect verify", "inspect dump", "inspect repair --accept-loss"]
+        {
+            let args: Vec<&str> = command.split(' ').chain([self.path()]).collect();
+            let result = PROGRAM.run(args.as_slice()).await;
+            self.assert_rejected(result.code, &result.stderr);
+        }
+    }
+
     async fn assert_restore_fails(&self) {
         let bucket = DataDir::new();
         let mut setup = member(&DataDir::new(), &bucket);
@@ -105,14 +115,21 @@ async fn a_data_directory_of_another_format_is_rejected_unmodified() {
         data.assert_start_fails(Setup::on(&data.dir)).await;
         data.assert_start_fails(member(&data.dir, &DataDir::new())).await;
         data.assert_restore_fails().await;
-        for command in
-            ["dev --data", "inspect verify", "inspect dump", "inspect repair --accept-loss"]
-        {
-            let args: Vec<&str> = command.split(' ').chain([data.path()]).collect();
-            let result = PROGRAM.run(args.as_slice()).await;
-            data.assert_rejected(result.code, &result.stderr);
-        }
+        data.assert_commands_fail().await;
     }
+}
+
+#[tokio::test]
+async fn segments_of_another_format_are_not_taken_for_corruption() {
+    let golden = unpack();
+    let original = golden.path().join("killed");
+    let mut data = Renumbered::new(&original, FORMAT_VERSION + 1);
+    // Only the segments keep the other number.
+    for path in files(&original.join("journal")) {
+        fs::copy(&path, data.dir.path().join(path.strip_prefix(&original).unwrap())).unwrap();
+    }
+    data.contents = contents(data.dir.path());
+    data.assert_commands_fail().await;
 }
 
 #[tokio::test]

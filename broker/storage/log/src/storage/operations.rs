@@ -13,8 +13,8 @@ use crate::format::{
     SUFFIX,
 };
 
-/// Rejects a data directory or a backup of another format. Writes nothing and needs no lock. The
-/// first readable log file decides; recovery checks all of them.
+/// Rejects a data directory or a backup that has a log file of another format. Writes nothing and
+/// needs no lock. Skips unreadable files, which recovery reports.
 ///
 /// # Errors
 /// [`Error::Format`].
@@ -23,13 +23,11 @@ pub fn require_format(storage: &dyn Storage) -> Result<(), Error> {
         let names = storage.list(dir).unwrap_or_default();
         for name in names.iter().filter(|name| name.ends_with(suffix)) {
             let path = format!("{dir}/{name}");
-            let bytes = storage.open(&path).and_then(|file| file.read_at(0, FILE_HEADER_BYTES));
-            match bytes.map(|bytes| FileHeader::decode(&bytes)) {
-                Ok(DecodedFileHeader::Header(_)) => return Ok(()),
-                Ok(DecodedFileHeader::OtherFormat(mismatch)) => {
-                    return Err(Error::Format { path, mismatch });
-                }
-                Ok(DecodedFileHeader::Bad) | Err(_) => {}
+            if let Ok(bytes) =
+                storage.open(&path).and_then(|file| file.read_at(0, FILE_HEADER_BYTES))
+                && let DecodedFileHeader::OtherFormat(mismatch) = FileHeader::decode(&bytes)
+            {
+                return Err(Error::Format { path, mismatch });
             }
         }
     }
