@@ -420,10 +420,8 @@ impl Deployments {
         let running = self.supervisor.get(name);
         let mut ready = 0;
         for (lane, cursor) in self.db.views.lanes_of(id) {
-            // All records of a lease have the same lessee.
             let held = cursor.leases.values().filter(|lease| {
-                let session = lease.0.first().and_then(|leased| leased.lessee.as_ref()?.session);
-                session.is_none_or(|session| {
+                lease.session().is_none_or(|session| {
                     running.as_ref().is_some_and(|queue| queue.sessions.is_open(session))
                 })
             });

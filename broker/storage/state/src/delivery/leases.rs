@@ -146,7 +146,7 @@ impl Delivery {
 
     /// The ID of the session that holds a lease, if any.
     pub fn session_of(&self, id: u64) -> Option<u64> {
-        self.leases.records_of(id).first()?.lessee.as_ref()?.session
+        self.leases.by_id.get(&id)?.session()
     }
 
     /// Makes the leases of sessions that have ended [expire](Self::expired_leases) at once. This alone

@@ -203,6 +203,13 @@ impl ParkedRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Lease(pub Vec<LeasedRecord>);
 
+impl Lease {
+    /// The ID of the session that holds it, if any.
+    pub fn session(&self) -> Option<u64> {
+        self.0.first()?.lessee.as_ref()?.session
+    }
+}
+
 /// A record that is leased to a worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeasedRecord {
