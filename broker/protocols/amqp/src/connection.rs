@@ -174,6 +174,8 @@ impl Connection {
                     return Ok(CloseKind::Closed);
                 }
                 self.close_failed().await?;
+                // One read can hold thousands of frames, none of which has to wait.
+                tokio::task::coop::consume_budget().await;
             }
             self.flush().await;
             self.close_failed().await?;
