@@ -7,6 +7,7 @@ use std::sync::Arc;
 use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::connection::{AMQPMethod, OpenOk};
 use bytes::BytesMut;
+use futures_util::future::BoxFuture;
 use logmill_model::ShardId;
 use logmill_service::admission::ConnectionPermit;
 use logmill_service::tcp::{self, AdmissionError, TcpClient, TcpProtocol, Visitor};
@@ -45,14 +46,14 @@ pub enum Closed {
 }
 
 /// Accepts connections until the process stops.
-pub async fn serve(
+pub fn serve(
     service: Arc<Service>,
     listener: TcpListener,
     tls: watch::Receiver<Arc<rustls::ServerConfig>>,
-) {
+) -> BoxFuture<'static, ()> {
     let protocol =
         TcpProtocol { protocol: Protocol::Amqp, name: "AMQP", tls_hint: "use an amqps:// URL" };
-    tcp::listen(service, protocol, listener, tls, serve_client).await;
+    Box::pin(tcp::listen(service, protocol, listener, tls, serve_client))
 }
 
 /// Serves one connection until it closes, or relays it to the owner of the first shard.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use logmill_service::tcp::{self, AdmissionError, TcpClient, TcpProtocol, Visitor};
 use logmill_service::{
     Caller, Fault, MemoryBudget, MemoryPermit, Peer, Resource, Route, Service, Tunnel,
@@ -55,18 +56,18 @@ enum Closed {
 }
 
 /// Accepts connections until the process stops.
-pub async fn serve(
+pub fn serve(
     service: Arc<Service>,
     listener: TcpListener,
     tls: watch::Receiver<Arc<rustls::ServerConfig>>,
     advertised: Advertised,
-) {
+) -> BoxFuture<'static, ()> {
     let protocol = TcpProtocol {
         protocol: Protocol::Kafka,
         name: "Kafka",
         tls_hint: "set security.protocol to SSL or SASL_SSL",
     };
-    tcp::listen(service, protocol, listener, tls, move |client| route(client, advertised)).await;
+    Box::pin(tcp::listen(service, protocol, listener, tls, move |client| route(client, advertised)))
 }
 
 /// Serves a client, or relays it to a broker that has a shard. The connection reaches all shards of that
