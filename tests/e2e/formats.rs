@@ -145,6 +145,7 @@ async fn a_bucket_or_a_member_directory_of_another_format_is_rejected_unmodified
 
         let other_data = Renumbered::new(data.path(), format);
         other_data.assert_start_fails(member(&other_data.dir, &bucket)).await;
+        other_data.assert_commands_fail().await;
     }
 }
 
@@ -167,7 +168,24 @@ async fn a_backup_of_another_format_is_rejected_unmodified() {
 async fn a_cluster_backup_of_another_format_is_rejected_unmodified() {
     let golden = unpack();
     for format in OTHER_FORMATS {
-        let backup = Renumbered::new(&golden.path().join("spread-backup"), format);
+        let original = golden.path().join("spread-backup");
+        let mut backup = Renumbered::new(&original, format);
+        backup.assert_restore_fails().await;
+        backup.assert_start_fails(member(&backup.dir, &DataDir::new())).await;
+        backup.assert_commands_fail().await;
+
+        // Only the shards keep the other number.
+        fs::copy(original.join("shards.json"), backup.dir.path().join("shards.json")).unwrap();
+        backup.contents = contents(backup.dir.path());
         backup.assert_restore_fails().await;
     }
+}
+
+#[tokio::test]
+async fn a_cluster_backup_is_not_used_as_the_data_directory_of_a_member() {
+    let backup = DataDir::copy_of(&unpack().path().join("spread-backup"));
+    let before = contents(backup.path());
+    let exit = Broker::try_start(PROGRAM, member(&backup, &DataDir::new())).await.unwrap_err();
+    assert!(exit.stderr.contains("--restore-from"), "{}", exit.stderr);
+    assert!(contents(backup.path()) == before);
 }

@@ -9,16 +9,13 @@ use logmill_client::{ConnectOptions, ConnectionFile};
 use logmill_engine::clock::Clock;
 use logmill_engine::{Options, StateBudget};
 use logmill_log::storage::{DiskStorage, Storage};
-use logmill_log::{JournalStore, LogStore};
+use logmill_log::{CLUSTER_FILE, JournalStore, LogStore};
 use logmill_model::ShardId;
 use logmill_server::{Server, Settings};
 use tempfile::TempDir;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::{Hooks, Output, Result, cluster, usage};
-
-/// Marks a data directory as belonging to a cluster member.
-const CLUSTER_FILE: &str = "cluster.json";
 
 /// Printed by performance-sensitive commands in debug builds.
 pub(crate) const UNOPTIMIZED_WARNING: Option<&str> = if cfg!(debug_assertions) {
@@ -56,6 +53,15 @@ pub(crate) async fn start(settings: Settings, mode: Mode, hooks: &Hooks) -> Resu
     }
     let data_dir = settings.data.clone();
     logmill_server::create_data_directory(&data_dir)?;
+    let storage = DiskStorage::open(&data_dir)
+        .with_context(|| format!("cannot use the data directory {}", data_dir.display()))?;
+    logmill_log::require_format(&storage)?;
+    if logmill_log::backup::ClusterBackup::is_in(&data_dir) {
+        bail!(
+            "{} is the backup of a cluster with several shards; restore it with `logmill serve --store URL --restore-from DIR`",
+            data_dir.display()
+        );
+    }
     if let Some(store) = &settings.store {
         let restore_from = settings.restore_from.as_deref();
         let interval = settings.store_write_interval_ms.map(Duration::from_millis);
@@ -77,12 +83,6 @@ pub(crate) async fn start(settings: Settings, mode: Mode, hooks: &Hooks) -> Resu
             data_dir.display()
         );
     }
-    if logmill_log::backup::ClusterBackup::is_in(&data_dir) {
-        bail!(
-            "{} is the backup of a cluster with several shards; restore it with `logmill serve --store URL --restore-from DIR`",
-            data_dir.display()
-        );
-    }
     if settings.restore_from.is_some() {
         return Err(usage(
             "only a cluster can be restored this way: `logmill serve --store URL --restore-from DIR`; to restore a standalone broker, run `logmill serve --data DIR` on a copy of the backup",
@@ -96,9 +96,6 @@ pub(crate) async fn start(settings: Settings, mode: Mode, hooks: &Hooks) -> Resu
         scrub_bytes_per_second: settings.scrub_bytes_per_second.as_u64(),
         ..logmill_log::Settings::default()
     };
-    let storage = DiskStorage::open(&data_dir)
-        .with_context(|| format!("cannot use the data directory {}", data_dir.display()))?;
-    logmill_log::require_format(&storage)?;
     let storage: Arc<dyn Storage> = Arc::new(storage);
     let storage = match &hooks.storage {
         Some(wrap) => wrap(storage),

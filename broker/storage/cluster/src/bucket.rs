@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use logmill_log::storage::is_volume_entry;
-use logmill_log::{FORMAT_VERSION, require_json_format};
+use logmill_log::{CLUSTER_FILE, FORMAT_VERSION, require_json_format};
 use logmill_model::limits::SHARDS_MAX;
 use logmill_model::{ClusterId, ShardId};
 use object_store::path::Path;
@@ -30,7 +30,6 @@ use crate::log::{Caches, cache_on_disk};
 use crate::metered::MeteredStore;
 use crate::self_test;
 
-const CLUSTER: &str = "cluster.json";
 /// The marker that keeps all shards closed while the backup of a cluster is restored.
 pub(crate) const RESTORING: &str = "restoring";
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
@@ -96,7 +95,7 @@ impl Bucket {
     ) -> Result<Self, Error> {
         let store: Arc<dyn ObjectStore> = Arc::new(MeteredStore::new(store, prefix.clone()));
         let failed = |error| Error::store(url, error);
-        let path = prefix.clone().join(CLUSTER);
+        let path = prefix.clone().join(CLUSTER_FILE);
         let found = match read(&*store, &path).await.map_err(failed)? {
             Some(found) => found,
             None => match ensure_empty(&*store, &prefix, url, is_local).await {
@@ -115,11 +114,12 @@ impl Bucket {
             .map_err(|mismatch| Error::Format { place: url.to_owned(), mismatch })?;
         let bad = |what: String| Error::Foreign { url: url.to_owned(), what };
         let found: Cluster = serde_json::from_slice(&found)
-            .map_err(|error| bad(format!("failed to parse {CLUSTER}: {error}")))?;
-        let cluster = found.cluster.parse().map_err(|error| bad(format!("{CLUSTER}: {error}")))?;
+            .map_err(|error| bad(format!("failed to parse {CLUSTER_FILE}: {error}")))?;
+        let cluster =
+            found.cluster.parse().map_err(|error| bad(format!("{CLUSTER_FILE}: {error}")))?;
         let shard_count = found.shard_count;
         if !(1..=SHARDS_MAX).contains(&shard_count) {
-            return Err(bad(format!("{CLUSTER} has a shard count of {shard_count}")));
+            return Err(bad(format!("{CLUSTER_FILE} has a shard count of {shard_count}")));
         }
         if let Some(asked) = asked.filter(|asked| *asked != shard_count) {
             return Err(Error::ShardCount { url: url.to_owned(), found: shard_count, asked });
@@ -321,7 +321,7 @@ async fn create_cluster(
         (Some(found), _) => Ok(found),
         (None, Err(error)) => Err(Error::store(url, error)),
         (None, Ok(_)) => {
-            let what = format!("{CLUSTER} was created but cannot be read");
+            let what = format!("{CLUSTER_FILE} was created but cannot be read");
             Err(Error::Unreliable { url: url.to_owned(), what })
         }
     }

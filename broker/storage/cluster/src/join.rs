@@ -9,14 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_log::storage::{DiskStorage, Storage as _};
-use logmill_log::{Cluster, FORMAT_VERSION, has_journal, require_format, require_json_format};
+use logmill_log::{CLUSTER_FILE, Cluster, FORMAT_VERSION, has_journal};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::restore::{read_manifest, require_whole, restore};
 use crate::{Bucket, Error, Members};
 
-const FILE: &str = "cluster.json";
 /// The directory of the disk cache, in the data directory.
 const CACHE: &str = "cache/store";
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -51,6 +50,7 @@ async fn open_with_retry(url: &str, shard_count: Option<u16>) -> Result<Bucket, 
 /// Joins the cluster at `url`. If it has no log yet, restores `restore_from` (a backup or a stopped
 /// broker's directory); with `is_backup`, it must have none. Locks `data` until the process exits.
 /// For `write_interval`, see [`Bucket::with_write_interval`]; for `shard_count`, [`Bucket::open`].
+/// `data` must have passed [`logmill_log::require_format`].
 ///
 /// # Errors
 /// If the store or the directory is unusable.
@@ -64,13 +64,7 @@ pub async fn join(
 ) -> Result<Arc<dyn Cluster>, Error> {
     let failed = |cause: io::Error| Error::Data { path: data.display().to_string(), cause };
     let storage = DiskStorage::open(data).map_err(failed)?;
-    let path = data.join(FILE);
-    // Checked before the lock file is created.
-    require_format(&storage).map_err(|error| failed(io::Error::other(error)))?;
-    if let Ok(json) = std::fs::read(&path) {
-        require_json_format(&json)
-            .map_err(|mismatch| Error::Format { place: data.display().to_string(), mismatch })?;
-    }
+    let path = data.join(CLUSTER_FILE);
     let lock = storage.lock().map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => Error::Locked { path: data.display().to_string() },
         _ => failed(error),

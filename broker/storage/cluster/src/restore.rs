@@ -24,12 +24,18 @@ pub(crate) fn read_manifest(
     from: &Path,
     asked: Option<u16>,
 ) -> Result<Option<ClusterBackup>, Error> {
+    let check_format = |dir: &Path| {
+        let storage = DiskStorage::read_only(dir).map_err(|error| rejected(dir, &error))?;
+        require_format(&storage).map_err(|error| rejected(dir, &error))
+    };
+    check_format(from)?;
     if !ClusterBackup::is_in(from) {
-        let storage = DiskStorage::read_only(from).map_err(|error| rejected(from, &error))?;
-        require_format(&storage).map_err(|error| rejected(from, &error))?;
         return Ok(None);
     }
     let backup = ClusterBackup::read(from).map_err(|cause| rejected(from, &cause))?;
+    for shard in backup.shards.keys() {
+        check_format(&ClusterBackup::shard_directory(from, *shard))?;
+    }
     let found = backup.shard_count;
     if let Some(asked) = asked.filter(|asked| *asked != found) {
         let cause = format!("it has a shard count of {found}, which cannot be changed to {asked}");

@@ -24,4 +24,5 @@ pub(crate) use file_name::{
 pub use file_name::{INCOMPLETE, MANIFEST};
 pub(crate) use layout::{array_at, u32_at, u64_at};
 pub(crate) use mark::{Newest, mark};
-pub use version::{FORMAT_VERSION, FormatMismatch, require_json_format};
+pub(crate) use version::SHARDS_FILE;
+pub use version::{CLUSTER_FILE, FORMAT_VERSION, FormatMismatch, require_json_format};

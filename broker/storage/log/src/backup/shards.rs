@@ -10,11 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::directory::rejected;
 use crate::Error;
-use crate::format::{FORMAT_VERSION, require_json_format};
+use crate::format::{FORMAT_VERSION, SHARDS_FILE};
 use crate::journal::spare::is_spare;
 use crate::storage::is_unused;
-
-const MANIFEST: &str = "shards.json";
 
 /// A state of a shared log that any broker can read from the store.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -46,7 +44,7 @@ impl ClusterBackup {
     /// Whether a directory has the backup of a cluster, complete or not.
     #[must_use]
     pub fn is_in(dir: &Path) -> bool {
-        dir.join(MANIFEST).exists() || Self::shard_directory(dir, ShardId::FIRST).exists()
+        dir.join(SHARDS_FILE).exists() || Self::shard_directory(dir, ShardId::FIRST).exists()
     }
 
     /// Creates the directory for a backup.
@@ -82,7 +80,7 @@ impl ClusterBackup {
                 let files = backup.shards.entry(*shard).or_default();
                 list(&Self::shard_directory(dir, *shard), Path::new(""), files)?;
             }
-            let mut file = File::create(dir.join(MANIFEST))?;
+            let mut file = File::create(dir.join(SHARDS_FILE))?;
             file.write_all(&serde_json::to_vec_pretty(&backup)?)?;
             file.sync_all()?;
             File::open(dir)?.sync_all()
@@ -96,14 +94,13 @@ impl ClusterBackup {
     /// The reason why the backup cannot be restored.
     pub fn read(dir: &Path) -> Result<Self, String> {
         let incomplete = |what: String| format!("the backup is incomplete: {what}");
-        let json = fs::read(dir.join(MANIFEST))
-            .map_err(|error| incomplete(format!("cannot read {MANIFEST}: {error}")))?;
-        require_json_format(&json).map_err(|mismatch| mismatch.to_string())?;
+        let json = fs::read(dir.join(SHARDS_FILE))
+            .map_err(|error| incomplete(format!("cannot read {SHARDS_FILE}: {error}")))?;
         let backup: Self = serde_json::from_slice(&json)
-            .map_err(|error| format!("{MANIFEST} is damaged: {error}"))?;
+            .map_err(|error| format!("{SHARDS_FILE} is damaged: {error}"))?;
         let has = |shard: u16| backup.shards.contains_key(&ShardId(shard));
         if backup.shard_count == 0 || !(0..backup.shard_count).all(has) {
-            return Err(format!("{MANIFEST} is damaged: it does not list all shards"));
+            return Err(format!("{SHARDS_FILE} is damaged: it does not list all shards"));
         }
         for (shard, files) in &backup.shards {
             for (file, bytes) in files {

@@ -20,6 +20,11 @@ pub struct FormatMismatch {
     pub found: u32,
 }
 
+/// The file that identifies a cluster, in its bucket and in the data directory of each member.
+pub const CLUSTER_FILE: &str = "cluster.json";
+/// The manifest of a cluster's backup.
+pub(crate) const SHARDS_FILE: &str = "shards.json";
+
 /// Checks the field `format` of a JSON object, which is 0 if it is missing. Accepts invalid JSON,
 /// which the caller reports when it parses the other fields.
 ///

@@ -9,16 +9,23 @@ use super::{Storage, StorageFile, StorageLock, SyncSite};
 use crate::Error;
 use crate::error::IoContext as _;
 use crate::format::{
-    DecodedFileHeader, FILE_HEADER_BYTES, FOLDER, FileHeader, SEGMENT_FOLDER, SEGMENT_SUFFIX,
-    SUFFIX,
+    CLUSTER_FILE, DecodedFileHeader, FILE_HEADER_BYTES, FOLDER, FileHeader, SEGMENT_FOLDER,
+    SEGMENT_SUFFIX, SHARDS_FILE, SUFFIX, require_json_format,
 };
 
-/// Rejects a data directory or a backup that has a log file of another format. Writes nothing and
+/// Rejects a data directory or a backup that has a file of another format. Writes nothing and
 /// needs no lock. Skips unreadable files, which recovery reports.
 ///
 /// # Errors
 /// [`Error::Format`].
 pub fn require_format(storage: &dyn Storage) -> Result<(), Error> {
+    for name in [CLUSTER_FILE, SHARDS_FILE] {
+        if let Ok(Some(json)) = storage.read_whole(name, usize::MAX)
+            && let Err(mismatch) = require_json_format(&json)
+        {
+            return Err(Error::Format { path: name.to_owned(), mismatch });
+        }
+    }
     for (dir, suffix) in [(FOLDER, SUFFIX), (SEGMENT_FOLDER, SEGMENT_SUFFIX)] {
         let names = storage.list(dir).unwrap_or_default();
         for name in names.iter().filter(|name| name.ends_with(suffix)) {
