@@ -142,7 +142,7 @@ impl Supervisor {
     }
 
     /// Compiles and starts all deployments in the background, so that producers do not wait for a
-    /// slow compilation.
+    /// slow compilation. For the same reason, those without a module start first.
     pub(crate) fn start_all(self: &Arc<Self>) {
         let catalog = self.db.views.catalog();
         for (name, _) in catalog.deployments() {
@@ -150,10 +150,11 @@ impl Supervisor {
         }
         let this = Arc::clone(self);
         tokio::spawn(async move {
-            for (name, _) in catalog.deployments() {
-                if let Some(digest) =
-                    catalog.active_version(name).and_then(|version| version.digest)
-                {
+            let digest = |name: &DeploymentName| catalog.active_version(name)?.digest;
+            let mut names: Vec<_> = catalog.deployments().map(|(name, _)| name).collect();
+            names.sort_by_key(|name| digest(name).is_some());
+            for name in names {
+                if let Some(digest) = digest(name) {
                     // Compile before taking the lock; `activate` reports errors.
                     let compiled = this.modules.get(digest);
                     let _ = this.db.catch_panic("activation", Some(name), compiled).await;

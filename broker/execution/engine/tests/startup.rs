@@ -1,8 +1,8 @@
 //! Tests the start of deployments whose module cannot be read.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -70,19 +70,27 @@ impl Objects for Hooked<Arc<dyn Objects>> {
     }
 }
 
-/// Deploys a module, restarts with the hook, and waits until the deployment is no longer compiling.
-async fn restart(dir: &TempDir, before_read: BeforeRead) -> (Engine, DeploymentDescription) {
+/// Deploys the module `m` and the queue `q`, restarts with the hook, and waits until the deployment
+/// `name` is no longer compiling.
+async fn restart(
+    dir: &TempDir,
+    name: &str,
+    before_read: BeforeRead,
+) -> (Engine, DeploymentDescription) {
     let storage = FaultyStorage::new();
-    let name: DeploymentName = "m".parse().unwrap();
+    let name: DeploymentName = name.parse().unwrap();
     let first = Options { create_topics: true, ..options(&storage, dir.path()) };
     let first = Engine::open(first).await.unwrap();
     let uploaded = first.deployments().upload_module(Bytes::from_static(STATEFUL)).await.unwrap();
-    let request = DeployRequest {
+    let patch = DeploymentPatch { on: Some(vec![topic()]), ..DeploymentPatch::default() };
+    let module = DeployRequest {
         world: Some(World::Consumer),
-        patch: DeploymentPatch { on: Some(vec![topic()]), ..DeploymentPatch::default() },
-        ..DeployRequest::new(name.clone(), uploaded.digest)
+        patch: patch.clone(),
+        ..DeployRequest::new("m".parse().unwrap(), uploaded.digest)
     };
-    Box::pin(first.deployments().deploy(&Principal::Operator, request)).await.unwrap();
+    for request in [module, DeployRequest::queue("q".parse().unwrap(), None, patch)] {
+        Box::pin(first.deployments().deploy(&Principal::Operator, request)).await.unwrap();
+    }
     first.shutdown().await.unwrap();
 
     let options = options(&storage, dir.path());
@@ -107,7 +115,7 @@ async fn a_panic_of_the_compilation_at_startup_is_reported_and_deployments_start
         assert!(has_panicked.swap(true, Ordering::Relaxed), "scripted");
         Ok(())
     });
-    let (engine, description) = Box::pin(restart(&dir, panic_once)).await;
+    let (engine, description) = Box::pin(restart(&dir, "m", panic_once)).await;
     assert_eq!(description.state, DeploymentStatus::Running);
     let panics = engine.status().await.panics;
     assert_eq!((panics[0].task.as_str(), panics[0].count), ("activation", 1));
@@ -121,9 +129,24 @@ async fn a_module_that_cannot_be_read_fails_its_deployment_without_naming_the_bu
         let source = Arc::new(io::Error::from(io::ErrorKind::PermissionDenied));
         Err(Error::Io { action: "read", path: "s3://bucket".to_owned(), source })
     });
-    let (engine, description) = Box::pin(restart(&dir, deny)).await;
+    let (engine, description) = Box::pin(restart(&dir, "m", deny)).await;
     assert_eq!(description.state, DeploymentStatus::Failed);
     let reason = description.reason.unwrap();
     assert!(reason.contains("permission denied") && !reason.contains("bucket"), "{reason}");
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_queue_does_not_wait_for_the_module_of_another_deployment() {
+    let dir = tempfile::tempdir().unwrap();
+    let (release, released) = mpsc::sync_channel::<()>(0);
+    let released = Mutex::new(released);
+    let hold: BeforeRead = Arc::new(move || {
+        tokio::task::block_in_place(|| released.lock().unwrap().recv().unwrap_err());
+        Ok(())
+    });
+    let (engine, description) = Box::pin(restart(&dir, "q", hold)).await;
+    assert_eq!(description.state, DeploymentStatus::Running);
+    drop(release);
     engine.shutdown().await.unwrap();
 }
