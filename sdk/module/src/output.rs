@@ -64,6 +64,13 @@ impl Output {
         self.header("deliver-at", ms.to_string())
     }
 
+    /// Sets the create time, in Unix milliseconds. By default, an output has the time of its input, or its
+    /// [delivery time](Self::deliver_at). Sets the `create-time` header, which the broker removes.
+    #[must_use]
+    pub fn create_time(self, ms: u64) -> Self {
+        self.header("create-time", ms.to_string())
+    }
+
     /// Adds a header. Names that begin with `dlq-` or `logmill-` are reserved for the broker and
     /// rejected.
     #[must_use]

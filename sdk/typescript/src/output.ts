@@ -17,9 +17,11 @@ export interface Output {
   headers?: HeadersInit | undefined;
   /** Delays delivery until this Unix time, at most 365 days after the call. */
   deliverAtMs?: number | undefined;
+  /** The create time, as a Unix time. By default `deliverAtMs`, or else the time of the input. */
+  createTimeMs?: number | undefined;
 }
 
-/** An output whose fields are valid, with `json` in its value and `deliverAtMs` in its headers. */
+/** An output whose fields are valid, with `json` in its value and its times in its headers. */
 export interface CheckedOutput {
   readonly topic: string | undefined;
   readonly key: Data | undefined;
@@ -27,12 +29,12 @@ export interface CheckedOutput {
   readonly headers: readonly (readonly [string, Data])[];
 }
 
-const FIELDS = ["topic", "key", "value", "json", "headers", "deliverAtMs"];
+const FIELDS = ["topic", "key", "value", "json", "headers", "deliverAtMs", "createTimeMs"];
 
 export function checkOutput(output: Output): CheckedOutput {
   checkFields("an output", output, FIELDS);
   checkJsonField("an output", output, "value");
-  const { topic, key, deliverAtMs } = output;
+  const { topic, key, deliverAtMs, createTimeMs } = output;
   const value = valueOrJson("value", output.value, output.json);
   const headers = headerPairs(output.headers);
   for (let index = 0; index < headers.length; index++) {
@@ -40,6 +42,9 @@ export function checkOutput(output: Output): CheckedOutput {
   }
   if (deliverAtMs !== undefined) {
     headers.push(["deliver-at", String(checkInteger("deliverAtMs", deliverAtMs))]);
+  }
+  if (createTimeMs !== undefined) {
+    headers.push(["create-time", String(checkInteger("createTimeMs", createTimeMs))]);
   }
   return {
     topic: topic === undefined ? topic : checkString("the topic of an output", topic),

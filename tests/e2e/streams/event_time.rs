@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use logmill_client::{DeploymentDescription, Timestamp, World};
+use logmill_client::{DeploymentDescription, Record, Timestamp, World};
 use logmill_model::{RecordBatch, partition_of_key};
 use logmill_tests::{guest, read_all, record, until};
 
@@ -204,4 +204,44 @@ async fn nothing_is_late_behind_a_module_that_changes_keys() {
     fixture.send("gates", record("two", "")).await;
     assert_eq!(fixture.outputs(18).await[17..], ["h 25000:1"]);
     assert_eq!(fixture.settled("s").await.counts.dead_lettered, 0);
+}
+
+#[tokio::test]
+async fn a_record_keeps_its_time_through_every_kind_of_module() {
+    const YEAR_2023_MS: u64 = 1_672_531_200_000;
+    let fixture = Fixture::start(&[]).await;
+    for topic in ["in", "routed", "consumed", "streamed"] {
+        fixture.run(&format!("topic create {topic} --ttl 1h --retention-time 1h")).await.ok();
+    }
+    fixture.deploy("r", World::Router, &guest("scripted").await, "--on in --out routed").await;
+    for (name, flags) in
+        [("stateful", "--on routed --out consumed"), ("stream", "--on consumed --out streamed")]
+    {
+        fixture.deploy(name, World::Consumer, &guest(name).await, flags).await;
+    }
+    fixture.deploy_script("--on streamed --event-time create-time").await;
+    let times = || (0..11).map(|minute| YEAR_2023_MS + minute * MINUTE_MS);
+    let script = record("k", "0 to routed ; forward k window 60000");
+    let records = times().map(|ms| Record { create_ts: Timestamp(ms), ..script.clone() });
+    fixture.send_all("in", records).await;
+    let expected = times().take(10).map(|start| format!("k {start}:1"));
+    assert_eq!(fixture.outputs(10).await, Vec::from_iter(expected));
+}
+
+#[tokio::test]
+async fn a_module_can_set_the_time_of_its_outputs_and_a_replay_compares_it() {
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    let component = guest("scripted").await;
+    fixture.deploy("m", World::Consumer, &component, "--on in --out out --config time=5").await;
+    fixture.ask("in", record("k", "0 done")).await;
+    let output = read_all(&fixture.client, "out").await.remove(0).record;
+    assert_eq!((output.create_ts, output.headers), (Timestamp(5), Vec::new()));
+    fixture.run("replay m --from earliest").await.ok();
+
+    fixture.deploy("m", World::Consumer, &component, "--config time=6").await;
+    let replayed = fixture.run("replay m --from earliest").await;
+    for time in [r#"["create-time","5"]"#, r#"["create-time","6"]"#] {
+        assert!(replayed.stdout.contains(time), "{replayed}");
+    }
+    replayed.rejected(3, "the output differs for 1 record");
 }

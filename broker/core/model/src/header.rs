@@ -1,7 +1,7 @@
 //! Record headers, and which of them control the broker.
 //!
-//! `ttl`, `deliver-at` and `idempotency-key` are controls, and the prefixes `dlq-`, `logmill-`, `sqs-` and
-//! `amqp-` belong to the broker. Applications written for other protocols do not know that. Their headers with
+//! [`Header::CONTROLS`] lists the controls, and the prefixes `dlq-`, `logmill-`, `sqs-` and `amqp-` belong to
+//! the broker. Applications written for other protocols do not know that. Their headers with
 //! such names are stored with a prefix on the name, which readers turn into a [`HeaderRole`].
 
 use bytes::Bytes;
@@ -57,7 +57,11 @@ impl HeaderRole {
 
 impl Header {
     /// The names of the headers with which applications control the broker.
-    pub const CONTROLS: [&str; 3] = [TTL_HEADER, DeliverAt::HEADER, Idempotency::HEADER];
+    pub const CONTROLS: [&str; 4] =
+        [TTL_HEADER, DeliverAt::HEADER, Self::CREATE_TIME, Idempotency::HEADER];
+    /// The control with which a module sets the create time of an output: milliseconds since 1970, or a time
+    /// in RFC 3339. The broker removes it.
+    pub const CREATE_TIME: &str = "create-time";
     /// The reserved header of a copy whose binding has a [mark](crate::DeploymentSpec::BINDING_MARK): the
     /// binding's source topic, a space and the mark.
     pub const MARK: &str = "logmill-mark";
@@ -194,6 +198,9 @@ pub(crate) fn check_produced(
         }
         DeliverAt::HEADER => {
             "deliver-at has no effect here; schedule each record on its own, as `logmill produce --delay` does"
+        }
+        Header::CREATE_TIME => {
+            "create-time applies only to the outputs of modules; set the record's create_ts instead"
         }
         _ => return Ok(()),
     };

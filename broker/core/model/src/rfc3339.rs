@@ -13,6 +13,15 @@ const UNIX_EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 const LAST: Timestamp = Timestamp(253_402_300_799_999);
 
 impl Timestamp {
+    /// Parses the value of a header: whole milliseconds since 1970, or a time in [RFC 3339](Self::from_rfc3339).
+    pub fn from_header(value: &[u8]) -> Option<Self> {
+        let text = std::str::from_utf8(value).ok()?;
+        match value.iter().all(u8::is_ascii_digit) {
+            true => text.parse().ok().map(Self),
+            false => Self::from_rfc3339(text),
+        }
+    }
+
     /// Parses a time with its zone, `Z` or such as `+02:00`, truncated to milliseconds. None if the
     /// text is invalid, has no zone, or is before 1970.
     pub fn from_rfc3339(text: &str) -> Option<Self> {

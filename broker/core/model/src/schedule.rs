@@ -114,46 +114,24 @@ impl DeliverAt {
         }
     }
 
-    /// Parses the value of the header.
-    pub fn parse_header(value: &[u8]) -> Option<Self> {
-        let text = std::str::from_utf8(value).ok()?;
-        let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        let time = match is_number {
-            true => text.parse().ok().map(Timestamp),
-            false => Timestamp::from_rfc3339(text),
-        };
-        time.map(Self::Time)
-    }
-
-    /// Removes the control header from a record's headers, and returns its time.
+    /// Removes the control header from a client's record, and returns its time.
     ///
     /// # Errors
-    /// [`Error::ControlHeader`] if its value is not a time.
-    pub fn take(headers: &mut Vec<Header>) -> Result<Option<Self>, Error> {
+    /// [`Error::ControlHeader`] if its value is not a time, or one in the early 1970s, which is evidently
+    /// in seconds.
+    pub fn take_from_input(headers: &mut Vec<Header>) -> Result<Option<Self>, Error> {
         let Some(position) = headers.iter().position(|header| header.is_control(Self::HEADER))
         else {
             return Ok(None);
         };
-        let problem = "deliver-at must be milliseconds since 1970, or RFC 3339";
-        Self::parse_header(&headers.remove(position).value)
-            .map(Some)
-            .ok_or(Error::ControlHeader { index: 0, problem })
-    }
-
-    /// Like [`take`](Self::take), for a client's input. A module's output may instead be a copy of a
-    /// stored record, which keeps its meaning.
-    ///
-    /// # Errors
-    /// [`Error::ControlHeader`], also for a time in the early 1970s, which is evidently in seconds.
-    pub fn take_from_input(headers: &mut Vec<Header>) -> Result<Option<Self>, Error> {
-        let problem =
-            "deliver-at appears to be in seconds; use milliseconds since 1970, or RFC 3339";
-        match Self::take(headers)? {
-            Some(Self::Time(Timestamp(1_000_000_000..100_000_000_000))) => {
-                Err(Error::ControlHeader { index: 0, problem })
+        let problem = match Timestamp::from_header(&headers.remove(position).value) {
+            None => "deliver-at must be milliseconds since 1970, or RFC 3339",
+            Some(Timestamp(1_000_000_000..100_000_000_000)) => {
+                "deliver-at appears to be in seconds; use milliseconds since 1970, or RFC 3339"
             }
-            deliver => Ok(deliver),
-        }
+            Some(time) => return Ok(Some(Self::Time(time))),
+        };
+        Err(Error::ControlHeader { index: 0, problem })
     }
 }
 
@@ -196,11 +174,10 @@ mod tests {
     #[test]
     fn a_header_has_milliseconds_or_a_time_with_its_zone() {
         for (text, ms) in [("1700000000123", 1_700_000_000_123), ("1970-01-01T00:00:01Z", 1000)] {
-            let parsed = DeliverAt::parse_header(text.as_bytes());
-            assert_eq!(parsed, Some(DeliverAt::Time(Timestamp(ms))));
+            assert_eq!(Timestamp::from_header(text.as_bytes()), Some(Timestamp(ms)));
         }
         for bad in ["", "-1", "5m", "1970-01-01", "99999999999999999999", "\u{661}"] {
-            assert_eq!(DeliverAt::parse_header(bad.as_bytes()), None, "{bad}");
+            assert_eq!(Timestamp::from_header(bad.as_bytes()), None, "{bad}");
         }
     }
 }

@@ -35,7 +35,7 @@ const OWN_HEADERS: [&str; 9] = [
 /// The reason that an output or an HTTP request is invalid. Its text follows the name of either.
 #[derive(Debug)]
 enum Problem {
-    BadDeliverAt,
+    BadTime { name: &'static str },
     DelayTooLong,
     BadTtl,
     TooLarge { bytes: usize },
@@ -52,8 +52,8 @@ enum Problem {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::BadDeliverAt => {
-                f.write_str("has a bad deliver-at header; use milliseconds since 1970, or RFC 3339")
+            Self::BadTime { name } => {
+                write!(f, "has a bad {name} header; use milliseconds since 1970, or RFC 3339")
             }
             Self::DelayTooLong => f.write_str("has a delay of more than 365 days"),
             Self::BadTtl => {
@@ -135,11 +135,15 @@ impl Checks<'_> {
             header.name == name && !self.input_headers.contains(header)
         };
         let mut headers: Vec<&Header> = output.headers.iter().collect();
-        if let Some(index) = headers.iter().position(|header| is_control(header, "deliver-at")) {
-            let at_ms = parse_time_ms(&headers.remove(index).value).ok_or(Problem::BadDeliverAt)?;
-            if at_ms.saturating_sub(self.now_ms) > DELAY_MS_MAX {
+        for name in ["deliver-at", "create-time"] {
+            let Some(header) = headers.iter().find(|header| is_control(header, name)) else {
+                continue;
+            };
+            let at_ms = parse_time_ms(&header.value).ok_or(Problem::BadTime { name })?;
+            if name == "deliver-at" && at_ms.saturating_sub(self.now_ms) > DELAY_MS_MAX {
                 return Err(Problem::DelayTooLong);
             }
+            headers.retain(|header| !is_control(header, name));
         }
         let bytes = record_bytes(output, headers.iter().copied());
         check_record(bytes, headers.len())?;

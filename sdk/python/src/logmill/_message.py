@@ -129,7 +129,7 @@ class Output(_Record):
     Its value is `value`, or `json` as by `logmill.json.encode`; with neither, it is a tombstone.
     `topic` is an alias or topic that the deployment grants, or None for its only output. Header
     names that begin with `dlq-` or `logmill-` are reserved. `deliver_at` delays the delivery by at
-    most 365 days.
+    most 365 days. `create_time` defaults to that time, or else to the time of the input.
     """
 
     topic: str | None
@@ -146,10 +146,13 @@ class Output(_Record):
         key: Data | None = None,
         headers: Headers = (),
         deliver_at: datetime | int | None = None,
+        create_time: datetime | int | None = None,
     ) -> None:
         pairs = to_headers(headers)
         if deliver_at is not None:
             pairs += (("deliver-at", b"%d" % time_ms("deliver_at", deliver_at)),)
+        if create_time is not None:
+            pairs += (("create-time", b"%d" % time_ms("create_time", create_time)),)
         _set(self, "topic", None if topic is None else to_text("topic", topic))
         _set(self, "key", None if key is None else to_bytes("key", key))
         _set(self, "value", to_value(value, json))

@@ -116,13 +116,16 @@ function outputProblem(output: CheckedOutput, context: Context): string | undefi
   const isControl = ([name, value]: readonly [string, Data], control: string) =>
     name === control &&
     !context.inputHeaders.some((input) => input[0] === name && text(input[1]) === text(value));
-  const headers = [...output.headers];
-  const index = headers.findIndex((header) => isControl(header, "deliver-at"));
-  if (index >= 0) {
-    const atMs = parseTimeMs(text(headers.splice(index, 1)[0]![1]) ?? "");
+  let headers = output.headers;
+  for (const name of ["deliver-at", "create-time"]) {
+    const control = headers.find((header) => isControl(header, name));
+    if (!control) continue;
+    const atMs = parseTimeMs(text(control[1]) ?? "");
     if (atMs === undefined)
-      return "has a bad deliver-at header; use milliseconds since 1970, or RFC 3339";
-    if (atMs - context.nowMs > DELAY_MS_MAX) return "has a delay of more than 365 days";
+      return `has a bad ${name} header; use milliseconds since 1970, or RFC 3339`;
+    if (name === "deliver-at" && atMs - context.nowMs > DELAY_MS_MAX)
+      return "has a delay of more than 365 days";
+    headers = headers.filter((header) => !isControl(header, name));
   }
   const problem = sizeProblem({ ...output, headers });
   if (problem) return problem;

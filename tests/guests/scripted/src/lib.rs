@@ -21,12 +21,14 @@
 //! | `ID none` | done without outputs | no output |
 //!
 //! Config: with `fixed`, `reject`, `fail` and `retry` are done instead; `tag` is appended to the value of
-//! every output; the filter matches records with the word `keep`, and fails on the word `fail`.
+//! every output, and `time` is its create time; the filter matches records with the word `keep`, and fails
+//! on the word `fail`.
 
 use logmill_module::prelude::*;
 
 struct Scripted {
     tag: String,
+    time: Option<u64>,
     keep: Option<String>,
     fixed: bool,
     traces: u32,
@@ -40,7 +42,8 @@ impl Scripted {
         let tag = config.get("tag").map(|tag| format!(" {tag}")).unwrap_or_default();
         let keep = config.get("keep").map(str::to_owned);
         let fixed = config.get("fixed").is_some();
-        Ok(Self { tag, keep, fixed, traces: 0 })
+        let time = config.get("time").map(str::parse).transpose()?;
+        Ok(Self { tag, time, keep, fixed, traces: 0 })
     }
 
     fn next_trace(&mut self) -> Error {
@@ -51,7 +54,8 @@ impl Scripted {
     /// Copies the record to an output.
     fn output(&self, message: &Message, to: Option<&str>) -> Result<Output> {
         let value = format!("{}{}", message.value_text()?, self.tag);
-        let output = Output { topic: to.map(str::to_owned), ..Output::new() };
+        let output = self.time.map_or_else(Output::new, |ms| Output::new().create_time(ms));
+        let output = Output { topic: to.map(str::to_owned), ..output };
         Ok(Output { key: message.key.clone(), ..output.value(value) })
     }
 }

@@ -451,7 +451,8 @@ impl Consumer {
         };
         match result {
             Ok(Verdict::Done(outputs)) => {
-                match self.grants.writes(outputs, call.hops.saturating_add(1), call.now) {
+                let hops = call.hops.saturating_add(1);
+                match self.grants.writes(outputs, hops, self.input_time(call), call.now) {
                     Ok(mut writes) => {
                         demote_inherited_keys(&mut writes, &call.message.record);
                         let key = call.message.record.key.as_ref();
@@ -459,10 +460,6 @@ impl Consumer {
                         requests.for_each(|write| {
                             write.record.key = key_of(write.record.key.take(), key)
                         });
-                        if let Some(event_ts) = self.output_time(call) {
-                            let records = writes.iter_mut().filter(|write| !write.is_request());
-                            records.for_each(|write| write.record.create_ts = event_ts);
-                        }
                         CallOutcome::Done(writes)
                     }
                     Err(failure) => CallOutcome::Failed(failure, None),
@@ -481,10 +478,13 @@ impl Consumer {
         }
     }
 
-    /// The create time of a call's outputs, if the deployment has event time.
-    fn output_time(&self, call: &Call) -> Option<Timestamp> {
-        self.stream.as_ref().filter(|context| !context.spec.event_time.is_none())?;
-        Some(call.stream.as_ref()?.event_ts)
+    /// The time that a call's outputs inherit: its event time if the deployment has one, and otherwise the
+    /// create time of its record or timer.
+    fn input_time(&self, call: &Call) -> Timestamp {
+        match self.stream.as_ref().zip(call.stream.as_ref()) {
+            Some((context, stream)) if !context.spec.event_time.is_none() => stream.event_ts,
+            _ => call.message.record.create_ts,
+        }
     }
 
     /// Builds a record's dead letter. A redriven record keeps its earlier history.

@@ -79,11 +79,13 @@ impl Grants {
         })
     }
 
-    /// Validates outputs and converts them to records.
+    /// Validates outputs and converts them to records. `input_ts` is the time of their input, which each
+    /// inherits as its create time unless it sets another or is delayed.
     pub(crate) fn writes(
         &self,
         outputs: Vec<Output>,
         hops: u8,
+        input_ts: Timestamp,
         now: Timestamp,
     ) -> Result<Vec<RecordWrite>, Failure> {
         outputs
@@ -95,15 +97,23 @@ impl Grants {
                     return Ok(RecordWrite { hops, ..self.request(index, &record)? });
                 }
                 let topic = self.resolve(topic.as_deref())?.clone();
-                let deliver_at = take_delay(index, &mut headers, now)?
-                    .filter(|time| *time > now || self.keeps_past_due_times);
-                let record = Record { key, value, headers, create_ts: now };
+                let due = take_time(index, &mut headers, DeliverAt::HEADER)?;
+                if let Some(Err(error)) = due.map(|due| DeliverAt::Time(due).time(now)) {
+                    return Err(invalid(index, format!("is rejected: {error}")));
+                }
+                // A due time that has passed counts too, so that the result does not depend on the lane's lag.
+                let default_ts = due.filter(|due| *due > now.min(input_ts)).unwrap_or(input_ts);
+                let create_ts =
+                    take_time(index, &mut headers, Header::CREATE_TIME)?.unwrap_or(default_ts);
+                let has_custom_time = create_ts != default_ts;
+                let record = Record { key, value, headers, create_ts };
                 check(index, &record)?;
                 if record.headers.iter().any(Header::is_invalid_ttl) {
                     let what = "has a bad ttl header; use milliseconds or a duration such as 30s";
                     return Err(invalid(index, what.to_owned()));
                 }
-                Ok(RecordWrite { topic, record, hops, deliver_at })
+                let deliver_at = due.filter(|due| *due > now || self.keeps_past_due_times);
+                Ok(RecordWrite { topic, record, hops, deliver_at, has_custom_time })
             })
             .collect()
     }
@@ -122,7 +132,7 @@ impl Grants {
         let key = Some(host_of(&url).into());
         let record = Record { key, value, headers, create_ts: record.create_ts };
         check(index, &record)?;
-        Ok(RecordWrite { topic: TopicName::requests(), record, hops: 0, deliver_at: None })
+        Ok(RecordWrite::new(TopicName::requests(), record, 0))
     }
 }
 
@@ -142,20 +152,20 @@ fn invalid(index: usize, what: String) -> Failure {
     output_failure(FailureReason::InvalidOutput, format!("output {index} {what}"))
 }
 
-/// Removes an output's delay header, and returns its due time, which may have passed.
-fn take_delay(
+/// Removes an output's control headers of this name, and returns the time in the first.
+fn take_time(
     index: usize,
     headers: &mut Vec<Header>,
-    now: Timestamp,
+    name: &str,
 ) -> Result<Option<Timestamp>, Failure> {
-    let deliver = DeliverAt::take(headers).map_err(|_| {
-        let what = "has a bad deliver-at header; use milliseconds since 1970, or RFC 3339";
-        invalid(index, what.to_owned())
+    let Some(header) = headers.iter().find(|header| header.is_control(name)) else {
+        return Ok(None);
+    };
+    let time = Timestamp::from_header(&header.value).ok_or_else(|| {
+        invalid(index, format!("has a bad {name} header; use milliseconds since 1970, or RFC 3339"))
     })?;
-    let Some(deliver) = deliver else { return Ok(None) };
-    let time =
-        deliver.time(now).map_err(|error| invalid(index, format!("is rejected: {error}")))?;
-    Ok(Some(if let DeliverAt::Time(requested) = deliver { requested } else { time }))
+    headers.retain(|header| !header.is_control(name));
+    Ok(Some(time))
 }
 
 fn check(index: usize, record: &Record) -> Result<(), Failure> {
@@ -186,8 +196,8 @@ fn output_failure(reason: FailureReason, detail: String) -> Failure {
     Failure { reason, detail, instance_lost: false }
 }
 
-/// A hash of a record's outputs: topics, keys, values and headers, in order. Creation times are
-/// excluded, so that a reprocessed record can be compared. CRC-32C over length-prefixed fields.
+/// A hash of a record's outputs: topics, keys, values, headers and the times that the module has set, in
+/// order. CRC-32C over length-prefixed fields.
 #[derive(Debug, Default)]
 pub(crate) struct OutputsHash {
     /// None without outputs.
@@ -198,7 +208,7 @@ pub(crate) struct OutputsHash {
 
 impl OutputsHash {
     pub(crate) fn add(&mut self, write: &RecordWrite) {
-        let Record { key, value, headers, create_ts: _ } = &write.record;
+        let Record { key, value, headers, create_ts } = &write.record;
         self.crc.get_or_insert_default();
         self.field(Some(write.topic.as_str().as_bytes()));
         self.field(key.as_deref());
@@ -207,6 +217,10 @@ impl OutputsHash {
         for Header { name, value, .. } in headers.iter().filter(|header| !header.is_reserved()) {
             self.field(Some(name.as_bytes()));
             self.field(Some(value));
+        }
+        if write.has_custom_time {
+            self.field(Some(Header::CREATE_TIME.as_bytes()));
+            self.field(Some(&create_ts.0.to_le_bytes()));
         }
         if let Some(time) = write.deliver_at {
             self.field(Some(&time.0.to_le_bytes()));
@@ -413,14 +427,17 @@ mod tests {
     }
 
     fn reason(grants: &Grants, output: Output) -> Option<FailureReason> {
-        grants.writes(vec![output], 1, Timestamp(0)).err().map(|failure| failure.reason)
+        grants
+            .writes(vec![output], 1, Timestamp(0), Timestamp(0))
+            .err()
+            .map(|failure| failure.reason)
     }
 
     #[test]
     fn an_output_goes_only_where_it_is_granted() {
         let grants = Grants::new(&[grant(Some("a"), "topic.a"), grant(None, "topic.b")]);
         let outputs = vec![output(Some("a")), output(Some("topic.b"))];
-        let writes = grants.writes(outputs, 1, Timestamp(0));
+        let writes = grants.writes(outputs, 1, Timestamp(0), Timestamp(0));
         let topics: Vec<_> = writes.unwrap().into_iter().map(|w| w.topic.to_string()).collect();
         assert_eq!(topics, ["topic.a", "topic.b"]);
         for not_granted in [Some("topic.a"), Some("x"), None] {
@@ -445,7 +462,28 @@ mod tests {
     }
 
     #[test]
-    fn equal_outputs_have_equal_hashes_regardless_of_creation_time() {
+    fn an_output_has_the_time_of_its_input_unless_it_sets_another_or_is_delayed() {
+        let grants = Grants::new(&[grant(None, "t")]);
+        for (headers, create_ts, deliver_at) in [
+            (&[][..], 10, None),
+            (&[("create-time", "5")], 5, None),
+            (&[("create-time", "1970-01-01T00:00:01Z"), ("create-time", "5")], 1000, None),
+            (&[("deliver-at", "200")], 200, Some(200)),
+            (&[("deliver-at", "50")], 50, None),
+            (&[("deliver-at", "0")], 10, None),
+            (&[("deliver-at", "200"), ("create-time", "5")], 5, Some(200)),
+        ] {
+            let controls = headers.iter().map(|(name, value)| Header::new(*name, *value));
+            let output = Output { headers: controls.collect(), ..Output::default() };
+            let writes = grants.writes(vec![output], 1, Timestamp(10), Timestamp(100)).unwrap();
+            let record = Record { create_ts: Timestamp(create_ts), ..Record::default() };
+            assert_eq!(writes[0].record, record, "{headers:?}");
+            assert_eq!(writes[0].deliver_at, deliver_at.map(Timestamp), "{headers:?}");
+        }
+    }
+
+    #[test]
+    fn equal_outputs_have_equal_hashes_regardless_of_an_inherited_time() {
         let hash = |writes: &[RecordWrite]| {
             let mut hash = OutputsHash::default();
             writes.iter().for_each(|write| hash.add(write));
@@ -455,7 +493,7 @@ mod tests {
             let key = key.map(|text| text.to_owned().into());
             let value = value.map(|text| text.to_owned().into());
             let record = Record { key, value, headers: Vec::new(), create_ts: Timestamp(at) };
-            RecordWrite { topic: topic.parse().unwrap(), record, hops: 1, deliver_at: None }
+            RecordWrite::new(topic.parse().unwrap(), record, 1)
         };
         let one = write("a", Some("k"), Some("v"), 1);
         assert_eq!(hash(&[]), None);
@@ -490,13 +528,7 @@ mod tests {
         let mut accumulator = BatchAccumulator::default();
         for (value, hops) in [("a", 1), ("b", 1), ("c", 2), ("d", 1)] {
             let record = Record { value: Some(value.into()), ..Record::default() };
-            accumulator
-                .add(
-                    &catalog,
-                    &RecordWrite { topic: name.clone(), record, hops, deliver_at: None },
-                    0,
-                )
-                .unwrap();
+            accumulator.add(&catalog, &RecordWrite::new(name.clone(), record, hops), 0).unwrap();
         }
         let batches: Vec<_> = accumulator
             .into_appends(&ids())
@@ -512,7 +544,7 @@ mod tests {
         let name: TopicName = "t".parse().unwrap();
         catalog.apply(&CatalogRecord::Topic(name.clone(), Some(topic)));
         let record = Record { value: Some(vec![0; 900_000].into()), ..Record::default() };
-        let write = RecordWrite { topic: name, record, hops: 1, deliver_at: None };
+        let write = RecordWrite::new(name, record, 1);
         let mut accumulator = BatchAccumulator::default();
         for _ in 0..5 {
             accumulator.add(&catalog, &write, 0).unwrap();

@@ -133,7 +133,7 @@ pub(crate) fn reply(
         Some(key.slice(space + 1..))
     });
     let record = Record { key, value: Some(response.body.clone()), headers, create_ts: now };
-    Some(RecordWrite { topic, record, hops: hops.saturating_add(1), deliver_at: None })
+    Some(RecordWrite::new(topic, record, hops.saturating_add(1)))
 }
 
 #[cfg(test)]

@@ -129,7 +129,7 @@ impl QueueLane {
             DeathReason::Rejected | DeathReason::Expired => 0,
             DeathReason::DeliveryLimit => stored.hops.saturating_add(1),
         };
-        let write = RecordWrite { topic, record, hops, deliver_at: None };
+        let write = RecordWrite::new(topic, record, hops);
         let fit = self.commits.rules.fits_copies(&write).await?;
         Ok(match fit {
             Fit::Shared => Routing::Write(write),

@@ -310,7 +310,8 @@ impl ModuleTest {
                     *instance = None;
                 }
                 let written = result.and_then(|(is_kept, outputs)| {
-                    Ok((is_kept, grants.writes(outputs, hops.saturating_add(1), now)?))
+                    let input_ts = message.record.create_ts;
+                    Ok((is_kept, grants.writes(outputs, hops.saturating_add(1), input_ts, now)?))
                 });
                 Ok(Some(tested_record(written)))
             }

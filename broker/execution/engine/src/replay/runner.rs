@@ -32,6 +32,8 @@ pub(crate) struct Handled {
     /// That of the last attempt.
     pub(crate) decision: Decision,
     pub(crate) outputs: Vec<RecordWrite>,
+    /// The time of the call that returned the outputs.
+    pub(crate) call_ts: Timestamp,
     pub(crate) dead_letter: Option<RecordWrite>,
     /// The failed attempts in order, each with its requested retry delay in milliseconds.
     pub(crate) failures: Vec<(Failure, Option<u64>)>,
@@ -50,8 +52,8 @@ pub(crate) enum Keys<'a> {
 
 impl Handled {
     pub(super) fn new(decision: Decision) -> Self {
-        let (outputs, dead_letter, failures, dropped) = Default::default();
-        Self { decision, outputs, dead_letter, failures, dropped }
+        let (outputs, call_ts, dead_letter, failures, dropped) = Default::default();
+        Self { decision, outputs, call_ts, dead_letter, failures, dropped }
     }
 
     /// Whether no attempt follows.
@@ -98,7 +100,9 @@ impl Runner {
         failure: Option<Failure>,
     ) -> Result<Handled, Blocker> {
         let handled = match self.consumer.call(&mut self.handler, &self.store, call, failure)? {
-            CallOutcome::Done(outputs) => Handled { outputs, ..Handled::new(Decision::Done) },
+            CallOutcome::Done(outputs) => {
+                Handled { outputs, call_ts: call.now, ..Handled::new(Decision::Done) }
+            }
             CallOutcome::Dropped(why) => {
                 Handled { dropped: Some(why), ..Handled::new(Decision::Dropped) }
             }

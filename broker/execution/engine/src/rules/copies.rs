@@ -232,12 +232,11 @@ impl<'a> Copier<'a> {
     fn merge(&mut self, source: &Source<'_>, record: RecordRef<'_>) -> RecordIndex {
         let partition = source.append.partition;
         let produced = source.produced(record.offset_delta);
-        let write = RecordWrite {
-            topic: source.topic.clone(),
-            record: record.to_record(source.records.bytes()),
-            hops: source.append.hops,
-            deliver_at: None,
-        };
+        let write = RecordWrite::new(
+            source.topic.clone(),
+            record.to_record(source.records.bytes()),
+            source.append.hops,
+        );
         self.copies.sources = vec![produced];
         self.copies.add_to(partition, &write);
         let place = self.copies.newest(partition).expect("it was just added");
@@ -266,12 +265,8 @@ impl<'a> Copier<'a> {
         // For each destination so far: it stores the record if any of these is stored; empty for always.
         let mut conditions: Vec<Option<Vec<RecordIndex>>> = vec![None; destinations.found.len()];
         conditions[0] = Some(may_be_dropped.then_some(own).into_iter().collect());
-        let mut write = RecordWrite {
-            topic: source.topic.clone(),
-            record: record.to_record(source.records.bytes()),
-            hops: 0,
-            deliver_at: None,
-        };
+        let mut write =
+            RecordWrite::new(source.topic.clone(), record.to_record(source.records.bytes()), 0);
         for at in destinations.in_flow_order() {
             let destination = &destinations.found[at];
             let before = destination.from.iter().filter_map(|from| conditions[*from].as_ref());
@@ -288,12 +283,7 @@ impl<'a> Copier<'a> {
                 self.copies.add(catalog, &write, keyless)
             } else {
                 let record = destination.headers.set_on(write.record.clone());
-                let copy = RecordWrite {
-                    topic: write.topic.clone(),
-                    record,
-                    hops: write.hops,
-                    deliver_at: None,
-                };
+                let copy = RecordWrite::new(write.topic.clone(), record, write.hops);
                 self.copies.add(catalog, &copy, keyless)
             };
             let partition = added.map_err(|TopicMissing(topic)| Error::RouterNotReady {

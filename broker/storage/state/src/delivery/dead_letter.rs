@@ -16,9 +16,16 @@ pub struct RecordWrite {
     pub hops: u8,
     /// When to deliver it; `None` means immediately.
     pub deliver_at: Option<Timestamp>,
+    /// Whether a module has replaced the create time that the record would have had.
+    pub has_custom_time: bool,
 }
 
 impl RecordWrite {
+    /// Creates a write without a delay.
+    pub fn new(topic: TopicName, record: Record, hops: u8) -> Self {
+        Self { topic, record, hops, deliver_at: None, has_custom_time: false }
+    }
+
     /// Whether it is an HTTP request.
     pub fn is_request(&self) -> bool {
         self.topic.as_str() == HttpOutput::TOPIC
@@ -79,6 +86,6 @@ impl DeadLetterOrigin<'_> {
             true => dead_letter.attach_to(record),
             false => dead_letter.replace_in(record),
         };
-        RecordWrite { topic: dlq.clone(), record, hops: hops.saturating_add(1), deliver_at: None }
+        RecordWrite::new(dlq.clone(), record, hops.saturating_add(1))
     }
 }

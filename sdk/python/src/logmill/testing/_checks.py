@@ -80,12 +80,13 @@ class Checks:
 
     def _output_problem(self, output: Output) -> str | None:
         headers = list(output.headers)
-        if delay := next((each for each in headers if self._is_control(each, "deliver-at")), None):
-            headers.remove(delay)
-            if (at_ms := parse_time_ms(delay[1])) is None:
-                return "has a bad deliver-at header; use milliseconds since 1970, or RFC 3339"
-            if at_ms - self.now_ms > _DELAY_MS_MAX:
-                return "has a delay of more than 365 days"
+        for name in ("deliver-at", "create-time"):
+            if controls := [each for each in headers if self._is_control(each, name)]:
+                if (at_ms := parse_time_ms(controls[0][1])) is None:
+                    return f"has a bad {name} header; use milliseconds since 1970, or RFC 3339"
+                if name == "deliver-at" and at_ms - self.now_ms > _DELAY_MS_MAX:
+                    return "has a delay of more than 365 days"
+                headers = [each for each in headers if each not in controls]
         if problem := _size_problem(output, headers):
             return problem
         for name, value in headers:

@@ -99,7 +99,8 @@ mod tests {
     fn an_output_waits_for_its_topic_and_for_the_delayed_record_limit() {
         let blocker = |deliver_at, is_delay_full| {
             let topic = "out".parse().unwrap();
-            let output = RecordWrite { topic, record: Record::default(), hops: 1, deliver_at };
+            let output =
+                RecordWrite { deliver_at, ..RecordWrite::new(topic, Record::default(), 1) };
             Blocker::for_output(&output, &Catalog::default(), is_delay_full)
         };
         assert!(matches!(blocker(None, true), Some(Blocker::NoTopic(_))));

@@ -88,7 +88,7 @@ async fn the_copies_of_a_record_with_too_many_hops_fit_no_commit() {
     let rules = Rules::new(&bench.db, bench.workers.front_pool.clone());
     for (hops, fits) in [(HOPS_MAX, true), (HOPS_MAX + 1, false)] {
         let record = Record::default();
-        let write = RecordWrite { topic: name("out"), record, hops, deliver_at: None };
+        let write = RecordWrite::new(name("out"), record, hops);
         assert_eq!(rules.fits_copies(&write).await.unwrap() == Fit::Shared, fits, "{hops}");
     }
     bench.close().await;

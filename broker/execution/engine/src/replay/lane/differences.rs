@@ -3,7 +3,10 @@
 
 use std::sync::atomic::Ordering;
 
-use logmill_model::{Offset, PartitionId, RecordSource, Timer, Timestamp, TopicId, TopicName};
+use itertools::Itertools as _;
+use logmill_model::{
+    Header, Offset, PartitionId, Record, RecordSource, Timer, Timestamp, TopicId, TopicName,
+};
 use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::{RecordPosition, ReplaysRecord, StoredOutput};
 use logmill_wire::{
@@ -74,10 +77,7 @@ impl LaneReplay<'_> {
         let after = handled.map_or(Outcome::NOT_FIRED, Outcome::from);
         let (old, old_ts) = match before {
             Before::Recorded(recorded) => (Outcome::from(recorded), Some(recorded.time)),
-            Before::Baseline(baseline) => (
-                Outcome::from(baseline),
-                baseline.outputs.first().map(|write| write.record.create_ts),
-            ),
+            Before::Baseline(baseline) => (Outcome::from(baseline), Some(baseline.call_ts)),
             Before::NotFired => (Outcome::NOT_FIRED, None),
             Before::Unknown => {
                 self.counts.not_compared += 1;
@@ -106,12 +106,13 @@ impl LaneReplay<'_> {
         if is_full {
             return Ok(());
         }
-        let before = match before {
+        let mut before = match before {
             Before::Recorded(first) => self.recorded_outcome(position, &first)?,
             Before::Baseline(baseline) => shown(Some(baseline)),
             Before::NotFired | Before::Unknown => shown(None),
         };
-        let after = shown(handled);
+        let mut after = shown(handled);
+        keep_changed_times(&mut before.outputs, &mut after.outputs);
         let difference = ReplayDifference { topic, partition, offset, timer, before, after };
         self.job.difference_bytes.fetch_add(difference.bytes(), Ordering::Relaxed);
         self.uncommitted_difference_bytes += difference.bytes();
@@ -139,7 +140,7 @@ impl LaneReplay<'_> {
                     None => None,
                 };
                 match record {
-                    Some((_, record)) => writes.push(ReplayOutput::new(topic, &record)),
+                    Some((_, record)) => writes.push(with_time(topic, &record)),
                     None if catalog.forwarded_to(partition).is_some() => forwarded += 1,
                     None => lost += 1,
                 }
@@ -199,11 +200,30 @@ impl LaneReplay<'_> {
 fn hash_at(handled: &Handled, time: Timestamp, moves: bool) -> Option<u32> {
     let mut hash = OutputsHash::default();
     for write in &handled.outputs {
-        let moved = |due| time.plus_ms(write.record.create_ts.ms_until(due));
+        let moved = |due| time.plus_ms(handled.call_ts.ms_until(due));
         let due = write.deliver_at.map(|due| if moves { moved(due) } else { due });
         hash.add(&RecordWrite { deliver_at: due.filter(|due| *due > time), ..write.clone() });
     }
     hash.take()
+}
+
+/// An output whose last header is its create time, as a module would set it.
+fn with_time(topic: TopicName, record: &Record) -> ReplayOutput {
+    let mut output = ReplayOutput::new(topic, record);
+    output.headers.push(Header::new(Header::CREATE_TIME, record.create_ts.0.to_string()));
+    output
+}
+
+/// Removes the header of [`with_time`], except from the pairs of records that differ in it.
+fn keep_changed_times(before: &mut [ReplayOutput], after: &mut [ReplayOutput]) {
+    for pair in before.iter_mut().zip_longest(after) {
+        let is_changed = pair.as_ref().both().is_some_and(|(old, new)| {
+            new.topic != TopicName::requests() && old.headers.last() != new.headers.last()
+        });
+        if !is_changed {
+            pair.map_any(|old| old.headers.pop(), |new| new.headers.pop());
+        }
+    }
 }
 
 fn shown(handled: Option<&Handled>) -> ReplayOutcome {
@@ -211,8 +231,7 @@ fn shown(handled: Option<&Handled>) -> ReplayOutcome {
         let verdict = ReplayVerdict::NOT_FIRED;
         return ReplayOutcome { verdict, detail: None, outputs: Vec::new(), missing: None };
     };
-    let outputs =
-        handled.outputs.iter().map(|write| ReplayOutput::new(write.topic.clone(), &write.record));
+    let outputs = handled.outputs.iter().map(|write| with_time(write.topic.clone(), &write.record));
     let detail = handled.failures.last().map(|(failure, _)| failure.detail.clone());
     let verdict = handled.decision.into();
     let outputs = outputs.collect();
@@ -236,15 +255,14 @@ fn limited(outcome: ReplayOutcome) -> ReplayOutcome {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::Record;
-
     use super::*;
 
     fn delayed(now: u64, due: Option<u64>) -> Handled {
-        let record = Record { create_ts: Timestamp(now), ..Record::default() };
+        let record = Record::default();
         let deliver_at = due.map(Timestamp);
-        let write = RecordWrite { topic: "out".parse().unwrap(), record, hops: 1, deliver_at };
-        Handled { outputs: vec![write], ..Handled::new(Decision::Done) }
+        let write =
+            RecordWrite { deliver_at, ..RecordWrite::new("out".parse().unwrap(), record, 1) };
+        Handled { outputs: vec![write], call_ts: Timestamp(now), ..Handled::new(Decision::Done) }
     }
 
     #[test]

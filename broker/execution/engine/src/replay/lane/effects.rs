@@ -31,7 +31,7 @@ impl LaneReplay<'_> {
         handled: Handled,
         open: Vec<RecordPosition>,
     ) -> Result<(), Error> {
-        let Handled { decision, outputs, dead_letter, failures, .. } = handled;
+        let Handled { decision, outputs, call_ts, dead_letter, failures, .. } = handled;
         let is_live = self.is_live();
         let job = self.job;
         match decision {
@@ -46,7 +46,7 @@ impl LaneReplay<'_> {
         let mut hash = OutputsHash::default();
         for mut write in outputs.into_iter().chain(dead_letter) {
             // A due time that has passed was kept only for the comparison.
-            write.deliver_at.take_if(|due| *due <= write.record.create_ts);
+            write.deliver_at.take_if(|due| *due <= call_ts);
             hash.add(&write);
             self.unsent.bytes += write.record.value.as_ref().map_or(0, |value| value.len());
             // Only a live replay sends HTTP requests.

@@ -145,7 +145,7 @@ impl Route<'_> {
         let routed = instance.route(&message, call);
         let routed = routed.and_then(|returned| match returned.is_empty() {
             true => Ok(Vec::new()),
-            false => active.grants.writes(returned, 1, now),
+            false => active.grants.writes(returned, 1, message.record.create_ts, now),
         });
         let reject = |failure: Failure| failed(router, now, index, Some(&message), &failure);
         let mut writes = match (routed, &active.unrouted) {
@@ -167,12 +167,7 @@ impl Route<'_> {
             }
             Unrouted::Alternate(topic) if writes.is_empty() => {
                 let record = message.record.clone();
-                writes.push(RecordWrite {
-                    topic: topic.clone(),
-                    record,
-                    hops: 1,
-                    deliver_at: None,
-                });
+                writes.push(RecordWrite::new(topic.clone(), record, 1));
             }
             _ => {}
         }
