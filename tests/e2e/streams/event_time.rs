@@ -245,3 +245,33 @@ async fn a_module_can_set_the_time_of_its_outputs_and_a_replay_compares_it() {
     }
     replayed.rejected(3, "the output differs for 1 record");
 }
+
+#[tokio::test]
+async fn tombstones_pass_json_pointers_and_let_their_partition_become_idle() {
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    fixture.deploy_script("--on in --event-time json:/ts --idempotency json:/id --idle 1s").await;
+    let row = r#"{"id":1,"ts":1000,"script":"; timer t event 1001 say idle ;"}"#;
+    fixture.send("in", record("k", row)).await;
+    until("the partition is idle", async || {
+        fixture.send_all("in", [tombstone("k"), tombstone("k")]).await;
+        fixture.outputs(0).await.pop()
+    })
+    .await;
+    fixture.settled("s").await;
+    let counts = fixture.describe("s").await.counts;
+    assert_eq!((counts.dead_lettered, counts.duplicates), (0, 0));
+    fixture.run("replay s --from earliest").await.ok();
+}
+
+#[tokio::test]
+async fn a_tombstone_without_a_time_overtakes_no_earlier_commit() {
+    let fixture = Fixture::start(&[("orders", 1), ("rows", 1)]).await;
+    let at = |ms: u64| record("k", format!(r#"{{"ts":{ms},"script":"; say {ms} ;"}}"#));
+    for (topic, record) in
+        [("orders", at(20)), ("orders", at(30)), ("rows", tombstone("k")), ("rows", at(10))]
+    {
+        fixture.send(topic, record).await;
+    }
+    fixture.deploy_script("--on orders rows --event-time json:/ts --from earliest").await;
+    assert_eq!(fixture.outputs(3).await, ["k 20", "k 30", "k 10"]);
+}

@@ -98,7 +98,7 @@ impl Idempotency {
         }
     }
 
-    /// Returns the key of a record; None if none is declared.
+    /// Returns the key of a record; None if none is declared, and for a tombstone if the key is in the value.
     ///
     /// # Errors
     /// [`NoIdempotencyKey`].
@@ -113,8 +113,7 @@ impl Idempotency {
             }
             Self::Key => record.key.clone().ok_or_else(|| missing("its key is missing".into()))?,
             Self::Json(pointer) => {
-                let value = record.value.as_deref();
-                let value = value.ok_or_else(|| missing("its value is missing".into()))?;
+                let Some(value) = &record.value else { return Ok(None) };
                 let found = serde_json::from_slice(value).and_then(|json| pointer.bytes(json));
                 let found =
                     found.map_err(|error| missing(format!("its value is not JSON: {error}")))?;
@@ -217,7 +216,7 @@ mod tests {
             ("json:/", &record, Err("it is empty")),
             ("json:/ ", &record, Ok(Some(b" "))),
             ("json:/id", &text, Err("its value is not JSON")),
-            ("json:/id", &empty, Err("its value is missing")),
+            ("json:/id", &empty, Ok(None)),
         ] {
             let key = declared.parse::<Idempotency>().unwrap().key_of(record);
             match expected {

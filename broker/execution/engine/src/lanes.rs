@@ -515,6 +515,7 @@ impl Lane {
                 for (driver, delivery) in self.drivers.iter_mut().zip(run.deliveries) {
                     driver.delivery = delivery;
                 }
+                self.watermarks = run.stream.map(|stream| stream.watermarks);
                 self.store.due = std::mem::take(&mut run.store.lock().state.due);
                 Continue(run.result)
             }

@@ -29,7 +29,7 @@ pub enum EventTime {
     CreateTime,
     /// The first header of this name.
     Header(&'static str),
-    /// The time at this JSON pointer into the value. Needs the feature `json`.
+    /// The time at this JSON pointer into the value, or the watermark for a tombstone. Needs the feature `json`.
     #[cfg(feature = "json")]
     Json(&'static str),
     /// What this function returns.
@@ -37,18 +37,22 @@ pub enum EventTime {
 }
 
 impl EventTime {
-    fn extract(self, message: &Message) -> Result<u64> {
+    /// None for a tombstone if the time is in the value.
+    fn extract(self, message: &Message) -> Result<Option<u64>> {
         let parse = |bytes: &[u8]| parse_time_ms(bytes).context("not milliseconds or RFC 3339");
-        match self {
+        let time_ms = match self {
             Self::CreateTime => Ok(message.create_time_ms),
             Self::Header(name) => parse(message.header(name).context("no such header")?),
+            #[cfg(feature = "json")]
+            Self::Json(_) if message.value.is_none() => return Ok(None),
             #[cfg(feature = "json")]
             Self::Json(pointer) => match message.json::<serde_json::Value>()?.pointer(pointer) {
                 Some(serde_json::Value::String(text)) => parse(text.as_bytes()),
                 found => found.and_then(serde_json::Value::as_u64).context("no such number"),
             },
             Self::With(extract) => extract(message),
-        }
+        };
+        time_ms.map(Some)
     }
 }
 
@@ -285,7 +289,6 @@ impl<M> TestDriver<M> {
         };
         let offset = Some(source.next_offset);
         source.next_offset += 1;
-        source.active_ms = now_ms;
         let append_time_ms = Some(now_ms);
         let topic = topic.to_owned();
         self.call(
@@ -460,11 +463,12 @@ impl<M> TestDriver<M> {
 
     fn call_handle(&mut self, message: &Message) -> Result<Verdict, Failure> {
         let now_ms = self.now_ms();
-        let found = self.event_time.map_or(Ok(now_ms), |source| source.extract(message));
-        let event_time_ms = found.map_err(|error| Failure {
+        let found = self.event_time.map_or(Ok(Some(now_ms)), |source| source.extract(message));
+        let own_ms = found.map_err(|error| Failure {
             reason: "invalid-record",
             detail: format!("the record has no event time: {error}"),
         })?;
+        let event_time_ms = own_ms.unwrap_or_else(|| self.watermark_ms());
         let topic = &message.topic;
         let position =
             Position { topic: topic.clone(), partition: 0, offset: message.offset.unwrap_or(0) };
@@ -480,8 +484,9 @@ impl<M> TestDriver<M> {
             self.states.insert(topic.clone(), self.host.state());
         }
         if let Some(source) = self.sources.get_mut(topic)
-            && event_time_ms <= now_ms.saturating_add(FUTURE_MS_MAX)
+            && own_ms.is_some_and(|ms| ms <= now_ms.saturating_add(FUTURE_MS_MAX))
         {
+            source.active_ms = source.active_ms.max(message.append_time_ms.unwrap_or(now_ms));
             source.highest_event_ms = source.highest_event_ms.max(Some(event_time_ms));
         }
         self.follow_sources();

@@ -93,7 +93,7 @@ export class TestDriver {
   readonly #lane: Lane;
   readonly #sources: Sources;
   readonly #grants: Grants;
-  readonly #readEventTime: ((message: Message) => number) | undefined;
+  readonly #readEventTime: ReturnType<typeof eventTimeReader> | undefined;
   /** The `state` of each source. Those of a stream module are the same map. */
   readonly #states: Map<string, Map<string, Bytes>>;
   readonly #pending: Pending[] = [];
@@ -279,7 +279,7 @@ export class TestDriver {
       if (table) return Verdict.done();
       throw new Error(`"${topic}" is neither a source nor a table of the driver`);
     }
-    const offset = this.#sources.append(topic, nowMs);
+    const offset = this.#sources.append(topic);
     const isStored = this.#kind !== "router";
     return this.#callHandler(
       new Message({
@@ -312,17 +312,18 @@ export class TestDriver {
 
   async #callHandler(message: Message): Promise<Result> {
     const { topic, partition, offset = 0, key } = message;
-    let eventTimeMs;
+    let ownMs;
     try {
-      eventTimeMs = this.#readEventTime?.(message) ?? this.nowMs;
+      ownMs = this.#readEventTime ? this.#readEventTime(message) : this.nowMs;
     } catch (error) {
       const detail = `the record has no event time: ${error instanceof Error ? error.message : error}`;
       return this.#record(message, { kind: "failed", reason: "invalid-record", detail });
     }
     this.#memory.state = this.#states.get(topic) ?? this.#memory.state;
+    const eventTimeMs = ownMs ?? this.watermarkMs;
     const subject = { key, position: { topic, partition, offset }, eventTimeMs };
     const result = await this.#attempt(HANDLERS[this.#kind], message, subject);
-    this.#sources.observe(topic, eventTimeMs, this.nowMs);
+    if (ownMs !== undefined) this.#sources.observe(topic, ownMs, message.appendTimeMs ?? 0);
     this.#lane.raiseWatermark(this.#sources.watermarkMs(this.nowMs));
     return result;
   }

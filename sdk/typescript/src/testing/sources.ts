@@ -14,13 +14,16 @@ const FUTURE_MS_MAX = 60_000;
 export type EventTime =
   "create-time" | `header:${string}` | `json:${string}` | ((message: Message) => number);
 
-/** Returns a function that throws if a record has no event time. */
-export function eventTimeReader(source: EventTime): (message: Message) => number {
+/**
+ * Returns a function that throws if a record has no event time. It returns undefined for a tombstone if
+ * the time is in the value.
+ */
+export function eventTimeReader(source: EventTime): (message: Message) => number | undefined {
   if (typeof source === "function") return (message) => toTime(source(message));
   if (source === "create-time") return (message) => message.createTimeMs;
   const [, kind, name = ""] = /^(header|json):(.*)$/.exec(source) ?? [];
   if (kind === "header") return (message) => toTime(message.headerText(name));
-  if (kind === "json") return (message) => toTime(follow(message.json(), name));
+  if (kind === "json") return (message) => message.value && toTime(follow(message.json(), name));
   throw mismatch("eventTime", "create-time, header:NAME, json:/POINTER or a function", source);
 }
 
@@ -66,15 +69,14 @@ export class Sources {
   }
 
   /** Returns the offset of the next record of a source. */
-  append(topic: string, nowMs: number): number {
-    const source = this.#sources.get(topic)!;
-    source.idleFromMs = nowMs + this.#idleMs;
-    return source.nextOffset++;
+  append(topic: string): number {
+    return this.#sources.get(topic)!.nextOffset++;
   }
 
-  observe(topic: string, eventTimeMs: number, nowMs: number): void {
+  observe(topic: string, eventTimeMs: number, appendMs: number): void {
     const source = this.#sources.get(topic);
-    if (source && eventTimeMs <= nowMs + FUTURE_MS_MAX) {
+    if (source && eventTimeMs <= appendMs + FUTURE_MS_MAX) {
+      source.idleFromMs = Math.max(source.idleFromMs, appendMs + this.#idleMs);
       source.highestEventMs = Math.max(source.highestEventMs ?? 0, eventTimeMs);
     }
   }

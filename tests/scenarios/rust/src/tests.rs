@@ -56,6 +56,7 @@ impl Runner {
                 ("event_time", Some("header:time")) => {
                     driver.with_event_time(EventTime::Header("time"))
                 }
+                ("event_time", Some("json:/0")) => driver.with_event_time(EventTime::Json("/0")),
                 ("grace", _) => driver.with_grace(duration(value)),
                 ("idle", _) => driver.with_idle(duration(value)),
                 _ => panic!("unknown setting {name} = {value}"),

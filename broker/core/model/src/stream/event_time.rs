@@ -59,7 +59,8 @@ impl EventTime {
         *self == Self::None
     }
 
-    /// Returns the event time of a record; `None` for [`EventTime::None`].
+    /// Returns the event time of a record. `None` for [`EventTime::None`], and for a tombstone if the time
+    /// is in the value.
     ///
     /// # Errors
     /// [`NoEventTime`].
@@ -72,7 +73,7 @@ impl EventTime {
                 Some(value) => serde_json::from_slice(value)
                     .and_then(|json| pointer.bytes(json))
                     .map_err(|error| NoEventTime::NotJson(error.to_string()))?,
-                None => None,
+                None => return Ok(None),
             },
         };
         let found = found.ok_or_else(|| NoEventTime::Missing(self.clone()))?;

@@ -20,7 +20,7 @@ use super::breaker::CircuitBreaker;
 use super::run::Blocker;
 use super::spec::LaneSpec;
 use super::store::{CallClaims, CallStore, ClaimCheck};
-use super::stream::watermarks::LaneActivities;
+use super::stream::watermarks::{LaneActivities, is_in_future};
 use super::stream::{StreamCall, StreamContext, TIMERS, fingerprint};
 use crate::egress::key_of;
 use crate::egress::request_key::Origin;
@@ -119,6 +119,13 @@ impl Call {
 
     pub(crate) fn timer(&self) -> Option<&Timer> {
         self.stream.as_ref()?.timer.as_deref()
+    }
+
+    /// The record's event time, if it can advance a watermark. Only such a record keeps its partition from
+    /// becoming idle.
+    pub(crate) fn watermark_time(&self) -> Option<Timestamp> {
+        let event_ts = self.stream.as_ref().filter(|stream| stream.has_own_time)?.event_ts;
+        (!is_in_future(event_ts, self.message.append_ts.unwrap_or_default())).then_some(event_ts)
     }
 
     /// A number that tells the record from another one at its offset, as after a restore.

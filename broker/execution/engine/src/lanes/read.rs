@@ -82,15 +82,24 @@ impl NewBatch {
 
     /// The highest event time of its records. Only the first call decompresses them. A time that is
     /// invalid or in the future is left out here, and reported when it is handled. An invalid batch has the
-    /// maximum time, so that it stops the lane only after the earlier commits of other inputs.
+    /// maximum time, so that it stops the lane only after the earlier commits of other inputs. So has one
+    /// that ends with a tombstone without a time, since nothing shows that it precedes those commits.
     pub(super) fn latest_event_ts(&self, event_time: &EventTime) -> Option<Timestamp> {
         *self.latest_event_ts.get_or_init(|| {
             let Ok(records) = self.stored.batch.decompressed(BATCH_BYTES_MAX) else {
                 return Some(Timestamp(u64::MAX));
             };
             let records = records.iter().map(|record| record.to_record(records.bytes()));
-            let times = records.filter_map(|record| event_time.extract(&record).ok().flatten());
-            times.filter(|time| !is_in_future(*time, self.stored.envelope.append_ts)).max()
+            let times: Vec<_> =
+                records.filter_map(|record| event_time.extract(&record).ok()).collect();
+            if times.last() == Some(&None) {
+                return Some(Timestamp(u64::MAX));
+            }
+            times
+                .into_iter()
+                .flatten()
+                .filter(|time| !is_in_future(*time, self.stored.envelope.append_ts))
+                .max()
         })
     }
 }

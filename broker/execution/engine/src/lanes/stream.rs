@@ -44,6 +44,8 @@ pub(crate) struct StreamCall {
     pub(crate) hops: u8,
     pub(crate) clocks: Clocks,
     pub(crate) event_ts: Timestamp,
+    /// Whether `event_ts` was read from a record of a source, rather than from a clock or a timer.
+    pub(crate) has_own_time: bool,
     pub(crate) timer: Option<Arc<Timer>>,
     /// Whether this is the timer's first attempt, which removes its entry.
     pub(crate) is_firing: bool,
@@ -75,7 +77,12 @@ impl StreamContext {
     pub(crate) fn record_call(&self, record: &Record, hops: u8, clocks: Clocks) -> StreamCall {
         let call = self.call(record.key.clone(), hops, clocks);
         match self.spec.event_time.extract(record) {
-            Ok(time) => StreamCall { event_ts: time.unwrap_or(clocks.processing), ..call },
+            Ok(Some(event_ts)) => StreamCall { event_ts, has_own_time: true, ..call },
+            Ok(None) if self.spec.event_time.is_none() => {
+                StreamCall { event_ts: clocks.processing, ..call }
+            }
+            // A tombstone happens at the watermark, so it is never late.
+            Ok(None) => call,
             Err(error) => call.rejected(error),
         }
     }
@@ -101,6 +108,7 @@ impl StreamContext {
             hops,
             clocks,
             event_ts: clocks.watermark,
+            has_own_time: false,
             timer: None,
             is_firing: false,
             tables: Arc::clone(&self.tables),

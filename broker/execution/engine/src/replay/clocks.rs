@@ -5,15 +5,15 @@ use logmill_state::delivery::Delivery;
 use logmill_state::views::cursors::LaneCursor;
 
 use crate::lanes::call::{Call, Consumer};
-use crate::lanes::stream::watermarks::{Followed, LaneActivities, Watermarks, is_in_future};
-use crate::lanes::stream::{StreamContext, TIMERS};
+use crate::lanes::stream::StreamContext;
+use crate::lanes::stream::watermarks::{Followed, LaneActivities, Watermarks};
 
 /// The clocks of a lane that handles each record when it is appended, and has no other lanes to follow.
 /// Past upstream watermarks are unknown, so with `upstream` the watermark does not move.
 pub(super) struct LaneClocks {
     context: StreamContext,
     clocks: Clocks,
-    /// By input, without the former sources. They hold only the positions and event times.
+    /// By input, without the former sources. They hold only the event times.
     inputs: Vec<Delivery>,
     /// `None` before the first record, whose time is that of the lane's start.
     watermarks: Option<Watermarks>,
@@ -92,26 +92,25 @@ impl LaneClocks {
         self.clocks
     }
 
+    /// When each source becomes idle, unless it has another record.
+    pub(super) fn idle_times(&self) -> impl Iterator<Item = Timestamp> {
+        self.watermarks.iter().flat_map(Watermarks::idle_times)
+    }
+
     /// Accounts for the event time of a record.
     pub(super) fn note_event_time(&mut self, call: &Call) {
-        if let Some(times) = &call.stream
-            && call.at.input != TIMERS
-            && times.invalid.is_none()
-            && !is_in_future(times.event_ts, call.message.append_ts.unwrap_or_default())
-            && let Some(input) = self.inputs.get_mut(call.at.input)
-        {
-            input.raise_event_time(times.event_ts);
+        if let Some((input, time)) = self.inputs.get_mut(call.at.input).zip(call.watermark_time()) {
+            input.raise_event_time(time);
         }
     }
 
-    /// Accounts for a record without a recorded outcome, which also keeps its partition from being idle.
+    /// Accounts for a record without a recorded outcome, which may also keep its partition from being idle.
     pub(super) fn note_read(&mut self, call: &Call) {
         self.note_event_time(call);
-        let delivery = &mut self.inputs[call.at.input];
-        let end = call.at.offset.next();
-        delivery.skip_to(end);
-        if let Some(watermarks) = &mut self.watermarks {
-            watermarks.observe(call.at.input, delivery, None, end, self.clocks.processing);
+        if let Some(watermarks) = &mut self.watermarks
+            && call.watermark_time().is_some()
+        {
+            watermarks.note_active(call.at.input, self.clocks.processing);
         }
     }
 }

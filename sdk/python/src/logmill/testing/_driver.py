@@ -118,7 +118,7 @@ class TestDriver(Generic[M]):
         message = copy.copy(message)
         message.topic = topic
         message.partition = 0
-        message.offset = self._sources.append(topic, self._lane.now_ms)
+        message.offset = self._sources.append(topic)
         message.append_time_ms = self._lane.now_ms
         if isinstance(self.module, Router):
             message.offset = message.append_time_ms = None
@@ -244,7 +244,7 @@ class TestDriver(Generic[M]):
     def _call_record(self, message: Message) -> Call:
         now_ms = self._lane.now_ms
         try:
-            event_ms = self._read_event_time(message) if self._read_event_time else now_ms
+            own_ms = self._read_event_time(message) if self._read_event_time else now_ms
         except (ValueError, LookupError, TypeError) as error:
             return Call(
                 message, Failure("invalid-record", f"the record has no event time: {error}")
@@ -253,8 +253,10 @@ class TestDriver(Generic[M]):
             first = {} if self._states else self.host.state
             self.host.state = self._states.setdefault(message.topic, first)
         position = Position(message.topic, 0, message.offset or 0)
+        event_ms = self._lane.clock_ms(TimeDomain.EVENT) if own_ms is None else own_ms
         call = self._attempt(message, Attempt(message.key, event_ms), position)
-        self._sources.observe(message.topic, event_ms, now_ms)
+        if own_ms is not None:
+            self._sources.observe(message.topic, own_ms, message.append_time_ms or 0)
         self._raise_watermark(self._sources.watermark_ms(now_ms))
         return call
 

@@ -18,7 +18,7 @@ _FUTURE_MS_MAX = 60_000
 @dataclass
 class _Source:
     active_ms: int
-    """The time of its last record, or of the start."""
+    """The time of its last record that could advance the watermark, or of the start."""
     next_offset: int = 0
     highest_ms: int | None = None
 
@@ -33,16 +33,16 @@ class Sources:
     def __contains__(self, topic: str) -> bool:
         return topic in self._sources
 
-    def append(self, topic: str, now_ms: int) -> int:
+    def append(self, topic: str) -> int:
         """Returns the offset of a new record."""
         source = self._sources[topic]
-        source.active_ms = now_ms
         source.next_offset += 1
         return source.next_offset - 1
 
-    def observe(self, topic: str, event_ms: int, now_ms: int) -> None:
+    def observe(self, topic: str, event_ms: int, append_ms: int) -> None:
         source = self._sources.get(topic)
-        if source and event_ms <= now_ms + _FUTURE_MS_MAX:
+        if source and event_ms <= append_ms + _FUTURE_MS_MAX:
+            source.active_ms = max(source.active_ms, append_ms)
             source.highest_ms = max(source.highest_ms or 0, event_ms)
 
     def watermark_ms(self, now_ms: int) -> int:
@@ -70,8 +70,11 @@ class Sources:
         return max(max(highest) - self._grace_ms, 0) + now_ms - since_ms
 
 
-def event_time_reader(setting: EventTime) -> Callable[[Message], int]:
-    """The result raises `ValueError`, `LookupError` or `TypeError` for a record without a time."""
+def event_time_reader(setting: EventTime) -> Callable[[Message], int | None]:
+    """The result raises `ValueError`, `LookupError` or `TypeError` for a record without a time.
+
+    It returns None for a tombstone if the time is in the value.
+    """
     if callable(setting):
         return lambda message: _to_ms(setting(message))
     kind, _, argument = setting.partition(":")
@@ -80,7 +83,9 @@ def event_time_reader(setting: EventTime) -> Callable[[Message], int]:
     if kind == "header" and argument:
         return lambda message: _to_ms(message.header_text(argument))
     if kind == "json" and argument.startswith("/"):
-        return lambda message: _to_ms(_follow(argument, message.json()))
+        return lambda message: (
+            None if message.value is None else _to_ms(_follow(argument, message.json()))
+        )
     raise ValueError(
         f"event_time must be create-time, upstream, header:NAME or json:/POINTER, got {setting!r}"
     )

@@ -13,7 +13,7 @@ use super::{Blocker, Run};
 use crate::lanes::call::Call;
 use crate::lanes::read::TableBatches;
 use crate::lanes::store::DueEntry;
-use crate::lanes::stream::watermarks::{Watermarks, is_in_future};
+use crate::lanes::stream::watermarks::Watermarks;
 use crate::lanes::stream::{StreamContext, TIMERS, holder_of};
 
 /// The rows of a removed table that are deleted between two checks of the run's budget.
@@ -24,7 +24,7 @@ pub(in crate::lanes) struct StreamRun {
     context: StreamContext,
     /// Includes the changes of the run.
     pub(super) progress: StreamProgress,
-    watermarks: Watermarks,
+    pub(in crate::lanes) watermarks: Watermarks,
     /// The wall clock before the lane looked for new records.
     observed_ts: Timestamp,
     /// The sequence number of the parked record before which timers are firing.
@@ -265,18 +265,21 @@ impl Run {
             self.budget.bytes += BatchBuilder::encoded_bytes(&record);
             return self.result.timers.push(record);
         }
-        if !stream.context.reads_event_time() || times.invalid.is_some() {
+        if !stream.context.reads_event_time() || !times.has_own_time {
             return;
         }
-        if is_in_future(times.event_ts, call.message.append_ts.unwrap_or_default()) {
+        if let Some(event_ts) = call.watermark_time() {
+            stream.watermarks.note_active(call.at.input, self.order.now);
+            if delivery.raise_event_time(event_ts) {
+                self.advance_watermark();
+            }
+        } else {
             stream.progress.future_records += 1;
             let text = format!(
                 "its event time, {}, is more than a minute after its append time, so it does not move the watermark",
                 times.event_ts.to_rfc3339()
             );
             self.context.log(call, LogLevel::Warn, &text);
-        } else if delivery.raise_event_time(times.event_ts) {
-            self.advance_watermark();
         }
     }
 

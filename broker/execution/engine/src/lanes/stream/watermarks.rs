@@ -34,10 +34,11 @@ pub(crate) struct Watermarks {
 
 #[derive(Debug, Clone)]
 struct InputTime {
+    /// The end of the partition at `observed_ts`.
     end: Offset,
-    /// When the partition was last seen to have unread records, or when the lane started.
+    observed_ts: Timestamp,
+    /// When the lane last read a record that can advance the watermark, or when it started.
     active_ts: Timestamp,
-    is_idle: bool,
     /// Upstream watermarks, each with the offset up to which the lane must read first. Both ascend.
     marks: VecDeque<(Offset, Timestamp)>,
 }
@@ -58,8 +59,12 @@ pub(crate) struct LaneActivities(Mutex<Vec<Activity>>);
 impl Watermarks {
     /// Starts to observe a lane's inputs at `now`, so that an outage makes no partition idle.
     pub(crate) fn new(spec: &StreamSpec, inputs: usize, now: Timestamp) -> Self {
-        let input =
-            InputTime { end: Offset::ZERO, active_ts: now, is_idle: false, marks: VecDeque::new() };
+        let input = InputTime {
+            end: Offset::ZERO,
+            observed_ts: now,
+            active_ts: now,
+            marks: VecDeque::new(),
+        };
         Self {
             has_event_time: !spec.event_time.is_none(),
             grace_ms: spec.grace_ms,
@@ -80,10 +85,8 @@ impl Watermarks {
     ) {
         let cursor = delivery.cursor();
         let time = &mut self.inputs[input];
-        if std::mem::replace(&mut time.end, end) != end || cursor.next < end {
-            time.active_ts = now;
-        }
-        time.is_idle = self.idle_ms > 0 && time.active_ts.ms_until(now) >= self.idle_ms;
+        time.end = end;
+        time.observed_ts = now;
         time.marks.retain(|(_, watermark)| Some(*watermark) > cursor.event_ts);
         let newest = time.marks.back().map(|(_, watermark)| *watermark).max(cursor.event_ts);
         if let Some(watermark) = upstream.filter(|_| upstream > newest) {
@@ -95,11 +98,29 @@ impl Watermarks {
         }
     }
 
+    /// Notes that the lane has read a record of an input that can advance its watermark.
+    pub(crate) fn note_active(&mut self, input: usize, now: Timestamp) {
+        self.inputs[input].active_ts = now;
+    }
+
+    /// Whether the lane has read an input to its end, and it has not been active for the idle time.
+    fn is_idle(&self, input: usize, delivery: &Delivery) -> bool {
+        let InputTime { end, observed_ts, active_ts, .. } = self.inputs[input];
+        self.idle_ms > 0
+            && delivery.cursor().next >= end
+            && active_ts.ms_until(observed_ts) >= self.idle_ms
+    }
+
     /// The upstream watermark that an input has reached, if it may be above its cursor's.
     pub(crate) fn reached(&self, input: usize, delivery: &Delivery) -> Option<Timestamp> {
         let marks = &self.inputs[input].marks;
         let reached = marks.partition_point(|(offset, _)| *offset <= delivery.cursor().next);
         Some(marks[reached.checked_sub(1)?].1)
+    }
+
+    /// When each source becomes idle, unless it is active before.
+    pub(crate) fn idle_times(&self) -> impl Iterator<Item = Timestamp> {
+        self.inputs[TIMERS + 1..].iter().map(|input| input.active_ts.plus_ms(self.idle_ms))
     }
 
     /// The watermark of one input; `None` before its first record.
@@ -110,7 +131,8 @@ impl Watermarks {
 
     /// The lowest watermark among the inputs that are not idle, and its input.
     pub(crate) fn lowest(&self, inputs: &[impl AsRef<Delivery>]) -> Option<(Timestamp, usize)> {
-        let busy = (TIMERS + 1..inputs.len()).filter(|input| !self.inputs[*input].is_idle);
+        let busy = (TIMERS + 1..inputs.len())
+            .filter(|input| !self.is_idle(*input, inputs[*input].as_ref()));
         let watermark = |input: usize| self.input_watermark(input, inputs[input].as_ref());
         busy.map(|input| (watermark(input).unwrap_or_default(), input)).min()
     }
@@ -139,11 +161,9 @@ impl Watermarks {
         if let Some((lowest, _)) = self.lowest(inputs) {
             return Activity::Busy(lowest.max(watermark));
         }
-        let sources = || TIMERS + 1..inputs.len();
-        let active_ts = sources().map(|input| self.inputs[input].active_ts).max();
         Activity::Idle {
-            since: active_ts.unwrap_or_default().plus_ms(self.idle_ms),
-            highest: sources()
+            since: self.idle_times().max().unwrap_or_default(),
+            highest: (TIMERS + 1..inputs.len())
                 .filter_map(|input| self.input_watermark(input, inputs[input].as_ref()))
                 .max(),
         }

@@ -7,24 +7,19 @@ use crate::replay::clocks::LaneClocks;
 
 pub(super) struct TestClocks {
     pub(super) lane: LaneClocks,
-    idle_ms: u64,
-    /// By input: when it becomes idle.
-    idle_times: Vec<Timestamp>,
 }
 
 impl TestClocks {
     /// `None` unless the consumer is a stream module.
     pub(super) fn new(consumer: &Consumer, now: Timestamp) -> Option<Self> {
-        let idle_ms = consumer.stream.as_ref()?.spec.idle_ms;
         let mut lane = LaneClocks::new(consumer, &[])?;
         lane.advance(now);
-        Some(Self { lane, idle_ms, idle_times: vec![now.plus_ms(idle_ms); consumer.inputs.len()] })
+        Some(Self { lane })
     }
 
     /// Accounts for a record of a source that was handled.
     pub(super) fn arrive(&mut self, call: &Call) {
         let now = self.lane.current().processing;
-        self.idle_times[call.at.input] = now.plus_ms(self.idle_ms);
         self.lane.note_read(call);
         self.lane.advance(now);
     }
@@ -36,6 +31,6 @@ impl TestClocks {
         let event = event.zip(self.lane.moving_watermark());
         let event = event.map(|(at, from)| now.plus_ms(from.ms_until(at)));
         let due = processing.into_iter().chain(event).map(|at| at.plus_ms(1));
-        due.chain(self.idle_times.iter().copied()).filter(|time| *time > now).min()
+        due.chain(self.lane.idle_times()).filter(|time| *time > now).min()
     }
 }
