@@ -161,3 +161,15 @@ async fn a_diff_states_that_limits_are_not_versioned() {
     let shown = broker.run("module diff m 1 2").await.ok().stdout;
     assert!(shown.contains("limits are not versioned; `logmill module limits m`"), "{shown}");
 }
+
+#[tokio::test]
+async fn a_check_tries_each_record_alone_on_the_state_of_a_quiet_consumer() {
+    let broker = Broker::start(PROGRAM).await;
+    let component = guest("stateful").await;
+    let deploy = async |flags| broker.try_deploy("m", World::Consumer, &component, flags).await;
+    deploy("--on in --out out").await.ok();
+    broker.produce("in", &["0 count k", "1 count k"]).await;
+    broker.settled("m").await;
+    deploy("--config max=2 --check-last 1ms").await.rejected(3, "fails on the current state");
+    deploy("--config max=3 --check-last 1ms").await.ok();
+}

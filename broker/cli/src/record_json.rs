@@ -67,6 +67,8 @@ pub(crate) struct DifferenceJson<'a> {
     offset: Option<Offset>,
     #[serde(skip_serializing_if = "Option::is_none")]
     timer: Option<TimerJson<'a>>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    on_current_state: bool,
     before: OutcomeJson<'a>,
     after: OutcomeJson<'a>,
 }
@@ -174,15 +176,30 @@ impl<'a> From<&'a ReplayOutcome> for OutcomeJson<'a> {
 
 impl<'a> From<&'a ReplayDifference> for DifferenceJson<'a> {
     fn from(difference: &'a ReplayDifference) -> Self {
-        let &ReplayDifference { ref topic, partition, offset, ref before, ref after, .. } =
-            difference;
+        let &ReplayDifference {
+            ref topic,
+            partition,
+            offset,
+            on_current_state,
+            ref before,
+            ref after,
+            ..
+        } = difference;
         let timer = difference.timer.as_ref().map(|timer| TimerJson {
             key: BytesJson(timer.key.clone()),
             name: &timer.name,
             clock: timer.clock.as_str(),
             at: timer.at.0,
         });
-        Self { topic, partition, offset, timer, before: before.into(), after: after.into() }
+        Self {
+            topic,
+            partition,
+            offset,
+            timer,
+            on_current_state,
+            before: before.into(),
+            after: after.into(),
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 use logmill_client::{Deployed, World};
 use logmill_tests::{Broker, CommandResult, Connector, guest, scrape, until};
 
+use super::fixture::{Fixture, timed};
 use crate::PROGRAM;
 
 async fn try_deploy(broker: &Connector, name: &str, flags: &str) -> CommandResult {
@@ -238,4 +239,37 @@ async fn a_project_grows_a_source_for_its_lanes_and_keeps_them() {
     let described = broker.describe("s").await;
     assert_eq!((described.active_version, described.stream_lanes.len()), (1, 4));
     assert!(broker.run("export").await.ok().stdout.contains("lanes = 4"));
+}
+
+#[tokio::test]
+async fn a_check_rejects_a_version_that_cannot_read_the_current_state() {
+    let fixture = Fixture::start(&[("in", 1)]).await;
+    let flags = "--on in --event-time header:time --idempotency header:time --config format=1";
+    fixture.deploy_script(&format!("{flags} --max-attempts 1")).await;
+    let records = [
+        // By now, this one is late and its keys are claimed.
+        timed("a", 1, "claim x; window 10; format"),
+        timed("b", 20, "format; timer t event 99 format; say fired"),
+        timed("c", 21, "fail 1"),
+    ];
+    fixture.send_all("in", records).await;
+    fixture.settled("s").await;
+    let effects = async || (fixture.outputs(1).await, fixture.entries("b").await);
+    let before = effects().await;
+    let component = guest("stream").await;
+    let deploy = async |flags| fixture.try_deploy("s", World::Consumer, &component, flags).await;
+
+    for (id, flags) in
+        [(1, "--config format=2 --check-last 1h"), (2, "--config format=2 --check-last 1ms")]
+    {
+        deploy(flags).await.rejected(3, "the new version fails on the current state");
+        let checked = fixture.run(&format!("replay show {id}")).await;
+        for expected in
+            ["in/0@0, on the current state", "timer \"t\"", "unknown format", "3 differences"]
+        {
+            assert!(checked.stdout.contains(expected), "{checked}");
+        }
+    }
+    deploy("--config format=1 --max-attempts 1 --grace 1ms --check-last 1h").await.ok();
+    assert_eq!(effects().await, before);
 }

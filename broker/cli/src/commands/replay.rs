@@ -224,11 +224,13 @@ fn differences(replay: &ReplayDescription) -> String {
     let counts = &replay.counts;
     let verdicts = counts.changes.iter().filter(|change| change.before != change.after);
     let verdicts: u64 = verdicts.map(|change| change.records).sum();
-    let outputs = counts.differences.saturating_sub(verdicts);
+    let outputs = counts.differences.saturating_sub(verdicts + counts.state_failures);
     let describe = |count, what| {
         (count > 0).then(|| format!("the {what} differs for {}", counted(count, "record")))
     };
-    let parts = [describe(verdicts, "verdict"), describe(outputs, "output")];
+    let failures = (counts.state_failures > 0)
+        .then(|| "the new version fails on the current state".to_owned());
+    let parts = [describe(verdicts, "verdict"), describe(outputs, "output"), failures];
     format!("in the replay, {}", parts.iter().flatten().join(", and "))
 }
 

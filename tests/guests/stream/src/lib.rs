@@ -11,6 +11,7 @@
 //! | `get NAME` | outputs `NAME=VALUE`, or `NAME=-` |
 //! | `delete NAME` | deletes an entry |
 //! | `count NAME` | adds 1 to an entry, and outputs `NAME=NUMBER` |
+//! | `format` | stores the config `format` in an entry; fails if that has another one |
 //! | `fill NAME BYTES` | sets an entry of that size |
 //! | `scan PREFIX MAX` | outputs the names of each page of entries, as `[a,b][c]` |
 //! | `timer NAME CLOCK AT SCRIPT` | sets a timer, whose value is the rest of the script |
@@ -40,6 +41,7 @@ const GATE_RETRY: Duration = Duration::from_millis(20);
 
 struct Scripted {
     tag: String,
+    format: String,
 }
 
 /// One attempt at a record or timer.
@@ -48,6 +50,7 @@ struct Call<'a> {
     attempt: u32,
     timer: Option<&'a Timer>,
     tag: &'a str,
+    format: &'a str,
     outputs: Vec<Output>,
 }
 
@@ -56,13 +59,20 @@ struct Words<'a>(SplitWhitespace<'a>);
 
 impl StreamModule for Scripted {
     fn init(config: &Config) -> Result<Self> {
-        Ok(Self { tag: config.get("tag").unwrap_or_default().to_owned() })
+        let text = |name| config.get(name).unwrap_or_default().to_owned();
+        Ok(Self { tag: text("tag"), format: text("format") })
     }
 
     fn handle(&mut self, message: Message) -> Result<Verdict> {
         let key = message.key_text().unwrap_or("-");
-        let call =
-            Call { key, attempt: message.attempt, timer: None, tag: "", outputs: Vec::new() };
+        let call = Call {
+            key,
+            attempt: message.attempt,
+            timer: None,
+            tag: "",
+            format: &self.format,
+            outputs: Vec::new(),
+        };
         call.run(message.value_text().unwrap_or_default())
     }
 
@@ -72,6 +82,7 @@ impl StreamModule for Scripted {
             attempt: timer.attempt,
             timer: Some(&timer),
             tag: &self.tag,
+            format: &self.format,
             outputs: Vec::new(),
         };
         call.run(std::str::from_utf8(&timer.value)?)
@@ -123,6 +134,10 @@ impl Call<'_> {
                 let count = increment(name)?;
                 self.say(&format!("{name}={count}"));
             }
+            "format" if keyed::get("format").is_some_and(|old| old != self.format.as_bytes()) => {
+                return Err(Error::new("unknown format"));
+            }
+            "format" => keyed::set("format", self.format, None),
             "fill" => keyed::set(words.text()?, vec![b'x'; words.text()?.parse()?], None),
             "scan" => self.say(&scan(words.text()?, words.text()?.parse()?)),
             "again" => self.repeat(words.text()?, words.number()?)?,

@@ -87,18 +87,29 @@ impl<'a> Step<'a> {
 
     /// The effects that need confirmation, as phrases that start with a verb.
     pub(super) fn consequences(&self) -> Vec<String> {
-        let differences = self.replay.as_ref().map(|replay| replay.counts.differences);
+        let counts = self.replay.as_ref().map(|replay| &replay.counts);
+        let differences = counts.map(|counts| counts.differences - counts.state_failures);
         let outcomes = differences.filter(|count| *count > 0).map(|count| {
             let records = counted(count, "replayed record");
             format!("deploy a version of {} that handles {records} differently", self.name)
         });
+        let failures = counts
+            .filter(|counts| counts.state_failures > 0)
+            .map(|_| format!("deploy a version of {} that fails on the current state", self.name));
         let unchecked = self.replay.as_ref().filter(|replay| replay.is_all_removed()).map(|_| {
             format!(
                 "deploy a version of {} unchecked, because retention removed the records of that period",
                 self.name
             )
         });
-        self.plan.confirmation.iter().cloned().chain(outcomes).chain(unchecked).collect()
+        self.plan
+            .confirmation
+            .iter()
+            .cloned()
+            .chain(outcomes)
+            .chain(failures)
+            .chain(unchecked)
+            .collect()
     }
 }
 

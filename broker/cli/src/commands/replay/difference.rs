@@ -135,7 +135,15 @@ mod tests {
         let topic = "in".parse().unwrap();
         let partition = 0;
         let offset = Some(Offset(7));
-        lines(&ReplayDifference { topic, partition, offset, timer: None, before, after })
+        lines(&ReplayDifference {
+            topic,
+            partition,
+            offset,
+            timer: None,
+            on_current_state: false,
+            before,
+            after,
+        })
     }
 
     #[test]
@@ -148,6 +156,7 @@ mod tests {
             partition: 1,
             offset: None,
             timer: Some(timer),
+            on_current_state: false,
             before: ReplayOutcome { verdict: ReplayVerdict::NOT_FIRED, ..after.clone() },
             after,
         };

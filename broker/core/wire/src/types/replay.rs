@@ -345,6 +345,10 @@ pub struct ReplayCounts {
     pub omitted: u64,
     /// Records whose outcome differs.
     pub differences: u64,
+    /// Of these, the sampled records and timers that only a candidate fails on the deployment's current
+    /// state. They are in no other count.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub state_failures: u64,
     /// The outcomes.
     pub verdicts: ReplayVerdicts,
     /// The differences, grouped by kind of change. At most [`ReplayCounts::CHANGES_MAX`].
@@ -434,6 +438,7 @@ impl ReplayCounts {
         self.not_compared += other.not_compared;
         self.omitted += other.omitted;
         self.differences += other.differences;
+        self.state_failures += other.state_failures;
         let verdicts = &mut self.verdicts;
         let others = &other.verdicts;
         verdicts.done += others.done;
@@ -467,6 +472,9 @@ pub struct ReplayDifference {
     /// Set for a timer. The topic is then the deployment's timers topic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timer: Option<ReplayTimer>,
+    /// Whether both outcomes are those of one attempt on the deployment's current state.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub on_current_state: bool,
     /// The outcome that it had.
     pub before: ReplayOutcome,
     /// The outcome that it has now.
@@ -507,7 +515,8 @@ impl ReplayDifference {
     pub fn subject(&self) -> String {
         let offset = self.offset.map(|offset| format!("@{offset}")).unwrap_or_default();
         let timer = self.timer.as_ref().map(|timer| format!(", {timer}")).unwrap_or_default();
-        format!("{}/{}{offset}{timer}", self.topic, self.partition)
+        let state = if self.on_current_state { ", on the current state" } else { "" };
+        format!("{}/{}{offset}{timer}{state}", self.topic, self.partition)
     }
 
     /// The size of its outputs, in bytes.

@@ -28,7 +28,7 @@ use claims::ClaimBuffer;
 use state::Layer;
 
 pub(crate) use claims::{CALL_FULL, ClaimCheck, ClaimWait};
-pub(crate) use due::{DueEntries, DueEntry};
+pub(crate) use due::{DueEntries, DueEntry, to_timer};
 pub(crate) use state::{ReadError, StateAhead, StateBuffer};
 
 /// The claims that a module call sees.

@@ -9,6 +9,7 @@ mod by_offset;
 mod differences;
 mod effects;
 mod in_order;
+mod trial;
 
 use std::cell::Cell;
 use std::sync::Arc;

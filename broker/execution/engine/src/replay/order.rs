@@ -117,6 +117,18 @@ pub(super) async fn plan(
             selects_timers: false,
             inputs: vec![input(range)],
         }));
+        // A candidate is also tried on the state of the lanes that have no record in the period.
+        if request.deploy.is_some() && request.topic.is_none() && request.partition.is_none() {
+            let topics = settings.on.iter().filter_map(|topic| catalog.topic(topic));
+            let quiet = topics
+                .flat_map(|topic| topic.local_partitions())
+                .filter(|source| ranges.iter().all(|range| range.source != *source));
+            lanes.extend(quiet.map(|source| ReplayLane {
+                source,
+                selects_timers: false,
+                inputs: Vec::new(),
+            }));
+        }
     }
     // After the cursors, so that it covers the records before them.
     let decisions = PartitionId::decisions_of(deployment);

@@ -99,7 +99,18 @@ impl Runner {
         call: &mut Call,
         failure: Option<Failure>,
     ) -> Result<Handled, Blocker> {
-        let handled = match self.consumer.call(&mut self.handler, &self.store, call, failure)? {
+        let handled = self.rehearse(call, failure)?;
+        self.store.settle(handled.decision)?;
+        Ok(handled)
+    }
+
+    /// As [`attempt`](Self::attempt), but the next call sees neither its changes nor its claims.
+    pub(super) fn rehearse(
+        &mut self,
+        call: &mut Call,
+        failure: Option<Failure>,
+    ) -> Result<Handled, Blocker> {
+        Ok(match self.consumer.call(&mut self.handler, &self.store, call, failure)? {
             CallOutcome::Done(outputs) => {
                 Handled { outputs, call_ts: call.now, ..Handled::new(Decision::Done) }
             }
@@ -110,9 +121,7 @@ impl Runner {
             CallOutcome::TooManyHops => Handled::new(Decision::TooManyHops),
             CallOutcome::Expired => Handled::new(Decision::Expired),
             CallOutcome::Failed(failure, after_ms) => self.fail(call, failure, after_ms),
-        };
-        self.store.settle(handled.decision)?;
-        Ok(handled)
+        })
     }
 
     fn fail(&self, call: &mut Call, failure: Failure, after_ms: Option<u64>) -> Handled {

@@ -210,6 +210,11 @@ impl ReplayStore {
         self
     }
 
+    /// Lets every key that the deployment has claimed appear unclaimed.
+    pub(super) fn hide_deployment_claims(&self) {
+        self.lock().claims.deployment = None;
+    }
+
     /// Sets the claim result that the next record's declared key had when it was first handled.
     pub(crate) fn expect(&self, recorded: Option<ClaimCheck>) {
         self.lock().claims.recorded = recorded;

@@ -208,6 +208,8 @@ pub enum ReplaysRecord {
 impl ReplaysRecord {
     /// The differences of timers without an offset are numbered from here, in their timers partition.
     pub const NEW_TIMERS: Offset = Offset(1 << 63);
+    /// The failures of a candidate on the current state are numbered from here, in their lane's first input.
+    pub const STATE_FAILURES: Offset = Offset(3 << 62);
 
     /// Encodes the record to append.
     pub fn encode(&self) -> Record {
@@ -321,6 +323,7 @@ mod tests {
             missing: None,
         };
         let difference = ReplayDifference {
+            on_current_state: false,
             topic: "in".parse().unwrap(),
             partition: 2,
             offset: Some(Offset(9)),

@@ -255,7 +255,8 @@ impl StateBuffer {
     }
 }
 
-fn to_timer(entry_key: &[u8], stored: StoredEntry) -> Option<Timer> {
+/// The timer that an entry is, if it is one.
+pub(crate) fn to_timer(entry_key: &[u8], stored: StoredEntry) -> Option<Timer> {
     let StoredEntry { value, due, hops, depth } = stored;
     let Due { domain, at, .. } = due.filter(|due| due.is_timer)?;
     let StateKey::Entry { key, name } = StateKey::decode(entry_key)? else { return None };

@@ -99,11 +99,7 @@ impl LaneReplay<'_> {
         let record =
             offset.map(|offset| RecordSource { topic: topic.to_string(), partition, offset });
         count_difference(&mut self.counts, old.decision, after.decision, outputs, record);
-        self.uncommitted_differences += 1;
-        let is_full = self.job.differences.fetch_add(1, Ordering::Relaxed)
-            >= REPLAY_DIFFERENCES_MAX
-            || self.job.difference_bytes.load(Ordering::Relaxed) >= REPLAY_DIFFERENCES_BYTES_MAX;
-        if is_full {
+        if !self.admit_difference() {
             return Ok(());
         }
         let mut before = match before {
@@ -113,14 +109,38 @@ impl LaneReplay<'_> {
         };
         let mut after = shown(handled);
         keep_changed_times(&mut before.outputs, &mut after.outputs);
-        let difference = ReplayDifference { topic, partition, offset, timer, before, after };
+        let difference = ReplayDifference {
+            topic,
+            partition,
+            offset,
+            timer,
+            on_current_state: false,
+            before,
+            after,
+        };
+        self.keep_difference(position, difference);
+        Ok(())
+    }
+
+    /// Counts a difference against the limits of the replay, and returns whether it is to be kept.
+    pub(super) fn admit_difference(&mut self) -> bool {
+        self.uncommitted_differences += 1;
+        self.job.differences.fetch_add(1, Ordering::Relaxed) < REPLAY_DIFFERENCES_MAX
+            && self.job.difference_bytes.load(Ordering::Relaxed) < REPLAY_DIFFERENCES_BYTES_MAX
+    }
+
+    /// Adds an admitted difference to the next commit, with `position` as its key.
+    pub(super) fn keep_difference(
+        &mut self,
+        position: RecordPosition,
+        difference: ReplayDifference,
+    ) {
         self.job.difference_bytes.fetch_add(difference.bytes(), Ordering::Relaxed);
         self.uncommitted_difference_bytes += difference.bytes();
         let id = self.job.id;
         let RecordPosition { partition: source, offset } = position;
         let difference = ReplaysRecord::Difference(id, source, offset, Some(Box::new(difference)));
         self.unsent.differences.push(difference);
-        Ok(())
     }
 
     /// Returns a record's first outcome, with the outputs that still exist.
@@ -226,7 +246,7 @@ fn keep_changed_times(before: &mut [ReplayOutput], after: &mut [ReplayOutput]) {
     }
 }
 
-fn shown(handled: Option<&Handled>) -> ReplayOutcome {
+pub(super) fn shown(handled: Option<&Handled>) -> ReplayOutcome {
     let Some(handled) = handled else {
         let verdict = ReplayVerdict::NOT_FIRED;
         return ReplayOutcome { verdict, detail: None, outputs: Vec::new(), missing: None };

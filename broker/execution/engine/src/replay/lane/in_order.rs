@@ -175,6 +175,7 @@ impl<'a> InOrder<'a> {
         for (position, input) in self.lane.position.inputs.iter_mut().zip(&self.inputs) {
             position.next = input.range.to;
         }
+        self.lane.try_on_current_state(&self.order.former_sources)?;
         self.lane.commit()
     }
 
