@@ -1,7 +1,9 @@
 //! Topic settings, and the requests that create topics and partitions.
 
 use bytes::{Buf as _, Bytes};
-use logmill_tests::kafka::{Api, Connection, Fields, after_partition, fields, produce, record};
+use logmill_tests::kafka::{
+    Api, Connection, Fields, after_partition, fields, keyed_record, produce, record,
+};
 use logmill_tests::{Broker, Cluster, ObjectStore, Setup, until};
 
 use crate::PROGRAM;
@@ -12,6 +14,7 @@ const INVALID_PARTITIONS: i16 = 37;
 const INVALID_REPLICATION_FACTOR: i16 = 38;
 const INVALID_REPLICA_ASSIGNMENT: i16 = 39;
 const INVALID_REQUEST: i16 = 42;
+const POLICY_VIOLATION: i16 = 44;
 const INVALID_RECORD: i16 = 87;
 
 /// The start of a request for the settings of the topic `t`.
@@ -159,5 +162,28 @@ async fn counts_and_assignments_are_validated() {
         let response = kafka.call(Api::CreatePartitions, 3, &extend.raw(&[is_dry_run, 0])).await;
         assert_eq!(response.slice(8..).get_i16(), error, "{response:?}");
         assert_eq!(partitions(&broker, "t").await, after);
+    }
+}
+
+#[tokio::test]
+async fn records_are_deleted_only_if_the_cleanup_policy_includes_delete() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("topic create t --compact").await.ok();
+    let mut kafka = Connection::authenticated(&broker, "").await;
+    for key in ["a", "b"] {
+        assert_eq!(kafka.produce("t", &keyed_record(Some(key), key, &[])).await, 0);
+    }
+    for (name, value, offset, expected, kept) in [
+        ("segment.ms", "5", -1, (-1, POLICY_VIOLATION), 2),
+        ("retention.ms", "86400000", 1, (-1, POLICY_VIOLATION), 2),
+        ("cleanup.policy", "compact,delete", 1, (1, 0), 1),
+        ("cleanup.policy", "compact", 99, (-1, POLICY_VIOLATION), 1),
+    ] {
+        set(&mut kafka, name, value).await;
+        let request = fields().partition("t").i64(offset).i32(0);
+        let mut result =
+            after_partition(kafka.call(Api::DeleteRecords, 0, &request).await.slice(4..));
+        assert_eq!((result.get_i64(), result.get_i16()), expected, "{name}={value}");
+        assert_eq!(broker.values("t").await.len(), kept, "{name}={value}");
     }
 }

@@ -83,6 +83,11 @@ impl Cleanup {
     }
 }
 
+/// Whether a topic's `cleanup.policy` includes `delete`.
+pub(super) fn allows_deletion(policy: &TopicPolicy) -> bool {
+    Cleanup::from(policy).deletes
+}
+
 /// The name, value and source of a config.
 type Config = (&'static str, String, i8);
 

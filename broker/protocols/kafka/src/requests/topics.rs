@@ -12,7 +12,7 @@ use logmill_service::{ErrorCode, Permission, ops};
 use tokio::time::Instant;
 
 use super::cluster::{topic_id, topics_by_id};
-use super::configs::{SET, apply_configs, invalid_config, to_configs};
+use super::configs::{SET, allows_deletion, apply_configs, invalid_config, to_configs};
 use super::{index, signed};
 use crate::error::{self, ApiError, INVALID_PARTITIONS, INVALID_REQUEST, NONE, reject};
 use crate::limits::KAFKA_CONFIGS_BYTES;
@@ -244,6 +244,17 @@ fn unknown_id() -> ApiError {
     (error::UNKNOWN_TOPIC_ID, Some("no topic has this ID".to_owned()))
 }
 
+/// Checks that records may be deleted from a topic. One that is only compacted must keep all its keys.
+fn trimmable_topic(session: &Session, name: &str) -> Result<TopicName, i16> {
+    let topic = parse_topic(name).map_err(|(error, _)| error)?;
+    let caller = session.caller();
+    caller
+        .authorize("topic.trim", &Permission::Topic(Right::Admin, &topic))
+        .map_err(error::code)?;
+    let (policy, _) = caller.topic_settings(&topic).map_err(error::code)?;
+    if allows_deletion(&policy) { Ok(topic) } else { Err(error::POLICY_VIOLATION) }
+}
+
 pub(crate) async fn delete_records(
     session: &mut Session,
     _: i16,
@@ -251,7 +262,7 @@ pub(crate) async fn delete_records(
 ) -> DeleteRecordsResponse {
     let mut topics = Vec::new();
     for topic_request in request.topics {
-        let found = parse_topic(&topic_request.name);
+        let found = trimmable_topic(session, &topic_request.name);
         let mut partitions = Vec::new();
         for requested in topic_request.partitions {
             let before = match requested.offset {
@@ -268,7 +279,7 @@ pub(crate) async fn delete_records(
                     session.caller().call(trim).await.map_err(error::code)
                 }
                 (Ok(_), Err(_)) => Err(error::OFFSET_OUT_OF_RANGE),
-                (Err((error, _)), _) => Err(*error),
+                (Err(error), _) => Err(*error),
             };
             let (start, error) =
                 start.map_or_else(|error| (-1, error), |offset| (signed(offset.0), NONE));
