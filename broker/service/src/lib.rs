@@ -52,7 +52,7 @@ pub use logmill_engine::{
     TransactionResult, TransactionState, Unavailable, clock, spawn_logged,
 };
 pub use logmill_engine::{
-    InvalidFilterPolicy, Notification, SigningCertificate, check_filter_policy,
+    GROUP_IDLE_MS, InvalidFilterPolicy, Notification, SigningCertificate, check_filter_policy,
 };
 pub use logmill_wire::{ErrorCode, Fault};
 pub use memory::{MemoryBudget, MemoryPermit};

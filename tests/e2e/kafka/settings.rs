@@ -187,3 +187,23 @@ async fn records_are_deleted_only_if_the_cleanup_policy_includes_delete() {
         assert_eq!(broker.values("t").await.len(), kept, "{name}={value}");
     }
 }
+
+#[tokio::test]
+async fn a_broker_reports_its_settings_under_the_names_of_broker_configs() {
+    let flags = vec!["--create-topics=false".to_owned()];
+    let broker = Broker::start_with(PROGRAM, Setup { flags, ..Setup::default() }).await;
+    let mut kafka = Connection::authenticated(&broker, "").await;
+    let node = || fields().i32(1).raw(&[4]).string("1");
+    for (name, value, source) in [
+        ("auto.create.topics.enable", "false", 4),
+        ("default.replication.factor", "1", 5),
+        ("log.cleanup.policy", "delete", 5),
+        ("log.retention.ms", "-1", 5),
+        ("message.max.bytes", "8388608", 5),
+        ("min.insync.replicas", "1", 5),
+        ("transaction.max.timeout.ms", "900000", 5),
+    ] {
+        assert!(reports(&mut kafka, node(), name, value, source).await, "{name}");
+    }
+    assert!(!reports(&mut kafka, node(), "cleanup.policy", "delete", 5).await);
+}

@@ -71,6 +71,7 @@ pub use crate::groups::admin::ClassicGroup;
 pub use crate::groups::member::{ClassicMember, Join, Joined};
 pub use crate::groups::{CommittedOffset, Committer, Groups};
 pub use crate::lanes::call::BeforeCall;
+pub use crate::limits::GROUP_IDLE_MS;
 pub use crate::matching::{InvalidFilterPolicy, check_filter_policy};
 pub use crate::modules::crash_reports::report_crash;
 pub use crate::notifications::{Notification, Notifications, SigningCertificate};

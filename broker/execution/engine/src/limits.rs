@@ -24,7 +24,7 @@ pub(crate) const GROUP_READERS_MAX: usize = 1000;
 /// How often the reader records of a group with members are renewed, so that it does not count as idle.
 pub(crate) const GROUP_READER_RENEWAL_MS: u64 = 24 * 3600 * 1000;
 /// A group without members is deleted after this time without a commit or a reader record.
-pub(crate) const GROUP_IDLE_MS: u64 = 30 * 24 * 3600 * 1000;
+pub const GROUP_IDLE_MS: u64 = 30 * 24 * 3600 * 1000;
 /// Maximum number of such groups that are deleted at once.
 pub(crate) const GROUPS_EXPIRED_MAX: usize = 1000;
 /// Maximum number of deployments per shard that a token may manage, unless it is an administrator or has a

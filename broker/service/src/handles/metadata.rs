@@ -136,6 +136,11 @@ impl Caller {
             .unwrap_or(false)
     }
 
+    /// Whether the broker creates a missing topic on first use.
+    pub fn creates_topics(&self) -> bool {
+        self.home().engine.options().create_topics
+    }
+
     /// The partition count of a topic that is created without one.
     pub fn default_partitions(&self) -> u32 {
         self.home().engine.options().default_partitions

@@ -7,14 +7,16 @@
 //!
 //! Kafka's other topic settings are stored under their names: see [`KafkaSettings`].
 
+use logmill_model::limits::{PRODUCER_IDLE_MS, TRANSACTION_TIMEOUT_MS_MAX};
 use logmill_model::{
     KafkaChange, KafkaCleanup, KafkaSettings, PolicyChange, Right, TopicName, TopicPolicy,
 };
-use logmill_service::{Permission, ops};
+use logmill_service::{GROUP_IDLE_MS, Permission, ops};
 
 use super::signed;
 use super::topics::parse_topic;
 use crate::error::{ApiError, INVALID_CONFIG, INVALID_REQUEST, NONE, reject};
+use crate::limits::KAFKA_IDLE_TIMEOUT;
 use crate::messages::{
     AlterConfigsRequest, AlterConfigsResponse, ConfigOperation, ConfigResource,
     DescribeConfigsRequest, DescribeConfigsResponse, DescribedConfig, DescribedResource,
@@ -111,12 +113,58 @@ pub(super) fn to_configs(policy: &TopicPolicy, settings: &KafkaSettings) -> Vec<
     all.map(|(name, value, is_set)| (name, value, source(is_set))).collect()
 }
 
-/// The defaults of new topics.
+/// The name of the broker config that holds the default of a topic config.
+fn broker_name(topic_config: &str) -> Option<&'static str> {
+    Some(match topic_config {
+        "cleanup.policy" => "log.cleanup.policy",
+        "compression.type" => "compression.type",
+        "delete.retention.ms" => "log.cleaner.delete.retention.ms",
+        "max.compaction.lag.ms" => "log.cleaner.max.compaction.lag.ms",
+        "max.message.bytes" => "message.max.bytes",
+        "message.downconversion.enable" => "log.message.downconversion.enable",
+        "message.format.version" => "log.message.format.version",
+        "message.timestamp.after.max.ms" => "log.message.timestamp.after.max.ms",
+        "message.timestamp.before.max.ms" => "log.message.timestamp.before.max.ms",
+        "message.timestamp.difference.max.ms" => "log.message.timestamp.difference.max.ms",
+        "message.timestamp.type" => "log.message.timestamp.type",
+        "min.compaction.lag.ms" => "log.cleaner.min.compaction.lag.ms",
+        "min.insync.replicas" => "min.insync.replicas",
+        "retention.bytes" => "log.retention.bytes",
+        "retention.ms" => "log.retention.ms",
+        _ => return None,
+    })
+}
+
+/// The settings of this broker, and the defaults of new topics.
 fn broker_configs(session: &Session) -> Vec<Config> {
-    let mut configs = to_configs(&TopicPolicy::default(), &KafkaSettings::default());
+    let source = |is_default: bool| if is_default { FROM_DEFAULT } else { FROM_BROKER };
     let partitions = session.caller().default_partitions();
-    let source = if partitions == 1 { FROM_DEFAULT } else { FROM_BROKER };
-    configs.push(("num.partitions", partitions.to_string(), source));
+    let creates_topics = session.caller().creates_topics();
+    let mut configs = vec![
+        ("auto.create.topics.enable", creates_topics.to_string(), source(creates_topics)),
+        ("num.partitions", partitions.to_string(), source(partitions == 1)),
+    ];
+    if let Some(node) = session.nodes().iter().find(|node| node.is_self) {
+        configs
+            .extend(["broker.id", "node.id"].map(|name| (name, node.id.to_string(), FROM_BROKER)));
+    }
+    let fixed = [
+        ("connections.max.idle.ms", KAFKA_IDLE_TIMEOUT.as_millis().to_string()),
+        ("default.replication.factor", "1".to_owned()),
+        ("delete.topic.enable", "true".to_owned()),
+        ("offsets.retention.minutes", (GROUP_IDLE_MS / 60_000).to_string()),
+        ("offsets.topic.replication.factor", "1".to_owned()),
+        ("producer.id.expiration.ms", PRODUCER_IDLE_MS.to_string()),
+        ("transaction.max.timeout.ms", TRANSACTION_TIMEOUT_MS_MAX.to_string()),
+        ("transaction.state.log.min.isr", "1".to_owned()),
+        ("transaction.state.log.replication.factor", "1".to_owned()),
+        ("transactional.id.expiration.ms", PRODUCER_IDLE_MS.to_string()),
+    ];
+    configs.extend(fixed.map(|(name, value)| (name, value, FROM_DEFAULT)));
+    let defaults = to_configs(&TopicPolicy::default(), &KafkaSettings::default()).into_iter();
+    configs.extend(
+        defaults.filter_map(|(name, value, source)| Some((broker_name(name)?, value, source))),
+    );
     configs
 }
 
@@ -336,6 +384,13 @@ fn policy_change(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_default_of_a_topic_has_a_broker_name() {
+        for (name, ..) in to_configs(&TopicPolicy::default(), &KafkaSettings::default()) {
+            assert!(broker_name(name).is_some(), "{name}");
+        }
+    }
 
     #[test]
     fn retention_limits_fit_a_signed_number() {
