@@ -6,6 +6,7 @@
 //! The other shards, its *participants*, get the result by requests that are repeated until they succeed.
 
 mod describe;
+mod eviction;
 mod maintenance;
 mod participant;
 mod transitions;
@@ -33,9 +34,7 @@ use logmill_wire::{ErrorCode, TopicPartition};
 use tokio::time::timeout;
 
 use crate::groups::{CommittedOffset, Groups};
-use crate::limits::{
-    TOKEN_QUOTA_DIVISOR, TRANSACTION_BYTES_MAX, TRANSACTIONAL_PRODUCER, TRANSACTIONS_BYTES_MAX,
-};
+use crate::limits::{TRANSACTION_BYTES_MAX, TRANSACTIONAL_PRODUCER, TRANSACTIONS_BYTES_MAX};
 use crate::topics::Topics;
 use crate::{Error, Principal};
 use transitions::Registration;
@@ -81,7 +80,7 @@ impl Transactions {
 
     /// Registers the producer of a transactional ID. That fences the previous one, and aborts its transaction.
     /// A producer that needs a new epoch passes its `own` identity. The ID then counts toward the memory quota
-    /// of `principal`.
+    /// of `principal`, and may evict idle ones.
     ///
     /// # Errors
     /// [`TransactionError::Timeout`], [`TransactionError::Fenced`], [`TransactionError::Concurrent`],
@@ -133,7 +132,8 @@ impl Transactions {
                 }
             };
             record.previous = own;
-            record.owner = principal.restricted_token(Right::Produce).cloned();
+            record.owner = principal.token_name().cloned();
+            record.is_unrestricted = principal.restricted_token(Right::Produce).is_none();
             let producer = record.producer;
             match self.db.commit(self.change(id, before.as_ref(), record)?).await {
                 Err(error) if error.is_conflict() => {}
@@ -372,56 +372,37 @@ impl Transactions {
         Ok((before, record))
     }
 
-    /// The commit that replaces the record of an ID.
+    /// The commit that replaces the record of an ID, and evicts others if it needs their memory.
     fn change(
         &self,
         id: &TransactionalId,
         before: Option<&TransactionRecord>,
         record: TransactionRecord,
     ) -> Result<Commit, Error> {
-        self.check_limits(before, &record)?;
-        let revision = before.map_or(0, |before| before.revision);
-        let record = TransactionRecord { revision: revision + 1, ..record };
-        let mut commit = Commit::default();
-        replace(
-            &mut commit,
-            &[(revision, TransactionsRecord::Transaction(id.clone(), Some(Box::new(record))))],
-        )?;
-        Ok(commit)
-    }
-
-    /// Checks the size of a record, and that its growth fits in the memory of all IDs and in its owner's quota.
-    fn check_limits(
-        &self,
-        before: Option<&TransactionRecord>,
-        record: &TransactionRecord,
-    ) -> Result<(), TransactionError> {
         if record.bytes() > TRANSACTION_BYTES_MAX {
-            return Err(TransactionError::TooLarge);
+            return Err(TransactionError::TooLarge.into());
         }
-        let bytes = record.memory_bytes();
-        let exceeds = |charged: Option<&TransactionRecord>, used: usize, max: usize| {
-            let growth = bytes.saturating_sub(charged.map_or(0, TransactionRecord::memory_bytes));
-            // Registered IDs may use more, so that new ones cannot stop them.
-            let max = if charged.is_some() { max } else { max / 2 };
-            growth > 0 && used + growth > max
-        };
-        let transactions = self.db.views.transactions();
-        if let Some(owner) = &record.owner {
-            let owned = before.filter(|before| before.owner == record.owner);
-            let quota = TRANSACTIONS_BYTES_MAX / TOKEN_QUOTA_DIVISOR;
-            if exceeds(owned, transactions.owned_bytes(owner), quota) {
-                return Err(TransactionError::Full(
-                    "transactional IDs for this token; reuse IDs, since each is kept for 7 days",
-                ));
-            }
+        let evicted = eviction::make_room(
+            &self.db.views.transactions(),
+            id,
+            &record,
+            TRANSACTIONS_BYTES_MAX,
+        )?;
+        if !evicted.is_empty() {
+            tracing::info!(count = evicted.len(), needed_by = %id, "evicting idle transactional IDs");
         }
-        if exceeds(before, transactions.bytes, TRANSACTIONS_BYTES_MAX) {
-            return Err(TransactionError::Full(
-                "transactional IDs; reuse IDs, since each is kept for 7 days",
-            ));
-        }
-        Ok(())
+        let mut records: Vec<_> = evicted
+            .into_iter()
+            .map(|(id, revision)| (revision, TransactionsRecord::Transaction(id, None)))
+            .collect();
+        let revision = before.map_or(0, |before| before.revision);
+        let end = self.db.log.end_offset(PartitionId::TRANSACTIONS);
+        let record = TransactionRecord { revision: revision.max(end.0) + 1, ..record };
+        records
+            .push((revision, TransactionsRecord::Transaction(id.clone(), Some(Box::new(record)))));
+        let mut commit = Commit::default();
+        replace(&mut commit, &records)?;
+        Ok(commit)
     }
 
     /// Commits what `plan` returns, if anything. Plans again after a concurrent change.

@@ -11,7 +11,7 @@ use logmill_model::{
     AbortedRange, CommitClass, Offset, PartitionId, ProducerIdentity, ShardId, TransactionalId,
 };
 use logmill_state::database::peers::{PeerRequest, TransactionRef, TransactionRequest};
-use logmill_state::internal::TransactionState::{Complete, Empty, Ongoing, Prepare};
+use logmill_state::internal::TransactionState::{Complete, Ongoing, Prepare};
 use logmill_state::internal::{
     ParticipantRecord, TransactionRecord, TransactionResult, TransactionsRecord,
 };
@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Transactions, replace, transitions};
 use crate::Error;
+use crate::limits::IDLE_PARTICIPANTS_MAX;
 
 /// How often timeouts are checked, and how long a failed step waits.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -135,13 +136,14 @@ impl Transactions {
         self.db.commit(commit).await.map(drop)
     }
 
-    async fn clean(&self) -> Result<(), Error> {
-        self.commit(|| {
+    pub(super) async fn clean(&self) -> Result<(), Error> {
+        let plan = || {
+            let obsolete = self.obsolete();
             let mut commit = Commit { class: CommitClass::Housekeeping, ..Commit::default() };
-            replace(&mut commit, &self.obsolete())?;
-            Ok((commit, ()))
-        })
-        .await?;
+            replace(&mut commit, &obsolete)?;
+            Ok((commit, obsolete.len()))
+        };
+        while self.commit(plan).await? == CLEANUP_RECORDS_MAX {}
         for transaction in self.overdue() {
             let is_pending = match self.db.require_first_shard() {
                 Ok(()) => self.is_pending(&transaction),
@@ -202,13 +204,18 @@ impl Transactions {
         let index = {
             let transactions = self.db.views.transactions();
             for (id, record) in &transactions.by_id {
-                if matches!(record.state, Empty | Complete(_)) && record.started_ts < idle_since {
+                if record.is_idle() && record.started_ts < idle_since {
                     obsolete
                         .push((record.revision, TransactionsRecord::Transaction(id.clone(), None)));
                 }
             }
-            for (producer, record) in &transactions.participants.by_producer {
-                if record.result.is_some() && record.started_ts < idle_since {
+            // A participant does not learn that an ID was evicted, so it has a limit of its own.
+            let participants = transactions.participants.by_producer.iter();
+            let mut idle: Vec<_> =
+                participants.filter(|(_, record)| record.result.is_some()).collect();
+            idle.sort_by_key(|(_, record)| record.started_ts);
+            for (newer, (producer, record)) in idle.into_iter().rev().enumerate() {
+                if newer >= IDLE_PARTICIPANTS_MAX || record.started_ts < idle_since {
                     obsolete
                         .push((record.revision, TransactionsRecord::Participant(*producer, None)));
                 }

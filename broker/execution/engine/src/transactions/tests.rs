@@ -5,6 +5,7 @@ use logmill_model::{ProducerStamp, Record, Rights, Timestamp, TopicPolicy};
 use logmill_wire::Fault;
 
 use super::*;
+use crate::limits::IDLE_PARTICIPANTS_MAX;
 use crate::{Engine, Options, Produce, Token};
 
 /// Produces one record in the transaction of a new producer, and aborts it.
@@ -97,7 +98,10 @@ async fn a_restricted_token_cannot_fill_the_memory_for_transactional_ids() {
     for id in ["new", "other"] {
         register(&greedy, id).await.unwrap();
     }
-    assert_eq!(transactions.db.views.transactions().owned_bytes(&"other".parse().unwrap()), 0);
+    assert_eq!(
+        transactions.db.views.transactions().owned_bytes(Some(&"other".parse().unwrap())),
+        0
+    );
     engine.shutdown().await.unwrap();
 }
 
@@ -205,4 +209,66 @@ fn only_the_permanent_errors_of_a_participant_keep_their_code() {
         let fault = Fault::from(classify_shard_error(error));
         assert_eq!((fault.code, fault.retryable), (expected, expected == ErrorCode::Unavailable));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_ids_evict_idle_ones_whose_producers_then_cannot_commit() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options::new(Arc::new(MemoryStore::default()), dir.path().to_owned());
+    let engine = Engine::open(options).await.unwrap();
+    let topic: TopicName = "t".parse().unwrap();
+    engine.topics().create(&topic, 1, TopicPolicy::default()).await.unwrap();
+    let partitions = [TopicPartition { topic, partition: 0 }];
+    let transactions = engine.transactions();
+    let register = async |token: &str, id: &str| {
+        let id: TransactionalId = id.parse().unwrap();
+        let producer = Box::pin(transactions.register(&tenant(token), &id, 600_000, None)).await;
+        (id, producer.unwrap())
+    };
+    let begin = async |(id, producer): &(TransactionalId, ProducerIdentity)| {
+        Box::pin(transactions.add_partitions(id, *producer, &partitions)).await
+    };
+    let commit = async |(id, producer): &(TransactionalId, ProducerIdentity)| {
+        Box::pin(transactions.end(id, *producer, TransactionResult::Commit)).await
+    };
+    let other = register("other", "other").await;
+    let open = register("sink", "open").await;
+    let slow = register("sink", "slow").await;
+    begin(&open).await.unwrap();
+    begin(&slow).await.unwrap();
+    let old = register("sink", "old").await;
+    let (before, begun) = transactions.begin(&old.0, old.1).unwrap();
+    let delayed = transactions.change(&old.0, Some(&before), begun).unwrap();
+
+    // The quota has room for 4,096.
+    for checkpoint in 0..43 {
+        let ids: Vec<_> = (0..100).map(|subtask| format!("{subtask}-{checkpoint}")).collect();
+        futures_util::future::join_all(ids.iter().map(|id| register("sink", id))).await;
+        if checkpoint == 20 {
+            commit(&slow).await.unwrap();
+        }
+    }
+    assert_eq!(transactions.get(&old.0), None);
+    begin(&other).await.unwrap();
+    commit(&open).await.unwrap();
+    // It was idle only since its commit, which a sink repeats after a recovery.
+    commit(&slow).await.unwrap();
+
+    let successor = register("sink", "old").await;
+    assert!(transactions.db.commit(delayed).await.unwrap_err().is_conflict());
+    begin(&successor).await.unwrap();
+    for error in [begin(&old).await.unwrap_err(), commit(&old).await.unwrap_err()] {
+        assert_eq!(Fault::from(error).code, ErrorCode::UnknownProducer);
+    }
+
+    for subtask in 0..IDLE_PARTICIPANTS_MAX {
+        let producer = register("sink", &format!("{subtask}-last")).await;
+        begin(&producer).await.unwrap();
+        commit(&producer).await.unwrap();
+    }
+    Box::pin(transactions.clean()).await.unwrap();
+    let participants = transactions.db.views.transactions().participants.by_producer.len();
+    assert_eq!(participants, IDLE_PARTICIPANTS_MAX + 2, "two transactions are open");
+    commit(&successor).await.unwrap();
+    engine.shutdown().await.unwrap();
 }

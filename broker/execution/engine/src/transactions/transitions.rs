@@ -37,6 +37,7 @@ pub(super) fn new_id(
         shards: Default::default(),
         groups: Default::default(),
         owner: None,
+        is_unrestricted: false,
         last_topics: Default::default(),
     }
 }

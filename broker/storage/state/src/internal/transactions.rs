@@ -55,7 +55,8 @@ pub enum TransactionState {
 /// A transactional ID, and its current or last transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransactionRecord {
-    /// Counts the changes of this record.
+    /// Grows with each change, to at least the end of the topic at that time. So it orders the IDs by their last
+    /// use, and does not recur when an ID is deleted and registered again.
     pub revision: u64,
     /// The only producer that may use the ID.
     pub producer: ProducerIdentity,
@@ -77,9 +78,12 @@ pub struct TransactionRecord {
     pub shards: BTreeSet<ShardId>,
     /// The groups of an open transaction, with the offsets that a commit stores for them.
     pub groups: BTreeMap<GroupName, Vec<PendingOffset>>,
-    /// The token that registered the producer, if the ID counts toward its memory quota.
+    /// The token that registered the producer; None for an operator.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<TokenName>,
+    /// Whether that token may produce to all topics, which exempts it from the memory quota.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unrestricted: bool,
     /// The topics that still protect the ID after they were removed from `partitions` or `groups`, by the right
     /// that they require. They are dropped when a later transaction adds a partition.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -106,6 +110,11 @@ pub struct PendingOffset {
 }
 
 impl TransactionRecord {
+    /// Whether no transaction is open, and the last one has all its markers and offsets.
+    pub fn is_idle(&self) -> bool {
+        matches!(self.state, TransactionState::Empty | TransactionState::Complete(_))
+    }
+
     /// The topics for which the open transaction has offsets, once for each group.
     pub fn sources(&self) -> impl Iterator<Item = &TopicName> {
         // The offsets of a group are sorted by topic.
@@ -140,10 +149,7 @@ impl TransactionRecord {
     /// An upper estimate of the memory for the ID and its transaction, in bytes. Ending a transaction never
     /// increases it.
     pub fn memory_bytes(&self) -> usize {
-        let each = match self.state {
-            TransactionState::Ongoing | TransactionState::Prepare(_) => ACTIVE_PARTITION_BYTES,
-            TransactionState::Empty | TransactionState::Complete(_) => PARTITION_BYTES,
-        };
+        let each = if self.is_idle() { PARTITION_BYTES } else { ACTIVE_PARTITION_BYTES };
         self.bytes() + each * self.partitions.values().map(BTreeSet::len).sum::<usize>()
     }
 }
@@ -294,6 +300,7 @@ mod tests {
             shards: BTreeSet::from([ShardId(1)]),
             groups: BTreeMap::from([("g".parse().unwrap(), vec![offset])]),
             owner: None,
+            is_unrestricted: false,
             last_topics: BTreeMap::new(),
         };
         let record = |value| TransactionsRecord::Transaction("a/b".parse().unwrap(), value);

@@ -8,7 +8,7 @@ use logmill_model::{
 };
 
 use super::view::{AppendPoint, LogChange, View};
-use crate::internal::{ParticipantRecord, TransactionRecord, TransactionState, TransactionsRecord};
+use crate::internal::{ParticipantRecord, TransactionRecord, TransactionsRecord};
 use crate::{Revision, RevisionKey};
 
 /// The transactions that a shard coordinates or takes part in.
@@ -20,8 +20,16 @@ pub struct Transactions {
     pub index: TransactionIndex,
     /// The memory of `by_id`, in bytes.
     pub bytes: usize,
-    bytes_by_owner: BTreeMap<TokenName, usize>,
+    by_owner: BTreeMap<Option<TokenName>, OwnedIds>,
     active: BTreeSet<TransactionalId>,
+}
+
+/// The transactional IDs of one token, or of all operators.
+#[derive(Debug, Clone, Default)]
+struct OwnedIds {
+    bytes: usize,
+    /// Those that are idle, by revision.
+    idle: BTreeSet<(u64, TransactionalId)>,
 }
 
 impl Transactions {
@@ -36,25 +44,48 @@ impl Transactions {
         self.index.open_producers(partition).filter_map(with_number).collect()
     }
 
-    /// The memory of the IDs that a token owns, in bytes.
-    pub fn owned_bytes(&self, owner: &TokenName) -> usize {
-        self.bytes_by_owner.get(owner).copied().unwrap_or(0)
+    /// The tokens that own IDs. None stands for the operators.
+    pub fn owners(&self) -> impl Iterator<Item = Option<&TokenName>> {
+        self.by_owner.keys().map(Option::as_ref)
     }
 
-    fn charge(&mut self, record: &TransactionRecord) {
+    /// The memory of an owner's IDs, in bytes.
+    pub fn owned_bytes(&self, owner: Option<&TokenName>) -> usize {
+        self.by_owner.get(&owner.cloned()).map_or(0, |owned| owned.bytes)
+    }
+
+    /// An owner's [idle](TransactionRecord::is_idle) IDs, the least recently used first.
+    pub fn idle(
+        &self,
+        owner: Option<&TokenName>,
+    ) -> impl Iterator<Item = (&TransactionalId, &TransactionRecord)> + use<'_> {
+        let idle = self.by_owner.get(&owner.cloned()).into_iter().flat_map(|owned| &owned.idle);
+        idle.filter_map(|(_, id)| self.by_id.get_key_value(id))
+    }
+
+    fn insert(&mut self, id: TransactionalId, record: TransactionRecord) {
         let bytes = record.memory_bytes();
         self.bytes += bytes;
-        if let Some(owner) = &record.owner {
-            *self.bytes_by_owner.entry(owner.clone()).or_default() += bytes;
+        let owned = self.by_owner.entry(record.owner.clone()).or_default();
+        owned.bytes += bytes;
+        if record.is_idle() {
+            owned.idle.insert((record.revision, id.clone()));
+        } else {
+            self.active.insert(id.clone());
         }
+        self.by_id.insert(id, record);
     }
 
-    fn release(&mut self, record: &TransactionRecord) {
+    fn remove(&mut self, id: &TransactionalId) {
+        let Some((id, record)) = self.by_id.remove_entry(id) else { return };
         let bytes = record.memory_bytes();
         self.bytes -= bytes;
-        if let Some(owner) = &record.owner {
-            let left = self.owned_bytes(owner) - bytes;
-            set(&mut self.bytes_by_owner, owner.clone(), (left > 0).then_some(left));
+        self.active.remove(&id);
+        let Some(owned) = self.by_owner.get_mut(&record.owner) else { return };
+        owned.bytes -= bytes;
+        owned.idle.remove(&(record.revision, id));
+        if owned.bytes == 0 {
+            self.by_owner.remove(&record.owner);
         }
     }
 }
@@ -117,17 +148,9 @@ impl View for Transactions {
         self.participants.apply(&record);
         match record {
             TransactionsRecord::Transaction(id, record) => {
-                match record.as_ref().map(|record| record.state) {
-                    Some(TransactionState::Ongoing | TransactionState::Prepare(_)) => {
-                        self.active.insert(id.clone())
-                    }
-                    _ => self.active.remove(&id),
-                };
-                if let Some(record) = &record {
-                    self.charge(record);
-                }
-                if let Some(before) = set(&mut self.by_id, id, record.map(|record| *record)) {
-                    self.release(&before);
+                self.remove(&id);
+                if let Some(record) = record {
+                    self.insert(id, *record);
                 }
             }
             TransactionsRecord::Participant(..) => {}
