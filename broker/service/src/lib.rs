@@ -48,7 +48,7 @@ pub use logmill_engine::{
     Ack, ActiveProducer, Binding, BindingEnds, BrokerAddress, BrokerView, ClassicGroup,
     CommittedOffset, Credit, DeclaredTopics, EssentialTasks, ImplicitTopics, Isolation, Join,
     Joined, LinkCredential, MemberError, PartitionChunk, Polled, Produce, QueueDeclaration,
-    QueueState, QueuedRecord, RemoveIf, SecretsKey, SessionRole, TransactionRecord,
+    QueueState, QueuedRecord, RemoveIf, RetryPosition, SecretsKey, SessionRole, TransactionRecord,
     TransactionResult, TransactionState, Unavailable, clock, spawn_logged,
 };
 pub use logmill_engine::{

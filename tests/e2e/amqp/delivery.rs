@@ -251,6 +251,52 @@ async fn a_requeued_message_returns_to_its_position() {
 }
 
 #[tokio::test]
+async fn poison_messages_do_not_block_a_quorum_queue_without_a_delivery_limit() {
+    let (_broker, mut client) = start().await;
+    let quorum = || ("x-queue-type", string("quorum"));
+    for (name, arguments, expected) in [
+        ("quorum", vec![quorum()], "XaYbcXYXY"),
+        ("limited", vec![quorum(), ("x-delivery-limit", AMQPValue::LongInt(2))], "XXXaYYYbc"),
+        ("classic", vec![], "XXXX"),
+    ] {
+        client.call(durable(name, &arguments)).await;
+        enqueue(&mut client, name, &["X", "a", "Y", "b", "c"]).await;
+        client.call(basic::Qos { prefetch_count: 1, global: false }).await;
+        let consumer_tag = client.call(consumer(name)).await.consumer_tag;
+        let mut message = client.message().await;
+        let mut received = message.text().to_owned();
+        for _ in 1..expected.len() {
+            match message.text() {
+                "X" | "Y" => {
+                    client.send(basic::Reject { delivery_tag: message.tag, requeue: true })
+                }
+                _ => client.ack(&message),
+            }
+            message = client.message().await;
+            received += message.text();
+        }
+        assert_eq!(received, expected, "{name}");
+        client.call(basic::Cancel { consumer_tag, nowait: false }).await;
+    }
+}
+
+#[tokio::test]
+async fn a_quorum_queue_appends_rejected_messages_but_not_those_of_a_closed_channel() {
+    let (_broker, mut client) = start().await;
+    client.call(durable("q", &[("x-queue-type", string("quorum"))])).await;
+    enqueue(&mut client, "q", &["a", "b", "c", "d"]).await;
+    for _ in 0..3 {
+        client.get("q").await;
+    }
+    for delivery_tag in [2, 1] {
+        client.send(basic::Nack { delivery_tag, multiple: false, requeue: true });
+    }
+    client.replace_channel().await;
+    enqueue(&mut client, "q", &["e"]).await;
+    assert_eq!(client.drain("q").await, ["c", "d", "b", "a", "e"]);
+}
+
+#[tokio::test]
 async fn only_a_quorum_queue_counts_deliveries() {
     const COUNT: &str = "x-delivery-count";
     let (_broker, mut client) = start().await;

@@ -79,8 +79,8 @@ pub use crate::options::Options;
 pub use crate::outbox::{BoxError, HttpClient, HttpError, HttpRequest, HttpResponse};
 pub use crate::precompile::compile_ahead;
 pub use crate::principal::{MissingGrants, Principal, Token};
-pub use crate::queues::QueuedRecord;
 pub use crate::queues::sessions::SessionRole;
+pub use crate::queues::{QueuedRecord, RetryPosition};
 pub use crate::rebuild::Rebuilds;
 pub use crate::replay::Replays;
 pub use crate::replay::module_test::{

@@ -64,9 +64,19 @@ pub(crate) enum QueueRequest {
     /// Skips the records that are not leased, and replies with their number.
     SkipWaiting(oneshot::Sender<u64>),
     /// Workers' verdicts on leased records.
-    Disposition(Vec<(LeaseId, Disposition)>, oneshot::Sender<Vec<SettleOutcome>>),
+    Disposition(Vec<(LeaseId, Disposition)>, RetryPosition, oneshot::Sender<Vec<SettleOutcome>>),
     /// Results of the broker's own sender.
     Settle(Vec<SettledRecord>, oneshot::Sender<Vec<SettleOutcome>>),
+}
+
+/// Where a record returns to when its worker requests a retry.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum RetryPosition {
+    /// Ahead of the records that were never delivered.
+    #[default]
+    Front,
+    /// Behind the records that are waiting in its partition. An ordered queue uses `Front` instead.
+    Back,
 }
 
 /// The result of settling a lease, before its reason is formatted for the caller.

@@ -14,7 +14,7 @@ use crate::error::{Code, Error, Result};
 
 pub(crate) use bindings::{Route, Target};
 pub(crate) use destinations::Destination;
-pub(crate) use queues::is_quorum;
+pub(crate) use queues::{is_quorum, requeue_position};
 
 const RESERVED_PREFIX: &str = "amq.";
 

@@ -1,6 +1,8 @@
 //! Sessions on queues, for protocols whose leases last as long as a connection.
 
-use logmill_engine::{Credit, Polled, QueueHolder, Session, SessionRole, WaitReason};
+use logmill_engine::{
+    Credit, Polled, QueueHolder, RetryPosition, Session, SessionRole, WaitReason,
+};
 use logmill_model::DeploymentName;
 use logmill_wire::{Disposition, Fault, LeaseId, SettleOutcome};
 
@@ -81,6 +83,11 @@ impl QueueSession {
     pub async fn receive_one(&self) -> Result<Polled> {
         let records = u32::try_from(self.session.unsettled_count() + 1).unwrap_or(u32::MAX);
         Box::pin(self.receive(Credit { records, bytes: u64::MAX }, 0)).await
+    }
+
+    /// Sets where its later [retries](Disposition::Retry) go; initially to the front.
+    pub fn set_retry_position(&self, position: RetryPosition) {
+        self.session.set_retry_position(position);
     }
 
     /// The name of its queue.

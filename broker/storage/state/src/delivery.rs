@@ -21,14 +21,14 @@ mod passes;
 mod redrive;
 mod skip;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
 use logmill_model::{
     Backoff, DeliverySpec, FailureAction, FailureReason, Offset, Order, Timestamp,
 };
 
-use crate::internal::{CursorRecord, ParkedRecord};
+use crate::internal::{CursorRecord, ParkedRecord, Requeued};
 use crate::limits::PARKED_BYTES_MAX;
 use crate::views::cursors::LaneCursor;
 use attempt::postponed;
@@ -262,9 +262,28 @@ impl Delivery {
         self.parked.due_records(now, max)
     }
 
-    /// The due records with the lowest offsets, however long each has been due. At most one of each key.
-    pub fn oldest_due_records(&self, now: Timestamp, max: usize) -> BTreeSet<Offset> {
+    /// The first due records by offset, however long each has been due, and then those that were
+    /// [moved to the back](Self::move_to_back). At most one of each key.
+    pub fn oldest_due_records(&self, now: Timestamp, max: usize) -> VecDeque<Offset> {
         self.parked.oldest_due_records(now, max)
+    }
+
+    /// Moves a parked record behind the other parked ones, and behind the new ones before `end`. With an
+    /// order, it keeps its position.
+    pub fn move_to_back(&mut self, offset: Offset, end: Offset) {
+        if self.policy.order == Order::None
+            && let Some(record) = self.unpark(offset)
+        {
+            let requeued = Some(Box::new(Requeued { end, sequence: self.parked.next_sequence() }));
+            self.park(offset, ParkedRecord { requeued, ..record });
+        }
+    }
+
+    /// Whether the next new record precedes a parked one. That is still due, so that it can make room if no
+    /// new record is admitted.
+    pub fn is_behind_new(&self, offset: Offset) -> bool {
+        let requeued = self.parked.get(offset).and_then(|record| record.requeued.as_deref());
+        requeued.is_some_and(|requeued| self.cursor.next < requeued.end)
     }
 
     /// Of the due records that are first for their keys, the one that was tried least recently. One that

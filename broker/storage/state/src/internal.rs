@@ -67,7 +67,7 @@ pub use audit::AuditRecord;
 pub use claims::ClaimRecord;
 pub use cursor::{
     Arrival, CursorRecord, CursorsRecord, EndedLeases, FailedAttempts, HistoryStart, Lease,
-    LeasedRecord, Lessee, ParkedRecord, Pass, RecordPosition, StreamProgress,
+    LeasedRecord, Lessee, ParkedRecord, Pass, RecordPosition, Requeued, StreamProgress,
 };
 pub use dead_letters::{DeadLetterMarks, DeadLettersRecord};
 pub use decisions::{

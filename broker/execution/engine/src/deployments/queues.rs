@@ -26,7 +26,8 @@ use crate::limits::{
     LEASE_MS_RANGE, QUEUE_RESTART_WAIT, QUEUE_SESSION_RECORDS_MAX, QUEUE_SWEEP_BYTES,
 };
 use crate::queues::{
-    Leased, Queue, QueueRequest, Receive, ReceiveMode, SettleOutcome, takes_default_delay,
+    Leased, Queue, QueueRequest, Receive, ReceiveMode, RetryPosition, SettleOutcome,
+    takes_default_delay,
 };
 use crate::rules::wait::FormatReason;
 use crate::supervisor::Supervisor;
@@ -72,7 +73,7 @@ impl Queues {
         let answers = async {
             match poll.answers.is_empty() {
                 true => Ok(Vec::new()),
-                false => self.settle_leased(&poll.queue, &poll.answers).await,
+                false => self.settle_leased(&poll.queue, &poll.answers, RetryPosition::Front).await,
             }
         };
         let received = async {
@@ -240,6 +241,7 @@ impl Queues {
         &self,
         name: &DeploymentName,
         answers: &[(LeaseId, Disposition)],
+        position: RetryPosition,
     ) -> Result<Vec<SettleOutcome>, Error> {
         let queue = self.queue(name).await?;
         queue.sessions.touch(self.db.clock.now());
@@ -258,7 +260,7 @@ impl Queues {
             };
             let (reply, replied) = oneshot::channel();
             let answers = indices.iter().map(|at| answers[*at].clone()).collect();
-            let _ = requests.send(QueueRequest::Disposition(answers, reply)).await;
+            let _ = requests.send(QueueRequest::Disposition(answers, position, reply)).await;
             replies.push((indices, replied));
         }
         for (indices, replied) in replies {
@@ -471,7 +473,7 @@ impl Queues {
             };
             let answers: Vec<_> = lane.matching(only, now).into_iter().map(release).collect();
             for answers in answers.chunks(QueuePoll::ANSWERS_MAX) {
-                for outcome in self.settle_leased(name, answers).await? {
+                for outcome in self.settle_leased(name, answers, RetryPosition::Front).await? {
                     if let SettleOutcome::Failed(why) = &outcome {
                         let why = format(why);
                         return Err(Error::QueueRejected(format!(

@@ -3,15 +3,14 @@
 //! A session cannot request more records while its last lease is being committed. If it has credit left,
 //! dispatch pauses briefly for its next request. Otherwise another session would get the rest of a burst.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::ControlFlow::{self, Break, Continue};
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::ControlFlow::Continue;
 
-use logmill_model::{Offset, Timestamp};
 use logmill_state::internal::Lessee;
 use tokio::time::Instant;
 
 use super::lane::QueueLane;
-use super::{Leased, QueuedRecord, Receive};
+use super::{Leased, Receive};
 use crate::limits::QUEUE_DISPATCH_WAIT;
 
 /// The open sessions that have waited at a lane, by ID.
@@ -149,7 +148,7 @@ impl QueueLane {
             if rotation.is_empty() {
                 break;
             }
-            let Continue(next) = self.next_to_dispatch(&mut due, now).await else { break };
+            let Continue(next) = self.next_to_lease(&mut due, now).await else { break };
             let Some(record) = next else { continue };
             // If every session is too late for the record, it expires in the lease of the first.
             let is_in_time = |at: &usize| !self.is_late_for(assignments[*at].session, &record);
@@ -163,11 +162,9 @@ impl QueueLane {
                 };
                 assignment.leased.id = id;
             }
-            let offset = record.offset;
             let fits =
                 self.add(&assignment.wanted, &mut assignment.leased, &mut assignment.bytes, record);
             if fits {
-                due.remove(&offset);
                 assignment.position = self.dispatcher.next_position();
             }
             assignment.is_full =
@@ -181,28 +178,6 @@ impl QueueLane {
         {
             self.name_lessee(assignment.leased.id, &assignment.wanted, now);
         }
-    }
-
-    /// The first `due` record, or else a new one. `None` if the caller should try again. Breaks if there
-    /// is none.
-    async fn next_to_dispatch(
-        &mut self,
-        due: &mut BTreeSet<Offset>,
-        now: Timestamp,
-    ) -> ControlFlow<(), Option<QueuedRecord>> {
-        let Some(offset) = due.first().copied() else { return self.admit_new(now).await };
-        if self.driver.delivery.is_due(offset, now) {
-            match self.parked_record(offset).await {
-                Ok(Some(record)) => return Continue(Some(record)),
-                Ok(None) => {}
-                Err(error) => {
-                    self.read_failed(offset, &error);
-                    return Break(());
-                }
-            }
-        }
-        due.remove(&offset);
-        Continue(None)
     }
 
     /// Responds to a session after the next commit. If it got no records, its request keeps waiting.

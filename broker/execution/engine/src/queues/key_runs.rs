@@ -87,7 +87,10 @@ impl QueueLane {
     }
 
     /// Reads a parked record; `None` if it no longer exists. Breaks if the read fails.
-    async fn read_parked(&mut self, offset: Offset) -> ControlFlow<(), Option<QueuedRecord>> {
+    pub(super) async fn read_parked(
+        &mut self,
+        offset: Offset,
+    ) -> ControlFlow<(), Option<QueuedRecord>> {
         match self.parked_record(offset).await {
             Ok(record) => Continue(record),
             Err(error) => {

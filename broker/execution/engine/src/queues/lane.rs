@@ -4,7 +4,7 @@
 //! while commits are in flight. If one is rejected, no later change takes effect: the lane reloads
 //! its durable state, and the workers learn that their acks were not stored.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{HashMap, VecDeque};
 use std::future::pending;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
@@ -263,9 +263,9 @@ impl QueueLane {
                         false => self.next_commit.answered.push((reply, outcomes)),
                     }
                 }
-                QueueRequest::Disposition(answers, reply) => {
+                QueueRequest::Disposition(answers, position, reply) => {
                     done += 1 + answers.len();
-                    let outcomes = self.answer(answers).await;
+                    let outcomes = self.answer(answers, position).await;
                     self.next_commit.answered.push((reply, outcomes));
                 }
             }
@@ -291,7 +291,7 @@ impl QueueLane {
     }
 
     /// Leases records to a worker: due retries first, then new records. A session gets retries in the order
-    /// of their offsets, and other workers get those that have been due the longest.
+    /// of their positions, and other workers get those that have been due the longest.
     async fn receive(&mut self, wanted: &Receive) -> Leased {
         if !self.prepare_lease() {
             return Leased::default();
@@ -310,7 +310,12 @@ impl QueueLane {
             ReceiveMode::Default => {
                 let due = match wanted.session {
                     Some(_) => self.driver.delivery.oldest_due_records(now, wanted.records_max),
-                    None => self.driver.delivery.due_records(now, wanted.records_max),
+                    None => self
+                        .driver
+                        .delivery
+                        .due_records(now, wanted.records_max)
+                        .into_iter()
+                        .collect(),
                 };
                 self.fill(wanted, due, &mut leased, now).await;
             }
@@ -354,40 +359,45 @@ impl QueueLane {
         }
     }
 
-    /// Adds the `due` records to a lease, then new ones. If a read fails, the lane pauses, and
+    /// Adds the `due` records and new ones to a lease. If a read fails, the lane pauses, and
     /// those added before stay leased.
     async fn fill(
         &mut self,
         wanted: &Receive,
-        due: BTreeSet<Offset>,
+        mut due: VecDeque<Offset>,
         leased: &mut Leased,
         now: Timestamp,
     ) {
         let mut bytes = 0;
-        for offset in due {
-            if !self.driver.delivery.is_due(offset, now) {
-                continue;
+        for _ in 0..due.len() + QUEUE_SCAN_MAX {
+            if leased.records.len() >= wanted.records_max {
+                break;
             }
-            let record = match self.parked_record(offset).await {
-                Ok(Some(record)) => record,
-                Ok(None) => continue,
-                Err(error) => return self.read_failed(offset, &error),
-            };
+            let Continue(next) = self.next_to_lease(&mut due, now).await else { break };
+            let Some(record) = next else { continue };
             if !self.add(wanted, leased, &mut bytes, record) {
-                return;
+                break;
             }
         }
-        let order = self.driver.spec.policy.order;
-        let mut scanned = 0;
-        while leased.records.len() < wanted.records_max && scanned < QUEUE_SCAN_MAX {
-            scanned += 1;
-            let Some(record) = self.next_new(now).await else { break };
-            match self.driver.delivery.admit(record.offset, || record.info(order)) {
-                Admission::Now if self.add(wanted, leased, &mut bytes, record) => {}
-                Admission::Later => {}
-                Admission::Now | Admission::Full => break,
-            }
+    }
+
+    /// The first of the `due` records that still is due, or a new one if that comes first. `None` if the caller
+    /// should try again. Breaks if there is none.
+    pub(super) async fn next_to_lease(
+        &mut self,
+        due: &mut VecDeque<Offset>,
+        now: Timestamp,
+    ) -> ControlFlow<(), Option<QueuedRecord>> {
+        while due.front().is_some_and(|offset| !self.driver.delivery.is_due(*offset, now)) {
+            due.pop_front();
         }
+        let Some(&offset) = due.front() else { return self.admit_new(now).await };
+        if self.driver.delivery.is_behind_new(offset)
+            && let Continue(new) = self.admit_new(now).await
+        {
+            return Continue(new);
+        }
+        self.read_parked(offset).await
     }
 
     /// The next new record; `None` if it was parked behind its key. Breaks if there is none.

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::lane::QueueLane;
 use super::records::StoredRecord;
 use super::routed::Routing;
-use super::{SettleOutcome, SettledRecord};
+use super::{RetryPosition, SettleOutcome, SettledRecord};
 use crate::Error;
 use crate::lanes::driver::LaneDriver;
 use crate::limits::{LANE_RETRY_WAIT, QUEUE_STEP_MAX, QUEUE_WRITES_BYTES};
@@ -38,6 +38,7 @@ impl QueueLane {
     pub(super) async fn answer(
         &mut self,
         answers: Vec<(LeaseId, Disposition)>,
+        position: RetryPosition,
     ) -> Vec<SettleOutcome> {
         let mut outcomes = Vec::with_capacity(answers.len());
         let mut rest = Vec::new();
@@ -45,6 +46,7 @@ impl QueueLane {
             let now = self.driver.db.clock.now();
             let failed = |reason, after_ms| AttemptResult::Failed { reason, at: now, after_ms };
             let is_late = self.driver.delivery.leased_record(lease, offset).is_none();
+            let is_retry = matches!(answer, Disposition::Retry { .. });
             let (result, detail) = match answer {
                 Disposition::Extend { lease_ms } => {
                     let is_extended =
@@ -73,6 +75,9 @@ impl QueueLane {
             let outcome = self.settle_as(lease, offset, result, detail, is_late).await;
             if outcome == SettleOutcome::Done {
                 rest.extend(later);
+                if is_retry && position == RetryPosition::Back {
+                    self.driver.delivery.move_to_back(offset, self.driver.source.end());
+                }
             }
             outcomes.push(outcome);
         }

@@ -1,10 +1,10 @@
 //! Sessions, whose leases end with them instead of after a timeout.
 
-use logmill_engine::{Credit, Error, Principal, Session, SessionRole, WaitReason};
+use logmill_engine::{Credit, Error, Principal, RetryPosition, Session, SessionRole, WaitReason};
 use logmill_model::Backoff;
 use logmill_wire::{Disposition, LeaseId, QueuePoll, SettleOutcome};
 
-use super::{Bench, LEASE_MS, queue, settings};
+use super::{Bench, LEASE_MS, ordered, queue, retry, settings};
 
 const CREDIT: Credit = Credit { records: 10, bytes: 1 << 20 };
 
@@ -198,4 +198,22 @@ async fn a_passive_session_gets_only_what_waiting_consumers_have_no_credit_for()
         assert_eq!((first[0].1, second[0].1), (end - 2, end - 1));
     }
     bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_stays_at_the_back_after_a_start_unless_the_queue_is_ordered() {
+    for (request, expected) in
+        [(settings(), [(1, 1), (0, 2), (2, 1)]), (ordered(), [(0, 2), (1, 1), (2, 1)])]
+    {
+        let mut bench = Bench::new(request).await;
+        bench.produce(&["a", "b"]).await;
+        let session = open(&bench, false).await.unwrap();
+        session.set_retry_position(RetryPosition::Back);
+        let (id, ..) = receive(&session, Credit { records: 1, ..CREDIT }, 0).await[0];
+        session.settle(vec![(id, retry())], &WaitReason::to_string).await.unwrap();
+        bench.produce(&["c"]).await;
+        bench.restart().await;
+        assert_eq!(attempts(&open(&bench, false).await.unwrap()).await, expected);
+        bench.engine.shutdown().await.unwrap();
+    }
 }

@@ -13,7 +13,7 @@ use crate::consumer::{Consumer, Control};
 use crate::error::{Code, Result};
 use crate::frame::{check_name, short};
 use crate::message::DIRECT_REPLY_TO;
-use crate::topology::{is_quorum, saturate, unique_name};
+use crate::topology::{is_quorum, requeue_position, saturate, unique_name};
 use crate::{arguments, limits};
 
 /// A connection's handle on a running consumer.
@@ -85,13 +85,15 @@ impl Connection {
             queue = self.host.create_reply_queue().await?;
             channel.replies = Some((tag.clone(), queue.clone()));
         }
-        let (is_quorum, timeout) = {
+        let (is_quorum, position, timeout) = {
             let state = self.host.queue(&queue).await?;
             let config = &state.settings.config;
-            (is_quorum(&state), timeout.or_else(|| arguments::queue_consumer_timeout(config)))
+            let timeout = timeout.or_else(|| arguments::queue_consumer_timeout(config));
+            (is_quorum(&state), requeue_position(&state), timeout)
         };
         let role = if consume.exclusive { SessionRole::Exclusive } else { SessionRole::Consumer };
         let session = Arc::new(self.host.open_session(&queue, role).await?);
+        session.set_retry_position(position);
         if !consume.nowait {
             let ok = basic::AMQPMethod::ConsumeOk(basic::ConsumeOk { consumer_tag: tag.clone() });
             self.send_buffer.method(number, AMQPClass::Basic(ok));
@@ -175,6 +177,7 @@ impl Connection {
         channel.fetching = Some((queue.clone(), Arc::downgrade(&session)));
         let Some(fetched) = polled.records.first() else { return Ok(false) };
         let state = self.host.queue(&queue).await?;
+        session.set_retry_position(requeue_position(&state));
         let is_quorum = is_quorum(&state);
         let timeout = arguments::queue_consumer_timeout(&state.settings.config);
         let remaining = saturate(state.ready);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use logmill_model::DeploymentName;
-use logmill_service::QueueSession;
+use logmill_service::{QueueSession, RetryPosition};
 use logmill_wire::{Disposition, LeaseId, QueuePoll};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -101,6 +101,8 @@ impl Connection {
         let requeued =
             leases.into_iter().map(|lease| (sender.channel, lease, nack_disposition(true)));
         for (_, session, dispositions) in by_session(requeued, |_| false) {
+            // As at the end of the session: the client has not rejected these messages.
+            session.set_retry_position(RetryPosition::Front);
             if let Err(error) = consumer::settle(&self.caller, &session, dispositions).await {
                 tracing::debug!(%error, "failed to requeue the messages of an AMQP channel");
                 return;

@@ -2,9 +2,12 @@
 
 use amq_protocol::protocol::queue;
 use logmill_model::{
-    DeadLetterRoute, ForeignName, PrivateKind, PrivateName, Right, RouteTarget, TopicName,
+    DeadLetterRoute, DeliverySpec, ForeignName, PrivateKind, PrivateName, Right, RouteTarget,
+    TopicName,
 };
-use logmill_service::{ErrorCode, Fault, QueueSession, QueueState, RemoveIf, SessionRole};
+use logmill_service::{
+    ErrorCode, Fault, QueueSession, QueueState, RemoveIf, RetryPosition, SessionRole,
+};
 
 use super::{RESERVED_PREFIX, VirtualHost, reserved};
 use crate::arguments::{self, QueueArguments};
@@ -14,6 +17,17 @@ use crate::message::DIRECT_REPLY_TO;
 /// Whether the redeliveries of a queue have the header `x-delivery-count`.
 pub(crate) fn is_quorum(queue: &QueueState) -> bool {
     queue.settings.config_entry(arguments::QUORUM).is_some()
+}
+
+/// Where a message goes that a client requeues. As in RabbitMQ, that is the back of a quorum queue, unless a
+/// delivery limit ends its redeliveries.
+pub(crate) fn requeue_position(queue: &QueueState) -> RetryPosition {
+    let attempts = queue.settings.delivery().map(|delivery| delivery.max_attempts);
+    if is_quorum(queue) && attempts == Some(DeliverySpec::UNLIMITED_ATTEMPTS) {
+        RetryPosition::Back
+    } else {
+        RetryPosition::Front
+    }
 }
 
 impl VirtualHost {

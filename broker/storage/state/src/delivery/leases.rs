@@ -127,7 +127,8 @@ impl Delivery {
         until: Timestamp,
         info: impl FnOnce() -> RecordInfo,
     ) -> u32 {
-        let record = self.unpark(offset).unwrap_or_else(|| info().into());
+        let mut record = self.unpark(offset).unwrap_or_else(|| info().into());
+        record.requeued = None;
         self.skip_to(offset);
         self.cursor.next = self.cursor.next.max(offset.next());
         let attempts = record.failed.as_ref().map_or(0, |failed| failed.attempts);

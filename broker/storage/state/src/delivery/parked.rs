@@ -3,9 +3,10 @@
 //! leased.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Range;
 
+use itertools::Itertools as _;
 use logmill_model::{Offset, Order, Timestamp};
 
 use super::ParkedLimits;
@@ -24,6 +25,8 @@ pub(super) struct ParkedQueue {
     order: Order,
     records: BTreeMap<Offset, ParkedRecord>,
     keys: BTreeSet<(u64, Offset)>,
+    /// The [`position`] of each record.
+    positions: BTreeSet<(u64, Offset)>,
     /// The first record of each key, by when it is due.
     due: BTreeSet<(Timestamp, Offset)>,
     /// How many records of each key are leased.
@@ -36,8 +39,8 @@ pub(super) struct ParkedQueue {
 
 impl ParkedQueue {
     pub(super) fn new(order: Order) -> Self {
-        let (records, keys, due, leased_keys) = Default::default();
-        Self { order, records, keys, due, leased_keys, leased: 0, bytes: 0 }
+        let (records, keys, positions, due, leased_keys) = Default::default();
+        Self { order, records, keys, positions, due, leased_keys, leased: 0, bytes: 0 }
     }
 
     /// Adds a record that is not in the queue yet.
@@ -46,6 +49,7 @@ impl ParkedQueue {
         self.update(key, |queue| {
             queue.bytes += u64::from(record.bytes);
             queue.keys.insert((key, offset));
+            queue.positions.insert(position(offset, &record));
             queue.records.insert(offset, record);
         });
     }
@@ -55,6 +59,7 @@ impl ParkedQueue {
         self.update(key, |queue| {
             queue.keys.remove(&(key, offset));
             let record = queue.records.remove(&offset)?;
+            queue.positions.remove(&position(offset, &record));
             queue.bytes -= u64::from(record.bytes);
             Some(record)
         })
@@ -159,13 +164,21 @@ impl ParkedQueue {
         due
     }
 
-    /// Up to `max` records that are first for their keys and due: those with the lowest offsets.
-    pub(super) fn oldest_due_records(&self, now: Timestamp, max: usize) -> BTreeSet<Offset> {
+    /// Up to `max` records that are first for their keys and due, by [`position`].
+    pub(super) fn oldest_due_records(&self, now: Timestamp, max: usize) -> VecDeque<Offset> {
         // This saves passing the records that are not due.
         if self.first_due(now).nth(max).is_none() {
-            return self.first_due(now).collect();
+            let positions =
+                self.first_due(now).map(|offset| position(offset, &self.records[&offset]));
+            return positions.sorted_unstable().map(|(_, offset)| offset).collect();
         }
-        self.records.keys().copied().filter(|offset| self.is_due(*offset, now)).take(max).collect()
+        let offsets = self.positions.iter().map(|(_, offset)| *offset);
+        offsets.filter(|offset| self.is_due(*offset, now)).take(max).collect()
+    }
+
+    /// The sequence number that puts a requeued record behind all others.
+    pub(super) fn next_sequence(&self) -> u64 {
+        self.positions.last().map_or(0, |(sequence, _)| *sequence) + 1
     }
 
     /// How many records are parked or leased.
@@ -218,6 +231,11 @@ impl ParkedQueue {
         }
         updated
     }
+}
+
+/// Orders records by offset, followed by those that were moved to the back.
+fn position(offset: Offset, record: &ParkedRecord) -> (u64, Offset) {
+    (record.requeued.as_ref().map_or(0, |requeued| requeued.sequence), offset)
 }
 
 /// When a record is due once it is the first of its key.

@@ -164,6 +164,17 @@ pub struct ParkedRecord {
     pub ended_leases: Option<Box<EndedLeases>>,
     /// Set in the lanes of stream modules, except before the first attempt after a redrive.
     pub arrival: Option<Box<Arrival>>,
+    /// Set from when it is moved to the back of its queue until its next lease.
+    pub requeued: Option<Box<Requeued>>,
+}
+
+/// The position of a record that was moved to the back of its queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Requeued {
+    /// The end of the source at that time. The new records before this offset precede it.
+    pub end: Offset,
+    /// Orders the lane's requeued records, from 1.
+    pub sequence: u64,
 }
 
 /// The IDs of a record's first and latest ended lease. A lane's lease IDs grow, so a lease from
@@ -187,6 +198,7 @@ impl ParkedRecord {
             place: None,
             ended_leases: None,
             arrival: None,
+            requeued: None,
         }
     }
 
@@ -488,6 +500,19 @@ mod tests {
         assert_eq!(
             record.value.as_deref().unwrap(),
             &b"\x0c\x01\xa3\x63key\x08\x65bytes\x09\x6cended_leases\xa2\x65first\x01\x64last\x02"[..]
+        );
+        assert_eq!(decoded(&record), Ok(parked));
+    }
+
+    #[test]
+    fn a_requeued_record_has_golden_bytes() {
+        let requeued = Some(Box::new(Requeued { end: Offset(10), sequence: 2 }));
+        let parked = ParkedRecord { requeued, ..ParkedRecord::new(8, 9) };
+        let parked = CursorsRecord::Parked(lane(), Offset(7), Some(parked));
+        let record = parked.encode();
+        assert_eq!(
+            record.value.as_deref().unwrap(),
+            &b"\x0c\x01\xa3\x63key\x08\x65bytes\x09\x68requeued\xa2\x63end\x0a\x68sequence\x02"[..]
         );
         assert_eq!(decoded(&record), Ok(parked));
     }

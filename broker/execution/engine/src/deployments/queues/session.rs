@@ -14,8 +14,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{Polled, Queues, check};
 use crate::deployments::lifetimes::require_holder;
-use crate::queues::SettleOutcome;
 use crate::queues::sessions::{PartitionEnds, SessionRole, Sessions};
+use crate::queues::{RetryPosition, SettleOutcome};
 use crate::rules::wait::FormatReason;
 use crate::{Error, Principal, QueueHolder};
 
@@ -40,6 +40,7 @@ pub struct Session {
     unsettled: watch::Sender<Unsettled>,
     /// Held by a receive, so that two cannot spend the same credit.
     receiving: Mutex<()>,
+    retry_position: parking_lot::Mutex<RetryPosition>,
 }
 
 /// The records that count against a session's credit.
@@ -103,6 +104,7 @@ impl Queues {
             sessions,
             unsettled: watch::Sender::new(Unsettled::default()),
             receiving: Mutex::new(()),
+            retry_position: parking_lot::Mutex::default(),
         };
         if role != SessionRole::Passive {
             Box::pin(self.note_first_session(&session)).await?;
@@ -165,7 +167,8 @@ impl Session {
     /// most 30 s, for credit and for a record, and returns no records after that. It may be canceled: the
     /// records of such a call return to the queue.
     ///
-    /// Retries come first, by offset. On a queue with one partition, the sessions that wait get records round-robin.
+    /// Retries come first, by offset, unless they went to the [back](RetryPosition::Back).
+    /// On a queue with one partition, the sessions that wait get records round-robin.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`] once its queue is deleted; [`Error::QueueRejected`],
@@ -238,7 +241,8 @@ impl Session {
         self.unsettled.send_modify(|unsettled| {
             sizes.extend(poll.answers.iter().map(|(id, _)| unsettled.remove(id)));
         });
-        let outcomes = self.queues.settle_leased(&self.name, &poll.answers).await;
+        let position = *self.retry_position.lock();
+        let outcomes = self.queues.settle_leased(&self.name, &poll.answers, position).await;
         for (at, ((id, _), bytes)) in poll.answers.iter().zip(sizes).enumerate() {
             let is_settled =
                 outcomes.as_ref().is_ok_and(|all| !matches!(all[at], SettleOutcome::Failed(_)));
@@ -247,6 +251,12 @@ impl Session {
             }
         }
         Ok(outcomes?.iter().map(|outcome| outcome.to_wire(format)).collect())
+    }
+
+    /// Sets where its later [retries](Disposition::Retry) go. The records that it still has when it ends always
+    /// return to the front.
+    pub fn set_retry_position(&self, position: RetryPosition) {
+        *self.retry_position.lock() = position;
     }
 
     /// The number of its leases that use credit.
