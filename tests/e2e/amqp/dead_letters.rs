@@ -119,3 +119,26 @@ async fn dead_letters_are_routed_by_their_exchange_or_dropped_without_one() {
         assert!(client.drain(queue).await.is_empty(), "{queue}");
     }
 }
+
+#[tokio::test]
+async fn a_short_ttl_expires_only_the_messages_that_exceed_the_credit_of_a_consumer() {
+    let (_broker, mut client) = start().await;
+    for (name, ttl, expiration, global) in
+        [("a", 0, "9", false), ("b", 1, "9", true), ("c", 9, "1", false)]
+    {
+        client.call(durable(name, &[("x-message-ttl", AMQPValue::LongInt(ttl))])).await;
+        client.call(basic::Qos { prefetch_count: 300, global }).await;
+        client.call(consumer(name)).await;
+        let properties = || persistent().with_expiration(expiration.into());
+        for number in 0..310 {
+            let body = number.to_string();
+            client.writer.publish(client.channel, route("", name), properties(), body.as_bytes());
+        }
+        for number in 0..300 {
+            assert_eq!(client.message().await.text(), number.to_string(), "{name}");
+        }
+        ready(&mut client, name, 0).await;
+        client.replace_channel().await;
+        assert!(client.drain(name).await.is_empty(), "{name}");
+    }
+}

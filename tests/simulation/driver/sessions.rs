@@ -32,6 +32,8 @@ impl Driver {
         let Session { handle, unsettled } = self.sessions.get_mut(name).unwrap();
         let polled =
             Box::pin(handle.receive(Credit { records: credit, bytes: 1 << 20 }, 0)).await?;
+        // It does not wait for records between operations, so they can expire.
+        handle.set_credit(Credit::default());
         let (count, left) =
             (polled.records.len(), (credit as usize).saturating_sub(unsettled.len()));
         ensure!(

@@ -51,8 +51,9 @@ pub(crate) const QUEUE_PASSED_OVER_MAX: u64 = 1000;
 pub(crate) const QUEUE_SWEEP_MS: (u64, u64) = (50, 1000);
 /// Records that one such check reads to learn when they expire, in bytes. One batch may exceed it.
 pub(crate) const QUEUE_SWEEP_BYTES: usize = 4 << 20;
-/// How long an open session has to receive a record whose TTL is 0, in milliseconds.
-pub(crate) const QUEUE_ZERO_TTL_GRACE_MS: u64 = 1000;
+/// Maximum credit of a consumer that keeps records from expiring. Otherwise none would expire ahead of a slow
+/// consumer with unlimited credit.
+pub(crate) const QUEUE_FREE_CREDIT_MAX: u32 = 40_000;
 /// Maximum records that a session receives at once. It gets no more until their lease is durable.
 pub(crate) const QUEUE_SESSION_RECORDS_MAX: u32 = 256;
 /// How long dispatch waits for the next request of a session that has received records and has credit left.

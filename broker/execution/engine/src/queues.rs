@@ -6,6 +6,7 @@
 //! durable**, so a restart cannot give it to a second worker.
 
 mod commits;
+pub(crate) mod credit;
 mod dispatch;
 mod expired;
 mod key_runs;

@@ -9,7 +9,7 @@ use logmill_model::{BatchBuilder, Record};
 use logmill_service::{Caller, Credit, MemoryPermit, QueueSession, QueuedRecord};
 use logmill_wire::{Disposition, ErrorCode, LeaseId, QueuePoll, SettleOutcome};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::error::{Code, Error, Result};
 use crate::message::render;
@@ -70,6 +70,13 @@ pub(crate) struct ChannelSender {
 }
 
 impl ChannelSender {
+    /// The credit of a consumer of this channel that has its own `prefetch`, or 0 for none.
+    pub(crate) fn credit(&self, prefetch: u16, no_ack: bool) -> Credit {
+        let both = [prefetch, self.unacked.borrow().prefetch];
+        let limit = both.into_iter().filter(|max| *max > 0 && !no_ack).min();
+        Credit { records: limit.map_or(u32::MAX, u32::from), bytes: limits::UNACKED_BYTES_MAX }
+    }
+
     /// Reserves the memory that these records occupy until they are sent. Also returns their size in bytes.
     async fn reserve_memory(&self, records: &[(LeaseId, QueuedRecord)]) -> (usize, MemoryPermit) {
         let bytes: usize =
@@ -189,18 +196,18 @@ impl Consumer {
             let session = &self.session;
             let no_ack = self.no_ack;
             let receive = async {
-                sender.send_buffer.wait_for_delivery_capacity().await;
-                let mut records = u32::MAX;
-                if !no_ack {
+                let writable = || sender.send_buffer.wait_for_delivery_capacity();
+                if timeout(limits::UNSENT_DELIVERY_WAIT, writable()).await.is_err() {
+                    session.set_credit(Credit::default());
+                    writable().await;
+                }
+                if !no_ack && !sender.unacked.borrow().has_capacity() {
+                    session.set_credit(Credit::default());
                     // This cannot fail, because `sender` keeps the watch channel open.
                     let _ =
                         sender.unacked.subscribe().wait_for(UnackedDeliveries::has_capacity).await;
-                    let both = [prefetch, sender.unacked.borrow().prefetch];
-                    records =
-                        both.into_iter().filter(|max| *max > 0).min().map_or(records, u32::from);
                 }
-                let credit = Credit { records, bytes: limits::UNACKED_BYTES_MAX };
-                session.receive(credit, QueuePoll::WAIT_MS_MAX).await
+                session.receive(sender.credit(prefetch, no_ack), QueuePoll::WAIT_MS_MAX).await
             };
             let received = tokio::select! {
                 biased;

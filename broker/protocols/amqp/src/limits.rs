@@ -33,6 +33,8 @@ pub(crate) const EXPIRY_MS_MAX: u64 = 315_360_000_000;
 pub(crate) const NATIVE_EXCHANGES_MAX: usize = 1024;
 /// A connection's consumers pause while its send buffer has this many bytes.
 pub(crate) const UNSENT_DELIVERY_BYTES_MAX: usize = 256 * 1024;
+/// A consumer that pauses for this long has no credit until it continues, so its queue's messages can expire.
+pub(crate) const UNSENT_DELIVERY_WAIT: Duration = Duration::from_millis(500);
 /// A connection is not read while its send buffer has this many bytes, not counting deliveries.
 pub(crate) const UNSENT_REPLY_BYTES_MAX: usize = 1024 * 1024;
 /// How long a publish or settlement is retried after a transient error. A blocked connection retries without

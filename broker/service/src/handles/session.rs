@@ -85,6 +85,12 @@ impl QueueSession {
         Box::pin(self.receive(Credit { records, bytes: u64::MAX }, 0)).await
     }
 
+    /// Sets its credit until the next [receive](Self::receive). Records that arrive while it has free credit do
+    /// not expire, so a consumer that stops receiving must withdraw its credit.
+    pub fn set_credit(&self, credit: Credit) {
+        self.session.set_credit(credit);
+    }
+
     /// Sets where its later [retries](Disposition::Retry) go; initially to the front.
     pub fn set_retry_position(&self, position: RetryPosition) {
         self.session.set_retry_position(position);

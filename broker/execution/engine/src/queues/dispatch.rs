@@ -150,10 +150,7 @@ impl QueueLane {
             }
             let Continue(next) = self.next_to_lease(&mut due, now).await else { break };
             let Some(record) = next else { continue };
-            // If every session is too late for the record, it expires in the lease of the first.
-            let is_in_time = |at: &usize| !self.is_late_for(assignments[*at].session, &record);
-            let turn = rotation.iter().position(is_in_time).unwrap_or(0);
-            let Some(at) = rotation.remove(turn) else { break };
+            let Some(at) = rotation.pop_front() else { break };
             let assignment = &mut assignments[at];
             if assignment.leased.records.is_empty() {
                 let Some(id) = self.driver.delivery.new_lease(now) else {
@@ -184,7 +181,7 @@ impl QueueLane {
     async fn complete_assignment(&mut self, assignment: Assignment) {
         let Assignment { session, position, wanted, mut leased, is_full, .. } = assignment;
         if !leased.records.is_empty() {
-            leased = self.without_expired(leased, Some(session)).await;
+            leased = self.without_expired(leased).await;
             leased = self.without_unselected(leased).await;
         }
         let Some(waiter) = self.dispatcher.waiters.get_mut(&session) else {

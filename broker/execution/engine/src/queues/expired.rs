@@ -1,14 +1,14 @@
-//! Settles expired records instead of delivering them.
+//! Settles expired records instead of delivering them, unless a consumer had [credit](super::credit) for them.
 
 use std::collections::BTreeMap;
 
-use logmill_model::{BatchBuilder, Failure, FailureReason, Offset, Record, Timestamp, as_ms};
+use logmill_model::{BatchBuilder, Failure, FailureReason, Offset, Timestamp, as_ms};
 use logmill_state::delivery::{AttemptResult, ExpiryPolicy};
 
 use super::lane::QueueLane;
 use super::{Leased, QueuedRecord, SettleOutcome};
 use crate::limits::{
-    LANE_RETRY_WAIT, QUEUE_SCAN_MAX, QUEUE_STEP_MAX, QUEUE_SWEEP_BYTES, QUEUE_ZERO_TTL_GRACE_MS,
+    LANE_RETRY_WAIT, QUEUE_SCAN_MAX, QUEUE_STEP_MAX, QUEUE_SWEEP_BYTES, QUEUE_SWEEP_MS,
 };
 
 /// When the records without an outcome expire: the parked and leased ones, and the next
@@ -37,13 +37,9 @@ impl ExpiryIndex {
 }
 
 impl QueueLane {
-    /// Removes expired records from the lease of a poll or a `session`. If a dead letter cannot be written
+    /// Removes expired records from a lease. If a dead letter cannot be written
     /// now, its record waits without spending an attempt.
-    pub(super) async fn without_expired(
-        &mut self,
-        mut leased: Leased,
-        session: Option<u64>,
-    ) -> Leased {
+    pub(super) async fn without_expired(&mut self, mut leased: Leased) -> Leased {
         let Some(policy) = self.expiry_policy() else { return leased };
         let now = self.driver.db.clock.now();
         let records = std::mem::take(&mut leased.records);
@@ -55,11 +51,12 @@ impl QueueLane {
                     .leased_record(leased.id, *offset)
                     .is_some_and(|parked| parked.place.is_some())
             };
-            let start = match record.attempt {
-                1 => self.ttl_start(policy, session, *offset, *append_ts, *hops, content),
-                _ => *append_ts,
-            };
-            let failure = policy.check(start, *hops, content, now).filter(|_| !is_redriven());
+            // The earlier records of this lease have not been charged yet.
+            let had_credit =
+                || record.attempt == 1 && self.credit_on_arrival(*offset) > leased.records.len();
+            let failure = policy
+                .check(*append_ts, *hops, content, now)
+                .filter(|_| !is_redriven() && !had_credit());
             let Some(failure) = failure else {
                 leased.records.push(record);
                 continue;
@@ -90,6 +87,11 @@ impl QueueLane {
             // It is leased, or was redriven.
             if !is_new && parked.is_none_or(|parked| parked.place.is_some()) {
                 continue;
+            }
+            // The consumer is about to receive it. The later records arrived with at least as much credit.
+            if is_new && self.driver.delivery.has_room() && self.credit_on_arrival(offset) > 0 {
+                self.expiries.postpone(offset, now.plus_ms(QUEUE_SWEEP_MS.0));
+                break;
             }
             if expired == QUEUE_STEP_MAX || !(policy.drops() || self.may_dead_letter()) {
                 break;
@@ -177,15 +179,7 @@ impl QueueLane {
                 }
                 bytes += BatchBuilder::encoded_bytes(record);
                 let envelope = &batch.envelope;
-                let start = self.ttl_start(
-                    policy,
-                    None,
-                    *offset,
-                    envelope.append_ts,
-                    envelope.hops,
-                    record,
-                );
-                if let Some(time) = policy.expires_at(start, envelope.hops, record) {
+                if let Some(time) = policy.expires_at(envelope.append_ts, envelope.hops, record) {
                     self.expiries.times.insert(*offset, time);
                 }
             }
@@ -193,30 +187,24 @@ impl QueueLane {
         }
     }
 
-    /// The time from which a record's TTL counts: its append. If the TTL is 0, a consumer that was open on
-    /// its arrival first gets time to receive it. That must be `session`, if one is given.
-    fn ttl_start(
-        &self,
-        policy: ExpiryPolicy,
-        session: Option<u64>,
-        offset: Offset,
-        append_ts: Timestamp,
-        hops: u8,
-        record: &Record,
-    ) -> Timestamp {
-        // The second condition may visit every consumer.
-        let has_grace_period = policy.expires_at(append_ts, hops, record) == Some(append_ts)
-            && self.sessions.borrow().precedes(session, self.driver.spec.source, offset);
-        if has_grace_period { append_ts.plus_ms(QUEUE_ZERO_TTL_GRACE_MS) } else { append_ts }
+    /// The free credit that the consumers already had when a record became readable. None counts if the lane
+    /// could not deliver it then.
+    fn credit_on_arrival(&self, offset: Offset) -> usize {
+        let is_delayed = self.leasing.delay_ms > 0 || self.leasing.default_delay_ms > 0;
+        if is_delayed || offset < self.initial_end {
+            return 0;
+        }
+        self.sessions.borrow().credit_on_arrival(self.driver.spec.source, offset)
     }
 
-    /// Whether a record has a TTL of 0, and this session has come too late to receive it.
-    pub(super) fn is_late_for(&self, session: u64, queued: &QueuedRecord) -> bool {
+    /// Whether only the credit of a consumer keeps a record from expiring.
+    pub(super) fn is_kept_for_consumer(&self, queued: &QueuedRecord, now: Timestamp) -> bool {
         let QueuedRecord { offset, append_ts, hops, record, .. } = queued;
-        !self.sessions.borrow().precedes(Some(session), self.driver.spec.source, *offset)
-            && self.expiry_policy().is_some_and(|policy| {
-                policy.expires_at(*append_ts, *hops, record) == Some(*append_ts)
-            })
+        queued.tried_ts.is_none()
+            && self.credit_on_arrival(*offset) > 0
+            && self
+                .expiry_policy()
+                .is_some_and(|policy| policy.check(*append_ts, *hops, record, now).is_some())
     }
 
     async fn settle_expired(

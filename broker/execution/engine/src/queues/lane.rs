@@ -85,6 +85,8 @@ pub(crate) struct QueueLane {
     is_awaited: bool,
     /// The source's start offset at the last receive.
     start: Offset,
+    /// The source's end offset when the lane started, for example after a pause or a seek.
+    pub(super) initial_end: Offset,
 }
 
 impl QueueLane {
@@ -101,6 +103,7 @@ impl QueueLane {
         let sessions = leasing.sessions.subscribe();
         Self {
             commits: CommitPipeline::new(&driver.db, rules, driver.id, &driver.spec.deployment),
+            initial_end: driver.source.end(),
             driver,
             leasing,
             selector: selection.map(Selector::from),
@@ -211,7 +214,7 @@ impl QueueLane {
                         true => Leased::default(),
                         false => self.receive(&wanted).await,
                     };
-                    let leased = self.without_expired(leased, wanted.session).await;
+                    let leased = self.without_expired(leased).await;
                     let leased = self.without_unselected(leased).await;
                     self.is_awaited |= leased.records.is_empty();
                     done += 1 + leased.records.len();
@@ -375,6 +378,11 @@ impl QueueLane {
             }
             let Continue(next) = self.next_to_lease(&mut due, now).await else { break };
             let Some(record) = next else { continue };
+            let is_passive =
+                wanted.session.is_some_and(|id| !self.sessions.borrow().is_consumer(id));
+            if is_passive && self.is_kept_for_consumer(&record, now) {
+                break;
+            }
             if !self.add(wanted, leased, &mut bytes, record) {
                 break;
             }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use logmill_model::{DeploymentName, Offset, PartitionId, Timestamp};
 use tokio::sync::watch;
 
+use super::credit::{FreeCredit, PartitionEnds};
 use crate::Error;
 
 /// How a session takes part in its queue.
@@ -20,9 +21,6 @@ pub enum SessionRole {
     /// It holds leases, but is no consumer: it conflicts with none, and does not affect auto-delete.
     Passive,
 }
-
-/// The end of each partition of a queue when a session was opened.
-pub(crate) type PartitionEnds = BTreeMap<PartitionId, Offset>;
 
 /// The sessions of one queue. All clones share them.
 #[derive(Clone)]
@@ -38,7 +36,7 @@ pub(crate) struct Sessions {
 pub(crate) struct SessionsState {
     open: BTreeSet<u64>,
     /// The open sessions that are not passive.
-    consumers: BTreeMap<u64, PartitionEnds>,
+    consumers: BTreeMap<u64, FreeCredit>,
     /// Whether the one consumer is exclusive.
     is_exclusive: bool,
     /// Whether it has had a consumer since the shard was opened, while it was auto-delete.
@@ -59,13 +57,9 @@ impl SessionsState {
         self.consumers.contains_key(&id)
     }
 
-    /// Whether this session, or any for `None`, is a consumer and was open when a record arrived.
-    pub(super) fn precedes(&self, id: Option<u64>, partition: PartitionId, offset: Offset) -> bool {
-        let precedes = |ends: &PartitionEnds| ends.get(&partition).is_none_or(|end| *end <= offset);
-        match id {
-            Some(id) => self.consumers.get(&id).is_some_and(precedes),
-            None => self.consumers.values().any(precedes),
-        }
+    /// The free credit that the consumers already had when a record became readable, in records.
+    pub(super) fn credit_on_arrival(&self, partition: PartitionId, offset: Offset) -> usize {
+        self.consumers.values().map(|credit| credit.on_arrival(partition, offset)).sum()
     }
 
     fn idle_since(&self) -> Option<Timestamp> {
@@ -110,7 +104,7 @@ impl SessionsState {
             )));
         }
         self.open.insert(id);
-        self.consumers.insert(id, ends);
+        self.consumers.insert(id, FreeCredit::new(ends));
         self.is_exclusive = is_exclusive;
         Ok(())
     }
@@ -145,6 +139,15 @@ impl Sessions {
         self.state.send_if_modified(|state| {
             change(state);
             false
+        });
+    }
+
+    /// Notes how many more records a session can take, now that the partitions have these `ends`.
+    pub(crate) fn set_free_credit(&self, id: u64, records: u32, ends: PartitionEnds) {
+        self.update(|state| {
+            if let Some(credit) = state.consumers.get_mut(&id) {
+                credit.set(records, ends);
+            }
         });
     }
 

@@ -1,6 +1,8 @@
 //! Queues that route their failed records, and the TTL of a queue.
 
-use logmill_engine::{Credit, Error, Principal, ScanQuota, SessionRole, Token, WaitReason};
+use logmill_engine::{
+    Credit, Error, Principal, ScanQuota, Session, SessionRole, Token, WaitReason,
+};
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
     DeadLetterRoute, DeathHistory, DeathReason, DeploymentPatch, DeploymentSpec, FailureAction,
@@ -292,17 +294,53 @@ async fn a_record_with_a_ttl_of_zero_does_not_reach_a_later_or_passive_session()
     let queue = queue();
     let open = |role| queues.open_session(&queue, "worker".to_owned(), role, None);
     let credit = Credit { records: 1, bytes: 1 << 20 };
-    // This consumer requests nothing, so each record stays for its grace period.
+    // This consumer has no credit.
     let _busy = open(SessionRole::Consumer).await.unwrap();
     let passive = open(SessionRole::Passive).await.unwrap();
     bench.produce(&["first"]).await;
     assert!(passive.receive(&Principal::Operator, credit, 0).await.unwrap().records.is_empty());
     bench.produce(&["second"]).await;
     let later = open(SessionRole::Consumer).await.unwrap();
+    later.set_credit(credit);
     bench.produce(&["third"]).await;
     let polled = later.receive(&Principal::Operator, credit, 30_000).await.unwrap();
     assert_eq!(polled.records[0].1.record.key, Some("third".into()));
     bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_gets_the_records_that_it_had_credit_for_however_late() {
+    for ttl_ms in [0, 1, 5000] {
+        let bench = Bench::new(routing(&to_topic("nowhere"), Some(ttl_ms))).await;
+        let queues = bench.engine.queues();
+        let queue = queue();
+        let open = |role| queues.open_session(&queue, "worker".to_owned(), role, None);
+        let consumer = open(SessionRole::Consumer).await.unwrap();
+        let passive = open(SessionRole::Passive).await.unwrap();
+        let credit = Credit { records: 300, bytes: 1 << 20 };
+        let receive = async |session: &Session| {
+            Box::pin(session.receive(&Principal::Operator, credit, 0)).await.unwrap().records
+        };
+        assert!(receive(&consumer).await.is_empty());
+        bench.produce(&[""; 310]).await;
+        bench.mock_clock.advance(10_000);
+        assert!(receive(&passive).await.is_empty());
+        let first = receive(&consumer).await;
+        assert_eq!(first.len(), 256);
+
+        // This frees credit too late for the last ten, and a retry expires in any case.
+        let answers = vec![(first[0].0, Disposition::Ack), (first[1].0, retry())];
+        consumer.settle(answers, &WaitReason::to_string).await.unwrap();
+        let rest: Vec<u64> = receive(&consumer).await.iter().map(|(id, _)| id.offset.0).collect();
+        assert_eq!(rest, Vec::from_iter(256..300));
+        described(&bench, |found| found.counts.dead_lettered == 11).await;
+
+        bench.produce(&["withdrawn"]).await;
+        consumer.set_credit(Credit::default());
+        bench.mock_clock.advance(10_000);
+        assert!(receive(&consumer).await.is_empty());
+        bench.engine.shutdown().await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

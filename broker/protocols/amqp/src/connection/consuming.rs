@@ -94,6 +94,8 @@ impl Connection {
         let role = if consume.exclusive { SessionRole::Exclusive } else { SessionRole::Consumer };
         let session = Arc::new(self.host.open_session(&queue, role).await?);
         session.set_retry_position(position);
+        // The client may publish before the consumer first runs.
+        session.set_credit(channel.sender.credit(channel.prefetch, consume.no_ack));
         if !consume.nowait {
             let ok = basic::AMQPMethod::ConsumeOk(basic::ConsumeOk { consumer_tag: tag.clone() });
             self.send_buffer.method(number, AMQPClass::Basic(ok));

@@ -14,13 +14,15 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{Polled, Queues, check};
 use crate::deployments::lifetimes::require_holder;
-use crate::queues::sessions::{PartitionEnds, SessionRole, Sessions};
+use crate::limits::QUEUE_FREE_CREDIT_MAX;
+use crate::queues::credit::PartitionEnds;
+use crate::queues::sessions::{SessionRole, Sessions};
 use crate::queues::{RetryPosition, SettleOutcome};
 use crate::rules::wait::FormatReason;
 use crate::{Error, Principal, QueueHolder};
 
-/// Limits the records that a session has received and not settled.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Limits the records that a session has received and not settled. The default allows none.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Credit {
     /// Their number.
     pub records: u32,
@@ -46,6 +48,8 @@ pub struct Session {
 /// The records that count against a session's credit.
 #[derive(Default)]
 struct Unsettled {
+    /// The latest credit of the session.
+    credit: Credit,
     sizes: BTreeMap<(LaneId, Offset, u64), u64>,
     bytes: u64,
 }
@@ -87,15 +91,10 @@ impl Queues {
     ) -> Result<Session, Error> {
         check(&QueuePoll { worker: Some(worker.clone()), ..QueuePoll::new(name.clone()) })?;
         self.require_one_shard(name)?;
-        let (sessions, ends) = {
-            let queue = self.queue(name).await?;
-            let end = |lane: &LaneId| (lane.source, self.db.views.stable_end(lane.source));
-            let ends: PartitionEnds = queue.lanes.iter().map(|(lane, _)| end(lane)).collect();
-            (queue.sessions.clone(), ends)
-        };
+        let sessions = self.queue(name).await?.sessions.clone();
         require_holder(&self.db.views.catalog(), name, holder.map(QueueHolder::id))?;
         let id = u64::from_be_bytes(random_bytes()?);
-        sessions.open(name, id, role, ends)?;
+        sessions.open(name, id, role, self.partition_ends(name))?;
         let session = Session {
             queues: self.clone(),
             name: name.clone(),
@@ -152,6 +151,15 @@ impl Queues {
         self.db.change_catalog(plan).await
     }
 
+    fn partition_ends(&self, name: &DeploymentName) -> PartitionEnds {
+        let catalog = self.db.views.catalog();
+        let sources =
+            catalog.active_version(name).into_iter().flat_map(|active| &active.settings.on);
+        let topics = sources.filter_map(|source| catalog.topic(source));
+        let partitions = topics.flat_map(|topic| topic.local_partitions());
+        partitions.map(|id| (id, self.db.views.stable_end(id))).collect()
+    }
+
     fn require_one_shard(&self, name: &DeploymentName) -> Result<(), Error> {
         if self.db.views.catalog().is_replica(name) {
             return Err(Error::QueueRejected(format!(
@@ -184,6 +192,7 @@ impl Session {
         check(&poll)?;
         self.check_queue()?;
         self.sessions.touch(self.queues.db.clock.now());
+        self.set_credit(credit);
         let until = Instant::now() + Duration::from_millis(wait_ms);
         let ready = async {
             let receiving = self.receiving.lock().await;
@@ -210,7 +219,7 @@ impl Session {
                 false => Ok(Polled::default()),
             };
         };
-        self.unsettled.send_modify(|unsettled| {
+        self.update(|unsettled| {
             for (id, queued) in &polled.records {
                 unsettled.insert(id, BatchBuilder::encoded_bytes(&queued.record) as u64);
             }
@@ -238,7 +247,7 @@ impl Session {
         self.check_queue()?;
         // Freed first, so that the next receive can share the commit.
         let mut sizes = Vec::new();
-        self.unsettled.send_modify(|unsettled| {
+        self.update(|unsettled| {
             sizes.extend(poll.answers.iter().map(|(id, _)| unsettled.remove(id)));
         });
         let position = *self.retry_position.lock();
@@ -247,10 +256,32 @@ impl Session {
             let is_settled =
                 outcomes.as_ref().is_ok_and(|all| !matches!(all[at], SettleOutcome::Failed(_)));
             if let Some(bytes) = bytes.filter(|_| !is_settled) {
-                self.unsettled.send_modify(|unsettled| unsettled.insert(id, bytes));
+                self.update(|unsettled| unsettled.insert(id, bytes));
             }
         }
         Ok(outcomes?.iter().map(|outcome| outcome.to_wire(format)).collect())
+    }
+
+    /// Sets its credit until the next [receive](Self::receive), which does so too. A record does not expire before
+    /// its first delivery if a consumer had free credit for it when it became readable. So a consumer that stops
+    /// receiving must withdraw its credit.
+    pub fn set_credit(&self, credit: Credit) {
+        self.update(|unsettled| unsettled.credit = credit);
+    }
+
+    /// Changes its credit or the use of it, and reports the free part to the lanes.
+    fn update(&self, change: impl FnOnce(&mut Unsettled)) {
+        self.unsettled.send_modify(|unsettled| {
+            change(unsettled);
+            let records = unsettled.credit.records.min(QUEUE_FREE_CREDIT_MAX);
+            let free =
+                unsettled.remaining(Credit { records, ..unsettled.credit }).unwrap_or_default();
+            self.sessions.set_free_credit(
+                self.id,
+                free.records,
+                self.queues.partition_ends(&self.name),
+            );
+        });
     }
 
     /// Sets where its later [retries](Disposition::Retry) go. The records that it still has when it ends always
