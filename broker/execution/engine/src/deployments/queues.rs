@@ -73,7 +73,7 @@ impl Queues {
         let answers = async {
             match poll.answers.is_empty() {
                 true => Ok(Vec::new()),
-                false => self.settle_leased(&poll.queue, &poll.answers, RetryPosition::Front).await,
+                false => self.settle_leased(&poll.queue, &poll.answers).await,
             }
         };
         let received = async {
@@ -241,8 +241,18 @@ impl Queues {
         &self,
         name: &DeploymentName,
         answers: &[(LeaseId, Disposition)],
-        position: RetryPosition,
     ) -> Result<Vec<SettleOutcome>, Error> {
+        Ok(self.submit(name, answers, RetryPosition::Front).await?.await)
+    }
+
+    /// Sends settlements to their lanes, which process them before any later request. The returned future
+    /// waits for their outcomes.
+    async fn submit(
+        &self,
+        name: &DeploymentName,
+        answers: &[(LeaseId, Disposition)],
+        position: RetryPosition,
+    ) -> Result<impl Future<Output = Vec<SettleOutcome>> + use<>, Error> {
         let queue = self.queue(name).await?;
         queue.sessions.touch(self.db.clock.now());
         let mut outcomes = vec![SettleOutcome::LeaseLost; answers.len()];
@@ -263,16 +273,20 @@ impl Queues {
             let _ = requests.send(QueueRequest::Disposition(answers, position, reply)).await;
             replies.push((indices, replied));
         }
-        for (indices, replied) in replies {
-            let failed = || {
-                SettleOutcome::Failed("the queue is being restarted; try again".to_owned().into())
-            };
-            let replied = replied.await.unwrap_or_else(|_| vec![failed(); indices.len()]);
-            for (at, outcome) in indices.into_iter().zip(replied) {
-                outcomes[at] = outcome;
+        Ok(async move {
+            for (indices, replied) in replies {
+                let failed = || {
+                    SettleOutcome::Failed(
+                        "the queue is being restarted; try again".to_owned().into(),
+                    )
+                };
+                let replied = replied.await.unwrap_or_else(|_| vec![failed(); indices.len()]);
+                for (at, outcome) in indices.into_iter().zip(replied) {
+                    outcomes[at] = outcome;
+                }
             }
-        }
-        Ok(outcomes)
+            outcomes
+        })
     }
 
     /// Polls the partitions round-robin, and waits if none has a record.
@@ -473,7 +487,7 @@ impl Queues {
             };
             let answers: Vec<_> = lane.matching(only, now).into_iter().map(release).collect();
             for answers in answers.chunks(QueuePoll::ANSWERS_MAX) {
-                for outcome in self.settle_leased(name, answers, RetryPosition::Front).await? {
+                for outcome in self.settle_leased(name, answers).await? {
                     if let SettleOutcome::Failed(why) = &outcome {
                         let why = format(why);
                         return Err(Error::QueueRejected(format!(

@@ -245,21 +245,21 @@ impl Session {
         let poll = QueuePoll { answers, ..QueuePoll::new(self.name.clone()) };
         check(&poll)?;
         self.check_queue()?;
-        // Freed first, so that the next receive can share the commit.
+        let position = *self.retry_position.lock();
+        let submitted = self.queues.submit(&self.name, &poll.answers, position).await?;
+        // Freed now, so that the next receive can share the commit, but cannot overtake a retry.
         let mut sizes = Vec::new();
         self.update(|unsettled| {
             sizes.extend(poll.answers.iter().map(|(id, _)| unsettled.remove(id)));
         });
-        let position = *self.retry_position.lock();
-        let outcomes = self.queues.settle_leased(&self.name, &poll.answers, position).await;
+        let outcomes = submitted.await;
         for (at, ((id, _), bytes)) in poll.answers.iter().zip(sizes).enumerate() {
-            let is_settled =
-                outcomes.as_ref().is_ok_and(|all| !matches!(all[at], SettleOutcome::Failed(_)));
+            let is_settled = !matches!(outcomes[at], SettleOutcome::Failed(_));
             if let Some(bytes) = bytes.filter(|_| !is_settled) {
                 self.update(|unsettled| unsettled.insert(id, bytes));
             }
         }
-        Ok(outcomes?.iter().map(|outcome| outcome.to_wire(format)).collect())
+        Ok(outcomes.iter().map(|outcome| outcome.to_wire(format)).collect())
     }
 
     /// Sets its credit until the next [receive](Self::receive), which does so too. A record does not expire before
