@@ -3,6 +3,7 @@
 import argparse
 import sys
 import tempfile
+from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -36,8 +37,14 @@ def _build(entry: str, out: Path, inputs_file: Path | None) -> None:
             "`dev` in pyproject.toml"
         )
     from ._component import componentize
+    from ._patch import COMPONENTIZE_PY
     from ._stage import prepare
 
+    if (installed := version("componentize-py")) != COMPONENTIZE_PY:
+        raise BuildError(
+            f"componentize-py {installed} is not supported; "
+            f"run: pip install componentize-py=={COMPONENTIZE_PY}"
+        )
     with tempfile.TemporaryDirectory(prefix="logmill-build-") as directory:
         stage = prepare(root, entry, Path(directory).resolve())
         componentize(stage, out)

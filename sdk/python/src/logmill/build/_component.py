@@ -1,11 +1,12 @@
 """Runs componentize-py."""
 
 import os
-import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 from . import BuildError
+from ._patch import free_passed_bytes, sized, vector
 from ._stage import Stage
 
 # Runs in the stage, whose root is the first entry of the guest's `sys.path`.
@@ -40,7 +41,7 @@ def componentize(stage: Stage, out: os.PathLike[str]) -> None:
         )
     if result.returncode != 0:
         raise BuildError(f"componentize-py failed:\n{result.stderr.strip()[-2000:]}")
-    shutil.copyfile(directory / "module.wasm", out)
+    Path(out).write_bytes(free_passed_bytes((directory / "module.wasm").read_bytes()))
 
 
 def _hash_seed_library() -> bytes:
@@ -51,12 +52,8 @@ def _hash_seed_library() -> bytes:
     libraries that it finds, and their constructors run before the interpreter starts.
     """
 
-    def sized(data: bytes) -> bytes:
-        assert len(data) < 128, "the length is a LEB128 of one byte"
-        return bytes([len(data)]) + data
-
     def section(id: int, *items: bytes) -> bytes:
-        return bytes([id]) + sized(bytes([len(items)]) + b"".join(items))
+        return bytes([id]) + sized(vector(*items))
 
     setting = b"PYTHONHASHSEED=0\0"
     env = sized(b"env")
