@@ -4,6 +4,7 @@ import { mkdtemp, readFile, realpath, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 
+import { patchBindings } from "./bindings.mjs";
 import { BUNDLE } from "./bundle.mjs";
 import { patchEngine } from "./engine.mjs";
 import { BuildError, TOOLS, WIT, findTool, importTool } from "./project.mjs";
@@ -81,6 +82,7 @@ export async function componentize({ code, map }, kind) {
       `this version of ${TOOL} is not supported; run: npm install --save-dev --save-exact ${TOOL}@${TOOLS[TOOL]}`,
     );
   }
+  await patchBindings(findTool(TOOL));
   const directory = await realpath(await mkdtemp(join(tmpdir(), "logmill-")));
   try {
     const sourcePath = join(directory, BUNDLE);
