@@ -276,3 +276,25 @@ async fn module_output_is_escaped_in_logs_and_terminals() {
         }
     }
 }
+
+#[tokio::test]
+async fn an_instance_that_leaks_is_replaced_before_an_attempt_fails() {
+    let broker = Broker::start(PROGRAM).await;
+    let hostile = guest(HOSTILE).await;
+    broker.create_topic("in", 1).await;
+    for (name, world, flags) in [
+        ("consumer", World::Consumer, "--from earliest --max-attempts 1"),
+        ("router", World::Router, "--out out"),
+        ("filter", World::Filter, ""),
+    ] {
+        broker.deploy(name, world, &hostile, &format!("--on in --memory 8MiB {flags}")).await;
+    }
+    // The consumer gets these in batch calls, and the following in single ones.
+    broker.produce("in", &["0 leak"; 30]).await;
+    for _ in 0..10 {
+        broker.produce("in", &["0 leak"]).await;
+    }
+    let counts = broker.settled("consumer").await.counts;
+    assert_eq!((counts.done, counts.dead_lettered), (40, 0));
+    assert_eq!(broker.run("consume in --filter filter").await.ok().stdout.lines().count(), 40);
+}

@@ -39,8 +39,9 @@ pub trait BatchDriver: Any + Send {
     /// guest returned an error.
     ///
     /// With Some, the attempt at the next record of the input has begun. None ends the batch, and is
-    /// required after its last record.
-    fn settle(&mut self, result: Result<Verdict, Failure>) -> Option<BatchCall>;
+    /// required after its last record. It is also required with `must_end`: the instance
+    /// [needs a replacement](crate::Instance::needs_replacement).
+    fn settle(&mut self, result: Result<Verdict, Failure>, must_end: bool) -> Option<BatchCall>;
 }
 
 /// A running `handle-batch`.
@@ -85,7 +86,9 @@ impl settlement::Host for Host {
         lines.forward(&mut |level, text| batch.driver.log(level, text));
         drop(lines);
         let deadline_ms = batch.limits.deadline_ms;
-        let Some(BatchCall { now, seed }) = batch.driver.settle(result) else {
+        self.budget.end();
+        let must_end = self.budget.is_running_low();
+        let Some(BatchCall { now, seed }) = batch.driver.settle(result, must_end) else {
             batch.has_ended = true;
             self.state = None;
             // The last record may have left no time in which to return.

@@ -15,16 +15,29 @@ const TABLE_ENTRY_BYTES: u64 = 16;
 pub(crate) struct Budget {
     bytes_max: u64,
     bytes: u64,
+    /// The use at the end of the first attempt.
+    baseline: Option<u64>,
     denied: Option<u64>,
 }
 
 impl Budget {
     pub(crate) fn new(bytes_max: u64) -> Self {
-        Self { bytes_max, bytes: 0, denied: None }
+        Self { bytes_max, bytes: 0, baseline: None, denied: None }
     }
 
     pub(crate) fn begin(&mut self) {
         self.denied = None;
+    }
+
+    /// Ends an attempt at a record or timer.
+    pub(crate) fn end(&mut self) {
+        self.baseline.get_or_insert(self.bytes);
+    }
+
+    /// Whether less than half of the memory that was left after the first attempt remains. A module that
+    /// needs most of its limit in each attempt would gain nothing from a new instance.
+    pub(crate) fn is_running_low(&self) -> bool {
+        self.baseline.is_some_and(|baseline| self.bytes > baseline.midpoint(self.bytes_max))
     }
 
     /// Current memory use.

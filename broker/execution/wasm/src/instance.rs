@@ -153,6 +153,13 @@ impl Instance {
         self.running.is_none()
     }
 
+    /// Whether the next call should go to a new instance: this one is lost, or has used up half of the
+    /// memory that it had left after its first attempt. Memory never shrinks, so a leak in a module or in
+    /// its language's runtime would otherwise fail the attempt at a valid record.
+    pub fn needs_replacement(&self) -> bool {
+        self.running.as_ref().is_none_or(|running| running.store.data().budget.is_running_low())
+    }
+
     /// The memory that it uses, in bytes; 0 if it is lost.
     pub fn memory_bytes(&self) -> u64 {
         self.running.as_ref().map_or(0, |running| running.store.data().budget.bytes())
@@ -323,6 +330,7 @@ impl Instance {
             let returned = invoke(guest, store)?;
             Ok(returned.unwrap_or_else(|| Err(format!("a {world} has no such function"))))
         });
+        store.data_mut().budget.end();
         match &result {
             // The guest was stopped within its code and can't be entered again.
             Err(Stopped::Interrupted(_)) => self.running = None,

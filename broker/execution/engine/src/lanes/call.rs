@@ -385,6 +385,7 @@ impl Consumer {
             Some(timer) => instance.on_timer(timer, call.message.attempt, context),
             None => instance.handle(&call.message, context),
         };
+        handler.take_if(|instance| instance.needs_replacement());
         Self::returned(handler, store, called)
     }
 

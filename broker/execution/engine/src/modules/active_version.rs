@@ -49,10 +49,10 @@ impl ActiveVersion {
         idle.map_or_else(|| self.guest.logged_instance(now), Ok)
     }
 
-    /// Returns an instance, for the next batch. A lost one is discarded.
+    /// Returns an instance, for the next batch, unless it needs a replacement.
     pub(crate) fn put_instance(&self, instance: Instance) {
         let mut idle = self.idle.lock();
-        if !instance.is_lost() && idle.len() < ROUTER_INSTANCES_MAX {
+        if !instance.needs_replacement() && idle.len() < ROUTER_INSTANCES_MAX {
             idle.push(instance);
         }
     }

@@ -61,7 +61,7 @@ impl Filter {
         let result = instance.as_mut().map_err(|failure| failure.clone()).and_then(|instance| {
             instance.matches(message, CallContext { now, seed, log: &mut log, state: None })
         });
-        self.instance = instance.ok().filter(|instance| !instance.is_lost());
+        self.instance = instance.ok().filter(|instance| !instance.needs_replacement());
         result.map_err(|failure| Error::FilterFailed {
             deployment: self.deployment.clone(),
             offset,

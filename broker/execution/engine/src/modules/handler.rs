@@ -32,6 +32,11 @@ pub(crate) trait Handler: Send {
         None
     }
 
+    /// Whether the next call should go to a new instance.
+    fn needs_replacement(&self) -> bool {
+        false
+    }
+
     /// The memory that it uses, in bytes.
     fn memory_bytes(&self) -> u64 {
         0
@@ -60,6 +65,10 @@ impl Handler for Instance {
 
     fn as_batched(&mut self) -> Option<&mut Instance> {
         self.supports_batches().then_some(self)
+    }
+
+    fn needs_replacement(&self) -> bool {
+        Self::needs_replacement(self)
     }
 
     fn memory_bytes(&self) -> u64 {

@@ -306,7 +306,7 @@ impl ModuleTest {
                     }
                     _ => used.route(&message, call).map(|outputs: Vec<Output>| (true, outputs)),
                 };
-                if used.is_lost() {
+                if used.needs_replacement() {
                     *instance = None;
                 }
                 let written = result.and_then(|(is_kept, outputs)| {

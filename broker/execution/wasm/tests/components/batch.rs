@@ -130,10 +130,10 @@ impl BatchDriver for Recorder {
         self.log.push((self.results.len(), text.to_owned()));
     }
 
-    fn settle(&mut self, result: Result<Verdict, Failure>) -> Option<BatchCall> {
+    fn settle(&mut self, result: Result<Verdict, Failure>, must_end: bool) -> Option<BatchCall> {
         assert!(!self.state.is_locked());
         self.results.push(result);
-        (self.results.len() < self.records).then(|| attempt(self.results.len()))
+        (!must_end && self.results.len() < self.records).then(|| attempt(self.results.len()))
     }
 }
 
@@ -433,4 +433,25 @@ fn only_a_batch_may_be_settled() {
         assert!(failure.detail.contains("calls `settle` outside `handle-batch`"), "{failure}");
         assert!(failure.instance_lost);
     }
+}
+
+#[test]
+fn a_batch_ends_before_a_leak_fails_an_attempt() {
+    let leaking = |first_mib: u32, each_mib: u32| {
+        let body = format!(
+            "(drop (memory.grow (i32.const {})))
+             (loop $next
+                (if (i32.eq (memory.grow (i32.const {})) (i32.const -1)) (then (unreachable)))
+                (br_if $next (call $settle (i32.const 0) (i32.const 1))))",
+            first_mib * 16,
+            each_mib * 16
+        );
+        let mut guest = guest(&body, Limits { memory_bytes: 64 << 20, ..limits() });
+        let recorder = run(&mut guest, 100);
+        assert_eq!(recorder.stopped, None);
+        (recorder.results.len(), guest.instance.needs_replacement())
+    };
+    assert_eq!(leaking(0, 1), (33, true));
+    assert_eq!(leaking(53, 1), (6, true));
+    assert_eq!(leaking(63, 0), (100, false));
 }

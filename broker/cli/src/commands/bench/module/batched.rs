@@ -66,8 +66,8 @@ impl BatchDriver for Countdown {
 
     fn log(&mut self, _: LogLevel, _: &str) {}
 
-    fn settle(&mut self, result: Result<Verdict, Failure>) -> Option<BatchCall> {
-        if !matches!(result, Ok(Verdict::Done(_))) {
+    fn settle(&mut self, result: Result<Verdict, Failure>, must_end: bool) -> Option<BatchCall> {
+        if must_end || !matches!(result, Ok(Verdict::Done(_))) {
             self.unexpected = Some(result);
             return None;
         }

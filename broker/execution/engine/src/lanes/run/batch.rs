@@ -45,7 +45,7 @@ impl Run {
         let state = self.store.shared();
         let driver = Box::new(BatchRun { run: self, current, following, next: None, settled: 0 });
         let (driver, unsettled) = instance.handle_batch(&input, first, state, driver);
-        if instance.is_lost() {
+        if instance.needs_replacement() {
             handler = None;
         }
         let driver = (driver as Box<dyn Any>).downcast().expect("the driver is returned as it was");
@@ -95,10 +95,10 @@ impl BatchDriver for BatchRun {
         self.run.context.log(&self.current.call, level, text);
     }
 
-    fn settle(&mut self, result: Result<Verdict, Failure>) -> Option<BatchCall> {
+    fn settle(&mut self, result: Result<Verdict, Failure>, must_end: bool) -> Option<BatchCall> {
         self.run.conclude(&self.current, result);
         self.settled += 1;
-        let offset = self.following.pop()?;
+        let offset = self.following.pop().filter(|_| !must_end)?;
         let next = self.run.begin_next()?;
         if next.call.at != (InputOffset { offset, ..self.current.call.at }) {
             self.next = Some(next);

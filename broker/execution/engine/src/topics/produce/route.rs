@@ -152,13 +152,13 @@ impl Route<'_> {
             (Err(failure), Unrouted::Alternate(_)) => {
                 let text = format!("{failure}; the record goes to the alternate topic");
                 active.guest.log.write(now, LogLevel::Error, Some(&message), &text);
-                if failure.instance_lost {
-                    *instance = active.take_instance(now).map_err(reject)?;
-                }
                 Vec::new()
             }
             (routed, _) => routed.map_err(reject)?,
         };
+        if instance.needs_replacement() {
+            *instance = active.take_instance(now).map_err(reject)?;
+        }
         demote_inherited_keys(&mut writes, &message.record);
         match &active.unrouted {
             Unrouted::Refuse if writes.is_empty() => {
