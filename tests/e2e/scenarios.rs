@@ -5,6 +5,7 @@
 mod component;
 mod on_broker;
 mod scenario;
+mod volume;
 
 use std::collections::BTreeSet;
 
@@ -55,6 +56,7 @@ async fn assert_conforms(language: &str, exception: Option<&str>) {
     }
     Box::pin(time_and_random_values_differ_by_record_and_are_replayed(&component)).await;
     Box::pin(an_exception_is_a_dead_letter_and_keeps_the_instance(&component, exception)).await;
+    volume::each_function_moves_more_than_the_memory_limit(&component);
 }
 
 async fn module_test_has_the_expected_results(component: &Component, scenario: &Scenario) {

@@ -17,7 +17,7 @@ pub(super) struct Component {
     /// Its project.
     #[serde(skip)]
     pub(super) dir: PathBuf,
-    path: PathBuf,
+    pub(super) path: PathBuf,
 }
 
 /// A new broker with the deployment `conformance`, at the time at which a module test starts.

@@ -35,8 +35,10 @@ from logmill import (
     idempotency,
     json,
     keyed,
+    log,
     state,
 )
+from logmill.random import bytes as random_bytes
 
 SECOND = timedelta(seconds=1)
 COUNT = ValueState("count", int)
@@ -98,6 +100,10 @@ class Conformance(StreamModule):
         match command:
             case ["until", attempt, inner]:
                 return self.command(inner, input) if input.attempt < attempt else None
+            case ["repeat", count, inner]:
+                for _ in range(count):
+                    self.command(inner, input)
+                return None
             case ["fail", text]:
                 raise ValueError(text)
             case ["retry", reason]:
@@ -186,6 +192,10 @@ class Conformance(StreamModule):
     def change(self, command: Any) -> None:
         """Runs a command that only has a side effect."""
         match command:
+            case ["log", text]:
+                log.info(text)
+            case ["entropy", count]:
+                random_bytes(count)
             case ["state.set", key, value]:
                 state.set(key, value)
             case ["state.delete", key]:

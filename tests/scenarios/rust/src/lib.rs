@@ -118,6 +118,12 @@ impl Conformance {
         let verdict = match args.text(0) {
             "until" if u64::from(attempt) >= args.number(1) => return Ok(Effect::None),
             "until" => return self.command(&command[2], attempt, message),
+            "repeat" => {
+                for _ in 0..args.number(1) {
+                    self.command(&command[2], attempt, message)?;
+                }
+                return Ok(Effect::None);
+            }
             "fail" => return Err(Error::new(args.text(1))),
             "retry" => match command[2].as_u64() {
                 Some(ms) => Verdict::retry_after(Duration::from_millis(ms), args.text(1)),
@@ -200,6 +206,8 @@ impl Conformance {
     fn change(&self, args: Args<'_>) -> Result<()> {
         let name = args.text(1);
         match args.text(0) {
+            "log" => logmill_module::log::write(logmill_module::log::Level::Info, name),
+            "entropy" => drop(random::bytes(args.number(1).try_into()?)),
             "state.set" => state::set(name, args.text(2)),
             "state.delete" => state::delete(name),
             "set" => keyed::set(name, args.text(2), None),

@@ -22,6 +22,8 @@ import {
   http,
   idempotency,
   keyed,
+  log,
+  random,
   state,
 } from "@logmill/module";
 
@@ -94,6 +96,13 @@ export default class Conformance extends StreamModule {
     switch (name) {
       case "until":
         return input.attempt < a ? this.command(b, input) : undefined;
+      case "repeat":
+        for (let count = 0; count < a; count++) this.command(b, input);
+        return;
+      case "log":
+        return log.info(a);
+      case "entropy":
+        return void random.bytes(a);
       case "fail":
         throw new Error(a);
       case "retry":
