@@ -152,7 +152,8 @@ pub enum Late {
     DeadLetter,
     /// The verdict is a drop with the reason `late`.
     Drop,
-    /// The record causes separate results, which have `is_late` set.
+    /// The record causes separate results, which have `is_late` set. If a join has none for it, it is
+    /// reported as a dead letter.
     Emit,
 }
 

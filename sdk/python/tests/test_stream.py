@@ -63,6 +63,25 @@ def test_entries_have_the_names_and_values_of_the_rust_sdk() -> None:
     }
 
 
+@pytest.mark.parametrize("partner", [None, 0, 1000])
+def test_a_late_record_is_reported_unless_a_step_of_its_scan_has_an_output(
+    partner: int | None,
+) -> None:
+    def emit(pair: Pair[int, int]) -> Output | None:
+        return Output("pair") if pair.right == partner else None
+
+    def handle(message: Message) -> Verdict:
+        return join.right(message, int(message.text)) if message.value else join.left(message, 0)
+
+    join = IntervalJoin("j", int, int, before=9 * SECOND, after=None, emit=emit, late=Late.EMIT)
+    driver = driver_for(handle, join.resume, event_time="create-time")
+    for number in range(1001):
+        driver.send("in", Message(str(number), key="k", create_time=10 + number))
+    driver.send("in", Message(key="k", create_time=5))
+    reports = [call for call in driver.take_calls() if call.result == DeadLetter("late")]
+    assert (len(driver.take_outputs()), len(reports)) == ((0, 1) if partner is None else (1, 0))
+
+
 def test_an_enum_as_a_key_is_stored_as_its_value() -> None:
     class Plan(str, Enum):
         FREE = "free"

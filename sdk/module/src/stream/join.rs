@@ -4,6 +4,9 @@
 //! call cannot finish the scan, the timer `NAME/resume/SIDE/…` continues it, and the stored record notes
 //! the last name that its scan has passed. **Of two records, the one whose scan passes the other second
 //! emits their pair.** So each pair is emitted once, even if records arrive between the steps of a scan.
+//!
+//! A late record without an output sets the timer `NAME/unpaired/SIDE/…`, which reports it as a dead
+//! letter, and notes that name, which sorts after those of all records. A later pair cancels the timer.
 
 use std::time::Duration;
 
@@ -19,6 +22,8 @@ const STEP_BYTES_MAX: usize = 1 << 20;
 /// How far in the past a scan's first timer is set. Each further one must be later, by 1 ms. While they
 /// are in the past, they fire before any record is handled or expires.
 const RESUME_LEAD_MS: u64 = 10_000;
+/// The section of the timers that report late records without an output.
+const UNPAIRED: &str = "unpaired/";
 
 /// Two records with the same key that an [`IntervalJoin`] has matched.
 #[derive(Debug)]
@@ -92,6 +97,8 @@ struct Scan<'a> {
     /// Its event time and its position.
     id: (u64, String),
     is_late: bool,
+    /// Whether it is late, and earlier steps of the scan had no output.
+    is_unpaired: bool,
     /// In a timer: the last name that the scan has passed, and the timer's due time.
     resumed: Option<(String, u64)>,
 }
@@ -101,17 +108,19 @@ impl<'a> Scan<'a> {
     fn begin(message: &'a Message, other: &Side) -> Result<Self> {
         let time_ms = keyed::event_time_ms();
         let offset = message.offset.context("the record has no offset")?;
+        let is_late = other.reach_ms != u64::MAX && time_ms < keyed::watermark_ms();
         Ok(Self {
             // Without a key, the broker fails the attempt at the first access to an entry.
             key: message.key.as_deref().unwrap_or_default(),
             id: (time_ms, format!("{}/{}/{offset}", message.topic, message.partition)),
-            is_late: other.reach_ms != u64::MAX && time_ms < keyed::watermark_ms(),
+            is_late,
+            is_unpaired: is_late,
             resumed: None,
         })
     }
 }
 
-/// The cursor of the record's scan, empty once that is complete, and its value.
+/// The cursor of the record's scan, and its value. After the scan, the cursor is empty or names a timer.
 type Stored<T> = (String, T);
 
 impl<L: Codec, R: Codec> IntervalJoin<L, R> {
@@ -134,7 +143,8 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
 
     /// Sets the policy for late records; the default is [`Late::DeadLetter`]. A record is late if it is
     /// behind the watermark, unless the other side never expires. With [`Late::Emit`], it is paired with
-    /// the records that are still stored.
+    /// the records that are still stored, and with later ones. If that gives no output, it is reported as
+    /// the dead letter `late`: at once, or by a timer when no further partner can arrive.
     #[must_use]
     pub const fn late(mut self, late: Late) -> Self {
         self.late = late;
@@ -166,18 +176,24 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
         self.owner.owns(timer)
     }
 
-    /// Continues with the pairs of a record, and returns done with their outputs.
+    /// Continues with the pairs of a record, and returns done with their outputs. For the timer of a
+    /// late record that got no output, returns the dead letter `late`.
     ///
     /// # Errors
     /// Also those of `emit`, and if it does not [own](Self::owns) the timer.
     #[track_caller]
     pub fn resume(&self, timer: &Timer) -> Result<Verdict> {
         let Timer { key, name, .. } = timer;
+        if name.starts_with(&self.owner.prefix(UNPAIRED)) {
+            return Ok(Verdict::dead_letter("late"));
+        }
         let is_left = name.starts_with(&self.owner.prefix(self.left.timers));
         let section = if is_left { self.left.timers } else { self.right.timers };
         let id = self.owner.require_key(section, name)?;
-        let (is_late, cursor, value): (_, _, Vec<u8>) = decode_entry(name, &timer.value)?;
-        let scan = Scan { key, id, is_late, resumed: Some((cursor, timer.at_ms)) };
+        let (lateness, cursor, value): (String, _, Vec<u8>) = decode_entry(name, &timer.value)?;
+        let is_late = lateness != "false";
+        let is_unpaired = lateness == "unpaired";
+        let scan = Scan { key, id, is_late, is_unpaired, resumed: Some((cursor, timer.at_ms)) };
         match is_left {
             true => self.step_left(&scan, decode_entry(name, &value)?),
             false => self.step_right(&scan, decode_entry(name, &value)?),
@@ -226,6 +242,7 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
         let expiry = (last_ms != u64::MAX).then(|| Due::expiry(TimeDomain::Event, last_ms));
         let mut outputs = Vec::new();
         let mut bytes = 0;
+        let unpaired = self.owner.prefix(UNPAIRED);
         let entries = keyed::paged(self.owner.prefix(other.records), Some(cursor.clone()));
         for (count, entry) in entries.enumerate() {
             let (other_ms, _): (u64, String) =
@@ -239,21 +256,39 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
                     None => keyed::processing_time_ms().saturating_sub(RESUME_LEAD_MS),
                 };
                 let due = Due::timer(TimeDomain::Processing, at_ms);
+                let lateness = match scan.is_unpaired && outputs.is_empty() {
+                    true => "unpaired".to_owned(),
+                    false => scan.is_late.to_string(),
+                };
                 let stored = (cursor, value);
                 store(&name, &stored, expiry)?;
-                store(&self.owner.name(own.timers, &scan.id), &(scan.is_late, stored), Some(due))?;
+                store(&self.owner.name(own.timers, &scan.id), &(lateness, stored), Some(due))?;
                 return Ok(Verdict::Done(outputs));
             }
             let (passed, partner): Stored<Other> = decode_entry(&entry.name, &entry.value)?;
-            if passed.is_empty() || passed >= name {
-                let output = emit(&value, &partner, other_ms)?;
-                bytes += output.as_ref().map_or(0, Output::bytes);
-                outputs.extend(output);
+            if (passed.is_empty() || passed >= name)
+                && let Some(output) = emit(&value, &partner, other_ms)?
+            {
+                bytes += output.bytes();
+                outputs.push(output);
+                if passed.starts_with(&unpaired) {
+                    keyed::delete(&passed);
+                }
             }
             bytes += entry.value.len();
             cursor = entry.name;
         }
-        store(&name, &(String::new(), value), expiry)?;
+        let mut passed = String::new();
+        if scan.is_unpaired && outputs.is_empty() {
+            // A dead letter discards the call's changes, also those of `emit`.
+            if bytes == 0 && last_ms < keyed::watermark_ms() {
+                return Ok(Verdict::dead_letter("late"));
+            }
+            passed = self.owner.name(&format!("{UNPAIRED}{}", own.records), &scan.id);
+            let at_ms = if expiry.is_some() { last_ms } else { time_ms };
+            keyed::set(&passed, "", Some(Due::timer(TimeDomain::Event, at_ms)));
+        }
+        store(&name, &(passed, value), expiry)?;
         Ok(Verdict::Done(outputs))
     }
 }

@@ -291,6 +291,8 @@ fn joins_equal_their_model() {
         let mut driver = join_driver(reach[1], reach[0], late, |_| false).with_grace(ms(below(20)));
         let mut stored = Vec::<(usize, &str, u64, u64)>::new();
         let mut expected = Vec::new();
+        let mut late_ids = Vec::new();
+        let mut unbounded_without_pair = 0;
         for id in 0..60 {
             let side = below(2) as usize;
             let key = ["a", "b"][below(2) as usize];
@@ -302,6 +304,7 @@ fn joins_equal_their_model() {
                 assert_eq!(driver.take_calls().pop().unwrap().result.ok(), late.rejection());
                 continue;
             }
+            let pairs_before = expected.len();
             for (other_side, _, other_time, other) in stored.iter().filter(|old| old.1 == key) {
                 let other_last = other_time.saturating_add(reach[*other_side]);
                 let matches = time <= other_last && *other_time <= time.saturating_add(reach[side]);
@@ -314,13 +317,21 @@ fn joins_equal_their_model() {
                 }
             }
             stored.push((side, key, time, id));
+            if is_late && reach[side] == u64::MAX {
+                unbounded_without_pair += usize::from(expected.len() == pairs_before);
+            } else if is_late {
+                late_ids.push(id);
+            }
         }
+        late_ids.retain(|id| expected.iter().all(|pair| pair.0 != *id && pair.1 != *id));
         assert_eq!(
             sorted::<(u64, u64, bool)>(values(&mut driver)),
             sorted(expected),
             "seed {seed}"
         );
         driver.advance_watermark(u64::MAX);
+        let reported = dead_letters(&mut driver).len();
+        assert_eq!(reported, late_ids.len() + unbounded_without_pair, "seed {seed}");
         let kept = stored.iter().filter(|old| old.1 == "a" && reach[old.0] == u64::MAX);
         assert_eq!(driver.entries("a").len(), kept.count(), "seed {seed}");
     }

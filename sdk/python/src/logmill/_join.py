@@ -4,6 +4,9 @@ Each record is stored as `NAME/SIDE/TIME/TOPIC/PARTITION/OFFSET`, and scans the 
 call cannot finish the scan, the timer `NAME/resume/SIDE/...` continues it, and the stored record
 notes the last name that its scan has passed. Of two records, the one whose scan passes the other
 second emits their pair. So each pair is emitted once, even if records arrive during a scan.
+
+A late record without an output sets the timer `NAME/unpaired/SIDE/...`, which reports it as a dead
+letter, and notes that name, which sorts after those of all records. A later pair cancels the timer.
 """
 
 from collections.abc import Callable
@@ -30,6 +33,7 @@ _STEP_BYTES_MAX = 1 << 20
 # they are in the past, they fire before any record is handled or expires.
 _RESUME_LEAD_MS = 10_000
 _ID = tuple[int, str]
+_UNPAIRED = "unpaired/"
 
 
 @dataclass(frozen=True)
@@ -74,6 +78,8 @@ class _Scan:
     """Its event time and its position."""
     data: bytes
     is_late: bool
+    is_unpaired: bool
+    """Whether it is late, and earlier steps of the scan had no output."""
 
 
 class IntervalJoin(Owner, Generic[L, R]):
@@ -82,6 +88,10 @@ class IntervalJoin(Owner, Generic[L, R]):
 
     `emit` returns the output for a pair, or None to skip it. One call pairs at most 1,000 records
     or about 1 MiB. The rest follows in timers, so pass the join's timers to `resume`.
+
+    With `Late.EMIT`, a late record is paired with the records that are still stored, and with later
+    ones. If that gives no output, it is reported as the dead letter `late`: at once, or by a timer
+    when no further partner can arrive.
     """
 
     def __init__(
@@ -114,12 +124,16 @@ class IntervalJoin(Owner, Generic[L, R]):
         return self._begin(self._right, self._left, message, value)
 
     def resume(self, timer: Timer) -> Verdict:
-        """Continues with the pairs of a record. Raises `ValueError` for another owner's timer."""
+        """Continues with the pairs of a record, or returns the dead letter `late` for a late one
+        that got no output. Raises `ValueError` for another owner's timer.
+        """
+        if timer.name.startswith(f"{self.name}/{_UNPAIRED}"):
+            return REJECTIONS[Late.DEAD_LETTER]
         is_left = timer.name.startswith(f"{self.name}/resume/left/")
         own, other = (self._left, self._right) if is_left else (self._right, self._left)
         id = self._key(f"resume/{own.section}", _ID, timer.name)
-        is_late, cursor, data = split_fields(timer.name, timer.value, 3)
-        scan = _Scan(own, other, timer.key, id, data, is_late == b"true")
+        lateness, cursor, data = split_fields(timer.name, timer.value, 3)
+        scan = _Scan(own, other, timer.key, id, data, lateness != b"false", lateness == b"unpaired")
         return self._step(scan, cursor.decode(), timer)
 
     def _begin(self, own: _Side, other: _Side, message: Message, value: object) -> Verdict:
@@ -131,7 +145,7 @@ class IntervalJoin(Owner, Generic[L, R]):
             return self._rejection
         id = (time_ms, f"{message.topic}/{message.partition}/{message.offset}")
         # Without a key, the broker fails the attempt at the first access to an entry.
-        scan = _Scan(own, other, message.key or b"", id, own.codec.encode(value), is_late)
+        scan = _Scan(own, other, message.key or b"", id, own.codec.encode(value), is_late, is_late)
         # A time alone sorts before all names with that time.
         cursor = self._entry(other.section, int, max(time_ms - other.reach_ms, 0))
         return self._step(scan, cursor, None)
@@ -152,7 +166,10 @@ class IntervalJoin(Owner, Generic[L, R]):
             if count == _STEP_RECORDS_MAX or size >= _STEP_BYTES_MAX:
                 stored = join_fields(cursor.encode(), scan.data)
                 keyed.set(name, stored, expiry)
-                self._set_timer(scan, stored, timer)
+                lateness = b"true" if scan.is_late else b"false"
+                if scan.is_unpaired and not outputs:
+                    lateness = b"unpaired"
+                self._set_timer(scan, join_fields(lateness, stored), timer)
                 return Done(*outputs)
             passed, data = split_fields(entry.name, entry.value, 2)
             if not passed or passed.decode() >= name:
@@ -162,9 +179,18 @@ class IntervalJoin(Owner, Generic[L, R]):
                 if output := self._pair(scan, value, partner, other_ms):
                     size += size_of(output)
                     outputs.append(output)
+                    if passed.decode().startswith(f"{self.name}/{_UNPAIRED}"):
+                        keyed.delete(passed.decode())
             size += len(entry.value)
             cursor = entry.name
-        keyed.set(name, join_fields(b"", scan.data), expiry)
+        cursor = ""
+        if scan.is_unpaired and not outputs:
+            # A dead letter discards the call's changes, also those of `emit`.
+            if size == 0 and last_ms < keyed.watermark_ms():
+                return REJECTIONS[Late.DEAD_LETTER]
+            cursor = self._entry(_UNPAIRED + own.section, _ID, scan.id)
+            keyed.set(cursor, b"", Due.timer(last_ms if expiry else scan.id[0], TimeDomain.EVENT))
+        keyed.set(name, join_fields(cursor.encode(), scan.data), expiry)
         return Done(*outputs)
 
     def _pair(self, scan: _Scan, value: Any, partner: Any, other_ms: int) -> Output | None:
@@ -177,9 +203,7 @@ class IntervalJoin(Owner, Generic[L, R]):
             raise wrong_type("the result of emit", "an Output or None", output)
         return output
 
-    def _set_timer(self, scan: _Scan, stored: bytes, last: Timer | None) -> None:
+    def _set_timer(self, scan: _Scan, value: bytes, last: Timer | None) -> None:
         at_ms = last.at_ms + 1 if last else max(keyed.processing_time_ms() - _RESUME_LEAD_MS, 0)
         name = self._entry(f"resume/{scan.own.section}", _ID, scan.id)
-        keyed.set(
-            name, join_fields(b"true" if scan.is_late else b"false", stored), Due.timer(at_ms)
-        )
+        keyed.set(name, value, Due.timer(at_ms))

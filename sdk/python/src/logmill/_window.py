@@ -42,7 +42,9 @@ class Late(Enum):
     DROP = "drop"
     """The verdict is a drop with the reason `late`."""
     EMIT = "emit"
-    """The record causes separate results, which have `is_late` set."""
+    """The record causes separate results, which have `is_late` set. If a join has none for it, it
+    is reported as a dead letter.
+    """
 
 
 REJECTIONS: dict[Late, Verdict] = {Late.DEAD_LETTER: DeadLetter("late"), Late.DROP: Drop("late")}

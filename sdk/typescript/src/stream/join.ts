@@ -5,6 +5,9 @@
  * call cannot finish the scan, the timer `NAME/resume/SIDE/…` continues it, and the stored record notes
  * the last name that its scan has passed. **Of two records, the one whose scan passes the other second
  * emits their pair.** So each pair is emitted once, even if records arrive between the steps of a scan.
+ *
+ * A late record without an output sets the timer `NAME/unpaired/SIDE/…`, which reports it as a dead
+ * letter, and notes that name, which sorts after those of all records. A later pair cancels the timer.
  */
 
 import type { Bytes } from "../bytes.js";
@@ -61,7 +64,9 @@ export interface JoinOptions<L, R> {
   emit: (pair: Pair<L, R>) => Output | undefined;
   /**
    * The default is `dead-letter`. A record is late if it is behind the watermark, unless the other side
-   * never expires. With `emit`, it is paired with the records that are still stored.
+   * never expires. With `emit`, it is paired with the records that are still stored, and with later
+   * ones. If that gives no output, it is reported as the dead letter `late`: at once, or by a timer
+   * when no further partner can arrive.
    */
   late?: Late | undefined;
   left?: CodecOptions<L> | undefined;
@@ -72,15 +77,17 @@ interface Side {
   /** The prefixes of the names of its records, and of the timers that continue their scans. */
   readonly records: string;
   readonly timers: string;
+  /** The prefix of the timers that report its late records without an output. */
+  readonly unpaired: string;
   /** How much later than its records their partners may be. */
   readonly reachMs: number;
   readonly codec: Codec<unknown>;
 }
 
-/** The cursor of a record's scan, which is empty once that is complete, and its encoded value. */
+/** The cursor of a record's scan, and its encoded value. Later, the cursor is empty or names a timer. */
 const RECORD = tuple(Codec.text, Codec.bytes) as Codec<[cursor: string, data: Bytes]>;
-const TIMER = tuple(Codec.json<boolean>(), Codec.text, Codec.bytes) as Codec<
-  [isLate: boolean, cursor: string, data: Bytes]
+const TIMER = tuple(Codec.text, Codec.text, Codec.bytes) as Codec<
+  [lateness: string, cursor: string, data: Bytes]
 >;
 
 /** A record that scans the other side. */
@@ -90,6 +97,8 @@ interface Scan {
   /** Its encoded value, which `emit` cannot change. */
   readonly data: Bytes;
   readonly isLate: boolean;
+  /** Whether it is late, and earlier steps of the scan had no output. */
+  readonly isUnpaired: boolean;
   /** The last name that the scan has passed. */
   readonly cursor: string;
   /** The due time of the timer that continues the scan. */
@@ -106,6 +115,7 @@ function createSide(
   return {
     records: `${name}/${side}/`,
     timers: `${name}/resume/${side}/`,
+    unpaired: `${name}/unpaired/${side}/`,
     reachMs,
     codec: chooseCodec(options),
   };
@@ -164,12 +174,24 @@ export class IntervalJoin<L, R> extends Owner {
     return this.#begin(this.#right, message, value);
   }
 
-  /** Continues with the pairs of a record, and returns done with their outputs. */
+  /**
+   * Continues with the pairs of a record, and returns done with their outputs. For the timer of a late
+   * record that got no output, returns the dead letter `late`.
+   */
   resume(timer: Timer): Verdict {
+    if (timer.name.startsWith(`${this.name}/unpaired/`)) return rejectLate("dead-letter");
     const own = timer.name.startsWith(this.#left.timers) ? this.#left : this.#right;
     const id = requireKey(ID, own.timers, timer.name);
-    const [isLate, cursor, data] = decode(TIMER, timer.name, timer.value);
-    return this.#step(own, { key: timer.key, id, data, isLate, cursor, resumedAtMs: timer.atMs });
+    const [lateness, cursor, data] = decode(TIMER, timer.name, timer.value);
+    return this.#step(own, {
+      key: timer.key,
+      id,
+      data,
+      isLate: lateness !== "false",
+      isUnpaired: lateness === "unpaired",
+      cursor,
+      resumedAtMs: timer.atMs,
+    });
   }
 
   #opposite(side: Side): Side {
@@ -188,6 +210,7 @@ export class IntervalJoin<L, R> extends Owner {
       id,
       data: encode(own.codec, own.records + ID.format(id), value),
       isLate,
+      isUnpaired: isLate,
       // A time alone sorts before all names with that time.
       cursor: other.records + MapKey.integer.format(Math.max(timeMs - other.reachMs, 0)),
     });
@@ -215,7 +238,11 @@ export class IntervalJoin<L, R> extends Owner {
         store(
           TIMER,
           own.timers + ID.format(scan.id),
-          [scan.isLate, cursor, scan.data],
+          [
+            scan.isUnpaired && outputs.length === 0 ? "unpaired" : String(scan.isLate),
+            cursor,
+            scan.data,
+          ],
           Due.timer("processing", atMs),
         );
         return Verdict.done(outputs);
@@ -225,10 +252,18 @@ export class IntervalJoin<L, R> extends Owner {
       const output =
         passed === "" || passed >= name ? this.#pair(own, scan, partner, otherMs) : undefined;
       if (output) outputs.push(output);
+      if (output && passed.startsWith(other.unpaired)) keyed.delete(passed);
       bytes += entry.value.length + (output ? outputBytes(output) : 0);
       cursor = entry.name;
     }
-    store(RECORD, name, ["", scan.data], expiry);
+    cursor = "";
+    if (scan.isUnpaired && outputs.length === 0) {
+      // A dead letter discards the call's changes, also those of `emit`.
+      if (bytes === 0 && lastMs < keyed.watermarkMs()) return rejectLate("dead-letter");
+      cursor = own.unpaired + ID.format(scan.id);
+      keyed.set(cursor, "", Due.timer("event", expiry ? lastMs : scan.id[0]));
+    }
+    store(RECORD, name, [cursor, scan.data], expiry);
     return Verdict.done(outputs);
   }
 
