@@ -57,7 +57,7 @@ class Scorer(Consumer):
 def usual_cents(payment: Payment) -> int:
     """The card's average before this payment, which is added to it."""
     count, total = state.get_json(payment.card, tuple[int, int]) or (0, 0)
-    state.set_json(payment.card, (count + 1, total + payment.cents))
+    state.set_json(payment.card, (count + 1, total + payment.cents), tuple[int, int])
     return total // count if count else payment.cents
 
 

@@ -1,5 +1,7 @@
 //! Values and state as JSON, with serde.
 
+mod nulls;
+
 use std::ops::{Deref, DerefMut};
 
 use serde::de::DeserializeOwned;
@@ -9,6 +11,9 @@ use crate::stream::Codec;
 use crate::{Context, Message, Output, Result};
 
 /// Stores a value as JSON. Needs the feature `json`.
+///
+/// Encoding fails for a value that could not be read back, or that JSON would turn into another: a
+/// float that is not finite, or `Some` of a value that is written as `null`.
 ///
 /// ```
 /// use std::collections::BTreeMap;
@@ -40,7 +45,13 @@ impl<T> DerefMut for Json<T> {
 impl<T: Serialize + DeserializeOwned> Codec for Json<T> {
     #[track_caller]
     fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
-        Ok(serde_json::to_writer(out, &self.0)?)
+        nulls::check(&self.0)?;
+        let start = out.len();
+        serde_json::to_writer(&mut *out, &self.0)?;
+        // An unreadable value would fail each later record of its key.
+        serde_json::from_slice::<T>(&out[start..])
+            .map(drop)
+            .context("the value could not be read back")
     }
 
     #[track_caller]
@@ -68,5 +79,37 @@ impl Output {
     #[track_caller]
     pub fn json(self, value: &impl Serialize) -> Result<Self> {
         Ok(self.value(serde_json::to_vec(value)?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::fmt::Debug;
+
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// Whether the value is accepted. If so, it must be read back equal.
+    fn is_stored<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: T) -> bool {
+        let value = Json(value);
+        let Ok(bytes) = value.to_bytes() else { return false };
+        assert_eq!(Json::decode(&bytes), Ok(value));
+        true
+    }
+
+    #[test]
+    fn a_value_is_read_back_equal_or_rejected() {
+        let floats =
+            (0..5000_u64).map(|index| f64::from_bits(index.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
+        for float in floats.chain([f64::NAN, f64::INFINITY]) {
+            assert_eq!(is_stored(float), float.is_finite());
+            let nested = BTreeMap::from([(404, vec![(u128::MAX, Ok::<_, ()>(Some(float)))])]);
+            assert_eq!(is_stored(nested), float.is_finite());
+        }
+        assert!(is_stored([None, Some(Some(1))]) && is_stored(Some([()])));
+        assert!(!is_stored(Some(None::<u32>)) && !is_stored(Some(Value::Null)));
+        assert!(!is_stored((0..200).fold(Value::Null, |inner, _| json!([inner]))));
     }
 }

@@ -141,14 +141,14 @@ class Cart:
 
 def test_a_value_that_would_be_read_as_another_is_rejected() -> None:
     assert json.encode(Deposit(1), Deposit | Withdrawal) == b'{"cents":1}'
-    with pytest.raises(TypeError, match="a Withdrawal would be read as a Deposit"):
+    with pytest.raises(TypeError, match=r"\[0\]: Withdrawal\(.* would be read as Deposit"):
         json.encode([Withdrawal(1)], list[Deposit | Withdrawal])
-    with pytest.raises(TypeError, match="the field order would be lost"):
+    with pytest.raises(TypeError, match=r"order='o-1'\) would be read as Deposit"):
         json.encode(Refund(1, "o-1"), Deposit)
     cart = Cart([1, 2])
     assert json.decode(json.encode(cart, Cart), Cart) == cart
     cart.total = 0
-    with pytest.raises(TypeError, match="the field total would be lost"):
+    with pytest.raises(TypeError, match="total: 0 would be read as 3"):
         json.encode(cart, Cart)
     with pytest.raises(ValueError, match="two keys"):
         json.encode({1: "a", "1": "b"})

@@ -93,3 +93,46 @@ function isLossy(value: unknown, isItem: boolean): boolean {
     ArrayBuffer.isView(value) || (type !== "[object Object]" && Object.keys(value).length === 0)
   );
 }
+
+/**
+ * Throws unless a value that is about to be stored equals what reading it would return. An undefined
+ * field equals a missing one, and a schema may add fields, such as those with a default.
+ */
+export function checkRestored(written: unknown, read: unknown): void {
+  const change = findChange(written, read);
+  if (change === undefined) return;
+  throw new TypeError(`value${change}; store plain data, or use a schema that restores the value`);
+}
+
+type Fields = Record<PropertyKey, unknown>;
+
+/** The path and description of the first difference. */
+function findChange(written: unknown, read: unknown): string | undefined {
+  if (written === read) return undefined;
+  if (!isObject(written) || !isObject(read) || classOf(written) !== classOf(read)) {
+    return `: ${show(written)} would be read as ${show(read)}`;
+  }
+  // The content of an object such as a date is not in its fields.
+  if (typeof written.toJSON === "function" && written.toJSON === read.toJSON) {
+    const change = findChange(stringify(written), stringify(read));
+    if (change !== undefined) return change;
+  }
+  // Listing the keys of an array would create a string for each item.
+  const hasOnlyItems = Array.isArray(written) && Object.values(written).length === written.length;
+  const keys = hasOnlyItems ? undefined : Reflect.ownKeys(written);
+  const count = keys?.length ?? (written.length as number);
+  for (let index = 0; index < count; index++) {
+    const key = keys?.[index] ?? index;
+    const change = written[key] === read[key] ? undefined : findChange(written[key], read[key]);
+    if (change !== undefined) return `.${String(key)}${change}`;
+  }
+  return undefined;
+}
+
+function isObject(value: unknown): value is Fields {
+  return typeof value === "object" && value !== null;
+}
+
+function classOf(value: object): unknown {
+  return Object.getPrototypeOf(value) ?? Object.prototype;
+}

@@ -4,7 +4,7 @@ import { type Bytes, type Data, byteLength, toBytes, toText } from "./bytes.js";
 import { checkInteger, checkString } from "./check.js";
 import { format } from "./format.js";
 import { callHost, consumerHost, host } from "./host.js";
-import { type Schema, parse, stringify, validate } from "./json.js";
+import { type Schema, checkRestored, parse, stringify, validate } from "./json.js";
 
 /** The level of a line in the log. */
 export type Level = "trace" | "debug" | "info" | "warn" | "error";
@@ -87,9 +87,11 @@ export const state = {
     consumerHost("state").set(checkString("a state key", key), toBytes("a state value", value));
   },
 
-  /** Sets a key to the JSON form of a value. */
-  setJson(key: string, value: unknown): void {
-    state.set(key, stringify(value));
+  /** Sets a key to the JSON form of a value. Throws unless `getJson` would return an equal one. */
+  setJson<T>(key: string, value: T, schema?: Schema<T>): void {
+    const text = stringify(value);
+    checkRestored(value, validate(JSON.parse(text), schema));
+    state.set(key, text);
   },
 
   /** Deletes a key. */

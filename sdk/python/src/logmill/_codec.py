@@ -15,6 +15,7 @@ class Codec(Protocol[T]):
     """An encoding of your own. Pass one instead of a type to a state, window, join or table.
 
     With a type, `str` and `bytes` are stored as they are, `None` as no bytes, and all else as JSON.
+    A value that would not be read back equal is then rejected.
     """
 
     def encode(self, value: T, /) -> bytes:
@@ -34,6 +35,8 @@ class _Default(Generic[T]):
         if self._hint is str:
             return to_text("the value", value).encode()
         if self._hint is bytes:
+            if isinstance(value, str):
+                raise wrong_type("the value", "bytes", value)
             return to_bytes("the value", value)
         if self._hint is NoneType:
             if value is not None:

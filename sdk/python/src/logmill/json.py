@@ -18,13 +18,14 @@ import dataclasses
 import json
 import math
 import re
+import reprlib
 import sys
 import typing
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
-from itertools import accumulate
+from itertools import accumulate, count
 from types import NoneType, UnionType
 from typing import Any, NoReturn, TypeVar, overload
 from uuid import UUID
@@ -68,18 +69,55 @@ def decode(data: str | bytes, type: Any = Any) -> Any:
     return _reader(type)(plain)
 
 
-def encode(value: object, type: object = Any) -> bytes:
+def encode(value: object, type: object = ...) -> bytes:
     """Returns compact JSON in UTF-8.
 
-    Raises `TypeError` or `ValueError` if the value has no JSON form, or if `decode` could not read
-    the result as a `type`, or would get another class or lose a field.
+    Raises `TypeError` or `ValueError` if the value has no JSON form. With a `type`, also raises
+    `TypeError` unless `decode` would return an equal value for that type.
     """
-    plain = _to_plain(value)
-    try:
-        _reader(type)(plain)
-    except DecodeError as error:
-        raise TypeError(f"the value is not a valid {_name(type)}: {error}") from None
-    return _ENCODER.encode(plain).encode()
+    text = _ENCODER.encode(_to_plain(value))
+    if type is not ...:
+        try:
+            change = _find_change(value, decode(text, type))
+        except DecodeError as error:
+            raise TypeError(f"the value is not a valid {_name(type)}: {error}") from None
+        if change:
+            raise TypeError(
+                f"value{change}; declare a type that describes the value instead of {_name(type)}"
+            )
+    return text.encode()
+
+
+def _find_change(written: Any, read: Any) -> str | None:
+    """The path and description of the first difference. A dataclass's `==` may ignore fields."""
+    parts: Iterable[tuple[object, object, object]]
+    step = "[{!r}]"
+    if hasattr(type(written), "__dataclass_fields__") and type(read) is type(written):
+        names = (field.name for field in dataclasses.fields(written))
+        parts = ((name, getattr(written, name), getattr(read, name, ...)) for name in names)
+        step = ".{}"
+    elif isinstance(read, dict) and isinstance(written, Mapping) and written.keys() == read.keys():
+        parts = ((key, item, read[key]) for key, item in written.items())
+    elif _is_like_sequence(written, read):
+        parts = zip(count(), written, read)
+    elif written == read or _is_same_instant(written, read):
+        return None
+    else:
+        return f": {_REPR.repr(written)} would be read as {_REPR.repr(read)}"
+    for key, old, new in parts:
+        if not (type(old) in _SCALARS and old == new) and (change := _find_change(old, new)):
+            return step.format(key) + change
+    return None
+
+
+def _is_like_sequence(written: Any, read: Any) -> bool:
+    kind = list if isinstance(read, list) else tuple
+    return isinstance(written, kind) and isinstance(read, kind) and len(written) == len(read)
+
+
+def _is_same_instant(written: object, read: object) -> bool:
+    """`==` is false across time zones during the hour in which daylight saving time ends."""
+    return isinstance(written, datetime) and isinstance(read, datetime) and not written - read
 
 
 class _Number(float):
@@ -87,13 +125,6 @@ class _Number(float):
 
     __slots__ = ("text",)
     text: str
-
-
-class _Fields(dict[str, Any]):
-    """The fields of a dataclass that is being encoded."""
-
-    __slots__ = ("kind",)
-    kind: type
 
 
 def _parse_finite(text: str) -> float:
@@ -125,6 +156,8 @@ def _reject_constant(text: str) -> NoReturn:
 _UNTYPED = json.JSONDecoder(parse_constant=_reject_constant, parse_float=_parse_finite)
 _TYPED = json.JSONDecoder(parse_constant=_reject_constant, parse_float=_parse_number)
 _ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+_REPR = reprlib.Repr()
+_REPR.maxother = 80
 _DEPTH_MAX = 128
 _NOT_BRACKETS = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"?|[^][{}"]+', re.DOTALL)
 _SCALARS = frozenset((NoneType, bool, int, float, str))
@@ -136,9 +169,7 @@ def _to_plain(value: Any) -> Any:
         return value
     if hasattr(type(value), "__dataclass_fields__"):
         names = (field.name for field in dataclasses.fields(value))
-        fields = _Fields({name: _to_plain(getattr(value, name)) for name in names})
-        fields.kind = type(value)
-        return fields
+        return {name: _to_plain(getattr(value, name)) for name in names}
     if isinstance(value, (list, tuple)):
         return [_to_plain(item) for item in value]
     if isinstance(value, Mapping):
@@ -219,7 +250,7 @@ def _name(hint: Any) -> str:
 
 
 def _expected(what: str, value: object) -> DecodeError:
-    containers: dict[type, str] = {list: "an array", dict: "an object", _Fields: "an object"}
+    containers: dict[type, str] = {list: "an array", dict: "an object"}
     found = containers.get(type(value)) or json.dumps(value)
     return DecodeError(f"expected {what}, got {found if len(found) <= 40 else found[:37] + '...'}")
 
@@ -314,16 +345,9 @@ def _union_reader(members: tuple[object, ...]) -> _Reader:
         problems = []
         for name, read_member in readers:
             try:
-                result = read_member(value)
+                return read_member(value)
             except DecodeError as error:
                 problems.append(f"{name} ({error})")
-                continue
-            if type(value) is _Fields and type(result) is not value.kind and value.kind in members:
-                raise TypeError(
-                    f"a {value.kind.__name__} would be read as a {name}; "
-                    "give each class of the union a Literal field with its own value"
-                )
-            return result
         raise DecodeError(f"is neither {' nor '.join(problems)}")
 
     return read
@@ -388,22 +412,11 @@ def _object_reader(kind: Any) -> _Reader:
             elif is_required:
                 raise DecodeError("is missing", f".{name}")
         try:
-            result = kind(**found)
+            return kind(**found)
         except ValueError as error:  # From `__post_init__`.
             raise DecodeError(str(error)) from error
-        if type(value) is _Fields and len(found) < len(value):
-            _check_restored(result, {name: value[name] for name in value if name not in found})
-        return result
 
     return read
-
-
-def _check_restored(result: object, unread: dict[str, Any]) -> None:
-    """Rejects fields that decoding would lose: those of a subclass, or with `init=False`."""
-    for name, plain in unread.items():
-        if not hasattr(result, name) or _to_plain(getattr(result, name)) != plain:
-            kind = type(result).__name__
-            raise TypeError(f"the field {name} would be lost, since {kind}() does not take it")
 
 
 def _members(kind: Any) -> list[tuple[str, _Reader, bool]]:

@@ -41,9 +41,11 @@ def set(key: str, value: Data) -> None:
     _host.current.state_set(to_text("a state key", key), to_bytes("a state value", value))
 
 
-def set_json(key: str, value: object) -> None:
-    """Sets a key to a value as by `logmill.json.encode`."""
-    set(key, json.encode(value))
+def set_json(key: str, value: object, type: object = Any) -> None:
+    """Sets a key to a value as JSON. Raises `TypeError` or `ValueError` unless `get_json` would
+    return an equal value for the same `type`.
+    """
+    set(key, json.encode(value, type))
 
 
 def delete(key: str) -> None:

@@ -19,6 +19,8 @@ function replaceDate(): Replacement[] {
     if (!new.target) return new Native(nowMs()).toString();
     return Reflect.construct(Native, args.length > 0 ? args : [nowMs()], new.target);
   };
+  // A bundler renames the function, since it shadows the global.
+  Object.defineProperty(replacement, "name", { value: Native.name });
   Object.assign(replacement, {
     prototype: Native.prototype,
     now: nowMs,

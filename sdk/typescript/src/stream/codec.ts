@@ -2,7 +2,7 @@
 
 import { type Bytes, type Data, toBytes, toText } from "../bytes.js";
 import { checkString, isWellFormed, mismatch } from "../check.js";
-import { type Schema, parse, stringify, validate } from "../json.js";
+import { type Schema, checkRestored, parse, stringify, validate } from "../json.js";
 import { type Due, keyed } from "./keyed.js";
 
 /** Stores values of a type in entries, or reads them from a table. */
@@ -14,7 +14,8 @@ export interface Codec<T> {
 
 /**
  * How values are stored. The default is JSON, except that a string is stored without quotes unless
- * it would then read as JSON.
+ * it would then read as JSON. A value that JSON would change, such as a date, is rejected unless the
+ * schema restores it.
  */
 export interface CodecOptions<T> {
   /** Validates each value that is read, and that a value can be read before it is stored. */
@@ -22,6 +23,11 @@ export interface CodecOptions<T> {
   /** Replaces the default encoding. */
   codec?: Codec<T> | undefined;
 }
+
+const JSON_CODEC: Codec<unknown> = {
+  encode: stringify,
+  decode: (bytes) => parse(toText("the value", bytes)),
+};
 
 /** The provided codecs. */
 export const Codec = {
@@ -33,7 +39,10 @@ export const Codec = {
 
   /** Bytes as they are. */
   bytes: {
-    encode: (value) => value,
+    encode(value) {
+      if (!(value instanceof Uint8Array)) throw mismatch("the value", "a Uint8Array", value);
+      return value;
+    },
     decode: (bytes) => bytes,
   } satisfies Codec<Uint8Array> as Codec<Uint8Array>,
 
@@ -52,7 +61,7 @@ export const Codec = {
 
   /** JSON, in which a string has quotes. */
   json<T>(): Codec<T> {
-    return { encode: stringify, decode: (bytes) => parse(toText("the value", bytes)) as T };
+    return JSON_CODEC as Codec<T>;
   },
 };
 
@@ -79,12 +88,15 @@ export const CODEC_FIELDS = ["schema", "codec"];
 
 export function chooseCodec<T>(options: CodecOptions<T>, fallback = DEFAULT as Codec<T>): Codec<T> {
   const { schema, codec = fallback } = options;
-  if (schema === undefined) return codec;
+  const isJson = codec === DEFAULT || codec === JSON_CODEC;
+  if (schema === undefined && !isJson) return codec;
   return {
     encode(value) {
+      if (schema === undefined && typeof value !== "object") return codec.encode(value);
       // A value that cannot be read back would fail each later record of its key.
       const bytes = toBytes("an encoded value", codec.encode(value));
-      validate(codec.decode(bytes), schema);
+      const read = validate(codec.decode(bytes), schema);
+      if (isJson) checkRestored(value, read);
       return bytes;
     },
     decode: (bytes) => validate(codec.decode(bytes), schema),
