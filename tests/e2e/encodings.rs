@@ -1,4 +1,4 @@
-//! Text input with a byte order mark, or in UTF-16.
+//! Text input with a byte order mark, or in UTF-16, and binary files.
 
 use logmill_tests::{Broker, http};
 
@@ -19,6 +19,30 @@ async fn produce_ignores_a_utf8_bom_and_names_utf16() {
         broker.logmill_with_stdin(&args, &utf16(line)).await.rejected(1, "encoded as UTF-16");
     }
     assert_eq!(broker.values("t").await, ["1", "2", "3"]);
+}
+
+#[tokio::test]
+async fn produce_rejects_a_binary_file_before_it_sends_a_line() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let args = ["produce", "t", "--file", file.path().to_str().unwrap()];
+    for (content, line) in [
+        (&b"PAR1\x15\x04\x15\n\x15\nL\x15\0\x12\0\0PAR1"[..], 3),
+        (b"\x1f\x8b\x08\0\n", 1),
+        (b"%PDF-1.7\n%\xe2\xe3\xcf\xd3\n", 2),
+    ] {
+        let error = format!("line {line} is not UTF-8 text");
+        std::fs::write(&file, content).unwrap();
+        broker.logmill(&args).await.rejected(1, &error);
+        broker
+            .logmill_with_stdin(&["produce", "t", "--file", "-"], content)
+            .await
+            .rejected(1, &error);
+    }
+    let any_bytes = ["produce", "t", "--file", "-", "--format", "lines"];
+    broker.logmill_with_stdin(&any_bytes, b"a\0\n").await.ok();
+    assert_eq!(broker.values("t").await, ["a\0"]);
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@
 //! bounds the queue in bytes.
 //!
 //! Each pointer to a key or header must match one of the first lines: a misspelled pointer is an
-//! error before anything is produced.
+//! error before anything is produced. So is a binary file in the format `text`.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Seek as _, Write as _};
@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use crate::Result;
-use crate::mapping::{BadLine, Mapping};
+use crate::mapping::{BadLine, LineFormat, Mapping};
 use crate::pointer_misses::PointerMisses;
 
 /// Maximum length of a line. More than a record may have, since pointers select a part of it.
@@ -228,12 +228,24 @@ impl<R: Read> Reader<R> {
             return Err(Stop::LongLine { number });
         }
         let text = self.mapping.strip_bom(&line, number == 1);
-        match text.and_then(|text| self.mapping.record(text, &mut self.misses)) {
-            Ok(Some(record)) => Ok(Piece::Line(Line { number, record }, bytes)),
-            Ok(None) => Ok(Piece::Blank),
-            Err(why) => Err(Stop::Line { number, why }),
+        let record = text.and_then(|text| self.mapping.record(text, &mut self.misses));
+        let record = record.map_err(|why| Stop::Line { number, why })?;
+        // The first lines of a binary file may happen to be text.
+        if number == 1
+            && self.mapping.format == LineFormat::Text
+            && let Some(index) = first_binary_line(self.lines.buffer())
+        {
+            return Err(Stop::Line { number: 2 + index as u64, why: BadLine::NotText });
         }
+        Ok(record.map_or(Piece::Blank, |record| Piece::Line(Line { number, record }, bytes)))
     }
+}
+
+/// The index of the first line that is not text. The bytes may end within a character.
+fn first_binary_line(bytes: &[u8]) -> Option<usize> {
+    bytes.split_inclusive(|byte| *byte == b'\n').position(|line| {
+        line.contains(&0) || str::from_utf8(line).is_err_and(|error| error.error_len().is_some())
+    })
 }
 
 #[cfg(test)]
@@ -241,7 +253,6 @@ mod tests {
     use std::collections::VecDeque;
 
     use super::*;
-    use crate::mapping::LineFormat;
 
     /// Returns one piece per read, as a pipe does.
     struct Pieces(VecDeque<&'static [u8]>);
@@ -286,6 +297,13 @@ mod tests {
         let (groups, stop) = groups(&["1\n\n2\nthree\n4\n"], LineFormat::Ndjson).await;
         assert_eq!(groups, [vec!["1", "2"]]);
         assert!(stop.unwrap().to_string().starts_with("line 4 is not JSON"));
+    }
+
+    #[tokio::test]
+    async fn text_may_be_split_anywhere_and_is_checked_to_its_end() {
+        let pieces = Pieces([&b"a\n\xc3"[..], b"\xa9\n", b"\xc3"].into());
+        let read = Records::read(Box::new(pieces), Mapping::default()).read_all().await;
+        assert!(matches!(read, Err(Stop::Line { number: 3, why: BadLine::NotText })), "{read:?}");
     }
 
     /// Reads lines with the key at /id and a header at /kind; returns the number of records, and

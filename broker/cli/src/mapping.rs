@@ -10,8 +10,10 @@ use crate::pointer_misses::PointerMisses;
 /// The format of an input line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub(crate) enum LineFormat {
-    /// Any bytes: the value, unless pointers select parts of it.
+    /// UTF-8 without NUL bytes: the value, unless pointers select parts of it.
     #[default]
+    Text,
+    /// Like text, but with any bytes.
     Lines,
     /// A JSON document: the value, unless pointers select parts of it. Blank lines are skipped.
     Ndjson,
@@ -38,6 +40,10 @@ pub(crate) enum BadLine {
     NotJson(#[from] serde_json::Error),
     #[error("is {0}")]
     Encoding(NotUtf8),
+    #[error(
+        "is not UTF-8 text (convert a binary or compressed file first, or pass --format lines to split any bytes at newlines)"
+    )]
+    NotText,
     #[error("is not a record as consume -o json prints it ({})", in_line(.0))]
     NotRecord(serde_json::Error),
     /// The pointer to the value has no match: a missing value would delete the key of a compacted
@@ -64,7 +70,7 @@ impl Mapping {
 
     /// Whether each line must be JSON.
     fn is_json(&self) -> bool {
-        self.format != LineFormat::Lines || self.has_pointers()
+        !matches!(self.format, LineFormat::Text | LineFormat::Lines) || self.has_pointers()
     }
 
     /// Removes a UTF-8 byte order mark, and rejects other encodings. Any line of JSON may have one,
@@ -99,6 +105,9 @@ impl Mapping {
                 logmill_wire::record_from_json(line).map_err(BadLine::NotRecord)?
             }
             _ if is_json => self.pointed(line, misses)?,
+            LineFormat::Text if line.contains(&0) || str::from_utf8(line).is_err() => {
+                return Err(BadLine::NotText);
+            }
             _ => Record { value: Some(Bytes::copy_from_slice(line)), ..Record::default() },
         };
         record.headers.splice(0..0, self.fixed_headers.iter().cloned());
@@ -114,7 +123,7 @@ impl Mapping {
                 }
                 value => value,
             },
-            (None, LineFormat::Lines) => Some(Bytes::copy_from_slice(line)),
+            (None, LineFormat::Text | LineFormat::Lines) => Some(Bytes::copy_from_slice(line)),
             (None, _) => Some(Bytes::copy_from_slice(document.get().as_bytes())),
         };
         let mut missed = Vec::new();

@@ -26,7 +26,7 @@ pub(crate) use sending::{Sent, send_all};
 /// Returns when all records are durable. JSON pointers select parts of a line: a string yields its
 /// text, null is absent, and anything else yields its exact source bytes. A missing value is an
 /// error. Lines without the key or a header are counted; if the first 1000 lines all lack one,
-/// nothing is produced.
+/// nothing is produced. A binary file, such as Parquet or gzip, is rejected.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill produce orders '{\"total\":12}' --key customer-7\n  \
     logmill produce github.events --file webhooks.jsonl --value-from /payload --header-from event=/event\n  \
@@ -65,8 +65,8 @@ pub(crate) struct Args {
     /// Produce each line of this file; - reads stdin
     #[arg(long, value_name = "FILE|-")]
     file: Option<PathBuf>,
-    /// Format of the lines
-    #[arg(long, value_enum, value_name = "lines|ndjson|record")]
+    /// Format of the lines [default: text]
+    #[arg(long, value_enum, value_name = "text|lines|ndjson|record")]
     format: Option<LineFormat>,
     /// JSON pointer to the key in a line
     #[arg(long, value_name = "/POINTER")]
