@@ -237,6 +237,34 @@ async fn a_subscriber_gets_the_records_for_which_its_expression_is_true() {
 }
 
 #[tokio::test]
+async fn consume_counts_the_requested_records_that_its_expression_cannot_evaluate() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    let large = r#"{"amount":2000}"#;
+    broker.produce("t", &[large, r#"{"amount":1}"#, "<xml/>", large, "{}"]).await;
+    broker.produce("t", &["a,b"; 3]).await;
+    for (flags, printed, omitted) in [
+        ("", 2, Some(("5 records", "0@2: the value is not JSON"))),
+        ("--group g -o json", 2, Some(("5 records", "0@2"))),
+        ("--to 4", 2, Some(("1 record", "0@2"))),
+        ("--from 4 --to 7", 0, Some(("3 records", "0@4: No such key"))),
+        ("--to 2", 1, None),
+        ("--to @2020-01-01T00:00:00Z", 0, None),
+    ] {
+        let consumed =
+            broker.run(&format!("consume t --where value.amount>1000 {flags}")).await.ok();
+        assert_eq!(consumed.stdout.lines().count(), printed, "{flags}");
+        let warning = omitted.map(|(records, first)| {
+            format!("omitted {records} that --where could not evaluate; the first is {first}")
+        });
+        match warning {
+            Some(text) => assert!(consumed.stderr.contains(&text), "{flags}: {}", consumed.stderr),
+            None => assert_eq!(consumed.stderr, "", "{flags}"),
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_binding_mixes_number_types_and_shows_its_failures() {
     let broker = Broker::start(PROGRAM).await;
     broker.run("binding create big --on in --to out --where value.price*2>800").await.ok();

@@ -123,5 +123,7 @@ pub use raw::RawConnection;
 pub use runtime_dir::{is_private_dir, runtime_dir};
 pub use rustls::pki_types::CertificateDer;
 
-pub use subscriber::{ConsumedBatch, ConsumedRecord, SubscribeOptions, Subscriber};
+pub use subscriber::{
+    ConsumedBatch, ConsumedRecord, SubscribeOptions, Subscriber, UnevaluatedRecords,
+};
 pub use worker::{LeasedRecord, Worker, WorkerOptions};

@@ -22,11 +22,11 @@ use crate::retry::Retry;
 use crate::{Client, Error};
 use added_partitions::{PartitionWatcher, streamed_max};
 use group::{GroupReader, Member, Progress};
-use partition_reader::{Event, PartitionReader, Received, ReturnedCredit, bad_batch};
+use partition_reader::{Content, Event, PartitionReader, Received, ReturnedCredit, bad_batch};
 use round_robin::RoundRobinReader;
 
 pub use options::SubscribeOptions;
-pub use record::{ConsumedBatch, ConsumedRecord};
+pub use record::{ConsumedBatch, ConsumedRecord, UnevaluatedRecords};
 
 /// Maximum number of batches between the streams and the application; credit limits their size.
 const EVENTS_MAX: usize = 64;
@@ -78,6 +78,7 @@ pub struct Subscriber {
     /// The credit of the current batch, to return when it is done.
     current: Option<(Arc<ReturnedCredit>, u64)>,
     membership: Option<Membership>,
+    unevaluated: Option<UnevaluatedRecords>,
 }
 
 /// A subscriber's group membership.
@@ -155,7 +156,13 @@ impl Subscriber {
     }
 
     fn new(events: mpsc::Receiver<Event>) -> Self {
-        Self { events, records: VecDeque::new(), current: None, membership: None }
+        Self {
+            events,
+            records: VecDeque::new(),
+            current: None,
+            membership: None,
+            unevaluated: None,
+        }
     }
 
     /// The next record; None after the last requested one, or after an error. A record shares the
@@ -229,6 +236,13 @@ impl Subscriber {
         self.membership.as_ref().map_or(0, |membership| membership.progress.skipped())
     }
 
+    /// The records that were omitted because the expression of [`SubscribeOptions::matching`] failed on
+    /// them, up to the end of the current batch; None if there are none.
+    #[must_use]
+    pub fn unevaluated(&self) -> Option<&UnevaluatedRecords> {
+        self.unevaluated.as_ref()
+    }
+
     /// Closes the subscription. A group member first commits the processed records, unless it
     /// commits manually, and leaves the group so that the other members take over immediately.
     pub async fn close(mut self) {
@@ -258,23 +272,42 @@ impl Subscriber {
     }
 
     async fn receive(&mut self) -> Option<Result<ConsumedBatch, Error>> {
-        if let Some((returned, bytes)) = self.current.take() {
-            returned.give_back(bytes);
-        }
-        let received = self.events.recv().await?.and_then(|received| {
-            let Received { partition, envelope, batch, wanted, returned, cost } = received;
-            self.current = Some((returned, cost));
-            // Credit limits how many batches wait; only one at a time is decompressed.
-            let plain = batch
-                .decompressed(BATCH_BYTES_MAX)
-                .map_err(|error| bad_batch(envelope.base_offset, partition, &error))?;
-            Ok(ConsumedBatch { partition, envelope, batch, plain, wanted })
-        });
+        let received = loop {
+            if let Some((returned, bytes)) = self.current.take() {
+                returned.give_back(bytes);
+            }
+            let event = self.events.recv().await?;
+            if let Some(received) = event.and_then(|received| self.unpack(received)).transpose() {
+                break received;
+            }
+        };
         if received.is_err() {
             // Stops reading: the new channel has no sender.
             (_, self.events) = mpsc::channel(1);
         }
         Some(received)
+    }
+
+    /// Makes a frame the current one, and returns its batch if it has one.
+    fn unpack(&mut self, received: Received) -> Result<Option<ConsumedBatch>, Error> {
+        let Received { content, returned, cost } = received;
+        self.current = Some((returned, cost));
+        match content {
+            Content::Batch { partition, envelope, batch, wanted } => {
+                // Credit limits how many batches wait; only one at a time is decompressed.
+                let plain = batch
+                    .decompressed(BATCH_BYTES_MAX)
+                    .map_err(|error| bad_batch(envelope.base_offset, partition, &error))?;
+                Ok(Some(ConsumedBatch { partition, envelope, batch, plain, wanted }))
+            }
+            Content::Unevaluated(records) => {
+                match &mut self.unevaluated {
+                    Some(all) => all.count += records.map_or(0, |records| records.count),
+                    None => self.unevaluated = records,
+                }
+                Ok(None)
+            }
+        }
     }
 }
 
@@ -328,6 +361,7 @@ async fn open_reader(
         open: SubscribeOpen { topic_id, ..open },
         stream,
         next: start,
+        last_unevaluated: None,
         to,
         to_time: options.to_time,
         events,

@@ -2,13 +2,16 @@
 
 use std::convert::Infallible;
 use std::pin::pin;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use logmill_client::{Client, ConsumedRecord, Error, ErrorCode, SubscribeOptions, Subscriber};
+use logmill_client::{
+    Client, ConsumedRecord, Error, ErrorCode, SubscribeOptions, Subscriber, UnevaluatedRecords,
+};
 use logmill_model::{DeploymentName, GroupName, Offset, StartPosition, TopicName};
 use tokio::time::{sleep, timeout};
 
 use crate::broker::Stop;
+use crate::quantity::counted;
 use crate::record_json::PositionedRecord;
 use crate::{Output, Result, Session, record_text, terminal, usage};
 
@@ -16,6 +19,8 @@ use crate::{Output, Result, Session, record_text, terminal, usage};
 const BUFFER_TIME: Duration = Duration::from_millis(20);
 /// After how long without a record it looks for an open transaction, and how long that may take.
 const BLOCKED_TIME: Duration = Duration::from_secs(5);
+/// The minimum time between two warnings about unevaluated records, with `--follow`.
+const WARNING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Read a topic
 ///
@@ -61,8 +66,8 @@ pub(crate) struct Args {
     filter: Option<DeploymentName>,
     /// Print only records for which this expression is true, e.g. 'value.amount > 100 && key != "test"'
     ///
-    /// The CEL expression can use key, headers, value (as JSON) and topic. Missing fields do not
-    /// match.
+    /// The CEL expression can use key, headers, value (as JSON) and topic. A record on which it fails,
+    /// such as one that is not JSON or lacks a field, is omitted and counted in a warning on stderr.
     #[arg(long = "where", value_name = "CEL", conflicts_with = "filter")]
     expression: Option<String>,
 }
@@ -143,6 +148,7 @@ impl Args {
         let mut subscriber = self.open(client, self.from).await?;
         let mut left = self.max.unwrap_or(u64::MAX);
         let mut interrupted = pin!(interrupted(self.group.is_some()));
+        let mut warning = UnevaluatedWarning::new(self.follow);
         while left > 0 {
             let next = tokio::select! {
                 biased;
@@ -150,7 +156,7 @@ impl Args {
                     stopped?;
                     break;
                 }
-                next = next(output, &mut subscriber) => next?,
+                next = next(output, &mut subscriber, &mut warning) => next?,
                 never = self.watch_transactions(client) => match never {},
             };
             match next {
@@ -159,10 +165,13 @@ impl Args {
                     if self.follow =>
                 {
                     tracing::warn!(topic = %self.topic, "the topic was recreated; reading from the beginning");
+                    warning.print(&subscriber);
+                    warning = UnevaluatedWarning::new(self.follow);
                     subscriber = self.open(client, StartPosition::Earliest).await?;
                 }
                 Some(consumed) => {
-                    show(output, &self.topic, &consumed?)?;
+                    let consumed = consumed.inspect_err(|_| warning.print(&subscriber))?;
+                    show(output, &self.topic, &consumed)?;
                     left -= 1;
                 }
                 None => {
@@ -175,6 +184,7 @@ impl Args {
             }
         }
         output.flush()?;
+        warning.print(&subscriber);
         subscriber.close().await;
         Ok(())
     }
@@ -240,12 +250,54 @@ async fn interrupted(is_member: bool) -> Result<()> {
 async fn next(
     output: &mut Output,
     subscriber: &mut Subscriber,
+    warning: &mut UnevaluatedWarning,
 ) -> Result<Option<Result<ConsumedRecord, Error>>> {
+    warning.print_if_due(subscriber);
     if let Ok(next) = timeout(BUFFER_TIME, subscriber.next()).await {
         return Ok(next);
     }
     output.flush()?;
-    Ok(subscriber.next().await)
+    loop {
+        warning.print_if_due(subscriber);
+        if let Ok(next) = timeout(WARNING_INTERVAL, subscriber.next()).await {
+            return Ok(next);
+        }
+    }
+}
+
+/// Reports how many records `--where` could not evaluate.
+struct UnevaluatedWarning {
+    /// The count in the last warning.
+    reported: u64,
+    /// The earliest time of the next warning; None if there is only one, at the end.
+    due: Option<Instant>,
+}
+
+impl UnevaluatedWarning {
+    fn new(is_following: bool) -> Self {
+        Self { reported: 0, due: is_following.then(Instant::now) }
+    }
+
+    fn print_if_due(&mut self, subscriber: &Subscriber) {
+        if self.due.is_some_and(|due| due <= Instant::now()) {
+            self.print(subscriber);
+        }
+    }
+
+    /// Prints the total, if it has changed.
+    fn print(&mut self, subscriber: &Subscriber) {
+        let Some(records) = subscriber.unevaluated().filter(|all| all.count > self.reported) else {
+            return;
+        };
+        let UnevaluatedRecords { count, first_partition, first_offset, first_error, .. } = records;
+        terminal::note(&format!(
+            "warning: omitted {} that --where could not evaluate; the first is {first_partition}@{first_offset}: {}",
+            counted(*count, "record"),
+            terminal::escaped(first_error)
+        ));
+        self.reported = *count;
+        self.due = self.due.map(|_| Instant::now() + WARNING_INTERVAL);
+    }
 }
 
 fn show(output: &mut Output, topic: &TopicName, consumed: &ConsumedRecord) -> Result<()> {

@@ -32,7 +32,12 @@ impl Accepts {
     /// Broker to client, on a produce stream after its reply.
     pub const ACKS: Self = Self::new(&[FrameType::Ack, FrameType::Fault]);
     /// Broker to client, on a subscribe stream after its reply.
-    pub const DATA: Self = Self::new(&[FrameType::Data, FrameType::Progress, FrameType::Fault]);
+    pub const DATA: Self = Self::new(&[
+        FrameType::Data,
+        FrameType::Progress,
+        FrameType::Unevaluated,
+        FrameType::Fault,
+    ]);
 
     /// Accepts these frame types.
     pub const fn new(frames: &[FrameType]) -> Self {

@@ -185,6 +185,14 @@ fn examples() -> Vec<(&'static str, Frame)> {
         ("credit", Frame::Credit(119)),
         ("data", Frame::Data(Data { envelope: envelope(), batch: batch().bytes().clone() })),
         ("progress", Frame::Progress(Progress { next: Offset(43), end: Offset(43) })),
+        (
+            "unevaluated",
+            Frame::Unevaluated(crate::Unevaluated {
+                append_ts: Timestamp(1001),
+                offsets: vec![Offset(42)],
+                first_error: "no".to_owned(),
+            }),
+        ),
     ]);
     examples
 }

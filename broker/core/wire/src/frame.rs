@@ -4,10 +4,11 @@
 mod append;
 
 use bytes::{Buf, BufMut, Bytes};
-use logmill_model::{ENVELOPE_BYTES, Envelope, Offset, RecordBatch};
+use logmill_model::{ENVELOPE_BYTES, Envelope, Offset, RecordBatch, Timestamp};
 
 use crate::frame_type::{
     CREDIT_BYTES, FAULT_HEAD_BYTES, MAGIC, PRODUCE_HEAD_BYTES, PROGRESS_BYTES,
+    UNEVALUATED_HEAD_BYTES,
 };
 use crate::{Error, ErrorCode, FrameType, StreamKind, limits};
 
@@ -40,6 +41,8 @@ pub enum Frame {
     Data(Data),
     /// The broker reports the progress of a subscription.
     Progress(Progress),
+    /// The broker reports records on which a subscription's expression failed.
+    Unevaluated(Unevaluated),
 }
 
 /// A batch to append. Body, 16 bytes and the batch: request u64, partition u32, CRC-32C of the
@@ -146,6 +149,44 @@ pub struct Progress {
     pub end: Offset,
 }
 
+/// The records of one batch that a subscription omits because its expression failed on them. Body:
+/// append time u64, count u32, that many offsets u64, then UTF-8.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Unevaluated {
+    /// The append time of the batch.
+    pub append_ts: Timestamp,
+    /// The offsets of the records, ascending.
+    pub offsets: Vec<Offset>,
+    /// The error for the first of them, at most 1 KiB.
+    pub first_error: String,
+}
+
+impl Unevaluated {
+    /// The size of the body, which is what it costs in credit.
+    pub fn body_bytes(&self) -> usize {
+        UNEVALUATED_HEAD_BYTES + size_of::<u64>() * self.offsets.len() + self.first_error.len()
+    }
+
+    fn encode(&self, out: &mut impl BufMut) {
+        out.put_u64_le(self.append_ts.0);
+        out.put_u32_le(u32::try_from(self.offsets.len()).expect("the body's size was checked"));
+        for offset in &self.offsets {
+            out.put_u64_le(offset.0);
+        }
+        out.put_slice(self.first_error.as_bytes());
+    }
+
+    fn decode(body: Bytes) -> Result<Self, LayoutError> {
+        let mut body = at_least(body, UNEVALUATED_HEAD_BYTES)?;
+        let append_ts = Timestamp(body.get_u64_le());
+        let count = body.get_u32_le() as usize;
+        let mut body = at_least(body, count.saturating_mul(size_of::<u64>()))?;
+        let offsets = (0..count).map(|_| Offset(body.get_u64_le())).collect();
+        let first_error = std::str::from_utf8(&body).map_err(|_| LayoutError::NotUtf8)?;
+        Ok(Self { append_ts, offsets, first_error: first_error.to_owned() })
+    }
+}
+
 impl Frame {
     /// The frame's type.
     pub fn frame_type(&self) -> FrameType {
@@ -164,6 +205,7 @@ impl Frame {
             Self::Credit(_) => FrameType::Credit,
             Self::Data(_) => FrameType::Data,
             Self::Progress(_) => FrameType::Progress,
+            Self::Unevaluated(_) => FrameType::Unevaluated,
         }
     }
 
@@ -174,7 +216,11 @@ impl Frame {
             Self::Produce(produce) => produce.batch.clone(),
             Self::Append(append) => append.payload(),
             Self::Data(data) => data.batch.clone(),
-            Self::Fault(_) | Self::Ack(_) | Self::Credit(_) | Self::Progress(_) => Bytes::new(),
+            Self::Fault(_)
+            | Self::Ack(_)
+            | Self::Credit(_)
+            | Self::Progress(_)
+            | Self::Unevaluated(_) => Bytes::new(),
         }
     }
 
@@ -188,6 +234,7 @@ impl Frame {
             Self::Credit(_) => CREDIT_BYTES,
             Self::Data(_) => ENVELOPE_BYTES,
             Self::Progress(_) => PROGRESS_BYTES,
+            Self::Unevaluated(records) => records.body_bytes(),
         }
     }
 
@@ -222,6 +269,7 @@ impl Frame {
                 out.put_u64_le(next.0);
                 out.put_u64_le(end.0);
             }
+            Self::Unevaluated(records) => records.encode(out),
         }
         Ok(())
     }
@@ -254,6 +302,7 @@ impl Frame {
                 let end = Offset(body.get_u64_le());
                 Self::Progress(Progress { next, end })
             }),
+            FrameType::Unevaluated => Unevaluated::decode(body).map(Self::Unevaluated),
             FrameType::Hello
             | FrameType::Request
             | FrameType::ProduceOpen

@@ -10,7 +10,7 @@
 //! | 4 | 4 | length of the body that follows |
 
 use derive_more::Display;
-use logmill_model::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
+use logmill_model::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, DETAIL_BYTES_MAX};
 
 use crate::{Error, limits};
 
@@ -32,6 +32,8 @@ pub(crate) const DUPLICATE_RECORD_BYTES: usize = 16;
 pub(crate) const FAULT_HEAD_BYTES: usize = 16;
 /// Size of a progress frame's body, in bytes.
 pub(crate) const PROGRESS_BYTES: usize = 16;
+/// Size of an unevaluated frame's body before its offsets, in bytes.
+pub(crate) const UNEVALUATED_HEAD_BYTES: usize = 12;
 /// Size of a credit frame's body, in bytes.
 pub(crate) const CREDIT_BYTES: usize = 8;
 
@@ -115,6 +117,8 @@ frame_types! {
     Data = 49, "data", limits::DATA_BODY_BYTES_MAX;
     /// The progress of a subscription: a [`Progress`](crate::Progress).
     Progress = 50, "progress", PROGRESS_BYTES;
+    /// Records on which a subscription's expression failed: an [`Unevaluated`](crate::Unevaluated).
+    Unevaluated = 51, "unevaluated", UNEVALUATED_HEAD_BYTES + size_of::<u64>() * BATCH_RECORDS_MAX + DETAIL_BYTES_MAX;
 }
 
 impl FrameType {

@@ -33,7 +33,7 @@ pub use code::ErrorCode;
 pub use credit::Credit;
 pub use decoder::{Accepts, Decoded, Decoder};
 pub use error::Error;
-pub use frame::{Ack, Append, AppendBatch, Data, Fault, Frame, Produce, Progress};
+pub use frame::{Ack, Append, AppendBatch, Data, Fault, Frame, Produce, Progress, Unevaluated};
 pub use frame_buffer::FrameBuffer;
 pub use frame_type::{FrameType, StreamKind};
 pub use hello::{BrokerName, Hello, Limits, Welcome};

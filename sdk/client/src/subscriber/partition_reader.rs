@@ -6,28 +6,39 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use logmill_model::{Envelope, Offset, RecordBatch, StartPosition, Timestamp};
-use logmill_wire::{Accepts, Data, Frame, StreamKind, SubscribeOpen, SubscribeOpened};
+use logmill_wire::{Accepts, Data, Frame, StreamKind, SubscribeOpen, SubscribeOpened, Unevaluated};
 use quinn::Connection;
 use tokio::sync::{Notify, mpsc};
 
+use super::UnevaluatedRecords;
 use crate::Error;
 use crate::retry::Retry;
 use crate::stream::{self, FrameReader, FrameWriter, unexpected};
 
-/// A batch, or why reading failed.
+/// A frame, or why reading failed.
 pub(super) type Event = Result<Received, Error>;
 
-/// A batch that may be compressed.
+/// A frame that uses credit.
 #[derive(Debug)]
 pub(super) struct Received {
-    pub(super) partition: u32,
-    pub(super) envelope: Envelope,
-    pub(super) batch: RecordBatch,
-    /// The requested offsets that were not yet delivered.
-    pub(super) wanted: Range<u64>,
+    pub(super) content: Content,
     /// Where to return the credit that it uses.
     pub(super) returned: Arc<ReturnedCredit>,
     pub(super) cost: u64,
+}
+
+#[derive(Debug)]
+pub(super) enum Content {
+    /// A batch that may be compressed.
+    Batch {
+        partition: u32,
+        envelope: Envelope,
+        batch: RecordBatch,
+        /// The requested offsets that were not yet delivered.
+        wanted: Range<u64>,
+    },
+    /// Requested records that were not yet reported, if the frame has any.
+    Unevaluated(Option<UnevaluatedRecords>),
 }
 
 /// Credit to return, from the application to the stream's task.
@@ -69,6 +80,8 @@ pub(super) struct PartitionReader {
     pub(super) stream: Stream,
     /// The first offset not yet delivered.
     pub(super) next: Offset,
+    /// The last offset reported as unevaluated. A resumed stream may repeat it.
+    pub(super) last_unevaluated: Option<Offset>,
     /// Where to stop, if anywhere.
     pub(super) to: Option<Offset>,
     /// Stop before the first batch appended at this time or later.
@@ -149,6 +162,7 @@ impl PartitionReader {
             tokio::select! {
                 frame = self.stream.1.next() => match frame? {
                     Some(Frame::Data(data)) => self.take(data).await?,
+                    Some(Frame::Unevaluated(records)) => self.take_unevaluated(records).await,
                     Some(Frame::Progress(progress)) => {
                         self.retry.succeeded();
                         self.next = self.next.max(progress.next);
@@ -186,12 +200,34 @@ impl PartitionReader {
         }
         let wanted = self.next.0..self.to.map_or(u64::MAX, |to| to.0);
         self.next = self.next.max(envelope.end_offset());
+        self.deliver(Content::Batch { partition, envelope, batch, wanted }, cost).await;
+        Ok(())
+    }
+
+    async fn take_unevaluated(&mut self, records: Unevaluated) {
+        let cost = records.body_bytes() as u64;
+        let Unevaluated { append_ts, mut offsets, first_error } = records;
+        offsets.retain(|offset| {
+            Some(*offset) > self.last_unevaluated
+                && self.to.is_none_or(|to| *offset < to)
+                && self.to_time.is_none_or(|time| append_ts < time)
+        });
+        self.last_unevaluated = self.last_unevaluated.max(offsets.last().copied());
+        let records = offsets.first().map(|first| UnevaluatedRecords {
+            count: offsets.len() as u64,
+            first_partition: self.open.partition,
+            first_offset: *first,
+            first_error,
+        });
+        self.deliver(Content::Unevaluated(records), cost).await;
+    }
+
+    async fn deliver(&mut self, content: Content, cost: u64) {
         self.held += cost;
         let returned = Arc::clone(&self.returned);
-        let received = Received { partition, envelope, batch, wanted, returned, cost };
+        let received = Received { content, returned, cost };
         // Sending fails if the subscriber was dropped, which ends the loop.
         let _ = self.events.send(Ok(received)).await;
-        Ok(())
     }
 }
 

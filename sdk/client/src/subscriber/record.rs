@@ -47,3 +47,18 @@ impl ConsumedBatch {
         })
     }
 }
+
+/// The records that a subscription has omitted because its expression failed on them, for example
+/// because a value is not JSON or lacks a field.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UnevaluatedRecords {
+    /// Their number, at least 1.
+    pub count: u64,
+    /// The partition of the first.
+    pub first_partition: u32,
+    /// The offset of the first.
+    pub first_offset: Offset,
+    /// The error for the first, at most 1 KiB. It may quote the record.
+    pub first_error: String,
+}

@@ -110,6 +110,14 @@ fn frame() -> impl Strategy<Value = Frame> {
         append().prop_map(Frame::Append),
         any::<u64>().prop_map(Frame::Credit),
         data().prop_map(Frame::Data),
+        (any::<(u64, Vec<u64>)>(), ".{0,20}").prop_map(|((time, offsets), first_error)| {
+            let offsets = offsets.into_iter().map(Offset).collect();
+            Frame::Unevaluated(crate::Unevaluated {
+                append_ts: Timestamp(time),
+                offsets,
+                first_error,
+            })
+        }),
         any::<(u64, u64)>().prop_map(|(next, end)| {
             Frame::Progress(Progress { next: Offset(next), end: Offset(end) })
         }),
@@ -215,7 +223,10 @@ fn an_unexpected_frame_is_rejected_by_its_header() {
         (Accepts::SUBSCRIBER, vec![FrameType::Credit]),
         (Accepts::REPLY, vec![FrameType::Reply, FrameType::Fault, FrameType::Page]),
         (Accepts::ACKS, vec![FrameType::Ack, FrameType::Fault]),
-        (Accepts::DATA, vec![FrameType::Data, FrameType::Progress, FrameType::Fault]),
+        (
+            Accepts::DATA,
+            vec![FrameType::Data, FrameType::Progress, FrameType::Unevaluated, FrameType::Fault],
+        ),
     ];
     for (accepts, welcome) in roles {
         for frame in FrameType::ALL {

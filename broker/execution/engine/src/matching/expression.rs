@@ -123,12 +123,23 @@ impl Expression {
     /// Evaluates the expression on a record of `topic`. An evaluation error, such as a missing
     /// field, is counted and treated as no match.
     pub(crate) fn matches(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, TooSlow> {
+        self.matches_or_report(topic, input, drop)
+    }
+
+    /// As [`matches`](Self::matches), and passes an evaluation error to `report`.
+    pub(crate) fn matches_or_report(
+        &self,
+        topic: &str,
+        input: &MatchInput<'_>,
+        report: impl FnOnce(String),
+    ) -> Result<bool, TooSlow> {
         match self.is_true(topic, input) {
             Ok(is_true) => Ok(is_true),
             Err(NoResult::TooSlow) => Err(TooSlow),
             Err(NoResult::Failed(why)) => {
                 tracing::trace!(topic, why, "expression evaluation failed");
                 self.failures.count(&why);
+                report(why);
                 Ok(false)
             }
         }
@@ -154,6 +165,9 @@ impl Expression {
             Ok(Value::Bool(is_true)) => Ok(is_true),
             Ok(other) => {
                 Err(NoResult::Failed(format!("result must be a bool, got {}", other.type_of())))
+            }
+            Err(error) if self.uses_value && input.has_invalid_value() => {
+                Err(NoResult::Failed(format!("the value is not JSON: {error}")))
             }
             Err(error) => Err(NoResult::Failed(error.to_string())),
         }

@@ -91,6 +91,12 @@ impl<'r> MatchInput<'r> {
         &**self.value.get_or_init(parse)
     }
 
+    /// Whether the record has a value that is not JSON.
+    pub(super) fn has_invalid_value(&self) -> bool {
+        self.record.value.is_some_and(|value| value.trim_ascii() != b"null")
+            && self.value().downcast_ref::<CelNull>().is_some()
+    }
+
     /// The message for a protocol of SNS, or else the value, as JSON; null if it isn't JSON. Unlike
     /// [`value`](Self::value), it is [repaired](repair) if necessary.
     pub(super) fn body(&self, protocol: Option<SnsProtocol>) -> &(dyn Val + 'r) {

@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use logmill_log::StoredBatch;
-use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::limits::{BATCH_BYTES_MAX, DETAIL_BYTES_MAX};
 use logmill_model::{
     DeploymentName, Envelope, Message, Offset, PartitionId, PlainBatch, Record, RecordBatch,
     RecordFilter, RecordRef, StartPosition, TopicName,
 };
 use logmill_state::database::{Database, Isolation};
+use logmill_wire::Unevaluated;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -43,6 +44,8 @@ pub struct Chunk {
     /// The batches in order. The first may start before the requested position, and a filter may have removed
     /// records, or all of them.
     pub batches: Vec<StoredBatch>,
+    /// The records that were removed because the expression failed on them, by batch and in order.
+    pub unevaluated: Vec<Unevaluated>,
     /// The offset to continue at.
     pub next: Offset,
     /// The [end](Subscription::end) of the subscription.
@@ -156,16 +159,17 @@ impl Subscription {
         let after = self.db.log.after_accepted(self.partition, next);
         if batches.is_empty() && after > next {
             self.next = after;
-            return Ok(Chunk { batches, next: after, end: self.end() });
+            return Ok(Chunk { batches, unevaluated: Vec::new(), next: after, end: self.end() });
         }
         // No records before the durable end: the topic was deleted.
         let last = batches.last().ok_or_else(|| Error::UnknownTopic(self.topic.clone()))?;
         let mut after = last.envelope.end_offset();
+        let mut unevaluated = Vec::new();
         if let Some(selector) = self.selector.clone() {
-            (batches, after) = self.select(selector, active.as_ref(), batches).await?;
+            (batches, unevaluated, after) = self.select(selector, active.as_ref(), batches).await?;
         }
         self.next = after;
-        Ok(Chunk { batches, next: self.next, end: self.end() })
+        Ok(Chunk { batches, unevaluated, next: self.next, end: self.end() })
     }
 
     async fn select(
@@ -173,7 +177,7 @@ impl Subscription {
         selector: Selector,
         active: Option<&Arc<ActiveVersion>>,
         batches: Vec<StoredBatch>,
-    ) -> Result<(Vec<StoredBatch>, Offset), Error> {
+    ) -> Result<(Vec<StoredBatch>, Vec<Unevaluated>, Offset), Error> {
         let (payer, active) = match &selector {
             Selector::Module(name, _) => (Some(name.clone()), active.cloned()),
             Selector::Expression(_) => (None, None),
@@ -190,15 +194,33 @@ impl Subscription {
                     let message = message(&topic, partition, offset, stored, record);
                     filter.matches_for_subscriber(&message, offset)
                 })
+                .map(|(batches, after)| (batches, Vec::new(), after))
             }
             Selector::Expression(expression) => {
-                filter_batches(&batches, from, |_, _, record, offset| {
-                    let matches = expression.matches(topic.as_str(), &MatchInput::new(record));
+                let mut unevaluated = Vec::new();
+                filter_batches(&batches, from, |stored, _, record, offset| {
+                    let report =
+                        |error: String| add_unevaluated(&mut unevaluated, stored, offset, &error);
+                    let input = MatchInput::new(record);
+                    let matches = expression.matches_or_report(topic.as_str(), &input, report);
                     matches.map_err(|why| Error::TooSlow { offset, why: why.to_string() })
                 })
+                .map(|(batches, after)| (batches, unevaluated, after))
             }
         };
         self.supervisor.workers.front_pool.run(payer, job).await?
+    }
+}
+
+/// Adds a record to those of its batch on which the expression failed.
+fn add_unevaluated(all: &mut Vec<Unevaluated>, stored: &StoredBatch, offset: Offset, error: &str) {
+    let Envelope { base_offset, append_ts, .. } = stored.envelope;
+    match all.last_mut() {
+        Some(last) if last.offsets.first() >= Some(&base_offset) => last.offsets.push(offset),
+        _ => {
+            let first_error = error[..error.floor_char_boundary(DETAIL_BYTES_MAX)].to_owned();
+            all.push(Unevaluated { append_ts, offsets: vec![offset], first_error });
+        }
     }
 }
 

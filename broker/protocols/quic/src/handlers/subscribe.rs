@@ -4,6 +4,7 @@
 use logmill_model::Offset;
 use logmill_wire::{
     Accepts, Credit, Data, Fault, Frame, Message, Progress, SubscribeOpen, SubscribeOpened,
+    Unevaluated,
 };
 use tokio::sync::watch;
 use tracing::debug;
@@ -97,7 +98,8 @@ async fn feed(
         let bytes_max = usize::try_from(room).unwrap_or(usize::MAX).min(bytes_max);
         let from = subscription.position();
         let chunk = subscription.next(bytes_max).await?;
-        let bytes = chunk.batches.iter().map(|stored| stored.batch.bytes().len()).sum();
+        let sizes = chunk.batches.iter().map(|stored| stored.batch.bytes().len());
+        let bytes = sizes.chain(chunk.unevaluated.iter().map(Unevaluated::body_bytes)).sum();
         _held = reserved.take().or_else(|| unsent.hold(bytes));
         if _held.is_none() {
             // Over the read-ahead limit: read it again later.
@@ -107,9 +109,11 @@ async fn feed(
             continue;
         }
         let is_empty = chunk.batches.is_empty();
-        for stored in chunk.batches {
-            let data = Data { envelope: stored.envelope, batch: stored.batch.bytes().clone() };
-            let bytes = data.body_bytes();
+        let batches = chunk
+            .batches
+            .into_iter()
+            .map(|stored| Data { envelope: stored.envelope, batch: stored.batch.bytes().clone() });
+        for (bytes, frame) in interleave(batches.collect(), chunk.unevaluated) {
             if !account.credit.allows(bytes) {
                 // The client returns credit only for what it has received.
                 writer.flush().await.map_err(|_| StreamError::Disconnected)?;
@@ -118,13 +122,32 @@ async fn feed(
                 }
             }
             account.credit.spend(bytes);
-            client.caller.record_sent(data.envelope.records as usize, data.batch.len());
-            writer.push(&Frame::Data(data));
+            if let Frame::Data(data) = &frame {
+                client.caller.record_sent(data.envelope.records as usize, data.batch.len());
+            }
+            writer.push(&frame);
         }
         if is_empty || chunk.next == chunk.end {
             writer.push(&progress(chunk.next, chunk.end));
         }
     }
+}
+
+/// The frames of a chunk, each with its cost in credit. The unevaluated records of a batch precede it,
+/// because a client may stop reading after any batch.
+fn interleave(batches: Vec<Data>, unevaluated: Vec<Unevaluated>) -> Vec<(u64, Frame)> {
+    let report = |records: Unevaluated| (records.body_bytes() as u64, Frame::Unevaluated(records));
+    let mut frames = Vec::with_capacity(batches.len() + unevaluated.len());
+    let mut unevaluated = unevaluated.into_iter().peekable();
+    for data in batches {
+        let end = data.envelope.end_offset();
+        while let Some(records) = unevaluated.next_if(|next| next.offsets.first() < Some(&end)) {
+            frames.push(report(records));
+        }
+        frames.push((data.body_bytes(), Frame::Data(data)));
+    }
+    frames.extend(unevaluated.map(report));
+    frames
 }
 
 fn progress(next: Offset, end: Offset) -> Frame {
