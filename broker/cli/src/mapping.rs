@@ -41,7 +41,7 @@ pub(crate) enum BadLine {
     #[error("is {0}")]
     Encoding(NotUtf8),
     #[error(
-        "is not UTF-8 text (convert a binary or compressed file first, or pass --format lines to split any bytes at newlines)"
+        "is not UTF-8 text (convert a binary or compressed file first, or use `logmill produce --format lines` to split any bytes at newlines)"
     )]
     NotText,
     #[error("is not a record as consume -o json prints it ({})", in_line(.0))]

@@ -166,8 +166,8 @@ impl Expression {
             Ok(other) => {
                 Err(NoResult::Failed(format!("result must be a bool, got {}", other.type_of())))
             }
-            Err(error) if self.uses_value && input.has_invalid_value() => {
-                Err(NoResult::Failed(format!("the value is not JSON: {error}")))
+            Err(_) if self.uses_value && input.has_invalid_value() => {
+                Err(NoResult::Failed("the value is not JSON".to_owned()))
             }
             Err(error) => Err(NoResult::Failed(error.to_string())),
         }
