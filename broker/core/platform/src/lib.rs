@@ -107,6 +107,11 @@ pub trait Platform: Sync {
     /// If the system rejects the new limit. The message has the old and the new one.
     fn raise_open_file_limit(&self) -> io::Result<()>;
 
+    /// Returns the soft limit on open files, or `u64::MAX` if there is none.
+    fn open_file_limit(&self) -> u64 {
+        resources::open_file_limit()
+    }
+
     /// Returns a path that executes this program again. On Linux, it does so even if the program's
     /// file has been replaced.
     ///

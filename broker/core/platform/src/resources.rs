@@ -31,3 +31,7 @@ pub(crate) fn raise_open_files(max: u64) -> io::Result<()> {
         io::Error::new(error.kind(), message)
     })
 }
+
+pub(crate) fn open_file_limit() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}

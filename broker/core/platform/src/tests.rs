@@ -68,6 +68,7 @@ fn the_open_file_limit_is_raised_and_never_lowered() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     for (name, platform) in PLATFORMS {
         setrlimit(Resource::Nofile, Rlimit { current: Some(256), maximum }).unwrap();
+        assert_eq!(platform.open_file_limit(), 256, "{name}");
         platform.raise_open_file_limit().unwrap();
         let raised = getrlimit(Resource::Nofile);
         assert!(raised.current.unwrap() >= maximum.unwrap_or(u64::MAX).min(10_240), "{name}");
