@@ -42,6 +42,8 @@ pub(crate) const UNSENT_REPLY_BYTES_MAX: usize = 1024 * 1024;
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between retries.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The delay between the retries of a publish grows to this.
+pub(crate) const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// The shortest pause in reading a connection that postpones its consumer timeouts. No block is shorter.
 pub(crate) const STALL_MIN: Duration = RETRY_INTERVAL;
 

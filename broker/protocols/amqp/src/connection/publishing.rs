@@ -11,6 +11,7 @@
 //!   retried or bisected before the next one is submitted, so no later message overtakes it.
 
 use std::pin::Pin;
+use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, basic, connection};
 use bytes::Bytes;
@@ -170,6 +171,12 @@ enum Recovery {
     Split,
     /// Report the error to the client.
     Reject,
+}
+
+/// The delay before another attempt. It grows, since each attempt encodes the messages again, and thousands
+/// of connections may be blocked.
+fn retry_delay(waited: Duration) -> Duration {
+    (waited / 2).clamp(limits::RETRY_INTERVAL, limits::RETRY_INTERVAL_MAX)
 }
 
 /// `can_nack` is whether all of the `messages` are in confirm mode.
@@ -416,7 +423,8 @@ impl Connection {
         result: Result<Stored, Fault>,
         messages: &mut [Publication],
     ) {
-        let deadline = Instant::now() + limits::RETRY_TIMEOUT;
+        let began = Instant::now();
+        let deadline = began + limits::RETRY_TIMEOUT;
         let mut parts = vec![(0, group.records.len())];
         let mut first_result = Some(result);
         let mut is_blocked = false;
@@ -450,7 +458,10 @@ impl Connection {
                         let blocked = connection::Blocked { reason: short(&fault.text) };
                         self.notify_blocking(connection::AMQPMethod::Blocked(blocked));
                     }
-                    sleep(limits::RETRY_INTERVAL).await;
+                    tokio::select! {
+                        () = sleep(retry_delay(began.elapsed())) => {}
+                        () = self.caller.home().stopping() => {}
+                    }
                     parts.push((start, end));
                 }
                 Recovery::Block | Recovery::Retry | Recovery::Reject => {
