@@ -44,6 +44,7 @@ mod e2e {
     mod http;
     mod identity;
     mod installed;
+    mod isolation;
     mod kafka;
     mod kafka_protocol;
     mod kubernetes;

@@ -6,7 +6,7 @@ use std::path::Path;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Buf as _;
 use logmill_quic::QuicLinks;
-use logmill_service::{BrokerAddress, BrokerView, Links as _};
+use logmill_service::{BrokerAddress, BrokerView, Links as _, Traffic};
 use logmill_tests::golden::hmac_sha256;
 use logmill_tests::kafka::{self, Api, Connection, fields};
 use logmill_tests::{
@@ -363,7 +363,11 @@ async fn neither_a_token_nor_the_content_of_the_store_opens_a_link() {
             is_self: false,
         };
         let links = QuicLinks::new(endpoint, secret.to_owned());
-        within("the link is closed", links.open(&broker)).await.err().unwrap().to_string()
+        within("the link is closed", links.open(&broker, Traffic::Clients))
+            .await
+            .err()
+            .unwrap()
+            .to_string()
     };
     let link = address.link.clone().unwrap();
     for secret in [cluster.brokers[&0].token(), &link.secret_hash, ""] {

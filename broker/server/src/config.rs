@@ -105,9 +105,11 @@ pub struct Config {
     /// broker creates one in its data directory. All brokers of a cluster must use the same key.
     /// Backups exclude the key, so keep a copy.
     pub secrets_key: Option<PathBuf>,
-    /// The maximum number of client connections, at most half of them from one address. Each uses
-    /// up to 128 KiB of `network_memory`.
-    pub connections_max: u32,
+    /// The maximum number of client connections of all protocols. A token gets at most four fifths of
+    /// those that other tokens do not use, and administrators have 1% more, but at least 8. If unset,
+    /// it is 2,048 for each GiB of the machine's memory, up to 16,000. The broker lowers it to fit the
+    /// limit on open files, and logs that.
+    pub connections_max: Option<u32>,
     /// The memory for data in flight to and from clients. Half is for batches waiting to become
     /// durable, half for flow-control windows. More memory gives more clients large windows, which
     /// improves throughput over long distances.
@@ -196,7 +198,7 @@ impl Config {
             tls_key: None,
             token_file: None,
             secrets_key: None,
-            connections_max: 1024,
+            connections_max: None,
             network_memory: ByteSize::mib(512),
             retention_interval_ms: 1000,
             state_history_days: 7,
@@ -393,14 +395,13 @@ impl Settings {
         let too_small = |key: &str, min: &dyn Display| {
             Err(Error::Config(format!("{key} is too small; set it to {min} or more")))
         };
-        if config.connections_max == 0 {
+        if config.connections_max == Some(0) {
             return too_small("connections_max", &1);
         }
         if config.retention_interval_ms == 0 {
             return too_small("retention_interval_ms", &1);
         }
-        let windows = config.connections_max as usize * 2 * limits::WINDOW_BYTES_MIN as usize;
-        let min = ByteSize::b(2 * windows.max(limits::PRODUCE_CLIENT_BYTES_MAX) as u64);
+        let min = ByteSize::b(2 * limits::PRODUCE_CLIENT_BYTES_MAX as u64);
         let max = ByteSize::b(u64::MAX);
         let scrubber = config.scrub_bytes_per_second;
         let scrubber = if scrubber.as_u64() == 0 { limits::SCRUBBER_PACE.0 } else { scrubber };

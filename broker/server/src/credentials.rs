@@ -94,7 +94,7 @@ impl Reloader {
         let ConnectionFile { address, http, kafka, amqp, data, .. } = self.connection.clone();
         let connection = credentials.connection_file(address, http, kafka, amqp, data);
         let tcp_tls = Arc::new(credentials.identity.to_tls(None)?);
-        let tls = credentials.identity.to_quic_tls(self.link.as_ref())?;
+        let tls = credentials.identity.to_tls(Some(logmill_wire::ALPN))?;
         let is_loopback = self.settings.listen.ip().is_loopback();
         let config = transport::server_config(tls, is_loopback)
             .map_err(|cause| Error::create("QUIC configuration", cause))?;

@@ -1,16 +1,16 @@
 //! The server's TLS certificate and key, created or provided by the operator.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
 use ::ring::hmac;
-use logmill_quic::LINK_ALPN;
+use logmill_quic::{LINK_ALPN, LinkAcceptor, transport};
 use logmill_service::{LinkCredential, hash_token, random_token};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use sha2::{Digest, Sha256};
 
@@ -96,20 +96,6 @@ impl TlsIdentity {
         hmac::sign(&self.secret, name)
     }
 
-    /// The TLS configuration of the QUIC endpoint. With a `link` identity, it also accepts other brokers.
-    pub(crate) fn to_quic_tls(
-        &self,
-        link: Option<&LinkIdentity>,
-    ) -> Result<rustls::ServerConfig, Error> {
-        let mut tls = self.to_tls(Some(logmill_wire::ALPN))?;
-        if let Some(link) = link {
-            tls.alpn_protocols.push(LINK_ALPN.to_vec());
-            let link = Arc::new(link.tls.certified.clone());
-            tls.cert_resolver = Arc::new(ByProtocol { clients: tls.cert_resolver, link });
-        }
-        Ok(tls)
-    }
-
     /// TLS 1.3 for this protocol alone, without session resumption.
     pub(crate) fn to_tls(&self, alpn: Option<&[u8]>) -> Result<rustls::ServerConfig, Error> {
         let provider = Arc::new(ring::default_provider());
@@ -142,19 +128,13 @@ impl LinkIdentity {
         let secret_hash = hex::encode(hash_token(&self.secret));
         LinkCredential { fingerprint: self.tls.fingerprint(), secret_hash }
     }
-}
 
-/// Presents the link's certificate to brokers, and the server's to clients.
-#[derive(Debug)]
-struct ByProtocol {
-    clients: Arc<dyn ResolvesServerCert>,
-    link: Arc<CertifiedKey>,
-}
-
-impl ResolvesServerCert for ByProtocol {
-    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let is_link = hello.alpn().is_some_and(|mut offered| offered.any(|id| id == LINK_ALPN));
-        if is_link { Some(Arc::clone(&self.link)) } else { self.clients.resolve(hello) }
+    /// Accepts links on the endpoint at `address`.
+    pub(crate) fn acceptor(&self, address: SocketAddr) -> Result<LinkAcceptor, Error> {
+        let is_loopback = address.ip().is_loopback();
+        let config = transport::server_config(self.tls.to_tls(Some(LINK_ALPN))?, is_loopback)
+            .map_err(|cause| Error::Listen { address, cause })?;
+        Ok(LinkAcceptor::new(&config, &self.credential(), is_loopback))
     }
 }
 

@@ -43,7 +43,7 @@ impl RawEndpoint {
             endpoint: transport::endpoint(tls, &secret, socket, address).map_err(listen_error)?,
             address,
             fingerprint,
-            windows: WindowBudget::new(settings.half_memory(), settings.connections_max as usize),
+            windows: WindowBudget::new(settings.half_memory()),
         })
     }
 

@@ -9,7 +9,7 @@ use logmill_engine::{Cluster, Engine, EssentialTasks, HttpClient, Options, Secre
 use logmill_http::{Exposure, HttpServer, Started};
 use logmill_kafka::split_host;
 use logmill_model::ClusterId;
-use logmill_quic::{QuicLinks, transport};
+use logmill_quic::{LinkAcceptor, QuicLinks, transport};
 use logmill_service::{Fault, Phase, Service, Shard};
 use quinn::VarInt;
 use tokio::net::TcpListener;
@@ -167,8 +167,8 @@ impl Bound {
         let (phase, watched) = watch::channel(Phase::Serving);
         let socket = UdpSocket::bind(settings.listen)
             .map_err(|cause| Error::Listen { address: settings.listen, cause })?;
-        let kafka = bind_tcp(settings.kafka).await?;
-        let amqp = bind_tcp(settings.amqp).await?;
+        let kafka = bind_tcp(settings.kafka)?;
+        let amqp = bind_tcp(settings.amqp)?;
         let tasks = EssentialTasks::default();
         let http_server = HttpServer::open(settings.http, watched, &tasks)
             .await
@@ -201,7 +201,7 @@ impl Bound {
         let listening = secrets
             .store()
             .and_then(|()| listen(settings, id, socket, http, tcp, phase.subscribe(), cluster));
-        let (reloader, address) = match listening {
+        let (reloader, address, links) = match listening {
             Ok(listening) => listening,
             Err(error) => {
                 http_server.close().await;
@@ -219,9 +219,8 @@ impl Bound {
             console: settings.console,
             session_key,
         });
-        let windows =
-            transport::WindowBudget::new(settings.half_memory(), settings.connections_max as usize);
-        let accepting = logmill_quic::accept(Arc::clone(service), endpoint.clone(), windows);
+        let windows = transport::WindowBudget::new(settings.half_memory());
+        let accepting = logmill_quic::accept(Arc::clone(service), endpoint.clone(), windows, links);
         let accepting = tasks.spawn("QUIC listener", accepting);
         let kafka = kafka.map(|(listener, _)| {
             let advertised = settings.kafka_advertise.as_deref().and_then(split_host);
@@ -249,10 +248,10 @@ impl Bound {
     }
 }
 
-async fn bind_tcp(address: ListenAddress) -> Result<Option<(TcpListener, SocketAddr)>, Error> {
+fn bind_tcp(address: ListenAddress) -> Result<Option<(TcpListener, SocketAddr)>, Error> {
     let Some(address) = address.address() else { return Ok(None) };
     let listen_error = |cause| Error::Listen { address, cause };
-    let listener = TcpListener::bind(address).await.map_err(listen_error)?;
+    let listener = logmill_service::tcp::bind(address).map_err(listen_error)?;
     let address = listener.local_addr().map_err(listen_error)?;
     Ok(Some((listener, address)))
 }
@@ -266,7 +265,7 @@ fn listen(
     [kafka, amqp]: [Option<SocketAddr>; 2],
     phase: watch::Receiver<Phase>,
     cluster: Option<Arc<dyn Cluster>>,
-) -> Result<(Reloader, SocketAddr), Error> {
+) -> Result<(Reloader, SocketAddr, Option<LinkAcceptor>), Error> {
     let directory = settings.data.join(DIRECTORY);
     private_file::create_directory(&directory)?;
     let credentials = Credentials::read(&settings)?;
@@ -284,13 +283,16 @@ fn listen(
     let secret = credentials.identity.derive_secret(&id.0);
     let tcp_tls = Arc::new(credentials.identity.to_tls(None)?);
     let link = cluster.is_some().then(LinkIdentity::generate).transpose()?;
-    let tls = credentials.identity.to_quic_tls(link.as_ref())?;
+    let links = link.as_ref().map(|link| link.acceptor(address)).transpose()?;
+    let tls = credentials.identity.to_tls(Some(logmill_wire::ALPN))?;
     // Written before accepting connections: clients of the previous process read it again.
     connection.write(&settings.data.join(CONNECTION_FILE))?;
     let endpoint = transport::endpoint(tls, &secret, socket, address)
         .map_err(|cause| Error::Listen { address, cause })?;
     let service = Arc::new(Service::new(
-        settings.connections_max as usize,
+        logmill_service::admission::connections_max(
+            settings.connections_max.map(|max| max as usize),
+        ),
         settings.half_memory(),
         phase,
         cluster,
@@ -300,7 +302,7 @@ fn listen(
         service.set_links(Arc::new(QuicLinks::new(endpoint.clone(), link.secret.clone())));
     }
     let tls = watch::Sender::new(tcp_tls);
-    Ok((Reloader { settings, endpoint, service, connection, link, tls }, address))
+    Ok((Reloader { settings, endpoint, service, connection, link, tls }, address, links))
 }
 
 impl Server {

@@ -1,98 +1,194 @@
-//! Limits concurrent connections, in total and per address.
+//! Limits concurrent connections.
+//!
+//! A connection holds a [`Handshake`] until it authenticates, and a newer connection may evict it. Then it
+//! holds a [`ConnectionPermit`] of its [`Account`]. No connection is rejected for its address, which all
+//! clients share behind a load balancer, or before the broker knows whether it is an administrator's.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use logmill_model::{TokenName, TopicName};
+use logmill_wire::{ErrorCode, Fault, Message};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 
-use crate::limits;
+use crate::memory::subtract;
+use crate::{TokenHash, limits};
 
-/// The permits for connections.
-#[derive(Debug, Clone)]
+/// The credential whose quota of connections and memory a client uses.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Account {
+    /// An operator token.
+    Operator(TokenHash),
+    /// A stored token with all rights.
+    Administrator(TokenName),
+    /// Any other stored token, or anonymous access.
+    Token(TokenName),
+    /// The webhook secret of a topic.
+    Webhook(TopicName),
+}
+
+impl Message for Account {
+    const NAME: &'static str = "account";
+    const BYTES_MAX: usize = 1024;
+}
+
+impl Account {
+    /// Encodes it in ASCII for a broker that relays the client, and cannot authenticate it.
+    #[must_use]
+    pub fn encode(&self) -> String {
+        hex::encode(self.to_bytes().expect("names are shorter than the limit"))
+    }
+
+    /// The inverse of [`encode`](Self::encode); None for any other input.
+    #[must_use]
+    pub fn decode(encoded: &[u8]) -> Option<Self> {
+        Self::from_bytes(&hex::decode(encoded).ok()?).ok()
+    }
+}
+
+/// The slots for authenticated connections of all protocols.
+#[derive(Debug)]
 pub struct Admission {
-    handshakes: Handshakes,
-    connections: Arc<Semaphore>,
-    per_address_max: usize,
-    by_address: Arc<Mutex<HashMap<IpAddr, usize>>>,
+    shared: Arc<Mutex<Slots>>,
+    /// For administrators that get no shared slot.
+    reserved: Arc<Mutex<Slots>>,
 }
 
-/// What to do with a connection attempt.
 #[derive(Debug)]
-pub enum AdmissionDecision {
-    /// Allow the handshake.
-    Handshake(HandshakePermit),
-    /// Require address validation (a QUIC Retry), then decide again.
-    Prove,
-    /// Reject the connection because the named limit is reached.
-    Refuse(&'static str),
+struct Slots {
+    free: usize,
+    held: HashMap<Account, usize>,
 }
 
-/// The permit of an unauthenticated client, until its hello is accepted.
-#[derive(Debug)]
-pub struct HandshakePermit {
-    handshake: Handshake,
-    connections: Arc<Semaphore>,
-    address: AddressPermit,
-}
-
-/// The permit of a client, as long as it is connected.
+/// The slot of a client, as long as it is connected.
 #[derive(Debug)]
 pub struct ConnectionPermit {
-    _connection: OwnedSemaphorePermit,
-    _address: AddressPermit,
+    slots: Arc<Mutex<Slots>>,
+    account: Account,
 }
 
-/// Counts one connection of an address until dropped.
-#[derive(Debug)]
-struct AddressPermit {
-    address: IpAddr,
-    by_address: Arc<Mutex<HashMap<IpAddr, usize>>>,
+/// No connection slot is available to an account.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "connection limit reached, with {held} open for this token; try again later, or raise the broker's connections_max"
+)]
+pub struct ConnectionLimit {
+    held: usize,
+}
+
+impl From<ConnectionLimit> for Fault {
+    fn from(limit: ConnectionLimit) -> Self {
+        Self::new(ErrorCode::Overloaded, limit.to_string())
+    }
 }
 
 impl Admission {
-    /// Permits for `connections_max` clients; one address may have half of them.
+    /// Creates slots for `connections_max` clients, and 1% more, but at least 8, for administrators.
     pub fn new(connections_max: usize) -> Self {
-        Self {
-            handshakes: Arc::default(),
-            connections: Arc::new(Semaphore::new(connections_max)),
-            per_address_max: connections_max.div_ceil(2),
-            by_address: Arc::default(),
-        }
+        let slots = |free| Arc::new(Mutex::new(Slots { free, held: HashMap::new() }));
+        Self { shared: slots(connections_max), reserved: slots(reserved_slots(connections_max)) }
     }
 
-    /// The permit of a TCP client; None when a limit is reached.
-    pub fn admit(&self, address: IpAddr) -> Option<ConnectionPermit> {
-        let address = AddressPermit::take(&self.by_address, host(address), self.per_address_max)?;
-        let connection = Arc::clone(&self.connections).try_acquire_owned().ok()?;
-        Some(ConnectionPermit { _connection: connection, _address: address })
+    /// Takes a slot for an authenticated client.
+    ///
+    /// # Errors
+    /// If none is free, or the account has four fifths of those that the others do not use.
+    pub fn admit(&self, account: &Account) -> Result<ConnectionPermit, ConnectionLimit> {
+        ConnectionPermit::take(&self.shared, account).or_else(|shared| match account {
+            Account::Operator(_) | Account::Administrator(_) => {
+                ConnectionPermit::take(&self.reserved, account)
+                    .map_err(|reserved| ConnectionLimit { held: shared.held + reserved.held })
+            }
+            Account::Token(_) | Account::Webhook(_) => Err(shared),
+        })
+    }
+}
+
+impl ConnectionPermit {
+    fn take(slots: &Arc<Mutex<Slots>>, account: &Account) -> Result<Self, ConnectionLimit> {
+        let mut locked = slots.lock();
+        let held = locked.held.get(account).copied().unwrap_or(0);
+        let left = locked.free.checked_sub(1);
+        let left = left.filter(|left| held == 0 || held < limits::SHARE_WEIGHT * left);
+        locked.free = left.ok_or(ConnectionLimit { held })?;
+        locked.held.insert(account.clone(), held + 1);
+        Ok(Self { slots: Arc::clone(slots), account: account.clone() })
     }
 
-    /// Decides on a connection attempt. `proven` is whether the client's address has been
-    /// validated.
-    pub fn decide(&self, address: IpAddr, proven: bool) -> AdmissionDecision {
-        let address = host(address);
-        if self.handshakes.lock().len() >= limits::HANDSHAKES_BEFORE_RETRY && !proven {
-            return AdmissionDecision::Prove;
-        }
-        if self.connections.available_permits() == 0 {
-            return AdmissionDecision::Refuse("connections");
-        }
-        match AddressPermit::take(&self.by_address, address, self.per_address_max) {
-            Some(address) => AdmissionDecision::Handshake(HandshakePermit {
-                handshake: Handshake::begin(
-                    &self.handshakes,
-                    address.address,
-                    limits::HANDSHAKES_MAX,
-                ),
-                connections: Arc::clone(&self.connections),
-                address,
-            }),
-            None => AdmissionDecision::Refuse("address"),
+    /// The account that holds the slot.
+    #[must_use]
+    pub fn account(&self) -> &Account {
+        &self.account
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        let mut slots = self.slots.lock();
+        slots.free += 1;
+        subtract(&mut slots.held, self.account.clone(), 1);
+    }
+}
+
+fn reserved_slots(connections_max: usize) -> usize {
+    (connections_max / 100).max(limits::RESERVED_CONNECTIONS_MIN)
+}
+
+/// Divides the limit on open files, so that sockets never take the file descriptors that the log needs.
+#[derive(Debug, Clone, Copy)]
+struct OpenFiles(usize);
+
+impl OpenFiles {
+    /// HTTP, Kafka and AMQP.
+    const LISTENERS: usize = 3;
+
+    fn current() -> Self {
+        Self(logmill_platform::current().open_file_limit().try_into().unwrap_or(usize::MAX))
+    }
+
+    fn visitors(self) -> usize {
+        limits::VISITORS_MAX.min(self.0 / 16)
+    }
+
+    fn connections(self) -> usize {
+        let sockets = self.0 - limits::RESERVED_FILES.min(self.0 / 4);
+        let slots = sockets - Self::LISTENERS * self.visitors();
+        slots.saturating_sub(reserved_slots(slots))
+    }
+}
+
+/// The limit of unauthenticated connections of each TCP listener of this process.
+#[must_use]
+pub fn visitors_max() -> usize {
+    OpenFiles::current().visitors()
+}
+
+/// The limit of client connections of this process: the `configured` one, or else a default for the machine's
+/// memory. If the limit on open files allows only fewer, logs that and returns their number.
+#[must_use]
+pub fn connections_max(configured: Option<usize>) -> usize {
+    let wanted = configured.unwrap_or_else(|| {
+        let fitting =
+            logmill_platform::current().memory_bytes() / limits::MEMORY_BYTES_PER_CONNECTION;
+        limits::CONNECTIONS_DEFAULT.min(fitting.try_into().unwrap_or(usize::MAX))
+    });
+    let files = OpenFiles::current();
+    let allowed = files.connections();
+    if allowed < wanted {
+        let text = format!(
+            "the limit of {} open files lowers connections_max from {wanted} to {allowed}; raise it with `ulimit -n`",
+            files.0
+        );
+        match configured {
+            Some(_) => tracing::warn!("{text}"),
+            None => tracing::info!("{text}"),
         }
     }
+    wanted.min(allowed)
 }
 
 /// Normalizes an address to its host, which for IPv6 is the /64 prefix.
@@ -165,52 +261,6 @@ impl Drop for Handshake {
     }
 }
 
-impl HandshakePermit {
-    /// Resolves when the handshake is evicted because there are too many.
-    pub fn displaced(&self) -> impl Future<Output = ()> + use<> {
-        self.handshake.displaced()
-    }
-
-    /// Marks the client as able to send its hello.
-    pub fn connected(&self) {
-        self.handshake.set_silent(true);
-    }
-
-    /// The permit of a client whose hello was accepted; None when the limit is reached.
-    pub fn into_connection(self) -> Option<ConnectionPermit> {
-        let connection = self.connections.try_acquire_owned().ok()?;
-        Some(ConnectionPermit { _connection: connection, _address: self.address })
-    }
-}
-
-impl AddressPermit {
-    fn take(
-        by_address: &Arc<Mutex<HashMap<IpAddr, usize>>>,
-        address: IpAddr,
-        max: usize,
-    ) -> Option<Self> {
-        let mut counts = by_address.lock();
-        let count = counts.entry(address).or_insert(0);
-        if *count >= max {
-            return None;
-        }
-        *count += 1;
-        Some(Self { address, by_address: Arc::clone(by_address) })
-    }
-}
-
-impl Drop for AddressPermit {
-    fn drop(&mut self) {
-        let mut counts = self.by_address.lock();
-        if let Some(count) = counts.get_mut(&self.address) {
-            *count -= 1;
-            if *count == 0 {
-                counts.remove(&self.address);
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::task::{Context, Waker};
@@ -221,11 +271,12 @@ mod tests {
         [127, 0, 0, last].into()
     }
 
-    fn handshake(admission: &Admission, from: IpAddr) -> HandshakePermit {
-        match admission.decide(from, true) {
-            AdmissionDecision::Handshake(permit) => permit,
-            other => panic!("{other:?}"),
-        }
+    fn token(number: usize) -> Account {
+        Account::Token(format!("t{number}").parse().unwrap())
+    }
+
+    fn take_all(admission: &Admission, account: &Account) -> Vec<ConnectionPermit> {
+        (0..100_000).map_while(|_| admission.admit(account).ok()).collect()
     }
 
     #[test]
@@ -237,47 +288,40 @@ mod tests {
     }
 
     #[test]
-    fn one_address_gets_at_most_half_of_the_connections() {
-        let admission = Admission::new(4);
-        let first: Vec<ConnectionPermit> =
-            (0..2).map(|_| handshake(&admission, address(1)).into_connection().unwrap()).collect();
-        assert!(matches!(admission.decide(address(1), true), AdmissionDecision::Refuse("address")));
-        let second: Vec<ConnectionPermit> =
-            (0..2).map(|_| handshake(&admission, address(2)).into_connection().unwrap()).collect();
-        assert!(matches!(
-            admission.decide(address(3), true),
-            AdmissionDecision::Refuse("connections")
-        ));
-        drop(first);
-        handshake(&admission, address(1)).into_connection().unwrap();
-        drop(second);
-        assert!(admission.by_address.lock().is_empty());
+    fn each_token_leaves_a_fifth_and_administrators_have_a_reserve() {
+        let admission = Admission::new(limits::CONNECTIONS_DEFAULT);
+        let administrators =
+            [Account::Administrator("a".parse().unwrap()), Account::Operator([0; 32])];
+        let accounts = (0..9).map(token).chain(administrators);
+        let permits: Vec<_> = accounts.map(|account| take_all(&admission, &account)).collect();
+        let counts: Vec<_> = permits.iter().map(Vec::len).collect();
+        assert_eq!(counts, [12_800, 2560, 512, 102, 20, 4, 1, 1, 0, 128, 25]);
+        drop(permits);
+        assert!(admission.shared.lock().held.is_empty());
+        assert_eq!(take_all(&admission, &token(8)).len(), 12_800);
     }
 
     #[test]
-    fn many_unauthenticated_clients_must_prove_their_address_and_displace_each_other() {
-        let admission = Admission::new(10_000);
-        let mut handshakes: Vec<HandshakePermit> = Vec::new();
-        while handshakes.len() < limits::HANDSHAKES_BEFORE_RETRY {
-            match admission.decide(address(1), false) {
-                AdmissionDecision::Handshake(permit) => handshakes.push(permit),
-                other => panic!("{other:?}"),
-            }
+    fn sockets_leave_file_descriptors_for_the_log() {
+        for (limit, left) in [(256, 64), (1024, 256), (10_240, 2048), (usize::MAX, 2048)] {
+            let files = OpenFiles(limit);
+            let slots = files.connections() + reserved_slots(files.connections());
+            assert!(slots + OpenFiles::LISTENERS * files.visitors() <= limit - left, "{limit}");
         }
-        assert!(matches!(admission.decide(address(1), false), AdmissionDecision::Prove));
-        let mut first = std::pin::pin!(handshakes[0].displaced());
-        let mut second = std::pin::pin!(handshakes[1].displaced());
-        while handshakes.len() < limits::HANDSHAKES_MAX {
-            handshakes.push(handshake(&admission, address(1)));
-        }
+        assert_eq!(OpenFiles(1024).connections(), 568);
+        assert!(OpenFiles(20_000).connections() >= limits::CONNECTIONS_DEFAULT);
+    }
+
+    #[test]
+    fn a_new_handshake_displaces_the_oldest_of_the_address_with_the_most() {
+        let all = Handshakes::default();
+        let handshakes = [2, 1, 1, 3].map(|last| Handshake::begin(&all, address(last), 3));
         let mut context = Context::from_waker(Waker::noop());
-        assert!(first.as_mut().poll(&mut context).is_pending());
-        // A newcomer evicts the oldest silent handshake, or else the oldest.
-        let newcomer = handshake(&admission, address(2));
-        assert!(first.as_mut().poll(&mut context).is_ready());
-        assert!(second.as_mut().poll(&mut context).is_pending());
-        newcomer.into_connection().unwrap();
+        let displaced = handshakes
+            .each_ref()
+            .map(|handshake| std::pin::pin!(handshake.displaced()).poll(&mut context).is_ready());
+        assert_eq!(displaced, [false, true, false, false]);
         drop(handshakes);
-        assert!(admission.handshakes.lock().is_empty());
+        assert!(all.lock().is_empty());
     }
 }

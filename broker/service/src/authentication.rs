@@ -12,6 +12,7 @@ use sha2::{Digest as _, Sha256};
 use subtle::{Choice, ConstantTimeEq as _};
 use tokio::time::{Instant, sleep};
 
+use crate::admission::Account;
 use crate::audit::Audit;
 use crate::caller::Caller;
 use crate::memory::MemoryBudget;
@@ -50,8 +51,8 @@ pub struct Peer {
     pub protocol: Protocol,
     /// The remote address.
     pub address: SocketAddr,
-    /// The memory budget for requests.
-    pub requests: MemoryBudget,
+    /// The memory budget for requests, before it is [charged to an account](Caller::requests).
+    pub(crate) requests: MemoryBudget,
     /// The memory budget for unsent responses.
     pub responses: MemoryBudget,
     /// The memory budget for module uploads.
@@ -250,6 +251,17 @@ impl Credential {
         match self {
             Self::Operator(_) => Principal::Operator,
             Self::Token(token) | Self::Signature(token, _) => Principal::Token(token.clone()),
+        }
+    }
+
+    pub(crate) fn account(&self) -> Account {
+        match self {
+            Self::Operator(hash) => Account::Operator(*hash),
+            Self::Token(token) if token.rights().is_administrator() => {
+                Account::Administrator(token.name().clone())
+            }
+            Self::Token(token) => Account::Token(token.name().clone()),
+            Self::Signature(_, topic) => Account::Webhook(topic.clone()),
         }
     }
 

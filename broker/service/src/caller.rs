@@ -11,9 +11,11 @@ use logmill_wire::{Effect, ErrorCode, Fault, Operation, Request, Response, with_
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
+use crate::admission::Account;
 use crate::audit::{Audit, removal_detail};
 use crate::authentication::{Credential, Peer, Proof};
 use crate::forwarding::calls::{Call, Reply, mismatch};
+use crate::memory::MemoryBudget;
 use crate::permission::Permission;
 use crate::quota::Throttle;
 use crate::service::Service;
@@ -96,6 +98,8 @@ struct Identity {
     home: Arc<Shard>,
     credential: Credential,
     principal: Principal,
+    account: Account,
+    requests: MemoryBudget,
     throttle: Option<Arc<Throttle>>,
 }
 
@@ -103,11 +107,15 @@ impl Caller {
     pub(crate) fn new(peer: &Peer, home: &Arc<Shard>, credential: Credential) -> Self {
         let principal = credential.principal();
         let throttle = peer.service.throttles.get(&principal);
+        let account = credential.account();
+        let requests = peer.requests.for_account(&account);
         let identity = Identity {
             peer: peer.clone(),
             home: Arc::clone(home),
             credential,
             principal,
+            account,
+            requests,
             throttle,
         };
         Self { identity: Arc::new(identity), pinned: None, is_read_only: false, is_part: false }
@@ -132,6 +140,16 @@ impl Caller {
     /// The caller's name and rights.
     pub fn principal(&self) -> &Principal {
         &self.identity.principal
+    }
+
+    /// The account whose connection slots it uses.
+    pub fn account(&self) -> &Account {
+        &self.identity.account
+    }
+
+    /// The memory budget for its requests.
+    pub fn requests(&self) -> &MemoryBudget {
+        &self.identity.requests
     }
 
     pub(crate) fn proof(&self) -> Proof {

@@ -57,10 +57,20 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> LinkStream for T {}
 pub type OpeningStream<'a> =
     Pin<Box<dyn Future<Output = std::io::Result<Box<dyn LinkStream>>> + Send + 'a>>;
 
+/// What a link carries. Shards have links of their own, so that they never queue behind clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Traffic {
+    /// Tunnels and calls, whose receiver may stop reading for any time.
+    Clients,
+    /// The requests between shards, which are read at once.
+    Shards,
+}
+
 /// Mutually authenticated connections to the other brokers of a cluster.
 pub trait Links: Send + Sync {
-    /// Opens a stream to a broker, and connects to it first if necessary.
-    fn open<'a>(&'a self, broker: &'a BrokerView) -> OpeningStream<'a>;
+    /// Opens a stream to a broker, and connects to it first if necessary. Streams that are open or unread
+    /// never block another one, whatever their number.
+    fn open<'a>(&'a self, broker: &'a BrokerView, traffic: Traffic) -> OpeningStream<'a>;
 }
 
 /// A client's connection, as seen by the broker that accepted it.
@@ -249,7 +259,7 @@ impl Service {
         let owner = owner.ok_or_else(unowned)?;
         let in_flight = InFlight(self.forwarding.in_flight.subscribe());
         let offered = timeout_at(deadline, async {
-            let mut stream = links.open(&owner).await?;
+            let mut stream = links.open(&owner, header.purpose.traffic()).await?;
             messages::write(&mut stream, header).await?;
             let Receipt(receipt) = messages::read(&mut stream).await?;
             Ok((stream, receipt))

@@ -32,7 +32,8 @@ mod time_index;
 pub use authentication::{AccessKey, Peer, TokenHash, hash_token, random_token};
 pub use caller::{Caller, Cost, Handler};
 pub use forwarding::{
-    InFlight, LinkStream, Links, OpeningStream, Origin, Resource, Route, Tunnel, unknown_outcome,
+    InFlight, LinkStream, Links, OpeningStream, Origin, Resource, Route, Traffic, Tunnel,
+    unknown_outcome,
 };
 pub use handles::group::{Group, GroupError};
 pub use handles::metadata::TopicPlacement;

@@ -28,10 +28,23 @@ pub const CLOSE_DEADLINE: Duration = Duration::from_millis(100);
 
 /// Maximum tunnels from other brokers that wait for a listener to take them.
 pub const TUNNELS_QUEUED_MAX: usize = 64;
-/// Maximum concurrent handshakes.
+/// The default limit of client connections, on a machine that has the memory and the file descriptors.
+pub const CONNECTIONS_DEFAULT: usize = 16_000;
+/// The default limit allows one connection for this many bytes of the machine's memory.
+pub const MEMORY_BYTES_PER_CONNECTION: u64 = 512 * 1024;
+/// Minimum number of slots for administrators, in addition to the limit of client connections.
+pub const RESERVED_CONNECTIONS_MIN: usize = 8;
+/// File descriptors that clients must leave for the log, caches and outgoing requests.
+pub const RESERVED_FILES: usize = 2048;
+/// A token may hold this multiple of the slots or the memory that remain free, so it leaves a fifth.
+pub const SHARE_WEIGHT: usize = 4;
+/// Maximum concurrent QUIC handshakes of clients, and separately those of links.
 pub const HANDSHAKES_MAX: usize = 256;
-/// Maximum connections of a Kafka or AMQP listener that have not authenticated.
-pub const TCP_HANDSHAKES_MAX: usize = 512;
+/// Maximum connections of an HTTP, Kafka or AMQP listener that have not authenticated.
+pub const VISITORS_MAX: usize = 512;
+/// Maximum connections that the kernel queues for a listener. It drops further attempts, which clients
+/// repeat only after seconds.
+pub const LISTEN_BACKLOG: u32 = 4096;
 /// The number of concurrent handshakes from which address validation is required.
 pub const HANDSHAKES_BEFORE_RETRY: usize = 64;
 /// Minimum window of each client, each way, in bytes.
@@ -61,9 +74,6 @@ pub const AUTHENTICATION_DEADLINE: Duration = Duration::from_secs(10);
 pub const UNAUTHENTICATED_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum size of a Kafka request or AMQP frame before authentication, and of the console's sign-in form.
 pub const HANDSHAKE_BYTES_MAX: usize = 8 * 1024;
-/// Maximum HTTP connections without an accepted request: those of health checks, and those that a
-/// client opens ahead of its first request.
-pub const HTTP_VISITORS_MAX: usize = 512;
 /// Maximum size of a response with records. It may be exceeded by one record.
 pub const HTTP_RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum size of an SQS request. JSON escapes may triple the size of a message.

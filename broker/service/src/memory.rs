@@ -2,15 +2,16 @@
 //!
 //! Memory is charged when bytes arrive, not when they are announced. A client may grow while it
 //! holds less than the free memory, so some always remains for another client: the dynamic
-//! thresholds of Choudhury and Hahne (1998). The clients of one address always leave a fifth to
-//! others. A client that gets no memory is not read from, so its data waits in its own buffers.
+//! thresholds of Choudhury and Hahne (1998). The clients of one account always leave a fifth to other
+//! accounts, since their requests may wait for a full topic indefinitely. Within an account, so do those
+//! of one address. A client that gets no memory is not read from, so its data waits in its own buffers.
 //!
 //! Incomplete frames could still hold all memory. So one frame at a time, the one with the fewest
 //! missing bytes, may exceed the budget. While others wait, the slowest sender's frame is evicted.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
-use std::hash::Hash;
+use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,11 +20,11 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
+use crate::admission::Account;
+use crate::limits::SHARE_WEIGHT;
+
 /// How long others must wait before a frame is evicted, and the minimum age of that frame.
 const EVICTION_DELAY: Duration = Duration::from_millis(500);
-
-/// The clients of one address may hold this multiple of the free memory.
-const ADDRESS_WEIGHT: usize = 4;
 
 /// The memory of all clients.
 #[derive(Debug, Clone)]
@@ -36,8 +37,15 @@ pub struct MemoryBudget {
     client: ClientId,
 }
 
-/// A client's serial number and address.
-type ClientId = (u64, IpAddr);
+#[derive(Debug, Clone, Copy)]
+struct ClientId {
+    number: u64,
+    address: IpAddr,
+    account: AccountKey,
+}
+
+/// The keyed hash of an [`Account`]; None in a pool that is not divided among accounts.
+type AccountKey = Option<u64>;
 
 /// Memory that is freed when this is dropped.
 #[derive(Debug)]
@@ -53,7 +61,12 @@ pub struct MemoryPermit {
 #[derive(Debug)]
 struct Shared {
     ledger: Mutex<Ledger>,
+    /// Wakes all frames that have begun to wait within [`EVICTION_DELAY`].
     freed: Notify,
+    /// Wakes the others one at a time. Thousands may wait for a full topic, and waking them all would
+    /// slow down every request.
+    freed_for_overdue: Notify,
+    hasher: RandomState,
 }
 
 /// The memory accounts of all clients.
@@ -64,10 +77,14 @@ struct Ledger {
     client_max: usize,
     /// Bytes held, by client.
     held: HashMap<u64, usize>,
-    /// Bytes held, by address.
-    by_address: HashMap<IpAddr, usize>,
-    /// Incomplete and waiting frames.
-    frames: BTreeMap<u64, Incoming>,
+    /// Bytes held, by account.
+    by_account: HashMap<AccountKey, usize>,
+    /// Bytes held, by account and address.
+    by_address: HashMap<(AccountKey, IpAddr), usize>,
+    /// The frames that wait for their sender.
+    arriving: BTreeMap<u64, Incoming>,
+    /// The missing bytes of the frames that wait for memory.
+    waiting: BTreeMap<u64, usize>,
     /// Whether a frame has grown beyond the budget.
     is_reserve_taken: bool,
     last: u64,
@@ -75,8 +92,7 @@ struct Ledger {
 
 #[derive(Debug)]
 struct Incoming {
-    missing: usize,
-    waits: bool,
+    account: AccountKey,
     /// When the sender last became free to send, and the bytes that have arrived since.
     since: Instant,
     arrived: usize,
@@ -87,12 +103,23 @@ impl Memory {
     /// Creates a pool of `total` bytes, with at most `client_max` per client.
     pub(crate) fn new(total: usize, client_max: usize) -> Self {
         let ledger = Ledger { total, client_max, ..Ledger::default() };
-        Self(Arc::new(Shared { ledger: Mutex::new(ledger), freed: Notify::new() }))
+        Self(Arc::new(Shared {
+            ledger: Mutex::new(ledger),
+            freed: Notify::new(),
+            freed_for_overdue: Notify::new(),
+            hasher: RandomState::new(),
+        }))
     }
 
     /// Creates the budget of a new client at this address.
     pub(crate) fn new_budget(&self, address: IpAddr) -> MemoryBudget {
-        MemoryBudget { memory: self.clone(), client: (self.ledger().next_number(), address) }
+        let client = ClientId { number: self.ledger().next_number(), address, account: None };
+        MemoryBudget { memory: self.clone(), client }
+    }
+
+    fn notify_freed(&self) {
+        self.0.freed.notify_waiters();
+        self.0.freed_for_overdue.notify_one();
     }
 
     fn ledger(&self) -> MutexGuard<'_, Ledger> {
@@ -101,6 +128,12 @@ impl Memory {
 }
 
 impl MemoryBudget {
+    /// The same client's budget, within the quota of an account.
+    pub(crate) fn for_account(&self, account: &Account) -> Self {
+        let account = Some(self.memory.0.hasher.hash_one(account));
+        Self { memory: self.memory.clone(), client: ClientId { account, ..self.client } }
+    }
+
     /// Reports a stalled client. Resolves when it must be disconnected because others wait for memory.
     pub async fn stalled(&self) {
         let mut permit = self.permit();
@@ -125,12 +158,14 @@ impl MemoryPermit {
     /// come. Waits for free memory, and returns whether it had to wait.
     pub async fn grow(&mut self, bytes: usize, missing: usize) -> bool {
         let mut has_waited = false;
+        let mut is_overdue = false;
         // Not restarted when memory is freed: under load, some always is.
         let mut deadline = None;
         while !self.try_grow(bytes, missing) {
             has_waited = true;
             let memory = self.budget.memory.clone();
-            let freed = memory.0.freed.notified();
+            let freed = if is_overdue { &memory.0.freed_for_overdue } else { &memory.0.freed };
+            let freed = freed.notified();
             // It may have been freed in between.
             if self.try_grow(bytes, missing) {
                 break;
@@ -138,8 +173,13 @@ impl MemoryPermit {
             let until = *deadline.get_or_insert_with(|| Instant::now() + EVICTION_DELAY);
             if timeout_at(until, freed).await.is_err() {
                 deadline = None;
-                memory.ledger().evict_slowest(Instant::now());
+                is_overdue = true;
+                memory.ledger().evict_slowest(self.budget.client.account, Instant::now());
             }
+        }
+        if is_overdue {
+            // There may be enough for the next one, too.
+            self.budget.memory.0.freed_for_overdue.notify_one();
         }
         has_waited
     }
@@ -151,7 +191,8 @@ impl MemoryPermit {
         let mut ledger = self.budget.memory.ledger();
         if !self.has_reserve && !ledger.take(client, more) {
             let frame = *self.frame.get_or_insert_with(|| ledger.next_number());
-            ledger.track(frame, 0, missing, true, &self.evicted);
+            ledger.arriving.remove(&frame);
+            ledger.waiting.insert(frame, missing);
             self.has_reserve = ledger.take_reserve(frame);
             if !self.has_reserve {
                 return false;
@@ -162,9 +203,9 @@ impl MemoryPermit {
         }
         if missing > 0 {
             let frame = *self.frame.get_or_insert_with(|| ledger.next_number());
-            ledger.track(frame, more, missing, false, &self.evicted);
+            ledger.track(frame, client.account, more, &self.evicted);
         } else if let Some(frame) = self.frame.take() {
-            ledger.frames.remove(&frame);
+            ledger.forget(frame);
         }
         true
     }
@@ -175,7 +216,7 @@ impl MemoryPermit {
         if less > 0 {
             self.bytes -= less;
             self.budget.memory.ledger().release(self.budget.client, less);
-            self.budget.memory.0.freed.notify_waiters();
+            self.budget.memory.notify_freed();
         }
     }
 
@@ -190,13 +231,17 @@ impl Drop for MemoryPermit {
         let mut ledger = self.budget.memory.ledger();
         ledger.release(self.budget.client, self.bytes);
         if let Some(frame) = self.frame {
-            ledger.frames.remove(&frame);
+            ledger.forget(frame);
         }
         if self.has_reserve {
             ledger.is_reserve_taken = false;
         }
         drop(ledger);
-        self.budget.memory.0.freed.notify_waiters();
+        if self.has_reserve {
+            // Only one particular frame may take it next.
+            self.budget.memory.0.freed_for_overdue.notify_waiters();
+        }
+        self.budget.memory.notify_freed();
     }
 }
 
@@ -206,69 +251,83 @@ impl Ledger {
         self.last
     }
 
-    fn take(&mut self, (client, address): ClientId, bytes: usize) -> bool {
+    fn take(&mut self, ClientId { number, address, account }: ClientId, bytes: usize) -> bool {
         if bytes == 0 {
             return true;
         }
-        let held = self.held.get(&client).copied().unwrap_or(0);
-        let address_held = self.by_address.get(&address).copied().unwrap_or(0);
+        let held = self.held.get(&number).copied().unwrap_or(0);
+        let account_held = self.held_by(account);
+        let address_held = self.by_address.get(&(account, address)).copied().unwrap_or(0);
         let free = self.total.saturating_sub(self.used);
-        // The amount that the address can take before it holds four times the remaining free
-        // memory.
-        let free = (ADDRESS_WEIGHT * free).saturating_sub(address_held) / (ADDRESS_WEIGHT + 1);
+        let free = if account.is_some() { available(free, account_held) } else { free };
+        let free = available(free, address_held);
         // An oversized request is admitted only when no memory is in use.
         if held + bytes > self.client_max.min(free) && self.used > 0 {
             return false;
         }
         self.used += bytes;
-        self.held.insert(client, held + bytes);
-        self.by_address.insert(address, address_held + bytes);
+        self.held.insert(number, held + bytes);
+        self.by_account.insert(account, account_held + bytes);
+        self.by_address.insert((account, address), address_held + bytes);
         true
     }
 
-    fn release(&mut self, (client, address): ClientId, bytes: usize) {
+    fn release(&mut self, ClientId { number, address, account }: ClientId, bytes: usize) {
         self.used -= bytes;
-        subtract(&mut self.held, client, bytes);
-        subtract(&mut self.by_address, address, bytes);
+        subtract(&mut self.held, number, bytes);
+        subtract(&mut self.by_account, account, bytes);
+        subtract(&mut self.by_address, (account, address), bytes);
     }
 
-    fn track(&mut self, frame: u64, more: usize, missing: usize, waits: bool, evict: &Arc<Notify>) {
-        let since = Instant::now();
-        let evict = Arc::clone(evict);
-        let new = || Incoming { missing, waits, since, arrived: 0, evict };
-        let incoming = self.frames.entry(frame).or_insert_with(new);
-        if incoming.waits && !waits {
-            (incoming.since, incoming.arrived) = (since, 0);
-        }
-        (incoming.missing, incoming.waits) = (missing, waits);
-        incoming.arrived += more;
+    fn held_by(&self, account: AccountKey) -> usize {
+        self.by_account.get(&account).copied().unwrap_or(0)
+    }
+
+    fn track(&mut self, frame: u64, account: AccountKey, more: usize, evict: &Arc<Notify>) {
+        self.waiting.remove(&frame);
+        let new =
+            || Incoming { account, since: Instant::now(), arrived: 0, evict: Arc::clone(evict) };
+        self.arriving.entry(frame).or_insert_with(new).arrived += more;
+    }
+
+    fn forget(&mut self, frame: u64) {
+        self.arriving.remove(&frame);
+        self.waiting.remove(&frame);
     }
 
     /// Lets a waiting frame exceed the budget, if no other is closer to completion.
     fn take_reserve(&mut self, frame: u64) -> bool {
-        let waiting = self.frames.iter().filter(|(_, incoming)| incoming.waits);
-        let next = waiting.min_by_key(|(_, incoming)| incoming.missing).map(|(frame, _)| *frame);
-        let is_next = !self.is_reserve_taken && next == Some(frame);
-        self.is_reserve_taken |= is_next;
-        is_next
+        if self.is_reserve_taken {
+            return false;
+        }
+        let next = self.waiting.iter().min_by_key(|(_, missing)| **missing);
+        self.is_reserve_taken = next.is_some_and(|(next, _)| *next == frame);
+        self.is_reserve_taken
     }
 
-    fn evict_slowest(&mut self, now: Instant) {
+    /// Evicts a frame for a `waiting` account, but none of an account that holds less than it does.
+    fn evict_slowest(&self, waiting: AccountKey, now: Instant) {
+        let held = self.held_by(waiting);
         let rate =
             |incoming: &Incoming| incoming.arrived as f64 / (now - incoming.since).as_secs_f64();
-        let arriving = self
-            .frames
-            .values()
-            .filter(|incoming| !incoming.waits && now - incoming.since >= EVICTION_DELAY);
+        let arriving = self.arriving.values().filter(|incoming| {
+            now - incoming.since >= EVICTION_DELAY && self.held_by(incoming.account) >= held
+        });
         if let Some(slowest) = arriving.min_by(|a, b| rate(a).total_cmp(&rate(b))) {
             slowest.evict.notify_one();
         }
     }
 }
 
-fn subtract<K: Hash + Eq>(held: &mut HashMap<K, usize>, holder: K, bytes: usize) {
+/// The bytes that a holder can take before it has [`SHARE_WEIGHT`] times the remaining free memory.
+fn available(free: usize, held: usize) -> usize {
+    (SHARE_WEIGHT * free).saturating_sub(held) / (SHARE_WEIGHT + 1)
+}
+
+/// Lowers the count of a holder, and removes it at zero.
+pub(crate) fn subtract<K: Hash + Eq>(held: &mut HashMap<K, usize>, holder: K, amount: usize) {
     if let Entry::Occupied(mut entry) = held.entry(holder) {
-        *entry.get_mut() -= bytes;
+        *entry.get_mut() -= amount;
         if *entry.get() == 0 {
             entry.remove();
         }
@@ -294,7 +353,31 @@ mod tests {
             while ledger.take(client, KIB) {}
         }
         assert_eq!(ledger.used, 800 * KIB);
-        assert!(ledger.take((0, address(2)), 100 * KIB));
+        assert!(ledger.take(ClientId { number: 0, address: address(2), account: None }, 100 * KIB));
+    }
+
+    #[test]
+    fn the_waiting_clients_of_one_token_neither_block_nor_evict_those_of_another() {
+        use futures_util::FutureExt as _;
+
+        for addresses in [1, 200] {
+            let memory = Memory::new(1000 * KIB, 600 * KIB);
+            let permit = |token: &str, last| {
+                let account = Account::Token(token.parse().unwrap());
+                memory.new_budget(address(last)).for_account(&account).permit()
+            };
+            let hosts = (0..addresses).cycle().take(2000);
+            let mut blocked: Vec<_> = hosts.map(|last| permit("blocked", last)).collect();
+            for permit in &mut blocked {
+                permit.try_grow(KIB, 0);
+            }
+            assert!(memory.ledger().is_reserve_taken);
+            let mut other = permit("other", 0);
+            assert!(other.try_grow(100 * KIB, KIB), "{addresses}");
+            let later = Instant::now() + EVICTION_DELAY;
+            memory.ledger().evict_slowest(blocked[0].budget.client.account, later);
+            assert!(other.evicted().now_or_never().is_none());
+        }
     }
 
     #[tokio::test]

@@ -11,16 +11,18 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use logmill_wire::Protocol;
+use parking_lot::Mutex;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{mpsc, watch};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
 use tracing::{Instrument as _, debug_span, info};
 
-use crate::admission::{self, ConnectionPermit, Handshake, Handshakes};
+use crate::admission::{self, Account, ConnectionLimit, ConnectionPermit, Handshake, Handshakes};
 use crate::{LinkStream, MemoryBudget, Origin, Service, Tunnel, limits};
 
 /// The first byte of a TLS handshake. No connection of these protocols starts with it.
@@ -47,7 +49,7 @@ pub struct TcpClient {
     pub stream: Box<dyn LinkStream>,
     /// The client, as seen by the broker that accepted it.
     pub origin: Origin,
-    /// Its handshake slot.
+    /// Its slot.
     pub visitor: Visitor,
     /// The address that it has connected to; None if it comes through a tunnel.
     pub local: Option<SocketAddr>,
@@ -69,48 +71,83 @@ pub enum AdmissionError {
     #[error("too many connections are unauthenticated")]
     Displaced,
     /// No connection slot is free.
-    #[error("connection limit reached")]
-    ConnectionLimit,
+    #[error(transparent)]
+    ConnectionLimit(#[from] ConnectionLimit),
 }
 
-/// The slot and the deadline of a connection that has not authenticated.
+/// The slot of a connection, and its deadline to authenticate. The listener keeps a clone until the socket
+/// is closed, so that every file descriptor counts toward a limit.
+#[derive(Clone)]
 pub struct Visitor {
     peer: SocketAddr,
-    handshake: Handshake,
+    slot: Arc<Mutex<Slot>>,
     deadline: Instant,
 }
 
+enum Slot {
+    Handshake { handshake: Handshake, _socket: Option<OwnedSemaphorePermit> },
+    Admitted(ConnectionPermit),
+}
+
 impl Visitor {
-    /// Takes a slot, and starts the deadline.
+    /// Takes a handshake slot, and starts the deadline.
     pub fn new(all: &Handshakes, peer: SocketAddr) -> Self {
+        Self::with_socket(all, peer, None)
+    }
+
+    fn with_socket(
+        all: &Handshakes,
+        peer: SocketAddr,
+        socket: Option<OwnedSemaphorePermit>,
+    ) -> Self {
         let handshake =
-            Handshake::begin(all, admission::host(peer.ip()), limits::TCP_HANDSHAKES_MAX);
-        Self { peer, handshake, deadline: Instant::now() + limits::AUTHENTICATION_DEADLINE }
+            Handshake::begin(all, admission::host(peer.ip()), admission::visitors_max());
+        let slot = Arc::new(Mutex::new(Slot::Handshake { handshake, _socket: socket }));
+        Self { peer, slot, deadline: Instant::now() + limits::AUTHENTICATION_DEADLINE }
     }
 
     /// Runs a step of the handshake.
     ///
     /// # Errors
-    /// If the deadline passes or the connection is displaced first.
+    /// If the deadline passes first.
     pub async fn step<T>(&self, step: impl Future<Output = T>) -> Result<T, AdmissionError> {
+        timeout_at(self.deadline, step).await.map_err(|_| AdmissionError::HandshakeTimeout)
+    }
+
+    /// Exchanges its slot for a connection slot of `account`, unless it has one.
+    ///
+    /// # Errors
+    /// [`AdmissionError::ConnectionLimit`]. It then keeps its slot.
+    pub fn admit(&self, service: &Service, account: &Account) -> Result<(), AdmissionError> {
+        let mut slot = self.slot.lock();
+        if !matches!(&*slot, Slot::Admitted(permit) if permit.account() == account) {
+            *slot = Slot::Admitted(service.admission.admit(account)?);
+        }
+        Ok(())
+    }
+
+    /// Whether it has a connection slot.
+    #[must_use]
+    pub fn is_admitted(&self) -> bool {
+        matches!(*self.slot.lock(), Slot::Admitted(_))
+    }
+
+    /// Runs `work`; None if a newer connection takes its handshake slot first.
+    async fn unless_displaced<T>(&self, work: impl Future<Output = T> + Unpin) -> Option<T> {
+        let displaced = match &*self.slot.lock() {
+            Slot::Handshake { handshake, .. } => Some(handshake.displaced()),
+            Slot::Admitted(_) => None,
+        };
         tokio::select! {
-            done = step => Ok(done),
-            () = sleep_until(self.deadline) => Err(AdmissionError::HandshakeTimeout),
-            () = self.displaced() => Err(AdmissionError::Displaced),
+            done = work => Some(done),
+            Some(()) = OptionFuture::from(displaced) => None,
         }
     }
 
-    /// Waits until a newer connection has taken its slot.
-    pub async fn displaced(&self) {
-        self.handshake.displaced().await;
-    }
-
-    /// Exchanges the handshake slot for a connection slot.
-    ///
-    /// # Errors
-    /// [`AdmissionError::ConnectionLimit`].
-    pub fn admit(self, service: &Service) -> Result<ConnectionPermit, AdmissionError> {
-        service.admission.admit(self.peer.ip()).ok_or(AdmissionError::ConnectionLimit)
+    fn set_silent(&self, is_silent: bool) {
+        if let Slot::Handshake { handshake, .. } = &*self.slot.lock() {
+            handshake.set_silent(is_silent);
+        }
     }
 }
 
@@ -131,18 +168,19 @@ pub async fn listen<S, F, E>(
     E: Display + Send + 'static,
 {
     let TcpProtocol { protocol, name, tls_hint } = protocol;
+    let listener = Acceptor::new(listener, name);
     let mut clients = JoinSet::new();
     let handshakes = Handshakes::default();
     let (sender, mut tunnels) = mpsc::channel(limits::TUNNELS_QUEUED_MAX);
     service.accept_tunnels(protocol, sender);
     loop {
-        let (peer, accepting): (SocketAddr, Accepting) = tokio::select! {
+        let (visitor, accepting): (Visitor, Accepting) = tokio::select! {
             () = service.ending() => break,
             Some(_) = clients.join_next() => continue,
-            (stream, peer) = next_connection(&listener, name) => {
-                let visitor = Visitor::new(&handshakes, peer);
+            (stream, peer, socket) = listener.accept() => {
+                let visitor = Visitor::with_socket(&handshakes, peer, Some(socket));
                 let acceptor = TlsAcceptor::from(Arc::clone(&tls.borrow()));
-                (peer, Box::pin(accept(Arc::clone(&service), stream, visitor, acceptor)) as Accepting)
+                (visitor.clone(), Box::pin(accept(Arc::clone(&service), stream, visitor, acceptor)) as Accepting)
             }
             Some(tunnel) = tunnels.recv() => {
                 // A connection may last for hours, so a shutdown does not wait for it.
@@ -150,19 +188,22 @@ pub async fn listen<S, F, E>(
                 let visitor = Visitor::new(&handshakes, origin.address);
                 let service = Arc::clone(&service);
                 let client = TcpClient { service, stream, origin, visitor, local: None };
-                (origin.address, Box::pin(std::future::ready(Ok::<_, AdmissionError>(Some(client)))) as Accepting)
+                (client.visitor.clone(), Box::pin(std::future::ready(Ok::<_, AdmissionError>(Some(client)))) as Accepting)
             }
         };
         let serve = serve.clone();
+        let peer = visitor.peer;
         let served = async move {
-            let reason = match accepting.await {
+            let Some(accepted) = visitor.unless_displaced(accepting).await else { return };
+            let reason = match accepted {
                 Ok(None) => return,
                 Ok(Some(client)) if lacks_required_tls(client.origin) => {
                     AdmissionError::TlsRequired(tls_hint).to_string()
                 }
-                Ok(Some(client)) => match Box::pin(serve(client)).await {
-                    Ok(()) => return,
-                    Err(closed) => closed.to_string(),
+                Ok(Some(client)) => match visitor.unless_displaced(Box::pin(serve(client))).await {
+                    Some(Ok(())) => return,
+                    Some(Err(closed)) => closed.to_string(),
+                    None => AdmissionError::Displaced.to_string(),
                 },
                 Err(error) => error.to_string(),
             };
@@ -190,10 +231,10 @@ async fn accept(
     stream.set_nodelay(true)?;
     let local = stream.local_addr()?;
     let mut first = [0];
-    visitor.handshake.set_silent(true);
+    visitor.set_silent(true);
     // Not logged: health checks connect and send nothing.
     let Ok(Ok(1)) = visitor.step(stream.peek(&mut first)).await else { return Ok(None) };
-    visitor.handshake.set_silent(false);
+    visitor.set_silent(false);
     let is_tls = first[0] == TLS_HANDSHAKE;
     let is_loopback = local.ip().is_loopback();
     let origin = Origin { address: visitor.peer, is_loopback, is_tls, hops: 0 };
@@ -202,15 +243,45 @@ async fn accept(
     Ok(Some(TcpClient { service, stream, origin, visitor, local: Some(local) }))
 }
 
-/// Retries after errors, such as running out of file descriptors.
-async fn next_connection(listener: &TcpListener, name: &str) -> (TcpStream, SocketAddr) {
-    loop {
-        match listener.accept().await {
-            Ok(connection) => return connection,
-            Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
-            Err(error) => {
-                tracing::warn!(%error, "failed to accept a connection of the {name} listener");
-                sleep(Duration::from_secs(1)).await;
+/// Like [`TcpListener::bind`], with a backlog for thousands of clients that reconnect at once.
+///
+/// # Errors
+/// Those of the socket, such as [`ErrorKind::AddrInUse`].
+pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(limits::LISTEN_BACKLOG)
+}
+
+/// Accepts sockets no faster than evicted ones are closed, so that a burst cannot exhaust the file descriptors.
+pub struct Acceptor {
+    listener: TcpListener,
+    name: &'static str,
+    unauthenticated: Arc<Semaphore>,
+}
+
+impl Acceptor {
+    /// `name` is the protocol's name in log messages.
+    pub fn new(listener: TcpListener, name: &'static str) -> Self {
+        // The additional socket is the one that evicts another.
+        let unauthenticated = Arc::new(Semaphore::new(admission::visitors_max() + 1));
+        Self { listener, name, unauthenticated }
+    }
+
+    /// Returns the next connection, and a permit to hold until it is admitted or closed. Logs errors and
+    /// retries. Cancellation safe.
+    pub async fn accept(&self) -> (TcpStream, SocketAddr, OwnedSemaphorePermit) {
+        let permit = Arc::clone(&self.unauthenticated).acquire_owned().await;
+        let permit = permit.expect("the semaphore is never closed");
+        loop {
+            match self.listener.accept().await {
+                Ok((stream, peer)) => return (stream, peer, permit),
+                Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
+                Err(error) => {
+                    tracing::warn!(%error, "failed to accept a connection of the {} listener", self.name);
+                    sleep(Duration::from_secs(1)).await;
+                }
             }
         }
     }

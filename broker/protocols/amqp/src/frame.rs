@@ -9,6 +9,7 @@ use amq_protocol::protocol::constants::{
 use amq_protocol::protocol::{AMQPClass, parse_class};
 use amq_protocol::types::ShortString;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use logmill_service::admission::Account;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::error::{Code, Error, Result};
@@ -172,6 +173,14 @@ pub(crate) fn put_content(
     for chunk in body.chunks(frame_bytes_max - OVERHEAD_BYTES) {
         put_frame(out, FRAME_BODY, channel, &[chunk]);
     }
+}
+
+/// Encodes the frame that precedes `open-ok` in a tunnel, and names the client's account to the relaying
+/// broker. It is a body on channel 0, which AMQP does not use, and never reaches the client.
+pub(crate) fn encode_account(account: &Account) -> Vec<u8> {
+    let mut out = Vec::new();
+    put_frame(&mut out, FRAME_BODY, 0, &[account.encode().as_bytes()]);
+    out
 }
 
 fn put_frame(out: &mut Vec<u8>, kind: u8, channel: u16, parts: &[&[u8]]) {

@@ -9,9 +9,9 @@ use amq_protocol::protocol::connection::{AMQPMethod, OpenOk};
 use bytes::BytesMut;
 use futures_util::future::BoxFuture;
 use logmill_model::ShardId;
-use logmill_service::admission::ConnectionPermit;
+use logmill_service::admission::Account;
 use logmill_service::tcp::{self, AdmissionError, TcpClient, TcpProtocol, Visitor};
-use logmill_service::{LinkStream, Peer, Resource, Route, Service, Shard, Tunnel};
+use logmill_service::{LinkStream, Origin, Peer, Resource, Route, Service, Shard, Tunnel};
 use logmill_wire::Protocol;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
@@ -74,12 +74,12 @@ pub async fn serve_client(client: TcpClient) -> Result<(), Closed> {
     match route.map_err(|fault| Closed::Reason(fault.text))? {
         Route::Local(shard) => {
             let peer = service.peer(Protocol::Amqp, origin.address);
-            serve_here(&peer, &shard, stream, visitor).await
+            serve_here(&peer, &shard, stream, origin, visitor).await
         }
         Route::Remote(Tunnel { stream: owner, in_flight, .. }) => {
             // A connection may last for hours, so a shutdown does not wait for it.
             drop(in_flight);
-            Box::pin(relay(&service, stream, owner, visitor)).await
+            Box::pin(relay(&service, stream, owner, origin, visitor)).await
         }
     }
 }
@@ -88,13 +88,14 @@ async fn serve_here(
     peer: &Peer,
     shard: &Arc<Shard>,
     stream: Box<dyn LinkStream>,
+    origin: Origin,
     visitor: Visitor,
 ) -> Result<(), Closed> {
     let (reader, writer) = tokio::io::split(stream);
     let frames = Frames::new(reader, limits::FRAME_BYTES_MIN as usize);
     let send_buffer = SendBuffer::default();
     let mut writing = pin!(send_buffer.write_to(writer, &peer.responses));
-    let mut handling = Box::pin(handle_frames(frames, &send_buffer, peer, shard, visitor));
+    let mut handling = Box::pin(handle_frames(frames, &send_buffer, peer, shard, origin, visitor));
     tokio::select! {
         result = &mut handling => {
             send_buffer.close();
@@ -120,6 +121,7 @@ async fn handle_frames(
     send_buffer: &SendBuffer,
     peer: &Peer,
     shard: &Arc<Shard>,
+    origin: Origin,
     visitor: Visitor,
 ) -> Result<(), Closed> {
     let opened =
@@ -129,10 +131,12 @@ async fn handle_frames(
         Ok(None) => return Ok(()),
         Err(error) => return Err(close(&mut frames, send_buffer, &error).await),
     };
-    let _permit = match admit(visitor, &peer.service) {
-        Ok(permit) => permit,
-        Err(error) => return Err(close(&mut frames, send_buffer, &error).await),
-    };
+    if let Err(error) = admit(&visitor, &peer.service, caller.account()) {
+        return Err(close(&mut frames, send_buffer, &error).await);
+    }
+    if origin.hops > 0 {
+        send_buffer.push(frame::encode_account(caller.account()), None);
+    }
     frames.bytes_max = negotiated.frame_bytes_max;
     send_buffer.set_heartbeat(negotiated.heartbeat.map(|interval| interval / 2));
     send_buffer.method(0, AMQPClass::Connection(AMQPMethod::OpenOk(OpenOk {})));
@@ -148,8 +152,8 @@ async fn handle_frames(
 }
 
 /// Takes a connection slot for a client that has completed the handshake.
-fn admit(visitor: Visitor, service: &Service) -> Result<ConnectionPermit, Error> {
-    visitor.admit(service).map_err(|error| Code::NotAllowed.error(error.to_string()))
+fn admit(visitor: &Visitor, service: &Service, account: &Account) -> Result<(), Error> {
+    visitor.admit(service, account).map_err(|error| Code::NotAllowed.error(error.to_string()))
 }
 
 /// Discards frames until the client closes its socket. Some clients, such as amqplib, keep writing buffered
@@ -199,14 +203,13 @@ async fn relay(
     service: &Service,
     client: Box<dyn LinkStream>,
     mut owner: Box<dyn LinkStream>,
+    origin: Origin,
     visitor: Visitor,
 ) -> Result<(), Closed> {
     visitor.step(owner.write_all(&PROTOCOL_HEADER)).await??;
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (from_owner, mut to_owner) = tokio::io::split(owner);
     let mut frames = Frames::new(from_owner, usize::MAX);
-    let mut visitor = Some(visitor);
-    let mut _permit = None;
     let mut unsent = BytesMut::new();
     // Whether the owner has sent `connection.close` or `close-ok`.
     let mut is_closed = false;
@@ -219,9 +222,10 @@ async fn relay(
     // Returns the error for a client that is not admitted.
     let responses = async {
         loop {
-            let is_open = match &visitor {
-                Some(visitor) => visitor.step(frames.fill()).await?,
-                None => frames.fill().await,
+            let is_open = if visitor.is_admitted() {
+                frames.fill().await
+            } else {
+                visitor.step(frames.fill()).await?
             };
             if !is_open {
                 return Ok::<Option<Error>, Closed>(None);
@@ -231,14 +235,15 @@ async fn relay(
                 let decoded = is_for_connection.then(|| frame::decode(encoded.clone()));
                 if let Some(Ok((_, payload))) = decoded {
                     is_closed |= is_connection_close(&payload);
-                    if matches!(
-                        payload,
-                        Payload::Method(AMQPClass::Connection(AMQPMethod::OpenOk(_)))
-                    ) && let Some(visitor) = visitor.take()
+                    if let Payload::Body(body) = payload
+                        && let Some(account) = Account::decode(&body)
                     {
-                        match admit(visitor, service) {
-                            Ok(permit) => _permit = Some(permit),
-                            Err(error) => return Ok(Some(error)),
+                        if let Err(error) = admit(&visitor, service, &account) {
+                            return Ok(Some(error));
+                        }
+                        // Only another relaying broker needs this frame.
+                        if origin.hops == 0 {
+                            continue;
                         }
                     }
                 }
@@ -288,20 +293,24 @@ mod tests {
         let service = Service::new(1, 64 << 20, phase, None);
         let handshakes = Handshakes::default();
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
-        let _only_slot = Visitor::new(&handshakes, address).admit(&service).unwrap();
+        let origin = Origin { address, is_loopback: true, is_tls: false, hops: 0 };
+        let account = Account::Token("t".parse().unwrap());
+        let _only_slot = service.admission.admit(&account).unwrap();
         let (mut client, accepted) = duplex(4096);
         let (mut owner, tunnel) = duplex(4096);
-        let mut open_ok = Vec::new();
+        let mut open_ok = frame::encode_account(&account);
         frame::put_method(&mut open_ok, 0, AMQPClass::Connection(AMQPMethod::OpenOk(OpenOk {})));
         owner.write_all(&open_ok).await.unwrap();
         client.shutdown().await.unwrap();
 
         let visitor = Visitor::new(&handshakes, address);
-        let relaying = Box::pin(relay(&service, Box::new(accepted), Box::new(tunnel), visitor));
+        let relaying =
+            Box::pin(relay(&service, Box::new(accepted), Box::new(tunnel), origin, visitor));
         let closed = timeout(limits::AUTHENTICATION_DEADLINE, relaying).await.unwrap().unwrap_err();
 
         let first = Frames::new(client, usize::MAX).next().await.unwrap();
-        let error = Code::NotAllowed.error("connection limit reached");
+        let error =
+            Code::NotAllowed.error(service.admission.admit(&account).unwrap_err().to_string());
         assert_eq!(first, Some((0, Payload::Method(error.close_connection()))));
         assert_eq!(closed.to_string(), error.to_string());
     }

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::Failure;
 use super::client::Visitor;
 use crate::limits;
-use logmill_service::{MemoryBudget, MemoryPermit};
+use logmill_service::{Caller, MemoryBudget, MemoryPermit};
 
 /// Receives a body of at most `max` bytes, charging it to the client's memory budget as it arrives.
 ///
@@ -42,16 +42,16 @@ pub(super) async fn receive_signed<T, E: From<Failure>>(
     body: Body,
     max: usize,
     visitor: &Visitor,
-    verify: impl FnOnce(&[u8]) -> Result<T, E>,
-) -> Result<(T, (Bytes, MemoryPermit)), E> {
+    verify: impl FnOnce(&[u8]) -> Result<(Caller, T), E>,
+) -> Result<(Caller, T, (Bytes, MemoryPermit)), E> {
     let budget = &visitor.peer.unverified;
     let received = timeout(limits::AUTHENTICATION_DEADLINE, receive(body, max, budget)).await;
     let (bytes, _unverified) = received.map_err(|_| slow())??;
-    let verified = verify(&bytes)?;
-    visitor.admit()?;
-    let mut permit = visitor.peer.requests.permit();
+    let (caller, verified) = verify(&bytes)?;
+    visitor.admit(caller.account())?;
+    let mut permit = caller.requests().permit();
     permit.grow(bytes.len(), 0).await;
-    Ok((verified, (bytes, permit)))
+    Ok((caller, verified, (bytes, permit)))
 }
 
 async fn collect(

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::http::header::{AUTHORIZATION, HeaderMap, HeaderName};
 use logmill_model::TopicName;
+use logmill_service::admission::Account;
 use logmill_service::{Caller, ErrorCode, Fault, Peer, Resource, Route, Shard};
 use logmill_wire::Protocol;
 
@@ -59,13 +60,13 @@ impl Visitor {
         let text = "this path requires a token; send `Authorization: Bearer TOKEN` with the token from the broker's connection.json or from `logmill token create`";
         let caller = caller
             .map_err(|fault| if token.is_empty() { Fault::new(fault.code, text) } else { fault })?;
-        self.admit()?;
+        self.admit(caller.account())?;
         Ok(caller)
     }
 
     /// Gives the connection a client slot, so that new connections cannot evict it.
-    pub(crate) fn admit(&self) -> Result<(), Failure> {
-        self.connection.admit(&self.peer.service)
+    pub(crate) fn admit(&self, account: &Account) -> Result<(), Failure> {
+        self.connection.admit(&self.peer.service, account)
     }
 
     /// Whether its requests come through a proxy.

@@ -3,7 +3,7 @@
 //! A new connection is a *visitor*: its lifetime is short, and the oldest visitor is evicted when
 //! there are too many, so health checks always get through. Its first accepted request makes it a
 //! client: it takes a connection slot, from the pool shared with QUIC clients, and stays open until
-//! it is idle.
+//! the account of that request no longer uses it.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -13,21 +13,24 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::http::Request;
-use axum::serve::Listener;
+use axum::http::header::CONNECTION;
+use axum::http::{HeaderMap, HeaderValue, Request};
+use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use logmill_service::admission::ConnectionPermit;
+use logmill_service::admission::{self, Account, ConnectionPermit};
+use logmill_service::tcp::Acceptor;
 use logmill_service::{Origin, Peer, Service, Tunnel};
-use logmill_wire::{ErrorCode, Fault, Protocol};
+use logmill_wire::{Fault, Protocol};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{SetOnce, mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
@@ -48,27 +51,35 @@ pub(crate) struct Connection {
     pub(super) origin: Origin,
     /// The connection slot, once admitted.
     slot: Slot,
+    /// When the slot's account last authenticated a request.
+    renewed: Mutex<Instant>,
     /// The memory budgets, once the log is open.
     peer: OnceLock<Peer>,
 }
 
 impl Connection {
     pub(super) fn new(origin: Origin, slot: Slot) -> Self {
-        Self { origin, slot, peer: OnceLock::new() }
+        Self { origin, slot, renewed: Mutex::new(Instant::now()), peer: OnceLock::new() }
     }
 
-    /// Promotes the connection from visitor to client.
-    pub(super) fn admit(&self, service: &Service) -> Result<(), Failure> {
-        if self.slot.get().is_some() {
-            return Ok(());
+    /// Promotes the connection from visitor to client, or renews the slot that it has of this account.
+    pub(super) fn admit(&self, service: &Service, account: &Account) -> Result<(), Failure> {
+        match self.slot.get() {
+            Some(permit) if permit.account() != account => return Ok(()),
+            Some(_) => {}
+            // Fails if a concurrent request has already set the slot.
+            None => drop(self.slot.set(service.admission.admit(account).map_err(Fault::from)?)),
         }
-        let permit = service.admission.admit(self.origin.address.ip()).ok_or_else(|| {
-            let text = "connection limit reached; try again later";
-            Fault::new(ErrorCode::Overloaded, text)
-        })?;
-        // Fails if a concurrent request has already set the slot.
-        let _ = self.slot.set(permit);
+        *self.renewed.lock() = Instant::now();
         Ok(())
+    }
+
+    /// Makes a response the last one if the slot has not been renewed within the idle timeout. Otherwise
+    /// health checks could keep the slots of a revoked token forever.
+    fn close_if_expired(&self, response: &mut HeaderMap, now: Instant) {
+        if now - *self.renewed.lock() > limits::HTTP_IDLE_TIMEOUT {
+            response.insert(CONNECTION, HeaderValue::from_static("close"));
+        }
     }
 
     pub(super) fn peer(&self, service: &Arc<Service>) -> &Peer {
@@ -78,20 +89,23 @@ impl Connection {
 
 /// Accepts connections, and tunnels from other brokers, until `stop` is canceled, then waits for in-flight responses.
 pub(super) async fn accept(
-    mut listener: TcpListener,
+    listener: TcpListener,
     mut tunnels: mpsc::Receiver<Tunnel>,
     endpoint: Arc<Endpoint>,
     routes: Router,
     stop: CancellationToken,
 ) {
-    let mut visitors = Visitors::new(limits::HTTP_VISITORS_MAX, limits::HTTP_VISIT_MAX);
+    let listener = Acceptor::new(listener, "HTTP");
+    let mut visitors = Visitors::new(admission::visitors_max(), limits::HTTP_VISIT_MAX);
     let mut connections = JoinSet::new();
     loop {
         let slot = Slot::default();
+        let mut unauthenticated = None;
         let served: BoxFuture<'static, ()> = tokio::select! {
             () = stop.cancelled() => break,
             Some(_) = connections.join_next() => continue,
-            (stream, address) = Listener::accept(&mut listener) => {
+            (stream, address, permit) = listener.accept() => {
+                unauthenticated = Some(permit);
                 let endpoint = Arc::clone(&endpoint);
                 Box::pin(serve(stream, address, Arc::clone(&slot), endpoint, routes.clone(), stop.clone()))
             }
@@ -99,11 +113,17 @@ pub(super) async fn accept(
                 Box::pin(forwarding::serve(tunnel, Arc::clone(&slot), routes.clone(), stop.clone()))
             }
         };
-        let visit = visitors.admit(slot);
+        let visit = visitors.admit(Arc::clone(&slot));
         connections.spawn(async move {
+            let release = async {
+                slot.wait().await;
+                drop(unauthenticated.take());
+                std::future::pending().await
+            };
             tokio::select! {
                 () = served => {}
                 () = visit => {}
+                () = release => {}
             }
         });
     }
@@ -183,7 +203,11 @@ pub(super) async fn serve_requests(
     let routes = TowerToHyperService::new(routes);
     let service = service_fn(move |mut request| {
         Request::extensions_mut(&mut request).insert(Arc::clone(&peer));
-        routes.call(request.map(Body::new))
+        let peer = Arc::clone(&peer);
+        routes.call(request.map(Body::new)).map_ok(move |mut response| {
+            peer.close_if_expired(response.headers_mut(), Instant::now());
+            response
+        })
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(limits::HTTP_IDLE_TIMEOUT);

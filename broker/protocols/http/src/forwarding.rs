@@ -10,7 +10,6 @@ use std::task::{Context, Poll};
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{Request, State};
-use axum::http::StatusCode;
 use axum::http::header::EXPECT;
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
@@ -18,6 +17,7 @@ use axum::{Extension, Router};
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use logmill_service::admission::Account;
 use logmill_service::{Fault, InFlight, Resource, Route, Tunnel, unknown_outcome};
 use percent_encoding::percent_decode_str;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
@@ -29,9 +29,9 @@ use crate::client::Visitor;
 use crate::connections::{Connection, Slot, serve_requests};
 use crate::{Endpoint, Failure, body, console, limits};
 
-/// The interim response by which the owner reports that it has authenticated the client. The client's
-/// connection then gets a slot, so that it is not evicted during a long poll.
-const ADMITTED: &[u8] = b"HTTP/1.1 102 Processing\r\n\r\n";
+/// The header of the interim response by which the owner reports that it has authenticated the client. The
+/// client's connection then gets a slot of that [`Account`], so that it is not evicted during a long poll.
+const ACCOUNT: &str = "logmill-account";
 
 /// Middleware that forwards a request unless this broker serves the resource in its path.
 pub(super) async fn route(
@@ -89,9 +89,10 @@ pub(super) async fn forward(
     request.headers_mut().remove(EXPECT);
     let client = visitor.clone();
     hyper::ext::on_informational(&mut request, move |response| {
-        if response.status() == StatusCode::PROCESSING {
+        let account = response.headers().get(ACCOUNT);
+        if let Some(account) = account.and_then(|value| Account::decode(value.as_bytes())) {
             // At the limit, the connection remains a visitor; the owner has accepted the request.
-            let _ = client.admit();
+            let _ = client.admit(&account);
         }
     });
     let failed = |error: hyper::Error| {
@@ -157,8 +158,10 @@ pub(super) async fn serve(tunnel: Tunnel, slot: Slot, routes: Router, stop: Canc
             _ = slot.wait() => {}
             first = unsent.fill_buf() => drop(first?),
         }
-        if slot.initialized() {
-            responses.write_all(ADMITTED).await?;
+        if let Some(permit) = slot.get() {
+            let account = permit.account().encode();
+            let admitted = format!("HTTP/1.1 102 Processing\r\n{ACCOUNT}: {account}\r\n\r\n");
+            responses.write_all(admitted.as_bytes()).await?;
         }
         tokio::io::copy_buf(&mut unsent, &mut responses).await?;
         responses.shutdown().await

@@ -62,7 +62,6 @@ use logmill_service::{
 };
 use logmill_wire::{Fault, Protocol};
 use parking_lot::Mutex;
-use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, timeout};
@@ -151,7 +150,7 @@ impl HttpServer {
         phase: watch::Receiver<Phase>,
         tasks: &EssentialTasks,
     ) -> std::io::Result<Self> {
-        let listener = TcpListener::bind(address).await?;
+        let listener = logmill_service::tcp::bind(address)?;
         let address = listener.local_addr()?;
         metrics::registry();
         let endpoint = Arc::new(Endpoint {

@@ -159,13 +159,17 @@ pub(super) async fn authenticate(
         Some(signature) => {
             // Before the body, so that only clients with a key can send a large one.
             let key = visitor.peer.access_key(shard, &signature.access_key)?;
-            let verify = |body: &[u8]| key.verify(|secret| signature.check(secret, head, body));
-            receive_signed(body, max, visitor, verify).await?
+            let verify = |body: &[u8]| {
+                key.verify(|secret| signature.check(secret, head, body)).map(|caller| (caller, ()))
+            };
+            let (caller, (), received) = receive_signed(body, max, visitor, verify).await?;
+            (caller, received)
         }
-        None => (
-            visitor.sign_in(&head.headers).await?,
-            receive(body, max, &visitor.peer.requests).await?,
-        ),
+        None => {
+            let caller = visitor.sign_in(&head.headers).await?;
+            let received = receive(body, max, caller.requests()).await?;
+            (caller, received)
+        }
     };
     let region = signature.map_or_else(|| REGION.to_owned(), |signature| signature.region);
     Ok(Authenticated { caller, region, body, memory })

@@ -101,7 +101,6 @@ async fn route(client: TcpClient, advertised: Advertised) -> Result<(), Closed> 
         // Metadata now names this broker as a leader, and the client would keep using this connection.
         () = service.serves_a_shard() => {}
         () = service.ending() => {}
-        () = visitor.displaced() => {}
         // A client that has sent its last request still gets the responses.
         Err(_) = requests => {}
         _ = tokio::io::copy(&mut from_owner, &mut to_client) => {}
@@ -115,18 +114,22 @@ async fn serve_client(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     visitor: Visitor,
 ) -> Result<(), Closed> {
-    let Peer { service, requests: memory, responses: response_memory, .. } = session.peer.clone();
+    let Peer { service, responses: response_memory, .. } = session.peer.clone();
     let home = Arc::clone(&session.home);
     let caller = session.caller.subscribe();
+    if session.is_authenticated() && visitor.admit(&service, session.caller().account()).is_err() {
+        // Anonymous clients have used their slots, but this one may have a token.
+        session.caller.send_replace(None);
+    }
     visitor.step(Box::pin(authenticate(&mut stream, &mut session))).await??;
-    let _permit = visitor.admit(&service)?;
+    visitor.admit(&service, session.caller().account())?;
     let (reader, writer) = tokio::io::split(stream);
     let (frames, received) = mpsc::channel(limits::KAFKA_REQUESTS_MAX);
     let (responses, ready) = mpsc::channel(limits::KAFKA_REQUESTS_MAX);
     let disconnected = SetOnce::new();
     let read = async {
         let end = tokio::select! {
-            end = read(BufReader::with_capacity(READ_BUFFER_BYTES, reader), &memory, frames) => end,
+            end = read(BufReader::with_capacity(READ_BUFFER_BYTES, reader), &caller, frames) => end,
             () = home.stopping() => Ok(()),
         };
         // Cannot fail: this is the only place that sets it.
@@ -139,7 +142,7 @@ async fn serve_client(
     };
     tokio::select! {
         end = serve => end,
-        fault = revoked(caller) => Err(Closed::Fault(fault)),
+        closed = follow_token(caller.clone(), &visitor) => Err(closed),
     }
 }
 
@@ -168,18 +171,22 @@ async fn authenticate(
     Err(Closed::TooManyRequests)
 }
 
-/// Waits until the client's token is no longer accepted.
-async fn revoked(mut caller: watch::Receiver<Option<Caller>>) -> Fault {
+/// Moves the connection's slot to each token with which the client authenticates. Returns when that fails,
+/// or when the token is no longer accepted.
+async fn follow_token(mut caller: watch::Receiver<Option<Caller>>, visitor: &Visitor) -> Closed {
     loop {
         let now = caller.borrow_and_update().clone();
         let ended = async {
             match &now {
-                Some(caller) => caller.revoked().await,
+                Some(caller) => match visitor.admit(&caller.peer().service, caller.account()) {
+                    Ok(()) => Closed::Fault(caller.revoked().await),
+                    Err(error) => error.into(),
+                },
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            fault = ended => return fault,
+            closed = ended => return closed,
             // Fails if the session has been dropped.
             Ok(()) = caller.changed() => {}
         }
@@ -192,7 +199,7 @@ type Frame = (Bytes, MemoryPermit);
 /// Reads requests until the client disconnects.
 async fn read(
     mut reader: impl AsyncRead + Unpin,
-    memory: &MemoryBudget,
+    caller: &watch::Receiver<Option<Caller>>,
     frames: mpsc::Sender<Frame>,
 ) -> Result<(), Closed> {
     loop {
@@ -207,7 +214,9 @@ async fn read(
             let max = limits::KAFKA_REQUEST_BYTES_MAX;
             return Err(Closed::RequestTooLarge { length, max });
         }
-        let frame = timeout(FRAME_DEADLINE, read_frame(&mut reader, length, memory)).await;
+        let permit = caller.borrow().as_ref().map(|caller| caller.requests().permit());
+        let permit = permit.expect("an admitted client has authenticated");
+        let frame = timeout(FRAME_DEADLINE, read_frame(&mut reader, length, permit)).await;
         let Some(frame) = frame.map_err(|_| Closed::ReadTimeout)?? else {
             return Ok(());
         };
@@ -222,9 +231,8 @@ async fn read(
 async fn read_frame(
     reader: &mut (impl AsyncRead + Unpin),
     length: usize,
-    memory: &MemoryBudget,
+    mut permit: MemoryPermit,
 ) -> Result<Option<Frame>, Closed> {
-    let mut permit = memory.permit();
     let mut bytes = BytesMut::new();
     while bytes.len() < length {
         let next = (bytes.len() + CHUNK_BYTES).min(length);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use logmill_service::{Caller, Service, metrics};
 use logmill_wire::{ErrorCode, Fault, Frame, StreamKind};
-use quinn::{Connection, Incoming, RecvStream, SendStream, VarInt};
+use quinn::{Connection, Incoming, RecvStream, SendStream, ServerConfig, VarInt};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{Instrument, debug, debug_span, error};
@@ -16,23 +16,25 @@ use crate::hello::{self, Authenticated, NotServed};
 use crate::stream::{FrameReader, FrameWriter};
 use crate::transport::WindowBudget;
 use crate::{handlers, limits, link};
-use logmill_service::admission::{ConnectionPermit, HandshakePermit};
+use logmill_service::admission::Handshake;
 
 /// Performs the handshake, then serves the client until it disconnects or the broker stops.
+/// `link` has the settings for a connection that claims to be from another broker.
 pub(crate) async fn serve(
     service: Arc<Service>,
     windows: Arc<WindowBudget>,
     incoming: Incoming,
-    permit: HandshakePermit,
+    link: Option<Arc<ServerConfig>>,
+    slot: Handshake,
 ) {
     let client = tokio::select! {
         biased;
         () = service.ending() => return,
-        client = accept_client(&service, incoming, permit) => client,
+        client = accept_client(&service, incoming, link, slot) => client,
     };
     match client {
-        Some((connection, Accepted::Client(permit, client))) => {
-            serve_client(&connection, &windows, permit, *client).await;
+        Some((connection, Accepted::Client(client))) => {
+            serve_client(&connection, &windows, *client).await;
         }
         Some((connection, Accepted::Broker)) => link::serve(&service, &connection).await,
         None => {}
@@ -41,7 +43,7 @@ pub(crate) async fn serve(
 
 /// The authenticated other end of a connection.
 enum Accepted {
-    Client(ConnectionPermit, Box<Authenticated>),
+    Client(Box<Authenticated>),
     /// Another broker of the cluster. It takes no slot; the requests that it forwards do.
     Broker,
 }
@@ -50,20 +52,22 @@ enum Accepted {
 async fn accept_client(
     service: &Arc<Service>,
     incoming: Incoming,
-    permit: HandshakePermit,
+    link: Option<Arc<ServerConfig>>,
+    slot: Handshake,
 ) -> Option<(Connection, Accepted)> {
     let deadline = Instant::now() + limits::HELLO_DEADLINE;
-    let mut displaced = pin!(permit.displaced());
+    let mut displaced = pin!(slot.displaced());
+    let is_link = link.is_some();
     let connection = tokio::select! {
-        connection = handshake(incoming, deadline) => connection,
+        connection = handshake(incoming, link, deadline) => connection,
         () = &mut displaced => None,
     };
     let Some(connection) = connection else {
         metrics::connection_refused("handshake");
         return None;
     };
-    permit.connected();
-    if link::is_link(&connection) {
+    slot.set_silent(true);
+    if is_link {
         let authenticated = tokio::select! {
             done = timeout_at(deadline, link::authenticate(&connection, service)) => done.ok()?,
             () = &mut displaced => return None,
@@ -85,13 +89,13 @@ async fn accept_client(
             if writer.reply(&*welcome).await.is_ok() {
                 // The client disconnects after reading the redirect.
                 let read = async { tokio::join!(writer.finish(), connection.closed()) };
-                let _ = timeout(limits::GOODBYE_DEADLINE, read).await;
+                linger(read, displaced).await;
             }
             return None;
         }
         Ok(Err(NotServed::Rejected(fault, writer))) => {
             // Also respond on the stream: the client's library may hide the close reason.
-            let _ = timeout(limits::GOODBYE_DEADLINE, writer.reject(fault.clone())).await;
+            linger(writer.reject(fault.clone()), displaced).await;
             reject(&connection, &fault);
             return None;
         }
@@ -104,12 +108,15 @@ async fn accept_client(
             return None;
         }
     };
-    let Some(connection_permit) = permit.into_connection() else {
-        let full = "connection limit reached; try again later";
-        reject(&connection, &Fault::new(ErrorCode::Overloaded, full));
-        return None;
-    };
-    Some((connection, Accepted::Client(connection_permit, Box::new(client))))
+    Some((connection, Accepted::Client(Box::new(client))))
+}
+
+/// Gives a client that is not served a moment to receive the response, while it has its handshake slot.
+async fn linger(received: impl Future, displaced: impl Future<Output = ()>) {
+    tokio::select! {
+        _ = timeout(limits::GOODBYE_DEADLINE, received) => {}
+        () = displaced => {}
+    }
 }
 
 fn reject(connection: &Connection, fault: &Fault) {
@@ -123,8 +130,16 @@ fn hello_timeout_message() -> String {
     format!("no hello within {seconds} s; the first stream must begin with one")
 }
 
-async fn handshake(incoming: Incoming, deadline: Instant) -> Option<Connection> {
-    let connecting = incoming.accept().inspect_err(|error| debug!(%error, "accept failed")).ok()?;
+async fn handshake(
+    incoming: Incoming,
+    link: Option<Arc<ServerConfig>>,
+    deadline: Instant,
+) -> Option<Connection> {
+    let accepted = match link {
+        Some(config) => incoming.accept_with(config),
+        None => incoming.accept(),
+    };
+    let connecting = accepted.inspect_err(|error| debug!(%error, "accept failed")).ok()?;
     let connected = timeout_at(deadline, connecting).await;
     let connected = connected.inspect_err(|_| debug!("handshake timed out")).ok()?;
     connected.inspect_err(|error| debug!(%error, "handshake failed")).ok()
@@ -135,13 +150,8 @@ fn close(connection: &Connection, fault: &Fault) {
     connection.close(VarInt::from_u32(fault.code.number().into()), fault.text.as_bytes());
 }
 
-async fn serve_client(
-    connection: &Connection,
-    windows: &WindowBudget,
-    _permit: ConnectionPermit,
-    client: Authenticated,
-) {
-    let Authenticated { client: name, caller, mut writer } = client;
+async fn serve_client(connection: &Connection, windows: &WindowBudget, client: Authenticated) {
+    let Authenticated { client: name, caller, permit: _permit, mut writer } = client;
     let shard = caller.home();
     let _open = metrics::Open::connection();
     let (window, _memory) = windows.widen(connection);

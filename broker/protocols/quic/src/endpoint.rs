@@ -1,27 +1,39 @@
-//! The QUIC endpoint: accepts or rejects connections.
+//! The QUIC endpoint: starts the handshakes of clients and links.
 
 use std::sync::Arc;
 
-use logmill_service::{Service, metrics};
+use logmill_service::Service;
+use logmill_service::admission::{self, Handshake, Handshakes};
 use quinn::{Endpoint, Incoming};
 use tokio::task::{JoinError, JoinSet};
 use tracing::{Instrument, debug, error, info_span};
 
-use crate::connection;
 use crate::transport::WindowBudget;
-use logmill_service::admission::AdmissionDecision;
+use crate::{LinkAcceptor, connection, limits};
 
 /// Accepts connections until the broker stops, then waits until all clients have disconnected.
-pub async fn accept(service: Arc<Service>, endpoint: Endpoint, windows: WindowBudget) {
-    let windows = Arc::new(windows);
+/// A standalone broker has no `links`.
+pub async fn accept(
+    service: Arc<Service>,
+    endpoint: Endpoint,
+    windows: WindowBudget,
+    links: Option<LinkAcceptor>,
+) {
+    let listener = Listener {
+        service,
+        windows: Arc::new(windows),
+        links,
+        client_handshakes: Handshakes::default(),
+        link_handshakes: Handshakes::default(),
+    };
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             biased;
-            () = service.ending() => break,
+            () = listener.service.ending() => break,
             Some(result) = connections.join_next() => log_failure(result),
             incoming = endpoint.accept() => match incoming {
-                Some(incoming) => admit(&service, &windows, incoming, &mut connections),
+                Some(incoming) => listener.admit(incoming, &mut connections),
                 None => break,
             },
         }
@@ -32,36 +44,57 @@ pub async fn accept(service: Arc<Service>, endpoint: Endpoint, windows: WindowBu
     }
 }
 
-fn admit(
-    service: &Arc<Service>,
-    windows: &Arc<WindowBudget>,
-    incoming: Incoming,
-    connections: &mut JoinSet<()>,
-) {
-    let peer = incoming.remote_address();
-    match service.admission.decide(peer.ip(), incoming.remote_address_validated()) {
-        AdmissionDecision::Handshake(permit) => {
-            let span = info_span!("connection", %peer);
-            let served =
-                connection::serve(Arc::clone(service), Arc::clone(windows), incoming, permit);
-            connections.spawn(served.instrument(span));
-        }
-        AdmissionDecision::Prove => {
+struct Listener {
+    service: Arc<Service>,
+    windows: Arc<WindowBudget>,
+    links: Option<LinkAcceptor>,
+    client_handshakes: Handshakes,
+    link_handshakes: Handshakes,
+}
+
+impl Listener {
+    fn admit(&self, incoming: Incoming, connections: &mut JoinSet<()>) {
+        let peer = incoming.remote_address();
+        let link = self.links.as_ref().and_then(|links| links.config(&incoming));
+        let handshakes =
+            if link.is_some() { &self.link_handshakes } else { &self.client_handshakes };
+        if must_validate_address(handshakes, incoming.remote_address_validated()) {
             // Cannot fail: the address is not validated yet.
             if let Err(error) = incoming.retry() {
                 debug!(%peer, %error, "failed to request address validation");
             }
+            return;
         }
-        AdmissionDecision::Refuse(reason) => {
-            debug!(%peer, reason, "connection rejected");
-            metrics::connection_refused(reason);
-            incoming.refuse();
-        }
+        let slot = Handshake::begin(handshakes, admission::host(peer.ip()), limits::HANDSHAKES_MAX);
+        let service = Arc::clone(&self.service);
+        let served = connection::serve(service, Arc::clone(&self.windows), incoming, link, slot);
+        connections.spawn(served.instrument(info_span!("connection", %peer)));
     }
+}
+
+/// Whether an attempt gets a QUIC Retry, so that forged addresses cannot evict handshakes.
+fn must_validate_address(handshakes: &Handshakes, is_validated: bool) -> bool {
+    !is_validated && handshakes.lock().len() >= limits::HANDSHAKES_BEFORE_RETRY
 }
 
 fn log_failure(result: Result<(), JoinError>) {
     if let Err(error) = result {
         error!(%error, "connection task failed");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_unauthenticated_clients_must_validate_their_address() {
+        let all = Handshakes::default();
+        let _slots: [_; limits::HANDSHAKES_BEFORE_RETRY] = std::array::from_fn(|_| {
+            assert!(!must_validate_address(&all, false));
+            Handshake::begin(&all, [127, 0, 0, 1].into(), limits::HANDSHAKES_MAX)
+        });
+        assert!(must_validate_address(&all, false));
+        assert!(!must_validate_address(&all, true));
     }
 }

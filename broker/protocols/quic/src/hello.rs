@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use logmill_model::{Epoch, ShardId, limits as model};
+use logmill_service::admission::ConnectionPermit;
 use logmill_service::{BrokerAddress, BrokerView, Caller, Peer, Service, Shard};
 use logmill_wire::{
     Accepts, BrokerName, ErrorCode, Fault, Frame, Hello, Limits, Message, Protocol, StreamKind,
@@ -19,6 +20,7 @@ use crate::stream::{FrameReader, FrameWriter};
 pub(crate) struct Authenticated {
     pub(crate) client: String,
     pub(crate) caller: Caller,
+    pub(crate) permit: ConnectionPermit,
     pub(crate) writer: FrameWriter,
 }
 
@@ -51,8 +53,8 @@ pub(crate) async fn receive(
         });
     };
     let peer = service.peer(Protocol::Quic, connection.remote_address());
-    match authenticate(&hello, &peer, shard).await {
-        Ok(caller) => Ok(Authenticated { client: hello.client, caller, writer }),
+    match admit(&hello, &peer, shard).await {
+        Ok((caller, permit)) => Ok(Authenticated { client: hello.client, caller, permit, writer }),
         Err(fault) => Err(NotServed::Rejected(fault, writer)),
     }
 }
@@ -73,14 +75,19 @@ async fn read(mut reader: FrameReader) -> Result<Hello, StreamError> {
     Err(Fault::new(ErrorCode::UnsupportedVersion, text).into())
 }
 
-async fn authenticate(hello: &Hello, peer: &Peer, shard: Arc<Shard>) -> Result<Caller, Fault> {
+async fn admit(
+    hello: &Hello,
+    peer: &Peer,
+    shard: Arc<Shard>,
+) -> Result<(Caller, ConnectionPermit), Fault> {
     let caller = peer.authenticate(&shard, None, &hello.token).await?;
     let max = logmill_wire::limits::CLIENT_NAME_BYTES_MAX;
     if hello.client.len() > max {
         let text = format!("the client name is too long; at most {max} bytes are allowed");
         return Err(Fault::bad_request(text));
     }
-    Ok(caller.pinned(shard))
+    let permit = peer.service.admission.admit(caller.account())?;
+    Ok((caller.pinned(shard), permit))
 }
 
 /// Builds the response to an accepted hello.

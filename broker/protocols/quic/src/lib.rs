@@ -17,4 +17,4 @@ mod stream;
 pub mod transport;
 
 pub use endpoint::accept;
-pub use link::{LINK_ALPN, QuicLinks};
+pub use link::{LINK_ALPN, LinkAcceptor, QuicLinks};

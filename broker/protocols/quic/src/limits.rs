@@ -58,12 +58,13 @@ pub(crate) const UPLOAD_DEADLINE: Duration = Duration::from_secs(600);
 pub(crate) const LINK_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a broker pings an idle link.
 pub(crate) const LINK_KEEP_ALIVE: Duration = Duration::from_secs(1);
-/// Maximum concurrent requests on a link, including long polls.
-pub(crate) const LINK_STREAMS_MAX: u32 = 4096;
-/// Maximum bytes in flight on a link, in each direction.
-pub(crate) const LINK_WINDOW_BYTES: u32 = 32 * 1024 * 1024;
-/// Maximum bytes in flight of one response on a link, so that slow clients leave room for the others.
-pub(crate) const LINK_RESPONSE_WINDOW_BYTES: u32 = 256 * 1024;
+/// Maximum streams on one connection of a link. Further ones get another connection.
+pub(crate) const LINK_STREAMS_MAX: u32 = 1024;
+/// Maximum unacknowledged bytes on one connection of a link. QUIC also acknowledges unread bytes.
+pub(crate) const LINK_SEND_WINDOW_BYTES: u32 = 32 * 1024 * 1024;
+/// Maximum unread bytes of a client's stream on a link, in each direction. That allows 130 MB/s with a
+/// round trip of 1 ms.
+pub(crate) const LINK_CLIENT_WINDOW_BYTES: u32 = 128 * 1024;
 
 const _: () = assert!(HELLO_WINDOW_BYTES <= WINDOW_BYTES_MIN);
 const _: () = assert!(WINDOW_BYTES_MIN < WINDOW_BYTES[2]);

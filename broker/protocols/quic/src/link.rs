@@ -4,16 +4,27 @@
 //! a certificate and a secret for its links, and publishes their SHA-256 in its heartbeat. So only a process
 //! that can write to the cluster's store can be either end, and neither credential is ever stored.
 //! The connecting broker pins the certificate, and then sends its secret on the first stream.
+//!
+//! A link needs its own windows and handshake slots, which the receiver must choose before TLS reveals the
+//! ALPN. So its initial connection ID begins with a [`marker`].
 
 use std::collections::HashMap;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 
-use logmill_service::{BrokerView, LinkStream, Links, OpeningStream, Service};
+use logmill_service::{
+    BrokerView, LinkCredential, LinkStream, Links, OpeningStream, Service, Traffic,
+};
 use logmill_wire::{ErrorCode, Fault};
 use parking_lot::Mutex;
-use quinn::crypto::rustls::{HandshakeData, QuicClientConfig};
-use quinn::{ClientConfig, Connection, Endpoint};
+use quinn::crypto::rustls::QuicClientConfig;
+use quinn::{
+    ClientConfig, Connection, ConnectionId, Endpoint, Incoming, RecvStream, SendStream,
+    ServerConfig,
+};
+use quinn_proto::{ConnectionIdGenerator as _, RandomConnectionIdGenerator};
 use ring::digest::{SHA256, digest};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
@@ -28,15 +39,50 @@ use crate::{limits, transport};
 /// The ALPN protocol ID of a link. It includes the release, since the messages may differ in another.
 pub const LINK_ALPN: &[u8] = concat!("logmill-link/", env!("CARGO_PKG_VERSION")).as_bytes();
 
-/// A link that may not be connected yet. Locked while it connects.
-type Link = Arc<tokio::sync::Mutex<Option<Connection>>>;
+/// The length of a [`marker`].
+const MARKER_BYTES: usize = 10;
+/// The random bytes that follow it. A connection ID has at most 20 bytes, and needs 8 unpredictable ones.
+const RANDOM_BYTES: usize = 10;
+
+/// The connections of a link: as many as its streams have needed at once. Locked while it connects.
+type Link = Arc<tokio::sync::Mutex<Vec<Connection>>>;
+
+/// The prefix of the initial connection IDs of links to a broker. Clients cannot derive it, but it is sent
+/// unencrypted, so it does not authenticate a link.
+fn marker(receiver: &LinkCredential, traffic: Traffic) -> [u8; MARKER_BYTES] {
+    let hash = digest(&SHA256, &[receiver.secret_hash.as_bytes(), &[traffic as u8]].concat());
+    *hash.as_ref().first_chunk().expect("a hash is longer than a marker")
+}
+
+/// Recognizes the links that other brokers open.
+pub struct LinkAcceptor([([u8; MARKER_BYTES], Arc<ServerConfig>); 2]);
+
+impl LinkAcceptor {
+    /// Accepts links to the broker that publishes `credential`. `config` must have that credential's
+    /// certificate, and [`LINK_ALPN`].
+    #[must_use]
+    pub fn new(config: &ServerConfig, credential: &LinkCredential, is_loopback: bool) -> Self {
+        Self([Traffic::Clients, Traffic::Shards].map(|traffic| {
+            let mut config = config.clone();
+            config.transport_config(transport::link(traffic, is_loopback));
+            (marker(credential, traffic), Arc::new(config))
+        }))
+    }
+
+    /// The settings for a connection attempt, if it claims to be a link.
+    pub(crate) fn config(&self, incoming: &Incoming) -> Option<Arc<ServerConfig>> {
+        let id = incoming.orig_dst_cid();
+        let found = self.0.iter().find(|(marker, _)| id.starts_with(marker));
+        found.map(|(_, config)| Arc::clone(config))
+    }
+}
 
 /// The links that this broker opens.
 pub struct QuicLinks {
     endpoint: Endpoint,
     secret: String,
-    /// By the fingerprint of the other process. Idle ones are removed once their connection has closed.
-    links: Mutex<HashMap<String, Link>>,
+    /// By the fingerprint of the other process. Idle ones are removed once their connections have closed.
+    links: Mutex<HashMap<(String, Traffic), Link>>,
 }
 
 impl QuicLinks {
@@ -46,39 +92,55 @@ impl QuicLinks {
         Self { endpoint, secret, links: Mutex::default() }
     }
 
-    async fn connection(&self, broker: &BrokerView) -> io::Result<Connection> {
+    async fn open_stream(
+        &self,
+        broker: &BrokerView,
+        traffic: Traffic,
+    ) -> io::Result<(SendStream, RecvStream)> {
         let Some(credential) = &broker.address.link else {
             return Err(io::Error::other("it has published no link credential"));
         };
-        let link = self.link(&credential.fingerprint);
-        let mut link = link.lock().await;
-        if let Some(connection) = link.as_ref().filter(|open| open.close_reason().is_none()) {
-            return Ok(connection.clone());
+        let link = self.link((credential.fingerprint.clone(), traffic));
+        let mut connections = link.lock().await;
+        connections.retain(is_open);
+        if let Some(stream) = connections.iter().find_map(try_open_stream) {
+            return Ok(stream);
         }
-        let connection = self.connect(&broker.address.quic, &credential.fingerprint).await?;
-        Ok(link.insert(connection).clone())
+        let connection = self.connect(&broker.address.quic, credential, traffic).await?;
+        let stream = connection.open_bi().await?;
+        connections.push(connection);
+        Ok(stream)
     }
 
-    fn link(&self, fingerprint: &str) -> Link {
+    fn link(&self, key: (String, Traffic)) -> Link {
         let mut links = self.links.lock();
-        if let Some(link) = links.get(fingerprint) {
+        if let Some(link) = links.get(&key) {
             return Arc::clone(link);
         }
-        let is_open = |link: &Option<Connection>| {
-            link.as_ref().is_some_and(|connection| connection.close_reason().is_none())
-        };
         links.retain(|_, link| {
-            Arc::strong_count(link) > 1 || link.try_lock().is_ok_and(|link| is_open(&link))
+            Arc::strong_count(link) > 1
+                || link.try_lock().is_ok_and(|link| link.iter().any(is_open))
         });
-        Arc::clone(links.entry(fingerprint.to_owned()).or_default())
+        Arc::clone(links.entry(key).or_default())
     }
 
-    async fn connect(&self, address: &str, fingerprint: &str) -> io::Result<Connection> {
+    async fn connect(
+        &self,
+        address: &str,
+        credential: &LinkCredential,
+        traffic: Traffic,
+    ) -> io::Result<Connection> {
         let is_ipv4 = self.endpoint.local_addr()?.is_ipv4();
         let address = lookup_host(address).await?.min_by_key(|found| found.is_ipv4() != is_ipv4);
         let address = address.ok_or_else(|| io::Error::other("its host name has no address"))?;
-        let connecting =
-            self.endpoint.connect_with(client_config(fingerprint)?, address, "logmill");
+        let marker = marker(credential, traffic);
+        let mut config = client_config(&credential.fingerprint)?;
+        config.transport_config(transport::link(traffic, address.ip().is_loopback()));
+        config.initial_dst_cid_provider(Arc::new(move || {
+            let random = RandomConnectionIdGenerator::new(RANDOM_BYTES).generate_cid();
+            ConnectionId::new(&[&marker[..], &random[..]].concat())
+        }));
+        let connecting = self.endpoint.connect_with(config, address, "logmill");
         let connection = connecting.map_err(io::Error::other)?.await?;
         let (mut send, mut recv) = connection.open_bi().await?;
         send.write_all(self.secret.as_bytes()).await?;
@@ -94,11 +156,23 @@ impl QuicLinks {
 }
 
 impl Links for QuicLinks {
-    fn open<'a>(&'a self, broker: &'a BrokerView) -> OpeningStream<'a> {
+    fn open<'a>(&'a self, broker: &'a BrokerView, traffic: Traffic) -> OpeningStream<'a> {
         Box::pin(async move {
-            let (send, recv) = self.connection(broker).await?.open_bi().await?;
+            let (send, recv) = self.open_stream(broker, traffic).await?;
             Ok(Box::new(tokio::io::join(recv, send)) as Box<dyn LinkStream>)
         })
+    }
+}
+
+fn is_open(connection: &Connection) -> bool {
+    connection.close_reason().is_none()
+}
+
+/// Opens a stream, unless the connection is closed or at its limit.
+fn try_open_stream(connection: &Connection) -> Option<(SendStream, RecvStream)> {
+    match pin!(connection.open_bi()).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(opened) => opened.ok(),
+        Poll::Pending => None,
     }
 }
 
@@ -113,9 +187,7 @@ fn client_config(fingerprint: &str) -> io::Result<ClientConfig> {
         .with_no_client_auth();
     tls.alpn_protocols = vec![LINK_ALPN.to_vec()];
     let crypto = QuicClientConfig::try_from(tls).map_err(io::Error::other)?;
-    let mut config = ClientConfig::new(Arc::new(crypto));
-    config.transport_config(Arc::new(transport::outgoing_link()));
-    Ok(config)
+    Ok(ClientConfig::new(Arc::new(crypto)))
 }
 
 /// Accepts one certificate, by its SHA-256 in hexadecimal.
@@ -164,12 +236,6 @@ impl ServerCertVerifier for Pinned {
     }
 }
 
-/// Whether the other end of an incoming connection claims to be a broker.
-pub(crate) fn is_link(connection: &Connection) -> bool {
-    let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
-    data.is_some_and(|data| data.protocol.as_deref() == Some(LINK_ALPN))
-}
-
 /// Checks the secret on the first stream of a link, and confirms it.
 ///
 /// # Errors
@@ -184,7 +250,7 @@ pub(crate) async fn authenticate(connection: &Connection, service: &Service) -> 
     if !str::from_utf8(&secret).is_ok_and(|secret| service.accepts_link(secret)) {
         return Err(denied());
     }
-    transport::widen_link(connection);
+    connection.set_max_concurrent_bi_streams(limits::LINK_STREAMS_MAX.into());
     send.finish().map_err(|_| denied())
 }
 

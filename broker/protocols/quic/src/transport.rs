@@ -8,6 +8,7 @@ use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 
+use logmill_service::Traffic;
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{
     Connection, Endpoint, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, ServerConfig,
@@ -85,27 +86,24 @@ fn before_hello(is_loopback: bool) -> TransportConfig {
     transport
 }
 
-/// The settings of the broker that opens a link. The shorter idle timeout of the two ends applies.
-pub(crate) fn outgoing_link() -> TransportConfig {
+/// The settings of both ends of a link.
+///
+/// Only streams have a receive window. Unread streams would use up that of the connection, and stop all
+/// others. Like the buffers of sockets, their memory is bounded by the limits on client connections.
+pub(crate) fn link(traffic: Traffic, is_loopback: bool) -> Arc<TransportConfig> {
     let idle = IdleTimeout::try_from(limits::LINK_IDLE_TIMEOUT).expect("seconds fit 62 bits of ms");
-    let mut transport = TransportConfig::default();
+    let window = match traffic {
+        Traffic::Clients => limits::LINK_CLIENT_WINDOW_BYTES,
+        Traffic::Shards => limits::STREAM_WINDOW_BYTES,
+    };
+    let mut transport = before_hello(is_loopback);
     transport
-        .max_concurrent_bidi_streams(VarInt::from_u32(0))
-        .max_concurrent_uni_streams(VarInt::from_u32(0))
-        .datagram_receive_buffer_size(None)
-        .stream_receive_window(limits::LINK_RESPONSE_WINDOW_BYTES.into())
-        .receive_window(limits::LINK_WINDOW_BYTES.into())
-        .send_window(limits::LINK_WINDOW_BYTES.into())
+        .stream_receive_window(window.into())
+        .receive_window(VarInt::MAX)
+        .send_window(limits::LINK_SEND_WINDOW_BYTES.into())
         .max_idle_timeout(Some(idle))
         .keep_alive_interval(Some(limits::LINK_KEEP_ALIVE));
-    transport
-}
-
-/// Raises the limits of an incoming link, once the other broker is authenticated.
-pub(crate) fn widen_link(connection: &Connection) {
-    connection.set_receive_window(limits::LINK_WINDOW_BYTES.into());
-    connection.set_send_window(limits::LINK_WINDOW_BYTES.into());
-    connection.set_max_concurrent_bi_streams(limits::LINK_STREAMS_MAX.into());
+    Arc::new(transport)
 }
 
 /// Number of buffers that a client's window bounds: receive, send and subscription read-ahead.
@@ -118,11 +116,9 @@ pub struct WindowBudget {
 }
 
 impl WindowBudget {
-    /// Creates a budget of `bytes` for up to `connections_max` clients.
-    pub fn new(bytes: usize, connections_max: usize) -> Self {
-        let floor = connections_max.saturating_mul(WINDOWS * limits::WINDOW_BYTES_MIN as usize);
-        let spare = bytes.saturating_sub(floor).min(Semaphore::MAX_PERMITS);
-        Self { spare: Arc::new(Semaphore::new(spare)) }
+    /// Creates a budget of `bytes`.
+    pub fn new(bytes: usize) -> Self {
+        Self { spare: Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS))) }
     }
 
     /// The largest window that fits, and the permit for its memory.
@@ -156,9 +152,12 @@ mod tests {
     fn windows_shrink_with_more_clients_and_stay_within_the_budget() {
         let bytes = 64 << 20;
         let clients = 100;
-        let budget = WindowBudget::new(bytes, clients);
+        let budget = WindowBudget::new(bytes);
         let windows: Vec<_> = (0..clients).map(|_| budget.take()).collect();
-        let total: usize = windows.iter().map(|(window, _)| WINDOWS * *window as usize).sum();
+        let total: usize = windows
+            .iter()
+            .map(|(window, _)| WINDOWS * (window - limits::WINDOW_BYTES_MIN) as usize)
+            .sum();
         assert!(total <= bytes, "{total}");
         assert_eq!(windows[0].0, limits::WINDOW_BYTES[0]);
         assert_eq!(windows[clients - 1].0, limits::WINDOW_BYTES_MIN);

@@ -48,7 +48,7 @@ fn the_defaults_are_the_documented_ones() {
     assert_eq!(settings.listen.to_string(), "127.0.0.1:7460");
     assert_eq!(settings.http.to_string(), "127.0.0.1:7461");
     assert!(settings.create_topics);
-    assert_eq!(settings.connections_max, 1024);
+    assert_eq!(settings.connections_max, None);
     assert_eq!(settings.half_memory(), 256 << 20);
     let journal = (settings.journal_file_bytes, settings.reserve_bytes);
     assert_eq!(journal, (ByteSize::mib(128), ByteSize::mib(128)));
@@ -158,7 +158,7 @@ fn a_bad_setting_is_reported_with_its_source() {
             &[],
             &["scrub_bytes_per_second", "64.0 KiB or more"],
         ),
-        ("data = \"d\"\nnetwork_memory = \"1MiB\"", &[], &["network_memory", "256.0 MiB"]),
+        ("data = \"d\"\nnetwork_memory = \"1MiB\"", &[], &["network_memory", "32.0 MiB"]),
     ] {
         let text = load(toml, variables, &Flags::default()).unwrap_err();
         for part in says {

@@ -163,20 +163,19 @@ trait NowOrNever: Future + Sized {
 impl<F: Future> NowOrNever for F {}
 
 #[tokio::test]
-async fn one_address_cannot_use_all_connections() {
+async fn one_operator_token_cannot_use_all_connections() {
     let site = Site::new();
-    let config = crate::Config { connections_max: 4, ..site.config() };
+    let config = crate::Config { connections_max: Some(4), ..site.config() };
     let server = site.start_with(config).await;
-    let first = site.client(&server).await;
-    let _second = site.client(&server).await;
-    let rejected = soon(site.handshake(&server, logmill_wire::ALPN)).await;
-    assert!(matches!(rejected, Err(ConnectionError::ConnectionClosed(_))));
-    first.connection.close(0_u32.into(), b"");
+    let mut clients = Vec::new();
+    // Three of the four shared slots, and six of the eight reserved ones.
+    for _ in 0..9 {
+        clients.push(site.client(&server).await);
+    }
+    let connect = async || site.unauthenticated(&server).await.hello(&site.token()).await;
+    let rejected = connect().await.unwrap_err();
+    assert!(rejected.retryable && rejected.text.contains("with 9 open"), "{rejected:?}");
+    clients[0].connection.close(0_u32.into(), b"");
     // Its permit is free when the broker notices that it disconnected.
-    soon(async {
-        while site.handshake(&server, logmill_wire::ALPN).await.is_err() {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
+    soon(async { while connect().await.is_err() {} }).await;
 }

@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::support::{Site, soon};
-use crate::limits::HTTP_VISITORS_MAX;
+use crate::limits::VISITORS_MAX;
 use crate::{Error, Server};
 
 /// Sends a request, and returns the head and the body of its response. The connection stays open.
@@ -84,7 +84,7 @@ async fn a_client_stays_connected_while_others_take_all_other_slots() -> Result<
     let request = post("t", &site.token(), "v");
     assert!(call(&mut client, &request).await.1.contains("\"offset\":0"));
     let mut silent = Vec::new();
-    for _ in 0..2 * HTTP_VISITORS_MAX {
+    for _ in 0..2 * VISITORS_MAX {
         silent.push(plain(&server).await);
     }
     let monitor = call(&mut plain(&server).await, "GET /readyz HTTP/1.1\r\nhost: x\r\n\r\n").await;

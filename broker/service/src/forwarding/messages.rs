@@ -9,8 +9,8 @@ use logmill_wire::{ErrorCode, Fault, Message, Protocol};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-use super::Origin;
 use super::calls::Client;
+use super::{Origin, Traffic};
 
 /// The first message of a stream.
 #[derive(Serialize, Deserialize)]
@@ -28,6 +28,15 @@ pub(super) enum Purpose {
     Call(Client),
     /// A request of another shard.
     Peer,
+}
+
+impl Purpose {
+    pub(super) fn traffic(&self) -> Traffic {
+        match self {
+            Self::Tunnel(_) | Self::Call(_) => Traffic::Clients,
+            Self::Peer => Traffic::Shards,
+        }
+    }
 }
 
 /// The response to a [`Header`]. After an error, the request is not sent.

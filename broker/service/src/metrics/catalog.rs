@@ -80,9 +80,8 @@ const OUTCOME: Label = Label::new(
 const PROTOCOL: Label = Label::new("protocol", "`quic`, `http`, `kafka`, `amqp`, `sqs` or `sns`.");
 const REFUSAL_REASON: Label = Label::new(
     "reason",
-    "`connections` or `address` if the limit for the broker or for one address was reached, \
-     `handshake` if the handshake failed, `gone` if the client disconnected, or the name of an \
-     error code.",
+    "`handshake` if the handshake failed, `gone` if the client disconnected, or the name of an \
+     error code, such as `overloaded` at the connection limit.",
 );
 const RESULT: Label = Label::new("result", "`ok`, or the name of an error code.");
 const SKIP_REASON: Label = Label::new(

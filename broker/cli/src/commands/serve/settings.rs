@@ -104,7 +104,8 @@ pub(super) struct Flags {
     /// Partitions of a topic that a Kafka client creates without a count [default: 1]
     #[arg(long, value_name = "N")]
     default_partitions: Option<u32>,
-    /// Maximum client connections, at most half of them from one address [default: 1024]
+    /// Maximum client connections, at most four fifths of them for one token [default: 2048 per GiB
+    /// of memory, up to 16000]
     #[arg(long, value_name = "N")]
     connections_max: Option<u32>,
     /// Memory for data in flight to and from clients [default: 512MiB]

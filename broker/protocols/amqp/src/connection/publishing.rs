@@ -295,7 +295,7 @@ impl Connection {
         if bytes == 0 {
             return Ok(());
         }
-        let mut memory = held.unwrap_or_else(|| self.caller.peer().requests.permit());
+        let mut memory = held.unwrap_or_else(|| self.caller.requests().permit());
         memory.shrink(bytes);
         // Declaring one more byte as missing lets the budget evict the permit.
         if !memory.try_grow(bytes, 1) {
@@ -320,7 +320,7 @@ impl Connection {
         }
         // Twice the size, because the records are kept besides their encoding in case the commit must be
         // retried.
-        let mut memory = self.caller.peer().requests.permit();
+        let mut memory = self.caller.requests().permit();
         if !memory.try_grow(2 * bytes, 0) {
             self.confirm_pending().await;
             memory.grow(2 * bytes, 0).await;

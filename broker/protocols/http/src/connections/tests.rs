@@ -55,9 +55,25 @@ async fn admitted_client_is_not_evicted() {
     let mut visitors = Visitors::new(1, MOMENT);
     let slot = Slot::default();
     let mut client = Box::pin(visitors.admit(Arc::clone(&slot)));
-    let permit = Admission::new(2).admit([127, 0, 0, 1].into()).unwrap();
+    let permit = Admission::new(2).admit(&Account::Operator([0; 32])).unwrap();
     slot.set(permit).unwrap();
     assert!(timeout(2 * MOMENT, &mut client).await.is_err());
     visitors.admit(Slot::default()).await;
     assert!(timeout(MOMENT, &mut client).await.is_err());
+}
+
+#[tokio::test]
+async fn only_requests_of_its_account_keep_a_connection_open() {
+    let (_phase, phase) = watch::channel(logmill_service::Phase::Serving);
+    let service = Service::new(16, 64 << 20, phase, None);
+    let address = SocketAddr::from(([127, 0, 0, 1], 1));
+    let origin = Origin { address, is_loopback: true, is_tls: false, hops: 0 };
+    let connection = Connection::new(origin, Slot::default());
+    for (token, is_closed) in [(1, false), (2, true), (1, false)] {
+        *connection.renewed.lock() -= 2 * limits::HTTP_IDLE_TIMEOUT;
+        assert!(connection.admit(&service, &Account::Operator([token; 32])).is_ok());
+        let mut response = HeaderMap::new();
+        connection.close_if_expired(&mut response, Instant::now());
+        assert_eq!(response.contains_key(CONNECTION), is_closed);
+    }
 }

@@ -47,13 +47,14 @@ pub(super) async fn produce(
             let verify = |scheme, key: &_| verify(scheme, key, &head.headers, body, shard.now());
             Ok::<_, Failure>(visitor.peer.authenticate_webhook(&shard, &topic, verify)?)
         };
-        let ((caller, provider), received) =
+        let (caller, provider, received) =
             receive_signed(body, max, &visitor, authenticate).await?;
         (caller, Some(provider), received)
     } else {
         let caller = visitor.sign_in(&head.headers).await?;
         caller.authorize("produce", &Permission::Topic(Right::Produce, &topic))?;
-        (caller, None, receive(body, max, &visitor.peer.requests).await?)
+        let received = receive(body, max, caller.requests()).await?;
+        (caller, None, received)
     };
     let shard = visitor.shard(Some(&topic))?;
     if !has_token && !is_signed {

@@ -45,7 +45,7 @@ async fn receive_upload(
     if let Some(to) = copy {
         caller.authorize(ops::TopicCopy::NAME, &Permission::Topic(Right::Admin, &to.topic))?;
         let length = check_length(length, COPY_BYTES_MAX, "copied part", ErrorCode::BadRequest)?;
-        let copied = receive(reader, length, client.caller.peer().requests.permit());
+        let copied = receive(reader, length, client.caller.requests().permit());
         let (copied, _memory) = shard.unless_stopping(copied).await??;
         return Ok(Response::Copied(
             caller.call(ops::TopicCopy { to, batches: batches(copied)? }).await?,
@@ -54,7 +54,7 @@ async fn receive_upload(
     if let Some(edit) = edit {
         caller.authorize(ops::DlqEdit::NAME, &Permission::DeadLetters(&edit.name))?;
         let length = check_length(length, RECORD_BYTES_MAX, "record", ErrorCode::RecordTooLarge)?;
-        let value = receive(reader, length, client.caller.peer().requests.permit());
+        let value = receive(reader, length, client.caller.requests().permit());
         let (value, _memory) = shard.unless_stopping(value).await??;
         return Ok(Response::Edited(caller.call(ops::DlqEdit { edit, value }).await?));
     }
