@@ -124,8 +124,10 @@ impl Producers {
         new_id: u64,
         time: Timestamp,
     ) -> ProducerIdentity {
-        self.expire(time);
-        let known = name.as_ref().and_then(|name| self.by_name.get(name).copied());
+        let mut known = name.as_ref().and_then(|name| self.by_name.get(name).copied());
+        if let Some(expired) = known.take_if(|id| !self.is_registered(*id, time)) {
+            self.forget(expired);
+        }
         let id = known.unwrap_or(new_id);
         let epoch = self.by_id.get(&id).map_or(0, |producer| producer.epoch).saturating_add(1);
         self.remove(id);
