@@ -1,11 +1,10 @@
 //! Connections over HTTP, with or without TLS, and their limits.
 //!
-//! A new connection is a *visitor*: its lifetime is short, and the oldest visitor is evicted when
-//! there are too many, so health checks always get through. Its first accepted request makes it a
+//! A new connection is a *visitor*: its lifetime is short, and a newer one may [evict](Handshake::begin) it,
+//! so health checks always get through. Its first accepted request makes it a
 //! client: it takes a connection slot, from the pool shared with QUIC clients, and stays open until
 //! the account of that request no longer uses it.
 
-use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -15,20 +14,19 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::header::CONNECTION;
 use axum::http::{HeaderMap, HeaderValue, Request};
-use futures_util::TryFutureExt as _;
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use logmill_service::admission::{self, Account, ConnectionPermit};
+use logmill_service::admission::{self, Account, ConnectionPermit, Handshake, Handshakes};
 use logmill_service::tcp::Acceptor;
 use logmill_service::{Origin, Peer, Service, Tunnel};
 use logmill_wire::{Fault, Protocol};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{SetOnce, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, SetOnce, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -96,71 +94,49 @@ pub(super) async fn accept(
     stop: CancellationToken,
 ) {
     let listener = Acceptor::new(listener, "HTTP");
-    let mut visitors = Visitors::new(admission::visitors_max(), limits::HTTP_VISIT_MAX);
+    let visitors = Handshakes::default();
     let mut connections = JoinSet::new();
     loop {
         let slot = Slot::default();
-        let mut unauthenticated = None;
-        let served: BoxFuture<'static, ()> = tokio::select! {
+        let (address, socket, served) = tokio::select! {
             () = stop.cancelled() => break,
             Some(_) = connections.join_next() => continue,
-            (stream, address, permit) = listener.accept() => {
-                unauthenticated = Some(permit);
+            (stream, address, socket) = listener.accept() => {
                 let endpoint = Arc::clone(&endpoint);
-                Box::pin(serve(stream, address, Arc::clone(&slot), endpoint, routes.clone(), stop.clone()))
+                let served = serve(stream, address, Arc::clone(&slot), endpoint, routes.clone(), stop.clone());
+                (address, Some(socket), served.boxed())
             }
             Some(tunnel) = tunnels.recv() => {
-                Box::pin(forwarding::serve(tunnel, Arc::clone(&slot), routes.clone(), stop.clone()))
+                let address = tunnel.origin.address;
+                (address, None, forwarding::serve(tunnel, Arc::clone(&slot), routes.clone(), stop.clone()).boxed())
             }
         };
-        let visit = visitors.admit(Arc::clone(&slot));
+        let handshake =
+            Handshake::begin(&visitors, admission::host(address.ip()), admission::visitors_max());
         connections.spawn(async move {
-            let release = async {
-                slot.wait().await;
-                drop(unauthenticated.take());
-                std::future::pending().await
-            };
             tokio::select! {
                 () = served => {}
-                () = visit => {}
-                () = release => {}
+                () = visit(handshake, socket, slot, limits::HTTP_VISIT_MAX) => {}
             }
         });
     }
     while connections.join_next().await.is_some() {}
 }
 
-/// Connections that have not been admitted yet, oldest first.
-struct Visitors {
-    /// Dropping a sender closes its connection.
-    open: VecDeque<oneshot::Sender<()>>,
-    max: usize,
-    visit_max: Duration,
-}
-
-impl Visitors {
-    fn new(max: usize, visit_max: Duration) -> Self {
-        Self { open: VecDeque::new(), max, visit_max }
+/// Resolves when a visitor times out or is evicted. If it becomes a client first, frees its permits instead.
+async fn visit(
+    handshake: Handshake,
+    socket: Option<OwnedSemaphorePermit>,
+    slot: Slot,
+    max: Duration,
+) {
+    tokio::select! {
+        biased;
+        _ = slot.wait() => {}
+        _ = timeout(max, handshake.displaced()) => return,
     }
-
-    /// Adds a visitor, evicting the oldest if full. The future resolves on timeout or eviction,
-    /// unless the visitor has become a client by then.
-    fn admit(&mut self, slot: Slot) -> impl Future<Output = ()> + Send + use<> {
-        self.open.retain(|visitor| !visitor.is_closed());
-        if self.open.len() >= self.max {
-            self.open.pop_front();
-        }
-        let (visitor, displaced) = oneshot::channel::<()>();
-        self.open.push_back(visitor);
-        let visit_max = self.visit_max;
-        async move {
-            tokio::select! {
-                // Resolves when the sender is dropped.
-                _ = timeout(visit_max, displaced) => {}
-                _ = slot.wait() => std::future::pending().await,
-            }
-        }
-    }
+    drop((handshake, socket));
+    std::future::pending().await
 }
 
 /// Serves a connection until it closes.

@@ -36,11 +36,15 @@ async fn only_monitors_are_served_before_the_log_is_open() {
 const MOMENT: Duration = Duration::from_millis(20);
 const LONG: Duration = Duration::from_secs(3600);
 
+fn handshake(all: &Handshakes, max: usize) -> Handshake {
+    Handshake::begin(all, [127, 0, 0, 1].into(), max)
+}
+
 #[tokio::test]
 async fn visitor_times_out_or_is_evicted() {
-    Visitors::new(1, MOMENT).admit(Slot::default()).await;
-    let mut visitors = Visitors::new(2, LONG);
-    let mut visit = || Box::pin(visitors.admit(Slot::default()));
+    let all = Handshakes::default();
+    visit(handshake(&all, 1), None, Slot::default(), MOMENT).await;
+    let visit = || Box::pin(visit(handshake(&all, 2), None, Slot::default(), LONG));
     let first = visit();
     let mut second = visit();
     let _third = visit();
@@ -52,13 +56,13 @@ async fn visitor_times_out_or_is_evicted() {
 
 #[tokio::test]
 async fn admitted_client_is_not_evicted() {
-    let mut visitors = Visitors::new(1, MOMENT);
+    let all = Handshakes::default();
     let slot = Slot::default();
-    let mut client = Box::pin(visitors.admit(Arc::clone(&slot)));
+    let mut client = Box::pin(visit(handshake(&all, 1), None, Arc::clone(&slot), MOMENT));
     let permit = Admission::new(2).admit(&Account::Operator([0; 32])).unwrap();
     slot.set(permit).unwrap();
     assert!(timeout(2 * MOMENT, &mut client).await.is_err());
-    visitors.admit(Slot::default()).await;
+    visit(handshake(&all, 1), None, Slot::default(), MOMENT).await;
     assert!(timeout(MOMENT, &mut client).await.is_err());
 }
 
