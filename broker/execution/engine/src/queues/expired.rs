@@ -124,10 +124,7 @@ impl QueueLane {
     /// possible now.
     async fn fetch_waiting(&mut self, offset: Offset, now: Timestamp) -> Option<QueuedRecord> {
         if offset < self.driver.delivery.cursor().next {
-            return self.parked_record(offset).await.unwrap_or_else(|error| {
-                self.read_failed(offset, &error);
-                None
-            });
+            return self.read_parked(offset).await.continue_value().flatten();
         }
         loop {
             let record = self.read_new().await?;

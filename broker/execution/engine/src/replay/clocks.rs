@@ -55,7 +55,7 @@ impl LaneClocks {
     }
 
     /// The time that the watermark follows, if that advances with the processing time.
-    pub(super) fn moving_watermark(&self) -> Option<Timestamp> {
+    fn moving_watermark(&self) -> Option<Timestamp> {
         match self.watermarks.as_ref().and_then(|watermarks| watermarks.followed) {
             Some(Followed::Clock(watermark)) => Some(watermark),
             _ => (!self.has_event_time()).then_some(self.clocks.processing),
@@ -92,9 +92,15 @@ impl LaneClocks {
         self.clocks
     }
 
-    /// When each source becomes idle, unless it has another record.
-    pub(super) fn idle_times(&self) -> impl Iterator<Item = Timestamp> {
-        self.watermarks.iter().flat_map(Watermarks::idle_times)
+    /// The next processing time at which a source becomes idle, or a clock passes its earliest due time.
+    pub(super) fn next_wakeup(&self, next_due: [Option<Timestamp>; 2]) -> Option<Timestamp> {
+        let [processing, event] = next_due;
+        let now = self.clocks.processing;
+        let event = event.zip(self.moving_watermark());
+        let event = event.map(|(at, from)| now.plus_ms(from.ms_until(at)));
+        let due = processing.into_iter().chain(event).map(|at| at.plus_ms(1));
+        let idle = self.watermarks.iter().flat_map(Watermarks::idle_times);
+        due.chain(idle).filter(|time| *time > now).min()
     }
 
     /// Accounts for the event time of a record.

@@ -1,6 +1,5 @@
 //! Runs a module as a deployment would, but without a broker or delays, for `logmill module test`.
 
-mod clocks;
 mod lane;
 mod requests;
 
@@ -166,7 +165,7 @@ impl ModuleTest {
     }
 
     fn clocks_mut(&mut self) -> Option<&mut LaneClocks> {
-        Some(&mut self.lane_mut()?.clocks.as_mut()?.lane)
+        self.lane_mut()?.clocks.as_mut()
     }
 
     /// Advances the processing time. To let each timer see its own time, stop at each
@@ -190,7 +189,7 @@ impl ModuleTest {
     /// The watermark; `None` unless it is a stream module with event time.
     #[must_use]
     pub fn watermark(&self) -> Option<Timestamp> {
-        let clocks = &self.lane()?.clocks.as_ref()?.lane;
+        let clocks = self.lane()?.clocks.as_ref()?;
         clocks.has_event_time().then_some(clocks.current().watermark)
     }
 
@@ -198,7 +197,7 @@ impl ModuleTest {
     /// of the slowest source that has had a record if it is later. `None` if neither has moved.
     #[must_use]
     pub fn watermark_origin(&self) -> Option<Timestamp> {
-        self.lane()?.clocks.as_ref()?.lane.watermark_origin()
+        self.lane()?.clocks.as_ref()?.watermark_origin()
     }
 
     /// With the event time `upstream`, the lowest watermark of the modules that write its sources. `None` if a

@@ -4,9 +4,7 @@ use std::collections::BTreeSet;
 
 use logmill_model::{CommitClass, PartitionId};
 use logmill_state::database::peers::{PeerResponse, TransactionRef, TransactionRequest};
-use logmill_state::internal::{
-    ParticipantRecord, TransactionResult, TransactionState, TransactionsRecord,
-};
+use logmill_state::internal::{ParticipantRecord, TransactionResult, TransactionsRecord};
 use logmill_state::{Commit, Precondition, Rejection};
 use logmill_wire::TopicPartition;
 
@@ -42,7 +40,7 @@ impl Transactions {
     pub(super) fn is_pending(&self, transaction: &TransactionRef) -> bool {
         self.get(&transaction.id).is_some_and(|record| {
             (record.producer.id, record.number) == (transaction.producer.id, transaction.number)
-                && matches!(record.state, TransactionState::Ongoing | TransactionState::Prepare(_))
+                && !record.is_idle()
         })
     }
 

@@ -122,7 +122,7 @@ pub(crate) async fn describe_transactions(
 }
 
 fn described(id: String, record: &TransactionRecord) -> DescribedTransaction {
-    let is_active = matches!(record.state, Ongoing | Prepare(_));
+    let is_active = !record.is_idle();
     let topics =
         record.partitions.iter().filter(|_| is_active).map(|(topic, partitions)| TopicPartitions {
             name: topic.to_string(),

@@ -12,7 +12,6 @@ use logmill_state::internal::{StateKey, VersionRecord};
 use logmill_state::store::{DiskReads, LaneState};
 use logmill_wire::StateValue;
 
-use super::clocks::TestClocks;
 use super::requests::Requests;
 use super::{TestedRecord, TestedTimer};
 use crate::Error;
@@ -20,6 +19,7 @@ use crate::lanes::call::{Call, Consumer};
 use crate::lanes::spec::LaneSpec;
 use crate::lanes::stream::StreamContext;
 use crate::modules::handler::Guest;
+use crate::replay::clocks::LaneClocks;
 use crate::replay::runner::Runner;
 use crate::replay::store::{ReplayStore, Source};
 use crate::settings::rejected;
@@ -33,7 +33,7 @@ pub(super) struct TestLane {
     pub(super) runner: Runner,
     pub(super) requests: Requests,
     /// Set for a stream module.
-    pub(super) clocks: Option<TestClocks>,
+    pub(super) clocks: Option<LaneClocks>,
     /// By input. Unless it is a stream module, a consumer has a state for each partition.
     states: Vec<Arc<LaneState>>,
     /// The index of the state that the runner has.
@@ -68,7 +68,10 @@ impl TestLane {
         let store =
             ReplayStore::new(Arc::clone(&states[0]), sources, None, spec.idempotency_window_ms);
         let runner = Runner::new(Consumer::new(inputs, context, version, spec, guest), store);
-        let clocks = TestClocks::new(&runner.consumer, version.created_ts);
+        let mut clocks = LaneClocks::new(&runner.consumer, &[]);
+        if let Some(clocks) = &mut clocks {
+            clocks.advance(version.created_ts);
+        }
         let requests = Requests::default();
         Self { runner, requests, clocks, states, state: 0, next_timer: Offset::ZERO }
     }
@@ -104,17 +107,18 @@ impl TestLane {
         let consumer = &mut self.runner.consumer;
         consumer.inputs[input].topic.clone_from(topic);
         let call = consumer.first_attempt(at, envelope, record, envelope.append_ts);
-        let clocks = self.clocks.as_ref().map(|clocks| clocks.lane.current());
+        let clocks = self.clocks.as_ref().map(LaneClocks::current);
         let mut call = consumer.with_clocks(call, clocks.unwrap_or_default());
         let result = self.finish(&mut call)?;
         if let Some(clocks) = &mut self.clocks {
-            clocks.arrive(&call);
+            clocks.note_read(&call);
+            clocks.advance(clocks.current().processing);
         }
         Ok(result)
     }
 
     pub(super) fn fire_timer(&mut self) -> Result<Option<TestedTimer>, Error> {
-        let Some(clocks) = self.clocks.as_ref().map(|clocks| clocks.lane.current()) else {
+        let Some(clocks) = self.clocks.as_ref().map(LaneClocks::current) else {
             return Ok(None);
         };
         let Some(timer) = self.runner.next_timer(clocks).map_err(rejected)? else {
