@@ -42,6 +42,7 @@ pub(super) fn measure(
         if let Some(stopped) = stopped {
             anyhow::bail!("the module stopped with {stopped:?}");
         }
+        anyhow::ensure!(!instance.needs_replacement(), "the module is running out of memory");
         let driver: Box<dyn Any> = driver;
         let driver = driver.downcast_ref::<Countdown>().context("the driver was replaced")?;
         if let Some(result) = &driver.unexpected {
