@@ -8,9 +8,10 @@ use serde_json::{Value, json};
 use crate::PROGRAM;
 
 /// If treated as control headers, these would expire, delay or reject the record.
-const HEADERS: [(&str, Option<&str>); 6] = [
+const HEADERS: [(&str, Option<&str>); 7] = [
     ("ttl", Some("0")),
     ("deliver-at", Some("noon")),
+    ("create-time", Some("dawn")),
     ("dlq-reason", Some("forged")),
     ("logmill-data:ttl", Some("1")),
     ("sqs-message-id", Some("forged")),

@@ -69,8 +69,8 @@ struct Flags {
     /// Delete the resources that this project and environment created and no longer declare
     #[arg(long)]
     prune: bool,
-    /// Dry-run each changed consumer on the records of this period, e.g. 1h. Applying a change of
-    /// outcomes needs confirmation
+    /// Dry-run each changed consumer on the records of this period, e.g. 1h, and try it on the current
+    /// state. Applying a change of outcomes needs confirmation
     #[arg(long, value_name = "D", value_parser = parse_ms)]
     check_last: Option<u64>,
 }

@@ -112,8 +112,7 @@ pub(crate) struct Flags {
     #[arg(long, value_name = "TEXT")]
     note: Option<String>,
     /// First dry-run the new version on the records of this period, e.g. 1h, and try it on the current
-    /// state. If any outcome would
-    /// change, show it and do not deploy. Consumers only
+    /// state. If any outcome would change, show it and do not deploy. Consumers only
     #[arg(long, value_name = "D", value_parser = parse_ms)]
     pub(super) check_last: Option<u64>,
     /// With --check-last, deploy even if outcomes change. Without it, deploy even if the change loses
