@@ -142,3 +142,19 @@ async fn a_short_ttl_expires_only_the_messages_that_exceed_the_credit_of_a_consu
         assert!(client.drain(name).await.is_empty(), "{name}");
     }
 }
+
+#[tokio::test]
+async fn an_ack_frees_credit_for_the_message_that_is_published_next() {
+    let (_broker, mut client) = start().await;
+    for (name, global) in [("a", false), ("b", true)] {
+        client.call(durable(name, &[("x-message-ttl", AMQPValue::LongInt(0))])).await;
+        client.call(basic::Qos { prefetch_count: 1, global }).await;
+        client.call(consumer(name)).await;
+        for _ in 0..100 {
+            client.writer.publish(client.channel, route("", name), persistent(), b"x");
+            let message = client.message().await;
+            client.ack(&message);
+        }
+        client.replace_channel().await;
+    }
+}

@@ -388,6 +388,7 @@ impl Connection {
 
     /// Submits the buffered messages, and then the buffered settlements.
     async fn flush(&mut self) {
+        self.announce_settlements();
         if !self.batch.is_empty() {
             let known = self.failures.len();
             Box::pin(self.produce()).await;

@@ -202,7 +202,10 @@ impl Consumer {
                     writable().await;
                 }
                 if !no_ack && !sender.unacked.borrow().has_capacity() {
-                    session.set_credit(Credit::default());
+                    // It keeps only the credit that its own acknowledgments will free.
+                    let credit = sender.credit(prefetch, no_ack);
+                    let held = u32::try_from(session.unsettled_count()).unwrap_or(u32::MAX);
+                    session.set_credit(Credit { records: credit.records.min(held), ..credit });
                     // This cannot fail, because `sender` keeps the watch channel open.
                     let _ =
                         sender.unacked.subscribe().wait_for(UnackedDeliveries::has_capacity).await;

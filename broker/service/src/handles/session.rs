@@ -91,6 +91,17 @@ impl QueueSession {
         self.session.set_credit(credit);
     }
 
+    /// Announces that these leases are about to be settled, so that their credit already counts as free.
+    pub fn announce_settlements(&self, leases: impl Iterator<Item = LeaseId>) {
+        self.session.announce_settlements(leases);
+    }
+
+    /// The number of its leases that use credit.
+    #[must_use]
+    pub fn unsettled_count(&self) -> usize {
+        self.session.unsettled_count()
+    }
+
     /// Sets where its later [retries](Disposition::Retry) go; initially to the front.
     pub fn set_retry_position(&self, position: RetryPosition) {
         self.session.set_retry_position(position);

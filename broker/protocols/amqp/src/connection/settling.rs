@@ -110,6 +110,16 @@ impl Connection {
         }
     }
 
+    /// Frees the credit of the buffered settlements for the messages that are submitted before them.
+    pub(super) fn announce_settlements(&self) {
+        for run in
+            self.settlements.chunk_by(|(_, a, _), (_, b, _)| Arc::ptr_eq(&a.session, &b.session))
+        {
+            let (_, first, _) = &run[0];
+            first.session.announce_settlements(run.iter().map(|(_, lease, _)| lease.id));
+        }
+    }
+
     /// Submits the buffered settlements. The requests run concurrently, except that those with nacks run one
     /// at a time for each queue.
     pub(super) async fn submit_settlements(&mut self) {

@@ -1,6 +1,6 @@
 //! Sessions: handles that a connection holds on a queue, and whose leases have no timeout.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use logmill_model::{BatchBuilder, DeploymentName, LaneId, Offset};
@@ -51,6 +51,8 @@ struct Unsettled {
     /// The latest credit of the session.
     credit: Credit,
     sizes: BTreeMap<(LaneId, Offset, u64), u64>,
+    /// Those whose settlement is [announced](Session::announce_settlements).
+    announced: BTreeSet<(LaneId, Offset, u64)>,
     bytes: u64,
 }
 
@@ -62,8 +64,16 @@ impl Unsettled {
 
     fn remove(&mut self, id: &LeaseId) -> Option<u64> {
         let bytes = self.sizes.remove(&(id.lane, id.offset, id.lease))?;
+        self.announced.remove(&(id.lane, id.offset, id.lease));
         self.bytes -= bytes;
         Some(bytes)
+    }
+
+    /// The number of further records that its credit keeps from expiring.
+    fn free_records(&self) -> u32 {
+        let announced = u32::try_from(self.announced.len()).unwrap_or(u32::MAX);
+        let records = self.credit.records.min(QUEUE_FREE_CREDIT_MAX).saturating_add(announced);
+        self.remaining(Credit { records, ..self.credit }).map_or(0, |free| free.records)
     }
 
     /// The unused part of `credit`; `None` if it allows no further record.
@@ -269,18 +279,28 @@ impl Session {
         self.update(|unsettled| unsettled.credit = credit);
     }
 
+    /// Announces that these leases are about to be [settled](Self::settle). Their credit keeps records from
+    /// expiring from now on, although it can be spent only after that.
+    pub fn announce_settlements(&self, leases: impl Iterator<Item = LeaseId>) {
+        self.update(|unsettled| {
+            let keys = leases.map(|id| (id.lane, id.offset, id.lease));
+            unsettled.announced.extend(keys.filter(|key| unsettled.sizes.contains_key(key)));
+        });
+    }
+
     /// Changes its credit or the use of it, and reports the free part to the lanes.
     fn update(&self, change: impl FnOnce(&mut Unsettled)) {
         self.unsettled.send_modify(|unsettled| {
+            let before = unsettled.free_records();
             change(unsettled);
-            let records = unsettled.credit.records.min(QUEUE_FREE_CREDIT_MAX);
-            let free =
-                unsettled.remaining(Credit { records, ..unsettled.credit }).unwrap_or_default();
-            self.sessions.set_free_credit(
-                self.id,
-                free.records,
-                self.queues.partition_ends(&self.name),
-            );
+            let free = unsettled.free_records();
+            if free != before {
+                self.sessions.set_free_credit(
+                    self.id,
+                    free,
+                    self.queues.partition_ends(&self.name),
+                );
+            }
         });
     }
 
