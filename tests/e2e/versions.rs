@@ -172,4 +172,8 @@ async fn a_check_tries_each_record_alone_on_the_state_of_a_quiet_consumer() {
     broker.settled("m").await;
     deploy("--config max=2 --check-last 1ms").await.rejected(3, "fails on the current state");
     deploy("--config max=3 --check-last 1ms").await.ok();
+
+    broker.run("topic alter in --retention-time 1ms --yes").await.ok();
+    starts_at(&broker, "in", 2).await;
+    deploy("--config max=2 --check-last 1ms").await.rejected(3, "nothing was compared");
 }

@@ -327,6 +327,13 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
         if verdicts.retry == 1 { "retry" } else { "retries" },
         counted(counts.differences, "difference"),
     ))?;
+    if let Some(trials) = counts.state_trials {
+        let calls = counted(trials, "call");
+        output.text(format_args!(
+            "{calls} on the current state; {}",
+            counted(counts.state_failures, "new failure")
+        ))?;
+    }
     if counts.skipped > 0 {
         let skipped = counted(counts.skipped, "record");
         output.text(format_args!("{skipped} skipped: {}", skip_reason(replay)))?;

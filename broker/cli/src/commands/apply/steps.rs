@@ -98,7 +98,7 @@ impl<'a> Step<'a> {
             .map(|_| format!("deploy a version of {} that fails on the current state", self.name));
         let unchecked = self.replay.as_ref().filter(|replay| replay.is_all_removed()).map(|_| {
             format!(
-                "deploy a version of {} unchecked, because retention removed the records of that period",
+                "deploy a version of {} unchecked, because retention removed the latest records",
                 self.name
             )
         });

@@ -295,7 +295,7 @@ async fn check_last(
     }
     let mut checked = replay::check(&replay);
     if checked.is_ok() && replay.is_all_removed() {
-        let why = "nothing was compared, because retention removed the records of that period";
+        let why = "nothing was compared, because retention removed the latest records";
         checked = Err(Failure::Negative(why.to_owned()).into());
     }
     match checked {

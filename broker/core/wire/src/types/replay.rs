@@ -275,10 +275,12 @@ impl ReplayDescription {
         Some(self)
     }
 
-    /// Whether it has handled nothing, although the requested period had records.
+    /// Whether it has handled nothing, although the requested period had records, or earlier records have
+    /// left state to try a candidate on.
     #[must_use]
     pub fn is_all_removed(&self) -> bool {
-        self.counts.records == 0 && !self.removed.is_empty()
+        self.counts.records == 0
+            && (!self.removed.is_empty() || self.counts.state_trials == Some(0))
     }
 
     /// The number of offsets replayed so far, and their total.
@@ -349,6 +351,9 @@ pub struct ReplayCounts {
     /// state. They are in no other count.
     #[serde(default, skip_serializing_if = "is_default")]
     pub state_failures: u64,
+    /// The records and timers that a candidate was tried with on the current state; None without such state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state_trials: Option<u64>,
     /// The outcomes.
     pub verdicts: ReplayVerdicts,
     /// The differences, grouped by kind of change. At most [`ReplayCounts::CHANGES_MAX`].
@@ -439,6 +444,9 @@ impl ReplayCounts {
         self.omitted += other.omitted;
         self.differences += other.differences;
         self.state_failures += other.state_failures;
+        if let Some(trials) = other.state_trials {
+            *self.state_trials.get_or_insert(0) += trials;
+        }
         let verdicts = &mut self.verdicts;
         let others = &other.verdicts;
         verdicts.done += others.done;

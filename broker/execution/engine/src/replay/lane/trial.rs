@@ -86,10 +86,10 @@ impl LaneReplay<'_> {
     /// commit. Replaces the runners, so it must be the last step.
     pub(super) fn try_on_current_state(&mut self, former_sources: &[TopicId]) -> Result<(), Error> {
         let Self { job, id, .. } = *self;
-        // Any failures were found before a restart.
+        // Any trials were made before a restart.
         if !job.record.version.is_candidate
             || self.baseline.is_none()
-            || self.counts.state_failures > 0
+            || self.counts.state_trials.is_some()
         {
             return Ok(());
         }
@@ -116,6 +116,9 @@ impl LaneReplay<'_> {
             // The records before the cursor have left state, and those after it will meet that state.
             let Some(cursor) = job.db.views.cursor(LaneId { source, ..id }) else { continue };
             let next = cursor.record.next;
+            if next > Offset::ZERO {
+                self.counts.state_trials.get_or_insert(0);
+            }
             self.try_records(source, Offset::ZERO..next, clocks)?;
             self.try_records(source, next..job.db.views.stable_end(source), clocks)?;
         }
@@ -226,8 +229,11 @@ impl LaneReplay<'_> {
                 Err(blocker) => Err(stopped(blocker)),
             }
         };
-        if self.counts.state_failures < FAILURES_MAX
-            && let Some((call, after)) = rehearse(&mut self.runner)?
+        if self.counts.state_failures == FAILURES_MAX {
+            return Ok(());
+        }
+        *self.counts.state_trials.get_or_insert(0) += 1;
+        if let Some((call, after)) = rehearse(&mut self.runner)?
             && Severity::from(&after) > Severity::Handled
             && let Some(baseline) = &mut self.baseline
             && let Some((_, before)) = rehearse(baseline)?
