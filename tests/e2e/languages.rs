@@ -229,9 +229,13 @@ async fn assert_host_functions_work(broker: &Broker) {
         broker.run("module pause m").await.ok();
     }
     let mut random = BTreeSet::new();
-    for output in read_all(&broker.client().await, "m.out").await {
+    let client = broker.client().await;
+    let inputs = read_all(&client, "m.in").await;
+    for (input, output) in inputs.iter().zip(read_all(&client, "m.out").await) {
+        assert_eq!(output.record.create_ts, input.record.create_ts);
         let mut words = text(&output.record).split(' ').map(str::to_owned);
-        assert_eq!(words.next().unwrap(), output.record.create_ts.0.to_string());
+        let now: u64 = words.next().unwrap().parse().unwrap();
+        assert!((input.append_ts.0..=output.append_ts.0).contains(&now), "{now}");
         random.extend(words);
     }
     assert_eq!(random.len(), 8, "{random:?}");
