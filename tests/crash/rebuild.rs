@@ -21,7 +21,12 @@ pub(crate) async fn rebuilt(broker: Broker, deployments: &[&str]) -> [Broker; 2]
 pub(crate) async fn assert_same_state(brokers: &[Broker; 2], deployments: &[&str]) {
     let [one, other] = brokers;
     for name in deployments {
-        assert_eq!(one.settled(name).await, other.settled(name).await);
+        let at_rest = async |broker: &Broker| {
+            broker.settled(name).await;
+            // A lane updates this count just after its commit has become visible.
+            broker.described(name, |found| found.lanes.iter().all(|lane| lane.in_flight == 0)).await
+        };
+        assert_eq!(at_rest(one).await, at_rest(other).await);
         assert_eq!(state(one, name).await, state(other, name).await, "the state of {name}");
     }
     let dead_letters = ["dlq", "ls", "-o", "json"];
