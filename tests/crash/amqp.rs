@@ -44,7 +44,7 @@ async fn declare(login: &Login) {
     client.call(binding("q", "x", "a.*")).await;
 }
 
-/// Connects to the owner of the first shard, as soon as there is one.
+/// Connects to the owner of the controller shard, as soon as there is one.
 async fn connect(login: &Login) -> Connection {
     until("a broker accepts the connection", async || login.connect().await.ok()).await
 }

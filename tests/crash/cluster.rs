@@ -46,7 +46,7 @@ async fn every_input_has_one_outcome(store: ObjectStore) {
     let mut faults = 0;
     while !producing.is_finished() || faults < 4 {
         pause(rng.time_up_to(FAULT_INTERVAL_MAX)).await;
-        // The first shard has the names and tokens, the second one the records.
+        // The controller shard has the names and tokens, the second one the records.
         let owner = cluster.owner_of(rng.between(0, 1) as u16).await;
         match faults % 4 {
             0 | 2 => cluster.kill_and_restart(owner).await,

@@ -133,7 +133,7 @@ async fn check_bodies([first, owner, standby]: [&Broker; 3]) {
 async fn check_queues([first, owner, standby]: [&Broker; 3]) {
     owner.run("queue create q --on t1 --lease 1h").await.ok();
     for (receiver, settler) in [(first, standby), (standby, first)] {
-        // The first shard learns of a new queue with a delay.
+        // The controller shard learns of a new queue with a delay.
         let leased = until("the queue is known", async || {
             let response = post_to_queue(receiver, "q/receive?wait=20s").await;
             (response.status != 404).then_some(response)

@@ -75,7 +75,7 @@ async fn connect_many(
     Box::pin(attempts.collect()).await
 }
 
-/// Starts the owner of the first shard, and then a broker that relays to it.
+/// Starts the owner of the controller shard, and then a broker that relays to it.
 async fn start_with_relay(owner: &[&str], relay: &[&str]) -> Cluster {
     let mut cluster = Cluster::with_amqp(PROGRAM, ObjectStore::directory(), 0).await;
     cluster.add(0, &DataDir::new(), owner).await;

@@ -197,14 +197,14 @@ async fn kafka_clients_find_the_owner_of_each_topic() {
             .await;
         }
     }
-    // The groups are in the first shard, and the topics in others.
+    // The groups are in the controller shard, and the topics in others.
     let group = "-q -e -X auto.offset.reset=earliest -G g t0 t1 t2";
     for expected in [9, 0] {
         let read = kcat(cluster.other(cluster.owner().await), group, "").await;
         assert_eq!(read.stdout.lines().count(), expected, "{read}");
     }
     let elsewhere = cluster.other(cluster.owner().await);
-    until("the first shard creates a missing topic", async || {
+    until("the controller shard creates a missing topic", async || {
         let produced = kcat(elsewhere, "-P -t new", "x").await;
         (produced.code == Some(0)).then_some(())
     })

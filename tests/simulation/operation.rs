@@ -218,7 +218,7 @@ pub(crate) struct Layout {
     /// With 1, the broker is standalone.
     pub(crate) shards: u16,
     pub(crate) topics: [Place; TOPICS],
-    /// The sources and dead letters of the stream module. Its other topics are in the first shard.
+    /// The sources and dead letters of the stream module. Its other topics are in the controller shard.
     pub(crate) streams: Place,
     /// The seed by which requests with forwarded records fail, if they do.
     pub(crate) link_faults: Option<u64>,
@@ -245,7 +245,7 @@ impl Place {
     pub(crate) fn home(self) -> ShardId {
         match self {
             Self::In(shard) => ShardId(shard),
-            Self::Spread => ShardId::FIRST,
+            Self::Spread => ShardId::CONTROLLER,
         }
     }
 }

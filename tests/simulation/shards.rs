@@ -120,8 +120,8 @@ pub(crate) fn shut_down_while_replicas_stop() -> Result<(), String> {
             }
             engine.shutdown().await
         });
-        driver.break_link(ShardId(1), ShardId::FIRST);
-        let first = driver.engine(ShardId::FIRST).unwrap();
+        driver.break_link(ShardId(1), ShardId::CONTROLLER);
+        let first = driver.engine(ShardId::CONTROLLER).unwrap();
         // The first change may answer a request that was already waiting.
         let changes = async {
             let mut retention_ms = 1000;
@@ -172,7 +172,11 @@ fn deployment(name: &str) -> DeploymentName {
 
 /// The shard that defines a topic, and the deployments on it.
 fn home(name: &str) -> ShardId {
-    TOPICS.iter().find(|known| known.0 == name).and_then(|known| known.2).unwrap_or(ShardId::FIRST)
+    TOPICS
+        .iter()
+        .find(|known| known.0 == name)
+        .and_then(|known| known.2)
+        .unwrap_or(ShardId::CONTROLLER)
 }
 
 fn retention(ms: u64) -> TopicPolicy {
@@ -247,7 +251,7 @@ impl Driver {
         self.network.set_faults(None);
         self.network.repair_links();
         self.start_all().await?;
-        let first = self.engine(ShardId::FIRST).unwrap();
+        let first = self.engine(ShardId::CONTROLLER).unwrap();
         for (name, _) in CONSUMERS {
             Box::pin(first.deployments().resume(&deployment(name), None)).await?;
         }
@@ -352,7 +356,7 @@ impl Driver {
     /// Creates the topics and the deployments, and returns the module of the consumers.
     async fn set_up(&mut self) -> Checked<ModuleDigest> {
         let shards: Vec<_> = all_shards().collect();
-        let first = self.engine(ShardId::FIRST).unwrap();
+        let first = self.engine(ShardId::CONTROLLER).unwrap();
         for (name, partitions, shard) in TOPICS {
             let policy = match name {
                 "brief" => retention(500),
@@ -418,9 +422,9 @@ impl Driver {
         Ok(format!("kill {shard}: power cut {power_cut:?}, stays down {stays_down}"))
     }
 
-    /// Crashes the first shard, and starts it again.
+    /// Crashes the controller shard, and starts it again.
     async fn restart(&mut self) -> Checked {
-        let crash = Box::pin(self.crash(ShardId::FIRST)).await?;
+        let crash = Box::pin(self.crash(ShardId::CONTROLLER)).await?;
         self.history.push(crash);
         self.start_all().await
     }
@@ -468,13 +472,15 @@ impl Driver {
         Ok(format!("produce {all:?} to {to}/{partition}: {is_stored}"))
     }
 
-    /// Changes a definition in the first shard, without waiting for the others.
+    /// Changes a definition in the controller shard, without waiting for the others.
     async fn change(&mut self, digest: ModuleDigest) -> Checked<String> {
         let (name, out) = self.pick(&CONSUMERS);
         let (grown, step) = self.pick(&[("in", 3_u32), ("out", 3), ("copies", 2)]);
         let policy = retention(self.rng.between(100, 3000)).as_change();
         let kind = self.pick(&["deploy", "rollback", "pause", "resume", "grow", "grow", "alter"]);
-        let Some(first) = self.engine(ShardId::FIRST) else { return Ok("0 is down".to_owned()) };
+        let Some(first) = self.engine(ShardId::CONTROLLER) else {
+            return Ok("0 is down".to_owned());
+        };
         let (deployments, topics) = (first.deployments(), first.topics());
         let (id, operator) = (deployment(name), Principal::Operator);
         let count = topics.record(&topic(grown))?.partitions + step;
@@ -548,7 +554,7 @@ fn check_replicas(first: &Engine, engine: &Engine) -> Checked {
             ensure!(matches, rule, "{name} in {shard}: {found:?} instead of {wanted:?}");
         }
     }
-    let bindings = BINDINGS.into_iter().filter(|binding| home(binding.1) == ShardId::FIRST);
+    let bindings = BINDINGS.into_iter().filter(|binding| home(binding.1) == ShardId::CONTROLLER);
     for name in bindings.map(|binding| binding.0).chain(CONSUMERS.map(|consumer| consumer.0)) {
         let wanted = first.deployments().describe(&deployment(name))?;
         let found = engine.deployments().describe(&deployment(name))?;

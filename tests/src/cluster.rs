@@ -77,7 +77,7 @@ impl Cluster {
         self.brokers.insert(number, Broker::start_with(self.program, setup).await);
     }
 
-    /// The number of the broker that owns the first shard.
+    /// The number of the broker that owns the controller shard.
     pub async fn owner(&self) -> usize {
         self.owner_of(0).await
     }

@@ -74,7 +74,7 @@ pub(crate) async fn start(settings: Settings, mode: Mode, hooks: &Hooks) -> Resu
             settings.shards,
         ))
         .await?;
-        let options = options(&settings, cluster.store(ShardId::FIRST), mode, hooks);
+        let options = options(&settings, cluster.store(ShardId::CONTROLLER), mode, hooks);
         return Ok(logmill_server::serve_cluster(settings, options, cluster).await?);
     }
     if data_dir.join(CLUSTER_FILE).exists() {

@@ -170,7 +170,7 @@ impl Shards {
     fn shard_options(&self, shard: ShardId) -> Options {
         let log = self.cluster.store(shard);
         let data_dir = match shard {
-            ShardId::FIRST => self.options.data_dir.clone(),
+            ShardId::CONTROLLER => self.options.data_dir.clone(),
             ShardId(shard) => self.options.data_dir.join(format!("shards/{shard}")),
         };
         Options { log, data_dir, cluster: Some(Arc::clone(&self.cluster)), ..self.options.clone() }

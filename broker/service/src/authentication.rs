@@ -132,7 +132,7 @@ impl Peer {
             {
                 return Ok(Caller::new(self, shard, Credential::Token(token)));
             }
-            let is_final = hash.is_none() || shard.engine.require_first_shard().is_ok();
+            let is_final = hash.is_none() || shard.engine.require_controller().is_ok();
             if is_final || Instant::now() >= deadline {
                 let text = "unknown token: it is invalid, was revoked or has expired; ask the broker's operator for a new one";
                 let known = hash.and_then(|hash| shard.engine.tokens().identify(&hash));

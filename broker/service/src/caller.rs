@@ -67,7 +67,7 @@ pub enum Scope {
     /// The one that has its topic or deployment.
     Owner,
     /// The first one, which stores groups and tokens.
-    FirstShard,
+    Controller,
     /// Any: the response does not come from the log.
     Broker,
 }
@@ -479,8 +479,8 @@ impl Context {
         let removed = self.removed.clone();
         let slow_requests = Arc::clone(&self.service().slow_requests);
         let work: Work<AnyResponse> = Box::pin(async move {
-            if scope == Scope::FirstShard {
-                self.engine().require_first_shard()?;
+            if scope == Scope::Controller {
+                self.engine().require_controller()?;
             }
             if is_throttled {
                 self.ready_to_write().await?;

@@ -42,7 +42,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Shorter failures of a link are not logged: after a restart, others accept it with the next heartbeat.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
 /// A request needs this many hops at most while all brokers agree on its shard: to any owner, to the owner
-/// of the first shard, which knows all names, and to its own.
+/// of the controller shard, which knows all names, and to its own.
 const DIRECT_HOPS_MAX: u8 = 3;
 /// The wait before each further hop, so that the brokers can learn of a name that was just moved or deleted.
 const HOP_DELAY: Duration = Duration::from_millis(500);

@@ -354,7 +354,7 @@ pub async fn render_group_lags(caller: &Caller) -> String {
     let Metric { name: metric, kind, help, .. } =
         catalog::find(GROUP_LAG).expect("the catalog defines the name");
     let mut text = format!("# HELP {metric} {help}\n# TYPE {metric} {}\n", kind.as_str());
-    let Some(coordinator) = caller.peer().service.shard(ShardId::FIRST) else { return text };
+    let Some(coordinator) = caller.peer().service.shard(ShardId::CONTROLLER) else { return text };
     for name in coordinator.engine.groups().names() {
         if !caller.principal().allows_name(Right::Consume, ResourceKind::Group, name.as_str()) {
             continue;

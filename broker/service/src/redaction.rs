@@ -142,7 +142,7 @@ impl Context {
             | Error::ShardRejected { .. }
             | Error::MoveRejected { .. }
             | Error::ShardNumber { .. }
-            | Error::NoFirstShard
+            | Error::NoController
             | Error::UnknownTopic(_)
             | Error::TopicExists(_)
             | Error::TimersTopic(_)

@@ -202,7 +202,7 @@ impl Peer {
                 let caller = self.authenticate_hash(shard, Some(exchange.name()), Some(hash)).await;
                 return Ok((caller.map_err(|_| denial())?, last));
             }
-            if shard.engine.require_first_shard().is_ok() || Instant::now() >= deadline {
+            if shard.engine.require_controller().is_ok() || Instant::now() >= deadline {
                 self.authentication_failed(shard);
                 return Err(denial());
             }

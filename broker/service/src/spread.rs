@@ -44,7 +44,7 @@ fn after_change(mut fault: Fault, context: &str) -> Fault {
 pub(crate) struct Parts {
     /// Its operations are not coordinated again.
     caller: Caller,
-    /// From the first shard on.
+    /// From the controller shard on.
     shards: Vec<ShardId>,
 }
 
@@ -72,7 +72,7 @@ impl Caller {
             return Some(Box::pin(async move { parts.run(request).await }));
         }
         // These create a resource, which may be spread afterward.
-        let first = Parts { caller: self.clone().for_part(), shards: vec![ShardId::FIRST] };
+        let first = Parts { caller: self.clone().for_part(), shards: vec![ShardId::CONTROLLER] };
         let is_spreading = self.peer().service.is_spreading();
         match operation.to_request()? {
             Request::TopicCreate(create)
@@ -150,7 +150,7 @@ impl Parts {
         self.send(shard, operation.into()).await?.try_into().map_err(|_| mismatch())
     }
 
-    /// Runs an operation on all shards, and returns their responses in order. The first shard goes first, so
+    /// Runs an operation on all shards, and returns their responses in order. The controller shard goes first, so
     /// that a request which it rejects changes nothing, and is denied once.
     ///
     /// # Errors
@@ -162,7 +162,7 @@ impl Parts {
     }
 
     async fn send_all(&self, request: Request, is_change: bool) -> Result<Vec<Response>> {
-        let mut responses = vec![self.send(ShardId::FIRST, request.clone()).await?];
+        let mut responses = vec![self.send(ShardId::CONTROLLER, request.clone()).await?];
         let others = &self.shards[1..];
         let results = join_all(others.iter().map(|shard| self.send(*shard, request.clone()))).await;
         for (shard, result) in others.iter().zip(results) {
@@ -212,7 +212,7 @@ impl Parts {
             R::RebuildConfirm(op) => self.confirm_rebuild(op).await?.into(),
             R::RebuildCancel(op) => self.cancel_rebuild(op).await?.into(),
 
-            // The first shard has the definition, and the delayed records and cron entries of a topic.
+            // The controller shard has the definition, and the delayed records and cron entries of a topic.
             R::TopicCreate(_) | R::TopicPlan(_) | R::TopicDelete(_) | R::TopicMove(_) | R::ModuleDeploy(_) | R::ModulePlan(_) | R::ModuleDownload(_)
             | R::ModulePause(_) | R::ModuleResume(_) | R::ModuleDiff(_) | R::ModuleRollback(_) | R::ModuleLimits(_) | R::ModuleDelete(_)
             | R::ModuleDependents(_) | R::WebhookCreate(_) | R::WebhookAlter(_) | R::WebhookReplace(_) | R::WebhookPlan(_) | R::WebhookRotate(_)
@@ -222,7 +222,7 @@ impl Parts {
             | R::Timeline(_) | R::ReplayLs(_) | R::ReplayShow(_) | R::ReplaySet(_) | R::GroupPoll(_) | R::GroupCommit(_) | R::GroupLeave(_)
             | R::GroupLs(_) | R::GroupDescribe(_) | R::GroupDelete(_) | R::QueueLs(_) | R::TokenCreate(_) | R::TokenLs(_) | R::TokenAlter(_)
             | R::TokenPlan(_) | R::TokenRevoke(_) | R::ClusterStatus(_) | R::ClusterDrain(_) | R::AuditLs(_) | R::ScheduleLs(_)
-            | R::ScheduleDescribe(_) | R::ScheduleCancel(_) | R::CronLs(_) | R::CronDelete(_) => self.send(ShardId::FIRST, request).await?,
+            | R::ScheduleDescribe(_) | R::ScheduleCancel(_) | R::CronLs(_) | R::CronDelete(_) => self.send(ShardId::CONTROLLER, request).await?,
         })
     }
 }

@@ -64,7 +64,7 @@ impl Admin {
     }
 
     /// Returns the broker's status. In a cluster, topics, deployments and totals cover all shards;
-    /// the other fields come from the owner of the first shard.
+    /// the other fields come from the owner of the controller shard.
     pub async fn status(&self) -> Result<BrokerStatus, Error> {
         self.call_all(ops::Status).await
     }
@@ -86,7 +86,7 @@ impl Admin {
     }
 
     /// Like [`backup`](Self::backup), for all shards of a cluster. The directory is on the machine
-    /// of the first shard's owner. If there is no other shard, the two are the same.
+    /// of the controller shard's owner. If there is no other shard, the two are the same.
     ///
     /// # Errors
     /// [`Error::Rejected`]: bad request if the directory is not empty, or a shard is unavailable.

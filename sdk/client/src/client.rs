@@ -55,7 +55,7 @@ struct Inner {
     linking: tokio::sync::Mutex<Option<(Instant, Error)>>,
     /// Set when the application has closed the client.
     closed: Arc<SetOnce<()>>,
-    /// The client of the first shard; None if this is it.
+    /// The client of the controller shard; None if this is it.
     first: Option<Weak<Self>>,
     /// The clients of other shards, if this is the first one.
     others: Mutex<BTreeMap<ShardId, Client>>,
@@ -108,7 +108,7 @@ impl Client {
             Some(first) => first.upgrade().map(|inner| Self { inner }),
         };
         let known = |first: &Self| match shard {
-            ShardId::FIRST => Some(first.clone()),
+            ShardId::CONTROLLER => Some(first.clone()),
             _ => first.inner.others.lock().get(&shard).cloned(),
         };
         if let Some(known) = first.as_ref().and_then(known) {

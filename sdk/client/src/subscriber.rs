@@ -340,9 +340,9 @@ async fn open_reader(
             None => (client.retry(), Error::is_connection_error),
         };
         let result = Box::pin(retry.run(is_transient, opening)).await;
-        // The first shard reports the added partitions of a spread topic before the others have them.
+        // The controller shard reports the added partitions of a spread topic before the others have them.
         let may_be_behind =
-            options.partition.is_none() && retry.client().shard_id() != ShardId::FIRST;
+            options.partition.is_none() && retry.client().shard_id() != ShardId::CONTROLLER;
         match result {
             Err(error) if may_be_behind && error.code() == Some(ErrorCode::UnknownPartition) => {
                 catching_up.wait(error).await?;

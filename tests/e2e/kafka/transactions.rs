@@ -36,7 +36,7 @@ async fn start() -> (Broker, Producer, Connection) {
     (broker, producer, kafka)
 }
 
-/// One broker with the topic `t` in the first shard, and `far` in the second.
+/// One broker with the topic `t` in the controller shard, and `far` in the second.
 async fn start_two_shards() -> Cluster {
     let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 1).await;
     cluster.brokers[&0].run("topic create t --shard 0").await.ok();

@@ -140,7 +140,7 @@ async fn a_backup_under_load_restores_all_shards_or_none() {
     fs::remove_file(incomplete.path().join("shards.json")).unwrap();
     assert_not_restored(&store, incomplete.path(), "is incomplete").await;
 
-    // A file in place of its temporary copy interrupts the restore after the first shard.
+    // A file in place of its temporary copy interrupts the restore after the controller shard.
     let (url, blocked) = (store.url(), DataDir::new());
     fs::write(blocked.path().join("restoring-1"), "").unwrap();
     assert_refused(&blocked, &["--store", &url, "--restore-from", dir], "shard-1").await;

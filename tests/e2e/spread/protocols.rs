@@ -74,7 +74,7 @@ async fn http_and_kafka_clients_reach_every_partition() {
     check_full_partition(first).await;
 }
 
-/// The first shard accepts a list, although its records for another shard must wait.
+/// The controller shard accepts a list, although its records for another shard must wait.
 async fn check_full_partition(first: &Broker) {
     first
         .run("topic create full --partitions 2 --retention-bytes 1KiB --on-full reject")

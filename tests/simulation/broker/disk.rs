@@ -22,7 +22,7 @@ use tokio::sync::watch;
 pub(super) struct Disk {
     storage: Arc<Detachable>,
     store: JournalStore,
-    /// A journal is always that of the first shard, so this replaces what it reports.
+    /// A journal is always that of the controller shard, so this replaces what it reports.
     shard: ShardId,
     /// The number of snapshots that the model has seen.
     snapshots: watch::Sender<u64>,

@@ -148,7 +148,7 @@ impl Network {
     /// A shard that has yet to apply the definitions that the first one has published.
     pub(super) fn outdated_shard(&self) -> Option<ShardId> {
         let published =
-            self.directory.contents.borrow().get(&ShardId::FIRST).map(|first| first.revision);
+            self.directory.contents.borrow().get(&ShardId::CONTROLLER).map(|first| first.revision);
         let applied = self.applied.lock().unwrap();
         let mut others = (1..self.directory.shard_count).map(ShardId);
         others.find(|shard| applied.get(shard).copied().flatten() < published)

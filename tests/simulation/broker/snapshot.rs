@@ -158,7 +158,7 @@ impl Broker {
 
     async fn read(&self, model: &Model, audit: bool) -> Result<Snapshot, Fault> {
         let layout = model.layout;
-        let mut status = self.call_in(ShardId::FIRST, ops::Status).await?;
+        let mut status = self.call_in(ShardId::CONTROLLER, ops::Status).await?;
         for shard in layout.all_shards().into_iter().skip(1) {
             ops::Status.merge(&mut status, self.call_in(shard, ops::Status).await?);
         }

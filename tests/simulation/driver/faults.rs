@@ -97,7 +97,7 @@ impl Driver {
 
     pub(super) async fn restore(&mut self) -> Checked {
         let Some((directory, mut model)) = self.backup.take() else { return Ok(()) };
-        self.kill(ShardId::FIRST, None).await;
+        self.kill(ShardId::CONTROLLER, None).await;
         self.machines[0].receiver.take();
         self.exchanges.clear();
         self.restored_keys = self.bodies.keys().cloned().collect();
@@ -105,7 +105,7 @@ impl Driver {
         model.exercised = std::mem::take(&mut self.model.exercised);
         self.model = model;
         self.advance(100).await;
-        self.start_again(ShardId::FIRST, Feature::Restore).await
+        self.start_again(ShardId::CONTROLLER, Feature::Restore).await
     }
 
     async fn start_again(&mut self, shard: ShardId, feature: Feature) -> Checked {

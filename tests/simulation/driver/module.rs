@@ -29,7 +29,7 @@ static MODULES: LazyLock<Modules> = LazyLock::new(|| {
         let consumer = compile("simulated").await;
         let router = compile("simulated-router").await;
         let stream = compile("simulated-stream").await;
-        broker.shard(ShardId::FIRST).shut_down().await.unwrap();
+        broker.shard(ShardId::CONTROLLER).shut_down().await.unwrap();
         Modules { consumer, router, stream }
     }))
 });

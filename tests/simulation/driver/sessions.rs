@@ -66,7 +66,7 @@ impl Driver {
         for (name, must_end) in self.model.idle_queues(ms) {
             let ends = must_end || self.crash.is_some() || {
                 let (queues, queue) =
-                    (self.broker.shard(ShardId::FIRST).engine.queues(), parsed(&name));
+                    (self.broker.shard(ShardId::CONTROLLER).engine.queues(), parsed(&name));
                 let worker = worker_name(SESSION_WORKER);
                 let opening = queues.open_session(&queue, worker, SessionRole::Passive, None);
                 Box::pin(opening).await.is_err()

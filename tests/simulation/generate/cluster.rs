@@ -9,7 +9,7 @@ use crate::operation::Place::{In, Spread};
 use crate::operation::{Layout, Operation, Place, Spec, StreamOperation, TOPICS};
 
 /// A full topic blocks forwarding queues, and a snapshot needs them empty. The backup of a cluster needs an
-/// object store. Other protocols create their topology in the first shard.
+/// object store. Other protocols create their topology in the controller shard.
 pub(crate) fn is_available(feature: Feature) -> bool {
     !matches!(feature, Feature::Full | Feature::Restore) && !feature.is_topology()
 }

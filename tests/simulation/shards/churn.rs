@@ -33,7 +33,7 @@ pub(crate) fn run() -> Result<(), String> {
 
 async fn run_steps(driver: &mut Driver) -> Checked {
     driver.start_all().await?;
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     for (name, route_only) in [("in", true), ("stable", false)] {
         let policy = TopicPolicy { route_only, ..TopicPolicy::default() };
         Box::pin(engine.topics().create(&topic(name), 1, policy)).await?;
@@ -114,7 +114,7 @@ async fn publish(
 }
 
 async fn step(driver: &mut Driver, sent: &mut Vec<Content>) -> Checked {
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let depth = driver.rng.between(1, 4);
     let is_done = AtomicBool::new(false);
     let churning = Box::pin(churn(&engine, &is_done));
@@ -122,7 +122,7 @@ async fn step(driver: &mut Driver, sent: &mut Vec<Content>) -> Checked {
     driver.response(futures_util::future::try_join(churning, publishing)).await??;
     drop(engine);
     Box::pin(driver.restart()).await?;
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let found = Box::pin(read(&engine, "stable", 0)).await?.records;
     let rule = "the deletion of a destination loses and reorders no copy for another";
     ensure!(found == *sent, rule, "{found:?} instead of {sent:?}");

@@ -39,7 +39,7 @@ pub(crate) fn run() -> Result<(), String> {
 
 async fn run_steps(driver: &mut Driver) -> Checked {
     driver.start_all().await?;
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
     Box::pin(engine.topics().create(&topic("in"), 1, policy)).await?;
     drop(engine);
@@ -56,7 +56,7 @@ async fn declare(
     name: &str,
     is_new: bool,
 ) -> Checked<Session> {
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let operator = Principal::Operator;
     let queue = deployment(name);
     let declaration = QueueDeclaration {
@@ -94,7 +94,7 @@ async fn declare(
 
 /// Leases one of `count` records, purges the others, and acks it.
 async fn consume(driver: &Driver, session: &Session, name: &str, count: u64) -> Checked {
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let operator = Principal::Operator;
     let polled = driver.response(Box::pin(session.receive(&operator, CREDIT, 30_000))).await??;
     let records = polled.records;
@@ -125,7 +125,7 @@ async fn wait_for_end(driver: &Driver, engine: &Engine, name: &str, step_ms: u64
 }
 
 async fn step(driver: &mut Driver, is_first: bool) -> Checked {
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let holder = engine.queues().new_holder()?;
     let mut sessions = Vec::new();
     for name in QUEUES {
@@ -143,12 +143,12 @@ async fn step(driver: &mut Driver, is_first: bool) -> Checked {
     }
     let mut ending = "close the connection".to_owned();
     if driver.rng.once_in(2) {
-        ending = Box::pin(driver.crash(ShardId::FIRST)).await?;
+        ending = Box::pin(driver.crash(ShardId::CONTROLLER)).await?;
     }
     driver.history.push(ending);
     drop((sessions, holder, engine));
     driver.start_all().await?;
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     wait_for_end(driver, &engine, "held", 100).await?;
     wait_for_end(driver, &engine, "idle", EXPIRES_MS).await
 }

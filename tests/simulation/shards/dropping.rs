@@ -67,7 +67,7 @@ async fn scenario(driver: &mut Driver) -> Checked {
 
 async fn set_up(driver: &Driver) -> Checked {
     let shards = driver.shards();
-    let first = driver.engine(ShardId::FIRST).unwrap();
+    let first = driver.engine(ShardId::CONTROLLER).unwrap();
     let name = topic("jobs");
     let request = TopicCreate::new(name.clone(), u32::from(SHARDS), TopicPolicy::default());
     Box::pin(first.topics().create_as(&Principal::Operator, request, true)).await?;

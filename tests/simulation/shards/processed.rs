@@ -37,7 +37,7 @@ fn group() -> GroupName {
 }
 
 fn engine(driver: &Driver) -> Engine {
-    driver.engine(ShardId::FIRST).unwrap()
+    driver.engine(ShardId::CONTROLLER).unwrap()
 }
 
 async fn scenario(driver: &mut Driver) -> Checked {
@@ -56,7 +56,7 @@ async fn scenario(driver: &mut Driver) -> Checked {
             "commit" => Box::pin(move_group(driver, "jobs", StartPosition::Latest)).await?,
             "rewind" => Box::pin(move_group(driver, "jobs", StartPosition::Earliest)).await?,
             _ => {
-                driver.crash(ShardId::FIRST).await?;
+                driver.crash(ShardId::CONTROLLER).await?;
                 driver.start_all().await?;
             }
         }

@@ -62,7 +62,7 @@ async fn scenario(driver: &mut Driver) -> Checked {
 
 async fn set_up(driver: &Driver) -> Checked {
     let shards = driver.shards();
-    let first = driver.engine(ShardId::FIRST).unwrap();
+    let first = driver.engine(ShardId::CONTROLLER).unwrap();
     let topics = first.topics();
     for (name, route_only) in [("in", true), ("copies", false)] {
         let policy = TopicPolicy { route_only, ..TopicPolicy::default() };
@@ -107,7 +107,7 @@ async fn check(driver: &Driver, acknowledged: &[Content]) -> Checked {
         let record = engines[0].topics().record(&topic(name))?;
         let mut found = Vec::new();
         for partition in 0..PARTITIONS {
-            let shard = record.remote_shard(partition).unwrap_or(ShardId::FIRST);
+            let shard = record.remote_shard(partition).unwrap_or(ShardId::CONTROLLER);
             found.extend(read(&engines[usize::from(shard.0)], name, partition).await?.records);
         }
         let matches =

@@ -35,7 +35,7 @@ async fn scenario(driver: &mut Driver) -> Checked {
     for round in 0..ROUNDS {
         Box::pin(reject(driver, round)).await?;
         if driver.rng.once_in(3) {
-            let what = Box::pin(driver.crash(ShardId::FIRST)).await?;
+            let what = Box::pin(driver.crash(ShardId::CONTROLLER)).await?;
             driver.history.push(what);
             Box::pin(driver.repair()).await?;
         }
@@ -44,7 +44,7 @@ async fn scenario(driver: &mut Driver) -> Checked {
 }
 
 async fn set_up(driver: &Driver) -> Checked {
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     for name in ["work", "wait"] {
         Box::pin(engine.topics().create(&topic(name), 1, TopicPolicy::default())).await?;
     }
@@ -65,7 +65,7 @@ async fn set_up(driver: &Driver) -> Checked {
 
 /// Receives the record after this number of rounds, and rejects it.
 async fn reject(driver: &Driver, round: u64) -> Checked {
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let format = |_: &WaitReason| String::new();
     let (queues, operator) = (engine.queues(), Principal::Operator);
     let receive = QueuePoll { max: 2, wait_ms: 30_000, ..QueuePoll::new(deployment("work")) };

@@ -52,7 +52,7 @@ async fn run_steps(driver: &mut Driver) -> Checked {
 }
 
 async fn subscribe(driver: &Driver) -> Checked {
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let operator = Principal::Operator;
     for name in ["in", QUEUES[0], QUEUES[1]] {
         let policy = TopicPolicy { route_only: name == "in", ..TopicPolicy::default() };
@@ -87,7 +87,7 @@ async fn subscribe(driver: &Driver) -> Checked {
 
 /// Creates or deletes a queue. Its topic stays.
 async fn set_queue(driver: &Driver, name: &str, exists: bool) -> Checked {
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let operator = Principal::Operator;
     let queue = deployment(name);
     if exists {
@@ -106,7 +106,7 @@ async fn set_queue(driver: &Driver, name: &str, exists: bool) -> Checked {
 
 /// Produces a record, and checks how many copies each destination has by then.
 async fn publish(driver: &Driver, expected: [u64; 2]) -> Checked {
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let source = topic("in");
     let batch = RecordBatch::from_records([&Record::default()]).unwrap();
     let produce = async { engine.topics().produce(&source, 0, batch).await?.await };

@@ -177,7 +177,7 @@ impl Run<'_> {
     }
 
     async fn set_up(&self) -> Checked {
-        let first = self.driver.engine(ShardId::FIRST).unwrap();
+        let first = self.driver.engine(ShardId::CONTROLLER).unwrap();
         for name in TOPICS.into_iter().chain(["count-dead", "work-dead"]) {
             let request = TopicCreate::new(topic(name), PARTITIONS, TopicPolicy::default());
             Box::pin(first.topics().create_as(&Principal::Operator, request, true)).await?;
@@ -227,7 +227,7 @@ impl Run<'_> {
                 Box::pin(self.write(0, partition)).await?;
             }
         }
-        self.driver.network.break_link(ShardId::FIRST, ShardId(1));
+        self.driver.network.break_link(ShardId::CONTROLLER, ShardId(1));
         if self.clients[0].open.is_some() {
             Box::pin(self.end(0, TransactionResult::Commit)).await?;
         }
@@ -368,13 +368,13 @@ impl Run<'_> {
         let id = id_of(client);
         let before = self.clients[client].producer.as_ref().map(|producer| producer.identity);
         let own = if self.rng.once_in(3) { before } else { None };
-        let first = self.driver.engine(ShardId::FIRST);
+        let first = self.driver.engine(ShardId::CONTROLLER);
         let fences =
             first.is_some_and(|first| state(&first, client) == Some(TransactionState::Ongoing));
         let register = async |first: &Engine| {
             first.transactions().register(&Principal::Operator, &id, TIMEOUT_MS as i32, own).await
         };
-        let reply = self.request(ShardId::FIRST, register).await?;
+        let reply = self.request(ShardId::CONTROLLER, register).await?;
         let what = format!("{id} registers as {own:?}: {reply:?}");
         match reply {
             Reply::Done(identity) => {
@@ -408,7 +408,7 @@ impl Run<'_> {
         let add = async |first: &Engine| {
             first.transactions().add_partitions(&id, identity, &partitions).await
         };
-        let reply = self.request(ShardId::FIRST, add).await?;
+        let reply = self.request(ShardId::CONTROLLER, add).await?;
         let what = format!("{id} adds partition {partition} to {index}: {reply:?}");
         if !self.accept(client, reply)? {
             return Ok(what);
@@ -438,7 +438,7 @@ impl Run<'_> {
             transactions.add_group(&id, identity, &group).await?;
             transactions.add_offsets(&id, identity, (&group, "", -1), vec![offset.clone()]).await
         };
-        let reply = self.request(ShardId::FIRST, add).await?;
+        let reply = self.request(ShardId::CONTROLLER, add).await?;
         let what = format!("{id} adds an offset of {partition} to {index}: {reply:?}");
         self.accept(client, reply)?;
         Ok(what)
@@ -449,7 +449,7 @@ impl Run<'_> {
         let (id, commits) = (id_of(client), result == TransactionResult::Commit);
         self.model.close(index, if commits { Fate::Unknown } else { Fate::Aborted });
         let end = async |first: &Engine| first.transactions().end(&id, identity, result).await;
-        let reply = self.request(ShardId::FIRST, end).await?;
+        let reply = self.request(ShardId::CONTROLLER, end).await?;
         let what = format!("{id} ends {index} with {result:?}: {reply:?}");
         if self.accept(client, reply)? {
             self.clients[client].open = None;
@@ -495,9 +495,9 @@ impl Run<'_> {
         };
         let shard = self.shard_of(partition);
         let replies = [
-            self.send(ShardId::FIRST, &add).await?,
+            self.send(ShardId::CONTROLLER, &add).await?,
             self.send(shard, &append).await?,
-            self.send(ShardId::FIRST, &commit).await?,
+            self.send(ShardId::CONTROLLER, &commit).await?,
         ];
         let what = format!("the zombie of {id} writes to {partition} and commits: {replies:?}");
         let has_succeeded = replies.iter().any(|reply| matches!(reply, Reply::Done(())));
@@ -510,7 +510,7 @@ impl Run<'_> {
 
     /// Lets all timeouts pass. The clients do not notice, and go on.
     async fn expire(&mut self) -> Checked<String> {
-        let first = self.driver.engine(ShardId::FIRST);
+        let first = self.driver.engine(ShardId::CONTROLLER);
         let is_open =
             |first: &Engine, client: usize| state(first, client) == Some(TransactionState::Ongoing);
         let had_open = first.iter().any(|first| (0..CLIENTS).any(|client| is_open(first, client)));
@@ -540,7 +540,7 @@ impl Run<'_> {
             }
         }
         Box::pin(self.work(&engine)).await?;
-        let Some(first) = self.driver.engine(ShardId::FIRST) else { return Ok(()) };
+        let Some(first) = self.driver.engine(ShardId::CONTROLLER) else { return Ok(()) };
         for index in 0..self.model.transactions.len() {
             let offsets = first.groups().committed_offsets(&group_of(index), None).await?;
             let ids: BTreeSet<_> = offsets.iter().map(|offset| offset_id(index, offset)).collect();
@@ -590,7 +590,7 @@ impl Run<'_> {
     }
 
     fn check_ended(&self) -> Checked {
-        let first = self.driver.engine(ShardId::FIRST).unwrap();
+        let first = self.driver.engine(ShardId::CONTROLLER).unwrap();
         for client in 0..CLIENTS {
             if let Some(state @ (TransactionState::Ongoing | TransactionState::Prepare(_))) =
                 state(&first, client)

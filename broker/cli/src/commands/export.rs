@@ -274,7 +274,7 @@ impl Export {
         });
         // The cluster does not record why a topic is in one shard. Without the key, it might be spread.
         let shard = topic.shard.filter(|_| topic.shards.is_empty());
-        let shard = shard.filter(|shard| is_spreading || *shard != ShardId::FIRST);
+        let shard = shard.filter(|shard| is_spreading || *shard != ShardId::CONTROLLER);
         let declared = Topic::new(name.clone(), topic.partitions.len() as u32, policy);
         self.declarations
             .topics

@@ -240,7 +240,7 @@ pub struct ShardId(pub u16);
 impl ShardId {
     /// The shard that always exists: it allocates topic names, and stores groups, tokens and
     /// modules.
-    pub const FIRST: Self = Self(0);
+    pub const CONTROLLER: Self = Self(0);
 }
 
 macro_rules! hex_id {

@@ -524,7 +524,7 @@ impl Deployments {
     }
 
     /// Checks that a deployment belongs here: it exists, or the first of its topics that exists is here.
-    /// The sources come first. The first shard defines all that are spread, and has the predeclared exchanges.
+    /// The sources come first. The controller shard defines all that are spread, and has the predeclared exchanges.
     fn require_deployment<'a>(
         &self,
         name: &DeploymentName,
@@ -534,17 +534,17 @@ impl Deployments {
         let catalog = self.db.views.catalog();
         let placed = PlacedName::Deployment(name.clone());
         let shard_of = |topic: &TopicName| match catalog.topic(topic) {
-            Some(topic) if topic.is_replica() => Some(ShardId::FIRST),
+            Some(topic) if topic.is_replica() => Some(ShardId::CONTROLLER),
             Some(_) => Some(directory.shard),
             None => (directory.place(&PlacedName::Topic(topic.clone()), &catalog))
-                .or_else(|| ForeignName::is_predeclared(topic).then_some(ShardId::FIRST)),
+                .or_else(|| ForeignName::is_predeclared(topic).then_some(ShardId::CONTROLLER)),
         };
         let shard = match directory.place(&placed, &catalog) {
-            _ if catalog.is_replica(name) => ShardId::FIRST,
+            _ if catalog.is_replica(name) => ShardId::CONTROLLER,
             _ if catalog.deployment(name).is_some() => return Ok(()),
             Some(shard) => shard,
             // This shard's quotas and limits must not reject a deployment of another.
-            None => topics.into_iter().find_map(shard_of).unwrap_or(ShardId::FIRST),
+            None => topics.into_iter().find_map(shard_of).unwrap_or(ShardId::CONTROLLER),
         };
         match shard == directory.shard || directory.cluster.is_none() {
             true => Ok(()),

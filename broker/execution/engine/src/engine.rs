@@ -356,9 +356,9 @@ impl Engine {
         self.0.db.redirect(error)
     }
 
-    /// See [`Database::require_first_shard`].
-    pub fn require_first_shard(&self) -> Result<(), Error> {
-        self.0.db.require_first_shard()
+    /// See [`Database::require_controller`].
+    pub fn require_controller(&self) -> Result<(), Error> {
+        self.0.db.require_controller()
     }
 
     /// The options that the engine was opened with.

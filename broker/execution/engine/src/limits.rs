@@ -327,7 +327,7 @@ pub(crate) const PROXY_KEPT_MS: u64 = 60_000;
 /// How long a change of a spread topic or deployment waits for the other shards.
 pub(crate) const REPLICATION_WAIT: Duration = Duration::from_secs(20);
 
-/// How long the first shard holds a request for newer definitions.
+/// How long the controller shard holds a request for newer definitions.
 pub(crate) const REPLICATION_POLL: Duration = Duration::from_secs(5);
 
 /// How often the shards of a stream module exchange the activity of their lanes.

@@ -95,7 +95,7 @@ impl Rules {
         built
     }
 
-    /// Whether a topic is a replica for which the first shard may have bindings or routers that this one lacks.
+    /// Whether a topic is a replica for which the controller shard may have bindings or routers that this one lacks.
     pub(crate) fn is_outdated(
         &self,
         catalog: &logmill_state::views::catalog::Catalog,
@@ -172,7 +172,7 @@ impl Rules {
             if let Some(topic) = table.catalog.topic_name(append.partition.topic) {
                 table.catalog.require_ordinary(topic)?;
                 if self.is_outdated(&table.catalog, topic) {
-                    return Err(Error::ShardTimeout(logmill_model::ShardId::FIRST));
+                    return Err(Error::ShardTimeout(logmill_model::ShardId::CONTROLLER));
                 }
                 self.check_applied(table, topic)?;
             }

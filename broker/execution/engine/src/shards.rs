@@ -2,7 +2,7 @@
 //!
 //! No commit spans shards. A record for a partition of another shard is committed to a local *forwarding
 //! queue*, and [sent](forwarder) from there. Its shard [appends](receive) it together with its position in that
-//! queue, so it arrives exactly once and in order. The first shard defines the topics and deployments that
+//! queue, so it arrives exactly once and in order. The controller shard defines the topics and deployments that
 //! are spread, and the others [replicate](replication) them.
 
 mod forwarder;
@@ -39,7 +39,7 @@ pub struct Shards {
     forwarders: Arc<forwarder::Forwarders>,
     /// Changes when another shard has acknowledged records.
     progress: watch::Sender<()>,
-    /// In the first shard: what the others have reported since it was opened.
+    /// In the controller shard: what the others have reported since it was opened.
     replication: watch::Sender<BTreeMap<ShardId, Replication>>,
     first_starts: Arc<FirstStarts>,
     room_locks: Arc<room::Locks>,

@@ -202,7 +202,7 @@ impl Supervisor {
         }
     }
 
-    /// Whether a deployment is a replica that the first shard may have changed, so that it must not run.
+    /// Whether a deployment is a replica that the controller shard may have changed, so that it must not run.
     pub(crate) fn is_outdated(&self, catalog: &Catalog, name: &DeploymentName) -> bool {
         catalog.is_replica(name) && !self.db.peers.is_current()
     }

@@ -269,7 +269,7 @@ impl Topics {
 
     /// Rejects a change that makes a topic route-only while it has readers, or users in other shards.
     async fn check_route_only(&self, name: &TopicName, change: &PolicyChange) -> Result<(), Error> {
-        // A replica redirects to the first shard, which asks the others.
+        // A replica redirects to the controller shard, which asks the others.
         let is_stored = |topic: Arc<TopicRecord>| !topic.policy.route_only && !topic.is_replica();
         if change.route_only != Some(true) || !self.db.topic(name).is_ok_and(is_stored) {
             return Ok(());
@@ -293,7 +293,7 @@ impl Topics {
         Ok(())
     }
 
-    /// Rejects `remove_processed` unless the topic is in the first shard, and stays there.
+    /// Rejects `remove_processed` unless the topic is in the controller shard, and stays there.
     fn check_removal(
         &self,
         name: &TopicName,
@@ -384,7 +384,7 @@ impl Topics {
         owner: Option<&Owner>,
         created_ts: Option<Timestamp>,
     ) -> Result<(), Error> {
-        // A replica redirects to the first shard, which asks the others.
+        // A replica redirects to the controller shard, which asks the others.
         if self.db.topic(name).is_ok_and(|topic| !topic.is_replica()) {
             self.require_no_remote_users(name).await?;
         }
@@ -536,7 +536,7 @@ impl Topics {
             _ if catalog.topic(topic).is_some() => return Ok(()),
             Some(shard) => shard,
             None if directory.needs_claims() && requested != Some(self.db.shard()) => {
-                ShardId::FIRST
+                ShardId::CONTROLLER
             }
             None => match requested.filter(|requested| *requested != self.db.shard()) {
                 Some(requested) => directory.add_shard(requested).map(|()| requested)?,

@@ -1,7 +1,7 @@
 //! Transactions of Kafka producers.
 //!
 //! A producer adds partitions to its transaction, and appends to them at once. Readers stop at its first
-//! record until it has ended (`broker/storage/state/src/database/read.rs`). The first shard is the *coordinator*:
+//! record until it has ended (`broker/storage/state/src/database/read.rs`). The controller shard is the *coordinator*:
 //! **one commit there decides a transaction**, and holds the offsets of its groups and that shard's markers.
 //! The other shards, its *participants*, get the result by requests that are repeated until they succeed.
 
@@ -425,7 +425,7 @@ impl Transactions {
     }
 
     fn require_coordinator(&self) -> Result<(), Error> {
-        self.db.require_first_shard()?;
+        self.db.require_controller()?;
         self.db.quarantine.require_transactions()
     }
 

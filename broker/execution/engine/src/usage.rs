@@ -17,7 +17,7 @@ pub(crate) fn list(db: &Database, principal: &Principal) -> Vec<Usage> {
     let crons: Vec<_> = db.views.schedules().crons().values().cloned().collect();
     let cron_bytes = principal.cron_usage(crons.iter().map(|cron| &cron.entry));
     let tokens = db.views.tokens().by_name.len() as u64;
-    let manages_tokens = principal.is_administrator() && shard == ShardId::FIRST;
+    let manages_tokens = principal.is_administrator() && shard == ShardId::CONTROLLER;
     let all = [
         (Total::Deployments, count, deployments),
         (Total::ModuleMemory, memory, module_memory_bytes),

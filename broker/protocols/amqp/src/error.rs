@@ -121,7 +121,7 @@ impl Error {
         Code::NotImplemented.error(format!("Logmill does not support {feature}"))
     }
 
-    /// The broker no longer serves the first shard, or no longer reaches its owner.
+    /// The broker no longer serves the controller shard, or no longer reaches its owner.
     pub(crate) fn moved() -> Self {
         let text = "the broker is shutting down, or a failover is in progress; reconnect";
         Code::ConnectionForced.error(text)

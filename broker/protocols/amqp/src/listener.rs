@@ -1,4 +1,4 @@
-//! Accepts AMQP connections, and serves them or relays them to the owner of the first shard.
+//! Accepts AMQP connections, and serves them or relays them to the owner of the controller shard.
 
 use std::io::{self, ErrorKind};
 use std::pin::pin;
@@ -56,7 +56,7 @@ pub fn serve(
     Box::pin(tcp::listen(service, protocol, listener, tls, serve_client))
 }
 
-/// Serves one connection until it closes, or relays it to the owner of the first shard.
+/// Serves one connection until it closes, or relays it to the owner of the controller shard.
 ///
 /// # Errors
 /// If the broker has closed it.
@@ -69,7 +69,7 @@ pub async fn serve_client(client: TcpClient) -> Result<(), Closed> {
         visitor.step(stream.shutdown()).await??;
         return Err(Closed::OtherProtocol);
     }
-    let first = Resource::Shard(ShardId::FIRST);
+    let first = Resource::Shard(ShardId::CONTROLLER);
     let route = visitor.step(Box::pin(service.locate(&first, Protocol::Amqp, origin))).await?;
     match route.map_err(|fault| Closed::Reason(fault.text))? {
         Route::Local(shard) => {
@@ -256,7 +256,7 @@ async fn relay(
     let rejection = tokio::select! {
         () = requests => None,
         result = responses => result?,
-        () = service.owner_changes(ShardId::FIRST) => None,
+        () = service.owner_changes(ShardId::CONTROLLER) => None,
         () = service.ending() => None,
     };
     let mut last = unsent.to_vec();

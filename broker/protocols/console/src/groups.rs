@@ -31,8 +31,8 @@ struct List {
 
 async fn list(Extension(broker): BrokerExt) -> Page {
     let queues = broker.call_all(ops::QueueLs).await?;
-    // The first shard stores all groups.
-    let has_groups = !broker.missing_shards().contains(&ShardId::FIRST);
+    // The controller shard stores all groups.
+    let has_groups = !broker.missing_shards().contains(&ShardId::CONTROLLER);
     let groups = if has_groups { broker.call(ops::GroupLs).await? } else { Vec::new() };
     let mut deployments = deployments::rows(&queues, &broker.history(None).await);
     // A worker sees its queues, but their pages require the right to manage them.
@@ -95,8 +95,8 @@ async fn reset(
         let topics = broker.call_all(ops::TopicLs).await?;
         let is_certain =
             topics.iter().any(|found| found.name == topic && found.policy.remove_processed);
-        // All topics that remove processed records are in the first shard.
-        if is_certain || broker.missing_shards().contains(&ShardId::FIRST) {
+        // All topics that remove processed records are in the controller shard.
+        if is_certain || broker.missing_shards().contains(&ShardId::CONTROLLER) {
             let frame = Frame::new(&*broker, "/groups", "Confirm reset");
             return render(&ConfirmReset { frame, group, topic, to, is_certain });
         }

@@ -439,7 +439,7 @@ async fn pages_with_lists_name_the_unavailable_shards() {
         assert!(main.contains("Incomplete: shards 0, 2 are unavailable."), "{path}: {page}");
         let requests = broker.requests.lock().unwrap();
         let waits = requests.iter().any(|request| matches!(request, Request::GroupLs(_)));
-        assert!(!waits, "{path} waits for the first shard");
+        assert!(!waits, "{path} waits for the controller shard");
     }
 }
 
@@ -658,7 +658,7 @@ async fn change_sends_request_and_redirects() {
 async fn a_reset_that_may_remove_records_needs_confirmation() {
     for (form, missing, warning) in [
         ("topic=in&to=latest", None, Some("Topic in removes processed records")),
-        ("topic=other&to=latest", Some(ShardId::FIRST), Some("If topic other removes")),
+        ("topic=other&to=latest", Some(ShardId::CONTROLLER), Some("If topic other removes")),
         ("topic=in&to=latest&confirmed=true", None, None),
         ("topic=in&to=earliest", None, None),
         ("topic=other&to=latest", None, None),

@@ -63,7 +63,7 @@ async fn serve(
 }
 
 async fn handle(api: &Api, visitor: &Visitor, request: Request) -> Result<Response, Error> {
-    let shard = match visitor.locate(&Resource::Shard(ShardId::FIRST)).await? {
+    let shard = match visitor.locate(&Resource::Shard(ShardId::CONTROLLER)).await? {
         Route::Local(shard) => shard,
         Route::Remote(tunnel) => return Ok(forward(visitor, tunnel, request).await?),
     };

@@ -35,7 +35,7 @@ impl Fixture {
         let (sender, phase) = watch::channel(Phase::Serving);
         let service = Arc::new(Service::new(16, 64 << 20, phase.clone(), None));
         let shard = Arc::new(Shard::new(engine, phase));
-        service.set_shard(ShardId::FIRST, Some(Arc::clone(&shard)));
+        service.set_shard(ShardId::CONTROLLER, Some(Arc::clone(&shard)));
         service.set_operator_tokens(vec![hash_token("secret")]);
         let peer = service.peer(Protocol::Quic, "127.0.0.1:1".parse().unwrap());
         let operator = peer.authenticate(&shard, None, "secret").await.unwrap();

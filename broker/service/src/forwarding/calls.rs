@@ -81,7 +81,7 @@ pub(crate) enum Call {
     Edit(Box<(DeadLetterEdit, Bytes)>),
     /// Returns the metrics of the shard's owner, with the chart of this deployment.
     History(Option<Box<DeploymentName>>),
-    /// Asks the first shard whether a new queue takes over this topic.
+    /// Asks the controller shard whether a new queue takes over this topic.
     MayTakeOver(Box<TopicName>),
 }
 

@@ -11,11 +11,11 @@ use crate::service::Service;
 pub enum Resource {
     /// Any shard, preferably a local one.
     Any,
-    /// The shard of a topic. Missing topics belong to the first shard, which creates them.
+    /// The shard of a topic. Missing topics belong to the controller shard, which creates them.
     Topic(TopicName),
     /// The shard of one partition of a topic.
     Partition(TopicName, u32),
-    /// The shard of a deployment. Missing ones belong to the first shard.
+    /// The shard of a deployment. Missing ones belong to the controller shard.
     Deployment(DeploymentName),
     /// This shard.
     Shard(ShardId),
@@ -60,10 +60,10 @@ impl Service {
                 return local.first().map(|shard| shard.id()).or_else(owned).unwrap_or_default();
             }
         };
-        if let Some(first) = self.shard(ShardId::FIRST) {
+        if let Some(first) = self.shard(ShardId::CONTROLLER) {
             return match first.engine.redirect(unknown) {
                 Error::OtherShard { shard, .. } => shard,
-                _ => ShardId::FIRST,
+                _ => ShardId::CONTROLLER,
             };
         }
         let is_local = |id| local.iter().any(|shard| shard.id() == id);
@@ -76,23 +76,23 @@ impl Service {
             let shards = record.shards();
             (!shards.is_empty()).then(|| shard_of_partition(shards, partition))
         };
-        if let Some(local) = self.shard_of(topic).or_else(|| self.shard(ShardId::FIRST)) {
+        if let Some(local) = self.shard_of(topic).or_else(|| self.shard(ShardId::CONTROLLER)) {
             let record = local.engine.topics().record(topic).ok()?;
             return shard_in(&record);
         }
         let contents = self.contents();
-        shard_in(contents.get(&ShardId::FIRST)?.topics.get(topic)?)
+        shard_in(contents.get(&ShardId::CONTROLLER)?.topics.get(topic)?)
     }
 }
 
 /// The shard of a name that no local shard has, according to the published contents. Without a record of
-/// it, that is the first shard, which knows all names.
+/// it, that is the controller shard, which knows all names.
 fn published_shard(
     name: &PlacedName,
     contents: &Contents,
     is_local: impl Fn(ShardId) -> bool,
 ) -> ShardId {
-    let first = contents.get(&ShardId::FIRST);
+    let first = contents.get(&ShardId::CONTROLLER);
     let place = first.and_then(|first| first.places.get(name));
     place.map(|place| place.shard).filter(|shard| !is_local(*shard)).unwrap_or_default()
 }
@@ -123,7 +123,7 @@ mod tests {
         };
         let places = [(name("remote"), place(2)), (name("gone"), place(1))].into();
         let first = ShardContents { places, ..ShardContents::default() };
-        let contents = Contents::from([(ShardId::FIRST, first)]);
+        let contents = Contents::from([(ShardId::CONTROLLER, first)]);
         let shard = |text| published_shard(&name(text), &contents, |shard| shard == ShardId(1)).0;
         assert_eq!(["remote", "gone", "unknown"].map(shard), [2, 0, 0]);
     }

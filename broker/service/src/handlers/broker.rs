@@ -119,7 +119,7 @@ impl Handler for ops::AuditLs {
 }
 
 impl Handler for ops::TokenCreate {
-    const SCOPE: Scope = Scope::FirstShard;
+    const SCOPE: Scope = Scope::Controller;
 
     fn permission(&self) -> Permission<'_> {
         Permission::Token(&self.name)
@@ -161,7 +161,7 @@ impl Handler for ops::TokenCreate {
 }
 
 impl Handler for ops::TokenAlter {
-    const SCOPE: Scope = Scope::FirstShard;
+    const SCOPE: Scope = Scope::Controller;
 
     fn permission(&self) -> Permission<'_> {
         Permission::Token(&self.name)
@@ -180,7 +180,7 @@ impl Handler for ops::TokenAlter {
 }
 
 impl Handler for ops::TokenPlan {
-    const SCOPE: Scope = Scope::FirstShard;
+    const SCOPE: Scope = Scope::Controller;
 
     fn permission(&self) -> Permission<'_> {
         Permission::Token(&self.name)
@@ -193,7 +193,7 @@ impl Handler for ops::TokenPlan {
 }
 
 impl Handler for ops::TokenLs {
-    const SCOPE: Scope = Scope::FirstShard;
+    const SCOPE: Scope = Scope::Controller;
 
     fn permission(&self) -> Permission<'_> {
         Permission::Authenticated
@@ -210,7 +210,7 @@ impl Handler for ops::TokenLs {
 }
 
 impl Handler for ops::TokenRevoke {
-    const SCOPE: Scope = Scope::FirstShard;
+    const SCOPE: Scope = Scope::Controller;
 
     fn permission(&self) -> Permission<'_> {
         Permission::Token(&self.name)

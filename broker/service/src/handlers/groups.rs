@@ -12,7 +12,7 @@ use crate::caller::{Context, Cost, Handler, Scope};
 use crate::permission::Permission;
 
 impl Handler for ops::GroupPoll {
-    const SCOPE: Scope = Scope::FirstShard;
+    const SCOPE: Scope = Scope::Controller;
 
     fn permission(&self) -> Permission<'_> {
         Permission::Member(&self.0.group, self.0.topics.iter().collect())
@@ -24,7 +24,7 @@ impl Handler for ops::GroupPoll {
 }
 
 impl Handler for ops::GroupCommit {
-    const SCOPE: Scope = Scope::FirstShard;
+    const SCOPE: Scope = Scope::Controller;
 
     fn permission(&self) -> Permission<'_> {
         Permission::Member(
@@ -49,7 +49,7 @@ impl Handler for ops::GroupCommit {
 }
 
 impl Handler for ops::GroupLeave {
-    const SCOPE: Scope = Scope::FirstShard;
+    const SCOPE: Scope = Scope::Controller;
 
     fn permission(&self) -> Permission<'_> {
         Permission::Member(&self.group, Vec::new())
@@ -61,7 +61,7 @@ impl Handler for ops::GroupLeave {
 }
 
 impl Handler for ops::GroupLs {
-    const SCOPE: Scope = Scope::FirstShard;
+    const SCOPE: Scope = Scope::Controller;
     const COST: Cost = Cost::Large;
 
     fn permission(&self) -> Permission<'_> {
@@ -84,7 +84,7 @@ impl Handler for ops::GroupLs {
 }
 
 impl Handler for ops::GroupDescribe {
-    const SCOPE: Scope = Scope::FirstShard;
+    const SCOPE: Scope = Scope::Controller;
 
     fn permission(&self) -> Permission<'_> {
         Permission::Group(&self.group)
@@ -96,7 +96,7 @@ impl Handler for ops::GroupDescribe {
 }
 
 impl Handler for ops::GroupReset {
-    const SCOPE: Scope = Scope::FirstShard;
+    const SCOPE: Scope = Scope::Controller;
 
     fn permission(&self) -> Permission<'_> {
         Permission::Member(&self.0.group, vec![&self.0.topic])
@@ -112,7 +112,7 @@ impl Handler for ops::GroupReset {
 }
 
 impl Handler for ops::GroupDelete {
-    const SCOPE: Scope = Scope::FirstShard;
+    const SCOPE: Scope = Scope::Controller;
 
     fn permission(&self) -> Permission<'_> {
         Permission::Group(&self.group)
@@ -134,7 +134,7 @@ pub struct GroupDeleteOffsets {
 operation!("group.delete_offsets" GroupDeleteOffsets -> BTreeSet<TopicName>, Admin);
 
 impl Handler for GroupDeleteOffsets {
-    const SCOPE: Scope = Scope::FirstShard;
+    const SCOPE: Scope = Scope::Controller;
 
     fn permission(&self) -> Permission<'_> {
         Permission::Member(

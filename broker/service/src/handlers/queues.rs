@@ -191,8 +191,8 @@ pub(crate) fn may_have_other_readers(
     {
         return true;
     }
-    // Only the owner of the first shard knows the groups.
-    let Some(first) = cx.service().shard(ShardId::FIRST) else { return true };
+    // Only the owner of the controller shard knows the groups.
+    let Some(first) = cx.service().shard(ShardId::CONTROLLER) else { return true };
     let groups = first.engine.groups();
     groups.names().iter().any(|group| groups.topics_of(group).contains(topic))
 }

@@ -61,7 +61,7 @@ impl Caller {
         let cx = self.route(|_| true).open("group.ls", &Permission::AnyTopic(Right::Consume))?;
         let mut names = cx.engine().groups().names();
         names.retain(|name| {
-            cx.engine().require_first_shard().is_ok() && cx.allows(Permission::Group(name))
+            cx.engine().require_controller().is_ok() && cx.allows(Permission::Group(name))
         });
         let describe = |name: GroupName| {
             (name.clone(), cx.engine().groups().describe_classic(&name).unwrap_or_else(empty))
@@ -71,7 +71,7 @@ impl Caller {
 
     pub(super) fn coordinator(&self) -> Result<Context> {
         let cx = self.route(|_| true);
-        cx.engine().require_first_shard()?;
+        cx.engine().require_controller()?;
         Ok(cx)
     }
 }

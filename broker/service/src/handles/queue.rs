@@ -97,10 +97,10 @@ impl Caller {
     /// up the topic.
     ///
     /// # Errors
-    /// Not owner or unknown, if the first shard is unavailable.
+    /// Not owner or unknown, if the controller shard is unavailable.
     pub async fn may_take_over(&self, topic: &TopicName) -> Result<bool> {
         let call = Call::MayTakeOver(Box::new(topic.clone()));
-        match self.call_shard(logmill_model::ShardId::FIRST, &call).await? {
+        match self.call_shard(logmill_model::ShardId::CONTROLLER, &call).await? {
             Reply::MayTakeOver(is_allowed) => Ok(is_allowed),
             _ => Err(mismatch()),
         }

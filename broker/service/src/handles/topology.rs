@@ -41,7 +41,7 @@ impl Caller {
     /// # Errors
     /// Not owner, if this broker does not serve shard 0.
     pub fn topology(&self) -> Result<Topology> {
-        let shard = self.peer().service.shard(ShardId::FIRST).ok_or_else(|| {
+        let shard = self.peer().service.shard(ShardId::CONTROLLER).ok_or_else(|| {
             Fault::new(ErrorCode::NotOwner, "this broker does not own shard 0; try again")
         })?;
         let caller = self.clone().pinned(Arc::clone(&shard));

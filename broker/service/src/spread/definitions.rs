@@ -11,9 +11,9 @@ use crate::forwarding::calls::mismatch;
 use crate::forwarding::redirect;
 
 impl Parts {
-    /// Lets the first shard place a new topic. One that is not spread is created in the shard that it names.
+    /// Lets the controller shard place a new topic. One that is not spread is created in the shard that it names.
     pub(super) async fn create_topic(&self, create: ops::TopicCreate) -> Result<TopicDescription> {
-        match self.one(ShardId::FIRST, create.clone()).await {
+        match self.one(ShardId::CONTROLLER, create.clone()).await {
             Err(fault) if let Some(shard) = redirect(&fault) => {
                 self.one(shard, ops::TopicCreate { shard: Some(shard), like: None, ..create }).await
             }
@@ -30,13 +30,14 @@ impl Parts {
         merged.ok_or_else(mismatch)
     }
 
-    /// Changes a topic in the first shard, and describes all of its partitions.
+    /// Changes a topic in the controller shard, and describes all of its partitions.
     pub(super) async fn change_topic(
         &self,
         topic: TopicName,
         change: Request,
     ) -> Result<TopicDescription> {
-        let first = self.send(ShardId::FIRST, change).await?.try_into().map_err(|()| mismatch())?;
+        let first =
+            self.send(ShardId::CONTROLLER, change).await?.try_into().map_err(|()| mismatch())?;
         // The change is done, so an error would mislead. Only the offsets of other shards are missing then.
         Ok(self.describe_topic(topic).await.unwrap_or(first))
     }

@@ -46,13 +46,13 @@ impl Parts {
         }
     }
 
-    /// Starts the first shard's part, which allocates the ID and creates the shadow topics, and then the others.
+    /// Starts the controller shard's part, which allocates the ID and creates the shadow topics, and then the others.
     pub(super) async fn start_replay(&self, request: ReplayRequest) -> Result<ReplayDescription> {
         if request.part_of.is_some() {
             let fault = rejected("only a broker may set `part_of`".to_owned());
             return Err(self.reject("replay.start", &Permission::Deployment(&request.name), fault));
         }
-        let first = self.one(ShardId::FIRST, ops::ReplayStart(request.clone())).await;
+        let first = self.one(ShardId::CONTROLLER, ops::ReplayStart(request.clone())).await;
         let mut merged = first.map_err(|fault| {
             let context =
                 "the replay may run in shard 0 only; if `logmill replay ls` lists it, cancel it";
@@ -157,7 +157,7 @@ impl Parts {
             if part.state == RebuildState::Ready {
                 let confirm = ops::RebuildConfirm { name: name.clone(), rebuild: part.rebuild };
                 *part = self.one(*shard, confirm).await.map_err(|fault| match *shard {
-                    ShardId::FIRST => fault,
+                    ShardId::CONTROLLER => fault,
                     _ => {
                         after_change(fault, &format!("confirmed only in the shards before {shard}"))
                     }

@@ -49,7 +49,7 @@ impl Parts {
     /// A page of the decisions of one shard after another.
     pub(super) async fn decisions(&self, mut query: DecisionQuery) -> Result<DecisionsPage> {
         if let Some(shard) = query.shard {
-            // The first shard authorizes a query for a shard without a part, and returns no decisions.
+            // The controller shard authorizes a query for a shard without a part, and returns no decisions.
             let shard = if self.shards.contains(&shard) { shard } else { self.shards[0] };
             return self.one(shard, ops::TraceOf(query)).await;
         }

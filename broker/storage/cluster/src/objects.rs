@@ -52,11 +52,12 @@ impl Objects for BucketObjects {
                 read(&*self.bucket.store(), &path).await.map_err(failed("read", &path))
             };
             let found = read(path).await?;
-            if found.is_some() || self.shard == ShardId::FIRST || !name.starts_with(MODULES) {
+            if found.is_some() || self.shard == ShardId::CONTROLLER || !name.starts_with(MODULES) {
                 return Ok(found);
             }
-            // Clients upload modules to the first shard, before it is known which one runs them.
-            let uploaded = read(Self { shard: ShardId::FIRST, ..self.clone() }.path(&name)).await?;
+            // Clients upload modules to the controller shard, before it is known which one runs them.
+            let uploaded =
+                read(Self { shard: ShardId::CONTROLLER, ..self.clone() }.path(&name)).await?;
             if let Some(module) = &uploaded {
                 self.put(&name, module.clone()).await?;
             }

@@ -57,7 +57,7 @@ pub(crate) async fn restore(
     } else {
         require_whole(bucket).await?;
         let _lock = lock(from)?;
-        Box::pin(restore_shard(bucket, ShardId::FIRST, from, scratch, true)).await?
+        Box::pin(restore_shard(bucket, ShardId::CONTROLLER, from, scratch, true)).await?
     };
     let from = from.display().to_string();
     match is_restored {

@@ -94,7 +94,7 @@ pub struct CatalogChange {
     /// [`CommitClass::Produce`] if it adds data. Deletions and pauses are
     /// [`CommitClass::Housekeeping`], so that an operator can free space even on a full disk.
     pub class: CommitClass,
-    /// Whether it copies definitions of the first shard, which owns their names.
+    /// Whether it copies definitions of the controller shard, which owns their names.
     pub is_replication: bool,
 }
 

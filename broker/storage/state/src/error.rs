@@ -88,7 +88,7 @@ pub enum Error {
     },
     /// Shard 0, which allocates new names, is unavailable.
     #[error("cannot claim the name because shard 0 has no owner; try again")]
-    NoFirstShard,
+    NoController,
     /// The topic does not exist.
     #[error(
         "topic {0} does not exist; list topics with `logmill topic ls`, or create it with `logmill topic create {0}`"
@@ -578,7 +578,7 @@ impl Error {
                 | Self::FilterNotReady { .. }
                 | Self::ShuttingDown
                 | Self::OtherShard { .. }
-                | Self::NoFirstShard
+                | Self::NoController
                 | Self::ShardTimeout(_)
                 | Self::ShardUnavailable { .. }
                 | Self::ReadInterrupted
@@ -646,7 +646,7 @@ impl From<Error> for Fault {
             Error::OtherShard { .. } => ErrorCode::OtherShard,
             Error::NameTaken { name: PlacedName::Topic(_), .. } => ErrorCode::TopicExists,
             Error::NameTaken { .. } => ErrorCode::DeploymentRejected,
-            Error::NoFirstShard | Error::ShardTimeout(_) => ErrorCode::NotOwner,
+            Error::NoController | Error::ShardTimeout(_) => ErrorCode::NotOwner,
             Error::UnknownTopic(_) => ErrorCode::UnknownTopic,
             Error::TopicExists(_) => ErrorCode::TopicExists,
             Error::TopicInUse { .. } | Error::TopicInUseRemotely(_) => ErrorCode::TopicInUse,

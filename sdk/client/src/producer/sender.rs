@@ -95,7 +95,7 @@ async fn start_in(
 ) -> Result<Started, Error> {
     let client = client.wait_for_shard(shard).await?;
     let mut retry = client.retry();
-    // After a redirect, registering the name would fence this producer's own stream to the first shard.
+    // After a redirect, registering the name would fence this producer's own stream to the controller shard.
     let mut unnamed = options.clone();
     unnamed.name = None;
     loop {

@@ -110,7 +110,7 @@ pub(super) async fn run(driver: &mut Driver, events: &mut Events) -> Checked {
 }
 
 async fn set_up(driver: &Driver, target: Target) -> Checked {
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     Box::pin(create_route_only(&engine, &target.source())).await?;
     if target != Target::Owned {
         Box::pin(engine.topics().create(&topic(target.name()), 1, TopicPolicy::default())).await?;
@@ -219,7 +219,7 @@ async fn publish(
 /// Deletes the target while records are produced. Declares it again if `last` is [`Phase::Declared`].
 async fn race(driver: &mut Driver, target: Target, round: u64, last: Phase) -> Checked<Vec<Sent>> {
     let sync_time = Duration::from_millis(driver.rng.between(2, 6));
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let phase = Cell::new(Phase::Before);
     let before = Box::pin(publish(&engine, target, round, &phase, Phase::Before));
     let mut sent = driver.response(before).await??;
@@ -270,7 +270,7 @@ async fn step(
     if crashes {
         Box::pin(driver.restart()).await?;
     }
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     if last == Phase::Declared {
         events.count("declared in the race");
     } else {
@@ -316,7 +316,7 @@ fn check_acks(target: Target, sent: &[Sent], events: &mut Events) -> Checked {
 
 /// Checks that the queue has exactly these records, and acks them.
 async fn drain(driver: &Driver, target: Target, expected: &[String]) -> Checked {
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let queue = deployment(target.name());
     let rule = "a queue has the copies since its declaration, and no earlier ones";
     let ready = engine.deployments().queue_state(&queue, None)?.ready;

@@ -66,7 +66,7 @@ async fn scenario(driver: &mut Driver, output: usize, events: &mut Events) -> Ch
         let at = usize::from(driver.rng.once_in(2));
         if existing.contains(&at) {
             existing.retain(|other| *other != at);
-            let engine = driver.engine(ShardId::FIRST).unwrap();
+            let engine = driver.engine(ShardId::CONTROLLER).unwrap();
             let removal = engine.deployments().remove_topic(topic(EXCHANGES[at]), false);
             driver.response(Box::pin(removal)).await??;
         } else {
@@ -80,7 +80,7 @@ async fn scenario(driver: &mut Driver, output: usize, events: &mut Events) -> Ch
 }
 
 async fn set_up(driver: &Driver, output: usize) -> Checked {
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     for name in STORES {
         Box::pin(engine.topics().create(&topic(name), 1, TopicPolicy::default())).await?;
     }
@@ -100,7 +100,7 @@ async fn set_up(driver: &Driver, output: usize) -> Checked {
 
 /// Creates an exchange, and binds a store to it.
 async fn declare(driver: &Driver, exchange: &str, store: &str, key: Option<&str>) -> Checked {
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
     Box::pin(engine.topics().create(&topic(exchange), 1, policy)).await?;
     let binding = Binding {
@@ -130,7 +130,7 @@ async fn publish(
         }
         Record { key: Some(key.into()), value: Some(value.into()), ..Record::default() }
     });
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let source = topic("in");
     let batch = RecordBatch::from_records(&records).unwrap();
     let produce = async { engine.topics().produce(&source, 0, batch).await?.await };

@@ -37,7 +37,7 @@ struct Queue {
 }
 
 pub(super) async fn run(driver: &mut Driver, events: &mut Events) -> Checked {
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
     Box::pin(engine.topics().create(&topic(SOURCE), 1, policy)).await?;
     drop(engine);
@@ -64,7 +64,7 @@ pub(super) async fn run(driver: &mut Driver, events: &mut Events) -> Checked {
 }
 
 async fn publish(driver: &Driver, queues: &mut [Queue], value: String) -> Checked {
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let source = topic(SOURCE);
     let record = Record { value: Some(value.clone().into()), ..Record::default() };
     let batch = RecordBatch::from_records([&record]).unwrap();
@@ -79,11 +79,11 @@ async fn publish(driver: &Driver, queues: &mut [Queue], value: String) -> Checke
 async fn restart(driver: &mut Driver, queues: &mut [Queue], events: &mut Events) -> Checked {
     let crashes = !driver.rng.once_in(3);
     if crashes {
-        let crash = Box::pin(driver.crash(ShardId::FIRST)).await?;
+        let crash = Box::pin(driver.crash(ShardId::CONTROLLER)).await?;
         driver.history.push(crash);
     } else {
         // A server does this before it closes its connections.
-        driver.engine(ShardId::FIRST).unwrap().suspend_queue_lifetimes();
+        driver.engine(ShardId::CONTROLLER).unwrap().suspend_queue_lifetimes();
     }
     for queue in &mut *queues {
         queue.lose_consumers(crashes, events);
@@ -111,7 +111,7 @@ impl Queue {
     }
 
     async fn declare(&mut self, driver: &Driver) -> Checked {
-        let engine = driver.engine(ShardId::FIRST).unwrap();
+        let engine = driver.engine(ShardId::CONTROLLER).unwrap();
         let operator = Principal::Operator;
         let name = self.name();
         let config = vec![
@@ -151,7 +151,7 @@ impl Queue {
 
     /// Adds a consumer, which leases all ready records.
     async fn open(&mut self, driver: &mut Driver) -> Checked {
-        let engine = driver.engine(ShardId::FIRST).unwrap();
+        let engine = driver.engine(ShardId::CONTROLLER).unwrap();
         let queue = deployment(self.name());
         driver.history.push(format!("open a session on {queue}"));
         let opening =
@@ -206,7 +206,7 @@ impl Queue {
 
     /// A queue that has ended counts as missing at once, so an early end shows without waiting for the deletion.
     async fn check(&self, driver: &Driver) -> Checked {
-        let engine = driver.engine(ShardId::FIRST).unwrap();
+        let engine = driver.engine(ShardId::CONTROLLER).unwrap();
         let name = self.name();
         let state = engine.deployments().queue_state(&deployment(name), None);
         let found = state.ok().map(|state| (state.ready, state.consumers));

@@ -51,7 +51,7 @@ pub(crate) fn run() -> Result<(), String> {
 
 async fn set_up(driver: &Driver, route_only: bool) -> Checked {
     let shards = driver.shards();
-    let first = driver.engine(ShardId::FIRST).unwrap();
+    let first = driver.engine(ShardId::CONTROLLER).unwrap();
     let source = ("in", SOURCE_PARTITIONS, route_only);
     for (name, partitions, route_only) in
         DESTINATIONS.map(|(name, _)| (name, PARTITIONS, false)).into_iter().chain([source])
@@ -91,7 +91,7 @@ async fn set_up(driver: &Driver, route_only: bool) -> Checked {
 
 /// A direct batch was received before the routers and bindings were deployed, so only its own topic gets it.
 async fn check_direct_batch(driver: &Driver) -> Checked {
-    let first = driver.engine(ShardId::FIRST).unwrap();
+    let first = driver.engine(ShardId::CONTROLLER).unwrap();
     let record = Record { value: Some("direct".to_owned().into()), ..Record::default() };
     let batch = RecordBatch::from_records([&record]).unwrap();
     let batches = vec![Produce { is_direct: true, ..Produce::new(0, batch) }];
@@ -121,7 +121,7 @@ async fn scenario(driver: &mut Driver, events: &mut Events) -> Checked {
     driver.eventually(async || Box::pin(check(driver, &inputs)).await).await
 }
 
-/// Submits some lists to the first shard, and then waits for their acks.
+/// Submits some lists to the controller shard, and then waits for their acks.
 async fn submit(driver: &mut Driver, inputs: &mut Vec<Input>, events: &mut Events) -> Checked {
     let caller = Box::pin(driver.runs[0].as_ref().unwrap().caller()).await?;
     let writer = caller.writer(&topic("in"))?;
@@ -176,11 +176,11 @@ fn in_partition(inputs: &[Input], partition: u32) -> impl Iterator<Item = &Input
 }
 
 async fn check(driver: &Driver, inputs: &[Input]) -> Checked {
-    let first = driver.engine(ShardId::FIRST).unwrap();
+    let first = driver.engine(ShardId::CONTROLLER).unwrap();
     for (name, prefixes) in DESTINATIONS {
         let record = first.topics().record(&topic(name))?;
         for partition in 0..PARTITIONS {
-            let shard = record.remote_shard(partition).unwrap_or(ShardId::FIRST);
+            let shard = record.remote_shard(partition).unwrap_or(ShardId::CONTROLLER);
             let found = read(&driver.engine(shard).unwrap(), name, partition).await?.records;
             let mut found: Vec<_> = found.into_iter().map(|content| content.value).collect();
             // The copy and the output of one record may have either order.

@@ -108,7 +108,7 @@ pub(super) async fn run(driver: &mut Driver, events: &mut Events) -> Checked {
 }
 
 async fn subscribe(driver: &Driver) -> Checked {
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     for name in QUEUES {
         Box::pin(engine.topics().create(&topic(name), 1, TopicPolicy::default())).await?;
     }
@@ -146,7 +146,7 @@ async fn change(
     let deletes = queue.attributes.is_some() && driver.rng.once_in(4);
     let old = std::mem::replace(&mut queue.attributes, (!deletes).then_some(new));
     driver.history.push(format!("set {name} to {:?}", queue.attributes));
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     if deletes {
         driver.response(Box::pin(engine.deployments().delete(&deployment(name), None))).await??;
         return Ok(());
@@ -221,7 +221,7 @@ async fn publish(
             None => dropped.push(index),
         }
     }
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let source = source(sns_topic);
     let batch = RecordBatch::from_records(&records).unwrap();
     let produce = async { engine.topics().produce(&source, 0, batch).await?.await };

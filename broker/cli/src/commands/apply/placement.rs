@@ -34,7 +34,7 @@ pub(super) enum Location {
 }
 
 impl Location {
-    pub(super) const FIRST: Self = Self::Shard(ShardId::FIRST);
+    pub(super) const FIRST: Self = Self::Shard(ShardId::CONTROLLER);
 
     /// The shard that defines what is here, and checks its limits.
     pub(super) fn home(&self) -> Self {
@@ -62,7 +62,7 @@ impl fmt::Display for Location {
     }
 }
 
-/// The location of a topic that exists, is declared, or can only be in the first shard.
+/// The location of a topic that exists, is declared, or can only be in the controller shard.
 pub(super) fn locate(
     topic: &TopicName,
     desired: &Desired,
@@ -71,7 +71,7 @@ pub(super) fn locate(
 ) -> Option<Location> {
     if let Some(found) = live.topic(topic.as_str()) {
         return Some(match found.shards.len() {
-            0 => Location::Shard(found.shard.unwrap_or(ShardId::FIRST)),
+            0 => Location::Shard(found.shard.unwrap_or(ShardId::CONTROLLER)),
             count => Location::Spread(count),
         });
     }
@@ -107,9 +107,9 @@ struct Join<'a> {
     multiples: Vec<u32>,
     /// A spread output that must have all of their shards, with the number of its own.
     within: Option<(u32, &'a TopicName)>,
-    /// Whether a queue routes failed records. If it creates its source, it runs in the first shard.
+    /// Whether a queue routes failed records. If it creates its source, it runs in the controller shard.
     has_route: bool,
-    /// Whether a client has named one as an alternate or dead-letter exchange, which needs a part in the first shard.
+    /// Whether a client has named one as an alternate or dead-letter exchange, which needs a part in the controller shard.
     has_exchange: bool,
 }
 
@@ -157,7 +157,7 @@ pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
     {
         // Replaced below if it exists or is declared.
         if ForeignName::needs_declaration(topic) && is_spreading {
-            topics.insert(topic, Topic::Fixed(ShardId::FIRST));
+            topics.insert(topic, Topic::Fixed(ShardId::CONTROLLER));
         }
     }
     for found in &live.topics {
@@ -178,7 +178,7 @@ pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
             let topic = match request.shard {
                 Some(shard) => Topic::Fixed(shard),
                 None if is_spreading && needs_first_shard(&request.topic, &request.policy) => {
-                    Topic::Fixed(ShardId::FIRST)
+                    Topic::Fixed(ShardId::CONTROLLER)
                 }
                 None => Topic::New { partitions: request.partitions, has_dedupe_window },
             };
@@ -221,7 +221,7 @@ pub(super) fn of_project(desired: &Desired, live: &Live) -> Result<Placements> {
     decide(&topics, joins, live.shard_count)
 }
 
-/// With a `shard_count` of 1, all topics that the cluster places are in the first shard anyway.
+/// With a `shard_count` of 1, all topics that the cluster places are in the controller shard anyway.
 fn decide(
     topics: &BTreeMap<&TopicName, Topic>,
     joins: Vec<Join<'_>>,
@@ -263,7 +263,7 @@ fn decide(
             Some(if fits {
                 Placement::Like(like.clone())
             } else {
-                Placement::Shard(ShardId::FIRST)
+                Placement::Shard(ShardId::CONTROLLER)
             })
         });
         let needs_first = has_route || (has_exchange && shards_for(count, shard_count).len() == 1);
@@ -274,7 +274,7 @@ fn decide(
             None if !needs_first && multiples.iter().all(|other| other.is_multiple_of(count)) => {
                 (Placement::Like(first.clone()), &new[1..])
             }
-            None => (Placement::Shard(ShardId::FIRST), &new[..]),
+            None => (Placement::Shard(ShardId::CONTROLLER), &new[..]),
         };
         placements.extend(followers.iter().map(|&(_, name)| (name.clone(), placement.clone())));
     }

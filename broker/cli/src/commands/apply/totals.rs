@@ -36,9 +36,9 @@ pub(super) fn check(steps: &[Step<'_>], live: &Live, mut all: Vec<Usage>) -> Res
             }
         };
         for usage in totals {
-            // A replica counts in its shard, but only the first shard checks the limits.
+            // A replica counts in its shard, but only the controller shard checks the limits.
             let is_replica =
-                matches!(step.location, Location::Spread(_)) && usage.shard != ShardId::FIRST;
+                matches!(step.location, Location::Spread(_)) && usage.shard != ShardId::CONTROLLER;
             let (before, after) = amounts(step, live, usage.total);
             usage.used = usage.used.saturating_sub(before) + after;
             if let Some(resource) = step.resource

@@ -20,9 +20,9 @@ pub struct TopicLayout {
     pub here: Option<ShardId>,
 }
 
-/// The shard of a partition, among those of its topic; the first shard if there are none.
+/// The shard of a partition, among those of its topic; the controller shard if there are none.
 pub fn shard_of_partition(shards: &[ShardId], partition: u32) -> ShardId {
-    (partition as usize).checked_rem(shards.len()).map_or(ShardId::FIRST, |at| shards[at])
+    (partition as usize).checked_rem(shards.len()).map_or(ShardId::CONTROLLER, |at| shards[at])
 }
 
 /// The shards of a new topic: as many as possible, while all have equally many partitions.
@@ -37,10 +37,10 @@ impl TopicRecord {
         self.layout.as_ref().map_or(&[], |layout| &layout.shards)
     }
 
-    /// Whether this is a copy of the first shard's record of a spread topic.
+    /// Whether this is a copy of the controller shard's record of a spread topic.
     pub fn is_replica(&self) -> bool {
         let here = self.layout.as_ref().and_then(|layout| layout.here);
-        here.is_some_and(|here| here != ShardId::FIRST)
+        here.is_some_and(|here| here != ShardId::CONTROLLER)
     }
 
     /// The shard of a partition, unless it is stored here.
@@ -105,7 +105,7 @@ impl TopicRecord {
     }
 }
 
-/// Whether a new topic must be in the first shard, which has the consumer groups and serves AMQP and SNS.
+/// Whether a new topic must be in the controller shard, which has the consumer groups and serves AMQP and SNS.
 #[must_use]
 pub fn needs_first_shard(name: &crate::TopicName, policy: &crate::TopicPolicy) -> bool {
     policy.remove_processed || crate::ForeignName::needs_declaration(name)

@@ -1,7 +1,7 @@
 //! The placement of topics and deployments in a cluster. **A name belongs to one shard.**
 //!
-//! The first shard allocates names. To create a topic, another shard publishes a claim in its
-//! [`ShardContents`], and waits until the first shard has recorded a placement with that claim.
+//! The controller shard allocates names. To create a topic, another shard publishes a claim in its
+//! [`ShardContents`], and waits until the controller shard has recorded a placement with that claim.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -47,7 +47,7 @@ impl TryFrom<String> for PlacedName {
     }
 }
 
-/// A record of `_catalog` in the first shard that assigns a name to another shard.
+/// A record of `_catalog` in the controller shard that assigns a name to another shard.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacementRecord {
     /// The topic id that groups use, which is stable across moves.
@@ -58,12 +58,12 @@ pub struct PlacementRecord {
     pub claim: u64,
     /// How many partitions a topic has.
     pub partitions: u32,
-    /// The policy of a queue. It is stored, so that a new owner of the first shard enforces it from the start.
+    /// The policy of a queue. It is stored, so that a new owner of the controller shard enforces it from the start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<PlacedPolicy>,
 }
 
-/// The SNS messages that a queue accepts. The first shard enforces this for all shards, because it routes them.
+/// The SNS messages that a queue accepts. The controller shard enforces this for all shards, because it routes them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacedPolicy {
     /// The topics that the queue reads.
@@ -96,7 +96,7 @@ pub struct NameClaim {
     pub claim: u64,
     /// How many partitions the topic will have.
     pub partitions: u32,
-    /// The policy that the queue will have, so that the first shard enforces it from the start.
+    /// The policy that the queue will have, so that the controller shard enforces it from the start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<PlacedPolicy>,
 }
@@ -111,28 +111,28 @@ pub struct ShardContents {
     /// The names that it wants to allocate.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub claims: BTreeMap<PlacedName, NameClaim>,
-    /// Missing topics that its clients requested, for the first shard to create.
+    /// Missing topics that its clients requested, for the controller shard to create.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub missing: BTreeSet<TopicName>,
-    /// The names allocated to other shards, without policies. First shard only.
+    /// The names allocated to other shards, without policies. Controller shard only.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub places: BTreeMap<PlacedName, PlacementRecord>,
-    /// The tokens. First shard only.
+    /// The tokens. Controller shard only.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tokens: BTreeMap<TokenName, TokenRecord>,
-    /// The recent offsets of its partitions, from which the first shard computes the lag of groups.
+    /// The recent offsets of its partitions, from which the controller shard computes the lag of groups.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub offsets: BTreeMap<TopicName, BTreeMap<u32, Range<Offset>>>,
     /// The topics that its deployments use, for the rules between deployments of different shards.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub wiring: BTreeMap<DeploymentName, Wiring>,
-    /// The policies of its queues. Empty for the first shard.
+    /// The policies of its queues. Empty for the controller shard.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub policies: BTreeMap<DeploymentName, PlacedPolicy>,
     /// The topics of other shards for which it has a proxy.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub proxies: BTreeSet<TopicName>,
-    /// The end of its catalog, from which other shards learn that their replicas are outdated. First shard only.
+    /// The end of its catalog, from which other shards learn that their replicas are outdated. Controller shard only.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub revision: Offset,
 }

@@ -479,7 +479,7 @@ pub struct OpenTransaction {
     pub partitions: u64,
     /// How long it has been open, in milliseconds.
     pub age_ms: u64,
-    /// The age at which it is aborted. Known only if it has records in the first shard.
+    /// The age at which it is aborted. Known only if it has records in the controller shard.
     pub timeout_ms: Option<u64>,
 }
 

@@ -1,7 +1,7 @@
-//! The backup of all shards of a cluster, which the first shard coordinates.
+//! The backup of all shards of a cluster, which the controller shard coordinates.
 //!
 //! No shard may be copied with records or definitions that the copy of their sender lacks. So the gates of all
-//! shards are held while each creates a checkpoint. The first shard goes first, so that no group's offset is
+//! shards are held while each creates a checkpoint. The controller shard goes first, so that no group's offset is
 //! ahead of its partition. The checkpoints are then copied from the store, while all shards continue.
 
 use std::collections::BTreeSet;
@@ -68,11 +68,11 @@ impl Backups {
     /// there is no other shard, this is [`create`](Self::create).
     ///
     /// # Errors
-    /// [`Error::OtherShard`] unless this is the first shard; [`Error::Backup`];
+    /// [`Error::OtherShard`] unless this is the controller shard; [`Error::Backup`];
     /// [`Error::Log`]. The directory then has no manifest, and cannot be restored.
     pub async fn create_for_cluster(self: &Arc<Self>, to: PathBuf) -> Result<BackupReport, Error> {
         let Some(cluster) = self.db.directory.cluster.clone() else { return self.create(to).await };
-        self.db.require_first_shard()?;
+        self.db.require_controller()?;
         if self.other_shards().is_empty() {
             let report = self.create(to).await?;
             // A topic may have moved there before the copy began.
@@ -126,7 +126,7 @@ impl Backups {
     fn other_shards(&self) -> BTreeSet<ShardId> {
         let mut shards = self.db.directory.other_shards();
         shards.extend(self.db.views.catalog().places().values().map(|place| place.shard));
-        shards.remove(&ShardId::FIRST);
+        shards.remove(&ShardId::CONTROLLER);
         shards
     }
 
@@ -137,7 +137,7 @@ impl Backups {
         other_shards: impl FnOnce() -> BTreeSet<ShardId> + Send,
         fixed: &mut Vec<Fixed>,
     ) -> Result<(), Error> {
-        let first = BTreeSet::from([ShardId::FIRST]);
+        let first = BTreeSet::from([ShardId::CONTROLLER]);
         let mut done = self.tell(&first, PeerRequest::Hold(backup)).await;
         // No shard can get a name while the first one is held.
         let others = other_shards();
@@ -189,7 +189,7 @@ impl Backups {
         done
     }
 
-    /// Copies the checkpoints. The report has the first shard's commit, and the sums of all.
+    /// Copies the checkpoints. The report has the controller shard's commit, and the sums of all.
     async fn copy_all(
         &self,
         cluster: &Arc<dyn Cluster>,
@@ -214,14 +214,14 @@ impl Backups {
             });
             let store = cluster.store(*shard);
             let report = store.export(checkpoint.clone(), request).await?;
-            // Only the first shard keeps its unused modules until the backup ends.
+            // Only the controller shard keeps its unused modules until the backup ends.
             if !modules.iter().all(|digest| dir.join(module_objects::path(*digest)).exists()) {
                 let why = format!(
                     "shard {shard} lacks a module, which may have been deleted during the backup; try again"
                 );
                 return Err(Error::Backup(why));
             }
-            if *shard == ShardId::FIRST {
+            if *shard == ShardId::CONTROLLER {
                 all.csn = report.csn;
             }
             all.files += report.files;
@@ -354,13 +354,13 @@ mod tests {
     async fn an_expiry_or_a_failover_fails_the_backup_and_opens_all_gates() {
         for event in [Event::Nothing, Event::Expiry, Event::Failover] {
             let links = Arc::new(Links { owners: Mutex::new([open_shard(), open_shard()]), event });
-            let first = links.owner(ShardId::FIRST);
+            let first = links.owner(ShardId::CONTROLLER);
             first.db.peers.connect(Arc::<Links>::clone(&links));
             let mut fixed = Vec::new();
             let done = first.fix_all(1, || BTreeSet::from([SECOND]), &mut fixed).await;
             assert_eq!(done.is_ok(), event == Event::Nothing, "{event:?}: {done:?}");
             let shards: Vec<_> = fixed.iter().map(|(shard, ..)| *shard).collect();
-            assert_eq!(shards, [ShardId::FIRST, SECOND]);
+            assert_eq!(shards, [ShardId::CONTROLLER, SECOND]);
             assert!(is_open(&first) && is_open(&links.owner(SECOND)), "{event:?}");
         }
     }

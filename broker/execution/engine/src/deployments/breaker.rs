@@ -32,7 +32,7 @@ impl Deployments {
             return self
                 .db
                 .peers
-                .call(logmill_model::ShardId::FIRST, request, logmill_state::response!(Done))
+                .call(logmill_model::ShardId::CONTROLLER, request, logmill_state::response!(Done))
                 .await;
         }
         self.pause_version(name, request.version, reason).await

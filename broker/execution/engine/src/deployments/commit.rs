@@ -205,8 +205,8 @@ impl Deployments {
                 };
                 change.create_topic(catalog, topic, 1, policy, None);
             } else if ForeignName::needs_declaration(topic) {
-                // Otherwise the first shard has created it, and it was deleted again.
-                if self.db.shard() != ShardId::FIRST {
+                // Otherwise the controller shard has created it, and it was deleted again.
+                if self.db.shard() != ShardId::CONTROLLER {
                     return Err(Error::UnknownTopic(topic.clone()));
                 }
                 create_implicit(change, catalog, topic, TopicLabels::default())?;

@@ -380,7 +380,7 @@ impl Deployments {
 
     /// Whether a client's new queue takes over the existing topic of its name, and so sets its retention: a
     /// client's queue or subscription has created it, no project owns it, no operator has set its retention, and no
-    /// deployment or consumer group reads it. Always false outside the first shard.
+    /// deployment or consumer group reads it. Always false outside the controller shard.
     #[must_use]
     pub fn may_take_over(&self, topic: &TopicName) -> bool {
         self.may_take_over_in(&self.db.views.catalog(), topic)
@@ -403,9 +403,9 @@ impl Deployments {
             && !self.may_have_groups(topic)
     }
 
-    /// Only the first shard knows the consumer groups.
+    /// Only the controller shard knows the consumer groups.
     pub(super) fn may_have_groups(&self, topic: &TopicName) -> bool {
-        self.db.directory.shard != ShardId::FIRST
+        self.db.directory.shard != ShardId::CONTROLLER
             || self.groups.names().iter().any(|group| self.groups.topics_of(group).contains(topic))
     }
 

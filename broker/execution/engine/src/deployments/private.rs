@@ -139,7 +139,7 @@ impl Deployments {
         allow_anonymous: bool,
     ) {
         // The tokens of another shard may lag behind, and lost ones may still be valid.
-        if self.db.directory.shard != ShardId::FIRST || self.db.quarantine.tokens().is_some() {
+        if self.db.directory.shard != ShardId::CONTROLLER || self.db.quarantine.tokens().is_some() {
             return;
         }
         let now = self.db.clock.confirmed_now();

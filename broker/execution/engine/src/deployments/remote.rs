@@ -113,12 +113,12 @@ impl Deployments {
         }
         for (topic, proxy) in &mut found {
             if proxy.is_none()
-                && self.db.shard() != ShardId::FIRST
+                && self.db.shard() != ShardId::CONTROLLER
                 && ForeignName::is_predeclared(topic)
             {
                 self.check_creatable(name, settings, topic)?;
                 let request = PeerRequest::Predeclare(topic.clone());
-                self.db.peers.call(ShardId::FIRST, request, response!(Done)).await?;
+                self.db.peers.call(ShardId::CONTROLLER, request, response!(Done)).await?;
                 *proxy = self.db.pin_remote_topic(topic).await?;
             }
         }
@@ -289,7 +289,7 @@ impl Deployments {
     pub(super) fn replica_shards(&self, name: &DeploymentName) -> Vec<ShardId> {
         let catalog = self.db.views.catalog();
         let shards = catalog.shards_of(&PlacedName::Deployment(name.clone()));
-        shards.iter().skip(1).copied().filter(|_| self.db.shard() == ShardId::FIRST).collect()
+        shards.iter().skip(1).copied().filter(|_| self.db.shard() == ShardId::CONTROLLER).collect()
     }
 
     /// Describes what the replicas lose with other settings or another state limit.

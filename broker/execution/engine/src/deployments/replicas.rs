@@ -1,4 +1,4 @@
-//! Applies the first shard's definitions of spread topics and deployments to another shard's catalog.
+//! Applies the controller shard's definitions of spread topics and deployments to another shard's catalog.
 //!
 //! A *replica* has the settings of its definition, but IDs, cursors and counts of its own. Each step compares
 //! the two and commits the difference, so an interrupted or repeated application does no harm.

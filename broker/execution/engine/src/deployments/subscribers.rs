@@ -89,7 +89,7 @@ pub(super) fn check_deploy(
 }
 
 /// When the binding of an HTTP subscription expires unless it is confirmed. None for other deployments, and for a
-/// replica, which only the first shard may delete.
+/// replica, which only the controller shard may delete.
 fn expiry_ts(catalog: &Catalog, name: &DeploymentName) -> Option<Timestamp> {
     // The subscriptions of queues never expire, so their settings are not parsed.
     let version = catalog.active_version(name).filter(|version| !version.settings.needs_queue())?;
@@ -325,7 +325,7 @@ mod tests {
     fn spread_topic(here: ShardId) -> TopicRecord {
         TopicRecord {
             layout: Some(TopicLayout {
-                shards: vec![ShardId::FIRST, ShardId(1)],
+                shards: vec![ShardId::CONTROLLER, ShardId(1)],
                 here: Some(here),
             }),
             ..TopicRecord::new(TopicId(16), 2, Timestamp(0))
@@ -362,7 +362,7 @@ mod tests {
     fn the_replica_of_a_subscription_does_not_expire() {
         let source: TopicName = "topic..orders".parse().unwrap();
         let now = Timestamp(4_000_000_000_000);
-        for (here, expires) in [(ShardId::FIRST, true), (ShardId(1), false)] {
+        for (here, expires) in [(ShardId::CONTROLLER, true), (ShardId(1), false)] {
             let mut catalog = Catalog::default();
             catalog.apply(&CatalogRecord::Topic(source.clone(), Some(spread_topic(here))));
             let name = add_pending(&mut catalog, &source);

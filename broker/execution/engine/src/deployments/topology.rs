@@ -470,7 +470,7 @@ impl Deployments {
         declaration: &QueueDeclaration,
         holder: Option<u64>,
     ) -> Result<(), Error> {
-        self.db.require_first_shard()?;
+        self.db.require_controller()?;
         let topic: TopicName = declaration.name.as_str().parse()?;
         let mut request = declaration.to_request(&topic, holder)?;
         let deleted_ts =

@@ -308,7 +308,7 @@ impl Replays {
                 );
                 match catalog.topic(&shadow) {
                     Some(found) if !is_spread || found.shards() == record.shards => continue,
-                    None if !is_spread || self.db.shard() == ShardId::FIRST => {}
+                    None if !is_spread || self.db.shard() == ShardId::CONTROLLER => {}
                     _ => {
                         return Err(rejected(format!(
                             "topic {shadow} is not in all shards of {}; create it with {create}",

@@ -1,6 +1,6 @@
 //! The rules for a replay whose deployment or topics are in several shards.
 //!
-//! The replay of a spread deployment has one *part* in each of its shards, all under an ID of the first shard.
+//! The replay of a spread deployment has one *part* in each of its shards, all under an ID of the controller shard.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -90,7 +90,7 @@ pub(super) async fn check_readers(
 }
 
 /// Tombstones for the old parts that a new replay in these shards evicts. Fails if one that it depends on
-/// is unavailable, so the first shard does not start a replay that would be canceled at once.
+/// is unavailable, so the controller shard does not start a replay that would be canceled at once.
 pub(super) async fn evict_parts(
     db: &Database,
     shards: &[ShardId],
@@ -102,7 +102,7 @@ pub(super) async fn evict_parts(
     let replays = Replays::clone(&db.views.replays());
     let mut others = BTreeMap::new();
     for &shard in shards {
-        if (shard == ShardId::FIRST) != (own == ShardId::FIRST) {
+        if (shard == ShardId::CONTROLLER) != (own == ShardId::CONTROLLER) {
             let parts =
                 db.peers.call(shard, PeerRequest::Replays, response!(Replays(parts))).await?;
             others.insert(shard, parts);

@@ -18,7 +18,7 @@ pub(crate) struct Exchange {
 /// What a shard knows about an exchange whose topic it does not have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Remote {
-    /// Only the first shard has placements.
+    /// Only the controller shard has placements.
     Unknown,
     /// The topic does not exist, belongs to a queue by the rule of [`exchange_topic`], or would drop every record.
     Missing,
@@ -31,7 +31,7 @@ pub(crate) enum Remote {
 }
 
 impl Remote {
-    /// Looks up a topic in the first shard's catalog, and in what the other shards have published.
+    /// Looks up a topic in the controller shard's catalog, and in what the other shards have published.
     pub(super) fn find(catalog: &Catalog, contents: &Contents, topic: &TopicName) -> Self {
         let Some(place) = catalog.place(&PlacedName::Topic(topic.clone())) else {
             return Self::Missing;
@@ -41,7 +41,7 @@ impl Remote {
         if record.exists_for_queue() {
             return Self::Missing;
         }
-        // Clients create the topics of their queues in the first shard, so a queue has only adopted this one.
+        // Clients create the topics of their queues in the controller shard, so a queue has only adopted this one.
         if is_declared_exchange(catalog, topic.as_str())
             && let Ok(name) = topic.as_str().parse::<DeploymentName>()
             && (catalog.place(&PlacedName::Deployment(name.clone())))
@@ -182,7 +182,7 @@ mod tests {
         catalog.apply(&CatalogRecord::Place(name, Some(place)));
     }
 
-    /// The first shard's catalog and the contents of shard 1, which has the topic `rest`.
+    /// The controller shard's catalog and the contents of shard 1, which has the topic `rest`.
     fn with_remote_topic(record: TopicRecord) -> (Catalog, ShardContents) {
         let mut catalog = Catalog::default();
         place(&mut catalog, PlacedName::Topic(topic("rest")));

@@ -12,7 +12,7 @@ use crate::Error;
 use crate::matching::bindings::{NoQueue, Restriction};
 use crate::matching::sns_message_bytes;
 
-/// The policies of the queues of a shard and, in the first shard, of all others.
+/// The policies of the queues of a shard and, in the controller shard, of all others.
 #[derive(Default)]
 pub(crate) struct QueuePolicies {
     by_queue: HashMap<DeploymentName, Arc<Parsed>>,
@@ -38,7 +38,7 @@ impl QueuePolicies {
         }
         for (name, place) in catalog.places() {
             if let (PlacedName::Deployment(queue), Some(policy)) = (name, &place.policy) {
-                // A backup of the first shard that is served alone may have reused the names.
+                // A backup of the controller shard that is served alone may have reused the names.
                 let topics = policy.on.iter().filter(|topic| catalog.topic(topic).is_none());
                 policies.add(queue, policy, topics, previous);
             }

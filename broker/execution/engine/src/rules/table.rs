@@ -120,7 +120,7 @@ fn tied_topics(
     tied
 }
 
-/// Whether a topic is in another shard, in which the queue that it is for may exist. The first shard records
+/// Whether a topic is in another shard, in which the queue that it is for may exist. The controller shard records
 /// the placement of a name before another shard may use it, so it never overlooks a new queue.
 fn may_have_remote_queue(
     catalog: &Catalog,
@@ -131,7 +131,7 @@ fn may_have_remote_queue(
         return false;
     }
     let is_placed = |name: PlacedName| catalog.place(&name).is_some();
-    // Only the first shard has placements.
+    // Only the controller shard has placements.
     !is_placed(PlacedName::Topic(topic.clone()))
         || queue.is_none_or(|queue| is_placed(PlacedName::Deployment(queue.clone())))
 }

@@ -97,10 +97,10 @@ pub(crate) fn check_deploy(
     check_pairs(&wiring, others)
 }
 
-/// The shards of a topic if it is route-only. The first shard creates a missing predeclared exchange.
+/// The shards of a topic if it is route-only. The controller shard creates a missing predeclared exchange.
 fn route_only_shards(catalog: &Catalog, own: ShardId, topic: &TopicName) -> Option<Vec<ShardId>> {
     let Some(record) = catalog.reachable_topic(topic) else {
-        return ForeignName::is_predeclared(topic).then(|| vec![ShardId::FIRST]);
+        return ForeignName::is_predeclared(topic).then(|| vec![ShardId::CONTROLLER]);
     };
     let shards = if record.shards().is_empty() { vec![own] } else { record.shards().to_vec() };
     record.policy.route_only.then_some(shards)

@@ -119,7 +119,7 @@ impl Shards {
             return true;
         }
         let catalog = self.db.views.catalog();
-        // The first shard knows the spread deployments, but not those that run only here.
+        // The controller shard knows the spread deployments, but not those that run only here.
         if catalog.topic(name).is_some_and(|topic| topic.is_replica())
             && catalog.users_of(name).into_iter().any(|user| !catalog.is_replica(user))
         {

@@ -1,6 +1,6 @@
-//! Passes the definitions of spread topics and deployments from the first shard to the others.
+//! Passes the definitions of spread topics and deployments from the controller shard to the others.
 //!
-//! Each of them polls the first shard, applies the response, and reports that with its next poll. A shard runs
+//! Each of them polls the controller shard, applies the response, and reports that with its next poll. A shard runs
 //! no replica before its first response, or while the store shows newer definitions that it cannot fetch.
 
 use logmill_model::internal::{DeploymentRecord, PlacedName, TopicRecord, VersionRecord};
@@ -15,7 +15,7 @@ use super::Shards;
 use crate::Error;
 use crate::limits::{FORWARD_RETRY_WAIT, REPLICATION_POLL, REPLICATION_WAIT};
 
-/// What a shard needs of the first shard's catalog.
+/// What a shard needs of the controller shard's catalog.
 fn definitions(catalog: &CatalogCopy, shard: ShardId) -> Definitions {
     let mut all = Definitions { revision: catalog.end(), ..Definitions::default() };
     for (name, topic) in catalog.topics().filter(|(_, topic)| topic.shards().contains(&shard)) {
@@ -34,7 +34,7 @@ fn definitions(catalog: &CatalogCopy, shard: ShardId) -> Definitions {
             if let Some(record) =
                 catalog.reachable_topic(topic).filter(|record| !record.shards().contains(&shard))
             {
-                all.proxies.insert(topic.clone(), record.to_proxy(ShardId::FIRST));
+                all.proxies.insert(topic.clone(), record.to_proxy(ShardId::CONTROLLER));
             }
         }
         all.deployments.insert(name.clone(), (DeploymentRecord::clone(record), versions));
@@ -43,13 +43,13 @@ fn definitions(catalog: &CatalogCopy, shard: ShardId) -> Definitions {
 }
 
 impl Shards {
-    /// In the first shard: notes another one's progress, and waits for definitions that it has not applied.
+    /// In the controller shard: notes another one's progress, and waits for definitions that it has not applied.
     pub(super) async fn next_definitions(
         &self,
         shard: ShardId,
         progress: Replication,
     ) -> Result<Option<Definitions>, Error> {
-        self.db.require_first_shard()?;
+        self.db.require_controller()?;
         if let Some(why) = self.db.quarantine.everything() {
             return Err(Error::Quarantined(why.to_owned()));
         }
@@ -61,17 +61,17 @@ impl Shards {
         Ok(has_changed.then(|| definitions(&self.db.views.catalog(), shard)))
     }
 
-    /// In the first shard: waits until these shards have applied all changes of its catalog so far.
+    /// In the controller shard: waits until these shards have applied all changes of its catalog so far.
     ///
     /// # Errors
     /// [`Error::NotReplicated`] after 20 seconds.
     pub async fn wait_for_replicas(&self, shards: &[ShardId]) -> Result<(), Error> {
-        if self.db.shard() != ShardId::FIRST {
+        if self.db.shard() != ShardId::CONTROLLER {
             return Ok(());
         }
         let revision = Some(self.db.views.catalog().end());
         let pending = |all: &BTreeMap<ShardId, Replication>| -> Vec<String> {
-            let others = shards.iter().filter(|shard| **shard != ShardId::FIRST);
+            let others = shards.iter().filter(|shard| **shard != ShardId::CONTROLLER);
             let describe = |shard: &ShardId| match all.get(shard).cloned().unwrap_or_default() {
                 Replication { applied, .. } if applied >= revision => None,
                 Replication { failure: Some(why), .. } => Some(format!("{shard} ({why})")),
@@ -101,14 +101,15 @@ impl Shards {
         loop {
             let asked = self.db.now();
             let request = PeerRequest::Definitions(directory.shard, progress.clone());
-            let polling = self.db.peers.call(ShardId::FIRST, request, response!(Definitions(all)));
+            let polling =
+                self.db.peers.call(ShardId::CONTROLLER, request, response!(Definitions(all)));
             match polling.await {
                 Ok(newer) => known = newer.or(known),
                 Err(error) => {
                     cut_off.get_or_insert(asked);
                     tracing::debug!(%error, "failed to fetch the definitions of spread topics and deployments");
                     let published =
-                        directory.contents().get(&ShardId::FIRST).map(|first| first.revision);
+                        directory.contents().get(&ShardId::CONTROLLER).map(|first| first.revision);
                     if published > progress.applied {
                         self.deployments.set_replicas_current(false).await;
                     }

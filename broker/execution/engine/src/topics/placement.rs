@@ -7,7 +7,7 @@ use logmill_state::views::catalog::Catalog;
 use crate::Error;
 use crate::dependencies::is_named_as_exchange;
 
-/// The shards of a new topic, according to the first shard's catalog.
+/// The shards of a new topic, according to the controller shard's catalog.
 pub(super) fn choose(
     catalog: &Catalog,
     shard_count: u16,
@@ -19,7 +19,7 @@ pub(super) fn choose(
     if let Some(like) = like {
         return match (catalog.topic(like), catalog.place(&PlacedName::Topic(like.clone()))) {
             (Some(topic), _) if topic.layout.is_some() => Ok(topic.shards().to_vec()),
-            (Some(_), _) => Ok(vec![ShardId::FIRST]),
+            (Some(_), _) => Ok(vec![ShardId::CONTROLLER]),
             (None, Some(place)) => Ok(vec![place.shard]),
             (None, None) => Err(Error::InvalidParameter(format!(
                 "cannot create a topic like {like}, which does not exist"
@@ -27,7 +27,7 @@ pub(super) fn choose(
         };
     }
     if needs_first_shard(name, policy) {
-        return Ok(vec![ShardId::FIRST]);
+        return Ok(vec![ShardId::CONTROLLER]);
     }
     let shards = shards_for(partitions, shard_count);
     if shards.len() > 1 && policy.dedupe_window_ms.is_none() {
@@ -35,11 +35,11 @@ pub(super) fn choose(
     }
     // Dead letters could not reach it elsewhere, nor could unroutable messages if it has bindings.
     if is_named_as_exchange(catalog, name) {
-        return Ok(vec![ShardId::FIRST]);
+        return Ok(vec![ShardId::CONTROLLER]);
     }
     // Spread topics load their shards evenly, so only the others count.
     let own = catalog.topics().filter(|(_, topic)| topic.layout.is_none());
-    let own = own.map(|(_, topic)| (ShardId::FIRST, topic.partitions));
+    let own = own.map(|(_, topic)| (ShardId::CONTROLLER, topic.partitions));
     let all: Vec<_> =
         own.chain(catalog.places().values().map(|place| (place.shard, place.partitions))).collect();
     let load = |shard: &ShardId| -> u64 {
@@ -63,7 +63,7 @@ pub(super) fn check_partitions(
     )))
 }
 
-/// Rejects `remove_processed` unless the whole topic is in the first shard, which has the consumer groups.
+/// Rejects `remove_processed` unless the whole topic is in the controller shard, which has the consumer groups.
 /// `shards` is empty if the topic is only in `home`.
 pub(super) fn check_removal(
     name: &TopicName,
@@ -71,7 +71,7 @@ pub(super) fn check_removal(
     shards: &[ShardId],
     policy: &TopicPolicy,
 ) -> Result<(), Error> {
-    if !policy.remove_processed || (home == ShardId::FIRST && shards.len() <= 1) {
+    if !policy.remove_processed || (home == ShardId::CONTROLLER && shards.len() <= 1) {
         return Ok(());
     }
     Err(Error::InvalidParameter(format!(
@@ -79,14 +79,14 @@ pub(super) fn check_removal(
     )))
 }
 
-/// Rejects placing an exchange or SNS topic outside the first shard, where its clients could not reach it.
+/// Rejects placing an exchange or SNS topic outside the controller shard, where its clients could not reach it.
 /// `shards` is empty if the topic is only in `home`.
 pub(super) fn check_exchange(
     name: &TopicName,
     home: ShardId,
     shards: &[ShardId],
 ) -> Result<(), Error> {
-    if !ForeignName::needs_declaration(name) || (home == ShardId::FIRST && shards.len() <= 1) {
+    if !ForeignName::needs_declaration(name) || (home == ShardId::CONTROLLER && shards.len() <= 1) {
         return Ok(());
     }
     Err(Error::InvalidParameter(format!(
@@ -117,9 +117,12 @@ mod tests {
         for name in ["exchange..x", "topic..t"] {
             let name: TopicName = name.parse().unwrap();
             let chosen = choose(&Catalog::default(), 3, &name, None, 6, &TopicPolicy::default());
-            assert_eq!(chosen.unwrap(), [ShardId::FIRST]);
-            assert!(check_exchange(&name, ShardId::FIRST, &[]).is_ok());
-            assert!(check_exchange(&name, ShardId::FIRST, &[ShardId::FIRST, ShardId(1)]).is_err());
+            assert_eq!(chosen.unwrap(), [ShardId::CONTROLLER]);
+            assert!(check_exchange(&name, ShardId::CONTROLLER, &[]).is_ok());
+            assert!(
+                check_exchange(&name, ShardId::CONTROLLER, &[ShardId::CONTROLLER, ShardId(1)])
+                    .is_err()
+            );
             assert!(check_exchange(&name, ShardId(1), &[]).is_err());
         }
     }
@@ -130,11 +133,11 @@ mod tests {
         let policy = TopicPolicy { remove_processed: true, ..TopicPolicy::default() };
         assert_eq!(
             choose(&Catalog::default(), 3, &name, None, 6, &policy).unwrap(),
-            [ShardId::FIRST]
+            [ShardId::CONTROLLER]
         );
-        let spread = [ShardId::FIRST, ShardId(1)];
-        assert!(check_removal(&name, ShardId::FIRST, &[], &policy).is_ok());
-        assert!(check_removal(&name, ShardId::FIRST, &spread, &policy).is_err());
+        let spread = [ShardId::CONTROLLER, ShardId(1)];
+        assert!(check_removal(&name, ShardId::CONTROLLER, &[], &policy).is_ok());
+        assert!(check_removal(&name, ShardId::CONTROLLER, &spread, &policy).is_err());
         assert!(check_removal(&name, ShardId(1), &[], &policy).is_err());
         assert!(check_removal(&name, ShardId(1), &spread, &TopicPolicy::default()).is_ok());
     }

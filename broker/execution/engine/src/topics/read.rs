@@ -131,7 +131,7 @@ impl Topics {
             }
             Err(Error::UnknownTopic(_)) if self.db.directory.needs_claims() => {
                 self.db.directory.request_topic(name);
-                Err(Error::NoFirstShard)
+                Err(Error::NoController)
             }
             Err(Error::UnknownTopic(_)) => self.create_with_defaults(name).await,
             found => found,

@@ -272,7 +272,7 @@ impl Topics {
         let before = db.describe(name, &*db.topic(name)?);
         db.directory.wait_for_topic(shard, name, |topic| topic.moving.is_none()).await?;
         if db.directory.needs_claims() {
-            // If the first shard saw the deletion before the arrival, it would treat the topic as
+            // If the controller shard saw the deletion before the arrival, it would treat the topic as
             // deleted and drop its group offsets.
             db.directory.wait_for_placement(name, shard).await?;
         }

@@ -43,7 +43,7 @@ impl Transactions {
     }
 
     /// Whether `principal` may produce to all topics that a producer's open transaction has added in this shard.
-    /// Outside the first shard, nothing else is known about the topics of its ID.
+    /// Outside the controller shard, nothing else is known about the topics of its ID.
     #[must_use]
     pub fn allows_local_topics(&self, principal: &Principal, producer: u64) -> bool {
         if principal.allows_everywhere(Right::Produce) {
@@ -98,7 +98,7 @@ impl Transactions {
         self.db.views.transactions().bytes
     }
 
-    /// The registered transactional IDs. Only the first shard has any.
+    /// The registered transactional IDs. Only the controller shard has any.
     ///
     /// # Errors
     /// [`Error::Quarantined`].

@@ -121,7 +121,7 @@ impl Transactions {
         result: TransactionResult,
     ) -> Result<(), Error> {
         let request = TransactionRequest::End(transitions::reference(id, before), result);
-        // A backup of the first shard may be served alone.
+        // A backup of the controller shard may be served alone.
         let shards = before.shards.iter().filter(|_| self.db.directory.cluster.is_some());
         let ends: Vec<_> = shards.map(|shard| self.call(*shard, request.clone())).collect();
         // A failure must not cancel the other requests, whose shards have readers that wait.
@@ -145,14 +145,14 @@ impl Transactions {
         };
         while self.commit(plan).await? == CLEANUP_RECORDS_MAX {}
         for transaction in self.overdue() {
-            let is_pending = match self.db.require_first_shard() {
+            let is_pending = match self.db.require_controller() {
                 Ok(()) => self.is_pending(&transaction),
                 Err(_) => {
                     let request = Box::new(TransactionRequest::IsPending(transaction.clone()));
                     self.db
                         .peers
                         .call(
-                            ShardId::FIRST,
+                            ShardId::CONTROLLER,
                             PeerRequest::Transaction(request),
                             response!(Uses(is)),
                         )

@@ -94,7 +94,7 @@ pub(crate) async fn metadata(
     };
     MetadataResponse {
         throttle_ms: 0,
-        controller: owner(&nodes, ShardId::FIRST),
+        controller: owner(&nodes, ShardId::CONTROLLER),
         brokers: nodes.into_iter().map(node).collect(),
         cluster: caller.as_ref().map(Caller::cluster_id),
         topics,
@@ -224,7 +224,7 @@ pub(crate) async fn find_coordinator(
     }
     let mut nodes = session.nodes().into_iter();
     let Some(session::Node { id, host, port, .. }) =
-        nodes.find(|node| node.shards.contains(&ShardId::FIRST))
+        nodes.find(|node| node.shards.contains(&ShardId::CONTROLLER))
     else {
         return reject(COORDINATOR_NOT_AVAILABLE, "no broker is currently the coordinator");
     };
@@ -246,7 +246,7 @@ pub(crate) async fn describe_cluster(
     };
     DescribeClusterResponse {
         cluster: session.caller().cluster_id(),
-        controller: owner(&nodes, ShardId::FIRST),
+        controller: owner(&nodes, ShardId::CONTROLLER),
         brokers: nodes.into_iter().map(node).collect(),
         operations: cluster_operations(session, request.operations),
         ..DescribeClusterResponse::default()

@@ -183,7 +183,7 @@ async fn create(
     }
     // Any broker can create a topic, in a shard that it owns, unless the cluster places topics.
     let service = &session.peer.service;
-    let is_placed = service.is_spreading() || service.shard(ShardId::FIRST).is_some();
+    let is_placed = service.is_spreading() || service.shard(ShardId::CONTROLLER).is_some();
     let shard = (!is_placed).then(|| session.home.id());
     let create = ops::TopicCreate {
         topic: name,

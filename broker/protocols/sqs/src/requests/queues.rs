@@ -95,7 +95,7 @@ async fn try_create(client: &Client, request: Named) -> Result<Address, Error> {
     let caller = &client.caller;
     let policy = attributes.policy(&name);
     // A queue and its dead-letter queue must be in the same shard.
-    let shard = caller.peer().service.is_spreading().then_some(logmill_model::ShardId::FIRST);
+    let shard = caller.peer().service.is_spreading().then_some(logmill_model::ShardId::CONTROLLER);
     let create = ops::TopicCreate {
         topic: topic.clone(),
         partitions: 1,

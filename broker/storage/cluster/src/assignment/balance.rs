@@ -70,7 +70,7 @@ pub(super) fn next_move(takers: &Brokers<'_>) -> Option<Move> {
             let moved = weight(member, *shard);
             let is_negligible = moved * 2 * u64::from(SHARDS_MAX) < all;
             if (all - moved) * 4 > least * 5 && !is_negligible {
-                // Among equals, the first shard moves last because it hosts the groups.
+                // Among equals, the controller shard moves last because it hosts the groups.
                 moves.push((all, Reverse((all - moved).max(least + moved)), *shard, *from));
             }
         }

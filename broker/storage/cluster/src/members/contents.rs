@@ -125,7 +125,7 @@ impl Members {
                     let known = self.contents.contents.borrow().get(&shard).cloned();
                     match known {
                         // Empty contents would release the shard's names.
-                        None if shard != ShardId::FIRST => continue,
+                        None if shard != ShardId::CONTROLLER => continue,
                         known => expire_tokens(known.unwrap_or_default()),
                     }
                 }

@@ -44,7 +44,7 @@ impl ClusterBackup {
     /// Whether a directory has the backup of a cluster, complete or not.
     #[must_use]
     pub fn is_in(dir: &Path) -> bool {
-        dir.join(SHARDS_FILE).exists() || Self::shard_directory(dir, ShardId::FIRST).exists()
+        dir.join(SHARDS_FILE).exists() || Self::shard_directory(dir, ShardId::CONTROLLER).exists()
     }
 
     /// Creates the directory for a backup.

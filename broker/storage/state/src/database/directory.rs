@@ -3,7 +3,7 @@
 //! Each shard has its own log, so two shards could create the same name concurrently. The first
 //! shard therefore allocates names: another shard *claims* a name and creates it once the first
 //! shard has recorded its placement. Shards learn about each other from the [`ShardContents`] that
-//! their owners publish. The first shard also stores the tokens; the others replicate them, so that
+//! their owners publish. The controller shard also stores the tokens; the others replicate them, so that
 //! clients can authenticate while it has no owner.
 
 pub mod follow;
@@ -45,7 +45,7 @@ pub struct Directory {
     /// The names that this shard waits for, or is about to use.
     claims: watch::Sender<BTreeMap<PlacedName, NameClaim>>,
     claimed: AtomicU64,
-    /// Topics that the first shard is requested to create.
+    /// Topics that the controller shard is requested to create.
     missing: watch::Sender<BTreeSet<TopicName>>,
     default_partitions: AtomicU32,
 }
@@ -97,7 +97,7 @@ impl Directory {
         self.default_partitions.store(partitions, Ordering::Relaxed);
     }
 
-    /// Requests that the first shard create a topic, which takes a few seconds.
+    /// Requests that the controller shard create a topic, which takes a few seconds.
     pub fn request_topic(&self, topic: &TopicName) {
         self.missing.send_if_modified(|all| all.insert(topic.clone()));
     }
@@ -123,7 +123,7 @@ impl Directory {
         published.ok_or(Error::ShardTimeout(shard))
     }
 
-    /// Waits until the first shard has recorded that a topic is in `shard`.
+    /// Waits until the controller shard has recorded that a topic is in `shard`.
     ///
     /// # Errors
     /// [`Error::NoCluster`]; [`Error::ShardTimeout`] after a timeout.
@@ -131,11 +131,11 @@ impl Directory {
         let mut contents = self.cluster.as_ref().ok_or(Error::NoCluster)?.contents();
         let name = PlacedName::Topic(topic.clone());
         let is_placed = |all: &Arc<Contents>| {
-            all.get(&ShardId::FIRST).is_some_and(|first| shard_of(&name, first) == Some(shard))
+            all.get(&ShardId::CONTROLLER).is_some_and(|first| shard_of(&name, first) == Some(shard))
         };
         match timeout(CLAIM_WAIT, contents.wait_for(is_placed)).await {
             Ok(Ok(_)) => Ok(()),
-            _ => Err(Error::ShardTimeout(ShardId::FIRST)),
+            _ => Err(Error::ShardTimeout(ShardId::CONTROLLER)),
         }
     }
 
@@ -161,7 +161,7 @@ impl Directory {
 
     /// The other shard that owns a name, according to this shard's catalog.
     pub fn place(&self, name: &PlacedName, catalog: &Catalog) -> Option<ShardId> {
-        // A backup of the first shard may be served alone.
+        // A backup of the controller shard may be served alone.
         catalog.place(name).filter(|_| self.cluster.is_some()).map(|place| place.shard)
     }
 
@@ -209,13 +209,13 @@ impl Directory {
 
     /// Whether new names must be claimed.
     pub fn needs_claims(&self) -> bool {
-        self.cluster.is_some() && self.shard != ShardId::FIRST
+        self.cluster.is_some() && self.shard != ShardId::CONTROLLER
     }
 
     /// Waits until this shard may create these names.
     ///
     /// # Errors
-    /// [`Error::NameTaken`] if another shard owns a name; [`Error::NoFirstShard`] on timeout.
+    /// [`Error::NameTaken`] if another shard owns a name; [`Error::NoController`] on timeout.
     pub async fn claim(&self, names: NewNames) -> Result<Claimed<'_>, Error> {
         let Some(cluster) = &self.cluster else {
             unreachable!("only shards of a cluster claim names")
@@ -229,14 +229,14 @@ impl Directory {
         let claimed = Claimed { directory: self, claims };
         let mut contents = cluster.contents();
         let is_granted = |all: &Arc<Contents>| {
-            all.get(&ShardId::FIRST).is_some_and(|first| {
+            all.get(&ShardId::CONTROLLER).is_some_and(|first| {
                 claimed.claims.iter().all(|(name, claim)| {
                     first.places.get(name).is_some_and(|place| place.claim == claim.claim)
                 })
             })
         };
         let taken = |all: &Arc<Contents>| {
-            let first = all.get(&ShardId::FIRST)?;
+            let first = all.get(&ShardId::CONTROLLER)?;
             claimed.claims.keys().find_map(|name| {
                 let shard = shard_of(name, first).filter(|shard| *shard != self.shard)?;
                 Some(Error::NameTaken { name: name.clone(), shard, own: self.shard })
@@ -250,16 +250,16 @@ impl Directory {
                 .await
             {
                 Ok(Ok(all)) => taken(&all),
-                _ => return Err(Error::NoFirstShard),
+                _ => return Err(Error::NoController),
             };
         taken.map_or(Ok(claimed), Err)
     }
 }
 
-/// The shard that owns a name, according to the first shard.
+/// The shard that owns a name, according to the controller shard.
 fn shard_of(name: &PlacedName, first: &ShardContents) -> Option<ShardId> {
     if first.has(name) {
-        Some(ShardId::FIRST)
+        Some(ShardId::CONTROLLER)
     } else {
         first.places.get(name).map(|place| place.shard)
     }
@@ -288,7 +288,7 @@ pub(crate) fn new_names(change: &CatalogChange, catalog: &Catalog) -> NewNames {
     new.filter(|_| !change.is_replication).collect()
 }
 
-/// Redirects a change of a spread topic or of a version to the first shard, which defines them.
+/// Redirects a change of a spread topic or of a version to the controller shard, which defines them.
 pub(crate) fn require_definer(change: &CatalogChange, catalog: &Catalog) -> Result<(), Error> {
     let replica = change.catalog.iter().find_map(|record| match record {
         CatalogRecord::Topic(name, _)
@@ -302,7 +302,7 @@ pub(crate) fn require_definer(change: &CatalogChange, catalog: &Catalog) -> Resu
         _ => None,
     });
     match replica.filter(|_| !change.is_replication) {
-        Some(name) => Err(Error::OtherShard { name: name.to_string(), shard: ShardId::FIRST }),
+        Some(name) => Err(Error::OtherShard { name: name.to_string(), shard: ShardId::CONTROLLER }),
         None => Ok(()),
     }
 }
@@ -318,21 +318,21 @@ impl Database {
         };
         let directory = &self.directory;
         let place = directory.place(&name, &self.views.catalog());
-        match place.or_else(|| directory.needs_claims().then_some(ShardId::FIRST)) {
+        match place.or_else(|| directory.needs_claims().then_some(ShardId::CONTROLLER)) {
             Some(shard) => Error::OtherShard { name: name.to_string(), shard },
             None => error,
         }
     }
 
-    /// Checks that this is the first shard, which stores groups and tokens.
+    /// Checks that this is the controller shard, which stores groups and tokens.
     ///
     /// # Errors
     /// [`Error::OtherShard`].
-    pub fn require_first_shard(&self) -> Result<(), Error> {
+    pub fn require_controller(&self) -> Result<(), Error> {
         match self.directory.needs_claims() {
             true => Err(Error::OtherShard {
                 name: "groups and tokens".to_owned(),
-                shard: ShardId::FIRST,
+                shard: ShardId::CONTROLLER,
             }),
             false => Ok(()),
         }

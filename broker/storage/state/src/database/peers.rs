@@ -65,7 +65,7 @@ pub enum PeerRequest {
     Offsets(TopicName, Vec<u32>, StartPosition),
     /// Reads partitions of a table from these offsets. Response: [`PeerResponse::Table`].
     Table(TopicName, Vec<(u32, Offset)>),
-    /// Reports a shard's progress to the first shard, and waits a few seconds for newer definitions.
+    /// Reports a shard's progress to the controller shard, and waits a few seconds for newer definitions.
     /// Response: [`PeerResponse::Definitions`].
     Definitions(ShardId, Replication),
     /// Where the lanes of a replica are, or with `true` where they began. Response: [`PeerResponse::Starts`].
@@ -86,7 +86,7 @@ pub enum PeerRequest {
 
     /// Pauses this version of a deployment for a reason. Response: [`PeerResponse::Done`].
     Pause(DeploymentName, u32, String),
-    /// Reports lanes of a spread stream module to the first shard. Response: [`PeerResponse::Lanes`].
+    /// Reports lanes of a spread stream module to the controller shard. Response: [`PeerResponse::Lanes`].
     Lanes(DeploymentName, LaneReport),
     /// Lists the shard's parts of spread replays. Response: [`PeerResponse::Replays`].
     Replays,
@@ -95,7 +95,7 @@ pub enum PeerRequest {
     /// How far these partitions of a topic with this identity are below their limit. Fails if one is full.
     /// Response: [`PeerResponse::Room`].
     Room(TopicName, u64, Vec<u32>),
-    /// Asks the first shard to create the topic of a predeclared exchange, unless it exists.
+    /// Asks the controller shard to create the topic of a predeclared exchange, unless it exists.
     /// Response: [`PeerResponse::Done`].
     Predeclare(TopicName),
     /// Pins a topic for a deploy, and looks it up. Response: [`PeerResponse::Topic`].
@@ -340,7 +340,7 @@ pub enum Upstream {
     NoWriter,
 }
 
-/// How far a shard has applied the first shard's definitions.
+/// How far a shard has applied the controller shard's definitions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replication {
     /// The last [revision](Definitions::revision) that it has applied since it was opened.
@@ -349,10 +349,10 @@ pub struct Replication {
     pub failure: Option<String>,
 }
 
-/// The spread topics and deployments that one shard has a part of, as the first shard stores them.
+/// The spread topics and deployments that one shard has a part of, as the controller shard stores them.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Definitions {
-    /// The end of the first shard's catalog.
+    /// The end of the controller shard's catalog.
     pub revision: Offset,
     /// The topics.
     pub topics: BTreeMap<TopicName, TopicRecord>,
@@ -399,7 +399,7 @@ pub struct Peers {
     /// The deploys, rollbacks and starts of replays in progress that change how a deployment uses topics.
     pub rewirings: Mutex<Vec<Weak<(DeploymentName, Wiring)>>>,
     pub(super) pins: Mutex<super::pins::Pins>,
-    /// Whether this shard's replicas are known to match the first shard's definitions.
+    /// Whether this shard's replicas are known to match the controller shard's definitions.
     pub are_replicas_current: AtomicBool,
 }
 

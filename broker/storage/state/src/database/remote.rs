@@ -50,10 +50,10 @@ impl Database {
         if catalog.topic(name).is_some() {
             return Ok(None);
         }
-        let first = self.directory.needs_claims().then_some(ShardId::FIRST);
+        let first = self.directory.needs_claims().then_some(ShardId::CONTROLLER);
         let mut next =
             first.or_else(|| self.directory.place(&PlacedName::Topic(name.clone()), &catalog));
-        // The first shard names the topic's shard, which names no other.
+        // The controller shard names the topic's shard, which names no other.
         for _ in 0..2 {
             let Some(shard) = next.filter(|shard| *shard != self.shard()) else { break };
             let (topic, place) =

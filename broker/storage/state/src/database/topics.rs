@@ -141,13 +141,13 @@ impl CatalogChange {
     }
 
     /// Spreads the topic that was [added](Self::create_topic) last over these shards, if they are several.
-    /// Only the first shard may do that.
+    /// Only the controller shard may do that.
     pub fn spread_topic(&mut self, shards: &[ShardId]) {
         if let Some(CatalogRecord::Topic(_, Some(topic))) = self.catalog.last_mut()
             && shards.len() > 1
         {
             topic.layout =
-                Some(TopicLayout { shards: shards.to_vec(), here: Some(ShardId::FIRST) });
+                Some(TopicLayout { shards: shards.to_vec(), here: Some(ShardId::CONTROLLER) });
         }
     }
 

@@ -1,6 +1,6 @@
 //! `__transaction_state`: the transactions of Kafka producers.
 //!
-//! The first shard *coordinates*: it has a [`TransactionRecord`] for each transactional ID. Each shard with
+//! The controller shard *coordinates*: it has a [`TransactionRecord`] for each transactional ID. Each shard with
 //! partitions in a transaction *participates*: it has a [`ParticipantRecord`] for the producer, and the
 //! offsets that its transactions cover.
 
@@ -93,7 +93,7 @@ pub struct TransactionRecord {
 /// An offset that a group commits with a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingOffset {
-    /// The topic, by name, since its ID changes when it moves to the first shard.
+    /// The topic, by name, since its ID changes when it moves to the controller shard.
     pub topic: TopicName,
     /// The topic's ID when the offset was added, which distinguishes it from a later topic of its name.
     #[serde(default, skip_serializing_if = "Option::is_none")]

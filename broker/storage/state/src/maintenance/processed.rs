@@ -148,8 +148,8 @@ fn starts(
     subscriptions: &Subscriptions,
     held: &HashSet<TopicName>,
 ) -> HashMap<PartitionId, Offset> {
-    // Only the first shard knows the groups, and only if their offsets are intact.
-    if db.shard() != ShardId::FIRST
+    // Only the controller shard knows the groups, and only if their offsets are intact.
+    if db.shard() != ShardId::CONTROLLER
         || db.quarantine.everything().is_some()
         || db.quarantine.groups().is_some()
         || db.quarantine.require_transactions().is_err()

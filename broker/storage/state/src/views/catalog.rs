@@ -199,7 +199,7 @@ impl Catalog {
         topic.and_then(|name| self.topic(name)).map_or(&[], |topic| topic.shards())
     }
 
-    /// Whether a deployment is a copy of one that the first shard defines.
+    /// Whether a deployment is a copy of one that the controller shard defines.
     pub fn is_replica(&self, name: &DeploymentName) -> bool {
         let source = self.active_version(name).and_then(|version| version.settings.on.first());
         source.and_then(|name| self.topic(name)).is_some_and(|topic| topic.is_replica())

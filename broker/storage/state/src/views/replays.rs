@@ -53,7 +53,7 @@ impl Replay {
 
 impl Replays {
     /// The id of the next replay in this shard. The highest one is never forgotten. Parts of spread replays
-    /// have ids of the first shard, which precede those of all others.
+    /// have ids of the controller shard, which precede those of all others.
     pub fn next_id(&self, shard: ShardId) -> ReplayId {
         let last = self.by_id.last_key_value();
         ReplayId(last.map_or(0, |(last, _)| last.0 + 1)).max(ReplayId::first_in(shard))
@@ -95,7 +95,7 @@ impl Replays {
     /// Tombstones for finished parts of spread replays. `others` has the parts that other shards have reported
     /// since this view was taken.
     ///
-    /// The first shard keeps the newest `kept` replays, and those that may be unfinished in any shard. The
+    /// The controller shard keeps the newest `kept` replays, and those that may be unfinished in any shard. The
     /// others keep what it keeps. So **while it has a replay, a missing part was never started**.
     pub fn forget_parts(
         &self,
@@ -105,7 +105,7 @@ impl Replays {
     ) -> Vec<ReplaysRecord> {
         let mut parts: Vec<_> =
             self.all().filter(|(_, record, _)| !record.shards.is_empty()).collect();
-        if shard == ShardId::FIRST {
+        if shard == ShardId::CONTROLLER {
             parts.truncate(parts.len().saturating_sub(kept));
             parts.retain(|(id, record, _)| {
                 record.shards.iter().filter(|other| **other != shard).all(|other| {
@@ -113,7 +113,7 @@ impl Replays {
                 })
             });
         } else {
-            let first = others.get(&ShardId::FIRST);
+            let first = others.get(&ShardId::CONTROLLER);
             parts.retain(|(id, ..)| first.is_some_and(|theirs| !theirs.contains_key(id)));
         }
         parts.retain(|(_, record, _)| record.state.has_ended());
@@ -272,7 +272,7 @@ mod tests {
     #[test]
     fn a_spread_replay_is_deleted_once_all_parts_have_ended_and_in_the_first_shard_first() {
         use ReplayState::{Done, Running};
-        let shards = [ShardId::FIRST, ShardId(1)];
+        let shards = [ShardId::CONTROLLER, ShardId(1)];
         let with_parts = |states: [ReplayState; 4]| {
             let mut replays = Replays::default();
             for (id, state) in (1..).zip(states) {

@@ -14,7 +14,7 @@ use crate::{Revision, RevisionKey};
 /// The transactions that a shard coordinates or takes part in.
 #[derive(Debug, Clone, Default)]
 pub struct Transactions {
-    /// Empty except in the first shard.
+    /// Empty except in the controller shard.
     pub by_id: BTreeMap<TransactionalId, TransactionRecord>,
     pub participants: Participants,
     pub index: TransactionIndex,

@@ -47,7 +47,7 @@ fn webhook(sns_topic: &str) -> DeploymentName {
 
 /// The numbers of a webhook's messages that are done, dropped and dead-lettered.
 fn counts(driver: &Driver, sns_topic: &str) -> Checked<[u64; 3]> {
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let counts = engine.deployments().describe(&webhook(sns_topic))?.counts;
     Ok([counts.done, counts.dropped, counts.dead_lettered])
 }
@@ -72,7 +72,7 @@ async fn scenario(driver: &mut Driver, events: &mut Events) -> Checked {
                 expected[1 + usize::from(is_kept)] += 1;
                 queue.copies.extend(is_kept.then_some(id));
             }
-            let engine = driver.engine(ShardId::FIRST).unwrap();
+            let engine = driver.engine(ShardId::CONTROLLER).unwrap();
             let source = source(sns_topic);
             let batch = RecordBatch::from_records(&records).unwrap();
             let produce = async { engine.topics().produce(&source, 0, batch).await?.await };
@@ -95,7 +95,7 @@ async fn scenario(driver: &mut Driver, events: &mut Events) -> Checked {
 }
 
 async fn subscribe(driver: &Driver) -> Checked {
-    let engine = driver.engine(ShardId::FIRST).unwrap();
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let (topics, deployments) = (engine.topics(), engine.deployments());
     Box::pin(topics.create(&topic(QUEUE), 1, TopicPolicy::default())).await?;
     for sns_topic in SNS_TOPICS {
@@ -139,7 +139,8 @@ async fn check(driver: &Driver, queue: &Queue, expected: [[u64; 3]; 2]) -> Check
         let rule = "a failed message that its queue rejects counts as dropped";
         ensure!(found == expected, rule, "{sns_topic} has {found:?} instead of {expected:?}");
     }
-    let found = Box::pin(read(&driver.engine(ShardId::FIRST).unwrap(), QUEUE, 0)).await?.records;
+    let found =
+        Box::pin(read(&driver.engine(ShardId::CONTROLLER).unwrap(), QUEUE, 0)).await?.records;
     let mut found: Vec<_> = found.iter().map(|content| content.value.trim_end()).collect();
     found.sort_unstable();
     let rule = "a failed message that its queue accepts arrives once";

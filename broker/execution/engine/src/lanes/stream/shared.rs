@@ -1,4 +1,4 @@
-//! Exchanges what the lanes of a spread stream module share in memory, through the first shard.
+//! Exchanges what the lanes of a spread stream module share in memory, through the controller shard.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ impl SharedByLanes {
         }
     }
 
-    /// In the first shard: merges the report of another one, and returns that of all lanes.
+    /// In the controller shard: merges the report of another one, and returns that of all lanes.
     pub(crate) fn exchange(&self, report: LaneReport) -> LaneReport {
         self.merge(report, false);
         self.report()
@@ -54,7 +54,7 @@ impl SharedByLanes {
             let mut report = self.report();
             report.activities.retain(|(lane, _)| is_local(*lane));
             let request = PeerRequest::Lanes(name.clone(), report);
-            match db.peers.call(ShardId::FIRST, request, response!(Lanes(all))).await {
+            match db.peers.call(ShardId::CONTROLLER, request, response!(Lanes(all))).await {
                 Ok(mut all) => {
                     all.activities.retain(|(lane, _)| !is_local(*lane));
                     self.merge(all, true);

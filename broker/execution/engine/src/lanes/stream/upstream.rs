@@ -21,7 +21,7 @@ pub(crate) fn slowest_writer(db: &Database, topic: &TopicName) -> Upstream {
     let catalog = db.views.catalog();
     let contents = db.directory.contents();
     // Until all shards have published their contents, there may be other writers.
-    let places = contents.get(&ShardId::FIRST).map(|first| first.places.values());
+    let places = contents.get(&ShardId::CONTROLLER).map(|first| first.places.values());
     let is_known =
         places.is_some_and(|mut places| places.all(|place| contents.contains_key(&place.shard)));
     let Some(id) = catalog.topic(topic).map(|topic| topic.id).filter(|_| is_known) else {

@@ -1,4 +1,4 @@
-//! Publishes this shard's contents and follows those of the others: the first shard allocates
+//! Publishes this shard's contents and follows those of the others: the controller shard allocates
 //! names, and the others replicate its tokens.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -121,7 +121,7 @@ pub async fn run(db: Arc<Database>, stop: CancellationToken) {
             all.len() < before
         });
         let followed = match *shard {
-            ShardId::FIRST => db.grant_names(&known).await,
+            ShardId::CONTROLLER => db.grant_names(&known).await,
             _ => db.copy_tokens(&known).await,
         };
         if let Err(error) = &followed {
@@ -134,17 +134,17 @@ pub async fn run(db: Arc<Database>, stop: CancellationToken) {
             Ok(()) = catalog.changed() => {}
             Ok(()) = tokens.changed() => {}
             Ok(()) = others.changed() => {}
-            _ = ticks.tick(), if *shard != ShardId::FIRST => offsets = db.published_offsets(),
+            _ = ticks.tick(), if *shard != ShardId::CONTROLLER => offsets = db.published_offsets(),
             () = sleep(RETRY_DELAY), if followed.is_err() => {}
         }
     }
 }
 
 impl Database {
-    /// The offsets that the first shard needs for the lag of groups.
+    /// The offsets that the controller shard needs for the lag of groups.
     fn published_offsets(&self) -> Offsets {
         let mut offsets = Offsets::new();
-        if self.directory.shard != ShardId::FIRST {
+        if self.directory.shard != ShardId::CONTROLLER {
             let catalog = self.views.catalog();
             for (id, range) in self.log.partitions() {
                 if let Some(topic) = catalog.topic_name(id.topic)
@@ -169,16 +169,16 @@ impl Database {
         let wiring = self.directory.wiring(&catalog).filter(|(name, _)| !catalog.is_replica(name));
         let policies = catalog.active_settings().filter_map(|(name, settings)| {
             let policy = PlacedPolicy::from_settings(settings)?;
-            (self.directory.shard != ShardId::FIRST && !catalog.is_replica(name))
+            (self.directory.shard != ShardId::CONTROLLER && !catalog.is_replica(name))
                 .then(|| (name.clone(), policy))
         });
         let places = catalog.places().iter();
         let places =
             places.map(|(name, place)| (name.clone(), PlacementRecord { policy: None, ..*place }));
         let is_spreading =
-            self.directory.shard == ShardId::FIRST && self.directory.shard_count() > 1;
+            self.directory.shard == ShardId::CONTROLLER && self.directory.shard_count() > 1;
         let tokens = self.views.tokens();
-        let tokens = tokens.by_name.iter().filter(|_| self.directory.shard == ShardId::FIRST);
+        let tokens = tokens.by_name.iter().filter(|_| self.directory.shard == ShardId::CONTROLLER);
         ShardContents {
             topics: visible.map(copied).collect(),
             deployments: deployments.map(|(name, _)| name.clone()).collect(),
@@ -196,7 +196,7 @@ impl Database {
 
     /// Records the placement of other shards' names, and grants their claims.
     async fn grant_names(&self, known: &Contents) -> Result<(), Error> {
-        let others = || known.iter().filter(|(shard, _)| **shard != ShardId::FIRST);
+        let others = || known.iter().filter(|(shard, _)| **shard != ShardId::CONTROLLER);
         let catalog = self.views.catalog();
         for (name, place) in catalog.places() {
             let PlacedName::Topic(topic) = name else { continue };
@@ -222,9 +222,9 @@ impl Database {
         self.change_catalog(plan).await
     }
 
-    /// Replicates the first shard's tokens.
+    /// Replicates the controller shard's tokens.
     async fn copy_tokens(&self, known: &Contents) -> Result<(), Error> {
-        let Some(first) = known.get(&ShardId::FIRST) else { return Ok(()) };
+        let Some(first) = known.get(&ShardId::CONTROLLER) else { return Ok(()) };
         let own = self.views.tokens();
         let is_new = |(name, token): &(&_, &_)| {
             own.by_name.get(name).is_none_or(|current| **current != **token)
