@@ -84,11 +84,9 @@ impl Shards {
         let mut compiling: BTreeMap<ShardId, AbortOnDropHandle<()>> = BTreeMap::new();
         loop {
             let local = assigned.borrow_and_update().clone();
-            // A remote shard has modules only if it has deployments.
             let all = contents.borrow_and_update().clone();
-            let others = all.iter().filter(|(shard, content)| {
-                !local.contains(shard) && !content.deployments.is_empty()
-            });
+            let others =
+                all.iter().filter(|(shard, content)| !local.contains(shard) && content.has_modules);
             let others: BTreeSet<ShardId> = others.map(|(shard, _)| *shard).collect();
             compiling.retain(|shard, _| others.contains(shard));
             for shard in others {

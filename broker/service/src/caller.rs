@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
 use logmill_engine::{Engine, Error, MissingGrants, Principal, Removal};
+use logmill_model::internal::ResourceName;
 use logmill_model::{Right, ShardId, TopicName};
 use logmill_wire::{Effect, ErrorCode, Fault, Operation, Request, Response, with_operation};
 use tokio::runtime::Handle;
@@ -35,9 +36,6 @@ pub trait Handler: Operation {
     /// Whether its response has records or is derived from a scan of them, so that it waits for the
     /// token's quota like other reads.
     const RETURNS_RECORDS: bool = false;
-    /// Whether it changes only this shard's part of a spread deployment. The other shards do not replicate
-    /// that, so it succeeds even if they lag, and its coordinator continues with them or undoes it.
-    const CHANGES_PART: bool = false;
 
     /// The resource that it uses, and the right that it needs there.
     fn permission(&self) -> Permission<'_>;
@@ -64,9 +62,10 @@ pub trait Handler: Operation {
 /// The shard that runs an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// The one that has its topic or deployment.
+    /// One that has partitions of its topic, or lanes of its deployment.
     Owner,
-    /// The first one, which stores groups and tokens.
+    /// The one that commits definitions, and stores groups and tokens. A change returns once the shards that it
+    /// affects have applied it.
     Controller,
     /// Any: the response does not come from the log.
     Broker,
@@ -288,6 +287,11 @@ impl Caller {
         chosen.expect("there is at least one context")
     }
 
+    /// A shard that has a part of a resource, or else the first one.
+    pub(crate) fn route_to(&self, name: impl Fn() -> ResourceName) -> Context {
+        self.route(|engine| engine.shards().has_part(&name()))
+    }
+
     pub(crate) fn count<T>(&self, operation: &'static str, result: Result<T>) -> Result<T> {
         metrics::request(
             operation,
@@ -462,9 +466,8 @@ impl Context {
     }
 
     fn start(mut self, operation: Box<dyn erased::Operation>) -> Work<AnyResponse> {
-        let Properties {
-            name, scope, cost, returns_records, changes_part, resolved_detail, ..
-        } = operation.properties();
+        let Properties { name, scope, cost, returns_records, resolved_detail, .. } =
+            operation.properties();
         let permission = operation.permission();
         if let Err(fault) = self.authorize(name, operation.effect(), &permission) {
             return Box::pin(std::future::ready(Err(fault)));
@@ -479,21 +482,23 @@ impl Context {
         let removed = self.removed.clone();
         let slow_requests = Arc::clone(&self.service().slow_requests);
         let work: Work<AnyResponse> = Box::pin(async move {
-            if scope == Scope::Controller {
-                self.engine().require_controller()?;
+            match (scope, &subject) {
+                // Its coordinator has chosen the shard.
+                _ if self.caller.is_part => {}
+                (Scope::Controller, _) => self.engine().require_controller()?,
+                (Scope::Owner, Some(subject)) => self.engine().shards().require_part(subject)?,
+                (Scope::Owner | Scope::Broker, _) => {}
             }
             if is_throttled {
                 self.ready_to_write().await?;
             }
             let effect = operation.effect();
-            let subject = subject.filter(|_| effect == Effect::Admin);
-            let before = self.spread_over(subject.as_ref());
+            let subject = subject.filter(|_| effect == Effect::Admin && scope == Scope::Controller);
+            let before = self.affected_shards(subject.as_ref());
             let mut result = operation.run(&self).await;
             if result.is_ok() && subject.is_some() {
-                let replicated = Box::pin(self.wait_for_replicas(subject, before)).await;
-                if !changes_part {
-                    result = replicated.and(result);
-                }
+                let affected = &before | &self.affected_shards(subject.as_ref());
+                result = Box::pin(self.wait_for_replicas(affected)).await.and(result);
             }
             let result = match effect {
                 _ if scope == Scope::Broker => Ok(result?),

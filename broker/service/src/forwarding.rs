@@ -44,7 +44,7 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
 /// A request needs this many hops at most while all brokers agree on its shard: to any owner, to the owner
 /// of the controller shard, which knows all names, and to its own.
 const DIRECT_HOPS_MAX: u8 = 3;
-/// The wait before each further hop, so that the brokers can learn of a name that was just moved or deleted.
+/// The wait before each further hop, so that the brokers can learn of a name that was just created or deleted.
 const HOP_DELAY: Duration = Duration::from_millis(500);
 const HOPS_MAX: u8 = 10;
 
@@ -172,7 +172,7 @@ impl Service {
         let purpose = Purpose::Tunnel(origin);
         if origin.hops > DIRECT_HOPS_MAX && self.shard(self.shard_for(resource)).is_none() {
             if origin.hops > HOPS_MAX {
-                let text = "the brokers disagree on the shard of this name, as they may briefly after it was created, moved or deleted; try again";
+                let text = "the brokers disagree on the shard of this name, as they may briefly after it was created or deleted; try again";
                 return Err(Fault::new(ErrorCode::NotOwner, text));
             }
             sleep(HOP_DELAY).await;

@@ -70,7 +70,7 @@ pub mod ops {
     pub use crate::handlers::deployments::{DeployWithTopics, ModuleUpload};
     pub use crate::handlers::groups::GroupDeleteOffsets;
     pub use crate::handlers::queues::QueuePurge;
-    pub use crate::handlers::topics::{TopicCopy, TopicTrim};
+    pub use crate::handlers::topics::TopicTrim;
 }
 
 /// The result of a request.

@@ -1,7 +1,7 @@
 //! Decides which rights an operation needs. The engine additionally authorizes the settings that a deploy,
 //! rollback or replay resolves to, since those depend on stored versions.
 
-use logmill_model::internal::PlacedName;
+use logmill_model::internal::ResourceName;
 use std::fmt;
 
 use logmill_engine::{Engine, Error, MissingGrants, Principal};
@@ -68,20 +68,20 @@ pub enum Permission<'a> {
 
 impl Permission<'_> {
     /// The topic or deployment that the operation is about.
-    pub(crate) fn subject(&self) -> Option<PlacedName> {
+    pub(crate) fn subject(&self) -> Option<ResourceName> {
         match *self {
             Self::Topic(_, name)
             | Self::Describe(name)
             | Self::Find(_, name)
-            | Self::Bind(name) => Some(PlacedName::Topic(name.clone())),
+            | Self::Bind(name) => Some(ResourceName::Topic(name.clone())),
             Self::Deployment(name)
+            | Self::Unbind(name)
             | Self::DeadLetters(name)
             | Self::History(name)
             | Self::State(name)
             | Self::Queue(_, name)
-            | Self::LocalQueue(_, name) => Some(PlacedName::Deployment(name.clone())),
+            | Self::LocalQueue(_, name) => Some(ResourceName::Deployment(name.clone())),
             Self::Authenticated
-            | Self::Unbind(_)
             | Self::AnyTopic(_)
             | Self::Monitor
             | Self::Administrator

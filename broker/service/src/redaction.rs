@@ -134,14 +134,10 @@ impl Context {
             }
             // These name only what the request names, or what it was authorized for.
             Error::NoStore
-            | Error::TopicInUseRemotely(_)
             | Error::NoCluster
             | Error::OtherShard { .. }
-            | Error::NameTaken { .. }
-            | Error::ShardTimeout(_) | Error::ShardUnavailable { .. } | Error::NotReplicated(_)
+             | Error::ShardUnavailable { .. } | Error::NotReplicated(_)
             | Error::ShardRejected { .. }
-            | Error::MoveRejected { .. }
-            | Error::ShardNumber { .. }
             | Error::NoController
             | Error::UnknownTopic(_)
             | Error::TopicExists(_)

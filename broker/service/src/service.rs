@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use logmill_engine::{BrokerView, Cluster, Contents, Engine, Error, Unavailable};
+use logmill_engine::{BrokerView, Cluster, Engine, Error, Unavailable};
 use logmill_model::{DiskLevel, ShardId, TopicName, as_ms};
 use logmill_wire::{
     BrokerDescription, ClusterDescription, DeadBrokerDescription, ErrorCode, Fault, Protocol,
@@ -145,12 +145,7 @@ impl Service {
         self.cluster.is_some()
     }
 
-    /// Whether this broker is part of a cluster that spreads topics over shards.
-    pub fn is_spreading(&self) -> bool {
-        self.shard_count() > 1
-    }
-
-    /// The number of shards over which new topics are placed.
+    /// The number of shards.
     pub fn shard_count(&self) -> u16 {
         self.cluster.as_ref().map_or(1, |cluster| cluster.shard_count())
     }
@@ -180,7 +175,8 @@ impl Service {
     /// The shard that has a topic, if it is served here.
     pub(crate) fn shard_of(&self, topic: &TopicName) -> Option<Arc<Shard>> {
         let shards = self.shards.borrow();
-        shards.values().find(|shard| shard.engine.topics().id(topic).is_ok()).cloned()
+        let name = logmill_model::internal::ResourceName::Topic(topic.clone());
+        shards.values().find(|shard| shard.engine.shards().has_part(&name)).cloned()
     }
 
     /// The brokers that are alive, with this one; none if it is standalone.
@@ -189,15 +185,9 @@ impl Service {
         brokers.map(|brokers| brokers.borrow().clone()).unwrap_or_default()
     }
 
-    /// The cluster's non-empty shards.
+    /// The cluster's shards; none if this broker is standalone.
     pub fn known_shards(&self) -> BTreeSet<ShardId> {
-        self.contents().keys().copied().collect()
-    }
-
-    /// The contents that the owners of all shards have published; none if this broker is standalone.
-    pub(crate) fn contents(&self) -> Arc<Contents> {
-        let cluster = self.cluster.as_ref();
-        cluster.map(|cluster| Arc::clone(&cluster.contents().borrow())).unwrap_or_default()
+        self.cluster.iter().flat_map(|cluster| (0..cluster.shard_count()).map(ShardId)).collect()
     }
 
     /// Starts serving a shard, or stops for `None`.

@@ -10,11 +10,15 @@ mod queues;
 mod replays;
 mod trace;
 
+use crate::caller::Scope;
 use futures_util::future::join_all;
 use logmill_engine::{Engine, Error};
+use logmill_model::DeploymentName;
 use logmill_model::ShardId;
-use logmill_model::internal::{PlacedName, shard_of_partition};
+use logmill_model::internal::{ResourceName, shard_of_partition};
+use logmill_wire::ops;
 use logmill_wire::{Control, Effect, Fault, Request, Response};
+use std::collections::BTreeSet;
 
 use crate::Result;
 use crate::caller::{Caller, Context, Work, erased};
@@ -44,21 +48,35 @@ fn after_change(mut fault: Fault, context: &str) -> Fault {
 pub(crate) struct Parts {
     /// Its operations are not coordinated again.
     caller: Caller,
-    /// From the controller shard on.
+    /// From that of partition 0 on.
     shards: Vec<ShardId>,
 }
 
 impl Caller {
-    /// The parts of a resource, if it is spread and a shard that the caller reaches has one of them.
-    pub(crate) fn parts(&self, name: &PlacedName) -> Option<Parts> {
-        let mut all = self.contexts().map(|cx| cx.engine().shards().spread_over(name));
+    /// The parts of a resource that a shard of the caller knows.
+    fn all_parts(&self, name: &ResourceName) -> Option<Parts> {
+        let mut all = self.contexts().map(|cx| cx.engine().shards().of(name));
         let shards = all.find(|shards| !shards.is_empty())?;
         Some(Parts { caller: self.clone().for_part(), shards })
     }
 
+    /// Like [`all_parts`](Self::all_parts), if there are several.
+    pub(crate) fn parts(&self, name: &ResourceName) -> Option<Parts> {
+        self.all_parts(name).filter(|parts| parts.shards.len() > 1)
+    }
+
+    /// The parts of a deployment's dead-letter topic, which may be more than its own.
+    pub(crate) fn dead_letter_parts(&self, name: &DeploymentName) -> Option<Parts> {
+        let topic =
+            self.home().engine.shards().with_definitions(|catalog| {
+                catalog.active_version(name)?.settings.dlq().cloned()
+            })?;
+        self.parts(&ResourceName::Topic(topic))
+    }
+
     /// Coordinates an operation, if it needs that.
     pub(crate) fn spread(&self, operation: &dyn erased::Operation) -> Option<Work<Response>> {
-        if self.is_part() || !self.peer().service.is_clustered() {
+        if self.is_part() || self.peer().service.shard_count() == 1 {
             return None;
         }
         let work = self.coordinate(operation)?;
@@ -66,56 +84,60 @@ impl Caller {
     }
 
     fn coordinate(&self, operation: &dyn erased::Operation) -> Option<Work<Response>> {
+        use Request as R;
+        let request = operation.to_request()?;
         let subject = operation.permission().subject();
-        if let Some(parts) = subject.and_then(|name| self.parts(&name)) {
-            let request = operation.to_request()?;
-            return Some(Box::pin(async move { parts.run(request).await }));
-        }
-        // These create a resource, which may be spread afterward.
-        let first = Parts { caller: self.clone().for_part(), shards: vec![ShardId::CONTROLLER] };
-        let is_spreading = self.peer().service.is_spreading();
-        match operation.to_request()? {
-            Request::TopicCreate(create)
-                if create.shard.is_none() && (is_spreading || create.like.is_some()) =>
-            {
-                Some(Box::pin(async move { first.create_topic(create).await.map(Response::from) }))
+        let parts = match &request {
+            R::ReplayShow(ops::ReplayShow { replay, .. })
+            | R::ReplaySet(ops::ReplaySet { replay, .. }) => self.replay_parts(*replay),
+            R::DlqLs(ops::DlqLs { name, .. })
+            | R::DlqRedrive(ops::DlqRedrive { name, .. })
+            | R::DlqPurge(ops::DlqPurge { name, .. }) => self.dead_letter_parts(name),
+            // These begin in the controller shard, and continue in those of the resource.
+            R::TopicAlter(_)
+            | R::TopicWebhook(_)
+            | R::ReplayStart(_)
+            | R::ModuleResume(ops::ModuleResume { skip_lost: true, .. }) => {
+                self.all_parts(&subject?)?.with_controller()
             }
-            // These name no deployment.
-            Request::ReplayShow(show) => {
-                let parts = self.replay_parts(show.replay)?;
-                Some(Box::pin(async move { parts.show_replay(show).await.map(Response::from) }))
-            }
-            Request::ReplaySet(set) => {
-                let parts = self.replay_parts(set.replay)?;
-                Some(Box::pin(async move { parts.set_replay(set).await.map(Response::from) }))
-            }
+            _ if operation.properties().scope == Scope::Owner => self.parts(&subject?),
             _ => None,
-        }
+        }?;
+        Some(Box::pin(async move { parts.run(request).await }))
     }
 }
 
 impl Context {
-    /// The shards of a spread resource that this shard has a part of; empty for all others.
-    pub(crate) fn spread_over(&self, name: Option<&PlacedName>) -> Vec<ShardId> {
-        name.map(|name| self.engine().shards().spread_over(name)).unwrap_or_default()
+    /// The shards that must apply a change of a resource.
+    pub(crate) fn affected_shards(&self, name: Option<&ResourceName>) -> BTreeSet<ShardId> {
+        let find = |name| {
+            self.engine().shards().with_definitions(|catalog| catalog.shards_affected_by(name))
+        };
+        name.map(find).unwrap_or_default()
     }
 
-    /// Waits until the shards that a resource has now, or had `before` a change, have applied the change.
+    /// Waits until these shards have applied all changes of the catalog so far.
     pub(crate) async fn wait_for_replicas(
         &self,
-        name: Option<PlacedName>,
-        before: Vec<ShardId>,
+        shards: BTreeSet<ShardId>,
     ) -> std::result::Result<(), Error> {
-        let shards = if before.is_empty() { self.spread_over(name.as_ref()) } else { before };
-        if shards.is_empty() {
+        let others = Vec::from_iter(shards.into_iter().filter(|shard| *shard != self.shard.id()));
+        if others.is_empty() {
             return Ok(());
         }
-        let waiting = self.engine().shards().wait_for_replicas(&shards);
+        let waiting = self.engine().shards().wait_for_replicas(&others);
         self.shard.unless_stopping(waiting).await.map_err(|_| Error::Unknown)?
     }
 }
 
 impl Parts {
+    /// Puts the controller shard first, also if it has no part. None if there is no other.
+    fn with_controller(mut self) -> Option<Self> {
+        self.shards.retain(|shard| *shard != ShardId::CONTROLLER);
+        self.shards.insert(0, ShardId::CONTROLLER);
+        (self.shards.len() > 1).then_some(self)
+    }
+
     /// The shard of a partition, or of a stream module's lane.
     pub(crate) fn shard_of(&self, partition: u32) -> ShardId {
         shard_of_partition(&self.shards, partition)
@@ -125,9 +147,8 @@ impl Parts {
     /// exists.
     fn reject(&self, operation: &'static str, permission: &Permission<'_>, fault: Fault) -> Fault {
         let subject = permission.subject();
-        let has_part = |engine: &Engine| {
-            subject.as_ref().is_some_and(|name| !engine.shards().spread_over(name).is_empty())
-        };
+        let has_part =
+            |engine: &Engine| subject.as_ref().is_some_and(|name| engine.shards().has_part(name));
         let rejected =
             self.caller.route(has_part).look_up(operation, permission, || Err::<(), _>(fault));
         rejected.err().unwrap_or_else(mismatch)
@@ -150,7 +171,7 @@ impl Parts {
         self.send(shard, operation.into()).await?.try_into().map_err(|_| mismatch())
     }
 
-    /// Runs an operation on all shards, and returns their responses in order. The controller shard goes first, so
+    /// Runs an operation on all shards, and returns their responses in order. One shard goes first, so
     /// that a request which it rejects changes nothing, and is denied once.
     ///
     /// # Errors
@@ -162,21 +183,22 @@ impl Parts {
     }
 
     async fn send_all(&self, request: Request, is_change: bool) -> Result<Vec<Response>> {
-        let mut responses = vec![self.send(ShardId::CONTROLLER, request.clone()).await?];
+        let mut responses = vec![self.send(self.shards[0], request.clone()).await?];
         let others = &self.shards[1..];
         let results = join_all(others.iter().map(|shard| self.send(*shard, request.clone()))).await;
         for (shard, result) in others.iter().zip(results) {
             responses.push(result.map_err(|fault| {
-                let context =
-                    format!("done in shard 0 and perhaps others, but not in shard {shard}");
+                let context = format!(
+                    "done in shard {} and perhaps others, but not in shard {shard}",
+                    self.shards[0]
+                );
                 if is_change { after_change(fault, &context) } else { fault }
             })?);
         }
         Ok(responses)
     }
 
-    /// Sends each operation to the shards that it concerns. Without a wildcard, so that a new operation does
-    /// not compile until it is listed.
+    /// Sends each operation to the shards that it concerns.
     async fn run(&self, request: Request) -> Result<Response> {
         use Request as R;
         Ok(match request {
@@ -185,7 +207,7 @@ impl Parts {
             R::TopicWebhook(ref op) => self.change_topic(op.topic.clone(), request).await?.into(),
             R::ModuleDescribe(op) => self.describe_deployment(op).await?.into(),
             R::ModuleVersions(op) => self.versions(op).await?.into(),
-            R::ModuleResume(op) if op.skip_lost => self.skip_lost(op).await?.into(),
+            R::ModuleResume(op) => self.skip_lost(op).await?.into(),
 
             // The partition's shard has all of it.
             R::DlqLs(ref op) => self.send(self.shard_of(op.partition), request).await?,
@@ -212,17 +234,10 @@ impl Parts {
             R::RebuildConfirm(op) => self.confirm_rebuild(op).await?.into(),
             R::RebuildCancel(op) => self.cancel_rebuild(op).await?.into(),
 
-            // The controller shard has the definition, and the delayed records and cron entries of a topic.
-            R::TopicCreate(_) | R::TopicPlan(_) | R::TopicDelete(_) | R::TopicMove(_) | R::ModuleDeploy(_) | R::ModulePlan(_) | R::ModuleDownload(_)
-            | R::ModulePause(_) | R::ModuleResume(_) | R::ModuleDiff(_) | R::ModuleRollback(_) | R::ModuleLimits(_) | R::ModuleDelete(_)
-            | R::ModuleDependents(_) | R::WebhookCreate(_) | R::WebhookAlter(_) | R::WebhookReplace(_) | R::WebhookPlan(_) | R::WebhookRotate(_)
-            | R::ScheduleCreate(_) | R::CronCreate(_) | R::CronReplace(_) | R::CronPlan(_) | R::GroupReset(_)
-            // These are not about one topic or deployment.
-            | R::TopicLs(_) | R::ProducerRegister(_) | R::Status(_) | R::UsageLs(_) | R::ClockAccept(_) | R::Backup(_) | R::ModuleLs(_)
-            | R::Timeline(_) | R::ReplayLs(_) | R::ReplayShow(_) | R::ReplaySet(_) | R::GroupPoll(_) | R::GroupCommit(_) | R::GroupLeave(_)
-            | R::GroupLs(_) | R::GroupDescribe(_) | R::GroupDelete(_) | R::QueueLs(_) | R::TokenCreate(_) | R::TokenLs(_) | R::TokenAlter(_)
-            | R::TokenPlan(_) | R::TokenRevoke(_) | R::ClusterStatus(_) | R::ClusterDrain(_) | R::AuditLs(_) | R::ScheduleLs(_)
-            | R::ScheduleDescribe(_) | R::ScheduleCancel(_) | R::CronLs(_) | R::CronDelete(_) => self.send(ShardId::CONTROLLER, request).await?,
+            R::ReplayShow(op) => self.show_replay(op).await?.into(),
+            R::ReplaySet(op) => self.set_replay(op).await?.into(),
+            // The shard of partition 0 has the delayed records of a topic.
+            _ => self.send(self.shards[0], request).await?,
         })
     }
 }

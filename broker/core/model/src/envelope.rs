@@ -14,7 +14,7 @@
 //! | 48 | 4 | records |
 //! | 52 | 4 | bytes of the batch |
 //! | 56 | 4 | CRC-32C of the batch |
-//! | 60 | 1 | flags: bit 0 rewritten (not the bytes its producer sent); others 0 |
+//! | 60 | 1 | flags: bit 0 rewritten (not the bytes its producer sent), bit 1 awaits routing (never on the wire); others 0 |
 //! | 61 | 1 | compression: 0 none, 1 lz4, 2 zstd |
 //! | 62 | 1 | hops: how many modules the records have passed through, as outputs or dead letters |
 //! | 63 | 1 | [`TransactionRole`]: 0 none, 1 records, 2 copies, 3 commit, 4 abort. Always 0 on the wire |
@@ -26,6 +26,7 @@ use crate::{Compression, Csn, Error, Offset, RecordBatch, Timestamp, Transaction
 /// The size of an encoded envelope, in bytes.
 pub const ENVELOPE_BYTES: usize = 64;
 const REWRITTEN: u8 = 1;
+const AWAITS_ROUTING: u8 = 2;
 
 /// The producer of a batch, and the sequence of its first record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,6 +60,8 @@ pub struct Envelope {
     pub crc: u32,
     /// Whether the broker changed the bytes that the producer sent.
     pub rewritten: bool,
+    /// Whether the batch is in a forwarding queue, and the shard that receives it must apply the topic's bindings.
+    pub awaits_routing: bool,
     /// How its records are compressed.
     pub compression: Compression,
     /// How many modules the records have passed through.
@@ -123,7 +126,8 @@ impl Envelope {
         out.put_u32_le(self.records);
         out.put_u32_le(self.bytes);
         out.put_u32_le(self.crc);
-        out.put_u8(if self.rewritten { REWRITTEN } else { 0 });
+        let flag = |bit: u8, is_set: bool| if is_set { bit } else { 0 };
+        out.put_u8(flag(REWRITTEN, self.rewritten) | flag(AWAITS_ROUTING, self.awaits_routing));
         out.put_u8(self.compression.code());
         out.put_u8(self.hops);
         out.put_u8(self.transaction.map_or(0, |role| role as u8));
@@ -142,7 +146,8 @@ impl Envelope {
             u32::from_le_bytes(bytes[at..at + 4].try_into().expect("slice has 4 bytes"))
         };
         let transaction = TransactionRole::from_code(bytes[63]);
-        if bytes[60] & !REWRITTEN != 0 || bytes[63] != 0 && transaction.is_none() {
+        if bytes[60] & !(REWRITTEN | AWAITS_ROUTING) != 0 || bytes[63] != 0 && transaction.is_none()
+        {
             return Err(layout("unknown flags"));
         }
         Ok(Self {
@@ -159,6 +164,7 @@ impl Envelope {
             bytes: u32_at(52),
             crc: u32_at(56),
             rewritten: bytes[60] & REWRITTEN != 0,
+            awaits_routing: bytes[60] & AWAITS_ROUTING != 0,
             compression: Compression::from_code(bytes[61])
                 .ok_or_else(|| layout("unknown compression"))?,
             hops: bytes[62],
@@ -217,6 +223,7 @@ mod tests {
             records: 0x88,
             bytes: 0x99,
             crc: 0xaa,
+            awaits_routing: false,
             rewritten: true,
             compression: Compression::Zstd,
             hops: 3,

@@ -208,8 +208,7 @@ pub struct DeploymentId(pub u64);
 impl DeploymentId {
     const FORWARDER: u64 = 1 << 63;
 
-    /// The owner of the cursors with which a shard tracks the forwarding queues of `topic` in `shard`. Both
-    /// IDs are that shard's, which never reuses them. No deployment has such an ID.
+    /// The owner of the cursors with which a shard tracks the forwarding queues of `topic` in `shard`. No deployment has such an ID.
     pub fn forwarder(shard: ShardId, topic: TopicId) -> Self {
         Self(Self::FORWARDER | u64::from(shard.0) << 47 | topic.0)
     }
@@ -238,8 +237,7 @@ pub struct LaneId {
 pub struct ShardId(pub u16);
 
 impl ShardId {
-    /// The shard that always exists: it allocates topic names, and stores groups, tokens and
-    /// modules.
+    /// The shard that always exists: it commits all definitions, and stores groups, tokens and modules.
     pub const CONTROLLER: Self = Self(0);
 }
 

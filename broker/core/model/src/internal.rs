@@ -2,8 +2,8 @@
 //! internal records share. `broker/storage/state/src/internal.rs` has the format and the other layouts.
 
 mod catalog;
+mod contents;
 mod layout;
-mod placement;
 mod segments;
 mod tokens;
 mod topics;
@@ -13,11 +13,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use catalog::{
-    CatalogRecord, DeploymentRecord, FormerInputs, Moving, TopicRecord, VersionRecord,
+    CatalogRecord, DeploymentRecord, FormerInputs, ResourceName, TopicRecord, VersionRecord,
     WebhookRecord,
 };
-pub use layout::{TopicLayout, needs_first_shard, shard_of_partition, shards_for};
-pub use placement::{NameClaim, PlacedName, PlacedPolicy, PlacementRecord, ShardContents, Wiring};
+pub use contents::ShardContents;
+pub use layout::{TopicLayout, needs_controller, shard_of_partition};
 pub use segments::{
     AcceptedRange, AcceptedRecord, CsnRange, RemovedRecord, SegmentRecord, SegmentsRecord,
     StartRecord, TimeRecord,

@@ -39,6 +39,7 @@ mod names;
 mod outgoing_webhook;
 mod owner;
 mod partitioner;
+mod placement;
 mod pointer;
 mod position;
 mod private_name;
@@ -103,6 +104,7 @@ pub use names::{
 pub use outgoing_webhook::{SecretHeader, WebhookKey, WebhookSettings};
 pub use owner::Owner;
 pub use partitioner::{Partitioner, murmur2, partition_of_key};
+pub use placement::{Placement, PlacementRequest};
 pub use pointer::Pointer;
 pub use position::StartPosition;
 pub use private_name::{PrivateKind, PrivateName};

@@ -53,7 +53,7 @@ impl Backups {
     /// a file of the log is damaged, or the directory cannot be written: the backup is then marked as
     /// incomplete, and the next one continues it.
     pub async fn create(self: &Arc<Self>, to: PathBuf) -> Result<BackupReport, Error> {
-        if self.db.views.catalog().distributed().next().is_some() {
+        if self.db.directory.shard_count() > 1 {
             let why = "this shard shares topics with others, and cannot be restored alone; back up the whole cluster with `logmill backup DIR`";
             return Err(Error::Backup(why.to_owned()));
         }

@@ -2,7 +2,7 @@
 //!
 //! A deploy checks them against the catalog, and `logmill apply` orders its steps by them.
 
-use logmill_model::internal::{PlacedName, TopicRecord, Wiring};
+use logmill_model::internal::TopicRecord;
 use logmill_model::{
     DeadLetterRoute, DeploymentKind, DeploymentName, DeploymentSpec, ForeignName, RecordConditions,
     TopicName, Unrouted, World,
@@ -64,13 +64,6 @@ pub(crate) fn outlives(settings: &DeploymentSpec, topic: &TopicName) -> bool {
             || settings.config_entry(DeploymentSpec::BINDING_EXCHANGE).is_some())
 }
 
-/// The outputs that each shard of a deployment must have if they are route-only. A binding cannot forward to a
-/// topic with bindings, so a route-only topic of another shard could only discard its copies.
-pub fn chained_outputs(settings: &DeploymentSpec) -> impl Iterator<Item = &TopicName> {
-    let is_binding = settings.world() == World::Binding;
-    settings.outputs().filter(move |topic| is_binding && !outlives(settings, topic))
-}
-
 /// The topic other than its output that an alternate may lead to.
 pub(crate) fn second_topic(settings: &DeploymentSpec) -> Option<TopicName> {
     let entry = settings.config_entry(DeploymentSpec::BINDING_SECOND_TOPIC);
@@ -105,17 +98,15 @@ pub(crate) fn is_made_for(catalog: &Catalog, name: &DeploymentName, topic: &Topi
 
 /// Whether any shard has the topic that a client's declaration of this plain name creates.
 pub(crate) fn is_declared_exchange(catalog: &Catalog, exchange: &str) -> bool {
-    DeadLetterRoute::exchange_topics(exchange).is_some_and(|[declared, _]| {
-        catalog.reachable_topic(&declared).is_some()
-            || catalog.place(&PlacedName::Topic(declared)).is_some()
-    })
+    DeadLetterRoute::exchange_topics(exchange)
+        .is_some_and(|[declared, _]| catalog.topic(&declared).is_some())
 }
 
 /// The topic that now gets the dead letters and unroutable records for the exchange of this plain name. It may not
 /// exist. While no exchange of that name is declared, a topic keeps getting them after a queue of its name is added.
 pub(crate) fn exchange_topic(catalog: &Catalog, exchange: &str) -> Option<TopicName> {
     let [declared, plain] = DeadLetterRoute::exchange_topics(exchange)?;
-    let declared_ts = catalog.reachable_topic(&declared).map(|topic| topic.created_ts);
+    let declared_ts = catalog.topic(&declared).map(|topic| topic.created_ts);
     let is_declared = is_declared_exchange(catalog, exchange);
     let belongs_to_queue = |topic: &TopicRecord| {
         exchange.parse::<DeploymentName>().is_ok_and(|name| {
@@ -123,7 +114,7 @@ pub(crate) fn exchange_topic(catalog: &Catalog, exchange: &str) -> Option<TopicN
                 && (is_declared || is_made_for(catalog, &name, topic))
         })
     };
-    let is_plain = match catalog.reachable_topic(&plain) {
+    let is_plain = match catalog.topic(&plain) {
         Some(topic) => topic.acts_as_exchange(declared_ts, || belongs_to_queue(topic)),
         None => !is_declared,
     };
@@ -134,7 +125,7 @@ pub(crate) fn exchange_topic(catalog: &Catalog, exchange: &str) -> Option<TopicN
 pub(crate) fn displaced_topic(catalog: &Catalog, new: &TopicName) -> Option<TopicName> {
     let name = ForeignName::strip_exchange_prefix(new)?;
     let topic = exchange_topic(catalog, name)
-        .filter(|topic| topic != new && catalog.reachable_topic(topic).is_some())?;
+        .filter(|topic| topic != new && catalog.topic(topic).is_some())?;
     is_named_as_exchange(catalog, &topic).then_some(topic)
 }
 
@@ -207,7 +198,6 @@ pub(crate) fn is_deleted_with_queue(
     };
     ForeignName::is_generated(binding)
         && catalog.deployment(binding).is_some_and(|record| record.owner.is_none())
-        && !catalog.is_replica(binding)
         && catalog.active_version(binding).is_some_and(|active| leads_to_queue(&active.settings))
 }
 
@@ -249,27 +239,22 @@ pub fn upstream_cycle<'a, 'b>(
     after: &'a DeploymentSpec,
     others: impl Iterator<Item = &'b DeploymentSpec>,
 ) -> Option<&'a TopicName> {
-    let wiring = |settings: &DeploymentSpec| Wiring::new(settings, Vec::new());
-    let topic = wiring_cycle(&wiring(after), others.map(wiring))?.clone();
-    after.on.iter().find(|source| **source == topic)
-}
-
-/// Like [`upstream_cycle`], for the deployments of any shards.
-pub(crate) fn wiring_cycle(
-    after: &Wiring,
-    others: impl Iterator<Item = Wiring>,
-) -> Option<&TopicName> {
-    if !after.follows_upstream {
+    if !follows_upstream(after) {
         return None;
     }
-    let mut followers: Vec<Wiring> = others.filter(|other| other.follows_upstream).collect();
-    let mut reached = after.outputs.clone();
+    let mut followers: Vec<_> = others.filter(|other| follows_upstream(other)).collect();
+    let mut reached: Vec<_> = after.outputs().cloned().collect();
     while let Some(topic) = reached.pop() {
         if let Some(source) = after.on.iter().find(|source| **source == topic) {
             return Some(source);
         }
         let readers = followers.extract_if(.., |other| other.on.contains(&topic));
-        reached.extend(readers.flat_map(|reader| reader.outputs));
+        reached.extend(readers.flat_map(DeploymentSpec::outputs).cloned());
     }
     None
+}
+
+/// Whether a deployment takes its watermark from the writers of its sources.
+pub(crate) fn follows_upstream(settings: &DeploymentSpec) -> bool {
+    settings.stream().is_some_and(|stream| stream.event_time == logmill_model::EventTime::Upstream)
 }

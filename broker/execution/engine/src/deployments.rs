@@ -23,17 +23,15 @@ pub(crate) mod topology;
 pub(crate) mod versions;
 pub(crate) mod webhooks;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use logmill_model::{
-    CommitClass, DeploymentName, DeploymentSpec, DesiredState, ForeignName, ModuleLimits, Owner,
-    ShardId, TopicId, TopicName,
+    CommitClass, DeploymentName, DeploymentSpec, DesiredState, ModuleLimits, Owner, TopicName,
 };
 use logmill_state::database::lanes::start_of;
 use logmill_state::database::{CatalogChange, Database};
-use logmill_state::internal::{CatalogRecord, DeploymentRecord, PlacedName, SegmentsRecord};
+use logmill_state::internal::{CatalogRecord, DeploymentRecord, SegmentsRecord};
 use logmill_state::limits::CATALOG_TRIES_MAX;
 use logmill_state::secrets_key::Secrets;
 use logmill_state::views::catalog::CatalogCopy;
@@ -80,8 +78,6 @@ pub struct Deployments {
     pub(crate) state_queries: Arc<tokio::sync::Semaphore>,
     /// When a failed read for the lag of a queue was last logged.
     pub(crate) lag_warned_at: Arc<parking_lot::Mutex<Option<std::time::Instant>>>,
-    /// The topics that were created for deploys in progress in other shards.
-    pub(crate) provisional_topics: Arc<parking_lot::Mutex<BTreeSet<TopicId>>>,
     /// Whether a deploy creates the topics that it needs.
     pub(crate) create_topics: bool,
 }
@@ -139,7 +135,7 @@ impl Deployments {
         declared: &DeclaredTopics,
     ) -> Result<Deployed, Error> {
         principal.authorize_definition(&request.name)?;
-        self.require_deployment(&request.name, request.patch.topics())?;
+        self.db.require_controller()?;
         let control = &self.supervisor.control;
         let name = &request.name;
         let _change = control.begin().await;
@@ -154,14 +150,12 @@ impl Deployments {
             let plan = resolve()?;
             self.check_dependencies(name, &plan.settings)?;
             if let Some(module) = module.as_ref().filter(|_| !plan.keeps_version()) {
-                self.check_spread_module(name, &plan.settings, module)?;
+                self.check_spread_module(&plan.settings, module)?;
                 self.try_init(&plan.settings, plan.limits, module).await?;
             }
-            let _linked = Box::pin(self.link_topics(name, &plan.settings)).await?;
             let _control = control.lock_begun(name).await;
             require_complete_reset(&self.db.views.catalog(), name)?;
             if resolve()? == plan {
-                let _rewiring = Box::pin(self.begin_rewiring(name, &plan.settings)).await?;
                 return self.apply_deploy(request, plan, declared).await;
             }
         }
@@ -232,16 +226,14 @@ impl Deployments {
         let max_state = Some(plan.limits.max_state_bytes);
         let prepared = self.prepare_version(name, &plan.settings, max_state, request.confirmed);
         let add_dlq = |catalog: &CatalogCopy| -> Result<CatalogChange, Error> {
-            plan_declared(catalog, declared, |topic| plan.settings.dlq() == Some(topic))
+            plan_declared(&self.db, catalog, declared, |topic| plan.settings.dlq() == Some(topic))
         };
         let deployed = match prepared.await {
             Ok(()) => self.commit_deploy(request, &plan, add_dlq).await,
             Err(error) => Err(error),
         };
-        if deployed.is_ok()
-            && let Err(error) = self.clear_state(name).await
-        {
-            tracing::warn!(deployment = %name, %error, "failed to delete the state of removed lanes; the next deploy will retry");
+        if deployed.is_ok() {
+            self.clear_state_or_warn(name).await;
         }
         // Restart the stopped lanes even after an error.
         self.supervisor.activate(name).await;
@@ -362,6 +354,7 @@ impl Deployments {
         let this = self.clone();
         let name = name.clone();
         self.run_change(name.clone(), async move {
+            this.db.require_controller()?;
             // No deploy or deletion can replace the deployment while this is held.
             let _control = this.supervisor.control.lock(&name).await;
             let found = this.db.views.catalog().existing(&name)?.owner.clone();
@@ -382,7 +375,8 @@ impl Deployments {
                     DesiredState::Paused { .. } => CommitClass::Housekeeping,
                     DesiredState::Running => CommitClass::Progress,
                 };
-                let mut change = CatalogChange { class, ..CatalogChange::default() };
+                let mut change =
+                    CatalogChange { class, is_local: true, ..CatalogChange::default() };
                 if record.state != state {
                     let record = DeploymentRecord { state: state.clone(), ..(**record).clone() };
                     change.catalog.push(CatalogRecord::Deployment(name.clone(), Some(record)));
@@ -459,7 +453,7 @@ impl Deployments {
                 return Ok(Box::pin(self.delete_with_topics(name, requested)).await?.dependents);
             }
             Deletion::Binding => return Box::pin(self.delete_binding(name, lock)).await,
-            Deletion::Plain => Box::pin(self.db.release_route_only_pins()).await,
+            Deletion::Plain => {}
         }
         let discard =
             if discards_messages { lifetimes::Discard::All } else { lifetimes::Discard::Nothing };
@@ -523,44 +517,14 @@ impl Deployments {
         result
     }
 
-    /// Checks that a deployment belongs here: it exists, or the first of its topics that exists is here.
-    /// The sources come first. The controller shard defines all that are spread, and has the predeclared exchanges.
-    fn require_deployment<'a>(
-        &self,
-        name: &DeploymentName,
-        topics: impl IntoIterator<Item = &'a TopicName>,
-    ) -> Result<(), Error> {
-        let directory = &self.db.directory;
-        let catalog = self.db.views.catalog();
-        let placed = PlacedName::Deployment(name.clone());
-        let shard_of = |topic: &TopicName| match catalog.topic(topic) {
-            Some(topic) if topic.is_replica() => Some(ShardId::CONTROLLER),
-            Some(_) => Some(directory.shard),
-            None => (directory.place(&PlacedName::Topic(topic.clone()), &catalog))
-                .or_else(|| ForeignName::is_predeclared(topic).then_some(ShardId::CONTROLLER)),
-        };
-        let shard = match directory.place(&placed, &catalog) {
-            _ if catalog.is_replica(name) => ShardId::CONTROLLER,
-            _ if catalog.deployment(name).is_some() => return Ok(()),
-            Some(shard) => shard,
-            // This shard's quotas and limits must not reject a deployment of another.
-            None => topics.into_iter().find_map(shard_of).unwrap_or(ShardId::CONTROLLER),
-        };
-        match shard == directory.shard || directory.cluster.is_none() {
-            true => Ok(()),
-            false => Err(Error::OtherShard { name: placed.to_string(), shard }),
-        }
-    }
-
-    /// The change that deletes a deployment with its versions and cursors.
+    /// Adds the deletion of a deployment, with its versions and cursors, to a change.
     fn plan_deletion(
         &self,
         catalog: &CatalogCopy,
         name: &DeploymentName,
-    ) -> Result<CatalogChange, Error> {
+        change: &mut CatalogChange,
+    ) -> Result<(), Error> {
         let record = catalog.existing(name)?;
-        let mut change =
-            CatalogChange { class: CommitClass::Housekeeping, ..CatalogChange::default() };
         change.catalog.push(CatalogRecord::Deployment(name.clone(), None));
         for number in catalog.version_numbers(name) {
             change.catalog.push(CatalogRecord::Version(name.clone(), number, None));
@@ -573,7 +537,7 @@ impl Deployments {
         // Delete its start records, with those that retention may commit before this change.
         let starts = record.partition_ids().map(|partition| SegmentsRecord::Start(partition, None));
         change.segments.extend(starts);
-        Ok(change)
+        Ok(())
     }
 }
 

@@ -12,7 +12,6 @@ use logmill_model::{
     Timestamp, as_ms,
 };
 use logmill_state::Outcome;
-use logmill_state::database::directory::follow;
 use logmill_state::database::{Database, Started};
 use logmill_state::maintenance::snapshots::SnapshotTask;
 use logmill_state::maintenance::{expired, processed, retention};
@@ -101,7 +100,13 @@ impl Engine {
         });
         let (opened, state) = recover(&*options.log, on_fatal).await?;
         if options.cluster.is_none()
-            && state.views.catalog.snapshot().distributed().next().is_some()
+            && (opened.recovered.shard != ShardId::CONTROLLER
+                || state
+                    .views
+                    .catalog
+                    .snapshot()
+                    .topics()
+                    .any(|(_, topic)| topic.layout.shard_count > 1))
         {
             return Err(needs_cluster());
         }
@@ -124,7 +129,6 @@ impl Engine {
         clock.resume(&options.data_dir, opened.recovered.last_time);
         let Started { db, recovered, maintenance } =
             Database::start(opened, state, clock, options.state_history, options.cluster.clone());
-        db.directory.set_default_partitions(options.default_partitions);
         let state_task = StateTask::new(
             Arc::clone(&db),
             Arc::clone(&objects),
@@ -206,11 +210,11 @@ impl Engine {
             retention::run(db, Arc::clone(&subscriptions), interval, stop)
         });
         self.supervise("expiry", move |db, stop| expired::run(db, interval, stop));
-        self.supervise("shard directory", follow::run);
+        self.supervise("shard contents", logmill_state::database::contents::run);
         let shards = self.shards().clone();
-        self.supervise("forwarding", move |_, stop| shards.clone().forward(stop));
+        self.supervise("forwarding", move |_, stop| shards.clone().run_forwarders(stop));
         let shards = self.shards().clone();
-        self.supervise_cancelable("proxies", move || shards.clone().maintain_proxies());
+        self.supervise_cancelable("table copies", move || shards.clone().copy_tables());
         let shards = self.shards().clone();
         self.supervise_cancelable("replication", move || shards.clone().replicate());
         let groups = Arc::clone(&self.0.groups);
@@ -385,7 +389,7 @@ impl Engine {
         self.0.recovered.shard
     }
 
-    /// The totals of this shard that have a limit for the principal.
+    /// The totals that have a limit for the principal.
     #[must_use]
     pub fn usage(&self, principal: &Principal) -> Vec<Usage> {
         usage::list(&self.0.db, principal)
@@ -524,7 +528,6 @@ impl Engine {
             forwarding: self.shards().queues(),
             open_transactions: self.transactions().oldest_open(),
             aborted_ranges: self.transactions().high_range_usage(),
-            sealed_topics: self.topics().sealed(),
         }
     }
 
@@ -606,12 +609,11 @@ fn topics_and_deployments(
         secrets: secrets.clone(),
         topics_on_demand: options.topics_on_demand,
         create_topics: options.create_topics,
-        seals: Arc::default(),
+        default_partitions: options.default_partitions,
     };
     let deployments = Deployments {
         webhook_changes: Arc::default(),
         lag_warned_at: Arc::default(),
-        provisional_topics: Arc::default(),
         state_queries: Arc::new(Semaphore::new(STATE_QUERIES_MAX)),
         db: db(),
         supervisor: Arc::clone(supervisor),

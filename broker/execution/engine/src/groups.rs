@@ -241,9 +241,7 @@ impl Groups {
 
     /// A member's topics.
     fn readable(&self, poll: &GroupPoll) -> Result<Topics, Error> {
-        let record = |topic| {
-            self.db.group_topic(topic).map(|group_topic| (group_topic.id, group_topic.partitions))
-        };
+        let record = |topic| self.db.topic(topic).map(|topic| (topic.id, topic.partitions));
         poll.topics.iter().map(record).collect()
     }
 

@@ -72,8 +72,6 @@ pub(crate) const QUEUE_RESTART_WAIT: Duration = Duration::from_secs(5);
 pub(crate) const QUEUE_LIFETIME_CHECK: Duration = Duration::from_secs(1);
 /// How long the dead letters of an SNS subscription without a redrive policy are kept: 14 days, the maximum of SQS.
 pub(crate) const SUBSCRIBER_DEAD_LETTER_RETENTION_MS: u64 = 14 * 24 * 3_600_000;
-/// The topics of a removal whose use in other shards is checked at once.
-pub(crate) const REMOTE_CHECKS_MAX: usize = 32;
 /// Valid lease durations, in milliseconds.
 pub(crate) const LEASE_MS_RANGE: std::ops::RangeInclusive<u64> = 1_000..=12 * 3_600_000;
 
@@ -320,9 +318,6 @@ pub(crate) const FORWARD_RETRY_WAIT: Duration = Duration::from_millis(200);
 
 /// How often a forwarder removes acknowledged records, and repeats an unchanged watermark.
 pub(crate) const FORWARD_UPDATE_EVERY: Duration = Duration::from_secs(1);
-
-/// How long a new proxy is kept without a deployment, in milliseconds.
-pub(crate) const PROXY_KEPT_MS: u64 = 60_000;
 
 /// How long a change of a spread topic or deployment waits for the other shards.
 pub(crate) const REPLICATION_WAIT: Duration = Duration::from_secs(20);

@@ -402,10 +402,7 @@ impl Principal {
         let tables = settings.tables();
         self.require(Right::Consume, tables)?;
         // The deploy creates those that are missing.
-        self.require(
-            Right::Deploy,
-            tables.iter().filter(|table| catalog.reachable_topic(table).is_none()),
-        )?;
+        self.require(Right::Deploy, tables.iter().filter(|table| catalog.topic(table).is_none()))?;
         self.authorize_exclusive(catalog, settings.on.iter().chain(tables))?;
         self.authorize_timers(catalog, settings.on.iter().chain(tables))
     }

@@ -2,8 +2,8 @@
 //!
 //! Each commit that appends to a user's topic passes [`Rules::apply_in_order`]: those of producers, delayed records,
 //! cron entries, lanes, replays and edits of dead letters. It adds the copies to the same commit, and gives
-//! the sequencer the idempotency keys. Only a topic's move to another shard does not pass it, because its
-//! records are stored already, nor a lane's append to its own timers topic, which all others are denied.
+//! the sequencer the idempotency keys. Only a lane's append to its own timers topic, which
+//! all others are denied, does not pass it.
 //! A [direct](crate::Produce::is_direct) batch was routed on receipt, and gets only its keys.
 //! A TTL needs no step here: it counts from the append, and readers check it.
 
@@ -15,7 +15,6 @@ pub(crate) mod queue_policies;
 pub(crate) mod route_only;
 pub(crate) mod routers;
 pub(crate) mod table;
-mod unapplied;
 pub(crate) mod wait;
 
 use std::sync::Arc;
@@ -24,7 +23,6 @@ use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{DuplicateRecord, PlainBatch, RecordBatch, RecordIndex};
 use logmill_state::commit::fingerprints;
 use logmill_state::database::Database;
-use logmill_state::database::peers::Definitions;
 use logmill_state::delivery::RecordWrite;
 use logmill_state::{Append, Rejection};
 use parking_lot::{Mutex, RwLock};
@@ -39,7 +37,6 @@ pub(crate) use fan_out::FanOut;
 use order::InputOrder;
 use route_only::{Copied, Reach};
 use table::RoutingTable;
-use unapplied::Unapplied;
 
 /// The rules of the topics of a shard.
 pub(crate) struct Rules {
@@ -49,8 +46,6 @@ pub(crate) struct Rules {
     table: RwLock<Arc<RoutingTable>>,
     /// Held while a table is built, so that each is built once.
     building: Mutex<()>,
-    /// The spread topics that accept no records in this shard.
-    unapplied: RwLock<Unapplied>,
 }
 
 /// What happens to a record that a binding fails on, or that an unrouted policy rejects. A dead letter is
@@ -66,21 +61,14 @@ pub(crate) enum OnFailure {
 impl Rules {
     pub(crate) fn new(db: &Arc<Database>, pool: Pool) -> Arc<Self> {
         let table = RwLock::new(Arc::new(RoutingTable::build(db, None)));
-        Arc::new(Self {
-            db: Arc::clone(db),
-            pool,
-            table,
-            building: Mutex::default(),
-            unapplied: RwLock::default(),
-        })
+        Arc::new(Self { db: Arc::clone(db), pool, table, building: Mutex::default() })
     }
 
     /// The table of the durable catalog. The first call after a change of the catalog builds and swaps it,
     /// so a binding is in effect from its commit on, and has no state in which it is not ready.
     pub(crate) fn table(&self) -> Arc<RoutingTable> {
         let end = self.db.views.catalog().end();
-        let is_current =
-            |table: &RoutingTable| table.catalog.end() >= end && !table.has_old_contents(&self.db);
+        let is_current = |table: &RoutingTable| table.catalog.end() >= end;
         let table = Arc::clone(&self.table.read());
         if is_current(&table) {
             return table;
@@ -95,49 +83,13 @@ impl Rules {
         built
     }
 
-    /// Whether a topic is a replica for which the controller shard may have bindings or routers that this one lacks.
-    pub(crate) fn is_outdated(
-        &self,
-        catalog: &logmill_state::views::catalog::Catalog,
-        topic: &logmill_model::TopicName,
-    ) -> bool {
-        self.db.directory.needs_claims()
-            && !self.db.peers.is_current()
-            && catalog.topic(topic).is_some_and(|topic| topic.is_replica())
-    }
-
     /// Whether a topic stores its records, and is known to have no binding or router.
     pub(crate) fn only_stores(&self, topic: &logmill_model::TopicName) -> bool {
         let table = self.table();
         !table.has_routes(topic)
             && !route_only::is_route_only(&table.catalog, topic)
-            && !self.is_outdated(&table.catalog, topic)
-            && self.check_applied(&table, topic).is_ok()
-    }
-
-    /// Blocks exactly the topics whose bindings or routers in this shard differ from their definitions.
-    pub(crate) fn block_unapplied(&self, wanted: &Definitions) {
-        let topics = unapplied::find(&self.db.views.catalog(), wanted);
-        *self.unapplied.write() = topics;
-    }
-
-    /// Checks that this shard has all bindings and routers that the records of a topic may pass.
-    fn check_applied(
-        &self,
-        table: &RoutingTable,
-        topic: &logmill_model::TopicName,
-    ) -> Result<(), Error> {
-        let unapplied = self.unapplied.read();
-        if unapplied.is_empty() {
-            return Ok(());
-        }
-        match table.reachable(topic).iter().find_map(|topic| unapplied.get(topic)) {
-            Some(name) => Err(Error::RouterNotReady {
-                deployment: name.clone(),
-                state: format!("not applied in shard {} yet", self.db.shard()),
-            }),
-            None => Ok(()),
-        }
+            && self.db.peers.is_current()
+            && table.catalog.topic(topic).is_none_or(|topic| !topic.is_routed_on_arrival())
     }
 
     /// Adds the copies of a commit's records after its appends, and the idempotency keys of all of them.
@@ -171,16 +123,16 @@ impl Rules {
         for append in &*appends {
             if let Some(topic) = table.catalog.topic_name(append.partition.topic) {
                 table.catalog.require_ordinary(topic)?;
-                if self.is_outdated(&table.catalog, topic) {
-                    return Err(Error::ShardTimeout(logmill_model::ShardId::CONTROLLER));
-                }
-                self.check_applied(table, topic)?;
+                self.db.peers.require_current()?;
             }
         }
         add_keys(table, appends).await?;
         let (permit, count, copied) = self.add_copies(table, appends, on_failure, order).await?;
         let reach = Reach::new(&table.catalog, &appends[..count], delayed, copied);
         route_only::omit_records(&table.catalog, appends);
+        for append in appends {
+            append.awaits_routing = table.catalog.is_routed_on_arrival(append.partition.topic);
+        }
         Ok((permit, reach))
     }
 

@@ -2,11 +2,9 @@
 //!
 //! No commit spans shards. A record for a partition of another shard is committed to a local *forwarding
 //! queue*, and [sent](forwarder) from there. Its shard [appends](receive) it together with its position in that
-//! queue, so it arrives exactly once and in order. The controller shard defines the topics and deployments that
-//! are spread, and the others [replicate](replication) them.
+//! queue, so it arrives exactly once and in order. The controller shard commits all definitions, and the others [replicate](replication) them.
 
 mod forwarder;
-mod proxies;
 mod receive;
 mod replication;
 mod room;
@@ -14,10 +12,23 @@ mod room;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use logmill_model::internal::{PlacedName, TopicRecord};
+use crate::limits::TABLE_CHECK;
+use logmill_log::backup::Checkpoint;
+use logmill_model::internal::ResourceName;
+use logmill_model::{
+    DeploymentId, DeploymentName, DeploymentSpec, DesiredState, Offset, StartPosition, TopicId,
+    TopicPolicy,
+};
 use logmill_model::{ShardId, TopicName};
 use logmill_state::database::Database;
+use logmill_state::database::peers::{
+    CommitQuery, Definitions, Forward, LaneReport, Links, PeerHandler, Received, TableChunk,
+    TraceRequest, TransactionRef, TransactionRequest,
+};
 use logmill_state::database::peers::{PeerRequest, PeerResponse, Replication, ShardLinks};
+use logmill_state::views::catalog::Catalog;
+use logmill_state::views::replays::ReplayParts;
+use logmill_wire::StartOffset;
 use tokio::sync::watch;
 
 use crate::Error;
@@ -70,30 +81,60 @@ impl Shards {
         self.db.peers.connect(links);
     }
 
-    /// Whether placing a topic in `shard` would add that shard to the cluster.
+    /// The shards that store a topic or run a deployment, from that of partition 0 on; empty unless this shard's
+    /// catalog has it.
     #[must_use]
-    pub fn would_add(&self, shard: ShardId) -> bool {
-        let directory = &self.db.directory;
-        directory.check_shard(shard).is_ok()
-            && shard != directory.shard
-            && !directory.other_shards().contains(&shard)
+    pub fn of(&self, name: &ResourceName) -> Vec<ShardId> {
+        self.db.views.catalog().shards_of(name)
     }
 
-    /// The shards of a spread topic or deployment that this shard has a part of; empty for all others.
+    /// Whether this shard has partitions or lanes of a resource.
     #[must_use]
-    pub fn spread_over(&self, name: &PlacedName) -> Vec<ShardId> {
-        self.db.views.catalog().shards_of(name).to_vec()
+    pub fn has_part(&self, name: &ResourceName) -> bool {
+        self.of(name).contains(&self.db.shard())
+    }
+
+    /// See [`Database::require_part`].
+    pub fn require_part(&self, name: &ResourceName) -> Result<(), Error> {
+        self.db.require_part(name)
+    }
+
+    /// See [`Database::with_definitions`].
+    pub fn with_definitions<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
+        self.db.with_definitions(read)
+    }
+
+    /// Fetches the changes of the [definitions](Self::with_definitions) that the controller has committed so far.
+    ///
+    /// # Errors
+    /// [`Error::ShardUnavailable`].
+    pub async fn catch_up(&self) -> Result<(), Error> {
+        self.db.fetch_definitions(None).await
+    }
+
+    /// Copies the new rows of tables also for lanes that have no records, so that retention does not overtake them.
+    pub(crate) async fn copy_tables(self) {
+        while self.db.directory.shard_count() > 1 {
+            tokio::time::sleep(TABLE_CHECK).await;
+            let catalog = self.db.views.catalog();
+            let running = catalog.deployments().filter(|(_, record)| {
+                record.state == DesiredState::Running
+                    && record.world.has_module()
+                    && self.topics.supervisor.has_lanes_of(record)
+            });
+            for version in
+                running.filter_map(|(name, _)| catalog.active_version(name)).collect::<Vec<_>>()
+            {
+                if let Err(error) = self.db.update_table_copies(version.settings.tables()).await {
+                    // A lane that needs the rows reports this.
+                    tracing::debug!(%error, "failed to copy the rows of a table");
+                }
+            }
+        }
     }
 
     fn traces(&self) -> Traces {
         Traces::new(&self.topics.supervisor)
-    }
-
-    fn look_up(&self, name: TopicName) -> PeerResponse {
-        let db = &self.db;
-        let topic = db.topic(&name).ok().map(|topic| Box::new(TopicRecord::clone(&topic)));
-        let place = db.directory.place(&PlacedName::Topic(name), &db.views.catalog());
-        PeerResponse::Topic(topic, place)
     }
 
     /// Runs the request of another shard. Confirm the ownership of this shard before responding.
@@ -101,81 +142,135 @@ impl Shards {
     /// # Errors
     /// Those of the request.
     pub async fn serve(&self, request: PeerRequest) -> Result<PeerResponse, Error> {
-        let Self { db, topics, deployments, .. } = self;
-        Ok(match request {
-            PeerRequest::Forward(forward) => {
-                // Spawned, so that a lost link leaves no commit in flight without the gate.
-                let receiving =
-                    receive::receive(Arc::clone(db), Arc::clone(&topics.supervisor.rules), forward);
-                let marks = tokio::spawn(receiving).await;
-                PeerResponse::Marks(
-                    marks
-                        .map_err(|_| Error::Panicked("appending forwarded records panicked"))??,
-                )
-            }
-            PeerRequest::Topic(name) => self.look_up(name),
-            PeerRequest::Pin(name) => {
-                db.pin_topic(&name).await;
-                self.look_up(name)
-            }
-            PeerRequest::Grown(name, identity, partitions) => {
-                db.grow_proxy(&name, identity, partitions).await?;
-                PeerResponse::Done
-            }
-            PeerRequest::Predeclare(name) => {
-                deployments.create_predeclared(&name).await?;
-                PeerResponse::Done
-            }
-            PeerRequest::Room(name, identity, partitions) => {
-                PeerResponse::Room(self.local_room(name, identity, &partitions)?)
-            }
-            PeerRequest::Uses(name) => PeerResponse::Uses(self.uses(&name).await),
-            PeerRequest::Offsets(name, partitions, at) => {
-                let mut offsets = Vec::new();
-                for partition in partitions {
-                    offsets.push(topics.offset_of(&name, partition, at).await?);
-                }
-                PeerResponse::Offsets(offsets)
-            }
-            PeerRequest::Wiring(wiring) => {
-                PeerResponse::Wiring(deployments.related_wiring(&wiring, None))
-            }
-            PeerRequest::Table(name, from) => {
-                PeerResponse::Table(db.read_table(&name, &from).await?)
-            }
-            PeerRequest::Definitions(shard, progress) => PeerResponse::Definitions(
-                self.next_definitions(shard, progress).await?.map(Box::new),
-            ),
-            PeerRequest::Starts(name, is_new) => {
-                let first = self.first_starts.lock().get(&name).cloned().filter(|_| is_new);
-                PeerResponse::Starts(first.map_or_else(|| deployments.lane_starts(&name), Ok)?)
-            }
-            PeerRequest::Hold(backup) => deployments.backups.hold(backup).await?,
-            PeerRequest::Checkpoint(backup) => deployments.backups.checkpoint(backup).await?,
-            PeerRequest::Release(backup) => deployments.backups.release(backup)?,
-            PeerRequest::VersionLosses(name, settings, max_state_bytes) => PeerResponse::Losses(
-                deployments.local_losses(&name, settings.as_deref(), max_state_bytes).await?,
-            ),
-            PeerRequest::PolicyLosses(name, policy) => {
-                PeerResponse::Losses(Vec::from_iter(topics.policy_loss(&name, policy).await?))
-            }
-            PeerRequest::Trace(request, bytes_max) => {
-                Box::pin(self.traces().serve(*request, bytes_max)).await?
-            }
-            PeerRequest::Transaction(request) => {
-                // Spawned for the same reason.
-                let served = tokio::spawn(self.transactions.clone().serve(*request)).await;
-                served.map_err(|_| Error::Panicked("a step of a transaction panicked"))??
-            }
-            PeerRequest::Replays => PeerResponse::Replays(db.views.replays().parts()),
-            PeerRequest::Pause(name, version, reason) => {
-                deployments.pause_version(name, version, reason).await?;
-                PeerResponse::Done
-            }
-            PeerRequest::Lanes(name, report) => {
-                let shared = topics.supervisor.get(&name).and_then(|running| running.shared());
-                PeerResponse::Lanes(shared.ok_or(Error::StateNotReady(name))?.exchange(report))
-            }
-        })
+        request.run(self).await
+    }
+}
+
+impl PeerHandler for Shards {
+    async fn forward(&self, records: Forward) -> Result<Vec<(u32, Offset)>, Error> {
+        // Spawned, so that a lost link leaves no commit in flight without the gate.
+        let rules = Arc::clone(&self.topics.supervisor.rules);
+        let marks = tokio::spawn(receive::receive(Arc::clone(&self.db), rules, records)).await;
+        marks.map_err(|_| Error::Panicked("appending forwarded records panicked"))?
+    }
+
+    async fn is_forwarding(&self, topic: TopicName) -> Result<bool, Error> {
+        Ok(self.has_backlog(&topic))
+    }
+
+    async fn room(
+        &self,
+        topic: TopicName,
+        id: TopicId,
+        partitions: Vec<u32>,
+    ) -> Result<Vec<u64>, Error> {
+        self.local_room(topic, id, &partitions)
+    }
+
+    async fn offsets(
+        &self,
+        topic: TopicName,
+        partitions: Vec<u32>,
+        at: StartPosition,
+    ) -> Result<Vec<Offset>, Error> {
+        let mut offsets = Vec::new();
+        for partition in partitions {
+            offsets.push(self.topics.offset_of(&topic, partition, at).await?);
+        }
+        Ok(offsets)
+    }
+
+    async fn table(
+        &self,
+        topic: TopicName,
+        from: Vec<(u32, Offset)>,
+    ) -> Result<Vec<TableChunk>, Error> {
+        self.db.read_table(&topic, &from).await
+    }
+
+    async fn definitions(
+        &self,
+        since: Option<Offset>,
+        report: Option<Replication>,
+    ) -> Result<Definitions, Error> {
+        self.next_definitions(since, report).await
+    }
+
+    async fn starts(&self, name: DeploymentName, is_new: bool) -> Result<Vec<StartOffset>, Error> {
+        let first = self.first_starts.lock().get(&name).cloned().filter(|_| is_new);
+        first.map_or_else(|| self.deployments.lane_starts(&name), Ok)
+    }
+
+    async fn version_losses(
+        &self,
+        name: DeploymentName,
+        settings: Option<Box<DeploymentSpec>>,
+        max_state_bytes: Option<u64>,
+    ) -> Result<Vec<String>, Error> {
+        self.deployments.local_losses(&name, settings.as_deref(), max_state_bytes).await
+    }
+
+    async fn policy_losses(
+        &self,
+        topic: TopicName,
+        policy: TopicPolicy,
+    ) -> Result<Vec<String>, Error> {
+        self.topics.local_losses(&topic, policy).await
+    }
+
+    async fn has_claims(&self, id: DeploymentId) -> Result<bool, Error> {
+        Ok(self.topics.supervisor.has_claims(id))
+    }
+
+    async fn pause(&self, name: DeploymentName, version: u32, reason: String) -> Result<(), Error> {
+        self.deployments.pause_version(name, version, reason).await
+    }
+
+    async fn lanes(&self, name: DeploymentName, report: LaneReport) -> Result<LaneReport, Error> {
+        let shared = self.topics.supervisor.get(&name).and_then(|running| running.shared());
+        Ok(shared.ok_or(Error::StateNotReady(name))?.exchange(report))
+    }
+
+    async fn replays(&self) -> Result<ReplayParts, Error> {
+        Ok(self.db.views.replays().parts())
+    }
+
+    async fn hold(&self, backup: u64) -> Result<(), Error> {
+        self.deployments.backups.hold(backup).await
+    }
+
+    async fn checkpoint(&self, backup: u64) -> Result<Checkpoint, Error> {
+        self.deployments.backups.checkpoint(backup).await
+    }
+
+    async fn release(&self, backup: u64) -> Result<(), Error> {
+        self.deployments.backups.release(backup)
+    }
+
+    async fn links(
+        &self,
+        request: Box<TraceRequest>,
+        bytes_max: usize,
+    ) -> Result<(Box<Links>, usize), Error> {
+        Box::pin(self.traces().serve(*request, bytes_max)).await
+    }
+
+    async fn received(
+        &self,
+        query: Box<CommitQuery>,
+        bytes_max: usize,
+    ) -> Result<(Received, usize), Error> {
+        self.traces().received(&query, bytes_max).await
+    }
+
+    async fn transaction(&self, step: Box<TransactionRequest>) -> Result<(), Error> {
+        // Spawned, so that a lost link leaves no commit in flight without the gate.
+        let served = tokio::spawn(self.transactions.clone().serve(*step)).await;
+        served.map_err(|_| Error::Panicked("a step of a transaction panicked"))?
+    }
+
+    async fn is_pending(&self, transaction: TransactionRef) -> Result<bool, Error> {
+        self.db.quarantine.require_transactions()?;
+        Ok(self.transactions.is_pending(&transaction))
     }
 }

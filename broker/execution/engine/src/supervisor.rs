@@ -9,11 +9,13 @@ pub(crate) mod control;
 pub(crate) mod deployment;
 pub(crate) mod holders;
 mod launcher;
+pub(crate) mod placement;
 mod restart;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
+use logmill_model::internal::DeploymentRecord;
 use logmill_model::{DeploymentName, DesiredState, TopicName, World};
 use logmill_state::database::Database;
 use logmill_state::secrets_key::Secrets;
@@ -150,7 +152,10 @@ impl Supervisor {
         }
         let this = Arc::clone(self);
         tokio::spawn(async move {
-            let digest = |name: &DeploymentName| catalog.active_version(name)?.digest;
+            let digest = |name: &DeploymentName| {
+                let runs_here = catalog.deployment(name)?.shards.contains(&this.db.shard());
+                catalog.active_version(name)?.digest.filter(|_| runs_here)
+            };
             let mut names: Vec<_> = catalog.deployments().map(|(name, _)| name).collect();
             names.sort_by_key(|name| digest(name).is_some());
             for name in names {
@@ -202,9 +207,19 @@ impl Supervisor {
         }
     }
 
-    /// Whether a deployment is a replica that the controller shard may have changed, so that it must not run.
-    pub(crate) fn is_outdated(&self, catalog: &Catalog, name: &DeploymentName) -> bool {
-        catalog.is_replica(name) && !self.db.peers.is_current()
+    /// Locks and [activates](Self::activate) each of these deployments that still exists.
+    pub(crate) async fn reactivate(&self, names: Vec<DeploymentName>) {
+        for name in names {
+            let _control = self.control.lock(&name).await;
+            if !self.stopping.is_canceled() && self.db.views.catalog().deployment(&name).is_some() {
+                self.activate(&name).await;
+            }
+        }
+    }
+
+    /// Whether a deployment has lanes in this shard.
+    pub(crate) fn has_lanes_of(&self, record: &DeploymentRecord) -> bool {
+        record.world.has_lanes() && record.shards.contains(&self.db.shard())
     }
 
     async fn load_and_launch(&self, name: &DeploymentName) {
@@ -218,8 +233,10 @@ impl Supervisor {
                 .set_module_status(ModuleStatus::Failed("its settings are missing".to_owned()));
             return;
         };
-        let is_held = deployment.is_held.load(std::sync::atomic::Ordering::Relaxed);
-        if is_held || self.is_outdated(&catalog, name) {
+        if record.world.has_lanes() && !self.has_lanes_of(&record) {
+            return deployment.set_module_status(ModuleStatus::NotNeeded);
+        }
+        if !self.db.peers.is_current() {
             return deployment.set_module_status(ModuleStatus::Compiling);
         }
         // Also if no lane starts: replays and rebuilds of a paused deployment use its claims.

@@ -1,25 +1,22 @@
 //! Creates, alters, deletes and describes topics.
 
 pub(crate) mod partitions;
-mod placement;
+pub(crate) mod placement;
 mod plan;
 pub(crate) mod produce;
 pub(crate) mod read;
 mod search;
 pub(crate) mod subscribe;
-pub(crate) mod transfer;
 pub(crate) mod webhooks;
 
-use logmill_state::database::peers::PeerRequest;
-use logmill_state::response;
 use std::sync::Arc;
 
 use logmill_model::{
     CommitClass, DeploymentName, ForeignName, KafkaSettings, OnExpired, Owner, PolicyChange,
-    ShardId, Timestamp, TopicExtras, TopicId, TopicLabels, TopicName, TopicPolicy, limits,
+    Timestamp, TopicExtras, TopicId, TopicLabels, TopicName, TopicPolicy, limits,
 };
 use logmill_state::database::{CatalogChange, Database};
-use logmill_state::internal::{CatalogRecord, PlacedName, TopicRecord};
+use logmill_state::internal::{CatalogRecord, TopicRecord};
 use logmill_state::maintenance::retention;
 use logmill_state::secrets_key::Secrets;
 use logmill_state::views::catalog::Catalog;
@@ -43,8 +40,8 @@ pub struct Topics {
     pub(crate) topics_on_demand: bool,
     /// Whether a protocol that creates topics on first use may do so.
     pub(crate) create_topics: bool,
-    /// Held while a moving topic is being sealed.
-    pub(crate) seals: Arc<tokio::sync::Mutex<()>>,
+    /// The partition count of a topic that is created on first use.
+    pub(crate) default_partitions: u32,
 }
 
 /// The record that keeps a topic from ending with the queue that has created it, if there is one.
@@ -68,95 +65,56 @@ impl Topics {
         partitions: u32,
         policy: TopicPolicy,
     ) -> Result<TopicDescription, Error> {
-        self.create_owned(name, partitions, policy, &TopicExtras::default(), None, &[]).await
+        let (kafka_settings, labels, placement, owner) = Default::default();
+        let request = TopicCreate {
+            topic: name.clone(),
+            partitions,
+            policy,
+            kafka_settings,
+            labels,
+            placement,
+            owner,
+        };
+        self.create_as(&Principal::Operator, request).await
     }
 
-    async fn create_owned(
-        &self,
-        name: &TopicName,
-        partitions: u32,
-        policy: TopicPolicy,
-        extras: &TopicExtras,
-        owner: Option<Owner>,
-        shards: &[ShardId],
-    ) -> Result<TopicDescription, Error> {
-        check_settings(partitions, policy)?;
-        placement::check_removal(name, self.db.shard(), shards, &policy)?;
-        placement::check_exchange(name, self.db.shard(), shards)?;
-        let kafka_settings = KafkaSettings::default().changed(&extras.kafka_settings)?;
-        let labels = TopicLabels::default().changed(&extras.labels)?;
-        self.db
-            .change_catalog(|catalog| {
-                if catalog.topic(name).is_some() {
-                    return Err(Error::TopicExists(name.clone()));
-                }
-                let mut change = CatalogChange::default();
-                change.create_topic(catalog, name, partitions, policy, owner.clone());
-                change.configure_topic(&kafka_settings, &labels);
-                change.spread_topic(shards);
-                Ok((change, ()))
-            })
-            .await?;
-        self.describe(name)
-    }
-
-    /// Creates the topic that a client requests. Unless the request names a shard, it gets the shards of the topic
-    /// that it is `like`, or with `may_spread` those that suit it.
+    /// Creates the topic that a client requests.
     ///
     /// # Errors
-    /// As [`create`](Self::create). [`Error::OtherShard`] if it belongs in that shard alone; [`Error::NoCluster`],
-    /// [`Error::ShardNumber`]; [`Error::InvalidParameter`] if its settings do not suit the shards of `like`.
+    /// As [`create`](Self::create); [`Error::InvalidParameter`] if its settings do not suit its placement;
     /// [`Error::Forbidden`] for an exchange that would divert the messages of a topic without `deploy` on that.
     pub async fn create_as(
         &self,
         principal: &Principal,
         request: TopicCreate,
-        may_spread: bool,
     ) -> Result<TopicDescription, Error> {
-        let TopicCreate { topic, partitions, policy, kafka_settings, labels, shard, like, owner } =
-            request;
-        principal.authorize_exchange(&self.db.views.catalog(), &topic)?;
-        let shards = match (shard, like) {
-            (Some(_), Some(_)) => Err(Error::InvalidParameter(
-                "a topic gets either a shard or those of another topic; specify only one"
-                    .to_owned(),
-            )),
-            (None, like) if like.is_some() || may_spread => {
-                self.choose_shards(like.as_ref(), &topic, partitions, policy)
-            }
-            _ => self.require_shard(&topic, shard).map(|()| Vec::new()),
-        }?;
-        let extras = TopicExtras { kafka_settings, labels: labels.into_change(), for_queue: false };
-        self.create_owned(&topic, partitions, policy, &extras, owner, &shards).await
-    }
-
-    fn choose_shards(
-        &self,
-        like: Option<&TopicName>,
-        name: &TopicName,
-        partitions: u32,
-        policy: TopicPolicy,
-    ) -> Result<Vec<ShardId>, Error> {
-        check_settings(partitions, policy)?;
-        self.require_shard(name, None)?;
-        let catalog = self.db.views.catalog();
-        if catalog.topic(name).is_some() {
-            return Err(Error::TopicExists(name.clone()));
-        }
-        let shards = placement::choose(
-            &catalog,
-            self.db.directory.shard_count(),
-            name,
-            like,
+        let TopicCreate {
+            topic: name,
             partitions,
-            &policy,
-        )?;
-        placement::check_partitions(name, &shards, partitions)?;
-        placement::check_policy(name, &shards, &policy)?;
-        if let [shard] = shards[..] {
-            self.require_shard(name, Some(shard))?;
-        }
-        Ok(shards)
+            policy,
+            kafka_settings,
+            labels,
+            placement,
+            owner,
+        } = request;
+        principal.authorize_exchange(&self.db.views.catalog(), &name)?;
+        check_settings(partitions, policy)?;
+        let layout = self.db.directory.layout(placement::choose(&name, &policy, placement)?);
+        let kafka_settings = KafkaSettings::default().changed(&kafka_settings)?;
+        let labels = TopicLabels::default().changed(&labels.into_change())?;
+        let plan = |catalog: &logmill_state::views::catalog::CatalogCopy| {
+            if catalog.topic(&name).is_some() {
+                return Err(Error::TopicExists(name.clone()));
+            }
+            let mut change = CatalogChange::default();
+            let topic = change.create_topic(catalog, &name, partitions, policy, layout);
+            topic.owner.clone_from(&owner);
+            topic.kafka_settings.clone_from(&kafka_settings);
+            topic.labels.clone_from(&labels);
+            Ok((change, ()))
+        };
+        self.db.change_catalog(plan).await?;
+        self.describe(&name)
     }
 
     /// Durably changes the policy of a topic. Settings absent from `requested` are kept.
@@ -184,18 +142,16 @@ impl Topics {
         extras: &TopicExtras,
         owner: Option<&Owner>,
     ) -> Result<TopicDescription, Error> {
-        Box::pin(self.check_route_only(name, requested)).await?;
+        self.check_route_only(name, requested)?;
         self.db
             .change_catalog(|catalog| {
                 let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
                 check_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner)?;
                 catalog.require_ordinary(name)?;
                 let policy = topic.policy.changed(requested)?;
-                placement::check_policy(name, topic.shards(), &policy)?;
                 if policy.route_only && !topic.policy.route_only {
                     route_only::check_unread(catalog, name)?;
                 }
-                self.check_removal(name, topic, &policy)?;
                 // Allowed on a full disk, since a shorter retention frees space.
                 let class = CommitClass::Housekeeping;
                 let mut change = CatalogChange { class, ..CatalogChange::default() };
@@ -206,10 +162,12 @@ impl Topics {
                 if altered != **topic {
                     change.catalog.extend(disown(catalog, topic.id));
                 }
+                placement::check(name, &altered)?;
                 altered.has_custom_retention |= requested.sets_retention() && !extras.for_queue;
                 if altered != **topic {
                     change.catalog.push(CatalogRecord::Topic(name.clone(), Some(altered)));
                 }
+                self.supervisor.place(catalog, &mut change, None)?;
                 Ok((change, ()))
             })
             .await?;
@@ -231,35 +189,15 @@ impl Topics {
         let topic = db.topic(name)?;
         db.views.catalog().require_ordinary(name)?;
         let policy = topic.policy.changed(change)?;
-        placement::check_policy(name, topic.shards(), &policy)?;
-        Box::pin(self.check_route_only(name, change)).await?;
-        self.check_removal(name, &topic, &policy)?;
-        // A table in another shard cannot hold the start.
-        if policy.remove_processed
-            && !topic.policy.remove_processed
-            && Box::pin(db.is_used_remotely(name)).await?
-        {
-            return Err(Error::InvalidParameter(format!(
-                "cannot enable remove-processed while a deployment in another shard uses topic {name}, since it may read it as a table; delete that deployment first"
-            )));
-        }
+        placement::check(name, &TopicRecord { policy, ..TopicRecord::clone(&topic) })?;
+        self.check_route_only(name, change)?;
         if confirmed || policy == topic.policy {
             return Ok(());
         }
-        let mut losses = Vec::from_iter(self.policy_loss(name, policy).await?);
-        for shard in topic.shards().iter().filter(|shard| **shard != db.shard()) {
-            let request = PeerRequest::PolicyLosses(name.clone(), policy);
-            let more = db.peers.call(*shard, request, response!(Losses(losses))).await?;
+        let mut losses = self.local_losses(name, policy).await?;
+        for shard in topic.shards().into_iter().filter(|shard| *shard != db.shard()) {
+            let more = db.peers.policy_losses(shard, name.clone(), policy).await?;
             losses.extend(more.into_iter().map(|loss| format!("{loss} in shard {shard}")));
-        }
-        if topic.policy.dedupe_window_ms.is_none() && policy.dedupe_window_ms.is_some() {
-            // A spread topic cannot have a window, so this shard has all of its producers.
-            let producers = db.sequencer.producers_of_topic(topic.id, db.now())?;
-            if producers.iter().any(|id| id & TRANSACTIONAL_PRODUCER != 0) {
-                losses.push(format!(
-                    "reject the records that transactional Kafka producers write to topic {name}"
-                ));
-            }
         }
         if losses.is_empty() {
             return Ok(());
@@ -267,10 +205,9 @@ impl Topics {
         Err(Error::ConfirmationRequired { consequence: losses.join(", and "), flag: "--yes" })
     }
 
-    /// Rejects a change that makes a topic route-only while it has readers, or users in other shards.
-    async fn check_route_only(&self, name: &TopicName, change: &PolicyChange) -> Result<(), Error> {
-        // A replica redirects to the controller shard, which asks the others.
-        let is_stored = |topic: Arc<TopicRecord>| !topic.policy.route_only && !topic.is_replica();
+    /// Rejects a change that makes a topic route-only while it has readers.
+    fn check_route_only(&self, name: &TopicName, change: &PolicyChange) -> Result<(), Error> {
+        let is_stored = |topic: Arc<TopicRecord>| !topic.policy.route_only;
         if change.route_only != Some(true) || !self.db.topic(name).is_ok_and(is_stored) {
             return Ok(());
         }
@@ -285,31 +222,29 @@ impl Topics {
                 "topic {name} cannot become route-only while a consumer group has offsets or retains records in it; delete the group first"
             )));
         }
-        if self.db.is_used_remotely(name).await? {
-            return Err(Error::InvalidParameter(format!(
-                "topic {name} cannot become route-only while another shard uses it; change or delete the deployments there first"
-            )));
-        }
         Ok(())
     }
 
-    /// Rejects `remove_processed` unless the topic is in the controller shard, and stays there.
-    fn check_removal(
+    /// Describes what this shard's partitions of a topic would lose with a policy.
+    pub(crate) async fn local_losses(
         &self,
         name: &TopicName,
-        topic: &TopicRecord,
-        policy: &TopicPolicy,
-    ) -> Result<(), Error> {
-        if policy.remove_processed && topic.moving.is_some() {
-            return Err(Error::InvalidParameter(format!(
-                "cannot enable remove-processed while topic {name} is moving; finish the move first"
-            )));
+        policy: TopicPolicy,
+    ) -> Result<Vec<String>, Error> {
+        let topic = self.db.topic(name)?;
+        let mut losses = Vec::from_iter(self.record_loss(name, policy).await?);
+        if topic.policy.dedupe_window_ms.is_none() && policy.dedupe_window_ms.is_some() {
+            let producers = self.db.sequencer.producers_of_topic(topic.id, self.db.now())?;
+            if producers.iter().any(|id| id & TRANSACTIONAL_PRODUCER != 0) {
+                losses.push(format!(
+                    "reject the records that transactional Kafka producers write to topic {name}"
+                ));
+            }
         }
-        placement::check_removal(name, self.db.shard(), topic.shards(), policy)
+        Ok(losses)
     }
 
-    /// Describes what this shard's partitions of a topic would lose with a policy.
-    pub(crate) async fn policy_loss(
+    async fn record_loss(
         &self,
         name: &TopicName,
         policy: TopicPolicy,
@@ -335,14 +270,6 @@ impl Topics {
             records => format!("delete the oldest records of topic {name} ({records})"),
         };
         Ok(Some(consequence))
-    }
-
-    /// Rejects deleting or moving a topic that another shard depends on.
-    async fn require_no_remote_users(&self, name: &TopicName) -> Result<(), Error> {
-        match self.db.is_used_remotely(name).await? {
-            true => Err(Error::TopicInUseRemotely(name.clone())),
-            false => Ok(()),
-        }
     }
 
     /// Whether a deployment would drop an unprocessed record as expired only under the new policy.
@@ -384,10 +311,6 @@ impl Topics {
         owner: Option<&Owner>,
         created_ts: Option<Timestamp>,
     ) -> Result<(), Error> {
-        // A replica redirects to the controller shard, which asks the others.
-        if self.db.topic(name).is_ok_and(|topic| !topic.is_replica()) {
-            self.require_no_remote_users(name).await?;
-        }
         self.db
             .change_catalog(|catalog| {
                 let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
@@ -432,11 +355,12 @@ impl Topics {
             .is_ok_and(|topic| crate::principal::is_exclusive(&self.db.views.catalog(), &topic))
     }
 
-    /// The users' topics, by name.
+    /// The topics that have partitions in this shard, by name.
     #[must_use]
     pub fn list(&self) -> Vec<TopicDescription> {
         let catalog = self.db.views.catalog();
-        let topics = catalog.topics().filter(|(_, topic)| !topic.is_arriving());
+        let topics =
+            catalog.topics().filter(|(_, topic)| topic.shards().contains(&self.db.shard()));
         topics.map(|(name, topic)| self.db.describe(name, topic)).collect()
     }
 
@@ -446,7 +370,7 @@ impl Topics {
         let catalog = self.db.views.catalog();
         catalog
             .topics()
-            .filter(|(name, topic)| name.as_str().starts_with(prefix) && !topic.is_arriving())
+            .filter(|(name, _)| name.as_str().starts_with(prefix))
             .map(|(name, topic)| (name.clone(), Arc::clone(topic)))
             .collect()
     }
@@ -480,8 +404,7 @@ impl Topics {
 
     /// Creates a topic on first use. If a concurrent request has created it, describes that one.
     async fn create_with_defaults(&self, name: &TopicName) -> Result<TopicDescription, Error> {
-        let partitions = self.db.directory.default_partitions();
-        match self.create(name, partitions, TopicPolicy::default()).await {
+        match self.create(name, self.default_partitions, TopicPolicy::default()).await {
             Err(Error::TopicExists(_)) => self.describe(name),
             created => created,
         }
@@ -517,33 +440,6 @@ impl Topics {
     /// [`Error::UnknownTopic`].
     pub fn id(&self, name: &TopicName) -> Result<u64, Error> {
         Ok(self.db.topic(name)?.identity())
-    }
-
-    /// Checks that a new topic belongs in this shard. If its name is still placed in another shard,
-    /// only that shard knows whether the topic exists. Creates the requested shard if necessary.
-    ///
-    /// # Errors
-    /// [`Error::OtherShard`]; [`Error::NoCluster`], [`Error::ShardNumber`].
-    pub(crate) fn require_shard(
-        &self,
-        topic: &TopicName,
-        requested: Option<ShardId>,
-    ) -> Result<(), Error> {
-        let directory = &self.db.directory;
-        let catalog = self.db.views.catalog();
-        let name = PlacedName::Topic(topic.clone());
-        let shard = match directory.place(&name, &catalog) {
-            _ if catalog.topic(topic).is_some() => return Ok(()),
-            Some(shard) => shard,
-            None if directory.needs_claims() && requested != Some(self.db.shard()) => {
-                ShardId::CONTROLLER
-            }
-            None => match requested.filter(|requested| *requested != self.db.shard()) {
-                Some(requested) => directory.add_shard(requested).map(|()| requested)?,
-                None => return Ok(()),
-            },
-        };
-        Err(Error::OtherShard { name: name.to_string(), shard })
     }
 }
 

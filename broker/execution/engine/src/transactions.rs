@@ -22,14 +22,14 @@ use logmill_model::{
     TopicName, TransactionalId,
 };
 use logmill_state::database::Database;
-use logmill_state::database::peers::{PeerRequest, TransactionRequest};
+use logmill_state::database::peers::TransactionRequest;
 use logmill_state::database::transactions::{pending_partition, replace};
 use logmill_state::internal::{
     CommittedRecord, GroupsRecord, PendingOffset, TransactionRecord, TransactionResult,
     TransactionState, TransactionsRecord,
 };
 use logmill_state::limits::TRANSACTION_PARTITIONS_MAX;
-use logmill_state::{Append, Commit, TransactionError, response};
+use logmill_state::{Append, Commit, TransactionError};
 use logmill_wire::{ErrorCode, TopicPartition};
 use tokio::time::timeout;
 
@@ -223,7 +223,7 @@ impl Transactions {
         self.require_coordinator()?;
         let new = offsets.into_iter().map(
             |CommittedOffset { partition, offset, metadata, leader_epoch }| PendingOffset {
-                topic_id: self.db.group_topic(&partition.topic).ok().map(|topic| topic.id),
+                topic_id: self.db.topic(&partition.topic).ok().map(|topic| topic.id),
                 topic: partition.topic,
                 partition: partition.partition,
                 offset,
@@ -431,24 +431,16 @@ impl Transactions {
 
     fn shard_of(&self, partition: &TopicPartition) -> Result<ShardId, Error> {
         self.db.group_partition(partition)?;
-        let shard = match self.db.views.catalog().topic(&partition.topic) {
-            Some(topic) => topic.remote_shard(partition.partition),
-            None => self.db.group_topic(&partition.topic)?.shard,
-        };
-        Ok(shard.unwrap_or_else(|| self.db.shard()))
+        Ok(self.db.topic(&partition.topic)?.layout.shard_of(partition.partition))
     }
 
     async fn call(&self, shard: ShardId, request: TransactionRequest) -> Result<(), Error> {
-        self.db
-            .peers
-            .call(shard, PeerRequest::Transaction(Box::new(request)), response!(Done))
-            .await
-            .map_err(classify_shard_error)
+        self.db.peers.transaction(shard, Box::new(request)).await.map_err(classify_shard_error)
     }
 }
 
 /// Separates the permanent errors of a participant from those after which a client repeats its request. An
-/// unknown topic is not permanent: the coordinator knows it, so it is being replicated or moved.
+/// unknown topic is not permanent: the coordinator knows it, so it is being replicated.
 fn classify_shard_error(error: Error) -> Error {
     use ErrorCode::{BadRequest, Corrupt, Fenced, QuotaExceeded};
     match error {

@@ -7,7 +7,7 @@ use logmill_engine::{AccessKey, Engine, Error, NewToken, Options, Principal, Sec
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
     DeploymentName, DeploymentPatch, LabelChange, ModuleDigest, Owner, Record, RecordBatch,
-    RecordConditions, RecordSelection, Right, Rights, Secret, ShardId, StartPosition, TopicExtras,
+    RecordConditions, RecordSelection, Right, Rights, Secret,  StartPosition, TopicExtras,
     TopicLabels, TopicPolicy, WebhookScheme, World,
 };
 use logmill_wire::ops::{TokenPlan, TopicCreate, TopicPlan};
@@ -194,14 +194,14 @@ async fn a_topic_is_compared_with_its_specification() {
         policy,
         kafka_settings: Default::default(),
         labels: Default::default(),
-        shard: None,
+        placement: Default::default(),
         webhook: secret("first"),
         owner: Some(owner("prod")),
     };
     assert_eq!(bench.plan_topic(&desired()).await.unwrap(), Plan::default());
     let request =
         TopicCreate { owner: Some(owner("prod")), ..TopicCreate::new(topic(), 2, policy) };
-    bench.engine.topics().create_as(&Principal::Operator, request, false).await.unwrap();
+    bench.engine.topics().create_as(&Principal::Operator, request).await.unwrap();
     let plan = bench.plan_topic(&desired()).await.unwrap();
     assert!(changed(&plan) == ["webhook_secret"] && plan.confirmation.is_none(), "{plan:?}");
     bench.engine.topics().set_webhook(&topic(), secret("first"), false, None).await.unwrap();
@@ -220,7 +220,10 @@ async fn a_topic_is_compared_with_its_specification() {
     }
     for request in [
         TopicPlan { partitions: 1, ..desired() },
-        TopicPlan { shard: Some(ShardId(1)), ..desired() },
+        TopicPlan {
+            placement: logmill_model::PlacementRequest { shard_offset: Some(1), spread: None },
+            ..desired()
+        },
         TopicPlan { owner: Some(owner("staging")), ..desired() },
     ] {
         assert!(bench.plan_topic(&request).await.is_err(), "{request:?}");
@@ -271,8 +274,7 @@ async fn labels_are_stored_planned_and_changed() {
     let extras =
         |name: &str| TopicExtras { labels: only(name).into_change(), ..Default::default() };
     let request = TopicCreate { labels: only("a"), ..TopicCreate::new(topic(), 1, policy) };
-    let created =
-        bench.engine.topics().create_as(&Principal::Operator, request, false).await.unwrap();
+    let created = bench.engine.topics().create_as(&Principal::Operator, request).await.unwrap();
     assert_eq!(created.labels, only("a"));
     let desired = |labels| TopicPlan {
         topic: topic(),
@@ -280,7 +282,7 @@ async fn labels_are_stored_planned_and_changed() {
         policy,
         kafka_settings: Default::default(),
         labels,
-        shard: None,
+        placement: Default::default(),
         webhook: None,
         owner: None,
     };

@@ -58,7 +58,7 @@ async fn create_queue_topic(engine: &Engine, topic: &str, policy: TopicPolicy) {
     let mut labels = TopicLabels::default();
     labels.set_for_queue();
     let request = TopicCreate { labels, ..TopicCreate::new(name(topic), 1, policy) };
-    engine.topics().create_as(&Principal::Operator, request, false).await.unwrap();
+    engine.topics().create_as(&Principal::Operator, request).await.unwrap();
     deploy(engine, DeployRequest::queue(topic.parse().unwrap(), None, reading(topic)))
         .await
         .unwrap();

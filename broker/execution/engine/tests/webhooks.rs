@@ -97,6 +97,7 @@ fn hook() -> DeploymentName {
 
 fn request() -> CreateWebhook {
     CreateWebhook {
+        shard_offset: None,
         name: hook(),
         on: vec![topic()],
         url: "https://example.com/hook".to_owned(),

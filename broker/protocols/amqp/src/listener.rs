@@ -8,7 +8,6 @@ use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::connection::{AMQPMethod, OpenOk};
 use bytes::BytesMut;
 use futures_util::future::BoxFuture;
-use logmill_model::ShardId;
 use logmill_service::admission::Account;
 use logmill_service::tcp::{self, AdmissionError, TcpClient, TcpProtocol, Visitor};
 use logmill_service::{LinkStream, Origin, Peer, Resource, Route, Service, Shard, Tunnel};
@@ -69,8 +68,9 @@ pub async fn serve_client(client: TcpClient) -> Result<(), Closed> {
         visitor.step(stream.shutdown()).await??;
         return Err(Closed::OtherProtocol);
     }
-    let first = Resource::Shard(ShardId::CONTROLLER);
-    let route = visitor.step(Box::pin(service.locate(&first, Protocol::Amqp, origin))).await?;
+    let route = visitor
+        .step(Box::pin(service.locate(&Resource::Controller, Protocol::Amqp, origin)))
+        .await?;
     match route.map_err(|fault| Closed::Reason(fault.text))? {
         Route::Local(shard) => {
             let peer = service.peer(Protocol::Amqp, origin.address);
@@ -256,7 +256,7 @@ async fn relay(
     let rejection = tokio::select! {
         () = requests => None,
         result = responses => result?,
-        () = service.owner_changes(ShardId::CONTROLLER) => None,
+        () = service.owner_changes(Resource::Controller) => None,
         () = service.ending() => None,
     };
     let mut last = unsent.to_vec();

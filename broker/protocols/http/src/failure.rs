@@ -49,10 +49,12 @@ impl Failure {
 
 impl From<Fault> for Failure {
     fn from(mut fault: Fault) -> Self {
-        // Requests are forwarded to their shard, so this one was overtaken by a move.
+        // Requests are forwarded to their shard, so this one was overtaken by a change of the catalog.
         if fault.code == ErrorCode::OtherShard {
-            fault =
-                Fault::new(ErrorCode::NotOwner, "the topic is moving to another shard; try again");
+            fault = Fault::new(
+                ErrorCode::NotOwner,
+                "the resource has just been created or deleted; try again",
+            );
         }
         let status = status_for(fault.code);
         let header = match status {

@@ -9,7 +9,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
-use logmill_model::{ShardId, as_uuid};
+use logmill_model::as_uuid;
 use logmill_service::{Resource, Route, hash_token, random_token};
 use logmill_sns::{Api, Error, Kind};
 use logmill_sqs::{Client, Signature};
@@ -63,7 +63,7 @@ async fn serve(
 }
 
 async fn handle(api: &Api, visitor: &Visitor, request: Request) -> Result<Response, Error> {
-    let shard = match visitor.locate(&Resource::Shard(ShardId::CONTROLLER)).await? {
+    let shard = match visitor.locate(&Resource::Controller).await? {
         Route::Local(shard) => shard,
         Route::Remote(tunnel) => return Ok(forward(visitor, tunnel, request).await?),
     };

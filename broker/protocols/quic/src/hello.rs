@@ -137,7 +137,6 @@ fn build_welcome(
         epoch,
         owner,
         shards: service.known_shards().into_iter().filter(|other| *other != shard).collect(),
-        shard_count: service.is_spreading().then(|| service.shard_count()),
         token_name: None,
         brokers: others.map(broker_name).collect(),
         limits: Limits {

@@ -48,7 +48,8 @@ impl Api {
         let request: Addressed = parse(body).ok()?;
         let address = match operation {
             "ListQueues" => return None,
-            "CreateQueue" | "GetQueueUrl" => request.queue_name,
+            "CreateQueue" => return Some(Resource::Controller),
+            "GetQueueUrl" => request.queue_name,
             "StartMessageMoveTask" | "ListMessageMoveTasks" => request.source_arn,
             "CancelMessageMoveTask" => request.task_handle,
             _ => request.queue_url,

@@ -50,9 +50,9 @@ fn create(name: &str, partitions: u32) -> Request {
         topic: topic(name),
         partitions,
         policy: TopicPolicy::default(),
-        shard: None,
+        placement: Default::default(),
         owner: None,
-        like: None,
+
         kafka_settings: Default::default(),
         labels: Default::default(),
     })

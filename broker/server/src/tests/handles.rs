@@ -55,9 +55,9 @@ impl Fixture {
             topic: topic(),
             partitions: 1,
             policy,
-            shard: None,
+            placement: Default::default(),
             owner: None,
-            like: None,
+
             kafka_settings: Default::default(),
             labels: Default::default(),
         };
@@ -154,9 +154,9 @@ async fn a_former_owner_does_not_invite_the_retry_of_a_change_that_it_may_have_c
             topic,
             partitions: 1,
             policy,
-            shard: None,
+            placement: Default::default(),
             owner: None,
-            like: None,
+
             kafka_settings: Default::default(),
             labels: Default::default(),
         })

@@ -203,9 +203,9 @@ impl Client {
             topic,
             partitions,
             policy,
-            shard: None,
+            placement: Default::default(),
             owner: None,
-            like: None,
+
             kafka_settings: Default::default(),
             labels: Default::default(),
         });

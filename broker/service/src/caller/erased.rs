@@ -28,10 +28,9 @@ pub(crate) trait Operation: Send + Sync {
 /// The constants and associated functions of a [`Handler`].
 pub(crate) struct Properties {
     pub(super) name: &'static str,
-    pub(super) scope: Scope,
+    pub(crate) scope: Scope,
     pub(super) cost: Cost,
     pub(super) returns_records: bool,
-    pub(super) changes_part: bool,
     pub(super) from_response: fn(Response) -> Option<AnyResponse>,
     pub(super) resolved_detail: fn(&AnyResponse) -> Option<String>,
 }
@@ -43,7 +42,6 @@ impl<O: Handler> Operation for O {
             scope: O::SCOPE,
             cost: O::COST,
             returns_records: O::RETURNS_RECORDS,
-            changes_part: O::CHANGES_PART,
             from_response: |response| O::from_response(response).map(erase),
             resolved_detail: |response| O::resolved_detail(response.downcast_ref()?),
         }

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
 use logmill_model::limits::{COMMIT_BYTES_MAX, RECORD_BYTES_MAX};
 use logmill_model::{
     DeploymentName, DeploymentSpec, Offset, ReadRecords, Record, Search, SearchPage, ShardId,
@@ -81,6 +80,8 @@ pub(crate) enum Call {
     Edit(Box<(DeadLetterEdit, Bytes)>),
     /// Returns the metrics of the shard's owner, with the chart of this deployment.
     History(Option<Box<DeploymentName>>),
+    /// Creates a missing topic for a producer.
+    AutoCreate(Box<TopicName>),
     /// Asks the controller shard whether a new queue takes over this topic.
     MayTakeOver(Box<TopicName>),
 }
@@ -110,6 +111,7 @@ pub(crate) enum Reply {
     Edit(Offset),
     /// The ID of the broker that replies, and its metrics.
     History(Box<(Option<u32>, Bytes)>),
+    AutoCreate,
     MayTakeOver(bool),
 }
 
@@ -149,6 +151,10 @@ impl Caller {
             }
             Call::Edit(edit) => Box::pin(self.edit_here(edit.0, edit.1)).await?,
             Call::History(chart) => self.history_here(chart.as_deref())?,
+            Call::AutoCreate(topic) => self
+                .call(crate::handlers::topics::TopicAutoCreate { topic: *topic })
+                .await
+                .map(|()| Reply::AutoCreate)?,
             Call::MayTakeOver(topic) => {
                 let cx = self.route(|_| true);
                 Reply::MayTakeOver(cx.engine().deployments().may_take_over(&topic))
@@ -157,7 +163,7 @@ impl Caller {
     }
 
     /// Runs a call on the shard that has its resource, whichever broker owns it.
-    pub(super) async fn call_owner(&self, call: Call) -> Result<Reply> {
+    pub(crate) async fn call_owner(&self, call: Call) -> Result<Reply> {
         match self.run_here(call.clone()).await {
             Err(fault) if fault.code == ErrorCode::OtherShard && !self.is_pinned() => {
                 Box::pin(self.follow(&call, vec![fault])).await
@@ -226,11 +232,6 @@ impl Caller {
             }
         }
         Err(redirects.pop().unwrap_or_else(Fault::shutting_down))
-    }
-
-    /// Runs a call on all shards that it can reach, concurrently, and returns the replies in shard order.
-    pub(crate) async fn call_all(&self, call: &Call) -> Result<Vec<Reply>> {
-        try_join_all(self.shards().into_iter().map(|shard| self.call_shard(shard, call))).await
     }
 
     /// The shards that a list covers.

@@ -66,12 +66,13 @@ impl Service {
                 let SentResponse(response) = response.map_err(|error: io::Error| failed(&error))?;
                 response.map_err(Fault::from)
             }
-            () = self.owner_changes(shard) => Err(failed(&"the shard has another owner")),
+            () = self.owner_changes(Resource::Shard(shard)) => Err(failed(&"the shard has another owner")),
         }
     }
 
-    /// Waits until a shard has another remote owner than now. A link to a dead one fails much later.
-    pub async fn owner_changes(&self, shard: ShardId) {
+    /// Waits until the shard of a resource has another remote owner than now. A link to a dead one fails much later.
+    pub async fn owner_changes(&self, resource: Resource) {
+        let shard = self.shard_for(&resource);
         if let Some(cluster) = &self.cluster {
             let owner = |brokers: &Vec<BrokerView>| {
                 remote_owner(shard, brokers).map(|owner| owner.address.clone())

@@ -41,6 +41,8 @@ impl Handler for ops::Status {
 }
 
 impl Handler for ops::UsageLs {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::AnyTopic(Right::Deploy)
     }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::{Result, list, parameters, redact_topic, report_all};
-use crate::caller::{Context, Cost, Handler};
+use crate::caller::{Context, Cost, Handler, Scope};
 use crate::permission::{Permission, authorize_exclusive, authorize_subscription};
 
 /// Compiles and stores a module. It has no effect until it is deployed.
@@ -38,6 +38,8 @@ impl Handler for ModuleUpload {
 }
 
 impl Handler for ops::ModuleDeploy {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.0.name)
     }
@@ -75,6 +77,8 @@ pub struct DeployWithTopics(pub ops::ModuleDeploy, pub DeclaredTopics);
 operation!("module.deploy" DeployWithTopics -> logmill_wire::Deployed, Admin);
 
 impl Handler for DeployWithTopics {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         self.0.permission()
     }
@@ -99,6 +103,8 @@ impl Handler for DeployWithTopics {
 }
 
 impl Handler for ops::ModulePlan {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.0.name)
     }
@@ -109,6 +115,7 @@ impl Handler for ops::ModulePlan {
 }
 
 impl Handler for ops::ModuleDownload {
+    const SCOPE: Scope = Scope::Controller;
     const COST: Cost = Cost::Slow;
 
     fn permission(&self) -> Permission<'_> {
@@ -179,6 +186,8 @@ impl Handler for ops::ModuleDescribe {
 }
 
 impl Handler for ops::ModulePause {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)
     }
@@ -189,6 +198,8 @@ impl Handler for ops::ModulePause {
 }
 
 impl Handler for ops::ModuleResume {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)
     }
@@ -218,6 +229,8 @@ impl Handler for ops::ModuleVersions {
 }
 
 impl Handler for ops::ModuleDiff {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::History(&self.name)
     }
@@ -228,6 +241,8 @@ impl Handler for ops::ModuleDiff {
 }
 
 impl Handler for ops::ModuleRollback {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)
     }
@@ -249,6 +264,8 @@ impl Handler for ops::ModuleRollback {
 }
 
 impl Handler for ops::ModuleLimits {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)
     }
@@ -265,8 +282,6 @@ impl Handler for ops::ModuleLimits {
 }
 
 impl Handler for ops::ModuleReset {
-    const CHANGES_PART: bool = true;
-
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.0.name)
     }
@@ -291,6 +306,7 @@ impl Handler for ops::ResetCheck {
 }
 
 impl Handler for ops::ModuleDependents {
+    const SCOPE: Scope = Scope::Controller;
     const COST: Cost = Cost::Large;
 
     fn permission(&self) -> Permission<'_> {
@@ -301,13 +317,15 @@ impl Handler for ops::ModuleDependents {
         authorize_exclusive(cx.principal(), cx.engine(), self.name.as_str())?;
         authorize_subscription(cx.principal(), cx.engine(), &self.name)?;
         let deployments = cx.engine().deployments();
-        let mut dependents = Box::pin(deployments.dependents(&self.name)).await?;
+        let mut dependents = deployments.dependents(&self.name)?;
         cx.redact_dependents(&mut dependents);
         Ok(dependents)
     }
 }
 
 impl Handler for ops::ModuleDelete {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)
     }
@@ -350,6 +368,8 @@ impl Handler for ops::ModuleLogs {
 }
 
 impl Handler for ops::WebhookCreate {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.0.name)
     }
@@ -365,6 +385,8 @@ impl Handler for ops::WebhookCreate {
 }
 
 impl Handler for ops::WebhookReplace {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.webhook.name)
     }
@@ -386,6 +408,8 @@ impl Handler for ops::WebhookReplace {
 }
 
 impl Handler for ops::WebhookPlan {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.0.name)
     }
@@ -410,6 +434,8 @@ fn webhook_detail(webhook: &CreateWebhook, confirmed: bool) -> String {
 }
 
 impl Handler for ops::WebhookAlter {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.0.name)
     }
@@ -436,6 +462,8 @@ impl Handler for ops::WebhookAlter {
 }
 
 impl Handler for ops::WebhookRotate {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.name)
     }
@@ -464,8 +492,8 @@ async fn with_all_lanes(
     cx: &Context,
     mut deployed: logmill_wire::Deployed,
 ) -> Result<logmill_wire::Deployed> {
-    let name = logmill_model::internal::PlacedName::Deployment(deployed.name.clone());
-    cx.wait_for_replicas(Some(name), Vec::new()).await?;
+    let name = logmill_model::internal::ResourceName::Deployment(deployed.name.clone());
+    cx.wait_for_replicas(cx.affected_shards(Some(&name))).await?;
     if let Err(error) = cx.engine().deployments().add_replica_starts(&mut deployed).await {
         tracing::warn!(%error, deployment = %deployed.name, "the response to a deploy lacks the lanes of a shard");
     }

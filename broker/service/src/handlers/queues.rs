@@ -143,8 +143,6 @@ impl Handler for ops::QueuePending {
 }
 
 impl Handler for ops::QueueRelease {
-    const CHANGES_PART: bool = true;
-
     fn permission(&self) -> Permission<'_> {
         Permission::Queue(Right::Deploy, &self.queue)
     }
@@ -164,8 +162,6 @@ impl Handler for ops::QueueRelease {
 }
 
 impl Handler for ops::QueueSeek {
-    const CHANGES_PART: bool = true;
-
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.queue)
     }
@@ -185,10 +181,11 @@ pub(crate) fn may_have_other_readers(
     queue: &DeploymentName,
     topic: &TopicName,
 ) -> bool {
-    let deployments = cx.engine().deployments().list(&WaitReason::to_string);
-    let mut others = deployments.iter().filter(|other| other.name != *queue);
-    if others.any(|other| other.sources.contains(topic) || other.settings.tables().contains(topic))
-    {
+    let has_other = cx.engine().shards().with_definitions(|catalog| {
+        catalog.readers_of(topic).any(|(reader, _)| reader != queue)
+            || catalog.targeting(topic).any(|(_, user)| user.tables().contains(topic))
+    });
+    if has_other {
         return true;
     }
     // Only the owner of the controller shard knows the groups.
@@ -207,8 +204,6 @@ pub struct QueuePurge {
 operation!("queue.purge" QueuePurge -> (), Admin);
 
 impl Handler for QueuePurge {
-    const CHANGES_PART: bool = true;
-
     fn permission(&self) -> Permission<'_> {
         Permission::Queue(Right::Admin, &self.name)
     }

@@ -7,8 +7,6 @@ use crate::caller::{Context, Handler};
 use crate::permission::Permission;
 
 impl Handler for ops::RebuildStart {
-    const CHANGES_PART: bool = true;
-
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.name)
     }
@@ -35,8 +33,6 @@ impl Handler for ops::RebuildShow {
 }
 
 impl Handler for ops::RebuildConfirm {
-    const CHANGES_PART: bool = true;
-
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.name)
     }
@@ -57,8 +53,6 @@ impl Handler for ops::RebuildConfirm {
 }
 
 impl Handler for ops::RebuildCancel {
-    const CHANGES_PART: bool = true;
-
     fn permission(&self) -> Permission<'_> {
         Permission::DeadLetters(&self.name)
     }

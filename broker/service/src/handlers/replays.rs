@@ -6,7 +6,7 @@ use logmill_wire::{ReplayBaseline, ReplayDescription, ReplayState, TracedVerdict
 use serde_json::json;
 
 use super::{Result, parameters, redact_topic};
-use crate::caller::{Context, Cost, Handler};
+use crate::caller::{Context, Cost, Handler, Scope};
 use crate::permission::Permission;
 
 impl Handler for ops::Trace {
@@ -61,7 +61,7 @@ impl Handler for ops::TraceOf {
 }
 
 impl Handler for ops::ReplayStart {
-    const CHANGES_PART: bool = true;
+    const SCOPE: Scope = Scope::Controller;
 
     fn permission(&self) -> Permission<'_> {
         Permission::Deployment(&self.0.name)

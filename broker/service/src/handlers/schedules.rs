@@ -6,7 +6,7 @@ use logmill_wire::{CronEntry, ScheduleDescription, ScheduleRequest, ops};
 use tokio::sync::MutexGuard;
 
 use super::Result;
-use crate::caller::{Context, Handler};
+use crate::caller::{Context, Handler, Scope};
 use crate::permission::Permission;
 
 impl Handler for ops::ScheduleCreate {
@@ -72,6 +72,8 @@ impl Handler for ops::ScheduleCancel {
 }
 
 impl Handler for ops::CronCreate {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Deploy, &self.0.topic)
     }
@@ -87,6 +89,8 @@ impl Handler for ops::CronCreate {
 }
 
 impl Handler for ops::CronReplace {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Deploy, &self.0.topic)
     }
@@ -103,6 +107,8 @@ impl Handler for ops::CronReplace {
 }
 
 impl Handler for ops::CronPlan {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Deploy, &self.0.topic)
     }
@@ -165,6 +171,8 @@ impl Handler for ops::CronLs {
 }
 
 impl Handler for ops::CronDelete {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Cron(&self.name)
     }

@@ -1,26 +1,13 @@
 //! Topics and producers.
 
 use logmill_engine::Error;
-use logmill_model::{
-    DeploymentName, Envelope, Offset, RecordBatch, Right, ShardId, TopicExtras, TopicLabels,
-    TopicName,
-};
-use logmill_wire::{TopicPartition, ops};
+use logmill_model::{DeploymentName, Offset, Right, TopicExtras, TopicLabels, TopicName};
+use logmill_wire::ops;
 use serde_json::json;
 
 use super::{Result, list, parameters};
-use crate::caller::{Context, Cost, Handler};
+use crate::caller::{Context, Cost, Handler, Scope};
 use crate::permission::Permission;
-
-/// Only an administrator adds a shard, because it cannot be removed, costs store requests and has its own quotas.
-fn authorize_shard(cx: &Context, shard: Option<ShardId>) -> Result<()> {
-    match shard.filter(|shard| cx.engine().shards().would_add(*shard)) {
-        Some(shard) if !cx.principal().is_administrator() => Err(cx
-            .principal()
-            .denial(Right::Admin, &format!("the cluster, which has no shard {shard} yet"))),
-        _ => Ok(()),
-    }
-}
 
 /// Labels are logged without their values, which may be long.
 pub(super) fn label_names(labels: &TopicLabels) -> Option<Vec<&String>> {
@@ -28,13 +15,16 @@ pub(super) fn label_names(labels: &TopicLabels) -> Option<Vec<&String>> {
 }
 
 impl Handler for ops::TopicCreate {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
     }
 
     fn detail(&self) -> String {
         parameters([
-            json!({"partitions": self.partitions, "shard": self.shard, "like": self.like, "owner": self.owner}),
+            json!({"partitions": self.partitions, "owner": self.owner}),
+            json!(self.placement),
             json!(self.policy),
             json!(self.kafka_settings),
             json!({"labels": label_names(&self.labels)}),
@@ -42,15 +32,13 @@ impl Handler for ops::TopicCreate {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        authorize_shard(cx, self.shard)?;
-        if let Some(like) = &self.like {
-            Permission::Describe(like).check(cx.principal(), cx.engine())?;
-        }
-        cx.engine().topics().create_as(cx.principal(), self, cx.service().is_spreading()).await
+        cx.engine().topics().create_as(cx.principal(), self).await
     }
 }
 
 impl Handler for ops::TopicAlter {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
     }
@@ -98,16 +86,13 @@ impl Handler for ops::TopicAlter {
                 )
                 .await?;
         }
-        let altered =
-            topics.configure(&self.topic, &self.change, &extras, self.owner.as_ref()).await?;
-        if self.partitions.is_some() {
-            Box::pin(topics.announce_partitions(&self.topic)).await?;
-        }
-        Ok(altered)
+        topics.configure(&self.topic, &self.change, &extras, self.owner.as_ref()).await
     }
 }
 
 impl Handler for ops::TopicWebhook {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
     }
@@ -125,33 +110,21 @@ impl Handler for ops::TopicWebhook {
 }
 
 impl Handler for ops::TopicPlan {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let visible = |name: &DeploymentName| !cx.hides(name);
-        authorize_shard(cx, self.shard)?;
         cx.engine().topics().plan(&self, visible).await
     }
 }
 
-impl Handler for ops::TopicMove {
-    fn permission(&self) -> Permission<'_> {
-        Permission::Topic(Right::Admin, &self.topic)
-    }
-
-    fn detail(&self) -> String {
-        parameters([json!({"shard": self.shard, "step": self.step})])
-    }
-
-    async fn run(self, cx: &Context) -> Result<Self::Response> {
-        authorize_shard(cx, Some(self.shard))?;
-        cx.engine().topics().transfer(&self.topic, self.shard, self.step).await
-    }
-}
-
 impl Handler for ops::TopicDelete {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Admin, &self.topic)
     }
@@ -229,30 +202,6 @@ impl Handler for TopicTrim {
     }
 }
 
-/// Appends batches to a topic that is moving here, and returns the partition's end offset.
-#[derive(Debug, Clone)]
-pub struct TopicCopy {
-    /// The partition.
-    pub to: TopicPartition,
-    /// The batches, as the other shard stores them.
-    pub batches: Vec<(Envelope, RecordBatch)>,
-}
-operation!("topic.copy" TopicCopy -> Offset, Idempotent);
-
-impl Handler for TopicCopy {
-    fn permission(&self) -> Permission<'_> {
-        Permission::Topic(Right::Admin, &self.to.topic)
-    }
-
-    fn stored_bytes(&self) -> Option<usize> {
-        Some(self.batches.iter().map(|(_, batch)| batch.bytes().len()).sum())
-    }
-
-    async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().topics().receive_copied(&self.to, self.batches).await
-    }
-}
-
 /// Creates a missing topic for a producer.
 #[derive(Debug, Clone)]
 pub(crate) struct TopicAutoCreate {
@@ -262,6 +211,8 @@ pub(crate) struct TopicAutoCreate {
 operation!("topic.auto_create" TopicAutoCreate -> (), Admin);
 
 impl Handler for TopicAutoCreate {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Produce, &self.topic)
     }

@@ -12,7 +12,7 @@ use serde_json::json;
 use super::deployments::built_in_parameters;
 use super::topics::label_names;
 use super::{Result, parameters};
-use crate::caller::{Context, Handler};
+use crate::caller::{Context, Handler, Scope};
 use crate::permission::Permission;
 
 /// The holder of a connection's exclusive queues, once it has declared one.
@@ -27,6 +27,8 @@ pub(crate) struct QueueDeclare {
 operation!("queue.declare" QueueDeclare -> Box<QueueState>, Admin);
 
 impl Handler for QueueDeclare {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::LocalQueue(Right::Deploy, &self.declaration.name)
     }
@@ -67,6 +69,8 @@ pub(crate) struct QueueRemove {
 operation!("queue.remove" QueueRemove -> RemovedQueue, Admin);
 
 impl Handler for QueueRemove {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::LocalQueue(Right::Deploy, &self.name)
     }
@@ -120,6 +124,8 @@ pub(crate) struct TopicDeclare {
 operation!("topic.declare" TopicDeclare -> (), Admin);
 
 impl Handler for TopicDeclare {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Deploy, &self.topic)
     }
@@ -131,7 +137,7 @@ impl Handler for TopicDeclare {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let Self { topic, policy, labels } = self;
         let request = TopicCreate { labels, ..TopicCreate::new(topic, 1, policy) };
-        cx.engine().topics().create_as(cx.principal(), request, false).await.map(drop)
+        cx.engine().topics().create_as(cx.principal(), request).await.map(drop)
     }
 }
 
@@ -144,6 +150,8 @@ pub(crate) struct TopicRemove {
 operation!("topic.remove" TopicRemove -> (), Admin);
 
 impl Handler for TopicRemove {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Topic(Right::Deploy, &self.topic)
     }
@@ -170,6 +178,8 @@ pub(crate) struct BindingDeclare {
 operation!("binding.declare" BindingDeclare -> bool, Admin);
 
 impl Handler for BindingDeclare {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Bind(&self.binding.source)
     }
@@ -205,6 +215,8 @@ pub(crate) struct BindingRemove {
 operation!("binding.remove" BindingRemove -> bool, Admin);
 
 impl Handler for BindingRemove {
+    const SCOPE: Scope = Scope::Controller;
+
     fn permission(&self) -> Permission<'_> {
         Permission::Unbind(&self.name)
     }

@@ -1,9 +1,8 @@
-//! The topics of the whole cluster, for clients that route by metadata. Those of other brokers may be a
-//! second old.
+//! The topics of the whole cluster, for clients that route by metadata. Outside the controller shard, they may be a moment old.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
+use crate::forwarding::calls::Call;
 use logmill_engine::Error;
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
@@ -12,13 +11,9 @@ use logmill_model::{
 use logmill_wire::ErrorCode;
 use tokio::time::{Instant, timeout_at};
 
-use crate::caller::{Caller, Context};
-use crate::handlers::topics::TopicAutoCreate;
+use crate::caller::Caller;
 use crate::permission::Permission;
 use crate::{Result, metrics};
-
-/// How long a topic that is new in another broker's shard may take to become known.
-const NEW_TOPIC_WAIT: Duration = Duration::from_secs(5);
 
 /// A topic in any shard.
 #[derive(Debug, Clone, Copy)]
@@ -27,10 +22,7 @@ pub struct TopicPlacement {
     pub id: u64,
     /// When it was created.
     pub created_ts: Timestamp,
-    /// The shard that has it, unless it is spread.
-    shard: ShardId,
-    /// The number of shards that it is spread over, which are those from 0 on.
-    spread_over: usize,
+    layout: logmill_model::internal::TopicLayout,
     /// Its partition count.
     pub partitions: u32,
     /// Its policy.
@@ -40,12 +32,11 @@ pub struct TopicPlacement {
 }
 
 impl TopicPlacement {
-    fn new(shard: ShardId, topic: &TopicRecord) -> Self {
+    fn new(topic: &TopicRecord) -> Self {
         Self {
             id: topic.identity(),
             created_ts: topic.created_ts,
-            shard,
-            spread_over: topic.shards().len(),
+            layout: topic.layout,
             partitions: topic.partitions,
             policy: topic.policy,
             queue_deleted_ts: topic.queue_deleted_ts,
@@ -55,10 +46,7 @@ impl TopicPlacement {
     /// The shard that has a partition.
     #[must_use]
     pub fn shard_of(&self, partition: u32) -> ShardId {
-        if self.spread_over < 2 {
-            return self.shard;
-        }
-        u16::try_from(partition as usize % self.spread_over).map_or(self.shard, ShardId)
+        self.layout.shard_of(partition)
     }
 }
 
@@ -70,21 +58,11 @@ impl Caller {
 
     /// The topics on which it has any right.
     pub fn topics(&self) -> BTreeMap<TopicName, TopicPlacement> {
-        let mut names: Vec<_> = self
-            .peer()
-            .service
-            .contents()
-            .values()
-            .flat_map(|shard| shard.topics.keys().cloned())
-            .collect();
-        names.extend(
-            self.contexts().flat_map(|cx| cx.engine().topics().list()).map(|topic| topic.name),
-        );
-        names.retain(|name| self.principal().sees(name));
-        let topics =
-            names.into_iter().filter_map(|name| self.place(&name).map(|place| (name, place)));
         metrics::request("topic.ls", self.peer().protocol, "ok");
-        topics.collect()
+        self.route(|_| true).engine().shards().with_definitions(|catalog| {
+            let topics = catalog.topics().filter(|(name, _)| self.principal().sees(name));
+            topics.map(|(name, topic)| (name.clone(), TopicPlacement::new(topic))).collect()
+        })
     }
 
     /// Looks up a topic.
@@ -103,7 +81,7 @@ impl Caller {
     /// As [`topic`](Self::topic).
     pub fn topic_settings(&self, topic: &TopicName) -> Result<(TopicPolicy, KafkaSettings)> {
         self.route(|_| true).look_up("topic.describe", &Permission::Describe(topic), || {
-            self.read_topic(topic, |_, record| (record.policy, record.kafka_settings.clone()))
+            self.read_topic(topic, |record| (record.policy, record.kafka_settings.clone()))
                 .ok_or_else(|| Error::UnknownTopic(topic.clone()).into())
         })
     }
@@ -114,7 +92,7 @@ impl Caller {
     /// As [`topic`](Self::topic).
     pub fn topic_labels(&self, topic: &TopicName) -> Result<TopicLabels> {
         self.route(|_| true).look_up("topic.describe", &Permission::Describe(topic), || {
-            self.read_topic(topic, |_, record| record.labels.clone())
+            self.read_topic(topic, |record| record.labels.clone())
                 .ok_or_else(|| Error::UnknownTopic(topic.clone()).into())
         })
     }
@@ -132,7 +110,7 @@ impl Caller {
             })
         };
         let has_queue = || topic.as_str().parse::<DeploymentName>().is_ok_and(is_queue);
-        self.read_topic(topic, |_, record| record.acts_as_exchange(declared_ts, has_queue))
+        self.read_topic(topic, |record| record.acts_as_exchange(declared_ts, has_queue))
             .unwrap_or(false)
     }
 
@@ -146,70 +124,39 @@ impl Caller {
         self.home().engine.options().default_partitions
     }
 
-    /// Looks up a topic, and waits until `deadline` for one that is new in another shard. With `create`, a
+    /// Looks up a topic, and asks the controller shard before it reports it missing. With `create`, a
     /// producer creates a missing topic if the broker allows that.
     ///
     /// # Errors
-    /// As [`topic`](Self::topic); not owner while another shard creates it.
+    /// As [`topic`](Self::topic); not owner if the controller shard does not respond by `deadline`.
     pub async fn find_topic(
         &self,
         topic: &TopicName,
         create: bool,
         deadline: Instant,
     ) -> Result<TopicPlacement> {
-        let unknown = match self.topic(topic) {
-            Err(fault) if fault.code == ErrorCode::UnknownTopic => fault,
+        match self.topic(topic) {
+            Err(fault) if fault.code == ErrorCode::UnknownTopic => {}
             found => return found,
-        };
-        let first = self.route(|_| true);
-        if create
-            && first.engine().options().create_topics
-            && first.allows(Permission::Topic(Right::Produce, topic))
-        {
-            match self.call(TopicAutoCreate { topic: topic.clone() }).await {
-                Err(fault) if fault.retryable => {
-                    return self.await_place(topic, deadline).await.ok_or(fault);
-                }
-                created => created?,
-            }
         }
-        self.await_place(topic, deadline).await.ok_or(unknown)
-    }
-
-    /// Looks up a topic whose name is taken. It may be so new that its shard has not announced it yet.
-    ///
-    /// # Errors
-    /// As [`topic`](Self::topic).
-    pub async fn await_topic(&self, topic: &TopicName) -> Result<TopicPlacement> {
-        Box::pin(self.find_topic(topic, false, Instant::now() + NEW_TOPIC_WAIT)).await
-    }
-
-    async fn await_place(&self, topic: &TopicName, deadline: Instant) -> Option<TopicPlacement> {
-        if self.place(topic).is_none() {
-            let mut contents = self.peer().service.cluster.as_ref()?.contents();
-            let published = contents
-                .wait_for(|shards| shards.values().any(|shard| shard.topics.contains_key(topic)));
-            timeout_at(deadline, published).await.ok()?.ok()?;
+        let cx = self.route(|_| true);
+        if create && self.creates_topics() && cx.allows(Permission::Topic(Right::Produce, topic)) {
+            self.call_owner(Call::AutoCreate(Box::new(topic.clone()))).await?;
         }
-        self.place(topic)
+        match timeout_at(deadline, cx.engine().shards().catch_up()).await {
+            Ok(Ok(())) => self.topic(topic),
+            _ => Err(Error::NoController.into()),
+        }
     }
 
     pub(super) fn place(&self, topic: &TopicName) -> Option<TopicPlacement> {
         self.read_topic(topic, TopicPlacement::new)
     }
 
-    fn read_topic<T>(
-        &self,
-        topic: &TopicName,
-        read: impl Fn(ShardId, &TopicRecord) -> T,
-    ) -> Option<T> {
-        let local =
-            |cx: Context| Some(read(cx.shard.id(), &*cx.engine().topics().record(topic).ok()?));
-        self.contexts().find_map(local).or_else(|| {
-            let contents = self.peer().service.contents();
-            let mut remote =
-                contents.iter().filter(|(id, _)| self.peer().service.shard(**id).is_none());
-            remote.find_map(|(id, shard)| Some(read(*id, shard.topics.get(topic)?)))
-        })
+    fn read_topic<T>(&self, topic: &TopicName, read: impl Fn(&TopicRecord) -> T) -> Option<T> {
+        self.route(|_| true)
+            .engine()
+            .shards()
+            .with_definitions(|catalog| Some(read(catalog.topic(topic)?)))
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use logmill_engine::{Error, Polled};
-use logmill_model::internal::PlacedName;
+use logmill_model::internal::ResourceName;
 use logmill_model::{
     DeploymentKind, DeploymentName, DeploymentSpec, Offset, Right, Timestamp, TopicName,
 };
@@ -73,7 +73,7 @@ impl Caller {
         right: Option<Right>,
         needed: Right,
     ) -> Result<Queue> {
-        let cx = self.route(|engine| !engine.deployments().topics_of(&name).is_empty());
+        let cx = self.route_to(|| ResourceName::Deployment(name.clone()));
         let right = right.or_else(|| any_right(&cx, &name)).unwrap_or(needed);
         let settings = cx.look_up("queue.open", &Permission::LocalQueue(right, &name), || {
             cx.engine().queues().settings(&name).map_err(|error| open_fault(&cx, error))
@@ -86,7 +86,7 @@ impl Caller {
     /// # Errors
     /// Forbidden, unknown deployment; bad request if other readers would lose delayed records.
     pub async fn purge_queue(&self, name: DeploymentName) -> Result<()> {
-        match self.parts(&PlacedName::Deployment(name.clone())) {
+        match self.parts(&ResourceName::Deployment(name.clone())) {
             Some(parts) => run_to_end(Box::pin(async move { parts.purge(name).await })).await,
             None => self.call(QueuePurge { name }).await,
         }
@@ -109,25 +109,23 @@ impl Caller {
     /// The queues of all shards on which it has any right, with their settings.
     ///
     /// # Errors
-    /// Not owner or unknown, if a shard is unavailable.
+    /// Not owner or unknown, if the controller shard is unavailable.
     pub async fn queues(&self) -> Result<BTreeMap<DeploymentName, DeploymentSpec>> {
-        let mut all = BTreeMap::new();
-        for reply in self.call_all(&Call::Queues).await? {
-            let Reply::Queues(queues) = reply else { return Err(mismatch()) };
-            all.extend(queues);
+        match self.call_shard(logmill_model::ShardId::CONTROLLER, &Call::Queues).await? {
+            Reply::Queues(queues) => Ok(queues.into_iter().collect()),
+            _ => Err(mismatch()),
         }
-        Ok(all)
     }
 
     /// Like [`queues`](Self::queues), for the shards of this broker.
     pub fn local_queues(&self) -> Vec<(DeploymentName, DeploymentSpec)> {
-        let mut queues = Vec::new();
+        let mut queues = BTreeMap::new();
         for cx in self.contexts() {
             let all = cx.engine().queues().list().into_iter();
             queues.extend(all.filter(|(name, _)| any_right(&cx, name).is_some()));
         }
         metrics::request("queue.ls", self.peer().protocol, "ok");
-        queues
+        queues.into_iter().collect()
     }
 }
 
@@ -165,7 +163,7 @@ impl Queue {
     pub async fn schedule(&self, request: ScheduleRequest) -> Result<ScheduleDescription> {
         let caller = &self.cx.caller;
         let topics = self.cx.engine().topics();
-        let is_local = topics.record(&request.topic).is_ok_and(|topic| topic.layout.is_none());
+        let is_local = topics.record(&request.topic).is_ok_and(|topic| topic.is_local());
         let request = Box::new(request);
         match is_local {
             true => caller.call(QueueSchedule { request, queue: self.name.clone() }).await,
@@ -235,7 +233,7 @@ impl Queue {
                 self.name
             )));
         }
-        let parts = self.cx.caller.parts(&PlacedName::Deployment(name.clone()));
+        let parts = self.cx.caller.dead_letter_parts(&name);
         let redrive = ops::DlqRedrive { name, partition, offsets, dry_run: false, force: false };
         match parts {
             Some(parts) => Box::pin(parts.redrive_for_queue(redrive)).await,
@@ -298,7 +296,7 @@ impl Queue {
     }
 
     fn parts(&self) -> Option<Parts> {
-        self.cx.caller.parts(&PlacedName::Deployment(self.name.clone()))
+        self.cx.caller.parts(&ResourceName::Deployment(self.name.clone()))
     }
 
     pub(super) fn consumer(&self) -> Result<Context> {

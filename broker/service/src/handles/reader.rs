@@ -1,6 +1,7 @@
 //! Reads records.
 
 use logmill_engine::{ActiveProducer, Chunk, Isolation, PartitionChunk, ScanQuota, Subscribe};
+use logmill_model::internal::ResourceName;
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     KafkaCodec, Offset, RecordFilter, Right, Search, SearchPage, StartPosition, TopicName,
@@ -35,7 +36,7 @@ impl Caller {
     /// # Errors
     /// Unauthenticated, forbidden. A missing topic is reported when the handle is used.
     pub fn reader(&self, topic: &TopicName) -> Result<TopicReader> {
-        let cx = self.route(|engine| engine.topics().id(topic).is_ok());
+        let cx = self.route_to(|| ResourceName::Topic(topic.clone()));
         Ok(TopicReader {
             cx: cx.open("fetch", &Permission::Topic(Right::Consume, topic))?,
             topic: topic.clone(),

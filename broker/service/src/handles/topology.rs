@@ -27,7 +27,7 @@ use crate::permission::Permission;
 ///
 /// Finding or redeclaring a resource needs any right on it, and creating or removing one needs `deploy`. A
 /// binding needs no right on its own name, but `deploy` on its destination and [`Permission::Bind`] on its
-/// source. Only changes are audited. A name that belongs to another shard is a bad request. The connection's
+/// source. Only changes are audited.  The connection's
 /// exclusive queues are deleted when the last clone is dropped.
 #[derive(Clone)]
 pub struct Topology {
@@ -53,7 +53,7 @@ impl Caller {
 fn reject_redirect(fault: Fault) -> Fault {
     match fault.code {
         ErrorCode::OtherShard => Fault::bad_request(
-            "the name belongs to a shard other than 0, which this protocol cannot reach; move its topic there, or use another name",
+            "the queue has a shard offset, so this protocol cannot reach it; use another name",
         ),
         _ => fault,
     }
@@ -389,7 +389,7 @@ impl Topology {
     ) -> Result<T> {
         self.cx.caller.authorize(operation, permission)?;
         let found = self.cx.confirmed(find()).await;
-        self.cx.caller.count(operation, found.map_err(reject_redirect))
+        self.cx.caller.count(operation, found)
     }
 
     async fn change<O: Handler>(&self, operation: O) -> Result<O::Response> {

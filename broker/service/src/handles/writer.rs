@@ -11,6 +11,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use logmill_engine::{Ack, Error, Isolation, Produce, RoomPermit, TransactionError};
+use logmill_model::internal::ResourceName;
 use logmill_model::internal::TopicRecord;
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
@@ -97,7 +98,7 @@ impl Caller {
     /// # Errors
     /// Unauthenticated, forbidden. A missing topic is reported when the handle is used.
     pub fn writer(&self, topic: &TopicName) -> Result<TopicWriter> {
-        let cx = self.route(|engine| engine.topics().id(topic).is_ok());
+        let cx = self.route_to(|| ResourceName::Topic(topic.clone()));
         let is_reply =
             self.peer().protocol == Protocol::Amqp && PrivateName::parse(topic.as_str()).is_some();
         let permission = if is_reply {

@@ -1,4 +1,4 @@
-//! Creates, changes and describes spread topics and deployments.
+//! Changes and describes spread topics and deployments.
 
 use logmill_model::{ShardId, TopicName};
 use logmill_wire::{
@@ -8,19 +8,8 @@ use logmill_wire::{
 use super::Parts;
 use crate::Result;
 use crate::forwarding::calls::mismatch;
-use crate::forwarding::redirect;
 
 impl Parts {
-    /// Lets the controller shard place a new topic. One that is not spread is created in the shard that it names.
-    pub(super) async fn create_topic(&self, create: ops::TopicCreate) -> Result<TopicDescription> {
-        match self.one(ShardId::CONTROLLER, create.clone()).await {
-            Err(fault) if let Some(shard) = redirect(&fault) => {
-                self.one(shard, ops::TopicCreate { shard: Some(shard), like: None, ..create }).await
-            }
-            created => created,
-        }
-    }
-
     pub(super) async fn describe_topic(&self, topic: TopicName) -> Result<TopicDescription> {
         let parts = self.all(ops::TopicDescribe { topic }).await?;
         let merged = parts.into_iter().reduce(|mut all, part| {

@@ -50,7 +50,7 @@ impl Parts {
             self.reject("queue.poll", &Permission::Queue(Right::Consume, &poll.queue), error.into())
         })?;
         if poll.max == 0 && poll.answers.is_empty() {
-            return self.poll_shard(ShardId::CONTROLLER, poll, Duration::MAX).await;
+            return self.poll_shard(self.shards[0], poll, Duration::MAX).await;
         }
         skip_leasing_over_quota(&self.caller, &mut poll);
         let answers = std::mem::take(&mut poll.answers);
@@ -230,13 +230,13 @@ impl Parts {
         Ok(all)
     }
 
-    /// The controller shard goes first: it has the delayed records, and may reject the purge because of them.
+    /// The shard of partition 0 goes first: it has the delayed records, and may reject the purge because of them.
     pub(crate) async fn purge(&self, queue: DeploymentName) -> Result<()> {
         for shard in &self.shards {
             let purged =
                 self.call_lanes(*shard, LaneCall::Purge(queue.clone()), Duration::MAX).await;
             if let Err(mut fault) = purged {
-                if *shard != ShardId::CONTROLLER {
+                if *shard != self.shards[0] {
                     fault.text = format!("done only in the shards before {shard}: {}", fault.text);
                     fault.no_side_effects = false;
                 }

@@ -156,10 +156,13 @@ impl Parts {
         for (shard, part) in self.shards.iter().zip(&mut parts) {
             if part.state == RebuildState::Ready {
                 let confirm = ops::RebuildConfirm { name: name.clone(), rebuild: part.rebuild };
-                *part = self.one(*shard, confirm).await.map_err(|fault| match *shard {
-                    ShardId::CONTROLLER => fault,
-                    _ => {
-                        after_change(fault, &format!("confirmed only in the shards before {shard}"))
+                *part = self.one(*shard, confirm).await.map_err(|fault| {
+                    match *shard == self.shards[0] {
+                        true => fault,
+                        false => after_change(
+                            fault,
+                            &format!("confirmed only in the shards before {shard}"),
+                        ),
                     }
                 })?;
             }

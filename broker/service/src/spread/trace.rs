@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use futures_util::future::try_join_all;
-use logmill_model::internal::PlacedName;
+use logmill_model::internal::ResourceName;
 use logmill_model::{Offset, Search, SearchCursor, SearchPage, Timestamp, TopicName};
 use logmill_wire::{DecisionQuery, DecisionsPage, Fault, ops};
 
@@ -25,7 +25,9 @@ impl Caller {
         if self.is_part() {
             return None;
         }
-        let parts = self.parts(&PlacedName::Topic(topic.clone()))?;
+        let parts = self
+            .all_parts(&ResourceName::Topic(topic.clone()))
+            .filter(|parts| parts.shards != [self.home().id()])?;
         let shards = search
             .partition
             .map_or_else(|| parts.shards.clone(), |only| vec![parts.shard_of(only)]);
@@ -49,7 +51,7 @@ impl Parts {
     /// A page of the decisions of one shard after another.
     pub(super) async fn decisions(&self, mut query: DecisionQuery) -> Result<DecisionsPage> {
         if let Some(shard) = query.shard {
-            // The controller shard authorizes a query for a shard without a part, and returns no decisions.
+            // Another one authorizes a query for a shard without a part, and returns no decisions.
             let shard = if self.shards.contains(&shard) { shard } else { self.shards[0] };
             return self.one(shard, ops::TraceOf(query)).await;
         }
@@ -58,8 +60,7 @@ impl Parts {
             return Err(Fault::bad_request("`next` is not from a page of this deployment"));
         }
         query.next = query.next.map(|next| Offset(next.0 - (first << OFFSET_BITS)));
-        for shard in &self.shards {
-            let number = u64::from(shard.0);
+        for (number, shard) in (0..).zip(&self.shards) {
             if number < first {
                 continue;
             }

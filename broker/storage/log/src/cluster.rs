@@ -17,7 +17,7 @@ pub trait Cluster: fmt::Debug + Send + Sync {
     /// The cluster's id.
     fn id(&self) -> ClusterId;
 
-    /// The number of shards that new topics are spread over, from shard 0 on. Fixed when the cluster is created.
+    /// The number of shards. Fixed when the cluster is created.
     fn shard_count(&self) -> u16;
 
     /// Advertises this broker's address and starts its heartbeat, which makes it eligible for
@@ -58,9 +58,6 @@ pub trait Cluster: fmt::Debug + Send + Sync {
 
     /// The contents of each shard, as last published by its owner.
     fn contents(&self) -> watch::Receiver<Arc<Contents>>;
-
-    /// Creates the shard if it does not exist. It is then assigned to a broker.
-    fn add_shard(&self, shard: ShardId);
 
     /// Whether the shared store has responded within the last few seconds.
     fn is_reachable(&self) -> bool;

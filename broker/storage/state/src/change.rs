@@ -47,7 +47,9 @@ pub struct Append {
     /// If set, the append is also omitted if the queue of its topic was deleted in the meantime. The value is the
     /// topic's `queue_deleted_ts` as the proposer has seen it, or zero if it had none.
     pub ends_with_queue: Option<Timestamp>,
-    /// The batch's offset in another shard, if it was copied from there.
+    /// See [`Envelope::awaits_routing`](logmill_model::Envelope::awaits_routing).
+    pub awaits_routing: bool,
+    /// The batch's offset in another shard, if it goes to the copy of a table.
     pub copied_from: Option<Offset>,
     /// Where the batch was committed first, if another shard has forwarded it.
     pub origin: Option<logmill_model::BatchOrigin>,
@@ -71,6 +73,7 @@ impl Append {
             sources,
             ends_with_topic: false,
             ends_with_queue: None,
+            awaits_routing: false,
             copied_from,
             origin: None,
             transaction: None,
@@ -141,9 +144,6 @@ pub enum Rejection {
     /// The deployment of a [precondition](Precondition::Deployment) does not exist.
     #[error("deployment {0} does not exist")]
     NoSuchDeployment(DeploymentName),
-    /// The partition's topic is moving to another shard.
-    #[error("the topic is moving to another shard; try again in a few seconds")]
-    Moving(PartitionId),
     /// A forwarding queue for this shard is at its limit.
     #[error(
         "too many records wait to be forwarded to shard {0}; try again later, and see `logmill status` for the cause"

@@ -2,17 +2,18 @@
 //! query and the sequencer to commit to.
 
 pub mod backlog;
+pub mod contents;
+mod definitions;
 pub mod directory;
 mod groups;
 mod holds;
 pub mod lanes;
 pub mod panics;
 pub mod peers;
-mod pins;
 mod position;
 mod read;
-mod remote;
 mod state_history;
+mod table_copies;
 mod topics;
 pub mod transactions;
 mod trim;
@@ -24,8 +25,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use logmill_log::{Cluster, Log, LogMaintenance, OpenLog, Recovered};
 use logmill_model::{
-    CommitClass, DiskLevel, Epoch, Offset, PartitionId, Record, RecordBatch, ShardId, Timestamp,
-    as_ms,
+    CommitClass, DiskLevel, Epoch, Offset, PartitionId, RecordBatch, ShardId, Timestamp, as_ms,
 };
 use tokio::sync::{Semaphore, watch};
 
@@ -33,18 +33,19 @@ use crate::cache::Cache;
 use crate::cache::deployment::DeploymentState;
 use crate::clock::Clock;
 use crate::commit::Sequencer;
-use crate::database::directory::{Claimed, Directory, NewNames, new_names};
+use crate::database::directory::Directory;
 use crate::database::panics::RecentPanics;
-use crate::internal::{CatalogRecord, CursorsRecord, PlacedName, SegmentsRecord};
+use crate::internal::{CatalogRecord, CursorsRecord, SegmentsRecord};
 use crate::limits::{CATALOG_TRIES_MAX, DEAD_LETTERS_TRIES_MAX, ORPHANS_MAX, READS_MAX};
 use crate::recovery::RecoveredState;
 use crate::schedule_ids::ScheduleIds;
 use crate::views::Views;
-use crate::views::catalog::CatalogCopy;
+use crate::views::catalog::{Catalog, CatalogCopy};
 use crate::views::dead_letters::Marking;
 use crate::views::quarantine::Quarantine;
 use crate::{Append, Commit, Committed, Error, Outcome, Precondition, Rejection};
 
+pub use definitions::Followed;
 pub use holds::StartHold;
 pub use read::Isolation;
 
@@ -72,10 +73,12 @@ pub struct Database {
     catalog_changes: tokio::sync::Mutex<()>,
     /// Suspends the removal of processed records.
     holds: holds::StartHolds,
-    /// Tracks which shard owns which name.
+    /// Its place in the cluster.
     pub directory: Directory,
     /// The links to the other shards.
     pub peers: peers::Peers,
+    /// The catalog of the controller shard, in any other.
+    followed: parking_lot::Mutex<Followed>,
     pub schedule_ids: ScheduleIds,
     panics: parking_lot::Mutex<RecentPanics>,
 }
@@ -94,19 +97,12 @@ pub struct CatalogChange {
     /// [`CommitClass::Produce`] if it adds data. Deletions and pauses are
     /// [`CommitClass::Housekeeping`], so that an operator can free space even on a full disk.
     pub class: CommitClass,
-    /// Whether it copies definitions of the controller shard, which owns their names.
-    pub is_replication: bool,
+    /// Whether it only updates this shard's copy of definitions. Any other change of them needs the controller.
+    pub is_local: bool,
 }
 
 /// Returns the change for the current catalog.
 type Plan<'a> = dyn FnMut(&CatalogCopy) -> Result<CatalogChange, Error> + Send + 'a;
-
-/// The result of an attempt to change the catalog.
-enum Changed {
-    Done,
-    /// These names must be claimed first.
-    NeedsClaim(NewNames),
-}
 
 /// A started database, and the maintenance that the caller must run.
 pub struct Started {
@@ -152,8 +148,9 @@ impl Database {
             space,
             catalog_changes: tokio::sync::Mutex::default(),
             holds: holds::StartHolds::default(),
-            peers: peers::Peers::default(),
-            directory: Directory::new(recovered.shard, epoch, cluster),
+            peers: peers::Peers::new(recovered.shard),
+            followed: parking_lot::Mutex::default(),
+            directory: Directory { shard: recovered.shard, epoch, cluster },
             schedule_ids: ScheduleIds::new(recovered.shard, epoch),
             panics: parking_lot::Mutex::default(),
         });
@@ -231,23 +228,12 @@ impl Database {
         Ok(planned.expect("a change succeeds only after it is planned"))
     }
 
+    /// Boxed, so that it is compiled once.
     fn commit_plan<'a>(&'a self, plan: &'a mut Plan<'a>) -> BoxFuture<'a, Result<(), Error>> {
-        Box::pin(async move {
-            let mut claimed = None;
-            while let Changed::NeedsClaim(names) =
-                self.try_change_catalog(plan, claimed.as_ref()).await?
-            {
-                claimed = Some(self.directory.claim(names).await?);
-            }
-            Ok(())
-        })
+        Box::pin(self.try_plan(plan))
     }
 
-    async fn try_change_catalog(
-        &self,
-        plan: &mut Plan<'_>,
-        claimed: Option<&Claimed<'_>>,
-    ) -> Result<Changed, Error> {
+    async fn try_plan(&self, plan: &mut Plan<'_>) -> Result<(), Error> {
         if let Some(why) = self.quarantine.everything() {
             return Err(Error::Quarantined(why.to_owned()));
         }
@@ -259,20 +245,18 @@ impl Database {
             let catalog = self.views.catalog();
             let change = plan(&catalog)?;
             if change.is_empty() {
-                return Ok(Changed::Done);
+                return Ok(());
             }
-            directory::require_definer(&change, &catalog)?;
-            self.check_pins(&change, &catalog)?;
-            let names = new_names(&change, &catalog);
-            let place =
-                |name: &PlacedName| Some((name.to_string(), self.directory.place(name, &catalog)?));
-            if let Some((name, shard)) = names.keys().find_map(place) {
-                return Err(Error::OtherShard { name, shard });
+            if !change.catalog.is_empty() && !change.is_local {
+                self.require_controller()?;
             }
-            let is_claimed =
-                names.is_empty() || claimed.is_some_and(|claimed| claimed.includes(&names));
-            if self.directory.needs_claims() && !is_claimed {
-                return Ok(Changed::NeedsClaim(names));
+            for record in &change.catalog {
+                if let CatalogRecord::Topic(name, Some(topic)) = record
+                    && let Some(before) = catalog.topic(name)
+                    && before.partitions < topic.partitions
+                {
+                    self.init_group_offsets(topic.id, before.partitions..topic.partitions).await?;
+                }
             }
             let changes_policies = change.changes_policies(&catalog);
             match self.commit(change.into_commit(catalog.end())?).await {
@@ -284,7 +268,7 @@ impl Database {
                     if let Err(error) = self.clear_orphans().await {
                         tracing::warn!(%error, "failed to discard the parked records of deleted lanes; the next change of the catalog will retry");
                     }
-                    return Ok(Changed::Done);
+                    return Ok(());
                 }
                 Err(Error::Rejected(
                     rejection @ Rejection::EndMoved { partition: PartitionId::CATALOG, .. },
@@ -330,6 +314,15 @@ impl CatalogChange {
         })
     }
 
+    /// The catalog that results from it.
+    pub fn applied_to(&self, catalog: &Catalog) -> Catalog {
+        let mut after = catalog.clone();
+        for record in &self.catalog {
+            after.apply(record);
+        }
+        after
+    }
+
     /// Whether it changes neither the catalog nor a cursor.
     pub fn is_empty(&self) -> bool {
         self.catalog.is_empty() && self.cursors.is_empty()
@@ -340,24 +333,25 @@ impl CatalogChange {
         let mut commit =
             Commit { appends: Vec::new(), preconditions: preconditions.clone(), class: *class };
         if !self.catalog.is_empty() {
-            let records: Vec<Record> = self.catalog.iter().map(CatalogRecord::encode).collect();
-            let append = Append::new(PartitionId::CATALOG, RecordBatch::from_records(&records)?);
-            commit.appends.push(append);
             commit
                 .preconditions
                 .push(Precondition::EndOffset { partition: PartitionId::CATALOG, end });
         }
-        if !self.cursors.is_empty() {
-            let records: Vec<Record> = self.cursors.iter().map(CursorsRecord::encode).collect();
-            commit
-                .appends
-                .push(Append::new(PartitionId::CURSORS, RecordBatch::from_records(&records)?));
-        }
-        if !self.segments.is_empty() {
-            let records: Vec<Record> = self.segments.iter().map(SegmentsRecord::encode).collect();
-            commit
-                .appends
-                .push(Append::new(PartitionId::SEGMENTS, RecordBatch::from_records(&records)?));
+        for (partition, batches) in [
+            (
+                PartitionId::CATALOG,
+                RecordBatch::pack(self.catalog.iter().map(CatalogRecord::encode))?,
+            ),
+            (
+                PartitionId::CURSORS,
+                RecordBatch::pack(self.cursors.iter().map(CursorsRecord::encode))?,
+            ),
+            (
+                PartitionId::SEGMENTS,
+                RecordBatch::pack(self.segments.iter().map(SegmentsRecord::encode))?,
+            ),
+        ] {
+            commit.appends.extend(batches.into_iter().map(|batch| Append::new(partition, batch)));
         }
         if let Some(dead_letters) = self.dead_letters {
             commit.appends.extend(dead_letters.appends);

@@ -9,7 +9,6 @@ use logmill_model::{
 use logmill_wire::{ErrorCode, Fault};
 
 use crate::corrupt::without_location;
-use crate::internal::PlacedName;
 use crate::{CorruptRange, Rejection};
 
 /// An error returned by an engine request. Its message is for operators, and may name files and buckets;
@@ -32,21 +31,6 @@ pub enum Error {
         /// The shard.
         shard: ShardId,
     },
-    /// A name is in use in another shard of the cluster.
-    #[error(
-        "{name} already exists in shard {shard}, not in shard {own}; the sources and the dead-letter topic of a deployment must be in the same shards, so move them with `logmill topic move`"
-    )]
-    NameTaken {
-        /// The name.
-        name: PlacedName,
-        /// The shard that owns the name.
-        shard: ShardId,
-        /// The shard that claimed the name.
-        own: ShardId,
-    },
-    /// The shard did not respond in time.
-    #[error("shard {0} did not respond in time; try again")]
-    ShardTimeout(ShardId),
     /// A request to another shard has failed.
     #[error("a request to shard {shard} has failed: {cause}")]
     ShardUnavailable {
@@ -67,27 +51,13 @@ pub enum Error {
         /// Its error.
         cause: String,
     },
-    /// A change of a spread topic or deployment is committed, but not in effect everywhere yet.
+    /// A change of the catalog is committed, but not in effect everywhere yet.
     #[error(
         "the change is committed, but these shards have not applied it yet: {0}; they do so once they are reachable, so do not repeat it"
     )]
     NotReplicated(String),
-    /// A topic cannot be moved as requested. Nothing was changed.
-    #[error("cannot move topic {topic}: {what}")]
-    MoveRejected {
-        /// The topic.
-        topic: TopicName,
-        /// The reason.
-        what: String,
-    },
-    /// The shard number is out of range.
-    #[error("shard must be between 0 and {max}, got {asked}", max = logmill_model::limits::SHARDS_MAX - 1)]
-    ShardNumber {
-        /// The requested number.
-        asked: ShardId,
-    },
-    /// Shard 0, which allocates new names, is unavailable.
-    #[error("cannot claim the name because shard 0 has no owner; try again")]
+    /// The shard may lack changes of the catalog.
+    #[error("this shard is waiting for the catalog from shard 0; try again")]
     NoController,
     /// The topic does not exist.
     #[error(
@@ -107,11 +77,6 @@ pub enum Error {
         /// The deployment.
         deployment: DeploymentName,
     },
-    /// Another shard writes to the topic, reads it as a table, or still has records for it.
-    #[error(
-        "topic {0} is in use by a deployment of another shard, or records are still being forwarded to it; delete or redeploy the deployment first, and wait until `logmill status` lists no queue for it"
-    )]
-    TopicInUseRemotely(TopicName),
     /// The topic belongs to a stream module. Nothing was changed.
     #[error(
         "topic {0} holds the timers of a stream module; only the broker writes and changes it, and deletes it with the module"
@@ -579,7 +544,6 @@ impl Error {
                 | Self::ShuttingDown
                 | Self::OtherShard { .. }
                 | Self::NoController
-                | Self::ShardTimeout(_)
                 | Self::ShardUnavailable { .. }
                 | Self::ReadInterrupted
                 | Self::StateNotReady(_)
@@ -591,7 +555,6 @@ impl Error {
                 | Self::Rejected(
                     Rejection::TooManyKeys(_)
                         | Rejection::Backlog(_)
-                        | Rejection::Moving(_)
                         | Rejection::BindingNotReady { .. }
                 )
         ) || self.is_conflict()
@@ -644,16 +607,13 @@ impl From<Error> for Fault {
         let code = match &error {
             Error::Invalid(error) => return error.clone().into(),
             Error::OtherShard { .. } => ErrorCode::OtherShard,
-            Error::NameTaken { name: PlacedName::Topic(_), .. } => ErrorCode::TopicExists,
-            Error::NameTaken { .. } => ErrorCode::DeploymentRejected,
-            Error::NoController | Error::ShardTimeout(_) => ErrorCode::NotOwner,
+            Error::NoController => ErrorCode::NotOwner,
             Error::UnknownTopic(_) => ErrorCode::UnknownTopic,
             Error::TopicExists(_) => ErrorCode::TopicExists,
-            Error::TopicInUse { .. } | Error::TopicInUseRemotely(_) => ErrorCode::TopicInUse,
+            Error::TopicInUse { .. } => ErrorCode::TopicInUse,
             Error::PartitionCount { .. }
             | Error::FewerPartitions { .. }
-            | Error::TimersTopic(_)
-            | Error::ShardNumber { .. } => ErrorCode::BadRequest,
+            | Error::TimersTopic(_) => ErrorCode::BadRequest,
             Error::UnknownPartition { .. } => ErrorCode::UnknownPartition,
             Error::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
             Error::TopicFull { .. } => ErrorCode::TopicFull,
@@ -695,7 +655,6 @@ impl From<Error> for Fault {
             | Error::RebuildRejected(_)
             | Error::ScheduleRejected(_)
             | Error::ResetRejected { .. }
-            | Error::MoveRejected { .. }
             | Error::LettersRejected(_) => ErrorCode::BadRequest,
             Error::LettersFull => ErrorCode::Overloaded,
             Error::RouterNotReady { .. } => ErrorCode::RouterNotReady,
@@ -736,7 +695,6 @@ fn rejection_code(rejection: &Rejection) -> ErrorCode {
     match rejection {
         Rejection::NoSuchPartition(_) => ErrorCode::UnknownPartition,
         Rejection::NoSuchDeployment(_) => ErrorCode::UnknownDeployment,
-        Rejection::Moving(_) => ErrorCode::NotOwner,
         Rejection::Full { .. } => ErrorCode::TopicFull,
         Rejection::EndMoved { partition, .. } if !partition.topic.is_internal() => {
             ErrorCode::EndMoved

@@ -142,7 +142,7 @@ async fn recover_keys(
     known: &mut Keys,
 ) -> Result<(), Error> {
     for (_, topic) in catalog.topics() {
-        let Some(window_ms) = topic.policy.dedupe_window_ms else { continue };
+        let Some(window_ms) = catalog.dedupe_window_ms(topic.id) else { continue };
         let mut keys: Vec<(Timestamp, PartitionId, u128, Offset)> = Vec::new();
         for partition in topic.partition_ids() {
             let from = log.offset_at(partition, now.minus_ms(window_ms)).await?;

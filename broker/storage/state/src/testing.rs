@@ -35,6 +35,7 @@ pub fn stored_batch(base_offset: Offset, batch: RecordBatch) -> StoredBatch {
         bytes: batch.bytes().len() as u32,
         crc: batch.crc(),
         rewritten: false,
+        awaits_routing: false,
         compression: batch.compression(),
         hops: 0,
         transaction: None,

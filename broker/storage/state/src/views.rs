@@ -54,6 +54,8 @@ pub struct Views {
     time: AtomicU64,
     /// The stable ends of watched partitions. Locked only for a lookup or an insert.
     ends: RwLock<HashMap<PartitionId, watch::Sender<Offset>>>,
+    /// Changes when a forwarding queue gets records that nothing watches yet.
+    pub unwatched_queues: watch::Sender<()>,
     /// The producers of transactions whose first batch in a partition is sequenced, but not in the view yet.
     /// The log shows a batch before the views apply its commit.
     opening: Mutex<BTreeMap<(PartitionId, Offset), u64>>,
@@ -67,6 +69,7 @@ impl Views {
             views,
             time: AtomicU64::new(time.0),
             ends: RwLock::default(),
+            unwatched_queues: watch::Sender::new(()),
             opening: Mutex::default(),
         }
     }
@@ -100,10 +103,16 @@ impl Views {
         }
         let waiting = self.ends.read();
         for (partition, end) in ends {
-            if let Some(sender) = waiting.get(partition) {
+            let sender = waiting.get(partition);
+            if let Some(sender) = sender {
                 sender.send_replace(
                     self.first_open(*partition).map_or(*end, |first| first.min(*end)),
                 );
+            }
+            if sender.is_none_or(watch::Sender::is_closed)
+                && self.views.catalog.read().forwarded_to(*partition).is_some()
+            {
+                self.unwatched_queues.send_replace(());
             }
         }
     }

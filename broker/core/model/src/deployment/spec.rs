@@ -545,6 +545,19 @@ impl DeploymentSpec {
         self.managed_topics().chain(self.tables())
     }
 
+    /// The topics other than its sources that a shard needs to run it. They may not exist, and may repeat.
+    pub fn targets(&self) -> Vec<TopicName> {
+        let route = self.dead_letter_route();
+        let exchange = route.as_ref().and_then(|route| route.exchange.as_deref());
+        let exchange = exchange.or_else(|| self.config_entry(Self::BINDING_EXCHANGE));
+        let mut targets: Vec<_> = self.topics().skip(self.on.len()).cloned().collect();
+        targets.extend(
+            exchange.and_then(crate::DeadLetterRoute::exchange_topics).into_iter().flatten(),
+        );
+        targets.extend(route.iter().flat_map(crate::DeadLetterRoute::topics));
+        targets
+    }
+
     /// Whether the settings show that idempotency keys are claimed, by the broker or by the module.
     pub fn uses_claims(&self) -> bool {
         self.consumer().is_some_and(|consumer| {

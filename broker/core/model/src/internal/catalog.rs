@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
-use super::placement::PLACE;
-use super::{Kind, PlacedName, PlacementRecord, key_parts};
+use super::{Kind, TopicLayout, key_parts};
 use crate::{
     DeploymentId, DeploymentName, DeploymentSpec, DesiredState, Error, KafkaCodec, KafkaSettings,
     ModuleDigest, ModuleLimits, Owner, PartitionId, Record, SealedSecret, Secret, ShardId,
@@ -30,10 +29,6 @@ pub struct TopicRecord {
     /// How long its records are kept.
     #[serde(default, skip_serializing_if = "TopicPolicy::is_default")]
     pub policy: TopicPolicy,
-    /// Set while the topic is moving to or from another shard.
-    pub moving: Option<Moving>,
-    /// The identity that clients see, if the topic was moved from another shard.
-    pub identity: Option<u64>,
     /// Allows producing with signed webhook requests over HTTP.
     pub webhook: Option<WebhookRecord>,
     /// When a queue of its name was last deleted with its messages. A new one skips the records up to this
@@ -48,8 +43,9 @@ pub struct TopicRecord {
     pub has_custom_retention: bool,
     /// The project and environment that created it, if any.
     pub owner: Option<Owner>,
-    /// Set if its partitions are spread over shards, and in a proxy.
-    pub layout: Option<super::TopicLayout>,
+    /// The shards of its partitions.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub layout: TopicLayout,
     /// Its settings that have Kafka's names, apart from the policy.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub kafka_settings: KafkaSettings,
@@ -67,18 +63,6 @@ pub struct WebhookRecord {
     pub secret: SealedSecret,
 }
 
-/// The state of a topic that is moving between shards. Both shards have it during the move.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Moving {
-    /// Being copied to this shard.
-    To(ShardId),
-    /// Being copied to this shard, and closed to new records so that the copy can complete.
-    Sealed(ShardId),
-    /// Being copied from this shard, and not yet visible to clients here.
-    From(ShardId),
-}
-
 impl TopicRecord {
     /// As [`queue_deleted_ts`](Self::queue_deleted_ts) in a proposed commit, a placeholder that the sequencer
     /// replaces with the time of the deletion. It is never stored.
@@ -91,22 +75,15 @@ impl TopicRecord {
             partitions,
             created_ts,
             policy: TopicPolicy::default(),
-            moving: None,
-            identity: None,
             webhook: None,
             queue_deleted_ts: None,
             is_independent: false,
             has_custom_retention: false,
             owner: None,
-            layout: None,
+            layout: TopicLayout::default(),
             kafka_settings: KafkaSettings::default(),
             labels: crate::TopicLabels::default(),
         }
-    }
-
-    /// Whether the topic is being moved here, and so is not yet visible to clients.
-    pub fn is_arriving(&self) -> bool {
-        matches!(self.moving, Some(Moving::From(_)))
     }
 
     /// Whether it was created for a queue that did not exist yet, or has outlived the one it was created for.
@@ -134,7 +111,7 @@ impl TopicRecord {
 
     /// A number that no other topic has, not even a deleted one of the same name or one of another broker.
     pub fn identity(&self) -> u64 {
-        self.identity.unwrap_or((self.created_ts.0 << 20) | (self.id.0 & 0xf_ffff))
+        (self.created_ts.0 << 20) | (self.id.0 & 0xf_ffff)
     }
 
     /// How long a record is safe from compaction, in ms.
@@ -180,6 +157,9 @@ pub struct DeploymentRecord {
     pub id: DeploymentId,
     /// The module's world.
     pub world: World,
+    /// The shards that run it; never empty. Lane `p` is in [its shard](super::shard_of_partition) among them. A
+    /// deployment with lanes never leaves a shard, which may have its dead letters and HTTP requests.
+    pub shards: Vec<ShardId>,
     /// The active version.
     pub active_version: u32,
     /// Whether it should run.
@@ -242,6 +222,7 @@ impl DeploymentRecord {
         Self {
             id,
             world,
+            shards: vec![ShardId::CONTROLLER],
             active_version: 1,
             state: DesiredState::Running,
             limits: ModuleLimits::default(),
@@ -292,26 +273,39 @@ pub enum CatalogRecord {
     Deployment(DeploymentName, Option<DeploymentRecord>),
     /// One version of a deployment.
     Version(DeploymentName, u32, Option<VersionRecord>),
-    /// A topic or deployment in another shard.
-    Place(PlacedName, Option<PlacementRecord>),
-    /// A topic of other shards that this one writes to, or reads as a table.
-    Proxy(TopicName, Option<TopicRecord>),
+}
+
+/// The name of a topic or deployment.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+pub enum ResourceName {
+    /// A topic.
+    #[display("topic {_0}")]
+    Topic(TopicName),
+    /// A deployment.
+    #[display("deployment {_0}")]
+    Deployment(DeploymentName),
 }
 
 impl CatalogRecord {
+    /// The resource that it belongs to.
+    pub fn resource(&self) -> ResourceName {
+        match self {
+            Self::Topic(name, _) => ResourceName::Topic(name.clone()),
+            Self::Deployment(name, _) | Self::Version(name, ..) => {
+                ResourceName::Deployment(name.clone())
+            }
+        }
+    }
+
     /// Encodes the record to append.
     pub fn encode(&self) -> Record {
         match self {
             Self::Topic(name, topic) => TOPIC.record(format!("topic/{name}"), topic.as_ref()),
-            Self::Proxy(name, topic) => TOPIC.record(format!("proxy/{name}"), topic.as_ref()),
             Self::Deployment(name, deployment) => {
                 DEPLOYMENT.record(format!("deployment/{name}"), deployment.as_ref())
             }
             Self::Version(name, number, version) => {
                 VERSION.record(format!("version/{name}/{number}"), version.as_ref())
-            }
-            Self::Place(name, place) => {
-                PLACE.record(format!("place/{}", String::from(name.clone())), place.as_ref())
             }
         }
     }
@@ -324,7 +318,6 @@ impl CatalogRecord {
         let bad = || Error::Layout { noun: "catalog record", what: "unknown key".to_owned() };
         Ok(match key_parts(key, 3)[..] {
             ["topic", name] => Self::Topic(name.parse().map_err(|_| bad())?, TOPIC.decode(value)?),
-            ["proxy", name] => Self::Proxy(name.parse().map_err(|_| bad())?, TOPIC.decode(value)?),
             ["deployment", name] => {
                 let deployment = DEPLOYMENT.decode(value)?;
                 Self::Deployment(name.parse().map_err(|_| bad())?, deployment)
@@ -332,10 +325,6 @@ impl CatalogRecord {
             ["version", name, number] => {
                 let name = name.parse().map_err(|_| bad())?;
                 Self::Version(name, number.parse().map_err(|_| bad())?, VERSION.decode(value)?)
-            }
-            ["place", kind, name] => {
-                let name = format!("{kind}/{name}").try_into().map_err(|_| bad())?;
-                Self::Place(name, PLACE.decode(value)?)
             }
             _ => return Err(bad()),
         })
@@ -411,25 +400,6 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_and_a_proxy_have_golden_bytes() {
-        let topic = b"\x01\x01\xa4\x62id\x10\x6apartitions\x04\x6acreated_ts\x01\x66layout";
-        for (key, layout, queues) in [
-            ("topic/t", &b"\xa2\x66shards\x82\x00\x01\x64here\x01"[..], &[0, 2][..]),
-            ("proxy/t", &b"\xa1\x66shards\x81\x02"[..], &[0, 1, 2, 3][..]),
-        ] {
-            let value = [&topic[..], layout].concat();
-            let record = CatalogRecord::decode(Some(key.as_bytes()), Some(&value)).unwrap();
-            assert_eq!(round_trip(&record).value.as_deref(), Some(&value[..]));
-            let (CatalogRecord::Topic(_, Some(topic)) | CatalogRecord::Proxy(_, Some(topic))) =
-                record
-            else {
-                panic!("{key} is not a topic")
-            };
-            assert_eq!(topic.queues().map(|(id, _)| id.index).collect::<Vec<_>>(), queues);
-        }
-    }
-
-    #[test]
     fn deployments_and_versions_round_trip() {
         let name: DeploymentName = "triage".parse().unwrap();
         let deployment = DeploymentRecord {
@@ -458,49 +428,6 @@ mod tests {
         let version =
             VersionRecord { digest, note: None, records: 0, settings, created_ts: Timestamp(9) };
         round_trip(&CatalogRecord::Version(name, 2, Some(version)));
-    }
-
-    #[test]
-    fn a_place_has_golden_bytes() {
-        let place = PlacementRecord {
-            id: TopicId(20),
-            shard: ShardId(2),
-            claim: 7,
-            partitions: 3,
-            policy: None,
-        };
-        for (name, key) in [
-            (PlacedName::Topic("a.b".parse().unwrap()), "place/topic/a.b"),
-            (PlacedName::Deployment("triage".parse().unwrap()), "place/deployment/triage"),
-        ] {
-            let record = round_trip(&CatalogRecord::Place(name.clone(), Some(place.clone())));
-            assert_eq!(record.key.as_deref(), Some(key.as_bytes()));
-            let value = b"\x1d\x01\xa4\x62id\x14\x65shard\x02\x65claim\x07\x6apartitions\x03";
-            assert_eq!(record.value.as_deref(), Some(&value[..]));
-            round_trip(&CatalogRecord::Place(name, None));
-        }
-        let on = vec!["t".parse().unwrap()];
-        let policy = Some(crate::internal::PlacedPolicy {
-            on,
-            json: Some("{}".to_owned()),
-            message_bytes_max: None,
-        });
-        let name = PlacedName::Deployment("q".parse().unwrap());
-        let place = PlacementRecord { policy, ..place };
-        let record = round_trip(&CatalogRecord::Place(name.clone(), Some(place.clone())));
-        let value = b"\x1d\x01\xa5\x62id\x14\x65shard\x02\x65claim\x07\x6apartitions\x03\
-            \x66policy\xa2\x62on\x81\x61t\x64json\x62{}";
-        assert_eq!(record.value.as_deref(), Some(&value[..]));
-        let policy = Some(crate::internal::PlacedPolicy {
-            on: Vec::new(),
-            json: None,
-            message_bytes_max: Some(1024),
-        });
-        let place = PlacementRecord { policy, ..place };
-        let record = round_trip(&CatalogRecord::Place(name, Some(place)));
-        let value = b"\x1d\x01\xa5\x62id\x14\x65shard\x02\x65claim\x07\x6apartitions\x03\
-            \x66policy\xa2\x62on\x80\x71message_bytes_max\x19\x04\x00";
-        assert_eq!(record.value.as_deref(), Some(&value[..]));
     }
 
     #[test]

@@ -7,17 +7,36 @@ use serde::{Deserialize, Serialize};
 
 use super::TopicRecord;
 use crate::limits::PARTITIONS_MAX;
-use crate::{PartitionId, ShardId};
+use crate::{PartitionId, Placement, ShardId};
 
-/// The shards of a topic that is not stored in one shard's catalog alone.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// The placement of a topic in one cluster, as one shard sees it. The default is that of a standalone broker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicLayout {
-    /// Partition `p` is in `shards[p % shards.len()]`. Never empty. Several shards are always those from 0
-    /// on, so that topics with equally many are co-located.
-    pub shards: Vec<ShardId>,
-    /// The shard that stores this record. None in a *proxy*, which has only forwarding queues.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub here: Option<ShardId>,
+    /// Its placement.
+    pub placement: Placement,
+    /// The number of shards when the topic was created, at least 1.
+    pub shard_count: u16,
+    /// The shard whose catalog has this record.
+    pub here: ShardId,
+}
+
+impl Default for TopicLayout {
+    fn default() -> Self {
+        Self { placement: Placement::default(), shard_count: 1, here: ShardId::CONTROLLER }
+    }
+}
+
+impl TopicLayout {
+    /// The shard of a partition, and of the lanes with its number.
+    pub fn shard_of(self, partition: u32) -> ShardId {
+        let position = u32::from(self.placement.shard_offset) + partition % self.period();
+        ShardId(u16::try_from(position % u32::from(self.shard_count)).expect("less than a u16"))
+    }
+
+    /// The number of partitions after which the shards repeat.
+    fn period(self) -> u32 {
+        if self.placement.spread { self.shard_count.into() } else { 1 }
+    }
 }
 
 /// The shard of a partition, among those of its topic; the controller shard if there are none.
@@ -25,29 +44,33 @@ pub fn shard_of_partition(shards: &[ShardId], partition: u32) -> ShardId {
     (partition as usize).checked_rem(shards.len()).map_or(ShardId::CONTROLLER, |at| shards[at])
 }
 
-/// The shards of a new topic: as many as possible, while all have equally many partitions.
-pub fn shards_for(partitions: u32, shard_count: u16) -> Vec<ShardId> {
-    let count = (1..=shard_count).rev().find(|count| partitions.is_multiple_of(u32::from(*count)));
-    (0..count.unwrap_or(1)).map(ShardId).collect()
-}
-
 impl TopicRecord {
-    /// The shards of a spread topic or a proxy; empty if all partitions are in this shard.
-    pub fn shards(&self) -> &[ShardId] {
-        self.layout.as_ref().map_or(&[], |layout| &layout.shards)
+    /// The shards that store its partitions, from that of partition 0 on. Never empty.
+    pub fn shards(&self) -> Vec<ShardId> {
+        (0..self.partitions.min(self.layout.period()))
+            .map(|index| self.layout.shard_of(index))
+            .collect()
     }
 
-    /// Whether this is a copy of the controller shard's record of a spread topic.
-    pub fn is_replica(&self) -> bool {
-        let here = self.layout.as_ref().and_then(|layout| layout.here);
-        here.is_some_and(|here| here != ShardId::CONTROLLER)
+    /// Whether its partitions are in several shards.
+    pub fn is_spread(&self) -> bool {
+        self.partitions > 1 && self.layout.period() > 1
+    }
+
+    /// Whether all of its partitions are stored here.
+    pub fn is_local(&self) -> bool {
+        !self.is_spread() && self.remote_shard(0).is_none()
+    }
+
+    /// Whether another shard applies its bindings to the records that this one writes. Only that shard detects
+    /// duplicates, whose copies must be dropped with them.
+    pub fn is_routed_on_arrival(&self) -> bool {
+        self.policy.dedupe_window_ms.is_some() && !self.is_local()
     }
 
     /// The shard of a partition, unless it is stored here.
     pub fn remote_shard(&self, partition: u32) -> Option<ShardId> {
-        let layout = self.layout.as_ref()?;
-        Some(shard_of_partition(&layout.shards, partition))
-            .filter(|shard| Some(*shard) != layout.here)
+        Some(self.layout.shard_of(partition)).filter(|shard| *shard != self.layout.here)
     }
 
     /// The partitions that are stored here.
@@ -71,43 +94,17 @@ impl TopicRecord {
         self.partition_ids().chain(self.queues().map(|(id, _)| id.table_copy()))
     }
 
-    /// The index of a local partition for a record that must stay here, and would otherwise go to
-    /// partition `index`. A proxy has none, so the index is unchanged.
+    /// The index of a local partition for a record that must stay here, and would otherwise go to partition
+    /// `index`. If there is none, the index is unchanged.
     pub fn local_index(&self, index: u32) -> u32 {
-        let Some(TopicLayout { shards, here: Some(here) }) = &self.layout else { return index };
-        let count = u32::try_from(shards.len()).unwrap_or(1);
-        index - index % count + u32::from(here.0)
-    }
-
-    /// A proxy of this topic, which is stored in `home` unless it is spread. Its ID is yet to be set.
-    #[must_use]
-    pub fn to_proxy(&self, home: ShardId) -> Self {
-        let shards =
-            self.layout.as_ref().map_or_else(|| vec![home], |layout| layout.shards.clone());
-        // Table copies are compacted like their originals. A topic that only routes, or removes processed
-        // records, cannot be a table here. All other rules apply in the topic's shards.
-        let crate::TopicPolicy { compact, remove_processed, route_only, .. } = self.policy;
-        let policy =
-            crate::TopicPolicy { compact, remove_processed, route_only, ..Default::default() };
-        Self {
-            policy,
-            identity: Some(self.identity()),
-            webhook: None,
-            queue_deleted_ts: None,
-            is_independent: false,
-            has_custom_retention: false,
-            kafka_settings: crate::KafkaSettings::default(),
-            labels: Default::default(),
-            owner: None,
-            layout: Some(TopicLayout { shards, here: None }),
-            ..self.clone()
-        }
+        let mut from_index = (index..self.partitions).chain(0..index);
+        from_index.find(|next| self.remote_shard(*next).is_none()).unwrap_or(index)
     }
 }
 
 /// Whether a new topic must be in the controller shard, which has the consumer groups and serves AMQP and SNS.
 #[must_use]
-pub fn needs_first_shard(name: &crate::TopicName, policy: &crate::TopicPolicy) -> bool {
+pub fn needs_controller(name: &crate::TopicName, policy: &crate::TopicPolicy) -> bool {
     policy.remove_processed || crate::ForeignName::needs_declaration(name)
 }
 
@@ -127,13 +124,41 @@ impl PartitionId {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{Timestamp, TopicId};
+
+    fn topic(partitions: u32, shard_offset: u16, spread: bool) -> TopicRecord {
+        let placement = Placement { shard_offset, spread };
+        let layout = TopicLayout { placement, shard_count: 3, here: ShardId(1) };
+        TopicRecord { layout, ..TopicRecord::new(TopicId(16), partitions, Timestamp(1)) }
+    }
 
     #[test]
-    fn a_topic_gets_the_largest_divisor_of_its_partition_count() {
-        for (partitions, shard_count, expected) in
-            [(12, 5, 4), (7, 5, 1), (3, 8, 3), (64, 64, 64), (6, 1, 1)]
-        {
-            assert_eq!(shards_for(partitions, shard_count).len(), expected, "{partitions}");
+    fn partitions_go_round_the_shards_from_the_offset() {
+        for (topic, expected) in [
+            (topic(4, 0, true), &[0, 1, 2, 0][..]),
+            (topic(2, 5, true), &[2, 0]),
+            (topic(3, 1, false), &[1, 1, 1]),
+        ] {
+            for (index, shard) in (0..).zip(expected) {
+                assert_eq!(topic.layout.shard_of(index), ShardId(*shard));
+                assert_eq!(shard_of_partition(&topic.shards(), index), ShardId(*shard));
+            }
         }
+    }
+
+    #[test]
+    fn a_record_that_must_stay_gets_a_local_partition_although_the_shares_are_unequal() {
+        let indices = |topic: TopicRecord| {
+            Vec::from_iter((0..topic.partitions).map(|index| topic.local_index(index)))
+        };
+        assert_eq!(indices(topic(7, 0, true)), [1, 1, 4, 4, 4, 1, 1]);
+        assert_eq!(indices(topic(2, 2, true)), [0, 1]);
+    }
+
+    #[test]
+    fn a_table_is_read_from_copies_of_the_remote_partitions() {
+        let indices: Vec<_> =
+            topic(3, 0, true).table_partitions().map(|id| (id.index, id.number())).collect();
+        assert_eq!(indices, [(PARTITIONS_MAX, 0), (1, 1), (PARTITIONS_MAX + 2, 2)]);
     }
 }

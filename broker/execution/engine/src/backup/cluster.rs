@@ -13,9 +13,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use logmill_log::Cluster;
 use logmill_log::backup::{Checkpoint, ClusterBackup};
-use logmill_model::{BackupReport, Csn, ModuleDigest, ShardId, as_ms};
-use logmill_state::database::peers::{PeerRequest, PeerResponse};
-use logmill_state::{module_objects, response};
+use logmill_model::{BackupReport, Csn, ShardId, as_ms};
 use tokio::sync::OwnedRwLockWriteGuard;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -28,8 +26,8 @@ const GATE_WAIT: Duration = Duration::from_secs(10);
 /// The longest time that a backup holds a gate, in case its coordinator fails.
 const LEASE: Duration = Duration::from_secs(30);
 
-/// A shard's point in time, with the modules that it needs.
-type Fixed = (ShardId, Checkpoint, Vec<ModuleDigest>);
+/// A shard's point in time.
+type Fixed = (ShardId, Checkpoint);
 
 /// The hold of backups on this shard's gate. A later backup has a higher ID.
 #[derive(Default)]
@@ -55,6 +53,14 @@ impl Lease {
     }
 }
 
+/// Sends a request to shards, and waits for all of them.
+async fn on_all<F: Future<Output = Result<(), Error>>>(
+    shards: &BTreeSet<ShardId>,
+    send: impl Fn(ShardId) -> F,
+) -> Result<(), Error> {
+    join_all(shards.iter().copied().map(send).collect::<Vec<_>>()).await.into_iter().collect()
+}
+
 fn lease_lost() -> Error {
     Error::Backup("the lease has expired, or the shard has another owner; try again".to_owned())
 }
@@ -73,14 +79,8 @@ impl Backups {
     pub async fn create_for_cluster(self: &Arc<Self>, to: PathBuf) -> Result<BackupReport, Error> {
         let Some(cluster) = self.db.directory.cluster.clone() else { return self.create(to).await };
         self.db.require_controller()?;
-        if self.other_shards().is_empty() {
-            let report = self.create(to).await?;
-            // A topic may have moved there before the copy began.
-            if !self.other_shards().is_empty() {
-                let why = "a shard was added meanwhile, so the directory has only shard 0; empty it, and try again";
-                return Err(Error::Backup(why.to_owned()));
-            }
-            return Ok(report);
+        if cluster.shard_count() == 1 {
+            return self.create(to).await;
         }
         let running = Arc::new(Running::begin(Arc::clone(self))?);
         let backups = Arc::clone(self);
@@ -102,13 +102,13 @@ impl Backups {
         let mut fixed = Vec::new();
         let number = self.coordinated.fetch_add(1, Relaxed) + 1;
         let backup = (self.db.directory.epoch.0 << 32) | number;
-        let copied = match self.fix_all(backup, || self.other_shards(), &mut fixed).await {
+        let copied = match self.fix_all(backup, cluster.shard_count(), &mut fixed).await {
             Ok(()) => self.copy_all(&cluster, &to, &fixed, &running).await,
             Err(error @ Error::Backup(_)) => Err(error),
             Err(error) => Err(Error::Backup(error.to_string())),
         };
         let mut shards = Vec::new();
-        for (shard, checkpoint, _) in fixed {
+        for (shard, checkpoint) in fixed {
             shards.push(shard);
             let store = cluster.store(shard);
             if let Err(error) = store.discard(checkpoint).await {
@@ -122,27 +122,19 @@ impl Backups {
         Ok(BackupReport { elapsed_ms: as_ms(begin.elapsed()), ..report })
     }
 
-    /// All shards except the first. Its catalog has each shard with a name before that is published.
-    fn other_shards(&self) -> BTreeSet<ShardId> {
-        let mut shards = self.db.directory.other_shards();
-        shards.extend(self.db.views.catalog().places().values().map(|place| place.shard));
-        shards.remove(&ShardId::CONTROLLER);
-        shards
-    }
-
     /// Creates a checkpoint of each shard while all gates are held. Adds them to `fixed`, even on failure.
     async fn fix_all(
         &self,
         backup: u64,
-        other_shards: impl FnOnce() -> BTreeSet<ShardId> + Send,
+        shard_count: u16,
         fixed: &mut Vec<Fixed>,
     ) -> Result<(), Error> {
         let first = BTreeSet::from([ShardId::CONTROLLER]);
-        let mut done = self.tell(&first, PeerRequest::Hold(backup)).await;
-        // No shard can get a name while the first one is held.
-        let others = other_shards();
+        let others = (1..shard_count).map(ShardId).collect();
+        let peers = &self.db.peers;
+        let mut done = peers.hold(ShardId::CONTROLLER, backup).await;
         if done.is_ok() {
-            done = self.tell(&others, PeerRequest::Hold(backup)).await;
+            done = on_all(&others, |shard| peers.hold(shard, backup)).await;
         }
         if done.is_ok() {
             done = self.fix(&first, backup, fixed).await;
@@ -150,17 +142,8 @@ impl Backups {
         if done.is_ok() {
             done = self.fix(&others, backup, fixed).await;
         }
-        let released = self.tell(&(&first | &others), PeerRequest::Release(backup)).await;
+        let released = on_all(&(&first | &others), |shard| peers.release(shard, backup)).await;
         done.and(released)
-    }
-
-    /// Sends a request to shards, and waits for all of them.
-    async fn tell(&self, shards: &BTreeSet<ShardId>, request: PeerRequest) -> Result<(), Error> {
-        let mut calls = Vec::new();
-        for shard in shards {
-            calls.push(self.db.peers.call(*shard, request.clone(), response!(Done)));
-        }
-        join_all(calls).await.into_iter().collect()
     }
 
     async fn fix(
@@ -171,18 +154,13 @@ impl Backups {
     ) -> Result<(), Error> {
         let mut calls = Vec::new();
         for shard in shards {
-            let request = PeerRequest::Checkpoint(backup);
-            calls.push(self.db.peers.call(
-                *shard,
-                request,
-                response!(Checkpoint(checkpoint, modules)),
-            ));
+            calls.push(self.db.peers.checkpoint(*shard, backup));
         }
         let results = join_all(calls).await;
         let mut done = Ok(());
         for (shard, result) in shards.iter().zip(results) {
             match result {
-                Ok((checkpoint, modules)) => fixed.push((*shard, checkpoint, modules)),
+                Ok(checkpoint) => fixed.push((*shard, checkpoint)),
                 Err(error) => done = Err(error),
             }
         }
@@ -206,21 +184,14 @@ impl Backups {
             all_shards: true,
             elapsed_ms: 0,
         };
-        for (shard, checkpoint, modules) in fixed {
+        for (shard, checkpoint) in fixed {
             let dir = ClusterBackup::shard_directory(to, *shard);
             let (running, before) = (Arc::clone(running), all.bytes);
-            let request = self.request(dir.clone(), move |done, total| {
+            let request = self.request(dir, move |done, total| {
                 running.report_progress(before + done, before + total)
             });
             let store = cluster.store(*shard);
             let report = store.export(checkpoint.clone(), request).await?;
-            // Only the controller shard keeps its unused modules until the backup ends.
-            if !modules.iter().all(|digest| dir.join(module_objects::path(*digest)).exists()) {
-                let why = format!(
-                    "shard {shard} lacks a module, which may have been deleted during the backup; try again"
-                );
-                return Err(Error::Backup(why));
-            }
             if *shard == ShardId::CONTROLLER {
                 all.csn = report.csn;
             }
@@ -235,10 +206,10 @@ impl Backups {
         self.lease.lock().held.as_ref().is_some_and(|(holder, _)| *holder == backup)
     }
 
-    /// See [`PeerRequest::Hold`].
-    pub(crate) async fn hold(self: &Arc<Self>, backup: u64) -> Result<PeerResponse, Error> {
+    /// See [`crate::PeerRequest::Hold`].
+    pub(crate) async fn hold(self: &Arc<Self>, backup: u64) -> Result<(), Error> {
         if self.is_held_by(backup) {
-            return Ok(PeerResponse::Done);
+            return Ok(());
         }
         // An earlier backup that still holds the gate has lost its coordinator.
         self.lease.lock().end_up_to(backup.saturating_sub(1));
@@ -255,23 +226,21 @@ impl Backups {
                 );
             }
         });
-        Ok(PeerResponse::Done)
+        Ok(())
     }
 
-    /// See [`PeerRequest::Checkpoint`].
-    pub(crate) async fn checkpoint(&self, backup: u64) -> Result<PeerResponse, Error> {
+    /// See [`crate::PeerRequest::Checkpoint`].
+    pub(crate) async fn checkpoint(&self, backup: u64) -> Result<Checkpoint, Error> {
         if !self.is_held_by(backup) {
             return Err(lease_lost());
         }
-        let checkpoint = self.db.log.checkpoint().await?;
-        let modules = self.db.views.catalog().modules().into_iter().collect();
-        Ok(PeerResponse::Checkpoint(checkpoint, modules))
+        Ok(self.db.log.checkpoint().await?)
     }
 
-    /// See [`PeerRequest::Release`].
-    pub(crate) fn release(&self, backup: u64) -> Result<PeerResponse, Error> {
+    /// See [`crate::PeerRequest::Release`].
+    pub(crate) fn release(&self, backup: u64) -> Result<(), Error> {
         let holder = self.lease.lock().end_up_to(backup);
-        (holder == Some(backup)).then_some(PeerResponse::Done).ok_or_else(lease_lost)
+        (holder == Some(backup)).then_some(()).ok_or_else(lease_lost)
     }
 }
 
@@ -287,6 +256,7 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
+    use crate::{PeerRequest, PeerResponse};
 
     const SECOND: ShardId = ShardId(1);
 
@@ -327,7 +297,7 @@ mod tests {
                 _ => {}
             }
             let checkpoint = Checkpoint { id: String::new(), corrections: Vec::new() };
-            PeerResponse::Checkpoint(checkpoint, Vec::new())
+            PeerResponse::Checkpoint(checkpoint)
         }
     }
 
@@ -340,9 +310,11 @@ mod tests {
             Box::pin(async move {
                 let owner = self.owner(shard);
                 let response = match request {
-                    PeerRequest::Hold(backup) => owner.hold(backup).await,
+                    PeerRequest::Hold(backup) => owner.hold(backup).await.map(PeerResponse::Hold),
                     PeerRequest::Checkpoint(backup) => Ok(self.checkpoint(shard, backup)),
-                    PeerRequest::Release(backup) => owner.release(backup),
+                    PeerRequest::Release(backup) => {
+                        owner.release(backup).map(PeerResponse::Release)
+                    }
                     other => unreachable!("a backup does not send {other:?}"),
                 };
                 response.map_err(Fault::from)
@@ -357,7 +329,7 @@ mod tests {
             let first = links.owner(ShardId::CONTROLLER);
             first.db.peers.connect(Arc::<Links>::clone(&links));
             let mut fixed = Vec::new();
-            let done = first.fix_all(1, || BTreeSet::from([SECOND]), &mut fixed).await;
+            let done = first.fix_all(1, 2, &mut fixed).await;
             assert_eq!(done.is_ok(), event == Event::Nothing, "{event:?}: {done:?}");
             let shards: Vec<_> = fixed.iter().map(|(shard, ..)| *shard).collect();
             assert_eq!(shards, [ShardId::CONTROLLER, SECOND]);

@@ -1,7 +1,6 @@
 //! Pauses deployments whose module fails on every record.
 
 use logmill_model::{DeploymentName, DesiredState};
-use logmill_state::database::peers::PeerRequest;
 use tokio::sync::mpsc;
 
 use crate::Error;
@@ -27,12 +26,11 @@ impl Deployments {
         // This always parses: the name was checked when it was deployed.
         let Ok(name) = request.deployment.parse::<DeploymentName>() else { return Ok(()) };
         let reason = request.reason.clone();
-        if self.db.views.catalog().is_replica(&name) {
-            let request = PeerRequest::Pause(name, request.version, reason);
+        if !self.db.is_controller() {
             return self
                 .db
                 .peers
-                .call(logmill_model::ShardId::CONTROLLER, request, logmill_state::response!(Done))
+                .pause(logmill_model::ShardId::CONTROLLER, name, request.version, reason)
                 .await;
         }
         self.pause_version(name, request.version, reason).await

@@ -273,6 +273,13 @@ impl Deployments {
         Ok(())
     }
 
+    /// Like [`clear_state`](Self::clear_state), after a change that has taken effect.
+    pub(super) async fn clear_state_or_warn(&self, name: &DeploymentName) {
+        if let Err(error) = self.clear_state(name).await {
+            tracing::warn!(deployment = %name, %error, "failed to delete the state of removed lanes; the next deploy will retry");
+        }
+    }
+
     /// Deletes the state of these lanes, none of which is running.
     pub(super) async fn forget_state(
         &self,

@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use logmill_model::Placement;
+use logmill_model::internal::TopicLayout;
 use logmill_model::{
     DeploymentId, DeploymentName, DeploymentSpec, ForeignName, HttpGrants, LaneId, Offset,
-    PartitionId, ShardId, StartPosition, TopicId, TopicLabels, TopicName, TopicPolicy,
+    PartitionId, StartPosition, TopicId, TopicLabels, TopicName, TopicPolicy,
 };
 use logmill_state::database::CatalogChange;
 use logmill_state::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
@@ -21,6 +23,9 @@ use crate::limits::{SUBSCRIBER_DEAD_LETTER_RETENTION_MS, VERSIONS_MAX};
 use crate::rules::{route_only, routers};
 use crate::settings::{ResolvedSettings, placement, rejected, stream};
 
+/// A version that has become active, and the other deployments that have got partitions with it.
+pub(super) type Activated = (Deployed, Vec<DeploymentName>);
+
 impl Deployments {
     /// `prepare` returns what the same commit changes first.
     pub(super) async fn commit_deploy(
@@ -35,7 +40,23 @@ impl Deployments {
         let change = |catalog: &CatalogCopy| {
             self.plan_deploy(request, plan, &starts, catalog, prepare(catalog)?)
         };
-        self.db.change_catalog(change).await
+        self.commit_version(change).await
+    }
+
+    /// Commits a version, and restarts the readers of the topics that grow with it.
+    pub(super) async fn commit_version(
+        &self,
+        plan: impl Fn(&CatalogCopy) -> Result<(CatalogChange, Activated), Error> + Send,
+    ) -> Result<Deployed, Error> {
+        let (deployed, readers) = self.db.change_catalog(plan).await?;
+        if !readers.is_empty() {
+            // Spawned, since the caller holds the lock of a deployment.
+            let supervisor = std::sync::Arc::clone(&self.supervisor);
+            logmill_log::spawn_logged("restart of lanes", async move {
+                supervisor.reactivate(readers).await
+            });
+        }
+        Ok(deployed)
     }
 
     /// The offsets at which lanes start if the position is a time. They are looked up before the catalog
@@ -66,11 +87,14 @@ impl Deployments {
         starts: &BTreeMap<PartitionId, Offset>,
         catalog: &CatalogCopy,
         mut change: CatalogChange,
-    ) -> Result<(CatalogChange, Deployed), Error> {
+    ) -> Result<(CatalogChange, Activated), Error> {
         let name = &request.name;
         self.check_lifetime(catalog, name, &plan.settings)?;
         subscribers::check_deploy(catalog, name, &plan.settings)?;
-        let created = self.create_missing(name, &plan.settings, catalog, &mut change)?;
+        let created =
+            self.create_missing(name, &plan.settings, request.shard_offset, catalog, &mut change)?;
+        let shards = placement::shards_for(&change.applied_to(catalog), name, &plan.settings)
+            .map_err(rejected)?;
         check_filter_users(catalog, name, &plan.settings.on)?;
         routers::check_deploy(catalog, name, &plan.settings, |topic| {
             self.replays.writes_to(topic)
@@ -106,6 +130,7 @@ impl Deployments {
             Some(DeploymentRecord {
                 id,
                 world: plan.settings.world(),
+                shards,
                 active_version: version,
                 state: plan.state.clone(),
                 limits: plan.limits,
@@ -134,6 +159,7 @@ impl Deployments {
         change
             .catalog
             .extend(removed.map(|number| CatalogRecord::Version(name.clone(), *number, None)));
+        let readers = self.supervisor.place(catalog, &mut change, Some(name))?;
         let start = if let Some(delivery) = plan.settings.delivery() {
             let from = match delivery.from {
                 // The offset applied to the sources of the first version.
@@ -150,7 +176,7 @@ impl Deployments {
             Vec::new()
         };
         let deployed = plan.deployed(name, version, request.digest, start);
-        Ok((change, Deployed { created, ..deployed }))
+        Ok((change, (Deployed { created, ..deployed }, readers)))
     }
 
     /// Creates the lane that sends a module's HTTP requests. The lane outlives the grants, since it
@@ -173,27 +199,28 @@ impl Deployments {
     /// An output topic gets as many partitions as the largest source. A dead-letter topic gets one:
     /// its records are then in the order in which they failed, a redrive keeps the order of records
     /// without a key, and an offset alone identifies a dead letter. A stream module's sources get one
-    /// per lane, and so does its timers topic, which is always created. The topics of a spread deployment
-    /// get its shards, except its tables, and its dead-letter topic gets one partition in each.
+    /// per lane, and so does its timers topic, which is always created. All get the shard offset of its sources, or
+    /// `shard_offset` if it has none yet.
     pub(super) fn create_missing(
         &self,
         name: &DeploymentName,
         spec: &DeploymentSpec,
+        shard_offset: Option<u16>,
         catalog: &CatalogCopy,
         change: &mut CatalogChange,
     ) -> Result<Vec<TopicName>, Error> {
         let sources = spec.on.iter().filter_map(|source| catalog.topic(source));
-        self.check_placement(catalog, name, spec)?;
-        let shards = placement::spread_over(catalog, name, spec);
-        let shard_count = u32::try_from(shards.len().max(1)).unwrap_or(1);
-        let lanes = spec.stream().map_or(shard_count, |stream| stream.lanes);
+        let new =
+            Placement { shard_offset: shard_offset.unwrap_or(0), spread: !spec.uses_claims() };
+        let widest = placement::widest_source(catalog, spec);
+        let input = widest.map_or_else(|| self.db.directory.layout(new), |source| source.layout);
+        let output =
+            TopicLayout { placement: Placement { spread: true, ..input.placement }, ..input };
+        let lanes = spec.stream().map_or(1, |stream| stream.lanes);
         let output_partitions = sources.map(|source| source.partitions).max().unwrap_or(lanes);
         let mut created = Vec::new();
         for topic in spec.topics().collect::<BTreeSet<_>>() {
-            match catalog.reachable_topic(topic) {
-                Some(record) if record.moving.is_some() => {
-                    return Err(super::remote::moving(topic));
-                }
+            match catalog.topic(topic) {
                 Some(_) => continue,
                 None if has_topic(change, topic) || outlives(spec, topic) => continue,
                 None => self.check_creatable(name, spec, topic)?,
@@ -203,27 +230,19 @@ impl Deployments {
                     retention_time_ms: Some(SUBSCRIBER_DEAD_LETTER_RETENTION_MS),
                     ..TopicPolicy::default()
                 };
-                change.create_topic(catalog, topic, 1, policy, None);
+                change.create_topic(catalog, topic, 1, policy, input);
             } else if ForeignName::needs_declaration(topic) {
-                // Otherwise the controller shard has created it, and it was deleted again.
-                if self.db.shard() != ShardId::CONTROLLER {
-                    return Err(Error::UnknownTopic(topic.clone()));
-                }
-                create_implicit(change, catalog, topic, TopicLabels::default())?;
+                create_implicit(&self.db, change, catalog, topic, TopicLabels::default())?;
             } else {
-                let partitions = if spec.outputs().any(|output| output == topic) {
-                    output_partitions
-                } else if spec.inputs().any(|input| input == topic) {
-                    lanes
-                } else if spec.dlq() == Some(topic) {
-                    shard_count
+                let is_input = spec.inputs().any(|input| input == topic);
+                let (partitions, layout) = if spec.outputs().any(|output| output == topic) {
+                    (output_partitions, if is_input { input } else { output })
+                } else if is_input {
+                    (lanes, input)
                 } else {
-                    1
+                    (1, output)
                 };
-                change.create_topic(catalog, topic, partitions, TopicPolicy::default(), None);
-                if partitions.is_multiple_of(shard_count) {
-                    change.spread_topic(shards);
-                }
+                change.create_topic(catalog, topic, partitions, TopicPolicy::default(), layout);
             }
             created.push(topic.clone());
         }

@@ -44,21 +44,17 @@ impl Deployments {
     ///
     /// # Errors
     /// As [`delete`](Self::delete).
-    pub async fn dependents(&self, name: &DeploymentName) -> Result<Dependents, Error> {
+    pub fn dependents(&self, name: &DeploymentName) -> Result<Dependents, Error> {
         let catalog = self.db.views.catalog();
         catalog.existing(name)?;
         let mut removal = match Deletion::select(&catalog, name, false) {
-            Deletion::Subscription(binding) => self.binding_removal(&catalog, &binding).await?,
-            Deletion::Binding => self.binding_removal(&catalog, name).await?,
+            Deletion::Subscription(binding) => self.binding_removal(&catalog, &binding)?,
+            Deletion::Binding => self.binding_removal(&catalog, name)?,
             Deletion::Queue(requested) => {
-                let topics = self.unshared_queue_topics(&catalog, name, requested).await?;
-                let (_, (removal, _)) = self.plan_end(&catalog, name, &topics, requested)?;
+                let (_, (removal, _)) = self.plan_end(&catalog, name, requested)?;
                 removal
             }
-            Deletion::Plain => {
-                Box::pin(self.db.release_route_only_pins()).await;
-                self.plan_plain_deletion(&catalog, name)?.1
-            }
+            Deletion::Plain => self.plan_plain_deletion(&catalog, name)?.1,
         };
         removal.deployments.remove(name);
         let deployments = removal.deployments.into_iter().filter_map(|name| {
@@ -75,7 +71,7 @@ impl Deployments {
         let records = self.db.describe(name, topic).records() + delayed;
         Some(DependentTopic {
             name: Some(name.clone()),
-            records: topic.layout.is_none().then_some(records),
+            records: topic.is_local().then_some(records),
             is_auto_delete: topic.labels.is_auto_delete(&topic.policy),
         })
     }

@@ -49,13 +49,14 @@ impl Deployments {
         Ok(deployment)
     }
 
-    /// All deployments, by name. In a shared dead-letter topic, `open_dead_letters` is an upper bound.
+    /// The deployments that run in this shard, by name. In a shared dead-letter topic, `open_dead_letters` is an upper bound.
     /// `format` formats the wait reasons of lanes.
     #[must_use]
     pub fn list(&self, format: FormatReason<'_>) -> Vec<DeploymentDescription> {
         let catalog = self.db.views.catalog();
         catalog
             .deployments()
+            .filter(|(_, record)| record.shards.contains(&self.db.shard()))
             .filter_map(|(name, _)| self.description(&catalog, name, format))
             .collect()
     }
@@ -87,7 +88,7 @@ impl Deployments {
         let record = catalog.deployment(name)?;
         let version = catalog.active_version(name)?;
         let running = self.supervisor.get(name);
-        let (state, reason) = self.state(catalog, record, running.as_deref());
+        let (state, reason) = self.state(record, running.as_deref());
         let is_running = state == DeploymentStatus::Running;
         let now = self.db.now();
         let is_abandoned =
@@ -188,7 +189,6 @@ impl Deployments {
     /// The state of a deployment, and the reason for it.
     fn state(
         &self,
-        catalog: &Catalog,
         record: &DeploymentRecord,
         running: Option<&Deployment>,
     ) -> (DeploymentStatus, Option<String>) {
@@ -201,8 +201,7 @@ impl Deployments {
                 (DeploymentStatus::Paused, Some(reason.clone()))
             }
             (DesiredState::Running, ModuleStatus::Compiling) => {
-                let waits = running
-                    .is_some_and(|running| self.supervisor.is_outdated(catalog, &running.name));
+                let waits = !self.db.peers.is_current();
                 let reason =
                     || format!("shard {} waits for its definition from shard 0", self.db.shard());
                 (DeploymentStatus::Compiling, waits.then(reason))

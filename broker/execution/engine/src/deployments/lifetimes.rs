@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures_util::future::join3;
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
     DeploymentKind, DeploymentName, DeploymentSpec, DesiredState, QueueLifetime, ShardId,
@@ -11,7 +10,6 @@ use logmill_model::{
 };
 use logmill_state::Precondition;
 use logmill_state::database::CatalogChange;
-use logmill_state::database::directory::remote_wiring;
 use logmill_state::internal::{CatalogRecord, DeploymentRecord};
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use tokio::time::{sleep, timeout};
@@ -24,7 +22,7 @@ use super::topology::{RemoveIf, RemovedQueue, not_empty};
 use crate::Error;
 use crate::dependencies::is_made_for;
 use crate::limits::QUEUE_LIFETIME_CHECK;
-use crate::settings::{placement, rejected};
+use crate::settings::rejected;
 
 /// What decides whether a queue has ended, apart from its use.
 #[derive(Clone, Copy)]
@@ -50,22 +48,17 @@ impl Conditions {
     }
 }
 
-/// Deletes the queues whose lifetime has ended, the private queues that their tokens may no longer have, expired SNS
-/// subscriptions and the topics of rejected deploys, at least once per `interval`. Never returns.
+/// Deletes the queues whose lifetime has ended, the private queues that their tokens may no longer have,
+/// and expired SNS subscriptions, at least once per `interval`. Only the controller shard does.
 pub(crate) async fn run(deployments: Deployments, interval: Duration, allow_anonymous: bool) {
+    if !deployments.db.is_controller() {
+        return;
+    }
     let interval = interval.min(QUEUE_LIFETIME_CHECK);
-    // Separate loops, because a deletion may wait for a webhook or for other shards.
+    // Separate loops, because a deletion may wait for a webhook .
     let queues = Box::pin(end_queues(&deployments, interval, allow_anonymous));
     let subscriptions = Box::pin(end_subscriptions(&deployments, interval));
-    let topics = Box::pin(end_provisional_topics(&deployments, interval));
-    join3(queues, subscriptions, topics).await;
-}
-
-async fn end_provisional_topics(deployments: &Deployments, interval: Duration) {
-    loop {
-        sleep(interval).await;
-        deployments.settle_provisional_topics().await;
-    }
+    tokio::join!(queues, subscriptions);
 }
 
 async fn end_subscriptions(deployments: &Deployments, interval: Duration) {
@@ -173,7 +166,7 @@ pub(super) fn mark_deleted(
     }
     let named: TopicName = name.as_str().parse().ok()?;
     let topic = catalog.topic(&named)?;
-    if removal.topics.contains(&named) || topic.moving.is_some() || topic.layout.is_some() {
+    if removal.topics.contains(&named) || topic.is_spread() {
         return None;
     }
     let is_for_queue = is_made_for(catalog, name, topic);
@@ -248,11 +241,6 @@ impl Deployments {
         settings: &DeploymentSpec,
     ) -> Result<(), Error> {
         let lifetime = settings.queue_lifetime();
-        if lifetime.is_limited() && placement::spread_over(catalog, name, settings).len() > 1 {
-            return Err(rejected(format!(
-                "queue {name} is spread over shards, and cannot expire or be temporary"
-            )));
-        }
         match catalog.active_version(name) {
             Some(active) if active.settings.queue_lifetime().holder != lifetime.holder => {
                 Err(rejected(format!(
@@ -274,7 +262,7 @@ impl Deployments {
     fn conditions(&self, catalog: &Catalog, name: &DeploymentName) -> Option<Conditions> {
         let settings = &catalog.active_version(name)?.settings;
         let lifetime = settings.queue_lifetime();
-        if !lifetime.is_limited() || catalog.is_replica(name) {
+        if !lifetime.is_limited() {
             return None;
         }
         let record = catalog.deployment(name)?;
@@ -344,9 +332,8 @@ impl Deployments {
     ) -> Result<RemovedQueue, Error> {
         let catalog = self.db.views.catalog();
         let record = catalog.existing(name)?;
-        let topics = self.unshared_queue_topics(&catalog, name, requested).await?;
         self.supervisor.stop_lanes(name).await;
-        let plan = |catalog: &CatalogCopy| self.plan_end(catalog, name, &topics, requested);
+        let plan = |catalog: &CatalogCopy| self.plan_end(catalog, name, requested);
         let (mut removal, ready) = match self.db.change_catalog(plan).await {
             Ok(planned) => planned,
             Err(error) => {
@@ -361,23 +348,6 @@ impl Deployments {
         Ok(RemovedQueue { ready, dependents: removal })
     }
 
-    /// Those of the [`topics_to_delete`] that no other shard and no consumer group uses.
-    pub(super) async fn unshared_queue_topics(
-        &self,
-        catalog: &Catalog,
-        name: &DeploymentName,
-        requested: Option<RemoveIf>,
-    ) -> Result<Vec<TopicName>, Error> {
-        Box::pin(self.db.release_route_only_pins()).await;
-        let mut topics = Vec::new();
-        for topic in topics_to_delete(catalog, name, requested) {
-            if !self.db.is_used_remotely(&topic).await? && !self.may_have_groups(&topic) {
-                topics.push(topic);
-            }
-        }
-        Ok(topics)
-    }
-
     /// Whether a client's new queue takes over the existing topic of its name, and so sets its retention: a
     /// client's queue or subscription has created it, no project owns it, no operator has set its retention, and no
     /// deployment or consumer group reads it. Always false outside the controller shard.
@@ -387,19 +357,10 @@ impl Deployments {
     }
 
     pub(super) fn may_take_over_in(&self, catalog: &Catalog, topic: &TopicName) -> bool {
-        let contents = self.db.directory.contents();
-        let is_adoptable = match catalog.topic(topic) {
-            Some(record) if record.layout.is_none() => record.is_adoptable(),
-            _ => contents.iter().any(|(id, shard)| {
-                *id != self.db.directory.shard
-                    && shard.topics.get(topic).is_some_and(|record| record.is_adoptable())
-            }),
-        };
+        let is_adoptable = catalog.topic(topic).is_some_and(|record| record.is_adoptable());
         let mut active = catalog.active_settings();
         is_adoptable
             && !active.any(|(_, other)| other.on.contains(topic) || other.tables().contains(topic))
-            && remote_wiring(&contents, self.db.shard())
-                .all(|(_, wiring)| !wiring.on.contains(topic))
             && !self.may_have_groups(topic)
     }
 
@@ -409,19 +370,18 @@ impl Deployments {
             || self.groups.names().iter().any(|group| self.groups.topics_of(group).contains(topic))
     }
 
-    /// The change that deletes a queue with those of `topics` that are unused, with what it deletes and
+    /// The change that deletes a queue with its topics that are unused, with what it deletes and
     /// the number of ready records.
     pub(super) fn plan_end(
         &self,
         catalog: &CatalogCopy,
         name: &DeploymentName,
-        topics: &[TopicName],
         requested: Option<RemoveIf>,
     ) -> Result<(CatalogChange, (Removal, u64)), Error> {
         let record = catalog.existing(name)?;
         let mut removal = Removal::for_deployment(catalog, name);
         for topic in topics_to_delete(catalog, name, requested) {
-            if topics.contains(&topic) && self.is_removable(catalog, &topic) {
+            if !self.may_have_groups(&topic) && self.is_removable(catalog, &topic) {
                 removal.add_queue_topic(catalog, &topic);
             }
         }

@@ -31,7 +31,6 @@ impl Deployments {
     ) -> Result<Plan, Error> {
         let name = &request.name;
         principal.authorize_definition(&request.name)?;
-        self.require_deployment(name, request.patch.topics())?;
         let module = match request.digest {
             Some(digest) => match self.supervisor.modules.get(digest).await {
                 Err(Error::UnknownModule(_)) => None,
@@ -68,7 +67,9 @@ impl Deployments {
             principal.check_quotas(&catalog, name, memory_bytes)?;
         }
         let settings = &resolved.settings;
-        let required_topics = self.required_topics(name, settings, &catalog).await?;
+        let required_topics = self.required_topics(name, settings, &catalog);
+        crate::settings::placement::shards_for(&catalog, name, settings)
+            .map_err(crate::settings::rejected)?;
         if resolved.previous.is_none() {
             self.check_start(settings, &catalog)?;
         }
@@ -84,7 +85,7 @@ impl Deployments {
         let mut confirmation = None;
         if !resolved.keeps_version() {
             if let Some(module) = &module {
-                self.check_spread_module(name, settings, module)?;
+                self.check_spread_module(settings, module)?;
                 self.try_init(settings, resolved.limits, module).await?;
             }
             let checked = check_filter_users(&catalog, name, &settings.on).and_then(|()| {
@@ -94,7 +95,6 @@ impl Deployments {
             });
             let checked = checked.and_then(|()| stream::check_deploy(&catalog, name, settings));
             let checked = checked.and_then(|()| route_only::check_deploy(&catalog, settings));
-            let checked = checked.and_then(|()| self.plan_rewiring(&catalog, name, settings));
             conflict = checked.err().or(conflict);
             confirmation = self.destructive_effects(name, &resolved, &catalog).await?;
         }
@@ -127,28 +127,23 @@ impl Deployments {
         Ok(())
     }
 
-    /// The topics of a version that do not exist in any shard, and that its deploy does not create.
-    async fn required_topics(
+    /// The topics of a version that do not exist , and that its deploy does not create.
+    fn required_topics(
         &self,
         name: &DeploymentName,
         settings: &DeploymentSpec,
         catalog: &Catalog,
-    ) -> Result<Vec<TopicName>, Error> {
-        let remote = self.find_remote_topics(name, settings, super::remote::Lookup::Plan).await?;
-        let is_remote = |topic: &TopicName| {
-            remote.iter().any(|(found, proxy)| found == topic && proxy.is_some())
-        };
+    ) -> Vec<TopicName> {
         let missing: BTreeSet<_> = settings
             .topics()
             .filter(|topic| {
-                catalog.reachable_topic(topic).is_none()
-                    && !is_remote(topic)
+                catalog.topic(topic).is_none()
                     && settings.timers() != Some(*topic)
                     && !outlives(settings, topic)
                     && self.check_creatable(name, settings, topic).is_err()
             })
             .collect();
-        Ok(missing.into_iter().cloned().collect())
+        missing.into_iter().cloned().collect()
     }
 
     /// What a new version destroys, or may destroy by the time that it is deployed.

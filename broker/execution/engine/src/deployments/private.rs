@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use logmill_model::{
     DeadLetterRoute, DeploymentName, DeploymentSpec, Offset, PrivateName, Right, RouteTarget,
-    ShardId, Timestamp, TokenName, TopicName, World,
+    Timestamp, TokenName, TopicName, World,
 };
 use logmill_state::views::catalog::Catalog;
 use logmill_state::views::tokens::Tokens;
@@ -104,7 +104,7 @@ fn with_narrowed_route(
     let allowed =
         || route.topics().into_iter().find(|topic| principal.allows(Right::Deploy, topic));
     let required = exchange_topic(catalog, route.exchange.as_deref()?)
-        .filter(|topic| catalog.reachable_topic(topic).is_some())
+        .filter(|topic| catalog.topic(topic).is_some())
         .or_else(allowed)?;
     let route =
         DeadLetterRoute { target: RouteTarget::Topic(required), second_topic: None, ..route };
@@ -138,8 +138,8 @@ impl Deployments {
         known: &mut KnownCreators,
         allow_anonymous: bool,
     ) {
-        // The tokens of another shard may lag behind, and lost ones may still be valid.
-        if self.db.directory.shard != ShardId::CONTROLLER || self.db.quarantine.tokens().is_some() {
+        // Lost tokens may still be valid.
+        if self.db.quarantine.tokens().is_some() {
             return;
         }
         let now = self.db.clock.confirmed_now();
@@ -165,7 +165,7 @@ impl Deployments {
         match self.delete_orphans(tokens_end, orphans).await {
             Ok(()) => {}
             // The topic remains for as long as another deployment uses it.
-            Err(error @ (Error::TopicInUse { .. } | Error::TopicInUseRemotely(_))) => {
+            Err(error @ Error::TopicInUse { .. }) => {
                 tracing::debug!(%error, "kept the topic of a private queue");
             }
             Err(error) => tracing::warn!(%error, "failed to delete a private queue; retrying"),

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use logmill_model::{CommitClass, DeploymentName, DeploymentSpec, TopicId, TopicName, World};
 use logmill_state::Precondition;
 use logmill_state::database::CatalogChange;
-use logmill_state::database::directory::remote_wiring;
 use logmill_state::internal::CatalogRecord;
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use tokio::sync::OwnedMutexGuard;
@@ -45,16 +44,16 @@ fn auto_delete_sources(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicNam
     });
     let mut sources = binding.map(|version| version.settings.on.clone()).unwrap_or_default();
     sources.retain(|source| {
-        catalog.topic(source).is_some_and(|topic| {
-            topic.layout.is_none() && topic.labels.is_auto_delete(&topic.policy)
-        })
+        catalog
+            .topic(source)
+            .is_some_and(|topic| topic.is_local() && topic.labels.is_auto_delete(&topic.policy))
     });
     sources
 }
 
 /// Whether a topic exists only for a queue, and neither a project nor an operator has claimed it.
 fn is_for_queue(catalog: &Catalog, topic: &TopicName) -> bool {
-    catalog.topic(topic).is_some_and(|record| record.layout.is_none() && record.is_adoptable())
+    catalog.topic(topic).is_some_and(|record| record.is_local() && record.is_adoptable())
 }
 
 /// The destinations of a binding that needs a queue, if they exist only for a queue. Other deployments have none.
@@ -77,7 +76,7 @@ pub(super) fn is_implicit(catalog: &Catalog, topic: &TopicName) -> bool {
     catalog.topic(topic).is_some_and(|topic| {
         topic.labels.is_implicit()
             && topic.policy.route_only
-            && topic.layout.is_none()
+            && topic.is_local()
             && topic.owner.is_none()
     })
 }
@@ -118,7 +117,7 @@ impl Removal {
     ) -> Result<(), &'a DeploymentName> {
         let users = self.remaining_users(catalog, topic);
         for &(user, settings) in &users {
-            if catalog.is_replica(user) || !is_dependent(settings) {
+            if !is_dependent(settings) {
                 return Err(user);
             }
         }
@@ -190,13 +189,11 @@ impl Removal {
 impl Deployments {
     /// Whether the broker may delete a topic on its own, as far as that does not depend on its users.
     pub(super) fn is_removable(&self, catalog: &Catalog, topic: &TopicName) -> bool {
-        catalog.topic(topic).is_some_and(|record| record.moving.is_none() && !record.is_replica())
-            && !self.replays.writes_to(topic)
-            && !self.db.is_pinned(topic)
+        catalog.topic(topic).is_some() && !self.replays.writes_to(topic)
     }
 
-    /// Whether nothing in this shard needs a topic after a removal. The caller checks the other shards.
-    pub(super) fn is_unused_locally(
+    /// Whether nothing needs a topic after a removal.
+    pub(super) fn is_unused_after(
         &self,
         catalog: &Catalog,
         removal: &Removal,
@@ -205,17 +202,6 @@ impl Deployments {
         removal.remaining_users(catalog, topic).is_empty()
             && self.is_removable(catalog, topic)
             && !self.may_have_groups(topic)
-    }
-
-    /// Whether a topic has no user after a removal, as far as the other shards have published theirs.
-    fn is_unused_after(&self, catalog: &Catalog, removal: &Removal, topic: &TopicName) -> bool {
-        self.is_unused_locally(catalog, removal, topic) && !self.has_published_user(topic)
-    }
-
-    /// Whether another shard has published a deployment that reads or writes a topic.
-    pub(super) fn has_published_user(&self, topic: &TopicName) -> bool {
-        remote_wiring(&self.db.directory.contents(), self.db.shard())
-            .any(|(_, wiring)| wiring.outputs.contains(topic) || wiring.on.contains(topic))
     }
 
     /// Whether a topic is labeled as that of a missing queue, and is unclaimed, unused and empty.
@@ -261,22 +247,10 @@ impl Deployments {
     /// Deletes a topic if it is [abandoned](Self::is_abandoned) at the time of the commit, and returns whether it was.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`]; those of a request to another shard, and of a change of the catalog.
+    /// [`Error::UnknownTopic`]; those of a change of the catalog.
     pub async fn remove_abandoned(&self, topic: &TopicName) -> Result<bool, Error> {
-        self.remove_if(topic, |catalog| self.abandoned_ends(catalog, topic)).await
-    }
-
-    /// Deletes a topic that no other shard uses, if `check` returns the preconditions of that commit.
-    pub(super) async fn remove_if(
-        &self,
-        topic: &TopicName,
-        check: impl Fn(&Catalog) -> Option<Vec<Precondition>> + Sync,
-    ) -> Result<bool, Error> {
-        if self.db.is_used_remotely(topic).await? {
-            return Ok(false);
-        }
         let plan = |catalog: &CatalogCopy| -> Result<(CatalogChange, bool), Error> {
-            let Some(ends) = check(catalog) else {
+            let Some(ends) = self.abandoned_ends(catalog, topic) else {
                 return Ok((CatalogChange::default(), false));
             };
             let mut removal = Removal::default();
@@ -299,12 +273,7 @@ impl Deployments {
         catalog: &CatalogCopy,
         removal: &mut Removal,
     ) -> Result<CatalogChange, Error> {
-        let contents = self.db.directory.contents();
-        removal.add_unbound(catalog, |topic| {
-            self.is_removable(catalog, topic)
-                && remote_wiring(&contents, self.db.shard())
-                    .all(|(_, wiring)| !wiring.outputs.contains(topic))
-        });
+        removal.add_unbound(catalog, |topic| self.is_removable(catalog, topic));
         let mut outputs: BTreeSet<TopicName> =
             removal.deployments.iter().flat_map(|name| queue_outputs(catalog, name)).collect();
         let redrive: BTreeSet<TopicName> =
@@ -328,11 +297,7 @@ impl Deployments {
             }
         }
         for name in &removal.deployments {
-            let deletion = self.plan_deletion(catalog, name)?;
-            change.catalog.extend(deletion.catalog);
-            change.cursors.extend(deletion.cursors);
-            change.segments.extend(deletion.segments);
-            change.preconditions.extend(deletion.preconditions);
+            self.plan_deletion(catalog, name, &mut change)?;
         }
         for name in &removal.topics {
             let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;

@@ -1,32 +1,29 @@
-//! Applies the controller shard's definitions of spread topics and deployments to another shard's catalog.
+//! Copies the definitions that a shard needs from the controller's catalog to its own, with their cursors.
 //!
-//! A *replica* has the settings of its definition, but IDs, cursors and counts of its own. Each step compares
-//! the two and commits the difference, so an interrupted or repeated application does no harm.
+//! A copy has the IDs and settings of its definition, but counts of its own. Each step compares the two and commits
+//! the difference, so an interrupted or repeated application does no harm.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
 
-use logmill_model::internal::{
-    CatalogRecord, DeploymentRecord, TopicLayout, TopicRecord, VersionRecord,
-};
+use logmill_model::internal::ResourceName;
+use logmill_model::internal::{CatalogRecord, DeploymentRecord, TopicRecord, VersionRecord};
+use logmill_model::{BatchBuilder, CommitClass, LaneId};
 use logmill_model::{
-    DeploymentId, DeploymentName, DesiredState, Offset, PartitionId, StartPosition, Timestamp,
-    TopicName, as_ms,
+    DeploymentName, DesiredState, Offset, StartPosition, Timestamp, TopicName, as_ms,
 };
 use logmill_state::database::CatalogChange;
 use logmill_state::database::lanes::start_of;
-use logmill_state::database::peers::Definitions;
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use logmill_wire::StartOffset;
 
 use super::Deployments;
-use super::remote::add_proxies;
 use crate::Error;
 use crate::limits::REPLICATION_WAIT;
 use crate::settings::RESET_PAUSE_REASON;
-use crate::topics::partitions::consumers_of;
 
-type Definition = (DeploymentRecord, Vec<(u32, VersionRecord)>);
+/// The bytes of definitions, and the cursors, at which a commit takes no further resource.
+const COMMIT_BYTES: usize = 1 << 20;
+const COMMIT_CURSORS: usize = 4096;
 
 /// Where the lanes of the replicas began that were created since the shard was opened.
 pub(crate) type FirstStarts = parking_lot::Mutex<BTreeMap<DeploymentName, Vec<StartOffset>>>;
@@ -63,102 +60,191 @@ impl Activation {
     }
 }
 
-fn replication() -> CatalogChange {
-    CatalogChange { is_replication: true, ..CatalogChange::default() }
-}
-
-fn replicas(catalog: &Catalog) -> Vec<DeploymentName> {
-    catalog
-        .deployments()
-        .map(|(name, _)| name)
-        .filter(|name| catalog.is_replica(name))
-        .cloned()
-        .collect()
-}
-
 impl Deployments {
-    /// Makes the replicas match their definitions. When it returns, their lanes run the active versions.
-    /// `cut_off` is the time since when this shard could not fetch definitions, if any.
+    /// Applies the `changed` resources of the controller's catalog, `all`. When it returns, the lanes run the active
+    /// versions. `cut_off` is the time since when this shard has missed changes, if it has.
     pub(crate) async fn replicate(
         &self,
-        wanted: &Definitions,
-        starts: &FirstStarts,
+        all: &Catalog,
+        changed: &BTreeSet<ResourceName>,
+        first: &FirstStarts,
         cut_off: Option<Timestamp>,
     ) -> Result<(), Error> {
-        let applied = self.apply_definitions(wanted, starts, cut_off).await;
-        // After any failure, and before the replicas count as current.
-        self.supervisor.rules.block_unapplied(wanted);
-        let result = applied?;
-        self.set_replicas_current(true).await;
-        result
-    }
-
-    /// The outer error has ended the attempt early. The inner one is that of the first definition that failed.
-    async fn apply_definitions(
-        &self,
-        wanted: &Definitions,
-        starts: &FirstStarts,
-        cut_off: Option<Timestamp>,
-    ) -> Result<Result<(), Error>, Error> {
-        let catalog = self.db.views.catalog();
-        for name in replicas(&catalog) {
-            // Each deployment gets a random secret, so another one means that it was created again.
-            let secret = wanted.deployments.get(&name).map(|(record, _)| &record.secret);
-            if secret != Some(&catalog.existing(&name)?.secret) {
-                self.delete_replica(&name).await?;
-                starts.lock().remove(&name);
+        let own = self.db.views.catalog();
+        let mut names = Vec::from_iter(all.needed_in(self.db.shard(), &own, changed));
+        names.retain(|name| self.differs(&own, all, name));
+        let deployments = Vec::from_iter(names.iter().filter_map(|name| match name {
+            ResourceName::Deployment(name) => Some(name),
+            ResourceName::Topic(_) => None,
+        }));
+        let _change = self.supervisor.control.begin().await;
+        let mut starts = BTreeMap::new();
+        for &name in &deployments {
+            let Some((record, active)) = all.deployment(name).zip(all.active_version(name)) else {
+                continue;
+            };
+            starts.extend(self.replica_starts(&own, all, name, cut_off).await?);
+            if let Some(digest) = active
+                .digest
+                .filter(|_| self.db.peers.is_current() && record.shards.contains(&self.db.shard()))
+            {
+                // Compiled while the lanes still run. The activation reports an error.
+                let _ = self.supervisor.modules.get(digest).await;
             }
         }
-        // A definition that fails must not hold back the others.
-        let mut result = Ok(());
-        for (name, topic) in &wanted.topics {
-            result = result.and(self.replicate_topic(name, topic).await);
+        let mut locks = Vec::new();
+        for name in &deployments {
+            locks.push(self.supervisor.control.lock_begun(name).await);
         }
-        let link = |catalog: &CatalogCopy| {
-            let mut change = replication();
-            add_proxies(&self.db, catalog, &wanted.proxies, &mut change);
-            Ok((change, ()))
-        };
-        self.db.change_catalog(link).await?;
-        let mut failed = Vec::new();
-        for (name, definition) in &wanted.deployments {
-            match self.replicate_deployment(name, definition, cut_off).await {
-                Ok(first) => starts.lock().extend(first.map(|first| (name.clone(), first))),
-                Err(error) => {
-                    failed.push(name);
-                    result = result.and(Err(error));
-                }
-            }
+        if self.supervisor.stopping.is_canceled() {
+            return Err(Error::ShuttingDown);
         }
-        for (name, _) in catalog
-            .topics()
-            .filter(|(name, topic)| topic.is_replica() && !wanted.topics.contains_key(name))
-        {
-            result = result.and(self.delete_topic_replica(name).await);
-        }
-        for name in failed {
-            let _control = self.supervisor.control.lock(name).await;
-            self.set_held(name, true);
+        for &name in &deployments {
             self.supervisor.stop_lanes(name).await;
-        }
-        Ok(result)
-    }
-
-    /// Sets whether activations leave a replica stopped, and returns the previous value.
-    fn set_held(&self, name: &DeploymentName, is_held: bool) -> bool {
-        let running = self.supervisor.get(name);
-        running.is_some_and(|running| running.is_held.swap(is_held, Ordering::Relaxed))
-    }
-
-    /// Starts the replicas, or stops them because their definitions may have changed.
-    pub(crate) async fn set_replicas_current(&self, is_current: bool) {
-        if self.db.peers.are_replicas_current.swap(is_current, Ordering::AcqRel) != is_current {
-            for name in replicas(&self.db.views.catalog()) {
-                let _control = self.supervisor.control.lock(&name).await;
-                if !self.supervisor.stopping.is_canceled() {
-                    self.supervisor.activate(&name).await;
-                }
+            if own.deployment(name).is_some_and(|record| {
+                starts.keys().any(|lane: &LaneId| lane.deployment == record.id)
+            }) {
+                self.clear_state(name).await?;
             }
+        }
+        let committed = self.commit_replicas(all, &names, &starts, first).await;
+        for name in deployments {
+            let id = self.db.views.catalog().deployment(name).map(|record| record.id);
+            if let Some(deleted) = own.deployment(name).filter(|record| Some(record.id) != id) {
+                self.supervisor.remove(name);
+                self.replays.end_all_of(deleted.id).await;
+            }
+            if id.is_some() {
+                self.clear_state_or_warn(name).await;
+                self.supervisor.activate(name).await;
+            }
+        }
+        committed
+    }
+
+    /// Whether this shard's copy of a resource is outdated, or lacks a cursor.
+    fn differs(&self, own: &Catalog, all: &Catalog, name: &ResourceName) -> bool {
+        let name = match name {
+            ResourceName::Topic(name) => {
+                return own.topic(name).map(|topic| &**topic)
+                    != self.topic_replica(all, name).as_ref();
+            }
+            ResourceName::Deployment(name) => name,
+        };
+        let (Some(record), Some(wanted), Some(active)) =
+            (own.deployment(name), all.deployment(name), all.active_version(name))
+        else {
+            return true;
+        };
+        let settings = &active.settings;
+        let count = |catalog: &Catalog, topic: &TopicName| {
+            catalog.topic(topic).map(|topic| topic.partitions)
+        };
+        let lacks_lanes = || {
+            settings
+                .inputs()
+                .chain(settings.tables())
+                .any(|topic| count(own, topic) != count(all, topic))
+                || own
+                    .lanes(record.id, settings.inputs())
+                    .iter()
+                    .any(|lane| self.db.views.cursor(*lane).is_none())
+        };
+        **record != self.deployment_replica(wanted, record.records_before)
+            || own.version_numbers(name) != all.version_numbers(name)
+            || (self.supervisor.has_lanes_of(record) && lacks_lanes())
+    }
+
+    fn topic_replica(&self, all: &Catalog, name: &TopicName) -> Option<TopicRecord> {
+        let mut topic = TopicRecord::clone(all.topic(name)?);
+        topic.layout.here = self.db.shard();
+        Some(topic)
+    }
+
+    fn deployment_replica(
+        &self,
+        wanted: &DeploymentRecord,
+        records_before: u64,
+    ) -> DeploymentRecord {
+        // The IDs of HTTP requests derive from this key and from offsets that only this shard knows.
+        let lease_key =
+            wanted.lease_key.map(|[high, low]| [high ^ u64::from(self.db.shard().0), low]);
+        DeploymentRecord { records_before, lease_key, ..wanted.clone() }
+    }
+
+    /// Commits the copies of these resources. If that takes several commits, the shard accepts no records in between.
+    async fn commit_replicas(
+        &self,
+        all: &Catalog,
+        mut names: &[ResourceName],
+        starts: &BTreeMap<LaneId, Offset>,
+        first: &FirstStarts,
+    ) -> Result<(), Error> {
+        while !names.is_empty() {
+            let plan = |own: &CatalogCopy| {
+                let mut change = CatalogChange {
+                    is_local: true,
+                    class: CommitClass::Housekeeping,
+                    ..CatalogChange::default()
+                };
+                let mut bytes = 0;
+                for (done, name) in names.iter().enumerate() {
+                    if bytes >= COMMIT_BYTES || change.cursors.len() >= COMMIT_CURSORS {
+                        self.db.peers.set_current(false);
+                        return Ok((change, done));
+                    }
+                    let before = change.catalog.len();
+                    match name {
+                        ResourceName::Topic(name) => {
+                            self.plan_topic_replica(own, all, name, &mut change)
+                        }
+                        ResourceName::Deployment(name) => {
+                            self.plan_replica(own, all, name, starts, first, &mut change)?
+                        }
+                    }
+                    bytes += change.catalog[before..]
+                        .iter()
+                        .map(|record| BatchBuilder::encoded_bytes(&record.encode()))
+                        .sum::<usize>();
+                }
+                Ok((change, names.len()))
+            };
+            names = &names[self.db.change_catalog(plan).await?..];
+        }
+        Ok(())
+    }
+
+    fn plan_topic_replica(
+        &self,
+        own: &Catalog,
+        all: &Catalog,
+        name: &TopicName,
+        change: &mut CatalogChange,
+    ) {
+        let wanted = self.topic_replica(all, name);
+        if let Some(deleted) = own.topic(name)
+            && wanted.as_ref().is_none_or(|wanted| wanted.id != deleted.id)
+        {
+            change.segments.extend(self.db.starts_of(deleted.stored_partitions()));
+            change.catalog.push(CatalogRecord::Topic(name.clone(), None));
+        }
+        if wanted.is_some() {
+            change.catalog.push(CatalogRecord::Topic(name.clone(), wanted));
+        }
+    }
+
+    /// Starts all deployments, or stops them because their definitions may have changed.
+    pub(crate) async fn set_current(&self, is_current: bool) {
+        if self.db.peers.set_current(is_current) == is_current {
+            return;
+        }
+        if is_current {
+            self.supervisor.start_all();
+        } else {
+            let catalog = self.db.views.catalog();
+            self.supervisor
+                .reactivate(catalog.deployments().map(|(name, _)| name.clone()).collect())
+                .await;
         }
     }
 
@@ -168,160 +254,39 @@ impl Deployments {
         let id = catalog.existing(name)?.id;
         let sources =
             catalog.active_version(name).into_iter().flat_map(|version| &version.settings.on);
-        let start = |lane: logmill_model::LaneId| {
+        let start = |lane: LaneId| {
             let topic = catalog.topic_name(lane.source.topic)?.clone();
             Some(start_of(topic, lane, &self.db.views.cursor(lane)?))
         };
         Ok(catalog.lanes(id, sources).into_iter().filter_map(start).collect())
     }
 
-    async fn delete_replica(&self, name: &DeploymentName) -> Result<(), Error> {
-        let _control = self.supervisor.control.lock(name).await;
-        self.supervisor.stop_lanes(name).await;
-        let plan = |catalog: &CatalogCopy| {
-            let change =
-                CatalogChange { is_replication: true, ..self.plan_deletion(catalog, name)? };
-            Ok((change, catalog.existing(name)?.id))
-        };
-        let id = self.db.change_catalog(plan).await?;
-        self.supervisor.remove(name);
-        self.replays.end_all_of(id).await;
-        Ok(())
-    }
-
-    async fn delete_topic_replica(&self, name: &TopicName) -> Result<(), Error> {
-        let plan = |catalog: &CatalogCopy| {
-            let mut change = replication();
-            if let Some(topic) = catalog.topic(name) {
-                change.segments = self.db.starts_of(topic.stored_partitions());
-                change.catalog.push(CatalogRecord::Topic(name.clone(), None));
-            }
-            Ok((change, ()))
-        };
-        self.db.change_catalog(plan).await
-    }
-
-    async fn replicate_topic(&self, name: &TopicName, wanted: &TopicRecord) -> Result<(), Error> {
-        match self.db.views.catalog().topic(name) {
-            Some(own) if !own.is_replica() => return Err(Error::TopicExists(name.clone())),
-            Some(own) if own.identity() != wanted.identity() => {
-                self.delete_topic_replica(name).await?
-            }
-            _ => {}
-        }
-        let plan = |catalog: &CatalogCopy| {
-            let mut change = replication();
-            let own = catalog.topic(name);
-            let replica = TopicRecord {
-                id: own.map_or_else(|| change.next_topic_id(catalog), |own| own.id),
-                identity: Some(wanted.identity()),
-                layout: Some(TopicLayout {
-                    shards: wanted.shards().to_vec(),
-                    here: Some(self.db.shard()),
-                }),
-                ..wanted.clone()
-            };
-            if own.is_some_and(|own| **own == replica) {
-                return Ok((change, None));
-            }
-            let has_grown = own.is_some_and(|own| own.partitions < replica.partitions);
-            change.catalog.push(CatalogRecord::Topic(name.clone(), Some(replica)));
-            let consumers = if has_grown { consumers_of(catalog, name) } else { Vec::new() };
-            for consumer in &consumers {
-                let Some(version) = catalog.active_version(consumer) else { continue };
-                let id = catalog.existing(consumer)?.id;
-                self.db.plan_lanes(
-                    id,
-                    &version.settings,
-                    |_| Ok(Offset::ZERO),
-                    catalog,
-                    &mut change,
-                )?;
-            }
-            Ok((change, Some(consumers)))
-        };
-        // Most definitions are unchanged, and need no lock.
-        if plan(&self.db.views.catalog())?.1.is_none() {
-            return Ok(());
-        }
-        let consumers = self.db.change_catalog(plan).await?;
-        self.db.policies.send_replace(());
-        for consumer in consumers.unwrap_or_default() {
-            let _control = self.supervisor.control.lock(&consumer).await;
-            self.supervisor.activate(&consumer).await;
-        }
-        Ok(())
-    }
-
-    /// Returns where the lanes begin if the replica is new.
-    async fn replicate_deployment(
-        &self,
-        name: &DeploymentName,
-        definition: &Definition,
-        cut_off: Option<Timestamp>,
-    ) -> Result<Option<Vec<StartOffset>>, Error> {
-        let (record, versions) = definition;
-        let active = versions.iter().find(|(number, _)| *number == record.active_version);
-        let (_, active) = active.ok_or_else(|| Error::UnknownDeployment(name.clone()))?;
-        let catalog = self.db.views.catalog();
-        if self.plan_replica(&catalog, name, definition, active, &BTreeMap::new())?.0.is_empty() {
-            if self.set_held(name, false) {
-                let _control = self.supervisor.control.lock(name).await;
-                self.supervisor.activate(name).await;
-            }
-            return Ok(None);
-        }
-        let is_new = catalog.deployment(name).is_none();
-        // A deploy activates a version that is new, and the last.
-        let number = record.active_version;
-        let is_rollback = catalog.deployment(name).is_some_and(|own| own.active_version != number)
-            && (catalog.version(name, number).is_some()
-                || versions.iter().any(|(other, _)| *other > number));
-        let activation = match (is_new, is_rollback) {
-            (true, _) => Activation::First,
-            (_, true) => Activation::Rollback { cut_off },
-            _ => Activation::Deploy,
-        };
-        let starts = self.replica_starts(active, activation).await?;
-        let _change = self.supervisor.control.begin().await;
-        if let Some(digest) = active.digest {
-            // Compiled while the lanes still run. The activation reports an error.
-            let _ = self.supervisor.modules.get(digest).await;
-        }
-        let _control = self.supervisor.control.lock_begun(name).await;
-        if self.supervisor.stopping.is_canceled() {
-            return Err(Error::ShuttingDown);
-        }
-        self.supervisor.stop_lanes(name).await;
-        let commit = async {
-            self.clear_state(name).await?;
-            let plan = |catalog: &CatalogCopy| {
-                self.plan_replica(catalog, name, definition, active, &starts)
-            };
-            let first = self.db.change_catalog(plan).await?;
-            self.clear_state(name).await?;
-            Ok(is_new.then_some(first))
-        };
-        let committed = commit.await;
-        self.set_held(name, committed.is_err());
-        if self.db.views.catalog().deployment(name).is_some() {
-            self.supervisor.activate(name).await;
-        }
-        committed
-    }
-
-    /// The offsets at which new lanes begin.
+    /// The offsets at which the new lanes of a deployment begin, on the partitions that this shard already has.
     async fn replica_starts(
         &self,
-        active: &VersionRecord,
-        activation: Activation,
-    ) -> Result<BTreeMap<PartitionId, Offset>, Error> {
-        let Some(delivery) = active.settings.delivery() else { return Ok(BTreeMap::new()) };
+        own: &Catalog,
+        all: &Catalog,
+        name: &DeploymentName,
+        cut_off: Option<Timestamp>,
+    ) -> Result<Vec<(LaneId, Offset)>, Error> {
+        let wanted = all.existing(name)?;
+        let mut starts = Vec::new();
+        let Some(active) = all.active_version(name) else { return Ok(starts) };
+        let Some(delivery) = active.settings.delivery() else { return Ok(starts) };
+        // A deploy activates a version that is new, and the last.
+        let number = wanted.active_version;
+        let is_old = own.version(name, number).is_some() || all.version(name, number + 1).is_some();
+        let activation = match own.deployment(name).filter(|record| record.id == wanted.id) {
+            None => Activation::First,
+            Some(record) if record.active_version != number && is_old => {
+                Activation::Rollback { cut_off }
+            }
+            Some(_) => Activation::Deploy,
+        };
         let from = activation.start(delivery.from, active.created_ts, self.db.now());
-        let mut starts = BTreeMap::new();
-        for source in &active.settings.on {
-            for partition in self.db.topic(source)?.local_partitions().collect::<Vec<_>>() {
-                starts.insert(partition, self.db.position(partition, from).await?);
+        for lane in own.lanes(wanted.id, &active.settings.on) {
+            if self.db.views.cursor(lane).is_none() {
+                starts.push((lane, self.db.position(lane.source, from).await?));
             }
         }
         Ok(starts)
@@ -330,55 +295,54 @@ impl Deployments {
     fn plan_replica(
         &self,
         catalog: &CatalogCopy,
+        all: &Catalog,
         name: &DeploymentName,
-        (wanted, versions): &Definition,
-        active: &VersionRecord,
-        starts: &BTreeMap<PartitionId, Offset>,
-    ) -> Result<(CatalogChange, Vec<StartOffset>), Error> {
-        let mut change = replication();
-        let own = catalog.deployment(name);
-        let id = own.map_or_else(|| DeploymentId(change.next_offset(catalog)), |own| own.id);
+        starts: &BTreeMap<LaneId, Offset>,
+        first: &FirstStarts,
+        change: &mut CatalogChange,
+    ) -> Result<(), Error> {
+        let wanted = all.deployment(name);
+        let mut own = catalog.deployment(name);
+        if own.take_if(|own| wanted.is_none_or(|wanted| wanted.id != own.id)).is_some() {
+            self.plan_deletion(catalog, name, change)?;
+            first.lock().remove(name);
+        }
+        let Some((wanted, active)) = wanted.zip(all.active_version(name)) else { return Ok(()) };
+        let settings = &active.settings;
         let records_before = match own {
             Some(own) if own.active_version == wanted.active_version => own.records_before,
-            Some(own) => self.end_version(name, own, catalog, &active.settings, &mut change),
+            Some(own) => self.end_version(name, own, catalog, settings, change),
             None => 0,
         };
-        let resetting = DesiredState::Paused { reason: RESET_PAUSE_REASON.to_owned() };
-        let state = match own {
-            // Each shard resets its own lanes.
-            Some(own) if own.state == resetting || wanted.state == resetting => own.state.clone(),
-            _ => wanted.state.clone(),
-        };
-        // The IDs of HTTP requests derive from this key and from offsets that only this shard knows.
-        let lease_key =
-            wanted.lease_key.map(|[high, low]| [high ^ u64::from(self.db.shard().0), low]);
-        let replica = DeploymentRecord { id, records_before, state, lease_key, ..wanted.clone() };
-        if own.is_none_or(|own| **own != replica) {
-            change.catalog.push(CatalogRecord::Deployment(name.clone(), Some(replica)));
-        }
+        let known = own.map(|_| catalog.version_numbers(name)).unwrap_or_default();
         for (number, version) in
-            versions.iter().filter(|(number, _)| catalog.version(name, *number).is_none())
+            all.stored_versions(name).filter(|(number, _)| !known.contains(number))
         {
             let version = VersionRecord { records: 0, ..version.clone() };
-            change.catalog.push(CatalogRecord::Version(name.clone(), *number, Some(version)));
+            change.catalog.push(CatalogRecord::Version(name.clone(), number, Some(version)));
         }
-        for number in catalog.version_numbers(name) {
-            if versions.iter().all(|(kept, _)| *kept != number) {
-                change.catalog.push(CatalogRecord::Version(name.clone(), number, None));
+        let mut replica = self.deployment_replica(wanted, records_before);
+        // Each shard resets its own lanes.
+        let resetting = DesiredState::Paused { reason: RESET_PAUSE_REASON.to_owned() };
+        if let Some(own) = own.filter(|own| own.state == resetting || wanted.state == resetting) {
+            replica.state = own.state.clone();
+        }
+        change.catalog.push(CatalogRecord::Deployment(name.clone(), Some(replica)));
+        for number in known.into_iter().filter(|number| all.version(name, *number).is_none()) {
+            change.catalog.push(CatalogRecord::Version(name.clone(), number, None));
+        }
+        if self.supervisor.has_lanes_of(wanted) {
+            let deployment = wanted.id;
+            self.plan_requests(deployment, settings.http(), change);
+            let start = |source| {
+                Ok(starts.get(&LaneId { deployment, source }).copied().unwrap_or_default())
+            };
+            let began = self.db.plan_lanes(deployment, settings, start, catalog, change)?;
+            if own.is_none() {
+                first.lock().insert(name.clone(), began);
             }
         }
-        let settings = &active.settings;
-        let has_lanes = catalog
-            .lanes(id, settings.inputs())
-            .iter()
-            .all(|lane| self.db.views.cursor(*lane).is_some());
-        if settings.delivery().is_none() || (change.catalog.is_empty() && has_lanes) {
-            return Ok((change, Vec::new()));
-        }
-        self.plan_requests(id, settings.http(), &mut change);
-        let start = |partition| Ok(starts.get(&partition).copied().unwrap_or_default());
-        let first = self.db.plan_lanes(id, settings, start, catalog, &mut change)?;
-        Ok((change, first))
+        Ok(())
     }
 }
 

@@ -168,8 +168,13 @@ impl Deployments {
         if state == resetting {
             state = DesiredState::Paused { reason: MANUAL_PAUSE_REASON.to_owned() };
         }
-        self.commit_state(name, resetting).await?;
+        self.commit_state(name, resetting.clone()).await?;
         let moved = self.apply_moves(request, moves).await?;
+        if !self.db.is_controller() {
+            // The controller may have paused or resumed it meanwhile.
+            let defined = self.db.with_definitions(|all| Some(all.deployment(name)?.state.clone()));
+            state = defined.filter(|defined| *defined != resetting).unwrap_or(state);
+        }
         self.commit_state(name, state).await?;
         Ok(moved)
     }

@@ -16,7 +16,6 @@ use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use super::Deployments;
 use super::removal::Removal;
 use crate::Error;
-use crate::limits::REMOTE_CHECKS_MAX;
 use crate::settings::rejected;
 
 /// The name that the webhook of a binding has, and its own topics. None unless it is an HTTP subscription.
@@ -88,13 +87,12 @@ pub(super) fn check_deploy(
     Err(Error::UnknownDeployment(binding))
 }
 
-/// When the binding of an HTTP subscription expires unless it is confirmed. None for other deployments, and for a
-/// replica, which only the controller shard may delete.
+/// When the binding of an HTTP subscription expires unless it is confirmed. None for other deployments.
 fn expiry_ts(catalog: &Catalog, name: &DeploymentName) -> Option<Timestamp> {
     // The subscriptions of queues never expire, so their settings are not parsed.
     let version = catalog.active_version(name).filter(|version| !version.settings.needs_queue())?;
     SnsSubscriber::expiry_ts(&version.settings.config)
-        .filter(|_| is_http_subscription(catalog, name) && !catalog.is_replica(name))
+        .filter(|_| is_http_subscription(catalog, name))
 }
 
 fn has_expired(catalog: &Catalog, name: &DeploymentName, now: Timestamp) -> bool {
@@ -215,7 +213,6 @@ impl Deployments {
             let catalog = self.db.views.catalog();
             Parts::find(&catalog, &select(&catalog)?)
         };
-        let local = self.unshared_topics(&expected).await?;
         // In the order of their names, so that concurrent removals cannot deadlock.
         let mut locked = BTreeMap::new();
         for name in &expected.webhooks {
@@ -232,7 +229,7 @@ impl Deployments {
             if !is_stopped || !parts.topics.is_subset(&expected.topics) {
                 return Ok((CatalogChange::default(), None));
             }
-            let change = self.plan_with_parts(catalog, &mut removal, parts, &local)?;
+            let change = self.plan_with_parts(catalog, &mut removal, parts)?;
             Ok((change, Some(removal)))
         };
         let removed = self.db.change_catalog(plan).await;
@@ -251,7 +248,7 @@ impl Deployments {
     }
 
     /// What [`commit_removal`](Self::commit_removal) would delete for a binding.
-    pub(super) async fn binding_removal(
+    pub(super) fn binding_removal(
         &self,
         catalog: &CatalogCopy,
         name: &DeploymentName,
@@ -259,46 +256,21 @@ impl Deployments {
         let mut removal = Removal::default();
         removal.deployments.insert(name.clone());
         let parts = Parts::find(catalog, &removal);
-        let local = self.unshared_topics(&parts).await?;
-        self.plan_with_parts(catalog, &mut removal, parts, &local)?;
+        self.plan_with_parts(catalog, &mut removal, parts)?;
         Ok(removal)
     }
 
-    /// The topics among `parts` that no other shard uses.
-    async fn unshared_topics(&self, parts: &Parts) -> Result<BTreeSet<TopicName>, Error> {
-        Box::pin(self.db.release_route_only_pins()).await;
-        let mut local = BTreeSet::new();
-        let topics: Vec<TopicName> = parts.topics.iter().cloned().collect();
-        // Concurrently, because each check waits for a shard that does not respond.
-        for chunk in topics.chunks(REMOTE_CHECKS_MAX) {
-            let checks: Vec<_> =
-                chunk.iter().map(|topic| self.db.is_used_remotely(topic)).collect();
-            let results = join_all(checks).await;
-            for (topic, is_used) in chunk.iter().zip(results) {
-                match is_used {
-                    Ok(false) => {
-                        local.insert(topic.clone());
-                    }
-                    Ok(true) | Err(Error::UnknownTopic(_)) => {}
-                    Err(error) => return Err(error),
-                }
-            }
-        }
-        Ok(local)
-    }
-
-    /// Adds the webhooks of `parts` to a removal, and their unused topics that are `local`. Then
+    /// Adds the webhooks of `parts` to a removal, and their unused topics. Then
     /// [plans](Self::plan_removal) it.
     fn plan_with_parts(
         &self,
         catalog: &CatalogCopy,
         removal: &mut Removal,
         parts: Parts,
-        local: &BTreeSet<TopicName>,
     ) -> Result<CatalogChange, Error> {
         removal.deployments.extend(parts.webhooks);
         for topic in parts.topics {
-            if local.contains(&topic) && self.is_left_unused(catalog, removal, &topic) {
+            if self.is_left_unused(catalog, removal, &topic) {
                 removal.topics.insert(topic);
             }
         }
@@ -307,66 +279,7 @@ impl Deployments {
 
     /// Whether nothing in this shard needs the topic of a subscriber after a removal.
     fn is_left_unused(&self, catalog: &Catalog, removal: &Removal, topic: &TopicName) -> bool {
-        catalog.topic(topic).is_some_and(|record| record.layout.is_none() && record.owner.is_none())
-            && self.is_unused_locally(catalog, removal, topic)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use logmill_model::internal::{
-        CatalogRecord, DeploymentRecord, TopicLayout, TopicRecord, VersionRecord,
-    };
-    use logmill_model::{DeploymentId, OutputGrant, ShardId, TopicId, World};
-
-    use super::*;
-
-    /// A topic that is spread over two shards, as the shard `here` stores it.
-    fn spread_topic(here: ShardId) -> TopicRecord {
-        TopicRecord {
-            layout: Some(TopicLayout {
-                shards: vec![ShardId::CONTROLLER, ShardId(1)],
-                here: Some(here),
-            }),
-            ..TopicRecord::new(TopicId(16), 2, Timestamp(0))
-        }
-    }
-
-    /// Adds the binding of an HTTP subscription to `orders` that was never confirmed, and returns its name.
-    fn add_pending(catalog: &mut Catalog, source: &TopicName) -> DeploymentName {
-        let mark = "sns https raw arn:aws:sns:us-east-1:000000000000:orders:1";
-        let stored = r#"{"settings": {"state": "pending", "asked_ts": 1}}"#;
-        let name = SnsSubscriber::binding_name("orders", "1");
-        let topic = SnsSubscriber::parse(mark).unwrap().webhook_topic();
-        let mut settings = DeploymentSpec::new(&name, World::Binding);
-        settings.on = vec![source.clone()];
-        settings.out = vec![OutputGrant { alias: None, topic }];
-        settings.config = vec![
-            (DeploymentSpec::BINDING_MARK.to_owned(), mark.to_owned()),
-            (DeploymentSpec::BINDING_SNS_SUBSCRIPTION.to_owned(), stored.to_owned()),
-        ];
-        let record = DeploymentRecord::new(DeploymentId(1), World::Binding);
-        let version = VersionRecord {
-            digest: None,
-            settings,
-            created_ts: Timestamp(0),
-            note: None,
-            records: 0,
-        };
-        catalog.apply(&CatalogRecord::Deployment(name.clone(), Some(record)));
-        catalog.apply(&CatalogRecord::Version(name.clone(), 1, Some(version)));
-        name
-    }
-
-    #[test]
-    fn the_replica_of_a_subscription_does_not_expire() {
-        let source: TopicName = "topic..orders".parse().unwrap();
-        let now = Timestamp(4_000_000_000_000);
-        for (here, expires) in [(ShardId::CONTROLLER, true), (ShardId(1), false)] {
-            let mut catalog = Catalog::default();
-            catalog.apply(&CatalogRecord::Topic(source.clone(), Some(spread_topic(here))));
-            let name = add_pending(&mut catalog, &source);
-            assert_eq!(has_expired(&catalog, &name, now), expires, "{here:?}");
-        }
+        catalog.topic(topic).is_some_and(|record| record.is_local() && record.owner.is_none())
+            && self.is_unused_after(catalog, removal, topic)
     }
 }

@@ -5,13 +5,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use logmill_model::internal::{PlacedName, TopicRecord};
+use logmill_model::internal::TopicRecord;
 use logmill_model::{
     DeploymentId, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
-    FilterPolicyScope, KafkaSettings, ModuleLimits, OutputGrant, PolicyChange, RecordConditions,
-    Right, StartPosition, TopicLabels, TopicName, TopicPolicy, Unrouted, World,
+    FilterPolicyScope, ModuleLimits, OutputGrant, PolicyChange, RecordConditions, Right,
+    StartPosition, TopicLabels, TopicName, TopicPolicy, Unrouted, World,
 };
+use logmill_model::{Placement, ShardId};
 use logmill_state::database::CatalogChange;
+use logmill_state::database::Database;
 use logmill_state::internal::CatalogRecord;
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use logmill_wire::DeployRequest;
@@ -23,6 +25,9 @@ use super::{Deployments, run_to_completion};
 use crate::dependencies::{never, outlives, second_topic};
 use crate::settings::{ResolvedSettings, rejected};
 use crate::{Error, Principal, QueueHolder};
+
+/// The placement of the topics that clients declare.
+const DECLARED: Placement = Placement { shard_offset: 0, spread: false };
 
 /// A queue on the topic of the same name, which is created with one partition if it is missing.
 #[derive(Debug, Clone)]
@@ -182,6 +187,7 @@ impl BindingEnds {
 
 /// Adds the creation of an [implicit](ImplicitTopics) topic to a change.
 pub(super) fn create_implicit(
+    db: &Database,
     change: &mut CatalogChange,
     catalog: &CatalogCopy,
     topic: &TopicName,
@@ -190,23 +196,23 @@ pub(super) fn create_implicit(
     labels.0.insert(TopicLabels::IMPLICIT.to_owned(), "true".to_owned());
     let labels = TopicLabels::default().changed(&labels.into_change())?;
     let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
-    change.create_topic(catalog, topic, 1, policy, None);
-    change.configure_topic(&KafkaSettings::default(), &labels);
+    change.create_topic(catalog, topic, 1, policy, db.directory.layout(DECLARED)).labels = labels;
     Ok(())
 }
 
 /// The change that creates the missing topics for which `is_used` holds. A deploy needs `deploy` on those.
 pub(super) fn plan_declared(
+    db: &Database,
     catalog: &CatalogCopy,
     declared: &DeclaredTopics,
     is_used: impl Fn(&TopicName) -> bool,
 ) -> Result<CatalogChange, Error> {
     let mut change = CatalogChange::default();
     for (topic, (policy, labels)) in declared {
-        if is_used(topic) && catalog.reachable_topic(topic).is_none() {
+        if is_used(topic) && catalog.topic(topic).is_none() {
             let labels = TopicLabels::default().changed(&labels.clone().into_change())?;
-            change.create_topic(catalog, topic, 1, *policy, None);
-            change.configure_topic(&KafkaSettings::default(), &labels);
+            change.create_topic(catalog, topic, 1, *policy, db.directory.layout(DECLARED)).labels =
+                labels;
         }
     }
     Ok(change)
@@ -286,12 +292,13 @@ impl Binding {
             self.to_request().patch.apply(&mut settings, &mut ModuleLimits::default()).is_ok();
         let outputs = self.outputs().filter(|topic| !(is_valid && outlives(&settings, topic)));
         let topics = std::iter::once(self.source.clone()).chain(outputs);
-        topics.filter(|topic| catalog.reachable_topic(topic).is_none()).collect()
+        topics.filter(|topic| catalog.topic(topic).is_none()).collect()
     }
 
     /// The change that creates its missing topics. Fails unless all of those are implicit or declared.
     fn plan_topics(
         &self,
+        db: &Database,
         principal: &Principal,
         catalog: &CatalogCopy,
         ends: &BindingEnds,
@@ -305,13 +312,13 @@ impl Binding {
         if missing.contains(&self.source) && is_declared(&self.source) {
             principal.authorize_exchange(catalog, &self.source)?;
         }
-        let mut change = plan_declared(catalog, declared, |topic| {
+        let mut change = plan_declared(db, catalog, declared, |topic| {
             missing.contains(topic) && is_declared(topic)
         })?;
         missing.retain(|topic| !is_declared(topic));
         for topic in missing {
             let labels = implicit.get(&topic).ok_or_else(|| Error::UnknownTopic(topic.clone()))?;
-            create_implicit(&mut change, catalog, &topic, labels.clone())?;
+            create_implicit(db, &mut change, catalog, &topic, labels.clone())?;
         }
         Ok(change)
     }
@@ -396,9 +403,9 @@ impl Deployments {
         let record = catalog.deployment(name).ok_or_else(unknown)?;
         require_queue(name, record.world)?;
         require_holder(catalog, name, holder)?;
-        if !catalog.shards_of(&PlacedName::Deployment(name.clone())).is_empty() {
+        if record.shards != [ShardId::CONTROLLER] {
             return Err(Error::QueueRejected(format!(
-                "queue {name} is spread over shards, and cannot have sessions; use another name"
+                "queue {name} is spread over shards or has a shard offset, and cannot have sessions; use another name"
             )));
         }
         let settings = catalog.active_version(name).ok_or_else(unknown)?.settings.clone();
@@ -488,10 +495,8 @@ impl Deployments {
         let labels = TopicLabels::default().changed(&declaration.labels.clone().into_change())?;
         let is_adoptable =
             self.db.views.catalog().topic(&topic).is_some() && self.may_take_over(&topic);
-        // A table in another shard cannot hold the start of the topic.
-        let is_shared = is_adoptable && Box::pin(self.db.is_used_remotely(&topic)).await?;
         let retention = |kept: &TopicPolicy| {
-            let needs_records = is_shared || kept.compact || kept.dedupe_window_ms.is_some();
+            let needs_records = kept.compact || kept.dedupe_window_ms.is_some();
             PolicyChange {
                 retention_time_ms: policy.as_change().retention_time_ms,
                 remove_processed: (!needs_records).then_some(policy.remove_processed),
@@ -501,9 +506,9 @@ impl Deployments {
         let add_topic = |catalog: &CatalogCopy| -> Result<CatalogChange, Error> {
             let mut change = CatalogChange::default();
             match catalog.topic(&topic) {
-                Some(existing) if existing.layout.is_some() => {
+                Some(existing) if !existing.is_local() => {
                     return Err(rejected(format!(
-                        "topic {topic} is spread over shards; use another name"
+                        "topic {topic} is spread over shards or has a shard offset; use another name"
                     )));
                 }
                 Some(existing) if is_adoptable && self.may_take_over_in(catalog, &topic) => {
@@ -514,14 +519,21 @@ impl Deployments {
                     }
                 }
                 // The deletion of the queue must not take it for its own.
-                Some(existing) if !existing.exists_for_queue() && existing.moving.is_none() => {
+                Some(existing) if !existing.exists_for_queue() => {
                     let marked = TopicRecord { is_independent: true, ..(**existing).clone() };
                     change.catalog.push(CatalogRecord::Topic(topic.clone(), Some(marked)));
                 }
                 Some(_) => {}
                 None => {
-                    change.create_topic(catalog, &topic, 1, policy, None);
-                    change.configure_topic(&KafkaSettings::default(), &labels);
+                    change
+                        .create_topic(
+                            catalog,
+                            &topic,
+                            1,
+                            policy,
+                            self.db.directory.layout(DECLARED),
+                        )
+                        .labels = labels.clone();
                 }
             }
             Ok(change)
@@ -541,10 +553,7 @@ impl Deployments {
         if plan.keeps_version() {
             return Ok(());
         }
-        self.require_deployment(name, &plan.settings.on)?;
         self.check_dependencies(name, &plan.settings)?;
-        let _linked = Box::pin(self.link_topics(name, &plan.settings)).await?;
-        let _rewiring = Box::pin(self.begin_rewiring(name, &plan.settings)).await?;
         Box::pin(self.prepare_version(name, &plan.settings, None, request.confirmed)).await?;
         Box::pin(self.commit_deploy(request, &plan, prepare)).await?;
         Box::pin(self.supervisor.activate(name)).await;
@@ -571,7 +580,7 @@ impl Deployments {
             Box::pin(this.delete_if_ended(&name)).await?;
             let state = this.use_queue(&this.db.views.catalog(), &name, holder)?;
             // Also checked here, so that the lanes are not interrupted.
-            if only.empty && state.ready > 0 {
+            if only.empty && (state.ready > 0 || this.has_records_in_transit(&state.topic).await?) {
                 return Err(not_empty(&name));
             }
             let running = this.supervisor.get(&name);
@@ -593,14 +602,12 @@ impl Deployments {
     ///
     /// # Errors
     /// [`Error::UnknownTopic`]; [`Error::TopicInUse`] if anything else uses it, or `if_unused` is set and it
-    /// is the source of a binding; [`Error::TopicInUseRemotely`].
+    /// is the source of a binding.
     pub async fn remove_topic(&self, topic: TopicName, if_unused: bool) -> Result<Removal, Error> {
         let this = self.clone();
         let change = async move {
             let _change = this.supervisor.control.begin().await;
-            if this.db.is_used_remotely(&topic).await? {
-                return Err(Error::TopicInUseRemotely(topic));
-            }
+            this.db.topic(&topic)?;
             let select = |catalog: &CatalogCopy| -> Result<Removal, Error> {
                 let mut removal = Removal::default();
                 removal.add_with_bindings(catalog, &topic, if_unused)?;
@@ -662,7 +669,7 @@ impl Deployments {
                     return Err(Error::UnknownDeployment(binding.name.clone()));
                 }
                 ends.check(catalog, &binding.source)?;
-                let change = binding.plan_topics(&principal, catalog, &ends)?;
+                let change = binding.plan_topics(&this.db, &principal, catalog, &ends)?;
                 binding.check_holder(catalog, holder)?;
                 Ok(change)
             };
@@ -671,30 +678,6 @@ impl Deployments {
             Ok(!replace)
         })
         .await
-    }
-
-    /// Lets an alternate of this catalog forward to its exchange, which has appeared in another shard. If that is
-    /// its second topic, a new version swaps the two, because only an output is checked against the deployments of
-    /// other shards. The deploy of the active version has authorized both.
-    pub(crate) async fn link_exchange(
-        &self,
-        catalog: &Catalog,
-        name: &DeploymentName,
-        exchange: &TopicName,
-    ) -> Result<(), Error> {
-        let Some(version) = catalog.active_version(name) else { return Ok(()) };
-        if version.settings.outputs().any(|output| output == exchange) {
-            return Box::pin(self.link_topics(name, &version.settings)).await.map(drop);
-        }
-        let Some(mut binding) = Binding::find(catalog, name) else { return Ok(()) };
-        let former = std::mem::replace(&mut binding.destination, exchange.clone());
-        for (key, value) in &mut binding.config {
-            if key.as_str() == DeploymentSpec::BINDING_SECOND_TOPIC {
-                *value = former.to_string();
-            }
-        }
-        let ends = BindingEnds::default();
-        Box::pin(self.bind(&Principal::Operator, binding, ends, true, None)).await.map(drop)
     }
 
     /// Deletes a binding, and returns what was deleted with it; `None` if it did not exist.

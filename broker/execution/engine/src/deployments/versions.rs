@@ -110,8 +110,6 @@ impl Deployments {
         principal.authorize_reads(&catalog, target)?;
         require_complete_reset(&catalog, name)?;
         self.check_dependencies(name, target)?;
-        let _linked = self.link_topics(name, target).await?;
-        let _rewiring = Box::pin(self.begin_rewiring(name, target)).await?;
         let mut effects = rollback_effects(name, to, active, target);
         if !effects.is_empty() && !confirmed {
             // One confirmation covers everything, so it must name the other losses too.
@@ -124,7 +122,7 @@ impl Deployments {
         let deployed = match self.prepare_version(name, target, None, confirmed).await {
             Ok(()) => {
                 let _replays = self.replays.lock_for(target.world()).await;
-                self.db.change_catalog(change).await
+                self.commit_version(change).await
             }
             Err(error) => Err(error),
         };
@@ -139,7 +137,7 @@ impl Deployments {
         name: &DeploymentName,
         to: u32,
         catalog: &CatalogCopy,
-    ) -> Result<(CatalogChange, Deployed), Error> {
+    ) -> Result<(CatalogChange, super::commit::Activated), Error> {
         let record = catalog.existing(name)?;
         let target = version(catalog, name, to)?;
         let on = &target.settings.on;
@@ -150,11 +148,11 @@ impl Deployments {
         stream::check_deploy(catalog, name, &target.settings)?;
         route_only::check_deploy(catalog, &target.settings)?;
         let mut read = on.iter().chain(target.settings.tables());
-        if let Some(missing) = read.find(|topic| catalog.reachable_topic(topic).is_none()) {
+        if let Some(missing) = read.find(|topic| catalog.topic(topic).is_none()) {
             return Err(Error::UnknownTopic(missing.clone()));
         }
         let mut change = CatalogChange::default();
-        let created = self.create_missing(name, &target.settings, catalog, &mut change)?;
+        let created = self.create_missing(name, &target.settings, None, catalog, &mut change)?;
         let before = version(catalog, name, record.active_version)?;
         let records_before = self.end_version(name, record, catalog, &target.settings, &mut change);
         let active_version = to;
@@ -162,6 +160,7 @@ impl Deployments {
         let activated =
             DeploymentRecord { active_version, state, records_before, ..(**record).clone() };
         change.catalog.push(CatalogRecord::Deployment(name.clone(), Some(activated)));
+        let readers = self.supervisor.place(catalog, &mut change, Some(name))?;
         let start = match record.world.has_lanes() {
             true => {
                 let latest = |partition| {
@@ -182,7 +181,7 @@ impl Deployments {
             changed: difference(before, target),
             is_stream: target.settings.stream().is_some(),
         };
-        Ok((change, deployed))
+        Ok((change, (deployed, readers)))
     }
 
     /// Finalizes the record count of the active version. Returns the total so far, which is the

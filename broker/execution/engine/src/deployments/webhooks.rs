@@ -220,7 +220,17 @@ impl Deployments {
         known: &[SecretHeader],
     ) -> Result<DeployRequest, Error> {
         let CreateWebhook { name, url, filter, expression, allow_private, headers, .. } = request;
-        let CreateWebhook { on, from, max_attempts, backoff, order, paused, owner, .. } = request;
+        let CreateWebhook {
+            on,
+            from,
+            max_attempts,
+            backoff,
+            order,
+            paused,
+            owner,
+            shard_offset,
+            ..
+        } = request;
         let mut settings = WebhookSettings {
             url,
             keys,
@@ -243,7 +253,12 @@ impl Deployments {
         let on = Some(on);
         let patch =
             DeploymentPatch { on, from, max_attempts, backoff, order, ..Default::default() };
-        Ok(DeployRequest { paused, owner, ..DeployRequest::webhook(name, settings, patch) })
+        Ok(DeployRequest {
+            paused,
+            owner,
+            shard_offset,
+            ..DeployRequest::webhook(name, settings, patch)
+        })
     }
 
     /// Changes the settings of a webhook, and keeps its signing secrets.

@@ -7,9 +7,7 @@ use logmill_model::{
     GroupName, Offset, PartitionId, Right, ShardId, StartPosition, TopicId, TopicName,
 };
 use logmill_state::database::backlog::Backlog;
-use logmill_state::database::peers::PeerRequest;
 use logmill_state::internal::{CommittedRecord, GroupsRecord};
-use logmill_state::response;
 use logmill_wire::{
     GroupDescription, GroupMember, GroupPartition, GroupReset, GroupState, MovedOffset,
     TopicPartition,
@@ -155,9 +153,7 @@ impl Groups {
         let db = &self.db;
         let removed_before =
             |start: Offset| committed.map_or(0, |next| start.0.saturating_sub(next.0));
-        let spread = || db.topic(&topic).ok()?.remote_shard(partition);
-        if let Some(shard) = db.group_topic(&topic).ok()?.shard.or_else(spread) {
-            // A backup served by a standalone broker has no other shards.
+        if let Some(shard) = db.topic(&topic).ok()?.remote_shard(partition) {
             let contents = db.directory.cluster.as_ref()?.contents();
             // The offsets that its owner has published are a few seconds old.
             let published = contents
@@ -215,22 +211,15 @@ impl Groups {
     /// # Errors
     /// [`Error::UnknownTopic`].
     pub fn partitions_for_groups(&self, topic: &TopicName) -> Result<u32, Error> {
-        Ok(self.db.group_topic(topic)?.partitions)
+        Ok(self.db.topic(topic)?.partitions)
     }
 
-    /// Checks that a topic has records for a group to commit. That of another shard is checked as its owner
-    /// has last published it.
+    /// Checks that a topic has records for a group to commit.
     ///
     /// # Errors
     /// [`Error::InvalidParameter`] if it is route-only.
     pub fn require_stored(&self, topic: &TopicName) -> Result<(), Error> {
-        let is_route_only = match self.db.views.catalog().topic(topic) {
-            Some(record) => record.policy.route_only,
-            None => (self.db.directory.contents().values()).any(|shard| {
-                shard.topics.get(topic).is_some_and(|record| record.policy.route_only)
-            }),
-        };
-        if is_route_only {
+        if self.db.topic(topic).is_ok_and(|record| record.policy.route_only) {
             return Err(Error::InvalidParameter(format!(
                 "topic {topic} is route-only and stores no records, so a group has no offsets in it"
             )));
@@ -252,7 +241,7 @@ impl Groups {
     pub async fn reset(&self, reset: &GroupReset) -> Result<Vec<MovedOffset>, Error> {
         let GroupReset { group: name, topic, partition: only, to, dry_run } = reset;
         let db = &self.db;
-        let count = db.group_topic(topic)?.partitions;
+        let count = db.topic(topic)?.partitions;
         if let Some(only) = only {
             db.group_partition(&TopicPartition { topic: topic.clone(), partition: *only })?;
         }
@@ -298,20 +287,17 @@ impl Groups {
         at: StartPosition,
     ) -> Result<BTreeMap<u32, Offset>, Error> {
         let db = &self.db;
-        let home = db.group_topic(topic)?.shard;
-        let record = db.topic(topic).ok();
+        let record = db.topic(topic)?;
         let mut by_shard = BTreeMap::<ShardId, Vec<u32>>::new();
         for &index in indexes {
-            if let Some(shard) = record.as_ref().map_or(home, |record| record.remote_shard(index)) {
+            if let Some(shard) = record.remote_shard(index) {
                 by_shard.entry(shard).or_default().push(index);
             }
         }
         let mut all = BTreeMap::new();
         for (shard, partitions) in by_shard {
-            let resolve = |at: StartPosition| {
-                let request = PeerRequest::Offsets(topic.clone(), partitions.clone(), at);
-                db.peers.call(shard, request, response!(Offsets(offsets)))
-            };
+            let resolve =
+                |at: StartPosition| db.peers.offsets(shard, topic.clone(), partitions.clone(), at);
             let offsets = if let StartPosition::Offset(asked) = at {
                 // Checked here, because any error of another shard means that it is unavailable.
                 let starts = resolve(StartPosition::Earliest).await?;

@@ -522,7 +522,7 @@ impl LaneContext {
     /// Returns the module's output and dead-letter topics that do not exist.
     pub(super) fn missing_topics(&self, catalog: &Catalog) -> Vec<TopicName> {
         let topics = self.grants.topics().chain([&self.spec().dlq]);
-        topics.filter(|topic| catalog.reachable_topic(topic).is_none()).cloned().collect()
+        topics.filter(|topic| catalog.topic(topic).is_none()).cloned().collect()
     }
 }
 

@@ -75,7 +75,7 @@ impl Lane {
             return Vec::new();
         };
         let catalog = self.db.views.catalog();
-        let topics = context.tables.iter().filter_map(|(name, _)| catalog.reachable_topic(name));
+        let topics = context.tables.iter().filter_map(|(name, _)| catalog.topic(name));
         let unread = topics.flat_map(|topic| topic.table_partitions()).map(|partition| {
             let next =
                 self.progress().map_or(Offset::ZERO, |progress| progress.table_position(partition));

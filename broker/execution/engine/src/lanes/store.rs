@@ -154,7 +154,7 @@ impl<C: CallClaims> CallStore<C> {
     pub(crate) fn deny_claims_if_spread(&self, db: &Database, source: PartitionId) {
         let catalog = db.views.catalog();
         let topic = catalog.topic_name(source.topic).and_then(|name| catalog.topic(name));
-        self.lock().is_spread = topic.is_some_and(|topic| topic.shards().len() > 1);
+        self.lock().is_spread = topic.is_some_and(|topic| topic.is_spread());
     }
 
     /// Starts a record, discarding any changes of the previous one that were not kept. A timer that is

@@ -57,7 +57,7 @@ pub(crate) struct StreamCall {
 impl StreamContext {
     /// Creates a context that does not check keys.
     pub(crate) fn new(spec: &StreamSpec, catalog: &Catalog) -> Self {
-        let table = |name: &TopicName| Some((name.clone(), catalog.reachable_topic(name)?.id));
+        let table = |name: &TopicName| Some((name.clone(), catalog.topic(name)?.id));
         let tables = spec.tables.iter().filter_map(table).collect();
         Self { spec: spec.clone(), tables, partitioners: None }
     }

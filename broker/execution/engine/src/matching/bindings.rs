@@ -131,34 +131,8 @@ pub(crate) enum NoExchange {
         "the alternate exchange is an unauthorized topic; redeclare the first exchange with `produce` and `deploy` on that topic"
     )]
     Denied,
-    #[error(
-        "the alternate exchange may be in another shard; move its topic to the shard of the first exchange"
-    )]
-    Remote,
     #[error("the alternate exchange has a router; replace that with a binding")]
     Routed,
-    #[error(
-        "the alternate exchange is in another shard and has a router or bindings; remove those"
-    )]
-    Chained,
-    #[error(
-        "the alternate exchange is in another shard; make its topic the destination of the binding"
-    )]
-    Fixed,
-    #[error("waiting for the shard of its alternate exchange")]
-    Unpublished,
-    #[error("being connected to its alternate exchange in another shard")]
-    Unlinked,
-}
-
-impl NoExchange {
-    /// The reason of the failure. Two of these end without a user's action.
-    fn reason(self) -> &'static str {
-        match self {
-            Self::Unpublished | Self::Unlinked => NoRoute::PENDING,
-            _ => NoRoute::UNROUTED,
-        }
-    }
 }
 
 /// A topic that a binding sends a record to, with that binding unless the topic is its alternate.
@@ -175,8 +149,6 @@ pub(crate) struct NoRoute {
 impl NoRoute {
     /// The reason if no binding matches, and no alternate takes the record.
     pub(crate) const UNROUTED: &str = "unrouted";
-    /// The reason if an alternate will soon take the record, so that the write can be retried.
-    pub(crate) const PENDING: &str = "pending";
 }
 
 /// Why a destination lacks the queue that its binding needs.
@@ -562,7 +534,7 @@ impl Bindings {
         if let Some((name, why)) = obstacle.filter(|_| next.is_empty()) {
             failures
                 .missing_copy
-                .get_or_insert_with(|| no_route(name, why.reason(), why.to_string()));
+                .get_or_insert_with(|| no_route(name, NoRoute::UNROUTED, why.to_string()));
         }
         next
     }

@@ -305,17 +305,15 @@ impl BatchAccumulator {
         write: &RecordWrite,
         keyless: u64,
     ) -> Result<PartitionId, TopicMissing> {
-        let topic = catalog
-            .reachable_topic(&write.topic)
-            .ok_or_else(|| TopicMissing(write.topic.clone()))?;
+        let topic = catalog.topic(&write.topic).ok_or_else(|| TopicMissing(write.topic.clone()))?;
         let index = match &write.record.key {
             Some(key) => partition_of_key(key, topic.partitions),
             None => u32::try_from(keyless % u64::from(topic.partitions.max(1)))
                 .expect("less than a u32"),
         };
         // A dead letter stays in its lane's shard, which lists and redrives it.
-        let is_dead_letter = topic.layout.is_some()
-            && write.record.control(logmill_model::DeadLetter::MARKER).is_some();
+        let is_dead_letter =
+            topic.is_spread() && write.record.control(logmill_model::DeadLetter::MARKER).is_some();
         let is_local = is_dead_letter || (self.is_transactional && write.record.key.is_none());
         let index = if is_local { topic.local_index(index) } else { index };
         let partition = PartitionId::new(topic.id, index);

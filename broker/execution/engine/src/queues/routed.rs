@@ -64,7 +64,7 @@ impl QueueLane {
     /// Checks a destination of the route. One that was deleted since it was looked up drops its records.
     fn check_destination(&self, topic: &TopicName) -> Result<(), WaitReason> {
         let table = self.commits.rules.table();
-        table.catalog.reachable_topic(topic).map_or(Ok(()), |_| self.check_topic_in(&table, topic))
+        table.catalog.topic(topic).map_or(Ok(()), |_| self.check_topic_in(&table, topic))
     }
 
     /// Decides where a failed record goes.
@@ -97,12 +97,7 @@ impl QueueLane {
             Routing::Keep(WaitReason::for_topic(topic, format!("topic {topic} {obstacle}")))
         };
         if !self.has_destination(route, &topic) {
-            let is_remote =
-                db.directory.cluster.is_some() && db.find_remote_topic(&topic).await?.is_some();
-            return Ok(match is_remote {
-                true => keep(&topic, "is in another shard; route to one in the queue's shard"),
-                false => Routing::Drop,
-            });
+            return Ok(Routing::Drop);
         }
         let Some(record) = record else {
             let obstacle = format!(
@@ -212,7 +207,7 @@ impl QueueLane {
     /// Whether a topic exists. One that a key names must also be read by the queue of its name.
     fn has_destination(&self, route: &DeadLetterRoute, topic: &TopicName) -> bool {
         let catalog = self.driver.db.views.catalog();
-        catalog.reachable_topic(topic).is_some()
+        catalog.topic(topic).is_some()
             && (matches!(route.target, RouteTarget::Topic(_)) || has_queue(&catalog, topic))
     }
 }

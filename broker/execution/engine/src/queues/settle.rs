@@ -148,7 +148,7 @@ impl QueueLane {
         if !self.driver.db.space_level().admits(CommitClass::Produce) {
             return Err("disk full".to_owned().into());
         }
-        let Some(topic) = catalog.reachable_topic(name) else {
+        let Some(topic) = catalog.topic(name) else {
             let text = format!("topic {name} does not exist; create it to continue");
             return Err(WaitReason::for_topic(name, text));
         };

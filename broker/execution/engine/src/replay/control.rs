@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use logmill_model::internal::{PlacedName, Wiring};
 use logmill_model::{
     DeploymentId, DeploymentSpec, LaneId, PartitionId, ResourceKind, Right, ShardId, StartPosition,
     TopicName, TopicPolicy, World,
@@ -72,8 +71,9 @@ impl Replays {
             })?;
         }
         principal.authorize_state_history(&catalog, name)?;
-        placement::check(db, &request, &version).await?;
-        let shards = catalog.shards_of(&PlacedName::Deployment(name.clone())).to_vec();
+        placement::check(db, &request, &version)?;
+        let shards = placement::parts(&deployment.shards);
+        let rate_shares = placement::rate_shares(&request, &deployment.shards);
         let evicted = placement::evict_parts(db, &shards).await?;
         let former = order::former_sources(principal, name, &version.version.settings, &catalog);
         for used in std::iter::once(&mut version).chain(&mut baseline) {
@@ -93,7 +93,7 @@ impl Replays {
             mode,
             compare: request.compare,
             rate: request.rate,
-            rate_shares: placement::rate_shares(&request, &shards),
+            rate_shares,
             shards,
             again: request.again,
             failed: request.failed,
@@ -128,8 +128,7 @@ impl Replays {
         authorize(principal, id, &record)?;
         let outputs = destinations(id, &record);
         routers::check_replay(&db.views.catalog(), &outputs)?;
-        let _announced = Box::pin(placement::check_readers(db, &record, outputs)).await?;
-        if mode == ReplayMode::Shadow {
+        if mode == ReplayMode::Shadow && db.is_controller() {
             self.create_shadow_topics(id, &record).await?;
         }
         super::commit_replay(db, id, record, evicted).await?;
@@ -150,18 +149,6 @@ impl Replays {
         let replays = self.db.views.replays();
         let mut unfinished = replays.all().filter(|(_, record, _)| !record.state.has_ended());
         unfinished.any(|(id, record, _)| destinations(id, record).contains(topic))
-    }
-
-    /// How the running and paused replays write to topics; empty for a standalone broker.
-    pub(crate) fn wiring(&self) -> Vec<Wiring> {
-        if self.db.directory.cluster.is_none() {
-            return Vec::new();
-        }
-        let replays = self.db.views.replays();
-        let unfinished = replays.all().filter(|(_, record, _)| !record.state.has_ended());
-        unfinished
-            .map(|(id, record, _)| placement::wiring_of(&self.db, record, destinations(id, record)))
-            .collect()
     }
 
     /// The version that handles the records: one of the deployment, or one that is yet to be deployed.
@@ -296,35 +283,37 @@ impl Replays {
 
     async fn create_shadow_topics(&self, id: ReplayId, record: &ReplayRecord) -> Result<(), Error> {
         let originals = written_topics(record);
-        let is_spread = !record.shards.is_empty();
         let create = |catalog: &logmill_state::views::catalog::CatalogCopy| {
             let mut change = CatalogChange::default();
+            let shards = &catalog.existing(&record.name)?.shards;
+            let placement =
+                logmill_model::Placement { shard_offset: shards[0].0, spread: shards.len() > 1 };
             for topic in &originals {
                 let shadow = shadow_topic(topic, id)?;
-                let source = record.version.version.settings.on.first().filter(|_| is_spread);
-                let create = source.map_or_else(
-                    || format!("`logmill topic create {shadow}`"),
-                    |source| format!("`logmill topic create {shadow} --like {source}`"),
-                );
-                match catalog.topic(&shadow) {
-                    Some(found) if !is_spread || found.shards() == record.shards => continue,
-                    None if !is_spread || self.db.shard() == ShardId::CONTROLLER => {}
-                    _ => {
+                match catalog.topic(&shadow).map(|found| found.shards()) {
+                    Some(found) if shards.iter().all(|shard| found.contains(shard)) => continue,
+                    Some(_) => {
                         return Err(rejected(format!(
-                            "topic {shadow} is not in all shards of {}; create it with {create}",
+                            "topic {shadow} must have the partitions and shard offset of the sources of {}",
                             record.name
                         )));
                     }
+                    None => {}
                 }
                 if !self.create_topics {
                     return Err(rejected(format!(
-                        "topic {shadow} does not exist, and this broker does not create topics automatically; create it with {create}"
+                        "topic {shadow} does not exist, and this broker does not create topics automatically; create it with `logmill topic create {shadow}`"
                     )));
                 }
-                let partitions = catalog.reachable_topic(topic).map_or(1, |topic| topic.partitions);
-                let partitions = placement::shadow_partitions(partitions, &record.shards);
-                change.create_topic(catalog, &shadow, partitions, TopicPolicy::default(), None);
-                change.spread_topic(&record.shards);
+                let partitions = catalog.topic(topic).map_or(1, |topic| topic.partitions);
+                let partitions = partitions.max(crate::settings::placement::count(shards));
+                change.create_topic(
+                    catalog,
+                    &shadow,
+                    partitions,
+                    TopicPolicy::default(),
+                    self.db.directory.layout(placement),
+                );
             }
             Ok((change, ()))
         };

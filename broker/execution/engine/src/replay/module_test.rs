@@ -363,6 +363,7 @@ fn envelope(base_offset: Offset, append_ts: Timestamp, hops: u8, batch: &RecordB
         bytes: 0,
         crc: 0,
         rewritten: false,
+        awaits_routing: false,
         compression: batch.compression(),
         hops,
         transaction: None,

@@ -176,16 +176,11 @@ impl<'a> Copier<'a> {
         if let Some(skipped) = &destinations.failures.subscriber {
             self.report_skipped(source.topic, skipped);
         }
-        match &destinations.failures.missing_copy {
-            Some(NoRoute { binding, reason: NoRoute::PENDING, detail }) => {
-                let deployment = binding.clone();
-                return Err(Error::RouterNotReady { deployment, state: detail.clone() });
-            }
-            // The alternate exchange cannot be reached, and a `basic.nack` has no reason.
-            Some(NoRoute { binding, reason: NoRoute::UNROUTED, detail }) => {
-                table.record_undelivered(binding, detail);
-            }
-            _ => {}
+        // The alternate exchange cannot be reached, and a `basic.nack` has no reason.
+        if let Some(NoRoute { binding, reason: NoRoute::UNROUTED, detail }) =
+            &destinations.failures.missing_copy
+        {
+            table.record_undelivered(binding, detail);
         }
         let deaths = record.control(DeathHistory::HEADER).and_then(DeathHistory::decode);
         let (copies, bytes) = measure(table, &destinations, record, deaths.as_ref());

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use logmill_model::internal::{PlacedName, PlacedPolicy};
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{DeploymentName, QueuePolicy, Record, RecordBatch, SnsSubscriber, TopicName};
 use logmill_state::views::catalog::Catalog;
@@ -12,7 +11,7 @@ use crate::Error;
 use crate::matching::bindings::{NoQueue, Restriction};
 use crate::matching::sns_message_bytes;
 
-/// The policies of the queues of a shard and, in the controller shard, of all others.
+/// The policies of the queues.
 #[derive(Default)]
 pub(crate) struct QueuePolicies {
     by_queue: HashMap<DeploymentName, Arc<Parsed>>,
@@ -32,39 +31,29 @@ impl QueuePolicies {
     pub(super) fn build(catalog: &Catalog, previous: Option<&Self>) -> Self {
         let mut policies = Self::default();
         for (name, settings) in catalog.active_settings() {
-            if let Some(policy) = PlacedPolicy::from_settings(settings) {
-                policies.add(name, &policy, policy.on.iter(), previous);
-            }
-        }
-        for (name, place) in catalog.places() {
-            if let (PlacedName::Deployment(queue), Some(policy)) = (name, &place.policy) {
-                // A backup of the controller shard that is served alone may have reused the names.
-                let topics = policy.on.iter().filter(|topic| catalog.topic(topic).is_none());
-                policies.add(queue, policy, topics, previous);
-            }
+            policies.add(name, settings, previous);
         }
         policies
     }
 
-    fn add<'a>(
+    fn add(
         &mut self,
         queue: &DeploymentName,
-        placed: &PlacedPolicy,
-        topics: impl Iterator<Item = &'a TopicName> + Clone,
+        settings: &logmill_model::DeploymentSpec,
         previous: Option<&Self>,
     ) {
-        if let Some(max) = placed.message_bytes_max {
-            for topic in topics.clone() {
+        if let Some(max) = settings.queue_message_bytes_max() {
+            for topic in &settings.on {
                 self.size_limits.entry(topic.clone()).or_default().insert(queue.clone(), max);
             }
         }
-        let Some(json) = placed.json.as_deref() else { return };
+        let Some(json) = settings.queue_policy() else { return };
         let known = previous.and_then(|previous| previous.by_queue.get(queue));
         let parsed = known.filter(|known| known.json == json).cloned().unwrap_or_else(|| {
             let policy = QueuePolicy::parse(json, queue.as_str()).ok();
             Arc::new(Parsed { json: json.to_owned(), policy })
         });
-        for topic in topics {
+        for topic in &settings.on {
             self.by_topic.entry(topic.clone()).or_default().push(Arc::clone(&parsed));
         }
         self.by_queue.insert(queue.clone(), parsed);
@@ -115,33 +104,29 @@ impl QueuePolicies {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::internal::{CatalogRecord, PlacementRecord};
-    use logmill_model::{Header, ShardId, TopicId};
+    use logmill_model::Header;
 
     use super::*;
 
-    /// A policy that allows one SNS topic.
-    fn allowing(sns_topic: &str) -> String {
-        r#"{"Statement": {"Effect": "Allow", "Principal": "*", "Action": "sqs:*",
+    /// A queue on topic `t` that allows one SNS topic, and 1,024 bytes.
+    fn allowing(sns_topic: &str) -> logmill_model::DeploymentSpec {
+        let policy = r#"{"Statement": {"Effect": "Allow", "Principal": "*", "Action": "sqs:*",
             "Condition": {"ArnLike": {"aws:SourceArn": "arn:aws:sns:r:1:NAME"}}}}"#
-            .replace("NAME", sns_topic)
+            .replace("NAME", sns_topic);
+        let mut queue =
+            logmill_model::DeploymentSpec::new(&"q".parse().unwrap(), logmill_model::World::Queue);
+        queue.on = vec!["t".parse().unwrap()];
+        queue.config =
+            vec![("sqs.Policy".into(), policy), ("sqs.MaximumMessageSize".into(), "1024".into())];
+        queue
     }
 
     #[test]
-    fn the_policy_of_a_queue_in_another_shard_applies_until_its_placement_is_removed() {
+    fn a_queue_restricts_the_topics_and_sizes_of_messages() {
         let queue: DeploymentName = "q".parse().unwrap();
-        let name = PlacedName::Deployment(queue.clone());
         let topic: TopicName = "t".parse().unwrap();
-        let policy = Some(PlacedPolicy {
-            on: vec![topic.clone()],
-            json: Some(allowing("a")),
-            message_bytes_max: Some(1024),
-        });
-        let place =
-            PlacementRecord { id: TopicId(16), shard: ShardId(1), claim: 0, partitions: 0, policy };
-        let mut catalog = Catalog::default();
-        catalog.apply(&CatalogRecord::Place(name.clone(), Some(place)));
-        let policies = QueuePolicies::build(&catalog, None);
+        let mut policies = QueuePolicies::default();
+        policies.add(&queue, &allowing("a"), None);
         assert!(!policies.denies(&topic, "a") && policies.denies(&topic, "b"));
         assert_eq!(policies.message_bytes_max(&topic, &queue), Some(1024));
         assert_eq!(policies.message_bytes_max(&topic, &"other".parse().unwrap()), None);
@@ -156,8 +141,6 @@ mod tests {
             let record = Record { headers: vec![message], ..Record::default() };
             assert_eq!(policies.check_dead_letter(&topic, &subscriber, &record).unwrap(), expected);
         }
-        catalog.apply(&CatalogRecord::Place(name, None));
-        assert!(!QueuePolicies::build(&catalog, Some(&policies)).denies(&topic, "b"));
     }
 
     #[test]
@@ -166,12 +149,7 @@ mod tests {
         let topic: TopicName = "t".parse().unwrap();
         let build = |sns_topic: &str, previous: Option<&QueuePolicies>| {
             let mut policies = QueuePolicies::default();
-            let policy = PlacedPolicy {
-                on: vec![topic.clone()],
-                json: Some(allowing(sns_topic)),
-                message_bytes_max: None,
-            };
-            policies.add(&queue, &policy, policy.on.iter(), previous);
+            policies.add(&queue, &allowing(sns_topic), previous);
             policies
         };
         let first = build("a", None);

@@ -13,8 +13,7 @@ use logmill_state::{Append, Committed};
 use crate::Error;
 use crate::dependencies::{needed_topics, route_only_conflict};
 
-/// Whether a topic of this shard is route-only. A proxy is not, because only the topic's own shard knows
-/// its bindings.
+/// Whether a topic is route-only.
 pub(crate) fn is_route_only(catalog: &Catalog, topic: &TopicName) -> bool {
     catalog.topic(topic).is_some_and(|topic| topic.policy.route_only)
 }
@@ -128,9 +127,8 @@ pub(crate) fn needs_records(settings: &DeploymentSpec, topic: &TopicName) -> boo
 /// # Errors
 /// [`Error::DeploymentRejected`] if they need the records of a route-only topic.
 pub(crate) fn check_deploy(catalog: &Catalog, settings: &DeploymentSpec) -> Result<(), Error> {
-    let is_route_only = |topic: &TopicName| {
-        catalog.reachable_topic(topic).is_some_and(|record| record.policy.route_only)
-    };
+    let is_route_only =
+        |topic: &TopicName| catalog.topic(topic).is_some_and(|record| record.policy.route_only);
     route_only_conflict(settings, is_route_only)
         .map_or(Ok(()), |why| Err(Error::DeploymentRejected(why)))
 }

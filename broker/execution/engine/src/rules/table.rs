@@ -3,26 +3,23 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
 
-use logmill_log::Contents;
 use logmill_model::{
     DeploymentKind, DeploymentName, DeploymentSpec, DesiredState, TopicName, Unrouted,
 };
 use logmill_state::Append;
 use logmill_state::database::Database;
-use logmill_state::internal::{PlacedName, VersionRecord};
+use logmill_state::internal::VersionRecord;
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
 use logmill_wire::ExpressionFailures;
 
 use super::FanOut;
-use super::alternates::{Exchange, Remote, find_exchange};
+use super::alternates::{Exchange, find_exchange};
 use super::queue_policies::QueuePolicies;
 use super::route_only::is_route_only;
 use crate::Error;
 use crate::dependencies::{is_deleted_with_queue, outlives, routed_topics, written_topics};
 use crate::limits::ROUTE_DEPTH_MAX;
-use crate::matching::bindings::{
-    Binding, Bindings, NamedBinding, NoExchange, NoQueue, Restriction,
-};
+use crate::matching::bindings::{Binding, Bindings, NamedBinding, NoQueue, Restriction};
 use crate::matching::{FailureCounter, InvalidBinding};
 use crate::modules::active_version::NotReady;
 
@@ -32,10 +29,6 @@ type Graph = HashMap<TopicName, Vec<TopicName>>;
 pub(crate) struct RoutingTable {
     /// The catalog that it was built from.
     pub(crate) catalog: Arc<CatalogCopy>,
-    /// What the shards had published, if an alternate exchange depends on that.
-    contents: Option<Arc<Contents>>,
-    /// The alternates that cannot forward to their exchange in another shard yet, each with its topic.
-    pub(crate) unlinked: Vec<(DeploymentName, TopicName)>,
     /// The bindings of each topic, in name order.
     pub(crate) bindings: Bindings,
     compiled: HashMap<DeploymentName, Compiled>,
@@ -120,22 +113,6 @@ fn tied_topics(
     tied
 }
 
-/// Whether a topic is in another shard, in which the queue that it is for may exist. The controller shard records
-/// the placement of a name before another shard may use it, so it never overlooks a new queue.
-fn may_have_remote_queue(
-    catalog: &Catalog,
-    topic: &TopicName,
-    queue: Option<&DeploymentName>,
-) -> bool {
-    if catalog.topic(topic).is_some() {
-        return false;
-    }
-    let is_placed = |name: PlacedName| catalog.place(&name).is_some();
-    // Only the controller shard has placements.
-    !is_placed(PlacedName::Topic(topic.clone()))
-        || queue.is_none_or(|queue| is_placed(PlacedName::Deployment(queue.clone())))
-}
-
 impl RoutingTable {
     /// Builds the table of the durable catalog. Compiles only the bindings and policies that `previous` lacks.
     pub(super) fn build(db: &Database, previous: Option<&Self>) -> Self {
@@ -143,8 +120,6 @@ impl RoutingTable {
         let (bindings, compiled, edges, reachable, blocked) = Default::default();
         let mut table = Self {
             catalog: Arc::clone(&catalog),
-            contents: None,
-            unlinked: Vec::new(),
             bindings,
             compiled,
             policies: QueuePolicies::build(&catalog, previous.map(|table| &table.policies)),
@@ -181,7 +156,7 @@ impl RoutingTable {
             let DeploymentKind::Binding { conditions, .. } = &version.settings.kind else {
                 continue;
             };
-            let Some(outputs) = table.resolve_outputs(db, name, &version.settings) else {
+            let Some(outputs) = table.resolve_outputs(name, &version.settings) else {
                 continue;
             };
             if version.settings.needs_queue() {
@@ -207,6 +182,9 @@ impl RoutingTable {
                 }
             };
             for topic in &version.settings.on {
+                if catalog.topic(topic).is_none_or(|topic| topic.is_routed_on_arrival()) {
+                    continue;
+                }
                 table.edges.entry(topic.clone()).or_default().extend_from_slice(&outputs);
                 match &ready {
                     Ok(binding) => table.bindings.push(topic, (name.clone(), Arc::clone(binding))),
@@ -219,7 +197,7 @@ impl RoutingTable {
             table.compiled.insert(name.clone(), compiled);
         }
         table.bindings.check_queues(|topic, queue, sns_topic| {
-            if !queues.contains_key(topic) && !may_have_remote_queue(&catalog, topic, queue) {
+            if !queues.contains_key(topic) {
                 return Some(Restriction::All(NoQueue::Missing));
             }
             table.policies.restriction(topic, queue, sns_topic?)
@@ -238,7 +216,6 @@ impl RoutingTable {
     /// exchange does not exist, since the binding then has no effect.
     fn resolve_outputs(
         &mut self,
-        db: &Database,
         name: &DeploymentName,
         settings: &DeploymentSpec,
     ) -> Option<Vec<TopicName>> {
@@ -246,31 +223,13 @@ impl RoutingTable {
         else {
             return Some(settings.outputs().cloned().collect());
         };
-        let find_remote = |topic: &TopicName| {
-            if db.directory.needs_claims() {
-                return Remote::Unknown;
-            }
-            if db.directory.place(&PlacedName::Topic(topic.clone()), &self.catalog).is_none() {
-                return Remote::Missing;
-            }
-            let contents = self.contents.get_or_insert_with(|| db.directory.contents());
-            Remote::find(&self.catalog, contents, topic)
-        };
         let has_router = |topic: &TopicName| self.routers.contains_key(topic);
         let Exchange { topic, obstacle } =
-            find_exchange(&self.catalog, name, settings, output, find_remote, has_router)?;
-        if obstacle == Some(NoExchange::Unlinked) {
-            self.unlinked.push((name.clone(), topic.clone()));
-        }
+            find_exchange(&self.catalog, settings, output, has_router)?;
         let exchange = obstacle.map_or(Ok(topic), Err);
         let outputs: Vec<TopicName> = exchange.iter().cloned().collect();
         self.bindings.set_exchange(name, exchange);
         Some(outputs)
-    }
-
-    /// Whether it depends on contents that the shards have replaced since.
-    pub(super) fn has_old_contents(&self, db: &Database) -> bool {
-        self.contents.as_ref().is_some_and(|used| !Arc::ptr_eq(used, &db.directory.contents()))
     }
 
     /// Sets [`Append::ends_with_queue`] in those copies of `sources` that exist only because of one queue. The
@@ -415,8 +374,7 @@ mod tests {
     use std::time::Duration;
 
     use logmill_log::MemoryStore;
-    use logmill_model::internal::{CatalogRecord, PlacementRecord};
-    use logmill_model::{DeadLetterRoute, ShardId, TopicId, World};
+    use logmill_model::{DeadLetterRoute,   World};
     use logmill_state::clock::Clock;
     use logmill_state::testing::Disk;
 
@@ -455,28 +413,5 @@ mod tests {
         let chain: Graph =
             (0..2 * ROUTE_DEPTH_MAX).map(|at| (topic(at), topics([at + 1]))).collect();
         assert_eq!(search(&chain, &topic(0)), topics(0..=ROUTE_DEPTH_MAX));
-    }
-
-    #[test]
-    fn a_queue_in_another_shard_is_missing_only_while_its_name_is_not_allocated() {
-        let queue: DeploymentName = "q".parse().unwrap();
-        let name = PlacedName::Deployment(queue.clone());
-        let place = PlacementRecord {
-            id: TopicId(16),
-            shard: ShardId(1),
-            claim: 7,
-            partitions: 0,
-            policy: None,
-        };
-        let may_exist = |catalog: &Catalog| may_have_remote_queue(catalog, &topic(0), Some(&queue));
-        let mut catalog = Catalog::default();
-        assert!(may_exist(&catalog), "this shard has no placements");
-        catalog.apply(&CatalogRecord::Place(PlacedName::Topic(topic(0)), Some(place.clone())));
-        assert!(!may_exist(&catalog));
-        assert!(may_have_remote_queue(&catalog, &topic(0), None));
-        catalog.apply(&CatalogRecord::Place(name.clone(), Some(place)));
-        assert!(may_exist(&catalog));
-        catalog.apply(&CatalogRecord::Place(name, None));
-        assert!(!may_exist(&catalog));
     }
 }

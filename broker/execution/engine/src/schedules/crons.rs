@@ -58,7 +58,7 @@ impl Schedules {
     /// that is due is still produced, with the new record.
     ///
     /// # Errors
-    /// As [`create_cron`](Self::create_cron); [`Error::ScheduleRejected`] if the topic's shard has no entry of
+    /// As [`create_cron`](Self::create_cron); [`Error::ScheduleRejected`] if there is no entry of
     /// this name; [`Error::InvalidParameter`] if it has another owner.
     pub async fn replace_cron(&self, entry: CronEntry) -> Result<CronDescription, Error> {
         self.require_schedules()?;
@@ -84,13 +84,12 @@ impl Schedules {
         Ok(describe(&cron))
     }
 
-    /// Reports the effect of creating or replacing a cron entry in the shard of its topic.
+    /// Reports the effect of creating or replacing a cron entry.
     ///
     /// # Errors
     /// As [`replace_cron`](Self::replace_cron), except for a missing entry or topic.
     pub fn plan_cron(&self, entry: &CronEntry) -> Result<Plan, Error> {
         self.require_schedules()?;
-        self.topics.require_shard(&entry.topic, None)?;
         self.db.views.catalog().require_ordinary(&entry.topic)?;
         let old = self.existing_cron(entry)?;
         let changed = old.as_ref().map(|old| differences(&old.entry, entry)).unwrap_or_default();

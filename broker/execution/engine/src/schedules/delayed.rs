@@ -11,7 +11,7 @@ use logmill_state::commit::fingerprints;
 use logmill_state::internal::{ScheduleLocation, ScheduleRecord, SchedulesRecord};
 use logmill_state::limits::SCHEDULES_MAX;
 use logmill_state::views::catalog::Catalog;
-use logmill_state::{Append, Commit, Precondition, Rejection};
+use logmill_state::{Append, Commit, Precondition};
 use logmill_wire::{DelayedRecord, ScheduleDescription, ScheduleRequest, SchedulesPage};
 
 use crate::Error;
@@ -54,9 +54,6 @@ impl Schedules {
         self.topics.open(&topic).await?;
         db.views.catalog().require_ordinary(&topic)?;
         let id = db.partition_or_queue(&topic, partition.unwrap_or(0))?;
-        if db.topic(&topic)?.moving.is_some() {
-            return Err(Rejection::Moving(id).into());
-        }
         let batch = RecordBatch::from_records([&record])?;
         batch.decompressed(RECORD_BYTES_MAX * 2)?.check_produced(RECORD_BYTES_MAX)?;
         let now = db.clock.now();

@@ -74,11 +74,7 @@ impl Group {
             db.commit(Commit { appends, class, ..Commit::default() }).await?;
             return Ok(Box::pin(async { Ok(()) }));
         };
-        let catalog = db.views.catalog();
-        let partitions = match catalog.proxies().get(&name).filter(|proxy| proxy.id == self.topic) {
-            Some(proxy) => proxy.partitions,
-            None => db.topic(&name)?.partitions,
-        };
+        let partitions = db.topic(&name)?.partitions;
         let mut found = self.read(db).await?;
         self.places.retain(|place| found.contains_key(&place.id));
         if self.places.is_empty() {

@@ -10,8 +10,7 @@ use std::sync::Arc;
 use futures_util::future::select_all;
 use logmill_model::{Offset, PartitionId, ShardId, TopicId, TopicName};
 use logmill_state::database::Database;
-use logmill_state::database::peers::{Forward, PeerRequest, SentBatch, Upstream};
-use logmill_state::response;
+use logmill_state::database::peers::{Forward, SentBatch, Upstream};
 use logmill_wire::{ErrorCode, ForwardingQueue};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -34,11 +33,8 @@ pub(super) type Forwarders = Mutex<BTreeMap<Route, Arc<Forwarder>>>;
 pub(super) struct Route {
     topic: TopicName,
     id: TopicId,
-    identity: u64,
     to: ShardId,
     queues: Vec<PartitionId>,
-    /// Whether this shard has the topic's bindings.
-    has_copies: bool,
     /// Whether a stream module follows the watermark of the topic's writers.
     is_followed: bool,
 }
@@ -53,35 +49,34 @@ pub(super) struct Forwarder {
     progress: tokio::sync::watch::Sender<()>,
 }
 
+/// The routes that have had a record, or that carry a watermark.
 fn routes(db: &Database) -> Vec<Route> {
     let catalog = db.views.catalog();
     let mut routes = Vec::new();
     for (name, topic) in catalog.distributed() {
         let mut by_shard = BTreeMap::<ShardId, Vec<PartitionId>>::new();
         topic.queues().for_each(|(id, shard)| by_shard.entry(shard).or_default().push(id));
-        let has_copies = topic.layout.as_ref().is_some_and(|layout| layout.here.is_some());
         let is_followed = is_followed(db, name);
-        let route = |(to, queues)| Route {
-            topic: name.clone(),
-            id: topic.id,
-            identity: topic.identity(),
-            to,
-            queues,
-            has_copies,
-            is_followed,
-        };
+        let route =
+            |(to, queues)| Route { topic: name.clone(), id: topic.id, to, queues, is_followed };
         routes.extend(by_shard.into_iter().map(route));
     }
+    routes.retain(|route| {
+        route.is_followed
+            || route.queues.iter().any(|queue| db.log.end_offset(*queue) > Offset::ZERO)
+    });
     routes.sort();
     routes
 }
 
 impl Shards {
     /// Runs a forwarder for each route until `stop`.
-    pub(crate) async fn forward(self, stop: CancellationToken) {
-        let Some(cluster) = &self.db.directory.cluster else { return };
+    pub(crate) async fn run_forwarders(self, stop: CancellationToken) {
+        if self.db.directory.shard_count() == 1 {
+            return;
+        }
         let mut catalog = self.db.views.watch(PartitionId::CATALOG);
-        let mut contents = cluster.contents();
+        let mut unwatched = self.db.views.unwatched_queues.subscribe();
         let mut tasks = BTreeMap::new();
         loop {
             let routes = routes(&self.db);
@@ -95,7 +90,7 @@ impl Shards {
             tokio::select! {
                 () = stop.cancelled() => return,
                 Ok(()) = catalog.changed() => {}
-                Ok(()) = contents.changed() => {}
+                Ok(()) = unwatched.changed() => {}
             }
         }
     }
@@ -119,15 +114,27 @@ impl Shards {
     /// so the caller must set a deadline.
     pub async fn wait_until_forwarded(&self, topic: &TopicName, ends: &[(u32, Offset)]) {
         let is_forwarded = |&(index, end): &(u32, Offset)| {
-            self.forwarders.lock().iter().any(|(route, forwarder)| {
-                let queue = PartitionId::new(route.id, index);
-                route.topic == *topic
-                    && route.queues.contains(&queue)
-                    && forwarder.next(queue) >= end
-            })
+            end == Offset::ZERO
+                || self.forwarders.lock().iter().any(|(route, forwarder)| {
+                    let queue = PartitionId::new(route.id, index);
+                    route.topic == *topic
+                        && route.queues.contains(&queue)
+                        && forwarder.next(queue) >= end
+                })
         };
         let mut progress = self.progress.subscribe();
         while !ends.iter().all(is_forwarded) && progress.changed().await.is_ok() {}
+    }
+
+    /// Whether a queue of a topic has records that its shard has not acknowledged.
+    pub(super) fn has_backlog(&self, name: &TopicName) -> bool {
+        let Ok(topic) = self.db.topic(name) else { return false };
+        let forwarders = self.forwarders.lock();
+        topic.queues().any(|(queue, _)| {
+            let queued = self.db.log.ends(queue);
+            !queued.is_empty()
+                && forwarders.values().all(|forwarder| forwarder.next(queue) < queued.end)
+        })
     }
 
     /// The queues that have records, or whose last request has failed.
@@ -274,14 +281,11 @@ impl Forwarder {
         let forward = Forward {
             shard: db.shard(),
             topic: route.topic.clone(),
-            identity: route.identity,
-            queues: route.id,
-            has_copies: route.has_copies,
+            id: route.id,
             partitions,
             upstream,
         };
-        let marks =
-            db.peers.call(route.to, PeerRequest::Forward(forward), response!(Marks(marks))).await?;
+        let marks = db.peers.forward(route.to, forward).await?;
         let mut forwarded = 0;
         for (index, mark) in marks {
             let queue = PartitionId::new(route.id, index);

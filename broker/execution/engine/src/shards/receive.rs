@@ -31,6 +31,8 @@ struct Prefix {
     records: u64,
     /// Whether later records of the request are left for the next one.
     is_partial: bool,
+    /// Whether the bindings of the topic are yet to be applied to the records.
+    awaits_routing: bool,
 }
 
 /// Appends as many of the records as fit one commit, and returns the marks of their queues.
@@ -42,28 +44,28 @@ pub(super) async fn receive(
     rules: Arc<Rules>,
     forward: Forward,
 ) -> Result<Vec<(u32, Offset)>, Error> {
+    db.peers.wait_until_current().await?;
     let _gate = db.peers.gate.read().await;
     let topic = db.topic(&forward.topic)?;
-    if topic.identity() != forward.identity {
+    if topic.id != forward.id {
         return Err(Error::UnknownTopic(forward.topic));
     }
     let table = rules.table();
-    let fan_out =
-        if forward.has_copies { FanOut::NONE } else { table.topic_fan_out(&forward.topic) };
+    let fan_out = table.topic_fan_out(&forward.topic);
     let mut bytes_max = ROUTE_BYTES_MAX;
     let (marks, is_partial) = loop {
-        let Prefix { mut commit, cursors, marks, records, is_partial } =
+        let Prefix { mut commit, cursors, marks, records, is_partial, awaits_routing } =
             plan(&db, &topic, &forward, fan_out, bytes_max)?;
         if records == 0 {
             break (marks, is_partial);
         }
         // Their writer has committed them, so a binding that fails on one cannot reject it.
-        let (_copying, reach) = match forward.has_copies {
-            true => {
+        let (_copying, reach) = match awaits_routing {
+            false => {
                 route_only::omit_records(&table.catalog, &mut commit.appends);
                 (None, route_only::Reach::default())
             }
-            false => rules.apply(&table, &mut commit.appends, OnFailure::Store).await?,
+            true => rules.apply(&table, &mut commit.appends, OnFailure::Store).await?,
         };
         let cursors = RecordBatch::pack(cursors.iter().map(CursorsRecord::encode))?;
         commit
@@ -107,7 +109,7 @@ fn plan(
     for (index, batches) in &forward.partitions {
         // The sender may learn of an added partition first, and then retries.
         let partition = db.partition(&forward.topic, *index)?;
-        let deployment = DeploymentId::forwarder(forward.shard, forward.queues);
+        let deployment = DeploymentId::forwarder(forward.shard, forward.id);
         let lane = LaneId { deployment, source: PartitionId::new(topic.id, *index) };
         if let Some(why) = db.quarantine.lane(lane) {
             return Err(Error::Quarantined(why.to_owned()));
@@ -125,6 +127,11 @@ fn plan(
             if next >= envelope.end_offset() {
                 continue;
             }
+            if prefix.records == 0 {
+                prefix.awaits_routing = envelope.awaits_routing;
+            }
+            prefix.is_partial |= prefix.awaits_routing != envelope.awaits_routing;
+            let fan_out = if envelope.awaits_routing { fan_out } else { FanOut::NONE };
             let skipped = envelope.base_offset.distance_to(next);
             let room = bytes_max.saturating_sub(bytes);
             let part = if prefix.is_partial {

@@ -1,64 +1,40 @@
-//! Passes the definitions of spread topics and deployments from the controller shard to the others.
+//! Keeps the catalog of each shard in step with that of the controller shard.
 //!
-//! Each of them polls the controller shard, applies the response, and reports that with its next poll. A shard runs
-//! no replica before its first response, or while the store shows newer definitions that it cannot fetch.
+//! A shard polls the controller for changes, applies those that concern it, and reports that with its next poll.
+//! It is not [current](logmill_state::database::peers::Peers::is_current) before its first response, while it fails
+//! to apply one, or while the store shows a newer revision that it cannot fetch.
 
-use logmill_model::internal::{DeploymentRecord, PlacedName, TopicRecord, VersionRecord};
+use logmill_model::Offset;
 use logmill_model::{PartitionId, ShardId};
-use logmill_state::database::peers::{Definitions, PeerRequest, Replication};
-use logmill_state::response;
-use logmill_state::views::catalog::CatalogCopy;
-use std::collections::BTreeMap;
+use logmill_state::database::peers::{Definitions, Replication};
+use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::{sleep, timeout};
 
 use super::Shards;
 use crate::Error;
 use crate::limits::{FORWARD_RETRY_WAIT, REPLICATION_POLL, REPLICATION_WAIT};
 
-/// What a shard needs of the controller shard's catalog.
-fn definitions(catalog: &CatalogCopy, shard: ShardId) -> Definitions {
-    let mut all = Definitions { revision: catalog.end(), ..Definitions::default() };
-    for (name, topic) in catalog.topics().filter(|(_, topic)| topic.shards().contains(&shard)) {
-        all.topics.insert(name.clone(), TopicRecord::clone(topic));
-    }
-    for (name, record) in catalog.deployments() {
-        if !catalog.shards_of(&PlacedName::Deployment(name.clone())).contains(&shard) {
-            continue;
-        }
-        let versions: Vec<_> = catalog
-            .stored_versions(name)
-            .map(|(number, version)| (number, VersionRecord::clone(version)))
-            .collect();
-        let active = catalog.active_version(name).into_iter();
-        for topic in active.flat_map(|version| version.settings.topics()) {
-            if let Some(record) =
-                catalog.reachable_topic(topic).filter(|record| !record.shards().contains(&shard))
-            {
-                all.proxies.insert(topic.clone(), record.to_proxy(ShardId::CONTROLLER));
-            }
-        }
-        all.deployments.insert(name.clone(), (DeploymentRecord::clone(record), versions));
-    }
-    all
-}
-
 impl Shards {
-    /// In the controller shard: notes another one's progress, and waits for definitions that it has not applied.
+    /// In the controller shard: notes another one's progress, and waits for changes that it has not applied.
     pub(super) async fn next_definitions(
         &self,
-        shard: ShardId,
-        progress: Replication,
-    ) -> Result<Option<Definitions>, Error> {
+        since: Option<Offset>,
+        report: Option<Replication>,
+    ) -> Result<Definitions, Error> {
         self.db.require_controller()?;
         if let Some(why) = self.db.quarantine.everything() {
             return Err(Error::Quarantined(why.to_owned()));
         }
-        let applied = progress.applied;
-        self.replication.send_modify(|all| drop(all.insert(shard, progress)));
-        let mut end = self.db.views.watch(PartitionId::CATALOG);
-        let has_changed =
-            timeout(REPLICATION_POLL, end.wait_for(|end| Some(*end) != applied)).await.is_ok();
-        Ok(has_changed.then(|| definitions(&self.db.views.catalog(), shard)))
+        if let Some(report) = report {
+            let applied = report.applied;
+            self.replication.send_modify(|all| drop(all.insert(report.shard, report)));
+            let mut end = self.db.views.watch(PartitionId::CATALOG);
+            // After the timeout, the response has no changes.
+            let _ = timeout(REPLICATION_POLL, end.wait_for(|end| Some(*end) != applied))
+                .await
+                .map(drop);
+        }
+        Ok(self.db.definitions_since(since).await)
     }
 
     /// In the controller shard: waits until these shards have applied all changes of its catalog so far.
@@ -89,49 +65,53 @@ impl Shards {
         }
     }
 
-    /// In another shard: follows the first one.
+    /// In any other shard: follows the controller.
     pub(crate) async fn replicate(self) {
-        let directory = &self.db.directory;
-        if !directory.needs_claims() || directory.shard.0 >= directory.shard_count() {
+        let db = &self.db;
+        if db.is_controller() {
             return;
         }
-        let mut progress = Replication::default();
-        let mut known = None::<Box<Definitions>>;
-        let mut cut_off = Some(self.db.now());
+        let mut progress = Replication { shard: db.shard(), applied: None, failure: None };
+        let mut cut_off = Some(db.now());
+        // After a panic, any name may have been taken without being applied.
+        let mut changed: BTreeSet<_> =
+            db.views.catalog().records().map(|record| record.resource()).collect();
+        db.with_definitions(|all| changed.extend(all.records().map(|record| record.resource())));
         loop {
-            let asked = self.db.now();
-            let request = PeerRequest::Definitions(directory.shard, progress.clone());
-            let polling =
-                self.db.peers.call(ShardId::CONTROLLER, request, response!(Definitions(all)));
-            match polling.await {
-                Ok(newer) => known = newer.or(known),
-                Err(error) => {
-                    cut_off.get_or_insert(asked);
-                    tracing::debug!(%error, "failed to fetch the definitions of spread topics and deployments");
-                    let published =
-                        directory.contents().get(&ShardId::CONTROLLER).map(|first| first.revision);
-                    if published > progress.applied {
-                        self.deployments.set_replicas_current(false).await;
-                    }
-                    sleep(FORWARD_RETRY_WAIT).await;
-                    continue;
+            let asked = db.now();
+            if let Err(error) = db.fetch_definitions(Some(progress.clone())).await {
+                cut_off.get_or_insert(asked);
+                tracing::debug!(%error, "failed to fetch the catalog");
+                let published =
+                    db.directory.contents().get(&ShardId::CONTROLLER).map(|its| its.revision);
+                if published > progress.applied {
+                    self.deployments.set_current(false).await;
                 }
+                sleep(FORWARD_RETRY_WAIT).await;
+                continue;
             }
-            // Also if they are unchanged, which reverts a pause that an interrupted reset has left here.
-            let Some(definitions) = &known else { continue };
-            let applying = Box::pin(self.deployments.replicate(
-                definitions,
+            let followed = db.take_followed();
+            changed.extend(followed.changed);
+            let applying = self.deployments.replicate(
+                &followed.catalog,
+                &changed,
                 &self.first_starts,
-                cut_off.take(),
-            ));
-            match applying.await {
+                cut_off,
+            );
+            let applied = Box::pin(applying).await;
+            self.deployments.set_current(applied.is_ok()).await;
+            match applied {
                 Err(Error::ShuttingDown) => return,
                 Ok(()) => {
-                    progress = Replication { applied: Some(definitions.revision), failure: None }
+                    changed.clear();
+                    cut_off = None;
+                    progress =
+                        Replication { applied: followed.revision, failure: None, ..progress };
                 }
                 Err(error) => {
+                    cut_off.get_or_insert(asked);
                     if progress.failure.replace(error.redacted()).is_none() {
-                        tracing::warn!(%error, "failed to apply the definitions of spread topics and deployments; retrying");
+                        tracing::warn!(%error, "failed to apply changes of the catalog; retrying");
                     }
                     sleep(FORWARD_RETRY_WAIT).await;
                 }

@@ -10,8 +10,6 @@ use std::sync::{Arc, Weak};
 use futures_util::future::try_join_all;
 use logmill_model::internal::TopicRecord;
 use logmill_model::{PartitionId, ShardId, TopicId, TopicName};
-use logmill_state::database::peers::PeerRequest;
-use logmill_state::response;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
@@ -85,8 +83,8 @@ impl Shards {
         for &index in &partitions {
             queued.push(db.sequencer.queued_bytes(queue(index))?);
         }
-        let request = PeerRequest::Room(name.clone(), topic.identity(), partitions.clone());
-        let room: Vec<u64> = db.peers.call(shard, request.clone(), response!(Room(room))).await?;
+        let ask = || db.peers.room(shard, name.clone(), topic.id, partitions.clone());
+        let room: Vec<u64> = ask().await?;
         if queued.iter().zip(&room).all(|(queued, room)| queued < room) {
             return Ok(());
         }
@@ -101,18 +99,18 @@ impl Shards {
                 return Err(Error::ShardUnavailable { shard, code, cause });
             }
         }
-        db.peers.call(shard, request, response!(Room(room))).await.map(drop)
+        ask().await.map(drop)
     }
 
-    /// Responds to [`PeerRequest::Room`].
+    /// Responds to [`crate::PeerRequest::Room`].
     pub(super) fn local_room(
         &self,
         name: TopicName,
-        identity: u64,
+        id: TopicId,
         partitions: &[u32],
     ) -> Result<Vec<u64>, Error> {
         let db = &self.db;
-        if db.topic(&name)?.identity() != identity {
+        if db.topic(&name)?.id != id {
             return Err(Error::UnknownTopic(name));
         }
         let room = |index: &u32| -> Result<u64, Error> {

@@ -27,7 +27,7 @@ use crate::queues::sessions::Sessions;
 pub(crate) enum ModuleStatus {
     Compiling,
     Ready(Arc<ActiveVersion>),
-    /// The deployment has no module.
+    /// The deployment has no module, or runs only in other shards.
     NotNeeded,
     Failed(String),
 }
@@ -39,8 +39,6 @@ pub(crate) struct Deployment {
     pub(crate) expression_failures: Arc<FailureCounter>,
     /// Only a queue has any.
     pub(crate) sessions: Sessions,
-    /// Whether it is a replica that was stopped because its definition could not be applied.
-    pub(crate) is_held: std::sync::atomic::AtomicBool,
     module_status: Mutex<ModuleStatus>,
     lanes: Mutex<Lanes>,
     /// The state of its lanes; None before its first use.
@@ -81,7 +79,6 @@ impl Deployment {
             log: Arc::new(ModuleLog::starting_at(now)),
             module_status: Mutex::new(ModuleStatus::Compiling),
             sessions: Sessions::new(),
-            is_held: false.into(),
             lanes: Mutex::default(),
             deployment_store: Mutex::default(),
             slots: Arc::new(Semaphore::new(RUNS_MAX)),

@@ -119,12 +119,10 @@ impl<'a> Launcher<'a> {
     /// Connects the lanes of a stream module to those in its other shards.
     fn share(&mut self, shared: SharedByLanes) {
         let db = &self.supervisor.db;
-        let catalog = db.views.catalog();
         let name = &self.deployment.name;
-        if catalog.is_replica(name)
-            && (shared.activities.is_some() || shared.partitioners.is_some())
+        let shards = self.record.shards.clone();
+        if shards[0] != db.shard() && (shared.activities.is_some() || shared.partitioners.is_some())
         {
-            let shards = db.directory.shards_running(&catalog, name);
             let following = shared.clone().follow(Arc::clone(db), name.clone(), shards);
             logmill_log::spawn_logged(
                 "exchange of lane activity",

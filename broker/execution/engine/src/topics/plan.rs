@@ -18,7 +18,7 @@ impl Topics {
     ///
     /// # Errors
     /// As [`create_as`](Self::create_as) and [`set_webhook`](Self::set_webhook); [`Error::FewerPartitions`];
-    /// [`Error::InvalidParameter`] if the topic has another shard or owner.
+    /// [`Error::InvalidParameter`] if the topic has another placement or owner.
     pub async fn plan(
         &self,
         request: &TopicPlan,
@@ -30,7 +30,7 @@ impl Topics {
             policy,
             kafka_settings,
             labels,
-            shard,
+            placement,
             webhook,
             owner,
         } = request;
@@ -38,34 +38,32 @@ impl Topics {
         KafkaSettings::default().changed(kafka_settings)?;
         TopicLabels::default().changed(labels)?;
         self.seal_webhook(name, webhook.as_ref())?;
-        self.require_shard(name, None)?;
-        let own = self.db.shard();
-        super::placement::check_removal(name, shard.unwrap_or(own), &[], policy)?;
-        let other_shard = shard.filter(|shard| *shard != own);
-        if let Some(shard) = other_shard {
-            self.db.directory.check_shard(shard)?;
-        }
-        // A topic that is still being moved here exists in its old shard.
-        let exists = self.db.views.catalog().topic(name).is_some();
         let topic = match self.db.topic(name) {
-            Err(Error::UnknownTopic(_)) if !exists => {
-                super::placement::check_exchange(name, shard.unwrap_or(own), &[])?;
+            Err(Error::UnknownTopic(_)) => {
+                super::placement::choose(name, policy, *placement)?;
                 return Ok(Plan::default());
             }
             topic => topic?,
         };
         check_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner.as_ref())?;
-        if let Some(shard) = shard.filter(|_| topic.layout.is_some()) {
+        if placement.or(topic.layout.placement) != topic.layout.placement {
             return Err(Error::InvalidParameter(format!(
-                "topic {name} is spread over shards, not in shard {shard} alone; remove that setting, or use another topic"
+                "topic {name} has another shard offset or spread, and those cannot change; use another topic"
             )));
         }
-        super::placement::check_partitions(name, topic.shards(), *partitions)?;
-        if let Some(shard) = other_shard {
-            return Err(Error::InvalidParameter(format!(
-                "topic {name} is in shard {own}, not in shard {shard}; move it with `logmill topic move`"
-            )));
-        }
+        let partitions = &crate::settings::placement::partitions_for(
+            &self.db.views.catalog(),
+            name,
+            *partitions,
+        );
+        super::placement::check(
+            name,
+            &logmill_model::internal::TopicRecord {
+                partitions: *partitions,
+                policy: *policy,
+                ..(*topic).clone()
+            },
+        )?;
         if *partitions < topic.partitions {
             return Err(Error::FewerPartitions { topic: name.clone(), has: topic.partitions });
         }

@@ -92,8 +92,7 @@ pub struct Ack {
     /// others have consecutive offsets, starting at the base offset.
     pub duplicates: Vec<DuplicateRecord>,
     /// The ascending indices of the records that reached no storing topic; empty unless the topic is
-    /// route-only. A delayed output, a copy that a dedupe window drops, and a copy for a topic of another
-    /// shard count as stored, but not a copy that is omitted because its topic or queue was deleted meanwhile.
+    /// route-only. A delayed output and a copy that a dedupe window drops count as stored, but not a copy that is omitted because its topic or queue was deleted meanwhile.
     /// For a duplicate batch, the current routers and bindings decide.
     pub unrouted: Vec<u32>,
 }
@@ -199,7 +198,7 @@ impl Topics {
     /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::RouterNotReady`],
     /// [`Error::RouterRejected`], [`Error::Invalid`] for an empty idempotency key if the topic has a dedupe
     /// window; from the future [`Error::Rejected`], [`Error::Unknown`], [`Error::UnknownTopic`] if the topic
-    /// was deleted or moved meanwhile, and [`Error::UnknownDeployment`] if the [queue](Produce::queue) was.
+    /// was deleted meanwhile, and [`Error::UnknownDeployment`] if the [queue](Produce::queue) was.
     pub async fn produce_all(
         &self,
         topic: &TopicName,
@@ -242,11 +241,10 @@ impl Topics {
             let db = &self.db;
             let traced = TracedProduce::begin(self, topic, &batches).await?;
             let rules = &self.supervisor.rules;
-            let mut table = rules.table();
-            if rules.is_outdated(&table.catalog, topic) {
-                Box::pin(db.peers.wait_until_current()).await;
-                table = rules.table();
+            if !db.peers.is_current() {
+                Box::pin(db.peers.wait_until_current()).await?;
             }
+            let table = rules.table();
             let is_direct = batches.iter().any(|produce| produce.is_direct)
                 && !route_only::is_route_only(&table.catalog, topic);
             let routers =
@@ -273,7 +271,7 @@ impl Topics {
                 let condition = expected_end.map(|end| Precondition::EndOffset { partition, end });
                 commit.preconditions.extend(condition);
                 if let Some(queue) = queue
-                    && table.catalog.topic(topic).is_some_and(|record| record.layout.is_none())
+                    && table.catalog.topic(topic).is_some_and(|record| record.is_local())
                 {
                     commit.preconditions.push(Precondition::Deployment(queue.clone()));
                 }

@@ -129,10 +129,6 @@ impl Topics {
             {
                 found
             }
-            Err(Error::UnknownTopic(_)) if self.db.directory.needs_claims() => {
-                self.db.directory.request_topic(name);
-                Err(Error::NoController)
-            }
             Err(Error::UnknownTopic(_)) => self.create_with_defaults(name).await,
             found => found,
         }

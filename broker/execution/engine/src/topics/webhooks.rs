@@ -94,7 +94,7 @@ impl Topics {
             let is_unreadable = |webhook: &WebhookRecord| {
                 self.secrets.unseal(&purpose(name), &webhook.secret).is_err()
             };
-            !topic.is_arriving() && topic.webhook.as_ref().is_some_and(is_unreadable)
+            topic.webhook.as_ref().is_some_and(is_unreadable)
         });
         unreadable.map(|(name, _)| name.clone()).collect()
     }

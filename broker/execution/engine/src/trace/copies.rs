@@ -79,8 +79,8 @@ impl Traces {
             }
             // The copy may be in another shard, or in another commit than the forwarded original.
             let is_spread =
-                |name: &TopicName| catalog.topic(name).is_some_and(|topic| topic.layout.is_some());
-            if is_spread(destination.topic) || (is_forwarded && is_spread(topic)) {
+                |name: &TopicName| catalog.topic(name).is_some_and(|topic| !topic.is_local());
+            if is_spread(destination.topic) || (is_forwarded && window_of(topic).is_none()) {
                 continue;
             }
             search.record = destination.headers.set_on(record.clone());

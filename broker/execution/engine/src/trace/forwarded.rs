@@ -11,16 +11,13 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use logmill_model::internal::PlacedName;
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Csn, Envelope, Offset, PartitionId, RecordBatch, ShardId, Timestamp};
 use logmill_state::database::Database;
 use logmill_state::database::peers::{
-    CommitQuery, Direction, ForwardedRecord, Links, PeerRequest, PeerResponse, Received, Source,
-    TraceRequest,
+    CommitQuery, Direction, ForwardedRecord, Links, Received, Source, TraceRequest,
 };
 use logmill_state::internal::DecisionsRecord;
-use logmill_state::response;
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::TracedForwarding;
 use parking_lot::Mutex;
@@ -106,10 +103,10 @@ impl<'a> Lineage<'a> {
         let Some((search, topic)) = search.zip(catalog.topic_name(partition.topic)) else {
             return Ok(Links::default());
         };
-        // A shard with a part of the topic has its bindings. The records of others are copied on arrival.
-        let shards = catalog.shards_of(&PlacedName::Topic(topic.clone()));
+        // The writer's shard has made the copies, unless the topic has a dedupe window.
         if let Some(envelope) = envelope_at(db, partition, offset).await?
-            && envelope.origin().is_some_and(|origin| shards.contains(&origin.shard))
+            && envelope.origin().is_some()
+            && catalog.dedupe_window_ms(partition.topic).is_none()
             && search.is_copied_from(topic)?
         {
             return self.ask_origin((partition, offset), &envelope, Direction::Copies).await;
@@ -201,7 +198,7 @@ impl<'a> Lineage<'a> {
     ) -> Result<Links, Error> {
         let traces = self.traces;
         let catalog = traces.db.views.catalog();
-        let topic = catalog.reachable_topic(&sent.topic);
+        let topic = catalog.topic(&sent.topic);
         let queue = topic.map(|topic| PartitionId::new(topic.id, sent.partition));
         let Some(queue) = queue.filter(|queue| catalog.forwarded_to(*queue).is_some()) else {
             return Ok(Links::cut());
@@ -234,11 +231,17 @@ impl<'a> Lineage<'a> {
 
     /// What a shard has received of a commit; None if it cannot be asked.
     pub(super) async fn received(&self, shard: ShardId, query: CommitQuery) -> Option<Received> {
-        self.call(shard, TraceRequest::Received(query), response!(Received(found, bytes))).await
+        self.call(
+            shard,
+            self.traces.db.peers.received(shard, Box::new(query), self.quota.bytes_max),
+        )
+        .await
     }
 
     async fn links(&self, shard: ShardId, request: TraceRequest) -> Links {
-        let found = self.call(shard, request, response!(Links(found, bytes))).await;
+        let found = self
+            .call(shard, self.traces.db.peers.links(shard, Box::new(request), self.quota.bytes_max))
+            .await;
         found.map_or_else(Links::cut, |links| *links)
     }
 
@@ -246,16 +249,13 @@ impl<'a> Lineage<'a> {
     async fn call<T>(
         &self,
         shard: ShardId,
-        request: TraceRequest,
-        pick: fn(PeerResponse) -> Option<(T, usize)>,
+        request: impl Future<Output = Result<(T, usize), Error>>,
     ) -> Option<T> {
         let has_failed = self.failed.lock().contains(&shard);
         if has_failed || self.requests.fetch_add(1, Ordering::Relaxed) >= TRACE_REQUESTS_MAX {
             return None;
         }
-        let request = PeerRequest::Trace(Box::new(request), self.quota.bytes_max);
-        let response = Box::pin(self.traces.db.peers.call(shard, request, pick)).await;
-        let Ok((found, bytes)) = response else {
+        let Ok((found, bytes)) = Box::pin(request).await else {
             self.failed.lock().insert(shard);
             return None;
         };
@@ -270,28 +270,25 @@ impl Traces {
         &self,
         request: TraceRequest,
         bytes_max: usize,
-    ) -> Result<PeerResponse, Error> {
-        let charged = Arc::new(AtomicUsize::new(0));
-        let counter = Arc::clone(&charged);
-        let quota = ScanQuota::new(bytes_max, move |bytes| {
-            counter.fetch_add(bytes, Ordering::Relaxed);
-        });
+    ) -> Result<(Box<Links>, usize), Error> {
+        let (quota, charged) = counting_quota(bytes_max);
         let lineage = Lineage::new(self, &quota);
         let links = match request {
             TraceRequest::Source(source) => Box::pin(lineage.source_before(source)).await?,
             TraceRequest::Links(sent, direction) => {
                 Box::pin(lineage.links_of_sent(sent, direction)).await?
             }
-            TraceRequest::Received(query) => {
-                let received = self.received(&query, &quota).await?;
-                return Ok(PeerResponse::Received(received, charged.load(Ordering::Relaxed)));
-            }
         };
-        Ok(PeerResponse::Links(Box::new(links), charged.load(Ordering::Relaxed)))
+        Ok((Box::new(links), charged.load(Ordering::Relaxed)))
     }
 
     /// Finds the records of another shard's commit in this one.
-    async fn received(&self, query: &CommitQuery, quota: &ScanQuota) -> Result<Received, Error> {
+    pub(crate) async fn received(
+        &self,
+        query: &CommitQuery,
+        bytes_max: usize,
+    ) -> Result<(Received, usize), Error> {
+        let (quota, charged) = &counting_quota(bytes_max);
         let topic = self.db.topic(&query.topic)?;
         let partitions: Vec<_> = match query.partition {
             Some(index) => vec![self.db.partition(&query.topic, index)?],
@@ -306,7 +303,7 @@ impl Traces {
             let is_whole = is_whole.await?;
             received.is_partial |= !is_whole;
         }
-        Ok(received)
+        Ok((received, charged.load(Ordering::Relaxed)))
     }
 
     /// Adds the selected records in one partition. Returns false if it has stopped at `bytes_max`.
@@ -360,6 +357,18 @@ impl Traces {
         }
         Ok(true)
     }
+}
+
+/// A quota for the request of another shard, and the bytes that were charged to it.
+fn counting_quota(bytes_max: usize) -> (ScanQuota, Arc<AtomicUsize>) {
+    let charged = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&charged);
+    (
+        ScanQuota::new(bytes_max, move |bytes| {
+            counter.fetch_add(bytes, Ordering::Relaxed);
+        }),
+        charged,
+    )
 }
 
 /// Whether a forwarding queue still has records of a commit. They may have arrived nevertheless.

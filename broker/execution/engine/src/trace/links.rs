@@ -33,7 +33,7 @@ use crate::limits::{
 use crate::matching::MatchInput;
 use crate::matching::bindings::{Binding, Bindings};
 use crate::matching::constant_headers::ConstantHeaders;
-use crate::rules::alternates::{Remote, find_exchange};
+use crate::rules::alternates::find_exchange;
 
 /// For a record in another shard: its forwarding queue here, and its offset there.
 type Position = (PartitionId, Offset);
@@ -214,10 +214,9 @@ impl<'a> LinkSearch<'a> {
 
     /// Whether a topic of a step has partitions in other shards.
     fn spans_shards(&self, step: &Step) -> bool {
-        let mut topics = [&step.from, &step.to]
-            .into_iter()
-            .filter_map(|name| self.catalog.reachable_topic(name));
-        topics.any(|topic| topic.layout.is_some())
+        let mut topics =
+            [&step.from, &step.to].into_iter().filter_map(|name| self.catalog.topic(name));
+        topics.any(|topic| !topic.is_local())
     }
 
     /// A topic, and the route-only topics that bindings connect it to through no storing one.
@@ -321,7 +320,6 @@ impl<'a> LinkSearch<'a> {
             .await?;
         let pairs = pair_in_order(&sources, &copies);
         let Some((_, copy)) = pairs.first().copied() else { return Ok(pairs) };
-        // A proxy does not tell whether its topic has a window.
         let may_be_dropped = self.record.control(Idempotency::HEADER).is_some()
             && self.catalog.topic(&step.to).is_none_or(|to| to.policy.dedupe_window_ms.is_some());
         // The count proves nothing if a dedupe window dropped the copy in favor of an equal record.
@@ -373,7 +371,7 @@ impl<'a> LinkSearch<'a> {
         scattered: bool,
     ) -> Result<Vec<Position>, Error> {
         let catalog = self.catalog;
-        let Some(record) = catalog.reachable_topic(topic) else { return Ok(Vec::new()) };
+        let Some(record) = catalog.topic(topic) else { return Ok(Vec::new()) };
         let mut found = self.equal_here(record, wanted, hops).await?;
         if found.is_empty() || scattered {
             found.extend(Box::pin(self.equal_elsewhere(topic, record, wanted, hops)).await?);
@@ -479,22 +477,18 @@ fn bindings_at(catalog: &Catalog, ts: Timestamp) -> Vec<(DeploymentName, u32, Ar
         if let Some((number, version)) = found
             && matches!(version.settings.kind, DeploymentKind::Binding { .. })
         {
-            bindings.push((name.clone(), number, with_current_exchange(catalog, name, version)));
+            bindings.push((name.clone(), number, with_current_exchange(catalog, version)));
         }
     }
     bindings
 }
 
 /// Makes the second topic of an alternate its output if that is the exchange now. Earlier exchanges are not known.
-fn with_current_exchange(
-    catalog: &Catalog,
-    name: &DeploymentName,
-    stored: &Arc<VersionRecord>,
-) -> Arc<VersionRecord> {
+fn with_current_exchange(catalog: &Catalog, stored: &Arc<VersionRecord>) -> Arc<VersionRecord> {
     let mut version = Arc::clone(stored);
     if let Some(topic) = second_topic(&stored.settings)
         && let Some(output) = stored.settings.outputs().next()
-        && find_exchange(catalog, name, &stored.settings, output, |_| Remote::Unknown, |_| false)
+        && find_exchange(catalog, &stored.settings, output, |_| false)
             .is_some_and(|exchange| exchange.topic == topic)
     {
         let settings = &mut Arc::make_mut(&mut version).settings;

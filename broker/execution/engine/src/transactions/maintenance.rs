@@ -10,13 +10,13 @@ use logmill_model::limits::{PRODUCER_IDLE_MS, TRANSACTION_TIMEOUT_MS_MAX};
 use logmill_model::{
     AbortedRange, CommitClass, Offset, PartitionId, ProducerIdentity, ShardId, TransactionalId,
 };
-use logmill_state::database::peers::{PeerRequest, TransactionRef, TransactionRequest};
+use logmill_state::Commit;
+use logmill_state::database::peers::{TransactionRef, TransactionRequest};
 use logmill_state::internal::TransactionState::{Complete, Ongoing, Prepare};
 use logmill_state::internal::{
     ParticipantRecord, TransactionRecord, TransactionResult, TransactionsRecord,
 };
 use logmill_state::maintenance::aborted::RangeSweep;
-use logmill_state::{Commit, response};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -121,9 +121,8 @@ impl Transactions {
         result: TransactionResult,
     ) -> Result<(), Error> {
         let request = TransactionRequest::End(transitions::reference(id, before), result);
-        // A backup of the controller shard may be served alone.
-        let shards = before.shards.iter().filter(|_| self.db.directory.cluster.is_some());
-        let ends: Vec<_> = shards.map(|shard| self.call(*shard, request.clone())).collect();
+        let ends: Vec<_> =
+            before.shards.iter().map(|shard| self.call(*shard, request.clone())).collect();
         // A failure must not cancel the other requests, whose shards have readers that wait.
         join_all(ends).await.into_iter().collect::<Result<(), Error>>()?;
         let record = TransactionRecord {
@@ -148,15 +147,7 @@ impl Transactions {
             let is_pending = match self.db.require_controller() {
                 Ok(()) => self.is_pending(&transaction),
                 Err(_) => {
-                    let request = Box::new(TransactionRequest::IsPending(transaction.clone()));
-                    self.db
-                        .peers
-                        .call(
-                            ShardId::CONTROLLER,
-                            PeerRequest::Transaction(request),
-                            response!(Uses(is)),
-                        )
-                        .await?
+                    self.db.peers.is_pending(ShardId::CONTROLLER, transaction.clone()).await?
                 }
             };
             if !is_pending {

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use logmill_model::{CommitClass, PartitionId};
-use logmill_state::database::peers::{PeerResponse, TransactionRef, TransactionRequest};
+use logmill_state::database::peers::{TransactionRef, TransactionRequest};
 use logmill_state::internal::{ParticipantRecord, TransactionResult, TransactionsRecord};
-use logmill_state::{Commit, Precondition, Rejection};
+use logmill_state::{Commit, Precondition};
 use logmill_wire::TopicPartition;
 
 use super::{Transactions, replace, transitions};
@@ -13,11 +13,8 @@ use crate::Error;
 
 impl Transactions {
     /// Runs the request of another shard.
-    pub(crate) async fn serve(self, request: TransactionRequest) -> Result<PeerResponse, Error> {
+    pub(crate) async fn serve(self, request: TransactionRequest) -> Result<(), Error> {
         self.db.quarantine.require_transactions()?;
-        if let TransactionRequest::IsPending(transaction) = &request {
-            return Ok(PeerResponse::Uses(self.is_pending(transaction)));
-        }
         // A backup must not have a step that the coordinator's copy lacks.
         let _gate = self.db.peers.gate.read().await;
         self.commit(|| {
@@ -29,15 +26,14 @@ impl Transactions {
                 TransactionRequest::End(transaction, result) => {
                     self.leave(transaction, *result, &mut commit)?
                 }
-                TransactionRequest::IsPending(_) => {}
             }
-            Ok((commit, PeerResponse::Done))
+            Ok((commit, ()))
         })
         .await
     }
 
     /// Whether the coordinator has yet to send the result of a transaction to all shards.
-    pub(super) fn is_pending(&self, transaction: &TransactionRef) -> bool {
+    pub(crate) fn is_pending(&self, transaction: &TransactionRef) -> bool {
         self.get(&transaction.id).is_some_and(|record| {
             (record.producer.id, record.number) == (transaction.producer.id, transaction.number)
                 && !record.is_idle()
@@ -55,13 +51,7 @@ impl Transactions {
         let before = self.participant(transaction);
         let mut ids = BTreeSet::new();
         for TopicPartition { topic, partition } in partitions {
-            let id = self.db.partition(topic, *partition)?;
-            let mut joined = before.iter().flat_map(|before| &before.partitions);
-            // A move waits for the transactions that have the topic, so those must be able to finish.
-            if catalog.is_sealed(id.topic) && !joined.any(|joined| joined.topic == id.topic) {
-                return Err(Rejection::Moving(id).into());
-            }
-            ids.insert(id);
+            ids.insert(self.db.partition(topic, *partition)?);
         }
         let record = transitions::join(before.as_ref(), transaction, ids, self.db.now())?;
         let unchanged =

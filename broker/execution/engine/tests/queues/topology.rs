@@ -54,7 +54,7 @@ async fn create_exchange(bench: &Bench, name: &str, auto_delete: bool) {
     let label = (TopicLabels::AUTO_DELETE.to_owned(), auto_delete.to_string());
     let labels = TopicLabels([label].into());
     let request = TopicCreate { labels, ..TopicCreate::new(topic(name), 1, policy) };
-    bench.engine.topics().create_as(&Principal::Operator, request, false).await.unwrap();
+    bench.engine.topics().create_as(&Principal::Operator, request).await.unwrap();
 }
 
 async fn bind(bench: &Bench, source: &str, destination: &str) -> Result<bool, Error> {

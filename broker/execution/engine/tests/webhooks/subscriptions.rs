@@ -116,7 +116,7 @@ async fn create_queue_topic(bench: &Bench, name: &str) -> TopicName {
     }
     let request =
         TopicCreate { labels, ..TopicCreate::new(topic.clone(), 1, TopicPolicy::default()) };
-    topics.create_as(&Principal::Operator, request, false).await.unwrap();
+    topics.create_as(&Principal::Operator, request).await.unwrap();
     if name == "read" {
         add_reader(bench, topic.clone()).await;
     } else if name == "retained" {
@@ -222,17 +222,6 @@ async fn a_redrive_topic_outlives_its_subscription_unless_it_is_empty_and_only_f
         unbind(&bench, &subscription.binding).await;
         assert_eq!(topics.record(&topic).is_ok(), remains, "{name}");
     }
-    bench.engine.shutdown().await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_topic_that_another_shard_has_pinned_is_not_abandoned() {
-    let bench = with_orders().await;
-    let topic = create_queue_topic(&bench, "abandoned").await;
-    assert!(bench.engine.deployments().is_abandoned(&topic));
-    let pin = logmill_state::database::peers::PeerRequest::Pin(topic.clone());
-    Box::pin(bench.engine.shards().serve(pin)).await.unwrap();
-    assert!(!bench.engine.deployments().is_abandoned(&topic));
     bench.engine.shutdown().await.unwrap();
 }
 

@@ -58,7 +58,6 @@ impl VirtualHost {
             Err(fault) if fault.code == ErrorCode::UnknownDeployment => {
                 self.plain_topic(name)?.filter(|topic| self.caller.acts_as_exchange(topic, None))
             }
-            Err(fault) if fault.code == ErrorCode::OtherShard => self.plain_topic(name)?,
             Err(fault) => return Err(fault.into()),
         };
         let Some(topic) = topic else { return self.unroutable(&named) };

@@ -19,6 +19,7 @@ fn envelope(batch: &RecordBatch) -> Envelope {
         bytes: 0,
         crc: batch.crc(),
         rewritten: false,
+        awaits_routing: false,
         compression: Compression::None,
         hops: 0,
         transaction: None,

@@ -1,6 +1,7 @@
 //! Broker and topic metadata.
 
 use logmill_model::TransactionalId;
+use logmill_service::Resource;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -94,7 +95,7 @@ pub(crate) async fn metadata(
     };
     MetadataResponse {
         throttle_ms: 0,
-        controller: owner(&nodes, ShardId::CONTROLLER),
+        controller: owner(&nodes, session.peer.service.shard_for(&Resource::Controller)),
         brokers: nodes.into_iter().map(node).collect(),
         cluster: caller.as_ref().map(Caller::cluster_id),
         topics,
@@ -223,8 +224,8 @@ pub(crate) async fn find_coordinator(
         return reject(error, &text);
     }
     let mut nodes = session.nodes().into_iter();
-    let Some(session::Node { id, host, port, .. }) =
-        nodes.find(|node| node.shards.contains(&ShardId::CONTROLLER))
+    let Some(session::Node { id, host, port, .. }) = nodes
+        .find(|node| node.shards.contains(&session.peer.service.shard_for(&Resource::Controller)))
     else {
         return reject(COORDINATOR_NOT_AVAILABLE, "no broker is currently the coordinator");
     };
@@ -246,7 +247,7 @@ pub(crate) async fn describe_cluster(
     };
     DescribeClusterResponse {
         cluster: session.caller().cluster_id(),
-        controller: owner(&nodes, ShardId::CONTROLLER),
+        controller: owner(&nodes, session.peer.service.shard_for(&Resource::Controller)),
         brokers: nodes.into_iter().map(node).collect(),
         operations: cluster_operations(session, request.operations),
         ..DescribeClusterResponse::default()

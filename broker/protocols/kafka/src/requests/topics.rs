@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use logmill_model::limits::PARTITIONS_MAX;
 use logmill_model::{
-    KafkaChange, KafkaSettings, Offset, PolicyChange, Right, ShardId, TopicName, TopicPolicy,
+    KafkaChange, KafkaSettings, Offset, PolicyChange, Right, TopicName, TopicPolicy,
 };
 use logmill_service::{ErrorCode, Permission, ops};
 use tokio::time::Instant;
@@ -181,23 +181,17 @@ async fn create(
             .map_err(reject(INVALID_REQUEST))?;
         return if caller.topic(&name).is_ok() { Err(exists) } else { Ok(response) };
     }
-    // Any broker can create a topic, in a shard that it owns, unless the cluster places topics.
-    let service = &session.peer.service;
-    let is_placed = service.is_spreading() || service.shard(ShardId::CONTROLLER).is_some();
-    let shard = (!is_placed).then(|| session.home.id());
     let create = ops::TopicCreate {
         topic: name,
         partitions,
         policy,
         kafka_settings,
         labels: Default::default(),
-        shard,
+        placement: Default::default(),
         owner: None,
-        like: None,
     };
     match caller.call(create).await {
         Ok(_) => Ok(response),
-        Err(fault) if fault.code == ErrorCode::OtherShard => Err(exists),
         Err(fault) => Err(reject(INVALID_PARTITIONS)(fault)),
     }
 }
@@ -341,7 +335,7 @@ async fn extend(
             policy,
             kafka_settings: KafkaChange::new(),
             labels: Default::default(),
-            shard: None,
+            placement: Default::default(),
             webhook: None,
             owner: None,
         };

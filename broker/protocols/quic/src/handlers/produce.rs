@@ -60,7 +60,7 @@ async fn open(
     let open = ProduceOpen::from_bytes(bytes)?;
     let topic = client.caller.writer(&open.topic)?;
     let partitions = topic.partitions(open.partition).await?;
-    let shards = client.caller.spread_shards(&open.topic);
+    let shards = client.caller.spread_shards(&open.topic)?;
     Ok((open, topic, ProduceOpened { partitions, shards }))
 }
 

@@ -2,14 +2,10 @@
 //! request.
 
 use bytes::Bytes;
+use logmill_model::Right;
 use logmill_model::limits::{MODULE_BYTES_MAX, RECORD_BYTES_MAX};
-use logmill_model::{Envelope, RecordBatch, Right};
 use logmill_service::{MemoryPermit, Permission, ops};
-use logmill_wire::limits::COPY_BYTES_MAX;
-use logmill_wire::{
-    Accepts, Data, Decoded, Decoder, ErrorCode, Fault, Frame, Message, Operation as _, Response,
-    Upload,
-};
+use logmill_wire::{ErrorCode, Fault, Message, Operation as _, Response, Upload};
 use tokio::time::timeout;
 use tracing::debug;
 
@@ -41,16 +37,7 @@ async fn receive_upload(
 ) -> Result<Response, StreamError> {
     let caller = &client.caller;
     let shard = caller.home();
-    let Upload { length, edit, copy } = Upload::from_bytes(bytes)?;
-    if let Some(to) = copy {
-        caller.authorize(ops::TopicCopy::NAME, &Permission::Topic(Right::Admin, &to.topic))?;
-        let length = check_length(length, COPY_BYTES_MAX, "copied part", ErrorCode::BadRequest)?;
-        let copied = receive(reader, length, client.caller.requests().permit());
-        let (copied, _memory) = shard.unless_stopping(copied).await??;
-        return Ok(Response::Copied(
-            caller.call(ops::TopicCopy { to, batches: batches(copied)? }).await?,
-        ));
-    }
+    let Upload { length, edit } = Upload::from_bytes(bytes)?;
     if let Some(edit) = edit {
         caller.authorize(ops::DlqEdit::NAME, &Permission::DeadLetters(&edit.name))?;
         let length = check_length(length, RECORD_BYTES_MAX, "record", ErrorCode::RecordTooLarge)?;
@@ -69,25 +56,6 @@ async fn receive_upload(
     let description = caller.call(ops::ModuleUpload { component: module }).await?;
     debug!(digest = %description.digest, "module uploaded");
     Ok(Response::Module(description))
-}
-
-/// Decodes the batches in a sequence of data frames.
-fn batches(mut frames: Bytes) -> Result<Vec<(Envelope, RecordBatch)>, StreamError> {
-    let mut decoder = Decoder::new(Accepts::DATA);
-    let mut batches = Vec::new();
-    while !frames.is_empty() {
-        match decoder.feed(&mut frames) {
-            Decoded::Frame(Frame::Data(Data { envelope, batch })) => {
-                let checked = envelope.check_batch(batch).map_err(Fault::from)?;
-                batches.push((envelope, checked));
-            }
-            Decoded::Malformed(error) => return Err(error.into()),
-            Decoded::Frame(_) | Decoded::Incomplete => {
-                return Err(bad("a copy must consist of complete data frames".to_owned()).into());
-            }
-        }
-    }
-    Ok(batches)
 }
 
 /// Rejects an upload that is too large.

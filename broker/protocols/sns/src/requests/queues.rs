@@ -1,7 +1,7 @@
 //! Resolves the queues that a subscription names to their topics.
 
 use logmill_model::{DeploymentName, DeploymentSpec, Right, TopicLabels, TopicName, TopicPolicy};
-use logmill_service::{DeclaredTopics, ErrorCode, unless_missing};
+use logmill_service::{DeclaredTopics, unless_missing};
 use logmill_sqs::default_queue_storage;
 
 use super::Context;
@@ -18,18 +18,13 @@ pub(super) async fn dead_letter_topic(
 }
 
 /// The settings of a queue in any shard, if it exists.
-async fn queue_settings(
+fn queue_settings(
     cx: &Context<'_>,
     queue: &DeploymentName,
 ) -> Result<Option<DeploymentSpec>, Error> {
     let caller = &cx.client.caller;
-    let settings = match caller.queue_for(queue.clone(), Right::Deploy) {
-        Err(fault) if matches!(fault.code, ErrorCode::OtherShard | ErrorCode::NotOwner) => {
-            caller.queues().await?.remove(queue)
-        }
-        opened => unless_missing(opened)?.map(|handle| handle.settings),
-    };
-    Ok(settings)
+    Ok(unless_missing(caller.queue_for(queue.clone(), Right::Deploy))?
+        .map(|handle| handle.settings))
 }
 
 /// The topic of a queue in any shard. As in AWS, the queue need not exist yet: it will then adopt the topic
@@ -39,18 +34,13 @@ pub(super) async fn queue_topic(
     queue: &DeploymentName,
 ) -> Result<TopicName, Error> {
     let caller = &cx.client.caller;
-    let settings = queue_settings(cx, queue).await?;
+    let settings = queue_settings(cx, queue)?;
     if let Some(topic) = settings.and_then(|settings| settings.on.into_iter().next()) {
         return Ok(topic);
     }
     let topic =
         queue.as_str().parse::<TopicName>().map_err(|error| Error::parameter("Endpoint", error))?;
-    // The name may belong to another shard that is still creating the topic.
-    if unless_missing(caller.topic(&topic))?.is_none()
-        && cx.topology.topic(&topic).await.is_err_and(|fault| fault.code == ErrorCode::BadRequest)
-    {
-        unless_missing(caller.await_topic(&topic).await)?;
-    }
+    unless_missing(caller.topic(&topic))?;
     Ok(topic)
 }
 

@@ -94,15 +94,13 @@ async fn try_create(client: &Client, request: Named) -> Result<Address, Error> {
     deploy_request(client, &name, &attributes, true)?;
     let caller = &client.caller;
     let policy = attributes.policy(&name);
-    // A queue and its dead-letter queue must be in the same shard.
-    let shard = caller.peer().service.is_spreading().then_some(logmill_model::ShardId::CONTROLLER);
     let create = ops::TopicCreate {
         topic: topic.clone(),
         partitions: 1,
         policy,
-        shard,
+        placement: Default::default(),
         owner: None,
-        like: None,
+
         kafka_settings: Default::default(),
         labels: Default::default(),
     };
@@ -142,7 +140,7 @@ async fn own_recreated(
     topic: TopicName,
     mut attributes: Attributes,
 ) -> Result<(), Error> {
-    attributes.set_own_topic(client.caller.await_topic(&topic).await?.id);
+    attributes.set_own_topic(client.caller.topic(&topic)?.id);
     let request = deploy_request(client, name, &attributes, true)?;
     client.caller.call(ops::ModuleDeploy(request.into())).await?;
     alter_topic(client, topic, attributes.policy(name).as_change()).await
@@ -156,8 +154,7 @@ async fn adopt(
     attributes: &mut Attributes,
     sets_retention: bool,
 ) -> Result<Option<StartPosition>, Error> {
-    let TopicPlacement { id, policy, queue_deleted_ts, .. } =
-        client.caller.await_topic(topic).await?;
+    let TopicPlacement { id, policy, queue_deleted_ts, .. } = client.caller.topic(topic)?;
     if is_fifo(name) && policy.dedupe_window_ms.is_none() {
         let text = format!(
             "topic {topic} exists and does not deduplicate; run `logmill topic alter {topic} --dedupe-window 5m`"
@@ -173,7 +170,7 @@ async fn adopt(
         }
     } else if sets_retention {
         // A topic that was deleted meanwhile cannot be taken over either, but is no reason to reject the request.
-        client.caller.await_topic(topic).await?;
+        client.caller.topic(topic)?;
         check_retention(topic, &policy, &wanted)?;
     }
     if let Some(time) = queue_deleted_ts {

@@ -159,6 +159,7 @@ impl Broker {
                 bytes: u32::try_from(batch.bytes().len()).unwrap(),
                 crc: batch.crc(),
                 rewritten: false,
+                awaits_routing: false,
                 compression: batch.compression(),
                 hops: 0,
                 transaction: None,

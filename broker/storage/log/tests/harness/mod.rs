@@ -118,6 +118,7 @@ pub(crate) fn stored(
         bytes: u32::try_from(batch.bytes().len()).unwrap(),
         crc: batch.crc(),
         rewritten: false,
+        awaits_routing: false,
         compression: batch.compression(),
         hops: 0,
         transaction: None,

@@ -81,11 +81,6 @@ impl CommitValidator {
         let Some((BatchKeys { keys, .. }, window)) = append.keys.as_ref().zip(window) else {
             return Classified::default();
         };
-        if append.copied_from.is_some() {
-            // The source shard has stored each of these records, and they keep their offsets.
-            let new = keys.iter().map(|(index, key)| (*key, RecordBatch::offset_at(base, *index)));
-            return Classified { duplicates: Vec::new(), new: new.collect() };
-        }
         if orphans.is_empty() {
             return self.keys.classify(partition, base, window, time, keys);
         }

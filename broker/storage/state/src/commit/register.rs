@@ -29,7 +29,7 @@ pub enum Registrant {
 impl CommitValidator {
     /// The id of a commit's Kafka producer, if it is not registered in this shard.
     pub(super) fn unknown_kafka_producer(&self, commit: &Commit, clock: &Clock) -> Option<u64> {
-        let append = commit.appends.first().filter(|append| append.copied_from.is_none())?;
+        let append = commit.appends.first()?;
         let stamp = append.producer.filter(|stamp| stamp.epoch >= KAFKA_EPOCHS)?;
         (!self.producers.is_registered(stamp.id, self.time(clock.now()))).then_some(stamp.id)
     }

@@ -11,7 +11,6 @@ use super::keys::Classified;
 use super::register;
 use super::validator::{CommitValidator, Sequenced};
 use crate::Append;
-use crate::internal::ProducersRecord;
 use crate::limits::KEPT_DUPLICATES_MAX;
 use crate::views::table::{InternalAppend, InternalRecords};
 use crate::views::view::AppendPoint;
@@ -30,8 +29,6 @@ struct Placed {
     proposed: Vec<(PartitionId, u32)>,
     /// Producers and partitions whose sequences need a record, because no envelope proves them.
     producers: Vec<(u64, PartitionId)>,
-    /// Producers that came with copied batches.
-    adopted: Vec<ProducersRecord>,
 }
 
 impl CommitValidator {
@@ -54,7 +51,7 @@ impl CommitValidator {
             self.place(append, csn, time, &mut placed);
         }
         let sequences = placed.producers.iter().map(|(id, at)| self.producers.sequences(*id, *at));
-        let unproven: Vec<_> = placed.adopted.drain(..).chain(sequences).collect();
+        let unproven: Vec<_> = sequences.collect();
         if !unproven.is_empty() {
             let append =
                 register::append(&unproven).expect("one record per producer fits in a batch");
@@ -113,7 +110,8 @@ impl CommitValidator {
             sources,
             ends_with_topic: _,
             ends_with_queue: _,
-            copied_from,
+            awaits_routing,
+            copied_from: _,
             origin,
             transaction,
         } = append;
@@ -138,9 +136,6 @@ impl CommitValidator {
             .extend(dropped.iter().map(|index| RecordIndex { append: number, index: *index }));
         placed.duplicates.extend(duplicates.iter().map(|duplicate| (number, *duplicate)));
         if let Some(stamp) = producer {
-            if copied_from.is_some() {
-                placed.adopted.extend(self.producers.adopt(stamp, append_ts));
-            }
             let first = stamp.first_sequence;
             let kept = duplicates.into_iter().take(KEPT_DUPLICATES_MAX + 1).collect();
             let duplicates: Vec<DuplicateRecord> = kept;
@@ -166,6 +161,7 @@ impl CommitValidator {
             bytes: u32::try_from(batch.bytes().len()).expect("bounded by BATCH_BYTES_MAX"),
             crc: batch.crc(),
             rewritten,
+            awaits_routing,
             compression: batch.compression(),
             hops,
             transaction: transaction.map(|(_, role)| role),

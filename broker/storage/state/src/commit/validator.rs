@@ -181,9 +181,7 @@ impl CommitValidator {
         let time = self.time(now);
         let mut known = Vec::new();
         let mut ends = HashMap::new();
-        // Copied batches were already checked in their source shard.
-        let new = commit.appends.iter().filter(|append| append.copied_from.is_none());
-        let stamped = new.filter_map(|append| Some((append, append.producer?)));
+        let stamped = commit.appends.iter().filter_map(|append| Some((append, append.producer?)));
         for (Append { partition, batch, .. }, stamp) in stamped.clone() {
             self.end(*partition)?;
             let count = batch.last_delta().saturating_add(1);
@@ -269,15 +267,11 @@ impl CommitValidator {
     /// topic's partitions exist from the next commit on.
     fn check_appends(&self, commit: &Commit) -> Result<(), Rejection> {
         let stored = commit.appends.iter().filter(|append| !self.omits(append));
-        for Append { partition, batch, copied_from, transaction, .. } in stored {
+        for Append { partition, batch, copied_from, .. } in stored {
             let end = self.end(*partition)?;
             let end = match copied_from {
                 Some(offset) if offset < end => {
                     return Err(Rejection::EndMoved { partition: *partition, end: *end });
-                }
-                // The move waits for the transactions that have the topic already.
-                None if self.catalog.is_sealed(partition.topic) && transaction.is_none() => {
-                    return Err(Rejection::Moving(*partition));
                 }
                 copied_from => copied_from.as_ref().unwrap_or(end),
             };
@@ -317,11 +311,8 @@ impl CommitValidator {
         {
             self.keys.expire(topic.id, None, self.last_time);
         }
-        // A moved topic lives on in another shard, and so may that of a replica.
         if let CatalogRecord::Topic(name, None) = record
             && let Some(topic) = self.catalog.topic(name)
-            && topic.moving.is_none()
-            && !topic.is_replica()
         {
             if self.deleted.len() == DELETED_TOPICS_MAX {
                 self.deleted.pop_front();

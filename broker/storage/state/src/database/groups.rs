@@ -11,7 +11,11 @@ use crate::{Append, Commit, Error};
 
 impl Database {
     /// Starts the topic's groups at offset 0 of new partitions, regardless of their reset policy.
-    pub async fn init_group_offsets(&self, topic: TopicId, new: Range<u32>) -> Result<(), Error> {
+    pub(super) async fn init_group_offsets(
+        &self,
+        topic: TopicId,
+        new: Range<u32>,
+    ) -> Result<(), Error> {
         let committed_ts = self.clock.now();
         let mut records = Vec::new();
         for (group, offsets) in &self.views.groups().by_name {

@@ -36,7 +36,7 @@ impl Database {
     ) -> Vec<(PartitionId, LostOffsets)> {
         let progress = cursor.stream.as_deref().filter(|_| self.quarantine.lane(home).is_none());
         let Some(progress) = progress else { return Vec::new() };
-        let topics = tables.iter().filter_map(|name| catalog.reachable_topic(name));
+        let topics = tables.iter().filter_map(|name| catalog.topic(name));
         let lost = topics.flat_map(|topic| topic.table_partitions()).filter_map(|partition| {
             let from = progress.table_position(partition);
             let to = self.views.removed_end(partition);
@@ -55,10 +55,7 @@ impl Database {
         catalog: &Catalog,
         change: &mut CatalogChange,
     ) -> Result<Vec<StartOffset>, Error> {
-        let mut with_new_topics = catalog.clone();
-        for record in &change.catalog {
-            with_new_topics.apply(record);
-        }
+        let with_new_topics = change.applied_to(catalog);
         let wanted: BTreeSet<LaneId> =
             with_new_topics.lanes(id, &settings.on).into_iter().collect();
         let homes = BTreeSet::from_iter(with_new_topics.lanes(id, settings.timers()));

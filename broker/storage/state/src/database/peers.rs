@@ -3,25 +3,23 @@
 //! They carry no principal: the sender has authorized their cause. **Each is idempotent**, so a sender
 //! repeats it after any failure. Their format is private to one release.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use logmill_log::backup::Checkpoint;
 use logmill_log::{StoredBatch, TaskFuture};
-use logmill_model::internal::{DeploymentRecord, TopicRecord, VersionRecord, Wiring};
 use logmill_model::{
-    Csn, DeploymentName, DeploymentSpec, ENVELOPE_BYTES, Envelope, ModuleDigest, Offset,
+    Csn, DeploymentId, DeploymentName, DeploymentSpec, ENVELOPE_BYTES, Envelope, Offset,
     PartitionId, ProducerIdentity, Record, RecordBatch, ShardId, StartPosition, Timestamp, TopicId,
     TopicName, TopicPolicy, TransactionalId,
 };
 use logmill_wire::{ErrorCode, Fault, StartOffset, TopicPartition, TracedCopy, TracedSource};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::RwLock;
+use tokio::sync::{RwLock, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::Error;
@@ -31,9 +29,8 @@ use crate::views::replays::ReplayParts;
 /// The time for a request, including the wait for a shard's next owner.
 const CALL_DEADLINE: Duration = Duration::from_secs(15);
 
-/// How long a producer waits for the first definitions of a shard, and how often it checks.
+/// How long a producer waits for the first definitions of a shard.
 const CURRENT_WAIT: Duration = Duration::from_secs(5);
-const CURRENT_CHECK: Duration = Duration::from_millis(10);
 
 /// Sends requests to the engines of other shards.
 pub trait ShardLinks: Send + Sync {
@@ -45,72 +42,102 @@ pub trait ShardLinks: Send + Sync {
     ) -> TaskFuture<'_, Result<PeerResponse, Fault>>;
 }
 
-/// A request from another shard.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum PeerRequest {
-    /// Appends the records of forwarding queues. Response: [`PeerResponse::Marks`].
-    Forward(Forward),
-    /// Looks up a topic. Response: [`PeerResponse::Topic`].
-    Topic(TopicName),
-    /// Whether the shard writes to a topic of another shard, reads it as a table, or has records for it.
-    /// Response: [`PeerResponse::Uses`].
-    Uses(TopicName),
-    /// The deployments that may conflict with this one, including those that are being deployed.
-    /// Response: [`PeerResponse::Wiring`].
-    Wiring(Wiring),
-    /// Reports the new partition count of a topic with this identity to a shard with a proxy of it.
-    /// Response: [`PeerResponse::Done`].
-    Grown(TopicName, u64, u32),
-    /// Resolves a position in these partitions of a topic. Response: [`PeerResponse::Offsets`].
-    Offsets(TopicName, Vec<u32>, StartPosition),
-    /// Reads partitions of a table from these offsets. Response: [`PeerResponse::Table`].
-    Table(TopicName, Vec<(u32, Offset)>),
-    /// Reports a shard's progress to the controller shard, and waits a few seconds for newer definitions.
-    /// Response: [`PeerResponse::Definitions`].
-    Definitions(ShardId, Replication),
-    /// Where the lanes of a replica are, or with `true` where they began. Response: [`PeerResponse::Starts`].
-    Starts(DeploymentName, bool),
-    /// Write-locks the [gate](Peers::gate) for this backup, under a lease. Response: [`PeerResponse::Done`].
-    Hold(u64),
-    /// Fixes the shard's point in time while this backup holds its gate. Response: [`PeerResponse::Checkpoint`].
-    Checkpoint(u64),
-    /// Unlocks the gate. Fails unless this backup has held it all the time, and thus also when repeated.
-    /// Response: [`PeerResponse::Done`].
-    Release(u64),
-    /// What a replica would lose with these settings and this state limit. Response: [`PeerResponse::Losses`].
-    VersionLosses(DeploymentName, Option<Box<DeploymentSpec>>, Option<u64>),
-    /// What a part of a spread topic would lose with this policy. Response: [`PeerResponse::Losses`].
-    PolicyLosses(TopicName, TopicPolicy),
-    /// A part of a trace, with this limit of bytes for each search.
-    Trace(Box<TraceRequest>, usize),
+/// Declares each request with its response. A row becomes a method of [`Peers`] that sends the request, one of
+/// [`PeerHandler`] that serves it, and a variant of the two messages.
+macro_rules! requests {
+    ($($(#[$doc:meta])* $Name:ident: $name:ident($($field:ident: $Field:ty),*) -> $Response:ty;)*) => {
+        /// A request from another shard.
+        #[derive(Debug, Clone, Serialize, Deserialize)]
+        pub enum PeerRequest {
+            $($(#[$doc])* $Name($($Field),*),)*
+        }
 
-    /// Pauses this version of a deployment for a reason. Response: [`PeerResponse::Done`].
-    Pause(DeploymentName, u32, String),
-    /// Reports lanes of a spread stream module to the controller shard. Response: [`PeerResponse::Lanes`].
-    Lanes(DeploymentName, LaneReport),
-    /// Lists the shard's parts of spread replays. Response: [`PeerResponse::Replays`].
-    Replays,
-    /// A step of a Kafka transaction.
-    Transaction(Box<TransactionRequest>),
-    /// How far these partitions of a topic with this identity are below their limit. Fails if one is full.
-    /// Response: [`PeerResponse::Room`].
-    Room(TopicName, u64, Vec<u32>),
-    /// Asks the controller shard to create the topic of a predeclared exchange, unless it exists.
-    /// Response: [`PeerResponse::Done`].
-    Predeclare(TopicName),
-    /// Pins a topic for a deploy, and looks it up. Response: [`PeerResponse::Topic`].
-    Pin(TopicName),
+        /// The response to the [`PeerRequest`] of the same name.
+        #[derive(Debug, Clone, Serialize, Deserialize)]
+        pub enum PeerResponse {
+            $($Name($Response),)*
+        }
+
+        /// Serves the requests of other shards.
+        pub trait PeerHandler {
+            $($(#[$doc])*
+            fn $name(&self, $($field: $Field),*) -> impl Future<Output = Result<$Response, Error>> + Send;)*
+        }
+
+        impl PeerRequest {
+            /// Passes it to the method that serves it.
+            pub async fn run(self, handler: &impl PeerHandler) -> Result<PeerResponse, Error> {
+                match self {
+                    $(Self::$Name($($field),*) => handler.$name($($field),*).await.map(PeerResponse::$Name),)*
+                }
+            }
+        }
+
+        /// Each of these fails with [`Error::ShardUnavailable`], also for an error of the request. It may have had
+        /// its effect then.
+        impl Peers {
+            $($(#[$doc])*
+            pub async fn $name(&self, shard: ShardId, $($field: $Field),*) -> Result<$Response, Error> {
+                match self.call(shard, PeerRequest::$Name($($field),*)).await? {
+                    PeerResponse::$Name(response) => Ok(response),
+                    _ => Err(unavailable(shard, "unexpected response; all brokers must run the same release")),
+                }
+            })*
+        }
+    };
+}
+
+requests! {
+    /// Appends the records of forwarding queues. Returns for each partition the first offset of its queue that is
+    /// not appended yet.
+    Forward: forward(records: Forward) -> Vec<(u32, Offset)>;
+    /// Whether the shard still has records to forward to a topic.
+    IsForwarding: is_forwarding(topic: TopicName) -> bool;
+    /// The bytes by which these partitions are below their limit; `u64::MAX` without one. Fails if one is full.
+    Room: room(topic: TopicName, id: TopicId, partitions: Vec<u32>) -> Vec<u64>;
+    /// Resolves a position in these partitions.
+    Offsets: offsets(topic: TopicName, partitions: Vec<u32>, at: StartPosition) -> Vec<Offset>;
+    /// Reads partitions of a table from these offsets.
+    Table: table(topic: TopicName, from: Vec<(u32, Offset)>) -> Vec<TableChunk>;
+    /// Returns the changes of the controller's catalog since a revision. With a `report`, waits a few seconds for one.
+    Definitions: definitions(since: Option<Offset>, report: Option<Replication>) -> Definitions;
+    /// Where the shard's lanes of a deployment are, or where they began if it `is_new`.
+    Starts: starts(name: DeploymentName, is_new: bool) -> Vec<StartOffset>;
+    /// What the shard's lanes would lose with these settings and this state limit, as verb phrases.
+    VersionLosses: version_losses(name: DeploymentName, settings: Option<Box<DeploymentSpec>>, max_state_bytes: Option<u64>) -> Vec<String>;
+    /// What the shard's partitions would lose with this policy, as verb phrases.
+    PolicyLosses: policy_losses(topic: TopicName, policy: TopicPolicy) -> Vec<String>;
+    /// Whether a consumer has claims in the shard.
+    HasClaims: has_claims(id: DeploymentId) -> bool;
+    /// Pauses this version of a deployment in all shards.
+    Pause: pause(name: DeploymentName, version: u32, reason: String) -> ();
+    /// Reports lanes of a stream module to the shard of lane 0, and returns those of all shards.
+    Lanes: lanes(name: DeploymentName, report: LaneReport) -> LaneReport;
+    /// Lists the shard's parts of replays.
+    Replays: replays() -> ReplayParts;
+    /// Write-locks the [gate](Peers::gate) for this backup, under a lease.
+    Hold: hold(backup: u64) -> ();
+    /// Fixes the shard's point in time while this backup holds its gate.
+    Checkpoint: checkpoint(backup: u64) -> Checkpoint;
+    /// Unlocks the gate. Fails unless this backup has held it all the time, and thus also when repeated.
+    Release: release(backup: u64) -> ();
+    /// Follows links for a trace. Also returns the bytes that count against the client's quota.
+    Links: links(request: Box<TraceRequest>, bytes_max: usize) -> (Box<Links>, usize);
+    /// Finds the records that the sender has forwarded. Also returns the bytes that count against the client's quota.
+    Received: received(query: Box<CommitQuery>, bytes_max: usize) -> (Received, usize);
+    /// Runs a step of a Kafka transaction.
+    Transaction: transaction(step: Box<TransactionRequest>) -> ();
+    /// Whether the coordinator will still send the result of a transaction.
+    IsPending: is_pending(transaction: TransactionRef) -> bool;
 }
 
 /// A request between the coordinator of a transaction and another shard.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum TransactionRequest {
-    /// Lets the producer append to these partitions. Response: [`PeerResponse::Done`].
+    /// Lets the producer append to these partitions.
     Join(TransactionRef, Vec<TopicPartition>),
-    /// Stores the markers. Any shard that has a commit may pass it on. Response: [`PeerResponse::Done`].
+    /// Stores the markers. Any shard that has a commit may pass it on.
     End(TransactionRef, TransactionResult),
-    /// Whether the coordinator will still send a result. Response: [`PeerResponse::Uses`].
-    IsPending(TransactionRef),
 }
 
 /// Identifies a transaction.
@@ -124,52 +151,13 @@ pub struct TransactionRef {
     pub number: u64,
 }
 
-/// The response to a [`PeerRequest`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum PeerResponse {
-    /// Success, without a value.
-    Done,
-    /// For each partition of the request, the first offset of its queue that is not appended yet.
-    Marks(Vec<(u32, Offset)>),
-    /// The topic if the shard has it, or else its shard if that is known.
-    Topic(Option<Box<TopicRecord>>, Option<ShardId>),
-    /// The answer to a question.
-    Uses(bool),
-    /// One offset for each partition of the request.
-    Offsets(Vec<Offset>),
-    /// Those that the shard defines.
-    Wiring(Vec<Wiring>),
-    /// One chunk for each partition of the request.
-    Table(Vec<TableChunk>),
-    /// None if the shard has the newest ones.
-    Definitions(Option<Box<Definitions>>),
-    /// The checkpoint, and the modules that its catalog names.
-    Checkpoint(Checkpoint, Vec<ModuleDigest>),
-    /// The local lanes.
-    Starts(Vec<StartOffset>),
-    /// Verb phrases for a confirmation.
-    Losses(Vec<String>),
-    /// With the bytes that count against the client's quota.
-    Links(Box<Links>, usize),
-    /// With the bytes that count against the client's quota.
-    Received(Received, usize),
-    /// The lanes of all shards.
-    Lanes(LaneReport),
-    /// All that the shard keeps.
-    Replays(ReplayParts),
-    /// The bytes for each partition of the request; `u64::MAX` without a limit.
-    Room(Vec<u64>),
-}
-
 /// What a trace asks another shard.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum TraceRequest {
-    /// The source of a record that the shard stores. Response: [`PeerResponse::Links`].
+    /// The source of a record that the shard stores.
     Source(Source),
-    /// The links of a record that the shard has forwarded. Response: [`PeerResponse::Links`].
+    /// The links of a record that the shard has forwarded.
     Links(ForwardedRecord, Direction),
-    /// Where the shard stores records that the sender has forwarded. Response: [`PeerResponse::Received`].
-    Received(CommitQuery),
 }
 
 /// Selects links of a record.
@@ -266,7 +254,7 @@ pub struct Source {
     pub topic: Option<TopicName>,
     /// The shard that stores it.
     pub shard: ShardId,
-    /// Its log partition there; None if another shard has found it, since IDs are local.
+    /// Its log partition there; None if another shard has found it.
     pub partition: Option<PartitionId>,
 }
 
@@ -277,12 +265,8 @@ pub struct Forward {
     pub shard: ShardId,
     /// The topic.
     pub topic: TopicName,
-    /// The topic's [identity](TopicRecord::identity). Either shard may not know yet that it was created again.
-    pub identity: u64,
-    /// The topic's ID in the sender, which identifies the queues.
-    pub queues: TopicId,
-    /// Whether the sender has applied the topic's bindings.
-    pub has_copies: bool,
+    /// Its ID. Either shard may not know yet that the topic was created again.
+    pub id: TopicId,
     /// Consecutive batches of each partition, with their offsets in its queue.
     pub partitions: Vec<(u32, Vec<SentBatch>)>,
     /// The sender's output watermark, which holds once all of these records are appended.
@@ -343,23 +327,23 @@ pub enum Upstream {
 /// How far a shard has applied the controller shard's definitions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replication {
+    /// The shard.
+    pub shard: ShardId,
     /// The last [revision](Definitions::revision) that it has applied since it was opened.
     pub applied: Option<Offset>,
     /// Why it cannot apply a later one.
     pub failure: Option<String>,
 }
 
-/// The spread topics and deployments that one shard has a part of, as the controller shard stores them.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+/// Records of the controller shard's catalog.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Definitions {
-    /// The end of the controller shard's catalog.
+    /// The end of that catalog.
     pub revision: Offset,
-    /// The topics.
-    pub topics: BTreeMap<TopicName, TopicRecord>,
-    /// The deployments, with their stored versions.
-    pub deployments: BTreeMap<DeploymentName, (DeploymentRecord, Vec<(u32, VersionRecord)>)>,
-    /// The other topics that these write to or read as tables.
-    pub proxies: BTreeMap<TopicName, TopicRecord>,
+    /// Whether the records are the whole catalog. Otherwise they are those at the last offsets before its end.
+    pub is_snapshot: bool,
+    /// The encoded records.
+    pub records: Vec<Record>,
 }
 
 /// What the lanes of a stream module share.
@@ -386,7 +370,6 @@ pub enum Activity {
 }
 
 /// A shard's links to the others, and what they have reported.
-#[derive(Default)]
 pub struct Peers {
     links: OnceLock<Arc<dyn ShardLinks>>,
     /// Read-locked while the catalog changes, or records of another shard are appended. A backup of the
@@ -396,63 +379,66 @@ pub struct Peers {
     pub upstream: Mutex<HashMap<(TopicId, ShardId), Upstream>>,
     /// For each table with remote partitions, when the last complete update of its copies began.
     pub(super) table_updates: Mutex<HashMap<TopicId, Arc<tokio::sync::Mutex<Option<Instant>>>>>,
-    /// The deploys, rollbacks and starts of replays in progress that change how a deployment uses topics.
-    pub rewirings: Mutex<Vec<Weak<(DeploymentName, Wiring)>>>,
-    pub(super) pins: Mutex<super::pins::Pins>,
-    /// Whether this shard's replicas are known to match the controller shard's definitions.
-    pub are_replicas_current: AtomicBool,
+    is_current: watch::Sender<bool>,
 }
 
 impl Peers {
+    pub(super) fn new(shard: ShardId) -> Self {
+        let (links, gate, upstream, table_updates) = Default::default();
+        Self {
+            links,
+            gate,
+            upstream,
+            table_updates,
+            is_current: watch::Sender::new(shard == ShardId::CONTROLLER),
+        }
+    }
+
     /// Sets the links. Only the first call has an effect.
     pub fn connect(&self, links: Arc<dyn ShardLinks>) {
         self.links.get_or_init(|| links);
     }
 
-    /// Whether this shard may use its replicas.
+    /// Whether this shard may use its catalog. If not, the controller shard may have changed it, so no lane runs,
+    /// and no topic accepts records.
     pub fn is_current(&self) -> bool {
-        self.are_replicas_current.load(std::sync::atomic::Ordering::Acquire)
+        *self.is_current.borrow()
     }
 
-    /// Waits a few seconds at most until this shard may use its replicas, as after a failover.
-    pub async fn wait_until_current(&self) {
-        let deadline = Instant::now() + CURRENT_WAIT;
-        while !self.is_current() && Instant::now() < deadline {
-            tokio::time::sleep(CURRENT_CHECK).await;
-        }
+    /// Sets whether this shard [is current](Self::is_current), and returns the previous value.
+    pub fn set_current(&self, is_current: bool) -> bool {
+        self.is_current.send_replace(is_current)
     }
 
-    /// Runs a request on a shard. `pick` extracts the expected kind of response.
-    ///
-    /// # Errors
-    /// [`Error::ShardUnavailable`], also for an error of the request. It may have had its effect.
-    pub async fn call<T>(
-        &self,
-        shard: ShardId,
-        request: PeerRequest,
-        pick: fn(PeerResponse) -> Option<T>,
-    ) -> Result<T, Error> {
-        let error =
-            |code, cause: &str| Error::ShardUnavailable { shard, code, cause: cause.to_owned() };
-        let failed = |cause: &str| error(ErrorCode::Unavailable, cause);
+    /// Checks that this shard [is current](Self::is_current).
+    pub fn require_current(&self) -> Result<(), Error> {
+        self.is_current().then_some(()).ok_or(Error::NoController)
+    }
+
+    /// Waits a few seconds at most until this shard [is current](Self::is_current), as after a failover.
+    pub async fn wait_until_current(&self) -> Result<(), Error> {
+        let mut is_current = self.is_current.subscribe();
+        timeout(CURRENT_WAIT, is_current.wait_for(|is| *is))
+            .await
+            .map(drop)
+            .map_err(|_| Error::NoController)
+    }
+
+    async fn call(&self, shard: ShardId, request: PeerRequest) -> Result<PeerResponse, Error> {
         let links = self
             .links
             .get()
-            .ok_or_else(|| failed("this shard is not connected to a cluster yet"))?;
+            .ok_or_else(|| unavailable(shard, "this shard is not connected to a cluster yet"))?;
         let response = timeout(CALL_DEADLINE, links.call(shard, request)).await;
-        let response = response.map_err(|_| failed("it did not respond in time"))?;
-        pick(response.map_err(|fault| error(fault.code, &fault.text))?)
-            .ok_or_else(|| failed("unexpected response; all brokers must run the same release"))
+        let response = response.map_err(|_| unavailable(shard, "it did not respond in time"))?;
+        response.map_err(|fault| Error::ShardUnavailable {
+            shard,
+            code: fault.code,
+            cause: fault.text,
+        })
     }
 }
 
-/// Builds the argument of [`Peers::call`] that extracts one kind of [`PeerResponse`].
-#[macro_export]
-macro_rules! response {
-    ($kind:ident $(($($field:ident),*))?) => {
-        |response| match response {
-            $crate::database::peers::PeerResponse::$kind $(($($field),*))? => Some(($($($field),*)?)),
-            _ => None,
-        }
-    };
+fn unavailable(shard: ShardId, cause: &str) -> Error {
+    Error::ShardUnavailable { shard, code: ErrorCode::Unavailable, cause: cause.to_owned() }
 }

@@ -173,6 +173,7 @@ fn removed_batch(partition: PartitionId, base_offset: Offset) -> StoredBatch {
         bytes: 0,
         crc: 0,
         rewritten: true,
+        awaits_routing: false,
         compression: Compression::None,
         hops: 0,
         transaction: None,

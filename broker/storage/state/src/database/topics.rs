@@ -1,28 +1,20 @@
 //! Looks up and creates topics.
 
-use logmill_model::ShardId;
 use logmill_model::internal::TopicLayout;
 use std::sync::Arc;
 
-use logmill_model::{Offset, Owner, PartitionId, TopicId, TopicName, TopicPolicy};
+use logmill_model::{Offset, PartitionId, TopicId, TopicName, TopicPolicy};
 use logmill_wire::{PartitionDescription, TopicDescription, TopicPartition};
 
 use super::{CatalogChange, Database};
 use crate::Error;
 use crate::internal::{CatalogRecord, SegmentsRecord, TopicRecord};
-use crate::views::catalog::{CatalogCopy, GroupTopic};
+use crate::views::catalog::CatalogCopy;
 
 impl Database {
     pub fn topic(&self, name: &TopicName) -> Result<Arc<TopicRecord>, Error> {
         let topic = self.views.catalog().topic(name).cloned();
-        // A topic that is still being moved here is incomplete.
-        let topic = topic.filter(|topic| !topic.is_arriving());
         topic.ok_or_else(|| self.quarantine.no_topic(name))
-    }
-
-    /// A topic that groups read, in any shard.
-    pub fn group_topic(&self, name: &TopicName) -> Result<GroupTopic, Error> {
-        self.views.catalog().group_topic(name).ok_or_else(|| self.quarantine.no_topic(name))
     }
 
     /// A partition that groups read, in any shard.
@@ -30,13 +22,7 @@ impl Database {
         &self,
         TopicPartition { topic, partition }: &TopicPartition,
     ) -> Result<PartitionId, Error> {
-        let GroupTopic { id, partitions, .. } = self.group_topic(topic)?;
-        if *partition >= partitions {
-            let topic = topic.clone();
-            let partition = *partition;
-            return Err(Error::UnknownPartition { topic, partition, partitions });
-        }
-        Ok(PartitionId::new(id, *partition))
+        self.partition_or_queue(topic, *partition)
     }
 
     /// The id of one partition of a topic, if it exists and is in this shard.
@@ -104,8 +90,9 @@ impl Database {
             kafka_settings: topic.kafka_settings.clone(),
             labels: topic.labels.clone(),
             partitions: partitions.collect(),
-            shard: topic.shards().first().copied().or_else(|| self.directory.cluster_shard()),
-            shards: topic.shards().to_vec(),
+            placement: topic.layout.placement,
+            shard: self.directory.cluster.as_ref().map(|_| topic.layout.shard_of(0)),
+            shards: if topic.is_spread() { topic.shards() } else { Vec::new() },
             webhook: topic.webhook.as_ref().map(|webhook| webhook.scheme),
             owner: topic.owner.clone(),
         }
@@ -113,47 +100,23 @@ impl Database {
 }
 
 impl CatalogChange {
-    /// Adds a new topic. Its id is computed from the offset that its record will have in the catalog.
+    /// Adds a new topic, and returns its record. Its id is computed from the offset that its record will have in the catalog.
     pub fn create_topic(
         &mut self,
         catalog: &CatalogCopy,
         name: &TopicName,
         partitions: u32,
         policy: TopicPolicy,
-        owner: Option<Owner>,
-    ) {
-        let id = self.next_topic_id(catalog);
+        layout: TopicLayout,
+    ) -> &mut TopicRecord {
+        let id = TopicId(TopicId::FIRST_USER + self.next_offset(catalog));
         let created_ts = crate::clock::now();
-        let topic = TopicRecord { policy, owner, ..TopicRecord::new(id, partitions, created_ts) };
+        let topic = TopicRecord { policy, layout, ..TopicRecord::new(id, partitions, created_ts) };
         self.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
-    }
-
-    /// Sets the Kafka settings and labels of the topic that was [added](Self::create_topic) last.
-    pub fn configure_topic(
-        &mut self,
-        settings: &logmill_model::KafkaSettings,
-        labels: &logmill_model::TopicLabels,
-    ) {
-        if let Some(CatalogRecord::Topic(_, Some(topic))) = self.catalog.last_mut() {
-            topic.kafka_settings.clone_from(settings);
-            topic.labels.clone_from(labels);
-        }
-    }
-
-    /// Spreads the topic that was [added](Self::create_topic) last over these shards, if they are several.
-    /// Only the controller shard may do that.
-    pub fn spread_topic(&mut self, shards: &[ShardId]) {
-        if let Some(CatalogRecord::Topic(_, Some(topic))) = self.catalog.last_mut()
-            && shards.len() > 1
-        {
-            topic.layout =
-                Some(TopicLayout { shards: shards.to_vec(), here: Some(ShardId::CONTROLLER) });
-        }
-    }
-
-    /// The ID for a topic or proxy whose record is added next.
-    pub fn next_topic_id(&self, catalog: &CatalogCopy) -> TopicId {
-        TopicId(TopicId::FIRST_USER + self.next_offset(catalog))
+        let Some(CatalogRecord::Topic(_, Some(topic))) = self.catalog.last_mut() else {
+            unreachable!("it was just added")
+        };
+        topic
     }
 
     /// The offset that the next record of this change will have in `_catalog`.

@@ -58,10 +58,8 @@ impl Database {
 
 /// The partition of a pending offset; None if its topic was deleted.
 pub fn pending_partition(catalog: &Catalog, offset: &PendingOffset) -> Option<PartitionId> {
-    let topic = catalog.group_topic(&offset.topic)?;
-    // A topic gets a new ID when it moves to this shard, and then remembers its identity.
-    let has_moved = catalog.topic(&offset.topic).is_some_and(|topic| topic.identity.is_some());
-    let is_same = has_moved || offset.topic_id.is_none_or(|id| id == topic.id);
+    let topic = catalog.topic(&offset.topic)?;
+    let is_same = offset.topic_id.is_none_or(|id| id == topic.id);
     (is_same && offset.partition < topic.partitions)
         .then(|| PartitionId::new(topic.id, offset.partition))
 }

@@ -38,7 +38,7 @@ pub async fn pass(db: &Database) -> Result<usize, Error> {
     let catalog = db.views.catalog();
     let start_of = |partition: PartitionId| {
         let topic = catalog.topic_name(partition.topic)?;
-        if catalog.topic(topic).is_none() || catalog.forwarded_to(partition).is_some() {
+        if catalog.forwarded_to(partition).is_some() {
             // It is in another shard.
             return Some(Offset::ZERO);
         }

@@ -159,7 +159,7 @@ fn starts(
     let catalog = db.views.catalog();
     let mut candidates = Candidates(HashMap::new());
     for (name, topic) in catalog.topics() {
-        if !topic.policy.remove_processed || topic.moving.is_some() || held.contains(name) {
+        if !topic.policy.remove_processed || held.contains(name) {
             continue;
         }
         for partition in topic.local_partitions() {

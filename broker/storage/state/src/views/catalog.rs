@@ -1,6 +1,8 @@
 //! The topics and deployments that exist: the view of `_catalog`.
-//!
+//! The controller shard has all of them, and every other shard those that it [needs](Catalog::needed_in).
 //! The sequencer's copy includes commits that are not durable yet; the copy for readers does not.
+
+mod shards;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -12,8 +14,7 @@ use logmill_model::{
 
 use super::view::{AppendPoint, LogChange, View, ViewCopy};
 use crate::internal::{
-    CatalogRecord, DeploymentRecord, FormerInputs, Moving, PlacedName, PlacementRecord,
-    TopicRecord, VersionRecord,
+    CatalogRecord, DeploymentRecord, FormerInputs, ResourceName, TopicRecord, VersionRecord,
 };
 use crate::{CorruptRange, Error};
 
@@ -29,26 +30,12 @@ pub struct Catalog {
     full_at_bytes: HashMap<TopicId, u64>,
     /// Topics with a dedupe window, in ms.
     dedupe_windows_ms: HashMap<TopicId, u64>,
-    /// Topics that accept only copied records, or none.
-    sealed: HashSet<TopicId>,
     deployments: BTreeMap<DeploymentName, Arc<DeploymentRecord>>,
     versions: BTreeMap<(DeploymentName, u32), Arc<VersionRecord>>,
     /// The dead-letter topics of active versions, each with the number of its deployments.
     dead_letter_topics: HashMap<TopicName, usize>,
-    /// The placement of names in other shards.
-    places: BTreeMap<PlacedName, PlacementRecord>,
-    /// Topics of other shards that this one writes to, or reads as tables.
-    proxies: BTreeMap<TopicName, Arc<TopicRecord>>,
-    /// The spread topics and the proxies.
+    /// The topics that have partitions in other shards.
     distributed: HashMap<TopicId, Arc<TopicRecord>>,
-}
-
-/// A topic that groups read.
-#[derive(Debug, Clone, Copy)]
-pub struct GroupTopic {
-    pub id: TopicId,
-    pub partitions: u32,
-    pub shard: Option<ShardId>,
 }
 
 impl Catalog {
@@ -86,29 +73,14 @@ impl Catalog {
                     Some(window) => self.dedupe_windows_ms.insert(topic.id, window),
                     None => self.dedupe_windows_ms.remove(&topic.id),
                 };
-                match topic.moving {
-                    Some(Moving::Sealed(_) | Moving::From(_)) => self.sealed.insert(topic.id),
-                    Some(Moving::To(_)) | None => self.sealed.remove(&topic.id),
-                };
                 let topic = Arc::new(topic.clone());
                 let old = self.topics.insert(name.clone(), Arc::clone(&topic));
                 self.add_partitions(old.as_deref(), topic)
-            }
-            CatalogRecord::Proxy(name, Some(topic)) => {
-                self.names.insert(topic.id, name.clone());
-                let topic = Arc::new(topic.clone());
-                let old = self.proxies.insert(name.clone(), Arc::clone(&topic));
-                self.add_partitions(old.as_deref(), topic)
-            }
-            CatalogRecord::Proxy(name, None) => {
-                let topic = self.proxies.remove(name)?;
-                Some(self.remove_partitions(&topic))
             }
             CatalogRecord::Topic(name, None) => {
                 let topic = self.topics.remove(name)?;
                 self.full_at_bytes.remove(&topic.id);
                 self.dedupe_windows_ms.remove(&topic.id);
-                self.sealed.remove(&topic.id);
                 Some(self.remove_partitions(&topic))
             }
             CatalogRecord::Deployment(name, deployment) => {
@@ -133,17 +105,6 @@ impl Catalog {
                 };
                 None
             }
-            CatalogRecord::Place(name, place) => {
-                let old = match place {
-                    Some(place) => self.places.insert(name.clone(), place.clone()),
-                    None => self.places.remove(name),
-                };
-                if let PlacedName::Topic(name) = name {
-                    old.map(|old| self.names.remove(&old.id));
-                    place.as_ref().map(|place| self.names.insert(place.id, name.clone()));
-                }
-                None
-            }
         }
     }
 
@@ -155,7 +116,7 @@ impl Catalog {
         let before = old.filter(|old| old.id == topic.id).map_or(0, |old| old.partitions);
         let added = topic.stored_partitions().filter(|id| id.number() >= before);
         let change = (before < topic.partitions).then(|| LogChange::Created(added.collect()));
-        if topic.layout.is_some() {
+        if !topic.is_local() {
             self.distributed.insert(topic.id, topic);
         }
         change
@@ -167,18 +128,14 @@ impl Catalog {
         LogChange::Deleted(topic.stored_partitions().collect())
     }
 
-    /// A topic that this shard can write to or read as a table: its own, or else a proxy.
-    pub fn reachable_topic(&self, name: &TopicName) -> Option<&Arc<TopicRecord>> {
-        self.topics.get(name).or_else(|| self.proxies.get(name))
-    }
-
-    pub fn proxies(&self) -> &BTreeMap<TopicName, Arc<TopicRecord>> {
-        &self.proxies
-    }
-
-    /// The spread topics and the proxies, in no order.
+    /// The topics that have partitions in other shards, in no order.
     pub fn distributed(&self) -> impl Iterator<Item = (&TopicName, &Arc<TopicRecord>)> {
         self.distributed.iter().filter_map(|(id, topic)| Some((self.names.get(id)?, topic)))
+    }
+
+    /// See [`TopicRecord::is_routed_on_arrival`].
+    pub fn is_routed_on_arrival(&self, id: TopicId) -> bool {
+        self.distributed.get(&id).is_some_and(|topic| topic.is_routed_on_arrival())
     }
 
     /// The shard that a log partition is the forwarding queue for, if it is one.
@@ -187,22 +144,31 @@ impl Catalog {
         topic.remote_shard(partition.index).filter(|_| partition.index < topic.partitions)
     }
 
-    /// The shards of a spread topic or deployment that this shard has a part of; empty for all others.
-    pub fn shards_of(&self, name: &PlacedName) -> &[ShardId] {
-        let topic = match name {
-            PlacedName::Topic(name) => Some(name),
-            // All sources of all versions have the same shards.
-            PlacedName::Deployment(name) => {
-                self.active_version(name).and_then(|version| version.settings.on.first())
+    /// The shards that store a topic or run a deployment, from that of partition 0 on; empty if it is unknown.
+    pub fn shards_of(&self, name: &ResourceName) -> Vec<ShardId> {
+        let shards = match name {
+            ResourceName::Topic(name) => self.topic(name).map(|topic| topic.shards()),
+            ResourceName::Deployment(name) => {
+                self.deployment(name).map(|record| record.shards.clone())
             }
         };
-        topic.and_then(|name| self.topic(name)).map_or(&[], |topic| topic.shards())
+        shards.unwrap_or_default()
     }
 
-    /// Whether a deployment is a copy of one that the controller shard defines.
-    pub fn is_replica(&self, name: &DeploymentName) -> bool {
-        let source = self.active_version(name).and_then(|version| version.settings.on.first());
-        source.and_then(|name| self.topic(name)).is_some_and(|topic| topic.is_replica())
+    /// The deployments whose active version has a topic as a source.
+    pub fn readers_of<'a>(
+        &'a self,
+        topic: &'a TopicName,
+    ) -> impl Iterator<Item = (&'a DeploymentName, &'a DeploymentSpec)> {
+        self.active_settings().filter(|(_, settings)| settings.on.contains(topic))
+    }
+
+    /// The deployments whose active version has a topic among its [targets](DeploymentSpec::targets).
+    pub fn targeting<'a>(
+        &'a self,
+        topic: &'a TopicName,
+    ) -> impl Iterator<Item = (&'a DeploymentName, &'a DeploymentSpec)> {
+        self.active_settings().filter(|(_, settings)| settings.targets().contains(topic))
     }
 
     /// The newest record of each key.
@@ -217,39 +183,15 @@ impl Catalog {
         let versions = self.versions.iter().map(|((name, number), version)| {
             CatalogRecord::Version(name.clone(), *number, Some((**version).clone()))
         });
-        let places = self.places.iter();
-        let places =
-            places.map(|(name, place)| CatalogRecord::Place(name.clone(), Some(place.clone())));
-        let proxies = self.proxies.iter();
-        let proxies = proxies
-            .map(|(name, topic)| CatalogRecord::Proxy(name.clone(), Some((**topic).clone())));
-        topics.chain(deployments).chain(versions).chain(places).chain(proxies)
+        topics.chain(deployments).chain(versions)
     }
 
-    /// The placement of a topic or deployment in another shard.
-    pub fn place(&self, name: &PlacedName) -> Option<&PlacementRecord> {
-        self.places.get(name)
-    }
-
-    pub fn places(&self) -> &BTreeMap<PlacedName, PlacementRecord> {
-        &self.places
-    }
-
-    /// Whether this shard has a topic or deployment of this name.
-    pub fn has(&self, name: &PlacedName) -> bool {
+    /// Whether it has a topic or deployment of this name.
+    pub fn has(&self, name: &ResourceName) -> bool {
         match name {
-            PlacedName::Topic(name) => self.topics.contains_key(name),
-            PlacedName::Deployment(name) => self.deployments.contains_key(name),
+            ResourceName::Topic(name) => self.topics.contains_key(name),
+            ResourceName::Deployment(name) => self.deployments.contains_key(name),
         }
-    }
-
-    /// A topic's ID and partition count for groups, and its shard if it is remote.
-    pub fn group_topic(&self, name: &TopicName) -> Option<GroupTopic> {
-        if let Some(topic) = self.topic(name) {
-            return Some(GroupTopic { id: topic.id, partitions: topic.partitions, shard: None });
-        }
-        let place = self.place(&PlacedName::Topic(name.clone()))?;
-        Some(GroupTopic { id: place.id, partitions: place.partitions, shard: Some(place.shard) })
     }
 
     pub fn topic(&self, name: &TopicName) -> Option<&Arc<TopicRecord>> {
@@ -262,8 +204,7 @@ impl Catalog {
 
     /// All partitions except those of internal topics that always exist.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
-        let topics = self.topics.values().chain(self.proxies.values());
-        let topic_partitions = topics.flat_map(|topic| topic.stored_partitions());
+        let topic_partitions = self.topics.values().flat_map(|topic| topic.stored_partitions());
         topic_partitions
             .chain(self.deployments.values().flat_map(|deployment| deployment.partition_ids()))
     }
@@ -288,15 +229,15 @@ impl Catalog {
         self.full_at_bytes.get(&id).copied()
     }
 
-    /// Whether a topic accepts no records from clients and modules.
-    pub fn is_sealed(&self, id: TopicId) -> bool {
-        self.sealed.contains(&id)
+    /// How long the topic stores only one record per idempotency key, in ms; `None` if it ignores keys, or
+    /// another shard checks them.
+    pub fn dedupe_window_ms(&self, id: TopicId) -> Option<u64> {
+        self.dedupe_windows_ms.get(&id).copied().filter(|_| !self.distributed.contains_key(&id))
     }
 
-    /// How long the topic stores only one record per idempotency key, in ms; `None` if it ignores
-    /// keys.
-    pub fn dedupe_window_ms(&self, id: TopicId) -> Option<u64> {
-        self.dedupe_windows_ms.get(&id).copied()
+    /// The topics that have a dedupe window, in no order.
+    pub fn deduplicated_topics(&self) -> impl Iterator<Item = &TopicName> {
+        self.dedupe_windows_ms.keys().filter_map(|id| self.topic_name(*id))
     }
 
     /// Whether the active version of a deployment in this shard sends its dead letters to a topic.
@@ -310,7 +251,7 @@ impl Catalog {
         if id.is_internal() {
             return id.is_compacted();
         }
-        let topic = self.topic_name(id).and_then(|name| self.reachable_topic(name));
+        let topic = self.topic_name(id).and_then(|name| self.topic(name));
         topic.is_some_and(|topic| topic.policy.compact) && self.forwarded_to(partition).is_none()
     }
 

@@ -18,7 +18,7 @@ use logmill_model::{
 use super::catalog::Catalog;
 use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
 use crate::Rejection;
-use crate::internal::{ProducerRecord, ProducersRecord};
+use crate::internal::ProducersRecord;
 use crate::limits::{KEPT_DUPLICATES_MAX, PRODUCERS_BYTES_MAX};
 pub use checkpoint::Chunk;
 use checkpoint::Pending;
@@ -224,21 +224,6 @@ impl Producers {
             });
         }
         gap(next.checked_sub(1))
-    }
-
-    /// Registers the producer of a copied batch. Returns its record if it is new to this shard.
-    pub(crate) fn adopt(
-        &mut self,
-        stamp: ProducerStamp,
-        time: Timestamp,
-    ) -> Option<ProducersRecord> {
-        let ProducerStamp { id, epoch, .. } = stamp;
-        if self.by_id.contains_key(&id) {
-            return None;
-        }
-        self.insert(id, Producer::new(epoch, None, time));
-        let record = ProducerRecord { epoch, name: None, registered_ts: time };
-        Some(ProducersRecord::Producer(id, Some(record)))
     }
 
     /// Adds a sequenced batch that was [`SequenceCheck::Next`].

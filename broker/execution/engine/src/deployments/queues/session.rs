@@ -171,7 +171,7 @@ impl Queues {
     }
 
     fn require_one_shard(&self, name: &DeploymentName) -> Result<(), Error> {
-        if self.db.views.catalog().is_replica(name) {
+        if self.db.views.catalog().deployment(name).is_some_and(|queue| queue.shards.len() > 1) {
             return Err(Error::QueueRejected(format!(
                 "queue {name} is spread over shards, and cannot have sessions; poll it instead"
             )));

@@ -53,7 +53,7 @@ impl Blocker {
         if is_delay_full && output.deliver_at.is_some() {
             return Some(Self::DelayFull);
         }
-        let is_missing = !output.is_request() && catalog.reachable_topic(&output.topic).is_none();
+        let is_missing = !output.is_request() && catalog.topic(&output.topic).is_none();
         is_missing.then(|| Self::NoTopic(output.topic.clone()))
     }
 }

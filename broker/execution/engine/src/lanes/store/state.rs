@@ -23,7 +23,7 @@ pub(crate) enum ReadError {
     #[error("the lane's state cannot be decoded: {0}")]
     Layout(#[from] logmill_model::Error),
     #[error(
-        "the module calls claim-key, but its sources are spread over shards, which cannot see each other's claims; deploy a version without claims, or use sources that are in one shard, from `logmill topic create NAME --shard 0`"
+        "the module calls claim-key, but its sources are spread over shards, which cannot see each other's claims; deploy a version without claims, or use sources that are in one shard, from `logmill topic create NAME --no-spread`"
     )]
     SpreadClaims,
 }

@@ -1,12 +1,11 @@
-//! Exchanges what the lanes of a spread stream module share in memory, through the controller shard.
+//! Exchanges what the lanes of a spread stream module share in memory, through the shard of lane 0.
 
 use std::sync::Arc;
 
 use logmill_model::internal::shard_of_partition;
 use logmill_model::{DeploymentName, ShardId};
 use logmill_state::database::Database;
-use logmill_state::database::peers::{LaneReport, PeerRequest};
-use logmill_state::response;
+use logmill_state::database::peers::LaneReport;
 
 use super::partitioners::Partitioners;
 use super::watermarks::LaneActivities;
@@ -36,7 +35,7 @@ impl SharedByLanes {
         }
     }
 
-    /// In the controller shard: merges the report of another one, and returns that of all lanes.
+    /// In the shard of lane 0: merges the report of another one, and returns that of all lanes.
     pub(crate) fn exchange(&self, report: LaneReport) -> LaneReport {
         self.merge(report, false);
         self.report()
@@ -53,8 +52,7 @@ impl SharedByLanes {
         loop {
             let mut report = self.report();
             report.activities.retain(|(lane, _)| is_local(*lane));
-            let request = PeerRequest::Lanes(name.clone(), report);
-            match db.peers.call(ShardId::CONTROLLER, request, response!(Lanes(all))).await {
+            match db.peers.lanes(shards[0], name.clone(), report).await {
                 Ok(mut all) => {
                     all.activities.retain(|(lane, _)| !is_local(*lane));
                     self.merge(all, true);

@@ -6,11 +6,12 @@
 //!
 //! Another shard sends the watermark of its lanes after the outputs before it have arrived.
 
-use logmill_model::internal::PlacedName;
-use logmill_model::{DeploymentName, EventTime, LaneId, ShardId, Timestamp, TopicName};
+use crate::dependencies::follows_upstream;
+use logmill_model::internal::ResourceName;
+use logmill_model::{DeploymentName, LaneId, Timestamp, TopicName};
 use logmill_state::database::Database;
-use logmill_state::database::directory::remote_wiring;
 pub(crate) use logmill_state::database::peers::Upstream;
+use logmill_state::views::catalog::Catalog;
 
 /// Finds the deployment that holds the upstream watermark of a topic, in any shard.
 pub(crate) fn slowest_writer(db: &Database, topic: &TopicName) -> Upstream {
@@ -19,28 +20,13 @@ pub(crate) fn slowest_writer(db: &Database, topic: &TopicName) -> Upstream {
         return local;
     }
     let catalog = db.views.catalog();
-    let contents = db.directory.contents();
-    // Until all shards have published their contents, there may be other writers.
-    let places = contents.get(&ShardId::CONTROLLER).map(|first| first.places.values());
-    let is_known =
-        places.is_some_and(|mut places| places.all(|place| contents.contains_key(&place.shard)));
-    let Some(id) = catalog.topic(topic).map(|topic| topic.id).filter(|_| is_known) else {
+    let Some(id) = catalog.topic(topic).map(|topic| topic.id) else {
         return Upstream::NoWriter;
     };
-    let writes = |name: &&DeploymentName| {
-        catalog
-            .active_version(name)
-            .is_some_and(|version| version.settings.outputs().any(|output| output == topic))
-    };
-    let spread = catalog.deployments().map(|(name, _)| name).filter(writes);
-    let spread =
-        spread.map(|name| (name, catalog.shards_of(&PlacedName::Deployment(name.clone()))));
-    let remote =
-        remote_wiring(&contents, db.shard()).filter(|(_, wiring)| wiring.outputs.contains(topic));
-    let writers = spread.chain(remote.map(|(name, wiring)| (name, &wiring.shards[..])));
     let reported = db.peers.upstream.lock();
     let mut slowest = local;
-    for (name, shards) in writers {
+    for name in writers(&catalog, topic) {
+        let shards = catalog.shards_of(&ResourceName::Deployment(name.clone()));
         for shard in shards.iter().filter(|shard| **shard != db.shard()) {
             let report =
                 reported.get(&(id, *shard)).filter(|report| **report != Upstream::NoWriter);
@@ -50,6 +36,17 @@ pub(crate) fn slowest_writer(db: &Database, topic: &TopicName) -> Upstream {
         }
     }
     slowest
+}
+
+/// The deployments that have a topic as an output.
+fn writers<'a>(
+    catalog: &'a Catalog,
+    topic: &'a TopicName,
+) -> impl Iterator<Item = &'a DeploymentName> {
+    let writers = catalog
+        .targeting(topic)
+        .filter(move |(_, settings)| settings.outputs().any(|output| output == topic));
+    writers.map(|(name, _)| name)
 }
 
 fn slower(one: Upstream, other: Upstream) -> Upstream {
@@ -64,9 +61,12 @@ fn slower(one: Upstream, other: Upstream) -> Upstream {
 pub(crate) fn slowest_local_writer(db: &Database, topic: &TopicName) -> Upstream {
     let catalog = db.views.catalog();
     let mut slowest = None::<(Timestamp, &DeploymentName)>;
-    for (name, record) in catalog.deployments() {
-        let Some(version) = catalog.active_version(name) else { continue };
-        if !version.settings.outputs().any(|output| output == topic) {
+    for name in writers(&catalog, topic) {
+        let Some((record, version)) = catalog.deployment(name).zip(catalog.active_version(name))
+        else {
+            continue;
+        };
+        if !record.shards.contains(&db.shard()) {
             continue;
         }
         let stream = version.settings.stream().filter(|stream| !stream.event_time.is_none());
@@ -93,9 +93,5 @@ pub(crate) fn has_downstream(db: &Database, name: &DeploymentName) -> bool {
 /// Whether a stream module of any shard takes its watermark from the writers of a topic.
 pub(crate) fn is_followed(db: &Database, topic: &TopicName) -> bool {
     let catalog = db.views.catalog();
-    catalog.active_settings().any(|(_, reader)| {
-        reader.stream().is_some_and(|stream| stream.event_time == EventTime::Upstream)
-            && reader.on.contains(topic)
-    }) || remote_wiring(&db.directory.contents(), db.shard())
-        .any(|(_, reader)| reader.follows_upstream && reader.on.contains(topic))
+    catalog.readers_of(topic).any(|(_, reader)| follows_upstream(reader))
 }

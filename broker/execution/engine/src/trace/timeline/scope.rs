@@ -91,8 +91,7 @@ impl<'a> Scope<'a> {
 
     fn add_topic(&mut self, name: &TopicName, source: Source) {
         let catalog = self.catalog;
-        // A topic that is being moved here is searched in its old shard.
-        let Some(topic) = catalog.topic(name).filter(|topic| !topic.is_arriving()) else { return };
+        let Some(topic) = catalog.topic(name) else { return };
         self.topics.insert(topic.id);
         self.sources.extend(topic.local_partitions().map(|partition| (partition, source)));
     }

@@ -28,6 +28,7 @@ fn chunk(counts: &[usize], end: u64) -> PartitionChunk {
             bytes: 0,
             crc: batch.crc(),
             rewritten: false,
+            awaits_routing: false,
             compression: Compression::None,
             hops: 0,
             transaction: None,

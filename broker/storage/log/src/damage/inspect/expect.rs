@@ -72,8 +72,7 @@ impl Existing {
                     .map(|deployment| (deployment.id.0, deployment.partition_ids().collect()));
                 update(&mut self.deployments, name, at.0, item);
             }
-            // Only clusters have places and proxies, and their logs are not inspected.
-            CatalogRecord::Version(..) | CatalogRecord::Place(..) | CatalogRecord::Proxy(..) => {}
+            CatalogRecord::Version(..) => {}
         }
     }
 

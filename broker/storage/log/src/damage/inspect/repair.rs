@@ -96,6 +96,7 @@ fn stored(batch: RecordBatch, base: Offset, csn: Csn, recovered: &crate::Recover
         bytes: u32::try_from(batch.bytes().len()).expect("a batch is at most BATCH_BYTES_MAX"),
         crc: batch.crc(),
         rewritten: false,
+        awaits_routing: false,
         compression: Compression::None,
         hops: 0,
         transaction: None,

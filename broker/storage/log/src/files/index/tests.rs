@@ -16,6 +16,7 @@ fn envelope(base: u64, records: u32, bytes: u32, time: u64) -> Envelope {
         bytes,
         crc: 0,
         rewritten: false,
+        awaits_routing: false,
         compression: Compression::None,
         hops: 0,
         transaction: None,

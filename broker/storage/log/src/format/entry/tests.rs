@@ -21,6 +21,7 @@ fn stored(partition: PartitionId, offset: u64, csn: Csn, value: &[u8]) -> Stored
         bytes: u32::try_from(batch.bytes().len()).unwrap(),
         crc: batch.crc(),
         rewritten: false,
+        awaits_routing: false,
         compression: Compression::None,
         hops: 0,
         transaction: None,

@@ -33,6 +33,7 @@ fn envelope(base: u64, last_delta: u32) -> Envelope {
         bytes: 936,
         crc: 0,
         rewritten: false,
+        awaits_routing: false,
         compression: Compression::None,
         hops: 0,
         transaction: None,

@@ -155,14 +155,11 @@ fn a_deleted_topic_rejects_records() {
 }
 
 #[test]
-fn a_copy_is_omitted_if_its_topic_was_deleted_but_not_if_it_has_moved() {
+fn a_copy_is_omitted_if_its_topic_was_deleted_but_not_if_it_is_unknown() {
     let mut validator = validator_with_topic();
-    let CatalogRecord::Topic(name, Some(mut moved)) = topic("moved", 18, 1) else { panic!() };
-    moved.moving = Some(logmill_model::internal::Moving::Sealed(ShardId(1)));
-    let created = [topic("deleted", 17, 1), CatalogRecord::Topic(name, Some(moved))];
+    let created = [topic("deleted", 17, 1)];
     validator.propose(catalog(&created), NOW).unwrap();
-    let removed =
-        ["deleted", "moved"].map(|name| CatalogRecord::Topic(name.parse().unwrap(), None));
+    let removed = ["deleted"].map(|name| CatalogRecord::Topic(name.parse().unwrap(), None));
     validator.propose(catalog(&removed), NOW).unwrap();
     let with_copy = |id| {
         let mut commit = to(partition(16, 0), 2);
@@ -292,26 +289,4 @@ fn claims_and_state_have_partitions_as_long_as_their_consumer_exists() {
     assert!(!rejected(deployment("r", 11, World::Router, true)));
     assert!(rejected(to(PartitionId::claims_of(DeploymentId(11)).unwrap(), 1)));
     assert_eq!(PartitionId::claims_of(DeploymentId(1 << 32)), None);
-}
-
-#[test]
-fn a_moved_topic_keeps_records_that_reuse_an_idempotency_key() {
-    let mut validator = CommitValidator::default();
-    let mut created = topic("t", 16, 1);
-    if let CatalogRecord::Topic(_, Some(topic)) = &mut created {
-        topic.policy.dedupe_window_ms = Some(60_000);
-    }
-    validator.propose(catalog(&[created]), NOW).unwrap();
-    let headers = vec![logmill_model::Header::new("idempotency-key", "k")];
-    let batch =
-        RecordBatch::from_records(&vec![Record { headers, ..Record::default() }; 2]).unwrap();
-    let commit = |copied_from| {
-        let keys = Some(crate::commit::fingerprints::from_batch(batch.plain().unwrap()));
-        let append = Append { keys, copied_from, ..Append::new(partition(16, 0), batch.clone()) };
-        Commit { appends: vec![append], ..Commit::default() }
-    };
-    let moved = validator.propose(commit(Some(Offset(5))), NOW).unwrap();
-    assert_eq!(moved.entry.appends[0].envelope.records, 2);
-    let produced = validator.propose(commit(None), NOW);
-    assert!(matches!(produced, Err(Rejection::DuplicateKeys { .. })), "the key is remembered");
 }

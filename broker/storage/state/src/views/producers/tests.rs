@@ -29,6 +29,7 @@ fn envelope(producer: ProducerStamp, count: u32, csn: u64, time: u64) -> Envelop
         bytes: 100,
         crc: 0,
         rewritten: false,
+        awaits_routing: false,
         compression: Compression::None,
         hops: 0,
         transaction: None,
@@ -202,18 +203,6 @@ fn a_kafka_batch_that_was_never_stored_is_not_a_duplicate() {
     // The broker has forgotten the producer: it begins with the batch that comes first.
     append(&mut table, 1, kafka(0, 40));
     assert!(is_gap(check(&table, 1, kafka(0, 35))));
-}
-
-#[test]
-fn an_adopted_kafka_producer_may_begin_a_partition_with_any_sequence() {
-    let mut table = Producers::default();
-    let copied = stamp(1, KAFKA_EPOCHS, 0);
-    assert!(table.adopt(copied, Timestamp(0)).is_some());
-    table.append(partition(0), copied, sequenced(copied, &envelope(copied, 5, 1, 1)));
-    let check =
-        |index| table.check_sequence(stamp(1, KAFKA_EPOCHS, 9), 1, partition(index), Timestamp(2));
-    assert!(matches!(check(0), Err(Rejection::SequenceGap { .. })));
-    assert_eq!(check(1), Ok(SequenceCheck::Next));
 }
 
 #[test]
