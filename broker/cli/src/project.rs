@@ -66,6 +66,7 @@ pub(crate) fn load_environment(path: &Path, environment: &str) -> Result<Project
 
 fn single(path: &Path, name: &str, source: Source) -> Project {
     let module = Module {
+        shard_offset: None,
         has_project_file: false,
         name: name.to_owned(),
         world: None,

@@ -62,6 +62,8 @@ pub struct Module {
     pub deploy: DeploymentPatch,
     /// Whether to deploy it paused.
     pub paused: bool,
+    /// The `shard_offset` of its project.
+    pub shard_offset: Option<u16>,
     /// Whether it comes from a project file, and not from a bare crate or component.
     pub has_project_file: bool,
     /// The file with the expected results of the input.
@@ -117,7 +119,14 @@ impl Project {
         Self {
             dir: dir.to_owned(),
             has_other_resources: others.iter().any(|count| *count > 0),
-            modules: declarations.modules.iter().map(|module| module.module(dir)).collect(),
+            modules: declarations
+                .modules
+                .iter()
+                .map(|module| Module {
+                    shard_offset: declarations.shard_offset,
+                    ..module.module(dir)
+                })
+                .collect(),
             input: input.map(|input| Input { file: dir.join(input.file), ..input }),
             test: declarations.test.as_ref().map(|test| dir.join(&test.file)),
         }

@@ -156,6 +156,7 @@ fn a_library_without_exports_is_an_error() {
 
 fn module(dir: &Path, world: World, source: Source) -> Module {
     Module {
+        shard_offset: None,
         has_project_file: false,
         name: "test".to_owned(),
         world: Some(world),

@@ -3,7 +3,6 @@
 mod dead_letters;
 mod deployments;
 mod groups;
-mod moves;
 mod replays;
 mod schedules;
 mod state;
@@ -57,12 +56,6 @@ impl Admin {
         Self { client }
     }
 
-    /// The number of shards over which the broker's cluster places new topics; 1 for a standalone broker.
-    #[must_use]
-    pub fn shard_count(&self) -> u16 {
-        self.client.welcome().shard_count.unwrap_or(1)
-    }
-
     /// Returns the broker's status. In a cluster, topics, deployments and totals cover all shards;
     /// the other fields come from the owner of the controller shard.
     pub async fn status(&self) -> Result<BrokerStatus, Error> {
@@ -76,21 +69,13 @@ impl Admin {
     }
 
     /// Copies all durable data to a directory on the broker's machine, given by its absolute path;
-    /// returns when the copy is complete. [`status`](Self::status) has the progress.
+    /// returns when the copy is complete. [`status`](Self::status) has the progress. In a cluster, it copies
+    /// all shards to an empty directory on the machine of the controller shard's owner.
     ///
     /// # Errors
     /// [`Error::Rejected`]: bad request if the directory is neither empty nor a backup of this
     /// broker; internal if it cannot be written, or a log file is corrupt.
     pub async fn backup(&self, to: String) -> Result<BackupReport, Error> {
-        self.call(ops::Backup { to, all_shards: false }).await
-    }
-
-    /// Like [`backup`](Self::backup), for all shards of a cluster. The directory is on the machine
-    /// of the controller shard's owner. If there is no other shard, the two are the same.
-    ///
-    /// # Errors
-    /// [`Error::Rejected`]: bad request if the directory is not empty, or a shard is unavailable.
-    pub async fn backup_cluster(&self, to: String) -> Result<BackupReport, Error> {
         self.call(ops::Backup { to, all_shards: true }).await
     }
 
@@ -118,7 +103,7 @@ impl Admin {
                     format!("the upload has {} bytes, at most {max} are allowed", bytes.len());
                 return Err(Fault::new(code, text).into());
             }
-            let upload = Upload { length: bytes.len() as u64, edit, copy: None };
+            let upload = Upload { length: bytes.len() as u64, edit };
             self.client.run(|connection| send(connection, upload.clone(), bytes.clone())).await
         })
     }

@@ -1,6 +1,6 @@
 //! A connection to a broker.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -187,12 +187,11 @@ impl Client {
         &self.inner.options.client_name
     }
 
-    /// A client for each shard that existed when this one connected, or that it has used.
+    /// A client for each shard, starting with this one.
     pub(crate) fn all_shards(&self) -> BoxFuture<'_, Result<Vec<Self>, Error>> {
         Box::pin(async move {
-            let used: BTreeSet<ShardId> = self.inner.others.lock().keys().copied().collect();
             let mut all = vec![self.clone()];
-            for shard in used.union(&self.inner.welcome.shards.iter().copied().collect()) {
+            for shard in &self.inner.welcome.shards {
                 all.push(self.wait_for_shard(*shard).await?);
             }
             Ok(all)

@@ -172,7 +172,6 @@ pub(crate) fn welcome() -> Welcome {
         },
         owner: None,
         shards: Vec::new(),
-        shard_count: None,
         token_name: None,
         brokers: Vec::new(),
     }
@@ -364,6 +363,7 @@ pub(crate) fn data(base_offset: u64, values: &[Bytes]) -> Data {
         bytes: u32::try_from(batch.bytes().len()).unwrap(),
         crc: batch.crc(),
         rewritten: false,
+        awaits_routing: false,
         compression: Compression::None,
         hops: 0,
         transaction: None,

@@ -82,12 +82,12 @@ pub use logmill_model::{
     FilterPolicyScope, Grant, GroupName, Header, HeaderRole, HttpGrants, Idempotency, KafkaChange,
     KafkaCleanup, KafkaSettings, LabelChange, LaneId, LimitsChange, LogLevel, MisplacedKeys,
     ModuleDescription, ModuleDigest, ModuleLimits, Offset, OnExpired, OnFull, Order, OutputGrant,
-    Owner, PartitionId, PlainBatch, Pointer, PolicyChange, ProducerName, ProducerStamp,
-    ProjectName, Quotas, Record, RecordBatch, RecordConditions, RecordSelection, RecordSource,
-    ResourceKind, RetentionLimit, Right, Rights, ScheduleId, SealedSecret, Secret, SecretHeader,
-    ShardId, StartPosition, StreamSpec, Timestamp, TokenDescription, TokenName, TopicId,
-    TopicLabels, TopicName, TopicPattern, TopicPolicy, Unrouted, WebhookKey, WebhookScheme,
-    WebhookSettings, World,
+    Owner, PartitionId, Placement, PlacementRequest, PlainBatch, Pointer, PolicyChange,
+    ProducerName, ProducerStamp, ProjectName, Quotas, Record, RecordBatch, RecordConditions,
+    RecordSelection, RecordSource, ResourceKind, RetentionLimit, Right, Rights, ScheduleId,
+    SealedSecret, Secret, SecretHeader, ShardId, StartPosition, StreamSpec, Timestamp,
+    TokenDescription, TokenName, TopicId, TopicLabels, TopicName, TopicPattern, TopicPolicy,
+    Unrouted, WebhookKey, WebhookScheme, WebhookSettings, World,
 };
 /// All types of the protocol. The commonly used ones are also at the root of this crate.
 pub use logmill_wire as wire;
@@ -104,12 +104,12 @@ pub use logmill_wire::{
     ReplayBaseline, ReplayChange, ReplayCounts, ReplayDescription, ReplayDifference, ReplayId,
     ReplayMode, ReplayOutcome, ReplayOutput, ReplayPartition, ReplayRemoval, ReplayRequest,
     ReplayState, ReplayTimer, ReplayVerdict, ReplayVerdicts, RequestsDescription, ResetRequest,
-    ScheduleDescription, ScheduleRequest, SchedulesPage, SealedTopic, SettingChange, SettleOutcome,
-    Sharded, SkippedDeadLetters, SkippedLane, SourceOffset, StartOffset, StateLane, StatePage,
-    StateRequest, StateValue, StreamLaneDescription, TaskPanics, TopicDescription, TopicPartition,
-    Total, Trace, TracedAttempt, TracedCopy, TracedDecision, TracedForwarding, TracedOutput,
-    TracedSource, TracedVerdict, UnconfirmedClock, Usage, VersionDescription, Waiting,
-    WaitingReplay, WebhookHeader, WebhookSecret, Welcome, ops,
+    ScheduleDescription, ScheduleRequest, SchedulesPage, SettingChange, SettleOutcome, Sharded,
+    SkippedDeadLetters, SkippedLane, SourceOffset, StartOffset, StateLane, StatePage, StateRequest,
+    StateValue, StreamLaneDescription, TaskPanics, TopicDescription, TopicPartition, Total, Trace,
+    TracedAttempt, TracedCopy, TracedDecision, TracedForwarding, TracedOutput, TracedSource,
+    TracedVerdict, UnconfirmedClock, Usage, VersionDescription, Waiting, WaitingReplay,
+    WebhookHeader, WebhookSecret, Welcome, ops,
 };
 pub use logmill_wire::{
     TimelineCause, TimelineChange, TimelineEvent, TimelineFailure, TimelineKind, TimelineOmission,

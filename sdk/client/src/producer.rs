@@ -117,13 +117,15 @@ impl Producer {
                 |max: u64, limit: usize| usize::try_from(max).map_or(limit, |n| n.min(limit));
             let batch_bytes_max = at_most(limits.batch_bytes_max, limits::BATCH_BYTES_MAX);
             let options = options.clamped(batch_bytes_max);
-            let started = Box::pin(sender::start_all(client, &topic, &options)).await?;
+            let mut started = Box::pin(sender::start_all(client, &topic, &options)).await?;
             // The shards differ for a moment after partitions are added.
-            let partitions = started.iter().map(|shard| shard.partitions).min().unwrap_or(1);
+            let partitions =
+                started.iter().map(|shard| shard.sender.layout.partitions).min().unwrap_or(1);
+            started.truncate(partitions as usize);
             let count = u32::try_from(started.len()).unwrap_or(u32::MAX);
             let room = Arc::new(Semaphore::new(options.buffer_bytes));
             let mut shards = Vec::new();
-            for (index, Started { sender, stream, .. }) in (0..count).zip(started) {
+            for (index, Started { sender, stream }) in (0..count).zip(started) {
                 let queue =
                     Queue::new(partitions, &options).for_shard(index, count, Arc::clone(&room));
                 let shard = Arc::new(Shared { queue: Mutex::new(queue), work: Notify::new() });

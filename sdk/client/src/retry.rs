@@ -84,7 +84,7 @@ impl Retry {
             let done = match done {
                 Err(error) if let Some(shard) = error.shard() => {
                     if was_redirected {
-                        // The topic or deployment is still moving.
+                        // A shard has not applied the latest definitions yet.
                         self.wait(error).await?;
                     }
                     was_redirected = true;

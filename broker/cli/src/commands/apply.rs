@@ -6,7 +6,6 @@
 
 mod execute;
 mod order;
-mod placement;
 mod report;
 mod resources;
 mod steps;
@@ -201,7 +200,7 @@ async fn plan<'a>(admin: &Admin, desired: &'a Desired, options: Options) -> Resu
     // Last, because the client may lose the rights that the other steps need.
     changes.steps.sort_by_key(|step| execute::is_own_token(admin, step));
     if !changes.steps.is_empty() {
-        let usage = Box::pin(admin.call_all(ops::UsageLs)).await?;
+        let usage = Box::pin(admin.call(ops::UsageLs)).await?;
         totals::check(&changes.steps, &live, usage)?;
     }
     for step in &mut changes.steps {

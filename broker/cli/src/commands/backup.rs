@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use logmill_client::Admin;
-use logmill_model::{BackupReport, ShardId};
+use logmill_model::BackupReport;
 
 use crate::quantity::format_bytes;
 use crate::{Result, Session, cluster, terminal, usage};
@@ -28,9 +28,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct Args {
     /// Target directory, created if missing; or s3://BUCKET/PREFIX, gs:// or az://, as for `logmill serve --store`
     to: PathBuf,
-    /// Back up only this shard, on the machine of its owner; it must not share topics with others
-    #[arg(long, value_name = "S")]
-    shard: Option<u16>,
 }
 
 impl Args {
@@ -59,13 +56,9 @@ impl Args {
         let to = to.into_os_string().into_string().map_err(|to| {
             usage(format!("invalid path {}: must be UTF-8; choose another directory", to.display()))
         })?;
-        let client = session.client().await?;
-        let is_all = self.shard.is_none();
-        let admin = client.shard(ShardId(self.shard.unwrap_or_default())).await?.admin();
-        let backup =
-            async { if is_all { admin.backup_cluster(to).await } else { admin.backup(to).await } };
+        let admin = session.admin().await?;
         let report = tokio::select! {
-            report = Box::pin(backup) => report?,
+            report = Box::pin(admin.backup(to)) => report?,
             never = show_progress(&admin) => match never {},
         };
         let BackupReport { csn, files, to, .. } = &report;

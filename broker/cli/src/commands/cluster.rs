@@ -7,22 +7,27 @@ use itertools::Itertools as _;
 use logmill_client::{BrokerDescription, ClusterDescription};
 use logmill_wire::ops;
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::output::row;
 use crate::quantity::format_duration;
-use crate::{Result, Session};
+use crate::{Result, Session, terminal};
 
 /// How long a drain waits for the shards to move, and how often it checks.
 const DRAIN_WAIT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long `status` waits for the topics of all shards, one of which may be failing over.
+const TOPICS_WAIT: Duration = Duration::from_secs(2);
+/// The smallest difference between the partition counts of two shards that is reported.
+const SKEW_MIN: usize = 8;
 
 /// Show and drain the brokers of a cluster
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  logmill cluster status")]
 pub(crate) enum Commands {
     /// Show live and dead brokers, and the owners of shards
-    ///
+    /// Also reports if partitions are distributed unevenly over the shards.
     /// A standalone broker has no cluster; `logmill serve --store` starts one.
     #[command(after_help = "Example:\n  logmill cluster status")]
     Status,
@@ -68,10 +73,34 @@ async fn status(session: &mut Session) -> Result<()> {
     }
     session.output.table(&["id", "broker", "http", "shards", "state"], rows)?;
     if unowned_shards.is_empty() {
-        return Ok(());
+        return show_skew(session, &brokers).await;
     }
     let line = format!("shards without an owner: {}", unowned_shards.iter().join(", "));
     session.output.show(&json!({"unowned_shards": unowned_shards}), line)
+}
+
+/// Shows the partitions per shard if one has more than twice as many as another.
+async fn show_skew(session: &mut Session, brokers: &[BrokerDescription]) -> Result<()> {
+    let admin = session.admin().await?;
+    let Ok(Ok(topics)) = timeout(TOPICS_WAIT, Box::pin(admin.topics())).await else {
+        terminal::note("partitions were not counted, because a shard did not respond");
+        return Ok(());
+    };
+    let found = topics
+        .iter()
+        .flat_map(|topic| topic.partitions.iter().filter_map(|each| topic.shard_of(each.partition)))
+        .counts();
+    let shards = brokers.iter().flat_map(|broker| &broker.shards).sorted().dedup();
+    let counts: Vec<_> = shards.map(|shard| found.get(shard).copied().unwrap_or(0)).collect();
+    let (least, most) = counts.iter().copied().minmax().into_option().unwrap_or_default();
+    if most <= 2 * least || most - least < SKEW_MIN {
+        return Ok(());
+    }
+    let line = format!(
+        "partitions per shard are skewed: {}; add partitions to busy topics, or give new projects and topics a shard offset",
+        counts.iter().join(", ")
+    );
+    session.output.show(&json!({"partitions_per_shard": counts}), line)
 }
 
 fn state(broker: &BrokerDescription) -> &'static str {

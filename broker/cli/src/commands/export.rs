@@ -12,9 +12,10 @@ use logmill_build::values::{SecretSource, WebhookHeaderValue};
 use logmill_client::{Admin, Error, ErrorCode, ops};
 use logmill_engine::clock::Clock;
 use logmill_engine::dependencies::needs_topic;
+use logmill_model::internal::needs_controller;
 use logmill_model::{
     DeploymentKind, DeploymentPatch, DeploymentSpec, HeaderRole, PrivateName, ProjectName, Rights,
-    ShardId, SnsSubscriber, StartPosition, Timestamp, TokenDescription, TopicName, World,
+    SnsSubscriber, StartPosition, Timestamp, TokenDescription, TopicName, World,
 };
 use logmill_wire::{CronEntry, DeploymentDescription, DeploymentStatus, TopicDescription};
 
@@ -227,7 +228,7 @@ impl Export {
         self.declarations.project = Some(name.to_owned());
         let topics = live.topics.iter();
         for topic in topics.filter(|topic| !is_shadow(topic, live) && !is_timers(topic, live)) {
-            self.add_topic(topic, live.shard_count > 1);
+            self.add_topic(topic);
         }
         for deployment in &live.deployments {
             self.add_deployment(deployment)?;
@@ -261,8 +262,8 @@ impl Export {
         Ok(text)
     }
 
-    fn add_topic(&mut self, topic: &TopicDescription, is_spreading: bool) {
-        let TopicDescription { name, policy, .. } = topic;
+    fn add_topic(&mut self, topic: &TopicDescription) {
+        let TopicDescription { name, policy, placement, .. } = topic;
         if policy.kafka_cleanup.is_some() {
             self.omit(&format!("the Kafka cleanup policy of topic {name}, apart from `compact` and the retention limits that are in effect"));
         }
@@ -272,13 +273,14 @@ impl Export {
         let webhook_secret = topic.webhook.map(|scheme| {
             (scheme, self.variable(name.as_str(), format!("the webhook secret of topic {name}")))
         });
-        // The cluster does not record why a topic is in one shard. Without the key, it might be spread.
-        let shard = topic.shard.filter(|_| topic.shards.is_empty());
-        let shard = shard.filter(|shard| is_spreading || *shard != ShardId::CONTROLLER);
+        let shard_offset = Some(placement.shard_offset).filter(|offset| *offset > 0);
+        let is_derived = policy.dedupe_window_ms.is_some() || needs_controller(name, policy);
+        let spread = (!placement.spread && !is_derived).then_some(false);
         let declared = Topic::new(name.clone(), topic.partitions.len() as u32, policy);
-        self.declarations
-            .topics
-            .push(Topic { kafka_settings, labels, shard, webhook_secret, ..declared }.into());
+        self.declarations.topics.push(
+            Topic { kafka_settings, labels, shard_offset, spread, webhook_secret, ..declared }
+                .into(),
+        );
     }
 
     fn add_deployment(&mut self, deployment: &DeploymentDescription) -> Result<()> {

@@ -5,12 +5,11 @@ mod labels;
 mod policy;
 mod webhook;
 
-use anyhow::{Context as _, ensure};
 use clap::Subcommand;
 use itertools::Itertools as _;
 use logmill_client::Admin;
 use logmill_engine::dependencies::needs_topic;
-use logmill_model::{LabelChange, PolicyChange, ShardId, TopicName, TopicPolicy};
+use logmill_model::{LabelChange, PlacementRequest, PolicyChange, TopicName, TopicPolicy};
 use logmill_wire::{PartitionDescription, TopicDescription, ops};
 
 use crate::confirm::ConfirmFlag;
@@ -43,12 +42,12 @@ pub(crate) enum Commands {
         kafka: KafkaFlags,
         #[command(flatten)]
         labels: LabelFlags,
-        /// Shard of the cluster, 0 to 63; each has its own log and owner
-        #[arg(long, value_name = "S")]
-        shard: Option<u16>,
-        /// Use the shards of this topic, so that one module can read both
-        #[arg(long, value_name = "TOPIC", conflicts_with = "shard")]
-        like: Option<TopicName>,
+        /// In a cluster, the shard of partition 0, from 0 to 63; it cannot change [default: 0]
+        #[arg(long, value_name = "N")]
+        shard_offset: Option<u16>,
+        /// In a cluster, keep all partitions in one shard; this cannot change
+        #[arg(long)]
+        no_spread: bool,
     },
     /// Change a topic's retention, or add partitions
     ///
@@ -87,22 +86,6 @@ pub(crate) enum Commands {
         #[arg(long, value_name = "SCHEME:SOURCE|off")]
         webhook_secret: Option<WebhookFlag>,
     },
-    /// Move a topic to another shard of the cluster
-    ///
-    /// Use this to colocate a module's sources. Records keep their offsets, and groups keep their
-    /// positions. Producers and subscribers continue; producers block for a few seconds during the
-    /// final handoff. If interrupted, run it again.
-    #[command(after_help = "Example:\n  logmill topic move clicks --shard 1")]
-    Move {
-        /// The topic
-        topic: TopicName,
-        /// The new shard, 0 to 63
-        #[arg(long, value_name = "S", required_unless_present = "like")]
-        shard: Option<u16>,
-        /// Move it to the shard of this topic
-        #[arg(long, value_name = "TOPIC", conflicts_with = "shard")]
-        like: Option<TopicName>,
-    },
     /// List topics
     #[command(after_help = "Example:\n  logmill topic ls")]
     Ls,
@@ -125,15 +108,17 @@ pub(crate) enum Commands {
 impl Commands {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         match self {
-            Self::Create { topic, partitions, policy, kafka, labels, shard, like } => {
+            Self::Create { topic, partitions, policy, kafka, labels, shard_offset, no_spread } => {
                 let policy = TopicPolicy::default().changed(&policy.change()).map_err(usage)?;
                 let create = ops::TopicCreate {
                     topic,
                     partitions,
                     policy,
-                    shard: shard.map(ShardId),
+                    placement: PlacementRequest {
+                        shard_offset,
+                        spread: no_spread.then_some(false),
+                    },
                     owner: None,
-                    like,
                     kafka_settings: kafka.change(Vec::new())?,
                     labels: labels.change(Vec::new())?.set,
                 };
@@ -201,13 +186,6 @@ impl Commands {
                 session.output.show(&topic, text)?;
                 show_settings(&mut session.output, &topic)
             }
-            Self::Move { topic, shard, like } => {
-                let admin = session.admin().await?;
-                let shard = destination(&admin, shard, like).await?;
-                let topic = admin.move_topic(topic, shard).await?;
-                let text = format!("moved topic {} to shard {shard}", topic.name);
-                session.output.show(&topic, text)
-            }
             Self::Ls => {
                 let topics = session.admin().await?.topics().await?;
                 list(&mut session.output, &topics)
@@ -263,31 +241,26 @@ pub(crate) async fn deletion_losses(admin: &Admin, topic: &TopicName) -> Result<
     Ok(losses)
 }
 
-/// The shard that a topic moves to.
-async fn destination(
-    admin: &Admin,
-    shard: Option<u16>,
-    like: Option<TopicName>,
-) -> Result<ShardId> {
-    let Some(like) = like else { return shard.map(ShardId).context("no shard was given") };
-    let TopicDescription { name, shard, shards, .. } = admin.topic(like).await?;
-    ensure!(
-        shards.is_empty(),
-        "topic {name} is spread over shards, and a topic can move only to one; create one with `logmill topic create NAME --like {name}`, and copy the records to it with a binding"
-    );
-    shard.context("only a cluster has shards to move a topic between")
-}
-
-/// The shard of a topic, or the range of its shards.
+/// The shards of a topic in the order of its partitions, such as `2, 0 to 1`.
 fn format_shards(topic: &TopicDescription) -> Option<String> {
-    match &topic.shards[..] {
-        [first, .., last] => Some(format!("{first} to {last}")),
-        _ => topic.shard.map(|shard| shard.to_string()),
+    if topic.shards.is_empty() {
+        return topic.shard.map(|shard| shard.to_string());
     }
+    let mut ranges = topic.shards.chunk_by(|a, b| a < b).map(|range| match range {
+        [first, .., last] => format!("{first} to {last}"),
+        single => single.iter().join(""),
+    });
+    Some(ranges.join(", "))
 }
 
 fn show_settings(output: &mut Output, topic: &TopicDescription) -> Result<()> {
     show_policy(output, &topic.policy)?;
+    if topic.placement.shard_offset > 0 {
+        output.text(format_args!("  shard-offset     {}", topic.placement.shard_offset))?;
+    }
+    if topic.shard.is_some() && !topic.placement.spread {
+        output.text("  spread           false")?;
+    }
     if let Some(scheme) = topic.webhook {
         output.text(format_args!("  webhook-secret   {scheme}"))?;
     }
@@ -324,10 +297,9 @@ fn describe(output: &mut Output, topic: &TopicDescription) -> Result<()> {
 
 /// Prints the topics with their partitions and records.
 pub(crate) fn list(output: &mut Output, topics: &[TopicDescription]) -> Result<()> {
-    // Omit the column if all topics are in the first shard.
-    let has_shards = topics
-        .iter()
-        .any(|topic| !topic.shards.is_empty() || topic.shard.is_some_and(|shard| shard.0 > 0));
+    // Omit the column if all topics are in the same shard.
+    let has_shards = topics.iter().any(|topic| !topic.shards.is_empty())
+        || !topics.iter().map(|topic| topic.shard).all_equal();
     let head = ["topic", "partitions", "records", "shard"];
     output.list(topics, &head[..3 + usize::from(has_shards)], |topic| {
         let mut row = row![topic.name, topic.partitions.len(), topic.records()];

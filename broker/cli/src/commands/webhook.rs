@@ -187,6 +187,7 @@ impl Commands {
                 let CreateArgs { name, on, url, filter, from, max_attempts, .. } = args;
                 let CreateArgs { expression, backoff, order, allow_private, .. } = args;
                 let request = CreateWebhook {
+                    shard_offset: None,
                     name,
                     on,
                     url,

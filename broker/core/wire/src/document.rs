@@ -58,6 +58,7 @@ fn envelope() -> Envelope {
         bytes: u32::try_from(batch.bytes().len()).unwrap(),
         crc: batch.crc(),
         rewritten: false,
+        awaits_routing: false,
         compression: Compression::None,
         hops: 0,
         transaction: None,
@@ -99,7 +100,6 @@ fn welcome() -> Welcome {
         },
         owner: None,
         shards: vec![],
-        shard_count: None,
         token_name: None,
         brokers: Vec::new(),
     }
@@ -126,9 +126,8 @@ fn openings() -> Vec<(&'static str, Frame)> {
         topic: topic(),
         partitions: 3,
         policy,
-        shard: None,
+        placement: logmill_model::PlacementRequest::default(),
         owner: None,
-        like: None,
         kafka_settings: Default::default(),
         labels: Default::default(),
     });
@@ -151,10 +150,7 @@ fn openings() -> Vec<(&'static str, Frame)> {
         ("produce-open-sequenced", open(StreamKind::Produce, &sequenced)),
         ("subscribe-open", open(StreamKind::Subscribe, &subscribe)),
         ("upload", open(StreamKind::Upload, &Upload::for_module(46_000))),
-        (
-            "upload-edit",
-            open(StreamKind::Upload, &Upload { length: 5, edit: Some(edit), copy: None }),
-        ),
+        ("upload-edit", open(StreamKind::Upload, &Upload { length: 5, edit: Some(edit) })),
     ]
 }
 

@@ -39,9 +39,6 @@ pub struct Welcome {
     /// The other shards of the cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shards: Vec<ShardId>,
-    /// The number of shards over which the cluster places new topics; None if all go to the controller shard.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub shard_count: Option<u16>,
     /// The other brokers of the cluster, for failover.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub brokers: Vec<BrokerName>,

@@ -24,8 +24,6 @@ pub const NESTING_MAX: usize = 16;
 pub const CLIENT_NAME_BYTES_MAX: usize = 200;
 /// Maximum wait of a request for log lines, in milliseconds.
 pub const LOG_WAIT_MS_MAX: u64 = 30_000;
-/// Maximum upload size of copied batches, in bytes.
-pub const COPY_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum size of a downloaded part of a component, in bytes.
 pub const COMPONENT_CHUNK_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum log lines in one reply.

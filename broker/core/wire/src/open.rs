@@ -4,7 +4,7 @@ use logmill_model::{Offset, ProducerIdentity, RecordFilter, ShardId, StartPositi
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
-use crate::{DeadLetterEdit, TopicPartition};
+use crate::DeadLetterEdit;
 
 /// Opens a produce stream.
 #[skip_serializing_none]
@@ -68,13 +68,11 @@ pub struct Upload {
     pub length: u64,
     /// The dead letter whose value they replace; None for a module.
     pub edit: Option<DeadLetterEdit>,
-    /// The partition that they are copied to from another shard, as data frames; None for a module.
-    pub copy: Option<TopicPartition>,
 }
 
 impl Upload {
     /// Opens the upload of a module of this size.
     pub fn for_module(length: u64) -> Self {
-        Self { length, edit: None, copy: None }
+        Self { length, edit: None }
     }
 }

@@ -119,8 +119,6 @@ macro_rules! responses {
             Skipped(Vec<SkippedLane>),
             /// The offset of an edited dead letter, after an [`Upload`](crate::Upload) of its value.
             Edited(Offset),
-            /// The end of a partition, after an [`Upload`](crate::Upload) of copied batches.
-            Copied(Offset),
             $($(#[$meta])* $name(responses!(@type $value $(, $boxed)?)),)*
         }
 

@@ -3,9 +3,9 @@
 
 use logmill_model::{
     BackupReport, CronName, DeploymentName, GroupName, Idempotency, KafkaChange, LabelChange,
-    ModuleDescription, ModuleDigest, Offset, Owner, PolicyChange, ProducerIdentity, ProducerName,
-    Rights, ScheduleId, Secret, ShardId, Timestamp, TokenDescription, TokenName, TopicLabels,
-    TopicName, TopicPolicy, WebhookScheme,
+    ModuleDescription, ModuleDigest, Offset, Owner, PlacementRequest, PolicyChange,
+    ProducerIdentity, ProducerName, Rights, ScheduleId, Secret, Timestamp, TokenDescription,
+    TokenName, TopicLabels, TopicName, TopicPolicy, WebhookScheme,
 };
 use serde::{Deserialize, Serialize};
 
@@ -14,11 +14,10 @@ use crate::{
     AlterWebhook, AuditEntry, AuditQuery, BrokerStatus, ClusterDescription, ComponentChunk,
     CreateWebhook, CronDescription, CronEntry, DeadLettersMarked, DeadLettersPage, DecisionQuery,
     DecisionsPage, DelayedRecord, DeployRequest, Deployed, DeploymentDescription, GroupAssignment,
-    GroupDescription, ModuleLogLine, MoveStep, MovedLane, MovedOffset, OpenTransaction, Plan,
-    QueueReply, RebuildDescription, ReplayDescription, ReplayId, ReplayMode, ReplayRequest,
-    ReplayState, ResetRequest, ScheduleDescription, ScheduleRequest, SchedulesPage, SettingChange,
-    SkippedLane, TopicDescription, TopicPartition, Usage, VersionDescription, WebhookHeader,
-    WebhookSecret,
+    GroupDescription, ModuleLogLine, MovedLane, MovedOffset, OpenTransaction, Plan, QueueReply,
+    RebuildDescription, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState,
+    ResetRequest, ScheduleDescription, ScheduleRequest, SchedulesPage, SettingChange, SkippedLane,
+    TopicDescription, TopicPartition, Usage, VersionDescription, WebhookHeader, WebhookSecret,
 };
 
 operations! {
@@ -37,10 +36,9 @@ operations! {
         /// Its labels.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub labels: TopicLabels,
-        /// The shard of a cluster to create all partitions in. By default, the cluster chooses.
-        pub shard: Option<ShardId>,
-        /// A topic whose shards it gets. Conflicts with `shard`.
-        pub like: Option<TopicName>,
+        /// Its placement in a cluster. The broker derives what is absent.
+        #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+        pub placement: PlacementRequest,
         /// The project and environment that create it, if any.
         pub owner: Option<Owner>,
     } -> TopicDescription, Admin;
@@ -98,8 +96,9 @@ operations! {
         /// The change of its labels, as in [`TopicAlter`].
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub labels: LabelChange,
-        /// Its shard; another than that of the topic is an error. Absent accepts any.
-        pub shard: Option<ShardId>,
+        /// Its placement. A value that differs from that of an existing topic is an error.
+        #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+        pub placement: PlacementRequest,
         /// The scheme and the secret of incoming webhooks; absent if it has none.
         pub webhook: Option<(WebhookScheme, Secret)>,
         /// The project and environment of the request; another owner is an error.
@@ -121,15 +120,6 @@ operations! {
         /// If present, the creation time that it must have. A namesake counts as unknown.
         pub created_ts: Option<Timestamp>,
     } -> (), Admin;
-    /// Runs one step of moving a topic to another shard.
-    "topic.move" TopicMove {
-        /// The topic name.
-        pub topic: TopicName,
-        /// The new shard.
-        pub shard: ShardId,
-        /// The step.
-        pub step: MoveStep,
-    } -> TopicDescription, Admin;
     /// Registers a producer.
     "producer.register" ProducerRegister {
         /// A stable name for re-registering, if any.
@@ -731,8 +721,8 @@ impl TopicCreate {
     /// A request without Kafka settings, labels, a placement or an owner.
     #[must_use]
     pub fn new(topic: TopicName, partitions: u32, policy: TopicPolicy) -> Self {
-        let (kafka_settings, labels, shard, like, owner) = Default::default();
-        Self { topic, partitions, policy, kafka_settings, labels, shard, like, owner }
+        let (kafka_settings, labels, placement, owner) = Default::default();
+        Self { topic, partitions, policy, kafka_settings, labels, placement, owner }
     }
 }
 
@@ -752,7 +742,13 @@ impl Sharded for TopicLs {
     fn merge(&self, all: &mut Self::Response, more: Self::Response) {
         all.extend(more);
         all.sort_by(|a, b| a.name.cmp(&b.name));
-        all.dedup_by(|part, kept| part.name == kept.name && kept.merge(part));
+        all.dedup_by(|part, kept| {
+            let is_same = part.name == kept.name;
+            if is_same {
+                kept.merge(part);
+            }
+            is_same
+        });
     }
 }
 
@@ -795,12 +791,6 @@ impl Sharded for CronLs {
     }
 }
 
-impl Sharded for UsageLs {
-    fn merge(&self, all: &mut Self::Response, more: Self::Response) {
-        all.extend(more);
-    }
-}
-
 impl Sharded for ScheduleLs {
     fn merge(&self, all: &mut Self::Response, more: Self::Response) {
         all.total += more.total;
@@ -831,7 +821,6 @@ impl Sharded for Status {
         all.open_transactions.extend(more.open_transactions);
         OpenTransaction::keep_oldest(&mut all.open_transactions);
         all.aborted_ranges.extend(more.aborted_ranges);
-        all.sealed_topics.extend(more.sealed_topics);
         TopicLs.merge(&mut all.topics, more.topics);
         ModuleLs.merge(&mut all.deployments, more.deployments);
     }

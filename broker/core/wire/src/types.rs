@@ -23,7 +23,7 @@ mod trace;
 mod version;
 
 pub use audit::{AuditEntry, AuditQuery, Protocol};
-pub use cluster::{BrokerDescription, ClusterDescription, DeadBrokerDescription, MoveStep};
+pub use cluster::{BrokerDescription, ClusterDescription, DeadBrokerDescription};
 pub use dead_letter_status::{
     DeadLetterEdit, DeadLetterStatus, DeadLetterSummary, DeadLettersMarked, DeadLettersPage,
     SkippedDeadLetters,
@@ -32,9 +32,8 @@ pub use deploy::{ComponentChunk, DeployRequest, Deployed, SettingChange, StartOf
 pub use describe::{
     AbortedRangeUsage, BackupProgress, BrokerStatus, ClockJump, DeploymentDescription,
     DeploymentStatus, ExpressionFailures, ForwardingQueue, LaneDescription, LaneState, LostOffsets,
-    ModuleLogLine, OpenTransaction, PartitionDescription, RequestsDescription, SealedTopic,
-    SkippedLane, StreamLaneDescription, TaskPanics, TopicDescription, UnconfirmedClock,
-    WaitingReplay,
+    ModuleLogLine, OpenTransaction, PartitionDescription, RequestsDescription, SkippedLane,
+    StreamLaneDescription, TaskPanics, TopicDescription, UnconfirmedClock, WaitingReplay,
 };
 pub use group::{
     GroupAssignment, GroupDescription, GroupMember, GroupPartition, GroupPoll, GroupReset,

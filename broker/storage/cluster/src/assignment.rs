@@ -43,8 +43,6 @@ pub(crate) struct Member {
     /// The shards it will open if their owner keeps missing heartbeats.
     pub(crate) claims: BTreeSet<ShardId>,
     pub(crate) is_leaving: bool,
-    /// All shards known to it.
-    pub(crate) shards: BTreeSet<ShardId>,
     /// The last published contents version of each of its shards.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) contents: BTreeMap<ShardId, ContentsVersion>,
@@ -75,6 +73,7 @@ pub(crate) struct Seen {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct View<'a> {
     pub(crate) id: u32,
+    pub(crate) shard_count: u16,
     pub(crate) me: &'a Member,
     pub(crate) others: &'a BTreeMap<u32, Seen>,
     pub(crate) drained: &'a BTreeSet<u32>,
@@ -111,6 +110,10 @@ impl Seen {
 }
 
 impl<'a> View<'a> {
+    fn shards(self) -> impl Iterator<Item = ShardId> {
+        (0..self.shard_count).map(ShardId)
+    }
+
     /// This broker and the peers that satisfy `filter`.
     fn brokers(self, filter: impl Fn(&Seen) -> bool) -> Brokers<'a> {
         let peers = self.others.iter().filter(|(_, peer)| filter(peer));
@@ -131,7 +134,7 @@ impl<'a> View<'a> {
     pub(crate) fn unowned(self) -> BTreeSet<ShardId> {
         let live = self.brokers(|peer| !peer.is_dead(self.now));
         let is_owned = |shard: &ShardId| live.values().any(|member| member.owns.contains(shard));
-        self.me.shards.iter().copied().filter(|shard| !is_owned(shard)).collect()
+        self.shards().filter(|shard| !is_owned(shard)).collect()
     }
 
     /// Whether a shard is about to get a new owner, by a handoff or a failover.
@@ -184,7 +187,7 @@ pub(crate) fn plan(
     if !takers.contains_key(&id) {
         let shards = me.owns.iter().copied().filter(|shard| since.contains_key(shard));
         balance::give_away(me, shards, &takers, &mut plan.handoffs);
-    } else if is_at_rest(&me.shards, &active, &takers)
+    } else if is_at_rest(view, &active, &takers)
         && let Some(next) = balance::next_move(&takers).filter(|next| next.from == id)
     {
         let begin = overloaded_since.unwrap_or(now);
@@ -198,12 +201,12 @@ pub(crate) fn plan(
 }
 
 /// Whether each shard has exactly one owner, which keeps it.
-fn is_at_rest(shards: &BTreeSet<ShardId>, active: &Brokers<'_>, takers: &Brokers<'_>) -> bool {
+fn is_at_rest(view: View<'_>, active: &Brokers<'_>, takers: &Brokers<'_>) -> bool {
     let owners = |brokers: &Brokers<'_>, shard: &ShardId| {
         brokers.values().filter(|member| member.owns.contains(shard)).count()
     };
     active.values().all(|member| member.handoffs.is_empty() && member.claims.is_empty())
-        && shards.iter().all(|shard| owners(active, shard) == 1 && owners(takers, shard) == 1)
+        && view.shards().all(|shard| owners(active, &shard) == 1 && owners(takers, &shard) == 1)
 }
 
 /// Takes or claims this broker's part of the shards that have no responsive owner. They are divided
@@ -213,7 +216,7 @@ fn take_unowned(view: View<'_>, active: &Brokers<'_>, takers: &Brokers<'_>) -> P
     let mut plan = Plan { owns: me.owns.clone(), ..Plan::default() };
     let mut counts: BTreeMap<u32, usize> =
         takers.iter().map(|(id, member)| (*id, member.owns.len())).collect();
-    for shard in me.shards.iter().copied() {
+    for shard in view.shards() {
         if active.values().any(|member| member.owns.contains(&shard)) {
             continue;
         }
@@ -262,8 +265,7 @@ mod tests {
 
     /// A broker that owns `owns` of four shards and, at 100 s, was silent for `silent` seconds.
     fn seen(owns: &[u16], silent: f64) -> Seen {
-        let member =
-            Member { owns: shards(owns), shards: shards(&[0, 1, 2, 3]), ..Member::default() };
+        let member = Member { owns: shards(owns), ..Member::default() };
         Seen { member, changed: seconds(100.0 - silent) }
     }
 
@@ -273,7 +275,14 @@ mod tests {
         let me = others.remove(&id).unwrap().member;
         let drained = drained.iter().copied().collect();
         let since = me.owns.iter().map(|shard| (*shard, seconds(times.0))).collect();
-        let view = View { id, me: &me, others: &others, drained: &drained, now: seconds(100.0) };
+        let view = View {
+            id,
+            shard_count: 4,
+            me: &me,
+            others: &others,
+            drained: &drained,
+            now: seconds(100.0),
+        };
         plan(view, &since, Some(seconds(times.1)))
     }
 
@@ -313,9 +322,8 @@ mod tests {
         assert_eq!(moved(&all, (95.0, 80.0)), handoffs(&[]));
         assert_eq!(moved(&all, (80.0, 98.0)), handoffs(&[]));
         assert_eq!(moved(&all, (80.0, 80.0)), handoffs(&[(2, 1)]));
-        let mut all = [seen(&[0], 0.0), seen(&[], 0.5)];
-        all[0].member.shards = shards(&[0]);
-        assert_eq!(moved(&all, (80.0, 80.0)), handoffs(&[]));
+        let (owner, idle) = (seen(&[0], 0.0).member, Member::default());
+        assert_eq!(balance::next_move(&[(0, &owner), (1, &idle)].into()), None);
     }
 
     #[test]
@@ -344,7 +352,14 @@ mod tests {
         // The dead broker returns, and must not renew its lease.
         let others = BTreeMap::from([(0, all[0].clone())]);
         let (drained, now) = (BTreeSet::new(), seconds(100.0));
-        let view = View { id: 3, me: &all[3].member, others: &others, drained: &drained, now };
+        let view = View {
+            id: 3,
+            shard_count: 4,
+            me: &all[3].member,
+            others: &others,
+            drained: &drained,
+            now,
+        };
         assert!(view.is_disputed(ShardId(0)));
         assert!(!View { id: 1, ..view }.is_disputed(ShardId(0)));
     }
@@ -353,9 +368,10 @@ mod tests {
     /// half, published weights are off by up to 10%. Views are one or two rounds old.
     fn simulate(count: usize, initial: &[(usize, u64)], noise: &[u64]) {
         const ROUNDS: usize = 600;
+        let shard_count = u16::try_from(initial.len()).unwrap();
         let weight = |shard: &ShardId| initial[usize::from(shard.0)].1 * 100;
         let all: BTreeSet<_> = (0..).take(initial.len()).map(ShardId).collect();
-        let mut members = vec![Member { shards: all.clone(), ..Member::default() }; count];
+        let mut members = vec![Member::default(); count];
         for (shard, (owner, _)) in all.iter().zip(initial) {
             members[owner % count].owns.insert(*shard);
         }
@@ -379,7 +395,14 @@ mod tests {
                     (0..).zip(stale.map(|member| Seen { member, changed: now })).collect();
                 others.remove(&id);
                 let me = members[at].clone();
-                let view = View { id, me: &me, others: &others, drained: &BTreeSet::new(), now };
+                let view = View {
+                    id,
+                    shard_count,
+                    me: &me,
+                    others: &others,
+                    drained: &BTreeSet::new(),
+                    now,
+                };
                 let mut next = plan(view, &since, overloaded[at]);
                 for shard in next.owns.difference(&me.owns) {
                     assert_eq!(moving.take(), Some((*shard, id)), "the named broker takes it");

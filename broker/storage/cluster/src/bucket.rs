@@ -6,7 +6,7 @@
 //! | `brokers/ID-REVISION.json` | a broker's addresses; rewritten on every heartbeat |
 //! | `brokers/ID.drained` | present while a broker is drained |
 //! | `retired/ID-HASH` | names the token hash of a broker whose heartbeat object was removed |
-//! | `contents/SHARD-EPOCH.json` | a shard's topics and deployments |
+//! | `contents/SHARD-EPOCH.json` | what a shard publishes to the others, such as tokens and end offsets |
 //! | `restoring` | names the backup of a cluster until all of its shards are restored |
 //! | `shards/N/log/…` | the database of a shard's log |
 //! | `shards/N/objects/…` | its modules |
@@ -166,7 +166,7 @@ impl Bucket {
         self.cluster
     }
 
-    /// The number of shards that new topics are spread over.
+    /// The number of shards, which never changes.
     #[must_use]
     pub fn shard_count(&self) -> u16 {
         self.shard_count

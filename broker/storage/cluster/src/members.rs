@@ -129,13 +129,12 @@ impl Members {
         let failed = |error| Error::store(members.bucket.url(), error);
         let last = members.objects().await.map_err(failed)?.newest.remove(&id);
         let retired = members.list_retired().await.map_err(failed)?;
-        let mut state = State { retired, ..State::default() };
-        state.me.shards.extend((0..members.bucket.shard_count()).map(ShardId));
+        let mut state =
+            State { shard_count: members.bucket.shard_count(), retired, ..State::default() };
         if let Some((revision, object)) = last {
             state.revision = revision + 1;
             // After a crash, reclaim the previous shards unless a peer has taken them.
             if let Some(last) = members.read(&object.location).await.map_err(failed)? {
-                state.me.shards.extend(&last.member.shards);
                 state.me.contents = last.member.contents;
                 state.me.claims = last.member.owns;
                 state.newest = last.newest;

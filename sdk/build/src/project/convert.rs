@@ -23,7 +23,7 @@ const QUEUE_ENTRIES: [&str; 4] = [
 ];
 
 impl Topic {
-    /// Declares a topic without Kafka settings, labels, a shard or a webhook secret. The policy's `kafka_cleanup` has no key.
+    /// Declares a topic without Kafka settings, labels, a placement or a webhook secret. The policy's `kafka_cleanup` has no key.
     pub fn new(name: TopicName, partitions: u32, policy: &TopicPolicy) -> Self {
         Self {
             name,
@@ -39,7 +39,8 @@ impl Topic {
             on_expired: policy.on_expired,
             kafka_settings: None,
             labels: None,
-            shard: None,
+            shard_offset: None,
+            spread: None,
             webhook_secret: None,
         }
     }
@@ -212,6 +213,7 @@ impl ModuleDeclaration {
             source,
             deploy: self.deploy.patch(),
             paused: self.deploy.paused.unwrap_or(false),
+            shard_offset: None,
             has_project_file: true,
             expect: self.expect.as_ref().map(|expect| dir.join(&expect.file)),
         }

@@ -53,7 +53,8 @@ fn normalize(root: &mut Node) -> Result<Vec<Entry>, Invalid> {
         ));
     }
     root.check_keys(
-        &[&["project", "input", "test", "env"][..], &KINDS[..], &MODULE_KEYS[..]].concat(),
+        &[&["project", "shard_offset", "input", "test", "env"][..], &KINDS[..], &MODULE_KEYS[..]]
+            .concat(),
     )?;
     if root.entries()?.is_empty() {
         let what = "the file is empty; add a `project`, or the `name` of a module";

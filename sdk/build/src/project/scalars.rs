@@ -10,8 +10,8 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use logmill_model::{
     Backoff, CronName, DedupeWindow, DeliverySpec, DeploymentName, EventTime, FailureAction,
     FilterPolicyScope, Grant, Idempotency, KafkaChange, KafkaSettings, MisplacedKeys, OnExpired,
-    OnFull, Order, OutputGrant, Pointer, ProjectName, RetentionLimit, ShardId, StartPosition,
-    TokenName, TopicName, Unrouted, WebhookScheme, World, format_duration, limits,
+    OnFull, Order, OutputGrant, Pointer, ProjectName, RetentionLimit, StartPosition, TokenName,
+    TopicName, Unrouted, WebhookScheme, World, format_duration, limits,
 };
 use serde_json::{Value as Json, json};
 use toml_edit::Item;
@@ -62,8 +62,7 @@ scalars! {
     bool, BOOLEAN, "true or false";
     u32, INTEGER, "a whole number", |text| number(text, 0, u32::MAX);
     u64, INTEGER, "a whole number", |text| number(text, 0, u64::MAX);
-    ShardId, INTEGER, "a shard number",
-        |text| number(text, 0, u16::MAX).map(ShardId), |shard| shard.0.to_string();
+    u16, INTEGER, "a whole number", |text| number(text, 0, u16::MAX);
     TopicName, TEXT, "a topic name";
     DeploymentName, TEXT, "a deployment name";
     CronName, TEXT, "the name of a cron entry";

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use logmill_model::{
     Backoff, CronName, DeploymentName, EventTime, FailureAction, FilterPolicyScope, Grant,
-    Idempotency, KafkaSettings, MisplacedKeys, OnExpired, OnFull, Order, OutputGrant, ShardId,
+    Idempotency, KafkaSettings, MisplacedKeys, OnExpired, OnFull, Order, OutputGrant,
     StartPosition, TokenName, TopicName, Unrouted, WebhookScheme, World,
 };
 
@@ -29,6 +29,9 @@ table! {
         /// The project that owns the resources: 1 to 100 characters from `A-Z a-z 0-9 . _ -`. Required by
         /// `logmill plan` and `logmill apply`. Default: the top-level `name` of a file with one module.
         "project" project: Option<String> as Option<ProjectText> = None;
+        /// In a cluster, the shard of partition 0 of the project's topics, from 0 to 63. It cannot change, and does not
+        /// apply to topics with `remove_processed`, AMQP exchanges or SNS topics. Default: `0` for a new topic.
+        "shard_offset" shard_offset: Option<u16> = None;
         /// The records that `logmill dev` produces and, without `test`, `logmill module test` passes to the modules.
         "input" input: Option<Input> = None;
         /// The steps that `logmill module test` runs instead of `input`. Default: none.
@@ -110,9 +113,11 @@ table! {
         /// Labels, such as `{ team = "billing" }`. Those that the table omits are removed. Default: the topic keeps
         /// its labels.
         "labels" labels: Option<BTreeMap<String, String>> = None;
-        /// The shard of a cluster in which the topic is created, 0 to 63. Only `logmill topic move` moves an
-        /// existing topic. By default, the cluster places it.
-        "shard" shard: Option<ShardId> = None;
+        /// In a cluster, the shard of partition 0, from 0 to 63. It cannot change. Default: that of the project.
+        "shard_offset" shard_offset: Option<u16> = None;
+        /// With `false`, a cluster keeps all partitions in one shard. It cannot change. Default: `true`, unless the
+        /// topic or a deployment that reads it needs a single shard.
+        "spread" spread: Option<bool> = None;
         /// Accepts webhooks over HTTP that are signed with a secret, such as `"stripe:env:STRIPE_SECRET"`: the
         /// scheme (`github`, `gitlab`, `shopify`, `slack`, `standard`, `stripe` or `svix`), then `env:VARIABLE` or
         /// `file:PATH` on the machine that applies the file. Default: `"off"`.
@@ -281,7 +286,7 @@ table! {
         /// Throttles producing and consuming to this size per second each, per broker, such as `"10MiB"`.
         /// Default: no limit.
         "max_bytes_per_second" max_bytes_per_second: Option<NonZeroU64> as Option<ByteRate> = None;
-        /// The number of deployments that the token may manage, per shard. Default: 10,000, or no limit for an
+        /// The number of deployments that the token may manage. Default: 10,000, or no limit for an
         /// administrator.
         "max_deployments" max_deployments: Option<u64> = None;
         /// The sum of the memory limits of those deployments, such as `"1GiB"`. Default: no limit.

@@ -64,6 +64,7 @@ file = "expected.ndjson"
 fn a_file_may_describe_a_single_module() {
     let project = parse(TRIAGE);
     let module = Module {
+        shard_offset: None,
         has_project_file: true,
         name: "triage".into(),
         world: Some(World::Consumer),

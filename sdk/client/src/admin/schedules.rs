@@ -1,9 +1,9 @@
 //! Delayed records and cron schedules.
 
-use logmill_model::{CronName, Owner, ScheduleId, TopicName};
+use logmill_model::{CronName, ScheduleId, TopicName};
 use logmill_wire::{
-    CronDescription, CronEntry, DelayedRecord, ErrorCode, ScheduleDescription, ScheduleRequest,
-    SchedulesPage, ops,
+    CronDescription, CronEntry, DelayedRecord, ScheduleDescription, ScheduleRequest, SchedulesPage,
+    ops,
 };
 
 use crate::{Admin, Error};
@@ -66,7 +66,7 @@ impl Admin {
 
     /// Lists the cron entries, by name.
     pub async fn crons(&self) -> Result<Vec<CronDescription>, Error> {
-        self.call_all(ops::CronLs).await
+        self.call(ops::CronLs).await
     }
 
     /// Deletes a cron entry.
@@ -74,31 +74,6 @@ impl Admin {
     /// # Errors
     /// [`Error::Rejected`]: bad request if the entry does not exist.
     pub async fn delete_cron(&self, name: CronName) -> Result<(), Error> {
-        self.delete_cron_of(name, None).await
-    }
-
-    /// Deletes a cron entry if it has this `owner`. None accepts any.
-    ///
-    /// # Errors
-    /// [`Error::Rejected`]: bad request if the entry does not exist, or does not have this owner.
-    pub async fn delete_cron_of(&self, name: CronName, owner: Option<Owner>) -> Result<(), Error> {
-        let mut not_found = None;
-        // The entry is stored in the shard of its topic.
-        for client in self.client.all_shards().await? {
-            let admin = client.admin();
-            match admin.call(ops::CronDelete { name: name.clone(), owner: owner.clone() }).await {
-                Err(error @ Error::Rejected { code: ErrorCode::BadRequest, .. }) => {
-                    // A mismatch of the owner has the same code.
-                    if owner.is_some()
-                        && admin.call(ops::CronLs).await?.iter().any(|cron| cron.entry.name == name)
-                    {
-                        return Err(error);
-                    }
-                    not_found = Some(error);
-                }
-                result => return result,
-            }
-        }
-        Err(not_found.unwrap_or_else(crate::admin::unexpected_response))
+        self.call(ops::CronDelete { name, owner: None }).await
     }
 }

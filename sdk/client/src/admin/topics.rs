@@ -1,6 +1,6 @@
 //! Topics.
 
-use logmill_model::{PolicyChange, Secret, ShardId, TopicName, TopicPolicy, WebhookScheme};
+use logmill_model::{PolicyChange, Secret, TopicName, TopicPolicy, WebhookScheme};
 use logmill_wire::{TopicDescription, ops};
 
 use crate::{Admin, Error};
@@ -42,42 +42,7 @@ impl Admin {
         partitions: u32,
         policy: TopicPolicy,
     ) -> Result<TopicDescription, Error> {
-        self.call(ops::TopicCreate {
-            topic,
-            partitions,
-            policy,
-            shard: None,
-            owner: None,
-            like: None,
-            kafka_settings: Default::default(),
-            labels: Default::default(),
-        })
-        .await
-    }
-
-    /// Creates a topic with all partitions in the given shard of a cluster. A
-    /// missing shard is created, which takes a few seconds.
-    ///
-    /// # Errors
-    /// As [`create_topic_with`](Self::create_topic_with); bad request without a cluster.
-    pub async fn create_topic_in(
-        &self,
-        shard: ShardId,
-        topic: TopicName,
-        partitions: u32,
-        policy: TopicPolicy,
-    ) -> Result<TopicDescription, Error> {
-        self.call(ops::TopicCreate {
-            topic,
-            partitions,
-            policy,
-            shard: Some(shard),
-            owner: None,
-            like: None,
-            kafka_settings: Default::default(),
-            labels: Default::default(),
-        })
-        .await
+        self.call(ops::TopicCreate::new(topic, partitions, policy)).await
     }
 
     /// Changes a topic's policy, its partition count, or both.

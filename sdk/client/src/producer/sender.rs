@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use logmill_model::internal::shard_of_partition;
 use logmill_model::{Compression, ProducerName, ShardId, TopicName, limits};
 use logmill_wire::{Accepts, ErrorCode, Fault, Frame, ProduceOpen, ProduceOpened, StreamKind};
 use quinn::Connection;
@@ -32,10 +33,40 @@ pub(super) struct BatchSender {
     name: Option<ProducerName>,
     /// Whether the producer registers and resends unacknowledged batches.
     idempotent: bool,
-    /// The shards of the topic, if it is spread.
-    shards: Vec<ShardId>,
+    /// The topic as its shard knew it when the first stream was opened.
+    pub(super) layout: Layout,
     /// Attempts to resume since the last ack.
     retry: Retry,
+}
+
+/// The partitions of a topic, and their shards.
+#[derive(Clone)]
+pub(super) struct Layout {
+    pub(super) partitions: u32,
+    /// Never empty.
+    shards: Vec<ShardId>,
+}
+
+impl Layout {
+    /// Reads the response of `shard`.
+    fn new(
+        ProduceOpened { partitions, shards }: ProduceOpened,
+        shard: ShardId,
+    ) -> Result<Self, Error> {
+        if !(1..=limits::PARTITIONS_MAX).contains(&partitions) || shards.len() > partitions as usize
+        {
+            return Err(Error::Protocol(format!("a topic of {partitions} partitions")));
+        }
+        Ok(Self { partitions, shards: if shards.is_empty() { vec![shard] } else { shards } })
+    }
+
+    /// Whether both can describe the same topic: it may grow, but no partition changes its shard.
+    fn agrees_with(&self, other: &Self) -> bool {
+        (0..self.partitions.min(other.partitions)).all(|partition| {
+            shard_of_partition(&self.shards, partition)
+                == shard_of_partition(&other.shards, partition)
+        })
+    }
 }
 
 /// A stream on a connection.
@@ -56,8 +87,6 @@ async fn open(connection: Connection, open: ProduceOpen) -> Result<(Stream, Prod
 pub(super) struct Started {
     pub(super) sender: BatchSender,
     pub(super) stream: Stream,
-    /// The topic's number of partitions, as this shard knows it.
-    pub(super) partitions: u32,
 }
 
 /// Opens a stream to each shard of a topic, in the order of its shards.
@@ -67,40 +96,46 @@ pub(super) async fn start_all(
     options: &ProducerOptions,
 ) -> Result<Vec<Started>, Error> {
     let first = start(client, topic, options).await?;
-    let shards = first.sender.shards.clone();
-    if shards.is_empty() {
-        return Ok(vec![first]);
-    }
+    let layout = first.sender.layout.clone();
     let mut starting = JoinSet::new();
-    for shard in shards.iter().copied().filter(|shard| *shard != first.sender.shard()) {
-        starting.spawn(start_in(client.clone(), shard, topic.clone(), options.clone()));
+    for shard in layout.shards.iter().copied().filter(|shard| *shard != first.sender.shard()) {
+        starting.spawn(start_in(
+            client.clone(),
+            shard,
+            layout.clone(),
+            topic.clone(),
+            options.clone(),
+        ));
     }
     let mut all = vec![first];
     while let Some(started) = starting.join_next().await {
         all.push(started.map_err(|error| Error::Options(error.to_string()))??);
     }
-    if all.len() != shards.len() || all.iter().any(|started| started.sender.shards != shards) {
+    if all.len() != layout.shards.len() {
         return Err(replaced(topic));
     }
-    all.sort_by_key(|started| shards.iter().position(|shard| *shard == started.sender.shard()));
+    all.sort_by_key(|started| {
+        layout.shards.iter().position(|shard| *shard == started.sender.shard())
+    });
     Ok(all)
 }
 
-/// Opens a stream to one shard of a spread topic, which redirects until it has its part of a new topic.
+/// Opens a stream to one shard of a spread topic, which redirects until it has its partitions.
 async fn start_in(
     client: Client,
     shard: ShardId,
+    layout: Layout,
     topic: TopicName,
     options: ProducerOptions,
 ) -> Result<Started, Error> {
     let client = client.wait_for_shard(shard).await?;
     let mut retry = client.retry();
-    // After a redirect, registering the name would fence this producer's own stream to the controller shard.
+    // After a redirect, registering the name would fence this producer's own stream to the other shard.
     let mut unnamed = options.clone();
     unnamed.name = None;
     loop {
         let started = start(&client, &topic, &unnamed).await?;
-        if !started.sender.shards.contains(&shard) {
+        if !started.sender.layout.agrees_with(&layout) {
             return Err(replaced(&topic));
         }
         if started.sender.shard() == shard {
@@ -123,7 +158,7 @@ async fn start(
 ) -> Result<Started, Error> {
     let mut request = ProduceOpen { topic: topic.clone(), partition: None, producer: None };
     let mut opening = client.retry();
-    let (stream, ProduceOpened { partitions, shards }) = loop {
+    let (stream, opened) = loop {
         let client = opening.client().clone();
         if options.idempotent && options.name.is_some() {
             // From here on, an earlier client with this name is fenced.
@@ -137,17 +172,14 @@ async fn start(
             break opened;
         }
     };
-    if !(1..=limits::PARTITIONS_MAX).contains(&partitions) || shards.len() > partitions as usize {
-        return Err(Error::Protocol(format!("a topic of {partitions} partitions")));
-    }
     let sender = BatchSender {
         open: request,
         name: options.name.clone(),
         idempotent: options.idempotent,
-        shards,
+        layout: Layout::new(opened, opening.client().shard_id())?,
         retry: Retry::new(opening.client().clone(), options.retry_for),
     };
-    Ok(Started { sender, stream, partitions })
+    Ok(Started { sender, stream })
 }
 
 impl BatchSender {
@@ -248,8 +280,7 @@ async fn resume(
     }
     let (stream, opened) =
         retry.run(is_transient, |connection| open(connection, opening.clone())).await?;
-    // A spread topic never changes its shards, and another one never becomes spread.
-    if opened.shards != sender.shards || (!sender.shards.is_empty() && sender.shard() != shard) {
+    if sender.shard() != shard || !Layout::new(opened, shard)?.agrees_with(&sender.layout) {
         return Err(replaced(&sender.open.topic));
     }
     Ok(stream)

@@ -271,6 +271,7 @@ async fn describe_with(peer: &Peer, partitions: u32, stable_end: Option<Offset>)
     let describe =
         |partition| PartitionDescription { partition, start, end, stable_end, bytes, lost: 0 };
     let topic = TopicDescription {
+        placement: Default::default(),
         name: "t".parse().unwrap(),
         created_ts: Timestamp(1),
         policy: logmill_model::TopicPolicy::default(),

@@ -10,7 +10,6 @@ use logmill_wire::{
 };
 use serde_json::{Value, json};
 
-use super::placement::Placement;
 use super::report;
 use super::resources::{Desired, Kind, Request, Resource};
 use super::steps::{Action, Step};
@@ -187,26 +186,29 @@ async fn send(
 /// Sets the secret last, so that a topic accepts webhooks only once it has its dedupe window.
 async fn send_topic(admin: &Admin, request: ops::TopicPlan, step: &Step<'_>) -> Result<()> {
     let plan = &step.plan;
-    let ops::TopicPlan { topic, partitions, policy, kafka_settings, labels, shard, webhook, owner } =
-        request;
+    let ops::TopicPlan {
+        topic,
+        partitions,
+        policy,
+        kafka_settings,
+        labels,
+        mut placement,
+        webhook,
+        owner,
+    } = request;
     let confirmed = plan.confirmation.is_some();
     let is_secret = plan.changed.iter().map(|change| change.setting == "webhook_secret");
     let is_secret: Vec<_> = is_secret.collect();
     if !plan.exists {
         let (topic, owner) = (topic.clone(), owner.clone());
-        let (shard, like) = match step.placement.clone() {
-            Some(Placement::Shard(shard)) => (Some(shard), None),
-            Some(Placement::Like(like)) => (None, Some(like)),
-            None => (shard, None),
-        };
+        placement.spread = placement.spread.or(step.needs_one_shard.then_some(false));
         admin
             .call(ops::TopicCreate {
                 topic,
                 partitions,
                 policy,
-                shard,
+                placement,
                 owner,
-                like,
                 kafka_settings,
                 labels: labels.set,
             })
@@ -250,7 +252,7 @@ async fn delete(admin: &Admin, owner: Option<Owner>, kind: Kind, name: &str) -> 
                 .call(ops::ModuleDelete { name: name.parse()?, owner, discards_messages: false })
                 .await?;
         }
-        Kind::Cron => admin.delete_cron_of(name.parse()?, owner).await?,
+        Kind::Cron => admin.call(ops::CronDelete { name: name.parse()?, owner }).await?,
         Kind::Token => admin.call(ops::TokenRevoke { name: name.parse()?, owner }).await?,
     }
     Ok(())

@@ -8,10 +8,11 @@ use bytes::Bytes;
 use logmill_build::project::{self as file, Declarations, FILE, Location, ModuleDeclaration};
 use logmill_build::values::{SecretSource, WebhookHeaderValue};
 use logmill_client::Admin;
+use logmill_model::internal::needs_controller;
 use logmill_model::{
     DeploymentPatch, DeploymentSpec, EnvironmentName, KafkaSettings, ModuleLimits, Owner,
-    ProjectName, RecordConditions, Secret, TokenDescription, TopicLabels, TopicName,
-    WebhookSettings, World,
+    PlacementRequest, ProjectName, RecordConditions, Secret, TokenDescription, TopicLabels,
+    TopicName, WebhookSettings, World,
 };
 use logmill_wire::{
     CreateWebhook, CronEntry, DeployRequest, DeploymentDescription, Plan, TopicDescription, ops,
@@ -71,6 +72,20 @@ pub(super) enum Request {
     Webhook(Box<CreateWebhook>),
     Cron(Box<CronEntry>),
     Token(Box<ops::TokenCreate>),
+}
+
+impl Request {
+    /// Applies the `shard_offset` of the project.
+    fn inherit(&mut self, shard_offset: Option<u16>) {
+        match self {
+            Self::Topic(topic) if !needs_controller(&topic.topic, &topic.policy) => {
+                topic.placement.shard_offset = topic.placement.shard_offset.or(shard_offset);
+            }
+            Self::Deployment(request) => request.shard_offset = shard_offset,
+            Self::Webhook(webhook) => webhook.shard_offset = shard_offset,
+            Self::Topic(_) | Self::Cron(_) | Self::Token(_) => {}
+        }
+    }
 }
 
 /// A declared resource. It is displayed with its place in the file, as the context of errors.
@@ -155,7 +170,8 @@ impl Desired {
         let mut add = |kind: Kind, name: &str, location: Location, converted: Result<Converted>| {
             let place = format!("{}:{location}", dir.join(FILE).display());
             let context = || format!("{place}: {kind} {name}");
-            let (request, paused, component) = converted.with_context(context)?;
+            let (mut request, paused, component) = converted.with_context(context)?;
+            request.inherit(declared.shard_offset);
             let settings = settings(&request).with_context(context)?;
             let name = name.to_owned();
             let keys = all_keys.remove(&format!("{kind} {name}")).unwrap_or_default();
@@ -236,7 +252,7 @@ fn topic(dir: &Path, topic: &file::Topic) -> Result<Converted> {
             .map(KafkaSettings::as_change)
             .unwrap_or_default(),
         labels: topic.labels.clone().map(|all| TopicLabels(all).into_change()).unwrap_or_default(),
-        shard: topic.shard,
+        placement: PlacementRequest { shard_offset: topic.shard_offset, spread: topic.spread },
         webhook,
         owner: None,
     };
@@ -294,6 +310,7 @@ fn webhook(dir: &Path, webhook: &file::Webhook) -> Result<Converted> {
         backoff: webhook.backoff,
         order: webhook.order,
         paused: webhook.paused == Some(true),
+        shard_offset: None,
         owner: None,
     };
     Ok((Request::Webhook(Box::new(request)), webhook.paused, None))
@@ -356,8 +373,6 @@ pub(crate) struct Live {
     pub(crate) deployments: Vec<DeploymentDescription>,
     pub(crate) crons: Vec<CronEntry>,
     pub(crate) tokens: Vec<TokenDescription>,
-    /// The number of shards over which new topics are placed.
-    pub(crate) shard_count: u16,
 }
 
 impl Live {
@@ -368,7 +383,6 @@ impl Live {
             deployments: Box::pin(admin.deployments()).await?,
             crons: Box::pin(admin.crons()).await?.into_iter().map(|cron| cron.entry).collect(),
             tokens: admin.tokens().await?,
-            shard_count: admin.shard_count(),
         })
     }
 

@@ -4,16 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail};
-use logmill_engine::dependencies::{is_alternate, needs_topic, route_only_conflict, route_topic};
+use logmill_engine::dependencies::{is_alternate, needs_topic, route_only_conflict};
+use logmill_model::internal::needs_controller;
 use logmill_model::{
-    DeploymentName, DeploymentSpec, ForeignName, Offset, StartPosition, Timestamp, TopicName, World,
+    DeploymentName, ForeignName, Offset, StartPosition, Timestamp, TopicName, World,
 };
 use logmill_wire::{
     DeploymentDescription, DeploymentStatus, Plan, ReplayDescription, TopicDescription,
 };
 
 use super::order;
-use super::placement::{self, Location, Placement, Placements};
 use super::resources::{Desired, Kind, Live, Request, Resource};
 use crate::Result;
 use crate::losses::{Affected, TopicFacts};
@@ -45,10 +45,8 @@ pub(super) struct Step<'a> {
     /// None for a deletion.
     pub(super) resource: Option<&'a Resource>,
     pub(super) plan: Plan,
-    /// The shards of a deployment or cron entry; the first one for other kinds.
-    pub(super) location: Location,
-    /// Where a new topic without the key `shard` is created, unless the cluster may choose.
-    pub(super) placement: Option<Placement>,
+    /// Whether a new topic without the key `spread` is created in one shard.
+    pub(super) needs_one_shard: bool,
     /// The state that the deployment is resumed from, if it is.
     pub(super) resume: Option<DeploymentStatus>,
     /// Whether a filter that the file pauses is deployed running, and paused by a later step.
@@ -69,8 +67,7 @@ impl<'a> Step<'a> {
             name,
             resource,
             plan,
-            location: Location::FIRST,
-            placement: None,
+            needs_one_shard: false,
             resume: None,
             defers_pause: false,
             replay: None,
@@ -135,7 +132,7 @@ pub(super) fn decide<'a>(
 ) -> Result<Changes<'a>> {
     let mut steps = Vec::new();
     let mut notes = Vec::new();
-    let placements = placement::of_project(desired, live)?;
+    let unspread = unspread_topics(desired, live);
     let mut shared = BTreeMap::<String, u64>::new();
     for (resource, plan) in desired.resources.iter().zip(plans) {
         let resume = resume(resource, &plan, live, options);
@@ -154,16 +151,10 @@ pub(super) fn decide<'a>(
         }
         check(resource, &plan, desired, live).with_context(|| resource.to_string())?;
         let step = Step::new(resource.kind, resource.name.clone(), Some(resource), plan);
-        let placement = match &resource.request {
-            Request::Topic(request) => placements.get(&request.topic).cloned(),
-            _ => None,
-        };
-        steps.push(Step { placement, resume, ..step });
+        let needs_one_shard =
+            matches!(&resource.request, Request::Topic(new) if unspread.contains(&new.topic));
+        steps.push(Step { needs_one_shard, resume, ..step });
     }
-    // A topic is created after the one that it is like.
-    steps.sort_by_key(|step| {
-        (step.kind != Kind::Topic, matches!(step.placement, Some(Placement::Like(_))))
-    });
     notes.extend(shared.iter().map(|(owner, count)| {
         let resources = counted(*count, "declared resource");
         format!("{owner} owns {resources}, which this project and environment cannot change")
@@ -182,8 +173,7 @@ pub(super) fn decide<'a>(
     let facts = |topic: &TopicName| topic_facts(topic, desired, live, &pruned);
     let deletions =
         pruned.iter().map(|(kind, name)| deletion(*kind, name.clone(), live, facts)).collect();
-    let mut steps = order::sort(steps, deletions, live, &undeclared)?;
-    place(&mut steps, desired, live, &placements)?;
+    let steps = order::sort(steps, deletions, live, &undeclared)?;
     Ok(Changes { steps, unchanged, undeclared, notes })
 }
 
@@ -245,9 +235,6 @@ fn check(resource: &Resource, plan: &Plan, desired: &Desired, live: &Live) -> Re
     {
         bail!("{why}");
     }
-    if is_cron && !plan.exists && live.cron(&resource.name).is_some() {
-        bail!("an entry cannot move to a topic in another shard; use another name");
-    }
     // The broker has checked the partitions that exist now.
     let grows = |topic: &&TopicName| {
         let both = desired.topic(topic).zip(live.topic(topic.as_str()));
@@ -265,109 +252,27 @@ fn check(resource: &Resource, plan: &Plan, desired: &Desired, live: &Live) -> Re
     Ok(())
 }
 
-/// Sets the location of each step, and checks that the old and new sources and dead-letter topics of a
-/// deployment will be in the same shards, and that it can reach its outputs. The first step that uses a missing
-/// topic creates it in its own shards.
-fn place(
-    steps: &mut [Step<'_>],
-    desired: &Desired,
-    live: &Live,
-    placements: &Placements,
-) -> Result<()> {
-    let mut created = BTreeMap::<&TopicName, Location>::new();
-    for step in &mut *steps {
-        let mut settings: Vec<&DeploymentSpec> = Vec::new();
-        let mut topics: Vec<&TopicName> = Vec::new();
-        if step.kind.is_deployment() {
-            settings.extend(live.deployment(&step.name).map(|found| &found.settings));
-            settings.extend(step.resource.and_then(|resource| resource.settings.as_ref()));
-            topics.extend(settings.iter().copied().flat_map(DeploymentSpec::topics));
-        } else if let Some(Request::Cron(entry)) = step.resource.map(|resource| &resource.request) {
-            topics.push(&entry.topic);
-        } else if step.kind == Kind::Cron {
-            topics.extend(live.cron(&step.name).map(|entry| &entry.topic));
-        }
-        let find = |topic: &TopicName| {
-            placement::locate(topic, desired, live, placements)
-                .or_else(|| created.get(topic).cloned())
-        };
-        // Only its sources spread a deployment.
-        let mut sources = settings.iter().copied().flat_map(|spec| &spec.on);
-        let (anchor, location) = match sources.find_map(|topic| Some((topic, find(topic)?))) {
-            Some((source, location)) => (Some(source), location),
-            None => topics
-                .iter()
-                .find_map(|&topic| Some((Some(topic), find(topic)?.home())))
-                .unwrap_or((None, Location::FIRST)),
-        };
-        let mut joined = settings.iter().copied().flat_map(placement::joined);
-        let misplaced =
-            joined.find_map(|topic| Some((topic, find(topic).filter(|at| *at != location)?)));
-        if let (Some(resource), Some(anchor), Some((topic, at))) =
-            (step.resource, anchor, misplaced)
-        {
-            bail!(
-                "{resource}: its sources and its dead-letter topic must be in the same shards, but it would run in {location} because of {anchor}, and {topic} would be in {at}"
-            );
-        }
-        for table in settings.iter().copied().flat_map(DeploymentSpec::tables) {
-            created.entry(table).or_insert_with(|| location.home());
-        }
-        for topic in topics {
-            created.entry(topic).or_insert_with(|| location.clone());
-        }
-        step.location = location;
-    }
-    // A later step may create the topic that a queue routes to.
-    let find = |topic: &TopicName| {
-        placement::locate(topic, desired, live, placements).or_else(|| created.get(topic).cloned())
+/// The topics that must stay in one shard: those that are not spread, the sources of deployments with
+/// idempotency, and all that are read together with one of them.
+fn unspread_topics<'a>(desired: &'a Desired, live: &Live) -> BTreeSet<&'a TopicName> {
+    let is_unspread = |topic: &TopicName| match live.topic(topic.as_str()) {
+        Some(found) => !found.placement.spread,
+        None => desired.topic(topic).is_some_and(|new| {
+            new.placement.spread == Some(false)
+                || new.policy.dedupe_window_ms.is_some()
+                || needs_controller(topic, &new.policy)
+        }),
     };
-    for step in &*steps {
-        if let Some(resource) = step.resource
-            && let Some(settings) = &resource.settings
-        {
-            check_outputs(settings, &step.location, find, desired, live)
-                .with_context(|| resource.to_string())?;
-        }
+    let mut rest: Vec<_> =
+        desired.resources.iter().filter_map(|resource| resource.settings.as_ref()).collect();
+    let mut found = BTreeSet::new();
+    while let Some(at) = rest.iter().position(|spec| {
+        spec.uses_claims()
+            || spec.on.iter().any(|topic| found.contains(topic) || is_unspread(topic))
+    }) {
+        found.extend(&rest.swap_remove(at).on);
     }
-    Ok(())
-}
-
-/// Checks the topics that a deployment cannot reach from another shard. `find` locates them.
-fn check_outputs(
-    settings: &DeploymentSpec,
-    location: &Location,
-    find: impl Fn(&TopicName) -> Option<Location>,
-    desired: &Desired,
-    live: &Live,
-) -> Result<()> {
-    for topic in placement::local_outputs(settings, desired, live) {
-        if let Some(at) = find(topic).filter(|at| !at.contains(location, live.shard_count)) {
-            let why = match settings.world() {
-                World::Binding => "a chain of bindings cannot cross shards; use a consumer module",
-                _ => "a binding cannot reject the records of another shard; remove its `unrouted`",
-            };
-            bail!(
-                "it would run in {location}, and its output {topic} would be in {at}, but {why}, or declare the sources in that topic's shards"
-            );
-        }
-    }
-    if settings.dead_letter_route().is_some() && matches!(location, Location::Spread(_)) {
-        bail!("it would run in {location}, but only a queue in one shard can have `route_to`");
-    }
-    // The broker accepts an unchanged route, whose records stay in the queue.
-    let is_routed = |topic: &TopicName| {
-        let mut same = live.deployments.iter().filter(|found| found.settings.on == settings.on);
-        same.any(|found| route_topic(&found.settings).as_ref() == Some(topic))
-    };
-    if let Some(topic) = route_topic(settings).filter(|topic| !is_routed(topic))
-        && let Some(at) = find(&topic).filter(|at| !at.contains(location, live.shard_count))
-    {
-        bail!(
-            "it would run in {location}, and cannot route failed records to topic {topic} in {at}; route them to a topic in its own shard, and add a binding"
-        );
-    }
-    Ok(())
+    found
 }
 
 /// The settings that a topic has when deployments are pruned, which is after the changes of topics.

@@ -1,48 +1,23 @@
 //! Follows the totals that the broker limits through the steps of a plan. Pure.
 
-use std::collections::BTreeMap;
-
 use anyhow::bail;
 use itertools::Itertools as _;
 use logmill_build::format_size;
-use logmill_model::{ModuleLimits, ShardId};
+use logmill_model::ModuleLimits;
 use logmill_wire::{CronEntry, Total, Usage};
 
-use super::placement::Location;
 use super::resources::{Kind, Live, Request};
 use super::steps::Step;
 use crate::Result;
 
 /// Rejects the first step that would raise a total above its limit. The steps are in the order of execution.
 pub(super) fn check(steps: &[Step<'_>], live: &Live, mut all: Vec<Usage>) -> Result<()> {
-    // Only what fits no shard is certain to fail in the one that the cluster chooses.
-    let mut emptiest = all.clone();
-    emptiest.retain(|usage| {
-        let mut others = all.iter().filter(|other| other.total == usage.total);
-        others.all(|other| (usage.used, usage.shard) <= (other.used, other.shard))
-    });
-    let mut chosen = BTreeMap::new();
     // The second step of a resource only pauses it.
     for step in steps.iter().unique_by(|step| (step.kind, step.name.clone())) {
-        let totals: Vec<&mut Usage> = match &step.location {
-            Location::Shard(shard) => {
-                all.iter_mut().filter(|usage| usage.shard == *shard).collect()
-            }
-            Location::Spread(count) => {
-                all.iter_mut().filter(|usage| usize::from(usage.shard.0) < *count).collect()
-            }
-            Location::Chosen(topic) => {
-                chosen.entry(topic).or_insert_with(|| emptiest.clone()).iter_mut().collect()
-            }
-        };
-        for usage in totals {
-            // A replica counts in its shard, but only the controller shard checks the limits.
-            let is_replica =
-                matches!(step.location, Location::Spread(_)) && usage.shard != ShardId::CONTROLLER;
+        for usage in &mut all {
             let (before, after) = amounts(step, live, usage.total);
             usage.used = usage.used.saturating_sub(before) + after;
             if let Some(resource) = step.resource
-                && !is_replica
                 && after > before
                 && usage.used > usage.max
             {

@@ -168,6 +168,7 @@ mod tests {
             created_ts: Timestamp(0),
             policy: TopicPolicy::default(),
             partitions: (0..partitions).map(describe).collect(),
+            placement: Default::default(),
             shard: None,
             webhook: None,
             owner: None,

@@ -3,8 +3,8 @@
 use logmill_model::{
     Counts, DedupeWindow, DeliverAt, DeploymentPatch, DeploymentSpec, DiskLevel, Epoch, LogLevel,
     ModuleDescription, ModuleDigest, ModuleLimits, Offset, OnExpired, OnFull, Order, OutputGrant,
-    PolicyChange, Record, RecordFilter, RetentionLimit, ScheduleId, Secret, ShardId, StartPosition,
-    Timestamp, TopicPolicy, Unrouted, WebhookScheme, World,
+    Placement, PlacementRequest, PolicyChange, Record, RecordFilter, RetentionLimit, ScheduleId,
+    Secret, ShardId, StartPosition, Timestamp, TopicPolicy, Unrouted, WebhookScheme, World,
 };
 use proptest::prelude::*;
 
@@ -32,6 +32,7 @@ where
 fn deploy_request() -> DeployRequest {
     DeployRequest {
         declared: None,
+        shard_offset: Some(1),
         confirmed: true,
         name: name("triage"),
         digest: Some(ModuleDigest([0xab; 32])),
@@ -94,6 +95,7 @@ fn topic() -> TopicDescription {
         created_ts,
         policy,
         partitions: vec![partition; 3],
+        placement: Placement { shard_offset: 2, spread: false },
         shard: Some(ShardId(2)),
         webhook: None,
         owner: None,
@@ -179,9 +181,8 @@ fn requests_that_define_topics_round_trip() {
             topic: name("t"),
             partitions: 4096,
             policy: policy(),
-            shard: None,
+            placement: PlacementRequest::default(),
             owner: None,
-            like: None,
             kafka_settings: Default::default(),
             labels: Default::default(),
         }),
@@ -189,9 +190,8 @@ fn requests_that_define_topics_round_trip() {
             topic: name("t"),
             partitions: 1,
             policy: TopicPolicy::default(),
-            shard: Some(ShardId(2)),
+            placement: PlacementRequest { shard_offset: Some(2), spread: Some(false) },
             owner: None,
-            like: None,
             kafka_settings: Default::default(),
             labels: Default::default(),
         }),
@@ -279,6 +279,7 @@ fn a_request_for_a_webhook_round_trips() {
         Request::WebhookAlter(ops::WebhookAlter(Box::new(crate::AlterWebhook::new(deployment())))),
         Request::WebhookRotate(ops::WebhookRotate { name: deployment(), headers: Vec::new() }),
         Request::WebhookCreate(ops::WebhookCreate(Box::new(crate::CreateWebhook {
+            shard_offset: Some(1),
             name: deployment(),
             on: vec![name("t")],
             url: "https://example.com".into(),
@@ -344,7 +345,6 @@ fn every_response_round_trips() {
         waiting_replays: Vec::new(),
         open_transactions: Vec::new(),
         aborted_ranges: Vec::new(),
-        sealed_topics: Vec::new(),
         panics: vec![crate::TaskPanics {
             task: "cron".into(),
             deployment: None,
@@ -540,7 +540,6 @@ fn stream_messages_round_trip() {
         limits,
         owner: None,
         shards: vec![],
-        shard_count: None,
         token_name: None,
         brokers: Vec::new(),
     });
@@ -570,7 +569,7 @@ fn stream_messages_round_trip() {
     let partition = 3;
     let offset = Offset(42);
     let edit = crate::DeadLetterEdit { name: name("triage"), partition, offset };
-    round_trip(Upload { length: 5, edit: Some(edit), copy: None });
+    round_trip(Upload { length: 5, edit: Some(edit) });
 }
 
 #[test]

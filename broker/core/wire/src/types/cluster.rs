@@ -1,6 +1,6 @@
 //! Cluster metadata for clients.
 
-use logmill_model::{Offset, ShardId};
+use logmill_model::ShardId;
 use serde::{Deserialize, Serialize};
 
 /// The brokers that share a log.
@@ -63,26 +63,4 @@ pub struct BrokerDescription {
     /// Whether the broker takes shards only if no other broker can.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_drained: bool,
-}
-
-/// A step in moving a topic to another shard. The client drives the steps and copies the records.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum MoveStep {
-    /// In the source shard: allows the topic to be copied.
-    Begin,
-    /// In the target shard: creates the topic, hidden from clients.
-    Receive {
-        /// The source shard.
-        from: ShardId,
-    },
-    /// In the source shard: stops accepting records.
-    Seal,
-    /// In the target shard: makes the complete topic visible to clients.
-    Finish {
-        /// The start offset of each partition.
-        starts: Vec<Offset>,
-    },
-    /// In the source shard: deletes the topic.
-    End,
 }

@@ -49,6 +49,10 @@ pub struct DeployRequest {
     /// The owner of a new deployment. An existing one keeps its own, or none, and rejects another.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Owner>,
+    /// The shard offset of the topics that it creates, if none of its sources exists. Otherwise they inherit
+    /// that of the sources.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shard_offset: Option<u16>,
 }
 
 impl DeployRequest {
@@ -89,6 +93,7 @@ impl DeployRequest {
             declared: None,
             complete: false,
             owner: None,
+            shard_offset: None,
         }
     }
 }

@@ -31,9 +31,13 @@ pub struct TopicDescription {
     pub labels: logmill_model::TopicLabels,
     /// Its partitions, in order.
     pub partitions: Vec<PartitionDescription>,
-    /// Its shard, in a cluster. The shard of a spread topic's definition is 0.
+    /// How its partitions are assigned to shards.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub placement: logmill_model::Placement,
+    /// The shard of partition 0, in a cluster.
     pub shard: Option<ShardId>,
-    /// Set if the topic is spread: partition `p` is in `shards[p % shards.len()]`.
+    /// Set if the topic is spread: partition `p` is in `shards[p % shards.len()]`. Adding partitions
+    /// may extend the list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shards: Vec<ShardId>,
     /// The signature scheme of incoming webhooks, if the topic has a webhook secret.
@@ -517,15 +521,6 @@ pub struct AbortedRangeUsage {
     pub max: u64,
 }
 
-/// A topic in the last phase of its move to another shard, in which it accepts no records.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SealedTopic {
-    /// The topic.
-    pub topic: TopicName,
-    /// The shard that it is moving to.
-    pub to: ShardId,
-}
-
 /// The status of the broker.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -578,9 +573,6 @@ pub struct BrokerStatus {
     /// The topics that have reached half of their limit of aborted ranges.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aborted_ranges: Vec<AbortedRangeUsage>,
-    /// The topics that accept no records until their move is finished.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub sealed_topics: Vec<SealedTopic>,
     /// Number of open dead letters.
     pub open_dead_letters: u64,
     /// Topics, without the internal ones.

@@ -6,10 +6,16 @@ use crate::{DeploymentDescription, DeploymentStatus, TopicDescription};
 
 impl TopicDescription {
     /// Adds the offsets that another shard reports; each reports zeros for the partitions of the others.
-    /// Returns false, and changes nothing, unless both describe a spread topic.
-    pub fn merge(&mut self, part: &Self) -> bool {
-        if self.shards.is_empty() || part.shards != self.shards {
-            return false;
+    /// Either shard may not have applied the latest change yet, so the newer definition wins.
+    pub fn merge(&mut self, part: &Self) {
+        if part.created_ts != self.created_ts {
+            if part.created_ts > self.created_ts {
+                self.clone_from(part);
+            }
+            return;
+        }
+        if part.shards.len() > self.shards.len() {
+            self.shards.clone_from(&part.shards);
         }
         for (own, other) in self.partitions.iter_mut().zip(&part.partitions) {
             if other.end > own.end {
@@ -17,7 +23,6 @@ impl TopicDescription {
             }
         }
         self.partitions.extend(part.partitions.iter().skip(self.partitions.len()));
-        true
     }
 
     /// The shard of a partition; None for a standalone broker.

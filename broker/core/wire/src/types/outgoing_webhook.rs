@@ -42,6 +42,8 @@ pub struct CreateWebhook {
     pub paused: bool,
     /// As [`DeployRequest::owner`](crate::DeployRequest::owner).
     pub owner: Option<Owner>,
+    /// As [`DeployRequest::shard_offset`](crate::DeployRequest::shard_offset).
+    pub shard_offset: Option<u16>,
 }
 
 /// A request to change a webhook. Absent settings and its signing secret stay.

@@ -1,6 +1,6 @@
 //! The result of comparing a resource with its desired specification, and the limits on several resources.
 
-use logmill_model::{DeploymentName, ShardId, TopicName, World};
+use logmill_model::{DeploymentName, TopicName, World};
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
@@ -83,11 +83,9 @@ pub enum Total {
     Tokens,
 }
 
-/// The value and the limit of a total in one shard. A change that raises it above the limit is rejected.
+/// The value and the limit of a total. A change that raises it above the limit is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
-    /// The shard.
-    pub shard: ShardId,
     /// What is counted.
     pub total: Total,
     /// Its current value, which may be above a lowered limit.

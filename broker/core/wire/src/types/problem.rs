@@ -7,7 +7,7 @@ use logmill_model::{
 
 use crate::{
     AbortedRangeUsage, BrokerStatus, DeploymentDescription, DeploymentStatus, ForwardingQueue,
-    LaneDescription, LaneState, OpenTransaction, SealedTopic, TaskPanics, WaitingReplay,
+    LaneDescription, LaneState, OpenTransaction, TaskPanics, WaitingReplay,
 };
 
 /// The timer lag from which a stream module has a problem, in milliseconds.
@@ -45,7 +45,7 @@ named_enum! {
         /// No worker is polling a queue.
         NoWorker = "no worker",
         /// The watermark of a stream module cannot move, so its event-time timers do not fire. Or records
-        /// cannot be forwarded to their shard, an open transaction blocks readers, or a move blocks producers.
+        /// cannot be forwarded to their shard, or an open transaction blocks readers.
         Stalled = "stalled",
         /// Records could not be handled.
         DeadLetters = "dead letters",
@@ -138,7 +138,6 @@ impl BrokerStatus {
         }
         problems.extend(self.open_transactions.iter().filter_map(OpenTransaction::problem));
         problems.extend(self.aborted_ranges.iter().map(AbortedRangeUsage::problem));
-        problems.extend(self.sealed_topics.iter().map(SealedTopic::problem));
         problems.extend(self.secret_problems());
         problems.extend(self.dead_letter_problems());
         problems.sort_by_key(|problem| problem.kind);
@@ -169,16 +168,6 @@ impl BrokerStatus {
             let text = format!("{open} open in {topic}; `logmill dlq show {name}` shows why");
             Problem { kind: ProblemKind::DeadLetters, deployment: Some(name.clone()), text }
         })
-    }
-}
-
-impl SealedTopic {
-    fn problem(&self) -> Problem {
-        let Self { topic, to } = self;
-        let text = format!(
-            "topic {topic} accepts no records until it has moved to shard {to}; if the move was interrupted, finish it with `logmill topic move {topic} --shard {to}`"
-        );
-        Problem::for_broker(ProblemKind::Stalled, text)
     }
 }
 

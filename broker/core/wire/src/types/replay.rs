@@ -260,10 +260,10 @@ impl ReplayDescription {
     }
 
     /// Concludes the merge of the parts that all shards have reported. Returns `None` for the remains of a
-    /// replay that the controller shard no longer keeps. Any other missing part was never started.
+    /// replay that the shard of its first part no longer keeps. Any other missing part was never started.
     #[must_use]
     pub fn finish_merge(mut self) -> Option<Self> {
-        if self.state.has_ended() && self.missing_shards.contains(&ShardId::CONTROLLER) {
+        if self.state.has_ended() && self.missing_shards.contains(&self.replay.shard()) {
             return None;
         }
         if self.state == ReplayState::Done

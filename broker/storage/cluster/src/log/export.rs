@@ -272,6 +272,7 @@ mod tests {
                 bytes: 1,
                 crc: 0,
                 rewritten: false,
+                awaits_routing: false,
                 compression: Compression::Zstd,
                 hops: 1,
                 transaction: None,

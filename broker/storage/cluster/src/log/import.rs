@@ -21,12 +21,11 @@ const READ_BYTES: usize = 8 << 20;
 /// A producer idle for more than this many entries must register again, unless it is checkpointed.
 const PRODUCERS_ENTRIES: u64 = 1_000_000;
 
-/// Whether a log has spread topics or proxies, which depend on the logs of other shards.
+/// Whether a log has topics that are laid out for several shards.
 pub(super) async fn needs_other_shards(log: &dyn Log) -> Result<bool, Error> {
     let bad = |error: logmill_model::Error| io_error("read", "the catalog", &error);
     let id = PartitionId::CATALOG;
-    // By name, and by whether it is a proxy.
-    let mut has_layout = BTreeMap::new();
+    let mut is_shared = BTreeMap::new();
     let mut next = log.start_offset(id);
     while next < log.end_offset(id) {
         let batches = match log.read(id, next, READ_BYTES).await {
@@ -41,17 +40,15 @@ pub(super) async fn needs_other_shards(log: &dyn Log) -> Result<bool, Error> {
         for stored in &batches {
             let records = stored.batch.decompressed(BATCH_BYTES_MAX).map_err(bad)?;
             for record in records.iter() {
-                let (key, topic) =
-                    match CatalogRecord::decode(record.key, record.value).map_err(bad)? {
-                        CatalogRecord::Topic(name, topic) => ((name, false), topic),
-                        CatalogRecord::Proxy(name, topic) => ((name, true), topic),
-                        _ => continue,
-                    };
-                has_layout.insert(key, topic.is_some_and(|topic| topic.layout.is_some()));
+                if let CatalogRecord::Topic(name, topic) =
+                    CatalogRecord::decode(record.key, record.value).map_err(bad)?
+                {
+                    is_shared.insert(name, topic.is_some_and(|topic| topic.layout.shard_count > 1));
+                }
             }
         }
     }
-    Ok(has_layout.into_values().any(|has| has))
+    Ok(is_shared.into_values().any(|is_shared| is_shared))
 }
 
 /// Copies all of `log`, whose latest entry is `last_csn`.

@@ -109,7 +109,7 @@ impl Members {
                 state.versions.get(shard).is_none_or(|known| known < version)
             });
         }
-        // One after another, the reads of many busy shards would delay new names and revoked tokens by seconds.
+        // One after another, the reads of many busy shards would delay revoked tokens by seconds.
         let mut reads = FuturesUnordered::new();
         reads.extend(newest.into_iter().map(|(shard, version)| async move {
             let json = read(&*self.bucket.store(), &path(self, shard, version.epoch)).await;
@@ -121,13 +121,9 @@ impl Members {
             let contents = match serde_json::from_slice(&json) {
                 Ok(contents) => contents,
                 Err(error) => {
-                    tracing::error!(%shard, %error, "failed to decode the contents of a shard; this broker keeps its last known topics and denies its tokens");
+                    tracing::error!(%shard, %error, "failed to decode the contents of a shard; this broker keeps its last known contents and denies its tokens");
                     let known = self.contents.contents.borrow().get(&shard).cloned();
-                    match known {
-                        // Empty contents would release the shard's names.
-                        None if shard != ShardId::CONTROLLER => continue,
-                        known => expire_tokens(known.unwrap_or_default()),
-                    }
+                    expire_tokens(known.unwrap_or_default())
                 }
             };
             let is_new = {

@@ -99,7 +99,6 @@ impl Members {
             let path = self.retired_path(id, hash);
             self.bucket.store().put(&path, PutPayload::from_static(b"")).await?;
         }
-        // Its shards are already among those that this broker knows.
         self.announce(|state| {
             for (shard, csn) in &beat.newest {
                 let known = state.newest.entry(*shard).or_default();

@@ -129,14 +129,6 @@ impl Cluster for Members {
         self.contents.contents.subscribe()
     }
 
-    fn add_shard(&self, shard: ShardId) {
-        let mut state = self.state.lock();
-        if state.me.shards.insert(shard) {
-            state.revision += 1;
-            self.changed.notify_one();
-        }
-    }
-
     fn is_reachable(&self) -> bool {
         now().saturating_sub(self.state.lock().last_heartbeat) < REACHABLE
     }

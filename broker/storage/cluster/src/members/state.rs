@@ -23,6 +23,7 @@ const MEASURE_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct State {
+    pub(super) shard_count: u16,
     pub(super) me: Member,
     /// Incremented when `me` changes.
     pub(super) revision: u64,
@@ -80,7 +81,14 @@ impl Wanted {
 
 impl State {
     pub(super) fn view(&self, id: u32, now: Duration) -> View<'_> {
-        View { id, me: &self.me, others: &self.others, drained: &self.drained, now }
+        View {
+            id,
+            shard_count: self.shard_count,
+            me: &self.me,
+            others: &self.others,
+            drained: &self.drained,
+            now,
+        }
     }
 
     /// Whether a shard waits for another round before it is opened.
@@ -144,7 +152,6 @@ impl State {
             let is_changed = self.objects.get(&id) != Some(&object);
             self.objects.insert(id, object);
             if let Some(member) = member {
-                self.me.shards.extend(&member.shards);
                 self.others.insert(id, Seen { member, changed: now });
             } else if is_changed && let Some(seen) = self.others.get_mut(&id) {
                 seen.changed = now;
@@ -157,7 +164,14 @@ impl State {
     /// A shard is opened only after a round that began once its claim was published. Of two brokers
     /// that take it at once, at least one thus sees the other, and withdraws.
     pub(super) fn confirm(&mut self, id: u32, begin: Duration, published: &Member, now: Duration) {
-        let view = View { id, me: &self.me, others: &self.others, drained: &self.drained, now };
+        let view = View {
+            id,
+            shard_count: self.shard_count,
+            me: &self.me,
+            others: &self.others,
+            drained: &self.drained,
+            now,
+        };
         let mut withdrawn = Vec::new();
         for (shard, wanted) in &mut self.shards {
             if published.owns.contains(shard) || published.claims.contains(shard) {

@@ -1,7 +1,7 @@
 //! The meaning of declarations, overrides and variables.
 
 use logmill_model::{
-    BuiltIn, Header, OnExpired, OnFull, Right, ShardId, TopicPolicy, Unrouted, WebhookScheme,
+    BuiltIn, Header, OnExpired, OnFull, Right, TopicPolicy, Unrouted, WebhookScheme,
 };
 
 use super::{DEFAULT_ENVIRONMENT, EVERYTHING, Location, Source, declare, declared, parse};
@@ -20,7 +20,10 @@ fn a_topic_has_a_whole_policy() {
         on_expired: OnExpired::DeadLetter,
         ..TopicPolicy::default()
     };
-    assert_eq!((topic.partitions, topic.policy(), topic.shard), (4, policy, Some(ShardId(2))));
+    assert_eq!(
+        (topic.partitions, topic.policy(), topic.shard_offset, topic.spread),
+        (4, policy, Some(2), Some(false))
+    );
     let secret = (WebhookScheme::Stripe, SecretSource::Variable("STRIPE".into()));
     assert_eq!(topic.webhook_secret, Some(secret));
     assert_eq!(topic.location, Location { line: 15, column: 8 });

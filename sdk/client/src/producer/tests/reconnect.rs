@@ -174,3 +174,25 @@ async fn a_registration_that_a_failover_interrupts_is_repeated() {
         assert_eq!(soon(sent.wait()).await.unwrap().offset, Offset(5));
     }
 }
+
+#[tokio::test]
+async fn a_producer_resumes_on_a_grown_topic_unless_its_partitions_have_other_shards() {
+    for (partitions, is_same_topic) in [(1, true), (2, false)] {
+        let broker = FakeBroker::start();
+        let (client, peer) = broker.connect().await;
+        let (producer, mut stream) = open(&client, &peer, partitions).await;
+        let sent = soon(producer.send_batch(0, batch_of(0..1))).await.unwrap();
+        stream.appended().await;
+        peer.close(ErrorCode::ShuttingDown.number(), "SIGTERM");
+
+        let peer = broker.accept_client().await;
+        let mut stream = peer.stream().await;
+        let shards = (0..3).map(logmill_model::ShardId).collect();
+        stream.reply(&logmill_wire::ProduceOpened { partitions: 12, shards }).await;
+        if is_same_topic {
+            let again = stream.appended().await;
+            ack(&mut stream, &again, 0, true).await;
+        }
+        assert_eq!(soon(sent.wait()).await.is_ok(), is_same_topic);
+    }
+}

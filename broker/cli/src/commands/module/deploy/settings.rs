@@ -158,6 +158,7 @@ impl Flags {
             config_unset: self.unset.clone(),
             paused: self.paused || module.paused,
             note: self.note.clone(),
+            shard_offset: module.shard_offset,
             declared: module.has_project_file.then(|| module.deploy.names()),
             ..DeployRequest::new(module.name.parse().map_err(usage)?, digest)
         })
@@ -217,6 +218,7 @@ mod tests {
             source: logmill_build::project::Source::Cargo,
             deploy,
             paused: false,
+            shard_offset: None,
             has_project_file: true,
             expect: None,
         }
