@@ -55,6 +55,48 @@ fn a_shard_shuts_down_while_it_stops_outdated_replicas() {
 }
 
 #[test]
+fn records_flow_and_failing_modules_stop_without_the_controller_shard() {
+    let report = shards::catalog::outage::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
+fn a_shard_that_is_cut_off_stops_and_catches_up() {
+    let report = shards::catalog::cut_off::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
+fn a_deploy_and_the_deletion_of_its_topic_never_both_succeed() {
+    let report = shards::catalog::deletion::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
+fn temporary_queues_involve_no_unrelated_shard() {
+    let report = shards::catalog::temporary::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
+fn growing_topics_lose_and_repeat_nothing() {
+    let report = shards::growth::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
+fn bindings_across_shards_copy_exactly_once() {
+    let report = shards::bindings::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
+fn a_dedupe_window_in_another_shard_decides_on_the_copies() {
+    let report = shards::bindings::windows::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
 fn a_route_only_topic_stores_only_copies_through_outages() {
     let report = shards::route_only::run().err().unwrap_or_default();
     assert!(report.is_empty(), "{report}");

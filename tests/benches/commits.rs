@@ -50,6 +50,7 @@ impl Commits {
             bytes: u32::try_from(batch.bytes().len()).unwrap(),
             crc: batch.crc(),
             rewritten: false,
+            awaits_routing: false,
             compression: batch.compression(),
             hops: 0,
             transaction: None,

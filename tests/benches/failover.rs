@@ -63,9 +63,12 @@ async fn main() {
         0 => ObjectStore::directory(),
         _ => ObjectStore::s3().await,
     };
-    let mut cluster = Cluster::start(PROGRAM, store, 3).await;
+    let mut cluster = Cluster::spread(PROGRAM, store, 3, SHARDS).await;
     for shard in 0..SHARDS {
-        cluster.brokers[&0].run(&format!("topic create t{shard} --shard {shard}")).await.ok();
+        cluster.brokers[&0]
+            .run(&format!("topic create t{shard} --shard-offset {shard}"))
+            .await
+            .ok();
     }
     let (mut killed, mut stopped) = (Vec::new(), Vec::new());
     for _ in 0..measure::setting("LOGMILL_BENCH_RUNS", 3) {

@@ -33,10 +33,13 @@ async fn every_input_has_one_outcome(store: ObjectStore) {
     let mut rng = Rng::new();
     let inputs = Inputs::default();
     let component = guest("scripted").await;
-    let mut cluster = Cluster::start(PROGRAM, store, 3).await;
+    let mut cluster = Cluster::spread(PROGRAM, store, 3, 2).await;
     let broker = &cluster.brokers[&0];
     for topic in ["in", "out"] {
-        broker.run(&format!("topic create {topic} --partitions 4 --shard 1")).await.ok();
+        broker
+            .run(&format!("topic create {topic} --partitions 4 --shard-offset 1 --no-spread"))
+            .await
+            .ok();
     }
     let flags =
         "--on in --out out --from earliest --order key --max-attempts 3 --backoff fixed:20ms";

@@ -136,7 +136,7 @@ async fn a_spread_pipeline_has_the_results_of_a_standalone_broker_despite_failur
     first.run("token create anonymous --allow produce --allow consume").await.ok();
     let token = first.with_token("app", "--allow produce --allow consume").await.token().to_owned();
     let api = Api { address: balancer.http, token };
-    Box::pin(pipeline::deploy(first, &SOURCES, GRACE, "--shard 1")).await;
+    Box::pin(pipeline::deploy(first, &SOURCES, GRACE, "--shard-offset 1")).await;
     // Each receive whose response is lost counts as an attempt.
     first
         .run("queue create messages --on sqs --max-attempts 1000 --backoff fixed:100ms")

@@ -761,74 +761,66 @@ async fn changed_outcomes_need_confirmation() {
 async fn a_project_spans_the_shards_of_a_cluster() {
     let key = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&key, "0123456789abcdef".repeat(4)).unwrap();
-    let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 0).await;
-    for number in 0..2 {
-        let flags = ["--secrets-key", key.path().to_str().unwrap()];
-        cluster.add(number, &DataDir::new(), &flags).await;
-    }
+    let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 0).await;
+    let flags = ["--secrets-key", key.path().to_str().unwrap()];
+    let cluster = Box::pin(cluster.add_balanced(&[&flags, &flags], 2)).await;
     let broker = &cluster.brokers[&0];
-    let text = EVERYTHING.replace("partitions = 2", "shard = 1");
-    let text = text.replace("name = \"jobs\"", "name = \"jobs\"\nshard = 0");
-    let project =
-        Project::new(&format!("{text}[[queue]]\nname = 'q'\non = ['orders', 'jobs']")).await;
-    project
-        .run(broker, "apply")
-        .await
-        .rejected(1, "its sources and its dead-letter topic must be in the same shards");
-    let queue = |on: &str| format!("[[queue]]\nname = '{on}'\non = ['{on}']\ndlq = 'shared'\n");
-    project.declare(&format!("{text}{}{}", queue("orders"), queue("jobs")));
-    project.run(broker, "apply").await.rejected(
-        1,
-        "queue jobs: its sources and its dead-letter topic must be in the same shards",
-    );
-    assert!(!broker.has_topic("orders").await);
-    project.declare(&text);
+    let text = EVERYTHING.replace("name = \"jobs\"", "name = \"jobs\"\nshard_offset = 0");
+    let work = "[[topic]]\nname = 'work'\nremove_processed = true\n";
+    let text = format!("shard_offset = 1\n{text}{work}[[queue]]\nname = 'i'\non = ['implicit']\n");
+    let project = Project::new(&text).await;
     project.run(broker, "apply").await.ok();
     project.assert_applied(broker, "--prune").await;
-    let topic = broker.admin().await.topic("paid".parse().unwrap()).await.unwrap();
-    assert_eq!(topic.shard, Some(ShardId(1)));
+    for (name, shard) in [("orders", 1), ("paid", 1), ("implicit", 1), ("jobs", 0), ("work", 0)] {
+        let topic = broker.admin().await.topic(name.parse().unwrap()).await.unwrap();
+        assert_eq!(topic.shard, Some(ShardId(shard)), "{name}");
+    }
+    for conflict in [
+        format!("{text}[[queue]]\nname = 'q'\non = ['orders', 'jobs']"),
+        format!("{text}[[queue]]\nname = 'q'\non = ['jobs']\ndlq = 'i.dlq'"),
+        text.replace("shard_offset = 1", "shard_offset = 0"),
+    ] {
+        project.declare(&format!("{conflict}\n[[topic]]\nname = 'new'"));
+        project.run(broker, "apply").await.rejected(1, "shard offset");
+        assert!(!broker.has_topic("new").await);
+    }
     project.declare("");
-    assert_eq!(steps(&project.run(broker, "apply --prune --yes -o json").await.ok()).len(), 10);
+    assert_eq!(steps(&project.run(broker, "apply --prune --yes -o json").await.ok()).len(), 12);
 
-    // A quota applies to each shard, also for topics that do not exist yet.
+    // A quota applies to all shards together.
     let tenant = broker.with_token("tenant", "--allow admin --topic a.* --max-deployments 1").await;
     until("each shard has the token", async || {
         (tenant.run("topic ls").await.code == Some(0)).then_some(())
     })
     .await;
-    let far = "[[topic]]\nname = 'a.in'\nshard = 1\n";
+    let far = "[[topic]]\nname = 'a.in'\nshard_offset = 1\n";
     let near = "[[queue]]\nname = 'a.near'\non = ['a.near.in']\n";
-    project.declare(&format!("{far}{near}{}", queues(&["x", "y"])));
-    project.run(&tenant, "apply").await.rejected(1, "queue a.y: this step needs a total of 2");
     project.declare(&format!("{far}{near}{}", queues(&["x"])));
+    project.run(&tenant, "apply").await.rejected(1, "queue a.x: this step needs a total of 2");
+    project.declare(&format!("{far}{}", queues(&["x"])));
     project.run(&tenant, "apply").await.ok();
 }
 
 #[tokio::test]
-async fn a_project_is_checked_against_spread_topics_and_exported_with_its_pins() {
+async fn a_project_derives_and_exports_the_placement_of_its_topics() {
     let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 1, 2).await;
     let broker = &cluster.brokers[&0];
-    let topics = "[[topic]]\nname = 'a.pinned'\npartitions = 4\nshard = 0\n\
-                  [[topic]]\nname = 'a.far'\nshard = 1\n\
+    let topics = "[[topic]]\nname = 'a.pinned'\npartitions = 4\nspread = false\n\
+                  [[topic]]\nname = 'a.far'\nshard_offset = 1\n\
                   [[topic]]\nname = 'a.wide'\npartitions = 4\n";
     let project = Project::new(topics).await;
     project.run(broker, "apply").await.ok();
     let exported = broker.run("export").await.ok();
-    let pins = exported.stdout.lines().filter(|line| line.starts_with("shard = "));
-    assert_eq!(pins.collect::<Vec<_>>(), ["shard = 1", "shard = 0"], "{exported}");
+    let keys = exported
+        .stdout
+        .lines()
+        .filter(|line| line.starts_with("shard_offset") || line.starts_with("spread"));
+    assert_eq!(keys.collect::<Vec<_>>(), ["shard_offset = 1", "spread = false"], "{exported}");
 
-    // The new topic is spread like the one that it shares a queue with.
     let queue = |name: &str, on: &str| format!("[[queue]]\nname = '{name}'\non = [{on}]\n");
     let new = "[[topic]]\nname = 'a.new'\npartitions = 2\n";
     let wide = queue("a.x", "'a.wide', 'a.new'");
-    project.declare(&format!(
-        "{topics}{new}{wide}dlq = 'a.dead'\n{}dlq = 'a.dead'",
-        queue("a.y", "'a.pinned'")
-    ));
-    project.run(broker, "apply").await.rejected(1, "would be in shards 0 to 1");
-    assert!(!broker.has_topic("a.new").await);
-
-    // A spread queue counts against the quota in each shard.
+    // A spread queue counts once against the quota.
     let tenant = broker.with_token("tenant", "--allow admin --topic a.* --max-deployments 1").await;
     until("each shard has the token", async || {
         (tenant.run("topic ls").await.code == Some(0)).then_some(())
@@ -836,14 +828,25 @@ async fn a_project_is_checked_against_spread_topics_and_exported_with_its_pins()
     .await;
     project.declare(&format!("{topics}{new}{wide}{}", queue("a.y", "'a.far'")));
     project.run(&tenant, "apply").await.rejected(1, "queue a.y: this step needs a total of 2");
-    project.declare(&format!("{topics}{new}{wide}"));
+
+    // New topics stay in one shard if they are read with idempotency, or with a topic that does.
+    let single = ["joined", "indirect", "claimed"];
+    let mut text = format!("{topics}{new}{wide}");
+    text.extend(single.map(|name| format!("[[topic]]\nname = '{name}'\npartitions = 2\n")));
+    text.push_str(&queue("second", "'indirect', 'joined'"));
+    text.push_str(&queue("first", "'joined', 'a.pinned'"));
+    text.push_str(&module("once", "consumer", "on = ['claimed'], idempotency = 'key'"));
+    project.declare(&text);
     project.run(broker, "apply").await.ok();
     project.assert_applied(broker, "").await;
+    for name in single.into_iter().chain(["a.new"]) {
+        let topic = broker.admin().await.topic(name.parse().unwrap()).await.unwrap();
+        assert_eq!(topic.placement.spread, name == "a.new", "{name}");
+    }
     Box::pin(check_outputs_with_bindings(broker)).await;
 }
 
-/// A binding runs in the shard of an exchange or of other bindings that it leads to, and a queue in that of its
-/// route. A module may run anywhere.
+/// Bindings, routes and modules reach exchanges and other bindings from any shard.
 async fn check_outputs_with_bindings(broker: &Broker) {
     let binding = |name: &str, on: &str, to: &str| {
         format!("[[binding]]\nname = '{name}'\non = ['{on}']\nto = ['{to}']\n")
@@ -854,17 +857,11 @@ async fn check_outputs_with_bindings(broker: &Broker) {
     text.push_str(&binding("from-exchange", "exchange..amq.fanout", "a.far"));
     for (source, output) in [("b.in", "exchange..amq.direct"), ("c.in", "a.pinned")] {
         let topic = format!("{}[[topic]]\nname = '{source}'\n", binding(source, source, output));
-        project.declare(&format!("{topic}shard = 1"));
-        project.run(broker, "apply").await.rejected(1, "a chain of bindings cannot cross shards");
-        assert!(!broker.has_topic(source).await);
         text.push_str(&format!("{topic}partitions = 4\n"));
     }
     for (name, route) in [("d", "exchange..events"), ("e", "a.pinned")] {
         let queue = format!("[[queue]]\nname = '{name}'\non = ['{name}']\nroute_to = '{route}'\n");
         let topic = format!("{queue}[[topic]]\nname = '{name}'\n");
-        project.declare(&format!("{topic}shard = 1"));
-        project.run(broker, "apply").await.rejected(1, "cannot route failed records");
-        assert!(!broker.has_topic(name).await);
         text.push_str(&format!("{topic}partitions = 2\n"));
     }
     text.push_str("[[topic]]\nname = 'f'\n[[queue]]\nname = 'f'\non = ['f']\nroute_to = 'a.far'\n");
@@ -1064,7 +1061,7 @@ async fn the_broker_checks_the_owner_with_each_change_and_deletion() {
         admin.call(delete("manual")).await.unwrap_err(),
         admin.call(delete("jobs")).await.unwrap_err(),
         admin.call(queue).await.unwrap_err(),
-        admin.delete_cron_of("yearly".parse().unwrap(), owner()).await.unwrap_err(),
+        admin.call(ops::CronDelete { name: "yearly".parse().unwrap(), owner: owner() }).await.unwrap_err(),
         admin.call(ops::TokenRevoke { name: worker(), owner: owner() }).await.unwrap_err(),
     ] {
         assert!(error.to_string().contains("does not belong to environment other"), "{error}");

@@ -208,9 +208,12 @@ async fn backups_migrate_a_standalone_broker_to_a_cluster_and_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_broker_takes_a_shard_and_drained_and_dead_brokers_are_shown() {
-    let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 2).await;
+    let mut cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 2, 3).await;
     for shard in 0..3 {
-        cluster.brokers[&0].run(&format!("topic create t{shard} --shard {shard}")).await.ok();
+        cluster.brokers[&0]
+            .run(&format!("topic create t{shard} --shard-offset {shard}"))
+            .await
+            .ok();
     }
     cluster.add(2, &DataDir::new(), &[]).await;
     until("each broker owns a shard", async || {

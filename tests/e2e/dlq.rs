@@ -517,9 +517,9 @@ async fn a_backup_has_the_superseded_dead_letters_of_its_time() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_letter_in_another_shard_stays_superseded_after_its_owner_is_killed() {
-    let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 2).await;
+    let mut cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 2, 2).await;
     let broker = &cluster.brokers[&0];
-    broker.run("topic create in --partitions 1 --shard 1").await.ok();
+    broker.run("topic create in --partitions 1 --shard-offset 1").await.ok();
     produce(broker, &lines(&["reject"], 2)).await;
     deploy(broker, "--from earliest").await;
     broker.described("c", |status| status.counts.dead_lettered == 2).await;

@@ -56,9 +56,12 @@ async fn call_sqs(broker: &Broker, operation: &str, body: Value) -> Value {
 
 /// Three brokers: the owners of `t0` in shard 0 and of `t1` in shard 1, and one without a shard.
 async fn start_with_standby() -> (Cluster, [usize; 3]) {
-    let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 3).await;
+    let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 3, 2).await;
     for shard in 0..2 {
-        cluster.brokers[&0].run(&format!("topic create t{shard} --shard {shard}")).await.ok();
+        cluster.brokers[&0]
+            .run(&format!("topic create t{shard} --shard-offset {shard}"))
+            .await
+            .ok();
     }
     let first = cluster.owner().await;
     let second = cluster.owner_of(1).await;
@@ -100,7 +103,7 @@ async fn check_records(brokers: [&Broker; 3]) {
 
 /// Bodies that are larger than the windows of a link, chunked, truncated or rejected early.
 async fn check_bodies([first, owner, standby]: [&Broker; 3]) {
-    owner.run("topic create bodies --shard 1").await.ok();
+    owner.run("topic create bodies --shard-offset 1").await.ok();
     let value = "x".repeat(900_000);
     for broker in [first, standby] {
         let response =
@@ -133,12 +136,7 @@ async fn check_bodies([first, owner, standby]: [&Broker; 3]) {
 async fn check_queues([first, owner, standby]: [&Broker; 3]) {
     owner.run("queue create q --on t1 --lease 1h").await.ok();
     for (receiver, settler) in [(first, standby), (standby, first)] {
-        // The controller shard learns of a new queue with a delay.
-        let leased = until("the queue is known", async || {
-            let response = post_to_queue(receiver, "q/receive?wait=20s").await;
-            (response.status != 404).then_some(response)
-        })
-        .await;
+        let leased = post_to_queue(receiver, "q/receive?wait=20s").await;
         let id = leased.json::<Value>(200)[0]["lease"]["id"].clone();
         let ack = format!("q/leases/{}/ack", id.as_str().unwrap());
         assert_eq!(post_to_queue(settler, &ack).await.status, 200);

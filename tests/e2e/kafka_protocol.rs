@@ -202,9 +202,9 @@ async fn an_unsupported_request_is_logged_with_its_name_and_version() {
 
 #[tokio::test]
 async fn pipelined_batches_stay_in_order_with_a_producer_id_of_another_shard() {
-    let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 1).await;
+    let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 1, 2).await;
     let broker = &cluster.brokers[&0];
-    broker.run("topic create t --shard 1").await.ok();
+    broker.run("topic create t --shard-offset 1").await.ok();
     let mut kafka = Connection::authenticated(broker, "").await;
     let id = producer_id(&mut kafka).await;
     let values: Vec<String> = (0..200).map(|number| number.to_string()).collect();
@@ -236,12 +236,16 @@ async fn a_broker_of_a_cluster_advertises_the_configured_kafka_address() {
 
 #[tokio::test]
 async fn a_spare_broker_stops_relaying_when_it_gets_a_shard() {
-    let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 2).await;
-    let first = cluster.owner().await;
-    let spare = cluster.other(first);
+    let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 3, 2).await;
+    let (first, second) = (cluster.owner().await, cluster.owner_of(1).await);
+    let spare = &cluster.brokers[&(3 - first - second)];
     let client = spare.with_token("app", "--allow produce").await;
     let mut relayed = Connection::authenticated(&client, "app").await;
-    spare.run("topic create t --shard 1").await.ok();
+    spare.run("topic create t --shard-offset 1").await.ok();
+    spare
+        .run(&format!("cluster drain {}", cluster.brokers[&second].connection().address))
+        .await
+        .ok();
     assert!(relayed.receive().await.is_none());
     let mut direct = Connection::authenticated(spare, "").await;
     assert_eq!(direct.produce("t", &record("v", &[])).await, 0);

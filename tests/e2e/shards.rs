@@ -1,16 +1,13 @@
 //! A cluster with several shards: each has its log and its owner, and clients see one set of topics.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use logmill_client::{
-    Client, ConnectOptions, ConnectionFile, ErrorCode, StartPosition, SubscribeOptions, Trust,
-    World, ops,
+    Client, ConnectOptions, ConnectionFile, ErrorCode, SubscribeOptions, Trust, World,
 };
 use logmill_tests::{
-    Broker, Cluster, CommandResult, DataDir, ObjectStore, guest, http, metric, read_all, record,
-    require, sqs, text, until, within,
+    Broker, Cluster, CommandResult, ObjectStore, guest, http, metric, read_all, record, require,
+    sqs, until, within,
 };
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -19,9 +16,10 @@ use crate::PROGRAM;
 
 /// Three brokers, each with a shard, and a topic `tN` in each.
 async fn start_three_shards() -> Cluster {
-    let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 3).await;
+    let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 3, 3).await;
     for shard in 0..3 {
-        let line = format!("topic create t{shard} --partitions 2 --shard {shard}");
+        let line =
+            format!("topic create t{shard} --partitions 2 --shard-offset {shard} --no-spread");
         cluster.brokers[&0].run(&line).await.ok();
     }
     cluster
@@ -68,11 +66,12 @@ async fn sharding_is_transparent_to_clients() {
     let names: Vec<_> = client.admin().topics().await.unwrap();
     let names: Vec<_> = names.iter().map(|topic| topic.name.as_str()).collect();
     assert_eq!(names, ["count.dlq", "counts", "t0", "t1", "t2"]);
-    let duplicate = broker.run("topic create counts --shard 2").await;
+    let duplicate = broker.run("topic create counts --shard-offset 2").await;
     duplicate.rejected(1, "topic counts already exists");
+    broker.run("topic alter t2 --remove-processed --yes").await.rejected(1, "shard 0");
     broker.run("topic delete t2 --yes").await.ok();
     broker.run("topic describe t2").await.rejected(1, "does not exist");
-    broker.run("topic create t1 --shard 0").await.rejected(1, "already exists");
+    broker.run("topic create t1").await.rejected(1, "already exists");
     let again: Value = broker.json("topic create t2").await;
     assert_eq!((&again["shard"], count(&client, "t2").await), (&json!(0), 0));
 }
@@ -164,7 +163,7 @@ async fn only_one_concurrent_create_of_a_topic_succeeds() {
     let cluster = start_three_shards().await;
     for round in 0..3 {
         let create = async |shard: usize| {
-            let line = format!("topic create same{round} --shard {shard}");
+            let line = format!("topic create same{round} --shard-offset {shard}");
             cluster.brokers[&shard].run(&line).await.code == Some(0)
         };
         let created = tokio::join!(create(0), create(1), create(2));
@@ -212,100 +211,15 @@ async fn kafka_clients_find_the_owner_of_each_topic() {
     assert_eq!(count(&first.client().await, "new").await, 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_topic_moves_between_shards_while_it_is_used() {
-    let cluster = start_three_shards().await;
-    let broker = &cluster.brokers[&0];
-    let owner = json!({"project": "shop", "environment": "prod"});
-    let create = json!({"topic": "moving", "partitions": 4, "owner": owner});
-    let specification: ops::TopicPlan = serde_json::from_value(create.clone()).unwrap();
-    let admin = broker.admin().await;
-    admin.call(serde_json::from_value::<ops::TopicCreate>(create).unwrap()).await.unwrap();
-    let client = broker.client().await;
-    let producer = client.producer("moving".parse().unwrap()).await.unwrap();
-    let is_done = Arc::new(AtomicBool::new(false));
-    let stop = Arc::clone(&is_done);
-    let producing = tokio::spawn(async move {
-        let mut sent = 0;
-        while !stop.load(Ordering::Relaxed) {
-            let tickets = (sent..sent + 50).map(|nth| record(&nth.to_string(), nth.to_string()));
-            for record in tickets {
-                // The flush returns the outcome.
-                let _ticket = producer.send(record).await.unwrap();
-            }
-            within("all records are acked", producer.flush()).await.unwrap();
-            sent += 50;
-        }
-        sent
-    });
-    let options = SubscribeOptions::new("moving".parse().unwrap());
-    let group = options.clone().group("g".parse().unwrap());
-    let mut following = client.subscribe(options.from(StartPosition::Earliest)).await.unwrap();
-    let mut followed = Vec::new();
-    let mut read_by_group = Vec::new();
-    for shard in [1, 2, 0] {
-        let mut member = client.subscribe(group.clone().until_end()).await.unwrap();
-        while let Some(next) = within("a record", member.next()).await {
-            read_by_group.push(text(&next.unwrap().record).parse::<u32>().unwrap());
-        }
-        member.close().await;
-        broker.run(&format!("topic move moving --shard {shard}")).await.ok();
-        assert_eq!(broker.json::<Value>("topic describe moving").await["owner"], owner);
-        assert!(admin.call(specification.clone()).await.unwrap().is_unchanged());
-    }
-    is_done.store(true, Ordering::Relaxed);
-    let sent: u32 = producing.await.unwrap();
-    while followed.len() < sent as usize {
-        let next = within("a record", following.next()).await.unwrap().unwrap();
-        followed.push(text(&next.record).parse::<u32>().unwrap());
-    }
-    let mut member = client.subscribe(group.until_end()).await.unwrap();
-    while let Some(next) = within("a record", member.next()).await {
-        read_by_group.push(text(&next.unwrap().record).parse::<u32>().unwrap());
-    }
-    followed.sort_unstable();
-    read_by_group.sort_unstable();
-    let all: Vec<u32> = (0..sent).collect();
-    assert_eq!(count(&client, "moving").await, all.len(), "lost or duplicated records");
-    assert!(followed == all, "the subscriber read {} of {sent} records", followed.len());
-    assert!(read_by_group == all, "the group read {} of {sent} records", read_by_group.len());
-    broker.run("topic move moving --shard 0").await.rejected(1, "it is already in shard 0");
-
-    broker.run("queue create q --on moving").await.ok();
-    let leased: Value = broker.json("queue receive q --wait 20s").await;
-    let reject = format!("queue reject q {} why", leased["lease"]["id"].as_str().unwrap());
-    for line in [&reject, "dlq purge q --yes", "queue delete q --yes"] {
-        broker.run(line).await.ok();
-    }
-    broker.run("topic move q.dlq --shard 1").await.rejected(1, "would be open again in shard 1");
-}
-
-#[tokio::test]
-async fn labels_move_with_a_topic_and_one_that_removes_processed_records_stays() {
-    let cluster = start_three_shards().await;
-    let broker = &cluster.brokers[&0];
-    broker.run("topic create labeled --shard 0 --label team=billing").await.ok();
-    broker.run("topic move labeled --shard 1").await.ok();
-    let moved: Value = broker.json("topic describe labeled").await;
-    assert_eq!((&moved["shard"], &moved["labels"]), (&json!(1), &json!({"team": "billing"})));
-
-    broker.run("topic alter labeled --remove-processed --yes").await.rejected(1, "in shard 0");
-    broker.run("topic create work --remove-processed").await.ok();
-    broker.run("topic move work --shard 1").await.rejected(1, "it removes processed records");
-}
-
 #[tokio::test]
 async fn a_revoked_token_is_denied_in_other_shards_while_secrets_are_stored() {
     let key = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&key, "0123456789abcdef".repeat(4)).unwrap();
-    let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 0).await;
-    for number in 0..2 {
-        cluster
-            .add(number, &DataDir::new(), &["--secrets-key", key.path().to_str().unwrap()])
-            .await;
-    }
+    let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 0).await;
+    let flags = ["--secrets-key", key.path().to_str().unwrap()];
+    let cluster = Box::pin(cluster.add_balanced(&[&flags, &flags], 2)).await;
     let other = cluster.other(cluster.owner().await);
-    other.run("topic create t --shard 1").await.ok();
+    other.run("topic create t --shard-offset 1").await.ok();
     let bearer = format!("Bearer {}", other.with_token("app", "--allow produce").await.token());
     let responds = async |status| {
         let response =

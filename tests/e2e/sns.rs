@@ -713,7 +713,7 @@ async fn no_message_is_lost_when_the_owner_behind_a_load_balancer_is_killed() {
 async fn a_queue_in_another_shard_gets_envelopes_through_any_broker() {
     let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 2, 2).await;
     let broker = cluster.other(cluster.owner().await);
-    broker.run("topic create far --partitions 1 --shard 1").await.ok();
+    broker.run("topic create far --partitions 1 --shard-offset 1").await.ok();
     broker.run("queue create far --on far").await.ok();
     let aws = Aws::new(broker);
     aws.sns("CreateTopic", &[("Name", "orders")]).await;
@@ -795,7 +795,10 @@ async fn topics_are_in_shard_0_and_a_route_stays_in_its_shard() {
     let broker = cluster.other(cluster.owner().await);
     Aws::new(broker).sns("CreateTopic", &[("Name", "orders")]).await;
     for (topic, shard) in [("near", 0), ("far", 1)] {
-        broker.run(&format!("topic create {topic} --partitions 1 --shard {shard}")).await.ok();
+        broker
+            .run(&format!("topic create {topic} --partitions 1 --shard-offset {shard}"))
+            .await
+            .ok();
     }
     let across = broker.run("queue create far --on far --route-to topic..orders").await;
     assert!(across.stderr.contains("is in another shard"), "{across}");
@@ -1291,7 +1294,10 @@ async fn a_subscription_follows_the_policy_and_the_deletion_of_a_queue_in_anothe
     let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 2, 2).await;
     let broker = cluster.other(cluster.owner().await);
     for (queue, shard) in [("denied", 0), ("far", 1)] {
-        broker.run(&format!("topic create {queue} --partitions 1 --shard {shard}")).await.ok();
+        broker
+            .run(&format!("topic create {queue} --partitions 1 --shard-offset {shard}"))
+            .await
+            .ok();
         broker.run(&format!("queue create {queue} --on {queue}")).await.ok();
     }
     let aws = Aws::new(broker);

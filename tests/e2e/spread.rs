@@ -2,9 +2,10 @@
 
 mod backup;
 mod client;
+mod outputs;
 mod pipeline;
+mod placement;
 mod protocols;
-mod proxies;
 mod replay;
 mod sources;
 mod state;

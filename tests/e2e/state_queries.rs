@@ -215,8 +215,8 @@ async fn the_right_to_read_state_allows_nothing_else() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn queries_reach_the_owner_of_the_deployment() {
-    let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 2).await;
-    cluster.brokers[&0].run("topic create in --shard 1").await.ok();
+    let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 2, 2).await;
+    cluster.brokers[&0].run("topic create in --shard-offset 1").await.ok();
     deploy(&cluster.brokers[&0], "r", "--on in --out out --from earliest").await;
     let number = cluster.owner_of(1).await;
     let other = cluster.other(number);

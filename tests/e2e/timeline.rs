@@ -261,11 +261,11 @@ async fn a_corrupt_batch_is_skipped_and_reported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_and_the_console_cover_all_shards() {
-    let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 1).await;
-    cluster.add(1, &DataDir::new(), &["--console", "read-only"]).await;
+    let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 0).await;
+    let cluster = Box::pin(cluster.add_balanced(&[&[], &["--console", "read-only"]], 2)).await;
     let broker = &cluster.brokers[&0];
     for shard in 0..2 {
-        broker.run(&format!("topic create t{shard} --shard {shard}")).await.ok();
+        broker.run(&format!("topic create t{shard} --shard-offset {shard}")).await.ok();
     }
     for (topic, value) in [("t0", "a"), ("t1", "b"), ("t0", "c"), ("t1", "d")] {
         broker.logmill(&["produce", topic, value, "--key", "k"]).await.ok();

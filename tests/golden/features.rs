@@ -55,11 +55,11 @@ const VOLATILE: [&str; 9] = [
 
 pub(crate) async fn write(program: Program, store: Store, to: &Path) {
     let log = DataDir::new();
-    let mut setup = store.setup(&log);
+    let mut setup = store.new_setup(&log);
     setup.flags.extend(SERVE_FLAGS.map(str::to_owned));
     let broker = Broker::start_with(program, setup).await;
     if store == Store::Bucket {
-        broker.run("topic create routed --shard 1").await.ok();
+        broker.run("topic create routed --shard-offset 1").await.ok();
     }
     add_routing(&broker).await;
     add_consumers(&broker).await;
@@ -156,9 +156,8 @@ async fn add_owned_resources(broker: &Broker) {
         topic: topic.clone(),
         partitions: 1,
         policy,
-        shard: None,
+        placement: Default::default(),
         owner: owner(),
-        like: None,
         kafka_settings: Default::default(),
         labels: Default::default(),
     };

@@ -23,7 +23,7 @@ const FILTER_POLICY: (&str, &str) = ("FilterPolicy", r#"{"n":[7]}"#);
 
 pub(crate) async fn write(program: Program, store: Store, version: &Path) {
     let log = DataDir::new();
-    let broker = Broker::start_with(program, store.setup(&log).with_amqp()).await;
+    let broker = Broker::start_with(program, store.new_setup(&log).with_amqp()).await;
     add_routing(&broker).await;
     add_uncommitted_group(&broker).await;
     let mut client = Connection::open(&broker).await;
@@ -95,8 +95,8 @@ async fn add_deleted_queues(broker: &Broker, client: &mut Connection) {
 /// An SNS topic with a raw subscription, an enveloped one, and one that the policy of its queue denies.
 async fn add_queue_subscriptions(broker: &Broker, store: Store) {
     if store == Store::Bucket {
-        // Shard 0 then has the policy in the queue's placement.
-        broker.run("topic create guarded --shard 1").await.ok();
+        // The policy then applies in another shard than that of the queue.
+        broker.run("topic create guarded --shard-offset 1").await.ok();
     }
     let statement = json!({
         "Effect": "Allow",

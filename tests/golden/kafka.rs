@@ -12,7 +12,7 @@ use logmill_tests::{Broker, until};
 /// the open ones.
 pub(crate) async fn add_transactions(broker: &Broker, store: Store) -> Vec<Transaction> {
     // In a bucket, the shard of the records is not the coordinator.
-    let shard = if store == Store::Bucket { " --shard 1" } else { "" };
+    let shard = if store == Store::Bucket { " --shard-offset 1" } else { "" };
     for topic in ["ledger", "ledger.copy"] {
         broker.run(&format!("topic create {topic}{shard}")).await.ok();
     }

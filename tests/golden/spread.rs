@@ -18,14 +18,13 @@ use crate::storage::copy_kept;
 
 pub(crate) async fn write(program: Program, to: &Path) {
     let log = DataDir::new();
-    let mut setup = Store::Bucket.setup(&log);
-    setup.flags.extend(["--shards", "2"].map(str::to_owned));
+    let setup = Store::Bucket.new_setup(&log);
     let broker = Broker::start_with(program, setup).await;
     for topic in [
-        "hops --shard 1",
+        "hops --shard-offset 1",
         "in --partitions 2",
-        "rates --shard 1 --compact",
-        "far --shard 1 --on-full reject --retention-bytes 1MiB",
+        "rates --shard-offset 1 --compact",
+        "far --shard-offset 1 --on-full reject --retention-bytes 1MiB",
     ] {
         broker.run(&format!("topic create {topic}")).await.ok();
     }

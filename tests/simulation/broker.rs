@@ -170,15 +170,11 @@ impl Broker {
     }
 
     /// In a real cluster, the shards share their modules.
-    pub(crate) async fn upload(
-        &self,
-        shards: &[ShardId],
-        module: ops::ModuleUpload,
-    ) -> Result<ModuleDigest, Fault> {
-        for shard in &shards[1..] {
-            self.call_in(*shard, module.clone()).await?;
+    pub(crate) async fn upload(&self, module: ops::ModuleUpload) -> Result<ModuleDigest, Fault> {
+        for run in &self.shards[1..] {
+            Box::pin(run.engine.deployments().upload_module(module.component.clone())).await?;
         }
-        Ok(self.call_in(shards[0], module).await?.digest)
+        Ok(self.call_in(ShardId::CONTROLLER, module).await?.digest)
     }
 
     /// Produces to a partition, or else by key.

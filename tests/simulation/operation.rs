@@ -3,7 +3,7 @@
 //! Every list is valid, so that any part of a failing one can be left out: an operation on something
 //! that does not exist does nothing.
 
-use logmill_model::{ForeignName, ShardId, TopicLabels, TopicName, is_default};
+use logmill_model::{ForeignName, PlacementRequest, ShardId, TopicLabels, TopicName, is_default};
 use serde::{Deserialize, Serialize};
 
 /// The number of topics, `t0` and so on. Records only move to topics with higher numbers.
@@ -233,20 +233,36 @@ pub(crate) struct Layout {
 /// Where the partitions of a topic are, and so the lanes of the deployments on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Place {
+    /// Not spread, with this shard offset.
     In(u16),
-    /// Over all shards.
-    Spread,
+    /// Over all shards, from this offset on.
+    Spread(u16),
 }
 
 impl Place {
     pub(crate) const FIRST: Self = Self::In(0);
 
-    /// The shard that has the definitions.
+    /// The shard of partition 0.
     pub(crate) fn home(self) -> ShardId {
+        let (Self::In(offset) | Self::Spread(offset)) = self;
+        ShardId(offset)
+    }
+
+    pub(crate) fn is_spread(self) -> bool {
+        matches!(self, Self::Spread(_))
+    }
+
+    pub(crate) fn shard_of(self, partition: u32, shards: u16) -> ShardId {
         match self {
-            Self::In(shard) => ShardId(shard),
-            Self::Spread => ShardId::CONTROLLER,
+            Self::In(offset) => ShardId(offset % shards),
+            Self::Spread(offset) => ShardId((partition as u16 + offset) % shards),
         }
+    }
+}
+
+impl From<Place> for PlacementRequest {
+    fn from(place: Place) -> Self {
+        Self { shard_offset: Some(place.home().0), spread: Some(place.is_spread()) }
     }
 }
 
@@ -282,23 +298,29 @@ impl Layout {
     }
 
     pub(crate) fn all_shards(self) -> Vec<ShardId> {
-        self.shards_of(Place::Spread)
+        self.shards_of(Place::Spread(0))
     }
 
     pub(crate) fn shards_of(self, place: Place) -> Vec<ShardId> {
         match place {
             Place::In(shard) => vec![ShardId(shard)],
-            Place::Spread => (0..self.shards).map(ShardId).collect(),
+            Place::Spread(_) => {
+                (0..self.shards).map(|at| place.shard_of(at.into(), self.shards)).collect()
+            }
         }
     }
 
     pub(crate) fn shard_of(self, topic: usize, partition: u32) -> ShardId {
-        let shards = self.shards_of(self.topics[topic]);
-        shards[partition as usize % shards.len()]
+        self.topics[topic].shard_of(partition, self.shards)
+    }
+
+    /// Whether a topic has the offset of a source, and a partition in each of its shards.
+    pub(crate) fn takes_dead_letters(self, topic: usize, source: usize) -> bool {
+        self.shards_of(self.topics[topic]).starts_with(&self.shards_of(self.topics[source]))
     }
 
     pub(crate) fn is_spread(self, topic: usize) -> bool {
-        self.topics[topic] == Place::Spread
+        self.topics[topic].is_spread()
     }
 }
 

@@ -2,7 +2,7 @@
 //! The main model cannot follow that, since it needs snapshots.
 //!
 //! ```text
-//! in ─┬─ count ──▶ out ──▶ copies (shards 0 and 1), brief (retention), latest (compaction)
+//! in ─┬─ count ──▶ out ──▶ copies (from shard 1 on), brief (retention), latest (compaction)
 //!     ├─ pin ────▶ pinned (shard 2, dedupe window) ──▶ audit
 //!     └──────────▶ unique (shard 1, dedupe window)
 //! ```
@@ -10,12 +10,16 @@
 //! `count` and `pin` are stateful consumers, and the other arrows are bindings. Records are produced to any
 //! partition of `in`, whatever their key, so most outputs go to another shard.
 
+pub(crate) mod bindings;
+pub(crate) mod catalog;
 pub(crate) mod churn;
 pub(crate) mod declared;
 pub(crate) mod dropping;
 mod events;
+pub(crate) mod growth;
 mod model;
 pub(crate) mod processed;
+mod requests;
 pub(crate) mod route_only;
 pub(crate) mod routed;
 pub(crate) mod subscribed;
@@ -31,11 +35,10 @@ use std::time::{Duration, Instant};
 use logmill_engine::{Credit, Engine, Error, Principal, Session};
 use logmill_model::{
     DeploymentName, DeploymentPatch, Header, Idempotency, ModuleDigest, Order, OutputGrant, Record,
-    RecordBatch, RecordConditions, ShardId, StartPosition, TopicName, TopicPolicy, World,
+    RecordConditions, ShardId, StartPosition, TopicName, TopicPolicy, World,
 };
 use logmill_service::Fault;
 use logmill_tests::{DEADLINE, Rng, pause, rounds, soaks};
-use logmill_wire::ops::TopicCreate;
 use logmill_wire::{DeployRequest, DeploymentStatus, LeaseId};
 
 use crate::broker::Machine;
@@ -44,7 +47,8 @@ use crate::broker::network::Network;
 use crate::broker::shard::ShardRun;
 use crate::driver::{module, panics};
 use crate::model::topics::Content;
-use crate::operation::Kind;
+use crate::operation::Place::{In, Spread};
+use crate::operation::{Kind, Place};
 use crate::search::{only_seed, patience};
 use crate::violation::{Checked, Violation, ensure};
 use model::{DIRECT, Found, Input, Model};
@@ -60,18 +64,18 @@ const DEDUPE_MS: u64 = 3_600_000;
 const VERBS: [&str; 10] =
     ["pass", "pass", "pass", "pass", "fan", "later", "later", "rekey", "drop", "reject"];
 
-/// Each topic with its first partition count, and its shard unless it is spread.
-const TOPICS: [(&str, u32, Option<ShardId>); 10] = [
-    ("in", 3, None),
-    ("out", 3, None),
-    ("copies", 4, None),
-    ("brief", 3, None),
-    ("latest", 3, None),
-    ("audit", 3, None),
-    ("count-dead", 3, None),
-    ("pin-dead", 3, None),
-    ("unique", 2, Some(ShardId(1))),
-    ("pinned", 1, Some(ShardId(2))),
+/// Each topic with its first partition count.
+const TOPICS: [(&str, u32, Place); 10] = [
+    ("in", 3, Spread(0)),
+    ("out", 3, Spread(0)),
+    ("copies", 2, Spread(1)),
+    ("brief", 3, Spread(0)),
+    ("latest", 3, Spread(0)),
+    ("audit", 3, Spread(0)),
+    ("count-dead", 3, Spread(0)),
+    ("pin-dead", 1, Spread(0)),
+    ("unique", 2, In(1)),
+    ("pinned", 1, In(2)),
 ];
 /// Each consumer with its output.
 const CONSUMERS: [(&str, &str); 2] = [("count", "out"), ("pin", "pinned")];
@@ -170,15 +174,6 @@ fn deployment(name: &str) -> DeploymentName {
     name.parse().unwrap()
 }
 
-/// The shard that defines a topic, and the deployments on it.
-fn home(name: &str) -> ShardId {
-    TOPICS
-        .iter()
-        .find(|known| known.0 == name)
-        .and_then(|known| known.2)
-        .unwrap_or(ShardId::CONTROLLER)
-}
-
 fn retention(ms: u64) -> TopicPolicy {
     TopicPolicy { retention_time_ms: Some(ms), ..TopicPolicy::default() }
 }
@@ -241,7 +236,7 @@ impl Driver {
     async fn run(&mut self) -> Checked {
         self.start_all().await?;
         let digest = Box::pin(self.set_up()).await?;
-        self.network.set_faults(Some(self.rng.fork()));
+        self.begin_faults();
         for _ in 0..STEPS {
             Box::pin(self.step(digest)).await?;
             for _ in 0..self.rng.between(0, 3) {
@@ -291,6 +286,14 @@ impl Driver {
         self.clock.advance(TICK_MS).await;
     }
 
+    /// Lets more time pass than any request between shards waits.
+    async fn idle(&self) {
+        for _ in 0..30 {
+            self.tick().await;
+            self.clock.advance(1000).await;
+        }
+    }
+
     /// Runs a request while time passes.
     async fn response<T>(&self, request: impl Future<Output = T>) -> Checked<T> {
         let began = Instant::now();
@@ -335,13 +338,18 @@ impl Driver {
 
     async fn start_all(&mut self) -> Checked {
         for shard in self.shards() {
-            let at = usize::from(shard.0);
-            if self.runs[at].is_none() {
-                let network = self.is_cluster().then(|| Arc::clone(&self.network));
-                let run = Box::pin(ShardRun::start(&self.machines[at], shard, network)).await?;
-                run.admit_cleaner_always();
-                self.runs[at] = Some(run);
-            }
+            self.start(shard).await?;
+        }
+        Ok(())
+    }
+
+    async fn start(&mut self, shard: ShardId) -> Checked {
+        let at = usize::from(shard.0);
+        if self.runs[at].is_none() {
+            let network = self.is_cluster().then(|| Arc::clone(&self.network));
+            let run = Box::pin(ShardRun::start(&self.machines[at], shard, network)).await?;
+            run.admit_cleaner_always();
+            self.runs[at] = Some(run);
         }
         Ok(())
     }
@@ -355,40 +363,26 @@ impl Driver {
 
     /// Creates the topics and the deployments, and returns the module of the consumers.
     async fn set_up(&mut self) -> Checked<ModuleDigest> {
-        let shards: Vec<_> = all_shards().collect();
-        let first = self.engine(ShardId::CONTROLLER).unwrap();
-        for (name, partitions, shard) in TOPICS {
+        for (name, partitions, place) in TOPICS {
             let policy = match name {
                 "brief" => retention(500),
                 _ => TopicPolicy {
                     compact: name == "latest",
-                    dedupe_window_ms: shard.map(|_| DEDUPE_MS),
+                    dedupe_window_ms: (!place.is_spread()).then_some(DEDUPE_MS),
                     ..TopicPolicy::default()
                 },
             };
             self.model.partitions.insert(name, vec![partitions]);
-            let engine = self.engine(home(name)).unwrap();
-            let request =
-                TopicCreate { shard, ..TopicCreate::new(topic(name), partitions, policy) };
-            Box::pin(engine.topics().create_as(&Principal::Operator, request, true)).await?;
+            self.create_with(name, partitions, place, policy).await?;
         }
-        first.shards().wait_for_replicas(&shards).await?;
-        // In a real cluster, the shards share their modules.
-        let mut digest = None;
-        for shard in all_shards() {
-            let engine = self.engine(shard).unwrap();
-            let component = module::upload(Kind::Consumer).component;
-            digest = Some(Box::pin(engine.deployments().upload_module(component)).await?.digest);
+        let digest = self.upload(Kind::Consumer).await?;
+        for (name, out) in CONSUMERS {
+            self.deploy(consumer(name, out, digest, 0)).await?;
         }
-        let digest = digest.unwrap();
-        let consumers = CONSUMERS.map(|(name, out)| (home("in"), consumer(name, out, digest, 0)));
-        let bindings = BINDINGS.map(|(name, on, to)| (home(on), binding(name, on, to)));
-        let requests: Vec<_> = consumers.into_iter().chain(bindings).collect();
-        for (shard, request) in requests {
-            let engine = self.engine(shard).unwrap();
-            Box::pin(engine.deployments().deploy(&Principal::Operator, request)).await?;
-            first.shards().wait_for_replicas(&shards).await?;
+        for (name, on, to) in BINDINGS {
+            self.deploy(binding(name, on, to)).await?;
         }
+        self.wait_for_replicas().await?;
         Ok(digest)
     }
 
@@ -397,7 +391,7 @@ impl Driver {
         let (shard, other) = (self.pick(&shards), self.pick(&shards));
         let what = match self.rng.between(0, 23) {
             0..=10 => Box::pin(self.produce(shard, "in")).await?,
-            11 => Box::pin(self.produce(home("pinned"), "pinned")).await?,
+            11 => Box::pin(self.produce(ShardId(2), "pinned")).await?,
             12..=16 => Box::pin(self.change(digest)).await?,
             17 => self.break_link(shard, other),
             18 | 19 => self.crash(shard).await?,
@@ -405,6 +399,24 @@ impl Driver {
         };
         self.history.push(what);
         Ok(())
+    }
+
+    /// Breaks a link, crashes a shard, or repairs everything.
+    async fn disturb(&mut self) -> Checked {
+        let shards = self.shards();
+        let (shard, other) = (self.pick(&shards), self.pick(&shards));
+        let what = match self.rng.between(0, 3) {
+            0 => self.break_link(shard, other),
+            1 => self.crash(shard).await?,
+            _ => self.repair().await?,
+        };
+        self.history.push(what);
+        Ok(())
+    }
+
+    /// Lets requests between shards fail at random.
+    fn begin_faults(&mut self) {
+        self.network.set_faults(Some(self.rng.fork()));
     }
 
     fn break_link(&self, from: ShardId, to: ShardId) -> String {
@@ -440,9 +452,19 @@ impl Driver {
         // So that a step uses the same random numbers, whatever its timing.
         let mut rng = self.rng.fork();
         let Some(engine) = self.engine(shard) else { return Ok(format!("{shard} is down")) };
-        let name = topic(to);
-        let local: Vec<_> = engine.topics().record(&name)?.local_partitions().collect();
+        let local: Vec<_> = engine.topics().record(&topic(to))?.local_partitions().collect();
         let partition = local[rng.between(0, local.len() as u64 - 1) as usize].index;
+        self.produce_to(shard, to, partition, rng).await
+    }
+
+    /// Produces a batch in a shard, which forwards it if the partition is in another.
+    async fn produce_to(
+        &mut self,
+        shard: ShardId,
+        to: &str,
+        partition: u32,
+        mut rng: Rng,
+    ) -> Checked<String> {
         let mut inputs = Vec::new();
         let mut records = Vec::new();
         for index in 0..rng.between(1, 6) {
@@ -461,9 +483,7 @@ impl Driver {
             });
             inputs.push(Input { id, verb, key, idempotency_key, partition });
         }
-        let batch = RecordBatch::from_records(&records).unwrap();
-        let request = async { engine.topics().produce(&name, partition, batch).await?.await };
-        let is_stored = self.attempt(Box::pin(request)).await?;
+        let is_stored = self.send(shard, to, partition, &records).await?;
         let all = inputs.iter().map(|input| format!("{} {} {}", input.id, input.key, input.verb));
         let all: Vec<_> = all.collect();
         if is_stored {
@@ -475,7 +495,7 @@ impl Driver {
     /// Changes a definition in the controller shard, without waiting for the others.
     async fn change(&mut self, digest: ModuleDigest) -> Checked<String> {
         let (name, out) = self.pick(&CONSUMERS);
-        let (grown, step) = self.pick(&[("in", 3_u32), ("out", 3), ("copies", 2)]);
+        let (grown, step) = self.pick(&[("in", 2_u32), ("out", 1), ("copies", 2)]);
         let policy = retention(self.rng.between(100, 3000)).as_change();
         let kind = self.pick(&["deploy", "rollback", "pause", "resume", "grow", "grow", "alter"]);
         let Some(first) = self.engine(ShardId::CONTROLLER) else {
@@ -516,10 +536,10 @@ impl Driver {
         let engines: Vec<_> = all_shards().filter_map(|shard| self.engine(shard)).collect();
         let strays = self.network.strays();
         ensure!(strays == 0, "a request gets a response", "{strays} late ones have none");
+        self.check_forwarded()?;
         for engine in &engines {
             check_replicas(&engines[0], engine)?;
-            let (shard, queues) = (engine.shard(), engine.shards().queues());
-            ensure!(queues.is_empty(), "forwarding queues end empty", "{queues:?}");
+            let shard = engine.shard();
             let delayed = engine.schedules().list(1, |_| true).total;
             ensure!(delayed == 0, "delayed records are delivered", "{delayed} in shard {shard}");
             for (name, _) in CONSUMERS {
@@ -529,32 +549,25 @@ impl Driver {
             }
         }
         for (name, ..) in TOPICS {
-            let home = home(name);
-            let record = engines[usize::from(home.0)].topics().record(&topic(name))?;
-            let mut partitions = Vec::new();
-            for partition in 0..record.partitions {
-                let shard = record.remote_shard(partition).unwrap_or(home);
-                partitions.push(read(&engines[usize::from(shard.0)], name, partition).await?);
-            }
-            self.model.check(name, &partitions)?;
+            self.model.check(name, &self.read_topic(name).await?)?;
         }
         Ok(())
     }
 }
 
+/// Each shard stores or writes to each topic.
 fn check_replicas(first: &Engine, engine: &Engine) -> Checked {
     let rule = "a replica matches its definition";
     let shard = engine.shard();
-    for (name, ..) in TOPICS.into_iter().filter(|known| known.2.is_none()) {
+    for (name, ..) in TOPICS {
         let wanted = first.topics().record(&topic(name))?;
-        if wanted.shards().contains(&shard) {
-            let found = engine.topics().record(&topic(name))?;
-            let matches = (found.partitions, found.policy, found.identity())
-                == (wanted.partitions, wanted.policy, wanted.identity());
-            ensure!(matches, rule, "{name} in {shard}: {found:?} instead of {wanted:?}");
-        }
+        let found = engine.topics().record(&topic(name))?;
+        let matches = (found.id, found.partitions, found.policy, found.layout.placement)
+            == (wanted.id, wanted.partitions, wanted.policy, wanted.layout.placement);
+        ensure!(matches, rule, "{name} in {shard}: {found:?} instead of {wanted:?}");
     }
-    let bindings = BINDINGS.into_iter().filter(|binding| home(binding.1) == ShardId::CONTROLLER);
+    let bindings =
+        BINDINGS.into_iter().filter(|binding| binding.1 != "pinned" || shard == ShardId(2));
     for name in bindings.map(|binding| binding.0).chain(CONSUMERS.map(|consumer| consumer.0)) {
         let wanted = first.deployments().describe(&deployment(name))?;
         let found = engine.deployments().describe(&deployment(name))?;

@@ -51,13 +51,31 @@ impl Cluster {
     }
 
     /// Adds the brokers of [`spread`](Self::spread) to a cluster that has none.
-    pub async fn add_spreading(mut self, count: usize, shards: u16) -> Self {
-        for number in 0..count {
-            self.add(number, &DataDir::new(), &["--shards", &shards.to_string()]).await;
+    pub async fn add_spreading(self, count: usize, shards: u16) -> Self {
+        self.add_balanced(&vec![&[][..]; count], shards).await
+    }
+
+    /// Like [`add_spreading`](Self::add_spreading), with the flags of each broker.
+    pub async fn add_balanced(mut self, flags: &[&[&str]], shards: u16) -> Self {
+        let count = flags.len();
+        // The first broker takes all shards. A temporary one hands them off at once, whereas balancing is slow.
+        let temporary = (count > 1).then_some(count);
+        for number in temporary.into_iter().chain(0..count) {
+            let shards = shards.to_string();
+            self.add(
+                number,
+                &DataDir::new(),
+                &[flags[number % count], &["--shards", &shards]].concat(),
+            )
+            .await;
+        }
+        if let Some(temporary) = self.brokers.remove(&count) {
+            assert!(temporary.terminate().await.0.success());
         }
         let share = usize::from(shards) / count;
         until("the shards are balanced", async || {
-            let members = describe_cluster(&self.brokers[&0]).await?.brokers;
+            let mut members = describe_cluster(&self.brokers[&0]).await?.brokers;
+            members.retain(|member| !member.is_leaving);
             let owned: Vec<_> = members.iter().map(|member| member.shards.len()).collect();
             let is_even = owned.iter().all(|owned| (share..=share + 1).contains(owned));
             let is_complete =

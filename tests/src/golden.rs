@@ -53,6 +53,16 @@ impl Store {
         SocketAddr::from(([127, 74, 60, 250 + self as u8], 17460))
     }
 
+    /// The setup of the broker that creates `log`.
+    #[must_use]
+    pub fn new_setup(self, log: &DataDir) -> Setup {
+        let mut setup = self.setup(log);
+        if self == Self::Bucket {
+            setup.flags.extend(["--shards", "2"].map(str::to_owned));
+        }
+        setup
+    }
+
     /// The setup of a broker whose data directory or bucket is `log`.
     #[must_use]
     pub fn setup(self, log: &DataDir) -> Setup {

@@ -188,6 +188,7 @@ impl OpenLog {
             bytes: u32::try_from(batch.bytes().len()).unwrap(),
             crc: batch.crc(),
             rewritten: false,
+            awaits_routing: false,
             compression: batch.compression(),
             hops: 0,
             transaction: None,

@@ -197,16 +197,14 @@ async fn a_token_cannot_have_the_name_of_a_built_in_principal() {
 }
 
 #[tokio::test]
-async fn a_change_in_a_cluster_has_one_entry_in_the_shard_that_made_it() {
-    let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 1).await;
+async fn a_change_in_a_cluster_has_one_entry() {
+    let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 1, 2).await;
     let broker = &cluster.brokers[&0];
-    broker.run("topic create t --shard 1").await.ok();
+    broker.run("topic create t --shard-offset 1").await.ok();
     broker.run("topic alter t --partitions 2").await.ok();
     let entries: Vec<AuditEntry> = broker.run("audit -o json").await.ok().json();
-    // The client retries until the new shard has an owner.
-    let decided = entries.iter().filter(|entry| entry.result != "not owner");
     assert_eq!(
-        decided.map(summary).collect::<Vec<_>>(),
+        entries.iter().map(summary).collect::<Vec<_>>(),
         ["operator topic.create ok", "operator topic.alter ok"]
     );
 }

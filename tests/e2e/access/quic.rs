@@ -4,8 +4,8 @@ use bytes::Bytes;
 use logmill_model::{Offset, RecordBatch, Secret, StartPosition, WebhookScheme};
 use logmill_tests::{Connector, RawConnection, encoded, guest, record};
 use logmill_wire::{
-    ALPN, Accepts, DeadLetterEdit, DeployRequest, Frame, FrameType, Message, MoveStep, Produce,
-    ProduceOpen, QueuePoll, Response, StreamKind, SubscribeOpen, TopicPartition, Upload, ops,
+    ALPN, Accepts, DeadLetterEdit, DeployRequest, Frame, FrameType, Message, Produce, ProduceOpen,
+    QueuePoll, Response, StreamKind, SubscribeOpen, TopicPartition, Upload, ops,
 };
 use serde_json::{Value, json};
 
@@ -45,17 +45,11 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
     let mut rows = vec![
         stream("produce", Request::produce("acme.in")),
         stream("fetch", Request::subscribe("acme.in")).shows("acme-payload"),
-        upload("module.upload", None, None, module).access(Authenticated),
-        upload("dlq.edit", Some(edit), None, b"new none".to_vec()).audited(),
-        needs_cluster(upload("topic.copy", None, Some(partition.clone()), Vec::new())),
+        upload("module.upload", None, module).access(Authenticated),
+        upload("dlq.edit", Some(edit), b"new none".to_vec()).audited(),
         control("topic.create", json!({"topic": "acme.new", "partitions": 1})).audited(),
         control("topic.alter", json!({"topic": "acme.new", "partitions": 2})).audited(),
         typed(webhook).audited(),
-        needs_cluster(control(
-            "topic.move",
-            json!({"topic": "acme.new", "shard": 1, "step": MoveStep::Begin}),
-        ))
-        .audited(),
         control("topic.ls", none()).access(Authenticated).shows("acme.in"),
         control("topic.describe", json!({"topic": "acme.in"})),
         control("topic.delete", json!({"topic": "acme.new"})).audited(),
@@ -200,14 +194,9 @@ fn typed<O: logmill_wire::Control>(operation: O) -> Row {
     stream(O::NAME, Request::typed(operation))
 }
 
-fn upload(
-    operation: &str,
-    edit: Option<DeadLetterEdit>,
-    copy: Option<TopicPartition>,
-    content: Vec<u8>,
-) -> Row {
+fn upload(operation: &str, edit: Option<DeadLetterEdit>, content: Vec<u8>) -> Row {
     // Without `..`, so that a new kind of upload does not compile here.
-    let open = Upload { length: content.len() as u64, edit, copy };
+    let open = Upload { length: content.len() as u64, edit };
     stream(operation, Request::new(StreamKind::Upload, &open, content.into()))
 }
 

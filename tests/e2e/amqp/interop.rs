@@ -236,7 +236,9 @@ async fn messages_keep_their_order_through_the_partitions_of_other_shards() {
     let cluster = Box::pin(cluster.add_spreading(2, 2)).await;
     let broker = &cluster.brokers[&cluster.owner().await];
     let [even, odd] = [0, 1].map(|partition| key_of_partition(partition, 2));
-    for (topic, flags) in [("spread", "--partitions 2"), ("remote", "--partitions 2 --shard 1")] {
+    for (topic, flags) in
+        [("spread", "--partitions 2"), ("remote", "--partitions 2 --shard-offset 1 --no-spread")]
+    {
         let queue = format!("{topic}-q");
         let mut client = Connection::open(broker).await;
         client.call(durable(&queue, &[])).await;
@@ -244,7 +246,6 @@ async fn messages_keep_their_order_through_the_partitions_of_other_shards() {
         broker.run(&format!("topic create {topic} {flags}")).await.ok();
         let flags = format!("--on {topic} --to {queue} --pattern k.* --unrouted refuse");
         broker.run(&format!("binding create {topic}-b {flags}")).await.ok();
-        wait_for_remote_topic(&mut client, topic).await;
         // Each round is a commit for shard 1, one for both partitions, and one that is rejected and bisected.
         let commits: [&[&str]; 3] =
             [&[&odd], &[&odd, &even, &odd], &[&odd, "rejected", &even, &odd]];
@@ -267,98 +268,49 @@ async fn messages_keep_their_order_through_the_partitions_of_other_shards() {
         assert_eq!(client.drain(&queue).await, expected, "{topic}");
     }
     Box::pin(check_alternates_in_another_shard(broker)).await;
-    Box::pin(check_placement_of_named_exchanges(broker)).await;
+    Box::pin(check_alternate_of_a_project(broker)).await;
     Box::pin(check_predeclared_exchanges_of_modules(broker)).await;
-    Box::pin(check_auto_delete_after_a_rejected_deploy(broker)).await;
+    Box::pin(check_auto_delete_of_a_remote_output(broker)).await;
 }
 
-/// Waits until shard 0 knows a topic of another shard, and so all earlier definitions of that shard.
-async fn wait_for_remote_topic(client: &mut Connection, topic: &str) {
-    until("shard 0 knows the topic", async || {
-        let sent = client.try_publish(route(topic, "rejected"), persistent(), b"").await;
-        client.open_channel().await.unwrap();
-        sent.ok()
-    })
-    .await;
-}
-
-/// The cluster would otherwise choose shard 1 for these topics.
-async fn check_placement_of_named_exchanges(broker: &Broker) {
+/// A project creates a topic that a client has already named as an alternate exchange.
+async fn check_alternate_of_a_project(broker: &Broker) {
     let mut client = Connection::open(broker).await;
-    broker.run("topic create ballast --partitions 31 --shard 0").await.ok();
-    client.call(durable("failing", &[("x-dead-letter-exchange", string("failed"))])).await;
-    broker.run("topic create failed").await.ok();
-    let assert_in_first_shard = async |topic: &str| {
-        let described = broker.admin().await.topic(topic.parse().unwrap()).await.unwrap();
-        assert!(described.shard.is_none_or(|shard| shard.0 == 0), "{topic}");
-    };
-    assert_in_first_shard("failed").await;
 
     let arguments = table(&[("alternate-exchange", string("late"))]);
     client.call(exchange::Declare { arguments, ..typed_exchange("to-late", "direct") }).await;
-    client.call(durable("failing-too", &[("x-dead-letter-exchange", string("output"))])).await;
-    // The bindings make `late` follow `early`, and `output` follow `input`.
     let project = tempfile::tempdir().unwrap();
     let text = "project = 'p'
-        topic = [{ name = 'early' }, { name = 'input' }]
-        binding = [{ name = 'both', on = ['early', 'late'], to = ['rest'] },
-                   { name = 'creates', on = ['input'], to = ['output'] }]";
+        topic = [{ name = 'early' }]
+        binding = [{ name = 'both', on = ['early', 'late'], to = ['rest'] }]";
     std::fs::write(project.path().join("logmill.toml"), text).unwrap();
     broker.logmill(&["apply", project.path().to_str().unwrap()]).await.ok();
     client.publish("to-late", "k", "unroutable").await;
     assert_eq!(broker.values("rest").await, ["unroutable"]);
-    assert_in_first_shard("output").await;
 }
 
-/// Shard 0 creates their topics for the modules of shard 1, before those deploys commit.
+/// Only a deploy that succeeds creates their topics, also for a module of shard 1.
 async fn check_predeclared_exchanges_of_modules(broker: &Broker) {
     let module = guest("scripted").await;
-    let reject = async |topic: &str| {
-        let flags = format!("--on jobs --out {topic} --out exchange..missing");
-        let deployed = broker.try_deploy("rejected", World::Consumer, &module, &flags).await;
-        deployed.rejected(1, "exchange..missing does not exist");
-    };
-    // The second removal follows a whole check of the topics.
-    let remove_twice = async || {
-        for topic in ["exchange..amq.topic"; 2] {
-            reject(topic).await;
-            until("the topic is deleted", async || (!broker.has_topic(topic).await).then_some(()))
-                .await;
-        }
-    };
+    let flags = "--on jobs --out exchange..amq.topic --out exchange..missing";
+    let deployed = broker.try_deploy("rejected", World::Consumer, &module, flags).await;
+    deployed.rejected(1, "exchange..missing does not exist");
+    assert!(!broker.has_topic("exchange..amq.topic").await);
     broker.deploy("far", World::Consumer, &module, "--on jobs --out exchange..amq.direct").await;
-    broker.run("topic create marker --shard 1 --route-only").await.ok();
-    let mut client = Connection::open(broker).await;
-    wait_for_remote_topic(&mut client, "marker").await;
-    reject("exchange..amq.fanout").await;
-    client.call(binding("other", "amq.fanout", "")).await;
-    for (topic, command) in [
-        ("exchange..amq.match", "topic alter exchange..amq.match --route-only=false"),
-        ("exchange..amq.headers", "produce exchange..amq.headers m --delay 1h"),
-    ] {
-        until("the command precedes the removal", async || {
-            reject(topic).await;
-            (broker.run(command).await.code == Some(0)).then_some(())
-        })
-        .await;
-    }
-    remove_twice().await;
     // A replay of the first version needs its output.
     broker.deploy("far", World::Consumer, &module, "--on jobs --out other-output").await;
-    remove_twice().await;
-    for exchange in ["direct", "fanout", "match", "headers"] {
-        assert!(broker.has_topic(&format!("exchange..amq.{exchange}")).await, "{exchange}");
-    }
+    assert!(broker.has_topic("exchange..amq.direct").await);
 }
 
-/// The deploy in shard 1 has pinned the exchange.
-async fn check_auto_delete_after_a_rejected_deploy(broker: &Broker) {
+/// The exchange is deleted although shard 1 writes to it.
+async fn check_auto_delete_of_a_remote_output(broker: &Broker) {
     let mut client = Connection::open(broker).await;
     client.call(exchange::Declare { auto_delete: true, ..typed_exchange("brief", "fanout") }).await;
     client.call(durable("bound", &[])).await;
     client.call(binding("bound", "brief", "")).await;
-    let rejected = broker.run("binding create into --on remote --to exchange..brief").await;
-    rejected.rejected(1, "a chain of bindings cannot cross shards");
+    broker.run("binding create into --on remote --to exchange..brief").await.ok();
+    broker.run("produce remote chained --key k.1").await.ok();
+    ready(&mut client, "bound", 1).await;
     client.call(queue::Delete { queue: "bound".into(), ..Default::default() }).await;
     assert!(!broker.has_topic("exchange..brief").await);
 }
@@ -371,7 +323,7 @@ async fn check_alternates_in_another_shard(broker: &Broker) {
     };
     let mut client = Connection::open(broker).await;
     client.call(source("later")).await;
-    broker.run("topic create later --shard 1").await.ok();
+    broker.run("topic create later --shard-offset 1").await.ok();
     client.publish("to-later", "k", "first").await;
     client.call(source("later")).await;
     client.publish("to-later", "k", "second").await;
@@ -380,7 +332,7 @@ async fn check_alternates_in_another_shard(broker: &Broker) {
     })
     .await;
 
-    broker.run("topic create jobs --shard 1").await.ok();
+    broker.run("topic create jobs --shard-offset 1").await.ok();
     broker.run("queue create jobs --on jobs").await.ok();
     client.call(source("jobs")).await;
     client.publish("to-jobs", "k", "third").await;
@@ -389,19 +341,19 @@ async fn check_alternates_in_another_shard(broker: &Broker) {
     })
     .await;
 
-    broker.run("topic create nowhere --shard 1 --route-only").await.ok();
-    // Only then does the binding lead to that topic.
-    wait_for_remote_topic(&mut client, "nowhere").await;
+    broker.run("topic create nowhere --shard-offset 1 --route-only").await.ok();
     client.call(source("nowhere")).await;
     let mandatory = basic::Publish { mandatory: true, ..route("to-nowhere", "k") };
     client.publish_with(mandatory, persistent(), "returned").await;
     assert_eq!(client.received().len(), 1);
 
-    // Clients could not reach an exchange in shard 1, which also cannot tell whether it would divert messages.
+    // Clients could not reach an exchange in shard 1.
     let tenant = broker.with_token("tenant", "--allow admin --topic exchange..*").await;
-    tenant.run("topic create exchange..any --shard 1").await.rejected(1, "must be in shard 0");
+    tenant
+        .run("topic create exchange..any --shard-offset 1")
+        .await
+        .rejected(1, "must be in shard 0");
     broker.run("topic create exchange..any --route-only --partitions 2").await.ok();
-    broker.run("topic move exchange..any --shard 1").await.rejected(1, "must be in shard 0");
     let described = broker.admin().await.topic("exchange..any".parse().unwrap()).await.unwrap();
     assert!(described.shards.is_empty());
 }

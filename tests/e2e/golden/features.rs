@@ -75,8 +75,9 @@ async fn golden_data_has_every_internal_topic_and_deployment_kind() {
         let kinds: Vec<World> = deployments.iter().map(|deployment| deployment.world).collect();
         // A backup has the format of a data directory, whatever the store.
         let backup = DataDir::new();
-        broker.run(&format!("backup {} --shard 0", backup.path().display())).await.ok();
-        let storage: Arc<dyn Storage> = Arc::new(DiskStorage::open(backup.path()).unwrap());
+        broker.run(&format!("backup {}", backup.path().display())).await.ok();
+        let dir = backup.path().join(if store == Store::Bucket { "shard-0" } else { "" });
+        let storage: Arc<dyn Storage> = Arc::new(DiskStorage::open(&dir).unwrap());
         let dumped = logmill_log::dump(&storage, &mut |entry| {
             topics.extend(entry.batches.iter().map(|batch| batch.partition.topic.0));
             ControlFlow::Continue(())

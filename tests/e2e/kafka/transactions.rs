@@ -21,7 +21,6 @@ const OUT_OF_ORDER_SEQUENCE_NUMBER: i16 = 45;
 const INVALID_PRODUCER_EPOCH: i16 = 47;
 const INVALID_TXN_STATE: i16 = 48;
 const INVALID_TRANSACTION_TIMEOUT: i16 = 50;
-const CONCURRENT_TRANSACTIONS: i16 = 51;
 const TRANSACTIONAL_ID_AUTHORIZATION_FAILED: i16 = 53;
 const INVALID_RECORD: i16 = 87;
 const UNSTABLE_OFFSET_COMMIT: i16 = 88;
@@ -38,9 +37,9 @@ async fn start() -> (Broker, Producer, Connection) {
 
 /// One broker with the topic `t` in the controller shard, and `far` in the second.
 async fn start_two_shards() -> Cluster {
-    let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 1).await;
-    cluster.brokers[&0].run("topic create t --shard 0").await.ok();
-    cluster.brokers[&0].run("topic create far --shard 1").await.ok();
+    let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 1, 2).await;
+    cluster.brokers[&0].run("topic create t").await.ok();
+    cluster.brokers[&0].run("topic create far --shard-offset 1").await.ok();
     cluster
 }
 
@@ -234,7 +233,7 @@ async fn copies_without_a_key_stay_in_the_shard_of_their_transactional_record() 
     let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 1, 2).await;
     let broker = &cluster.brokers[&0];
     broker.run("topic create t --partitions 2").await.ok();
-    broker.run("topic create copies --partitions 2 --like t").await.ok();
+    broker.run("topic create copies --partitions 2").await.ok();
     broker.run("binding create all --on t --to copies").await.ok();
     let mut producer = Producer::start(broker, "p").await;
     let values: Vec<_> = (0..16).map(|number| number.to_string()).collect();
@@ -266,7 +265,7 @@ async fn a_record_finds_the_rows_of_its_transaction_and_does_not_wait_for_an_ope
     let cluster = start_two_shards().await;
     let broker = &cluster.brokers[&0];
     for topic in ["near", "out"] {
-        broker.run(&format!("topic create {topic} --shard 0")).await.ok();
+        broker.run(&format!("topic create {topic}")).await.ok();
     }
     let flags = "--on t --out out --table near --table far --from earliest";
     broker.deploy("s", World::Consumer, &guest("stream").await, flags).await;
@@ -306,7 +305,7 @@ async fn writes_that_an_abort_could_not_undo_are_rejected() {
     let cluster = start_two_shards().await;
     let broker = &cluster.brokers[&0];
     for topic in ["deduped --dedupe-window 5m", "bound", "routed", "later"] {
-        broker.run(&format!("topic create {topic} --shard 0")).await.ok();
+        broker.run(&format!("topic create {topic}")).await.ok();
     }
     broker.run("binding create near --on bound --to deduped").await.ok();
     broker.run("binding create away --on t --to far").await.ok();
@@ -331,41 +330,6 @@ async fn writes_that_an_abort_could_not_undo_are_rejected() {
         .await;
     }
     assert_eq!(producer.abort().await, 0);
-}
-
-#[tokio::test]
-async fn a_move_waits_for_an_open_transaction_and_keeps_only_committed_records() {
-    let cluster = start_two_shards().await;
-    let broker = &cluster.brokers[&0];
-    let mut producer = Producer::start(broker, "p").await;
-    let mut other = Producer::start(broker, "other").await;
-    producer.write("t", "aborted").await;
-    assert_eq!(producer.abort().await, 0);
-    producer.write("t", "open").await;
-    broker.run("topic move t --shard 1").await.rejected(1, "is still open");
-    broker.run("produce t plain").await.ok();
-    let commit = async {
-        let error = until("the topic accepts no new transaction", async || {
-            let error = other.try_add("t").await;
-            if error == 0 {
-                assert_eq!(other.abort().await, 0);
-            }
-            (error != 0).then_some(error)
-        })
-        .await;
-        let status = broker.run("status").await.ok();
-        assert!(status.stdout.contains("topic t accepts no records"), "{status}");
-        assert_eq!((error, producer.commit().await), (CONCURRENT_TRANSACTIONS, 0));
-    };
-    let (moved, ()) = tokio::join!(broker.run("topic move t --shard 1"), commit);
-    moved.ok();
-    other.write("t", "moved").await;
-    assert_eq!(other.commit().await, 0);
-    wait_until_stable(&mut other.kafka, "t").await;
-    assert_eq!(broker.values("t").await, ["open", "plain", "moved"]);
-    for isolation in [COMMITTED, UNCOMMITTED] {
-        assert_eq!(fetched(&mut other.kafka, "t", isolation).await, ["open", "plain", "moved"]);
-    }
 }
 
 /// The backup lacks the later records of the transaction.

@@ -106,14 +106,13 @@ async fn a_backup_under_load_restores_all_shards_or_none() {
 
     let backup = DataDir::new();
     let dir = backup.path().to_str().unwrap();
-    broker.logmill(&["backup", dir, "--shard", "1"]).await.rejected(1, "shares topics");
     let stop = AtomicBool::new(false);
     let back_up = async {
         // A shard may still be moving to the second broker, which fails a backup.
         until("the backup succeeds", async || {
             fs::remove_dir_all(dir).unwrap();
             fs::create_dir(dir).unwrap();
-            client.admin().backup_cluster(dir.to_owned()).await.ok()
+            client.admin().backup(dir.to_owned()).await.ok()
         })
         .await;
         stop.store(true, Ordering::Relaxed);
@@ -166,15 +165,4 @@ async fn a_backup_under_load_restores_all_shards_or_none() {
     assert_eq!(check_counts(&client).await, count + 16);
     let other = ["--store", &url, "--shards", "3"];
     assert_refused(&DataDir::new(), &other, "has a shard count of 2").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_includes_a_shard_that_was_just_created() {
-    let cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 1).await;
-    let broker = &cluster.brokers[&0];
-    broker.run("topic create t --shard 1").await.ok();
-    let backup = DataDir::new();
-    let done = broker.logmill(&["backup", backup.path().to_str().unwrap()]).await.ok();
-    assert!(done.stdout.contains("all shards"), "{done}");
-    assert!(backup.path().join("shard-1").exists());
 }

@@ -14,10 +14,10 @@ async fn clients_reach_every_shard_of_a_topic() {
     let created: Value = broker.json("topic create t --partitions 8").await;
     assert_eq!(created["shards"], json!([0, 1, 2, 3]));
     broker.run("topic create half --partitions 2").await.ok();
-    let like: Value = broker.json("topic create like --partitions 8 --like half").await;
-    assert_eq!(like["shards"], json!([0, 1]));
-    broker.run("topic create one --shard 1").await.ok();
-    broker.run("topic move one --like t").await.rejected(1, "is spread over shards");
+    let shifted: Value = broker.json("topic create shifted --partitions 3 --shard-offset 3").await;
+    assert_eq!(shifted["shards"], json!([3, 0, 1]));
+    assert!(broker.run("topic describe shifted").await.ok().stdout.contains("in shards 3, 0 to 1"));
+    broker.run("topic create one --shard-offset 1").await.ok();
     assert!(broker.run("topic describe t").await.ok().stdout.contains("in shards 0 to 3"));
 
     broker.produce("half", &["1", "2", "3", "4"]).await;

@@ -4,11 +4,9 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use logmill_client::{
-    DeploymentStatus, Error, ProducerOptions, ShardId, TopicDescription, World, ops,
-};
+use logmill_client::{DeploymentStatus, ProducerOptions, ShardId, TopicDescription, World};
 use logmill_tests::{Broker, Cluster, ObjectStore, guest, pipeline, record, until, within};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::PROGRAM;
 
@@ -33,39 +31,29 @@ async fn spread_topics_and_modules_keep_the_guarantees_of_one_shard() {
         Box::pin(check_changes(broker)),
         Box::pin(check_restored_source(broker)),
         Box::pin(check_full_target(broker)),
-        Box::pin(pipeline::deploy(broker, &["in"], "1s", "--shard 1")),
+        Box::pin(pipeline::deploy(broker, &["in"], "1s", "--shard-offset 1")),
     );
     Box::pin(check_pipeline(&mut cluster)).await;
 }
 
-async fn describe(broker: &Broker, topic: &str) -> TopicDescription {
+pub(super) async fn describe(broker: &Broker, topic: &str) -> TopicDescription {
     broker.admin().await.topic(topic.parse().unwrap()).await.unwrap()
 }
 
-async fn create_like(
-    broker: &Broker,
-    topic: &str,
-    partitions: u32,
-    like: &str,
-) -> Result<TopicDescription, Error> {
-    let create = json!({"topic": topic, "partitions": partitions, "like": like});
-    broker.admin().await.call(serde_json::from_value::<ops::TopicCreate>(create).unwrap()).await
-}
-
 /// Deploys the scripted consumer.
-async fn deploy(broker: &Broker, name: &str, flags: &str) {
+pub(super) async fn deploy(broker: &Broker, name: &str, flags: &str) {
     broker.deploy(name, World::Consumer, &guest("scripted").await, flags).await;
 }
 
 /// Produces `PARTITION COMMAND` to each of the first partitions.
-async fn send_to_each(broker: &Broker, topic: &str, partitions: u32, command: &str) {
+pub(super) async fn send_to_each(broker: &Broker, topic: &str, partitions: u32, command: &str) {
     let records =
         (0..partitions).map(|at| (at, record(&format!("k{at}"), format!("{at} {command}"))));
     pipeline::send(&broker.client().await, topic, records.collect()).await;
 }
 
 /// Waits until a topic has at least `count` records, and returns all values by partition and offset.
-async fn wait_for_values(broker: &Broker, topic: &str, count: usize) -> Vec<String> {
+pub(super) async fn wait_for_values(broker: &Broker, topic: &str, count: usize) -> Vec<String> {
     let admin = broker.admin().await;
     until(&format!("{topic} has {count} records"), async || {
         let found = admin.topic(topic.parse().unwrap()).await.unwrap();
@@ -76,7 +64,7 @@ async fn wait_for_values(broker: &Broker, topic: &str, count: usize) -> Vec<Stri
 }
 
 /// Waits until a topic has exactly these values, in any order.
-async fn expect_values(broker: &Broker, topic: &str, expected: &[&str]) {
+pub(super) async fn expect_values(broker: &Broker, topic: &str, expected: &[&str]) {
     let mut values = wait_for_values(broker, topic, expected.len()).await;
     values.sort();
     let mut expected = expected.to_vec();
@@ -87,45 +75,34 @@ async fn expect_values(broker: &Broker, topic: &str, expected: &[&str]) {
 async fn check_placement(broker: &Broker) {
     for (topic, flags, shards) in [
         ("even", "--partitions 4", &BOTH[..]),
-        ("odd", "--partitions 3", &[][..]),
+        ("odd", "--partitions 3", &BOTH[..]),
         ("deduped", "--partitions 4 --dedupe-window 5m", &[][..]),
-        ("zero", "--partitions 4 --shard 0", &[][..]),
-        ("one", "--partitions 4 --shard 1", &[][..]),
+        ("zero", "--partitions 4 --no-spread", &[][..]),
+        ("one", "--partitions 4 --shard-offset 1 --no-spread", &[][..]),
     ] {
         broker.run(&format!("topic create {topic} {flags}")).await.ok();
         assert_eq!(describe(broker, topic).await.shards, shards, "{topic}");
-    }
-    for (like, shards) in [("even", BOTH), ("zero", [ShardId(0); 2]), ("one", [ShardId(1); 2])] {
-        let topic = format!("like-{like}");
-        create_like(broker, &topic, 2, like).await.unwrap();
-        let found = describe(broker, &topic).await;
-        assert_eq!([0, 1].map(|partition| found.shard_of(partition).unwrap()), shards, "{topic}");
     }
     send_to_each(broker, "even", 4, "none").await;
     assert_eq!(broker.values("even").await, ["0 none", "1 none", "2 none", "3 none"]);
 }
 
 async fn check_rejected_topics(broker: &Broker) {
-    for (like, expected) in [("even", "must be a multiple of 2"), ("missing", "does not exist")] {
-        let error = create_like(broker, "rejected", 3, like).await.unwrap_err().to_string();
-        assert!(error.contains(expected), "{error}");
-    }
-    assert!(!broker.has_topic("rejected").await);
     for (line, expected) in [
-        ("topic alter even --partitions 5 --yes", "must be a multiple of 2"),
         ("topic alter even --dedupe-window 5m", "cannot detect each other's duplicates"),
-        ("topic move even --shard 1", "spread over shards"),
+        ("topic create rejected --remove-processed --shard-offset 1", "shard 0"),
+        ("topic create rejected --shard-offset 64", "63"),
     ] {
         broker.run(line).await.rejected(1, expected);
     }
 }
 
 async fn check_rejected_deployments(broker: &Broker) {
-    broker.run("topic create far.timers --shard 1").await.ok();
-    let misplaced = "where its sources and its dead-letter topic must be";
+    broker.run("topic create far.timers --shard-offset 1").await.ok();
+    let misplaced = "shard offset";
     for (name, flags, expected) in [
         ("scripted", "--on zero --on one", misplaced),
-        ("scripted", "--on even --on zero", misplaced),
+        ("scripted", "--on even --on zero", "spread"),
         ("scripted", "--on even --dlq one", misplaced),
         ("scripted", "--on zero --out far.timers", "named like the timers of a stream module"),
         ("scripted", "--on even --idempotency key", "cannot detect each other's duplicates"),
@@ -143,22 +120,16 @@ async fn check_rejected_deployments(broker: &Broker) {
 async fn check_rejected_readers(broker: &Broker) {
     deploy(broker, "writer", "--on even --out zero").await;
     let component = guest("scripted").await;
-    let router =
-        broker.try_deploy("rejected", World::Router, &component, "--on zero --out like-zero");
+    let router = broker.try_deploy("rejected", World::Router, &component, "--on zero --out routed");
     router.await.rejected(1, "a router sees only produced records");
-    let bind = "binding create second --on zero --to like-zero";
-    let refusing = broker.run(&format!("{bind} --unrouted refuse")).await;
-    refusing.rejected(1, "a binding cannot reject them as unrouted");
-    broker.run("binding create first --on even --to zero").await.ok();
-    broker.run(bind).await.rejected(1, "a chain of bindings");
 }
 
 /// Whichever comes first, the binding has its output: the deletion fails, or the deploy creates the topic again.
 async fn check_deletion_during_a_deploy(broker: &Broker) {
-    broker.run("topic create racing --shard 1").await.ok();
+    broker.run("topic create racing --shard-offset 1").await.ok();
     for round in 0..4 {
         let output = format!("raced{round}");
-        broker.run(&format!("topic create {output} --shard 0")).await.ok();
+        broker.run(&format!("topic create {output}")).await.ok();
         let bind = format!("binding create {output} --on racing --to {output}");
         let delete = format!("topic delete {output} --yes");
         let (bound, _) = tokio::join!(broker.run(&bind), broker.run(&delete));
@@ -167,10 +138,12 @@ async fn check_deletion_during_a_deploy(broker: &Broker) {
     }
 }
 
-/// Each second deploy follows at once, before the shard of the first has published it.
 async fn check_rules_between_shards(broker: &Broker) {
     for (topic, shard) in [("left", 0), ("right", 1), ("ping", 0), ("pong", 1)] {
-        broker.run(&format!("topic create {topic} --partitions 1 --shard {shard}")).await.ok();
+        broker
+            .run(&format!("topic create {topic} --partitions 1 --shard-offset {shard}"))
+            .await
+            .ok();
     }
     broker.create_topic("wide", 2).await;
     let (scripted, stream) = (guest("scripted").await, guest("stream").await);
@@ -187,15 +160,22 @@ async fn check_rules_between_shards(broker: &Broker) {
         broker.run("binding create rightward --on left --to right"),
         broker.run("binding create leftward --on right --to left"),
     );
-    let rejected = if forth.code == Some(0) { back } else { forth };
-    rejected.rejected(1, "a chain of bindings");
+    forth.ok();
+    back.ok();
+    // A cycle ends at the topic that a record has already passed.
+    for topic in ["left", "right"] {
+        broker.produce(topic, &[format!("{topic} none")]).await;
+    }
+    for topic in ["left", "right"] {
+        expect_values(broker, topic, &["left none", "right none"]).await;
+    }
 }
 
 /// The source has a partition in each shard, so one record stays in its shard and one does not.
 async fn check_binding_and_delayed_output(broker: &Broker) {
     broker.create_topic("source", 2).await;
     for topic in ["copies", "delayed"] {
-        broker.run(&format!("topic create {topic} --shard 1")).await.ok();
+        broker.run(&format!("topic create {topic} --shard-offset 1")).await.ok();
     }
     broker.run("binding create copy --on source --to copies").await.ok();
     deploy(broker, "delay", "--on source --out delayed --from earliest").await;
@@ -276,9 +256,12 @@ async fn check_restored_source(broker: &Broker) {
 }
 
 async fn check_full_target(broker: &Broker) {
-    broker.run("topic create feed --shard 0").await.ok();
-    broker.run("topic create free --shard 1").await.ok();
-    broker.run("topic create full --shard 1 --retention-bytes 300 --on-full reject").await.ok();
+    broker.run("topic create feed").await.ok();
+    broker.run("topic create free --shard-offset 1").await.ok();
+    broker
+        .run("topic create full --shard-offset 1 --retention-bytes 300 --on-full reject")
+        .await
+        .ok();
     let mut fillers = 0;
     loop {
         let result = broker.run("produce full x").await;

@@ -8,7 +8,7 @@ use logmill_wire::{ReplayDescription, ReplayId, ReplayMode, ReplayRequest, Repla
 
 use crate::PROGRAM;
 
-async fn replay(broker: &Broker, request: ReplayRequest) -> ReplayDescription {
+pub(super) async fn replay(broker: &Broker, request: ReplayRequest) -> ReplayDescription {
     let admin = broker.admin().await;
     let replay = admin.call(ops::ReplayStart(request)).await.unwrap().replay;
     let ended = until("the replay has ended", async || {
@@ -27,7 +27,7 @@ async fn replays_and_rebuilds_cover_all_shards() {
     let client = broker.client().await;
     let admin = broker.admin().await;
     broker.run("topic create in --partitions 2").await.ok();
-    broker.run("topic create out --shard 0").await.ok();
+    broker.run("topic create out").await.ok();
     let component = guest("stateful").await;
     let flags = "--on in --out out --from earliest --config step=10";
     broker.deploy("r", World::Consumer, &component, flags).await;
@@ -79,7 +79,7 @@ async fn replays_and_rebuilds_cover_all_shards() {
 /// The part in shard 1 would forward records to a binding that can no longer reject them.
 async fn check_former_output(broker: &Broker, component: &Path) {
     for topic in ["guarded", "routed"] {
-        broker.run(&format!("topic create {topic} --shard 0")).await.ok();
+        broker.run(&format!("topic create {topic}")).await.ok();
     }
     for flags in ["--on in --out guarded", "--on in --out out"] {
         broker.deploy("former", World::Consumer, component, flags).await;

@@ -104,11 +104,11 @@ async fn traces_and_metrics_cover_all_shards() {
 async fn traces_follow_copies_and_dedupe_windows(broker: &Broker, client: &Client) {
     const PATH: [&str; 5] = ["raw", "wide", "wider", "once", "last"];
     for command in [
-        "topic create raw --partitions 1 --shard 0",
+        "topic create raw --partitions 1",
         "topic create wide --partitions 2",
         "topic create wider --partitions 2",
-        "topic create once --partitions 1 --shard 1 --dedupe-window 1h",
-        "topic create last --partitions 1 --shard 0",
+        "topic create once --partitions 1 --shard-offset 1 --dedupe-window 1h",
+        "topic create last --partitions 1",
         "binding create widen --on raw --to wide",
         "binding create again --on wide --to wider",
         "binding create back --on once --to last",

@@ -82,8 +82,6 @@ impl Cluster for Directory {
         self.contents.subscribe()
     }
 
-    fn add_shard(&self, _: ShardId) {}
-
     fn is_reachable(&self) -> bool {
         true
     }
@@ -145,7 +143,7 @@ impl Network {
         Arc::clone(&self.directory) as _
     }
 
-    /// A shard that has yet to apply the definitions that the first one has published.
+    /// A shard that has yet to apply the definitions that the controller shard has published.
     pub(super) fn outdated_shard(&self) -> Option<ShardId> {
         let published =
             self.directory.contents.borrow().get(&ShardId::CONTROLLER).map(|first| first.revision);
@@ -241,8 +239,8 @@ impl ShardLinks for Links {
         request: PeerRequest,
     ) -> TaskFuture<'_, Result<PeerResponse, Fault>> {
         let network = &self.network;
-        if let PeerRequest::Definitions(shard, progress) = &request {
-            network.applied.lock().unwrap().insert(*shard, progress.applied);
+        if let PeerRequest::Definitions(_, Some(progress)) = &request {
+            network.applied.lock().unwrap().insert(progress.shard, progress.applied);
         }
         Box::pin(async move {
             match network.fate(self.from, to, &request) {

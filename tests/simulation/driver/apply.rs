@@ -1,6 +1,6 @@
 //! The requests of `logmill apply`: a plan, and then the whole specification with an owner.
 
-use logmill_model::{Owner, ShardId};
+use logmill_model::Owner;
 use logmill_service::Handler;
 use logmill_wire::Plan;
 
@@ -36,24 +36,23 @@ impl Comparison {
 }
 
 impl Driver {
-    /// Checks the plan of a resource in `home`, which `request` requests for an owner. Returns whether the change
+    /// Checks the plan of a resource, which `request` requests for an owner. Returns whether the change
     /// needs confirmation. Unless the resource is unchanged, this takes snapshots.
     pub(super) async fn plan<O: Handler<Response = Plan>>(
         &mut self,
-        home: ShardId,
         request: impl Fn(Option<Owner>) -> O,
         is_owned: bool,
         expected: Comparison,
     ) -> Checked<bool> {
         let other = owner(true).map(|own| Owner { environment: "other".parse().unwrap(), ..own });
-        let foreign = self.broker.call_in(home, request(other)).await;
+        let foreign = self.broker.call(request(other)).await;
         ensure!(foreign.is_err() == is_owned, "only an owner excludes others", "{foreign:?}");
-        let plan = self.broker.call_in(home, request(owner(true))).await?;
+        let plan = self.broker.call(request(owner(true))).await?;
         let found = Comparison::new(plan.exists.then_some(plan.changed.len()), 0);
         ensure!(found == expected, "a plan finds exactly the changes", "{expected:?}: {plan:?}");
         if expected != Comparison::Unchanged {
             self.settle().await?;
-            let again = self.broker.call_in(home, request(owner(true))).await?;
+            let again = self.broker.call(request(owner(true))).await?;
             ensure!(
                 (again.exists, &again.changed) == (plan.exists, &plan.changed),
                 "a plan changes nothing",

@@ -2,8 +2,8 @@
 
 use logmill_model::{
     Backoff, DeadLetterRoute, DeploymentName, DeploymentPatch, DeploymentSpec, FilterPolicyScope,
-    ModuleDigest, ModuleLimits, Order, OutputGrant, Owner, RecordConditions, RecordSelection,
-    RouteTarget, StartPosition, Unrouted, World,
+    ModuleLimits, Order, OutputGrant, Owner, RecordConditions, RecordSelection, RouteTarget,
+    StartPosition, Unrouted, World,
 };
 use logmill_service::{ErrorCode, Fault, ops};
 use logmill_wire::{
@@ -78,6 +78,7 @@ fn webhook(name: &str, spec: Spec, layout: Layout, owner: Option<Owner>) -> Box<
         order,
         headers: Vec::new(),
         paused: false,
+        shard_offset: None,
         owner,
     })
 }
@@ -128,14 +129,6 @@ impl Driver {
         self.model.deployments.get_mut(name).unwrap()
     }
 
-    pub(super) async fn upload(
-        &self,
-        place: Place,
-        module: ops::ModuleUpload,
-    ) -> Result<ModuleDigest, Fault> {
-        self.broker.upload(&self.model.layout.shards_of(place), module).await
-    }
-
     /// The request that deploys a revision.
     async fn request(
         &self,
@@ -145,7 +138,6 @@ impl Driver {
         via: Via,
     ) -> Result<DeployRequest, Fault> {
         let complete = via == Via::Apply;
-        let place = self.place(spec.on);
         let mut patch = patch(spec, self.model.layout, revision == 0 || complete);
         let expression = (spec.selects && revision.is_multiple_of(2)).then(|| CONDITION.to_owned());
         let request = match spec.kind {
@@ -172,7 +164,7 @@ impl Driver {
             }
             Kind::Webhook => unreachable!("a webhook has its own operations"),
             Kind::Consumer | Kind::Router => {
-                let digest = self.upload(place, module::upload(spec.kind)).await?;
+                let digest = self.broker.upload(module::upload(spec.kind)).await?;
                 patch.config = Some(config(name, spec, revision));
                 // The deadline is real time, and the machine may be busy.
                 patch.deadline_ms = Some(60_000);
@@ -197,8 +189,7 @@ impl Driver {
         confirmed: bool,
     ) -> Result<u32, Fault> {
         let request = DeployRequest { confirmed, ..self.request(name, spec, revision, via).await? };
-        let home = self.place(spec.on).home();
-        let deploy = self.broker.call_in(home, ops::ModuleDeploy(Box::new(request)));
+        let deploy = self.broker.call(ops::ModuleDeploy(Box::new(request)));
         let is_probed = spec.kind == Kind::Binding && !self.model.may_block(spec.on);
         tokio::select! {
         deployed = deploy => Ok(deployed?.version),
@@ -274,15 +265,14 @@ impl Driver {
         expected: Comparison,
     ) -> Checked<bool> {
         let is_owned = self.model.deployments.get(name).is_some_and(|known| known.is_owned);
-        let place = self.place(spec.on);
         if spec.kind == Kind::Webhook {
             let layout = self.model.layout;
             let request = |owner| ops::WebhookPlan(webhook(name, spec, layout, owner));
-            return self.plan(place.home(), request, is_owned, expected).await;
+            return self.plan(request, is_owned, expected).await;
         }
         let deploy = self.request(name, spec, revision, Via::Apply).await?;
         let request = |owner| ops::ModulePlan(Box::new(DeployRequest { owner, ..deploy.clone() }));
-        self.plan(place.home(), request, is_owned, expected).await
+        self.plan(request, is_owned, expected).await
     }
 
     pub(super) async fn create(&mut self, name: &str, spec: Spec, via: Via) -> Checked {
@@ -290,9 +280,12 @@ impl Driver {
             return Ok(());
         }
         let is_misplaced = self.model.is_misplaced(spec) || self.model.lacks_records(spec);
-        let may_be_rejected = self.model.would_feed_router(&Deployment::new(spec, 0));
+        let bypasses_window = self.model.would_bypass_window(Some(spec), None);
+        let may_be_rejected =
+            bypasses_window || self.model.would_feed_router(&Deployment::new(spec, 0));
         // Even the plan of a route to a router is rejected.
-        let via = if is_misplaced || (spec.routes && may_be_rejected) { Via::Command } else { via };
+        let has_no_plan = is_misplaced || bypasses_window || (spec.routes && may_be_rejected);
+        let via = if has_no_plan { Via::Command } else { via };
         let confirmed =
             via == Via::Command || self.plan_revision(name, spec, 0, Comparison::Missing).await?;
         let version = match spec.kind {
@@ -406,7 +399,7 @@ impl Driver {
             return Ok(());
         }
         let place = self.place(self.model.deployments[name].spec.on);
-        let digest = self.upload(place, module::upload(Kind::Consumer)).await?;
+        let digest = self.broker.upload(module::upload(Kind::Consumer)).await?;
         let mut request = DeployRequest::new(parsed(name), digest);
         request.patch.on = Some(vec![anchor(place)]);
         let deployed = self.broker.call(ops::ModuleDeploy(Box::new(request))).await;

@@ -123,7 +123,7 @@ impl Driver {
         for topic in 0..TOPICS {
             self.mark(topic, feature);
             // A router rejects records while it is being compiled, and a replica until it is known to be current.
-            if has_router || self.model.layout.is_spread(topic) {
+            if has_router || self.place(topic) != Place::FIRST {
                 self.model.timers.excuse(topic, self.model.now_ms);
             }
         }

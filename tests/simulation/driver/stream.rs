@@ -120,7 +120,7 @@ impl Driver {
 
     async fn create_follower(&self) -> Checked {
         self.create_topic(topic(LATE), Place::FIRST).await?;
-        let digest = self.upload(Place::FIRST, module::upload_stream()).await?;
+        let digest = self.broker.upload(module::upload_stream()).await?;
         let patch = DeploymentPatch {
             on: Some(vec![topic(REPORTS)]),
             out: Some(vec![OutputGrant { alias: Some("out".to_owned()), topic: topic(LATE) }]),
@@ -142,8 +142,7 @@ impl Driver {
 
     /// Deploys the current revision, which also resumes the module.
     async fn deploy_stream(&mut self) -> Checked {
-        let place = self.model.layout.streams;
-        let digest = self.upload(place, module::upload_stream()).await?;
+        let digest = self.broker.upload(module::upload_stream()).await?;
         let Stream { spec, revision, .. } = *self.stream();
         let request = DeployRequest {
             world: Some(World::Consumer),
@@ -151,7 +150,7 @@ impl Driver {
             confirmed: true,
             ..DeployRequest::new(parsed(NAME), digest)
         };
-        self.broker.call_in(place.home(), ops::ModuleDeploy(Box::new(request))).await?;
+        self.broker.call(ops::ModuleDeploy(Box::new(request))).await?;
         self.stream().is_paused = false;
         Ok(())
     }

@@ -32,7 +32,7 @@ pub(super) fn anchor(place: Place) -> TopicName {
     match place {
         Place::FIRST => "anchor".parse().unwrap(),
         Place::In(shard) => format!("anchor{shard}").parse().unwrap(),
-        Place::Spread => "anchors".parse().unwrap(),
+        Place::Spread(offset) => format!("anchors{offset}").parse().unwrap(),
     }
 }
 
@@ -103,16 +103,11 @@ impl Driver {
 
     /// Creates one partition in each shard of the place.
     pub(super) fn creation(&self, topic: TopicName, place: Place) -> ops::TopicCreate {
-        let is_pinned = self.model.layout.is_cluster() && place != Place::Spread;
-        ops::TopicCreate {
-            topic,
-            partitions: self.width(place) as u32,
-            policy: TopicPolicy::default(),
-            shard: is_pinned.then_some(place.home()),
-            owner: None,
-            like: None,
-            kafka_settings: Default::default(),
-            labels: Default::default(),
+        let request =
+            ops::TopicCreate::new(topic, self.width(place) as u32, TopicPolicy::default());
+        match self.model.layout.is_cluster() {
+            true => ops::TopicCreate { placement: place.into(), ..request },
+            false => request,
         }
     }
 
@@ -258,9 +253,7 @@ impl Driver {
         }
         if self.model.timers.crons.remove(&topic).is_some() {
             let name = format!("cron{topic}").parse().unwrap();
-            self.broker
-                .call_in(self.place(topic).home(), ops::CronDelete { name, owner: None })
-                .await?;
+            self.broker.call(ops::CronDelete { name, owner: None }).await?;
         }
         match input {
             Some(input) => self.create_cron(topic, input, false).await,
@@ -270,7 +263,7 @@ impl Driver {
 
     async fn create_cron(&mut self, topic: usize, input: &Input, is_owned: bool) -> Checked {
         let entry = cron_entry(self.model.layout, topic, input, owner(is_owned));
-        self.broker.call_in(self.place(topic).home(), ops::CronCreate(Box::new(entry))).await?;
+        self.broker.call(ops::CronCreate(Box::new(entry))).await?;
         let cron = Cron { content: input.into(), last_ms: self.model.now_ms, is_owned };
         self.model.timers.crons.insert(topic, cron);
         Ok(())
@@ -278,22 +271,20 @@ impl Driver {
 
     /// The model keeps the time of a replaced entry, so it still expects each occurrence once.
     async fn apply_cron(&mut self, topic: usize, input: &Input) -> Checked {
-        let home = self.place(topic).home();
         let layout = self.model.layout;
         let entry = |owner| Box::new(cron_entry(layout, topic, input, owner));
         let request = |owner| ops::CronPlan(entry(owner));
         let known = self.model.timers.crons.get(&topic);
         let expected = Comparison::new(known.map(|cron| &cron.content), &input.into());
-        self.plan(home, request, known.is_some_and(|cron| cron.is_owned), expected).await?;
+        self.plan(request, known.is_some_and(|cron| cron.is_owned), expected).await?;
         match self.model.timers.crons.get_mut(&topic) {
             Some(cron) => {
-                self.broker.call_in(home, ops::CronReplace(entry(owner(true)))).await?;
+                self.broker.call(ops::CronReplace(entry(owner(true)))).await?;
                 cron.content = input.into();
             }
             None => self.create_cron(topic, input, true).await?,
         }
-        self.plan(home, request, self.model.timers.crons[&topic].is_owned, Comparison::Unchanged)
-            .await?;
+        self.plan(request, self.model.timers.crons[&topic].is_owned, Comparison::Unchanged).await?;
         self.mark(topic, Feature::Apply);
         Ok(())
     }
@@ -306,6 +297,15 @@ impl Driver {
             self.consume(topic, 0).await?;
         }
         match via {
+            _ if policy.dedupe && self.model.would_bypass_window(None, Some(topic)) => {
+                match self
+                    .change_topic(topic, settings(policy, false).as_change(), None, true)
+                    .await
+                {
+                    Err(fault) if fault.code == ErrorCode::DeploymentRejected => return Ok(()),
+                    changed => changed?,
+                }
+            }
             Via::Command => {
                 self.change_topic(topic, settings(policy, false).as_change(), None, true).await?
             }
@@ -318,7 +318,7 @@ impl Driver {
     }
 
     async fn apply_topic(&mut self, topic: usize, policy: Policy, count: usize) -> Checked {
-        let (home, partitions) = (self.place(topic).home(), count as u32);
+        let partitions = count as u32;
         let layout = self.model.layout;
         let specified = settings(policy, layout.route_only[topic]);
         let request = |owner| ops::TopicPlan {
@@ -327,7 +327,7 @@ impl Driver {
             policy: specified,
             kafka_settings: Default::default(),
             labels: Default::default(),
-            shard: None,
+            placement: Default::default(),
             webhook: None,
             owner,
         };
@@ -335,31 +335,30 @@ impl Driver {
         let is_owned = known.is_owned;
         let expected =
             Comparison::new(Some((known.policy, known.partitions.len())), (policy, count));
-        let confirmed = self.plan(home, request, is_owned, expected).await?;
+        let confirmed = self.plan(request, is_owned, expected).await?;
         self.change_topic(topic, specified.as_change(), Some(partitions), confirmed).await?;
-        self.plan(home, request, is_owned, Comparison::Unchanged).await?;
+        self.plan(request, is_owned, Comparison::Unchanged).await?;
         self.mark(topic, Feature::Apply);
         Ok(())
     }
 
     pub(super) async fn add_partition(&mut self, topic: usize, via: Via) -> Checked {
         let count = self.model.topics[topic].partitions.len();
-        let step = self.width(self.place(topic));
-        if count < PARTITIONS_MAX * step {
+        if count < PARTITIONS_MAX * self.width(self.place(topic)) {
             match via {
                 Via::Command => {
-                    let partitions = Some((count + step) as u32);
+                    let partitions = Some((count + 1) as u32);
                     self.change_topic(topic, PolicyChange::default(), partitions, true).await?;
                 }
                 Via::Apply => {
-                    self.apply_topic(topic, self.model.topics[topic].policy, count + step).await?
+                    self.apply_topic(topic, self.model.topics[topic].policy, count + 1).await?
                 }
             }
             let Topic { partitions, committed, .. } = &mut self.model.topics[topic];
-            partitions.resize_with(count + step, Partition::default);
+            partitions.resize_with(count + 1, Partition::default);
             // A group that reads the topic reads the new partition from its first record.
             if !committed.is_empty() {
-                committed.extend((count..count + step).map(|partition| (partition as u32, 0)));
+                committed.insert(count as u32, 0);
             }
             self.mark(topic, Feature::Partitions);
         }
@@ -372,7 +371,7 @@ impl Driver {
         change: PolicyChange,
         partitions: Option<u32>,
         confirmed: bool,
-    ) -> Checked {
+    ) -> Result<(), Fault> {
         let topic = self.model.layout.topic_name(topic);
         let alter = ops::TopicAlter {
             topic,
@@ -406,14 +405,6 @@ impl Driver {
         let is_rejected = deleted.as_ref().is_err_and(|fault| fault.code == ErrorCode::TopicInUse);
         if self.model.deployments.values().any(|deployment| deployment.uses(topic)) {
             ensure!(is_rejected, "a topic in use is not deleted", "t{topic}: {deleted:?}");
-            return Ok(());
-        }
-        // The delayed output of a module may wait in another shard.
-        let is_output = |delayed: &Delayed| delayed.write.topic == topic && delayed.id.is_none();
-        if is_rejected
-            && self.model.layout.is_cluster()
-            && self.model.timers.delayed.iter().any(is_output)
-        {
             return Ok(());
         }
         deleted?;

@@ -17,10 +17,10 @@ pub(crate) fn is_available(feature: Feature) -> bool {
 /// The shard counts and places that seeds take in turn. Most deployments read `t0` or `t1`, and each of
 /// those has a later topic in the same place for its dead letters.
 const LAYOUTS: [(u16, [Place; TOPICS]); 5] = [
-    (2, [Spread; TOPICS]),
+    (2, [Spread(0); TOPICS]),
     (2, [In(0), In(1), In(0), In(1)]),
-    (2, [Spread, In(1), Spread, In(1)]),
-    (2, [In(1), Spread, In(1), Spread]),
+    (2, [Spread(1), In(1), Spread(1), In(1)]),
+    (2, [In(1), Spread(0), In(1), Spread(0)]),
     (3, [In(2), In(1), In(1), In(2)]),
 ];
 
@@ -34,7 +34,7 @@ struct Adapter {
 pub(crate) fn adapt(seed: u64, operations: Vec<Operation>) -> Vec<Operation> {
     let mut rng = Rng::from_seed(seed.rotate_left(32) ^ 1);
     let (shards, topics) = LAYOUTS[(seed % LAYOUTS.len() as u64) as usize];
-    let streams = if rng.once_in(2) { Spread } else { In(shards - 1) };
+    let streams = if rng.once_in(2) { Spread((seed % 2) as u16) } else { In(shards - 1) };
     let link_faults = (!rng.once_in(4)).then(|| rng.number());
     let layout = Layout { shards, topics, streams, link_faults, ..Layout::default() };
     let mut adapter = Adapter { rng, layout, routes: BTreeSet::new() };
@@ -44,10 +44,6 @@ pub(crate) fn adapt(seed: u64, operations: Vec<Operation>) -> Vec<Operation> {
             Operation::Apply(inner) => &mut **inner,
             operation => operation,
         };
-        // Other shards know a topic from its predecessor by the time of its creation.
-        if matches!(inner, Operation::Recreate { .. }) {
-            adapted.push(Operation::Advance { ms: 100 });
-        }
         if adapter.adapt(inner) {
             adapted.push(operation);
         }
@@ -70,7 +66,7 @@ impl Adapter {
             Operation::Crash { shard, .. } => {
                 *shard = self.rng.between(0, u64::from(layout.shards) - 1) as u16;
             }
-            Operation::Stream(StreamOperation::Create(spec)) if layout.streams == Spread => {
+            Operation::Stream(StreamOperation::Create(spec)) if layout.streams.is_spread() => {
                 spec.lanes = layout.shards.into();
             }
             _ => {}
@@ -79,7 +75,6 @@ impl Adapter {
     }
 
     fn adapt_lanes(&mut self, spec: &mut Spec) {
-        let topics = self.layout.topics;
         let is_spread = self.layout.is_spread(spec.on);
         // The model numbers the requests of a module, but each shard has numbers of its own.
         spec.http &= !is_spread;
@@ -89,6 +84,8 @@ impl Adapter {
         }
         spec.claims &= !is_spread;
         let mut candidates = [spec.dlq].into_iter().chain(spec.on + 1..TOPICS);
-        spec.dlq = candidates.find(|dlq| topics[*dlq] == topics[spec.on]).unwrap_or(spec.dlq);
+        spec.dlq = candidates
+            .find(|dlq| self.layout.takes_dead_letters(*dlq, spec.on))
+            .unwrap_or(spec.dlq);
     }
 }

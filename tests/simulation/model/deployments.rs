@@ -1,6 +1,6 @@
 //! Deployments: their versions, dead letters and counts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{Counts, Offset, ShardId};
 use logmill_wire::{BrokerStatus, DeploymentDescription, DeploymentStatus};
@@ -215,18 +215,44 @@ impl Model {
     /// Whether a new deployment could not keep its guarantees across shards. The broker must reject that.
     pub(crate) fn is_misplaced(&self, new: Spec) -> bool {
         let layout = self.layout;
-        let shards = |spec: Spec| layout.shards_of(layout.topics[spec.on]);
-        let conflicts = |writer: Spec, reader: Spec| {
+        let bypasses = |writer: Spec, reader: Spec| {
             let has_outputs = !matches!(writer.kind, Kind::Queue | Kind::Webhook);
-            let is_forwarded = shards(writer).iter().any(|shard| !shards(reader).contains(shard));
-            let is_chain = (writer.kind, reader.kind) == (Kind::Binding, Kind::Binding);
-            let bypasses = reader.kind == Kind::Router && shards(writer) != shards(reader);
-            has_outputs && writer.to == reader.on && (bypasses || (is_chain && is_forwarded))
+            has_outputs
+                && reader.kind == Kind::Router
+                && writer.to == reader.on
+                && layout.topics[writer.on] != layout.topics[reader.on]
         };
         let mut others = self.deployments.values().map(|other| other.spec);
-        (new.kind.has_lanes() && layout.topics[new.on] != layout.topics[new.dlq])
+        (new.kind.has_lanes() && !layout.takes_dead_letters(new.dlq, new.on))
             || (new.claims && layout.is_spread(new.on))
-            || others.any(|other| conflicts(new, other) || conflicts(other, new))
+            || others.any(|other| bypasses(new, other) || bypasses(other, new))
+    }
+
+    /// Whether bindings lead to a topic both through a dedupe window and past it, with a `new` deployment or a new
+    /// `window`. A cluster may reject that.
+    pub(crate) fn would_bypass_window(&self, new: Option<Spec>, window: Option<usize>) -> bool {
+        let specs = self.deployments.values().map(|other| other.spec).chain(new);
+        let bindings = specs.filter(|spec| spec.kind == Kind::Binding);
+        let edges: BTreeSet<_> = bindings.map(|spec| (spec.on, spec.to)).collect();
+        // One pass is enough, since each binding leads to a later topic.
+        let reach = |from: usize, end: Option<usize>| {
+            let mut reached = BTreeSet::from([from]);
+            for (on, to) in &edges {
+                if reached.contains(on) && Some(*on) != end {
+                    reached.insert(*to);
+                }
+            }
+            reached
+        };
+        let is_bypassed = |at: usize| {
+            (0..at).any(|from| {
+                let mut beside = reach(from, Some(at));
+                beside.remove(&at) && !beside.is_disjoint(&reach(at, None))
+            })
+        };
+        let mut windows =
+            (0..self.topics.len()).filter(|at| self.topics[*at].policy.dedupe).chain(window);
+        self.layout.is_cluster() && windows.any(is_bypassed)
     }
 
     pub(super) fn check_deployments(&self, status: &BrokerStatus) -> Checked {

@@ -8,15 +8,13 @@ use std::time::Instant;
 use logmill_engine::{Principal, WaitReason};
 use logmill_model::{
     Backoff, DeliverySpec, DeploymentPatch, FailureAction, Record, RecordBatch, ShardId,
-    TopicPolicy,
 };
 use logmill_tests::DEADLINE;
-use logmill_wire::ops::TopicCreate;
 use logmill_wire::{DeployRequest, Disposition, QueuePoll};
 
 use super::{Driver, SHARDS, all_shards, deployment, drive, topic};
 use crate::driver::{module, panics};
-use crate::operation::LEASE_MS;
+use crate::operation::{LEASE_MS, Place};
 use crate::search::{only_seed, patience};
 use crate::violation::{Checked, ensure};
 
@@ -66,12 +64,8 @@ async fn scenario(driver: &mut Driver) -> Checked {
 }
 
 async fn set_up(driver: &Driver) -> Checked {
-    let shards = driver.shards();
-    let first = driver.engine(ShardId::CONTROLLER).unwrap();
     let name = topic("jobs");
-    let request = TopicCreate::new(name.clone(), u32::from(SHARDS), TopicPolicy::default());
-    Box::pin(first.topics().create_as(&Principal::Operator, request, true)).await?;
-    Box::pin(first.shards().wait_for_replicas(&shards)).await?;
+    driver.create("jobs", SHARDS.into(), Place::Spread(0)).await?;
     let patch = DeploymentPatch {
         on: Some(vec![name.clone()]),
         max_attempts: Some(DeliverySpec::UNLIMITED_ATTEMPTS),
@@ -79,9 +73,8 @@ async fn set_up(driver: &Driver) -> Checked {
         on_failure: Some(FailureAction::Drop),
         ..DeploymentPatch::default()
     };
-    let request = DeployRequest::queue(deployment("work"), Some(LEASE_MS), patch);
-    Box::pin(first.deployments().deploy(&Principal::Operator, request)).await?;
-    Box::pin(first.shards().wait_for_replicas(&shards)).await?;
+    driver.deploy(DeployRequest::queue(deployment("work"), Some(LEASE_MS), patch)).await?;
+    driver.wait_for_replicas().await?;
     let records: Vec<_> = (0..RECORDS).map(|_| Record::default()).collect();
     for shard in all_shards() {
         let engine = driver.engine(shard).unwrap();

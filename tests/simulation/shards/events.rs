@@ -5,8 +5,10 @@ use std::hash::{BuildHasher, RandomState};
 
 use logmill_tests::{rounds, soaks};
 
+use super::{Driver, SHARDS, drive};
 use crate::driver::{module, panics};
 use crate::search::only_seed;
+use crate::violation::Checked;
 
 const SEEDS_MAX: u64 = 20;
 
@@ -47,4 +49,20 @@ pub(super) fn cover(
     let counts = &events.0;
     eprintln!("{scenario}, {seeds} seeds from {first}: {counts:?}");
     if events.is_covered() { Ok(()) } else { Err(format!("not all events occurred: {counts:?}")) }
+}
+
+/// Like [`cover`], for a scenario that begins with three running shards whose requests fail at random. It gets its seed.
+pub(super) fn cover_on_shards(
+    name: &str,
+    least: u64,
+    events: &[&'static str],
+    scenario: impl AsyncFn(&mut Driver, u64, &mut Events) -> Checked,
+) -> Result<(), String> {
+    cover(name, least, events, |seed, events| {
+        drive(seed, SHARDS, async |driver: &mut Driver| {
+            driver.start_all().await?;
+            driver.begin_faults();
+            Box::pin(scenario(driver, seed, events)).await
+        })
+    })
 }

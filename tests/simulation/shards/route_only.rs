@@ -4,14 +4,14 @@ pub(crate) mod input_order;
 
 use std::time::Instant;
 
-use logmill_engine::{Principal, Produce};
-use logmill_model::{Record, RecordBatch, ShardId, TopicPolicy};
+use logmill_model::{ShardId, TopicPolicy};
 use logmill_tests::DEADLINE;
-use logmill_wire::ops::TopicCreate;
 
-use super::{Driver, SHARDS, all_shards, binding, drive, read, topic};
+use super::requests::scripted;
+use super::{Driver, SHARDS, binding, drive};
 use crate::driver::{module, panics};
 use crate::model::topics::Content;
+use crate::operation::Place;
 use crate::search::{only_seed, patience};
 use crate::violation::{Checked, ensure};
 
@@ -61,19 +61,11 @@ async fn scenario(driver: &mut Driver) -> Checked {
 }
 
 async fn set_up(driver: &Driver) -> Checked {
-    let shards = driver.shards();
-    let first = driver.engine(ShardId::CONTROLLER).unwrap();
-    let topics = first.topics();
-    for (name, route_only) in [("in", true), ("copies", false)] {
-        let policy = TopicPolicy { route_only, ..TopicPolicy::default() };
-        let request = TopicCreate::new(topic(name), PARTITIONS, policy);
-        Box::pin(topics.create_as(&Principal::Operator, request, true)).await?;
-    }
-    first.shards().wait_for_replicas(&shards).await?;
-    let request = binding("to-copies", "in", "copies");
-    Box::pin(first.deployments().deploy(&Principal::Operator, request)).await?;
-    first.shards().wait_for_replicas(&shards).await?;
-    Ok(())
+    let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
+    driver.create_with("in", PARTITIONS, Place::Spread(0), policy).await?;
+    driver.create("copies", PARTITIONS, Place::Spread(0)).await?;
+    driver.deploy(binding("to-copies", "in", "copies")).await?;
+    driver.wait_for_replicas().await
 }
 
 /// Produces a record to any partition, so that most are forwarded. No crash interrupts it.
@@ -83,33 +75,20 @@ async fn produce(
     acknowledged: &mut Vec<Content>,
 ) -> Checked<String> {
     let partition = driver.rng.between(0, u64::from(PARTITIONS) - 1) as u32;
-    let Some(engine) = driver.engine(shard) else { return Ok(format!("{shard} is down")) };
     let key = format!("r{}", driver.history.len());
-    let value = Some(format!("{key} pass").into());
-    let record = Record { key: Some(key.clone().into()), value, ..Record::default() };
-    let batches = vec![Produce::new(partition, RecordBatch::from_records([&record]).unwrap())];
-    let name = topic("in");
-    let request = async { engine.topics().produce_across(&name, batches).await?.await };
-    let is_acknowledged = driver.attempt(Box::pin(request)).await?;
+    let records = [scripted(&key, "pass")];
+    let is_acknowledged = driver.send(shard, "in", partition, &records).await?;
     if is_acknowledged {
-        acknowledged.push(Content::from(&record));
+        acknowledged.push(Content::from(&records[0]));
     }
     Ok(format!("produce {key} in {shard} to partition {partition}: {is_acknowledged}"))
 }
 
 async fn check(driver: &Driver, acknowledged: &[Content]) -> Checked {
-    let engines: Vec<_> = all_shards().filter_map(|shard| driver.engine(shard)).collect();
-    for engine in &engines {
-        let queues = engine.shards().queues();
-        ensure!(queues.is_empty(), "forwarding queues end empty", "{queues:?}");
-    }
+    driver.check_forwarded()?;
     for (name, expected) in [("in", &acknowledged[..0]), ("copies", acknowledged)] {
-        let record = engines[0].topics().record(&topic(name))?;
-        let mut found = Vec::new();
-        for partition in 0..PARTITIONS {
-            let shard = record.remote_shard(partition).unwrap_or(ShardId::CONTROLLER);
-            found.extend(read(&engines[usize::from(shard.0)], name, partition).await?.records);
-        }
+        let partitions = driver.read_topic(name).await?;
+        let found: Vec<_> = partitions.into_iter().flat_map(|found| found.records).collect();
         let matches =
             found.len() == expected.len() && expected.iter().all(|record| found.contains(record));
         let rule = "a route-only topic stores only copies, each once";

@@ -19,18 +19,16 @@ use logmill_engine::{
 };
 use logmill_model::{
     Backoff, DeploymentPatch, GroupName, Offset, Order, ProducerIdentity, ProducerStamp, Record,
-    RecordBatch, ShardId, StartPosition, TopicPolicy, TransactionalId, partition_of_key,
+    RecordBatch, ShardId, StartPosition, TransactionalId, partition_of_key,
 };
 use logmill_service::{ErrorCode, Fault};
 use logmill_tests::{DEADLINE, Rng};
-use logmill_wire::ops::TopicCreate;
 use logmill_wire::{DeployRequest, Disposition, QueuePoll, TopicPartition};
 
 use super::events::{Events, cover};
 use super::{Driver, binding, consumer, deployment, drive, read, topic};
-use crate::driver::module;
 use crate::model::topics::Content;
-use crate::operation::{BACKOFF_MS, Kind, LEASE_MS};
+use crate::operation::{BACKOFF_MS, Kind, LEASE_MS, Place};
 use crate::search::patience;
 use crate::violation::{Checked, Violation, ensure};
 use model::{Fate, Model, TOPICS};
@@ -177,18 +175,10 @@ impl Run<'_> {
     }
 
     async fn set_up(&self) -> Checked {
-        let first = self.driver.engine(ShardId::CONTROLLER).unwrap();
         for name in TOPICS.into_iter().chain(["count-dead", "work-dead"]) {
-            let request = TopicCreate::new(topic(name), PARTITIONS, TopicPolicy::default());
-            Box::pin(first.topics().create_as(&Principal::Operator, request, true)).await?;
+            self.driver.create(name, PARTITIONS, Place::Spread(0)).await?;
         }
-        self.wait_for_replicas(&first).await?;
-        let mut digest = None;
-        for shard in self.driver.shards() {
-            let engine = self.driver.engine(shard).unwrap();
-            let component = module::upload(Kind::Consumer).component;
-            digest = Some(Box::pin(engine.deployments().upload_module(component)).await?.digest);
-        }
+        let digest = self.driver.upload(Kind::Consumer).await?;
         let patch = DeploymentPatch {
             on: Some(vec![topic("copies")]),
             from: Some(StartPosition::Earliest),
@@ -200,23 +190,14 @@ impl Run<'_> {
         };
         let queue = DeployRequest::queue(deployment("work"), Some(LEASE_MS), patch);
         let requests = Vec::from([
-            consumer("count", "out", digest.unwrap(), 0),
+            consumer("count", "out", digest, 0),
             binding("to-copies", "in", "copies"),
             DeployRequest { confirmed: true, ..queue },
         ]);
         for request in requests {
-            Box::pin(first.deployments().deploy(&Principal::Operator, request)).await?;
-            self.wait_for_replicas(&first).await?;
+            self.driver.deploy(request).await?;
         }
-        Ok(())
-    }
-
-    async fn wait_for_replicas(&self, first: &Engine) -> Checked {
-        if self.driver.is_cluster() {
-            let shards = self.driver.shards();
-            Box::pin(first.shards().wait_for_replicas(&shards)).await?;
-        }
-        Ok(())
+        self.driver.wait_for_replicas().await
     }
 
     /// Commits in all shards while the second one is unreachable. The third must get the result anyway.

@@ -11,6 +11,7 @@
 //! | `later` | one output, delayed by 3,050 ms |
 //! | `call` | an HTTP request to the config `url`, if there is one; the response is the output |
 //! | `drop` | drops the record |
+//! | `trap` | traps |
 //! | `reject`, `fail`, `flaky` | a dead letter, an error, an error at the first attempt; `pass` with the config `fixed` |
 //!
 //! If a record has both `ttl` and `deliver-at`, they are application data, and its outputs copy them.
@@ -75,6 +76,7 @@ impl Consumer for Simulated {
             // Imports this like a Python module, so that a deploy on spread sources is not rejected for the claims.
             "imports" => return Ok(Verdict::drop(random::number().to_string())),
             "drop" => return Ok(Verdict::drop("scripted")),
+            "trap" => std::process::abort(),
             "reject" if !self.has("fixed") => return Ok(Verdict::dead_letter("scripted")),
             "fail" if !self.has("fixed") => return Err(Error::new("scripted")),
             "flaky" if !self.has("fixed") && message.attempt == 1 => {

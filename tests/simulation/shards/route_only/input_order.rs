@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use logmill_engine::{Principal, Produce};
+use logmill_engine::Produce;
 use logmill_model::{
     DeploymentPatch, OutputGrant, Record, RecordBatch, ShardId, TopicPolicy, World,
     partition_of_key,
@@ -11,10 +11,8 @@ use logmill_model::{
 use logmill_service::{Batches, Stored};
 use logmill_tests::pause;
 use logmill_wire::DeployRequest;
-use logmill_wire::ops::TopicCreate;
 
-use crate::driver::module;
-use crate::operation::Kind;
+use crate::operation::{Kind, Place};
 use crate::shards::events::{Events, cover};
 use crate::shards::{Driver, SHARDS, binding, deployment, drive, read, topic};
 use crate::violation::{Checked, ensure};
@@ -50,22 +48,14 @@ pub(crate) fn run() -> Result<(), String> {
 }
 
 async fn set_up(driver: &Driver, route_only: bool) -> Checked {
-    let shards = driver.shards();
-    let first = driver.engine(ShardId::CONTROLLER).unwrap();
     let source = ("in", SOURCE_PARTITIONS, route_only);
     for (name, partitions, route_only) in
         DESTINATIONS.map(|(name, _)| (name, PARTITIONS, false)).into_iter().chain([source])
     {
         let policy = TopicPolicy { route_only, ..TopicPolicy::default() };
-        let request = TopicCreate::new(topic(name), partitions, policy);
-        Box::pin(first.topics().create_as(&Principal::Operator, request, true)).await?;
+        driver.create_with(name, partitions, Place::Spread(0), policy).await?;
     }
-    let mut digest = None;
-    for shard in &shards {
-        let engine = driver.engine(*shard).unwrap();
-        let component = module::upload(Kind::Router).component;
-        digest = Some(Box::pin(engine.deployments().upload_module(component)).await?.digest);
-    }
+    let digest = driver.upload(Kind::Router).await?;
     let routers = ["outputs", "both"].map(|to| {
         let patch = DeploymentPatch {
             on: Some(vec![topic("in")]),
@@ -76,17 +66,14 @@ async fn set_up(driver: &Driver, route_only: bool) -> Checked {
             memory_bytes: Some(4 << 20),
             ..DeploymentPatch::default()
         };
-        let request = DeployRequest::new(deployment(&format!("route-{to}")), digest.unwrap());
+        let request = DeployRequest::new(deployment(&format!("route-{to}")), digest);
         DeployRequest { world: Some(World::Router), patch, confirmed: true, ..request }
     });
     let bindings = ["copies", "both"].map(|to| binding(&format!("bind-{to}"), "in", to));
     for request in Vec::from_iter(routers.into_iter().chain(bindings)) {
-        Box::pin(first.deployments().deploy(&Principal::Operator, request)).await?;
+        driver.deploy(request).await?;
     }
-    if driver.is_cluster() {
-        Box::pin(first.shards().wait_for_replicas(&shards)).await?;
-    }
-    Ok(())
+    driver.wait_for_replicas().await
 }
 
 /// A direct batch was received before the routers and bindings were deployed, so only its own topic gets it.
@@ -176,13 +163,10 @@ fn in_partition(inputs: &[Input], partition: u32) -> impl Iterator<Item = &Input
 }
 
 async fn check(driver: &Driver, inputs: &[Input]) -> Checked {
-    let first = driver.engine(ShardId::CONTROLLER).unwrap();
     for (name, prefixes) in DESTINATIONS {
-        let record = first.topics().record(&topic(name))?;
-        for partition in 0..PARTITIONS {
-            let shard = record.remote_shard(partition).unwrap_or(ShardId::CONTROLLER);
-            let found = read(&driver.engine(shard).unwrap(), name, partition).await?.records;
-            let mut found: Vec<_> = found.into_iter().map(|content| content.value).collect();
+        for (partition, found) in (0..).zip(driver.read_topic(name).await?) {
+            let mut found: Vec<_> =
+                found.records.into_iter().map(|content| content.value).collect();
             // The copy and the output of one record may have either order.
             found.chunks_mut(prefixes.len()).for_each(<[String]>::sort);
             let values = |&(_, number): &Input| {

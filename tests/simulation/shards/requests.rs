@@ -1,0 +1,165 @@
+//! The requests that the scenarios share. Definitions go to the controller shard, and do not wait for the others.
+
+use logmill_engine::{Engine, Principal, Produce};
+use logmill_model::{ModuleDigest, Record, RecordBatch, ShardId, TopicPolicy};
+use logmill_wire::DeployRequest;
+use logmill_wire::ops::TopicCreate;
+
+use super::model::Found;
+use super::{Driver, deployment, read, topic};
+use crate::driver::module;
+use crate::operation::{Kind, Place};
+use crate::violation::{Checked, ensure};
+
+/// A record for `tests/guests/simulated`, whose key is its ID.
+pub(super) fn scripted(id: &str, verb: &str) -> Record {
+    Record {
+        key: Some(id.to_owned().into()),
+        value: Some(format!("{id} {verb}").into()),
+        ..Record::default()
+    }
+}
+
+impl Driver {
+    pub(super) fn controller(&self) -> Engine {
+        self.engine(ShardId::CONTROLLER).unwrap()
+    }
+
+    pub(super) async fn create(&self, name: &str, partitions: u32, place: Place) -> Checked {
+        self.create_with(name, partitions, place, TopicPolicy::default()).await
+    }
+
+    pub(super) async fn create_with(
+        &self,
+        name: &str,
+        partitions: u32,
+        place: Place,
+        policy: TopicPolicy,
+    ) -> Checked {
+        let request = TopicCreate {
+            placement: place.into(),
+            ..TopicCreate::new(topic(name), partitions, policy)
+        };
+        Box::pin(self.controller().topics().create_as(&Principal::Operator, request)).await?;
+        Ok(())
+    }
+
+    pub(super) async fn delete_topic(&self, name: &str) -> Checked {
+        Ok(Box::pin(self.controller().topics().delete(&topic(name), None)).await?)
+    }
+
+    /// In a real cluster, the shards share their modules.
+    pub(super) async fn upload(&self, kind: Kind) -> Checked<ModuleDigest> {
+        let mut digest = None;
+        for shard in self.shards() {
+            let engine = self.engine(shard).unwrap();
+            let component = module::upload(kind).component;
+            digest = Some(Box::pin(engine.deployments().upload_module(component)).await?.digest);
+        }
+        Ok(digest.unwrap())
+    }
+
+    pub(super) async fn deploy(&self, request: DeployRequest) -> Checked {
+        Box::pin(self.controller().deployments().deploy(&Principal::Operator, request)).await?;
+        Ok(())
+    }
+
+    pub(super) async fn delete_deployment(&self, name: &str) -> Checked {
+        Box::pin(self.controller().deployments().delete(&deployment(name), None)).await?;
+        Ok(())
+    }
+
+    /// Lets time pass until all shards have applied all definitions.
+    pub(super) async fn wait_for_replicas(&self) -> Checked {
+        self.wait_for_shards(&self.shards()).await
+    }
+
+    pub(super) async fn wait_for_shards(&self, shards: &[ShardId]) -> Checked {
+        let controller = self.controller();
+        // Its deadline passes quickly, because time is skipped.
+        let wait = async || {
+            Ok(self.response(Box::pin(controller.shards().wait_for_replicas(shards))).await??)
+        };
+        self.eventually(wait).await
+    }
+
+    /// Produces in a shard to a partition of any. Returns whether that was acknowledged; otherwise it has no effect.
+    pub(super) async fn send(
+        &self,
+        shard: ShardId,
+        to: &str,
+        partition: u32,
+        records: &[Record],
+    ) -> Checked<bool> {
+        let Some(engine) = self.engine(shard) else { return Ok(false) };
+        let name = topic(to);
+        let batches = vec![Produce::new(partition, RecordBatch::from_records(records).unwrap())];
+        let request = async { engine.topics().produce_across(&name, batches).await?.await };
+        self.attempt(Box::pin(request)).await
+    }
+
+    /// Repeats [`send`](Self::send) until it is acknowledged.
+    pub(super) async fn store(
+        &self,
+        shard: ShardId,
+        to: &str,
+        partition: u32,
+        records: &[Record],
+    ) -> Checked {
+        let send = async || {
+            let is_stored = self.send(shard, to, partition, records).await?;
+            ensure!(is_stored, "a current shard accepts records", "{to}/{partition} in {shard}");
+            Ok(())
+        };
+        self.eventually(send).await
+    }
+
+    /// Reads each partition from the shard that the placement rule names.
+    pub(super) async fn read_topic(&self, name: &str) -> Checked<Vec<Found>> {
+        let first = &self.runs.iter().flatten().next().unwrap().engine;
+        let record = first.topics().record(&topic(name))?;
+        let offset = record.layout.placement.shard_offset;
+        let place =
+            if record.layout.placement.spread { Place::Spread(offset) } else { Place::In(offset) };
+        let mut partitions = Vec::new();
+        for partition in 0..record.partitions {
+            let engine = self.engine(place.shard_of(partition, self.runs.len() as u16)).unwrap();
+            partitions.push(read(&engine, name, partition).await?);
+        }
+        Ok(partitions)
+    }
+
+    /// The sorted IDs of a topic's records. An output has the ID of its input.
+    pub(super) async fn read_ids(&self, name: &str) -> Checked<Vec<String>> {
+        let records = self.read_topic(name).await?.into_iter().flat_map(|found| found.records);
+        let mut ids: Vec<_> = records
+            .map(|record| record.value.split([' ', '/']).next().unwrap().to_owned())
+            .collect();
+        ids.sort();
+        Ok(ids)
+    }
+
+    /// Fails while a running shard has records to forward.
+    pub(super) fn check_forwarded(&self) -> Checked {
+        for run in self.runs.iter().flatten() {
+            let queues = run.engine.shards().queues();
+            ensure!(queues.is_empty(), "forwarding queues end empty", "{queues:?}");
+        }
+        Ok(())
+    }
+
+    /// Lets time pass until nothing is left to forward, and each of these topics has exactly these records.
+    pub(super) async fn expect(&self, rule: &str, names: &[&str], ids: &[String]) -> Checked {
+        let mut ids = ids.to_vec();
+        ids.sort();
+        let check = async || {
+            self.check_forwarded()?;
+            for name in names {
+                let found = self.read_ids(name).await?;
+                ensure!(found == ids, rule, "{name} has {found:?} instead of {ids:?}");
+            }
+            self.check_forwarded()
+        };
+        self.eventually(check).await
+    }
+}
