@@ -228,9 +228,9 @@ impl Groups {
             let committed = groups.committed(&poll.group, id).map(|committed| committed.offset);
             // Kafka clients may commit any offset; readers in other shards limit it themselves. An
             // offset before the start is kept, so that the member can report the removed records.
-            let end = match catalog.topic(&topic) {
-                Some(_) => self.db.log.end_offset(id),
-                None => Offset(u64::MAX),
+            let end = match catalog.topic(&topic)?.remote_shard(id.index) {
+                None => self.db.log.end_offset(id),
+                Some(_) => Offset(u64::MAX),
             };
             let offset = committed.map(|offset| offset.min(end));
             Some((TopicPartition { topic, partition: id.index }, offset))
