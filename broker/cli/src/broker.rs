@@ -10,7 +10,6 @@ use logmill_engine::clock::Clock;
 use logmill_engine::{Options, StateBudget};
 use logmill_log::storage::{DiskStorage, Storage};
 use logmill_log::{CLUSTER_FILE, JournalStore, LogStore};
-use logmill_model::ShardId;
 use logmill_server::{Server, Settings};
 use tempfile::TempDir;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -74,7 +73,7 @@ pub(crate) async fn start(settings: Settings, mode: Mode, hooks: &Hooks) -> Resu
             settings.shards,
         ))
         .await?;
-        let options = options(&settings, cluster.store(ShardId::CONTROLLER), mode, hooks);
+        let options = |settings: &Settings, log| options(settings, log, mode, hooks);
         return Ok(logmill_server::serve_cluster(settings, options, cluster).await?);
     }
     if data_dir.join(CLUSTER_FILE).exists() {

@@ -5,10 +5,12 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use logmill_engine::{Cluster, Engine, EssentialTasks, HttpClient, Options, SecretsKey, Tracer};
+use logmill_engine::{
+    Cluster, Engine, EssentialTasks, HttpClient, LogStore, Options, SecretsKey, Tracer,
+};
 use logmill_http::{Exposure, HttpServer, Started};
 use logmill_kafka::split_host;
-use logmill_model::ClusterId;
+use logmill_model::{ClusterId, ShardId};
 use logmill_quic::{LinkAcceptor, QuicLinks, transport};
 use logmill_service::{Fault, Phase, Service, Shard};
 use quinn::VarInt;
@@ -108,15 +110,16 @@ async fn serve_standalone(settings: Settings, options: Options) -> Result<Server
 }
 
 /// Starts a server whose shards come from a cluster. When this returns, clients can connect, and learn
-/// which broker owns their shard. The log of the options is not used.
+/// which broker owns their shard. `options` returns the template for all shards, given the log of one.
 ///
 /// # Errors
 /// If startup fails. Nothing is left running.
 pub fn serve_cluster(
     settings: Settings,
-    options: Options,
+    options: impl FnOnce(&Settings, Arc<dyn LogStore>) -> Options,
     cluster: Arc<dyn Cluster>,
 ) -> ServerFuture<Server> {
+    let options = options(&settings, cluster.store(ShardId::CONTROLLER));
     Box::pin(serve_shards(settings, options, cluster))
 }
 

@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, oneshot};
 use crate::admission::Account;
 use crate::audit::{Audit, removal_detail};
 use crate::authentication::{Credential, Peer, Proof};
-use crate::forwarding::calls::{Call, Reply, mismatch};
+use crate::forwarding::calls::{Call, mismatch};
 use crate::memory::MemoryBudget;
 use crate::permission::Permission;
 use crate::quota::Throttle;
@@ -234,12 +234,7 @@ impl Caller {
 
     fn forward(&self, request: Request, redirects: Vec<Fault>) -> Work<Response> {
         let caller = self.clone();
-        Box::pin(async move {
-            match caller.follow(&Call::Control(request), redirects).await? {
-                Reply::Control(response) => Ok(response),
-                _ => Err(mismatch()),
-            }
-        })
+        Box::pin(async move { caller.follow(&Call::control(request), redirects).await })
     }
 
     /// Runs a decoded control request.

@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 
 use crate::Result;
 use crate::caller::{Caller, Context, Work, erased};
-use crate::forwarding::calls::{Call, Reply, mismatch};
+use crate::forwarding::calls::{Call, mismatch};
 use crate::permission::Permission;
 
 /// Coordinates a change on its own task, so that a disconnect cannot stop it between two shards.
@@ -156,10 +156,7 @@ impl Parts {
 
     /// Runs a request on one shard.
     async fn send(&self, shard: ShardId, request: Request) -> Result<Response> {
-        match Box::pin(self.caller.call_shard(shard, &Call::Control(request))).await? {
-            Reply::Control(response) => Ok(response),
-            _ => Err(mismatch()),
-        }
+        self.caller.call_shard(shard, &Call::control(request)).await
     }
 
     /// Runs an operation on one shard.

@@ -42,7 +42,8 @@ mod transactions;
 mod usage;
 
 pub use logmill_log::{
-    BrokerAddress, BrokerView, Cluster, Contents, EssentialTasks, LinkCredential, spawn_logged,
+    BrokerAddress, BrokerView, Cluster, Contents, EssentialTasks, LinkCredential, LogStore,
+    spawn_logged,
 };
 pub use logmill_state::corrupt::CorruptRange;
 pub use logmill_state::internal::{

@@ -27,6 +27,9 @@ pub trait Broker: Send + Sync {
     /// The shards that broadcasts and metrics have omitted so far for this page.
     fn missing_shards(&self) -> BTreeSet<ShardId>;
 
+    /// Whether the shard that stores the consumer groups is not [missing](Self::missing_shards).
+    fn has_groups(&self) -> bool;
+
     /// This broker's ID in its cluster; `None` if it is standalone.
     fn id(&self) -> Option<u32>;
 

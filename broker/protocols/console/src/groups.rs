@@ -6,7 +6,7 @@ use askama::Template;
 use axum::extract::Path;
 use axum::routing::get;
 use axum::{Extension, Form, Router};
-use logmill_model::{GroupName, ShardId, StartPosition, TopicName};
+use logmill_model::{GroupName, StartPosition, TopicName};
 use logmill_wire::{GroupDescription, GroupReset, ops};
 use serde::Deserialize;
 
@@ -31,9 +31,7 @@ struct List {
 
 async fn list(Extension(broker): BrokerExt) -> Page {
     let queues = broker.call_all(ops::QueueLs).await?;
-    // The controller shard stores all groups.
-    let has_groups = !broker.missing_shards().contains(&ShardId::CONTROLLER);
-    let groups = if has_groups { broker.call(ops::GroupLs).await? } else { Vec::new() };
+    let groups = if broker.has_groups() { broker.call(ops::GroupLs).await? } else { Vec::new() };
     let mut deployments = deployments::rows(&queues, &broker.history(None).await);
     // A worker sees its queues, but their pages require the right to manage them.
     let managed = broker.call_all(ops::ModuleLs).await?;
@@ -95,8 +93,8 @@ async fn reset(
         let topics = broker.call_all(ops::TopicLs).await?;
         let is_certain =
             topics.iter().any(|found| found.name == topic && found.policy.remove_processed);
-        // All topics that remove processed records are in the controller shard.
-        if is_certain || broker.missing_shards().contains(&ShardId::CONTROLLER) {
+        // All topics that remove processed records are in the shard of the groups.
+        if is_certain || !broker.has_groups() {
             let frame = Frame::new(&*broker, "/groups", "Confirm reset");
             return render(&ConfirmReset { frame, group, topic, to, is_certain });
         }

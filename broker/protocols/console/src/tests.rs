@@ -225,6 +225,10 @@ impl Broker for FakeBroker {
         })
     }
 
+    fn has_groups(&self) -> bool {
+        !self.missing_shards().contains(&ShardId::CONTROLLER)
+    }
+
     fn missing_shards(&self) -> BTreeSet<ShardId> {
         self.missing.lock().unwrap().clone()
     }

@@ -178,7 +178,7 @@ impl Client {
         let name = parse_queue_name(address)?;
         match self.find(name.clone(), right) {
             Err(Error { kind: Kind::Unavailable, .. }) => {
-                let hint = "it does not exist in the shard of the request's queue; create it there, after `logmill topic create NAME --like QUEUE`";
+                let hint = "it must have the shard offset of the request's queue; create it after `logmill topic create NAME --shard-offset N`";
                 Err(Error::parameter("queue", name, hint))
             }
             found => found.map(|(_, queue)| queue),

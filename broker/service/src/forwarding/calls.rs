@@ -10,12 +10,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use logmill_engine::Polled;
 use logmill_model::limits::{COMMIT_BYTES_MAX, RECORD_BYTES_MAX};
 use logmill_model::{
-    DeploymentName, DeploymentSpec, Offset, ReadRecords, Record, Search, SearchPage, ShardId,
-    StartPosition, TopicName,
+    DeploymentName, DeploymentSpec, Offset, ReadRecords, Record, RecordSource, Search, SearchPage,
+    ShardId, StartPosition, TopicName,
 };
-use logmill_wire::{DeadLetterEdit, ErrorCode, Fault, Message, Protocol, Request, Response};
+use logmill_wire::{
+    DeadLetterEdit, DeadLettersMarked, ErrorCode, Fault, Message, ModuleLogLine, Protocol,
+    QueuePoll, Request, ResetRequest, Response, ops,
+};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
@@ -24,7 +28,11 @@ use super::messages::{self, Purpose, SentFault, embedded};
 use super::{LinkStream, Reached, Resource, redirect, unknown_outcome};
 use crate::authentication::Proof;
 use crate::caller::Caller;
-use crate::handlers::lanes::{LaneCall, LaneReply};
+use crate::handlers::dead_letters::DlqEdit;
+use crate::handlers::lanes::{CheckReset, LogPart, PollPart, Watch};
+use crate::handlers::queues::{QueuePurge, QueueRedrive};
+use crate::handlers::topics::TopicAutoCreate;
+use crate::handles::queue::QueueStats;
 use crate::handles::writer::{Published, SentBatches};
 use crate::memory::MemoryPermit;
 use crate::service::Service;
@@ -63,62 +71,100 @@ impl Client {
     }
 }
 
-/// An operation on one shard.
-#[derive(Clone, Serialize, Deserialize)]
-#[expect(clippy::large_enum_variant, reason = "most calls are control requests")]
-pub(crate) enum Call {
-    Control(#[serde(with = "embedded")] Request),
+/// An operation on one shard, whose result is an `R`.
+pub(crate) struct Call<R> {
+    sent: SentCall,
+    result: fn(Reply) -> Result<R>,
+}
+
+impl Call<Response> {
+    pub(crate) fn control(request: Request) -> Self {
+        let result = |reply| match reply {
+            Reply::Control(response) => Ok(response),
+            _ => Err(mismatch()),
+        };
+        Self { sent: SentCall::Control(request), result }
+    }
+}
+
+/// Declares each call with its result, and the code that serves it. A row becomes a constructor of [`Call`].
+macro_rules! calls {
+    ($caller:ident; $($(#[$doc:meta])* $Name:ident: $name:ident($($field:ident: $Field:ty),*) -> $Result:ty = $serve:expr;)*) => {
+        #[derive(Clone, Serialize, Deserialize)]
+        #[expect(clippy::large_enum_variant, reason = "most calls are control requests")]
+        enum SentCall {
+            Control(#[serde(with = "embedded")] Request),
+            $($Name(Box<($($Field,)*)>),)*
+        }
+
+        #[derive(Serialize, Deserialize)]
+        #[expect(clippy::large_enum_variant, reason = "most replies are control responses")]
+        enum Reply {
+            Control(#[serde(with = "embedded")] Response),
+            $($Name(Box<$Result>),)*
+        }
+
+        $(impl Call<$Result> {
+            $(#[$doc])*
+            pub(crate) fn $name($($field: $Field),*) -> Self {
+                let result = |reply| match reply {
+                    Reply::$Name(result) => Ok(*result),
+                    _ => Err(mismatch()),
+                };
+                Self { sent: SentCall::$Name(Box::new(($($field,)*))), result }
+            }
+        })*
+
+        impl SentCall {
+            /// Runs it on the shard that the caller is pinned to, or else on the local one that has its resource.
+            async fn run(self, $caller: &Caller) -> Result<Reply> {
+                match self {
+                    Self::Control(request) => $caller.dispatch(request).await.map(Reply::Control),
+                    $(Self::$Name(fields) => {
+                        let ($($field,)*) = *fields;
+                        Box::pin(async { $serve }).await.map(Box::new).map(Reply::$Name)
+                    })*
+                }
+            }
+        }
+    };
+}
+
+calls! {
+    caller;
     /// Lists the queues on which the caller has any right.
-    Queues,
-    Lanes(Box<LaneCall>),
-    Read(Box<Read>),
-    Search(Box<(TopicName, Search)>),
-    Produce(Box<(TopicName, Record)>),
+    Queues: queues() -> Vec<(DeploymentName, DeploymentSpec)> = Ok(caller.local_queues());
+    Read: read(topic: TopicName, partition: u32, from: StartPosition, max: usize) -> ReadRecords =
+        caller.read_here(&topic, partition, from, max).await;
+    Search: search(topic: TopicName, search: Search) -> SearchPage = caller.search_here(&topic, &search).await;
+    Produce: produce(topic: TopicName, record: Record) -> RecordSource = caller.produce_here(&topic, &record).await;
     /// Appends batches in one commit. The sender has charged the quota.
-    Publish(Box<(TopicName, SentBatches)>),
+    Publish: publish(topic: TopicName, batches: SentBatches) -> Vec<Published> = caller.writer(&topic)?.publish_here(batches).await;
     /// Replaces the value of a dead letter.
-    Edit(Box<(DeadLetterEdit, Bytes)>),
-    /// Returns the metrics of the shard's owner, with the chart of this deployment.
-    History(Option<Box<DeploymentName>>),
+    Edit: edit(edit: DeadLetterEdit, value: Bytes) -> Offset = caller.call(DlqEdit { edit, value }).await;
+    /// Returns the ID and the metrics of the shard's owner, with the chart of this deployment.
+    History: history(chart: Option<DeploymentName>) -> (Option<u32>, Bytes) = caller.history_here(chart.as_ref());
     /// Creates a missing topic for a producer.
-    AutoCreate(Box<TopicName>),
+    AutoCreate: auto_create(topic: TopicName) -> () = caller.call(TopicAutoCreate { topic }).await;
     /// Asks the controller shard whether a new queue takes over this topic.
-    MayTakeOver(Box<TopicName>),
-}
-
-/// Reads up to `max` records of a partition.
-#[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Read {
-    pub(super) topic: TopicName,
-    pub(super) partition: u32,
-    pub(super) from: StartPosition,
-    pub(super) max: usize,
-}
-
-/// The result of the [`Call`] of the same name.
-#[derive(Serialize, Deserialize)]
-#[expect(clippy::large_enum_variant, reason = "most replies are control responses")]
-pub(crate) enum Reply {
-    Control(#[serde(with = "embedded")] Response),
-    Queues(Vec<(DeploymentName, DeploymentSpec)>),
-    Lanes(Box<LaneReply>),
-    Read(Box<ReadRecords>),
-    Search(Box<SearchPage>),
-    /// The record's partition and offset.
-    Produce(u32, Offset),
-    /// In the order of the batches.
-    Publish(Vec<Published>),
-    Edit(Offset),
-    /// The ID of the broker that replies, and its metrics.
-    History(Box<(Option<u32>, Bytes)>),
-    AutoCreate,
-    MayTakeOver(bool),
+    MayTakeOver: may_take_over(topic: TopicName) -> bool =
+        Ok(caller.route(|_| true).engine().deployments().may_take_over(&topic));
+    Poll: poll(poll: QueuePoll) -> Polled = caller.call(PollPart(poll)).await;
+    /// Waits until a queue may have a record, or for the longest time of a poll.
+    Watch: watch(queue: DeploymentName) -> () = caller.call(Watch(queue)).await;
+    Stats: stats(queue: DeploymentName) -> QueueStats = caller.queue(queue, None)?.local_stats().await;
+    Purge: purge(name: DeploymentName) -> () = caller.call(QueuePurge { name }).await;
+    Redrive: redrive(redrive: ops::DlqRedrive) -> DeadLettersMarked = caller.call(QueueRedrive(redrive)).await;
+    CheckReset: check_reset(reset: ResetRequest) -> () = caller.call(CheckReset(reset)).await;
+    /// Reads a module's log without waiting, and numbers its future lines from `floor` at least. Also returns a
+    /// sequence that no later line is below.
+    Log: log(request: ops::ModuleLogs, floor: u64) -> (Vec<ModuleLogLine>, u64) = caller.call(LogPart(request, floor)).await;
 }
 
 #[derive(Serialize, Deserialize)]
 struct Outcome(Result<Reply, SentFault>);
 
-impl Message for Call {
+impl Message for SentCall {
     const NAME: &'static str = "forwarded call";
     const BYTES_MAX: usize = COMMIT_BYTES_MAX + RECORD_BYTES_MAX;
 }
@@ -135,36 +181,9 @@ pub(crate) fn mismatch() -> Fault {
 }
 
 impl Caller {
-    /// Runs a call on the shard that it is pinned to, or else on the local one that has its resource.
-    async fn run_here(&self, call: Call) -> Result<Reply> {
-        Ok(match call {
-            Call::Control(request) => Reply::Control(self.dispatch(request).await?),
-            Call::Queues => Reply::Queues(self.local_queues()),
-            Call::Lanes(call) => Reply::Lanes(Box::new(Box::pin(call.run(self)).await?)),
-            Call::Read(read) => Box::pin(self.read_here(&read)).await?,
-            Call::Search(search) => Box::pin(self.search_here(&search.0, &search.1)).await?,
-            Call::Produce(produce) => Box::pin(self.produce_here(&produce.0, &produce.1)).await?,
-            Call::Publish(sent) => {
-                let (topic, batches) = *sent;
-                let writer = self.writer(&topic)?;
-                Reply::Publish(Box::pin(writer.publish_here(batches)).await?)
-            }
-            Call::Edit(edit) => Box::pin(self.edit_here(edit.0, edit.1)).await?,
-            Call::History(chart) => self.history_here(chart.as_deref())?,
-            Call::AutoCreate(topic) => self
-                .call(crate::handlers::topics::TopicAutoCreate { topic: *topic })
-                .await
-                .map(|()| Reply::AutoCreate)?,
-            Call::MayTakeOver(topic) => {
-                let cx = self.route(|_| true);
-                Reply::MayTakeOver(cx.engine().deployments().may_take_over(&topic))
-            }
-        })
-    }
-
     /// Runs a call on the shard that has its resource, whichever broker owns it.
-    pub(crate) async fn call_owner(&self, call: Call) -> Result<Reply> {
-        match self.run_here(call.clone()).await {
+    pub(crate) async fn call_owner<R>(&self, call: Call<R>) -> Result<R> {
+        match call.sent.clone().run(self).await.and_then(call.result) {
             Err(fault) if fault.code == ErrorCode::OtherShard && !self.is_pinned() => {
                 Box::pin(self.follow(&call, vec![fault])).await
             }
@@ -173,17 +192,21 @@ impl Caller {
     }
 
     /// Runs a call on a shard, whichever broker owns it.
-    pub(crate) async fn call_shard(&self, shard: ShardId, call: &Call) -> Result<Reply> {
+    pub(crate) async fn call_shard<R>(&self, shard: ShardId, call: &Call<R>) -> Result<R> {
         self.call_shard_within(shard, call, Duration::MAX).await
     }
 
     /// Like [`call_shard`](Self::call_shard), but gives up unless the owner accepts the call within `wait`.
-    pub(crate) async fn call_shard_within(
+    pub(crate) async fn call_shard_within<R>(
         &self,
         shard: ShardId,
-        call: &Call,
+        call: &Call<R>,
         wait: Duration,
-    ) -> Result<Reply> {
+    ) -> Result<R> {
+        Box::pin(self.send_call(shard, &call.sent, wait)).await.and_then(call.result)
+    }
+
+    async fn send_call(&self, shard: ShardId, call: &SentCall, wait: Duration) -> Result<Reply> {
         let peer = self.peer();
         let client = Client {
             address: peer.address,
@@ -199,7 +222,7 @@ impl Caller {
             Fault::new(ErrorCode::NotOwner, format!("shard {shard} is unavailable; try again"))
         })?;
         match reached? {
-            Reached::Local(shard) => self.clone().pinned(shard).run_here(call.clone()).await,
+            Reached::Local(shard) => call.clone().run(&self.clone().pinned(shard)).await,
             Reached::Remote(mut stream, _in_flight) => {
                 let mut memory = peer.responses.permit();
                 let exchange = async {
@@ -220,7 +243,7 @@ impl Caller {
     ///
     /// # Errors
     /// The last redirect, if it leads to a shard that has rejected the call before.
-    pub(crate) async fn follow(&self, call: &Call, mut redirects: Vec<Fault>) -> Result<Reply> {
+    pub(crate) async fn follow<R>(&self, call: &Call<R>, mut redirects: Vec<Fault>) -> Result<R> {
         let mut tried: BTreeSet<_> = self.contexts().map(|cx| cx.shard.id()).collect();
         while let Some(shard) =
             redirects.iter().filter_map(redirect).find(|shard| !tried.contains(shard))
@@ -257,7 +280,7 @@ fn reserve(memory: &mut MemoryPermit, bytes: usize) -> Result<()> {
 pub(super) async fn serve(caller: &Caller, mut stream: Box<dyn LinkStream>) -> io::Result<()> {
     let call = timeout(limits::FRAME_DEADLINE, messages::read(&mut stream)).await??;
     let result = tokio::select! {
-        result = caller.run_here(call) => result,
+        result = SentCall::run(call, caller) => result,
         _ = stream.read_u8() => return Ok(()),
     };
     let mut memory = caller.peer().responses.permit();

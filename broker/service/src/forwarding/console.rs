@@ -11,10 +11,9 @@ use logmill_model::{
 use logmill_wire::{DeadLetterEdit, ErrorCode, Fault, Request, Response};
 use parking_lot::Mutex;
 
-use super::calls::{Call, Read, Reply, mismatch};
+use super::calls::Call;
 use crate::Result;
 use crate::caller::Caller;
-use crate::handlers::dead_letters::DlqEdit;
 use crate::handles::scan::Scan;
 use crate::handles::writer::{Batches, Published};
 use crate::limits::LISTING_WAIT;
@@ -24,6 +23,9 @@ use crate::service::Service;
 pub(super) type HistorySource = Box<dyn Fn(Option<&DeploymentName>) -> Bytes + Send + Sync>;
 
 impl Service {
+    /// The shard that stores the consumer groups.
+    pub const GROUPS_SHARD: ShardId = ShardId::CONTROLLER;
+
     /// Provides this broker's part of [`Caller::remote_histories`]. Only the first call has an effect.
     pub fn set_history(
         &self,
@@ -50,16 +52,18 @@ impl Caller {
         from: StartPosition,
         max: usize,
     ) -> Result<ReadRecords> {
-        let read = Read { topic: topic.clone(), partition, from, max };
-        match self.call_owner(Call::Read(Box::new(read))).await? {
-            Reply::Read(records) => Ok(*records),
-            _ => Err(mismatch()),
-        }
+        self.call_owner(Call::read(topic.clone(), partition, from, max)).await
     }
 
-    pub(super) async fn read_here(&self, read: &Read) -> Result<Reply> {
-        let reader = self.reader(&read.topic)?;
-        let mut scan = Scan::new(reader.offset(read.partition, read.from).await?, read.max);
+    pub(super) async fn read_here(
+        &self,
+        topic: &TopicName,
+        partition: u32,
+        from: StartPosition,
+        max: usize,
+    ) -> Result<ReadRecords> {
+        let reader = self.reader(topic)?;
+        let mut scan = Scan::new(reader.offset(partition, from).await?, max);
         let mut records = Vec::new();
         let take = |offset, append_ts, record: Record| {
             let bytes = BatchBuilder::encoded_bytes(&record);
@@ -67,9 +71,9 @@ impl Caller {
             Ok(bytes)
         };
         let mut memory = self.peer().responses.permit();
-        scan.read(&reader, read.partition, &mut memory, take).await?;
+        scan.read(&reader, partition, &mut memory, take).await?;
         let Scan { next, start, end, .. } = scan;
-        Ok(Reply::Read(Box::new(ReadRecords { records, next, start, end })))
+        Ok(ReadRecords { records, next, start, end })
     }
 
     /// Returns the next page of a search in a topic.
@@ -77,18 +81,19 @@ impl Caller {
     /// # Errors
     /// As [`call`](Self::call) and [`TopicReader::search`](crate::TopicReader::search).
     pub async fn search_topic(&self, topic: &TopicName, search: &Search) -> Result<SearchPage> {
-        match self.call_owner(Call::Search(Box::new((topic.clone(), search.clone())))).await? {
-            Reply::Search(page) => Ok(*page),
-            _ => Err(mismatch()),
-        }
+        self.call_owner(Call::search(topic.clone(), search.clone())).await
     }
 
-    pub(super) async fn search_here(&self, topic: &TopicName, search: &Search) -> Result<Reply> {
+    pub(super) async fn search_here(
+        &self,
+        topic: &TopicName,
+        search: &Search,
+    ) -> Result<SearchPage> {
         if let Some(searching) = self.search_parts(topic, search) {
-            return Ok(Reply::Search(Box::new(searching.await?)));
+            return searching.await;
         }
         let reader = self.reader(topic)?;
-        Ok(Reply::Search(Box::new(reader.search(search).await?)))
+        reader.search(search).await
     }
 
     /// Appends a record, and returns its position once it is durable.
@@ -96,20 +101,19 @@ impl Caller {
     /// # Errors
     /// As [`call`](Self::call) and [`TopicWriter::publish`](crate::TopicWriter::publish).
     pub async fn produce_record(&self, topic: &TopicName, record: Record) -> Result<RecordSource> {
-        match self.call_owner(Call::Produce(Box::new((topic.clone(), record)))).await? {
-            Reply::Produce(partition, offset) => {
-                Ok(RecordSource { topic: topic.to_string(), partition, offset })
-            }
-            _ => Err(mismatch()),
-        }
+        self.call_owner(Call::produce(topic.clone(), record)).await
     }
 
-    pub(super) async fn produce_here(&self, topic: &TopicName, record: &Record) -> Result<Reply> {
+    pub(super) async fn produce_here(
+        &self,
+        topic: &TopicName,
+        record: &Record,
+    ) -> Result<RecordSource> {
         let writer = self.writer(topic)?;
         let partitions = writer.partitions(None).await?;
         let batches = Batches::new(std::slice::from_ref(record), None, partitions)?;
         let Published { partition, offset, .. } = writer.publish(batches).await?[0];
-        Ok(Reply::Produce(partition, offset))
+        Ok(RecordSource { topic: topic.to_string(), partition, offset })
     }
 
     /// Replaces the value of a dead letter, and returns the new dead letter's offset.
@@ -117,14 +121,7 @@ impl Caller {
     /// # Errors
     /// As [`call`](Self::call).
     pub async fn edit_dead_letter(&self, edit: DeadLetterEdit, value: Bytes) -> Result<Offset> {
-        match self.call_owner(Call::Edit(Box::new((edit, value)))).await? {
-            Reply::Edit(offset) => Ok(offset),
-            _ => Err(mismatch()),
-        }
-    }
-
-    pub(super) async fn edit_here(&self, edit: DeadLetterEdit, value: Bytes) -> Result<Reply> {
-        self.call(DlqEdit { edit, value }).await.map(Reply::Edit)
+        self.call_owner(Call::edit(edit, value)).await
     }
 
     /// Runs a request on each available shard, and returns at least one response, those of local shards first.
@@ -137,7 +134,7 @@ impl Caller {
         request: Request,
         missing: &Mutex<BTreeSet<ShardId>>,
     ) -> Result<Vec<Response>> {
-        let call = Call::Control(request);
+        let call = Call::control(request);
         let mut shards: Vec<_> = self.shards().difference(&missing.lock()).copied().collect();
         shards.sort_by_cached_key(|shard| self.peer().service.shard(*shard).is_none());
         let mut calls = Vec::new();
@@ -158,7 +155,7 @@ impl Caller {
         missing: &Mutex<BTreeSet<ShardId>>,
         decode: fn(&[u8]) -> Option<T>,
     ) -> Vec<T> {
-        let call = Call::History(chart.cloned().map(Box::new));
+        let call = Call::history(chart.cloned());
         let wanted: BTreeSet<_> = self.shards().difference(&missing.lock()).copied().collect();
         let mut owners = Vec::new();
         let mut calls = Vec::new();
@@ -175,7 +172,7 @@ impl Caller {
         for ((id, shards), result) in owners.into_iter().zip(results) {
             let history = match result {
                 // If the shard has just moved, its new owner must not be counted twice.
-                Ok(Reply::History(reply)) if reply.0 == Some(id) => decode(&reply.1),
+                Ok((from, metrics)) if from == Some(id) => decode(&metrics),
                 _ => None,
             };
             match history {
@@ -186,17 +183,20 @@ impl Caller {
         histories
     }
 
-    pub(super) fn history_here(&self, chart: Option<&DeploymentName>) -> Result<Reply> {
+    pub(super) fn history_here(
+        &self,
+        chart: Option<&DeploymentName>,
+    ) -> Result<(Option<u32>, Bytes)> {
         let service = &self.peer().service;
         let starting = || Fault::new(ErrorCode::Unavailable, "the broker is starting; try again");
         let source = service.forwarding.history.get().ok_or_else(starting)?;
-        Ok(Reply::History(Box::new((service.own_id(), source(chart)))))
+        Ok((service.own_id(), source(chart)))
     }
 }
 
 /// Returns the responses of the available shards, and adds the others to `missing`.
 fn available(
-    results: impl IntoIterator<Item = (ShardId, Result<Reply>)>,
+    results: impl IntoIterator<Item = (ShardId, Result<Response>)>,
     missing: &mut BTreeSet<ShardId>,
 ) -> Result<Vec<Response>> {
     use ErrorCode::{NotOwner, ShuttingDown, Unavailable, Unknown};
@@ -204,8 +204,7 @@ fn available(
     let mut failure = Fault::new(NotOwner, "no shard is available; try again");
     for (shard, result) in results {
         match result {
-            Ok(Reply::Control(response)) => responses.push(response),
-            Ok(_) => return Err(mismatch()),
+            Ok(response) => responses.push(response),
             Err(fault) if matches!(fault.code, NotOwner | ShuttingDown | Unavailable | Unknown) => {
                 missing.insert(shard);
                 failure = fault;
@@ -222,7 +221,7 @@ mod tests {
 
     #[test]
     fn only_unavailable_shards_are_omitted_from_a_list() {
-        let done = || (ShardId(0), Ok(Reply::Control(Response::Done)));
+        let done = || (ShardId(0), Ok(Response::Done));
         let failed = |code| (ShardId(1), Err(Fault::new(code, "failed")));
         let mut missing = BTreeSet::new();
         let denied = available([done(), failed(ErrorCode::Forbidden)], &mut missing);

@@ -5,66 +5,16 @@ use std::time::Duration;
 use logmill_engine::{Error, Polled};
 use logmill_model::{DeploymentName, Right};
 use logmill_wire::limits::LOG_LINES_MAX;
-use logmill_wire::{DeadLettersMarked, ModuleLogLine, QueuePoll, ResetRequest, ops};
-use serde::{Deserialize, Serialize};
+use logmill_wire::{ModuleLogLine, QueuePoll, ResetRequest, ops};
 use tokio::time::timeout;
 
 use super::Result;
-use super::queues::{QueuePurge, QueueRedrive, poll, wait_for_response_memory};
-use crate::caller::{Caller, Context, Handler};
-use crate::handles::queue::QueueStats;
+use super::queues::{poll, wait_for_response_memory};
+use crate::caller::{Context, Handler};
 use crate::permission::Permission;
 
-/// A call for one shard's lanes of a deployment.
-#[derive(Clone, Serialize, Deserialize)]
-pub(crate) enum LaneCall {
-    Poll(QueuePoll),
-    /// Waits until a queue may have a record, or for the longest time of a poll.
-    Watch(DeploymentName),
-    Stats(DeploymentName),
-    Purge(DeploymentName),
-    Redrive(ops::DlqRedrive),
-    CheckReset(ResetRequest),
-    /// Reads the log without waiting, and numbers its future lines from this sequence at least.
-    Log(ops::ModuleLogs, u64),
-}
-
-/// The result of a [`LaneCall`].
-#[derive(Serialize, Deserialize)]
-pub(crate) enum LaneReply {
-    Done,
-    Polled(Polled),
-    Stats(QueueStats),
-    Redriven(Box<DeadLettersMarked>),
-    /// Lines, and a sequence that no later line is below.
-    Log(Vec<ModuleLogLine>, u64),
-}
-
-impl LaneCall {
-    pub(crate) async fn run(self, caller: &Caller) -> crate::Result<LaneReply> {
-        Ok(match self {
-            Self::Poll(request) => LaneReply::Polled(caller.call(PollPart(request)).await?),
-            Self::Watch(name) => caller.call(Watch(name)).await.map(|()| LaneReply::Done)?,
-            Self::Stats(name) => LaneReply::Stats(caller.queue(name, None)?.local_stats().await?),
-            Self::Purge(name) => {
-                caller.call(QueuePurge { name }).await.map(|()| LaneReply::Done)?
-            }
-            Self::Redrive(redrive) => {
-                LaneReply::Redriven(Box::new(caller.call(QueueRedrive(redrive)).await?))
-            }
-            Self::CheckReset(reset) => {
-                caller.call(CheckReset(reset)).await.map(|()| LaneReply::Done)?
-            }
-            Self::Log(request, floor) => {
-                let (lines, end) = caller.call(LogPart(request, floor)).await?;
-                LaneReply::Log(lines, end)
-            }
-        })
-    }
-}
-
 #[derive(Debug, Clone)]
-struct PollPart(QueuePoll);
+pub(crate) struct PollPart(pub(crate) QueuePoll);
 operation!("queue.poll" PollPart -> Polled, Idempotent);
 
 impl Handler for PollPart {
@@ -85,7 +35,7 @@ impl Handler for PollPart {
 }
 
 #[derive(Debug, Clone)]
-struct Watch(DeploymentName);
+pub(crate) struct Watch(pub(crate) DeploymentName);
 operation!("queue.poll" Watch -> (), Read);
 
 impl Handler for Watch {
@@ -102,7 +52,7 @@ impl Handler for Watch {
 }
 
 #[derive(Debug, Clone)]
-struct CheckReset(ResetRequest);
+pub(crate) struct CheckReset(pub(crate) ResetRequest);
 operation!("module.reset" CheckReset -> (), Read);
 
 impl Handler for CheckReset {
@@ -116,7 +66,7 @@ impl Handler for CheckReset {
 }
 
 #[derive(Debug, Clone)]
-struct LogPart(ops::ModuleLogs, u64);
+pub(crate) struct LogPart(pub(crate) ops::ModuleLogs, pub(crate) u64);
 operation!("module.logs" LogPart -> (Vec<ModuleLogLine>, u64), Read);
 
 impl Handler for LogPart {

@@ -141,7 +141,7 @@ impl Caller {
         }
         let cx = self.route(|_| true);
         if create && self.creates_topics() && cx.allows(Permission::Topic(Right::Produce, topic)) {
-            self.call_owner(Call::AutoCreate(Box::new(topic.clone()))).await?;
+            self.call_owner(Call::auto_create(topic.clone())).await?;
         }
         match timeout_at(deadline, cx.engine().shards().catch_up()).await {
             Ok(Ok(())) => self.topic(topic),

@@ -13,7 +13,7 @@ use logmill_wire::{
 };
 
 use crate::caller::{Caller, Context};
-use crate::forwarding::calls::{Call, Reply, mismatch};
+use crate::forwarding::calls::Call;
 use crate::handlers::queues::{
     QueuePurge, QueueRedrive, may_have_other_readers, poll, wait_for_response_memory,
 };
@@ -99,11 +99,8 @@ impl Caller {
     /// # Errors
     /// Not owner or unknown, if the controller shard is unavailable.
     pub async fn may_take_over(&self, topic: &TopicName) -> Result<bool> {
-        let call = Call::MayTakeOver(Box::new(topic.clone()));
-        match self.call_shard(logmill_model::ShardId::CONTROLLER, &call).await? {
-            Reply::MayTakeOver(is_allowed) => Ok(is_allowed),
-            _ => Err(mismatch()),
-        }
+        let call = Call::may_take_over(topic.clone());
+        self.call_shard(logmill_model::ShardId::CONTROLLER, &call).await
     }
 
     /// The queues of all shards on which it has any right, with their settings.
@@ -111,10 +108,8 @@ impl Caller {
     /// # Errors
     /// Not owner or unknown, if the controller shard is unavailable.
     pub async fn queues(&self) -> Result<BTreeMap<DeploymentName, DeploymentSpec>> {
-        match self.call_shard(logmill_model::ShardId::CONTROLLER, &Call::Queues).await? {
-            Reply::Queues(queues) => Ok(queues.into_iter().collect()),
-            _ => Err(mismatch()),
-        }
+        let queues = self.call_shard(logmill_model::ShardId::CONTROLLER, &Call::queues()).await?;
+        Ok(queues.into_iter().collect())
     }
 
     /// Like [`queues`](Self::queues), for the shards of this broker.

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::caller::{Caller, Context};
-use crate::forwarding::calls::{Call, Reply, mismatch};
+use crate::forwarding::calls::Call;
 use crate::permission::Permission;
 use crate::{Result, limits, metrics};
 
@@ -375,11 +375,7 @@ impl TopicWriter {
                     batches.into_iter().map(|Produce { partition, batch, indexes, .. }| {
                         (partition, batch.bytes().clone(), batch.crc(), indexes)
                     });
-                let call = Call::Publish(Box::new((self.topic.clone(), sent.collect())));
-                let Reply::Publish(published) = self.call(shard, call).await? else {
-                    return Err(mismatch());
-                };
-                published
+                self.call(shard, Call::publish(self.topic.clone(), sent.collect())).await?
             }
             _ => self.commit_here(batches).await?,
         };
@@ -388,7 +384,11 @@ impl TopicWriter {
     }
 
     /// Boxed, because a call may publish.
-    fn call(&self, shard: ShardId, call: Call) -> BoxFuture<'static, Result<Reply>> {
+    fn call(
+        &self,
+        shard: ShardId,
+        call: Call<Vec<Published>>,
+    ) -> BoxFuture<'static, Result<Vec<Published>>> {
         let caller = self.cx.caller.clone();
         Box::pin(async move { caller.call_shard(shard, &call).await })
     }

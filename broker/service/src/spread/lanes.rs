@@ -1,7 +1,5 @@
 //! The state, cursors and log of a spread deployment.
 
-use std::time::Duration;
-
 use futures_util::future::{select_all, try_join_all};
 use logmill_engine::Error;
 use logmill_model::ShardId;
@@ -12,27 +10,12 @@ use logmill_wire::{
 
 use super::Parts;
 use crate::Result;
-use crate::forwarding::calls::{Call, Reply, mismatch};
-use crate::handlers::lanes::{LaneCall, LaneReply};
+use crate::forwarding::calls::Call;
 
 /// A page of state with this many bytes gets no values of a further shard.
 const PAGE_BYTES: usize = 1 << 20;
 
 impl Parts {
-    /// Runs a call on a shard whose owner accepts it within `wait`.
-    pub(super) async fn call_lanes(
-        &self,
-        shard: ShardId,
-        call: LaneCall,
-        wait: Duration,
-    ) -> Result<LaneReply> {
-        let call = Call::Lanes(Box::new(call));
-        match Box::pin(self.caller.call_shard_within(shard, &call, wait)).await? {
-            Reply::Lanes(reply) => Ok(*reply),
-            _ => Err(mismatch()),
-        }
-    }
-
     /// Reads the shards in order. A position is `SHARD.POSITION`, where the second part is that shard's own,
     /// or empty at its start.
     pub(super) async fn read_state(&self, mut request: StateRequest) -> Result<StatePage> {
@@ -75,7 +58,7 @@ impl Parts {
         if let Some(partition) = reset.0.partition {
             return self.one(self.shard_of(partition), reset).await;
         }
-        self.check_all(&Call::Lanes(Box::new(LaneCall::CheckReset(reset.0.clone())))).await?;
+        self.check_all(&Call::check_reset(reset.0.clone())).await?;
         self.all(reset).await.map(merge_moves)
     }
 
@@ -84,7 +67,7 @@ impl Parts {
             return self.one(self.shard_of(partition), check).await;
         }
         let reset = ResetRequest { confirmed: true, ..check.0 };
-        self.check_all(&Call::Lanes(Box::new(LaneCall::CheckReset(reset)))).await
+        self.check_all(&Call::check_reset(reset)).await
     }
 
     pub(super) async fn seek(&self, seek: ops::QueueSeek) -> Result<Vec<MovedLane>> {
@@ -102,16 +85,16 @@ impl Parts {
         };
         self.check_reset(ops::ResetCheck(reset)).await?;
         if !seek.confirmed {
-            self.check_all(&Call::Control(seek.clone().into())).await?;
+            self.check_all(&Call::control(seek.clone().into())).await?;
         }
         self.all(seek).await.map(merge_moves)
     }
 
     /// Runs a call that changes nothing on all shards, and joins the confirmations that they require.
-    pub(super) async fn check_all(&self, call: &Call) -> Result<()> {
+    pub(super) async fn check_all<R>(&self, call: &Call<R>) -> Result<()> {
         let mut effects = Vec::new();
         for shard in &self.shards {
-            match Box::pin(self.caller.call_shard(*shard, call)).await {
+            match self.caller.call_shard(*shard, call).await {
                 Ok(_) => {}
                 Err(fault) if fault.code == ErrorCode::ConfirmationRequired => {
                     effects.push((*shard, ErrorCode::consequence(&fault.text).to_owned()));
@@ -140,25 +123,17 @@ impl Parts {
 
     async fn merged_log(&self, request: &ops::ModuleLogs) -> Result<Vec<ModuleLogLine>> {
         // Without a common floor, a quiet shard would hold back the lines of the others.
-        let ends = self.log_parts(&ops::ModuleLogs { max: 0, ..request.clone() }, 0).await?;
+        let ends =
+            self.call_all(&Call::log(ops::ModuleLogs { max: 0, ..request.clone() }, 0)).await?;
         let floor = ends.iter().map(|part| part.1).max().unwrap_or(0);
-        let parts = self.log_parts(request, floor).await?;
+        let parts = self.call_all(&Call::log(request.clone(), floor)).await?;
         Ok(merge_logs(parts, request.max.min(LOG_LINES_MAX) as usize))
     }
 
-    async fn log_parts(&self, request: &ops::ModuleLogs, floor: u64) -> Result<Vec<LogPart>> {
-        let replies = self.call_all_lanes(&LaneCall::Log(request.clone(), floor)).await?;
-        let part = |reply| match reply {
-            LaneReply::Log(lines, end) => Ok((lines, end)),
-            _ => Err(mismatch()),
-        };
-        replies.into_iter().map(part).collect()
-    }
-
-    pub(super) async fn call_all_lanes(&self, call: &LaneCall) -> Result<Vec<LaneReply>> {
+    pub(super) async fn call_all<R>(&self, call: &Call<R>) -> Result<Vec<R>> {
         let mut calls = Vec::new();
         for shard in &self.shards {
-            calls.push(self.call_lanes(*shard, call.clone(), Duration::MAX));
+            calls.push(self.caller.call_shard(*shard, call));
         }
         try_join_all(calls).await
     }

@@ -15,8 +15,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Parts;
 use crate::Result;
-use crate::forwarding::calls::{Call, mismatch};
-use crate::handlers::lanes::{LaneCall, LaneReply};
+use crate::forwarding::calls::Call;
 use crate::handlers::queues::{skip_leasing_over_quota, to_reply, wait_for_response_memory};
 use crate::handles::queue::QueueStats;
 use crate::permission::Permission;
@@ -152,8 +151,7 @@ impl Parts {
         delay: Duration,
     ) -> (ShardId, Result<()>) {
         sleep(delay).await;
-        let woken = self.call_lanes(shard, LaneCall::Watch(queue.clone()), Duration::MAX).await;
-        (shard, woken.map(drop))
+        (shard, self.caller.call_shard(shard, &Call::watch(queue.clone())).await)
     }
 
     /// Polls a shard whose owner accepts that within `wait`. It does not wait for records.
@@ -161,11 +159,8 @@ impl Parts {
         if poll.max > 0 {
             wait_for_response_memory(&self.caller).await;
         }
-        let call = LaneCall::Poll(QueuePoll { wait_ms: 0, ..poll });
-        match self.call_lanes(shard, call, wait).await? {
-            LaneReply::Polled(polled) => Ok(polled),
-            _ => Err(mismatch()),
-        }
+        let call = Call::poll(QueuePoll { wait_ms: 0, ..poll });
+        self.caller.call_shard_within(shard, &call, wait).await
     }
 
     pub(super) async fn pending(&self, request: ops::QueuePending) -> Result<ops::PendingPage> {
@@ -196,7 +191,7 @@ impl Parts {
             return self.one(shard, request).await;
         }
         if !request.confirmed && request.only.worker.is_none() {
-            self.check_all(&Call::Control(request.clone().into())).await?;
+            self.check_all(&Call::control(request.clone().into())).await?;
         }
         let released = self.all(request).await?.iter().map(|part| part.released).sum();
         Ok(ops::ReleasedLeases { released })
@@ -220,8 +215,7 @@ impl Parts {
 
     pub(crate) async fn queue_stats(&self, queue: &DeploymentName) -> Result<QueueStats> {
         let mut all = QueueStats::default();
-        for reply in self.call_all_lanes(&LaneCall::Stats(queue.clone())).await? {
-            let LaneReply::Stats(part) = reply else { return Err(mismatch()) };
+        for part in self.call_all(&Call::stats(queue.clone())).await? {
             all.available += part.available;
             all.leased += part.leased;
             all.delayed += part.delayed;
@@ -233,8 +227,7 @@ impl Parts {
     /// The shard of partition 0 goes first: it has the delayed records, and may reject the purge because of them.
     pub(crate) async fn purge(&self, queue: DeploymentName) -> Result<()> {
         for shard in &self.shards {
-            let purged =
-                self.call_lanes(*shard, LaneCall::Purge(queue.clone()), Duration::MAX).await;
+            let purged = self.caller.call_shard(*shard, &Call::purge(queue.clone())).await;
             if let Err(mut fault) = purged {
                 if *shard != self.shards[0] {
                     fault.text = format!("done only in the shards before {shard}: {}", fault.text);
@@ -252,9 +245,6 @@ impl Parts {
         redrive: ops::DlqRedrive,
     ) -> Result<DeadLettersMarked> {
         let shard = self.shard_of(redrive.partition);
-        match self.call_lanes(shard, LaneCall::Redrive(redrive), Duration::MAX).await? {
-            LaneReply::Redriven(marked) => Ok(*marked),
-            _ => Err(mismatch()),
-        }
+        self.caller.call_shard(shard, &Call::redrive(redrive)).await
     }
 }

@@ -10,7 +10,7 @@ use logmill_wire::{DecisionQuery, DecisionsPage, Fault, ops};
 use super::{Parts, Work};
 use crate::Result;
 use crate::caller::Caller;
-use crate::forwarding::calls::{Call, Reply, mismatch};
+use crate::forwarding::calls::Call;
 
 /// The low bits of a position among decisions are an offset; the others select the shard.
 const OFFSET_BITS: u32 = 47;
@@ -31,18 +31,13 @@ impl Caller {
         let shards = search
             .partition
             .map_or_else(|| parts.shards.clone(), |only| vec![parts.shard_of(only)]);
-        let call = Call::Search(Box::new((topic.clone(), search.clone())));
+        let call = Call::search(topic.clone(), search.clone());
         Some(Box::pin(async move {
             let mut calls = Vec::new();
             for shard in &shards {
                 calls.push(parts.caller.call_shard(*shard, &call));
             }
-            let mut pages = Vec::new();
-            for reply in try_join_all(calls).await? {
-                let Reply::Search(page) = reply else { return Err(mismatch()) };
-                pages.push(*page);
-            }
-            Ok(merge_pages(pages))
+            try_join_all(calls).await.map(merge_pages)
         }))
     }
 }

@@ -43,6 +43,10 @@ impl Broker for ConsoleBroker {
         )
     }
 
+    fn has_groups(&self) -> bool {
+        !self.missing.lock().contains(&logmill_service::Service::GROUPS_SHARD)
+    }
+
     fn missing_shards(&self) -> BTreeSet<ShardId> {
         self.missing.lock().clone()
     }
