@@ -42,7 +42,7 @@ pub(crate) enum Commands {
         kafka: KafkaFlags,
         #[command(flatten)]
         labels: LabelFlags,
-        /// In a cluster, the shard of partition 0, from 0 to 63; it cannot change [default: 0]
+        /// In a cluster, the shard of partition 0, modulo the shard count; it cannot change [default: 0]
         #[arg(long, value_name = "N")]
         shard_offset: Option<u16>,
         /// In a cluster, keep all partitions in one shard; this cannot change

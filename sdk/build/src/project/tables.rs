@@ -29,7 +29,7 @@ table! {
         /// The project that owns the resources: 1 to 100 characters from `A-Z a-z 0-9 . _ -`. Required by
         /// `logmill plan` and `logmill apply`. Default: the top-level `name` of a file with one module.
         "project" project: Option<String> as Option<ProjectText> = None;
-        /// In a cluster, the shard of partition 0 of the project's topics, from 0 to 63. It cannot change, and does not
+        /// In a cluster, the shard of partition 0 of the project's topics, modulo the shard count. It cannot change, and does not
         /// apply to topics with `remove_processed`, AMQP exchanges or SNS topics. Default: `0` for a new topic.
         "shard_offset" shard_offset: Option<u16> = None;
         /// The records that `logmill dev` produces and, without `test`, `logmill module test` passes to the modules.
@@ -113,7 +113,7 @@ table! {
         /// Labels, such as `{ team = "billing" }`. Those that the table omits are removed. Default: the topic keeps
         /// its labels.
         "labels" labels: Option<BTreeMap<String, String>> = None;
-        /// In a cluster, the shard of partition 0, from 0 to 63. It cannot change. Default: that of the project.
+        /// In a cluster, the shard of partition 0, modulo the shard count. It cannot change. Default: that of the project.
         "shard_offset" shard_offset: Option<u16> = None;
         /// With `false`, a cluster keeps all partitions in one shard. It cannot change. Default: `true`, unless the
         /// topic or a deployment that reads it needs a single shard.
