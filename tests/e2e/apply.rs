@@ -775,9 +775,10 @@ async fn a_project_spans_the_shards_of_a_cluster() {
         let topic = broker.admin().await.topic(name.parse().unwrap()).await.unwrap();
         assert_eq!(topic.shard, Some(ShardId(shard)), "{name}");
     }
+    project.declare(&format!("{text}[[queue]]\nname = 'q'\non = ['jobs']\ndlq = 'i.dlq'"));
+    project.run(broker, "apply").await.rejected(1, "shard offset");
     for conflict in [
         format!("{text}[[queue]]\nname = 'q'\non = ['orders', 'jobs']"),
-        format!("{text}[[queue]]\nname = 'q'\non = ['jobs']\ndlq = 'i.dlq'"),
         text.replace("shard_offset = 1", "shard_offset = 0"),
     ] {
         project.declare(&format!("{conflict}\n[[topic]]\nname = 'new'"));
@@ -1061,7 +1062,10 @@ async fn the_broker_checks_the_owner_with_each_change_and_deletion() {
         admin.call(delete("manual")).await.unwrap_err(),
         admin.call(delete("jobs")).await.unwrap_err(),
         admin.call(queue).await.unwrap_err(),
-        admin.call(ops::CronDelete { name: "yearly".parse().unwrap(), owner: owner() }).await.unwrap_err(),
+        admin
+            .call(ops::CronDelete { name: "yearly".parse().unwrap(), owner: owner() })
+            .await
+            .unwrap_err(),
         admin.call(ops::TokenRevoke { name: worker(), owner: owner() }).await.unwrap_err(),
     ] {
         assert!(error.to_string().contains("does not belong to environment other"), "{error}");

@@ -68,7 +68,7 @@ async fn sharding_is_transparent_to_clients() {
     assert_eq!(names, ["count.dlq", "counts", "t0", "t1", "t2"]);
     let duplicate = broker.run("topic create counts --shard-offset 2").await;
     duplicate.rejected(1, "topic counts already exists");
-    broker.run("topic alter t2 --remove-processed --yes").await.rejected(1, "shard 0");
+    broker.run("topic alter t2 --remove-processed --yes").await.rejected(1, "has no shard offset");
     broker.run("topic delete t2 --yes").await.ok();
     broker.run("topic describe t2").await.rejected(1, "does not exist");
     broker.run("topic create t1").await.rejected(1, "already exists");

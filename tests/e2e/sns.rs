@@ -790,7 +790,7 @@ async fn a_private_address_needs_an_explicit_request_from_an_administrator() {
 }
 
 #[tokio::test]
-async fn topics_are_in_shard_0_and_a_route_stays_in_its_shard() {
+async fn a_queue_of_any_shard_routes_to_a_topic() {
     let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 2, 2).await;
     let broker = cluster.other(cluster.owner().await);
     Aws::new(broker).sns("CreateTopic", &[("Name", "orders")]).await;
@@ -800,8 +800,18 @@ async fn topics_are_in_shard_0_and_a_route_stays_in_its_shard() {
             .await
             .ok();
     }
-    let across = broker.run("queue create far --on far --route-to topic..orders").await;
-    assert!(across.stderr.contains("is in another shard"), "{across}");
+    broker.run("binding create back --on topic..orders --to routed").await.ok();
+    broker.run("queue create far --on far --route-to topic..orders").await.ok();
+    broker.produce("far", &["failed"]).await;
+    let leased: Value = broker.json("queue receive far --wait 20s").await;
+    broker
+        .run(&format!("queue reject far {} why", leased["lease"]["id"].as_str().unwrap()))
+        .await
+        .ok();
+    until("the record is routed", async || {
+        (broker.values("routed").await == ["failed"]).then_some(())
+    })
+    .await;
 
     broker
         .run("queue create near --on near --route-to topic..orders --route-key k --ttl 5s")

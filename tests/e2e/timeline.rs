@@ -5,9 +5,7 @@
 use std::time::{Duration, Instant};
 
 use logmill_client::{TimelineKind, TimelinePage, TimelineQuery, World};
-use logmill_tests::{
-    Broker, Cluster, Connector, DataDir, ObjectStore, Setup, guest, record, until, within,
-};
+use logmill_tests::{Broker, Cluster, Connector, ObjectStore, Setup, guest, record, until, within};
 use serde_json::{Value, json};
 
 use super::cluster::post_to_queue;

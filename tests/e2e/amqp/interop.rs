@@ -352,7 +352,7 @@ async fn check_alternates_in_another_shard(broker: &Broker) {
     tenant
         .run("topic create exchange..any --shard-offset 1")
         .await
-        .rejected(1, "must be in shard 0");
+        .rejected(1, "has no shard offset");
     broker.run("topic create exchange..any --route-only --partitions 2").await.ok();
     let described = broker.admin().await.topic("exchange..any".parse().unwrap()).await.unwrap();
     assert!(described.shards.is_empty());

@@ -89,25 +89,28 @@ async fn check_placement(broker: &Broker) {
 
 async fn check_rejected_topics(broker: &Broker) {
     for (line, expected) in [
-        ("topic alter even --dedupe-window 5m", "cannot detect each other's duplicates"),
-        ("topic create rejected --remove-processed --shard-offset 1", "shard 0"),
-        ("topic create rejected --shard-offset 64", "63"),
+        ("topic alter even --dedupe-window 5m", "needs a topic that is not spread"),
+        ("topic create rejected --remove-processed --shard-offset 1", "has no shard offset"),
     ] {
         broker.run(line).await.rejected(1, expected);
     }
 }
 
 async fn check_rejected_deployments(broker: &Broker) {
-    broker.run("topic create far.timers --shard-offset 1").await.ok();
+    broker.deploy("far", World::Consumer, &guest("stream").await, "--on one").await;
     let misplaced = "shard offset";
     for (name, flags, expected) in [
         ("scripted", "--on zero --on one", misplaced),
         ("scripted", "--on even --on zero", "spread"),
         ("scripted", "--on even --dlq one", misplaced),
-        ("scripted", "--on zero --out far.timers", "named like the timers of a stream module"),
-        ("scripted", "--on even --idempotency key", "cannot detect each other's duplicates"),
-        ("scripted", "--on even --from 1", "cannot start at offset 1"),
-        ("stream", "--on even --lanes 1", "lanes must be a multiple of 2"),
+        ("scripted", "--on zero --out far.timers", "only the broker"),
+        (
+            "scripted",
+            "--on even --idempotency key",
+            "idempotency needs sources that are not spread",
+        ),
+        ("scripted", "--on even --from 1", "starting at an offset needs"),
+        ("stream", "--on even --lanes 1", "must be co-partitioned"),
     ] {
         let result =
             broker.try_deploy("rejected", World::Consumer, &guest(name).await, flags).await;

@@ -291,7 +291,7 @@ async fn check_producers(broker: &Broker) {
     let headers = [("authorization", bearer.as_str())];
     for partition in 0..2 {
         let path = format!("/topics/inbox/records?partition={partition}");
-        http(broker, &format!("POST {path}"), &headers, b"http").await.json::<Value>(200);
+        assert_eq!(http(broker, &format!("POST {path}"), &headers, b"http").await.status, 200);
         assert_eq!(
             http(broker, &format!("GET {path}"), &headers, b"").await.json::<Value>(200).len(),
             1
@@ -301,7 +301,7 @@ async fn check_producers(broker: &Broker) {
             .await
             .ok();
     }
-    http(broker, "POST /topics/inbox/records", &headers, b"any").await.json::<Value>(200);
+    assert_eq!(http(broker, "POST /topics/inbox/records", &headers, b"any").await.status, 200);
     let mut connection = Connection::authenticated(broker, "").await;
     assert_eq!(connection.produce("inbox", &kafka::record("kafka", &[])).await, 0);
     assert!(connection.fetch("inbox").await.windows(5).any(|bytes| bytes == b"kafka"));

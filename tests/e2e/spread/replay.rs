@@ -76,7 +76,7 @@ async fn replays_and_rebuilds_cover_all_shards() {
     Box::pin(check_former_output(broker, &component)).await;
 }
 
-/// The part in shard 1 would forward records to a binding that can no longer reject them.
+/// The part in shard 1 applies a binding that was created when the module no longer wrote to its topic.
 async fn check_former_output(broker: &Broker, component: &Path) {
     for topic in ["guarded", "routed"] {
         broker.run(&format!("topic create {topic}")).await.ok();
@@ -87,8 +87,12 @@ async fn check_former_output(broker: &Broker, component: &Path) {
     broker.run("binding create guard --on guarded --to routed --unrouted refuse").await.ok();
     let all = ReplayRequest::new("former".parse().unwrap(), StartPosition::Earliest);
     let live = ReplayRequest { mode: ReplayMode::Live, version: Some(1), ..all };
-    let error = broker.admin().await.call(ops::ReplayStart(live)).await.unwrap_err();
-    assert!(error.to_string().contains("cannot reject them as unrouted"), "{error}");
+    let done = replay(broker, ReplayRequest { again: true, ..live }).await.counts.verdicts.done;
+    assert_eq!(done, 6);
+    until("all outputs are copied", async || {
+        (broker.values("routed").await.len() == 6).then_some(())
+    })
+    .await;
 }
 
 /// The lane in shard 1 has its dead letters there, and its outputs in shard 0.

@@ -240,7 +240,7 @@ mod tests {
         assert_eq!(bytes, golden);
         assert_eq!(Envelope::decode(&golden), Ok(envelope));
         let mut unknown = golden;
-        unknown[60] = 2;
+        unknown[60] = 4;
         assert!(Envelope::decode(&unknown).is_err());
         let mut marker = golden;
         marker[63] = 4;

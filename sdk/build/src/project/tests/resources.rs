@@ -26,7 +26,7 @@ fn a_topic_has_a_whole_policy() {
     );
     let secret = (WebhookScheme::Stripe, SecretSource::Variable("STRIPE".into()));
     assert_eq!(topic.webhook_secret, Some(secret));
-    assert_eq!(topic.location, Location { line: 15, column: 8 });
+    assert_eq!(topic.location, Location { line: 16, column: 8 });
 
     let minimal = declared("[[topic]]\nname = 't'");
     let topic = &minimal.topics[0];
