@@ -248,6 +248,19 @@ impl Driver {
     }
 
     pub(super) async fn cron(&mut self, topic: usize, input: Option<&Input>, via: Via) -> Checked {
+        if let Some(input) = input.filter(|input| input.idempotency_key.is_some())
+            && matches!(self.place(topic), Place::In(1..))
+        {
+            let entry = cron_entry(self.model.layout, topic, input, None);
+            let created = self.broker.call(ops::CronCreate(Box::new(entry))).await;
+            ensure!(
+                created.as_ref().is_err_and(|fault| fault.text.contains("idempotency key")),
+                "a cron entry has no idempotency key for another shard",
+                "t{topic}: {created:?}"
+            );
+            let input = Input { idempotency_key: None, ..input.clone() };
+            return Box::pin(self.cron(topic, Some(&input), via)).await;
+        }
         if let Some(input) = input.filter(|_| via == Via::Apply) {
             return self.apply_cron(topic, input).await;
         }

@@ -78,6 +78,8 @@ impl DueEntry {
         now: Timestamp,
     ) -> Result<impl Future<Output = Result<Vec<crate::Ack>, Error>> + use<>, Error> {
         let entry = &self.cron.entry;
+        // The topic may have been created again.
+        super::crons::check_topic(&topics.db, entry)?;
         let expression = Expression::new(entry)?;
         let time = expression.last(now).unwrap_or(self.cron.next_ts).max(self.cron.next_ts);
         // An expression that is limited to a certain year may have no next occurrence.

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
-    BatchBuilder, CommitClass, CronName, Owner, RecordBatch, Timestamp, TopicName,
+    BatchBuilder, CommitClass, CronName, Idempotency, Owner, RecordBatch, Timestamp, TopicName,
 };
+use logmill_state::database::Database;
 use logmill_state::internal::{CronRecord, SchedulesRecord};
 use logmill_wire::{CronDescription, CronEntry, Plan, SettingChange};
 
@@ -29,7 +30,7 @@ impl Schedules {
         self.require_schedules()?;
         self.db.check_space(CommitClass::Produce)?;
         self.topics.open(&entry.topic).await?;
-        self.db.views.catalog().require_ordinary(&entry.topic)?;
+        check_topic(&self.db, &entry)?;
         let next_ts = first_occurrence(&entry, self.db.clock.now())?;
         let ids = &self.db.schedule_ids;
         let lock = ids.locks.lock(ids.for_cron(&entry.name)).await;
@@ -64,7 +65,7 @@ impl Schedules {
         self.require_schedules()?;
         self.db.check_space(CommitClass::Produce)?;
         self.topics.open(&entry.topic).await?;
-        self.db.views.catalog().require_ordinary(&entry.topic)?;
+        check_topic(&self.db, &entry)?;
         let ids = &self.db.schedule_ids;
         let lock = ids.locks.lock(ids.for_cron(&entry.name)).await;
         let old = self.existing_cron(&entry)?.ok_or_else(|| unknown(&entry.name))?;
@@ -90,7 +91,7 @@ impl Schedules {
     /// As [`replace_cron`](Self::replace_cron), except for a missing entry or topic.
     pub fn plan_cron(&self, entry: &CronEntry) -> Result<Plan, Error> {
         self.require_schedules()?;
-        self.db.views.catalog().require_ordinary(&entry.topic)?;
+        check_topic(&self.db, entry)?;
         let old = self.existing_cron(entry)?;
         let changed = old.as_ref().map(|old| differences(&old.entry, entry)).unwrap_or_default();
         let mut plan = Plan { exists: old.is_some(), changed, ..Plan::default() };
@@ -142,6 +143,21 @@ impl Schedules {
         let crons: Vec<_> = self.db.views.schedules().crons().values().cloned().collect();
         crons.iter().map(|cron| describe(cron)).collect()
     }
+}
+
+/// Checks that an entry may write to its topic, if that exists. The topic's routers run in this shard, so a dedupe
+/// window in another could not drop their outputs with a duplicate.
+pub(super) fn check_topic(db: &Database, entry: &CronEntry) -> Result<(), Error> {
+    let catalog = db.views.catalog();
+    let name = &entry.topic;
+    if entry.record.control(Idempotency::HEADER).is_some()
+        && catalog.topic(name).is_some_and(|topic| !topic.is_local() && !topic.is_spread())
+    {
+        return Err(rejected(format!(
+            "a cron entry cannot have an idempotency key for topic {name}, which has a shard offset and is not spread; remove that header"
+        )));
+    }
+    catalog.require_ordinary(name)
 }
 
 /// Checks an entry, and returns its first occurrence after `now`.
