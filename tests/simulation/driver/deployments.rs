@@ -21,7 +21,7 @@ use crate::model::owner;
 use crate::model::queues::lease_ms;
 use crate::model::topics::Position;
 use crate::operation::{
-    BACKOFF_MS, CLAIM_MS, CONDITION, EXPIRES_MS, FILTER_POLICY, Kind, Layout, Lifetime, Place,
+    BACKOFF_MS, CLAIM_MS, CONDITION, EXPIRES_MS, FILTER_POLICY, Kind, Layout, Lifetime,
     QUEUE_TTL_MS, STATE_KEYS, Spec, Target, VIA_HEADER,
 };
 use crate::violation::{Checked, ensure};

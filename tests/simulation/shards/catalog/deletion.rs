@@ -28,8 +28,9 @@ const RACES: [(Kind, &str); 5] = [
 
 pub(crate) fn run() -> Result<(), String> {
     cover_on_shards("deploy and deletion", SEEDS, &EVENTS, async |driver, _, events| {
-        let digest = driver.upload(Kind::Consumer).await?;
         for (kind, deleted) in RACES {
+            // A restart removes a module that no deployment uses.
+            let digest = driver.upload(Kind::Consumer).await?;
             Box::pin(step(driver, (kind == Kind::Consumer).then_some(digest), deleted, events))
                 .await?;
         }

@@ -1,7 +1,9 @@
 //! Temporary queues come and go in the controller shard, through the service layer, next to a pipeline in all shards.
 
 use logmill_engine::{Binding, BindingEnds, QueueDeclaration, RemoveIf};
-use logmill_model::{Csn, RecordConditions, ShardId, TopicLabels, TopicPolicy};
+use logmill_model::{
+    Csn, DeploymentPatch, FailureAction, RecordConditions, ShardId, TopicLabels, TopicPolicy,
+};
 
 use crate::operation::Place;
 use crate::shards::events::cover_on_shards;
@@ -55,7 +57,11 @@ async fn use_queues(driver: &Driver, followers: &[ShardId]) -> Checked {
         .await??;
     for number in 0..QUEUES {
         let name = deployment(&format!("reply{number}"));
-        let declaration = QueueDeclaration { is_held: true, ..QueueDeclaration::new(name.clone()) };
+        let declaration = QueueDeclaration {
+            patch: DeploymentPatch { on_failure: Some(FailureAction::Drop), ..Default::default() },
+            is_held: true,
+            ..QueueDeclaration::new(name.clone())
+        };
         let queue = driver.response(Box::pin(topology.declare_queue(declaration))).await??;
         let binding = Binding {
             name: deployment(&format!("to-{name}")),
