@@ -93,7 +93,7 @@ pub(crate) struct RightsFlags {
     /// Throttle producing and consuming to this rate each, per broker, e.g. 10MiB
     #[arg(long, value_name = "B", value_parser = parse_byte_rate)]
     max_bytes_per_second: Option<NonZeroU64>,
-    /// Limit the number of deployments that the token may manage [default: 10000, or no
+    /// Limit the number of deployments that the token may manage [default: 20000, or no
     /// limit for an administrator]
     #[arg(long, value_name = "N")]
     max_deployments: Option<u64>,

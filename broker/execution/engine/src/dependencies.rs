@@ -140,7 +140,7 @@ pub fn names_as_exchange(settings: &DeploymentSpec, topic: &TopicName) -> bool {
 
 /// Whether any deployment [names a topic as an exchange](names_as_exchange).
 pub(crate) fn is_named_as_exchange(catalog: &Catalog, topic: &TopicName) -> bool {
-    catalog.active_settings().any(|(_, settings)| names_as_exchange(settings, topic))
+    catalog.targeting(topic).any(|(_, settings)| names_as_exchange(settings, topic))
 }
 
 /// Whether a deployment with these settings needs this topic to exist.
@@ -175,8 +175,8 @@ pub fn route_only_conflict(
 pub(crate) fn needed_by<'a>(
     catalog: &'a Catalog,
     topic: &TopicName,
-) -> Vec<(&'a DeploymentName, &'a DeploymentSpec)> {
-    catalog.active_settings().filter(|(_, settings)| needs_topic(settings, topic)).collect()
+) -> impl Iterator<Item = (&'a DeploymentName, &'a DeploymentSpec)> {
+    catalog.referrers(topic).filter(|(_, settings)| needs_topic(settings, topic))
 }
 
 /// Whether a deployment is a binding that a client has made to this queue, and that no project owns.

@@ -552,7 +552,7 @@ fn delete_timers(
     else {
         return Ok(None);
     };
-    if let Some(user) = catalog.users_of(timers).into_iter().find(|user| *user != name) {
+    if let Some(user) = catalog.users_of(timers).find(|user| *user != name) {
         return Err(Error::TopicInUse { topic: timers.clone(), deployment: user.clone() });
     }
     change.catalog.push(CatalogRecord::Topic(timers.clone(), None));

@@ -29,7 +29,7 @@ pub const GROUP_IDLE_MS: u64 = 30 * 24 * 3600 * 1000;
 pub(crate) const GROUPS_EXPIRED_MAX: usize = 1000;
 /// Maximum number of deployments per shard that a token may manage, unless it is an administrator or has a
 /// quota of its own.
-pub(crate) const TOKEN_DEPLOYMENTS_DEFAULT: u64 = 10_000;
+pub(crate) const TOKEN_DEPLOYMENTS_DEFAULT: u64 = if cfg!(test) { 100 } else { 20_000 };
 /// Maximum number of tokens.
 pub(crate) const TOKENS_MAX: usize = 1000;
 /// Cached instances use at most 1/N of the machine's memory.

@@ -6,6 +6,7 @@ mod expression;
 mod failures;
 mod filter_policy;
 mod input;
+mod key_index;
 mod key_pattern;
 mod number;
 mod repair;

@@ -263,9 +263,11 @@ impl Principal {
         name: &DeploymentName,
         memory_bytes: u64,
     ) -> Result<(), Error> {
-        // Counting matches each deployment against the grants, so skip it while the default cannot apply.
-        let is_small = || (catalog.deployments().count() as u64) < TOKEN_DEPLOYMENTS_DEFAULT;
-        if self.is_administrator() || (self.quotas.is_unlimited() && is_small()) {
+        // Counting matches each deployment against the grants, so skip it unless a quota is within reach.
+        let count = catalog.deployment_count() as u64;
+        let may_exceed = self.deployment_quota().is_some_and(|max| count >= max)
+            || (memory_bytes > 0 && self.quotas.module_memory_bytes.is_some());
+        if self.is_administrator() || !may_exceed {
             return Ok(());
         }
         let (others, used) = self.deployment_usage(catalog, Some(name));
@@ -694,7 +696,7 @@ mod tests {
         tenant.check_quotas(&catalog, &"q1".parse().unwrap(), 0).unwrap();
         for limited in [tenant, token(Right::Deploy, "*", None)] {
             let error = limited.check_quotas(&catalog, &new, 0).unwrap_err().to_string();
-            assert!(error.contains("a quota of 10000 deployments"), "{error}");
+            assert!(error.contains("a quota of 100 deployments"), "{error}");
             assert!(error.contains("logmill token alter"), "{error}");
         }
         for allowed in [

@@ -60,11 +60,12 @@ pub(crate) enum OnFailure {
 
 impl Rules {
     pub(crate) fn new(db: &Arc<Database>, pool: Pool) -> Arc<Self> {
-        let table = RwLock::new(Arc::new(RoutingTable::build(db, None)));
+        let empty = RoutingTable::new(db.quarantine.everything());
+        let table = RwLock::new(Arc::new(empty.updated(db.views.catalog())));
         Arc::new(Self { db: Arc::clone(db), pool, table, building: Mutex::default() })
     }
 
-    /// The table of the durable catalog. The first call after a change of the catalog builds and swaps it,
+    /// The table of the durable catalog. The first call after a change of the catalog updates it,
     /// so a binding is in effect from its commit on, and has no state in which it is not ready.
     pub(crate) fn table(&self) -> Arc<RoutingTable> {
         let end = self.db.views.catalog().end();
@@ -78,7 +79,7 @@ impl Rules {
         if is_current(&table) {
             return table;
         }
-        let built = Arc::new(RoutingTable::build(&self.db, Some(&table)));
+        let built = Arc::new(table.updated(self.db.views.catalog()));
         *self.table.write() = Arc::clone(&built);
         built
     }
@@ -142,8 +143,7 @@ impl Rules {
     /// [`Error::ShuttingDown`].
     pub(crate) async fn fits_copies(&self, write: &RecordWrite) -> Result<Fit, Error> {
         let table = self.table();
-        let Some(binding) = table.bindings.first_of(&write.topic).map(|(name, _)| name.clone())
-        else {
+        let Some(binding) = table.first_of(&write.topic).map(|(name, _)| name.clone()) else {
             return Ok(Fit::Shared);
         };
         let write = write.clone();

@@ -13,11 +13,10 @@ use logmill_model::{
     DesiredState, HttpGrants, Idempotency, ModuleDigest, ModuleLimits, Order, OutputGrant, Owner,
     QueuePolicy, TopicName, World, format_duration,
 };
-use logmill_state::views::catalog::Catalog;
+use logmill_state::views::catalog::{Catalog, DeploymentSet, Role};
 use logmill_wasm::Module;
 use logmill_wire::{DeployRequest, Deployed, StartOffset};
 
-use crate::dependencies::routes;
 use crate::egress::access::HttpAccess;
 use crate::egress::{url, webhook_headers};
 use crate::limits::{LEASE_MS_RANGE, PARKED_RECORDS_MAX};
@@ -359,7 +358,7 @@ pub(crate) fn check_limits(
         let ms = limits.deadline_ms;
         return Err(rejected(format!("deadline must be between 1ms and 60s, got {ms}ms")));
     }
-    let others = catalog.deployments().filter(|(other, _)| *other != name);
+    let others = catalog.deployments_in(DeploymentSet::Modules).filter(|(other, _)| *other != name);
     let others: u64 = others.map(|(_, record)| record.limits.memory_bytes).sum();
     let machine = logmill_platform::current().memory_bytes();
     let state = limits.max_state_bytes;
@@ -442,7 +441,7 @@ fn check_route(
     }
     let Some(topic) = route.topic(None) else { return Ok(()) };
     catalog.require_ordinary(&topic)?;
-    if catalog.active_settings().any(|(_, other)| routes(other, &topic)) {
+    if catalog.has_user(&topic, Role::Router) {
         return Err(rejected(format!(
             "topic {topic} has a router, which sees only produced records, not the failed ones of {name}; replace the router with a binding"
         )));

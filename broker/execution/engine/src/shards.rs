@@ -26,7 +26,7 @@ use logmill_state::database::peers::{
     TraceRequest, TransactionRef, TransactionRequest,
 };
 use logmill_state::database::peers::{PeerRequest, PeerResponse, Replication, ShardLinks};
-use logmill_state::views::catalog::Catalog;
+use logmill_state::views::catalog::{Catalog, DeploymentSet};
 use logmill_state::views::replays::ReplayParts;
 use logmill_wire::StartOffset;
 use tokio::sync::watch;
@@ -117,10 +117,8 @@ impl Shards {
         while self.db.directory.shard_count() > 1 {
             tokio::time::sleep(TABLE_CHECK).await;
             let catalog = self.db.views.catalog();
-            let running = catalog.deployments().filter(|(_, record)| {
-                record.state == DesiredState::Running
-                    && record.world.has_module()
-                    && self.topics.supervisor.has_lanes_of(record)
+            let running = catalog.deployments_in(DeploymentSet::Modules).filter(|(_, record)| {
+                record.state == DesiredState::Running && self.topics.supervisor.has_lanes_of(record)
             });
             for version in
                 running.filter_map(|(name, _)| catalog.active_version(name)).collect::<Vec<_>>()

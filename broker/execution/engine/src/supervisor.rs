@@ -19,7 +19,7 @@ use logmill_model::internal::DeploymentRecord;
 use logmill_model::{DeploymentName, DesiredState, TopicName, World};
 use logmill_state::database::Database;
 use logmill_state::secrets_key::Secrets;
-use logmill_state::views::catalog::Catalog;
+use logmill_state::views::catalog::{Catalog, Role};
 use logmill_wasm::CancelFlag;
 use parking_lot::RwLock;
 use tokio::sync::{Semaphore, mpsc};
@@ -340,7 +340,7 @@ impl Supervisor {
         topic: &TopicName,
     ) -> Result<Vec<Router>, Error> {
         let mut routers = Vec::new();
-        for name in table.routers_of(topic) {
+        for (name, _) in table.catalog.users(topic, Role::Router) {
             let active = self.ready(&table.catalog, name, topic).map_err(|state| {
                 Error::RouterNotReady { deployment: name.clone(), state: state.to_string() }
             })?;

@@ -319,7 +319,7 @@ impl Topics {
                 }
                 require_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner)?;
                 catalog.require_ordinary(name)?;
-                if let Some((user, _)) = needed_by(catalog, name).first() {
+                if let Some((user, _)) = needed_by(catalog, name).next() {
                     let deployment = DeploymentName::clone(user);
                     return Err(Error::TopicInUse { topic: name.clone(), deployment });
                 }

@@ -2,6 +2,7 @@
 
 use logmill_model::Quotas;
 use logmill_state::database::Database;
+use logmill_state::views::catalog::DeploymentSet;
 use logmill_wire::{Total, Usage};
 
 use crate::Principal;
@@ -12,7 +13,10 @@ pub(crate) fn list(db: &Database, principal: &Principal) -> Vec<Usage> {
     let Quotas { bytes_per_second, deployments, module_memory_bytes } = principal.quotas;
     let catalog = db.views.catalog();
     let (count, memory) = principal.deployment_usage(&catalog, None);
-    let all_memory: u64 = catalog.deployments().map(|(_, record)| record.limits.memory_bytes).sum();
+    let all_memory: u64 = catalog
+        .deployments_in(DeploymentSet::Modules)
+        .map(|(_, record)| record.limits.memory_bytes)
+        .sum();
     let crons: Vec<_> = db.views.schedules().crons().values().cloned().collect();
     let cron_bytes = principal.cron_usage(crons.iter().map(|cron| &cron.entry));
     let tokens = db.views.tokens().by_name.len() as u64;

@@ -16,6 +16,9 @@ pub const MODULES_BYTES_MAX: usize = 16 << 20;
 /// Attempts at a catalog change that conflicts with concurrent changes.
 pub const CATALOG_TRIES_MAX: usize = 16;
 
+/// The most recent changes of deployments that a catalog can list. A reader that is further behind compares all.
+pub(crate) const CATALOG_CHANGES_KEPT: u64 = if cfg!(test) { 8 } else { 4096 };
+
 /// Bytes of records that a lane may park under `order = key`. The records stay in the log; this limits how
 /// much has to be read again.
 pub const PARKED_BYTES_MAX: u64 = 64 << 20;

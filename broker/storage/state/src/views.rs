@@ -169,6 +169,13 @@ impl Views {
         self.views.cursors.read().by_lane.get(&lane).cloned()
     }
 
+    /// The cursors of the lanes that have parked or leased records.
+    pub(crate) fn unsettled_cursors(&self) -> Vec<LaneCursor> {
+        let cursors = self.views.cursors.read();
+        let all = cursors.by_lane.values();
+        all.filter(|cursor| cursor.parked() > 0 || !cursor.leases.is_empty()).cloned().collect()
+    }
+
     /// Up to `max` tombstones for the parked records and leases of deleted lanes, each with the
     /// redriven dead letters that it covers.
     pub(crate) fn orphans(&self, max: usize) -> Vec<(CursorsRecord, Vec<RecordPosition>)> {

@@ -286,7 +286,7 @@ table! {
         /// Throttles producing and consuming to this size per second each, per broker, such as `"10MiB"`.
         /// Default: no limit.
         "max_bytes_per_second" max_bytes_per_second: Option<NonZeroU64> as Option<ByteRate> = None;
-        /// The number of deployments that the token may manage. Default: 10,000, or no limit for an
+        /// The number of deployments that the token may manage. Default: 20,000, or no limit for an
         /// administrator.
         "max_deployments" max_deployments: Option<u64> = None;
         /// The sum of the memory limits of those deployments, such as `"1GiB"`. Default: no limit.

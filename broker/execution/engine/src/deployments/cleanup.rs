@@ -78,9 +78,7 @@ impl Deployments {
         }
         let catalog = self.db.views.catalog();
         let has_reader = |topic: &TopicName| {
-            catalog
-                .active_settings()
-                .any(|(_, other)| other.world().has_lanes() && other.on.contains(topic))
+            catalog.readers_of(topic).any(|(_, other)| other.world().has_lanes())
         };
         let topic = settings.on.iter().find(|topic| {
             let record = catalog.topic(topic).filter(|record| record.policy.remove_processed);

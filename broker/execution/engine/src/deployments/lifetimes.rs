@@ -11,7 +11,7 @@ use logmill_model::{
 use logmill_state::Precondition;
 use logmill_state::database::CatalogChange;
 use logmill_state::internal::{CatalogRecord, DeploymentRecord};
-use logmill_state::views::catalog::{Catalog, CatalogCopy};
+use logmill_state::views::catalog::{Catalog, CatalogCopy, DeploymentSet};
 use tokio::time::{sleep, timeout};
 
 use super::Deployments;
@@ -188,7 +188,7 @@ pub(super) fn mark_deleted(
 
 /// Whether a subscription of a queue leads to this topic, and so keeps it when the queue is deleted.
 fn is_subscribed(catalog: &Catalog, topic: &TopicName) -> bool {
-    catalog.active_settings().any(|(_, settings)| subscribes(settings, topic))
+    catalog.targeting(topic).any(|(_, settings)| subscribes(settings, topic))
 }
 
 /// The topics that are deleted with a queue, unless something else uses them.
@@ -216,7 +216,7 @@ fn transfer_own_topics(
         else {
             continue;
         };
-        let mut users = removal.remaining_users(catalog, topic).into_iter();
+        let mut users = removal.remaining_users(catalog, topic);
         if let Some((new_owner, _)) =
             users.find(|(_, settings)| settings.queue_lifetime().is_limited())
             && let Some(record) = catalog.deployment(new_owner)
@@ -298,7 +298,7 @@ impl Deployments {
 
     fn ended_queues(&self) -> Vec<DeploymentName> {
         let catalog = self.db.views.catalog();
-        let names = catalog.deployments().map(|(name, _)| name);
+        let names = catalog.deployments_in(DeploymentSet::Expiring).map(|(name, _)| name);
         names.filter(|name| self.has_ended(&catalog, name)).cloned().collect()
     }
 
@@ -358,7 +358,7 @@ impl Deployments {
 
     pub(super) fn may_take_over_in(&self, catalog: &Catalog, topic: &TopicName) -> bool {
         let is_adoptable = catalog.topic(topic).is_some_and(|record| record.is_adoptable());
-        let mut active = catalog.active_settings();
+        let mut active = catalog.referrers(topic);
         is_adoptable
             && !active.any(|(_, other)| other.on.contains(topic) || other.tables().contains(topic))
             && !self.may_have_groups(topic)

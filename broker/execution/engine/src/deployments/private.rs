@@ -10,7 +10,7 @@ use logmill_model::{
     DeadLetterRoute, DeploymentName, DeploymentSpec, Offset, PrivateName, Right, RouteTarget,
     Timestamp, TokenName, TopicName, World,
 };
-use logmill_state::views::catalog::Catalog;
+use logmill_state::views::catalog::{Catalog, DeploymentSet, TopicSet};
 use logmill_state::views::tokens::Tokens;
 
 use super::Deployments;
@@ -61,7 +61,7 @@ fn find_orphans(
     };
     let mut orphans = Vec::new();
     let mut named = Vec::new();
-    for (name, record) in catalog.deployments() {
+    for (name, record) in catalog.deployments_in(DeploymentSet::Private) {
         let Some(version) = catalog.active_version(name) else { continue };
         let settings = &version.settings;
         let may_declare = |principal: &Principal| {
@@ -85,7 +85,7 @@ fn find_orphans(
         }
     }
     orphans.extend(named);
-    for (name, _) in catalog.topics() {
+    for (name, _) in catalog.topics_in(TopicSet::Private) {
         if is_orphan(name.as_str(), &|_: &Principal| true) {
             orphans.push(Orphan::Topic(name.clone()));
         }

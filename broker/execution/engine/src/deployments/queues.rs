@@ -212,10 +212,7 @@ impl Queues {
     #[must_use]
     pub fn readers_of(&self, topic: &TopicName) -> Vec<DeploymentName> {
         let catalog = self.db.views.catalog();
-        let queues =
-            catalog.active_settings().filter(|(_, settings)| settings.world() == World::Queue);
-        let readers = queues.filter(|(_, settings)| settings.on.contains(topic));
-        readers.map(|(name, _)| name.clone()).collect()
+        catalog.queues_on(topic).map(|(name, _)| name.clone()).collect()
     }
 
     /// The running queue with this name. Waits briefly if it is restarting.

@@ -102,10 +102,8 @@ impl Removal {
         &self,
         catalog: &'a Catalog,
         topic: &TopicName,
-    ) -> Vec<(&'a DeploymentName, &'a DeploymentSpec)> {
-        let mut users = needed_by(catalog, topic);
-        users.retain(|(user, _)| !self.deployments.contains(*user));
-        users
+    ) -> impl Iterator<Item = (&'a DeploymentName, &'a DeploymentSpec)> {
+        needed_by(catalog, topic).filter(|(user, _)| !self.deployments.contains(*user))
     }
 
     /// Adds a topic with all its users, if `is_dependent` holds for each. Otherwise returns the first other user.
@@ -116,12 +114,10 @@ impl Removal {
         is_dependent: impl Fn(&DeploymentSpec) -> bool,
     ) -> Result<(), &'a DeploymentName> {
         let users = self.remaining_users(catalog, topic);
-        for &(user, settings) in &users {
-            if !is_dependent(settings) {
-                return Err(user);
-            }
-        }
-        self.deployments.extend(users.into_iter().map(|(user, _)| user.clone()));
+        let users =
+            users.map(|(user, settings)| is_dependent(settings).then(|| user.clone()).ok_or(user));
+        let users = users.collect::<Result<Vec<_>, _>>()?;
+        self.deployments.extend(users);
         self.topics.insert(topic.clone());
         Ok(())
     }
@@ -134,8 +130,7 @@ impl Removal {
     /// Adds the topic of a deleted queue with the bindings to it, unless anything else uses it. Subscriptions
     /// outlive their queue, and so keep the topic.
     pub(super) fn add_queue_topic(&mut self, catalog: &Catalog, topic: &TopicName) {
-        let users = self.remaining_users(catalog, topic);
-        if !users.iter().any(|(_, settings)| subscribes(settings, topic)) {
+        if !self.remaining_users(catalog, topic).any(|(_, settings)| subscribes(settings, topic)) {
             self.add_if_unread(catalog, topic);
         }
     }
@@ -145,7 +140,9 @@ impl Removal {
     pub(super) fn for_deployment(catalog: &Catalog, name: &DeploymentName) -> Self {
         let mut removal = Self::default();
         removal.deployments.insert(name.clone());
-        let all = catalog.deployments().map(|(binding, _)| binding);
+        let sources =
+            catalog.active_version(name).into_iter().flat_map(|active| &active.settings.on);
+        let all = sources.flat_map(|topic| catalog.targeting(topic)).map(|(binding, _)| binding);
         let bindings = all.filter(|binding| is_deleted_with_queue(catalog, binding, name));
         removal.deployments.extend(bindings.cloned());
         removal
@@ -199,7 +196,7 @@ impl Deployments {
         removal: &Removal,
         topic: &TopicName,
     ) -> bool {
-        removal.remaining_users(catalog, topic).is_empty()
+        removal.remaining_users(catalog, topic).next().is_none()
             && self.is_removable(catalog, topic)
             && !self.may_have_groups(topic)
     }

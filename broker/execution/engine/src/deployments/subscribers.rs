@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use logmill_model::{DeploymentName, DeploymentSpec, Offset, SnsSubscriber, Timestamp, TopicName};
 use logmill_state::database::CatalogChange;
 use logmill_state::limits::CATALOG_TRIES_MAX;
-use logmill_state::views::catalog::{Catalog, CatalogCopy};
+use logmill_state::views::catalog::{Catalog, CatalogCopy, DeploymentSet};
 
 use super::Deployments;
 use super::removal::Removal;
@@ -111,7 +111,7 @@ impl Expiries {
         if self.catalog_end != Some(catalog.end()) {
             self.catalog_end = Some(catalog.end());
             self.pending = catalog
-                .deployments()
+                .deployments_in(DeploymentSet::Expiring)
                 .filter_map(|(name, _)| expiry_ts(catalog, name).map(|at| (name.clone(), at)))
                 .collect();
         }

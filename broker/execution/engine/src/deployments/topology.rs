@@ -15,7 +15,7 @@ use logmill_model::{Placement, ShardId};
 use logmill_state::database::CatalogChange;
 use logmill_state::database::Database;
 use logmill_state::internal::CatalogRecord;
-use logmill_state::views::catalog::{Catalog, CatalogCopy};
+use logmill_state::views::catalog::{Catalog, CatalogCopy, Role};
 use logmill_wire::DeployRequest;
 
 use super::lifetimes::require_holder;
@@ -757,16 +757,12 @@ impl Deployments {
     #[must_use]
     pub fn bindings(&self, source: Option<&TopicName>) -> Vec<Binding> {
         let catalog = self.db.views.catalog();
-        let has_source = |name: &DeploymentName| {
-            let active = catalog.active_version(name);
-            source.is_none_or(|source| {
-                active.is_some_and(|version| version.settings.on.contains(source))
-            })
-        };
-        catalog
-            .deployments()
-            .filter(|(name, record)| record.world == World::Binding && has_source(name))
-            .filter_map(|(name, _)| Binding::find(&catalog, name))
-            .collect()
+        let find = |name| Binding::find(&catalog, name);
+        match source {
+            Some(source) => {
+                catalog.users(source, Role::Binding).filter_map(|(name, _)| find(name)).collect()
+            }
+            None => catalog.deployments().filter_map(|(name, _)| find(name)).collect(),
+        }
     }
 }

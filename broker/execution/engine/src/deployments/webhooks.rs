@@ -3,9 +3,9 @@
 use http::header::{AUTHORIZATION, COOKIE};
 use logmill_model::{
     DeploymentName, DeploymentPatch, DeploymentSpec, Secret, SecretHeader, TopicName, WebhookKey,
-    WebhookSettings,
+    WebhookSettings, World,
 };
-use logmill_state::views::catalog::Catalog;
+use logmill_state::views::catalog::{Catalog, Role};
 use logmill_wire::{
     AlterWebhook, CreateWebhook, DeployRequest, Deployed, Plan, WebhookHeader, WebhookSecret,
 };
@@ -32,9 +32,11 @@ pub(super) fn check_filter_users(
     on: &[TopicName],
 ) -> Result<(), Error> {
     let Some(filter) = catalog.active_version(name) else { return Ok(()) };
-    let needed = catalog.active_settings().find_map(|(_, user)| {
-        Some((user.world(), unfiltered_topic(name.as_str(), &filter.settings, on, user)?))
-    });
+    let sources = filter.settings.on.iter().filter(|_| filter.settings.world() == World::Filter);
+    let needed =
+        sources.flat_map(|topic| catalog.users(topic, Role::Reader)).find_map(|(_, user)| {
+            Some((user.world(), unfiltered_topic(name.as_str(), &filter.settings, on, user)?))
+        });
     match needed {
         Some((world, topic)) => Err(Error::DeploymentRejected(format!(
             "a {world} uses filter {name} on topic {topic}; delete the {world} first"

@@ -8,6 +8,8 @@
 //! own, also at most once, and a record on which its conditions are over budget goes to its dead-letter queue.
 //! Without one, that copy is missing, as for any other binding.
 
+mod topic;
+
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
@@ -18,14 +20,19 @@ use logmill_model::{
 use tokio::sync::Semaphore;
 
 use super::constant_headers::ConstantHeaders;
+use super::key_index::KeySlot;
 use super::{FailureCounter, InvalidBinding, MatchInput, Matcher};
-use crate::dependencies::has_valid_exchange;
+use crate::dependencies::{has_valid_exchange, is_alternate};
 use crate::limits::{BATCHES_MAX, HOPS_MAX, ROUTE_DEPTH_MAX};
+
+pub(crate) use topic::TopicBindings;
 
 /// A binding with its compiled conditions.
 #[derive(Debug)]
 pub(crate) struct Binding {
     matcher: Matcher,
+    /// None if it takes only unrouted records.
+    slot: Option<KeySlot>,
     headers: ConstantHeaders,
     to: Vec<TopicName>,
     /// Whether only the first destination that a queue reads gets a copy.
@@ -66,6 +73,7 @@ impl Binding {
         matcher.protocol = subscriber.as_ref().map(|subscriber| subscriber.protocol);
         Ok(Self {
             matcher,
+            slot: (!is_alternate(settings)).then(|| KeySlot::new(conditions)),
             headers: ConstantHeaders::new(&conditions.set_headers)?
                 .with_mark(&settings.on, mark)?,
             to: settings.out.iter().map(|grant| grant.topic.clone()).collect(),
@@ -100,28 +108,82 @@ fn parse_queues(
 }
 
 /// A binding and its name.
-pub(crate) type NamedBinding = (DeploymentName, Arc<Binding>);
+pub(crate) type NamedBinding<'a> = (&'a DeploymentName, &'a Arc<Binding>);
 
-/// The bindings of each topic that has any.
-#[derive(Debug, Default)]
-pub(crate) struct Bindings {
-    by_source: HashMap<TopicName, Vec<NamedBinding>>,
-    route_only: HashSet<TopicName>,
-    /// For each binding that needs a queue, the destinations that lack one for some records. None if the
-    /// queues were not checked, as in a trace, so that any destination may have a copy.
-    missing_queues: Option<HashMap<DeploymentName, Vec<(TopicName, Restriction)>>>,
-    /// The number of marked bindings that lead to each topic.
-    marked_counts: HashMap<TopicName, usize>,
-    /// When the last queue of each topic was deleted.
-    queue_deleted: HashMap<TopicName, Timestamp>,
-    /// The topics of the queues that deduplicate within each message group.
-    per_group: HashSet<TopicName>,
-    /// The exchange of each alternate that looks it up by name.
-    exchanges: HashMap<DeploymentName, Exchange>,
+/// The bindings of topics, and what else decides where a record goes. The defaults know no queue or exchange.
+pub(crate) trait Routes {
+    /// The bindings that apply to the records of a topic.
+    fn bindings(&self, topic: &TopicName) -> Option<&TopicBindings>;
+
+    /// A binding that leads to such a topic makes no copy, so it is not a hop.
+    fn is_route_only(&self, topic: &TopicName) -> bool;
+
+    /// The topic that now stands for the alternate `to` of a binding; None while there is none.
+    fn alternate<'a>(
+        &'a self,
+        _binding: &DeploymentName,
+        to: &'a TopicName,
+    ) -> Option<Result<&'a TopicName, NoExchange>> {
+        Some(Ok(to))
+    }
+
+    /// If not, any destination of a binding that needs a queue may have a copy.
+    fn knows_queues(&self) -> bool {
+        false
+    }
+
+    /// The records of an SNS topic for which a topic lacks the queue that a binding needs.
+    fn restriction(
+        &self,
+        _topic: &TopicName,
+        _queue: Option<&DeploymentName>,
+        _sns_topic: Option<&str>,
+    ) -> Option<Restriction> {
+        None
+    }
+
+    /// When the last queue of a topic was deleted, whose idempotency keys must not drop the copies for a later one.
+    fn queue_deleted_ts(&self, _topic: &TopicName) -> Option<Timestamp> {
+        None
+    }
+
+    /// Whether a queue of a topic deduplicates within each message group.
+    fn deduplicates_per_group(&self, _topic: &TopicName) -> bool {
+        false
+    }
 }
 
-/// The topic that is now an alternate exchange, or why records cannot reach that.
-pub(crate) type Exchange = Result<TopicName, NoExchange>;
+/// Bindings without a catalog, such as the earlier versions in a trace.
+#[derive(Debug, Default)]
+pub(crate) struct Bindings {
+    by_source: HashMap<TopicName, TopicBindings>,
+    route_only: HashSet<TopicName>,
+}
+
+impl Bindings {
+    pub(crate) fn insert(
+        &mut self,
+        topic: &TopicName,
+        name: &DeploymentName,
+        binding: &Arc<Binding>,
+    ) {
+        self.by_source.entry(topic.clone()).or_default().set(name, binding, true);
+    }
+
+    pub(crate) fn mark_route_only(&mut self, topic: &TopicName) {
+        self.route_only.insert(topic.clone());
+    }
+}
+
+impl Routes for Bindings {
+    fn bindings(&self, topic: &TopicName) -> Option<&TopicBindings> {
+        self.by_source.get(topic)
+    }
+
+    fn is_route_only(&self, topic: &TopicName) -> bool {
+        self.route_only.contains(topic)
+    }
+}
 
 /// Why records cannot reach an alternate exchange. Publishers may have no right on its topic, so the texts do not
 /// name it. Each must fit in an AMQP reply text.
@@ -250,294 +312,211 @@ impl Destinations<'_> {
     }
 }
 
-impl Bindings {
-    /// Adds a binding of a topic, after its others.
-    pub(crate) fn push(&mut self, topic: &TopicName, (name, binding): NamedBinding) {
-        if binding.is_marked {
-            for to in &binding.to {
-                *self.marked_counts.entry(to.clone()).or_default() += 1;
+/// The key that a message would have if it were sent to the queue of a topic directly. In `key`, its group
+/// and a space may precede its deduplication ID.
+fn key_in_queue(
+    routes: &dyn Routes,
+    topic: &TopicName,
+    group: &[u8],
+    key: &[u8],
+) -> Option<Vec<u8>> {
+    let group = std::str::from_utf8(group).ok()?;
+    let key = std::str::from_utf8(key).ok()?;
+    let id = key.strip_prefix(group).and_then(|rest| rest.strip_prefix(' ')).unwrap_or(key);
+    let scope = routes.deduplicates_per_group(topic).then_some(group);
+    Some(Idempotency::key_in_queue(scope, id).into_bytes())
+}
+
+/// The headers of a copy that a binding makes for a topic, after bindings that have set `before`.
+fn headers_for(
+    routes: &dyn Routes,
+    before: &ConstantHeaders,
+    binding: Option<&Binding>,
+    to: &TopicName,
+    record: RecordRef<'_>,
+) -> ConstantHeaders {
+    let Some(binding) = binding.filter(|binding| !binding.headers.is_empty()) else {
+        return before.clone();
+    };
+    let headers = before.followed_by(&binding.headers);
+    let key = record.control(Idempotency::HEADER).filter(|key| Idempotency::is_key(key));
+    let Some(key) = key.filter(|_| binding.is_marked) else { return headers };
+    let group = record.key.filter(|_| binding.needs_queue);
+    let scoped = group.and_then(|group| key_in_queue(routes, to, group, key));
+    let mut own = scoped.unwrap_or_else(|| key.to_vec());
+    if let Some(time) = routes.queue_deleted_ts(to) {
+        own.extend_from_slice(format!("{}{}", Idempotency::AFTER, time.0).as_bytes());
+    }
+    if own == key { headers } else { headers.with_idempotency_key(own) }
+}
+
+/// The first of these destinations of a binding that has a queue; all of them if that is not known.
+fn first_with_queue<'a>(
+    routes: &dyn Routes,
+    binding: &Binding,
+    topics: &'a [TopicName],
+    input: &MatchInput<'_>,
+) -> &'a [TopicName] {
+    if !routes.knows_queues() {
+        return topics;
+    }
+    let found = topics.iter().find(|topic| missing_queue(routes, binding, topic, input).is_none());
+    found.map(std::slice::from_ref).unwrap_or_default()
+}
+
+/// Why a destination of a binding that needs a queue gets no copy of a record.
+fn missing_queue(
+    routes: &dyn Routes,
+    binding: &Binding,
+    topic: &TopicName,
+    input: &MatchInput<'_>,
+) -> Option<NoQueue> {
+    let restriction =
+        routes.restriction(topic, binding.queues.get(topic), binding.sns_topic.as_deref())?;
+    restriction.check(|| input.sqs_message_bytes())
+}
+
+/// The topics that receive a copy of a record that is written to `source`.
+pub(crate) fn destinations<'a>(
+    routes: &'a dyn Routes,
+    source: &'a TopicName,
+    input: &MatchInput<'_>,
+) -> Destinations<'a> {
+    // By topic and marked binding.
+    let mut known: HashMap<(&TopicName, Option<&DeploymentName>), usize> =
+        HashMap::from([((source, None), 0)]);
+    let own = Destination {
+        topic: source,
+        depth: 0,
+        hops: 0,
+        binding: None,
+        headers: ConstantHeaders::default(),
+        from: Vec::new(),
+    };
+    let mut found = vec![own];
+    let mut failures = RouteFailures::default();
+    let mut next = 0_usize;
+    while let Some(&Destination { topic, depth, hops, .. }) = found.get(next) {
+        let before = &found[next].headers;
+        let is_changed = !before.is_empty() && routes.bindings(topic).is_some();
+        let copy = if is_changed { before.encode_copy(input.record) } else { None };
+        let steps = match copy.as_ref().and_then(|batch| batch.iter().next()) {
+            Some(copy) => {
+                let input = MatchInput::from_copy(copy, input);
+                next_topics(routes, topic, &input, &mut failures)
             }
-        }
-        self.by_source.entry(topic.clone()).or_default().push((name, binding));
-    }
-
-    /// An upper bound for the copies of one record in a topic.
-    pub(crate) fn copies_max(&self, topic: &TopicName) -> usize {
-        1 + self.marked_counts.get(topic).copied().unwrap_or_default()
-    }
-
-    /// The most bytes that the headers and the mark of one binding of a topic add to a copy.
-    pub(crate) fn header_bytes_max(&self, topic: &TopicName) -> usize {
-        let bindings = self.by_source.get(topic).into_iter().flatten();
-        bindings.map(|(_, binding)| binding.headers.bytes()).max().unwrap_or(0)
-    }
-
-    /// Records the deletion of a topic's queue, whose idempotency keys must not drop the copies for a later one.
-    pub(crate) fn mark_queue_deleted(&mut self, topic: &TopicName, time: Timestamp) {
-        self.queue_deleted.insert(topic.clone(), time);
-    }
-
-    /// Records that the queue of a topic deduplicates within each message group.
-    pub(crate) fn mark_per_group(&mut self, topic: &TopicName) {
-        self.per_group.insert(topic.clone());
-    }
-
-    /// The key that a message would have if it were sent to the queue of a topic directly. In `key`, its group
-    /// and a space may precede its deduplication ID.
-    fn key_in_queue(&self, topic: &TopicName, group: &[u8], key: &[u8]) -> Option<Vec<u8>> {
-        let group = std::str::from_utf8(group).ok()?;
-        let key = std::str::from_utf8(key).ok()?;
-        let id = key.strip_prefix(group).and_then(|rest| rest.strip_prefix(' ')).unwrap_or(key);
-        let scope = self.per_group.contains(topic).then_some(group);
-        Some(Idempotency::key_in_queue(scope, id).into_bytes())
-    }
-
-    /// The headers of a copy that a binding makes for a topic, after bindings that have set `before`.
-    fn headers_for(
-        &self,
-        before: &ConstantHeaders,
-        binding: Option<&Binding>,
-        to: &TopicName,
-        record: RecordRef<'_>,
-    ) -> ConstantHeaders {
-        let Some(binding) = binding.filter(|binding| !binding.headers.is_empty()) else {
-            return before.clone();
+            None => next_topics(routes, topic, input, &mut failures),
         };
-        let headers = before.followed_by(&binding.headers);
-        let key = record.control(Idempotency::HEADER).filter(|key| Idempotency::is_key(key));
-        let Some(key) = key.filter(|_| binding.is_marked) else { return headers };
-        let group = record.key.filter(|_| binding.needs_queue);
-        let scoped = group.and_then(|group| self.key_in_queue(to, group, key));
-        let mut own = scoped.unwrap_or_else(|| key.to_vec());
-        if let Some(time) = self.queue_deleted.get(to) {
-            own.extend_from_slice(format!("{}{}", Idempotency::AFTER, time.0).as_bytes());
-        }
-        if own == key { headers } else { headers.with_idempotency_key(own) }
-    }
-
-    /// Replaces the alternate topic of a binding.
-    pub(crate) fn set_exchange(&mut self, binding: &DeploymentName, exchange: Exchange) {
-        self.exchanges.insert(binding.clone(), exchange);
-    }
-
-    /// Marks a topic as route-only. A binding that leads there makes no copy, so it is not a hop.
-    pub(crate) fn mark_route_only(&mut self, topic: &TopicName) {
-        self.route_only.insert(topic.clone());
-    }
-
-    /// Finds the destinations that lack a queue which their binding needs. `check` also gets the name of
-    /// that queue, and the binding's SNS topic, which the queue has to accept.
-    pub(crate) fn check_queues(
-        &mut self,
-        check: impl Fn(&TopicName, Option<&DeploymentName>, Option<&str>) -> Option<Restriction>,
-    ) {
-        let mut without = HashMap::new();
-        let bindings = self.by_source.values().flatten().filter(|(_, binding)| binding.needs_queue);
-        for (name, binding) in bindings {
-            let sns_topic = binding.sns_topic.as_deref();
-            let topics: Vec<(TopicName, Restriction)> = binding
-                .to
-                .iter()
-                .filter_map(|topic| {
-                    Some((topic.clone(), check(topic, binding.queues.get(topic), sns_topic)?))
-                })
-                .collect();
-            if !topics.is_empty() {
-                without.insert(name.clone(), topics);
+        for (name, to, matched) in steps {
+            let is_own = to != source && matched.is_some_and(|binding| binding.is_marked);
+            let identity = (to, is_own.then_some(name));
+            if let Some(at) = known.get(&identity).copied() {
+                found[at].from.push(next);
+                continue;
+            }
+            let headers = headers_for(routes, &found[next].headers, matched, to, input.record);
+            let hops = hops + u8::from(!routes.is_route_only(to));
+            if !headers.fit(input.record) {
+                let detail = format!(
+                    "with the headers that are set, its copy for {to} exceeds the limits of a record"
+                );
+                failures.missing_copy.get_or_insert_with(|| no_route(name, "output-limit", detail));
+            } else if hops > HOPS_MAX {
+                let detail = format!("routing to {to} exceeds the limit of {HOPS_MAX} hops");
+                failures.missing_copy.get_or_insert_with(|| no_route(name, "hops", detail));
+            } else if depth == ROUTE_DEPTH_MAX {
+                let detail = format!(
+                    "routing to {to} exceeds the limit of {ROUTE_DEPTH_MAX} bindings in a row"
+                );
+                failures.missing_copy.get_or_insert_with(|| no_route(name, "hops", detail));
+            } else {
+                known.insert(identity, found.len());
+                let binding = Some(name);
+                found.push(Destination {
+                    topic: to,
+                    depth: depth + 1,
+                    hops,
+                    binding,
+                    headers,
+                    from: vec![next],
+                });
             }
         }
-        self.missing_queues = Some(without);
+        next += 1;
     }
+    Destinations { found, failures }
+}
 
-    /// The topics that get a copy of a record that matches a binding.
-    fn targets<'a>(
-        &self,
-        name: &DeploymentName,
-        binding: &'a Binding,
-        input: &MatchInput<'_>,
-    ) -> &'a [TopicName] {
+/// The topics that the bindings of one topic send a record to.
+fn next_topics<'a>(
+    routes: &'a dyn Routes,
+    topic: &TopicName,
+    input: &MatchInput<'_>,
+    failures: &mut RouteFailures,
+) -> Vec<Step<'a>> {
+    let mut next: Vec<Step<'a>> = Vec::new();
+    let Some(bindings) = routes.bindings(topic) else { return next };
+    for (name, binding) in bindings.candidates(input.record.key.unwrap_or_default()) {
+        let binding: &'a Binding = binding;
+        let matched = binding.matcher.matches(topic.as_str(), input);
+        if matches!(matched, Ok(false)) {
+            continue;
+        }
+        let mut targets = binding.to.as_slice();
         if binding.needs_queue {
-            self.first_with_queue(name, &binding.to, input)
-        } else {
-            &binding.to
+            targets = first_with_queue(routes, binding, targets, input);
+            if targets.first() != binding.to.first() {
+                let missing = missing_queue(routes, binding, &binding.to[0], input);
+                failures.undelivered.extend(missing.map(|why| (name.clone(), why)));
+            }
         }
-    }
-
-    /// The first of these destinations of a binding that has a queue; all of them if that is not known.
-    fn first_with_queue<'a>(
-        &self,
-        name: &DeploymentName,
-        topics: &'a [TopicName],
-        input: &MatchInput<'_>,
-    ) -> &'a [TopicName] {
-        if self.missing_queues.is_none() {
-            return topics;
+        if targets.is_empty() {
+            continue;
         }
-        topics
-            .iter()
-            .find(|topic| self.missing_queue(name, topic, input).is_none())
-            .map(std::slice::from_ref)
-            .unwrap_or_default()
-    }
-
-    /// Why a destination of a binding gets no copy of a record, if it is known to lack a queue for it.
-    fn missing_queue(
-        &self,
-        name: &DeploymentName,
-        topic: &TopicName,
-        input: &MatchInput<'_>,
-    ) -> Option<NoQueue> {
-        let without = self.missing_queues.as_ref()?.get(name)?;
-        let (_, restriction) = without.iter().find(|(other, _)| other == topic)?;
-        restriction.check(|| input.sqs_message_bytes())
-    }
-
-    /// The first binding of a topic.
-    pub(crate) fn first_of(&self, topic: &TopicName) -> Option<&NamedBinding> {
-        self.by_source.get(topic)?.first()
-    }
-
-    /// The topics that receive a copy of a record that is written to `source`.
-    pub(crate) fn destinations<'a>(
-        &'a self,
-        source: &'a TopicName,
-        input: &MatchInput<'_>,
-    ) -> Destinations<'a> {
-        // By topic and marked binding.
-        let mut known: HashMap<(&TopicName, Option<&DeploymentName>), usize> =
-            HashMap::from([((source, None), 0)]);
-        let own = Destination {
-            topic: source,
-            depth: 0,
-            hops: 0,
-            binding: None,
-            headers: ConstantHeaders::default(),
-            from: Vec::new(),
-        };
-        let mut found = vec![own];
-        let mut failures = RouteFailures::default();
-        let mut next = 0_usize;
-        while let Some(&Destination { topic, depth, hops, .. }) = found.get(next) {
-            let before = &found[next].headers;
-            let is_changed = !before.is_empty() && self.by_source.contains_key(topic);
-            let copy = if is_changed { before.encode_copy(input.record) } else { None };
-            let routes = match copy.as_ref().and_then(|batch| batch.iter().next()) {
-                Some(copy) => {
-                    let input = MatchInput::from_copy(copy, input);
-                    self.next_topics(topic, &input, &mut failures)
-                }
-                None => self.next_topics(topic, input, &mut failures),
-            };
-            for (name, to, matched) in routes {
-                let is_own = to != source && matched.is_some_and(|binding| binding.is_marked);
-                let identity = (to, is_own.then_some(name));
-                if let Some(at) = known.get(&identity).copied() {
-                    found[at].from.push(next);
-                    continue;
-                }
-                let headers = self.headers_for(&found[next].headers, matched, to, input.record);
-                let hops = hops + u8::from(!self.route_only.contains(to));
-                if !headers.fit(input.record) {
-                    let detail = format!(
-                        "with the headers that are set, its copy for {to} exceeds the limits of a record"
-                    );
-                    failures
-                        .missing_copy
-                        .get_or_insert_with(|| no_route(name, "output-limit", detail));
-                } else if hops > HOPS_MAX {
-                    let detail = format!("routing to {to} exceeds the limit of {HOPS_MAX} hops");
-                    failures.missing_copy.get_or_insert_with(|| no_route(name, "hops", detail));
-                } else if depth == ROUTE_DEPTH_MAX {
-                    let detail = format!(
-                        "routing to {to} exceeds the limit of {ROUTE_DEPTH_MAX} bindings in a row"
-                    );
-                    failures.missing_copy.get_or_insert_with(|| no_route(name, "hops", detail));
+        let targets = match matched {
+            Ok(_) => targets,
+            Err(why) => {
+                let dead_letters = if binding.is_marked && binding.needs_queue {
+                    first_with_queue(routes, binding, &binding.to[1..], input)
                 } else {
-                    known.insert(identity, found.len());
-                    let binding = Some(name);
-                    found.push(Destination {
-                        topic: to,
-                        depth: depth + 1,
-                        hops,
-                        binding,
-                        headers,
-                        from: vec![next],
-                    });
-                }
+                    &[][..]
+                };
+                let first = if dead_letters.is_empty() {
+                    &mut failures.missing_copy
+                } else {
+                    &mut failures.subscriber
+                };
+                first.get_or_insert_with(|| no_route(name, "deadline", why.to_string()));
+                dead_letters
             }
-            next += 1;
-        }
-        Destinations { found, failures }
+        };
+        next.extend(targets.iter().map(|to| (name, to, Some(binding))));
     }
-
-    /// The topics that the bindings of one topic send a record to.
-    fn next_topics<'a>(
-        &'a self,
-        topic: &TopicName,
-        input: &MatchInput<'_>,
-        failures: &mut RouteFailures,
-    ) -> Vec<Step<'a>> {
-        let mut next: Vec<Step<'a>> = Vec::new();
-        let bindings = self.by_source.get(topic).map_or(&[][..], Vec::as_slice);
-        for (name, binding) in bindings {
-            let binding: &'a Binding = binding;
-            let matched = binding.matcher.matches(topic.as_str(), input);
-            if matches!(matched, Ok(false)) {
-                continue;
-            }
-            let missing = binding.to.first().and_then(|to| self.missing_queue(name, to, input));
-            failures.undelivered.extend(missing.map(|why| (name.clone(), why)));
-            let targets = self.targets(name, binding, input);
-            if targets.is_empty() {
-                continue;
-            }
-            let targets = match matched {
-                Ok(_) => targets,
-                Err(why) => {
-                    let dead_letters = if binding.is_marked && binding.needs_queue {
-                        self.first_with_queue(name, &binding.to[1..], input)
-                    } else {
-                        &[][..]
-                    };
-                    let first = if dead_letters.is_empty() {
-                        &mut failures.missing_copy
-                    } else {
-                        &mut failures.subscriber
-                    };
-                    first.get_or_insert_with(|| no_route(name, "deadline", why.to_string()));
-                    dead_letters
-                }
-            };
-            next.extend(targets.iter().map(|to| (name, to, Some(binding))));
-        }
-        if !next.is_empty() {
-            return next;
-        }
-        let mut obstacle = None;
-        for (name, binding) in bindings {
-            match &binding.unrouted {
-                Unrouted::Keep => {}
-                Unrouted::Alternate(to) => match self.exchanges.get(name) {
-                    None => next.push((name, to, None)),
-                    Some(Ok(exchange)) => next.push((name, exchange, None)),
-                    Some(Err(why)) => obstacle = Some((name, *why)),
-                },
-                Unrouted::Refuse => {
-                    let detail = format!("no binding of topic {topic} matches it");
-                    failures
-                        .rejection
-                        .get_or_insert_with(|| no_route(name, NoRoute::UNROUTED, detail));
-                }
-            }
-        }
-        // A later declaration may have added a binding that reaches the exchange.
-        if let Some((name, why)) = obstacle.filter(|_| next.is_empty()) {
-            failures
-                .missing_copy
-                .get_or_insert_with(|| no_route(name, NoRoute::UNROUTED, why.to_string()));
-        }
-        next
+    if !next.is_empty() {
+        return next;
     }
+    let mut obstacle = None;
+    for (name, binding) in bindings.with_unrouted_policy() {
+        match &binding.unrouted {
+            Unrouted::Keep => {}
+            Unrouted::Alternate(to) => match routes.alternate(name, to) {
+                None => {}
+                Some(Ok(exchange)) => next.push((name, exchange, None)),
+                Some(Err(why)) => obstacle = Some((name, why)),
+            },
+            Unrouted::Refuse => {
+                let detail = format!("no binding of topic {topic} matches it");
+                failures.rejection.get_or_insert_with(|| no_route(name, NoRoute::UNROUTED, detail));
+            }
+        }
+    }
+    // A later declaration may have added a binding that reaches the exchange.
+    if let Some((name, why)) = obstacle.filter(|_| next.is_empty()) {
+        failures
+            .missing_copy
+            .get_or_insert_with(|| no_route(name, NoRoute::UNROUTED, why.to_string()));
+    }
+    next
 }
 
 fn no_route(binding: &DeploymentName, reason: &'static str, detail: String) -> NoRoute {
@@ -562,12 +541,14 @@ mod tests {
                 panic!("{line}")
             };
             let pattern = Some(pattern.to_owned());
+            let conditions = RecordConditions { pattern, ..Default::default() };
             let binding = Binding {
+                slot: Some(KeySlot::new(&conditions)),
                 needs_queue: false,
                 queues: HashMap::new(),
                 is_marked: false,
                 sns_topic: None,
-                matcher: Matcher::new(&RecordConditions { pattern, ..Default::default() }).unwrap(),
+                matcher: Matcher::new(&conditions).unwrap(),
                 headers: ConstantHeaders::default(),
                 to: to.split(',').map(topic).collect(),
                 unrouted: match unrouted {
@@ -578,7 +559,7 @@ mod tests {
                 permits: Arc::new(Semaphore::new(1)),
             };
             let name = format!("b{number}").parse().unwrap();
-            bindings.push(&topic(on), (name, Arc::new(binding)));
+            bindings.insert(&topic(on), &name, &Arc::new(binding));
         }
         bindings
     }
@@ -589,7 +570,7 @@ mod tests {
         let batch = RecordBatch::from_records(&[record]).unwrap().plain().unwrap();
         let source = topic("t");
         let input = MatchInput::new(batch.iter().next().unwrap());
-        let destinations = bindings.destinations(&source, &input);
+        let destinations = destinations(bindings, &source, &input);
         let RouteFailures { missing_copy, rejection, .. } = &destinations.failures;
         if let Some(error) = missing_copy.as_ref().or(rejection.as_ref()) {
             return Err(format!("{} {}", error.binding, error.reason));
@@ -625,8 +606,9 @@ mod tests {
     fn a_rejection_does_not_hide_a_later_failure() {
         let mut bindings = chain(17);
         for (on, line) in [("t", "t # strict keep"), ("strict", "strict other u refuse")] {
-            let binding = self::bindings(&[line]).first_of(&topic(on)).unwrap().clone();
-            bindings.push(&topic(on), binding);
+            let single = self::bindings(&[line]);
+            let (_, binding) = single.by_source[&topic(on)].iter().next().unwrap();
+            bindings.insert(&topic(on), &"extra".parse().unwrap(), binding);
         }
         assert_eq!(routed(&bindings, "k"), Err("b16 hops".to_owned()));
     }

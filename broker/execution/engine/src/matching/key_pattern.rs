@@ -65,7 +65,7 @@ impl KeyPattern {
 }
 
 /// The words of a key or a pattern; none if it is empty.
-fn words(text: &[u8]) -> impl Iterator<Item = &[u8]> + Clone {
+pub(super) fn words(text: &[u8]) -> impl Iterator<Item = &[u8]> + Clone {
     text.split(|byte| *byte == b'.').filter(|_| !text.is_empty())
 }
 

@@ -9,7 +9,7 @@ use logmill_model::{
 };
 use logmill_state::Append;
 use logmill_state::delivery::{AttemptResult, RecordWrite};
-use logmill_state::views::catalog::Catalog;
+use logmill_state::views::catalog::{Catalog, Role};
 
 use super::lane::QueueLane;
 use super::records::StoredRecord;
@@ -112,7 +112,7 @@ impl QueueLane {
                 "is its exchange, but the queue was declared without the right to deploy on that topic; change its route with `logmill queue create --route-to`",
             ));
         }
-        if !self.commits.rules.table().routers_of(&topic).is_empty() {
+        if db.views.catalog().has_user(&topic, Role::Router) {
             return Ok(keep(
                 &topic,
                 "has a router, which sees only produced records; replace it with a binding",

@@ -141,7 +141,10 @@ impl QueueLane {
         name: &TopicName,
     ) -> Result<(), WaitReason> {
         table.check_ready(name).map_err(|error| Error::from(to_rejection(error)))?;
-        table.reachable(name).iter().try_for_each(|topic| self.check_room(&table.catalog, topic))
+        table
+            .limiting_topics(name)
+            .iter()
+            .try_for_each(|topic| self.check_room(&table.catalog, topic))
     }
 
     fn check_room(&self, catalog: &Catalog, name: &TopicName) -> Result<(), WaitReason> {

@@ -94,14 +94,15 @@ pub(super) fn move_merged_last(
     }
     let catalog = &table.catalog;
     let topics = appends.iter().filter_map(|append| catalog.topic_name(append.partition.topic));
-    let reached = topics.flat_map(|topic| table.reachable(topic).iter().skip(1));
-    let storing: HashSet<&TopicName> =
-        reached.filter(|topic| !is_route_only(catalog, topic)).collect();
+    let sources: HashSet<&TopicName> = topics.collect();
+    let gets_copies = |topic: &TopicName| {
+        !is_route_only(catalog, topic) && sources.iter().any(|source| table.leads_to(source, topic))
+    };
     let is_merged = |append: &Append| {
         let topic = catalog.topic_name(append.partition.topic);
-        append.sources.is_some() && topic.is_some_and(|topic| storing.contains(topic))
+        append.sources.is_some() && topic.is_some_and(gets_copies)
     };
-    appends.sort_by_key(is_merged);
+    appends.sort_by_cached_key(is_merged);
     appends.partition_point(|append| !is_merged(append))
 }
 
@@ -133,7 +134,7 @@ impl<'a> Copier<'a> {
         };
         let sources = appends.iter().enumerate().filter_map(|(number, append)| {
             let topic = table.catalog.topic_name(append.partition.topic)?;
-            let binding = table.bindings.first_of(topic).map(|(name, _)| name);
+            let binding = table.first_of(topic).map(|(name, _)| name);
             let is_merged = number >= kept;
             if binding.is_none() && !is_merged {
                 return None;
@@ -172,7 +173,7 @@ impl<'a> Copier<'a> {
             return Ok(());
         }
         let table = self.table;
-        let mut destinations = table.bindings.destinations(source.topic, &MatchInput::new(record));
+        let mut destinations = table.destinations(source.topic, &MatchInput::new(record));
         if let Some(skipped) = &destinations.failures.subscriber {
             self.report_skipped(source.topic, skipped);
         }
@@ -377,14 +378,14 @@ pub(super) fn fit(table: &RoutingTable, write: &RecordWrite) -> Result<Fit, Erro
     let records = RecordBatch::from_records([&write.record])?.decompressed(BATCH_BYTES_MAX)?;
     let Some(record) = records.iter().next() else { return Ok(Fit::Shared) };
     let input = MatchInput::new(record);
-    let mut destinations = table.bindings.destinations(&write.topic, &input);
+    let mut destinations = table.destinations(&write.topic, &input);
     if let Some(NoRoute { binding, detail, .. }) = destinations.failures.missing_copy.take() {
         return Ok(Fit::Incomplete { binding, detail });
     }
     let deaths = DeathHistory::from_record(&write.record);
     let (copies, bytes) = measure(table, &destinations, record, deaths.as_ref());
     let checked = check_hops(write.hops).and_then(|()| check_count(copies));
-    if let (Err(limit), Some((binding, _))) = (checked, table.bindings.first_of(&write.topic)) {
+    if let (Err(limit), Some((binding, _))) = (checked, table.first_of(&write.topic)) {
         return Ok(Fit::Incomplete { binding: binding.clone(), detail: limit.to_string() });
     }
     Ok(if bytes <= ROUTE_BYTES_MAX {

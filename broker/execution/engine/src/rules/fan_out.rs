@@ -3,10 +3,8 @@
 //! A writer that collects records uses it to close a commit while the copies still fit. The exact size is known
 //! only when the bindings have run, and [`copies`](super::copies) enforces its limits for every writer.
 
-use logmill_model::TopicName;
-
 use crate::limits::RUN_BATCHES_MAX;
-use crate::matching::bindings::Bindings;
+use crate::matching::bindings::TopicBindings;
 use crate::modules::outputs::BatchAccumulator;
 
 /// The most that one record can become.
@@ -22,11 +20,11 @@ impl FanOut {
     /// The fan-out of a topic without bindings.
     pub(crate) const NONE: Self = Self { records: 1, header_bytes: 0 };
 
-    /// The fan-out of the first topic in `reachable`, whose bindings lead to the others.
-    pub(super) fn from_bindings(bindings: &Bindings, reachable: &[TopicName]) -> Self {
+    /// Adds the copies that the bindings of one more topic make.
+    pub(super) fn through(self, bindings: &TopicBindings, alternates: usize) -> Self {
         Self {
-            records: reachable.iter().map(|to| bindings.copies_max(to)).sum(),
-            header_bytes: reachable.iter().map(|on| bindings.header_bytes_max(on)).sum(),
+            records: self.records + bindings.copies_max() + alternates,
+            header_bytes: self.header_bytes + bindings.header_bytes_max(),
         }
     }
 

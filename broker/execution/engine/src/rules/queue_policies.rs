@@ -1,62 +1,41 @@
 //! The policies and size limits of queues, which decide which SNS messages they get. Pure.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{DeploymentName, QueuePolicy, Record, RecordBatch, SnsSubscriber, TopicName};
-use logmill_state::views::catalog::Catalog;
+use logmill_model::{
+    DeploymentName, DeploymentSpec, QueuePolicy, Record, RecordBatch, SnsSubscriber, TopicName,
+};
+use logmill_state::shared_map::NestedMap;
 
 use crate::Error;
 use crate::matching::bindings::{NoQueue, Restriction};
 use crate::matching::sns_message_bytes;
 
-/// The policies of the queues.
-#[derive(Default)]
+/// The policies and size limits of the queues that have any, by topic. Cheap to clone.
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct QueuePolicies {
-    by_queue: HashMap<DeploymentName, Arc<Parsed>>,
-    by_topic: HashMap<TopicName, Vec<Arc<Parsed>>>,
-    /// The `MaximumMessageSize` of each queue that has one, by topic.
-    size_limits: HashMap<TopicName, HashMap<DeploymentName, u64>>,
-}
-
-struct Parsed {
-    json: String,
     /// `None` denies every topic, although a deploy stores no invalid policy.
-    policy: Option<QueuePolicy>,
+    policies: NestedMap<TopicName, DeploymentName, Option<Arc<QueuePolicy>>>,
+    /// `MaximumMessageSize`, in bytes.
+    size_limits: NestedMap<TopicName, DeploymentName, u64>,
 }
 
 impl QueuePolicies {
-    /// Parses only the policies that `previous` lacks.
-    pub(super) fn build(catalog: &Catalog, previous: Option<&Self>) -> Self {
-        let mut policies = Self::default();
-        for (name, settings) in catalog.active_settings() {
-            policies.add(name, settings, previous);
-        }
-        policies
-    }
-
-    fn add(
+    /// Adds or removes those of a queue with these settings.
+    pub(super) fn set(
         &mut self,
         queue: &DeploymentName,
-        settings: &logmill_model::DeploymentSpec,
-        previous: Option<&Self>,
+        settings: &DeploymentSpec,
+        is_added: bool,
     ) {
-        if let Some(max) = settings.queue_message_bytes_max() {
-            for topic in &settings.on {
-                self.size_limits.entry(topic.clone()).or_default().insert(queue.clone(), max);
-            }
-        }
-        let Some(json) = settings.queue_policy() else { return };
-        let known = previous.and_then(|previous| previous.by_queue.get(queue));
-        let parsed = known.filter(|known| known.json == json).cloned().unwrap_or_else(|| {
-            let policy = QueuePolicy::parse(json, queue.as_str()).ok();
-            Arc::new(Parsed { json: json.to_owned(), policy })
-        });
+        let json = settings.queue_policy().filter(|_| is_added);
+        let policy = json.map(|json| QueuePolicy::parse(json, queue.as_str()).ok().map(Arc::new));
+        let size_limit = settings.queue_message_bytes_max().filter(|_| is_added);
         for topic in &settings.on {
-            self.by_topic.entry(topic.clone()).or_default().push(Arc::clone(&parsed));
+            self.policies.set_in(topic, queue, policy.clone());
+            self.size_limits.set_in(topic, queue, size_limit);
         }
-        self.by_queue.insert(queue.clone(), parsed);
     }
 
     /// The messages of an SNS topic that a queue of this topic does not accept.
@@ -80,7 +59,7 @@ impl QueuePolicies {
         subscriber: &SnsSubscriber,
         record: &Record,
     ) -> Result<Option<NoQueue>, Error> {
-        let limits = self.size_limits.get(topic).into_iter().flatten();
+        let limits = self.size_limits.iter_in(topic);
         let queue = limits.min_by_key(|(_, max)| **max).map(|(queue, _)| queue);
         let Some(restriction) = self.restriction(topic, queue, subscriber.topic_name()) else {
             return Ok(None);
@@ -97,36 +76,29 @@ impl QueuePolicies {
 
     /// Whether any queue of a topic denies an SNS topic. Each queue of a topic gets all its copies.
     fn denies(&self, topic: &TopicName, sns_topic: &str) -> bool {
-        let mut all = self.by_topic.get(topic).into_iter().flatten();
-        all.any(|parsed| parsed.policy.as_ref().is_none_or(|policy| !policy.allows(sns_topic)))
+        let mut all = self.policies.iter_in(topic);
+        all.any(|(_, policy)| policy.as_ref().is_none_or(|policy| !policy.allows(sns_topic)))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::Header;
+    use logmill_model::{Header, World};
 
     use super::*;
 
-    /// A queue on topic `t` that allows one SNS topic, and 1,024 bytes.
-    fn allowing(sns_topic: &str) -> logmill_model::DeploymentSpec {
-        let policy = r#"{"Statement": {"Effect": "Allow", "Principal": "*", "Action": "sqs:*",
-            "Condition": {"ArnLike": {"aws:SourceArn": "arn:aws:sns:r:1:NAME"}}}}"#
-            .replace("NAME", sns_topic);
-        let mut queue =
-            logmill_model::DeploymentSpec::new(&"q".parse().unwrap(), logmill_model::World::Queue);
-        queue.on = vec!["t".parse().unwrap()];
-        queue.config =
-            vec![("sqs.Policy".into(), policy), ("sqs.MaximumMessageSize".into(), "1024".into())];
-        queue
-    }
-
     #[test]
-    fn a_queue_restricts_the_topics_and_sizes_of_messages() {
+    fn the_policy_and_the_size_limit_of_a_queue_apply_until_it_is_removed() {
         let queue: DeploymentName = "q".parse().unwrap();
         let topic: TopicName = "t".parse().unwrap();
+        let json = r#"{"Statement": {"Effect": "Allow", "Principal": "*", "Action": "sqs:*",
+            "Condition": {"ArnLike": {"aws:SourceArn": "arn:aws:sns:r:1:a"}}}}"#;
+        let mut settings = DeploymentSpec::new(&queue, World::Queue);
+        settings.on.push(topic.clone());
+        settings.config.push((DeploymentSpec::QUEUE_POLICY.to_owned(), json.to_owned()));
+        settings.config.push(("sqs.MaximumMessageSize".to_owned(), "1024".to_owned()));
         let mut policies = QueuePolicies::default();
-        policies.add(&queue, &allowing("a"), None);
+        policies.set(&queue, &settings, true);
         assert!(!policies.denies(&topic, "a") && policies.denies(&topic, "b"));
         assert_eq!(policies.message_bytes_max(&topic, &queue), Some(1024));
         assert_eq!(policies.message_bytes_max(&topic, &"other".parse().unwrap()), None);
@@ -141,22 +113,8 @@ mod tests {
             let record = Record { headers: vec![message], ..Record::default() };
             assert_eq!(policies.check_dead_letter(&topic, &subscriber, &record).unwrap(), expected);
         }
-    }
 
-    #[test]
-    fn a_policy_is_parsed_again_only_if_it_has_changed() {
-        let queue: DeploymentName = "q".parse().unwrap();
-        let topic: TopicName = "t".parse().unwrap();
-        let build = |sns_topic: &str, previous: Option<&QueuePolicies>| {
-            let mut policies = QueuePolicies::default();
-            policies.add(&queue, &allowing(sns_topic), previous);
-            policies
-        };
-        let first = build("a", None);
-        let same = build("a", Some(&first));
-        assert!(Arc::ptr_eq(&first.by_queue[&queue], &same.by_queue[&queue]));
-        assert!(!same.denies(&topic, "a") && same.denies(&topic, "b"));
-        let changed = build("b", Some(&same));
-        assert!(changed.denies(&topic, "a") && !changed.denies(&topic, "b"));
+        policies.set(&queue, &settings, false);
+        assert_eq!(policies, QueuePolicies::default());
     }
 }

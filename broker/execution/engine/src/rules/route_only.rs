@@ -138,7 +138,7 @@ pub(crate) fn check_deploy(catalog: &Catalog, settings: &DeploymentSpec) -> Resu
 /// # Errors
 /// [`Error::InvalidParameter`], which does not name the deployment, since the caller may not see it.
 pub(crate) fn check_unread(catalog: &Catalog, topic: &TopicName) -> Result<(), Error> {
-    let mut needed = catalog.active_settings().flat_map(|(_, settings)| needed_topics(settings));
+    let mut needed = catalog.referrers(topic).flat_map(|(_, settings)| needed_topics(settings));
     match needed.find(|(used, _)| *used == topic) {
         Some((_, role)) => Err(Error::InvalidParameter(format!(
             "topic {topic} cannot become route-only while a deployment uses it as {role}; change or delete the deployment first"

@@ -4,10 +4,10 @@
 //! or dead letter, so a deploy or replay that would let such records bypass it is rejected.
 
 use logmill_model::{DeploymentName, DeploymentSpec, TopicName};
-use logmill_state::views::catalog::Catalog;
+use logmill_state::views::catalog::{Catalog, Role};
 
 use crate::Error;
-use crate::dependencies::{bypassed_topic, routed_topics, routes, writes};
+use crate::dependencies::{bypassed_topic, routed_topics, writes, written_topics};
 
 /// Checks the settings that a deploy or rollback activates. `is_replayed_to` returns
 /// whether an unfinished replay writes to a topic.
@@ -20,7 +20,9 @@ pub(crate) fn check_deploy(
     settings: &DeploymentSpec,
     is_replayed_to: impl Fn(&TopicName) -> bool,
 ) -> Result<(), Error> {
-    let others = catalog.active_settings().filter(|(other, _)| *other != name);
+    let routers = written_topics(settings).flat_map(|topic| catalog.users(topic, Role::Router));
+    let writers = routed_topics(settings).iter().flat_map(|topic| catalog.targeting(topic));
+    let others = routers.chain(writers).filter(|(other, _)| *other != name);
     let mut all = others.map(|(_, other)| other).chain([settings]);
     if let Some(topic) = all.find_map(|other| bypassed_topic(settings, other)) {
         return Err(Error::DeploymentRejected(match writes(settings, topic) {
@@ -46,7 +48,7 @@ pub(crate) fn check_deploy(
 pub(crate) fn check_replay(catalog: &Catalog, topics: &[TopicName]) -> Result<(), Error> {
     for topic in topics {
         catalog.require_ordinary(topic)?;
-        if catalog.active_settings().any(|(_, other)| routes(other, topic)) {
+        if catalog.has_user(topic, Role::Router) {
             return Err(Error::ReplayRejected(format!(
                 "topic {topic} has a router, which sees only produced records, not those of a replay; replay a version with other topics, or replace the router with a binding or a consumer"
             )));

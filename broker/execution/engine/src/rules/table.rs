@@ -1,55 +1,47 @@
-//! The routing table: the bindings and routers of each topic, as of one version of the catalog.
+//! The routing table: the compiled bindings and queue policies of one version of the catalog.
+//!
+//! **An entry depends only on the records of its own deployment**, so a change replaces only those of the
+//! deployments that it touches. Everything else is looked up in the catalog when a record needs it.
 
-use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, OnceLock};
+mod paths;
 
-use logmill_model::{
-    DeploymentKind, DeploymentName, DeploymentSpec, DesiredState, TopicName, Unrouted,
-};
+use std::sync::Arc;
+
+use logmill_model::{DeploymentKind, DeploymentName, DesiredState, Timestamp, TopicName};
 use logmill_state::Append;
-use logmill_state::database::Database;
 use logmill_state::internal::VersionRecord;
-use logmill_state::views::catalog::{Catalog, CatalogCopy};
+use logmill_state::shared_map::{NestedMap, SharedMap};
+use logmill_state::views::catalog::{Catalog, CatalogCopy, Role};
 use logmill_wire::ExpressionFailures;
 
-use super::FanOut;
 use super::alternates::{Exchange, find_exchange};
 use super::queue_policies::QueuePolicies;
 use super::route_only::is_route_only;
 use crate::Error;
-use crate::dependencies::{is_deleted_with_queue, outlives, routed_topics, written_topics};
-use crate::limits::ROUTE_DEPTH_MAX;
-use crate::matching::bindings::{Binding, Bindings, NamedBinding, NoQueue, Restriction};
-use crate::matching::{FailureCounter, InvalidBinding};
+use crate::dependencies::outlives;
+use crate::matching::bindings::{
+    Binding, Destinations, NamedBinding, NoExchange, NoQueue, Restriction, Routes, TopicBindings,
+    destinations,
+};
+use crate::matching::{FailureCounter, InvalidBinding, MatchInput};
 use crate::modules::active_version::NotReady;
 
-type Graph = HashMap<TopicName, Vec<TopicName>>;
-
-/// The bindings and routers of each topic. Immutable.
+/// The bindings of each topic. Immutable, and shares its unchanged entries with earlier tables.
+#[derive(Default)]
 pub(crate) struct RoutingTable {
-    /// The catalog that it was built from.
     pub(crate) catalog: Arc<CatalogCopy>,
-    /// The bindings of each topic, in name order.
-    pub(crate) bindings: Bindings,
-    compiled: HashMap<DeploymentName, Compiled>,
+    /// Why no binding may run, if the catalog has lost records.
+    quarantine: Option<String>,
+    compiled: SharedMap<DeploymentName, Compiled>,
+    /// Each topic with bindings, and those of them that are valid, whatever their state.
+    by_source: SharedMap<TopicName, TopicBindings>,
+    /// The bindings of each topic that would miss its records, with their states.
+    blocked: NestedMap<TopicName, DeploymentName, String>,
     pub(crate) policies: QueuePolicies,
-    /// The destinations of each topic's bindings, whatever their state.
-    edges: Graph,
-    /// Each topic with bindings, followed by all topics that they lead to. Later tables reuse it.
-    reachable: Arc<Graph>,
-    /// The fan-out of each topic with bindings. Computed on first use, since most tables are soon replaced.
-    fan_outs: HashMap<TopicName, OnceLock<FanOut>>,
-    /// The largest of these among the topics that a queue can read.
-    queue_fan_out: OnceLock<FanOut>,
-    /// The topics that accept no records, each with the binding that would miss them, and its state.
-    blocked: HashMap<TopicName, (DeploymentName, String)>,
-    /// The routers of each topic, in name order.
-    routers: HashMap<TopicName, Vec<DeploymentName>>,
-    /// See [`tied_topics`].
-    tied_topics: HashMap<TopicName, HashSet<TopicName>>,
+    paths: paths::Cache,
 }
 
-/// A version of a binding. Later tables reuse it.
+/// A version of a binding.
 #[derive(Clone)]
 struct Compiled {
     version: Arc<VersionRecord>,
@@ -58,211 +50,119 @@ struct Compiled {
     failures: Arc<FailureCounter>,
 }
 
-/// The routers of each topic, in name order.
-fn routers(catalog: &Catalog) -> HashMap<TopicName, Vec<DeploymentName>> {
-    let mut routers: HashMap<TopicName, Vec<DeploymentName>> = HashMap::new();
-    for (name, settings) in catalog.active_settings() {
-        for topic in routed_topics(settings) {
-            routers.entry(topic.clone()).or_default().push(name.clone());
+impl Compiled {
+    /// None unless the version is that of a binding.
+    fn new(catalog: &Catalog, name: &DeploymentName, version: &Arc<VersionRecord>) -> Option<Self> {
+        let DeploymentKind::Binding { conditions, .. } = &version.settings.kind else {
+            return None;
+        };
+        let failures = Arc::new(FailureCounter::new(name));
+        if version.settings.outputs().all(|topic| is_temporary(catalog, topic)) {
+            failures.follow(FailureCounter::TEMPORARY.to_owned(), None);
         }
+        let binding = Binding::new(conditions, &version.settings)
+            .map(|binding| Arc::new(binding.with_failure_counter(&failures)))
+            .map_err(Arc::new);
+        Some(Self { version: Arc::clone(version), binding, failures })
     }
-    routers
 }
 
-/// The topics that are deleted with a temporary queue.
-fn temporary_topics(catalog: &CatalogCopy) -> HashSet<&TopicName> {
-    let queues = catalog.deployments().filter(|(name, record)| {
-        !record.own_topics.is_empty()
-            && (catalog.active_version(name))
-                .is_some_and(|version| version.settings.queue_lifetime().is_temporary())
-    });
-    let own = queues.flat_map(|(_, record)| &record.own_topics);
-    own.filter_map(|id| catalog.topic_name(*id)).collect()
-}
-
-/// The topics that a binding copies to only until the queue of their name is deleted, each with the sources of
-/// the other bindings to it. `subscribed` has the topics whose only queue a binding needs.
-fn tied_topics(
-    catalog: &CatalogCopy,
-    subscribed: &HashSet<&TopicName>,
-) -> HashMap<TopicName, HashSet<TopicName>> {
-    let mut tied: HashMap<TopicName, HashSet<TopicName>> = HashMap::new();
-    let mut lasting: Vec<(&TopicName, &[TopicName])> = Vec::new();
-    for (name, settings) in catalog.active_settings() {
-        if !matches!(settings.kind, DeploymentKind::Binding { .. }) {
-            continue;
-        }
-        for topic in settings.out.iter().map(|grant| &grant.topic) {
-            let queue = topic.as_str().parse::<DeploymentName>();
-            if (settings.needs_queue() && subscribed.contains(topic))
-                || queue.is_ok_and(|queue| is_deleted_with_queue(catalog, name, &queue))
-            {
-                tied.entry(topic.clone()).or_default();
-            } else {
-                lasting.push((topic, settings.on.as_slice()));
-            }
-        }
-        let alternate = settings.unrouted().and_then(Unrouted::alternate);
-        lasting.extend(alternate.map(|topic| (topic, settings.on.as_slice())));
-    }
-    for (topic, sources) in lasting {
-        if let Some(others) = tied.get_mut(topic) {
-            others.extend(sources.iter().cloned());
-        }
-    }
-    tied
+/// Whether a topic is deleted with a temporary queue.
+fn is_temporary(catalog: &Catalog, name: &TopicName) -> bool {
+    let Some(topic) = catalog.topic(name) else { return false };
+    catalog.users_in(name, &[Role::Reader, Role::DeadLetters]).any(|(queue, settings)| {
+        settings.queue_lifetime().is_temporary()
+            && catalog.deployment(queue).is_some_and(|queue| queue.own_topics.contains(&topic.id))
+    })
 }
 
 impl RoutingTable {
-    /// Builds the table of the durable catalog. Compiles only the bindings and policies that `previous` lacks.
-    pub(super) fn build(db: &Database, previous: Option<&Self>) -> Self {
-        let catalog = db.views.catalog();
-        let (bindings, compiled, edges, reachable, blocked) = Default::default();
+    /// The table of an empty catalog.
+    pub(super) fn new(quarantine: Option<&str>) -> Self {
+        Self { quarantine: quarantine.map(str::to_owned), ..Self::default() }
+    }
+
+    /// The table of a later version of its catalog.
+    pub(super) fn updated(&self, catalog: Arc<CatalogCopy>) -> Self {
+        let changed =
+            Vec::from_iter(catalog.changed_deployments(&self.catalog).into_iter().cloned());
         let mut table = Self {
-            catalog: Arc::clone(&catalog),
-            bindings,
-            compiled,
-            policies: QueuePolicies::build(&catalog, previous.map(|table| &table.policies)),
-            edges,
-            reachable,
-            fan_outs: HashMap::new(),
-            queue_fan_out: OnceLock::new(),
-            blocked,
-            routers: routers(&catalog),
-            tied_topics: HashMap::new(),
+            catalog,
+            quarantine: self.quarantine.clone(),
+            compiled: self.compiled.clone(),
+            by_source: self.by_source.clone(),
+            blocked: self.blocked.clone(),
+            policies: self.policies.clone(),
+            paths: paths::Cache::default(),
         };
-        for (name, topic) in catalog.topics() {
-            if topic.policy.route_only {
-                table.bindings.mark_route_only(name);
+        for name in &changed {
+            if let Some(old) = self.catalog.active_version(name) {
+                table.policies.set(name, &old.settings, false);
             }
-            if let (Some(time), Some(_)) = (topic.queue_deleted_ts, topic.policy.dedupe_window_ms) {
-                table.bindings.mark_queue_deleted(name, time);
+            let known = self.compiled.get(name);
+            if let Some(known) = known {
+                table.set_binding(name, known, false);
+            }
+            let Some(version) = table.catalog.active_version(name) else { continue };
+            table.policies.set(name, &version.settings, true);
+            // A pause keeps the failures of the version.
+            let known = known.filter(|known| Arc::ptr_eq(&known.version, version)).cloned();
+            if let Some(compiled) = known.or_else(|| Compiled::new(&table.catalog, name, version)) {
+                table.set_binding(name, &compiled, true);
             }
         }
-        let temporary = temporary_topics(&catalog);
-        // How many queues of this shard read each topic.
-        let mut queues: HashMap<&TopicName, usize> = HashMap::new();
-        let mut subscribed: HashSet<&TopicName> = HashSet::new();
-        for (name, record) in catalog.deployments() {
-            let Some(version) = catalog.active_version(name) else { continue };
-            if let DeploymentKind::Queue { .. } = version.settings.kind {
-                for topic in &version.settings.on {
-                    if version.settings.deduplicates_per_group() {
-                        table.bindings.mark_per_group(topic);
-                    }
-                    *queues.entry(topic).or_default() += 1;
-                }
-            }
-            let DeploymentKind::Binding { conditions, .. } = &version.settings.kind else {
-                continue;
-            };
-            let Some(outputs) = table.resolve_outputs(name, &version.settings) else {
-                continue;
-            };
-            if version.settings.needs_queue() {
-                subscribed.extend(version.settings.outputs());
-            }
-            let known = previous.and_then(|previous| previous.compiled.get(name));
-            let known = known.filter(|known| Arc::ptr_eq(&known.version, version));
-            let compiled = known.cloned().unwrap_or_else(|| {
-                let failures = Arc::new(FailureCounter::new(name));
-                if version.settings.outputs().all(|topic| temporary.contains(topic)) {
-                    failures.follow(FailureCounter::TEMPORARY.to_owned(), None);
-                }
-                let binding = Binding::new(conditions, &version.settings)
-                    .map(|binding| Arc::new(binding.with_failure_counter(&failures)))
-                    .map_err(Arc::new);
-                Compiled { version: Arc::clone(version), binding, failures }
-            });
-            let ready = match (db.quarantine.everything(), &record.state) {
-                (Some(why), _) => Err(NotReady::Quarantined(why.to_owned())),
-                (None, DesiredState::Paused { .. }) => Err(NotReady::Paused),
-                (None, DesiredState::Running) => {
-                    compiled.binding.clone().map_err(NotReady::InvalidBinding)
-                }
-            };
-            for topic in &version.settings.on {
-                if catalog.topic(topic).is_none_or(|topic| topic.is_routed_on_arrival()) {
-                    continue;
-                }
-                table.edges.entry(topic.clone()).or_default().extend_from_slice(&outputs);
-                match &ready {
-                    Ok(binding) => table.bindings.push(topic, (name.clone(), Arc::clone(binding))),
-                    Err(state) => {
-                        let blocker = || (name.clone(), state.to_string());
-                        table.blocked.entry(topic.clone()).or_insert_with(blocker);
-                    }
-                }
-            }
-            table.compiled.insert(name.clone(), compiled);
-        }
-        table.bindings.check_queues(|topic, queue, sns_topic| {
-            if !queues.contains_key(topic) {
-                return Some(Restriction::All(NoQueue::Missing));
-            }
-            table.policies.restriction(topic, queue, sns_topic?)
-        });
-        subscribed.retain(|topic| queues.get(*topic) == Some(&1));
-        table.tied_topics = tied_topics(&catalog, &subscribed);
-        table.reachable = match previous.filter(|previous| previous.edges == table.edges) {
-            Some(previous) => Arc::clone(&previous.reachable),
-            None => Arc::new(closure(&table.edges)),
-        };
-        table.fan_outs = table.edges.keys().map(|topic| (topic.clone(), OnceLock::new())).collect();
         table
     }
 
-    /// Returns the topics that a binding leads to now, and records the exchange of an alternate. None while that
-    /// exchange does not exist, since the binding then has no effect.
-    fn resolve_outputs(
-        &mut self,
-        name: &DeploymentName,
-        settings: &DeploymentSpec,
-    ) -> Option<Vec<TopicName>> {
-        let Some(output) = settings.outputs().next().filter(|topic| outlives(settings, topic))
-        else {
-            return Some(settings.outputs().cloned().collect());
-        };
-        let has_router = |topic: &TopicName| self.routers.contains_key(topic);
-        let Exchange { topic, obstacle } =
-            find_exchange(&self.catalog, settings, output, has_router)?;
-        let exchange = obstacle.map_or(Ok(topic), Err);
-        let outputs: Vec<TopicName> = exchange.iter().cloned().collect();
-        self.bindings.set_exchange(name, exchange);
-        Some(outputs)
-    }
-
-    /// Sets [`Append::ends_with_queue`] in those copies of `sources` that exist only because of one queue. The
-    /// sequencer may already have deleted that queue, and a later queue of its name must not get them.
-    pub(super) fn tie_to_queues(&self, sources: &[Append], copies: &mut [Append]) {
-        let name_of = |append: &Append| self.catalog.topic_name(append.partition.topic);
-        let mut passed: Option<HashSet<&TopicName>> = None;
-        for copy in copies {
-            let Some(topic) = name_of(copy) else { continue };
-            let Some(others) = self.tied_topics.get(topic) else { continue };
-            let may_have_other_path = others.iter().any(|from| {
-                let passed = passed.get_or_insert_with(|| {
-                    let sources: HashSet<&TopicName> = sources.iter().filter_map(name_of).collect();
-                    sources.into_iter().flat_map(|source| self.reachable(source)).collect()
-                });
-                passed.contains(from)
-            });
-            if !may_have_other_path {
-                let record = self.catalog.topic(topic);
-                copy.ends_with_queue =
-                    record.map(|record| record.queue_deleted_ts.unwrap_or_default());
+    /// Adds or removes the entries of a binding.
+    fn set_binding(&mut self, name: &DeploymentName, compiled: &Compiled, is_added: bool) {
+        let record = self.catalog.deployment(name).filter(|_| is_added);
+        let obstacle = record.and_then(|record| match (&self.quarantine, &record.state) {
+            (Some(why), _) => Some(NotReady::Quarantined(why.clone())),
+            (None, DesiredState::Paused { .. }) => Some(NotReady::Paused),
+            (None, DesiredState::Running) => {
+                compiled.binding.clone().err().map(NotReady::InvalidBinding)
             }
+        });
+        for topic in &compiled.version.settings.on {
+            self.blocked.set_in(topic, name, obstacle.as_ref().map(ToString::to_string));
+            self.by_source.update(topic, |bindings| {
+                if let Ok(binding) = &compiled.binding {
+                    bindings.set(name, binding, is_added);
+                }
+                !bindings.is_empty() || self.blocked.contains_key(topic)
+            });
         }
+        self.compiled.set(name, is_added.then(|| compiled.clone()));
     }
 
-    /// The routers of a topic, in name order.
-    pub(crate) fn routers_of(&self, topic: &TopicName) -> &[DeploymentName] {
-        self.routers.get(topic).map_or(&[][..], Vec::as_slice)
+    /// The topics that receive a copy of a record that is written to `source`.
+    pub(crate) fn destinations<'a>(
+        &'a self,
+        source: &'a TopicName,
+        input: &MatchInput<'_>,
+    ) -> Destinations<'a> {
+        destinations(self, source, input)
+    }
+
+    /// Whether a binding has an effect, which an alternate lacks while its exchange does not exist.
+    fn has_effect(&self, name: &DeploymentName) -> bool {
+        let compiled = self.compiled.get(name);
+        let alternate =
+            compiled.and_then(|compiled| compiled.version.settings.unrouted()?.alternate());
+        alternate.is_none_or(|to| self.alternate(name, to).is_some())
+    }
+
+    /// The first binding of a topic.
+    pub(super) fn first_of(&self, topic: &TopicName) -> Option<NamedBinding<'_>> {
+        self.bindings(topic)?.iter().find(|(name, _)| self.has_effect(name))
     }
 
     /// Whether a topic has a router or a binding, even one that only rejects records.
     pub(super) fn has_routes(&self, topic: &TopicName) -> bool {
-        self.edges.contains_key(topic) || self.routers.contains_key(topic)
+        self.first_of(topic).is_some()
+            || self.check_ready(topic).is_err()
+            || self.catalog.has_user(topic, Role::Router)
     }
 
     /// The failures of a binding's expression since its version became active.
@@ -277,45 +177,6 @@ impl RoutingTable {
         }
     }
 
-    /// A topic, and all topics that bindings may copy its records to.
-    pub(crate) fn reachable<'a>(&'a self, topic: &'a TopicName) -> &'a [TopicName] {
-        self.reachable.get(topic).map_or_else(|| std::slice::from_ref(topic), Vec::as_slice)
-    }
-
-    /// The most that one output or dead letter of a deployment can become.
-    pub(crate) fn fan_out(&self, name: &DeploymentName) -> FanOut {
-        if self.edges.is_empty() {
-            return FanOut::NONE;
-        }
-        let active = self.catalog.active_version(name);
-        active.map_or(FanOut::NONE, |version| self.fan_out_of(&version.settings))
-    }
-
-    /// Like [`fan_out`](Self::fan_out), for a version that may not be active.
-    pub(crate) fn fan_out_of(&self, settings: &DeploymentSpec) -> FanOut {
-        let written = self.largest_fan_out(written_topics(settings));
-        let Some(route) = settings.dead_letter_route() else { return written };
-        written.or(match route.topic(None) {
-            Some(_) => self.largest_fan_out(route.topics().iter()),
-            // A key may name the topic of any queue.
-            None => *self.queue_fan_out.get_or_init(|| {
-                let topics = self.fan_outs.keys();
-                self.largest_fan_out(topics.filter(|topic| !is_route_only(&self.catalog, topic)))
-            }),
-        })
-    }
-
-    /// The most that one record of a topic can become.
-    pub(crate) fn topic_fan_out(&self, topic: &TopicName) -> FanOut {
-        self.fan_outs.get(topic).map_or(FanOut::NONE, |known| {
-            *known.get_or_init(|| FanOut::from_bindings(&self.bindings, self.reachable(topic)))
-        })
-    }
-
-    fn largest_fan_out<'a>(&self, topics: impl Iterator<Item = &'a TopicName>) -> FanOut {
-        topics.map(|topic| self.topic_fan_out(topic)).fold(FanOut::NONE, FanOut::or)
-    }
-
     /// Checks that all bindings that the records of a topic may pass are running.
     ///
     /// # Errors
@@ -324,7 +185,9 @@ impl RoutingTable {
         if self.blocked.is_empty() {
             return Ok(());
         }
-        match self.reachable(topic).iter().find_map(|topic| self.blocked.get(topic)) {
+        let passed = self.passed(topic);
+        let mut blocked = passed.iter().flat_map(|topic| self.blocked.iter_in(topic));
+        match blocked.find(|(name, _)| self.has_effect(name)) {
             Some((name, state)) => {
                 Err(Error::RouterNotReady { deployment: name.clone(), state: state.clone() })
             }
@@ -336,82 +199,74 @@ impl RoutingTable {
     ///
     /// # Errors
     /// As [`check_ready`](Self::check_ready).
-    pub(super) fn first_binding(&self, appends: &[Append]) -> Result<Option<&NamedBinding>, Error> {
-        if self.edges.is_empty() {
+    pub(super) fn first_binding(
+        &self,
+        appends: &[Append],
+    ) -> Result<Option<NamedBinding<'_>>, Error> {
+        if self.by_source.is_empty() {
             return Ok(None);
         }
         let mut first = None;
         for append in appends {
             let Some(topic) = self.catalog.topic_name(append.partition.topic) else { continue };
             self.check_ready(topic)?;
-            first = first.or_else(|| self.bindings.first_of(topic));
+            first = first.or_else(|| self.first_of(topic));
         }
         Ok(first)
     }
 }
 
-/// Maps each topic with edges to itself and the topics within the depth limit, nearest first.
-fn closure(edges: &Graph) -> Graph {
-    edges.keys().map(|topic| (topic.clone(), search(edges, topic))).collect()
-}
-
-fn search(edges: &Graph, source: &TopicName) -> Vec<TopicName> {
-    let mut known = HashSet::from([source]);
-    let mut found = vec![(source, 0_u8)];
-    let mut next = 0_usize;
-    while let Some((topic, depth)) =
-        found.get(next).copied().filter(|(_, depth)| *depth < ROUTE_DEPTH_MAX)
-    {
-        next += 1;
-        let destinations = edges.get(topic).into_iter().flatten();
-        found.extend(destinations.filter(|to| known.insert(*to)).map(|to| (to, depth + 1)));
+impl Routes for RoutingTable {
+    fn bindings(&self, topic: &TopicName) -> Option<&TopicBindings> {
+        let bindings = self.by_source.get(topic)?;
+        (!self.catalog.topic(topic)?.is_routed_on_arrival()).then_some(bindings)
     }
-    found.into_iter().map(|(topic, _)| topic.clone()).collect()
+
+    fn is_route_only(&self, topic: &TopicName) -> bool {
+        is_route_only(&self.catalog, topic)
+    }
+
+    fn alternate<'a>(
+        &'a self,
+        binding: &DeploymentName,
+        to: &'a TopicName,
+    ) -> Option<Result<&'a TopicName, NoExchange>> {
+        let catalog = &self.catalog;
+        let settings = &catalog.active_version(binding)?.settings;
+        if !outlives(settings, to) {
+            return Some(Ok(to));
+        }
+        let has_router = |topic: &TopicName| catalog.has_user(topic, Role::Router);
+        let Exchange { topic, obstacle } = find_exchange(catalog, settings, to, has_router)?;
+        let topic = catalog.topic_name(catalog.topic(&topic)?.id)?;
+        Some(obstacle.map_or(Ok(topic), Err))
+    }
+
+    fn knows_queues(&self) -> bool {
+        true
+    }
+
+    fn restriction(
+        &self,
+        topic: &TopicName,
+        queue: Option<&DeploymentName>,
+        sns_topic: Option<&str>,
+    ) -> Option<Restriction> {
+        if self.catalog.queues_on(topic).next().is_none() {
+            return Some(Restriction::All(NoQueue::Missing));
+        }
+        self.policies.restriction(topic, queue, sns_topic?)
+    }
+
+    fn queue_deleted_ts(&self, topic: &TopicName) -> Option<Timestamp> {
+        let topic = self.catalog.topic(topic)?;
+        topic.policy.dedupe_window_ms.and(topic.queue_deleted_ts)
+    }
+
+    fn deduplicates_per_group(&self, topic: &TopicName) -> bool {
+        self.catalog.queues_on(topic).any(|(_, queue)| queue.deduplicates_per_group())
+    }
 }
 
 #[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use logmill_log::MemoryStore;
-    use logmill_model::{DeadLetterRoute,   World};
-    use logmill_state::clock::Clock;
-    use logmill_state::testing::Disk;
-
-    use super::*;
-
-    fn topics(numbers: impl IntoIterator<Item = u8>) -> Vec<TopicName> {
-        numbers.into_iter().map(topic).collect()
-    }
-
-    fn topic(number: u8) -> TopicName {
-        format!("t{number}").parse().unwrap()
-    }
-
-    #[tokio::test]
-    async fn a_table_visits_its_topics_for_a_fan_out_only_once() {
-        let (opened, recovered) = MemoryStore::default().open_log().unwrap();
-        let db = Database::start(opened, recovered, Clock::machine(), Duration::MAX, None).db;
-        let mut table = RoutingTable::build(&db, None);
-        table.reachable = Arc::new(Graph::from([(topic(0), topics(0..3))]));
-        table.fan_outs.insert(topic(0), OnceLock::new());
-        let mut by_key = DeploymentSpec::new(&"q".parse().unwrap(), World::Queue);
-        by_key.config = DeadLetterRoute::for_exchange("", "q", "", None).to_config();
-        assert_eq!(table.fan_out_of(&by_key).bytes(1, 10), 30);
-        table.reachable = Arc::default();
-        assert_eq!(table.topic_fan_out(&topic(0)).bytes(1, 10), 30);
-        table.fan_outs.clear();
-        assert_eq!(table.fan_out_of(&by_key).bytes(1, 10), 30);
-        db.sequencer.close().await.unwrap();
-    }
-
-    #[test]
-    fn a_topic_reaches_each_topic_within_the_depth_limit_once() {
-        let cycle = Graph::from([(topic(0), topics([1, 2])), (topic(1), topics([0, 2, 3]))]);
-        let expected = [(topic(0), topics([0, 1, 2, 3])), (topic(1), topics([1, 0, 2, 3]))];
-        assert_eq!(closure(&cycle), Graph::from(expected));
-        let chain: Graph =
-            (0..2 * ROUTE_DEPTH_MAX).map(|at| (topic(at), topics([at + 1]))).collect();
-        assert_eq!(search(&chain, &topic(0)), topics(0..=ROUTE_DEPTH_MAX));
-    }
-}
+mod tests;

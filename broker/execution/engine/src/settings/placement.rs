@@ -117,7 +117,7 @@ pub(crate) fn place(
         let (names, cause) = match record {
             CatalogRecord::Deployment(name, Some(_)) => (vec![name.clone()], None),
             CatalogRecord::Topic(topic, Some(_)) if catalog.topic(topic).is_some() => {
-                (after.users_of(topic).into_iter().cloned().collect(), Some(topic.clone()))
+                (after.users_of(topic).cloned().collect(), Some(topic.clone()))
             }
             _ => continue,
         };

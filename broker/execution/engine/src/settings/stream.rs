@@ -2,7 +2,7 @@
 
 use logmill_model::limits::PARTITIONS_MAX;
 use logmill_model::{DeploymentName, DeploymentSpec, EventTime, TopicName, World};
-use logmill_state::views::catalog::Catalog;
+use logmill_state::views::catalog::{Catalog, DeploymentSet};
 use logmill_wire::DeployRequest;
 
 use super::{first_duplicate, rejected};
@@ -126,8 +126,8 @@ pub(crate) fn check_deploy(
     if let Some(why) = misfit(settings, count) {
         return Err(rejected(format!("{name} {why}")));
     }
-    let others = catalog.active_settings().filter(|(other, _)| *other != name);
-    let others = others.map(|(_, other)| other);
+    let others = catalog.deployments_in(DeploymentSet::Modules).filter(|(other, _)| *other != name);
+    let others = others.filter_map(|(other, _)| Some(&catalog.active_version(other)?.settings));
     upstream_cycle(settings, others).map_or(Ok(()), |topic| Err(watermark_cycle(name, topic)))
 }
 
@@ -150,7 +150,7 @@ pub(crate) fn check_growth(
         true => Some(partitions),
         false => catalog.topic(topic).map(|topic| topic.partitions),
     };
-    let users = catalog.users_of(name).into_iter();
+    let users = catalog.users_of(name);
     let mut versions = users.filter_map(|user| catalog.active_version(user));
     match versions.find_map(|version| misfit(&version.settings, count)) {
         Some(why) => Err(Error::InvalidParameter(format!(

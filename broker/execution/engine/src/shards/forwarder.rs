@@ -11,6 +11,7 @@ use futures_util::future::select_all;
 use logmill_model::{Offset, PartitionId, ShardId, TopicId, TopicName};
 use logmill_state::database::Database;
 use logmill_state::database::peers::{Forward, SentBatch, Upstream};
+use logmill_state::views::catalog::DeploymentSet;
 use logmill_wire::{ErrorCode, ForwardingQueue};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -49,11 +50,22 @@ pub(super) struct Forwarder {
     progress: tokio::sync::watch::Sender<()>,
 }
 
-/// The routes that have had a record, or that carry a watermark.
-fn routes(db: &Database) -> Vec<Route> {
+/// The routes that have had a record, or that carry a watermark. `known` has all that have had a record, unless it is
+/// None; only their topics and the sources of modules are then visited.
+fn routes(db: &Database, known: Option<&[Route]>) -> Vec<Route> {
     let catalog = db.views.catalog();
+    let topics: BTreeMap<_, _> = match known {
+        None => catalog.distributed().collect(),
+        Some(known) => {
+            let modules = catalog.deployments_in(DeploymentSet::Modules);
+            let versions = modules.filter_map(|(name, _)| catalog.active_version(name));
+            let sources = versions.flat_map(|version| &version.settings.on);
+            let names = sources.chain(known.iter().map(|route| &route.topic));
+            names.filter_map(|name| Some((name, catalog.topic(name)?))).collect()
+        }
+    };
     let mut routes = Vec::new();
-    for (name, topic) in catalog.distributed() {
+    for (name, topic) in topics {
         let mut by_shard = BTreeMap::<ShardId, Vec<PartitionId>>::new();
         topic.queues().for_each(|(id, shard)| by_shard.entry(shard).or_default().push(id));
         let is_followed = is_followed(db, name);
@@ -78,19 +90,20 @@ impl Shards {
         let mut catalog = self.db.views.watch(PartitionId::CATALOG);
         let mut unwatched = self.db.views.unwatched_queues.subscribe();
         let mut tasks = BTreeMap::new();
+        let mut known = None::<Vec<Route>>;
         loop {
-            let routes = routes(&self.db);
+            let routes = routes(&self.db, known.as_deref());
             tasks.retain(|route, _| routes.binary_search(route).is_ok());
             self.forwarders.lock().retain(|route, _| tasks.contains_key(route));
-            for route in routes {
+            for route in &routes {
                 tasks
                     .entry(route.clone())
-                    .or_insert_with(|| self.spawn_forwarder(route, stop.clone()));
+                    .or_insert_with(|| self.spawn_forwarder(route.clone(), stop.clone()));
             }
             tokio::select! {
                 () = stop.cancelled() => return,
-                Ok(()) = catalog.changed() => {}
-                Ok(()) = unwatched.changed() => {}
+                Ok(()) = catalog.changed() => known = Some(routes),
+                Ok(()) = unwatched.changed() => known = None,
             }
         }
     }

@@ -50,9 +50,8 @@ impl Traces {
     ) -> Result<bool, Error> {
         let table = self.rules.table();
         let catalog = &table.catalog;
-        let mut reachable = table.reachable(topic).iter().skip(1);
         let window_of = |name: &TopicName| catalog.topic(name)?.policy.dedupe_window_ms;
-        if !reachable.any(|name| window_of(name).is_some()) {
+        if !table.reachable(topic).iter().any(|name| window_of(name).is_some()) {
             return Ok(true);
         }
         let Some((envelope, record)) = read_record(&self.db, source, offset, quota).await? else {
@@ -64,7 +63,7 @@ impl Traces {
         }
         let records = RecordBatch::from_records([&record])?.decompressed(BATCH_BYTES_MAX)?;
         let Some(encoded) = records.iter().next() else { return Ok(true) };
-        let destinations = table.bindings.destinations(topic, &MatchInput::new(encoded)).found;
+        let destinations = table.destinations(topic, &MatchInput::new(encoded)).found;
         let ts = envelope.append_ts;
         let is_forwarded = envelope.origin().is_some();
         let mut search =

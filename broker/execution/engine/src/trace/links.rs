@@ -19,7 +19,7 @@ use logmill_model::{
 };
 use logmill_state::database::peers::{CommitQuery, Direction, ForwardedRecord, Links, Source};
 use logmill_state::internal::{RecordPosition, VersionRecord};
-use logmill_state::views::catalog::Catalog;
+use logmill_state::views::catalog::{Catalog, Role};
 use logmill_wire::TracedCopy;
 
 use super::forwarded::{Lineage, commit_time, is_queued};
@@ -31,7 +31,7 @@ use crate::limits::{
     TRACE_EQUAL_MAX, TRACE_FORWARD_DELAY_MS, TRACE_PARTITIONS_MAX, TRACE_READ_BYTES,
 };
 use crate::matching::MatchInput;
-use crate::matching::bindings::{Binding, Bindings};
+use crate::matching::bindings::{Binding, Bindings, destinations};
 use crate::matching::constant_headers::ConstantHeaders;
 use crate::rules::alternates::find_exchange;
 
@@ -263,13 +263,13 @@ impl<'a> LinkSearch<'a> {
             {
                 let binding = Arc::new(binding);
                 for source in settings.on.iter().filter(|source| passed.contains(*source)) {
-                    compiled.push(source, (name.clone(), Arc::clone(&binding)));
+                    compiled.insert(source, name, &binding);
                 }
             }
         }
         let records = RecordBatch::from_records([&self.record])?.decompressed(BATCH_BYTES_MAX)?;
         let Some(encoded) = records.iter().next() else { return Ok(Vec::new()) };
-        let found = compiled.destinations(topic, &MatchInput::new(encoded)).found;
+        let found = destinations(&compiled, topic, &MatchInput::new(encoded)).found;
         let mut steps = Vec::new();
         for (name, version, _) in &self.bindings {
             steps.extend(found.iter().filter(|to| to.binding == Some(name)).map(|to| Step {
@@ -337,7 +337,7 @@ impl<'a> LinkSearch<'a> {
         copy: Position,
     ) -> Result<bool, Error> {
         let (traces, quota) = (self.lineage.traces, self.lineage.quota);
-        let is_routed = !traces.rules.table().routers_of(&step.from).is_empty();
+        let is_routed = traces.db.views.catalog().has_user(&step.from, Role::Router);
         let is_output = match self.catalog.forwarded_to(copy.0) {
             Some(_) => {
                 traces.decisions_in_commit(copy.0, (self.csn, self.ts), quota).await?.is_some()

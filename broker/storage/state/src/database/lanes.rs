@@ -60,7 +60,7 @@ impl Database {
             with_new_topics.lanes(id, &settings.on).into_iter().collect();
         let homes = BTreeSet::from_iter(with_new_topics.lanes(id, settings.timers()));
         // An existing deployment may have read a partition before, and may still have dead letters from it.
-        let exists = catalog.deployments().any(|(_, record)| record.id == id);
+        let exists = catalog.deployment_name(id).is_some();
         let new_cursor = |source: PartitionId, next: Offset| {
             let end = self.log.end_offset(source);
             let passes = (exists && end > Offset::ZERO).then(|| Pass::forgotten(end, self.now()));

@@ -5,14 +5,14 @@ use logmill_model::{DeploymentId, DeploymentName, PartitionId, Timestamp, as_ms}
 
 use crate::database::Database;
 use crate::internal::VersionRecord;
-use crate::views::catalog::Catalog;
+use crate::views::catalog::{Catalog, DeploymentSet};
 
 impl Database {
     /// The time from which `_state` has every change of a deployment.
     pub fn state_since_of(&self, deployment: DeploymentId) -> Timestamp {
         let catalog = self.views.catalog();
-        let found = catalog.deployments().find(|(_, record)| record.id == deployment);
-        found.map_or_else(|| self.state_since(), |(name, _)| self.since(&catalog, name))
+        let found = catalog.deployment_name(deployment);
+        found.map_or_else(|| self.state_since(), |name| self.since(&catalog, name))
     }
 
     fn since(&self, catalog: &Catalog, name: &DeploymentName) -> Timestamp {
@@ -36,7 +36,7 @@ impl Database {
         let catalog = self.views.catalog();
         let states = self.states.lock().clone();
         let mut history = StateHistory::from(self.state_since());
-        for (name, record) in catalog.deployments() {
+        for (name, record) in catalog.deployments_in(DeploymentSet::Modules) {
             let Some(partition) = PartitionId::state_of(record.id) else { continue };
             let flushed = states.get(&partition).and_then(|state| state.progress().flushed_time);
             let since = self.since(&catalog, name);

@@ -6,14 +6,15 @@
 
 use std::collections::{HashMap, HashSet};
 
-use logmill_model::{GroupName, Offset, PartitionId, ShardId, TopicId, TopicName};
+use logmill_model::{GroupName, LaneId, Offset, PartitionId, ShardId, TopicId, TopicName};
 
 use super::retention::Pass;
 use crate::Error;
 use crate::database::Database;
 use crate::database::transactions::pending_partition;
 use crate::limits::STARTS_MAX;
-use crate::views::catalog::Catalog;
+use crate::views::catalog::{Catalog, Role};
+use crate::views::cursors::LaneCursor;
 
 /// Returns the topics that the members of each group subscribe to.
 pub type Subscriptions = dyn Fn() -> Vec<(GroupName, TopicName)> + Send + Sync;
@@ -65,23 +66,25 @@ impl Candidates {
     }
 
     fn add_deployments(&mut self, db: &Database, catalog: &Catalog) {
-        for (name, deployment) in catalog.deployments() {
-            let lanes = db.views.lanes_of(deployment.id).into_iter();
-            for (lane, cursor) in lanes.chain(db.views.requests_lane(deployment.id)) {
+        for source in Vec::from_iter(self.0.keys().copied()) {
+            let Some(topic) = catalog.topic_name(source.topic) else { continue };
+            let readers = catalog.users_in(topic, &[Role::Reader, Role::Timers]);
+            for reader in readers.filter_map(|(name, _)| catalog.deployment(name)) {
+                let lane = LaneId { deployment: reader.id, source };
+                let Some(cursor) = db.views.cursor(lane) else { continue };
                 let is_known = db.quarantine.lane(lane).is_none() && !cursor.is_unknown();
-                let from = if is_known { cursor.low_watermark() } else { Offset::ZERO };
-                self.read_from(lane.source, from);
-                for redriven in cursor.dead_letters() {
-                    self.keep_from(redriven.partition, redriven.offset);
-                }
+                self.read_from(
+                    source,
+                    if is_known { cursor.low_watermark() } else { Offset::ZERO },
+                );
             }
             // A lane that is reset copies its tables again.
-            let Some(version) = catalog.active_version(name) else { continue };
-            for table in version.settings.tables().iter().filter_map(|table| catalog.topic(table)) {
-                for partition in table.partition_ids() {
-                    self.keep_from(partition, Offset::ZERO);
-                }
+            if catalog.has_user(topic, Role::Table) {
+                self.keep_from(source, Offset::ZERO);
             }
+        }
+        for redriven in db.views.unsettled_cursors().iter().flat_map(LaneCursor::dead_letters) {
+            self.keep_from(redriven.partition, redriven.offset);
         }
     }
 
@@ -162,7 +165,7 @@ fn starts(
         if !topic.policy.remove_processed || held.contains(name) {
             continue;
         }
-        for partition in topic.local_partitions() {
+        for partition in topic.local_partitions().filter(|id| !db.log.ends(*id).is_empty()) {
             let from = db.views.stable_end(partition);
             if from > db.log.start_offset(partition) {
                 candidates.0.insert(partition, Needed { from, has_reader: false });

@@ -12,22 +12,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_log::Log;
-use logmill_model::{LaneId, Offset, OnFull, PartitionId, Timestamp, TopicId, TopicPolicy};
+use logmill_model::{
+    DeploymentName, LaneId, Offset, OnFull, PartitionId, Timestamp, TopicId, TopicPolicy,
+};
 use tokio_util::sync::CancellationToken;
 
 use super::processed::{self, Subscriptions};
 use crate::database::Database;
 use crate::internal::{DeploymentRecord, TopicRecord};
 use crate::limits::{AGE_CHECK_MS_MAX, AUDIT_BYTES, SENT_REQUESTS_BYTES, STARTS_MAX};
-use crate::views::catalog::Catalog;
+use crate::views::catalog::{Catalog, DeploymentSet, TopicSet};
 use crate::{Error, Rejection};
 
 /// How many times the age of a topic's records is checked within its retention time, at most. A check may
 /// read from disk for each partition.
 const AGE_CHECKS: u64 = 20;
 
-/// Limits checks of decisions to once a minute, since each takes one read per source.
-const DECISIONS_CHECK_MS: u64 = AGE_CHECK_MS_MAX * AGE_CHECKS;
+/// Limits checks of timers and HTTP requests to once a minute.
+const HISTORY_CHECK_MS: u64 = AGE_CHECK_MS_MAX * AGE_CHECKS;
 
 /// Applies the policies until the engine stops. It also removes [processed] records, so that the starts of
 /// the two are committed in order.
@@ -77,6 +79,8 @@ pub struct Retention {
     /// When the age of a topic's records was last checked, and for which retention time. The key is the first
     /// partition that the check covers.
     last_checked: HashMap<PartitionId, (Timestamp, u64)>,
+    /// When the decisions of all deployments were last checked, which takes one read per source.
+    decisions_checked: Option<Timestamp>,
 }
 
 impl Retention {
@@ -95,7 +99,7 @@ impl Retention {
         let committed = db.commit(db.trim_commit(&starts).await?).await;
         if committed.is_err() || starts.len() == STARTS_MAX {
             // Some expired records remain: check all ages again in the next pass.
-            self.last_checked.clear();
+            *self = Self::default();
         }
         match committed {
             Ok(_) if starts.len() == STARTS_MAX => Ok(Pass::Partial),
@@ -107,9 +111,11 @@ impl Retention {
 
     /// The rules to check in this pass.
     fn rules(&mut self, db: &Database, catalog: &Catalog, now: Timestamp) -> Vec<RetentionRule> {
-        let mut rules: Vec<RetentionRule> =
-            catalog.topics().map(|(_, topic)| self.topic_rule(topic, now)).collect();
-        for (name, deployment) in catalog.deployments() {
+        let mut rules: Vec<RetentionRule> = catalog
+            .topics_in(TopicSet::Limited)
+            .map(|(_, topic)| self.topic_rule(topic, now))
+            .collect();
+        for (name, deployment) in catalog.deployments_in(DeploymentSet::Modules) {
             let Some(version) = catalog.active_version(name) else { continue };
             if let Some(consumer) = version.settings.consumer() {
                 rules.extend(self.claims_rule(deployment, consumer.idempotency_window_ms, now));
@@ -117,13 +123,16 @@ impl Retention {
             if let Some(timers) = version.settings.timers().and_then(|topic| catalog.topic(topic)) {
                 rules.extend(self.timers_rules(db, deployment, timers, now));
             }
-            let versions = catalog.stored_versions(name);
-            let inputs = versions.flat_map(|(_, version)| version.settings.inputs());
-            let inputs = inputs.chain(&deployment.former_inputs.topics).collect::<HashSet<_>>();
-            let on = inputs.into_iter().filter_map(|topic| catalog.topic(topic));
-            let since = version.settings.stream().map(|_| db.state_since_of(deployment.id));
-            rules.extend(self.decisions_rule(deployment, on.map(|topic| &**topic), since, now));
             rules.extend(self.requests_rule(db, deployment, now));
+        }
+        if self
+            .decisions_checked
+            .is_none_or(|last| last > now || last.ms_until(now) >= AGE_CHECK_MS_MAX)
+        {
+            self.decisions_checked = Some(now);
+            let with_lanes = catalog.deployments().filter(|(_, record)| record.world.has_lanes());
+            rules
+                .extend(with_lanes.filter_map(|(name, _)| Self::decisions_rule(db, catalog, name)));
         }
         rules.push(RetentionRule {
             topic: TopicId::AUDIT,
@@ -154,7 +163,7 @@ impl Retention {
         timers: &TopicRecord,
         now: Timestamp,
     ) -> Vec<RetentionRule> {
-        if self.cutoff(PartitionId::new(timers.id, 0), Some(DECISIONS_CHECK_MS), now).is_none() {
+        if self.cutoff(PartitionId::new(timers.id, 0), Some(HISTORY_CHECK_MS), now).is_none() {
             return Vec::new();
         }
         let cutoff = Some(db.state_since_of(deployment.id));
@@ -175,25 +184,27 @@ impl Retention {
     /// Decisions are kept as long as the records and timers that they are about, also those in the sources
     /// of earlier versions. A stream module's are also kept `since` the start of its state history: its
     /// lanes copy tables before their first record.
-    fn decisions_rule<'a>(
-        &mut self,
-        deployment: &DeploymentRecord,
-        on: impl Iterator<Item = &'a TopicRecord>,
-        since: Option<Timestamp>,
-        now: Timestamp,
+    fn decisions_rule(
+        db: &Database,
+        catalog: &Catalog,
+        name: &DeploymentName,
     ) -> Option<RetentionRule> {
-        let decisions = PartitionId::decisions_of(deployment.id)?;
-        if !deployment.world.has_lanes() {
-            return None;
-        }
-        let is_due = self.cutoff(decisions, Some(DECISIONS_CHECK_MS), now).is_some();
-        let sources: Vec<PartitionId> = on.flat_map(TopicRecord::local_partitions).collect();
+        let deployment = catalog.deployment(name)?;
+        let decisions =
+            PartitionId::decisions_of(deployment.id).filter(|id| !db.log.ends(*id).is_empty())?;
+        let versions = catalog.stored_versions(name);
+        let inputs = versions.flat_map(|(_, version)| version.settings.inputs());
+        let inputs = inputs.chain(&deployment.former_inputs.topics).collect::<HashSet<_>>();
+        let on = inputs.into_iter().filter_map(|topic| catalog.topic(topic));
+        let stream = catalog.active_version(name)?.settings.stream();
+        let since = stream.map(|_| db.state_since_of(deployment.id));
+        let sources: Vec<PartitionId> = on.flat_map(|topic| topic.local_partitions()).collect();
         Some(RetentionRule {
             topic: decisions.topic,
             partitions: decisions.index..decisions.index.saturating_add(1),
             cutoff: None,
             bytes: None,
-            sources: is_due.then_some((sources, since)),
+            sources: Some((sources, since)),
             before: None,
         })
     }
@@ -223,7 +234,7 @@ impl Retention {
         now: Timestamp,
     ) -> Option<RetentionRule> {
         let (lane, cursor) = db.views.requests_lane(deployment.id)?;
-        self.cutoff(lane.source, Some(DECISIONS_CHECK_MS), now)?;
+        self.cutoff(lane.source, Some(HISTORY_CHECK_MS), now)?;
         Some(RetentionRule {
             topic: lane.source.topic,
             partitions: lane.source.index..lane.source.index.saturating_add(1),

@@ -1,7 +1,7 @@
 //! Flushes module state, writes its checkpoints, and removes what deleted deployments leave behind.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +20,7 @@ use crate::cache::budget::StateBudget;
 use crate::cache::deployment::DeploymentState;
 use crate::cache::{Cache, FLUSHES, HITS, MISSES, blocking, disk, unique_name};
 use crate::database::Database;
+use crate::views::catalog::DeploymentSet;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(30);
@@ -114,8 +115,7 @@ impl StateTask {
                 }
             }
             // A deployment may have been created and deleted since the last round.
-            let deployed = self.deployed();
-            if self.db.states.lock().keys().any(|partition| !deployed.contains(partition)) {
+            if self.states().iter().any(|(partition, _)| !self.is_deployed(*partition)) {
                 sweep_at = Instant::now();
             }
             known = consumers;
@@ -133,16 +133,15 @@ impl StateTask {
         }
     }
 
-    /// The state partitions of deployments of any kind, since a deploy also loads the empty state of a binding.
-    fn deployed(&self) -> BTreeSet<PartitionId> {
-        let catalog = self.db.views.catalog();
-        catalog.deployments().filter_map(|(_, record)| PartitionId::state_of(record.id)).collect()
+    /// Whether a state partition belongs to a deployment of any kind, since a deploy also loads the empty state of a binding.
+    fn is_deployed(&self, partition: PartitionId) -> bool {
+        self.db.views.catalog().deployment_name(DeploymentId(partition.index.into())).is_some()
     }
 
     fn consumers(&self) -> Consumers {
         let catalog = self.db.views.catalog();
         let mut consumers = Consumers::new();
-        for (name, record) in catalog.deployments() {
+        for (name, record) in catalog.deployments_in(DeploymentSet::Modules) {
             let partition =
                 PartitionId::state_of(record.id).filter(|_| record.world == World::Consumer);
             consumers.extend(partition.map(|partition| (partition, (name.clone(), record.id))));
@@ -198,10 +197,8 @@ impl StateTask {
 
     /// Removes the caches of deleted deployments and of earlier replays, and unneeded checkpoints.
     pub(super) async fn sweep(&self) -> Result<(), Error> {
-        let states = self.states();
-        let deployed = self.deployed();
-        for (partition, state) in states {
-            if !deployed.contains(&partition) {
+        for (partition, state) in self.states() {
+            if !self.is_deployed(partition) {
                 self.db.states.lock().remove(&partition);
                 state.retire().await?;
             }

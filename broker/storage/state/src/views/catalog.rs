@@ -2,9 +2,10 @@
 //! The controller shard has all of them, and every other shard those that it [needs](Catalog::needed_in).
 //! The sequencer's copy includes commits that are not durable yet; the copy for readers does not.
 
+mod index;
 mod shards;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use logmill_model::{
@@ -16,49 +17,39 @@ use super::view::{AppendPoint, LogChange, View, ViewCopy};
 use crate::internal::{
     CatalogRecord, DeploymentRecord, FormerInputs, ResourceName, TopicRecord, VersionRecord,
 };
+use crate::shared_map::SharedMap;
 use crate::{CorruptRange, Error};
+
+pub use index::{DeploymentSet, Role, TopicSet};
 
 /// The catalog as of an end of `_catalog`. Changes are conditional on that end.
 pub type CatalogCopy = ViewCopy<Catalog>;
 
-/// Topics and deployments as of some commit.
+/// Topics and deployments as of some commit. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Catalog {
-    topics: BTreeMap<TopicName, Arc<TopicRecord>>,
-    names: HashMap<TopicId, TopicName>,
+    topics: SharedMap<TopicName, Arc<TopicRecord>>,
+    names: SharedMap<TopicId, TopicName>,
     /// Topics that reject records, with the size of a partition at which they do, in bytes.
-    full_at_bytes: HashMap<TopicId, u64>,
+    full_at_bytes: SharedMap<TopicId, u64>,
     /// Topics with a dedupe window, in ms.
-    dedupe_windows_ms: HashMap<TopicId, u64>,
-    deployments: BTreeMap<DeploymentName, Arc<DeploymentRecord>>,
-    versions: BTreeMap<(DeploymentName, u32), Arc<VersionRecord>>,
-    /// The dead-letter topics of active versions, each with the number of its deployments.
-    dead_letter_topics: HashMap<TopicName, usize>,
+    dedupe_windows_ms: SharedMap<TopicId, u64>,
+    deployments: SharedMap<DeploymentName, Arc<DeploymentRecord>>,
+    versions: SharedMap<(DeploymentName, u32), Arc<VersionRecord>>,
+    index: index::Index,
+    recent: index::RecentChanges,
     /// The topics that have partitions in other shards.
-    distributed: HashMap<TopicId, Arc<TopicRecord>>,
+    distributed: SharedMap<TopicId, Arc<TopicRecord>>,
 }
 
 impl Catalog {
     /// Applies one record.
     pub fn apply(&mut self, record: &CatalogRecord) -> Option<LogChange> {
-        let (CatalogRecord::Deployment(name, _) | CatalogRecord::Version(name, ..)) = record else {
-            return self.store(record);
-        };
-        if let Some(topic) = self.dead_letter_topic(name)
-            && let Some(count) = self.dead_letter_topics.remove(&topic)
-            && count > 1
-        {
-            self.dead_letter_topics.insert(topic, count - 1);
-        }
+        self.set_indexed(record, false);
         let change = self.store(record);
-        if let Some(topic) = self.dead_letter_topic(name) {
-            *self.dead_letter_topics.entry(topic).or_default() += 1;
-        }
+        self.set_indexed(record, true);
+        self.recent.push(record);
         change
-    }
-
-    fn dead_letter_topic(&self, name: &DeploymentName) -> Option<TopicName> {
-        self.active_version(name)?.settings.dlq().cloned()
     }
 
     fn store(&mut self, record: &CatalogRecord) -> Option<LogChange> {
@@ -155,22 +146,6 @@ impl Catalog {
         shards.unwrap_or_default()
     }
 
-    /// The deployments whose active version has a topic as a source.
-    pub fn readers_of<'a>(
-        &'a self,
-        topic: &'a TopicName,
-    ) -> impl Iterator<Item = (&'a DeploymentName, &'a DeploymentSpec)> {
-        self.active_settings().filter(|(_, settings)| settings.on.contains(topic))
-    }
-
-    /// The deployments whose active version has a topic among its [targets](DeploymentSpec::targets).
-    pub fn targeting<'a>(
-        &'a self,
-        topic: &'a TopicName,
-    ) -> impl Iterator<Item = (&'a DeploymentName, &'a DeploymentSpec)> {
-        self.active_settings().filter(|(_, settings)| settings.targets().contains(topic))
-    }
-
     /// The newest record of each key.
     pub fn records(&self) -> impl Iterator<Item = CatalogRecord> {
         let topics = self
@@ -242,7 +217,7 @@ impl Catalog {
 
     /// Whether the active version of a deployment in this shard sends its dead letters to a topic.
     pub(crate) fn is_dead_letter_topic(&self, id: TopicId) -> bool {
-        self.topic_name(id).is_some_and(|name| self.dead_letter_topics.contains_key(name))
+        self.topic_name(id).is_some_and(|name| self.has_user(name, Role::DeadLetters))
     }
 
     /// Whether only the last value of each key is kept. A forwarding queue keeps all.
@@ -302,7 +277,9 @@ impl Catalog {
 
     /// The modules that versions use.
     pub fn modules(&self) -> HashSet<ModuleDigest> {
-        self.versions.values().filter_map(|version| version.digest).collect()
+        let modules = self.deployments_in(DeploymentSet::Modules);
+        let versions = modules.flat_map(|(name, _)| self.stored_versions(name));
+        versions.filter_map(|(_, version)| version.digest).collect()
     }
 
     /// The version of a deployment that is active.
@@ -336,11 +313,13 @@ impl Catalog {
 
     /// The deployments whose active version reads from a topic, writes to it, or sends dead letters
     /// to it.
-    pub fn users_of(&self, topic: &TopicName) -> Vec<&DeploymentName> {
-        self.active_settings()
-            .filter(|(_, settings)| settings.topics().any(|used| used == topic))
+    pub fn users_of<'a>(
+        &'a self,
+        topic: &'a TopicName,
+    ) -> impl Iterator<Item = &'a DeploymentName> {
+        self.referrers(topic)
+            .filter(move |(_, settings)| settings.topics().any(|used| used == topic))
             .map(|(name, _)| name)
-            .collect()
     }
 
     /// The lanes of a deployment on those of these topics that exist.
