@@ -8,6 +8,7 @@ use logmill_client::{
     CreateWebhook, DeploymentStatus, Owner, PolicyChange, Right, Rights, Secret, ShardId,
     WebhookHeader, ops,
 };
+use logmill_model::{Exchange, ExchangeKind, TopicPolicy};
 use logmill_tests::kafka::{Api, Connection, fields};
 use logmill_tests::{
     Broker, Cluster, CommandResult, Connector, CountFrom, DataDir, KillAt, ObjectStore, Setup,
@@ -387,6 +388,7 @@ async fn an_invalid_project_is_reported_with_its_place_and_changes_nothing() {
         (queue("leese = '1s'"), "logmill.toml:7:1: "),
         (queue("lease = '${UNSET}'"), "logmill.toml:7:"),
         (queue("lease = '20h'"), "logmill.toml:5:8: queue q: "),
+        (queue("config = { 'queue.ttl_ms' = '1000' }"), "unknown key `config`"),
         (queue("from = 999"), "queue q: offset out of range"),
         (token("anonymous", "produce", "aws = true"), "cannot have an AWS access key"),
         (token("brief", "produce", "expires = '0s'"), "would expire immediately"),
@@ -679,8 +681,7 @@ async fn an_export_matches_its_broker_and_reproduces_it() {
     exported.run(&copy, "apply").await.ok();
     assert_eq!(state(&copy).await.0, state(&broker).await.0);
     assert_eq!(copy.describe("charge").await.digest, broker.describe("charge").await.digest);
-    let delay = ("sqs.DelaySeconds".to_owned(), "5".to_owned());
-    assert!(copy.describe("legacy").await.settings.config.contains(&delay));
+    assert_eq!(copy.describe("legacy").await.settings.queue().unwrap().default_delay_ms, 5000);
 
     let retention = |seconds: &str| json!({"QueueUrl": "legacy", "Attributes": {"MessageRetentionPeriod": seconds}});
     assert_eq!(sqs(&copy, "SetQueueAttributes", &retention("600")).await.status, 200);
@@ -890,8 +891,13 @@ async fn check_outputs_with_bindings(broker: &Broker) {
 async fn pruning_a_binding_states_the_chain_of_auto_delete_topics() {
     let broker = Broker::start(PROGRAM).await;
     for topic in ["near", "far"] {
-        let flags = "--route-only --label logmill.auto-delete=true";
-        broker.run(&format!("topic create {topic} {flags}")).await.ok();
+        let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
+        let exchange = Some(Exchange { auto_delete: true, ..Exchange::new(ExchangeKind::Fanout) });
+        let create = ops::TopicCreate {
+            exchange,
+            ..ops::TopicCreate::new(topic.parse().unwrap(), 1, policy)
+        };
+        broker.admin().await.call(create).await.unwrap();
     }
     broker.run("binding create chain --on far --to near").await.ok();
     let project = Project::new("[[binding]]\nname = 'b'\non = ['near']\nto = ['out']\n").await;
@@ -1035,6 +1041,7 @@ async fn the_broker_checks_the_owner_with_each_change_and_deletion() {
         owner: owner(),
         kafka_settings: Default::default(),
         labels: Default::default(),
+        exchange: None,
     };
     let webhook =
         ops::TopicWebhook { topic: events(), webhook: None, confirmed: true, owner: owner() };

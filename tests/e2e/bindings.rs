@@ -60,7 +60,7 @@ async fn a_record_is_copied_to_each_topic_whose_binding_matches() {
 
     let listed: Vec<Value> = broker.run("binding ls -o json").await.ok().json();
     assert_eq!(listed.len(), 4);
-    assert_eq!(listed[2]["settings"]["built_in"]["binding"]["where"], "value.amount > 100");
+    assert_eq!(listed[2]["settings"]["where"], "value.amount > 100");
     assert!(broker.run("binding ls").await.ok().stdout.contains("key *.eu.#"));
     // A binding counts nothing, so it shows no numbers.
     let listed = broker.run("module ls").await.ok().stdout;

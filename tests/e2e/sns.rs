@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use logmill_client::DeployRequest;
-use logmill_model::{DeploymentPatch, DeploymentSpec, ForeignName, SnsSubscriber};
+use logmill_model::{DeploymentPatch, ForeignName, SnsSubscriber, Update};
 use logmill_tests::{
     Broker, Cluster, CommandResult, Connector, HttpResponse, LoadBalancer, ObjectStore, Receiver,
     Reply, Setup, form, get, http_at, metric, require_python, until,
@@ -288,7 +288,7 @@ async fn a_url_that_fails_has_its_raw_messages_redriven_to_a_queue() {
         topic_arn: TOPIC.to_owned(),
         id: subscription.rsplit(':').next().unwrap().to_owned(),
     };
-    let name = subscriber.webhook(&subscriber.webhook_topic());
+    let name = subscriber.webhook();
     let mut target = broker.describe(name.as_str()).await.settings.webhook().unwrap().clone();
     let moved = receiver.url("/moved");
     target.url.clone_from(&moved);
@@ -817,13 +817,15 @@ async fn a_queue_of_any_shard_routes_to_a_topic() {
         .run("queue create near --on near --route-to topic..orders --route-key k --ttl 5s")
         .await
         .ok();
-    let config = broker.describe("near").await.settings.config;
-    let entries: BTreeSet<_> =
-        config.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    let expected = ["queue.route.topic=topic..orders", "queue.route.key=k", "queue.ttl-ms=5000"];
-    assert_eq!(entries, BTreeSet::from(expected.map(str::to_owned)));
+    let settings = broker.describe("near").await.settings;
+    let route = settings.dead_letter_route().unwrap();
+    assert_eq!(
+        (route.target_name(), route.key.as_deref(), settings.queue_ttl_ms()),
+        ("topic..orders", Some("k"), Some(5000))
+    );
     broker.run("queue create near --no-route --no-ttl").await.ok();
-    assert!(broker.describe("near").await.settings.config.is_empty());
+    let settings = broker.describe("near").await.settings;
+    assert_eq!((settings.dead_letter_route(), settings.queue_ttl_ms()), (None, None));
 }
 
 #[tokio::test]
@@ -1218,12 +1220,12 @@ async fn a_deployed_policy_is_enforced_and_undelivered_messages_are_reported() {
         let policy = json!({"Statement": [statement]}).to_string();
         let mut request =
             DeployRequest::queue("q".parse().unwrap(), None, DeploymentPatch::default());
-        request.config_set.push((DeploymentSpec::QUEUE_POLICY.to_owned(), policy));
+        request.patch.policy = Some(Update::Set(policy));
         request
     };
     let admin = broker.admin().await;
     let error = admin.deploy(with_policy("Deny")).await.unwrap_err();
-    assert!(error.to_string().contains("invalid sqs.Policy"), "{error}");
+    assert!(error.to_string().contains("invalid policy"), "{error}");
     admin.deploy(with_policy("Allow")).await.unwrap();
 
     let series = |reason: &str| format!(r#"logmill_skipped_copies_total{{reason="{reason}"}}"#);
@@ -1383,4 +1385,43 @@ async fn a_subscription_follows_the_policy_and_the_deletion_of_a_queue_in_anothe
         bodies("denied").await.iter().any(|body| body == "early").then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn an_export_reproduces_the_subscriptions_of_queues() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let arn = aws.subscribe_new_queue("q").await;
+    aws.redrive_to_new_queue(&arn, "large").await;
+    aws.set(&arn, "RawMessageDelivery", "true").await;
+    let change = json!({"QueueUrl": "q", "Attributes": {"MaximumMessageSize": "1024"}});
+    aws.sqs("SetQueueAttributes", change).await;
+    let receiver = Receiver::start(|_, _| Reply::status(200)).await;
+    let secret = aws.subscribe("http", &receiver.url("/")).await;
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().to_str().unwrap();
+    let exported = broker.logmill(&["export", "--dir", path]).await.ok();
+    assert!(exported.stderr.contains("not exported: the HTTP subscriptions"), "{exported}");
+    let text = std::fs::read_to_string(dir.path().join("logmill.toml")).unwrap();
+    assert!(
+        text.contains("raw = true") && text.contains("max_message_size") && !text.contains(&secret),
+        "{text}"
+    );
+    let plan = broker.logmill(&["plan", path]).await.ok();
+    assert!(plan.stdout.contains("No changes"), "{plan}");
+
+    let fresh = Broker::start(PROGRAM).await;
+    fresh.logmill(&["apply", path]).await.ok();
+    let copy = Aws::new(&fresh);
+    let attributes = async |aws: &Aws| {
+        aws.sns("GetSubscriptionAttributes", &[("SubscriptionArn", arn.as_str())])
+            .await
+            .element("Attributes")
+            .to_owned()
+    };
+    assert_eq!(attributes(&copy).await, attributes(&aws).await);
+    for (bytes, queue) in [(1, "q"), (1025, "large")] {
+        copy.publish(&"x".repeat(bytes)).await;
+        assert_eq!(copy.receive(queue).await, "x".repeat(bytes));
+    }
 }

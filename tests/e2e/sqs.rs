@@ -4,6 +4,7 @@ use std::process::Stdio;
 
 use logmill_client::DeploymentStatus;
 use logmill_tests::{Broker, CommandResult, Connector, Setup, require_python, sqs, until};
+use logmill_wire::DeployRequest;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
@@ -569,4 +570,22 @@ async fn a_fifo_queue_with_a_delay_keeps_order_and_deduplicates() {
 
 async fn create_queue(broker: &Broker, name: &str) {
     call(broker, "CreateQueue", json!({"QueueName": name})).await;
+}
+
+#[tokio::test]
+async fn tagging_a_queue_reverts_no_concurrent_change() {
+    let broker = Broker::start(PROGRAM).await;
+    create_queue(&broker, "q").await;
+    let admin = broker.admin().await;
+    for round in 1..=30_u64 {
+        let lease_ms = (200 + round) * 1000;
+        let change = DeployRequest::queue("q".parse().unwrap(), Some(lease_ms), Default::default());
+        let tag = json!({"QueueUrl": "q", "Tags": {"round": round.to_string()}});
+        let (changed, _) =
+            tokio::join!(Box::pin(admin.deploy(change)), Box::pin(call(&broker, "TagQueue", tag)));
+        changed.unwrap();
+        let settings = admin.deployment("q".parse().unwrap()).await.unwrap().settings;
+        assert_eq!(settings.queue().unwrap().lease_ms, lease_ms);
+        assert_eq!(settings.annotations["sqs.tag.round"], round.to_string());
+    }
 }

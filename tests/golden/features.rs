@@ -160,6 +160,7 @@ async fn add_owned_resources(broker: &Broker) {
         owner: owner(),
         kafka_settings: Default::default(),
         labels: Default::default(),
+        exchange: None,
     };
     admin.call(create).await.unwrap();
     let patch = DeploymentPatch { on: Some(vec![topic.clone()]), ..DeploymentPatch::default() };

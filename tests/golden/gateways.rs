@@ -168,7 +168,7 @@ async fn add_pending_notification(broker: &Broker, store: Store) -> Value {
 
     publish(broker, "before", "7").await;
     let subscriber = SnsSubscriber::parse(&format!("sns http envelope {arn}")).unwrap();
-    let webhook = subscriber.webhook(&subscriber.webhook_topic());
+    let webhook = subscriber.webhook();
     broker.described(webhook.as_str(), |found| found.counts.retried == 1).await;
     let envelope = serde_json::from_str(&receiver.received(2).await[1].body).unwrap();
     assert_eq!(broker.values("denied").await, ["before"]);

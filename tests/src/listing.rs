@@ -168,8 +168,9 @@ fn write_deployment(deployment: &DeploymentDescription, text: &mut String) {
     let _ = writeln!(text, "deployment {name}, {world}, version {version}");
     let reason = deployment.reason.as_deref().unwrap_or("none");
     let _ = writeln!(text, "  {}, reason {reason}", deployment.state.as_str());
-    let _ =
-        writeln!(text, "  digest {}", logmill_model::optional_digest::to_text(deployment.digest));
+    if let Some(digest) = deployment.digest {
+        let _ = writeln!(text, "  digest {digest}");
+    }
     let sources: Vec<_> = deployment.sources.iter().map(ToString::to_string).collect();
     let outputs =
         deployment.settings.out.iter().map(|grant| format!("{}={}", grant.name(), grant.topic));
@@ -177,13 +178,13 @@ fn write_deployment(deployment: &DeploymentDescription, text: &mut String) {
     let outputs = outputs.collect::<Vec<_>>().join(" ");
     let _ = writeln!(text, "  from {sources}; to {outputs}");
     let _ = writeln!(text, "  config {:?}", deployment.settings.config);
-    // The JSON form has these settings for every kind.
-    let stored = serde_json::to_value(&deployment.settings).unwrap();
-    let [backoff, dlq, from] = ["backoff", "dlq", "from"].map(|key| stored[key].as_str().unwrap());
-    let attempts = &stored["max_attempts"];
-    let _ = writeln!(text, "  attempts {attempts}, backoff {backoff}, dlq {dlq}");
+    if let Some(delivery) = deployment.settings.delivery() {
+        let logmill_model::DeliverySpec { max_attempts, backoff, on_failure, from, .. } = delivery;
+        let _ = writeln!(text, "  attempts {max_attempts}, backoff {backoff}, {on_failure:?}");
+        let _ = writeln!(text, "  begun at {from}");
+    }
     let unrouted = deployment.settings.unrouted().cloned().unwrap_or_default();
-    let _ = writeln!(text, "  begun at {from}, unrouted {unrouted:?}");
+    let _ = writeln!(text, "  unrouted {unrouted:?}");
     let _ = writeln!(
         text,
         "  memory {}, deadline {}",

@@ -181,7 +181,10 @@ impl Inputs {
         for output in &settings.out {
             read(&client, &output.topic, |found| outcomes.add_output(&found)).await;
         }
-        read(&client, &delivery.dlq, |found| outcomes.add_dead_letter(&found)).await;
+        let logmill_model::OnFailure::DeadLetter { dlq } = &delivery.on_failure else {
+            panic!("no dead-letter topic")
+        };
+        read(&client, dlq, |found| outcomes.add_dead_letter(&found)).await;
         let inputs = outcomes.inputs.values();
         let summary = Summary {
             found: inputs.clone().filter(|input| input.found.is_some()).count(),

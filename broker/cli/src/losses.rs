@@ -30,7 +30,7 @@ impl From<&TopicDescription> for TopicFacts {
     fn from(topic: &TopicDescription) -> Self {
         Self {
             removes_processed: topic.policy.remove_processed,
-            is_auto_delete: topic.labels.is_auto_delete(&topic.policy),
+            is_auto_delete: topic.is_auto_delete(),
         }
     }
 }

@@ -51,7 +51,7 @@ struct Cause {
     source: RecordSource,
     deployment: String,
     version: u32,
-    digest: String,
+    digest: Option<String>,
     first_failed_ts: Timestamp,
     last_failed_ts: Timestamp,
     history: Vec<String>,

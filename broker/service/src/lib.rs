@@ -47,9 +47,9 @@ pub use handles::transaction::Transaction;
 pub use handles::writer::{Batches, Published, Stored, Storing, TopicWriter};
 pub use logmill_engine::{
     Ack, ActiveProducer, Binding, BindingEnds, BrokerAddress, BrokerView, ClassicGroup,
-    CommittedOffset, Credit, DeclaredTopics, EssentialTasks, ImplicitTopics, Isolation, Join,
-    Joined, LinkCredential, MemberError, PartitionChunk, Polled, Produce, QueueDeclaration,
-    QueueState, QueuedRecord, RemoveIf, RetryPosition, SecretsKey, SessionRole, TransactionRecord,
+    CommittedOffset, Credit, DeclaredTopics, EssentialTasks, Isolation, Join, Joined,
+    LinkCredential, MemberError, PartitionChunk, Polled, Produce, QueueDeclaration, QueueState,
+    QueuedRecord, RemoveIf, RetryPosition, SecretsKey, SessionRole, TransactionRecord,
     TransactionResult, TransactionState, Unavailable, clock, spawn_logged,
 };
 pub use logmill_engine::{

@@ -8,7 +8,7 @@
 use logmill_engine::{BlockedBy, Error, WaitReason};
 use logmill_model::{
     DeadLetterRoute, DeploymentKind, DeploymentName, DeploymentSpec, FailureReason, HttpGrants,
-    RecordConditions, Right, WebhookSettings, World,
+    OnFailure, RecordConditions, Right, WebhookSettings,
 };
 use logmill_wire::{
     BrokerStatus, DependentTopic, Dependents, DeploymentDescription, DeploymentStatus,
@@ -20,18 +20,6 @@ use crate::permission::Permission;
 
 /// Replaces a text that may quote a record, a setting or the response of a receiver.
 const HIDDEN: &str = "the details require the deploy right";
-
-/// The config entries of a queue that the status shows to every caller. They hold only names and durations.
-const MONITORED_CONFIG: [&str; 8] = [
-    DeploymentSpec::QUEUE_DELAY,
-    DeploymentSpec::QUEUE_TTL,
-    DeploymentSpec::QUEUE_EXPIRES,
-    DeploymentSpec::QUEUE_AUTO_DELETE,
-    DeadLetterRoute::TOPIC,
-    DeadLetterRoute::NAMESPACE,
-    DeadLetterRoute::EXCHANGE,
-    DeadLetterRoute::SECOND_TOPIC,
-];
 
 impl Context {
     /// Removes from a status what the right to monitor does not cover, unless the caller could get it with
@@ -48,6 +36,7 @@ impl Context {
         }
         for topic in status.topics.iter_mut().filter(|topic| !principal.sees(&topic.name)) {
             topic.labels.0.clear();
+            topic.exchange = None;
         }
         for deployment in &mut status.deployments {
             // The name may belong to another deployment by now.
@@ -203,13 +192,23 @@ impl Context {
 
 /// Removes the settings that may hold credentials or values of records.
 fn redact_settings(settings: &mut DeploymentSpec) {
-    let is_queue = settings.world() == World::Queue;
-    settings.config.retain(|(key, _)| is_queue && MONITORED_CONFIG.contains(&key.as_str()));
+    settings.config.clear();
+    settings.annotations.clear();
     match &mut settings.kind {
         DeploymentKind::Consumer(consumer) => consumer.http = HttpGrants::default(),
-        DeploymentKind::Queue { selection, .. } => hide(selection.expression.as_mut()),
+        DeploymentKind::Queue(queue) => {
+            hide(queue.selection.expression.as_mut());
+            queue.policy = None;
+            queue.lifetime.owner_connection = None;
+            if let OnFailure::Route { route } = &mut queue.delivery.on_failure {
+                **route = DeadLetterRoute::new(route.target.clone());
+            }
+        }
         DeploymentKind::Webhook { target, .. } => *target = WebhookSettings::default(),
-        DeploymentKind::Binding { conditions, .. } => *conditions = RecordConditions::default(),
+        DeploymentKind::Binding { conditions, subscription, .. } => {
+            *conditions = RecordConditions::default();
+            *subscription = None;
+        }
         DeploymentKind::Router { .. } | DeploymentKind::Filter => {}
     }
 }

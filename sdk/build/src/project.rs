@@ -20,8 +20,8 @@ pub use convert::ExportedDeployment;
 pub use file::json_schema;
 pub use form::Located;
 pub use tables::{
-    Binding, Cron, Declarations, Deploy, Expect, Input, ModuleDeclaration, Queue, Test, Token,
-    Topic, Webhook,
+    Binding, Cron, Declarations, Deploy, ExchangeName, ExchangeSettings, Expect, Input,
+    ModuleDeclaration, Queue, Subscription, Test, Token, Topic, Webhook,
 };
 pub use tree::Location;
 pub use variables::Variables;

@@ -186,7 +186,6 @@ async fn a_topic_remains_an_alternate_and_dead_letter_exchange_when_it_gets_a_qu
     assert!(denied.stderr.contains("now acts as this exchange"), "{denied}");
     let mut tenant = Login::from_connector(&tenant, "tenant").connect().await.unwrap();
     assert_eq!(tenant.try_call(typed_exchange("rest", "fanout")).await.unwrap_err().code, 403);
-    // With an alternate, the commit of that binding creates the exchange.
     tenant.open_channel().await.unwrap();
     let arguments = table(&[("alternate-exchange", string("other"))]);
     let declare = exchange::Declare { arguments, ..typed_exchange("rest", "fanout") };
@@ -408,7 +407,7 @@ async fn a_dead_letter_exchange_is_looked_up_when_a_message_fails() {
     client.call(typed_exchange("failed", "topic")).await;
     assert_routed(&mut client, "an exchange after a topic").await;
     broker.run("topic create failed").await.ok();
-    assert_routed(&mut client, "the older of both").await;
+    assert_routed(&mut client, "the declared one of both").await;
 
     client.call(exchange::Delete { exchange: "failed".into(), ..Default::default() }).await;
     assert_routed(&mut client, "a topic after an exchange").await;
@@ -528,6 +527,10 @@ async fn an_export_reproduces_what_clients_have_declared() {
             .call(exchange::Declare { auto_delete: true, ..typed_exchange("brief", "topic") })
             .await;
         client.call(binding("orders:new", "brief", "#")).await;
+        // Like Celery, with a name that precedes that of its exchange in the file.
+        client.call(durable("celery", &[("x-dead-letter-exchange", string(""))])).await;
+        let arguments = table(&[("alternate-exchange", string("x"))]);
+        client.call(exchange::Declare { arguments, ..typed_exchange("celery", "direct") }).await;
     }
     let (broker, mut client) = start().await;
     declare(&mut client).await;
@@ -536,13 +539,16 @@ async fn an_export_reproduces_what_clients_have_declared() {
     let exported = broker.logmill(&["export", "--dir", path]).await.ok();
     assert!(exported.stderr.contains("not exported: exclusive and auto-delete"), "{exported}");
     let text = std::fs::read_to_string(dir.path().join("logmill.toml")).unwrap();
-    assert!(!text.contains("brief"), "{text}");
+    assert!(
+        !text.contains("brief") && !text.contains("labels") && text.contains("type = \"direct\""),
+        "{text}"
+    );
     let plan = broker.logmill(&["plan", path]).await.ok();
     assert!(plan.stdout.contains("No changes"), "{plan}");
 
     let (fresh, mut client) = start().await;
     fresh.logmill(&["apply", path]).await.ok();
-    client.publish("x", "a.1", "m").await;
+    client.publish("celery", "a.1", "m").await;
     assert_eq!(client.get("orders:new").await.text(), "m");
     declare(&mut client).await;
 }

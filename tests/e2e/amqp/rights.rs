@@ -61,12 +61,14 @@ async fn a_later_topic_is_an_alternate_exchange_only_with_a_right_on_it() {
     broker.run("topic create pay").await.ok();
     operator.call(durable("q", &[])).await;
     operator.call(binding("q", "pay", "#")).await;
-    // A token with fewer rights does not narrow the binding.
+    // A token with fewer rights does not narrow the alternate.
     tenant.call(source("allowed")).await;
     operator.publish("allowed", "k", "allowed").await;
     assert!(!operator.try_publish(route("denied", "k"), persistent(), b"denied").await.unwrap());
-    let listed = broker.run("binding ls").await.ok().stdout;
-    assert!(listed.contains("the alternate exchange is an unauthorized topic"), "{listed}");
+    broker
+        .run("produce exchange..denied m")
+        .await
+        .rejected(1, "the alternate exchange is an unauthorized topic");
 
     // One with more rights extends it.
     tenant.call(typed_exchange("spare", "fanout")).await;
@@ -82,11 +84,8 @@ async fn a_later_topic_is_an_alternate_exchange_only_with_a_right_on_it() {
     operator.call(source("denied")).await;
     operator.publish("denied", "k", "redeclared").await;
     assert_eq!(operator.drain("q").await, ["allowed", "extended", "redeclared"]);
-    let listed = broker.run("binding ls").await.ok().stdout;
-    assert_eq!(listed.matches("exchange..denied").count(), 1, "{listed}");
-    for shown in [listed, broker.run("status").await.ok().stdout] {
-        assert!(shown.contains("exchange pay") && !shown.contains("exchange..pay"), "{shown}");
-    }
+    let shown = broker.run("topic describe exchange..denied").await.ok().stdout;
+    assert!(shown.contains("alternate pay") && !shown.contains("exchange..pay"), "{shown}");
 }
 
 #[tokio::test]
@@ -216,22 +215,6 @@ async fn an_exclusive_queue_is_not_reached_through_its_topic() {
 }
 
 #[tokio::test]
-async fn an_exchange_is_not_created_without_the_binding_to_its_alternate() {
-    let (broker, _) = start().await;
-    let flags = "--allow deploy --allow produce --max-deployments 1";
-    let token = broker.with_token("limited", flags).await;
-    let mut client = Login::from_connector(&token, "limited").connect().await.unwrap();
-    let with_alternate = |name: &str| exchange::Declare {
-        arguments: table(&[("alternate-exchange", string("rest"))]),
-        ..typed_exchange(name, "direct")
-    };
-    client.call(with_alternate("first")).await;
-    assert!(client.rejected(with_alternate("second")).await.text.contains("quota"));
-    assert!(broker.has_topic("exchange..first").await);
-    assert!(!broker.has_topic("exchange..second").await);
-}
-
-#[tokio::test]
 async fn a_subscriber_binds_with_the_right_to_consume_and_within_its_quota() {
     let (broker, mut operator) = start().await;
     declare(&mut operator).await;
@@ -306,7 +289,7 @@ async fn a_later_exchange_topic_does_not_take_over_a_native_exchange() {
     broker.run("topic create pay").await.ok();
     operator.call(durable("q", &[])).await;
     operator.call(binding("q", "pay", "#")).await;
-    broker.run("topic create exchange..pay").await.ok();
+    broker.run("topic create exchange..pay").await.rejected(1, "already acts as this exchange");
     operator.publish("pay", "k", "m").await;
     assert_eq!(operator.get("q").await.text(), "m");
 }

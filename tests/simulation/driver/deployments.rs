@@ -1,9 +1,9 @@
 //! Operations on deployments.
 
 use logmill_model::{
-    Backoff, DeadLetterRoute, DeploymentName, DeploymentPatch, DeploymentSpec, FilterPolicyScope,
-    ModuleLimits, Order, OutputGrant, Owner, RecordConditions, RecordSelection, RouteTarget,
-    StartPosition, Unrouted, World,
+    Backoff, DeadLetterRoute, DeploymentName, DeploymentPatch, FilterPolicyScope, ModuleLimits,
+    Order, OutputGrant, Owner, RecordConditions, RecordSelection, RouteTarget, StartPosition,
+    Unrouted, Update, World,
 };
 use logmill_service::{ErrorCode, Fault, ops};
 use logmill_wire::{
@@ -83,26 +83,6 @@ fn webhook(name: &str, spec: Spec, layout: Layout, owner: Option<Owner>) -> Box<
     })
 }
 
-/// The config of a queue, unless it has none.
-fn queue_config(spec: Spec, layout: Layout) -> Option<Vec<(String, String)>> {
-    let mut config = Vec::new();
-    let mut set = |key: &str, value: String| config.push((key.to_owned(), value));
-    match spec.lifetime {
-        Some(Lifetime::AutoDelete) => set(DeploymentSpec::QUEUE_AUTO_DELETE, "true".to_owned()),
-        Some(Lifetime::Expires) => set(DeploymentSpec::QUEUE_EXPIRES, EXPIRES_MS.to_string()),
-        None => {}
-    }
-    if spec.ttl {
-        set(DeploymentSpec::QUEUE_TTL, QUEUE_TTL_MS.to_string());
-    }
-    if spec.routes {
-        config.extend(
-            DeadLetterRoute::new(RouteTarget::Topic(layout.topic_name(spec.dlq))).to_config(),
-        );
-    }
-    (!config.is_empty()).then_some(config)
-}
-
 /// The config of `tests/guests/simulated`.
 fn config(name: &str, spec: Spec, revision: u32) -> Vec<(String, String)> {
     let entries = [
@@ -143,7 +123,14 @@ impl Driver {
         let request = match spec.kind {
             Kind::Queue => {
                 patch.selection = Some(RecordSelection { expression, filter: None });
-                patch.config = queue_config(spec, self.model.layout);
+                let route = DeadLetterRoute::new(RouteTarget::Topic(
+                    self.model.layout.topic_name(spec.dlq),
+                ));
+                patch.route = spec.routes.then(|| Update::Set(route.into()));
+                patch.ttl_ms = spec.ttl.then_some(Update::Set(QUEUE_TTL_MS));
+                patch.auto_delete = Some(spec.lifetime == Some(Lifetime::AutoDelete));
+                patch.expires_ms =
+                    (spec.lifetime == Some(Lifetime::Expires)).then_some(Update::Set(EXPIRES_MS));
                 DeployRequest::queue(parsed(name), Some(lease_ms(revision)), patch)
             }
             Kind::Binding => {

@@ -187,6 +187,7 @@ impl Driver {
                 owner: None,
                 kafka_settings: Default::default(),
                 labels: Default::default(),
+                exchange: None,
             };
             self.broker.call(alter).await?;
             self.mark_stream(Feature::Partitions);

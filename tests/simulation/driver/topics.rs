@@ -343,6 +343,7 @@ impl Driver {
             placement: Default::default(),
             webhook: None,
             owner,
+            exchange: None,
         };
         let known = &self.model.topics[topic];
         let is_owned = known.is_owned;
@@ -396,6 +397,7 @@ impl Driver {
             owner: None,
             kafka_settings: Default::default(),
             labels: Default::default(),
+            exchange: None,
         };
         self.broker.call(alter).await?;
         Ok(())

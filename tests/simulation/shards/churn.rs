@@ -6,10 +6,7 @@ mod races;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use logmill_engine::{Binding, BindingEnds, Engine, Principal, QueueDeclaration, RemoveIf};
-use logmill_model::{
-    DeploymentPatch, DeploymentSpec, FailureAction, Record, RecordBatch, RecordConditions, ShardId,
-    TopicPolicy,
-};
+use logmill_model::{DeploymentPatch, FailureAction, Record, RecordBatch, ShardId, TopicPolicy};
 
 use super::events::cover;
 use super::{Driver, deployment, drive, read, topic};
@@ -48,14 +45,7 @@ async fn run_steps(driver: &mut Driver) -> Checked {
 }
 
 async fn bind(engine: &Engine, name: &str) -> Checked {
-    let binding = Binding {
-        name: deployment(&format!("to-{name}")),
-        source: topic("in"),
-        destination: topic(name),
-        conditions: RecordConditions::default(),
-        takes_unrouted: false,
-        config: Vec::new(),
-    };
+    let binding = Binding::new(deployment(&format!("to-{name}")), topic("in"), topic(name));
     Box::pin(engine.deployments().bind(
         &Principal::Operator,
         binding,
@@ -69,14 +59,8 @@ async fn bind(engine: &Engine, name: &str) -> Checked {
 
 async fn churn(engine: &Engine, is_done: &AtomicBool) -> Checked {
     for _ in 0..QUEUES {
-        let config =
-            Some(vec![(DeploymentSpec::QUEUE_DECLARED_NAME.to_owned(), "brief".to_owned())]);
         let declaration = QueueDeclaration {
-            patch: DeploymentPatch {
-                on_failure: Some(FailureAction::Drop),
-                config,
-                ..Default::default()
-            },
+            patch: DeploymentPatch { on_failure: Some(FailureAction::Drop), ..Default::default() },
             ..QueueDeclaration::new(deployment("brief"))
         };
         let deployments = engine.deployments();

@@ -1,4 +1,4 @@
-//! Declared queues on a standalone broker, through kills and power cuts: holders, idle expiry, purges, and
+//! Declared queues on a standalone broker, through kills and power cuts: connections, idle expiry, purges, and
 //! bindings with constant headers.
 
 pub(crate) mod alternates;
@@ -7,11 +7,12 @@ mod auto_delete;
 use std::time::{Duration, Instant};
 
 use logmill_engine::{
-    Binding, BindingEnds, Credit, Engine, Principal, QueueDeclaration, QueueHolder, Session,
+    Binding, BindingEnds, Credit, Engine, OwnerConnection, Principal, QueueDeclaration, Session,
     SessionRole, WaitReason,
 };
 use logmill_model::{
     DeploymentPatch, FailureAction, Record, RecordBatch, RecordConditions, ShardId, TopicPolicy,
+    Update,
 };
 use logmill_tests::{DEADLINE, pause};
 use logmill_wire::{Disposition, SettleOutcome};
@@ -52,7 +53,7 @@ async fn run_steps(driver: &mut Driver) -> Checked {
 /// Declares a queue, binds it to `in`, and opens a session on it.
 async fn declare(
     driver: &Driver,
-    holder: &QueueHolder,
+    connection: &OwnerConnection,
     name: &str,
     is_new: bool,
 ) -> Checked<Session> {
@@ -60,12 +61,15 @@ async fn declare(
     let operator = Principal::Operator;
     let queue = deployment(name);
     let declaration = QueueDeclaration {
-        patch: DeploymentPatch { on_failure: Some(FailureAction::Drop), ..Default::default() },
-        is_held: name == "held",
-        expires_ms: (name == "idle").then_some(EXPIRES_MS),
+        patch: DeploymentPatch {
+            on_failure: Some(FailureAction::Drop),
+            expires_ms: (name == "idle").then_some(Update::Set(EXPIRES_MS)),
+            ..Default::default()
+        },
+        is_exclusive: name == "held",
         ..QueueDeclaration::new(queue.clone())
     };
-    let declaring = engine.deployments().declare_queue(&operator, declaration, Some(holder));
+    let declaring = engine.deployments().declare_queue(&operator, declaration, Some(connection));
     let state = driver.response(Box::pin(declaring)).await??;
     let rule = "a declaration creates only a missing queue, and finds no purged record";
     ensure!(state.is_created == is_new && state.ready == 0, rule, "{name}: {state:?}");
@@ -73,20 +77,21 @@ async fn declare(
         &queue,
         "worker".to_owned(),
         SessionRole::Consumer,
-        Some(holder),
+        Some(connection),
     );
     let session = driver.response(Box::pin(opening)).await??;
     let set_headers = vec![("via".to_owned(), name.to_owned())];
     let binding = Binding {
-        name: deployment(&format!("to-{name}")),
-        source: topic("in"),
-        destination: state.topic,
         conditions: RecordConditions { set_headers, ..RecordConditions::default() },
-        takes_unrouted: false,
-        config: Vec::new(),
+        ..Binding::new(deployment(&format!("to-{name}")), topic("in"), state.topic)
     };
-    let binding =
-        engine.deployments().bind(&operator, binding, BindingEnds::default(), false, Some(holder));
+    let binding = engine.deployments().bind(
+        &operator,
+        binding,
+        BindingEnds::default(),
+        false,
+        Some(connection),
+    );
     let is_created = driver.response(Box::pin(binding)).await??;
     ensure!(is_created == is_new, "a binding lasts as long as its queue", "{name}");
     Ok(session)
@@ -126,10 +131,11 @@ async fn wait_for_end(driver: &Driver, engine: &Engine, name: &str, step_ms: u64
 
 async fn step(driver: &mut Driver, is_first: bool) -> Checked {
     let engine = driver.engine(ShardId::CONTROLLER).unwrap();
-    let holder = engine.queues().new_holder()?;
+    let connection = engine.queues().new_owner_connection()?;
     let mut sessions = Vec::new();
     for name in QUEUES {
-        sessions.push(Box::pin(declare(driver, &holder, name, is_first || name != "kept")).await?);
+        sessions
+            .push(Box::pin(declare(driver, &connection, name, is_first || name != "kept")).await?);
     }
     // A consumer keeps its queue from expiring.
     driver.clock.advance(EXPIRES_MS).await;
@@ -146,7 +152,7 @@ async fn step(driver: &mut Driver, is_first: bool) -> Checked {
         ending = Box::pin(driver.crash(ShardId::CONTROLLER)).await?;
     }
     driver.history.push(ending);
-    drop((sessions, holder, engine));
+    drop((sessions, connection, engine));
     driver.start_all().await?;
     let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     wait_for_end(driver, &engine, "held", 100).await?;

@@ -45,7 +45,7 @@ impl Driver {
     }
 
     pub(super) async fn delete_topic(&self, name: &str) -> Checked {
-        Ok(Box::pin(self.controller().topics().delete(&topic(name), None)).await?)
+        Ok(Box::pin(self.controller().deployments().delete_topic(&topic(name), None, None)).await?)
     }
 
     /// In a real cluster, the shards share their modules.

@@ -2,8 +2,8 @@
 
 use logmill_engine::{Principal, WaitReason};
 use logmill_model::{
-    DeadLetterRoute, DeathHistory, DeploymentPatch, DeploymentSpec, Record, RecordBatch,
-    RouteTarget, ShardId, TopicPolicy,
+    DeadLetterRoute, DeathHistory, DeploymentPatch, Record, RecordBatch, RouteTarget, ShardId,
+    TopicPolicy, Update,
 };
 use logmill_wire::{DeployRequest, Disposition, QueuePoll, SettleOutcome};
 
@@ -48,11 +48,15 @@ async fn set_up(driver: &Driver) -> Checked {
     for name in ["work", "wait"] {
         Box::pin(engine.topics().create(&topic(name), 1, TopicPolicy::default())).await?;
     }
-    for (name, to, ttl) in [("work", "wait", None), ("wait", "work", Some("0"))] {
-        let mut config = DeadLetterRoute::new(RouteTarget::Topic(topic(to))).to_config();
-        config.extend(ttl.map(|ms| (DeploymentSpec::QUEUE_TTL.to_owned(), ms.to_owned())));
+    for (name, to, ttl) in [("work", "wait", None), ("wait", "work", Some(0))] {
+        let route = Some(Update::Set(DeadLetterRoute::new(RouteTarget::Topic(topic(to))).into()));
         let on = Some(vec![topic(name)]);
-        let patch = DeploymentPatch { on, config: Some(config), ..DeploymentPatch::default() };
+        let patch = DeploymentPatch {
+            on,
+            route,
+            ttl_ms: ttl.map(Update::Set),
+            ..DeploymentPatch::default()
+        };
         let request = DeployRequest::queue(deployment(name), Some(LEASE_MS), patch);
         Box::pin(engine.deployments().deploy(&Principal::Operator, request)).await?;
     }

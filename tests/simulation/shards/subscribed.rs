@@ -5,7 +5,7 @@ pub(crate) mod policies;
 
 use logmill_engine::{Binding, BindingEnds, Principal};
 use logmill_model::{
-    DeploymentPatch, DeploymentSpec, FailureAction, Record, RecordBatch, RecordConditions, ShardId,
+    DeploymentPatch, FailureAction, Record, RecordBatch, ShardId, SnsSubscriber, SnsSubscription,
     TopicPolicy,
 };
 use logmill_wire::DeployRequest;
@@ -18,8 +18,20 @@ const SEEDS: u64 = 3;
 const STEPS: u64 = 12;
 /// The destination of the binding, and its fallback. Each is also the name of a queue.
 const QUEUES: [&str; 2] = ["first", "second"];
-/// The names and marks of further bindings with the same destinations.
-const MARKS: [&str; 2] = ["one", "two"];
+/// The IDs of subscriptions with the same destinations.
+const IDS: [&str; 3] = ["one", "two", "three"];
+
+/// The subscription of a queue to an SNS topic. A second queue gets its dead letters.
+pub(crate) fn subscription(sns_topic: &str, id: &str, queues: &[&str]) -> Binding {
+    let subscriber =
+        SnsSubscriber::parse(&format!("sns sqs raw arn:aws:sns:r:1:{sns_topic}:{id}")).unwrap();
+    let names = queues.iter().map(|name| deployment(name)).collect();
+    let subscription = SnsSubscription::new(subscriber, String::new(), names);
+    Binding {
+        fallback: queues.get(1).map(|name| topic(name)),
+        ..Binding::for_subscription(subscription, topic(queues[0]))
+    }
+}
 
 /// Runs the steps of this file and those of [`policies`] for each seed.
 pub(crate) fn run() -> Result<(), String> {
@@ -44,7 +56,7 @@ async fn run_steps(driver: &mut Driver) -> Checked {
             Box::pin(driver.restart()).await?;
         }
         if let Some(first) = exists.iter().position(|exists| *exists) {
-            expected[first] += 1 + MARKS.len() as u64;
+            expected[first] += IDS.len() as u64;
         }
         Box::pin(publish(driver, expected)).await?;
     }
@@ -54,34 +66,16 @@ async fn run_steps(driver: &mut Driver) -> Checked {
 async fn subscribe(driver: &Driver) -> Checked {
     let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let operator = Principal::Operator;
-    for name in ["in", QUEUES[0], QUEUES[1]] {
-        let policy = TopicPolicy { route_only: name == "in", ..TopicPolicy::default() };
+    for name in ["topic..in", QUEUES[0], QUEUES[1]] {
+        let policy = TopicPolicy { route_only: name == "topic..in", ..TopicPolicy::default() };
         driver.response(Box::pin(engine.topics().create(&topic(name), 1, policy))).await??;
     }
-    let binding = Binding {
-        name: deployment("subscription"),
-        source: topic("in"),
-        destination: topic(QUEUES[0]),
-        conditions: RecordConditions::default(),
-        takes_unrouted: false,
-        config: vec![(DeploymentSpec::BINDING_WITHOUT_QUEUE.to_owned(), QUEUES[1].to_owned())],
-    };
-    for mark in MARKS {
-        let mut marked = Binding { name: deployment(mark), ..binding.clone() };
-        marked.config.insert(0, (DeploymentSpec::BINDING_MARK.to_owned(), mark.to_owned()));
+    for id in IDS {
+        let marked = subscription("in", id, &QUEUES);
         let bound =
             engine.deployments().bind(&operator, marked, BindingEnds::default(), false, None);
         driver.response(Box::pin(bound)).await??;
     }
-    driver
-        .response(Box::pin(engine.deployments().bind(
-            &operator,
-            binding,
-            BindingEnds::default(),
-            false,
-            None,
-        )))
-        .await??;
     Ok(())
 }
 
@@ -107,7 +101,7 @@ async fn set_queue(driver: &Driver, name: &str, exists: bool) -> Checked {
 /// Produces a record, and checks how many copies each destination has by then.
 async fn publish(driver: &Driver, expected: [u64; 2]) -> Checked {
     let engine = driver.engine(ShardId::CONTROLLER).unwrap();
-    let source = topic("in");
+    let source = topic("topic..in");
     let batch = RecordBatch::from_records([&Record::default()]).unwrap();
     let produce = async { engine.topics().produce(&source, 0, batch).await?.await };
     driver.response(Box::pin(produce)).await??;

@@ -140,18 +140,14 @@ impl Commands {
                 let columns =
                     ["binding", "state", "on", "copies", "to", "unrouted", "expression failures"];
                 session.output.list(&bindings, &columns, |binding| {
-                    let (conditions, mut unrouted) = match &binding.settings.kind {
-                        DeploymentKind::Binding { conditions, unrouted } => {
+                    let (conditions, unrouted) = match &binding.settings.kind {
+                        DeploymentKind::Binding { conditions, unrouted, .. } => {
                             (conditions.to_string(), unrouted.to_string())
                         }
                         _ => Default::default(),
                     };
                     let to = binding.settings.out.iter().map(|grant| &grant.topic);
-                    let mut to = to.format(", ").to_string();
-                    if let Some(exchange) = binding.alternate_exchange() {
-                        unrouted = format!("copy to {exchange}");
-                        to = exchange;
-                    }
+                    let to = to.format(", ");
                     let on = binding.sources.iter().format(", ");
                     let failures = binding.expression_failures.as_ref();
                     let failures = failures.map_or_else(|| "0".to_owned(), ToString::to_string);
@@ -167,9 +163,7 @@ impl Commands {
                     return Err(usage(text));
                 }
                 let from = found.sources.iter().join(", ");
-                let to = found.alternate_exchange();
-                let to = to
-                    .unwrap_or_else(|| found.settings.out.iter().map(|out| &out.topic).join(", "));
+                let to = found.settings.out.iter().map(|out| &out.topic).join(", ");
                 let what = format!("delete binding {name} from {from} to {to}");
                 super::module::confirm_deletion(&admin, confirm, &found, &what).await?;
                 super::module::delete(session, name).await
@@ -182,7 +176,6 @@ impl Commands {
 mod tests {
     use super::*;
     use crate::test_args::parse;
-    use logmill_model::BuiltIn;
 
     #[test]
     fn flags_become_conditions() {
@@ -201,7 +194,7 @@ mod tests {
             ("b --on t --to a --alternate rest", "all records", "copy to rest"),
         ] {
             let patch = parse::<Create>(line).unwrap().request().patch;
-            let Some(BuiltIn::Binding(conditions)) = patch.built_in else { panic!("{line}") };
+            let conditions = patch.conditions.unwrap();
             assert_eq!(conditions.to_string(), shown, "{line}");
             assert_eq!(patch.unrouted.unwrap().to_string(), unrouted, "{line}");
         }

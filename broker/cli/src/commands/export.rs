@@ -15,7 +15,7 @@ use logmill_engine::dependencies::needs_topic;
 use logmill_model::internal::needs_controller;
 use logmill_model::{
     DeploymentKind, DeploymentPatch, DeploymentSpec, HeaderRole, PrivateName, ProjectName, Rights,
-    SnsSubscriber, StartPosition, Timestamp, TokenDescription, TopicName, World,
+    StartPosition, Timestamp, TokenDescription, TopicName, World,
 };
 use logmill_wire::{CronEntry, DeploymentDescription, DeploymentStatus, TopicDescription};
 
@@ -61,7 +61,7 @@ impl Args {
             export.omit("exclusive and auto-delete queues and exchanges, and their bindings");
         }
         if remove_subscriptions(&mut live) {
-            export.omit("the subscriptions of SNS topics");
+            export.omit("the HTTP subscriptions of SNS topics, which hold secrets; subscribe their endpoints again");
         }
         let text = export.file(&live, self.project, Clock::machine().now())?;
         let modules = live.deployments.iter().filter_map(|module| Some((module, module.digest?)));
@@ -138,10 +138,8 @@ fn remove_temporary(live: &mut Live) -> bool {
         remove_with_bindings(live, topic, false);
     }
     // A project that declares such a topic keeps it.
-    let auto_delete = live
-        .topics
-        .iter()
-        .filter(|topic| topic.labels.is_auto_delete(&topic.policy) && topic.owner.is_none());
+    let auto_delete =
+        live.topics.iter().filter(|topic| topic.is_auto_delete() && topic.owner.is_none());
     let auto_delete: Vec<_> = auto_delete.map(|topic| topic.name.clone()).collect();
     for topic in &auto_delete {
         remove_with_bindings(live, topic, true);
@@ -150,7 +148,6 @@ fn remove_temporary(live: &mut Live) -> bool {
 }
 
 /// Removes a topic with the bindings to it, and with those from it if `is_source`, unless it has other users.
-/// A binding that makes it an alternate exchange remains, as it does when the topic is deleted.
 fn remove_with_bindings(live: &mut Live, topic: &TopicName, is_source: bool) {
     let uses = |user: &DeploymentDescription| needs_topic(&user.settings, topic);
     let is_dependent = |user: &DeploymentDescription| {
@@ -165,19 +162,13 @@ fn remove_with_bindings(live: &mut Live, topic: &TopicName, is_source: bool) {
     }
 }
 
-/// Removes the bindings, webhooks and topics of SNS subscriptions, and returns whether there were any.
+/// Removes the bindings, webhooks and topics of HTTP subscriptions, and returns whether there were any.
 fn remove_subscriptions(live: &mut Live) -> bool {
-    let has = |deployment: &DeploymentDescription, key: &str| {
-        deployment
-            .settings
-            .config_entry(key)
-            .is_some_and(|text| SnsSubscriber::parse(text).is_some())
+    let is_part = |DeploymentDescription { settings, .. }: &mut DeploymentDescription| {
+        settings.sns_subscriber().is_some()
+            || (settings.subscription().is_some() && !settings.needs_queue())
     };
-    let keys = [DeploymentSpec::BINDING_MARK, DeploymentSpec::WEBHOOK_SNS_SUBSCRIBER];
-    let removed: Vec<_> = live
-        .deployments
-        .extract_if(.., |deployment| keys.iter().any(|key| has(deployment, key)))
-        .collect();
+    let removed: Vec<_> = live.deployments.extract_if(.., is_part).collect();
     for webhook in removed.iter().filter(|deployment| deployment.world == World::Webhook) {
         let dlq = webhook.name.dead_letter_topic();
         live.topics.retain(|topic| topic.name != dlq && !webhook.settings.on.contains(&topic.name));
@@ -233,12 +224,9 @@ impl Export {
         for deployment in &live.deployments {
             self.add_deployment(deployment)?;
         }
-        let has_own_topic = |queue: &DeploymentDescription| {
-            queue.settings.config_entry(DeploymentSpec::QUEUE_OWN_TOPIC).is_some()
-        };
-        if live.deployments.iter().any(has_own_topic) {
+        if live.deployments.iter().any(|queue| !queue.own_topics.is_empty()) {
             self.omit(
-                "that SQS queues own their topics; on another broker, DeleteQueue keeps the topic",
+                "that queues own their topics; on another broker, deleting a queue keeps them",
             );
         }
         live.crons.iter().for_each(|entry| self.add_cron(entry));
@@ -278,8 +266,16 @@ impl Export {
         let spread = (!placement.spread && !is_derived).then_some(false);
         let declared = Topic::new(name.clone(), topic.partitions.len() as u32, policy);
         self.declarations.topics.push(
-            Topic { kafka_settings, labels, shard_offset, spread, webhook_secret, ..declared }
-                .into(),
+            Topic {
+                kafka_settings,
+                labels,
+                exchange: topic.exchange.clone().map(Into::into),
+                shard_offset,
+                spread,
+                webhook_secret,
+                ..declared
+            }
+            .into(),
         );
     }
 
@@ -287,23 +283,23 @@ impl Export {
         let DeploymentDescription { name, world, .. } = deployment;
         let mut spec = deployment.settings.clone();
         let mut limits = deployment.limits;
-        if *world == World::Queue {
-            spec.config.retain(|(key, _)| !DeploymentSpec::QUEUE_HISTORY.contains(&key.as_str()));
-        }
         let default = DeploymentSpec::new(name, *world);
         if let Some((delivery, default)) = deployment.settings.delivery().zip(default.delivery()) {
             if !world.has_module() && delivery.max_parked != default.max_parked {
                 self.omit(&format!("the maximum number of parked records of {world} {name}"));
             }
-            if *world == World::Webhook && delivery.dlq != default.dlq {
+            if *world == World::Webhook && delivery.on_failure != default.on_failure {
                 self.omit(&format!("the dead-letter topic of webhook {name}"));
             }
             // An offset means nothing on another broker.
             if matches!(delivery.from, StartPosition::Offset(_)) {
                 self.omit(&format!("the start offset of {world} {name}"));
                 let from = Some(default.from);
-                DeploymentPatch { from, ..DeploymentPatch::default() }
-                    .apply(&mut spec, &mut limits)?;
+                DeploymentPatch { from, ..DeploymentPatch::default() }.apply(
+                    name,
+                    &mut spec,
+                    &mut limits,
+                )?;
             }
         }
         if let DeploymentKind::Webhook { target, .. } = &mut spec.kind {

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use itertools::Itertools as _;
 use logmill_client::Admin;
-use logmill_model::{DeploymentName, LimitsChange, SnsSubscriber, TopicName, World};
+use logmill_model::{DeploymentName, LimitsChange, TopicName, World};
 use logmill_wire::{DependentTopic, Dependents, DeploymentDescription, ops};
 
 use crate::confirm::ConfirmFlag;
@@ -227,8 +227,9 @@ fn format_dependents(
     if messages > 0 {
         parts.push(format!("its {}", counted(messages, "message")));
     }
+    let http = settings.subscription().filter(|found| found.queues.is_empty());
     if let Some(subscriber) =
-        SnsSubscriber::from_http_binding(name, settings).or_else(|| settings.sns_subscriber())
+        http.map(|found| &found.subscriber).or_else(|| settings.sns_subscriber())
     {
         parts.push(format!("its subscription to SNS topic {}", subscriber.topic_name()));
     }

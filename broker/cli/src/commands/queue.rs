@@ -8,8 +8,8 @@ use clap::Subcommand;
 use logmill_build::values::{parse_attempts, parse_idle};
 use logmill_client::{Admin, ConsumedRecord, LeasedRecord};
 use logmill_model::{
-    Backoff, DeadLetterRoute, DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction,
-    Offset, Order, RecordSelection, RouteTarget, StartPosition, Timestamp, TopicName, World,
+    Backoff, DeadLetterRoute, DeploymentName, DeploymentPatch, FailureAction, Offset, Order,
+    RecordSelection, RouteTarget, StartPosition, Timestamp, TopicName, Update, World,
 };
 use logmill_wire::ops::{self, LeaseFilter, PendingLease, PendingPage};
 use logmill_wire::{
@@ -302,6 +302,10 @@ impl Create {
         let selection = RecordSelection { expression: self.expression, filter: self.filter };
         let selection = (self.all_records || !selection.selects_all()).then_some(selection);
         let on = (!on.is_empty()).then_some(on);
+        let route = self.route_to.map(|topic| DeadLetterRoute {
+            key: self.route_key,
+            ..DeadLetterRoute::new(RouteTarget::Topic(topic))
+        });
         let patch = DeploymentPatch {
             on,
             from,
@@ -309,32 +313,16 @@ impl Create {
             backoff,
             order,
             on_failure: self.on_failure,
+            route: route
+                .map(|route| Update::Set(route.into()))
+                .or_else(|| self.no_route.then_some(Update::Clear)),
+            ttl_ms: self.ttl.map(Update::Set).or_else(|| self.no_ttl.then_some(Update::Clear)),
+            expires_ms: self.expires.map(|ms| (ms > 0).then_some(ms).into()),
             dlq,
             selection,
             ..Default::default()
         };
-        let mut request = DeployRequest::queue(queue, lease, patch);
-        let entry = DeploymentSpec::QUEUE_EXPIRES.to_owned();
-        match self.expires {
-            None => {}
-            Some(0) => request.config_unset.push(entry),
-            Some(ms) => request.config_set.push((entry, ms.to_string())),
-        }
-        let entry = || DeploymentSpec::QUEUE_TTL.to_owned();
-        request.config_set.extend(self.ttl.map(|ms| (entry(), ms.to_string())));
-        request.config_unset.extend(self.no_ttl.then(entry));
-        if self.no_route || self.route_to.is_some() {
-            let route = self.route_to.map(|topic| DeadLetterRoute {
-                key: self.route_key,
-                ..DeadLetterRoute::new(RouteTarget::Topic(topic))
-            });
-            let set = route.map(|route| route.to_config()).unwrap_or_default();
-            let entries = DeadLetterRoute::ENTRIES.into_iter();
-            let unset = entries.filter(|entry| set.iter().all(|(name, _)| name != entry));
-            request.config_unset.extend(unset.map(str::to_owned));
-            request.config_set.extend(set);
-        }
-        request
+        DeployRequest::queue(queue, lease, patch)
     }
 }
 

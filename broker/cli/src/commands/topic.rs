@@ -121,6 +121,7 @@ impl Commands {
                     owner: None,
                     kafka_settings: kafka.change(Vec::new())?,
                     labels: labels.change(Vec::new())?.set,
+                    exchange: None,
                 };
                 let topic = session.admin().await?.call(create).await?;
                 let partitions = counted(topic.partitions.len() as u64, "partition");
@@ -166,6 +167,7 @@ impl Commands {
                         confirmed,
                         for_queue: false,
                         owner: None,
+                        exchange: None,
                     };
                     admin.call(request).await
                 };
@@ -266,6 +268,9 @@ fn show_settings(output: &mut Output, topic: &TopicDescription) -> Result<()> {
     }
     for (name, value) in &topic.kafka_settings.0 {
         output.text(format_args!("  kafka-setting    {name}={value}"))?;
+    }
+    if let Some(exchange) = &topic.exchange {
+        output.text(format_args!("  exchange         {exchange}"))?;
     }
     for (name, value) in &topic.labels.0 {
         output.text(format_args!("  label            {name}={value}"))?;

@@ -238,7 +238,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::{DeploymentName, DeploymentSpec, World};
+    use crate::DeploymentName;
 
     fn sns_topics(policy: &str, queue: &str) -> Option<String> {
         QueuePolicy::parse(policy, queue).ok().map(|policy| policy.topics.join(" "))
@@ -254,11 +254,7 @@ mod tests {
                 "Action": "sqs:*",
                 "Condition": {"ArnLike": {"aws:SourceArn": format!("arn:aws:sns:r:1:{topic}")}},
             });
-            let mut settings = DeploymentSpec::new(&name, World::Queue);
-            settings
-                .config
-                .push(("sqs.Policy".to_owned(), json!({"Statement": statement}).to_string()));
-            QueuePolicy::parse(settings.queue_policy().unwrap(), name.as_str()).ok()
+            QueuePolicy::parse(&json!({"Statement": statement}).to_string(), name.as_str()).ok()
         };
         let policy = stored("a*").unwrap();
         assert!(policy.allows("ab") && !policy.allows("b"));

@@ -7,10 +7,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    FailureReason, Header, LaterFailure, ModuleDigest, Offset, Record, Timestamp, limits,
-    optional_digest,
-};
+use crate::{FailureReason, Header, LaterFailure, ModuleDigest, Offset, Record, Timestamp, limits};
 
 const PREFIX: &str = "dlq-";
 const REASON: &str = "dlq-reason";
@@ -114,8 +111,8 @@ pub struct DeadLetter {
     pub deployment: String,
     /// The deployment's version.
     pub version: u32,
-    /// The module's digest.
-    pub digest: String,
+    /// The module's digest; None without a module.
+    pub digest: Option<String>,
     /// How many attempts failed.
     pub attempts: u32,
     /// Time of the first failed attempt.
@@ -155,7 +152,7 @@ impl DeadLetter {
             source,
             deployment: deployment.to_owned(),
             version,
-            digest: optional_digest::to_text(digest.into()),
+            digest: digest.into().map(|digest| digest.to_string()),
             attempts: 1,
             first_failed_ts: Timestamp::ZERO,
             last_failed_ts: Timestamp::ZERO,
@@ -199,7 +196,9 @@ impl DeadLetter {
         }
         add(DEPLOYMENT, self.deployment.clone());
         add(VERSION, self.version.to_string());
-        add(DIGEST, self.digest.clone());
+        if let Some(digest) = &self.digest {
+            add(DIGEST, digest.clone());
+        }
         add(ATTEMPTS, self.attempts.to_string());
         add(FIRST_FAILED, self.first_failed_ts.to_string());
         add(LAST_FAILED, self.last_failed_ts.to_string());
@@ -285,7 +284,7 @@ impl DeadLetter {
             },
             deployment: text(DEPLOYMENT)?,
             version: u32::try_from(number(VERSION)?).ok()?,
-            digest: text(DIGEST)?,
+            digest: text(DIGEST),
             attempts: u32::try_from(number(ATTEMPTS)?).ok()?,
             first_failed_ts: Timestamp(number(FIRST_FAILED)?),
             last_failed_ts: Timestamp(number(LAST_FAILED)?),

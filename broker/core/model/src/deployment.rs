@@ -1,10 +1,10 @@
 //! A deployment's settings, limits, state and counts.
 
-pub mod optional_digest;
 mod patch;
+mod queue;
+mod references;
 mod route;
 mod spec;
-mod stored;
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,10 +16,11 @@ use serde_with::{DeserializeFromStr, SerializeDisplay};
 use crate::duration::{format_duration, parse_duration};
 use crate::{Error, TopicName, named_enum};
 
-pub use patch::{DeploymentPatch, InapplicableSetting};
-pub use route::{DeadLetterRoute, InvalidRoute, RouteTarget};
-pub use spec::{ConsumerSpec, DeliverySpec, DeploymentKind, DeploymentSpec, QueueLifetime};
-pub use stored::BuiltIn;
+pub use patch::{DeploymentPatch, InapplicableSetting, Update};
+pub use queue::{DedupeScope, QueueLifetime, QueueSpec};
+pub use references::Reference;
+pub use route::{DeadLetterRoute, OnFailure, RouteTarget};
+pub use spec::{Annotations, ConsumerSpec, DeliverySpec, DeploymentKind, DeploymentSpec};
 
 named_enum! {
     /// Which records are blocked by a record awaiting retry.

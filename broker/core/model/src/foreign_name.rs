@@ -20,7 +20,7 @@
 
 use sha2::{Digest as _, Sha256};
 
-use crate::{DeploymentName, PrivateName, TopicName, limits};
+use crate::{DeploymentName, ExchangeKind, PrivateName, TopicName, limits};
 
 /// Leaves room for a queue on the dead-letter topic.
 const BYTES_MAX: usize = limits::DEPLOYMENT_NAME_BYTES_MAX - ".dlq".len();
@@ -84,7 +84,7 @@ impl ForeignName<'_> {
     }
 
     /// Whether a name is that of an exchange or of a topic with subscriptions. Their clients declare these
-    /// topics, with labels that a topic which is created on first use would lack.
+    /// topics, with settings that a topic which is created on first use would lack.
     pub fn needs_declaration(name: &TopicName) -> bool {
         Self::is_fan_out(name) && !Self::is_subscriber(name.as_str())
     }
@@ -94,9 +94,14 @@ impl ForeignName<'_> {
         name.as_str().strip_prefix("exchange..")
     }
 
-    /// Whether a name is that of an exchange that clients create and delete.
-    pub fn is_custom_exchange(name: &TopicName) -> bool {
-        Self::strip_exchange_prefix(name).is_some() && !Self::is_predeclared(name)
+    /// The name of the exchange in the default namespace that has this topic, if that name is plain and was not hashed.
+    pub fn plain_exchange_name(topic: &TopicName) -> Option<String> {
+        // The only escapes in a plain name.
+        let name = Self::strip_exchange_prefix(topic)?
+            .replace("_2e", ".")
+            .replace("_71", "q")
+            .replace("_5f", "_");
+        (is_plain(&name) && ForeignName::Exchange(&name).topic("") == *topic).then_some(name)
     }
 
     /// Whether a name is that of an exchange that AMQP predeclares in every namespace.
@@ -107,11 +112,10 @@ impl ForeignName<'_> {
     }
 
     /// The type of the exchange that AMQP predeclares under this name, if there is one.
-    pub fn predeclared_type(exchange: &str) -> Option<&str> {
+    pub fn predeclared_type(exchange: &str) -> Option<ExchangeKind> {
         match exchange.strip_prefix("amq.")? {
-            "match" => Some("headers"),
-            kind @ ("direct" | "fanout" | "headers" | "topic") => Some(kind),
-            _ => None,
+            "match" => Some(ExchangeKind::Headers),
+            kind => kind.parse().ok(),
         }
     }
 

@@ -62,7 +62,7 @@ impl Header {
     /// The control with which a module sets the create time of an output: milliseconds since 1970, or a time
     /// in RFC 3339. The broker removes it.
     pub const CREATE_TIME: &str = "create-time";
-    /// The reserved header of a copy whose binding has a [mark](crate::DeploymentSpec::BINDING_MARK): the
+    /// The reserved header of a copy whose binding is a [subscription](crate::SnsSubscription): the
     /// binding's source topic, a space and the mark.
     pub const MARK: &str = "logmill-mark";
     /// The prefix of the headers in which the SQS API keeps the metadata of messages.

@@ -4,15 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, KafkaChange, TopicPolicy};
+use crate::{Error, Exchange, KafkaChange};
 
 const LABELS_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 255;
 /// The maximum size of all names and values of a topic.
 const BYTES_MAX: usize = 8192;
 
-/// Texts by name that are stored with a topic, and that the engine does not interpret, except for
-/// [`AUTO_DELETE`](Self::AUTO_DELETE), [`IMPLICIT`](Self::IMPLICIT) and [`FOR_QUEUE`](Self::FOR_QUEUE).
+/// Texts by name that are stored with a topic, and that the engine never reads.
 ///
 /// A topic has at most 64, with at most 8,192 bytes of names and values. A name has 1 to 255 bytes and
 /// no control characters.
@@ -42,44 +41,13 @@ pub struct TopicExtras {
     pub kafka_settings: KafkaChange,
     /// The change of its labels.
     pub labels: LabelChange,
+    /// Its new settings as an exchange.
+    pub exchange: Option<Exchange>,
     /// Whether a change of its retention is a setting of a client's queue, which the next queue may replace.
     pub for_queue: bool,
 }
 
 impl TopicLabels {
-    /// If this label is `true`, a route-only topic is deleted with the last binding from it.
-    pub const AUTO_DELETE: &str = "logmill.auto-delete";
-    /// The name of the alternate exchange with which an exchange was declared.
-    pub const ALTERNATE_EXCHANGE: &str = "amqp.alternate-exchange";
-
-    /// Whether [`AUTO_DELETE`](Self::AUTO_DELETE) is `true`, and applies to a topic with this policy.
-    pub fn is_auto_delete(&self, policy: &TopicPolicy) -> bool {
-        policy.route_only && self.0.get(Self::AUTO_DELETE).is_some_and(|value| value == "true")
-    }
-
-    /// If this label is `true`, a route-only topic exists only for the bindings from and to it. It is deleted
-    /// with the last of them, unless anything else uses it or a project owns it.
-    pub const IMPLICIT: &str = "logmill.implicit";
-
-    /// Whether [`IMPLICIT`](Self::IMPLICIT) is `true`.
-    pub fn is_implicit(&self) -> bool {
-        self.0.get(Self::IMPLICIT).is_some_and(|value| value == "true")
-    }
-
-    /// If this label is `true`, the topic exists only for a later queue of its name. It is deleted with
-    /// the last subscription that leads to it, unless anything else uses it.
-    pub const FOR_QUEUE: &str = "logmill.for-queue";
-
-    /// Whether [`FOR_QUEUE`](Self::FOR_QUEUE) is `true`.
-    pub fn is_for_queue(&self) -> bool {
-        self.0.get(Self::FOR_QUEUE).is_some_and(|value| value == "true")
-    }
-
-    /// Sets [`FOR_QUEUE`](Self::FOR_QUEUE) to `true`.
-    pub fn set_for_queue(&mut self) {
-        self.0.insert(Self::FOR_QUEUE.to_owned(), "true".to_owned());
-    }
-
     /// A change that results in exactly these labels.
     pub fn into_change(self) -> LabelChange {
         LabelChange { set: self, remove: BTreeSet::new(), replace: true }

@@ -19,6 +19,7 @@ mod disk;
 mod duration;
 mod envelope;
 mod error;
+mod exchange;
 mod expiry;
 mod foreign_name;
 mod forms;
@@ -68,15 +69,16 @@ pub use corrupt::{CATALOG_LOSS, CATALOG_REPAIR_EFFECT, CorruptOffsets, Corruptio
 pub use dead_letter::{DeadLetter, RecordOrigin, RecordSource};
 pub use deaths::{DeadRecord, Death, DeathHistory, DeathReason, RouteEnd};
 pub use deployment::{
-    Backoff, BuiltIn, ConsumerSpec, Counts, DeadLetterRoute, DeliverySpec, DeploymentKind,
-    DeploymentPatch, DeploymentSpec, DesiredState, FailureAction, InapplicableSetting,
-    InvalidRoute, LimitsChange, ModuleLimits, Order, OutputGrant, QueueLifetime, RouteTarget,
-    Unrouted, optional_digest,
+    Annotations, Backoff, ConsumerSpec, Counts, DeadLetterRoute, DedupeScope, DeliverySpec,
+    DeploymentKind, DeploymentPatch, DeploymentSpec, DesiredState, FailureAction,
+    InapplicableSetting, LimitsChange, ModuleLimits, OnFailure, Order, OutputGrant, QueueLifetime,
+    QueueSpec, Reference, RouteTarget, Unrouted, Update,
 };
 pub use disk::{BackupReport, CommitClass, DiskLevel, DiskUsage};
 pub use duration::{as_ms, format_duration, parse_duration};
 pub use envelope::{BatchOrigin, ENVELOPE_BYTES, Envelope, ProducerStamp};
 pub use error::Error;
+pub use exchange::{Exchange, ExchangeKind, ExchangeRef};
 pub use expiry::{TTL_HEADER, expiry};
 pub use foreign_name::ForeignName;
 pub use forms::{UnknownName, find_by_name, is_default};
@@ -116,7 +118,10 @@ pub use record::{Record, RecordRef};
 pub use schedule::{DeliverAt, ScheduleId};
 pub use search::{Search, SearchCursor, SearchFailure, SearchMatch, SearchPage};
 pub use secret::{SealedSecret, Secret};
-pub use sns::{SnsMessageType, SnsProtocol, SnsSubscriber, sns_header};
+pub use sns::{
+    SnsEndpoint, SnsMessageType, SnsProtocol, SnsSubscriber, SnsSubscription, SnsWebhook,
+    SubscriptionState, sns_header,
+};
 pub use source_position::{is_source_position, split_source_position, without_source_positions};
 pub use stream::{
     Clocks, Due, Entry, EventTime, InvalidEventTime, InvalidTimer, MisplacedKeys, NoEventTime,
@@ -124,7 +129,8 @@ pub use stream::{
 };
 pub use text::{NotUtf8, decode_text, is_unsafe_to_display, shell_word, strip_bom};
 pub use topic::{
-    DedupeWindow, KafkaCleanup, OnExpired, OnFull, PolicyChange, RetentionLimit, TopicPolicy,
+    DedupeWindow, KafkaCleanup, OnExpired, OnFull, PolicyChange, RetentionLimit, TopicLifetime,
+    TopicPolicy,
 };
 pub use transaction::{AbortedRange, TransactionIndex, TransactionRole};
 pub use webhook::WebhookScheme;

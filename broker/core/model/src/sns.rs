@@ -1,17 +1,18 @@
 //! How the messages and subscribers of the Amazon SNS API are stored.
 //!
 //! A message is one record: its value is the text, its key the group ID, and its attributes are headers as
-//! for SQS. A subscription [marks](crate::DeploymentSpec::BINDING_MARK) its copies with an [`SnsSubscriber`],
+//! for SQS. A subscription [marks](SnsSubscription) its copies with an [`SnsSubscriber`],
 //! for which they are rendered when they are delivered.
 
 use std::fmt;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
+use serde_with::SerializeDisplay;
 use sha2::{Digest as _, Sha256};
 
 use crate::{
-    DeploymentName, DeploymentSpec, ForeignName, Header, Record, Timestamp, TopicName, World,
-    named_enum,
+    DeploymentName, DeploymentSpec, ForeignName, Header, Record, SecretHeader, Timestamp,
+    TopicName, named_enum,
 };
 
 /// How long an endpoint has to confirm a subscription: two days, as in AWS.
@@ -66,21 +67,103 @@ named_enum! {
     }
 }
 
-/// The part of [`DeploymentSpec::BINDING_SNS_SUBSCRIPTION`] that decides when a subscription expires.
-#[derive(Deserialize)]
-struct Lifetime {
-    settings: Confirmation,
+/// The SNS subscription that a binding implements.
+///
+/// The binding makes its own copy of a record even if others lead to the same topic, and puts its source and its
+/// subscriber in the header [`MARK`](Header::MARK). No client can set that header, so it proves where a copy comes from.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SnsSubscription {
+    /// Its recipient.
+    pub subscriber: SnsSubscriber,
+    /// The queue of each output: the subscribed one, and then any dead-letter queue. A record goes to the first that
+    /// exists and accepts it, or to the second if the conditions need too much work. Empty for an HTTP subscriber.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub queues: Vec<DeploymentName>,
+    /// The topic of an HTTP subscriber's dead-letter queue.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub dead_letters: Option<TopicName>,
+    /// Its endpoint.
+    pub endpoint: SnsEndpoint,
 }
 
-#[derive(Deserialize)]
-struct Confirmation {
-    state: String,
-    #[serde(rename = "asked_ts")]
-    requested_ts: Timestamp,
+impl SnsSubscription {
+    /// A confirmed subscription of these queues, or of a URL if there are none.
+    pub fn new(subscriber: SnsSubscriber, address: String, queues: Vec<DeploymentName>) -> Self {
+        let endpoint =
+            SnsEndpoint { address, is_authenticated: !queues.is_empty(), ..SnsEndpoint::default() };
+        Self { subscriber, queues, dead_letters: None, endpoint }
+    }
+
+    /// Whether a binding has the name and the topics that derive from its subscriber.
+    pub fn fits(&self, name: &DeploymentName, settings: &DeploymentSpec) -> bool {
+        let Self { subscriber, queues, .. } = self;
+        let has_outputs = match subscriber.protocol {
+            SnsProtocol::Sqs => queues.len() <= 2 && settings.outputs().count() == queues.len(),
+            _ => queues.is_empty() && settings.outputs().eq([&subscriber.webhook_topic()]),
+        };
+        has_outputs && *name == subscriber.binding() && settings.on == [subscriber.topic()]
+    }
+}
+
+named_enum! {
+    /// Whether an endpoint has agreed to get messages.
+    #[derive(Default)]
+    SubscriptionState {
+        /// It has. Only then does its binding copy records.
+        #[default]
+        Confirmed = "confirmed",
+        /// It was asked.
+        Pending = "pending",
+        /// It has unsubscribed through the link in a message, and can undo that.
+        Deleted = "deleted",
+    }
+}
+
+/// The endpoint of a subscription, and its consent.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct SnsEndpoint {
+    /// Its queue's ARN or its URL. The password is masked if there are `credentials`.
+    pub address: String,
+    /// The encrypted `authorization` header of a URL with a password.
+    pub credentials: Option<SecretHeader>,
+    /// Whether it gets messages.
+    pub state: SubscriptionState,
+    /// The secret part of the token that confirms it.
+    pub secret: String,
+    /// When it was last asked for a confirmation.
+    pub confirmation_requested_ts: Option<Timestamp>,
+    /// Whether only a signed request can unsubscribe it.
+    pub is_authenticated: bool,
+    /// The URL of the SNS API, for the links in its messages.
+    pub api_url: String,
+    /// Whether it may have a private address.
+    pub allow_private: bool,
+}
+
+impl SnsEndpoint {
+    /// Whether it has failed to confirm its subscription in time, which then counts as deleted.
+    pub fn has_expired(&self, now: Timestamp) -> bool {
+        self.state != SubscriptionState::Confirmed
+            && self
+                .confirmation_requested_ts
+                .is_some_and(|since| since.plus_ms(CONFIRMATION_TIMEOUT_MS) <= now)
+    }
+}
+
+/// The settings of a webhook that sends SNS messages.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnsWebhook {
+    /// Their recipient.
+    pub subscriber: SnsSubscriber,
+    /// The URL of the SNS API, for their links.
+    pub api_url: String,
 }
 
 /// The recipient of an SNS message. As text: `sns PROTOCOL raw|envelope ARN`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, SerializeDisplay, Deserialize)]
+#[serde(try_from = "String")]
 pub struct SnsSubscriber {
     /// How it receives messages.
     pub protocol: SnsProtocol,
@@ -127,8 +210,7 @@ impl SnsSubscriber {
     fn from_mark(mark: &str) -> Option<Self> {
         let (source, text) = mark.split_once(' ')?;
         let subscriber = Self::parse(text)?;
-        let topic = ForeignName::Topic(subscriber.topic_name()).topic("");
-        (topic.as_str() == source).then_some(subscriber)
+        (subscriber.topic().as_str() == source).then_some(subscriber)
     }
 
     /// The ARN of its subscription.
@@ -141,66 +223,30 @@ impl SnsSubscriber {
         ForeignName::Subscription(&[topic.as_bytes(), id.as_bytes()]).deployment("")
     }
 
-    /// Whether a binding with its mark is its subscription. Any client that may deploy on the topics can write
-    /// such a binding under another name.
-    pub fn has_binding(
-        &self,
-        name: &DeploymentName,
-        source: &TopicName,
-        destination: &TopicName,
-    ) -> bool {
-        *name == Self::binding_name(self.topic_name(), &self.id)
-            && *source == ForeignName::Topic(self.topic_name()).topic("")
-            && (self.protocol == SnsProtocol::Sqs || self.has_webhook_topic(destination))
+    /// The binding that stores its subscription.
+    pub fn binding(&self) -> DeploymentName {
+        Self::binding_name(self.topic_name(), &self.id)
     }
 
-    /// The subscriber of an HTTP subscription, if this deployment is its [binding](Self::has_binding).
-    pub fn from_http_binding(name: &DeploymentName, settings: &DeploymentSpec) -> Option<Self> {
-        let subscriber = Self::parse(settings.config_entry(DeploymentSpec::BINDING_MARK)?)?;
-        let ([source], [output]) = (settings.on.as_slice(), settings.out.as_slice()) else {
-            return None;
-        };
-        let is_genuine = settings.world() == World::Binding
-            && subscriber.protocol != SnsProtocol::Sqs
-            && subscriber.has_binding(name, source, &output.topic);
-        is_genuine.then_some(subscriber)
-    }
-
-    /// Whether the endpoint of the subscription whose binding has this config has failed to confirm it in time. It
-    /// then counts as deleted. False for other bindings.
-    pub fn has_expired(config: &[(String, String)], now: Timestamp) -> bool {
-        Self::expiry_ts(config).is_some_and(|expiry_ts| expiry_ts <= now)
-    }
-
-    /// When that subscription [expires](Self::has_expired). None if it is confirmed, and for other bindings.
-    pub fn expiry_ts(config: &[(String, String)]) -> Option<Timestamp> {
-        let entry = config.iter().find(|(key, _)| key == DeploymentSpec::BINDING_SNS_SUBSCRIPTION);
-        let Lifetime { settings } = serde_json::from_str::<Lifetime>(&entry?.1).ok()?;
-        matches!(settings.state.as_str(), "pending" | "deleted")
-            .then(|| settings.requested_ts.plus_ms(CONFIRMATION_TIMEOUT_MS))
-    }
-
-    /// The topic for the webhook of a new HTTP subscriber. Its name starts with that of the SNS topic, so one
+    /// The topic for the webhook of an HTTP subscriber. Its name starts with that of the SNS topic, so one
     /// grant covers both. It ends with 128 bits of the ID's SHA-256: the status and the metrics show names, and
     /// the ID itself authorizes an `UnsubscribeURL`.
     pub fn webhook_topic(&self) -> TopicName {
         ForeignName::Subscriber(self.topic_name(), &self.hashed_id()).topic("")
     }
 
-    /// Whether its webhook may read this topic. Earlier subscribers have one that ends with the ID itself.
-    pub fn has_webhook_topic(&self, topic: &TopicName) -> bool {
-        self.webhook(topic).as_str() == topic.as_str()
-    }
-
-    /// Its webhook, which has the name of the [topic that it reads](Self::has_webhook_topic).
-    pub fn webhook(&self, topic: &TopicName) -> DeploymentName {
-        let name = |id: &str| ForeignName::Subscriber(self.topic_name(), id).deployment("");
-        let earlier = name(&self.id);
-        if earlier.as_str() == topic.as_str() { earlier } else { name(&self.hashed_id()) }
+    /// Its webhook, which has the name of the [topic that it reads](Self::webhook_topic).
+    pub fn webhook(&self) -> DeploymentName {
+        ForeignName::Subscriber(self.topic_name(), &self.hashed_id()).deployment("")
     }
 
     fn hashed_id(&self) -> String {
         hex::encode(&Sha256::digest(self.id.as_bytes())[..16])
+    }
+
+    /// Its topic.
+    pub fn topic(&self) -> TopicName {
+        ForeignName::Topic(self.topic_name()).topic("")
     }
 
     /// The name of its topic in the SNS API.
@@ -228,6 +274,14 @@ pub(crate) fn mark_edited(record: &mut Record) {
     record.headers.extend(mark);
 }
 
+impl TryFrom<String> for SnsSubscriber {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        Self::parse(&text).ok_or("expected sns PROTOCOL raw|envelope ARN")
+    }
+}
+
 impl fmt::Display for SnsSubscriber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let format = if self.is_raw { "raw" } else { "envelope" };
@@ -249,12 +303,7 @@ mod tests {
         assert_eq!(subscriber.to_string(), STORED);
         let hashed = "topic..orders_sa73fcf339640929207281fb8e0388848";
         assert_eq!(subscriber.webhook_topic().as_str(), hashed);
-        for name in [hashed, "topic..orders_s1a"] {
-            let topic: TopicName = name.parse().unwrap();
-            assert!(subscriber.has_webhook_topic(&topic));
-            assert_eq!(subscriber.webhook(&topic).as_str(), name);
-        }
-        assert!(!subscriber.has_webhook_topic(&"topic..orders_s1b".parse().unwrap()));
+        assert_eq!(subscriber.webhook().as_str(), hashed);
         for (good, bad) in
             [("https", "sms"), ("raw", "xml"), ("orders", "a:b"), ("orders", ""), ("1a", "\n")]
         {

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
-use crate::{Error, named_enum};
+use crate::{DeploymentId, Error, named_enum};
 
 /// How long a route-only topic keeps the empty batches that stand for its records, in ms.
 const ROUTE_ONLY_RETENTION_MS: u64 = 60_000;
@@ -41,6 +41,31 @@ pub struct TopicPolicy {
     /// How a Kafka client configured compaction. It has no effect on the log.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kafka_cleanup: Option<KafkaCleanup>,
+}
+
+/// When the broker deletes a topic without a request for that. It never does while anything else uses the topic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TopicLifetime {
+    /// Never, unless it is an [auto-delete](crate::Exchange::auto_delete) exchange.
+    #[default]
+    Independent,
+    /// With the deployment that has created it: a queue that has a lifetime, or a part of an HTTP subscription.
+    OwnedBy(DeploymentId),
+    /// With the client's queue of its name, which has created it or taken it over.
+    Queue,
+    /// With the last subscription to it. It has outlived or precedes a client's queue of its name, and the next one
+    /// may take it over.
+    Vacant,
+    /// With the last deployment that refers to it, if it is empty.
+    WhileReferenced,
+}
+
+impl TopicLifetime {
+    /// Whether the topic exists for a client's queue of its name, which may be missing.
+    pub fn is_for_queue(self) -> bool {
+        matches!(self, Self::Queue | Self::Vacant)
+    }
 }
 
 /// The part of Kafka's `cleanup.policy` that the other settings of a compacted topic cannot express.

@@ -130,6 +130,7 @@ fn openings() -> Vec<(&'static str, Frame)> {
         owner: None,
         kafka_settings: Default::default(),
         labels: Default::default(),
+        exchange: None,
     });
     let produce = ProduceOpen { topic: topic(), partition: None, producer: None };
     let identity = ProducerIdentity { id: 7, epoch: 1 };

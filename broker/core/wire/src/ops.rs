@@ -2,8 +2,8 @@
 //! [`Effect`]. The broker does not compile until each row has a handler.
 
 use logmill_model::{
-    BackupReport, CronName, DeploymentName, GroupName, Idempotency, KafkaChange, LabelChange,
-    ModuleDescription, ModuleDigest, Offset, Owner, PlacementRequest, PolicyChange,
+    BackupReport, CronName, DeploymentName, Exchange, GroupName, Idempotency, KafkaChange,
+    LabelChange, ModuleDescription, ModuleDigest, Offset, Owner, PlacementRequest, PolicyChange,
     ProducerIdentity, ProducerName, Rights, ScheduleId, Secret, Timestamp, TokenDescription,
     TokenName, TopicLabels, TopicName, TopicPolicy, WebhookScheme,
 };
@@ -36,6 +36,8 @@ operations! {
         /// Its labels.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub labels: TopicLabels,
+        /// Its settings as an AMQP exchange.
+        pub exchange: Option<Exchange>,
         /// Its placement in a cluster. The broker derives what is absent.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub placement: PlacementRequest,
@@ -55,6 +57,8 @@ operations! {
         /// The change of its labels.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub labels: LabelChange,
+        /// Its new settings as an AMQP exchange; absent keeps them.
+        pub exchange: Option<Exchange>,
         /// The new number of partitions; it can only grow.
         pub partitions: Option<u32>,
         /// Whether to add partitions even though deployments need a key's records in one partition.
@@ -96,6 +100,8 @@ operations! {
         /// The change of its labels, as in [`TopicAlter`].
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub labels: LabelChange,
+        /// Its new settings as an AMQP exchange; absent keeps them.
+        pub exchange: Option<Exchange>,
         /// Its placement. A value that differs from that of an existing topic is an error.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub placement: PlacementRequest,
@@ -722,7 +728,7 @@ impl TopicCreate {
     #[must_use]
     pub fn new(topic: TopicName, partitions: u32, policy: TopicPolicy) -> Self {
         let (kafka_settings, labels, placement, owner) = Default::default();
-        Self { topic, partitions, policy, kafka_settings, labels, placement, owner }
+        Self { topic, partitions, policy, kafka_settings, labels, placement, owner, exchange: None }
     }
 }
 

@@ -2,11 +2,7 @@
 //!
 //! A deploy checks them against the catalog, and `logmill apply` orders its steps by them.
 
-use logmill_model::internal::TopicRecord;
-use logmill_model::{
-    DeadLetterRoute, DeploymentKind, DeploymentName, DeploymentSpec, ForeignName, RecordConditions,
-    TopicName, Unrouted, World,
-};
+use logmill_model::{DeploymentName, DeploymentSpec, TopicName, World};
 use logmill_state::views::catalog::Catalog;
 
 /// The topics that a deployment writes to: those of its outputs or copies, and of its dead letters.
@@ -34,119 +30,10 @@ pub(crate) fn routes(settings: &DeploymentSpec, topic: &TopicName) -> bool {
     routed_topics(settings).contains(topic)
 }
 
-/// Whether these are the settings of a binding that has no purpose without this destination.
-pub(crate) fn leads_only_to(settings: &DeploymentSpec, topic: &TopicName) -> bool {
-    settings.world() == World::Binding
-        // Without it, its sources would accept the records that it rejects.
-        && settings.unrouted() != Some(&Unrouted::Refuse)
-        && settings.outputs().all(|output| output == topic)
-}
-
-/// Conditions that no record meets.
-pub(crate) fn never() -> RecordConditions {
-    RecordConditions { expression: Some("false".to_owned()), ..RecordConditions::default() }
-}
-
-/// Whether these are the settings of an [alternate](crate::Binding::alternate).
-#[must_use]
-pub fn is_alternate(settings: &DeploymentSpec) -> bool {
-    settings.unrouted().and_then(Unrouted::alternate).is_some()
-        && matches!(&settings.kind, DeploymentKind::Binding { conditions, .. } if *conditions == never())
-}
-
-/// Whether these are the settings of an alternate that names this exchange, but does not need it to exist. It
-/// is neither a reason to create the topic, nor deleted with it, and has no effect while the exchange is missing.
-pub(crate) fn outlives(settings: &DeploymentSpec, topic: &TopicName) -> bool {
-    is_alternate(settings)
-        && leads_only_to(settings, topic)
-        && !settings.on.contains(topic)
-        && (ForeignName::is_custom_exchange(topic)
-            || settings.config_entry(DeploymentSpec::BINDING_EXCHANGE).is_some())
-}
-
-/// The topic other than its output that an alternate may lead to.
-pub(crate) fn second_topic(settings: &DeploymentSpec) -> Option<TopicName> {
-    let entry = settings.config_entry(DeploymentSpec::BINDING_SECOND_TOPIC);
-    entry.filter(|_| is_alternate(settings))?.parse().ok()
-}
-
-/// Whether a binding names no exchange, or is an alternate that has only topics of that exchange.
-pub(crate) fn has_valid_exchange(settings: &DeploymentSpec) -> bool {
-    let second = settings.config_entry(DeploymentSpec::BINDING_SECOND_TOPIC);
-    let Some(name) = settings.config_entry(DeploymentSpec::BINDING_EXCHANGE) else {
-        return second.is_none();
-    };
-    DeadLetterRoute::exchange_topics(name).is_some_and(|own| {
-        own.iter().any(|topic| outlives(settings, topic))
-            && second.is_none_or(|second| own.iter().any(|topic| topic.as_str() == second))
-    })
-}
-
-/// Whether a client's queue or subscription has created `topic`, which has the name of this queue.
-pub(crate) fn is_made_for(catalog: &Catalog, name: &DeploymentName, topic: &TopicRecord) -> bool {
-    let Some(version) = catalog.active_version(name) else { return false };
-    let settings = &version.settings;
-    // A declaration marks a topic that it has not created as independent.
-    let is_declared = settings.is_declared_queue()
-        && topic.policy.remove_processed
-        && !topic.is_independent
-        && topic.owner.is_none();
-    let is_source = settings.on.iter().any(|source| source.as_str() == name.as_str());
-    settings.queue_own_topic_id() == Some(topic.identity())
-        || (is_source && (is_declared || topic.exists_for_queue()))
-}
-
-/// Whether any shard has the topic that a client's declaration of this plain name creates.
-pub(crate) fn is_declared_exchange(catalog: &Catalog, exchange: &str) -> bool {
-    DeadLetterRoute::exchange_topics(exchange)
-        .is_some_and(|[declared, _]| catalog.topic(&declared).is_some())
-}
-
-/// The topic that now gets the dead letters and unroutable records for the exchange of this plain name. It may not
-/// exist. While no exchange of that name is declared, a topic keeps getting them after a queue of its name is added.
-pub(crate) fn exchange_topic(catalog: &Catalog, exchange: &str) -> Option<TopicName> {
-    let [declared, plain] = DeadLetterRoute::exchange_topics(exchange)?;
-    let declared_ts = catalog.topic(&declared).map(|topic| topic.created_ts);
-    let is_declared = is_declared_exchange(catalog, exchange);
-    let belongs_to_queue = |topic: &TopicRecord| {
-        exchange.parse::<DeploymentName>().is_ok_and(|name| {
-            catalog.deployment(&name).is_some_and(|record| record.world == World::Queue)
-                && (is_declared || is_made_for(catalog, &name, topic))
-        })
-    };
-    let is_plain = match catalog.topic(&plain) {
-        Some(topic) => topic.acts_as_exchange(declared_ts, || belongs_to_queue(topic)),
-        None => !is_declared,
-    };
-    Some(if is_plain { plain } else { declared })
-}
-
-/// The existing topic that deployments now route to by the name of the exchange whose topic would be `new`.
-pub(crate) fn displaced_topic(catalog: &Catalog, new: &TopicName) -> Option<TopicName> {
-    let name = ForeignName::strip_exchange_prefix(new)?;
-    let topic = exchange_topic(catalog, name)
-        .filter(|topic| topic != new && catalog.topic(topic).is_some())?;
-    is_named_as_exchange(catalog, &topic).then_some(topic)
-}
-
-/// Whether these settings name a topic as an alternate or dead-letter exchange. The topic may not exist.
-#[must_use]
-pub fn names_as_exchange(settings: &DeploymentSpec, topic: &TopicName) -> bool {
-    outlives(settings, topic)
-        || second_topic(settings).as_ref() == Some(topic)
-        || (settings.dead_letter_route())
-            .is_some_and(|route| route.exchange.is_some() && route.topics().contains(topic))
-}
-
-/// Whether any deployment [names a topic as an exchange](names_as_exchange).
-pub(crate) fn is_named_as_exchange(catalog: &Catalog, topic: &TopicName) -> bool {
-    catalog.targeting(topic).any(|(_, settings)| names_as_exchange(settings, topic))
-}
-
 /// Whether a deployment with these settings needs this topic to exist.
 #[must_use]
 pub fn needs_topic(settings: &DeploymentSpec, topic: &TopicName) -> bool {
-    settings.topics().any(|used| used == topic) && !outlives(settings, topic)
+    settings.topics().any(|used| used == topic)
 }
 
 /// The topics whose stored records a deployment needs, each with its use.
@@ -171,34 +58,19 @@ pub fn route_only_conflict(
     ))
 }
 
-/// The deployments that need a topic to exist, with their settings.
-pub(crate) fn needed_by<'a>(
-    catalog: &'a Catalog,
-    topic: &TopicName,
-) -> impl Iterator<Item = (&'a DeploymentName, &'a DeploymentSpec)> {
-    catalog.referrers(topic).filter(|(_, settings)| needs_topic(settings, topic))
-}
-
 /// Whether a deployment is a binding that a client has made to this queue, and that no project owns.
 pub(crate) fn is_deleted_with_queue(
     catalog: &Catalog,
     binding: &DeploymentName,
     queue: &DeploymentName,
 ) -> bool {
-    let settings = catalog.active_version(queue).map(|version| &version.settings);
-    let Some(settings) = settings.filter(|settings| settings.world() == World::Queue) else {
-        return false;
-    };
-    // Several queues can read one topic, so the topic alone does not identify the destination.
-    let declared_name =
-        settings.config_entry(DeploymentSpec::QUEUE_DECLARED_NAME).unwrap_or(queue.as_str());
-    let leads_to_queue = |binding: &DeploymentSpec| {
-        binding.config_entry(DeploymentSpec::BINDING_DECLARED_DESTINATION) == Some(declared_name)
-            && settings.on.iter().any(|topic| leads_only_to(binding, topic))
-    };
-    ForeignName::is_generated(binding)
-        && catalog.deployment(binding).is_some_and(|record| record.owner.is_none())
-        && catalog.active_version(binding).is_some_and(|active| leads_to_queue(&active.settings))
+    let settings = |name| catalog.active_version(name).map(|version| &version.settings);
+    catalog.deployment(binding).is_some_and(|record| record.owner.is_none())
+        && settings(binding).zip(settings(queue)).is_some_and(|(binding, owner)| {
+            binding.owner().as_ref() == Some(queue)
+                && owner.queue().is_some()
+                && binding.outputs().all(|topic| owner.on.contains(topic))
+        })
 }
 
 /// A topic on which records would bypass a router: `settings` writes to it and `other` routes it, or the

@@ -3,7 +3,6 @@
 mod breaker;
 mod cleanup;
 mod commit;
-mod dependents;
 mod describe;
 mod lag;
 pub(crate) mod lifetimes;
@@ -13,12 +12,11 @@ mod plan;
 mod private;
 pub(crate) mod queues;
 mod remote;
-pub(crate) mod removal;
+mod removal;
 pub(crate) mod replicas;
 mod reset;
 pub(crate) mod state;
 mod stream_lanes;
-mod subscribers;
 pub(crate) mod topology;
 pub(crate) mod versions;
 pub(crate) mod webhooks;
@@ -27,7 +25,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use logmill_model::{
-    CommitClass, DeploymentName, DeploymentSpec, DesiredState, ModuleLimits, Owner, TopicName,
+    CommitClass, DeploymentName, DeploymentSpec, DesiredState, ModuleLimits, Owner, Right,
 };
 use logmill_state::database::lanes::start_of;
 use logmill_state::database::{CatalogChange, Database};
@@ -49,9 +47,7 @@ use crate::outbox::SetupError;
 use crate::outbox::module_requests::ModuleRequests;
 use crate::outbox::webhook::Webhook;
 use crate::replay::Replays;
-use crate::settings::{
-    MANUAL_PAUSE_REASON, check_owner, rejected, require_complete_reset, require_owner,
-};
+use crate::settings::{MANUAL_PAUSE_REASON, check_owner, rejected, require_complete_reset};
 use crate::supervisor::Supervisor;
 use crate::supervisor::deployment::ModuleStatus;
 use crate::{Error, Principal};
@@ -59,7 +55,6 @@ pub use lag::Lag;
 
 use crate::settings::ResolvedSettings;
 pub(crate) use breaker::handle_pause_requests;
-use dependents::Deletion;
 use topology::{DeclaredTopics, plan_declared};
 
 /// Deploys, describes and controls modules, queues, bindings and webhooks.
@@ -136,6 +131,9 @@ impl Deployments {
     ) -> Result<Deployed, Error> {
         principal.authorize_definition(&request.name)?;
         self.db.require_controller()?;
+        if request.queue_topic.is_some() {
+            principal.require(Right::Admin, [&request.name.as_str().parse()?])?;
+        }
         let control = &self.supervisor.control;
         let name = &request.name;
         let _change = control.begin().await;
@@ -147,13 +145,18 @@ impl Deployments {
             ResolvedSettings::resolve(principal, request, module.as_ref(), &self.db.views.catalog())
         };
         for _ in 0..CATALOG_TRIES_MAX {
+            // Without a module there is nothing to wait for, so concurrent patches apply in turn.
+            let early = if module.is_none() { Some(control.lock_begun(name).await) } else { None };
             let plan = resolve()?;
             self.check_dependencies(name, &plan.settings)?;
             if let Some(module) = module.as_ref().filter(|_| !plan.keeps_version()) {
                 self.check_spread_module(&plan.settings, module)?;
                 self.try_init(&plan.settings, plan.limits, module).await?;
             }
-            let _control = control.lock_begun(name).await;
+            let _control = match early {
+                Some(lock) => lock,
+                None => control.lock_begun(name).await,
+            };
             require_complete_reset(&self.db.views.catalog(), name)?;
             if resolve()? == plan {
                 return self.apply_deploy(request, plan, declared).await;
@@ -226,7 +229,9 @@ impl Deployments {
         let max_state = Some(plan.limits.max_state_bytes);
         let prepared = self.prepare_version(name, &plan.settings, max_state, request.confirmed);
         let add_dlq = |catalog: &CatalogCopy| -> Result<CatalogChange, Error> {
-            plan_declared(&self.db, catalog, declared, |topic| plan.settings.dlq() == Some(topic))
+            Ok(plan_declared(&self.db, catalog, declared, |topic| {
+                plan.settings.dlq() == Some(topic)
+            }))
         };
         let deployed = match prepared.await {
             Ok(()) => self.commit_deploy(request, &plan, add_dlq).await,
@@ -386,116 +391,6 @@ impl Deployments {
             .await
     }
 
-    /// Deletes a deployment with its versions, its cursors and its timers topic. Its other topics remain,
-    /// except the unused own topics of a temporary queue, and the auto-delete sources of a binding. A queue
-    /// that a client has declared is [removed](Self::remove_queue) as by that client, unless a project owns it.
-    /// Any queue is deleted with the bindings that clients have made to it. The binding or the webhook of an SNS
-    /// subscription is deleted with [all its parts](Self::subscription_parts).
-    ///
-    /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`] if it is the filter of a webhook;
-    /// [`Error::TopicInUse`] if another deployment reads its timers topic;
-    /// [`Error::InvalidParameter`] if it does not have the given `owner`.
-    pub async fn delete(&self, name: &DeploymentName, owner: Option<&Owner>) -> Result<(), Error> {
-        self.delete_with(name, owner, false).await.map(drop)
-    }
-
-    /// Like [`delete`](Self::delete). With `discards_messages`, a queue that a client creates later with this
-    /// name skips the records of the deleted one, however that was created. Returns what was deleted with the
-    /// deployment.
-    ///
-    /// # Errors
-    /// As [`delete`](Self::delete).
-    pub async fn delete_with(
-        &self,
-        name: &DeploymentName,
-        owner: Option<&Owner>,
-        discards_messages: bool,
-    ) -> Result<removal::Removal, Error> {
-        let owner = owner.cloned();
-        let this = self.clone();
-        let name = name.clone();
-        self.run_change(name.clone(), async move {
-            let removal = this.apply_delete(&name, owner.as_ref(), discards_messages).await?;
-            this.remove_unused_modules().await;
-            Ok(removal)
-        })
-        .await
-    }
-
-    async fn apply_delete(
-        &self,
-        name: &DeploymentName,
-        owner: Option<&Owner>,
-        discards_messages: bool,
-    ) -> Result<removal::Removal, Error> {
-        let (_change, lock) = self.supervisor.control.lock(name).await;
-        let check =
-            |found: Option<&Owner>| require_owner(format_args!("deployment {name}"), found, owner);
-        // Also checked here, so that the lanes of another owner are not interrupted.
-        self.db
-            .views
-            .catalog()
-            .deployment(name)
-            .map_or(Ok(()), |record| check(record.owner.as_ref()))?;
-        let deletion = Deletion::select(&self.db.views.catalog(), name, discards_messages);
-        match deletion {
-            Deletion::Subscription(binding) => {
-                // This may be the lock of the webhook, which the removal takes itself.
-                drop(lock);
-                let lock = self.supervisor.control.lock_begun(&binding).await;
-                let mut removal = Box::pin(self.delete_binding(&binding, lock)).await?;
-                removal.deployments.insert(binding);
-                removal.deployments.remove(name);
-                return Ok(removal);
-            }
-            Deletion::Queue(requested) => {
-                return Ok(Box::pin(self.delete_with_topics(name, requested)).await?.dependents);
-            }
-            Deletion::Binding => return Box::pin(self.delete_binding(name, lock)).await,
-            Deletion::Plain => {}
-        }
-        let discard =
-            if discards_messages { lifetimes::Discard::All } else { lifetimes::Discard::Nothing };
-        self.supervisor.stop_lanes(name).await;
-        let deleted = self
-            .db
-            .change_catalog(|catalog| {
-                let record = catalog.existing(name)?;
-                check(record.owner.as_ref())?;
-                let (mut change, removal) = self.plan_plain_deletion(catalog, name)?;
-                change.catalog.extend(lifetimes::mark_deleted(catalog, name, &removal, discard));
-                Ok((change, (record.id, removal)))
-            })
-            .await;
-        match &deleted {
-            Ok((id, _)) => {
-                self.supervisor.remove(name);
-                self.replays.end_all_of(*id).await;
-            }
-            Err(Error::UnknownDeployment(_)) => {}
-            Err(_) => self.supervisor.activate(name).await,
-        }
-        let (_, mut removal) = deleted?;
-        drop(lock);
-        removal.deployments.remove(name);
-        Box::pin(self.finish_removal(&removal)).await;
-        Ok(removal)
-    }
-
-    /// The change of a [`Deletion::Plain`], with what it deletes.
-    fn plan_plain_deletion(
-        &self,
-        catalog: &CatalogCopy,
-        name: &DeploymentName,
-    ) -> Result<(CatalogChange, removal::Removal), Error> {
-        webhooks::check_filter_users(catalog, name, &[])?;
-        let mut removal = removal::Removal::for_deployment(catalog, name);
-        let mut change = self.plan_removal(catalog, &mut removal)?;
-        removal.topics.extend(delete_timers(catalog, name, &mut change)?);
-        Ok((change, removal))
-    }
-
     /// Runs a change of a deployment to completion, and restarts the deployment if the change panics.
     fn run_change<T: Send + 'static>(
         &self,
@@ -539,25 +434,6 @@ impl Deployments {
         change.segments.extend(starts);
         Ok(())
     }
-}
-
-/// Adds the deletion of a stream module's timers topic to a change, and returns its name.
-fn delete_timers(
-    catalog: &CatalogCopy,
-    name: &DeploymentName,
-    change: &mut CatalogChange,
-) -> Result<Option<TopicName>, Error> {
-    let timers = catalog.active_version(name).and_then(|version| version.settings.timers());
-    let Some((timers, topic)) = timers.and_then(|timers| Some((timers, catalog.topic(timers)?)))
-    else {
-        return Ok(None);
-    };
-    if let Some(user) = catalog.users_of(timers).find(|user| *user != name) {
-        return Err(Error::TopicInUse { topic: timers.clone(), deployment: user.clone() });
-    }
-    change.catalog.push(CatalogRecord::Topic(timers.clone(), None));
-    change.segments.extend(topic.partition_ids().map(|id| SegmentsRecord::Start(id, None)));
-    Ok(Some(timers.clone()))
 }
 
 /// Completes a change even if its caller is canceled, because lanes that were stopped for the

@@ -449,7 +449,7 @@ impl Engine {
     /// Stops deleting queues whose lifetime has ended. Call it before closing the connections for a shutdown,
     /// which would otherwise delete the durable auto-delete queues that they consume.
     pub fn suspend_queue_lifetimes(&self) {
-        self.0.supervisor.holders.suspend();
+        self.0.supervisor.connections.suspend();
     }
 
     /// Shuts down: lanes settle and commit the records in flight, the sequencer closes, and the journal is

@@ -10,6 +10,7 @@
 mod audit;
 mod backup;
 mod backward;
+mod cascade;
 mod dead_letters;
 pub mod dependencies;
 mod deployments;
@@ -58,13 +59,12 @@ pub use logmill_state::{Error, MemberError, TransactionError, clock};
 pub use crate::audit::AuditLog;
 pub use crate::backup::Backups;
 pub use crate::backward::ScanQuota;
+pub use crate::cascade::{Ending, Removal};
 pub use crate::dead_letters::DeadLetters;
 pub use crate::deployments::queues::session::{Credit, Session};
 pub use crate::deployments::queues::{Polled, Queues};
-pub use crate::deployments::removal::Removal;
 pub use crate::deployments::topology::{
-    Binding, BindingEnds, DeclaredTopics, ImplicitTopics, QueueDeclaration, QueueState, RemoveIf,
-    RemovedQueue,
+    Binding, BindingEnds, DeclaredTopics, QueueDeclaration, QueueState, RemoveIf, RemovedQueue,
 };
 pub use crate::deployments::{Deployments, Lag};
 pub use crate::engine::{Engine, Unavailable};
@@ -91,7 +91,7 @@ pub use crate::rules::wait::{BlockedBy, FormatReason, WaitReason};
 pub use crate::schedules::Schedules;
 pub use crate::shards::{RoomPermit, Shards};
 pub use crate::spans::{Span, Tracer, Work};
-pub use crate::supervisor::holders::QueueHolder;
+pub use crate::supervisor::connections::OwnerConnection;
 pub use crate::tokens::{AccessKey, NewToken, Tokens};
 pub use crate::topics::Topics;
 pub use crate::topics::produce::{Ack, Produce, Producing};

@@ -46,16 +46,6 @@ pub(crate) enum InvalidBinding {
     FilterPolicy(#[from] InvalidFilterPolicy),
     #[error("a binding must have at least one destination topic")]
     NoDestination,
-    #[error(
-        "its destinations must be the topic of its queue, and then the one for when that queue is missing"
-    )]
-    WithoutQueue,
-    #[error("its queues must be TOPIC=QUEUE pairs, got {0:?}")]
-    Queues(String),
-    #[error(
-        "binding.exchange and binding.second-topic are only for the binding to an alternate exchange, and must name that exchange and one of its topics; remove these entries"
-    )]
-    Exchange,
     #[error("{0} is both a source and a destination")]
     Loop(TopicName),
 }
@@ -136,8 +126,7 @@ impl Matcher {
         if by_policy == Ok(false) {
             return Ok(false);
         }
-        // A policy that is over budget is no failure if the expression excludes the record, as that of an
-        // unconfirmed SNS subscription does.
+        // A policy that is over budget is no failure if the expression excludes the record.
         match &self.expression {
             Some(expression) if !expression.matches(topic, input)? => Ok(false),
             _ => by_policy,

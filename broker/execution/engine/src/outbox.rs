@@ -122,10 +122,8 @@ pub(crate) enum SetupError {
     Decrypt(DeploymentName, SecretsKeyError),
     #[error("bad secret; run `logmill webhook rotate {0}`")]
     BadSecret(DeploymentName),
-    #[error("only the SNS API can create a webhook that sends SNS messages; remove its config")]
+    #[error("only the SNS API can create a webhook that sends SNS messages")]
     NotASubscription,
-    #[error("its requests per second must be a positive number, got {0:?}")]
-    Rate(String),
     #[error("its key is missing; deploy it again")]
     NoKey,
 }

@@ -11,15 +11,15 @@ use std::sync::{Arc, LazyLock};
 
 use itertools::Itertools as _;
 use logmill_model::{
-    DeploymentName, DeploymentSpec, ForeignName, Grant, PrivateName, ResourceKind, Right, Rights,
-    Timestamp, TokenName, TopicName,
+    DeploymentName, DeploymentSpec, ExchangeRef, ForeignName, Grant, PrivateName, ResourceKind,
+    Right, Rights, Timestamp, TokenName, TopicName,
 };
 use logmill_state::internal::TokenRecord;
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::CronEntry;
 
 use crate::Error;
-use crate::dependencies::second_topic;
+use crate::cascade::owns;
 use crate::egress::access::HttpAccess;
 use crate::limits::TOKEN_DEPLOYMENTS_DEFAULT;
 
@@ -436,18 +436,23 @@ impl Principal {
         Ok(())
     }
 
-    /// Authorizes the creation of a topic. That of an exchange can take the dead letters and unroutable records of
-    /// the topic with its plain name, and then needs `deploy` on that one.
-    pub(crate) fn authorize_exchange(
+    /// Authorizes making these topics reachable as an alternate exchange.
+    pub(crate) fn authorize_alternate(
         &self,
-        catalog: &Catalog,
-        new: &TopicName,
+        mut topics: impl Iterator<Item = TopicName>,
     ) -> Result<(), Error> {
-        let displaced = crate::dependencies::displaced_topic(catalog, new);
-        if displaced.is_some_and(|topic| !self.allows(Right::Deploy, &topic)) {
-            return Err(self.denial(Right::Deploy, "the topic that now acts as this exchange"));
-        }
-        Ok(())
+        topics.try_for_each(|topic| {
+            self.require(Right::Produce, [&topic])?;
+            self.require(Right::Deploy, [&topic])
+        })
+    }
+
+    /// Authorizes lifting the [restriction](ExchangeRef::only) of an alternate exchange.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`].
+    pub fn authorize_widening(&self, alternate: &ExchangeRef) -> Result<(), Error> {
+        self.authorize_alternate(alternate.candidates())
     }
 
     /// Authorizes replacing the `active` version of a deployment with one that has these settings.
@@ -484,9 +489,6 @@ impl Principal {
                 return Err(self.denial(Right::Deploy, &resource));
             }
         }
-        if second_topic(settings).is_some_and(|topic| !self.allows(Right::Deploy, &topic)) {
-            return Err(self.denial(Right::Deploy, "the second topic of the alternate exchange"));
-        }
         if let Some(timers) = settings.timers().filter(|topic| !self.allows(Right::Deploy, topic)) {
             return Err(self.denial(Right::Deploy, &format!("topic {timers}, the timers topic")));
         }
@@ -508,14 +510,14 @@ impl Principal {
     }
 }
 
-/// Whether a topic was created with an exclusive queue of its name. Declaring such a queue on an existing topic
+/// Whether a topic belongs to an exclusive queue of its name. Declaring such a queue on an existing topic
 /// does not lock that topic's readers out.
 pub(crate) fn is_exclusive(catalog: &Catalog, topic: &TopicName) -> bool {
     let Ok(name) = topic.as_str().parse::<DeploymentName>() else { return false };
-    catalog.deployment(&name).zip(catalog.active_version(&name)).is_some_and(|(queue, version)| {
-        queue.own_topics.iter().any(|id| catalog.topic_name(*id) == Some(topic))
-            && version.settings.queue_lifetime().holder.is_some()
-    })
+    owns(catalog, &name, topic)
+        && catalog
+            .active_version(&name)
+            .is_some_and(|version| version.settings.queue_lifetime().owner_connection.is_some())
 }
 
 /// Whether a host gets a secret or private-network access that the active version does not give it.
@@ -653,9 +655,10 @@ mod tests {
     fn only_the_credentials_of_an_sns_subscriber_are_a_secret_that_needs_no_administrator() {
         let webhook = |subscriber: &str, url: &str, header: &str| {
             let mut settings = DeploymentSpec::new(&"w".parse().unwrap(), World::Webhook);
-            let key = DeploymentSpec::WEBHOOK_SNS_SUBSCRIBER;
-            settings.config.push((key.to_owned(), subscriber.to_owned()));
             if let DeploymentKind::Webhook { target, .. } = &mut settings.kind {
+                target.sns = logmill_model::SnsSubscriber::parse(subscriber).map(|subscriber| {
+                    logmill_model::SnsWebhook { subscriber, api_url: String::new() }.into()
+                });
                 url.clone_into(&mut target.url);
                 target.secret_headers.push(SecretHeader { name: header.to_owned(), value: None });
             }
@@ -671,16 +674,14 @@ mod tests {
     }
 
     #[test]
-    fn the_second_topic_of_an_alternate_needs_the_deploy_right() {
-        let mut settings = DeploymentSpec::new(&"b".parse().unwrap(), World::Binding);
-        let unrouted = logmill_model::Unrouted::Alternate("exchange..pay".parse().unwrap());
-        settings.kind =
-            DeploymentKind::Binding { conditions: crate::dependencies::never(), unrouted };
-        let tenant = token(Right::Deploy, "exchange..*", None);
-        tenant.authorize_version(&settings, None).unwrap();
-        settings.config.push((DeploymentSpec::BINDING_SECOND_TOPIC.to_owned(), "pay".to_owned()));
-        assert!(tenant.authorize_version(&settings, None).is_err());
-        token(Right::Deploy, "*", None).authorize_version(&settings, None).unwrap();
+    fn an_alternate_needs_rights_on_each_topic_that_it_may_reach() {
+        let open = ExchangeRef::new("", "pay");
+        let restricted = ExchangeRef { only: Some(open.declared_topic()), ..open.clone() };
+        let tenant = token(Right::Admin, "exchange..*", None);
+        tenant.authorize_alternate(restricted.topics()).unwrap();
+        assert!(tenant.authorize_alternate(open.topics()).is_err());
+        assert!(tenant.authorize_widening(&restricted).is_err());
+        assert!(token(Right::Produce, "*", None).authorize_alternate(open.topics()).is_err());
     }
 
     #[test]

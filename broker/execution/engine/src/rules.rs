@@ -7,7 +7,6 @@
 //! A [direct](crate::Produce::is_direct) batch was routed on receipt, and gets only its keys.
 //! A TTL needs no step here: it counts from the append, and readers check it.
 
-pub(crate) mod alternates;
 mod copies;
 mod fan_out;
 pub(crate) mod order;
@@ -159,10 +158,10 @@ impl Rules {
         on_failure: OnFailure,
         order: InputOrder,
     ) -> Result<(Option<OwnedSemaphorePermit>, usize, Vec<Copied>), Error> {
-        let Some((name, binding)) = table.first_binding(appends)? else {
+        let Some((name, permits)) = table.first_binding(appends)? else {
             return Ok((None, appends.len(), Vec::new()));
         };
-        let permit = Arc::clone(&binding.permits).acquire_owned().await;
+        let permit = Arc::clone(permits).acquire_owned().await;
         let permit = permit.map_err(|_| Error::ShuttingDown)?;
         let count = copies::move_merged_last(table, appends, &order);
         let mut all = std::mem::take(appends);

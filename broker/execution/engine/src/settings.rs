@@ -9,9 +9,10 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use logmill_model::{
-    DeadLetterRoute, DeliverySpec, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
-    DesiredState, HttpGrants, Idempotency, ModuleDigest, ModuleLimits, Order, OutputGrant, Owner,
-    QueuePolicy, TopicName, World, format_duration,
+    DeathHistory, DeliverySpec, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
+    DesiredState, ExchangeRef, HttpGrants, Idempotency, ModuleDigest, ModuleLimits, OnFailure,
+    Order, OutputGrant, Owner, QueuePolicy, QueueSpec, RouteTarget, StartPosition, TopicName,
+    World, format_duration,
 };
 use logmill_state::views::catalog::{Catalog, DeploymentSet, Role};
 use logmill_wasm::Module;
@@ -33,6 +34,7 @@ const SOURCES_MAX: usize = 64;
 const OUTPUTS_MAX: usize = 64;
 const CONFIG_BYTES_MAX: usize = 64 * 1024;
 const EXPIRES_MS_MIN: u64 = 1000;
+const MESSAGE_BYTES: std::ops::RangeInclusive<u64> = 1 << 10..=1 << 20;
 const ATTEMPTS_MAX: u32 = DeliverySpec::ATTEMPTS_MAX;
 const MEMORY_BYTES: std::ops::RangeInclusive<u64> = 1 << 16..=4 << 30;
 const DEADLINE_MS: std::ops::RangeInclusive<u64> = 1..=60_000;
@@ -136,7 +138,7 @@ impl ResolvedSettings {
         let declared = declared_after(&declared, request);
         request
             .patch
-            .apply(&mut settings, &mut limits)
+            .apply(name, &mut settings, &mut limits)
             .map_err(|error| rejected(error.to_string()))?;
         if existing.is_some()
             && !request.complete
@@ -151,14 +153,20 @@ impl ResolvedSettings {
             )));
         }
         change_config(&mut settings.config, request)?;
-        clear_unused_dlq(&mut settings, request)?;
+        if request.queue_topic.is_some() {
+            read_own_topic(name, &mut settings, catalog)?;
+        }
         if let Some(active) = active.filter(|_| request.complete) {
             settings.inherit_history(active);
         }
         stream::resolve_lanes(&mut settings, request, active, catalog)?;
         check(&settings)?;
-        check_route(&settings, request, catalog)?;
-        check_policy(name, &settings)?;
+        settings.queue().map_or(Ok(()), |queue| check_queue(name, queue, catalog))?;
+        if settings.subscription().is_some_and(|subscription| !subscription.fits(name, &settings)) {
+            return Err(rejected(
+                "the name and topics of a subscription must match its ARN and queues",
+            ));
+        }
         principal.authorize_version(&settings, active)?;
         principal.authorize_reads(catalog, &settings)?;
         let owner = existing.and_then(|record| record.owner.as_ref());
@@ -295,23 +303,6 @@ fn unchanged(request: &DeployRequest, world: World, before: Option<World>) -> Re
     }
 }
 
-/// Resets the dead-letter topic of a queue that drops failed records, and rejects a request for one.
-fn clear_unused_dlq(settings: &mut DeploymentSpec, request: &DeployRequest) -> Result<(), Error> {
-    if !settings.drops_failed() {
-        return Ok(());
-    }
-    let name = &request.name;
-    if request.patch.dlq.is_some() {
-        return Err(rejected(format!(
-            "{name} drops failed records, so it has no dead-letter topic; remove --dlq, or run `logmill queue create {name} --on-failure dead-letter`"
-        )));
-    }
-    if let DeploymentKind::Queue { delivery, .. } = &mut settings.kind {
-        delivery.dlq = name.dead_letter_topic();
-    }
-    Ok(())
-}
-
 /// Sets and unsets single entries of the module's config. The others stay.
 fn change_config(config: &mut Vec<(String, String)>, request: &DeployRequest) -> Result<(), Error> {
     for name in &request.config_unset {
@@ -319,13 +310,6 @@ fn change_config(config: &mut Vec<(String, String)>, request: &DeployRequest) ->
             return Err(rejected(format!("cannot both set and unset {name}")));
         }
         let Some(at) = config.iter().position(|(known, _)| known == name) else {
-            // Flags such as `--expires never` also apply to a queue that lacks the setting.
-            let is_flag = [DeploymentSpec::QUEUE_EXPIRES, DeploymentSpec::QUEUE_TTL]
-                .contains(&name.as_str())
-                || DeadLetterRoute::ENTRIES.contains(&name.as_str());
-            if request.world == Some(World::Queue) && is_flag {
-                continue;
-            }
             let known: Vec<&str> = config.iter().map(|(known, _)| known.as_str()).collect();
             let known = if known.is_empty() { "nothing".to_owned() } else { known.join(", ") };
             return Err(rejected(format!("cannot unset {name}: its config has {known}")));
@@ -395,16 +379,17 @@ fn check(settings: &DeploymentSpec) -> Result<(), Error> {
     }
     check_kind(settings)?;
     stream::check(settings)?;
-    check_lifetime(settings)?;
-    let numeric = [
-        DeploymentSpec::QUEUE_DELAY,
-        DeploymentSpec::QUEUE_TTL,
-        DeploymentSpec::QUEUE_EXPIRES,
-        DeploymentSpec::QUEUE_PREDECESSOR_DELETED,
-    ];
-    let mut numbers = config.iter().filter(|(name, _)| numeric.contains(&name.as_str()));
-    if let Some((name, value)) = numbers.find(|(_, value)| value.parse::<u64>().is_err()) {
-        return Err(rejected(format!("{name} must be a number of milliseconds, got {value:?}")));
+    if !config.is_empty() && !settings.world().has_module() {
+        return Err(rejected(format!("only modules have a config, unlike a {}", settings.world())));
+    }
+    let annotations = settings.annotations.iter().flat_map(|(name, value)| [name, value]);
+    let policy = settings.queue().and_then(|queue| queue.policy.as_ref());
+    let endpoint = settings.subscription().map(|subscription| &subscription.endpoint.address);
+    let bytes: usize = annotations.chain(policy).chain(endpoint).map(String::len).sum();
+    if bytes > CONFIG_BYTES_MAX {
+        return Err(rejected(format!(
+            "annotations and policies must be at most {CONFIG_BYTES_MAX} bytes, got {bytes}"
+        )));
     }
     let config_bytes: usize = config.iter().map(|(key, value)| key.len() + value.len()).sum();
     if config_bytes > CONFIG_BYTES_MAX {
@@ -421,25 +406,38 @@ fn check(settings: &DeploymentSpec) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks a queue's route for failed records. Its topic need not exist.
-fn check_route(
-    settings: &DeploymentSpec,
-    request: &DeployRequest,
-    catalog: &Catalog,
-) -> Result<(), Error> {
-    if settings.world() != World::Queue {
-        return Ok(());
+/// Checks the settings that only a queue has. The topic of its route need not exist.
+fn check_queue(name: &DeploymentName, queue: &QueueSpec, catalog: &Catalog) -> Result<(), Error> {
+    if !LEASE_MS_RANGE.contains(&queue.lease_ms) {
+        let lease = format_duration(queue.lease_ms);
+        return Err(rejected(format!("lease must be between 1s and 12h, got {lease}")));
     }
-    let Some(route) = DeadLetterRoute::from_config(&settings.config).map_err(rejected)? else {
-        return Ok(());
+    if let Some(ms) = queue.lifetime.expires_ms.filter(|ms| *ms < EXPIRES_MS_MIN) {
+        return Err(rejected(format!("expires must be at least 1s, got {}", format_duration(ms))));
+    }
+    if let Some(bytes) = queue.max_message_bytes.filter(|bytes| !MESSAGE_BYTES.contains(bytes)) {
+        return Err(rejected(format!("message size must be between 1 KiB and 1 MiB, got {bytes}")));
+    }
+    if let Some(policy) = &queue.policy {
+        QueuePolicy::parse(policy, name.as_str())
+            .map_err(|why| rejected(format!("invalid policy: {why}")))?;
+    }
+    let OnFailure::Route { route } = &queue.delivery.on_failure else { return Ok(()) };
+    route
+        .key
+        .iter()
+        .chain(&route.queue_alias)
+        .try_for_each(|text| check_route_text(text))
+        .map_err(rejected)?;
+    let topic = match &route.target {
+        RouteTarget::Exchange(exchange) => check_exchange_ref(exchange)
+            .map(|()| catalog.exchange(exchange).filter(|topic| exchange.allows(topic))),
+        RouteTarget::QueueByKey { namespace } => {
+            check_route_text(namespace).map(|()| route.topic(None))
+        }
+        RouteTarget::Topic(topic) => Ok(Some(topic.clone())),
     };
-    let name = &request.name;
-    if settings.drops_failed() || request.patch.dlq.is_some() {
-        return Err(rejected(format!(
-            "a queue that routes failed records neither drops them nor has a dead-letter topic; run `logmill queue create {name} --on-failure dead-letter`, or `logmill queue create {name} --no-route`"
-        )));
-    }
-    let Some(topic) = route.topic(None) else { return Ok(()) };
+    let Some(topic) = topic.map_err(rejected)? else { return Ok(()) };
     catalog.require_ordinary(&topic)?;
     if catalog.has_user(&topic, Role::Router) {
         return Err(rejected(format!(
@@ -449,34 +447,50 @@ fn check_route(
     Ok(())
 }
 
-/// Checks a queue's SQS policy.
-fn check_policy(name: &DeploymentName, settings: &DeploymentSpec) -> Result<(), Error> {
-    let key = DeploymentSpec::QUEUE_POLICY;
-    let Some(policy) = settings.config_entry(key) else { return Ok(()) };
-    if settings.world() != World::Queue {
-        return Ok(());
+fn check_route_text(text: &str) -> Result<(), String> {
+    match (text.len(), DeathHistory::TEXT_BYTES_MAX) {
+        (bytes, max) if bytes > max => {
+            Err(format!("a name or key must be at most {max} bytes, got {bytes}"))
+        }
+        _ => Ok(()),
     }
-    QueuePolicy::parse(policy, name.as_str())
-        .map(drop)
-        .map_err(|error| rejected(format!("invalid {key}: {error}")))
 }
 
-fn check_lifetime(settings: &DeploymentSpec) -> Result<(), Error> {
-    if settings.world() != World::Queue {
-        return Ok(());
+/// Checks an alternate or dead-letter exchange, or returns why it is invalid.
+pub(crate) fn check_exchange_ref(exchange: &ExchangeRef) -> Result<(), String> {
+    let ExchangeRef { namespace, name, only } = exchange;
+    check_route_text(namespace)?;
+    check_route_text(name)?;
+    match only {
+        _ if name.is_empty() => Err("the exchange must have a name".to_owned()),
+        Some(topic) if exchange.topics().next().is_none() => {
+            Err(format!("topic {topic} cannot be the exchange {name}"))
+        }
+        _ => Ok(()),
     }
-    let lifetime = settings.queue_lifetime();
-    if let Some(ms) = lifetime.expires_ms.filter(|ms| *ms < EXPIRES_MS_MIN) {
-        return Err(rejected(format!("expires must be at least 1s, got {}", format_duration(ms))));
+}
+
+/// Makes a client's new queue read the topic of its name. The records of a deleted queue do not become messages again.
+fn read_own_topic(
+    name: &DeploymentName,
+    settings: &mut DeploymentSpec,
+    catalog: &Catalog,
+) -> Result<(), Error> {
+    if catalog.deployment(name).is_some() {
+        return Err(rejected(format!("{name} already exists")));
     }
-    let is_invalid = |(name, value): &&(String, String)| {
-        (name == DeploymentSpec::QUEUE_AUTO_DELETE && value != "true")
-            || (name == DeploymentSpec::QUEUE_HOLDER && lifetime.holder.is_none())
-    };
-    match settings.config.iter().find(is_invalid) {
-        Some((name, value)) => Err(rejected(format!("{name} cannot be {value:?}; remove it"))),
-        None => Ok(()),
+    let topic: TopicName = name.as_str().parse()?;
+    let has_sources = !settings.on.is_empty();
+    let queue = settings
+        .queue_mut()
+        .filter(|_| !has_sources)
+        .ok_or_else(|| rejected("a declared queue reads only the topic of its name"))?;
+    if let Some(time) = catalog.topic(&topic).and_then(|kept| kept.queue_deleted_ts) {
+        queue.delivery.from = StartPosition::after(time);
+        queue.predecessor_deleted_ts = Some(time);
     }
+    settings.on.push(topic);
+    Ok(())
 }
 
 fn check_delivery(delivery: &DeliverySpec, settings: &DeploymentSpec) -> Result<(), Error> {
@@ -498,9 +512,7 @@ fn check_delivery(delivery: &DeliverySpec, settings: &DeploymentSpec) -> Result<
         false => (Order::None, "partition or key"),
     };
     // SNS promises its subscribers no order.
-    let is_subscriber = world == World::Webhook
-        && settings.config_entry(DeploymentSpec::WEBHOOK_SNS_SUBSCRIBER).is_some();
-    if *order == unsupported && !is_subscriber {
+    if *order == unsupported && settings.sns_subscriber().is_none() {
         return Err(rejected(format!("the order of a {world} must be {orders}, got {order}")));
     }
     if let Some(dlq) = settings.dlq().filter(|dlq| settings.on.contains(dlq)) {
@@ -521,10 +533,6 @@ fn check_kind(settings: &DeploymentSpec) -> Result<(), Error> {
                 )));
             }
         }
-        DeploymentKind::Queue { lease_ms, .. } if !LEASE_MS_RANGE.contains(lease_ms) => {
-            let lease = format_duration(*lease_ms);
-            return Err(rejected(format!("lease must be between 1s and 12h, got {lease}")));
-        }
         DeploymentKind::Webhook { target, .. } => {
             url::parse(&target.url).map_err(rejected)?;
             webhook_headers::check(target).map_err(rejected)?;
@@ -532,7 +540,7 @@ fn check_kind(settings: &DeploymentSpec) -> Result<(), Error> {
         DeploymentKind::Binding { conditions, .. } => {
             Binding::new(conditions, settings).map_err(rejected)?;
         }
-        DeploymentKind::Queue { .. } | DeploymentKind::Router { .. } | DeploymentKind::Filter => {}
+        DeploymentKind::Queue(_) | DeploymentKind::Router { .. } | DeploymentKind::Filter => {}
     }
     Ok(())
 }

@@ -5,9 +5,9 @@
 //! They cancel running module calls instead of waiting for them.
 
 mod bindings;
+pub(crate) mod connections;
 pub(crate) mod control;
 pub(crate) mod deployment;
-pub(crate) mod holders;
 mod launcher;
 pub(crate) mod placement;
 mod restart;
@@ -38,9 +38,9 @@ use crate::outbox::Outbox;
 use crate::rules::Rules;
 use crate::rules::table::RoutingTable;
 use crate::spans::Tracer;
+use crate::supervisor::connections::OwnerConnections;
 use crate::supervisor::control::Control;
 use crate::supervisor::deployment::{Deployment, ModuleStatus};
-use crate::supervisor::holders::Holders;
 use crate::supervisor::launcher::Launcher;
 use crate::{Error, Options};
 
@@ -57,7 +57,7 @@ pub(crate) struct Supervisor {
     by_name: RwLock<BTreeMap<DeploymentName, Arc<Deployment>>>,
     /// Locks a deployment while it is deployed, paused, resumed, reset or deleted.
     pub(crate) control: Control,
-    pub(crate) holders: Arc<Holders>,
+    pub(crate) connections: Arc<OwnerConnections>,
     /// Permits to try the `init` of modules that are being deployed.
     pub(crate) inits: Semaphore,
     /// Handle for tasks that need other deployments.
@@ -115,7 +115,7 @@ impl Supervisor {
                 lane_services,
                 by_name,
                 control,
-                holders: Arc::default(),
+                connections: Arc::default(),
                 inits,
                 this,
             }

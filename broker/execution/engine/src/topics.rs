@@ -1,5 +1,6 @@
 //! Creates, alters, deletes and describes topics.
 
+mod exchanges;
 pub(crate) mod partitions;
 pub(crate) mod placement;
 mod plan;
@@ -12,21 +13,19 @@ pub(crate) mod webhooks;
 use std::sync::Arc;
 
 use logmill_model::{
-    CommitClass, DeploymentName, ForeignName, KafkaSettings, OnExpired, Owner, PolicyChange,
-    Timestamp, TopicExtras, TopicId, TopicLabels, TopicName, TopicPolicy, limits,
+    CommitClass, ForeignName, KafkaSettings, OnExpired, Owner, PolicyChange, TopicExtras,
+    TopicLabels, TopicLifetime, TopicName, TopicPolicy, limits,
 };
 use logmill_state::database::{CatalogChange, Database};
 use logmill_state::internal::{CatalogRecord, TopicRecord};
 use logmill_state::maintenance::retention;
 use logmill_state::secrets_key::Secrets;
-use logmill_state::views::catalog::Catalog;
 use logmill_wire::TopicDescription;
 use logmill_wire::ops::TopicCreate;
 
-use crate::dependencies::needed_by;
 use crate::limits::TRANSACTIONAL_PRODUCER;
 use crate::rules::route_only;
-use crate::settings::{check_owner, require_owner};
+use crate::settings::check_owner;
 use crate::supervisor::Supervisor;
 use crate::{Error, Principal};
 
@@ -44,15 +43,6 @@ pub struct Topics {
     pub(crate) default_partitions: u32,
 }
 
-/// The record that keeps a topic from ending with the queue that has created it, if there is one.
-fn disown(catalog: &Catalog, topic: TopicId) -> Option<CatalogRecord> {
-    let (name, queue) =
-        catalog.deployments().find(|(_, queue)| queue.own_topics.contains(&topic))?;
-    let mut queue = (**queue).clone();
-    queue.own_topics.retain(|own| *own != topic);
-    Some(CatalogRecord::Deployment(name.clone(), Some(queue)))
-}
-
 impl Topics {
     /// Creates a topic, durably.
     ///
@@ -67,6 +57,7 @@ impl Topics {
     ) -> Result<TopicDescription, Error> {
         let (kafka_settings, labels, placement, owner) = Default::default();
         let request = TopicCreate {
+            exchange: None,
             topic: name.clone(),
             partitions,
             policy,
@@ -94,10 +85,10 @@ impl Topics {
             policy,
             kafka_settings,
             labels,
+            exchange,
             placement,
             owner,
         } = request;
-        principal.authorize_exchange(&self.db.views.catalog(), &name)?;
         check_settings(partitions, policy)?;
         let layout = self.db.directory.layout(placement::choose(&name, &policy, placement)?);
         let kafka_settings = KafkaSettings::default().changed(&kafka_settings)?;
@@ -111,6 +102,9 @@ impl Topics {
             topic.owner.clone_from(&owner);
             topic.kafka_settings.clone_from(&kafka_settings);
             topic.labels.clone_from(&labels);
+            topic.exchange.clone_from(&exchange);
+            exchanges::check(catalog, principal, &name, &policy, exchange.as_ref())?;
+            placement::check(&name, topic)?;
             Ok((change, ()))
         };
         self.db.change_catalog(plan).await?;
@@ -157,13 +151,18 @@ impl Topics {
                 let mut change = CatalogChange { class, ..CatalogChange::default() };
                 let kafka_settings = topic.kafka_settings.changed(&extras.kafka_settings)?;
                 let labels = topic.labels.changed(&extras.labels)?;
+                let exchange = extras.exchange.clone().or_else(|| topic.exchange.clone());
                 let mut altered =
-                    TopicRecord { policy, kafka_settings, labels, ..(**topic).clone() };
-                if altered != **topic {
-                    change.catalog.extend(disown(catalog, topic.id));
-                }
+                    TopicRecord { policy, kafka_settings, labels, exchange, ..(**topic).clone() };
                 placement::check(name, &altered)?;
-                altered.has_custom_retention |= requested.sets_retention() && !extras.for_queue;
+                // The broker neither deletes nor resets what an operator has configured.
+                let is_claimed = match topic.lifetime.is_for_queue() {
+                    true => requested.sets_retention() && !extras.for_queue,
+                    false => altered != **topic,
+                };
+                if is_claimed {
+                    altered.lifetime = TopicLifetime::Independent;
+                }
                 if altered != **topic {
                     change.catalog.push(CatalogRecord::Topic(name.clone(), Some(altered)));
                 }
@@ -290,45 +289,6 @@ impl Topics {
             }
         }
         false
-    }
-
-    /// Deletes a topic and its records.
-    ///
-    /// # Errors
-    /// [`Error::UnknownTopic`]; [`Error::TopicInUse`] while a deployment [needs](crate::dependencies::needs_topic) it;
-    /// [`Error::InvalidParameter`] if it does not have the given `owner`.
-    pub async fn delete(&self, name: &TopicName, owner: Option<&Owner>) -> Result<(), Error> {
-        self.delete_created_at(name, owner, None).await
-    }
-
-    /// Like [`delete`](Self::delete), but a topic with a creation time other than `created_ts` counts as unknown.
-    ///
-    /// # Errors
-    /// As [`delete`](Self::delete).
-    pub async fn delete_created_at(
-        &self,
-        name: &TopicName,
-        owner: Option<&Owner>,
-        created_ts: Option<Timestamp>,
-    ) -> Result<(), Error> {
-        self.db
-            .change_catalog(|catalog| {
-                let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
-                if created_ts.is_some_and(|expected| expected != topic.created_ts) {
-                    return Err(Error::UnknownTopic(name.clone()));
-                }
-                require_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner)?;
-                catalog.require_ordinary(name)?;
-                if let Some((user, _)) = needed_by(catalog, name).next() {
-                    let deployment = DeploymentName::clone(user);
-                    return Err(Error::TopicInUse { topic: name.clone(), deployment });
-                }
-                let segments = self.db.starts_of(topic.stored_partitions());
-                let catalog = vec![CatalogRecord::Topic(name.clone(), None)];
-                let class = CommitClass::Housekeeping;
-                Ok((CatalogChange { catalog, segments, class, ..CatalogChange::default() }, ()))
-            })
-            .await
     }
 
     /// Authorizes reading topics beyond the right to consume them: a timers topic holds module state, and that

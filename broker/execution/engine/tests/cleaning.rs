@@ -166,8 +166,8 @@ async fn the_space_of_a_deleted_topic_is_reclaimed() {
     let bytes = bytes_on(&storage);
     let created_ts = engine.topics().describe(&topic()).unwrap().created_ts;
     let earlier = logmill_model::Timestamp(created_ts.0 - 1);
-    engine.topics().delete_created_at(&topic(), None, Some(earlier)).await.unwrap_err();
-    engine.topics().delete_created_at(&topic(), None, Some(created_ts)).await.unwrap();
+    engine.deployments().delete_topic(&topic(), None, Some(earlier)).await.unwrap_err();
+    engine.deployments().delete_topic(&topic(), None, Some(created_ts)).await.unwrap();
     wait(&engine, |stats| stats.reclaimed_bytes > 150_000).await;
     shrinks_below(&storage, bytes - 150_000).await;
     engine.shutdown().await.unwrap();

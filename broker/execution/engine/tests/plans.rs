@@ -7,7 +7,7 @@ use logmill_engine::{AccessKey, Engine, Error, NewToken, Options, Principal, Sec
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
     DeploymentName, DeploymentPatch, LabelChange, ModuleDigest, Owner, Record, RecordBatch,
-    RecordConditions, RecordSelection, Right, Rights, Secret,  StartPosition, TopicExtras,
+    RecordConditions, RecordSelection, Right, Rights, Secret, StartPosition, TopicExtras,
     TopicLabels, TopicPolicy, WebhookScheme, World,
 };
 use logmill_wire::ops::{TokenPlan, TopicCreate, TopicPlan};
@@ -91,24 +91,23 @@ fn queue(patch: DeploymentPatch) -> DeployRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_complete_deploy_restores_defaults_and_keeps_history_and_pause() {
+async fn a_complete_deploy_restores_defaults_and_keeps_the_pause() {
     let bench = Bench::new().await;
-    let entry = |key: &str| (key.to_owned(), "1".to_owned());
-    let config = Some(vec![entry("sqs.own-topic"), entry("sqs.tag.team")]);
+    let annotations = [("sqs.tag.team".to_owned(), Some("1".to_owned()))].into();
     let from = Some(StartPosition::Latest);
-    let patch = DeploymentPatch { config, from, max_attempts: Some(9), ..reading("t") };
+    let patch = DeploymentPatch { annotations, from, max_attempts: Some(9), ..reading("t") };
     bench.deploy(&DeployRequest::queue(name(), Some(5000), patch)).await.unwrap();
     bench.engine.deployments().pause(&name()).await.unwrap();
 
     let request = queue(DeploymentPatch { from: Some(StartPosition::Earliest), ..reading("t") });
     let plan = bench.plan(&request).await.unwrap();
-    assert_eq!(changed(&plan), ["config.sqs.tag.team", "lease_ms", "max_attempts"]);
+    assert_eq!(changed(&plan), ["annotations.sqs.tag.team", "lease_ms", "max_attempts"]);
     assert_eq!(plan.confirmation, None);
     assert_eq!(bench.deploy(&request).await.unwrap().changed, plan.changed);
     assert!(bench.plan(&request).await.unwrap().is_unchanged());
     assert_eq!(bench.deploy(&request).await.unwrap().version, 2);
     let found = bench.engine.deployments().describe(&name()).unwrap();
-    assert_eq!(found.settings.config, [entry("sqs.own-topic")]);
+    assert!(found.settings.annotations.is_empty());
     assert_eq!((found.state, found.owner), (DeploymentStatus::Paused, None));
 }
 
@@ -197,6 +196,7 @@ async fn a_topic_is_compared_with_its_specification() {
         placement: Default::default(),
         webhook: secret("first"),
         owner: Some(owner("prod")),
+        exchange: None,
     };
     assert_eq!(bench.plan_topic(&desired()).await.unwrap(), Plan::default());
     let request =
@@ -285,6 +285,7 @@ async fn labels_are_stored_planned_and_changed() {
         placement: Default::default(),
         webhook: None,
         owner: None,
+        exchange: None,
     };
     assert!(bench.plan_topic(&desired(LabelChange::default())).await.unwrap().changed.is_empty());
     let plan = bench.plan_topic(&desired(only("b").into_change())).await.unwrap();

@@ -294,9 +294,7 @@ async fn a_queue_without_workers_reports_it() {
     assert_eq!(waiting().as_deref(), Some(LaneDescription::NO_WORKER));
     let mut described = bench.engine.deployments().describe(&queue()).unwrap();
     assert!(described.problems().iter().any(|problem| problem.text.starts_with("1 record")));
-    if let logmill_model::DeploymentKind::Queue { selection, .. } = &mut described.settings.kind {
-        selection.expression = Some("false".to_owned());
-    }
+    described.settings.queue_mut().unwrap().selection.expression = Some("false".to_owned());
     assert!(described.problems().iter().any(|problem| problem.text.starts_with("up to 1 record")));
     let [(id, ..)] = bench.receive(1).await[..] else { panic!("one record is due") };
     assert_eq!(waiting(), None);

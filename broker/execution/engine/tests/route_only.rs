@@ -9,12 +9,11 @@ use logmill_engine::{
 };
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
-    DeploymentPatch, DeploymentSpec, Header, Offset, OutputGrant, ProducerIdentity, ProducerStamp,
-    Record, RecordBatch, RecordConditions, TopicLabels, TopicName, TopicPolicy, TransactionalId,
-    Unrouted,
+    DeploymentPatch, Header, Offset, OutputGrant, ProducerIdentity, ProducerStamp, Record,
+    RecordBatch, RecordConditions, SnsSubscriber, SnsSubscription, TopicName, TopicPolicy,
+    TransactionalId, Unrouted,
 };
 use logmill_state::testing::MockClock;
-use logmill_wire::ops::TopicCreate;
 use logmill_wire::{DeployRequest, TopicPartition};
 use tokio::time::timeout;
 
@@ -55,11 +54,22 @@ async fn bind(engine: &Engine, on: &str, pattern: &str, to: &str, unrouted: Opti
 
 /// Creates a topic that exists for the queue of its name, and that queue.
 async fn create_queue_topic(engine: &Engine, topic: &str, policy: TopicPolicy) {
-    let mut labels = TopicLabels::default();
-    labels.set_for_queue();
-    let request = TopicCreate { labels, ..TopicCreate::new(name(topic), 1, policy) };
-    engine.topics().create_as(&Principal::Operator, request).await.unwrap();
-    deploy(engine, DeployRequest::queue(topic.parse().unwrap(), None, reading(topic)))
+    let request = DeployRequest::queue(topic.parse().unwrap(), None, DeploymentPatch::default());
+    deploy(engine, DeployRequest { queue_topic: Some(policy.into()), ..request }).await.unwrap();
+}
+
+/// Subscribes a queue to the SNS topic `first`.
+async fn subscribe(engine: &Engine, queue: &str) {
+    let subscriber = SnsSubscriber::parse("sns sqs raw arn:aws:sns:r:1:first:id").unwrap();
+    let binding = subscriber.binding();
+    let subscription =
+        SnsSubscription::new(subscriber, String::new(), vec![queue.parse().unwrap()]);
+    let patch = DeploymentPatch {
+        out: Some(vec![queue.parse().unwrap()]),
+        subscription: Some(subscription.into()),
+        ..reading("topic..first")
+    };
+    deploy(engine, DeployRequest::binding(binding, RecordConditions::default(), patch))
         .await
         .unwrap();
 }
@@ -333,20 +343,16 @@ async fn a_trace_links_records_across_a_route_only_topic() {
 async fn a_trace_links_a_marked_copy_for_a_recreated_queue() {
     let modules = tempfile::tempdir().unwrap();
     let engine = open(options(&FaultyStorage::new(), modules.path())).await;
-    let first = name("first");
+    let first = name("topic..first");
     let unique = name("unique");
     let policy = TopicPolicy { dedupe_window_ms: Some(3_600_000), ..TopicPolicy::default() };
     engine.topics().create(&first, 1, TopicPolicy::default()).await.unwrap();
     create_queue_topic(&engine, "unique", policy).await;
-    let out = Some(vec![OutputGrant { alias: None, topic: name("unique") }]);
-    let patch = DeploymentPatch { out, ..reading("first") };
-    let conditions = RecordConditions::default();
-    let mut request = DeployRequest::binding("marked".parse().unwrap(), conditions, patch);
-    request.config_set.push((DeploymentSpec::BINDING_MARK.to_owned(), "m".to_owned()));
-    deploy(&engine, request).await.unwrap();
-    send(&engine, "first", batch(&["a"])).await.unwrap();
+    subscribe(&engine, "unique").await;
+    send(&engine, "topic..first", batch(&["a"])).await.unwrap();
     delete_queue(&engine, "unique").await;
-    send(&engine, "first", batch(&["a"])).await.unwrap();
+    create_queue_topic(&engine, "unique", policy).await;
+    send(&engine, "topic..first", batch(&["a"])).await.unwrap();
     assert_eq!(keys(&engine, "unique").await, "a a");
 
     let quota = ScanQuota::unlimited();
@@ -355,7 +361,7 @@ async fn a_trace_links_a_marked_copy_for_a_recreated_queue() {
     assert_eq!(found, [Offset(1)]);
     let traced = Box::pin(engine.traces().trace(&unique, 0, Offset(1), |_| true, &quota)).await;
     let found: Vec<_> = traced.unwrap().sources.into_iter().map(|source| source.topic).collect();
-    assert_eq!(found, ["first"]);
+    assert_eq!(found, ["topic..first"]);
     engine.shutdown().await.unwrap();
 }
 
@@ -382,12 +388,9 @@ async fn a_recreated_queue_gets_only_what_was_routed_after_the_deletion() {
     let clock = Clock::new(Box::new(MockClock::new()));
     let engine = open(Options { clock, ..options(&storage, modules.path()) }).await;
     create_queue_topic(&engine, "q", TopicPolicy::default()).await;
-    let out = Some(vec![OutputGrant { alias: None, topic: name("q") }]);
-    let patch = DeploymentPatch { out, ..reading("t") };
-    let conditions = RecordConditions::default();
-    let mut request = DeployRequest::binding("subscription".parse().unwrap(), conditions, patch);
-    request.config_set.push((DeploymentSpec::BINDING_WITHOUT_QUEUE.to_owned(), String::new()));
-    deploy(&engine, request).await.unwrap();
+    engine.topics().create(&name("topic..first"), 1, route_only()).await.unwrap();
+    bind(&engine, "t", "#", "topic..first", None).await;
+    subscribe(&engine, "q").await;
     send(&engine, "t", batch(&["before"])).await.unwrap();
     send_during_deletion(&engine, &storage).await;
     send(&engine, "q", batch(&["after"])).await.unwrap();
@@ -420,8 +423,7 @@ async fn a_copy_that_only_a_client_has_asked_for_ends_with_its_queue() {
             let patch = DeploymentPatch { out, ..reading("t") };
             let conditions = RecordConditions::default();
             let mut request = DeployRequest::binding(binding.parse().unwrap(), conditions, patch);
-            let entry = DeploymentSpec::BINDING_DECLARED_DESTINATION.to_owned();
-            request.config_set.push((entry, queue.to_owned()));
+            request.patch.queue = queue.parse().ok();
             deploy(&engine, request).await.unwrap();
         }
         send(&engine, "t", batch(&["before"])).await.unwrap();

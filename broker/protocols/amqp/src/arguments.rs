@@ -10,8 +10,9 @@ use std::time::Duration;
 use amq_protocol::protocol::queue;
 use amq_protocol::types::{AMQPValue, FieldTable};
 use logmill_model::{
-    Backoff, DeadLetterRoute, DeliverySpec, DeploymentSpec, FailureAction, ForeignName,
-    RecordConditions, RouteTarget,
+    Annotations, Backoff, DeadLetterRoute, DeliverySpec, DeploymentSpec, Exchange, ExchangeKind,
+    ExchangeRef, FailureAction, ForeignName, ModuleLimits, RecordConditions, RouteTarget, Update,
+    World,
 };
 use logmill_service::QueueDeclaration;
 
@@ -21,14 +22,14 @@ use crate::limits::EXPIRY_MS_MAX;
 use crate::message::readable;
 use crate::properties::{as_bytes, as_integer};
 
-/// The prefix of the config entries and labels that record a declaration.
+/// The prefix of the annotations that record a declaration.
 pub(crate) const PREFIX: &str = "amqp.";
-/// The entry with the client's name for a queue or exchange.
-pub(crate) const NAME: &str = DeploymentSpec::QUEUE_DECLARED_NAME;
-const DURABLE: &str = DeploymentSpec::QUEUE_DECLARED_DURABLE;
-/// The entry of a quorum queue. It lacks the prefix, since a redeclaration need not repeat it.
+/// The annotation with the client's name for a queue.
+const NAME: &str = "amqp.name";
+const DURABLE: &str = "amqp.durable";
+/// The annotation of a quorum queue. It lacks the prefix, since a redeclaration need not repeat it.
 pub(crate) const QUORUM: &str = "amqp-quorum";
-/// The entry with a queue's `x-consumer-timeout`. As in RabbitMQ 3.13, a redeclaration need not repeat it.
+/// The annotation with a queue's `x-consumer-timeout`. As in RabbitMQ 3.13, a redeclaration need not repeat it.
 const CONSUMER_TIMEOUT: &str = "amqp-consumer-timeout-ms";
 /// The name prefixes of RabbitMQ's queue arguments.
 const QUEUE_ARGUMENTS: [&str; 16] = [
@@ -57,62 +58,34 @@ const CONSUMER_TIMEOUT_MS_MIN: u64 = 1000;
 /// The limit counts redeliveries, so it omits the first attempt.
 const DELIVERY_LIMIT_MAX: u32 = DeliverySpec::ATTEMPTS_MAX - 1;
 
-/// The type of an exchange.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ExchangeType {
-    Direct,
-    Fanout,
-    Topic,
-    Headers,
+/// The type that a client declares. As in RabbitMQ, an invalid one closes the connection; that of a
+/// plugin closes only the channel.
+pub(crate) fn exchange_kind(name: &str) -> Result<ExchangeKind> {
+    let unknown = || format!("unknown exchange type '{name}'");
+    match name.parse().ok() {
+        Some(kind) => Ok(kind),
+        None if name.starts_with("x-") => Err(Code::PreconditionFailed
+            .error(format!("{}; Logmill supports direct, fanout, topic and headers", unknown()))),
+        None => Err(Code::CommandInvalid.error(unknown())),
+    }
 }
 
-impl ExchangeType {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Direct => "direct",
-            Self::Fanout => "fanout",
-            Self::Topic => "topic",
-            Self::Headers => "headers",
-        }
+/// The conditions of a binding from an exchange of this type.
+pub(crate) fn conditions(
+    kind: ExchangeKind,
+    key: &str,
+    arguments: &FieldTable,
+) -> Result<RecordConditions> {
+    let mut conditions = RecordConditions::default();
+    let has_wildcard = key.split('.').any(|word| matches!(word, "*" | "#"));
+    match kind {
+        ExchangeKind::Fanout => {}
+        ExchangeKind::Topic if key == "#" => {}
+        ExchangeKind::Topic if has_wildcard => conditions.pattern = Some(key.to_owned()),
+        ExchangeKind::Direct | ExchangeKind::Topic => conditions.key = Some(key.to_owned()),
+        ExchangeKind::Headers => conditions.expression = headers_expression(arguments)?,
     }
-
-    pub(crate) fn parse(name: &str) -> Option<Self> {
-        let all = [Self::Direct, Self::Fanout, Self::Topic, Self::Headers];
-        all.into_iter().find(|kind| kind.name() == name)
-    }
-
-    /// The type that a client declares. As in RabbitMQ, an invalid one closes the connection; that of a
-    /// plugin closes only the channel.
-    pub(crate) fn declared(name: &str) -> Result<Self> {
-        let unknown = || format!("unknown exchange type '{name}'");
-        match Self::parse(name) {
-            Some(kind) => Ok(kind),
-            None if name.starts_with("x-") => Err(Code::PreconditionFailed.error(format!(
-                "{}; Logmill supports direct, fanout, topic and headers",
-                unknown()
-            ))),
-            None => Err(Code::CommandInvalid.error(unknown())),
-        }
-    }
-
-    /// The type of an exchange that every virtual host has.
-    pub(crate) fn from_predeclared_name(exchange: &str) -> Option<Self> {
-        ForeignName::predeclared_type(exchange).and_then(Self::parse)
-    }
-
-    /// The conditions of a binding from an exchange of this type.
-    pub(crate) fn conditions(self, key: &str, arguments: &FieldTable) -> Result<RecordConditions> {
-        let mut conditions = RecordConditions::default();
-        let has_wildcard = key.split('.').any(|word| matches!(word, "*" | "#"));
-        match self {
-            Self::Fanout => {}
-            Self::Topic if key == "#" => {}
-            Self::Topic if has_wildcard => conditions.pattern = Some(key.to_owned()),
-            Self::Direct | Self::Topic => conditions.key = Some(key.to_owned()),
-            Self::Headers => conditions.expression = headers_expression(arguments)?,
-        }
-        Ok(conditions)
-    }
+    Ok(conditions)
 }
 
 /// The CEL expression of a headers binding; None if it matches every message. Plain header conditions cannot
@@ -219,9 +192,9 @@ fn consumer_timeout_from_ms(ms: u64) -> Duration {
     Duration::from_millis(ms.clamp(CONSUMER_TIMEOUT_MS_MIN, EXPIRY_MS_MAX))
 }
 
-/// How long a delivery of the queue with this config may be unacknowledged.
-pub(crate) fn queue_consumer_timeout(config: &[(String, String)]) -> Option<Duration> {
-    find(config, CONSUMER_TIMEOUT)?.parse().ok().map(consumer_timeout_from_ms)
+/// How long a delivery of the queue with these annotations may be unacknowledged.
+pub(crate) fn queue_consumer_timeout(annotations: &Annotations) -> Option<Duration> {
+    annotations.get(CONSUMER_TIMEOUT)?.parse().ok().map(consumer_timeout_from_ms)
 }
 
 /// Checks the arguments of a consumer, and returns its timeout, which replaces that of its queue.
@@ -250,15 +223,16 @@ pub(crate) fn queue_declaration(
 ) -> Result<QueueDeclaration> {
     check_name("the name of a queue", name)?;
     let mut queue = QueueDeclaration::new(ForeignName::Queue(name).deployment(namespace));
-    queue.is_held = declare.exclusive;
-    queue.auto_delete = declare.auto_delete;
-    let mut config = vec![
-        (NAME.to_owned(), name.to_owned()),
-        (DURABLE.to_owned(), (declare.durable && !declare.exclusive).to_string()),
-    ];
-    if declare.auto_delete {
-        config.push((format!("{PREFIX}auto_delete"), "true".to_owned()));
-    }
+    let is_durable = declare.durable && !declare.exclusive;
+    queue.is_exclusive = declare.exclusive;
+    let patch = &mut queue.patch;
+    patch.auto_delete = Some(declare.auto_delete);
+    // As in RabbitMQ, a durable queue forgets its consumers in a restart, and so keeps its records.
+    patch.survives_restart = Some(declare.auto_delete && is_durable);
+    let mut annotate =
+        |name: &str, value: String| patch.annotations.insert(name.to_owned(), Some(value));
+    annotate(NAME, name.to_owned());
+    annotate(DURABLE, is_durable.to_string());
     let mut max_attempts = DeliverySpec::UNLIMITED_ATTEMPTS;
     let mut exchange = None;
     let mut key = None;
@@ -266,12 +240,11 @@ pub(crate) fn queue_declaration(
         let argument = argument.as_str();
         match argument {
             "x-message-ttl" => {
-                let ms = number(argument, value, 0..=EXPIRY_MS_MAX)?.to_string();
-                config.push((DeploymentSpec::QUEUE_TTL.to_owned(), ms));
+                patch.ttl_ms = Some(Update::Set(number(argument, value, 0..=EXPIRY_MS_MAX)?));
             }
             "x-expires" => {
                 let ms = number(argument, value, 1..=EXPIRY_MS_MAX)?;
-                queue.expires_ms = Some(ms.max(EXPIRES_MS_MIN));
+                patch.expires_ms = Some(Update::Set(ms.max(EXPIRES_MS_MIN)));
             }
             "x-delivery-limit" => {
                 let limit = number(argument, value, 0..=DELIVERY_LIMIT_MAX)?;
@@ -279,12 +252,12 @@ pub(crate) fn queue_declaration(
             }
             "x-consumer-timeout" => {
                 let ms = number(argument, value, 0..=u64::MAX)?.to_string();
-                config.push((CONSUMER_TIMEOUT.to_owned(), ms));
+                annotate(CONSUMER_TIMEOUT, ms);
             }
             "x-dead-letter-exchange" => exchange = Some(text(argument, value)?),
             "x-dead-letter-routing-key" => key = Some(text(argument, value)?),
             "x-queue-type" if text(argument, value)? == "quorum" => {
-                config.push((QUORUM.to_owned(), "true".to_owned()));
+                annotate(QUORUM, "true".to_owned());
             }
             _ => check_without_effect(argument, value)?,
         }
@@ -293,17 +266,16 @@ pub(crate) fn queue_declaration(
         (Some(exchange), key) => {
             check_name("the name of an exchange", exchange)?;
             check_name("a routing key", key.unwrap_or_default())?;
-            config
-                .extend(DeadLetterRoute::for_exchange(namespace, name, exchange, key).to_config());
+            let route = DeadLetterRoute::for_exchange(namespace, name, exchange, key);
+            patch.route = Some(Update::Set(route.into()));
         }
-        (None, None) => queue.patch.on_failure = Some(FailureAction::Drop),
+        (None, None) => patch.on_failure = Some(FailureAction::Drop),
         (None, Some(_)) => {
             return Err(invalid("x-dead-letter-routing-key", "used with x-dead-letter-exchange"));
         }
     }
-    queue.patch.config = Some(config);
-    queue.patch.max_attempts = Some(max_attempts);
-    queue.patch.backoff = Some(Backoff::Fixed(0));
+    patch.max_attempts = Some(max_attempts);
+    patch.backoff = Some(Backoff::Fixed(0));
     Ok(queue)
 }
 
@@ -337,113 +309,99 @@ fn check_without_effect(name: &str, value: &AMQPValue) -> Result<()> {
     Err(invalid(name, &allowed.join(" or ")))
 }
 
-/// The settings of a queue that a redeclaration must repeat. The `x-` arguments are derived
-/// from the settings that implement them, because other interfaces can change those.
-#[derive(Debug, Clone)]
-pub(crate) struct QueueArguments {
-    config: Vec<(String, String)>,
-    max_attempts: Option<u32>,
-    expires_ms: Option<u64>,
+/// The settings of a new queue with this declaration.
+pub(crate) fn declared_settings(queue: &QueueDeclaration) -> DeploymentSpec {
+    let mut settings = DeploymentSpec::new(&queue.name, World::Queue);
+    let applied = queue.patch.apply(&queue.name, &mut settings, &mut ModuleLimits::default());
+    applied.expect("a declaration has only settings of a queue");
+    settings
 }
 
-impl QueueArguments {
-    pub(crate) fn from_declaration(queue: &QueueDeclaration) -> Self {
-        Self {
-            config: queue.patch.config.clone().unwrap_or_default(),
-            max_attempts: queue.patch.max_attempts,
-            expires_ms: queue.expires_ms,
-        }
-    }
-
-    pub(crate) fn from_settings(settings: &DeploymentSpec) -> Self {
-        Self {
-            config: settings.config.clone(),
-            max_attempts: settings.delivery().map(|delivery| delivery.max_attempts),
-            expires_ms: settings.queue_lifetime().expires_ms,
-        }
-    }
-
-    /// Compares this redeclaration of `resource` with the queue. If that was not created over AMQP, the
-    /// declaration may omit arguments.
-    pub(crate) fn check(&self, resource: &str, namespace: &str, current: &Self) -> Result<()> {
-        let route = self.route();
-        let exchange = route.as_ref().map(DeadLetterRoute::target_name);
-        let received = self.entries(namespace, exchange);
-        let mut current = current.entries(namespace, exchange);
-        if find(&current, NAME).is_none() {
-            current.retain(|(key, _)| find(&received, key).is_some());
-        }
-        check_equivalent(resource, &received, &current)
-    }
-
-    fn route(&self) -> Option<DeadLetterRoute> {
-        // A deploy rejects invalid entries.
-        DeadLetterRoute::from_config(&self.config).ok().flatten()
-    }
-
-    /// `exchange` is the dead-letter exchange that the client expects.
-    fn entries(&self, namespace: &str, exchange: Option<&str>) -> Vec<(String, String)> {
-        let route = self.route();
-        let attempts = self.max_attempts.filter(|max| *max != DeliverySpec::UNLIMITED_ATTEMPTS);
-        let derived = [
-            ("x-message-ttl", find(&self.config, DeploymentSpec::QUEUE_TTL).map(str::to_owned)),
-            ("x-expires", self.expires_ms.map(|ms| ms.to_string())),
+/// Compares the redeclaration of a queue with its settings, which other interfaces can change. If the queue was not
+/// created over AMQP, the declaration may omit arguments, and have either value of `durable`.
+pub(crate) fn check_queue(
+    resource: &str,
+    namespace: &str,
+    received: &DeploymentSpec,
+    current: &DeploymentSpec,
+) -> Result<()> {
+    let is_foreign = !current.annotations.contains_key(NAME);
+    let exchange = received.dead_letter_route().map(DeadLetterRoute::target_name);
+    let arguments = |settings: &DeploymentSpec| {
+        let route = settings.dead_letter_route();
+        let lifetime = settings.queue_lifetime();
+        let attempts = settings.delivery().map(|delivery| delivery.max_attempts);
+        let attempts = attempts.filter(|max| *max != DeliverySpec::UNLIMITED_ATTEMPTS);
+        [
+            ("durable", settings.annotations.get(DURABLE).filter(|_| !is_foreign).cloned()),
+            ("auto_delete", lifetime.auto_delete.then(|| "true".to_owned())),
+            ("x-message-ttl", settings.queue_ttl_ms().map(|ms| ms.to_string())),
+            ("x-expires", lifetime.expires_ms.map(|ms| ms.to_string())),
             ("x-delivery-limit", attempts.map(|max| max.saturating_sub(1).to_string())),
             (
                 "x-dead-letter-exchange",
-                route.as_ref().map(|route| exchange_name(namespace, route, exchange)),
+                route.map(|route| exchange_name(namespace, route, exchange)),
             ),
-            ("x-dead-letter-routing-key", route.and_then(|route| route.key)),
-        ];
-        let derived = derived
-            .into_iter()
-            .filter_map(|(argument, value)| Some((format!("{PREFIX}{argument}"), value?)));
-        let recorded = self.config.iter().filter(|(key, _)| key.starts_with(PREFIX));
-        recorded.cloned().chain(derived).collect()
-    }
-}
-
-/// The name of the exchange that a route leads to, if that is the `expected` or the declared one. Otherwise a
-/// description of its target.
-fn exchange_name(namespace: &str, route: &DeadLetterRoute, expected: Option<&str>) -> String {
-    let is_target = |name: &&str| {
-        let is_native = namespace.is_empty()
-            && DeadLetterRoute::exchange_topics(name)
-                .is_some_and(|[_, plain]| route.target == RouteTarget::Topic(plain));
-        is_native || DeadLetterRoute::for_exchange(namespace, "", name, None).target == route.target
+            ("x-dead-letter-routing-key", route.and_then(|route| route.key.clone())),
+        ]
     };
-    match (expected.into_iter().chain([route.target_name()]).find(is_target), &route.target) {
-        (Some(name), _) => name.to_owned(),
-        (None, RouteTarget::Topic(topic)) => format!("topic {topic}"),
-        (None, RouteTarget::QueueByKey { namespace }) => format!("queues in {namespace:?}"),
-    }
+    let pairs = arguments(received).into_iter().zip(arguments(current));
+    check_equivalent(resource, pairs.filter(|((_, received), _)| !is_foreign || received.is_some()))
 }
 
-fn find<'a>(entries: &'a [(String, String)], key: &str) -> Option<&'a str> {
-    entries.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str())
-}
-
-/// Compares a redeclaration of `resource` with the recorded entries. A queue that was not created over AMQP
-/// has no such entries, and accepts either value of `durable`.
-pub(crate) fn check_equivalent(
+/// Compares the redeclaration of an exchange with its settings. A topic that lacks them matches none.
+pub(crate) fn check_exchange(
     resource: &str,
-    received: &[(String, String)],
-    current: &[(String, String)],
+    received: &Exchange,
+    current: Option<&Exchange>,
 ) -> Result<()> {
-    let is_foreign = find(current, NAME).is_none();
-    for (key, _) in received.iter().chain(current) {
-        let Some(argument) = key.strip_prefix(PREFIX) else { continue };
-        let values = [received, current].map(|entries| find(entries, key));
-        let is_exempt = is_foreign && matches!(key.as_str(), NAME | DURABLE);
-        if values[0] != values[1] && !is_exempt {
-            let [received, current] = values
-                .map(|value| value.map_or_else(|| "none".to_owned(), |value| format!("'{value}'")));
-            return Err(Code::PreconditionFailed.error(format!(
-                "inequivalent arg '{argument}' for {resource}: received {received} but current is {current}"
-            )));
+    let arguments = |exchange: Option<&Exchange>| {
+        [
+            ("type", exchange.map(|found| found.kind.to_string())),
+            ("durable", exchange.map(|found| found.durable.to_string())),
+            ("auto_delete", exchange.map(|found| found.auto_delete.to_string())),
+            ("internal", exchange.map(|found| found.internal.to_string())),
+            ("alternate-exchange", exchange.and_then(|found| Some(found.alternate.clone()?.name))),
+        ]
+    };
+    check_equivalent(resource, arguments(Some(received)).into_iter().zip(arguments(current)))
+}
+
+/// The name of the exchange in this namespace that a route leads to, or else a description of its target. A topic
+/// counts as the `expected` exchange if it can be that.
+fn exchange_name(namespace: &str, route: &DeadLetterRoute, expected: Option<&str>) -> String {
+    match &route.target {
+        RouteTarget::Topic(topic) => expected
+            .filter(|name| ExchangeRef::new(namespace, name).candidates().any(|own| own == *topic))
+            .map_or_else(|| format!("topic {topic}"), str::to_owned),
+        RouteTarget::Exchange(ExchangeRef { namespace: other, .. })
+        | RouteTarget::QueueByKey { namespace: other }
+            if other != namespace =>
+        {
+            format!("{} in {other:?}", route.target_name())
         }
+        _ => route.target_name().to_owned(),
     }
-    Ok(())
+}
+
+/// The name and the value of an argument.
+type Argument = (&'static str, Option<String>);
+
+/// Rejects the first received argument that differs from the current one.
+fn check_equivalent(
+    resource: &str,
+    mut pairs: impl Iterator<Item = (Argument, Argument)>,
+) -> Result<()> {
+    let Some(((argument, received), (_, current))) =
+        pairs.find(|(received, current)| received != current)
+    else {
+        return Ok(());
+    };
+    let [received, current] = [received, current]
+        .map(|value| value.map_or_else(|| "none".to_owned(), |value| format!("'{value}'")));
+    Err(Code::PreconditionFailed.error(format!(
+        "inequivalent arg '{argument}' for {resource}: received {received} but current is {current}"
+    )))
 }
 
 #[cfg(test)]
@@ -467,15 +425,15 @@ mod tests {
     #[test]
     fn a_predeclared_exchange_has_a_type_and_a_predeclared_topic() {
         for (name, kind) in [
-            ("amq.direct", Some(ExchangeType::Direct)),
-            ("amq.fanout", Some(ExchangeType::Fanout)),
-            ("amq.headers", Some(ExchangeType::Headers)),
-            ("amq.match", Some(ExchangeType::Headers)),
-            ("amq.topic", Some(ExchangeType::Topic)),
+            ("amq.direct", Some(ExchangeKind::Direct)),
+            ("amq.fanout", Some(ExchangeKind::Fanout)),
+            ("amq.headers", Some(ExchangeKind::Headers)),
+            ("amq.match", Some(ExchangeKind::Headers)),
+            ("amq.topic", Some(ExchangeKind::Topic)),
             ("amq.other", None),
             ("topic", None),
         ] {
-            assert_eq!(ExchangeType::from_predeclared_name(name), kind, "{name}");
+            assert_eq!(ForeignName::predeclared_type(name), kind, "{name}");
             for namespace in ["", "eu"] {
                 let topic = ForeignName::Exchange(name).topic(namespace);
                 assert_eq!(ForeignName::is_predeclared(&topic), kind.is_some(), "{topic}");
@@ -485,10 +443,10 @@ mod tests {
 
     #[test]
     fn wildcards_are_literal_in_a_direct_exchange() {
-        let conditions = |kind: ExchangeType| kind.conditions("a.*", &table(&[])).unwrap();
-        assert_eq!(conditions(ExchangeType::Direct).key.as_deref(), Some("a.*"));
-        assert_eq!(conditions(ExchangeType::Topic).pattern.as_deref(), Some("a.*"));
-        assert_eq!(conditions(ExchangeType::Fanout), RecordConditions::default());
+        let conditions = |kind| conditions(kind, "a.*", &table(&[])).unwrap();
+        assert_eq!(conditions(ExchangeKind::Direct).key.as_deref(), Some("a.*"));
+        assert_eq!(conditions(ExchangeKind::Topic).pattern.as_deref(), Some("a.*"));
+        assert_eq!(conditions(ExchangeKind::Fanout), RecordConditions::default());
     }
 
     #[test]
@@ -563,26 +521,25 @@ mod tests {
         ] {
             let arguments = [("x-consumer-timeout", value)];
             let expected = ms.map(|ms| Some(Duration::from_millis(ms)));
-            let config = declare(&arguments).ok().and_then(|queue| queue.patch.config);
-            assert_eq!(config.as_deref().map(queue_consumer_timeout), expected, "{arguments:?}");
+            let annotations =
+                declare(&arguments).ok().map(|queue| declared_settings(&queue).annotations);
+            assert_eq!(annotations.as_ref().map(queue_consumer_timeout), expected, "{arguments:?}");
             assert_eq!(consumer_timeout(&table(&arguments)).ok(), expected, "{arguments:?}");
         }
     }
 
     #[test]
     fn a_redeclaration_must_repeat_the_arguments() {
-        let config = |arguments: &[(&str, AMQPValue)]| {
-            QueueArguments::from_declaration(&declare(arguments).unwrap())
-        };
+        let config =
+            |arguments: &[(&str, AMQPValue)]| declared_settings(&declare(arguments).unwrap());
         let plain = config(&[]);
         let ttl = config(&[("x-message-ttl", AMQPValue::LongInt(5))]);
         let wide = config(&[("x-message-ttl", AMQPValue::LongLongInt(5))]);
-        let foreign =
-            QueueArguments { config: Vec::new(), max_attempts: Some(5), expires_ms: None };
-        assert_eq!(ttl.check("q", "", &wide), Ok(()));
-        assert!(plain.check("q", "", &ttl).is_err());
-        assert!(ttl.check("q", "", &plain).is_err());
-        assert_eq!(plain.check("q", "", &foreign), Ok(()));
-        assert!(ttl.check("q", "", &foreign).is_err());
+        let foreign = DeploymentSpec::new(&"q".parse().unwrap(), World::Queue);
+        assert_eq!(check_queue("q", "", &ttl, &wide), Ok(()));
+        assert!(check_queue("q", "", &plain, &ttl).is_err());
+        assert!(check_queue("q", "", &ttl, &plain).is_err());
+        assert_eq!(check_queue("q", "", &plain, &foreign), Ok(()));
+        assert!(check_queue("q", "", &ttl, &foreign).is_err());
     }
 }

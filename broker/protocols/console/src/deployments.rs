@@ -7,7 +7,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
-use logmill_model::{DeliverySpec, DeploymentKind, DeploymentName, TopicName, World};
+use logmill_model::{DeliverySpec, DeploymentKind, DeploymentName, OnFailure, QueueSpec, World};
 use logmill_wire::{
     DeploymentDescription, DeploymentStatus, ErrorCode, LaneState, ModuleLogLine,
     VersionDescription, ops,
@@ -154,14 +154,18 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
             "configuration",
             joined(settings.config.iter().map(|(k, v)| format!("{k}={v}")).collect()),
         ),
+        (
+            "annotations",
+            joined(settings.annotations.iter().map(|(k, v)| format!("{k}={v}")).collect()),
+        ),
     ];
     if let Some(delivery) = settings.delivery() {
         let attempts = DeliverySpec::format_attempts(delivery.max_attempts);
-        let none = match settings.drops_failed() {
-            true => "none, failed records are dropped",
-            false => "none, failed records are routed",
+        let dlq = match &delivery.on_failure {
+            OnFailure::DeadLetter { dlq } => dlq.as_str(),
+            OnFailure::Route { route } => &format!("none, failed records are routed to {route}"),
+            OnFailure::Drop => "none, failed records are dropped",
         };
-        let dlq = settings.dlq().map_or(none, TopicName::as_str);
         all.extend([
             ("attempts", format!("{attempts}, backoff {:#}", delivery.backoff)),
             ("order", delivery.order.to_string()),
@@ -185,9 +189,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
             ("timers", stream.timers.to_string()),
         ]);
     }
-    if let DeploymentKind::Queue { lease_ms, .. } = &settings.kind {
-        all.push(("lease", text::duration(lease_ms)));
-    }
+    all.extend(settings.queue().into_iter().flat_map(QueueSpec::summary));
     if let DeploymentKind::Binding { conditions, .. } = &settings.kind {
         all.push(("copies", conditions.to_string()));
     }

@@ -156,8 +156,7 @@ impl Delivery {
         {
             self.healthy_retry_policy = Some(Retry::nearest(actual.max_attempts, &actual.backoff));
         }
-        let rate = settings.config_entry(DeploymentSpec::WEBHOOK_RATE);
-        let rate: Option<NonZeroU32> = rate.and_then(|text| text.parse().ok());
+        let rate = settings.webhook().and_then(|target| target.requests_per_second);
         if rate != self.requests_per_second() {
             self.throttle_policy = rate.map(|max| Throttle { max_receives_per_second: Some(max) });
         }

@@ -8,7 +8,7 @@ pub(crate) mod topics;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use logmill_model::{Right, SnsSubscriber, Timestamp, TopicName};
+use logmill_model::{Right, Timestamp, TopicName};
 use logmill_service::{Binding, Topology, random_token, unless_missing};
 use logmill_sqs::Client;
 
@@ -95,7 +95,7 @@ impl<'a> Context<'a> {
     /// None unless the binding is a subscription. An expired one counts as missing until the engine deletes it.
     fn read_subscription(&self, region: &str, binding: &Binding) -> Option<Subscription> {
         Subscription::from_binding(region, binding)
-            .filter(|_| !SnsSubscriber::has_expired(&binding.config, self.now()))
+            .filter(|found| !found.endpoint.has_expired(self.now()))
     }
 }
 

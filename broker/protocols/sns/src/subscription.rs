@@ -1,4 +1,4 @@
-//! SNS subscriptions. Each is stored as a binding, with its other settings in the binding's config. Pure.
+//! SNS subscriptions. Each is stored as a binding. Pure.
 //!
 //! The binding of a queue subscription copies to the queue's topic. The binding of an HTTP subscription copies to
 //! a dedicated topic, which a webhook reads. It copies nothing until the subscription is confirmed.
@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 
 use logmill_model::{
     DeploymentName, DeploymentPatch, DeploymentSpec, FilterPolicyScope, Order, RecordConditions,
-    SecretHeader, SnsProtocol, SnsSubscriber, Timestamp, TopicName, WebhookSettings,
+    SecretHeader, SnsEndpoint, SnsProtocol, SnsSubscriber, SnsSubscription, SnsWebhook,
+    SubscriptionState, TopicName, WebhookSettings,
 };
 use logmill_service::{Binding, check_filter_policy};
 use logmill_sqs::{ACCOUNT, is_fifo};
 use logmill_wire::DeployRequest;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::Value;
 use subtle::ConstantTimeEq as _;
 
@@ -22,23 +23,14 @@ use crate::delivery_policy::{Delivery, TopicDelivery};
 use crate::endpoint::{authorization, masked, without_credentials};
 use crate::form::{is_empty_object, parse_bool};
 
-/// The entry of a binding's configuration with its [`Stored`] settings, as JSON.
-const STORED: &str = DeploymentSpec::BINDING_SNS_SUBSCRIPTION;
+/// The prefix of the annotations that hold attributes as clients see them.
+const PREFIX: &str = "sns.";
+const PRINCIPAL: &str = "SubscriptionPrincipal";
 const RAW: &str = "RawMessageDelivery";
 const FILTER_POLICY: &str = "FilterPolicy";
 const FILTER_SCOPE: &str = "FilterPolicyScope";
 pub(crate) const REDRIVE: &str = "RedrivePolicy";
 const DELIVERY: &str = "DeliveryPolicy";
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum State {
-    #[default]
-    Confirmed,
-    Pending,
-    /// Its endpoint has unsubscribed through the link in a message, and can undo that.
-    Deleted,
-}
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Subscription {
@@ -51,7 +43,9 @@ pub(crate) struct Subscription {
     /// The topic of the queue in its redrive policy.
     pub(crate) dead_letters: Option<TopicName>,
     pub(crate) attributes: Attributes,
-    pub(crate) stored: Stored,
+    pub(crate) endpoint: SnsEndpoint,
+    /// The name of the token that created it.
+    pub(crate) principal: String,
 }
 
 /// The attributes that a client can set.
@@ -62,40 +56,6 @@ pub(crate) struct Attributes {
     filter_scope: FilterPolicyScope,
     redrive_policy: Option<String>,
     delivery: Option<Delivery>,
-}
-
-/// The settings of a subscription that have no counterpart in a binding.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Stored {
-    /// Its queue's ARN or its URL. The password is masked if there are `credentials`.
-    pub(crate) endpoint: String,
-    /// The encrypted `authorization` header of a URL with a password.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) credentials: Option<SecretHeader>,
-    /// The name of the token that created it.
-    pub(crate) principal: String,
-    pub(crate) state: State,
-    /// The secret part of the token that confirms it.
-    pub(crate) secret: String,
-    /// When the last confirmation was sent to its endpoint. [`SnsSubscriber::has_expired`] reads it with the state.
-    #[serde(rename = "asked_ts", skip_serializing_if = "Option::is_none")]
-    pub(crate) confirmation_requested_ts: Option<Timestamp>,
-    /// Whether only a signed request can unsubscribe it.
-    pub(crate) is_authenticated: bool,
-    /// The URL of the SNS API, for the links in its messages.
-    pub(crate) api_url: String,
-    /// Whether its endpoint may have a private address.
-    pub(crate) allow_private: bool,
-}
-
-/// The JSON of the entry [`STORED`].
-#[derive(Serialize, Deserialize)]
-struct Entry {
-    settings: Stored,
-    redrive_policy: Option<String>,
-    delivery: Option<Delivery>,
-    dead_letters: Option<TopicName>,
 }
 
 #[derive(Deserialize)]
@@ -181,69 +141,60 @@ impl Attributes {
 impl Subscription {
     /// Reads a binding for a client in this region. None if it is not a subscription.
     pub(crate) fn from_binding(region: &str, binding: &Binding) -> Option<Self> {
-        let entry =
-            |name: &str| binding.config.iter().find(|(key, _)| key == name).map(|(_, value)| value);
-        let subscriber = SnsSubscriber::parse(entry(DeploymentSpec::BINDING_MARK)?)?;
-        if !subscriber.has_binding(&binding.name, &binding.source, &binding.destination) {
-            return None;
-        }
-        let Entry { settings, redrive_policy, delivery, dead_letters } =
-            serde_json::from_str(entry(STORED)?).ok()?;
+        let SnsSubscription { subscriber, dead_letters, endpoint, .. } =
+            *binding.subscription.clone()?;
+        let annotation = |name: &str| binding.annotations.get(&format!("{PREFIX}{name}")).cloned();
         let topic = TopicArn::new(region, subscriber.topic_name()).ok()?;
         Some(Self {
             arn: SubscriptionArn { topic, id: subscriber.id },
             region: TopicArn::parse("TopicArn", &subscriber.topic_arn).ok()?.region,
             protocol: subscriber.protocol,
             destination: binding.destination.clone(),
-            dead_letters,
+            dead_letters: dead_letters.or_else(|| binding.fallback.clone()),
             attributes: Attributes {
                 is_raw: subscriber.is_raw,
                 filter_policy: binding.conditions.filter_policy.clone(),
                 filter_scope: binding.conditions.filter_policy_scope,
-                redrive_policy,
-                delivery,
+                redrive_policy: annotation(REDRIVE),
+                delivery: annotation(DELIVERY).and_then(|json| serde_json::from_str(&json).ok()),
             },
-            stored: settings,
+            endpoint,
+            principal: annotation(PRINCIPAL).unwrap_or_default(),
         })
     }
 
     pub(crate) fn to_binding(&self) -> Binding {
-        let entry = Entry {
-            settings: self.stored.clone(),
-            redrive_policy: self.attributes.redrive_policy.clone(),
-            delivery: self.attributes.delivery.clone(),
-            dead_letters: self.dead_letters.clone(),
-        };
-        let mut config = vec![
-            (DeploymentSpec::BINDING_MARK.to_owned(), self.subscriber().to_string()),
-            (STORED.to_owned(), serde_json::json!(entry).to_string()),
+        let annotations = [
+            (PRINCIPAL, Some(self.principal.clone())),
+            (REDRIVE, self.attributes.redrive_policy.clone()),
+            (
+                DELIVERY,
+                self.attributes
+                    .delivery
+                    .as_ref()
+                    .map(|policy| serde_json::json!(policy).to_string()),
+            ),
         ];
-        if self.is_queue() {
-            let fallback = self.dead_letters.as_ref().map(ToString::to_string).unwrap_or_default();
-            config.push((DeploymentSpec::BINDING_WITHOUT_QUEUE.to_owned(), fallback));
-            let outputs = [
-                (Some(&self.destination), self.queue()),
-                (self.dead_letters.as_ref(), self.attributes.dead_letter_queue()),
-            ];
-            let pairs: Vec<String> = outputs
-                .into_iter()
-                .filter_map(|(topic, queue)| Some(format!("{}={}", topic?, queue.ok().flatten()?)))
-                .collect();
-            config.push((DeploymentSpec::BINDING_QUEUES.to_owned(), pairs.join(" ")));
-        }
+        let annotations = annotations
+            .into_iter()
+            .filter_map(|(name, value)| Some((format!("{PREFIX}{name}"), value?)));
+        let queues = [self.queue(), self.attributes.dead_letter_queue()].into_iter();
+        let subscription = SnsSubscription {
+            subscriber: self.subscriber(),
+            queues: queues.map_while(|queue| queue.ok().flatten()).collect(),
+            dead_letters: self.dead_letters.clone().filter(|_| !self.is_queue()),
+            endpoint: self.endpoint.clone(),
+        };
         let conditions = RecordConditions {
-            expression: (self.stored.state != State::Confirmed).then(|| "false".to_owned()),
             filter_policy: self.attributes.filter_policy.clone(),
             filter_policy_scope: self.attributes.filter_scope,
             ..RecordConditions::default()
         };
         Binding {
-            name: self.arn.binding(),
-            source: self.arn.topic.topic(),
-            destination: self.destination.clone(),
             conditions,
-            takes_unrouted: false,
-            config,
+            fallback: self.dead_letters.clone().filter(|_| self.is_queue()),
+            annotations: annotations.collect(),
+            ..Binding::for_subscription(subscription, self.destination.clone())
         }
     }
 
@@ -256,29 +207,23 @@ impl Subscription {
         let delivery = defaults.apply_to(self.attributes.delivery.as_ref());
         let (max_attempts, backoff) = delivery.retries()?;
         let subscriber = self.subscriber();
-        let name = subscriber.webhook(&self.destination);
-        let mut config = vec![
-            (DeploymentSpec::WEBHOOK_SNS_SUBSCRIBER.to_owned(), subscriber.to_string()),
-            (DeploymentSpec::WEBHOOK_SNS_URL.to_owned(), self.stored.api_url.clone()),
-        ];
-        if let Some(rate) = delivery.requests_per_second() {
-            config.push((DeploymentSpec::WEBHOOK_RATE.to_owned(), rate.to_string()));
-        }
+        let name = subscriber.webhook();
         let mut headers = vec![("content-type".to_owned(), delivery.content_type().to_owned())];
-        if self.stored.credentials.is_none() {
-            let plain = authorization(&self.stored.endpoint);
+        if self.endpoint.credentials.is_none() {
+            let plain = authorization(&self.endpoint.address);
             headers.extend(plain.map(|value| ("authorization".to_owned(), value)));
         }
         let target = WebhookSettings {
-            url: without_credentials(&self.stored.endpoint),
-            allow_private: self.stored.allow_private,
+            url: without_credentials(&self.endpoint.address),
+            allow_private: self.endpoint.allow_private,
             headers,
             secret_headers: credentials.into_iter().collect(),
+            requests_per_second: delivery.requests_per_second(),
+            sns: Some(SnsWebhook { subscriber, api_url: self.endpoint.api_url.clone() }.into()),
             ..WebhookSettings::default()
         };
         let patch = DeploymentPatch {
             on: Some(vec![self.destination.clone()]),
-            config: Some(config),
             max_attempts: Some(max_attempts),
             backoff: Some(backoff),
             // The message groups of a standard topic imply no order.
@@ -305,12 +250,12 @@ impl Subscription {
 
     /// Its queue; None for a URL.
     pub(crate) fn queue(&self) -> Result<Option<DeploymentName>, Error> {
-        self.is_queue().then(|| parse_queue("Endpoint", &self.stored.endpoint)).transpose()
+        self.is_queue().then(|| parse_queue("Endpoint", &self.endpoint.address)).transpose()
     }
 
     /// The token that confirms it, which also identifies it.
     pub(crate) fn token(&self) -> String {
-        format!("{}{}", self.arn.id.replace('-', ""), self.stored.secret)
+        format!("{}{}", self.arn.id.replace('-', ""), self.endpoint.secret)
     }
 
     pub(crate) fn accepts(&self, token: &str) -> bool {
@@ -319,10 +264,10 @@ impl Subscription {
 
     /// The value of `SubscriptionArn` in list responses, which is a placeholder unless it is confirmed.
     pub(crate) fn listed_arn(&self) -> String {
-        match self.stored.state {
-            State::Confirmed => self.arn.to_string(),
-            State::Pending => "PendingConfirmation".to_owned(),
-            State::Deleted => "Deleted".to_owned(),
+        match self.endpoint.state {
+            SubscriptionState::Confirmed => self.arn.to_string(),
+            SubscriptionState::Pending => "PendingConfirmation".to_owned(),
+            SubscriptionState::Deleted => "Deleted".to_owned(),
         }
     }
 
@@ -337,12 +282,12 @@ impl Subscription {
     /// The URL of its `webhook`, if a native change has replaced the stored one.
     pub(crate) fn changed_url<'a>(&self, webhook: Option<&'a DeploymentSpec>) -> Option<&'a str> {
         let url = &webhook?.webhook()?.url;
-        (*url != without_credentials(&self.stored.endpoint)).then_some(url.as_str())
+        (*url != without_credentials(&self.endpoint.address)).then_some(url.as_str())
     }
 
     /// The endpoint in effect, as responses show it.
     pub(crate) fn shown_endpoint(&self, webhook: Option<&DeploymentSpec>) -> String {
-        masked(self.changed_url(webhook).unwrap_or(&self.stored.endpoint))
+        masked(self.changed_url(webhook).unwrap_or(&self.endpoint.address))
     }
 
     /// Its attributes and its complete delivery policy. The settings of its `webhook` take precedence over the
@@ -368,20 +313,20 @@ impl Subscription {
         defaults: &TopicDelivery,
         webhook: Option<&DeploymentSpec>,
     ) -> BTreeMap<String, String> {
-        let Self { arn, stored, .. } = self;
+        let Self { arn, endpoint, .. } = self;
         let (attributes, effective) = self.settings_in_effect(defaults, webhook);
         let all = [
             ("SubscriptionArn", Some(arn.to_string())),
             ("TopicArn", Some(arn.topic.to_string())),
             ("Owner", Some(ACCOUNT.to_owned())),
-            (
-                "SubscriptionPrincipal",
-                Some(format!("arn:aws:iam::{ACCOUNT}:user/{}", stored.principal)),
-            ),
+            (PRINCIPAL, Some(format!("arn:aws:iam::{ACCOUNT}:user/{}", self.principal))),
             ("Protocol", Some(self.protocol.to_string())),
             ("Endpoint", Some(self.shown_endpoint(webhook))),
-            ("PendingConfirmation", Some((stored.state != State::Confirmed).to_string())),
-            ("ConfirmationWasAuthenticated", Some(stored.is_authenticated.to_string())),
+            (
+                "PendingConfirmation",
+                Some((endpoint.state != SubscriptionState::Confirmed).to_string()),
+            ),
+            ("ConfirmationWasAuthenticated", Some(endpoint.is_authenticated.to_string())),
             (RAW, Some(attributes.is_raw.to_string())),
             (FILTER_POLICY, attributes.filter_policy.clone()),
             (
@@ -412,6 +357,8 @@ pub(crate) fn invalid_token() -> Error {
 
 #[cfg(test)]
 mod tests {
+    use logmill_model::Timestamp;
+
     use super::*;
 
     fn pending() -> Subscription {
@@ -422,8 +369,13 @@ mod tests {
             protocol: SnsProtocol::Http,
             destination: "unset".parse().unwrap(),
             dead_letters: None,
+            principal: String::new(),
             attributes: Attributes::default(),
-            stored: Stored { state: State::Pending, secret: "ab".to_owned(), ..Stored::default() },
+            endpoint: SnsEndpoint {
+                state: SubscriptionState::Pending,
+                secret: "ab".to_owned(),
+                ..SnsEndpoint::default()
+            },
         };
         subscription.destination = subscription.subscriber().webhook_topic();
         subscription
@@ -438,19 +390,15 @@ mod tests {
         let mut subscription = pending();
         subscription.attributes.set(&changes(FILTER_POLICY, r#"{"a": [1]}"#)).unwrap();
         let mut binding = subscription.to_binding();
-        assert_eq!(binding.conditions.expression.as_deref(), Some("false"));
-        let stored = r#"{"settings": {"state": "pending", "secret": "ab"}}"#;
-        assert_eq!(Subscription::from_binding("r", &binding).as_ref(), Some(&subscription));
-        binding.config[1].1 = stored.to_owned();
         assert_eq!(Subscription::from_binding("r", &binding), Some(subscription));
-        binding.destination = "victim".parse().unwrap();
+        binding.subscription = None;
         assert_eq!(Subscription::from_binding("r", &binding), None);
     }
 
     #[test]
     fn the_attributes_follow_a_native_change_of_the_webhook() {
         let mut subscription = pending();
-        subscription.stored.endpoint = "http://user:secret@old/".to_owned();
+        subscription.endpoint.address = "http://user:secret@old/".to_owned();
         let policy = r#"{"healthyRetryPolicy": {"numRetries": 1}}"#;
         subscription.attributes.set(&changes(DELIVERY, policy)).unwrap();
         let defaults = TopicDelivery::default();
@@ -482,22 +430,19 @@ mod tests {
     #[test]
     fn a_webhook_gets_a_plain_user_name_or_an_encrypted_password() {
         let target = |settings: &str| {
-            let mut binding = pending().to_binding();
-            binding.config[1].1 = format!(r#"{{"settings": {settings}}}"#);
-            let subscription = Subscription::from_binding("r", &binding).unwrap();
-            let credentials = subscription.stored.credentials.clone();
+            let subscription =
+                Subscription { endpoint: serde_json::from_str(settings).unwrap(), ..pending() };
+            let credentials = subscription.endpoint.credentials.clone();
             let request = subscription.to_webhook(&TopicDelivery::default(), credentials).unwrap();
-            let Some(logmill_model::BuiltIn::Webhook(target)) = request.patch.built_in else {
-                unreachable!("it deploys a webhook")
-            };
+            let target = request.patch.target.unwrap();
             assert_eq!(target.url, "http://h/");
             target
         };
-        let plain = target(r#"{"endpoint": "http://u@h/"}"#);
+        let plain = target(r#"{"address": "http://u@h/"}"#);
         assert_eq!(plain.headers[1], ("authorization".to_owned(), "Basic dTo=".to_owned()));
         assert!(plain.secret_headers.is_empty());
         let sealed = target(
-            r#"{"endpoint": "http://u:****@h/",
+            r#"{"address": "http://u:****@h/",
                 "credentials": {"name": "authorization", "value": {"key_id": "0a", "sealed": [1, 2]}}}"#,
         );
         assert_eq!(sealed.headers.len(), 1);
@@ -524,17 +469,17 @@ mod tests {
     #[test]
     fn an_unconfirmed_subscription_expires_after_two_days() {
         let mut subscription = pending();
-        subscription.stored.confirmation_requested_ts = Some(Timestamp(1));
-        let binding = subscription.to_binding();
-        assert!(binding.config[1].1.contains(r#""asked_ts":1"#));
+        subscription.endpoint.confirmation_requested_ts = Some(Timestamp(1));
         let deadline = Timestamp(1 + 48 * 3_600_000);
-        for (state, expires) in
-            [(State::Pending, true), (State::Deleted, true), (State::Confirmed, false)]
-        {
-            subscription.stored.state = state;
-            let config = subscription.to_binding().config;
-            assert_eq!(SnsSubscriber::has_expired(&config, deadline), expires);
-            assert!(!SnsSubscriber::has_expired(&config, deadline.minus_ms(1)));
+        for (state, expires) in [
+            (SubscriptionState::Pending, true),
+            (SubscriptionState::Deleted, true),
+            (SubscriptionState::Confirmed, false),
+        ] {
+            subscription.endpoint.state = state;
+            let endpoint = subscription.to_binding().subscription.unwrap().endpoint;
+            assert_eq!(endpoint.has_expired(deadline), expires);
+            assert!(!endpoint.has_expired(deadline.minus_ms(1)));
         }
     }
 

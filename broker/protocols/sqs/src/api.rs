@@ -36,7 +36,7 @@ pub struct Client {
 pub struct Api {
     moves: Arc<Moves>,
     attempts: parking_lot::Mutex<Attempts>,
-    /// Locked while a queue is changed, since that replaces all its attributes.
+    /// Locked by the requests that first check whether a queue exists, or count its tags.
     changes: Mutex<()>,
 }
 
@@ -69,9 +69,7 @@ impl Api {
     ) -> BoxFuture<'a, Result<Vec<u8>, Error>> {
         Box::pin(async move {
             let _change = match operation {
-                "CreateQueue" | "SetQueueAttributes" | "TagQueue" | "UntagQueue" => {
-                    Some(self.changes.lock().await)
-                }
+                "CreateQueue" | "TagQueue" => Some(self.changes.lock().await),
                 _ => None,
             };
             match operation {

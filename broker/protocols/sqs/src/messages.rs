@@ -13,8 +13,8 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use logmill_model::{
-    DeadLetter, Header, Idempotency, Offset, Record, RecordOrigin, SnsSubscriber, Timestamp,
-    as_uuid,
+    DeadLetter, DedupeScope, Header, Idempotency, Offset, Record, RecordOrigin, SnsSubscriber,
+    Timestamp, as_uuid,
 };
 use logmill_service::QueuedRecord;
 use ring::digest;
@@ -118,11 +118,13 @@ impl NewMessage {
         let id = id.or_else(content_hash).ok_or_else(|| {
             missing("MessageDeduplicationId is required unless the queue has ContentBasedDeduplication enabled")
         })?;
-        let scope = queue.settings.deduplicates_per_group().then_some(group.as_str());
+        let is_per_group =
+            queue.settings.queue().is_some_and(|queue| queue.dedupe_scope == DedupeScope::Key);
+        let scope = is_per_group.then_some(group.as_str());
         let id = Idempotency::key_in_queue(scope, &id);
         // The topic may still remember the keys of a deleted queue.
-        let id = match queue.attributes.predecessor_deleted_ts() {
-            Some(time) => format!("{id}{}{time}", Idempotency::AFTER),
+        let id = match queue.settings.queue().and_then(|queue| queue.predecessor_deleted_ts) {
+            Some(time) => format!("{id}{}{}", Idempotency::AFTER, time.0),
             None => id,
         };
         Ok((Some(group), Some(id)))

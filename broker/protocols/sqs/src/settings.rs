@@ -1,13 +1,13 @@
 //! SQS queue names, URLs and attributes.
 //!
-//! Attributes without a matching deployment setting are stored in the deployment's configuration,
+//! Attributes without a matching deployment setting are annotations of the deployment,
 //! prefixed with `sqs.`.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use logmill_model::{
-    DeliverySpec, DeploymentKind, DeploymentName, DeploymentSpec, Order, QueuePolicy, Timestamp,
+    DedupeScope, DeliverySpec, DeploymentName, DeploymentPatch, DeploymentSpec, Order, QueuePolicy,
     TopicName, TopicPolicy,
 };
 use logmill_service::Queue as Handle;
@@ -23,13 +23,14 @@ pub const FIFO: &str = ".fifo";
 pub const DEDUPE_WINDOW_MS: u64 = 5 * 60 * 1000;
 const PREFIX: &str = "sqs.";
 const TAG: &str = "tag.";
-const OWN_TOPIC: &str = "own-topic";
-const PREDECESSOR_DELETED: &str = "predecessor-deleted-ts";
 const TAGS_MAX: usize = 50;
 const VISIBILITY: &str = "VisibilityTimeout";
 pub(crate) const REDRIVE: &str = "RedrivePolicy";
 const DELAY: &str = "DelaySeconds";
 const REDRIVE_ALLOW: &str = "RedriveAllowPolicy";
+const MESSAGE_SIZE: &str = "MaximumMessageSize";
+const DEDUPE_SCOPE: &str = "DeduplicationScope";
+const PER_GROUP: &str = "messageGroup";
 const POLICY: &str = "Policy";
 pub(crate) const RETENTION: &str = "MessageRetentionPeriod";
 
@@ -39,7 +40,7 @@ const RETENTION_RANGE: RangeInclusive<u64> = 60..=1_209_600;
 /// Numeric attributes, with their range and default.
 const NUMBERS: [(&str, RangeInclusive<u64>, u64); 6] = [
     (DELAY, 0..=900, 0),
-    ("MaximumMessageSize", 1024..=1_048_576, 1_048_576),
+    (MESSAGE_SIZE, 1024..=1_048_576, 1_048_576),
     (RETENTION, RETENTION_RANGE, 345_600),
     ("ReceiveMessageWaitTimeSeconds", 0..=20, 0),
     (VISIBILITY, 0..=43_200, 30),
@@ -48,7 +49,7 @@ const NUMBERS: [(&str, RangeInclusive<u64>, u64); 6] = [
 /// Enumerated attributes. The first value is the default.
 const CHOICES: [(&str, &[&str]); 3] = [
     ("ContentBasedDeduplication", &["false", "true"]),
-    ("DeduplicationScope", &["queue", "messageGroup"]),
+    (DEDUPE_SCOPE, &["queue", PER_GROUP]),
     ("FifoThroughputLimit", &["perQueue", "perMessageGroupId"]),
 ];
 
@@ -89,13 +90,6 @@ impl Queue {
         self.settings.on.first().ok_or_else(missing)
     }
 
-    /// Returns the topic that was created with the queue, if it still exists.
-    pub(crate) fn own_topic(&self, handle: &Handle) -> Option<TopicName> {
-        let topic: TopicName = self.name.as_str().parse().ok()?;
-        let id: u64 = self.attributes.text(OWN_TOPIC)?.parse().ok()?;
-        (id == handle.topic_id(topic.as_str())).then_some(topic)
-    }
-
     /// Makes the redrive policy name the queue that gets the dead letters, or removes it if there is none. The
     /// result depends on the caller's rights, so it must not be stored.
     pub(crate) fn resolve_redrive_policy(&mut self, handle: &Handle, region: &str) {
@@ -125,31 +119,11 @@ impl Queue {
     /// Adds the delay of a standard queue's deployment, which follows that of `SendMessage`. The result must not
     /// be stored.
     pub(crate) fn resolve_delay(&mut self) {
-        let seconds = self.settings.queue_delay_ms().div_ceil(1000);
+        let seconds = self.settings.queue().map_or(0, |queue| queue.delay_ms.div_ceil(1000));
         if !self.is_fifo() && seconds > 0 {
             let total = self.attributes.number(DELAY).saturating_add(seconds);
             self.attributes.0.insert(DELAY.to_owned(), total.to_string());
         }
-    }
-
-    /// Validates and sets an attribute. A new `DelaySeconds` also replaces the delay of the deployment, which is
-    /// part of the reported value.
-    pub(crate) fn set_attribute(&mut self, name: &str, value: &str) -> Result<(), Error> {
-        self.attributes.set(&self.name, name, value)?;
-        if name == DELAY {
-            self.settings.config.retain(|(key, _)| key != DeploymentSpec::QUEUE_DELAY);
-        }
-        Ok(())
-    }
-
-    /// Returns the configuration entries that a deploy of its attributes must keep.
-    pub(crate) fn kept_config(&self) -> Vec<(String, String)> {
-        self.settings.config.iter().filter(|(name, _)| !name.starts_with(PREFIX)).cloned().collect()
-    }
-
-    /// Whether the queue's only source is the topic that was created with it.
-    pub(crate) fn reads_own_topic(&self, handle: &Handle) -> bool {
-        self.own_topic(handle).is_some_and(|topic| self.settings.on == [topic])
     }
 }
 
@@ -181,20 +155,25 @@ pub(crate) fn parse_queue_name(address: &str) -> Result<DeploymentName, Error> {
 
 impl Attributes {
     fn from_settings(queue: &DeploymentName, settings: &DeploymentSpec) -> Self {
-        let own = settings.config.iter();
+        let own = settings.annotations.iter();
         let own = own.filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?, value)));
         let mut attributes =
             Self(own.map(|(name, value)| (name.to_owned(), value.clone())).collect());
-        // `logmill queue create` or `logmill apply` may have changed the lease, the delay or the attempts.
-        if let DeploymentKind::Queue { lease_ms, .. } = settings.kind
-            && lease_ms != attributes.lease_ms()
-        {
-            attributes.0.insert(VISIBILITY.to_owned(), (lease_ms / 1000).to_string());
+        let Some(spec) = settings.queue() else { return attributes };
+        if spec.lease_ms != attributes.lease_ms() {
+            attributes.0.insert(VISIBILITY.to_owned(), (spec.lease_ms / 1000).to_string());
         }
-        let delay_seconds = settings.queue_delay_ms().div_ceil(1000);
-        if is_fifo(queue) && delay_seconds != attributes.number(DELAY) {
-            attributes.0.insert(DELAY.to_owned(), delay_seconds.to_string());
+        let delay_ms = if is_fifo(queue) { spec.delay_ms } else { spec.default_delay_ms };
+        for (name, value) in [
+            (DELAY, Some(delay_ms.div_ceil(1000).to_string())),
+            (POLICY, spec.policy.clone()),
+            (MESSAGE_SIZE, spec.max_message_bytes.map(|bytes| bytes.to_string())),
+            (DEDUPE_SCOPE, (spec.dedupe_scope == DedupeScope::Key).then(|| PER_GROUP.to_owned())),
+        ] {
+            attributes.0.remove(name);
+            attributes.0.extend(value.map(|value| (name.to_owned(), value)));
         }
+        // `logmill queue create` or `logmill apply` may have changed the attempts.
         if let Some(delivery) = settings.delivery()
             && let Some(policy) = attributes.redrive_policy()
             && policy.receives_max != delivery.max_attempts
@@ -210,38 +189,51 @@ impl Attributes {
         self.0.insert(REDRIVE.to_owned(), policy.to_string());
     }
 
-    /// Marks the topic with this ID as created with the queue, so that it is deleted with it.
-    pub(crate) fn set_own_topic(&mut self, id: u64) {
-        self.0.insert(OWN_TOPIC.to_owned(), id.to_string());
-    }
-
-    /// Records when the previous queue on the same topic was deleted.
-    pub(crate) fn set_predecessor_deleted_ts(&mut self, time: Timestamp) {
-        self.0.insert(PREDECESSOR_DELETED.to_owned(), time.0.to_string());
-    }
-
-    /// When the previous queue on the same topic was deleted, in milliseconds since 1970.
-    pub(crate) fn predecessor_deleted_ts(&self) -> Option<&str> {
-        self.text(PREDECESSOR_DELETED)
-    }
-
     /// Sets the retention period to the nearest one that SQS can express.
     pub(crate) fn set_retention_ms(&mut self, ms: u64) {
         let seconds = (ms / 1000).clamp(*RETENTION_RANGE.start(), *RETENTION_RANGE.end());
         self.0.insert(RETENTION.to_owned(), seconds.to_string());
     }
 
-    /// Converts the attributes to deployment configuration entries.
-    pub(crate) fn to_config(&self, queue: &DeploymentName) -> Vec<(String, String)> {
-        let own = self.0.iter().map(|(name, value)| (format!("{PREFIX}{name}"), value.clone()));
-        let delay_ms =
-            Some(self.number(DELAY).saturating_mul(1000)).filter(|ms| *ms > 0 && is_fifo(queue));
-        let delay = delay_ms.map(|ms| (DeploymentSpec::QUEUE_DELAY.to_owned(), ms.to_string()));
-        // The messages of a FIFO queue are appended at once, so none arrive after its deletion.
-        let deleted = self.predecessor_deleted_ts().filter(|_| !is_fifo(queue));
-        let deleted = deleted
-            .map(|time| (DeploymentSpec::QUEUE_PREDECESSOR_DELETED.to_owned(), time.to_owned()));
-        own.chain(delay).chain(deleted).collect()
+    /// The change that gives a queue the named attributes, and keeps all others. The dead-letter topic and the retention
+    /// are left to the caller.
+    pub(crate) fn patch<'a>(
+        &self,
+        queue: &DeploymentName,
+        names: impl Iterator<Item = &'a String>,
+    ) -> DeploymentPatch {
+        let mut patch = DeploymentPatch::default();
+        for name in names {
+            let value = self.0.get(name).cloned();
+            let number = self.number(name);
+            match name.as_str() {
+                VISIBILITY => {
+                    patch.lease_ms = Some(self.lease_ms());
+                    // No lease is that short.
+                    patch
+                        .annotations
+                        .insert(format!("{PREFIX}{name}"), value.filter(|_| number == 0));
+                }
+                // The messages of a FIFO queue cannot choose their own delay.
+                DELAY => {
+                    patch.delay_ms = Some(if is_fifo(queue) { number * 1000 } else { 0 });
+                    patch.default_delay_ms = Some(if is_fifo(queue) { 0 } else { number * 1000 });
+                }
+                POLICY => patch.policy = Some(value.into()),
+                MESSAGE_SIZE => patch.max_message_bytes = Some(number),
+                DEDUPE_SCOPE if value.as_deref() == Some(PER_GROUP) => {
+                    patch.dedupe_scope = Some(DedupeScope::Key)
+                }
+                DEDUPE_SCOPE => patch.dedupe_scope = Some(DedupeScope::Queue),
+                _ => drop(patch.annotations.insert(format!("{PREFIX}{name}"), value)),
+            }
+        }
+        patch
+    }
+
+    /// The names of those that are set.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &String> {
+        self.0.keys()
     }
 
     /// Returns the lease duration. The engine's minimum is one second.
@@ -355,9 +347,7 @@ impl Attributes {
             shown.insert("FifoQueue".to_owned(), "true".to_owned());
             shown.extend(CHOICES.map(|(name, choices)| (name.to_owned(), choices[0].to_owned())));
         }
-        let set = self.0.iter().filter(|(name, _)| {
-            !name.starts_with(TAG) && *name != OWN_TOPIC && *name != PREDECESSOR_DELETED
-        });
+        let set = self.0.iter().filter(|(name, _)| !name.starts_with(TAG));
         shown.extend(set.map(|(name, value)| (name.clone(), value.clone())));
         shown
     }
@@ -380,10 +370,6 @@ impl Attributes {
                 format!("a queue must have at most {TAGS_MAX} tags"),
             )),
         }
-    }
-
-    pub(crate) fn remove_tags(&mut self, tags: &[String]) {
-        tags.iter().for_each(|name| drop(self.0.remove(&format!("{TAG}{name}"))));
     }
 
     pub(crate) fn redrive_policy(&self) -> Option<RedrivePolicy> {
@@ -419,6 +405,12 @@ impl Attributes {
     pub(crate) fn attempts_max(&self) -> u32 {
         self.redrive_policy().map_or(DeliverySpec::UNLIMITED_ATTEMPTS, |policy| policy.receives_max)
     }
+}
+
+/// The change that sets tags, or removes them for None.
+pub(crate) fn tag_patch(tags: impl Iterator<Item = (String, Option<String>)>) -> DeploymentPatch {
+    let annotations = tags.map(|(name, value)| (format!("{PREFIX}{TAG}{name}"), value)).collect();
+    DeploymentPatch { annotations, ..DeploymentPatch::default() }
 }
 
 /// The stored spelling of an attribute's value. AWS ignores the case of Booleans.
@@ -495,16 +487,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_history_of_a_queue_has_the_keys_that_a_complete_deploy_keeps() {
-        let mut attributes = Attributes::default();
-        attributes.set_own_topic(1);
-        attributes.set_predecessor_deleted_ts(Timestamp(2));
-        let config = attributes.to_config(&"q".parse().unwrap());
-        let keys: Vec<_> = config.iter().map(|(key, _)| key.as_str()).collect();
-        assert_eq!(keys, DeploymentSpec::QUEUE_HISTORY);
-    }
-
-    #[test]
     fn other_spellings_of_a_value_are_the_same_attribute() {
         let queue: DeploymentName = "q.fifo".parse().unwrap();
         let mut attributes = Attributes::default();
@@ -542,11 +524,9 @@ mod tests {
         let queue: DeploymentName = "q".parse().unwrap();
         let mut settings = DeploymentSpec::new(&queue, logmill_model::World::Queue);
         let stored = r#"{"deadLetterTargetArn":"d","maxReceiveCount":2}"#;
-        settings.config.push((format!("{PREFIX}{REDRIVE}"), stored.to_owned()));
+        settings.annotations.insert(format!("{PREFIX}{REDRIVE}"), stored.to_owned());
         for attempts in [7, 5000, 3] {
-            if let DeploymentKind::Queue { delivery, .. } = &mut settings.kind {
-                delivery.max_attempts = attempts;
-            }
+            settings.queue_mut().unwrap().delivery.max_attempts = attempts;
             let attributes = Attributes::from_settings(&queue, &settings);
             let shown = RedrivePolicy::decode(&attributes.shown(&queue)[REDRIVE]);
             assert_eq!(
@@ -554,7 +534,6 @@ mod tests {
                 Some(RedrivePolicy { target: "d".to_owned(), receives_max: attempts })
             );
             assert!(!attributes.has(&queue, REDRIVE, stored).unwrap());
-            settings.config = attributes.to_config(&queue);
         }
     }
 
@@ -570,9 +549,7 @@ mod tests {
 
         // A queue that was created natively may have a limit.
         let mut settings = DeploymentSpec::new(&queue, logmill_model::World::Queue);
-        if let DeploymentKind::Queue { delivery, .. } = &mut settings.kind {
-            delivery.max_attempts = DeliverySpec::ATTEMPTS_MAX;
-        }
+        settings.queue_mut().unwrap().delivery.max_attempts = DeliverySpec::ATTEMPTS_MAX;
         assert_eq!(Attributes::from_settings(&queue, &settings).redrive_policy(), None);
     }
 
@@ -587,8 +564,8 @@ mod tests {
         ] {
             let name: DeploymentName = name.parse().unwrap();
             let mut settings = DeploymentSpec::new(&name, logmill_model::World::Queue);
-            settings.config.push((format!("{PREFIX}{DELAY}"), "5".to_owned()));
-            settings.config.push((DeploymentSpec::QUEUE_DELAY.to_owned(), delay_ms.to_owned()));
+            settings.queue_mut().unwrap().default_delay_ms = 5000;
+            settings.queue_mut().unwrap().delay_ms = delay_ms.parse().unwrap();
             let mut queue = Queue::new(name, settings);
             queue.resolve_delay();
             assert_eq!(queue.attributes.number(DELAY), expected, "{} {delay_ms}", queue.name);
@@ -596,17 +573,19 @@ mod tests {
     }
 
     #[test]
-    fn only_a_new_delay_replaces_that_of_the_deployment() {
-        for name in ["q", "q.fifo"] {
+    fn a_patch_has_only_the_named_attributes() {
+        for (name, delays) in [("q", (0, 2000)), ("q.fifo", (2000, 0))] {
             let name: DeploymentName = name.parse().unwrap();
-            let mut settings = DeploymentSpec::new(&name, logmill_model::World::Queue);
-            let delay = vec![(DeploymentSpec::QUEUE_DELAY.to_owned(), "1500".to_owned())];
-            settings.config.clone_from(&delay);
-            let mut queue = Queue::new(name, settings);
-            queue.set_attribute(VISIBILITY, "5").unwrap();
-            assert_eq!(queue.kept_config(), delay, "{}", queue.name);
-            queue.set_attribute(DELAY, "0").unwrap();
-            assert!(queue.kept_config().is_empty(), "{}", queue.name);
+            let mut attributes = Attributes::default();
+            attributes.set(&name, VISIBILITY, "5").unwrap();
+            assert_eq!(attributes.patch(&name, attributes.names()).delay_ms, None);
+            attributes.set(&name, DELAY, "2").unwrap();
+            let expected = DeploymentPatch {
+                delay_ms: Some(delays.0),
+                default_delay_ms: Some(delays.1),
+                ..DeploymentPatch::default()
+            };
+            assert_eq!(attributes.patch(&name, [DELAY.to_owned()].iter()), expected);
         }
     }
 

@@ -55,6 +55,7 @@ fn create(name: &str, partitions: u32) -> Request {
 
         kafka_settings: Default::default(),
         labels: Default::default(),
+        exchange: None,
     })
 }
 
@@ -69,6 +70,7 @@ fn altered(name: &str, change: PolicyChange) -> Request {
         owner: None,
         kafka_settings: Default::default(),
         labels: Default::default(),
+        exchange: None,
     })
 }
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use logmill_engine::{Engine, Options};
 use logmill_log::MemoryStore;
 use logmill_model::{
-    DeploymentPatch, Offset, RecordConditions, Right, Rights, ShardId, StartPosition, TopicLabels,
-    TopicName, TopicPolicy,
+    DeploymentPatch, Offset, Right, Rights, ShardId, StartPosition, TopicLabels, TopicName,
+    TopicPolicy,
 };
 use logmill_service::{
     Binding, BindingEnds, Caller, Credit, Phase, Polled, Produce, Queue, QueueDeclaration,
@@ -60,6 +60,7 @@ impl Fixture {
 
             kafka_settings: Default::default(),
             labels: Default::default(),
+            exchange: None,
         };
         operator.call(create).await.unwrap();
         let patch = DeploymentPatch { on: Some(vec![topic()]), ..DeploymentPatch::default() };
@@ -159,6 +160,7 @@ async fn a_former_owner_does_not_invite_the_retry_of_a_change_that_it_may_have_c
 
             kafka_settings: Default::default(),
             labels: Default::default(),
+            exchange: None,
         })
     };
     assert_eq!(create("new".parse().unwrap()).await.unwrap_err().code, ErrorCode::Unknown);
@@ -182,7 +184,7 @@ fn error_code<T>(result: Result<T, Fault>) -> Option<ErrorCode> {
 }
 
 fn held_queue() -> QueueDeclaration {
-    QueueDeclaration { is_held: true, ..QueueDeclaration::new("t".parse().unwrap()) }
+    QueueDeclaration { is_exclusive: true, ..QueueDeclaration::new("t".parse().unwrap()) }
 }
 
 #[tokio::test]
@@ -274,14 +276,13 @@ async fn a_restricted_token_binds_its_own_topics_whatever_the_name_of_the_bindin
     Box::pin(topology.declare_queue(jobs())).await.unwrap();
     let events: TopicName = "app.events".parse().unwrap();
     let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
-    Box::pin(topology.declare_topic(&events, policy, TopicLabels::default())).await.unwrap();
-    let binding = |source: &str, destination: &str| Binding {
-        name: "binding..1".parse().unwrap(),
-        source: source.parse().unwrap(),
-        destination: destination.parse().unwrap(),
-        conditions: RecordConditions::default(),
-        takes_unrouted: false,
-        config: Vec::new(),
+    Box::pin(topology.declare_topic(&events, policy, TopicLabels::default(), None)).await.unwrap();
+    let binding = |source: &str, destination: &str| {
+        Binding::new(
+            "binding..1".parse().unwrap(),
+            source.parse().unwrap(),
+            destination.parse().unwrap(),
+        )
     };
     let denied = Some(ErrorCode::Forbidden);
     for foreign in [binding("t", "app.jobs"), binding("app.events", "t")] {
@@ -307,7 +308,7 @@ async fn a_group_cannot_commit_in_a_route_only_topic() {
     let events: TopicName = "events".parse().unwrap();
     let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
     let topology = fixture.operator.topology().unwrap();
-    Box::pin(topology.declare_topic(&events, policy, TopicLabels::default())).await.unwrap();
+    Box::pin(topology.declare_topic(&events, policy, TopicLabels::default(), None)).await.unwrap();
     let group = fixture.tenant.group("group.commit", "g".parse().unwrap()).unwrap();
     assert_eq!(group.committable_partitions(&topic()).unwrap(), 1);
     assert_eq!(error_code(group.committable_partitions(&events)), Some(ErrorCode::BadRequest));

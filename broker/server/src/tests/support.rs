@@ -208,6 +208,7 @@ impl Client {
 
             kafka_settings: Default::default(),
             labels: Default::default(),
+            exchange: None,
         });
         match self.call(request).await {
             Ok(Response::Topic(topic)) => topic,

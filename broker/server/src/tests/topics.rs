@@ -27,6 +27,7 @@ fn altered(change: PolicyChange) -> Request {
         owner: None,
         kafka_settings: Default::default(),
         labels: Default::default(),
+        exchange: None,
     })
 }
 

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use logmill_engine::{DeclaredTopics, Error, WaitReason};
+use logmill_engine::{DeclaredTopics, Ending, Error, WaitReason};
 use logmill_model::{
-    BuiltIn, DeploymentPatch, LimitsChange, ModuleDescription, RecordConditions, RecordSelection,
-    Right,
+    DeploymentPatch, LimitsChange, ModuleDescription, RecordConditions, RecordSelection,
+    ResourceKind, Right,
 };
 use logmill_wire::limits::{LOG_LINES_MAX, LOG_WAIT_MS_MAX};
 use logmill_wire::{AlterWebhook, CreateWebhook, DeployRequest, WebhookHeader, ops};
@@ -46,11 +46,16 @@ impl Handler for ops::ModuleDeploy {
 
     fn detail(&self) -> String {
         let DeployRequest { world, digest, patch, paused, confirmed, .. } = &*self.0;
-        let built_in = patch.built_in.as_ref().map_or(Value::Null, built_in_parameters);
         let config =
             patch.config.is_some() || self.0.config_set.len() + self.0.config_unset.len() > 0;
-        // The configuration and a webhook's URL may hold credentials.
-        let mut patch = DeploymentPatch { config: None, built_in: None, ..patch.clone() };
+        // The configuration, a subscription and a webhook's URL may hold credentials.
+        let mut patch = DeploymentPatch { config: None, ..patch.clone() };
+        let conditions = patch.conditions.take().as_ref().map_or(Value::Null, condition_parameters);
+        let target = patch.target.take().map_or(Value::Null, |target| {
+            json!({"allow_private": target.allow_private, "filter": target.filter, "where": target.expression.is_some()})
+        });
+        let annotations = !std::mem::take(&mut patch.annotations).is_empty();
+        let texts = json!({"policy": patch.policy.take().map(|_| true), "subscription": patch.subscription.take().map(|_| true)});
         let secrets =
             patch.secrets.take().map(|all| Vec::from_iter(all.into_iter().map(|(name, _)| name)));
         let selection = patch.selection.take().as_ref().map_or(Value::Null, selection_parameters);
@@ -58,8 +63,20 @@ impl Handler for ops::ModuleDeploy {
         let flags = json!({"paused": paused.then_some(true), "confirmed": confirmed.then_some(true), "complete": self.0.complete.then_some(true)});
         // Long details are truncated, so the most sensitive parameters come first.
         let module = json!({"world": world, "digest": digest, "owner": self.0.owner});
-        let config = json!({"config": config.then_some(true)});
-        parameters([module, flags, grants, built_in, selection, config, json!(patch)])
+        let config =
+            json!({"config": config.then_some(true), "annotations": annotations.then_some(true)});
+        parameters([
+            module,
+            flags,
+            grants,
+            conditions,
+            target,
+            selection,
+            config,
+            texts,
+            json!(patch),
+            json!(self.0.queue_topic),
+        ])
     }
 
     fn resolved_detail(deployed: &Self::Response) -> Option<String> {
@@ -132,29 +149,22 @@ fn selection_parameters(selection: &RecordSelection) -> Value {
 }
 
 /// Conditions are logged without their values, which are parts of the records that they select.
-pub(super) fn built_in_parameters(built_in: &BuiltIn) -> Value {
-    match built_in {
-        BuiltIn::Queue { lease_ms } => json!({"lease_ms": lease_ms}),
-        BuiltIn::Binding(RecordConditions {
-            key,
-            pattern,
-            headers,
-            any,
-            expression,
-            filter_policy,
-            filter_policy_scope,
-            set_headers,
-        }) => {
-            let headers: Vec<_> = headers.iter().map(|(name, _)| name).collect();
-            let scope = filter_policy.is_some().then_some(filter_policy_scope);
-            let set: Option<Vec<_>> = (!set_headers.is_empty())
-                .then(|| set_headers.iter().map(|(name, _)| name).collect());
-            json!({"key": key.is_some().then_some(true), "pattern": pattern.is_some(), "headers": headers, "any": any, "where": expression.is_some(), "filter_policy": scope, "set_headers": set})
-        }
-        BuiltIn::Webhook(webhook) => {
-            json!({"allow_private": webhook.allow_private, "filter": webhook.filter, "where": webhook.expression.is_some()})
-        }
-    }
+pub(super) fn condition_parameters(conditions: &RecordConditions) -> Value {
+    let RecordConditions {
+        key,
+        pattern,
+        headers,
+        any,
+        expression,
+        filter_policy,
+        filter_policy_scope,
+        set_headers,
+    } = conditions;
+    let headers: Vec<_> = headers.iter().map(|(name, _)| name).collect();
+    let scope = filter_policy.is_some().then_some(filter_policy_scope);
+    let set: Option<Vec<_>> =
+        (!set_headers.is_empty()).then(|| set_headers.iter().map(|(name, _)| name).collect());
+    json!({"key": key.is_some().then_some(true), "pattern": pattern.is_some(), "headers": headers, "any": any, "where": expression.is_some(), "filter_policy": scope, "set_headers": set})
 }
 
 impl Handler for ops::ModuleLs {
@@ -335,7 +345,10 @@ impl Handler for ops::ModuleDelete {
         authorize_subscription(cx.principal(), cx.engine(), &self.name)?;
         let Self { name, owner, discards_messages } = self;
         let deployments = cx.engine().deployments();
-        let removal = deployments.delete_with(&name, owner.as_ref(), discards_messages).await?;
+        let is_admin = cx.principal().allows_name(Right::Admin, ResourceKind::Topic, name.as_str());
+        let ending =
+            if discards_messages { Ending::Discarded { is_admin } } else { Ending::Deleted };
+        let removal = deployments.delete_with(&name, owner.as_ref(), ending).await?;
         cx.audit_removal(&removal);
         Ok(())
     }

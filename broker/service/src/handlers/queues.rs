@@ -2,8 +2,8 @@
 
 use logmill_engine::{Error, Polled, QueuedRecord, WaitReason};
 use logmill_model::{
-    BatchBuilder, DeploymentKind, DeploymentName, RecordSelection, Right, ShardId, StartPosition,
-    TopicName, World,
+    BatchBuilder, DeploymentName, OnFailure, QueueSpec, RecordSelection, Right, ShardId,
+    StartPosition, TopicName, World,
 };
 use logmill_wire::{
     DeadLettersMarked, DeploymentDescription, LeaseDescription, LeasedRecords, QueuePoll,
@@ -113,10 +113,12 @@ fn visible_queue(cx: &Context, mut queue: DeploymentDescription) -> Option<Deplo
     if !may_receive || cx.principal().require(Right::Consume, &queue.sources).is_err() {
         return None;
     }
-    if let DeploymentKind::Queue { delivery, selection, .. } = &mut queue.settings.kind {
+    if let Some(QueueSpec { delivery, selection, .. }) = queue.settings.queue_mut() {
         *selection = RecordSelection { expression: None, filter: None };
-        if !cx.principal().sees(&delivery.dlq) {
-            delivery.dlq = queue.name.dead_letter_topic();
+        if let OnFailure::DeadLetter { dlq } = &mut delivery.on_failure
+            && !cx.principal().sees(dlq)
+        {
+            *dlq = queue.name.dead_letter_topic();
         }
     }
     queue.own_topics.retain(|topic| cx.principal().sees(topic));

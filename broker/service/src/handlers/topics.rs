@@ -27,6 +27,7 @@ impl Handler for ops::TopicCreate {
             json!(self.placement),
             json!(self.policy),
             json!(self.kafka_settings),
+            json!(self.exchange),
             json!({"labels": label_names(&self.labels)}),
         ])
     }
@@ -49,6 +50,7 @@ impl Handler for ops::TopicAlter {
             json!({"partitions": self.partitions, "confirmed": confirmed}),
             json!(self.change),
             json!(self.kafka_settings),
+            json!(self.exchange),
             json!({"labels": label_names(&self.labels.set), "replace_labels": self.labels.replace.then_some(true)}),
             json!({"remove_labels": (!self.labels.remove.is_empty()).then_some(&self.labels.remove)}),
         ])
@@ -57,6 +59,7 @@ impl Handler for ops::TopicAlter {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let topics = cx.engine().topics();
         let visible = |name: &DeploymentName| !cx.hides(name);
+        topics.check_exchange(cx.principal(), &self.topic, &self.change, self.exchange.as_ref())?;
         // First, because partitions cannot be removed.
         let mut checked =
             topics.check_policy_change(&self.topic, &self.change, self.confirmed).await;
@@ -72,6 +75,7 @@ impl Handler for ops::TopicAlter {
             kafka_settings: self.kafka_settings,
             labels: self.labels,
             for_queue: self.for_queue,
+            exchange: self.exchange,
         };
         topics.record(&self.topic)?.kafka_settings.changed(&extras.kafka_settings)?;
         topics.record(&self.topic)?.labels.changed(&extras.labels)?;
@@ -118,7 +122,14 @@ impl Handler for ops::TopicPlan {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let visible = |name: &DeploymentName| !cx.hides(name);
-        cx.engine().topics().plan(&self, visible).await
+        let topics = cx.engine().topics();
+        topics.check_exchange(
+            cx.principal(),
+            &self.topic,
+            &self.policy.as_change(),
+            self.exchange.as_ref(),
+        )?;
+        topics.plan(&self, visible).await
     }
 }
 
@@ -131,8 +142,8 @@ impl Handler for ops::TopicDelete {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.engine()
-            .topics()
-            .delete_created_at(&self.topic, self.owner.as_ref(), self.created_ts)
+            .deployments()
+            .delete_topic(&self.topic, self.owner.as_ref(), self.created_ts)
             .await
     }
 }

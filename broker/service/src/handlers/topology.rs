@@ -3,26 +3,26 @@
 use std::sync::{Arc, OnceLock};
 
 use logmill_engine::{
-    Binding, BindingEnds, QueueDeclaration, QueueHolder, QueueState, RemoveIf, RemovedQueue,
+    Binding, BindingEnds, OwnerConnection, QueueDeclaration, QueueState, RemoveIf, RemovedQueue,
 };
-use logmill_model::{BuiltIn, DeploymentName, Right, TopicLabels, TopicName, TopicPolicy};
+use logmill_model::{DeploymentName, Exchange, Right, TopicLabels, TopicName, TopicPolicy};
 use logmill_wire::ops::TopicCreate;
 use serde_json::json;
 
-use super::deployments::built_in_parameters;
+use super::deployments::condition_parameters;
 use super::topics::label_names;
 use super::{Result, parameters};
 use crate::caller::{Context, Handler, Scope};
 use crate::permission::Permission;
 
-/// The holder of a connection's exclusive queues, once it has declared one.
-pub(crate) type Holder = Arc<OnceLock<QueueHolder>>;
+/// The owner of a client's exclusive queues, once it has declared one.
+pub(crate) type LazyConnection = Arc<OnceLock<OwnerConnection>>;
 
 /// Creates a queue with its topic, unless it exists.
 #[derive(Clone)]
 pub(crate) struct QueueDeclare {
     pub(crate) declaration: Box<QueueDeclaration>,
-    pub(crate) holder: Holder,
+    pub(crate) connection: LazyConnection,
 }
 operation!("queue.declare" QueueDeclare -> Box<QueueState>, Admin);
 
@@ -34,10 +34,11 @@ impl Handler for QueueDeclare {
     }
 
     fn detail(&self) -> String {
-        let QueueDeclaration { patch, is_held, auto_delete, expires_ms, policy, .. } =
-            &*self.declaration;
+        let QueueDeclaration { patch, is_exclusive, policy, .. } = &*self.declaration;
+        let auto_delete = patch.auto_delete.unwrap_or_default();
+        let expires_ms: Option<u64> = patch.expires_ms.and_then(Option::from);
         parameters([
-            json!({"exclusive": is_held, "auto_delete": auto_delete, "expires_ms": expires_ms}),
+            json!({"exclusive": is_exclusive, "auto_delete": auto_delete, "expires_ms": expires_ms}),
             json!({"dlq": patch.dlq, "max_attempts": patch.max_attempts}),
             json!(policy),
         ])
@@ -48,13 +49,13 @@ impl Handler for QueueDeclare {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self { declaration, holder } = self;
-        if declaration.is_held && holder.get().is_none() {
-            let new = cx.engine().queues().new_holder()?;
-            holder.get_or_init(|| new);
+        let Self { declaration, connection } = self;
+        if declaration.is_exclusive && connection.get().is_none() {
+            let new = cx.engine().queues().new_owner_connection()?;
+            connection.get_or_init(|| new);
         }
         let deployments = cx.engine().deployments();
-        let declared = deployments.declare_queue(cx.principal(), *declaration, holder.get());
+        let declared = deployments.declare_queue(cx.principal(), *declaration, connection.get());
         Box::pin(declared).await.map(Box::new)
     }
 }
@@ -64,7 +65,7 @@ impl Handler for QueueDeclare {
 pub(crate) struct QueueRemove {
     pub(crate) name: DeploymentName,
     pub(crate) only: RemoveIf,
-    pub(crate) holder: Holder,
+    pub(crate) connection: LazyConnection,
 }
 operation!("queue.remove" QueueRemove -> RemovedQueue, Admin);
 
@@ -84,8 +85,8 @@ impl Handler for QueueRemove {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self { name, only, holder } = self;
-        let removed = cx.engine().deployments().remove_queue(name, only, holder.get()).await?;
+        let Self { name, only, connection } = self;
+        let removed = cx.engine().deployments().remove_queue(name, only, connection.get()).await?;
         cx.audit_removal(&removed.dependents);
         Ok(removed)
     }
@@ -95,7 +96,7 @@ impl Handler for QueueRemove {
 #[derive(Clone)]
 pub(crate) struct QueueSkipReady {
     pub(crate) name: DeploymentName,
-    pub(crate) holder: Holder,
+    pub(crate) connection: LazyConnection,
 }
 operation!("queue.skip_ready" QueueSkipReady -> u64, Admin);
 
@@ -109,7 +110,7 @@ impl Handler for QueueSkipReady {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().deployments().queue_state(&self.name, self.holder.get())?;
+        cx.engine().deployments().queue_state(&self.name, self.connection.get())?;
         cx.engine().queues().skip_waiting(&self.name).await
     }
 }
@@ -120,6 +121,7 @@ pub(crate) struct TopicDeclare {
     pub(crate) topic: TopicName,
     pub(crate) policy: TopicPolicy,
     pub(crate) labels: TopicLabels,
+    pub(crate) exchange: Option<Exchange>,
 }
 operation!("topic.declare" TopicDeclare -> (), Admin);
 
@@ -131,13 +133,37 @@ impl Handler for TopicDeclare {
     }
 
     fn detail(&self) -> String {
-        parameters([json!(self.policy), json!({"labels": label_names(&self.labels)})])
+        parameters([
+            json!(self.policy),
+            json!(self.exchange),
+            json!({"labels": label_names(&self.labels)}),
+        ])
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self { topic, policy, labels } = self;
-        let request = TopicCreate { labels, ..TopicCreate::new(topic, 1, policy) };
+        let Self { topic, policy, labels, exchange } = self;
+        let request = TopicCreate { labels, exchange, ..TopicCreate::new(topic, 1, policy) };
         cx.engine().topics().create_as(cx.principal(), request).await.map(drop)
+    }
+}
+
+/// Lets the alternate of an exchange lead to either topic of its name. The engine authorizes the added one.
+#[derive(Clone)]
+pub(crate) struct AlternateWiden(pub(crate) TopicName);
+
+operation!("topic.declare" AlternateWiden -> (), Admin);
+
+impl Handler for AlternateWiden {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Topic(Right::Deploy, &self.0)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!({"widens_alternate": true})])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().topics().widen_alternate(cx.principal(), &self.0).await
     }
 }
 
@@ -173,7 +199,7 @@ pub(crate) struct BindingDeclare {
     pub(crate) binding: Box<Binding>,
     pub(crate) ends: Box<BindingEnds>,
     pub(crate) replace: bool,
-    pub(crate) holder: Holder,
+    pub(crate) connection: LazyConnection,
 }
 operation!("binding.declare" BindingDeclare -> bool, Admin);
 
@@ -185,21 +211,20 @@ impl Handler for BindingDeclare {
     }
 
     fn detail(&self) -> String {
-        let Binding { name, destination, conditions, takes_unrouted, .. } = &*self.binding;
+        let Binding { name, destination, conditions, .. } = &*self.binding;
         let declared: Vec<&TopicName> = self.ends.declared.keys().collect();
         parameters([
             json!({"binding": name, "to": destination, "replace": self.replace.then_some(true)}),
-            json!({"takes_unrouted": takes_unrouted.then_some(true)}),
             json!({"declares": (!declared.is_empty()).then_some(&declared)}),
-            built_in_parameters(&BuiltIn::Binding(conditions.clone())),
+            condition_parameters(conditions),
         ])
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self { binding, ends, replace, holder } = self;
+        let Self { binding, ends, replace, connection } = self;
         let deployments = cx.engine().deployments();
         let replaced = deployments.displayed_settings(&binding.name);
-        let bound = deployments.bind(cx.principal(), *binding, *ends, replace, holder.get());
+        let bound = deployments.bind(cx.principal(), *binding, *ends, replace, connection.get());
         let is_new = Box::pin(bound).await?;
         cx.audit_removal(&deployments.release(cx.principal(), replaced).await);
         Ok(is_new)
@@ -210,7 +235,7 @@ impl Handler for BindingDeclare {
 #[derive(Clone)]
 pub(crate) struct BindingRemove {
     pub(crate) name: DeploymentName,
-    pub(crate) holder: Holder,
+    pub(crate) connection: LazyConnection,
 }
 operation!("binding.remove" BindingRemove -> bool, Admin);
 
@@ -226,8 +251,9 @@ impl Handler for BindingRemove {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self { name, holder } = self;
-        let removal = cx.engine().deployments().unbind(cx.principal(), name, holder.get()).await?;
+        let Self { name, connection } = self;
+        let removal =
+            cx.engine().deployments().unbind(cx.principal(), name, connection.get()).await?;
         if let Some(removal) = &removal {
             cx.audit_removal(removal);
         }

@@ -6,7 +6,8 @@ use crate::forwarding::calls::Call;
 use logmill_engine::Error;
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
-    DeploymentName, KafkaSettings, Right, ShardId, Timestamp, TopicLabels, TopicName, TopicPolicy,
+    DeploymentName, Exchange, KafkaSettings, Right, ShardId, Timestamp, TopicLifetime, TopicName,
+    TopicPolicy,
 };
 use logmill_wire::ErrorCode;
 use tokio::time::{Instant, timeout_at};
@@ -27,8 +28,8 @@ pub struct TopicPlacement {
     pub partitions: u32,
     /// Its policy.
     pub policy: TopicPolicy,
-    /// When its queue was last deleted.
-    pub queue_deleted_ts: Option<Timestamp>,
+    /// When the broker deletes it.
+    pub lifetime: TopicLifetime,
 }
 
 impl TopicPlacement {
@@ -39,7 +40,7 @@ impl TopicPlacement {
             layout: topic.layout,
             partitions: topic.partitions,
             policy: topic.policy,
-            queue_deleted_ts: topic.queue_deleted_ts,
+            lifetime: topic.lifetime,
         }
     }
 
@@ -86,23 +87,26 @@ impl Caller {
         })
     }
 
-    /// Looks up the labels of a topic.
+    /// Looks up the settings of a topic as an exchange.
     ///
     /// # Errors
     /// As [`topic`](Self::topic).
-    pub fn topic_labels(&self, topic: &TopicName) -> Result<TopicLabels> {
+    pub fn topic_exchange(&self, topic: &TopicName) -> Result<Option<Exchange>> {
         self.route(|_| true).look_up("topic.describe", &Permission::Describe(topic), || {
-            self.read_topic(topic, |record| record.labels.clone())
+            self.read_topic(topic, |record| record.exchange.clone())
                 .ok_or_else(|| Error::UnknownTopic(topic.clone()).into())
         })
     }
 
-    /// Whether a topic with a plain name exists and [acts as the exchange](TopicRecord::acts_as_exchange) of
-    /// that name. `declared` is the topic that declaring the exchange creates; pass None to disregard it.
+    /// Whether a topic with a plain name exists and belongs to no queue, and so acts as the exchange of
+    /// that name. `declared` is the topic that declaring the exchange creates, which has precedence;
+    /// pass None to disregard it.
     ///
     /// This checks no right, so that a name resolves to the same topic for all clients.
     pub fn acts_as_exchange(&self, topic: &TopicName, declared: Option<&TopicName>) -> bool {
-        let declared_ts = declared.and_then(|name| self.place(name)).map(|found| found.created_ts);
+        if declared.is_some_and(|name| self.place(name).is_some()) {
+            return false;
+        }
         let is_queue = |name: DeploymentName| {
             self.contexts().any(|cx| {
                 let settings = cx.engine().queues().settings(&name);
@@ -110,7 +114,7 @@ impl Caller {
             })
         };
         let has_queue = || topic.as_str().parse::<DeploymentName>().is_ok_and(is_queue);
-        self.read_topic(topic, |record| record.acts_as_exchange(declared_ts, has_queue))
+        self.read_topic(topic, |record| !record.lifetime.is_for_queue() && !has_queue())
             .unwrap_or(false)
     }
 

@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 
 use logmill_engine::{Error, Polled};
 use logmill_model::internal::ResourceName;
-use logmill_model::{
-    DeploymentKind, DeploymentName, DeploymentSpec, Offset, Right, Timestamp, TopicName,
-};
+use logmill_model::{DeploymentName, DeploymentSpec, Offset, Right, Timestamp, TopicName};
 use logmill_wire::{
     DeadLettersMarked, Disposition, ErrorCode, Fault, LeaseId, QueuePoll, ScheduleDescription,
     ScheduleRequest, SettleOutcome, ops,
@@ -93,8 +91,7 @@ impl Caller {
     }
 
     /// Whether a new queue takes over the existing topic of its name: a client's queue or subscription has
-    /// created it, no project or operator has claimed it, and nothing reads it. The caller has already looked
-    /// up the topic.
+    /// created it, no project or operator has claimed it, and nothing reads it. The caller has a right on the topic.
     ///
     /// # Errors
     /// Not owner or unknown, if the controller shard is unavailable.
@@ -169,10 +166,7 @@ impl Queue {
     /// Its default lease duration, in milliseconds.
     #[must_use]
     pub fn lease_ms(&self) -> u64 {
-        match self.settings.kind {
-            DeploymentKind::Queue { lease_ms, .. } => lease_ms,
-            _ => unreachable!("only queues can be opened"),
-        }
+        self.settings.queue().expect("only queues can be opened").lease_ms
     }
 
     /// Leases up to `max` records, and waits up to `wait_ms` for the first.

@@ -1,7 +1,7 @@
 //! Sessions on queues, for protocols whose leases last as long as a connection.
 
 use logmill_engine::{
-    Credit, Polled, QueueHolder, RetryPosition, Session, SessionRole, WaitReason,
+    Credit, OwnerConnection, Polled, RetryPosition, Session, SessionRole, WaitReason,
 };
 use logmill_model::DeploymentName;
 use logmill_wire::{Disposition, Fault, LeaseId, SettleOutcome};
@@ -21,7 +21,7 @@ pub struct QueueSession {
 
 impl Queue {
     /// Opens a session. While an exclusive one is open, no other worker receives records. A queue that has a
-    /// holder requires that `holder`.
+    /// connection requires that `connection`.
     ///
     /// # Errors
     /// Forbidden without the right to consume; unknown deployment; bad request if the queue is spread
@@ -29,14 +29,14 @@ impl Queue {
     pub async fn open_session(
         &self,
         role: SessionRole,
-        holder: Option<&QueueHolder>,
+        connection: Option<&OwnerConnection>,
     ) -> Result<QueueSession> {
         let cx = self.consumer()?;
         if self.key_runs {
             return Err(Fault::bad_request("a session cannot lease key runs".to_owned()));
         }
         let worker = self.worker.clone().unwrap_or_else(|| default_worker(&cx.caller));
-        let opened = cx.engine().queues().open_session(&self.name, worker, role, holder).await;
+        let opened = cx.engine().queues().open_session(&self.name, worker, role, connection).await;
         let session = cx.confirmed(opened).await?;
         Ok(QueueSession { cx, queue: self.clone(), session })
     }

@@ -7,8 +7,8 @@ use logmill_engine::{
 };
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
-    DeploymentName, DeploymentSpec, PrivateKind, PrivateName, Right, SecretHeader, ShardId,
-    TopicLabels, TopicName, TopicPolicy,
+    DeploymentName, DeploymentSpec, Exchange, ExchangeRef, PrivateKind, PrivateName, Right,
+    SecretHeader, ShardId, TopicLabels, TopicName, TopicPolicy,
 };
 use logmill_wire::{ErrorCode, Fault};
 
@@ -18,8 +18,8 @@ use crate::Result;
 use crate::authentication::random_token;
 use crate::caller::{Caller, Context, Handler};
 use crate::handlers::topology::{
-    BindingDeclare, BindingRemove, Holder, QueueDeclare, QueueRemove, QueueSkipReady, TopicDeclare,
-    TopicRemove,
+    AlternateWiden, BindingDeclare, BindingRemove, LazyConnection, QueueDeclare, QueueRemove,
+    QueueSkipReady, TopicDeclare, TopicRemove,
 };
 use crate::permission::Permission;
 
@@ -32,7 +32,7 @@ use crate::permission::Permission;
 #[derive(Clone)]
 pub struct Topology {
     cx: Context,
-    holder: Holder,
+    connection: LazyConnection,
 }
 
 impl Caller {
@@ -45,7 +45,7 @@ impl Caller {
             Fault::new(ErrorCode::NotOwner, "this broker does not own shard 0; try again")
         })?;
         let caller = self.clone().pinned(Arc::clone(&shard));
-        Ok(Topology { cx: Context::new(caller, shard), holder: Holder::default() })
+        Ok(Topology { cx: Context::new(caller, shard), connection: LazyConnection::default() })
     }
 }
 
@@ -95,7 +95,7 @@ impl Topology {
             return self.find("queue.open", &Permission::AnyTopic(Right::Produce), find).await;
         }
         let right = granted.unwrap_or(needed);
-        let find = || self.cx.engine().deployments().queue_state(name, self.holder.get());
+        let find = || self.cx.engine().deployments().queue_state(name, self.connection.get());
         self.find("queue.open", &Permission::LocalQueue(right, name), find).await
     }
 
@@ -109,7 +109,7 @@ impl Topology {
             Err(fault) if fault.code == ErrorCode::UnknownDeployment => {}
             found => return found,
         }
-        let declare = QueueDeclare { declaration, holder: Arc::clone(&self.holder) };
+        let declare = QueueDeclare { declaration, connection: Arc::clone(&self.connection) };
         Ok(*self.change(declare).await?)
     }
 
@@ -119,7 +119,7 @@ impl Topology {
     /// # Errors
     /// As [`queue`](Self::queue); bad request if a condition does not hold.
     pub async fn remove_queue(&self, name: DeploymentName, only: RemoveIf) -> Result<u64> {
-        let remove = QueueRemove { name, only, holder: Arc::clone(&self.holder) };
+        let remove = QueueRemove { name, only, connection: Arc::clone(&self.connection) };
         Ok(self.change(remove).await?.ready)
     }
 
@@ -128,7 +128,7 @@ impl Topology {
     /// # Errors
     /// As [`queue`](Self::queue); forbidden without the right to consume.
     pub async fn purge_queue(&self, name: DeploymentName) -> Result<u64> {
-        self.change(QueueSkipReady { name, holder: Arc::clone(&self.holder) }).await
+        self.change(QueueSkipReady { name, connection: Arc::clone(&self.connection) }).await
     }
 
     /// Opens a session on a queue, which may be an exclusive one of this connection.
@@ -142,7 +142,7 @@ impl Topology {
     ) -> Result<QueueSession> {
         self.queue(&name).await?;
         let queue = self.cx.caller.queue(name, Some(Right::Consume))?;
-        Box::pin(queue.open_session(role, self.holder.get())).await
+        Box::pin(queue.open_session(role, self.connection.get())).await
     }
 
     /// The policy and labels of a topic.
@@ -213,8 +213,7 @@ impl Topology {
         self.find("topic.ls", &Permission::Authenticated, find).await
     }
 
-    /// Creates a topic with one partition, or returns the existing one unchanged. A route-only one may have
-    /// the label [`TopicLabels::AUTO_DELETE`].
+    /// Creates a topic with one partition, or returns the existing one unchanged.
     ///
     /// # Errors
     /// Forbidden; bad request for an invalid policy or labels; unknown topic if it is deleted meanwhile.
@@ -223,12 +222,13 @@ impl Topology {
         name: &TopicName,
         policy: TopicPolicy,
         labels: TopicLabels,
+        exchange: Option<Exchange>,
     ) -> Result<Arc<TopicRecord>> {
         match self.topic_for(name, None).await {
             Err(fault) if fault.code == ErrorCode::UnknownTopic => {}
             found => return found,
         }
-        let declare = TopicDeclare { topic: name.clone(), policy, labels };
+        let declare = TopicDeclare { topic: name.clone(), policy, labels, exchange };
         match self.change(declare).await {
             Err(fault) if fault.code == ErrorCode::TopicExists => {}
             created => created?,
@@ -246,16 +246,23 @@ impl Topology {
         self.change(TopicRemove { topic, if_unused }).await
     }
 
-    /// Checks that the caller may bind to a topic, which need not exist.
+    /// Lets the `alternate` of an exchange also lead to the topic that its creator had no right on, if the caller may do that.
     ///
     /// # Errors
-    /// Forbidden.
-    pub fn authorize_destination(&self, topic: &TopicName) -> Result<()> {
-        self.cx.caller.authorize("binding.open", &Permission::Topic(Right::Deploy, topic))
+    /// Unknown topic.
+    pub async fn widen_alternate(&self, topic: TopicName, alternate: &ExchangeRef) -> Result<()> {
+        let principal = self.cx.principal();
+        if alternate.only.is_some()
+            && principal.allows(Right::Deploy, &topic)
+            && principal.authorize_widening(alternate).is_ok()
+        {
+            self.change(AlternateWiden(topic)).await?;
+        }
+        Ok(())
     }
 
     /// Creates a binding while its `ends` are as the caller has found them, or leaves the existing one unchanged.
-    /// Returns whether it is new. Creating the [implicit](BindingEnds::implicit) topics needs no further right, so
+    /// Returns whether it is new. Creating the [declared](BindingEnds::declared) topics needs no further right, so
     /// list only topics that the protocol predefines, with no settings from the client.
     ///
     /// # Errors
@@ -268,12 +275,12 @@ impl Topology {
         self.cx.caller.authorize("binding.open", &to)?;
         let from =
             Permission::Find(Some(Principal::right_to_bind(&binding.source)), &binding.source);
-        let find = || self.cx.engine().deployments().is_bound(&binding, self.holder.get());
+        let find = || self.cx.engine().deployments().is_bound(&binding, self.connection.get());
         if self.find("binding.open", &from, find).await? {
             return Ok(false);
         }
-        let holder = Arc::clone(&self.holder);
-        self.change(BindingDeclare { binding, ends, replace: false, holder }).await
+        let connection = Arc::clone(&self.connection);
+        self.change(BindingDeclare { binding, ends, replace: false, connection }).await
     }
 
     /// Replaces the conditions and configuration of a binding, and releases a missing queue's topic that it had.
@@ -294,7 +301,7 @@ impl Topology {
             binding,
             ends: Box::new(ends),
             replace: true,
-            holder: Arc::clone(&self.holder),
+            connection: Arc::clone(&self.connection),
         };
         self.change(replace).await.map(drop)
     }
@@ -305,7 +312,7 @@ impl Topology {
     /// # Errors
     /// Forbidden, queue locked.
     pub async fn unbind(&self, name: DeploymentName) -> Result<bool> {
-        self.change(BindingRemove { name, holder: Arc::clone(&self.holder) }).await
+        self.change(BindingRemove { name, connection: Arc::clone(&self.connection) }).await
     }
 
     /// A binding, if it exists and the caller has a right on both of its topics.

@@ -25,7 +25,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
 use logmill_model::{
-    Backoff, DeliverySpec, FailureAction, FailureReason, Offset, Order, Timestamp,
+    Backoff, DeliverySpec, FailureAction, FailureReason, Offset, OnFailure, Order, Timestamp,
 };
 
 use crate::internal::{CursorRecord, ParkedRecord, Requeued};
@@ -121,7 +121,11 @@ impl Default for Delivery {
 
 impl DeliveryPolicy {
     pub fn new(spec: &DeliverySpec, seed: u64) -> Self {
-        let DeliverySpec { max_attempts, on_failure, ref backoff, order, max_parked, .. } = *spec;
+        let DeliverySpec { max_attempts, ref backoff, order, max_parked, .. } = *spec;
+        let on_failure = match spec.on_failure {
+            OnFailure::Drop => FailureAction::Drop,
+            OnFailure::DeadLetter { .. } | OnFailure::Route { .. } => FailureAction::DeadLetter,
+        };
         // Without ordering, only records awaiting a retry are parked.
         let bytes = if order == Order::None { u64::MAX } else { PARKED_BYTES_MAX };
         let limits = ParkedLimits { records: max_parked.into(), bytes };

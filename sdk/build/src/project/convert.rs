@@ -3,24 +3,65 @@
 use std::path::Path;
 
 use logmill_model::{
-    BuiltIn, DeadLetterRoute, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
-    Grant, Header, ModuleLimits, OutputGrant, Quotas, Record, RecordConditions, RecordSelection,
-    Rights, RouteTarget, TokenName, TopicName, TopicPattern, TopicPolicy, Unrouted,
+    DeadLetterRoute, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec, Exchange,
+    ExchangeRef, FailureAction, Grant, Header, ModuleLimits, OutputGrant, Quotas, Record,
+    RecordConditions, RecordSelection, Rights, RouteTarget, SnsSubscriber, SnsSubscription,
+    TokenName, TopicName, TopicPattern, TopicPolicy, Unrouted, Update,
 };
 
 use super::tables::{
-    Binding, Cron, Declarations, Deploy, ModuleDeclaration, Queue, Token, Topic, Webhook,
+    Binding, Cron, Declarations, Deploy, ExchangeName, ExchangeSettings, ModuleDeclaration, Queue,
+    Subscription, Token, Topic, Webhook,
 };
 use super::{Module, Source};
 use crate::values::{SecretSource, WebhookHeaderValue};
 
-/// The config entries of a queue that have keys of their own.
-const QUEUE_ENTRIES: [&str; 4] = [
-    DeploymentSpec::QUEUE_EXPIRES,
-    DeploymentSpec::QUEUE_TTL,
-    DeadLetterRoute::TOPIC,
-    DeadLetterRoute::KEY,
-];
+impl From<ExchangeName> for ExchangeRef {
+    fn from(ExchangeName { name, virtual_host, only }: ExchangeName) -> Self {
+        Self {
+            namespace: if virtual_host == "/" { String::new() } else { virtual_host },
+            name,
+            only,
+        }
+    }
+}
+
+impl From<ExchangeRef> for ExchangeName {
+    fn from(ExchangeRef { namespace, name, only }: ExchangeRef) -> Self {
+        Self {
+            virtual_host: if namespace.is_empty() { "/".to_owned() } else { namespace },
+            name,
+            only,
+        }
+    }
+}
+
+impl From<ExchangeSettings> for Exchange {
+    fn from(settings: ExchangeSettings) -> Self {
+        let ExchangeSettings { kind, durable, auto_delete, internal, alternate } = settings;
+        Self { kind, durable, auto_delete, internal, alternate: alternate.map(Into::into) }
+    }
+}
+
+impl From<Exchange> for ExchangeSettings {
+    fn from(Exchange { kind, durable, auto_delete, internal, alternate }: Exchange) -> Self {
+        Self { kind, durable, auto_delete, internal, alternate: alternate.map(Into::into) }
+    }
+}
+
+impl From<Subscription> for SnsSubscription {
+    fn from(Subscription { subscriber, endpoint, queues, is_raw }: Subscription) -> Self {
+        Self::new(SnsSubscriber { is_raw, ..subscriber }, endpoint, queues)
+    }
+}
+
+impl From<SnsSubscription> for Subscription {
+    fn from(SnsSubscription { subscriber, endpoint, queues, .. }: SnsSubscription) -> Self {
+        let is_raw = subscriber.is_raw;
+        let subscriber = SnsSubscriber { is_raw: false, ..subscriber };
+        Self { subscriber, endpoint: endpoint.address, queues, is_raw }
+    }
+}
 
 impl Topic {
     /// Declares a topic without Kafka settings, labels, a placement or a webhook secret. The policy's `kafka_cleanup` has no key.
@@ -39,6 +80,7 @@ impl Topic {
             on_expired: policy.on_expired,
             kafka_settings: None,
             labels: None,
+            exchange: None,
             shard_offset: None,
             spread: None,
             webhook_secret: None,
@@ -65,18 +107,16 @@ impl Topic {
 impl Queue {
     /// Its settings, relative to the defaults of [`DeploymentSpec::new`].
     pub fn patch(&self) -> DeploymentPatch {
-        let mut queue = self.clone();
-        let values = [
-            queue.expires_ms.map(|ms| ms.to_string()),
-            queue.ttl_ms.map(|ms| ms.to_string()),
-            queue.route_to.map(|topic| topic.to_string()),
-            queue.route_key,
-        ];
-        let entries = QUEUE_ENTRIES.into_iter().zip(values);
-        queue.config.extend(entries.filter_map(|(name, value)| Some((name.to_owned(), value?))));
+        let queue = self.clone();
+        let exchange = queue.route_exchange.map(|exchange| ExchangeRef::from(exchange).into());
+        let target = queue.route_to.map(RouteTarget::Topic).or(exchange);
+        let route = target.map(|target| DeadLetterRoute {
+            target,
+            key: queue.route_key,
+            queue_alias: queue.route_alias,
+        });
         DeploymentPatch {
             on: Some(queue.on),
-            config: Some(queue.config),
             from: queue.from,
             max_attempts: queue.max_attempts,
             backoff: queue.backoff,
@@ -84,8 +124,16 @@ impl Queue {
             on_failure: queue.on_failure,
             dlq: queue.dlq,
             selection: Some(RecordSelection { expression: queue.expression, filter: queue.filter }),
-            built_in: queue.lease_ms.map(|lease_ms| BuiltIn::Queue { lease_ms }),
-            ..DeploymentPatch::default()
+            route: route.map(|route| Update::Set(route.into())),
+            lease_ms: queue.lease_ms,
+            ttl_ms: queue.ttl_ms.map(Update::Set),
+            expires_ms: queue.expires_ms.map(Update::Set),
+            delay_ms: Some(queue.delay_ms),
+            default_delay_ms: Some(queue.default_delay_ms),
+            policy: queue.policy.map(Update::Set),
+            max_message_bytes: queue.max_message_bytes,
+            dedupe_scope: Some(queue.dedupe_scope),
+            ..DeploymentPatch::default().annotated(queue.annotations)
         }
     }
 }
@@ -98,9 +146,10 @@ impl Binding {
         DeploymentPatch {
             on: Some(on),
             out: Some(to.into_iter().map(|topic| OutputGrant { alias: None, topic }).collect()),
-            config: (!self.config.is_empty()).then(|| self.config.clone()),
+            queue: self.queue.clone(),
+            subscription: self.subscription.clone().map(|declared| Box::new(declared.into())),
             unrouted: Some(alternate.map(Unrouted::Alternate).or(unrouted).unwrap_or_default()),
-            built_in: Some(BuiltIn::Binding(RecordConditions {
+            conditions: Some(RecordConditions {
                 key: self.key.clone(),
                 filter_policy: self.filter_policy.clone(),
                 filter_policy_scope: self.filter_policy_scope,
@@ -109,8 +158,8 @@ impl Binding {
                 headers,
                 any,
                 expression,
-            })),
-            ..DeploymentPatch::default()
+            }),
+            ..DeploymentPatch::default().annotated(self.annotations.clone())
         }
     }
 
@@ -148,7 +197,13 @@ impl Binding {
             unrouted,
             alternate,
             paused,
-            config: spec.config.clone(),
+            queue: if let DeploymentKind::Binding { queue, .. } = &spec.kind {
+                queue.clone()
+            } else {
+                None
+            },
+            annotations: spec.annotations.clone(),
+            subscription: spec.subscription().cloned().map(Into::into),
         }
     }
 }
@@ -233,7 +288,6 @@ impl Deploy {
             backoff: deploy.backoff,
             order: deploy.order,
             max_parked: deploy.max_parked,
-            on_failure: None,
             dlq: deploy.dlq,
             idempotency: deploy.idempotency,
             idempotency_window_ms: deploy.idempotency_window_ms,
@@ -251,8 +305,7 @@ impl Deploy {
             memory_bytes: deploy.memory_bytes,
             deadline_ms: deploy.deadline_ms,
             max_state_bytes: deploy.max_state_bytes,
-            selection: None,
-            built_in: None,
+            ..DeploymentPatch::default()
         }
     }
 
@@ -273,7 +326,7 @@ impl Deploy {
             backoff: changed(delivery, |delivery| delivery.backoff.clone()),
             order: changed(delivery, |delivery| delivery.order),
             max_parked: changed(delivery, |delivery| delivery.max_parked),
-            dlq: changed(delivery, |delivery| delivery.dlq.clone()),
+            dlq: changed(specs, |spec| spec.dlq().cloned()).flatten(),
             idempotency: changed(consumer, |consumer| consumer.idempotency.clone()),
             idempotency_window_ms: changed(consumer, |consumer| consumer.idempotency_window_ms),
             state_history_ms: spec.consumer().and_then(|consumer| consumer.state_history_ms),
@@ -332,20 +385,18 @@ impl Declarations {
         let name = name.clone();
         let on = spec.on.clone();
         match &spec.kind {
-            DeploymentKind::Queue { .. } => {
+            DeploymentKind::Queue(queue) => {
                 let Deploy { from, max_attempts, backoff, order, dlq, .. } = deploy;
-                let lease_ms = changed([Some(spec), Some(&default)], |spec| match spec.kind {
-                    DeploymentKind::Queue { lease_ms, .. } => lease_ms,
-                    _ => 0,
-                });
-                let delivery = [spec.delivery(), default.delivery()];
-                let mut config = spec.config.clone();
-                config.retain(|(key, _)| !QUEUE_ENTRIES.contains(&key.as_str()));
+                let lease_ms = changed([Some(queue), default.queue()], |queue| queue.lease_ms);
                 let route = spec.dead_letter_route();
-                let route_to = route.as_ref().and_then(|route| match &route.target {
-                    RouteTarget::Topic(topic) => Some(topic.clone()),
-                    RouteTarget::QueueByKey { .. } => None,
-                });
+                let (route_to, route_exchange) = match route.map(|route| route.target.clone()) {
+                    None => (None, None),
+                    Some(RouteTarget::Topic(topic)) => (Some(topic), None),
+                    Some(RouteTarget::Exchange(exchange)) => (None, Some(exchange.into())),
+                    Some(RouteTarget::QueueByKey { namespace }) => {
+                        (None, Some(ExchangeRef::new(&namespace, "").into()))
+                    }
+                };
                 let queue = Queue {
                     name,
                     on,
@@ -356,14 +407,21 @@ impl Declarations {
                     max_attempts,
                     backoff,
                     order,
-                    on_failure: changed(delivery, |delivery| delivery.on_failure),
+                    on_failure: spec.drops_failed().then_some(FailureAction::Drop),
                     dlq,
                     route_to,
-                    route_key: route.and_then(|route| route.key),
-                    ttl_ms: spec.queue_ttl_ms(),
-                    expires_ms: spec.queue_lifetime().expires_ms,
+                    route_exchange,
+                    route_key: route.and_then(|route| route.key.clone()),
+                    route_alias: route.and_then(|route| route.queue_alias.clone()),
+                    ttl_ms: queue.ttl_ms,
+                    expires_ms: queue.lifetime.expires_ms,
                     paused,
-                    config,
+                    delay_ms: queue.delay_ms,
+                    default_delay_ms: queue.default_delay_ms,
+                    policy: queue.policy.clone(),
+                    max_message_bytes: queue.max_message_bytes,
+                    dedupe_scope: queue.dedupe_scope,
+                    annotations: spec.annotations.clone(),
                 };
                 self.queues.push(queue.into());
             }

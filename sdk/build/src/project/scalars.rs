@@ -8,10 +8,11 @@ use std::str::FromStr;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use logmill_model::{
-    Backoff, CronName, DedupeWindow, DeliverySpec, DeploymentName, EventTime, FailureAction,
-    FilterPolicyScope, Grant, Idempotency, KafkaChange, KafkaSettings, MisplacedKeys, OnExpired,
-    OnFull, Order, OutputGrant, Pointer, ProjectName, RetentionLimit, StartPosition, TokenName,
-    TopicName, Unrouted, WebhookScheme, World, format_duration, limits,
+    Backoff, CronName, DedupeScope, DedupeWindow, DeliverySpec, DeploymentName, EventTime,
+    ExchangeKind, FailureAction, FilterPolicyScope, Grant, Idempotency, KafkaChange, KafkaSettings,
+    MisplacedKeys, OnExpired, OnFull, Order, OutputGrant, Pointer, ProjectName, RetentionLimit,
+    SnsSubscriber, StartPosition, TokenName, TopicName, Unrouted, WebhookScheme, World,
+    format_duration, limits,
 };
 use serde_json::{Value as Json, json};
 use toml_edit::Item;
@@ -71,6 +72,11 @@ scalars! {
     Order, TEXT, "partition, key or none";
     OnFull, TEXT, "drop-oldest or reject";
     OnExpired, TEXT, "drop or dead-letter";
+    DedupeScope, TEXT, "queue or key";
+    ExchangeKind, TEXT, "direct, fanout, topic or headers";
+    SubscriptionArn => SnsSubscriber, TEXT, "the ARN of a subscription",
+        |arn| SnsSubscriber::parse(&format!("sns sqs envelope {arn}")).ok_or("expected arn:aws:sns:REGION:ACCOUNT:TOPIC:ID"),
+        SnsSubscriber::arn;
     FailureAction, TEXT, "dead-letter or drop";
     FilterPolicyScope, TEXT, "MessageAttributes or MessageBody";
     Unrouted, TEXT, "keep or refuse", values::parse_unrouted;

@@ -25,9 +25,14 @@ impl Declarations {
                     .iter()
                     .chain(deploy.into_iter().flat_map(Table::iter))
                     .filter(|(key, _)| {
-                        !matches!(*key, "name" | "path" | "entry" | "build" | "component")
+                        !matches!(
+                            *key,
+                            "name" | "path" | "entry" | "build" | "component" | "deploy" | "expect"
+                        )
                     })
-                    .filter_map(|(key, item)| Some((key.to_owned(), to_json(item.as_value()?))));
+                    .filter_map(|(key, item)| {
+                        Some((key.to_owned(), to_json(&item.clone().into_value().ok()?)))
+                    });
                 all.insert(format!("{kind} {name}"), keys.collect());
             }
         }

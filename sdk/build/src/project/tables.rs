@@ -5,16 +5,17 @@ use std::num::NonZeroU64;
 use std::path::PathBuf;
 
 use logmill_model::{
-    Backoff, CronName, DeploymentName, EventTime, FailureAction, FilterPolicyScope, Grant,
-    Idempotency, KafkaSettings, MisplacedKeys, OnExpired, OnFull, Order, OutputGrant,
-    StartPosition, TokenName, TopicName, Unrouted, WebhookScheme, World,
+    Backoff, CronName, DedupeScope, DeploymentName, EventTime, ExchangeKind, FailureAction,
+    FilterPolicyScope, Grant, Idempotency, KafkaSettings, MisplacedKeys, OnExpired, OnFull, Order,
+    OutputGrant, SnsSubscriber, StartPosition, TokenName, TopicName, Unrouted, WebhookScheme,
+    World,
 };
 
 use super::form::{self, Form, Located, or, table};
 use super::scalars::{
     Attempts, Binary, ByteRate, Command, ConfigValue, Idle, Millis, ModuleSecret, Partitions,
-    PointerText, ProjectText, Size, SizeLimit, TimeLimit, TopicText, WebhookOrder, WebhookSecret,
-    Window,
+    PointerText, ProjectText, Size, SizeLimit, SubscriptionArn, TimeLimit, TopicText, WebhookOrder,
+    WebhookSecret, Window,
 };
 use super::tree::{Invalid, Node};
 use super::variables::Variables;
@@ -122,12 +123,15 @@ table! {
         /// scheme (`github`, `gitlab`, `shopify`, `slack`, `standard`, `stripe` or `svix`), then `env:VARIABLE` or
         /// `file:PATH` on the machine that applies the file. Default: `"off"`.
         "webhook_secret" webhook_secret: Option<(WebhookScheme, SecretSource)> as WebhookSecret = None;
+        /// Makes the topic `exchange..NAME` an AMQP exchange, such as `{ type = "fanout" }`. Default: the topic keeps
+        /// these settings.
+        "exchange" exchange: Option<ExchangeSettings> = None;
     }
 }
 
 table! {
     /// A work queue, as `logmill queue create` configures it.
-    Queue {
+    Queue checked by Queue::conflict {
         /// The name of the queue: 1 to 100 characters from `A-Z a-z 0-9 . _ -`. Queues, bindings, webhooks and
         /// modules cannot share a name.
         "name" name: DeploymentName;
@@ -158,17 +162,34 @@ table! {
         /// Routes rejected, expired and exhausted records through this topic, instead of a dead-letter topic. They
         /// are dropped while it does not exist. Default: none.
         "route_to" route_to: Option<TopicName> = None;
-        /// Replaces the key of the records that `route_to` routes. Default: they keep their key.
+        /// Routes them through this AMQP exchange instead, such as `{ name = "failed" }`. The name `""` stands for
+        /// the queue that their key names. Default: none.
+        "route_exchange" route_exchange: Option<ExchangeName> = None;
+        /// Replaces the key of the routed records. Default: they keep their key.
         "route_key" route_key: Option<String> = None;
+        /// The name of the queue in the history of the routed records. Default: `name`.
+        "route_alias" route_alias: Option<String> = None;
         /// Expires records this long after their append, for this queue only, such as `"30s"`. Default: never.
         "ttl" ttl_ms: Option<u64> as Option<Millis> = None;
         /// Deletes the queue after this time without workers, at least `"1s"`. Default: never.
         "expires" expires_ms: Option<u64> as Option<Millis> = None;
         /// `true` pauses the queue, and `false` resumes it. Default: it starts running, and a later pause is kept.
         "paused" paused: Option<bool> = None;
-        /// The attributes and arguments of a queue that an SQS or AMQP client created, as `logmill export` writes
-        /// them. Default: none.
-        "config" config: Vec<(String, String)> = Vec::new();
+        /// Delivers each record no earlier than this long after its append, such as `"5s"`. Default: `"0s"`.
+        "delay" delay_ms: u64 as Millis = 0;
+        /// The delay of an SQS, SNS or AMQP message whose sender chooses none, like the `DelaySeconds` of a
+        /// standard SQS queue. Default: `"0s"`.
+        "default_delay" default_delay_ms: u64 as Millis = 0;
+        /// An SQS access policy in JSON, which selects the SNS topics that may send to the queue. Default: all.
+        "policy" policy: Option<String> = None;
+        /// The size of the largest SQS or SNS message that the queue accepts, `"1KiB"` to `"1MiB"`. Default: `"1MiB"`.
+        "max_message_size" max_message_bytes: Option<u64> as Option<Size> = None;
+        /// Whether the deduplication IDs of a FIFO queue apply to the whole `"queue"`, or to each `"key"`, which is
+        /// the message group. Default: `"queue"`.
+        "dedupe_scope" dedupe_scope: DedupeScope = DedupeScope::Queue;
+        /// The tags and other attributes that only SQS or AMQP clients see, as `logmill export` writes them.
+        /// Default: none.
+        "annotations" annotations: BTreeMap<String, String> = BTreeMap::new();
     }
 }
 
@@ -210,9 +231,56 @@ table! {
         "alternate" alternate: Option<TopicName> = None;
         /// `true` pauses the binding, and `false` resumes it. Default: it starts running, and a later pause is kept.
         "paused" paused: Option<bool> = None;
-        /// The names and the routing key with which an AMQP client created the binding, as `logmill export` writes
-        /// them. Default: none.
-        "config" config: Vec<(String, String)> = Vec::new();
+        /// The queue that an AMQP client has bound. Unless a project owns the binding, it is deleted with that
+        /// queue. Default: none.
+        "queue" queue: Option<DeploymentName> = None;
+        /// The names and attributes that only AMQP or SNS clients see, as `logmill export` writes them. Default: none.
+        "annotations" annotations: BTreeMap<String, String> = BTreeMap::new();
+        /// The SNS subscription that the binding implements. Default: none.
+        "subscription" subscription: Option<Subscription> = None;
+    }
+}
+
+table! {
+    /// The subscription of a queue to an SNS topic, as `logmill export` writes it. Only an administrator can apply it.
+    Subscription {
+        /// The ARN of the subscription, from which the name and the source of its binding derive.
+        "arn" subscriber: SnsSubscriber as SubscriptionArn;
+        /// The ARN of the queue.
+        "endpoint" endpoint: String;
+        /// The queue of each topic in `to`: the subscribed one, and then any dead-letter queue.
+        "queues" queues: Vec<DeploymentName>;
+        /// Whether the queue gets messages without their JSON envelope. Default: `false`.
+        "raw" is_raw: bool = false;
+    }
+}
+
+table! {
+    /// The settings of a topic that is an AMQP exchange. Clients must declare it with the same ones.
+    ExchangeSettings {
+        /// The type of the exchange: `"direct"`, `"fanout"`, `"topic"` or `"headers"`.
+        "type" kind: ExchangeKind;
+        /// Whether clients declare it as durable. It survives a restart in any case. Default: `true`.
+        "durable" durable: bool = true;
+        /// Whether it is deleted with the last binding from it. Requires `route_only`. Default: `false`.
+        "auto_delete" auto_delete: bool = false;
+        /// Whether AMQP clients reach it only through bindings. Default: `false`.
+        "internal" internal: bool = false;
+        /// The exchange for the messages that no binding matches, such as `{ name = "rest" }`. Default: none.
+        "alternate" alternate: Option<ExchangeName> = None;
+    }
+}
+
+table! {
+    /// An AMQP exchange, which is looked up for each message and may be missing.
+    ExchangeName {
+        /// The name that AMQP clients use.
+        "name" name: String;
+        /// Its virtual host. Default: `"/"`.
+        "virtual_host" virtual_host: String = "/".to_owned();
+        /// Restricts it to one of the topics `exchange..NAME` and `NAME`, so that the other needs no right.
+        /// Default: either.
+        "only" only: Option<TopicName> = None;
     }
 }
 
@@ -421,6 +489,19 @@ table! {
 impl Topic {
     fn conflict(&self) -> Option<String> {
         self.policy().check().err().map(|error| error.to_string())
+    }
+}
+
+impl Queue {
+    fn conflict(&self) -> Option<String> {
+        let what = match (&self.route_to, &self.route_exchange) {
+            (Some(_), Some(_)) => "`route_to` cannot be combined with `route_exchange`; choose one",
+            (None, None) if self.route_key.is_some() || self.route_alias.is_some() => {
+                "`route_key` and `route_alias` require `route_to` or `route_exchange`"
+            }
+            _ => return None,
+        };
+        Some(what.to_owned())
     }
 }
 

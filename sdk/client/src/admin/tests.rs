@@ -46,6 +46,7 @@ fn topic() -> TopicDescription {
         shards: Vec::new(),
         kafka_settings: Default::default(),
         labels: Default::default(),
+        exchange: None,
     }
 }
 
@@ -94,6 +95,7 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
             owner: None,
             kafka_settings: Default::default(),
             labels: Default::default(),
+            exchange: None
         })
     );
 
@@ -117,6 +119,7 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
                 owner: None,
                 kafka_settings: Default::default(),
                 labels: Default::default(),
+                exchange: None
             })
         )
     );

@@ -66,6 +66,7 @@ impl Admin {
             owner: None,
             kafka_settings: Default::default(),
             labels: Default::default(),
+            exchange: None,
         };
         self.call(request).await
     }

@@ -282,6 +282,7 @@ async fn describe_with(peer: &Peer, partitions: u32, stable_end: Option<Offset>)
         shards: Vec::new(),
         kafka_settings: Default::default(),
         labels: Default::default(),
+        exchange: None,
     };
     stream.reply(&Response::Topic(topic)).await;
     stream.writer.finish();

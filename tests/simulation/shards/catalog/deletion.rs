@@ -88,7 +88,8 @@ async fn race(driver: &mut Driver, module: Option<ModuleDigest>, deleted: &str) 
             pause(Duration::from_millis(2)).await;
             storage.release_syncs();
         };
-        tokio::join!(Box::pin(controller.topics().delete(&name, None)), releasing).0
+        tokio::join!(Box::pin(controller.deployments().delete_topic(&name, None, None)), releasing)
+            .0
     };
     storage.hold_syncs();
     let (deploy, deletion) = tokio::join!(deploying, deleting);

@@ -1,9 +1,7 @@
 //! Temporary queues come and go in the controller shard, through the service layer, next to a pipeline in all shards.
 
 use logmill_engine::{Binding, BindingEnds, QueueDeclaration, RemoveIf};
-use logmill_model::{
-    Csn, DeploymentPatch, FailureAction, RecordConditions, ShardId, TopicLabels, TopicPolicy,
-};
+use logmill_model::{Csn, DeploymentPatch, FailureAction, ShardId, TopicLabels, TopicPolicy};
 
 use crate::operation::Place;
 use crate::shards::events::cover_on_shards;
@@ -53,24 +51,18 @@ async fn use_queues(driver: &Driver, followers: &[ShardId]) -> Checked {
     let exchange = topic("events");
     let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
     driver
-        .response(Box::pin(topology.declare_topic(&exchange, policy, TopicLabels::default())))
+        .response(Box::pin(topology.declare_topic(&exchange, policy, TopicLabels::default(), None)))
         .await??;
     for number in 0..QUEUES {
         let name = deployment(&format!("reply{number}"));
         let declaration = QueueDeclaration {
             patch: DeploymentPatch { on_failure: Some(FailureAction::Drop), ..Default::default() },
-            is_held: true,
+            is_exclusive: true,
             ..QueueDeclaration::new(name.clone())
         };
         let queue = driver.response(Box::pin(topology.declare_queue(declaration))).await??;
-        let binding = Binding {
-            name: deployment(&format!("to-{name}")),
-            source: exchange.clone(),
-            destination: queue.topic,
-            conditions: RecordConditions::default(),
-            takes_unrouted: false,
-            config: Vec::new(),
-        };
+        let binding =
+            Binding::new(deployment(&format!("to-{name}")), exchange.clone(), queue.topic);
         driver.response(Box::pin(topology.bind_between(binding, BindingEnds::default()))).await??;
         driver.wait_for_shards(followers).await?;
         driver.store(ShardId::CONTROLLER, "events", 0, &[scripted("reply", "pass")]).await?;

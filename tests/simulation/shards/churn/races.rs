@@ -11,13 +11,14 @@ use logmill_engine::{
     Binding, BindingEnds, Engine, Principal, QueueDeclaration, RemoveIf, SessionRole, WaitReason,
 };
 use logmill_model::{
-    DeploymentPatch, DeploymentSpec, FailureAction, ForeignName, Record, RecordBatch,
-    RecordConditions, ShardId, TopicName, TopicPolicy,
+    DeploymentPatch, Exchange, ExchangeKind, ExchangeRef, FailureAction, ForeignName, PolicyChange,
+    Record, RecordBatch, ShardId, TopicExtras, TopicName, TopicPolicy,
 };
 use logmill_tests::pause;
 use logmill_wire::Disposition;
 
 use crate::shards::events::Events;
+use crate::shards::subscribed::subscription;
 use crate::shards::{Driver, deployment, read, topic};
 use crate::violation::{Checked, ensure};
 
@@ -45,7 +46,7 @@ enum Target {
     Subscribed,
     /// A route-only topic between the source and the queue, with both bindings. The queue stays.
     Exchange,
-    /// The same as an alternate exchange, whose binding from the source stays.
+    /// The same as an alternate exchange, which the source keeps naming.
     Alternate,
 }
 
@@ -55,7 +56,7 @@ impl Target {
     }
 
     fn source(self) -> TopicName {
-        topic(&format!("for-{}", self.name()))
+        ForeignName::Topic(self.name()).topic("")
     }
 
     /// The topic between the source and the queue, if there is one.
@@ -115,11 +116,19 @@ async fn set_up(driver: &Driver, target: Target) -> Checked {
     if target != Target::Owned {
         Box::pin(engine.topics().create(&topic(target.name()), 1, TopicPolicy::default())).await?;
     }
-    if let (Target::Alternate, Some(exchange)) = (target, target.exchange()) {
-        let binding = Binding::alternate(deployment("unrouted"), target.source(), topic(exchange));
-        let ends = BindingEnds::default();
-        Box::pin(engine.deployments().bind(&Principal::Operator, binding, ends, false, None))
-            .await?;
+    if target == Target::Alternate {
+        let exchange = Exchange {
+            alternate: Some(ExchangeRef::new("", "rest")),
+            ..Exchange::new(ExchangeKind::Direct)
+        };
+        let extras = TopicExtras { exchange: Some(exchange), ..TopicExtras::default() };
+        Box::pin(engine.topics().configure(
+            &target.source(),
+            &PolicyChange::default(),
+            &extras,
+            None,
+        ))
+        .await?;
     }
     driver.response(Box::pin(declare(&engine, target))).await?
 }
@@ -133,43 +142,30 @@ async fn create_route_only(engine: &Engine, name: &TopicName) -> Checked {
 /// Declares the target and its bindings, as the gateways do.
 async fn declare(engine: &Engine, target: Target) -> Checked {
     let name = target.name();
-    let entry = |key: &str, value: &str| vec![(key.to_owned(), value.to_owned())];
-    let patch = DeploymentPatch {
-        on_failure: Some(FailureAction::Drop),
-        config: Some(entry(DeploymentSpec::QUEUE_DECLARED_NAME, name)),
-        ..DeploymentPatch::default()
-    };
+    let patch =
+        DeploymentPatch { on_failure: Some(FailureAction::Drop), ..DeploymentPatch::default() };
     let declaration = QueueDeclaration { patch, ..QueueDeclaration::new(deployment(name)) };
     Box::pin(engine.deployments().declare_queue(&Principal::Operator, declaration, None)).await?;
-    let config = match target {
-        Target::Subscribed => entry(DeploymentSpec::BINDING_WITHOUT_QUEUE, ""),
-        _ => entry(DeploymentSpec::BINDING_DECLARED_DESTINATION, name),
+    let between = |source: TopicName, destination: &str| {
+        Binding::new(deployment(&format!("to-{destination}")), source, topic(destination))
     };
-    if let Some(exchange) = target.exchange() {
-        Box::pin(create_route_only(engine, &topic(exchange))).await?;
-        Box::pin(bind(engine, topic(exchange), name, config)).await?;
-        if target == Target::Alternate {
-            return Ok(());
+    let to_queue = |source| Binding { queue: Some(deployment(name)), ..between(source, name) };
+    let last = match target.exchange() {
+        Some(exchange) => {
+            Box::pin(create_route_only(engine, &topic(exchange))).await?;
+            Box::pin(bind(engine, to_queue(topic(exchange)))).await?;
+            if target == Target::Alternate {
+                return Ok(());
+            }
+            between(target.source(), exchange)
         }
-        return Box::pin(bind(engine, target.source(), exchange, Vec::new())).await;
-    }
-    Box::pin(bind(engine, target.source(), name, config)).await
+        None if target == Target::Subscribed => subscription(name, "id", &[name]),
+        None => to_queue(target.source()),
+    };
+    Box::pin(bind(engine, last)).await
 }
 
-async fn bind(
-    engine: &Engine,
-    source: TopicName,
-    destination: &str,
-    config: Vec<(String, String)>,
-) -> Checked {
-    let binding = Binding {
-        name: ForeignName::Binding(&[destination.as_bytes()]).deployment(""),
-        source,
-        destination: topic(destination),
-        conditions: RecordConditions::default(),
-        takes_unrouted: false,
-        config,
-    };
+async fn bind(engine: &Engine, binding: Binding) -> Checked {
     let ends = BindingEnds::default();
     Box::pin(engine.deployments().bind(&Principal::Operator, binding, ends, false, None)).await?;
     Ok(())

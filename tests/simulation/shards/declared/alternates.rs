@@ -1,9 +1,13 @@
 //! An exchange whose alternate exchange comes and goes, on a standalone broker through kills and power cuts.
 //!
-//! Either of two topics can be the exchange of that name. The older one is, if both exist.
+//! Either of two topics can be the exchange of that name. The declared one is, if both exist, so it cannot be
+//! created while the other serves as the exchange.
 
 use logmill_engine::{Binding, BindingEnds, Principal};
-use logmill_model::{DeploymentSpec, Record, RecordBatch, RecordConditions, ShardId, TopicPolicy};
+use logmill_model::{
+    Exchange, ExchangeKind, ExchangeRef, PolicyChange, Record, RecordBatch, RecordConditions,
+    ShardId, TopicExtras, TopicPolicy,
+};
 
 use crate::shards::events::{Events, cover};
 use crate::shards::{Driver, deployment, drive, read, topic};
@@ -17,7 +21,7 @@ const EVENTS: [&str; 8] = [
     "deleted",
     "created later",
     "created again",
-    "is the second topic",
+    "is rejected as a conflict",
     "has both topics",
     "missing after a crash",
     "exists after a crash",
@@ -29,15 +33,13 @@ const STORES: [&str; 3] = ["plain", "declared", "bound"];
 
 pub(crate) fn run() -> Result<(), String> {
     cover("alternate exchanges", SEEDS, &EVENTS, |seed, events| {
-        let output = usize::from(seed % 2 == 1);
-        drive(seed, 1, async |driver: &mut Driver| Box::pin(scenario(driver, output, events)).await)
+        drive(seed, 1, async |driver: &mut Driver| Box::pin(scenario(driver, events)).await)
     })
 }
 
-/// `output` is the topic that the binding leads to. The other is its second topic.
-async fn scenario(driver: &mut Driver, output: usize, events: &mut Events) -> Checked {
+async fn scenario(driver: &mut Driver, events: &mut Events) -> Checked {
     driver.start_all().await?;
-    driver.response(Box::pin(set_up(driver, output))).await??;
+    driver.response(Box::pin(set_up(driver))).await??;
     // Oldest first.
     let mut existing = Vec::<usize>::new();
     let mut creations = [0; 2];
@@ -55,13 +57,9 @@ async fn scenario(driver: &mut Driver, output: usize, events: &mut Events) -> Ch
             Some(at) if creations[at] == 1 => "created later",
             Some(_) => "created again",
         });
-        if exchange.is_some_and(|at| at != output) {
-            events.count("is the second topic");
-        }
         if existing.len() == 2 {
             events.count("has both topics");
         }
-        // So that no two topics have the same age.
         driver.tick().await;
         let at = usize::from(driver.rng.once_in(2));
         if existing.contains(&at) {
@@ -69,6 +67,16 @@ async fn scenario(driver: &mut Driver, output: usize, events: &mut Events) -> Ch
             let engine = driver.engine(ShardId::CONTROLLER).unwrap();
             let removal = engine.deployments().remove_topic(topic(EXCHANGES[at]), false);
             driver.response(Box::pin(removal)).await??;
+        } else if existing == [0] {
+            let declared =
+                driver.response(Box::pin(declare(driver, EXCHANGES[at], STORES[at], None))).await?;
+            ensure!(
+                declared.is_err(),
+                "a new exchange diverts no records",
+                "{} was created",
+                EXCHANGES[at]
+            );
+            events.count("is rejected as a conflict");
         } else {
             existing.push(at);
             creations[at] += 1;
@@ -79,22 +87,19 @@ async fn scenario(driver: &mut Driver, output: usize, events: &mut Events) -> Ch
     Ok(())
 }
 
-async fn set_up(driver: &Driver, output: usize) -> Checked {
+async fn set_up(driver: &Driver) -> Checked {
     let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     for name in STORES {
         Box::pin(engine.topics().create(&topic(name), 1, TopicPolicy::default())).await?;
     }
     Box::pin(declare(driver, "in", STORES[2], Some(STORES[2]))).await?;
-    let config = [
-        (DeploymentSpec::BINDING_EXCHANGE, EXCHANGES[0]),
-        (DeploymentSpec::BINDING_SECOND_TOPIC, EXCHANGES[1 - output]),
-    ];
-    let binding = Binding {
-        config: config.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
-        ..Binding::alternate(deployment("alternate"), topic("in"), topic(EXCHANGES[output]))
+    let exchange = Exchange {
+        alternate: Some(ExchangeRef::new("", EXCHANGES[0])),
+        ..Exchange::new(ExchangeKind::Direct)
     };
-    let ends = BindingEnds::default();
-    Box::pin(engine.deployments().bind(&Principal::Operator, binding, ends, false, None)).await?;
+    let extras = TopicExtras { exchange: Some(exchange), ..TopicExtras::default() };
+    Box::pin(engine.topics().configure(&topic("in"), &PolicyChange::default(), &extras, None))
+        .await?;
     Ok(())
 }
 
@@ -104,12 +109,8 @@ async fn declare(driver: &Driver, exchange: &str, store: &str, key: Option<&str>
     let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
     Box::pin(engine.topics().create(&topic(exchange), 1, policy)).await?;
     let binding = Binding {
-        name: deployment(&format!("to-{store}")),
-        source: topic(exchange),
-        destination: topic(store),
         conditions: RecordConditions { key: key.map(str::to_owned), ..RecordConditions::default() },
-        takes_unrouted: false,
-        config: Vec::new(),
+        ..Binding::new(deployment(&format!("to-{store}")), topic(exchange), topic(store))
     };
     let ends = BindingEnds::default();
     Box::pin(engine.deployments().bind(&Principal::Operator, binding, ends, false, None)).await?;

@@ -2,8 +2,7 @@
 
 use logmill_engine::{Binding, BindingEnds, Principal, QueueDeclaration, Session, SessionRole};
 use logmill_model::{
-    DeliverySpec, DeploymentPatch, DeploymentSpec, FailureAction, Record, RecordBatch,
-    RecordConditions, ShardId, TopicPolicy,
+    DeliverySpec, DeploymentPatch, FailureAction, Record, RecordBatch, ShardId, TopicPolicy,
 };
 
 use super::wait_for_end;
@@ -114,33 +113,19 @@ impl Queue {
         let engine = driver.engine(ShardId::CONTROLLER).unwrap();
         let operator = Principal::Operator;
         let name = self.name();
-        let config = vec![
-            (DeploymentSpec::QUEUE_DECLARED_NAME.to_owned(), name.to_owned()),
-            (DeploymentSpec::QUEUE_DECLARED_DURABLE.to_owned(), self.is_durable.to_string()),
-        ];
         let patch = DeploymentPatch {
             on_failure: Some(FailureAction::Drop),
             max_attempts: Some(DeliverySpec::UNLIMITED_ATTEMPTS),
-            config: Some(config),
+            auto_delete: Some(true),
+            survives_restart: Some(self.is_durable),
             ..DeploymentPatch::default()
         };
-        let declaration = QueueDeclaration {
-            patch,
-            auto_delete: true,
-            ..QueueDeclaration::new(deployment(name))
-        };
+        let declaration = QueueDeclaration { patch, ..QueueDeclaration::new(deployment(name)) };
         let declaring = engine.deployments().declare_queue(&operator, declaration, None);
         let state = driver.response(Box::pin(declaring)).await??;
         let rule = "a declaration creates only a missing queue";
         ensure!(state.is_created != self.exists, rule, "{name}: {state:?}");
-        let binding = Binding {
-            name: deployment(&format!("to-{name}")),
-            source: topic(SOURCE),
-            destination: state.topic,
-            conditions: RecordConditions::default(),
-            takes_unrouted: false,
-            config: Vec::new(),
-        };
+        let binding = Binding::new(deployment(&format!("to-{name}")), topic(SOURCE), state.topic);
         let binding =
             engine.deployments().bind(&operator, binding, BindingEnds::default(), false, None);
         let is_created = driver.response(Box::pin(binding)).await??;

@@ -2,10 +2,10 @@
 
 pub(crate) mod redrive;
 
-use logmill_engine::{Binding, BindingEnds, Principal};
+use logmill_engine::{BindingEnds, Principal};
 use logmill_model::{
-    DeploymentPatch, DeploymentSpec, FailureAction, ForeignName, Header, Record, RecordBatch,
-    RecordConditions, ShardId, SnsSubscriber, TopicName, TopicPolicy,
+    DeploymentPatch, FailureAction, ForeignName, Header, Record, RecordBatch, ShardId, TopicName,
+    TopicPolicy,
 };
 use logmill_wire::DeployRequest;
 
@@ -54,7 +54,7 @@ impl Attributes {
         })
     }
 
-    fn to_config(self) -> Vec<(String, String)> {
+    fn to_patch(self) -> DeploymentPatch {
         let policy = self.allowed.map(|name| {
             let statement = serde_json::json!({
                 "Effect": "Allow",
@@ -62,12 +62,13 @@ impl Attributes {
                 "Action": "sqs:SendMessage",
                 "Condition": {"ArnLike": {"aws:SourceArn": arn(name)}},
             });
-            let policy = serde_json::json!({"Statement": [statement]});
-            (DeploymentSpec::QUEUE_POLICY.to_owned(), policy.to_string())
+            serde_json::json!({"Statement": [statement]}).to_string()
         });
-        let limit =
-            self.bytes_max.map(|max| ("sqs.MaximumMessageSize".to_owned(), max.to_string()));
-        policy.into_iter().chain(limit).collect()
+        DeploymentPatch {
+            policy: Some(policy.into()),
+            max_message_bytes: Some(self.bytes_max.map_or(1 << 20, |max| max as u64)),
+            ..DeploymentPatch::default()
+        }
     }
 }
 
@@ -115,19 +116,7 @@ async fn subscribe(driver: &Driver) -> Checked {
     for sns_topic in SNS_TOPICS {
         let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
         Box::pin(engine.topics().create(&source(sns_topic), 1, policy)).await?;
-        let config = [
-            (DeploymentSpec::BINDING_MARK, format!("sns sqs raw {}:id", arn(sns_topic))),
-            (DeploymentSpec::BINDING_WITHOUT_QUEUE, QUEUES[1].to_owned()),
-            (DeploymentSpec::BINDING_QUEUES, QUEUES.map(|name| format!("{name}={name}")).join(" ")),
-        ];
-        let binding = Binding {
-            name: SnsSubscriber::binding_name(sns_topic, "id"),
-            source: source(sns_topic),
-            destination: topic(QUEUES[0]),
-            conditions: RecordConditions::default(),
-            takes_unrouted: false,
-            config: config.map(|(key, value)| (key.to_owned(), value)).into(),
-        };
+        let binding = super::subscription(sns_topic, "id", &QUEUES);
         let ends = BindingEnds::default();
         Box::pin(engine.deployments().bind(&Principal::Operator, binding, ends, false, None))
             .await?;
@@ -154,8 +143,7 @@ async fn change(
     let patch = DeploymentPatch {
         on: Some(vec![topic(name)]),
         on_failure: Some(FailureAction::Drop),
-        config: Some(new.to_config()),
-        ..DeploymentPatch::default()
+        ..new.to_patch()
     };
     let request = DeployRequest::queue(deployment(name), None, patch);
     driver.response(Box::pin(engine.deployments().deploy(&Principal::Operator, request))).await??;

@@ -187,6 +187,7 @@ async fn send(
 async fn send_topic(admin: &Admin, request: ops::TopicPlan, step: &Step<'_>) -> Result<()> {
     let plan = &step.plan;
     let ops::TopicPlan {
+        exchange,
         topic,
         partitions,
         policy,
@@ -211,6 +212,7 @@ async fn send_topic(admin: &Admin, request: ops::TopicPlan, step: &Step<'_>) -> 
                 owner,
                 kafka_settings,
                 labels: labels.set,
+                exchange,
             })
             .await?;
     } else if is_secret.contains(&false) {
@@ -225,6 +227,7 @@ async fn send_topic(admin: &Admin, request: ops::TopicPlan, step: &Step<'_>) -> 
         let change = ops::TopicAlter {
             topic: topic.clone(),
             for_queue: false,
+            exchange,
             owner: owner.clone(),
             change,
             partitions: Some(partitions),

@@ -5,13 +5,14 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
+use itertools::Itertools;
 use logmill_build::project::{self as file, Declarations, FILE, Location, ModuleDeclaration};
 use logmill_build::values::{SecretSource, WebhookHeaderValue};
 use logmill_client::Admin;
 use logmill_model::internal::needs_controller;
 use logmill_model::{
-    DeploymentPatch, DeploymentSpec, EnvironmentName, KafkaSettings, ModuleLimits, Owner,
-    PlacementRequest, ProjectName, RecordConditions, Secret, TokenDescription, TopicLabels,
+    DeploymentPatch, DeploymentSpec, EnvironmentName, ForeignName, KafkaSettings, ModuleLimits,
+    Owner, PlacementRequest, ProjectName, RecordConditions, Secret, TokenDescription, TopicLabels,
     TopicName, WebhookSettings, World,
 };
 use logmill_wire::{
@@ -187,7 +188,9 @@ impl Desired {
             });
             anyhow::Ok(())
         };
-        for each in &declared.topics {
+        // An exchange cannot be created while the topic of its plain name serves as one.
+        let is_ordinary = |topic: &TopicName| ForeignName::strip_exchange_prefix(topic).is_none();
+        for each in declared.topics.iter().sorted_by_key(|topic| is_ordinary(&topic.name)) {
             add(Kind::Topic, each.name.as_str(), each.location, topic(dir, each))?;
         }
         for each in &declared.modules {
@@ -246,6 +249,7 @@ fn topic(dir: &Path, topic: &file::Topic) -> Result<Converted> {
         topic: topic.name.clone(),
         partitions: topic.partitions,
         policy: topic.policy(),
+        exchange: topic.exchange.clone().map(Into::into),
         kafka_settings: topic
             .kafka_settings
             .as_ref()
@@ -362,7 +366,7 @@ fn settings(request: &Request) -> Result<Option<DeploymentSpec>> {
     };
     let Some(world) = request.world else { return Ok(None) };
     let mut settings = request.patch.assumed_defaults(&request.name, world);
-    request.patch.apply(&mut settings, &mut ModuleLimits::default())?;
+    request.patch.apply(&request.name, &mut settings, &mut ModuleLimits::default())?;
     Ok(Some(settings))
 }
 

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail};
-use logmill_engine::dependencies::{is_alternate, needs_topic, route_only_conflict};
+use logmill_engine::dependencies::{needs_topic, route_only_conflict};
 use logmill_model::internal::needs_controller;
 use logmill_model::{
     DeploymentName, ForeignName, Offset, StartPosition, Timestamp, TopicName, World,
@@ -306,7 +306,7 @@ fn auto_delete_sources<'a>(
                 || (deleted.world == World::Queue && deleted.settings.on.contains(topic))
         };
         let sources: BTreeSet<&TopicName> = (live.deployments.iter())
-            .filter(|other| other.world == World::Binding && !is_alternate(&other.settings))
+            .filter(|other| other.world == World::Binding)
             .filter(|binding| {
                 binding.name == deleted.name || binding.settings.outputs().any(is_deleted)
             })

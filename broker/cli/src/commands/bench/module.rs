@@ -338,7 +338,7 @@ async fn consume(
     progress.finish_and_clear();
     engine.deployments().delete(&name, None).await?;
     for topic in [topic, out, name.dead_letter_topic()] {
-        engine.topics().delete(&topic, None).await?;
+        engine.deployments().delete_topic(&topic, None, None).await?;
     }
     Ok(elapsed)
 }

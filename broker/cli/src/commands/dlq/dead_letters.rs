@@ -21,10 +21,8 @@ pub(super) async fn describe_failure_handling(
     deployment: &DeploymentDescription,
 ) -> Result<Option<String>> {
     let settings = &deployment.settings;
-    let fate = match settings.dead_letter_route().map(|route| (route.topic(None), route.exchange)) {
-        Some((_, Some(exchange))) => format!("routed to the exchange {exchange}"),
-        Some((Some(topic), None)) => format!("routed to {topic}"),
-        Some((None, None)) => "routed to the queue that their key names".to_owned(),
+    let fate = match settings.dead_letter_route() {
+        Some(route) => format!("routed to {route}"),
         None if settings.drops_failed() => "dropped".to_owned(),
         None => return Ok(None),
     };

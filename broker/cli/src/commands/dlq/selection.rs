@@ -175,6 +175,7 @@ mod tests {
             shards: Vec::new(),
             kafka_settings: Default::default(),
             labels: Default::default(),
+            exchange: None,
         }
     }
 

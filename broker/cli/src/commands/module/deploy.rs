@@ -9,7 +9,7 @@ use anyhow::bail;
 use logmill_build::Built;
 use logmill_build::project::Module;
 use logmill_client::{Admin, Error, ErrorCode};
-use logmill_model::{DeploymentName, StartPosition, TopicName, optional_digest};
+use logmill_model::{DeploymentName, StartPosition, TopicName};
 use logmill_wire::{
     DeployRequest, Deployed, ReplayBaseline, ReplayDescription, ReplayRequest, ReplayState,
     SettingChange,
@@ -315,8 +315,8 @@ pub(crate) fn summary(deployed: &Deployed, done: &str) -> String {
 pub(crate) fn summary_with_arrow(deployed: &Deployed, done: &str, arrow: &str) -> String {
     let Deployed { name, version, digest, start, created, previous_version, changed, is_stream } =
         deployed;
-    let digest = optional_digest::to_text(*digest);
-    let label = format!("{name} version {version} ({})", &digest[..12]);
+    let module = digest.map(|digest| format!(" ({:.12})", digest.to_string()));
+    let label = format!("{name} version {version}{}", module.unwrap_or_default());
     let mut text = match previous_version {
         Some(previous) if previous == version && changed.is_empty() => {
             return format!("nothing changed: {label} is already deployed");

@@ -4,8 +4,8 @@ use std::fmt::Display;
 
 use itertools::Itertools as _;
 use logmill_model::{
-    Counts, DeliverySpec, DeploymentKind, DeploymentSpec, Order, OutputGrant, StreamSpec,
-    Timestamp, World, format_duration,
+    Counts, DeliverySpec, DeploymentKind, OnFailure, Order, OutputGrant, StreamSpec, Timestamp,
+    World, format_duration,
 };
 use logmill_wire::{
     DeploymentDescription, LaneDescription, RequestsDescription, StreamLaneDescription,
@@ -126,16 +126,15 @@ fn stream_settings(stream: &StreamSpec) -> Vec<(&'static str, String)> {
 /// The settings and counts that apply to its world.
 fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     let settings = &deployment.settings;
-    let expires_ms = settings.queue_lifetime().expires_ms;
-    let config = (settings.config.iter())
-        .filter(|(name, _)| expires_ms.is_none() || name != DeploymentSpec::QUEUE_EXPIRES)
-        .map(|(name, value)| format!("{name}={value}"));
+    let annotations = settings.annotations.iter().map(|(name, value)| format!("{name}={value}"));
+    let config = settings.config.iter().map(|(name, value)| format!("{name}={value}"));
     let module = deployment.digest.map(|digest| digest.to_string()).unwrap_or_default();
     let mut all = vec![
         ("module", module),
         ("on", joined(&deployment.sources)),
         ("out", joined(settings.out.iter().map(grant))),
         ("config", joined(config)),
+        ("annotations", joined(annotations)),
     ];
     all.extend(deployment.owner.as_ref().map(|owner| ("owner", owner.to_string())));
     if let Some(delivery) = settings.delivery() {
@@ -147,10 +146,10 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
             ("max-attempts", DeliverySpec::format_attempts(delivery.max_attempts)),
             ("backoff", format!("{:#}", delivery.backoff)),
             ("order", order),
-            match settings.dlq() {
-                Some(dlq) => ("dlq", dlq.to_string()),
-                None if !settings.drops_failed() => ("on-failure", "route".to_owned()),
-                None => ("on-failure", delivery.on_failure.to_string()),
+            match &delivery.on_failure {
+                OnFailure::DeadLetter { dlq } => ("dlq", dlq.to_string()),
+                OnFailure::Route { route } => ("on-failure", format!("route to {route}")),
+                OnFailure::Drop => ("on-failure", "drop".to_owned()),
             },
         ]);
     }
@@ -168,10 +167,13 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
                 all.push(("idempotency", format!("{} within {window}", consumer.idempotency)));
             }
         }
-        DeploymentKind::Queue { lease_ms, .. } => all.push(("lease", format_duration(*lease_ms))),
+        DeploymentKind::Queue(queue) => all.extend(queue.summary()),
         DeploymentKind::Binding { conditions, .. } => all.push(("copies", conditions.to_string())),
         DeploymentKind::Webhook { target, .. } => {
             all.push(("url", target.url.clone()));
+            all.extend(
+                target.requests_per_second.map(|rate| ("rate", format!("{rate} per second"))),
+            );
             let plain = target.headers.iter().map(|(name, value)| format!("{name}={value}"));
             let secret =
                 target.secret_headers.iter().map(|header| format!("{}=(secret)", header.name));
@@ -190,8 +192,10 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     if deployment.world.has_lanes() {
         all.push(("counts", counts(&deployment.counts)));
     }
-    all.extend(expires_ms.map(|ms| ("expires", format_duration(ms))));
-    all.extend(deployment.own_topics.iter().map(|topic| ("also deletes", topic.to_string())));
+    all.extend(settings.subscription().map(|found| {
+        ("subscriber", format!("{} ({})", found.endpoint.address, found.endpoint.state))
+    }));
+    all.extend(deployment.own_topics.iter().map(|topic| ("own topic", topic.to_string())));
     if deployment.sessions > 0 {
         all.push(("sessions", deployment.sessions.to_string()));
     }

@@ -1,7 +1,7 @@
 //! `logmill module versions`, `diff` and `limits`.
 
 use itertools::Itertools as _;
-use logmill_model::{DeploymentName, LimitsChange, format_duration, optional_digest};
+use logmill_model::{DeploymentName, LimitsChange, format_duration};
 use logmill_wire::{SettingChange, VersionDescription};
 
 use super::deploy::format_value;
@@ -19,7 +19,8 @@ pub(super) async fn list(session: &mut Session, name: DeploymentName) -> Result<
     session.output.list(&versions, &head, |description| {
         let VersionDescription { version, created_ts, records, digest, note, .. } = description;
         let active = if description.active { "active" } else { "" };
-        let digest = &optional_digest::to_text(*digest)[..12];
+        let digest =
+            digest.map_or_else(|| "-".to_owned(), |digest| format!("{:.12}", digest.to_string()));
         let changed = description.changed.iter().map(|change| &change.setting).join(", ");
         let note = note.as_deref().unwrap_or_default();
         let records = lane_figure(world, records);

@@ -3,14 +3,15 @@
 //! The table in this file is the one list of these settings. Each row names a setting's place in a
 //! [`DeploymentSpec`] or in [`ModuleLimits`]; a setting applies to the kinds that have this place.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Backoff, BuiltIn, DeploymentKind, DeploymentName, DeploymentSpec, EventTime, FailureAction,
-    Idempotency, MisplacedKeys, ModuleLimits, Order, OutputGrant, RecordSelection, StartPosition,
-    TopicName, Unrouted, World,
+    Annotations, Backoff, DeadLetterRoute, DedupeScope, DeploymentKind, DeploymentName,
+    DeploymentSpec, EventTime, FailureAction, Idempotency, MisplacedKeys, ModuleLimits, OnFailure,
+    Order, OutputGrant, RecordConditions, RecordSelection, SnsSubscription, StartPosition,
+    TopicName, Unrouted, WebhookSettings, World,
 };
 
 /// A setting that a kind of deployment does not have.
@@ -22,9 +23,38 @@ pub enum InapplicableSetting {
     /// The setting of stream modules with this flag.
     #[error("{0} applies only to stream modules, which export `timers`; remove it")]
     Stream(&'static str),
-    /// The settings of a queue, binding or webhook.
-    #[error("the built-in settings do not match a {0}")]
-    BuiltIn(World),
+    /// A dead-letter topic for a queue that drops failed records.
+    #[error(
+        "a queue that drops failed records has no dead-letter topic; remove --dlq, or add --on-failure dead-letter"
+    )]
+    Dropping,
+    /// Another fate for the failed records of a queue that routes them.
+    #[error(
+        "a queue that routes failed records neither drops them nor has a dead-letter topic; add --on-failure dead-letter, or --no-route"
+    )]
+    Routing,
+}
+
+/// The change of a setting that may be absent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Update<T> {
+    /// Gives it this value.
+    Set(T),
+    /// Removes it.
+    Clear,
+}
+
+impl<T> From<Update<T>> for Option<T> {
+    fn from(update: Update<T>) -> Self {
+        if let Update::Set(value) = update { Some(value) } else { None }
+    }
+}
+
+impl<T> From<Option<T>> for Update<T> {
+    fn from(value: Option<T>) -> Self {
+        value.map_or(Self::Clear, Self::Set)
+    }
 }
 
 /// The values that a patch changes.
@@ -43,6 +73,13 @@ macro_rules! place {
     };
 }
 
+/// A field of an enum's variant. Returns None from the function for another variant.
+macro_rules! field {
+    ($value:expr, $enum:ident::$variant:ident.$field:ident) => {
+        *(if let $enum::$variant { $field, .. } = &mut $value { Some($field) } else { None })?
+    };
+}
+
 macro_rules! settings {
     ($this:ident; $($(#[$doc:meta])* $name:ident: $type:ty, $flag:literal $(in $stored:ty)? => $place:expr;)*) => {
         /// Changes of a deployment's settings and limits. None keeps a value.
@@ -53,9 +90,15 @@ macro_rules! settings {
                 #[serde(skip_serializing_if = "Option::is_none")]
                 pub $name: Option<$type>,
             )*
-            /// The settings that only a queue, binding or webhook has.
+            /// Whether a queue without a route dead-letters or drops a failed record.
             #[serde(skip_serializing_if = "Option::is_none")]
-            pub built_in: Option<BuiltIn>,
+            pub on_failure: Option<FailureAction>,
+            /// Where a queue routes its failed records.
+            #[serde(skip_serializing_if = "Option::is_none")]
+            pub route: Option<Update<Box<DeadLetterRoute>>>,
+            /// The annotations to set, or to remove for None. The others stay.
+            #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+            pub annotations: BTreeMap<String, Option<String>>,
         }
 
         impl Places<'_> {
@@ -79,7 +122,9 @@ macro_rules! settings {
             pub fn or(self, fallback: Self) -> Self {
                 Self {
                     $($name: self.$name.or(fallback.$name),)*
-                    built_in: self.built_in.or(fallback.built_in),
+                    on_failure: self.on_failure.or(fallback.on_failure),
+                    route: self.route.or(fallback.route),
+                    annotations: fallback.annotations.into_iter().chain(self.annotations).collect(),
                 }
             }
 
@@ -123,14 +168,42 @@ settings! {
     order: Order, "--order" => self.spec.delivery_mut()?.order;
     /// Maximum number of parked records per lane under [`Order::Key`].
     max_parked: u32, "--max-parked" => self.spec.delivery_mut()?.max_parked;
-    /// Whether a queue dead-letters or drops a failed record.
-    on_failure: FailureAction, "`logmill queue create --on-failure`"
-        => self.spec.queue_delivery_mut()?.on_failure;
     /// The dead-letter topic.
-    dlq: TopicName, "--dlq" => self.spec.delivery_mut()?.dlq;
+    dlq: TopicName, "--dlq" => field!(self.spec.delivery_mut()?.on_failure, OnFailure::DeadLetter.dlq);
     /// The records that a queue delivers. It replaces both the expression and the filter.
     selection: RecordSelection, "`logmill queue create --where`"
-        => *self.spec.queue_selection_mut()?;
+        => self.spec.queue_mut()?.selection;
+    /// A queue's default lease duration, in milliseconds.
+    lease_ms: u64, "--lease" => self.spec.queue_mut()?.lease_ms;
+    /// See [`QueueSpec::ttl_ms`](crate::QueueSpec::ttl_ms).
+    ttl_ms: Update<u64>, "--ttl" in Option<u64> => self.spec.queue_mut()?.ttl_ms;
+    /// See [`QueueSpec::delay_ms`](crate::QueueSpec::delay_ms).
+    delay_ms: u64, "a delay" => self.spec.queue_mut()?.delay_ms;
+    /// See [`QueueSpec::default_delay_ms`](crate::QueueSpec::default_delay_ms).
+    default_delay_ms: u64, "a default delay" => self.spec.queue_mut()?.default_delay_ms;
+    /// How long a queue may be unused, in milliseconds; at least 1,000.
+    expires_ms: Update<u64>, "--expires" in Option<u64> => self.spec.queue_mut()?.lifetime.expires_ms;
+    /// Whether a queue is deleted after its last session.
+    auto_delete: bool, "auto-delete" => self.spec.queue_mut()?.lifetime.auto_delete;
+    /// See [`QueueLifetime::survives_restart`](crate::QueueLifetime::survives_restart).
+    survives_restart: bool, "surviving a restart" => self.spec.queue_mut()?.lifetime.survives_restart;
+    /// The open connection to which a new queue is exclusive.
+    owner_connection: u64, "an owner connection" in Option<u64> => self.spec.queue_mut()?.lifetime.owner_connection;
+    /// See [`QueueSpec::policy`](crate::QueueSpec::policy).
+    policy: Update<String>, "a policy" in Option<String> => self.spec.queue_mut()?.policy;
+    /// See [`QueueSpec::max_message_bytes`](crate::QueueSpec::max_message_bytes).
+    max_message_bytes: u64, "a message size" in Option<u64> => self.spec.queue_mut()?.max_message_bytes;
+    /// See [`QueueSpec::dedupe_scope`](crate::QueueSpec::dedupe_scope).
+    dedupe_scope: DedupeScope, "a dedupe scope" => self.spec.queue_mut()?.dedupe_scope;
+    /// The records that a binding copies.
+    conditions: RecordConditions, "a condition" => field!(self.spec.kind, DeploymentKind::Binding.conditions);
+    /// The queue with which a binding is deleted.
+    queue: DeploymentName, "a bound queue" in Option<DeploymentName> => field!(self.spec.kind, DeploymentKind::Binding.queue);
+    /// The SNS subscription that a binding implements.
+    subscription: Box<SnsSubscription>, "a subscription" in Option<Box<SnsSubscription>>
+        => field!(self.spec.kind, DeploymentKind::Binding.subscription);
+    /// Where a webhook sends records, and how.
+    target: WebhookSettings, "a URL" => field!(self.spec.kind, DeploymentKind::Webhook.target);
     /// The source of a record's idempotency key.
     idempotency: Idempotency, "--idempotency" => self.spec.consumer_mut()?.idempotency;
     /// How long an idempotency key stays claimed, in milliseconds.
@@ -168,34 +241,68 @@ settings! {
 }
 
 impl DeploymentPatch {
-    /// Writes the settings that it has.
+    /// Writes the settings that it has to those of deployment `name`.
     ///
     /// # Errors
     /// If one does not apply to this kind of deployment. Others may have been written then.
     pub fn apply(
         &self,
+        name: &DeploymentName,
         spec: &mut DeploymentSpec,
         limits: &mut ModuleLimits,
     ) -> Result<(), InapplicableSetting> {
         if let Some(flag) = self.stream_flag().filter(|_| spec.stream().is_none()) {
             return Err(InapplicableSetting::Stream(flag));
         }
+        self.change_on_failure(name, spec)?;
         self.write(&mut Places { spec, limits })?;
         if spec.kind == DeploymentKind::Filter && !spec.out.is_empty() {
             return Err(InapplicableSetting::Flag("--out", World::Filter));
         }
-        match (&mut spec.kind, self.built_in.clone()) {
-            (_, None) => {}
-            (DeploymentKind::Queue { lease_ms, .. }, Some(BuiltIn::Queue { lease_ms: new })) => {
-                *lease_ms = new
-            }
-            (DeploymentKind::Webhook { target, .. }, Some(BuiltIn::Webhook(new))) => *target = *new,
-            (DeploymentKind::Binding { conditions, .. }, Some(BuiltIn::Binding(new))) => {
-                *conditions = new
-            }
-            (_, Some(_)) => return Err(InapplicableSetting::BuiltIn(spec.world())),
+        for (name, value) in &self.annotations {
+            match value {
+                Some(value) => spec.annotations.insert(name.clone(), value.clone()),
+                None => spec.annotations.remove(name),
+            };
         }
         Ok(())
+    }
+
+    /// Chooses between a dead-letter topic, a route and dropping. Neither of the last two is replaced implicitly.
+    fn change_on_failure(
+        &self,
+        name: &DeploymentName,
+        spec: &mut DeploymentSpec,
+    ) -> Result<(), InapplicableSetting> {
+        let route = self
+            .route
+            .clone()
+            .map_or_else(|| spec.dead_letter_route().cloned().map(Box::new), Option::from);
+        let drops = self
+            .on_failure
+            .map_or_else(|| spec.drops_failed(), |action| action == FailureAction::Drop);
+        let dlq = spec.dlq().cloned().unwrap_or_else(|| name.dead_letter_topic());
+        let Some(queue) = spec.queue_mut() else {
+            if self.on_failure.is_some() || self.route.is_some() {
+                return Err(InapplicableSetting::Flag("--on-failure or --route-to", spec.world()));
+            }
+            return Ok(());
+        };
+        queue.delivery.on_failure = match (route, drops, &self.dlq) {
+            (None, false, _) => OnFailure::DeadLetter { dlq },
+            (None, true, None) => OnFailure::Drop,
+            (None, true, Some(_)) => return Err(InapplicableSetting::Dropping),
+            (Some(route), false, None) => OnFailure::Route { route },
+            (Some(_), ..) => return Err(InapplicableSetting::Routing),
+        };
+        Ok(())
+    }
+
+    /// Also sets these annotations.
+    #[must_use]
+    pub fn annotated(mut self, annotations: Annotations) -> Self {
+        self.annotations.extend(annotations.into_iter().map(|(name, value)| (name, Some(value))));
+        self
     }
 
     /// The flag of a setting that it has, and that only stream modules have.
@@ -266,7 +373,7 @@ mod tests {
         let mut expected = DeploymentSpec::new(&name, World::Consumer);
         let mut spec = expected.clone();
         let mut limits = ModuleLimits::default();
-        patch.apply(&mut spec, &mut limits).unwrap();
+        patch.apply(&name, &mut spec, &mut limits).unwrap();
         assert_eq!((spec.dlq(), limits.deadline_ms), (patch.dlq.as_ref(), 7));
         DeploymentPatch::reset(&patch.names(), &name, &mut spec, &mut limits);
         expected.delivery_mut().unwrap().from = StartPosition::Earliest;
@@ -284,10 +391,11 @@ mod tests {
             ..DeploymentPatch::default()
         };
         let mut limits = ModuleLimits::default();
-        let plain = patch.apply(&mut DeploymentSpec::new(&name, World::Consumer), &mut limits);
+        let plain =
+            patch.apply(&name, &mut DeploymentSpec::new(&name, World::Consumer), &mut limits);
         assert_eq!(plain, Err(InapplicableSetting::Stream("--lanes")));
         let mut spec = patch.assumed_defaults(&name, World::Consumer);
-        patch.apply(&mut spec, &mut limits).unwrap();
+        patch.apply(&name, &mut spec, &mut limits).unwrap();
         assert_eq!(spec.consumer().unwrap().state_history_ms, Some(7));
         DeploymentPatch::reset(&patch.names(), &name, &mut spec, &mut limits);
         assert_eq!(spec, DeploymentSpec::new_stream(&name, 4));
@@ -297,18 +405,18 @@ mod tests {
     fn a_setting_applies_to_the_kinds_that_have_it() {
         use World::{Binding, Consumer, Queue, Router, Webhook};
         let none = DeploymentPatch::default;
-        let lease = Some(BuiltIn::Queue { lease_ms: 1 });
+        let name = "d".parse().unwrap();
         for (patch, fits) in [
             (DeploymentPatch { max_attempts: Some(1), ..none() }, &[Consumer, Queue, Webhook][..]),
             (DeploymentPatch { on_failure: Some(FailureAction::Drop), ..none() }, &[Queue]),
             (DeploymentPatch { allow_private: Some(true), ..none() }, &[Consumer]),
             (DeploymentPatch { unrouted: Some(Unrouted::Refuse), ..none() }, &[Router, Binding]),
-            (DeploymentPatch { built_in: lease, ..none() }, &[Queue]),
+            (DeploymentPatch { lease_ms: Some(1), ..none() }, &[Queue]),
             (DeploymentPatch { out: Some(Vec::new()), ..none() }, &World::ALL),
         ] {
             for world in World::ALL {
-                let mut spec = DeploymentSpec::new(&"d".parse().unwrap(), world);
-                let applied = patch.apply(&mut spec, &mut ModuleLimits::default());
+                let mut spec = DeploymentSpec::new(&name, world);
+                let applied = patch.apply(&name, &mut spec, &mut ModuleLimits::default());
                 assert_eq!(applied.is_ok(), fits.contains(&world), "{patch:?} on a {world}");
             }
         }

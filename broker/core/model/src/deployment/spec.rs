@@ -1,33 +1,39 @@
 //! The settings of one version of a deployment, by kind, and their defaults.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
-use super::stored::StoredSpec;
-use crate::limits::PARKED_RECORDS_MAX;
 use crate::{
-    Backoff, DeploymentName, EventTime, FailureAction, HttpGrants, Idempotency, MisplacedKeys,
-    Order, OutputGrant, RecordConditions, RecordSelection, StartPosition, StreamSpec, Timestamp,
-    TopicName, Unrouted, WebhookSettings, World,
+    Backoff, DeadLetterRoute, DeploymentName, EventTime, ExchangeRef, HttpGrants, Idempotency,
+    MisplacedKeys, OnFailure, Order, OutputGrant, QueueLifetime, QueueSpec, RecordConditions,
+    RecordSelection, SnsSubscriber, SnsSubscription, StartPosition, StreamSpec, TopicName,
+    Unrouted, WebhookSettings, World,
 };
 
-/// The settings of one version of a deployment. Immutable once deployed.
-#[derive(Debug, Clone, Eq, Serialize, Deserialize)]
-#[serde(try_from = "StoredSpec", into = "StoredSpec")]
+/// Texts by name that a gateway stores with a deployment, such as the tags of an SQS queue. The engine never reads them.
+pub type Annotations = BTreeMap<String, String>;
+
+/// The settings of one version of a deployment. Immutable once deployed. It is serialized as one flat map.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeploymentSpec {
+    /// Its kind, with the settings that only this kind has.
+    #[serde(flatten)]
+    pub kind: DeploymentKind,
     /// The topics it reads.
     pub on: Vec<TopicName>,
     /// The topics it may write to.
     pub out: Vec<OutputGrant>,
-    /// Passed to the module's `init`. A queue keeps its SQS attributes here.
+    /// Passed to the module's `init`. Empty without a module.
     pub config: Vec<(String, String)>,
-    /// Its kind, with the settings that only this kind has.
-    pub kind: DeploymentKind,
-    /// The stored form names a dead-letter topic even for the kinds that have none.
-    pub(super) placeholder_dlq: TopicName,
+    /// Its annotations.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub annotations: Annotations,
 }
 
 /// What a deployment does with the records of its sources.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "world", rename_all = "lowercase")]
 pub enum DeploymentKind {
     /// A module returns a verdict for each record.
     Consumer(ConsumerSpec),
@@ -39,73 +45,56 @@ pub enum DeploymentKind {
     /// A module selects the records that a subscriber gets.
     Filter,
     /// Leases records to workers.
-    Queue {
-        /// How records are retried and dead-lettered.
-        delivery: DeliverySpec,
-        /// The default lease duration, in milliseconds.
-        lease_ms: u64,
-        /// The records to deliver.
-        selection: RecordSelection,
-    },
+    Queue(QueueSpec),
     /// Sends records to a URL.
     Webhook {
         /// How records are retried and dead-lettered.
+        #[serde(flatten)]
         delivery: DeliverySpec,
         /// Where they are sent, and how they are selected and signed.
+        #[serde(flatten)]
         target: WebhookSettings,
     },
     /// Copies the records that match to its output topics.
     Binding {
         /// The records to copy.
+        #[serde(flatten)]
         conditions: RecordConditions,
         /// The policy for records that no binding matches.
         unrouted: Unrouted,
+        /// The queue that a client has bound with it. Several queues can read its destination.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        queue: Option<DeploymentName>,
+        /// The SNS subscription that it implements.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        subscription: Option<Box<SnsSubscription>>,
     },
 }
 
-/// The conditions under which the broker deletes a queue. Any one of them suffices.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct QueueLifetime {
-    /// The handle with this ID was dropped.
-    pub holder: Option<u64>,
-    /// It has had a session, and has none left.
-    pub auto_delete: bool,
-    /// It has had no session or poll for this many milliseconds.
-    pub expires_ms: Option<u64>,
-}
-
-impl QueueLifetime {
-    /// Whether it has any condition.
-    pub fn is_limited(self) -> bool {
-        self != Self::default()
-    }
-
-    /// Whether the queue ends with a connection.
-    pub fn is_temporary(self) -> bool {
-        self.holder.is_some() || self.auto_delete
-    }
-}
-
 /// The settings that only a consumer has.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConsumerSpec {
     /// How records are retried and dead-lettered.
+    #[serde(flatten)]
     pub delivery: DeliverySpec,
     /// The source of a record's idempotency key.
     pub idempotency: Idempotency,
     /// How long an idempotency key stays claimed, in milliseconds.
     pub idempotency_window_ms: u64,
     /// Where its module may send HTTP requests.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub http: HttpGrants,
     /// How long superseded values of its state are kept for replays and rebuilds, in milliseconds;
     /// `None` for the broker's default.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub state_history_ms: Option<u64>,
     /// Present if its module is a stream module. A deployment cannot gain or lose it.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub stream: Option<Box<StreamSpec>>,
 }
 
 /// How a deployment with lanes starts, retries and dead-letters records.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliverySpec {
     /// Where the first version starts.
     pub from: StartPosition,
@@ -118,10 +107,9 @@ pub struct DeliverySpec {
     pub order: Order,
     /// Maximum number of parked records per lane under [`Order::Key`], at least 1.
     pub max_parked: u32,
-    /// Whether a failed record is dead-lettered or dropped.
-    pub on_failure: FailureAction,
-    /// The dead-letter topic, unless failed records are dropped; see [`DeploymentSpec::dlq`].
-    pub dlq: TopicName,
+    /// What happens to a failed record.
+    #[serde(flatten)]
+    pub on_failure: OnFailure,
 }
 
 impl DeliverySpec {
@@ -148,78 +136,12 @@ impl DeliverySpec {
             backoff: Backoff::default(),
             order: Order::default(),
             max_parked: Self::MAX_PARKED,
-            on_failure: FailureAction::default(),
-            dlq,
+            on_failure: OnFailure::DeadLetter { dlq },
         }
     }
 }
 
 impl DeploymentSpec {
-    /// The [`config`](Self::config) entry with a queue's delay, in milliseconds.
-    pub const QUEUE_DELAY: &str = "queue.delay-ms";
-    /// The [`config`](Self::config) entry with the time after which the records of a queue expire, in
-    /// milliseconds from their append. With 0, only a session that is already open can get them.
-    pub const QUEUE_TTL: &str = "queue.ttl-ms";
-    /// The [`config`](Self::config) entry with the time after which a queue without sessions or polls is
-    /// deleted, in milliseconds.
-    pub const QUEUE_EXPIRES: &str = "queue.expires-ms";
-    /// The [`config`](Self::config) entry that is `true` if a queue is deleted after its last session.
-    pub const QUEUE_AUTO_DELETE: &str = "queue.auto-delete";
-    /// The [`config`](Self::config) entry with the ID of the handle with which a queue is deleted. Only the
-    /// broker sets it.
-    pub const QUEUE_HOLDER: &str = "queue.holder";
-    /// The [`config`](Self::config) entry with the time at which an earlier SQS queue on the same topic
-    /// was deleted, in milliseconds since 1970. The queue drops the delayed messages of that one.
-    pub const QUEUE_PREDECESSOR_DELETED: &str = "queue.predecessor-deleted-ts";
-    /// The [`config`](Self::config) entry with the name under which an AMQP client has declared a queue.
-    pub const QUEUE_DECLARED_NAME: &str = "amqp.name";
-    /// The [`config`](Self::config) entry that is `true` if an AMQP client has declared a queue as durable.
-    pub const QUEUE_DECLARED_DURABLE: &str = "amqp.durable";
-    /// The [`config`](Self::config) entry of an AMQP client's binding with the name that the client gave as its
-    /// destination.
-    pub const BINDING_DECLARED_DESTINATION: &str = "amqp.destination";
-    /// The [`config`](Self::config) entry with the JSON of a [`QueuePolicy`](crate::QueuePolicy). To the SNS
-    /// topics that it does not allow, the queue counts as [missing](Self::BINDING_WITHOUT_QUEUE).
-    pub const QUEUE_POLICY: &str = "sqs.Policy";
-    /// The [`config`](Self::config) entry that identifies the topic that the SQS API created for a queue.
-    pub const QUEUE_OWN_TOPIC: &str = "sqs.own-topic";
-    /// The [`config`](Self::config) entries in which the SQS API keeps a queue's history. They are not
-    /// settings, and mean nothing to another broker.
-    pub const QUEUE_HISTORY: [&str; 3] =
-        [Self::QUEUE_OWN_TOPIC, "sqs.predecessor-deleted-ts", Self::QUEUE_PREDECESSOR_DELETED];
-
-    /// The [`config`](Self::config) entry with a text of at most 1,024 bytes that a binding with one source
-    /// puts in the header [`MARK`](crate::Header::MARK) of its copies. No client can set that header, and the
-    /// broker adds the source's name, so it proves where a copy comes from. The binding makes its own copy
-    /// even if others lead to the same topic. If its conditions need too much work, the copy goes to its
-    /// [second output](Self::BINDING_WITHOUT_QUEUE), or the record is rejected if that has no queue.
-    pub const BINDING_MARK: &str = "binding.mark";
-    /// The [`config`](Self::config) entry of a binding that copies to its first output only while a queue reads
-    /// that. Until then it copies to the topic in this entry, which must be its second output and have a queue
-    /// too, or nowhere if the entry is empty. A topic of another shard counts as having a queue, unless
-    /// [`BINDING_QUEUES`](Self::BINDING_QUEUES) names one that does not exist.
-    pub const BINDING_WITHOUT_QUEUE: &str = "binding.without-queue";
-    /// The [`config`](Self::config) entry in which the binding of an SNS subscription has its other settings, as
-    /// JSON. They include its [expiry](crate::SnsSubscriber::has_expired).
-    pub const BINDING_SNS_SUBSCRIPTION: &str = "sns.subscription";
-    /// The [`config`](Self::config) entry of a binding that [needs a queue](Self::BINDING_WITHOUT_QUEUE) with the
-    /// queue that each output is for, as `TOPIC=QUEUE` pairs that are separated by spaces.
-    pub const BINDING_QUEUES: &str = "binding.queues";
-    /// The [`config`](Self::config) entry of a binding that takes only unrouted records, with the plain name of
-    /// the exchange that they go to. Its output is one of the
-    /// [two topics](crate::DeadLetterRoute::exchange_topics) of that name, and need not exist.
-    pub const BINDING_EXCHANGE: &str = "binding.exchange";
-    /// The [`config`](Self::config) entry with the other topic of [that exchange](Self::BINDING_EXCHANGE), if the
-    /// records may go there too.
-    pub const BINDING_SECOND_TOPIC: &str = "binding.second-topic";
-    /// The [`config`](Self::config) entry with the [subscriber](crate::SnsSubscriber) of a webhook that sends
-    /// SNS messages.
-    pub const WEBHOOK_SNS_SUBSCRIBER: &str = "webhook.sns-subscriber";
-    /// The [`config`](Self::config) entry with the URL of the SNS API, for the links in those messages.
-    pub const WEBHOOK_SNS_URL: &str = "webhook.sns-url";
-    /// The [`config`](Self::config) entry with the most requests that a webhook starts per second in a shard.
-    pub const WEBHOOK_RATE: &str = "webhook.requests-per-second";
-
     /// The defaults of a deployment. It has no sources yet, and a webhook no URL.
     pub fn new(name: &DeploymentName, world: World) -> Self {
         let delivery = DeliverySpec::new(name.dead_letter_topic());
@@ -234,16 +156,7 @@ impl DeploymentSpec {
             }),
             World::Router => DeploymentKind::Router { unrouted: Unrouted::Keep },
             World::Filter => DeploymentKind::Filter,
-            World::Queue => DeploymentKind::Queue {
-                delivery: DeliverySpec {
-                    from: StartPosition::Earliest,
-                    order: Order::None,
-                    max_parked: PARKED_RECORDS_MAX as u32,
-                    ..delivery
-                },
-                lease_ms: 30_000,
-                selection: RecordSelection::default(),
-            },
+            World::Queue => DeploymentKind::Queue(QueueSpec::new(delivery)),
             World::Webhook => DeploymentKind::Webhook {
                 delivery: DeliverySpec {
                     order: Order::Key,
@@ -257,10 +170,17 @@ impl DeploymentSpec {
             World::Binding => DeploymentKind::Binding {
                 conditions: RecordConditions::default(),
                 unrouted: Unrouted::Keep,
+                queue: None,
+                subscription: None,
             },
         };
-        let placeholder_dlq = name.dead_letter_topic();
-        Self { on: Vec::new(), out: Vec::new(), config: Vec::new(), kind, placeholder_dlq }
+        Self {
+            on: Vec::new(),
+            out: Vec::new(),
+            config: Vec::new(),
+            kind,
+            annotations: Annotations::new(),
+        }
     }
 
     /// The defaults of a stream module with this many lanes; 0 if their number is not known yet.
@@ -291,19 +211,16 @@ impl DeploymentSpec {
     }
 
     /// Takes from the `active` version what a complete specification does not determine: the start
-    /// position, the approval of hosts, and the [history](Self::QUEUE_HISTORY) of a queue.
+    /// position, the approval of hosts, and the predecessor of a queue.
     pub fn inherit_history(&mut self, active: &Self) {
-        self.placeholder_dlq.clone_from(&active.placeholder_dlq);
         if let Some((delivery, active)) = self.delivery_mut().zip(active.delivery()) {
             delivery.from = active.from;
         }
         if let Some(consumer) = self.consumer_mut() {
             consumer.http.has_unapproved_hosts = active.http().has_unapproved_hosts;
         }
-        if self.world() == World::Queue {
-            let is_history = |name: &str| Self::QUEUE_HISTORY.contains(&name);
-            self.config.retain(|(name, _)| !is_history(name));
-            self.config.extend(active.config.iter().filter(|(name, _)| is_history(name)).cloned());
+        if let Some((queue, active)) = self.queue_mut().zip(active.queue()) {
+            queue.predecessor_deleted_ts = active.predecessor_deleted_ts;
         }
     }
 
@@ -313,7 +230,7 @@ impl DeploymentSpec {
             DeploymentKind::Consumer(_) => World::Consumer,
             DeploymentKind::Router { .. } => World::Router,
             DeploymentKind::Filter => World::Filter,
-            DeploymentKind::Queue { .. } => World::Queue,
+            DeploymentKind::Queue(_) => World::Queue,
             DeploymentKind::Webhook { .. } => World::Webhook,
             DeploymentKind::Binding { .. } => World::Binding,
         }
@@ -354,9 +271,19 @@ impl DeploymentSpec {
         self.on.iter().chain(self.timers())
     }
 
-    /// The value of an entry of its [`config`](Self::config).
-    pub fn config_entry(&self, key: &str) -> Option<&str> {
-        self.config.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str())
+    /// The settings of a queue.
+    pub fn queue(&self) -> Option<&QueueSpec> {
+        if let DeploymentKind::Queue(queue) = &self.kind { Some(queue) } else { None }
+    }
+
+    /// The settings of a queue.
+    pub fn queue_mut(&mut self) -> Option<&mut QueueSpec> {
+        if let DeploymentKind::Queue(queue) = &mut self.kind { Some(queue) } else { None }
+    }
+
+    /// The TTL of a queue, in milliseconds.
+    pub fn queue_ttl_ms(&self) -> Option<u64> {
+        self.queue()?.ttl_ms
     }
 
     /// The target of a webhook.
@@ -364,87 +291,29 @@ impl DeploymentSpec {
         if let DeploymentKind::Webhook { target, .. } = &self.kind { Some(target) } else { None }
     }
 
-    /// How long after its append a queue first delivers a record, in milliseconds; 0 for other kinds.
-    pub fn queue_delay_ms(&self) -> u64 {
-        self.queue_number(Self::QUEUE_DELAY).unwrap_or(0)
+    /// The SNS subscription that a binding implements.
+    pub fn subscription(&self) -> Option<&SnsSubscription> {
+        if let DeploymentKind::Binding { subscription, .. } = &self.kind {
+            subscription.as_deref()
+        } else {
+            None
+        }
     }
 
-    /// The `DelaySeconds` of an SQS queue, in milliseconds; 0 for other kinds. `SendMessage` applies it before
-    /// the append, and the queue applies it to the messages of SNS and AMQP.
-    pub fn queue_default_delay_ms(&self) -> u64 {
-        self.queue_number("sqs.DelaySeconds").unwrap_or(0).saturating_mul(1000)
-    }
-
-    /// The `MaximumMessageSize` of an SQS queue, in bytes, if it is set; `None` for other kinds.
-    pub fn queue_message_bytes_max(&self) -> Option<u64> {
-        self.queue_number("sqs.MaximumMessageSize")
-    }
-
-    /// Whether this is a FIFO queue whose `DeduplicationScope` in SQS is the message group.
-    pub fn deduplicates_per_group(&self) -> bool {
-        self.world() == World::Queue
-            && self.config_entry("sqs.DeduplicationScope") == Some("messageGroup")
-    }
-
-    /// The value of [`QUEUE_TTL`](Self::QUEUE_TTL); `None` for other kinds.
-    pub fn queue_ttl_ms(&self) -> Option<u64> {
-        self.queue_number(Self::QUEUE_TTL)
-    }
-
-    /// The value of [`QUEUE_POLICY`](Self::QUEUE_POLICY); `None` for other kinds.
-    pub fn queue_policy(&self) -> Option<&str> {
-        let is_queue = matches!(self.kind, DeploymentKind::Queue { .. });
-        self.config_entry(Self::QUEUE_POLICY).filter(|_| is_queue)
-    }
-
-    /// Whether this is a binding with the entry [`BINDING_WITHOUT_QUEUE`](Self::BINDING_WITHOUT_QUEUE).
+    /// Whether it is the subscription of a [queue](SnsSubscription::queues).
     pub fn needs_queue(&self) -> bool {
-        matches!(self.kind, DeploymentKind::Binding { .. })
-            && self.config_entry(Self::BINDING_WITHOUT_QUEUE).is_some()
-    }
-
-    /// The value of [`QUEUE_PREDECESSOR_DELETED`](Self::QUEUE_PREDECESSOR_DELETED); `None` for other kinds.
-    pub fn queue_predecessor_deleted_ts(&self) -> Option<Timestamp> {
-        self.queue_number(Self::QUEUE_PREDECESSOR_DELETED).map(Timestamp)
-    }
-
-    /// The topic ID in [`QUEUE_OWN_TOPIC`](Self::QUEUE_OWN_TOPIC); `None` for other kinds.
-    pub fn queue_own_topic_id(&self) -> Option<u64> {
-        self.queue_number(Self::QUEUE_OWN_TOPIC)
-    }
-
-    /// Whether this is a queue with the entry [`QUEUE_DECLARED_NAME`](Self::QUEUE_DECLARED_NAME).
-    pub fn is_declared_queue(&self) -> bool {
-        self.world() == World::Queue && self.config_entry(Self::QUEUE_DECLARED_NAME).is_some()
-    }
-
-    /// Whether a client has declared it as [durable](Self::QUEUE_DECLARED_DURABLE). Such a queue does not
-    /// auto-delete when it loses its sessions in a restart or failover.
-    pub fn is_declared_durable(&self) -> bool {
-        self.config_entry(Self::QUEUE_DECLARED_DURABLE) == Some("true")
+        self.subscription().is_some_and(|subscription| !subscription.queues.is_empty())
     }
 
     /// The conditions under which a queue is deleted. Other kinds have none.
     pub fn queue_lifetime(&self) -> QueueLifetime {
-        let is_set =
-            |(name, value): &(String, String)| name == Self::QUEUE_AUTO_DELETE && value == "true";
-        QueueLifetime {
-            holder: self.queue_number(Self::QUEUE_HOLDER),
-            auto_delete: self.world() == World::Queue && self.config.iter().any(is_set),
-            expires_ms: self.queue_number(Self::QUEUE_EXPIRES),
-        }
-    }
-
-    fn queue_number(&self, key: &str) -> Option<u64> {
-        let entry = self.config.iter().find(|(name, _)| name == key);
-        let entry = entry.filter(|_| self.world() == World::Queue);
-        entry.and_then(|(_, ms)| ms.parse().ok())
+        self.queue().map(|queue| queue.lifetime).unwrap_or_default()
     }
 
     /// The records that a queue or webhook delivers. The other kinds select all.
     pub fn selection(&self) -> RecordSelection {
-        if let DeploymentKind::Queue { selection, .. } = &self.kind {
-            return selection.clone();
+        if let Some(queue) = self.queue() {
+            return queue.selection.clone();
         }
         self.webhook().map_or_else(RecordSelection::default, |target| RecordSelection {
             expression: target.expression.clone(),
@@ -452,20 +321,12 @@ impl DeploymentSpec {
         })
     }
 
-    pub(super) fn queue_selection_mut(&mut self) -> Option<&mut RecordSelection> {
-        if let DeploymentKind::Queue { selection, .. } = &mut self.kind {
-            Some(selection)
-        } else {
-            None
-        }
-    }
-
     /// The delivery settings of a deployment that has lanes.
     pub fn delivery(&self) -> Option<&DeliverySpec> {
         use DeploymentKind::{Binding, Consumer, Filter, Queue, Router, Webhook};
         match &self.kind {
             Consumer(consumer) => Some(&consumer.delivery),
-            Queue { delivery, .. } | Webhook { delivery, .. } => Some(delivery),
+            Queue(QueueSpec { delivery, .. }) | Webhook { delivery, .. } => Some(delivery),
             Router { .. } | Filter | Binding { .. } => None,
         }
     }
@@ -474,14 +335,9 @@ impl DeploymentSpec {
         use DeploymentKind::{Binding, Consumer, Filter, Queue, Router, Webhook};
         match &mut self.kind {
             Consumer(consumer) => Some(&mut consumer.delivery),
-            Queue { delivery, .. } | Webhook { delivery, .. } => Some(delivery),
+            Queue(QueueSpec { delivery, .. }) | Webhook { delivery, .. } => Some(delivery),
             Router { .. } | Filter | Binding { .. } => None,
         }
-    }
-
-    pub(super) fn queue_delivery_mut(&mut self) -> Option<&mut DeliverySpec> {
-        let is_queue = self.world() == World::Queue;
-        self.delivery_mut().filter(|_| is_queue)
     }
 
     /// The policy of a router or binding for records without a route.
@@ -489,7 +345,7 @@ impl DeploymentSpec {
         use DeploymentKind::{Binding, Consumer, Filter, Queue, Router, Webhook};
         match &self.kind {
             Router { unrouted } | Binding { unrouted, .. } => Some(unrouted),
-            Consumer(_) | Filter | Queue { .. } | Webhook { .. } => None,
+            Consumer(_) | Filter | Queue(_) | Webhook { .. } => None,
         }
     }
 
@@ -497,7 +353,7 @@ impl DeploymentSpec {
         use DeploymentKind::{Binding, Consumer, Filter, Queue, Router, Webhook};
         match &mut self.kind {
             Router { unrouted } | Binding { unrouted, .. } => Some(unrouted),
-            Consumer(_) | Filter | Queue { .. } | Webhook { .. } => None,
+            Consumer(_) | Filter | Queue(_) | Webhook { .. } => None,
         }
     }
 
@@ -514,13 +370,25 @@ impl DeploymentSpec {
 
     /// The dead-letter topic of a deployment that has lanes, unless it drops or routes failed records.
     pub fn dlq(&self) -> Option<&TopicName> {
-        let is_used = !self.drops_failed() && self.dead_letter_route().is_none();
-        self.delivery().filter(|_| is_used).map(|delivery| &delivery.dlq)
+        if let OnFailure::DeadLetter { dlq } = &self.delivery()?.on_failure {
+            Some(dlq)
+        } else {
+            None
+        }
+    }
+
+    /// Where a queue routes its failed records. It then has no dead-letter topic.
+    pub fn dead_letter_route(&self) -> Option<&DeadLetterRoute> {
+        if let OnFailure::Route { route } = &self.delivery()?.on_failure {
+            Some(route)
+        } else {
+            None
+        }
     }
 
     /// Whether it is a queue that drops failed records, and so has no dead-letter topic.
     pub fn drops_failed(&self) -> bool {
-        self.delivery().is_some_and(|delivery| delivery.on_failure == FailureAction::Drop)
+        self.delivery().is_some_and(|delivery| delivery.on_failure == OnFailure::Drop)
     }
 
     /// The output topics, without the dead-letter topic.
@@ -548,13 +416,11 @@ impl DeploymentSpec {
     /// The topics other than its sources that a shard needs to run it. They may not exist, and may repeat.
     pub fn targets(&self) -> Vec<TopicName> {
         let route = self.dead_letter_route();
-        let exchange = route.as_ref().and_then(|route| route.exchange.as_deref());
-        let exchange = exchange.or_else(|| self.config_entry(Self::BINDING_EXCHANGE));
         let mut targets: Vec<_> = self.topics().skip(self.on.len()).cloned().collect();
         targets.extend(
-            exchange.and_then(crate::DeadLetterRoute::exchange_topics).into_iter().flatten(),
+            route.and_then(DeadLetterRoute::exchange).into_iter().flat_map(ExchangeRef::candidates),
         );
-        targets.extend(route.iter().flat_map(crate::DeadLetterRoute::topics));
+        targets.extend(route.and_then(|route| route.topic(None)));
         targets
     }
 
@@ -567,9 +433,8 @@ impl DeploymentSpec {
     }
 
     /// The subscriber of a webhook that sends SNS messages. Other deployments have none.
-    pub fn sns_subscriber(&self) -> Option<crate::SnsSubscriber> {
-        self.webhook()?;
-        crate::SnsSubscriber::parse(self.config_entry(Self::WEBHOOK_SNS_SUBSCRIBER)?)
+    pub fn sns_subscriber(&self) -> Option<&SnsSubscriber> {
+        Some(&self.webhook()?.sns.as_ref()?.subscriber)
     }
 
     /// The settings for display, with the encrypted secrets removed.
@@ -585,9 +450,21 @@ impl DeploymentSpec {
     }
 }
 
-impl PartialEq for DeploymentSpec {
-    fn eq(&self, other: &Self) -> bool {
-        let Self { on, out, config, kind, placeholder_dlq: _ } = self;
-        (on, out, config, kind) == (&other.on, &other.out, &other.config, &other.kind)
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_kind_is_a_flat_map_of_its_own_settings() {
+        for world in World::ALL {
+            let spec = DeploymentSpec::new(&"d".parse().unwrap(), world);
+            let json = serde_json::to_value(&spec).unwrap();
+            assert_eq!(json["world"], world.as_str());
+            assert_eq!(json["dlq"] == "d.dlq", world.has_lanes());
+            assert_eq!(json["lease_ms"] == 30_000, world == World::Queue);
+            assert_eq!(serde_json::from_value::<DeploymentSpec>(json).unwrap(), spec);
+            let stored = minicbor_serde::to_vec(&spec).unwrap();
+            assert_eq!(minicbor_serde::from_slice::<DeploymentSpec>(&stored).unwrap(), spec);
+        }
     }
 }

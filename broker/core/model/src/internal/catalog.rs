@@ -7,9 +7,10 @@ use serde_with::skip_serializing_none;
 
 use super::{Kind, TopicLayout, key_parts};
 use crate::{
-    DeploymentId, DeploymentName, DeploymentSpec, DesiredState, Error, KafkaCodec, KafkaSettings,
-    ModuleDigest, ModuleLimits, Owner, PartitionId, Record, SealedSecret, Secret, ShardId,
-    Timestamp, TopicId, TopicName, TopicPolicy, WebhookScheme, World,
+    DeploymentId, DeploymentName, DeploymentSpec, DesiredState, Error, Exchange, ExchangeRef,
+    KafkaCodec, KafkaSettings, ModuleDigest, ModuleLimits, Owner, PartitionId, Record,
+    SealedSecret, Secret, ShardId, Timestamp, TopicId, TopicLifetime, TopicName, TopicPolicy,
+    WebhookScheme, World,
 };
 
 const TOPIC: Kind = Kind(1, "topic");
@@ -34,13 +35,11 @@ pub struct TopicRecord {
     /// When a queue of its name was last deleted with its messages. A new one skips the records up to this
     /// time, which are exactly those that were committed before the deletion.
     pub queue_deleted_ts: Option<Timestamp>,
-    /// Whether a queue of its name has been declared on it or deleted, but it was not created for that queue.
+    /// When the broker deletes it.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub is_independent: bool,
-    /// Whether its [retention](crate::PolicyChange::sets_retention) was ever changed on the topic itself, rather than
-    /// through a client's queue.
-    #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub has_custom_retention: bool,
+    pub lifetime: TopicLifetime,
+    /// Its settings as an exchange, if it was declared as one.
+    pub exchange: Option<Exchange>,
     /// The project and environment that created it, if any.
     pub owner: Option<Owner>,
     /// The shards of its partitions.
@@ -77,8 +76,8 @@ impl TopicRecord {
             policy: TopicPolicy::default(),
             webhook: None,
             queue_deleted_ts: None,
-            is_independent: false,
-            has_custom_retention: false,
+            lifetime: TopicLifetime::default(),
+            exchange: None,
             owner: None,
             layout: TopicLayout::default(),
             kafka_settings: KafkaSettings::default(),
@@ -86,27 +85,15 @@ impl TopicRecord {
         }
     }
 
-    /// Whether it was created for a queue that did not exist yet, or has outlived the one it was created for.
-    pub fn exists_for_queue(&self) -> bool {
-        self.labels.is_for_queue() || (self.queue_deleted_ts.is_some() && !self.is_independent)
+    /// Whether it is deleted with the last binding from it.
+    pub fn is_auto_delete(&self) -> bool {
+        self.policy.route_only
+            && self.exchange.as_ref().is_some_and(|exchange| exchange.auto_delete)
     }
 
-    /// Whether it exists for a queue, and neither a project nor an operator has claimed it. If nothing reads it,
-    /// a client's new queue of its name may then replace its retention.
-    pub fn is_adoptable(&self) -> bool {
-        self.exists_for_queue() && self.owner.is_none() && !self.has_custom_retention
-    }
-
-    /// Whether this topic, whose name is plain, acts as the exchange of that name: it belongs to no queue, and
-    /// is not younger than `exchange..NAME`. `declared_ts` is when that was created, if it exists.
-    pub fn acts_as_exchange(
-        &self,
-        declared_ts: Option<Timestamp>,
-        has_queue: impl FnOnce() -> bool,
-    ) -> bool {
-        !self.exists_for_queue()
-            && declared_ts.is_none_or(|declared_ts| self.created_ts <= declared_ts)
-            && !has_queue()
+    /// Its alternate exchange, which is its only reference to another resource.
+    pub fn alternate(&self) -> Option<&ExchangeRef> {
+        self.exchange.as_ref()?.alternate.as_ref()
     }
 
     /// A number that no other topic has, not even a deleted one of the same name or one of another broker.
@@ -179,10 +166,7 @@ pub struct DeploymentRecord {
     pub declared: BTreeSet<String>,
     /// The project and environment that created it, if any.
     pub owner: Option<Owner>,
-    /// The topics that were created with a queue that has a lifetime, and that end with it.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub own_topics: Vec<TopicId>,
-    /// Whether an auto-delete queue has had a session. Not used for one that is declared as durable.
+    /// Whether an auto-delete queue has had a session. Not used for one that survives a restart.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub had_session: bool,
     /// The sources and tables of a stream module's versions that are no longer stored. A table may be absent
@@ -231,7 +215,6 @@ impl DeploymentRecord {
             secret: Secret::new(Vec::<u8>::new()),
             declared: BTreeSet::new(),
             owner: None,
-            own_topics: Vec::new(),
             had_session: false,
             former_inputs: FormerInputs::default(),
         }
@@ -250,7 +233,6 @@ impl DeploymentRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionRecord {
     /// The module; None for a queue, binding or webhook.
-    #[serde(with = "crate::optional_digest")]
     pub digest: Option<ModuleDigest>,
     /// Its settings.
     pub settings: DeploymentSpec,
@@ -354,17 +336,10 @@ mod tests {
             Some(&b"\x01\x01\xa3\x62id\x10\x6apartitions\x03\x6acreated_ts\x01"[..])
         );
         round_trip(&CatalogRecord::Topic("a.b".parse().unwrap(), None));
-        let independent = TopicRecord { is_independent: true, ..topic.clone() };
-        let record = round_trip(&CatalogRecord::Topic("a.b".parse().unwrap(), Some(independent)));
-        assert_eq!(
-            record.value.as_deref(),
-            Some(
-                &b"\x01\x01\xa4\x62id\x10\x6apartitions\x03\x6acreated_ts\x01\x6eis_independent\xf5"[..]
-            )
-        );
-        let custom = TopicRecord { has_custom_retention: true, ..topic.clone() };
-        let record = round_trip(&CatalogRecord::Topic("a.b".parse().unwrap(), Some(custom)));
-        assert!(record.value.unwrap().ends_with(b"\x74has_custom_retention\xf5"));
+        let owned =
+            TopicRecord { lifetime: TopicLifetime::OwnedBy(DeploymentId(4)), ..topic.clone() };
+        let record = round_trip(&CatalogRecord::Topic("a.b".parse().unwrap(), Some(owned)));
+        assert!(record.value.unwrap().ends_with(b"\x68lifetime\xa1\x68owned_by\x04"));
         let policy = TopicPolicy {
             retention_time_ms: Some(1000),
             retention_bytes: None,
@@ -408,10 +383,9 @@ mod tests {
             ..DeploymentRecord::new(DeploymentId(4), World::Consumer)
         };
         round_trip(&CatalogRecord::Deployment(name.clone(), Some(deployment.clone())));
-        let own_topics = vec![TopicId(20)];
-        let temporary = DeploymentRecord { own_topics, had_session: true, ..deployment };
+        let temporary = DeploymentRecord { had_session: true, ..deployment };
         let record = round_trip(&CatalogRecord::Deployment(name.clone(), Some(temporary)));
-        assert!(record.value.unwrap().ends_with(b"\x6aown_topics\x81\x14\x6bhad_session\xf5"));
+        assert!(record.value.unwrap().ends_with(b"\x6bhad_session\xf5"));
         let mut settings = DeploymentSpec::new(&name, World::Consumer);
         let patch = DeploymentPatch {
             on: Some(vec!["in".parse().unwrap()]),
@@ -423,7 +397,7 @@ mod tests {
             idempotency_window_ms: Some(60_000),
             ..DeploymentPatch::default()
         };
-        patch.apply(&mut settings, &mut ModuleLimits::default()).unwrap();
+        patch.apply(&name, &mut settings, &mut ModuleLimits::default()).unwrap();
         let digest = Some(ModuleDigest([7; 32]));
         let version =
             VersionRecord { digest, note: None, records: 0, settings, created_ts: Timestamp(9) };
@@ -438,11 +412,11 @@ mod tests {
             assert_eq!(&minicbor_serde::from_slice::<DeploymentSpec>(&bytes).unwrap(), spec);
             bytes.windows(golden.len()).any(|window| window == golden)
         };
-        assert!(!stores(&spec, b"on_failure"));
-        let crate::DeploymentKind::Queue { delivery, .. } = &mut spec.kind else { unreachable!() };
-        delivery.on_failure = crate::FailureAction::Drop;
+        assert!(stores(&spec, b"\x6aon_failure\x6bdead-letter\x63dlq\x65q.dlq"));
+        let delivery = &mut spec.queue_mut().unwrap().delivery;
+        delivery.on_failure = crate::OnFailure::Drop;
         delivery.max_attempts = crate::DeliverySpec::UNLIMITED_ATTEMPTS;
-        assert!(stores(&spec, b"\x6aon_failure\x64drop\x63dlq\x65q.dlq"));
+        assert!(stores(&spec, b"\x6aon_failure\x64drop"));
         assert!(stores(&spec, b"\x6cmax_attempts\x1a\xff\xff\xff\xff"));
     }
 

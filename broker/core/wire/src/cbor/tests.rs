@@ -63,6 +63,7 @@ fn deploy_request() -> DeployRequest {
         },
         owner: None,
         complete: false,
+        queue_topic: None,
     }
 }
 
@@ -102,6 +103,7 @@ fn topic() -> TopicDescription {
         shards: Vec::new(),
         kafka_settings: Default::default(),
         labels: Default::default(),
+        exchange: None,
     }
 }
 
@@ -159,6 +161,7 @@ fn alter(change: PolicyChange) -> Request {
         owner: None,
         kafka_settings: Default::default(),
         labels: Default::default(),
+        exchange: None,
     })
 }
 
@@ -185,6 +188,7 @@ fn requests_that_define_topics_round_trip() {
             owner: None,
             kafka_settings: Default::default(),
             labels: Default::default(),
+            exchange: None,
         }),
         Request::TopicCreate(ops::TopicCreate {
             topic: name("t"),
@@ -194,6 +198,7 @@ fn requests_that_define_topics_round_trip() {
             owner: None,
             kafka_settings: Default::default(),
             labels: Default::default(),
+            exchange: None,
         }),
         alter(PolicyChange::default()),
         alter(PolicyChange {

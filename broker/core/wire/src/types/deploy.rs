@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use logmill_model::{
-    BuiltIn, DeploymentName, DeploymentPatch, ModuleDigest, Offset, Owner, RecordConditions,
-    TopicName, WebhookSettings, World,
+    DeploymentName, DeploymentPatch, ModuleDigest, Offset, Owner, RecordConditions, TopicName,
+    TopicPolicy, WebhookSettings, World,
 };
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +16,6 @@ pub struct DeployRequest {
     /// The deployment.
     pub name: DeploymentName,
     /// The module, already uploaded; None for a queue, binding or webhook.
-    #[serde(with = "logmill_model::optional_digest")]
     pub digest: Option<ModuleDigest>,
     /// The module's world; None if it exports only one.
     pub world: Option<World>,
@@ -43,12 +42,17 @@ pub struct DeployRequest {
     pub declared: Option<BTreeSet<String>>,
     /// Whether the request is the whole specification, so that an absent setting gets its default. An existing
     /// deployment then keeps only its position (`from` applies to a new one), its pause, and the
-    /// [history](logmill_model::DeploymentSpec::QUEUE_HISTORY) of a queue.
+    /// predecessor of a queue.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub complete: bool,
     /// The owner of a new deployment. An existing one keeps its own, or none, and rejects another.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Owner>,
+    /// Makes it the request for a client's new queue, which reads the topic of its name and skips the records of a deleted
+    /// queue. The same commit creates that topic with this policy, or gives its retention to a
+    /// [vacant](logmill_model::TopicLifetime::Vacant) one that nothing reads. Needs `admin` on the topic.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queue_topic: Option<Box<TopicPolicy>>,
     /// The shard offset of the topics that it creates, if none of its sources exists. Otherwise they inherit
     /// that of the sources.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -63,20 +67,20 @@ impl DeployRequest {
 
     /// Creates or changes a queue. None keeps its lease duration.
     pub fn queue(name: DeploymentName, lease_ms: Option<u64>, patch: DeploymentPatch) -> Self {
-        let built_in = lease_ms.map(|lease_ms| BuiltIn::Queue { lease_ms });
-        Self::from_patch(name, Some(World::Queue), DeploymentPatch { built_in, ..patch })
+        let lease_ms = lease_ms.or(patch.lease_ms);
+        Self::from_patch(name, Some(World::Queue), DeploymentPatch { lease_ms, ..patch })
     }
 
     /// Creates or changes a binding.
     pub fn binding(name: DeploymentName, copied: RecordConditions, patch: DeploymentPatch) -> Self {
-        let built_in = Some(BuiltIn::Binding(copied));
-        Self::from_patch(name, Some(World::Binding), DeploymentPatch { built_in, ..patch })
+        let conditions = Some(copied);
+        Self::from_patch(name, Some(World::Binding), DeploymentPatch { conditions, ..patch })
     }
 
     /// Creates or changes a webhook whose keys the broker has already sealed.
     pub fn webhook(name: DeploymentName, target: WebhookSettings, patch: DeploymentPatch) -> Self {
-        let built_in = Some(BuiltIn::Webhook(Box::new(target)));
-        Self::from_patch(name, Some(World::Webhook), DeploymentPatch { built_in, ..patch })
+        let target = Some(target);
+        Self::from_patch(name, Some(World::Webhook), DeploymentPatch { target, ..patch })
     }
 
     fn from_patch(name: DeploymentName, world: Option<World>, patch: DeploymentPatch) -> Self {
@@ -93,6 +97,7 @@ impl DeployRequest {
             declared: None,
             complete: false,
             owner: None,
+            queue_topic: None,
             shard_offset: None,
         }
     }
@@ -106,7 +111,6 @@ pub struct Deployed {
     /// Its active version: a new one, or the previous one if module and settings are the same.
     pub version: u32,
     /// The module; None for a queue, binding or webhook.
-    #[serde(with = "logmill_model::optional_digest")]
     pub digest: Option<ModuleDigest>,
     /// The first offset for each lane of a consumer.
     pub start: Vec<StartOffset>,

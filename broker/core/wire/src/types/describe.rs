@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use derive_more::Display;
 use logmill_model::{
-    CorruptionDescription, Counts, DeploymentName, DeploymentSpec, DiskLevel, DiskUsage, LogLevel,
-    ModuleDigest, ModuleLimits, Offset, Owner, ShardId, Timestamp, TokenName, TopicName,
+    CorruptionDescription, Counts, DeploymentName, DeploymentSpec, DiskLevel, DiskUsage, Exchange,
+    LogLevel, ModuleDigest, ModuleLimits, Offset, Owner, ShardId, Timestamp, TokenName, TopicName,
     TopicPolicy, TransactionalId, WebhookScheme, World, named_enum,
 };
 use serde::{Deserialize, Serialize};
@@ -29,6 +29,8 @@ pub struct TopicDescription {
     /// Its labels.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub labels: logmill_model::TopicLabels,
+    /// Its settings as an exchange, if it was declared as one.
+    pub exchange: Option<Exchange>,
     /// Its partitions, in order.
     pub partitions: Vec<PartitionDescription>,
     /// How its partitions are assigned to shards.
@@ -66,6 +68,13 @@ pub struct PartitionDescription {
 }
 
 impl TopicDescription {
+    /// Whether it is deleted with the last binding from it.
+    #[must_use]
+    pub fn is_auto_delete(&self) -> bool {
+        self.policy.route_only
+            && self.exchange.as_ref().is_some_and(|exchange| exchange.auto_delete)
+    }
+
     /// The number of records in all partitions. A route-only topic has offsets, but no records.
     #[must_use]
     pub fn records(&self) -> u64 {
@@ -111,7 +120,6 @@ pub struct DeploymentDescription {
     /// The version that is active.
     pub active_version: u32,
     /// The module; None for a queue, binding or webhook.
-    #[serde(with = "logmill_model::optional_digest")]
     pub digest: Option<ModuleDigest>,
     /// The settings of the active version.
     pub settings: DeploymentSpec,
@@ -176,15 +184,7 @@ impl DeploymentDescription {
     #[must_use]
     pub fn unnamed_destination(&self) -> Option<String> {
         let is_unnamed = self.world == World::Binding && self.name.as_str().contains(".._h");
-        let output = self.settings.outputs().next().filter(|_| is_unnamed)?;
-        Some(self.alternate_exchange().unwrap_or_else(|| output.to_string()))
-    }
-
-    /// `exchange NAME`, if it is a binding that looks up its destination by that name. Its output may not exist.
-    #[must_use]
-    pub fn alternate_exchange(&self) -> Option<String> {
-        let name = self.settings.config_entry(DeploymentSpec::BINDING_EXCHANGE)?;
-        Some(format!("exchange {name}"))
+        self.settings.outputs().next().filter(|_| is_unnamed).map(ToString::to_string)
     }
 
     /// The total lag of its lanes, in records.

@@ -11,7 +11,6 @@ pub struct VersionDescription {
     /// Its number.
     pub version: u32,
     /// The module; None for a queue, binding or webhook.
-    #[serde(with = "logmill_model::optional_digest")]
     pub digest: Option<ModuleDigest>,
     /// Whether it is the active one.
     pub active: bool,

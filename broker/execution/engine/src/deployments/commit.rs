@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use logmill_model::Placement;
 use logmill_model::internal::TopicLayout;
+use logmill_model::internal::TopicRecord;
 use logmill_model::{
     DeploymentId, DeploymentName, DeploymentSpec, ForeignName, HttpGrants, LaneId, Offset,
-    PartitionId, StartPosition, TopicId, TopicLabels, TopicName, TopicPolicy,
+    PartitionId, Placement, StartPosition, TopicLifetime, TopicName, TopicPolicy,
 };
 use logmill_state::database::CatalogChange;
 use logmill_state::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
@@ -15,10 +15,10 @@ use logmill_state::views::catalog::CatalogCopy;
 use logmill_wire::{DeployRequest, Deployed};
 
 use crate::Error;
-use crate::dependencies::outlives;
-use crate::deployments::topology::create_implicit;
+use crate::cascade::own_topics;
+use crate::deployments::Deployments;
+use crate::deployments::topology::DECLARED;
 use crate::deployments::webhooks::check_filter_users;
-use crate::deployments::{Deployments, subscribers};
 use crate::limits::{SUBSCRIBER_DEAD_LETTER_RETENTION_MS, VERSIONS_MAX};
 use crate::rules::{route_only, routers};
 use crate::settings::{ResolvedSettings, placement, rejected, stream};
@@ -90,7 +90,16 @@ impl Deployments {
     ) -> Result<(CatalogChange, Activated), Error> {
         let name = &request.name;
         self.check_lifetime(catalog, name, &plan.settings)?;
-        subscribers::check_deploy(catalog, name, &plan.settings)?;
+        if let Some(subscriber) = plan.settings.sns_subscriber() {
+            // Nothing else would delete the webhook.
+            let binding = catalog.active_version(&subscriber.binding());
+            if binding.and_then(|binding| binding.settings.owner()).as_ref() != Some(name) {
+                return Err(Error::UnknownDeployment(subscriber.binding()));
+            }
+        }
+        if let Some(policy) = &request.queue_topic {
+            self.plan_queue_topic(catalog, &name.as_str().parse()?, policy.check()?, &mut change)?;
+        }
         let created =
             self.create_missing(name, &plan.settings, request.shard_offset, catalog, &mut change)?;
         let shards = placement::shards_for(&change.applied_to(catalog), name, &plan.settings)
@@ -121,7 +130,7 @@ impl Deployments {
             // A replay takes each of these for a former source, so omit the tables that remain.
             former_inputs.add(&removed.settings, plan.settings.tables());
         }
-        let own_topics = plan_own_topics(catalog, name, &plan.settings, &change);
+        assign_lifetimes(catalog, request, id, &plan.settings, &mut change);
         let records_before = existing.map_or(0, |record| {
             self.end_version(name, record, catalog, &plan.settings, &mut change)
         });
@@ -139,7 +148,6 @@ impl Deployments {
                 secret: existing.map_or_else(new_secret, |record| Ok(record.secret.clone()))?,
                 declared: plan.declared.clone(),
                 owner: existing.map_or(&request.owner, |record| &record.owner).clone(),
-                own_topics,
                 had_session: existing.is_some_and(|record| record.had_session),
                 former_inputs,
             }),
@@ -177,6 +185,42 @@ impl Deployments {
         };
         let deployed = plan.deployed(name, version, request.digest, start);
         Ok((change, (Deployed { created, ..deployed }, readers)))
+    }
+
+    /// Creates the topic of a client's new queue, or [takes it over](Self::may_take_over). Any other keeps its policy.
+    fn plan_queue_topic(
+        &self,
+        catalog: &CatalogCopy,
+        name: &TopicName,
+        wanted: TopicPolicy,
+        change: &mut CatalogChange,
+    ) -> Result<(), Error> {
+        let lifetime = TopicLifetime::Queue;
+        match catalog.topic(name) {
+            None if wanted.route_only || ForeignName::needs_declaration(name) => {
+                return Err(rejected(
+                    "the topic of a queue cannot be route-only, an exchange or an SNS topic",
+                ));
+            }
+            None => {
+                change
+                    .create_topic(catalog, name, 1, wanted, self.db.directory.layout(DECLARED))
+                    .lifetime = lifetime
+            }
+            Some(vacant) if self.may_take_over(name) => {
+                let policy = TopicPolicy {
+                    retention_time_ms: wanted.retention_time_ms,
+                    remove_processed: wanted.remove_processed
+                        && vacant.policy.dedupe_window_ms.is_none(),
+                    ..vacant.policy
+                };
+                let topic =
+                    TopicRecord { policy: policy.check()?, lifetime, ..TopicRecord::clone(vacant) };
+                change.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
+            }
+            Some(_) => {}
+        }
+        Ok(())
     }
 
     /// Creates the lane that sends a module's HTTP requests. The lane outlives the grants, since it
@@ -222,7 +266,7 @@ impl Deployments {
         for topic in spec.topics().collect::<BTreeSet<_>>() {
             match catalog.topic(topic) {
                 Some(_) => continue,
-                None if has_topic(change, topic) || outlives(spec, topic) => continue,
+                None if has_topic(change, topic) => continue,
                 None => self.check_creatable(name, spec, topic)?,
             }
             if spec.sns_subscriber().is_some() {
@@ -232,7 +276,10 @@ impl Deployments {
                 };
                 change.create_topic(catalog, topic, 1, policy, input);
             } else if ForeignName::needs_declaration(topic) {
-                create_implicit(&self.db, change, catalog, topic, TopicLabels::default())?;
+                let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
+                change
+                    .create_topic(catalog, topic, 1, policy, self.db.directory.layout(DECLARED))
+                    .lifetime = TopicLifetime::WhileReferenced;
             } else {
                 let is_input = spec.inputs().any(|input| input == topic);
                 let (partitions, layout) = if spec.outputs().any(|output| output == topic) {
@@ -261,7 +308,7 @@ impl Deployments {
         if is_subscription && *topic == name.dead_letter_topic() {
             return Ok(());
         }
-        // The topic of a redrive queue would outlive the subscription without its label.
+        // The topic of a redrive queue must be declared, or it would outlive the subscription.
         if is_subscription || (!self.create_topics && spec.timers() != Some(topic)) {
             return Err(Error::UnknownTopic(topic.clone()));
         }
@@ -282,27 +329,38 @@ fn has_topic(change: &CatalogChange, topic: &TopicName) -> bool {
     records.any(|record| matches!(record, CatalogRecord::Topic(name, Some(_)) if name == topic))
 }
 
-/// The topics that end with a queue: those that `change` creates for it, and its earlier ones that exist.
-fn plan_own_topics(
+/// Gives the topics that a deploy creates their lifetime, and releases those of a queue that no longer has one.
+fn assign_lifetimes(
     catalog: &CatalogCopy,
-    name: &DeploymentName,
+    request: &DeployRequest,
+    id: DeploymentId,
     settings: &DeploymentSpec,
-    change: &CatalogChange,
-) -> Vec<TopicId> {
-    if !settings.queue_lifetime().is_limited() {
-        return Vec::new();
-    }
-    let mut own =
-        catalog.deployment(name).map(|record| record.own_topics.clone()).unwrap_or_default();
-    own.retain(|id| catalog.topic_name(*id).is_some());
-    for record in &change.catalog {
+    change: &mut CatalogChange,
+) {
+    let is_owner = settings.queue_lifetime().is_limited()
+        || settings.sns_subscriber().is_some()
+        || (settings.subscription().is_some() && !settings.needs_queue());
+    for record in &mut change.catalog {
         if let CatalogRecord::Topic(name, Some(topic)) = record
+            && topic.lifetime == TopicLifetime::Independent
             && catalog.topic(name).is_none()
         {
-            own.push(topic.id);
+            if is_owner {
+                topic.lifetime = TopicLifetime::OwnedBy(id);
+            } else if request.queue_topic.is_some() {
+                topic.lifetime = TopicLifetime::WhileReferenced;
+            }
         }
     }
-    own
+    for name in own_topics(catalog, &request.name).into_iter().filter(|_| !is_owner) {
+        if let Some(topic) =
+            catalog.topic(&name).filter(|topic| topic.lifetime == TopicLifetime::OwnedBy(id))
+        {
+            let released =
+                TopicRecord { lifetime: TopicLifetime::Independent, ..TopicRecord::clone(topic) };
+            change.catalog.push(CatalogRecord::Topic(name, Some(released)));
+        }
+    }
 }
 
 fn new_lease_key() -> Result<[u64; 2], Error> {

@@ -11,8 +11,8 @@ use logmill_wire::{
 };
 
 use crate::Error;
+use crate::cascade::own_topics;
 use crate::deployments::Deployments;
-use crate::deployments::lifetimes::own_topics;
 use crate::deployments::stream_lanes::partition_status;
 use crate::limits::QUEUE_REMOVAL_REPORTED_MS;
 use crate::rules::wait::{FormatReason, WaitReason};
@@ -177,7 +177,7 @@ impl Deployments {
                 .dlq()
                 .map_or(0, |dlq| self.dead_letters.count_open_of(catalog, name, dlq)),
             sessions: running.as_ref().map_or(0, |running| running.sessions.count()),
-            own_topics: own_topics(catalog, record, &version.settings),
+            own_topics: own_topics(catalog, name),
             requests: self.describe_requests(record.id, running.as_deref(), format),
             expression_failures: running
                 .and_then(|running| running.expression_failures.get())

@@ -11,7 +11,6 @@ use logmill_wire::{DeploymentDescription, DeploymentStatus, LaneDescription};
 
 use crate::Error;
 use crate::deployments::Deployments;
-use crate::deployments::lifetimes::is_temporary;
 use crate::deployments::stream_lanes::partition_status;
 use crate::limits::{LAG_WARNING_INTERVAL, QUEUE_DELAY_SAMPLE_BYTES};
 use crate::rules::wait::WaitReason;
@@ -153,7 +152,10 @@ impl Deployments {
         let catalog = db.views.catalog();
         let now = db.clock.now();
         for (name, record) in catalog.deployments().filter(|(_, record)| record.world.has_lanes()) {
-            if is_temporary(&catalog, name) {
+            if catalog
+                .active_version(name)
+                .is_some_and(|active| active.settings.queue_lifetime().is_temporary())
+            {
                 continue;
             }
             let runs = record.state == DesiredState::Running;

@@ -9,7 +9,6 @@ use logmill_model::{
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::{DeployRequest, Plan};
 
-use crate::dependencies::outlives;
 use crate::deployments::Deployments;
 use crate::deployments::cleanup::replacement;
 use crate::deployments::webhooks::{check_filter_users, secret_header_effects};
@@ -139,7 +138,6 @@ impl Deployments {
             .filter(|topic| {
                 catalog.topic(topic).is_none()
                     && settings.timers() != Some(*topic)
-                    && !outlives(settings, topic)
                     && self.check_creatable(name, settings, topic).is_err()
             })
             .collect();

@@ -7,15 +7,15 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use logmill_model::{
-    DeadLetterRoute, DeploymentName, DeploymentSpec, Offset, PrivateName, Right, RouteTarget,
-    Timestamp, TokenName, TopicName, World,
+    DeploymentName, DeploymentSpec, Offset, OnFailure, PrivateName, Right, RouteTarget, Timestamp,
+    TokenName, TopicName, Unrouted, World,
 };
 use logmill_state::views::catalog::{Catalog, DeploymentSet, TopicSet};
 use logmill_state::views::tokens::Tokens;
 
 use super::Deployments;
-use super::topology::{Binding, RemoveIf};
-use crate::dependencies::exchange_topic;
+use super::removal::UNCONDITIONAL;
+use super::topology::Binding;
 use crate::{Error, Principal, Token};
 
 /// The tokens of the private names that the previous check has found. Finding one takes a hash per token.
@@ -67,7 +67,9 @@ fn find_orphans(
         let may_declare = |principal: &Principal| {
             let narrowed = with_narrowed_route(catalog, settings, principal);
             let settings = narrowed.as_ref().unwrap_or(settings);
-            Binding::find(catalog, name).is_some_and(|binding| binding.subscribes_for(principal))
+            (settings.unrouted().and_then(Unrouted::alternate).is_none()
+                && Binding::find(catalog, name)
+                    .is_some_and(|binding| binding.subscribes_for(principal)))
                 || principal.authorize_version(settings, Some(settings)).is_ok()
         };
         if record.world == World::Binding
@@ -100,17 +102,14 @@ fn with_narrowed_route(
     settings: &DeploymentSpec,
     principal: &Principal,
 ) -> Option<DeploymentSpec> {
-    let route = settings.dead_letter_route().filter(|route| route.second_topic.is_some())?;
-    let allowed =
-        || route.topics().into_iter().find(|topic| principal.allows(Right::Deploy, topic));
-    let required = exchange_topic(catalog, route.exchange.as_deref()?)
-        .filter(|topic| catalog.topic(topic).is_some())
-        .or_else(allowed)?;
-    let route =
-        DeadLetterRoute { target: RouteTarget::Topic(required), second_topic: None, ..route };
+    settings.dead_letter_route()?.exchange().filter(|exchange| exchange.only.is_none())?;
     let mut narrowed = settings.clone();
-    narrowed.config.retain(|(key, _)| !DeadLetterRoute::ENTRIES.contains(&key.as_str()));
-    narrowed.config.extend(route.to_config());
+    if let OnFailure::Route { route } = &mut narrowed.queue_mut()?.delivery.on_failure
+        && let RouteTarget::Exchange(exchange) = &mut route.target
+    {
+        let allowed = || exchange.candidates().find(|topic| principal.allows(Right::Deploy, topic));
+        exchange.only = catalog.exchange(exchange).or_else(allowed);
+    }
     Some(narrowed)
 }
 
@@ -213,7 +212,7 @@ impl Deployments {
             if this.supervisor.get(&name).is_none() {
                 return Ok(());
             }
-            Box::pin(this.delete_with_topics(&name, Some(RemoveIf::default()))).await.map(drop)
+            this.discard_queue(&name, UNCONDITIONAL).await.map(drop)
         })
         .await
     }

@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use self::session::Session;
-use super::lifetimes::require_holder;
+use super::lifetimes::require_connection;
 use crate::limits::{
     LEASE_MS_RANGE, QUEUE_RESTART_WAIT, QUEUE_SESSION_RECORDS_MAX, QUEUE_SWEEP_BYTES,
 };
@@ -171,8 +171,9 @@ impl Queues {
     /// [`Error::UnknownDeployment`]; an error of reading the log.
     pub async fn count_delayed(&self, name: &DeploymentName) -> Result<u64, Error> {
         let settings = self.settings(name)?;
-        let for_all_ms = settings.queue_delay_ms();
-        let delay_ms = if for_all_ms > 0 { for_all_ms } else { settings.queue_default_delay_ms() };
+        let Some(queue) = settings.queue() else { return Ok(0) };
+        let for_all_ms = queue.delay_ms;
+        let delay_ms = if for_all_ms > 0 { for_all_ms } else { queue.default_delay_ms };
         let Some(age_ms) = delay_ms.checked_sub(1) else { return Ok(0) };
         let id = self.db.views.catalog().existing(name)?.id;
         let mut delayed = 0;
@@ -305,7 +306,7 @@ impl Queues {
                 Some(session) => session.check_queue()?,
                 None => {
                     let wait_ms = as_ms(until.saturating_duration_since(Instant::now()));
-                    require_holder(&self.db.views.catalog(), &poll.queue, None)?;
+                    require_connection(&self.db.views.catalog(), &poll.queue, None)?;
                     queue.sessions.touch(self.db.clock.now().plus_ms(wait_ms));
                     queue.sessions.admit_poll(&poll.queue)?;
                 }

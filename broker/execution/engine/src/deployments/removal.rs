@@ -1,298 +1,295 @@
-//! Deletes deployments and topics in one commit, with the bindings and auto-delete topics that depend on them.
+//! Commits the deletions that [`cascade`] plans, and stops the deleted deployments.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
-use logmill_model::{CommitClass, DeploymentName, DeploymentSpec, TopicId, TopicName, World};
+use futures_util::future::join_all;
+use itertools::Itertools;
+use logmill_model::internal::CatalogRecord;
+use logmill_model::{
+    CommitClass, DeploymentName, DeploymentSpec, Owner, Right, Timestamp, TopicName,
+};
 use logmill_state::Precondition;
 use logmill_state::database::CatalogChange;
-use logmill_state::internal::CatalogRecord;
+use logmill_state::limits::CATALOG_TRIES_MAX;
 use logmill_state::views::catalog::{Catalog, CatalogCopy};
-use tokio::sync::OwnedMutexGuard;
+use logmill_wire::{DependentDeployment, DependentTopic, Dependents};
 
-use super::Deployments;
-use super::subscribers::{dead_letter_topic, is_http_subscription};
-use crate::Error;
-use crate::dependencies::{is_alternate, is_deleted_with_queue, leads_only_to, needed_by};
+use super::{Deployments, run_to_completion};
+use crate::cascade::{self, Deletion, Ending, Removal, TopicFacts, Unbind};
+use crate::settings::{rejected, require_owner};
+use crate::{Error, Principal};
 
-/// What one commit deletes.
-#[derive(Debug, Clone, Default)]
-pub struct Removal {
-    /// The deployments. Apart from one that a request has named, these are bindings and the webhooks of subscriptions.
-    pub deployments: BTreeSet<DeploymentName>,
-    /// The topics.
-    pub topics: BTreeSet<TopicName>,
-}
+/// Checks a request against the catalog that its commit changes, and returns further preconditions.
+pub(super) type Check<'a> = &'a (dyn Fn(&Catalog) -> Result<Vec<Precondition>, Error> + Sync);
 
-fn leads_only_from(settings: &DeploymentSpec, topic: &TopicName) -> bool {
-    settings.world() == World::Binding && settings.on.iter().all(|source| source == topic)
-}
+pub(super) const UNCONDITIONAL: Check<'static> = &|_| Ok(Vec::new());
 
-/// Whether these are the settings of a binding that is no reason to keep this topic.
-fn leaves_unused(settings: &DeploymentSpec, topic: &TopicName) -> bool {
-    leads_only_to(settings, topic) || (is_alternate(settings) && leads_only_from(settings, topic))
-}
-
-/// Whether these are the settings of a binding that copies to this topic only while it has a queue.
-pub(super) fn subscribes(settings: &DeploymentSpec, topic: &TopicName) -> bool {
-    settings.needs_queue() && settings.outputs().any(|output| output == topic)
-}
-
-/// The sources of a binding that are deleted with their last binding. Alternates and other deployments have none.
-fn auto_delete_sources(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
-    let binding = catalog.active_version(name).filter(|version| {
-        version.settings.world() == World::Binding && !is_alternate(&version.settings)
-    });
-    let mut sources = binding.map(|version| version.settings.on.clone()).unwrap_or_default();
-    sources.retain(|source| {
-        catalog
-            .topic(source)
-            .is_some_and(|topic| topic.is_local() && topic.labels.is_auto_delete(&topic.policy))
-    });
-    sources
-}
-
-/// Whether a topic exists only for a queue, and neither a project nor an operator has claimed it.
-fn is_for_queue(catalog: &Catalog, topic: &TopicName) -> bool {
-    catalog.topic(topic).is_some_and(|record| record.is_local() && record.is_adoptable())
-}
-
-/// The destinations of a binding that needs a queue, if they exist only for a queue. Other deployments have none.
-fn queue_outputs(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
-    let Some(version) = catalog.active_version(name) else { return Vec::new() };
-    let settings = &version.settings;
-    if !settings.needs_queue() {
-        return Vec::new();
-    }
-    settings.outputs().filter(|output| is_for_queue(catalog, output)).cloned().collect()
-}
-
-/// The dead-letter topic of an HTTP subscription, if it exists only for a queue. `name` is that of its binding.
-fn redrive_topic(catalog: &Catalog, name: &DeploymentName) -> Option<TopicName> {
-    dead_letter_topic(catalog, name).filter(|topic| is_for_queue(catalog, topic)).cloned()
-}
-
-/// Whether a topic exists only for its bindings, and no project has claimed it.
-pub(super) fn is_implicit(catalog: &Catalog, topic: &TopicName) -> bool {
-    catalog.topic(topic).is_some_and(|topic| {
-        topic.labels.is_implicit()
-            && topic.policy.route_only
-            && topic.is_local()
-            && topic.owner.is_none()
-    })
-}
-
-/// The topics of a binding that exist only for their bindings. Other deployments have none.
-fn implicit_topics(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
-    let binding =
-        catalog.active_version(name).filter(|version| version.settings.world() == World::Binding);
-    let Some(binding) = binding else { return Vec::new() };
-    binding.settings.topics().filter(|topic| is_implicit(catalog, topic)).cloned().collect()
-}
-
-/// Whether this is a binding whose deletion may also delete topics.
-pub(super) fn has_dependent_topics(catalog: &Catalog, name: &DeploymentName) -> bool {
-    !auto_delete_sources(catalog, name).is_empty()
-        || !queue_outputs(catalog, name).is_empty()
-        || !implicit_topics(catalog, name).is_empty()
-}
-
-impl Removal {
-    /// The deployments that need a topic, and are not deleted.
-    pub(super) fn remaining_users<'a>(
-        &self,
-        catalog: &'a Catalog,
-        topic: &TopicName,
-    ) -> impl Iterator<Item = (&'a DeploymentName, &'a DeploymentSpec)> {
-        needed_by(catalog, topic).filter(|(user, _)| !self.deployments.contains(*user))
+impl TopicFacts for Deployments {
+    fn is_held(&self, topic: &TopicName) -> bool {
+        self.replays.writes_to(topic)
+            || self.groups.names().iter().any(|group| self.groups.topics_of(group).contains(topic))
     }
 
-    /// Adds a topic with all its users, if `is_dependent` holds for each. Otherwise returns the first other user.
-    fn try_add<'a>(
-        &mut self,
-        catalog: &'a Catalog,
-        topic: &TopicName,
-        is_dependent: impl Fn(&DeploymentSpec) -> bool,
-    ) -> Result<(), &'a DeploymentName> {
-        let users = self.remaining_users(catalog, topic);
-        let users =
-            users.map(|(user, settings)| is_dependent(settings).then(|| user.clone()).ok_or(user));
-        let users = users.collect::<Result<Vec<_>, _>>()?;
-        self.deployments.extend(users);
-        self.topics.insert(topic.clone());
-        Ok(())
-    }
-
-    /// Adds a topic with the bindings to it, unless anything else uses it. Returns whether it was added.
-    fn add_if_unread(&mut self, catalog: &Catalog, topic: &TopicName) -> bool {
-        self.try_add(catalog, topic, |settings| leaves_unused(settings, topic)).is_ok()
-    }
-
-    /// Adds the topic of a deleted queue with the bindings to it, unless anything else uses it. Subscriptions
-    /// outlive their queue, and so keep the topic.
-    pub(super) fn add_queue_topic(&mut self, catalog: &Catalog, topic: &TopicName) {
-        if !self.remaining_users(catalog, topic).any(|(_, settings)| subscribes(settings, topic)) {
-            self.add_if_unread(catalog, topic);
-        }
-    }
-
-    /// The removal of a deployment. For a queue, this includes the bindings that clients have made to it, unless a
-    /// project owns them.
-    pub(super) fn for_deployment(catalog: &Catalog, name: &DeploymentName) -> Self {
-        let mut removal = Self::default();
-        removal.deployments.insert(name.clone());
-        let sources =
-            catalog.active_version(name).into_iter().flat_map(|active| &active.settings.on);
-        let all = sources.flat_map(|topic| catalog.targeting(topic)).map(|(binding, _)| binding);
-        let bindings = all.filter(|binding| is_deleted_with_queue(catalog, binding, name));
-        removal.deployments.extend(bindings.cloned());
-        removal
-    }
-
-    /// Adds a topic with the bindings to it, and with those from it unless `if_unused` is set.
-    ///
-    /// # Errors
-    /// [`Error::TopicInUse`] if it has another user.
-    pub(super) fn add_with_bindings(
-        &mut self,
-        catalog: &Catalog,
-        topic: &TopicName,
-        if_unused: bool,
-    ) -> Result<(), Error> {
-        let is_dependent = |settings: &DeploymentSpec| {
-            leaves_unused(settings, topic) || (!if_unused && leads_only_from(settings, topic))
-        };
-        self.try_add(catalog, topic, is_dependent)
-            .map_err(|user| Error::TopicInUse { topic: topic.clone(), deployment: user.clone() })
-    }
-
-    /// Adds the auto-delete topics that lose their last binding, also through this addition.
-    fn add_unbound(&mut self, catalog: &Catalog, is_removable: impl Fn(&TopicName) -> bool) {
-        loop {
-            let sources: BTreeSet<TopicName> = (self.deployments.iter())
-                .flat_map(|name| auto_delete_sources(catalog, name))
-                .filter(|source| !self.topics.contains(source) && is_removable(source))
-                .collect();
-            let mut has_grown = false;
-            for source in &sources {
-                has_grown |= self.add_if_unread(catalog, source);
-            }
-            if !has_grown {
-                return;
-            }
-        }
+    fn is_empty(&self, name: &TopicName) -> bool {
+        let Ok(topic) = self.db.topic(name) else { return false };
+        let has_records = !topic.policy.route_only
+            && topic.local_partitions().any(|id| !self.db.log.ends(id).is_empty());
+        let schedules = self.db.views.schedules();
+        topic.is_local()
+            && !has_records
+            && schedules.count(topic.id) == 0
+            && schedules.crons().values().all(|cron| cron.entry.topic != *name)
     }
 }
 
 impl Deployments {
-    /// Whether the broker may delete a topic on its own, as far as that does not depend on its users.
-    pub(super) fn is_removable(&self, catalog: &Catalog, topic: &TopicName) -> bool {
-        catalog.topic(topic).is_some() && !self.replays.writes_to(topic)
-    }
-
-    /// Whether nothing needs a topic after a removal.
-    pub(super) fn is_unused_after(
-        &self,
-        catalog: &Catalog,
-        removal: &Removal,
-        topic: &TopicName,
-    ) -> bool {
-        removal.remaining_users(catalog, topic).next().is_none()
-            && self.is_removable(catalog, topic)
-            && !self.may_have_groups(topic)
-    }
-
-    /// Whether a topic is labeled as that of a missing queue, and is unclaimed, unused and empty.
-    #[must_use]
-    pub fn is_abandoned(&self, topic: &TopicName) -> bool {
-        self.abandoned_ends(&self.db.views.catalog(), topic).is_some()
-    }
-
-    /// The preconditions under which an [abandoned](Self::is_abandoned) topic is still empty. None for any other.
-    fn abandoned_ends(&self, catalog: &Catalog, topic: &TopicName) -> Option<Vec<Precondition>> {
-        let is_unused = catalog.topic(topic)?.labels.is_for_queue()
-            && is_for_queue(catalog, topic)
-            && self.is_unused_after(catalog, &Removal::default(), topic);
-        if !is_unused {
-            return None;
-        }
-        self.empty_ends(catalog, topic)
-    }
-
-    /// Whether a topic has delayed records or a cron entry.
-    pub(super) fn is_scheduled(&self, topic: &TopicName, id: TopicId) -> bool {
-        let schedules = self.db.views.schedules();
-        schedules.count(id) > 0 || schedules.crons().values().any(|cron| cron.entry.topic == *topic)
-    }
-
-    /// The preconditions under which a topic is still empty. None if it has records, or any are scheduled.
-    fn empty_ends(&self, catalog: &Catalog, topic: &TopicName) -> Option<Vec<Precondition>> {
-        let record = catalog.topic(topic)?;
-        if self.is_scheduled(topic, record.id) {
-            return None;
-        }
-        let mut ends = Vec::new();
-        for partition in record.local_partitions() {
-            let end = self.db.log.end_offset(partition);
-            if self.db.log.start_offset(partition) < end {
-                return None;
-            }
-            ends.push(Precondition::EndOffset { partition, end });
-        }
-        Some(ends)
-    }
-
-    /// Deletes a topic if it is [abandoned](Self::is_abandoned) at the time of the commit, and returns whether it was.
+    /// Deletes a deployment with its versions and cursors, and with its [dependents](Self::dependents).
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`]; those of a change of the catalog.
-    pub async fn remove_abandoned(&self, topic: &TopicName) -> Result<bool, Error> {
-        let plan = |catalog: &CatalogCopy| -> Result<(CatalogChange, bool), Error> {
-            let Some(ends) = self.abandoned_ends(catalog, topic) else {
-                return Ok((CatalogChange::default(), false));
-            };
-            let mut removal = Removal::default();
-            removal.topics.insert(topic.clone());
-            let mut change = self.plan_removal(catalog, &mut removal)?;
-            change.preconditions.extend(ends);
-            Ok((change, true))
-        };
-        match self.db.change_catalog(plan).await {
-            Err(error) if error.is_end_moved() => Ok(false),
-            removed => removed,
-        }
+    /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`] if it is a filter in use; [`Error::TopicInUse`] if
+    /// another deployment reads its timers topic; [`Error::InvalidParameter`] if it does not have the given `owner`.
+    pub async fn delete(&self, name: &DeploymentName, owner: Option<&Owner>) -> Result<(), Error> {
+        self.delete_with(name, owner, Ending::Deleted).await.map(drop)
     }
 
-    /// Adds to a removal the auto-delete topics, and the implicit topics and those of missing queues that lose
-    /// their last user. The redrive topic of an HTTP subscription is added only if it is empty. Returns the change
-    /// that applies it.
-    pub(super) fn plan_removal(
+    /// Like [`delete`](Self::delete), and returns what was deleted with the deployment.
+    ///
+    /// # Errors
+    /// As [`delete`](Self::delete).
+    pub async fn delete_with(
+        &self,
+        name: &DeploymentName,
+        owner: Option<&Owner>,
+        ending: Ending,
+    ) -> Result<Removal, Error> {
+        let owner = owner.cloned();
+        let resource = name.clone();
+        let removal = self
+            .delete_if(name.clone(), ending, move |catalog| {
+                require_owner(
+                    format_args!("deployment {resource}"),
+                    catalog.existing(&resource)?.owner.as_ref(),
+                    owner.as_ref(),
+                )
+            })
+            .await?;
+        self.remove_unused_modules().await;
+        Ok(removal)
+    }
+
+    /// Deletes a deployment if `check` passes at the time of the commit.
+    pub(super) async fn delete_if(
+        &self,
+        name: DeploymentName,
+        ending: Ending,
+        check: impl Fn(&Catalog) -> Result<(), Error> + Send + Sync + 'static,
+    ) -> Result<Removal, Error> {
+        let this = self.clone();
+        self.run_change(name.clone(), async move {
+            let (_change, lock) = this.supervisor.control.lock(&name).await;
+            let check = |catalog: &Catalog| check(catalog).map(|()| Vec::new());
+            let removal = this.commit_removal(Deletion::Deployment(&name, ending), &check).await?;
+            drop(lock);
+            Ok(this.finish_removal(removal).await)
+        })
+        .await
+    }
+
+    /// Deletes a topic and its records. One with a creation time other than `created_ts` counts as unknown.
+    ///
+    /// # Errors
+    /// [`Error::UnknownTopic`]; [`Error::TopicInUse`] while a deployment needs it; [`Error::InvalidParameter`] if it does
+    /// not have the given `owner`.
+    pub async fn delete_topic(
+        &self,
+        name: &TopicName,
+        owner: Option<&Owner>,
+        created_ts: Option<Timestamp>,
+    ) -> Result<(), Error> {
+        let check = |catalog: &Catalog| {
+            let topic = catalog
+                .topic(name)
+                .filter(|topic| created_ts.is_none_or(|time| time == topic.created_ts));
+            let topic = topic.ok_or_else(|| self.db.quarantine.no_topic(name))?;
+            require_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner)?;
+            catalog.require_ordinary(name).map(|()| Vec::new())
+        };
+        self.commit_removal(Deletion::Topic(name, Unbind::None), &check).await.map(drop)
+    }
+
+    /// Deletes a topic with the bindings to and from it, and returns what was deleted with it.
+    ///
+    /// # Errors
+    /// [`Error::UnknownTopic`]; [`Error::TopicInUse`] if anything else uses it, or `if_unused` is set and it is the source
+    /// of a binding.
+    pub async fn remove_topic(&self, topic: TopicName, if_unused: bool) -> Result<Removal, Error> {
+        let this = self.clone();
+        let unbind = if if_unused { Unbind::Incoming } else { Unbind::All };
+        run_to_completion(Box::pin(async move {
+            let _change = this.supervisor.control.begin().await;
+            let removal =
+                this.commit_removal(Deletion::Topic(&topic, unbind), UNCONDITIONAL).await?;
+            let mut removal = this.finish_removal(removal).await;
+            removal.topics.remove(&topic);
+            Ok(removal)
+        }))
+        .await
+    }
+
+    /// Deletes the topics of a `replaced` version that are now vacant, unused and empty, if the principal has `deploy` on
+    /// them, and returns them. A failure is only logged, since the new version is in effect.
+    pub async fn release(
+        &self,
+        principal: &Principal,
+        replaced: Option<DeploymentSpec>,
+    ) -> Removal {
+        let mut released = Removal::default();
+        let mut topics: Vec<TopicName> =
+            replaced.iter().flat_map(DeploymentSpec::topics).cloned().collect();
+        topics.retain(|topic| principal.allows(Right::Deploy, topic));
+        for topic in topics {
+            match self.commit_removal(Deletion::Abandoned(&topic), UNCONDITIONAL).await {
+                Ok(removal) => released.topics.extend(removal.topics),
+                Err(error) => tracing::warn!(%topic, %error, "failed to delete an unused topic"),
+            }
+        }
+        released
+    }
+
+    /// What [`delete`](Self::delete) would now delete with a deployment. Changes nothing.
+    ///
+    /// # Errors
+    /// As [`delete`](Self::delete).
+    pub fn dependents(&self, name: &DeploymentName) -> Result<Dependents, Error> {
+        self.db.require_controller()?;
+        let catalog = self.db.views.catalog();
+        let removal = cascade::plan(&catalog, self, Deletion::Deployment(name, Ending::Deleted))?;
+        let deployments =
+            removal.deployments.into_iter().filter(|other| other != name).filter_map(|name| {
+                Some(DependentDeployment {
+                    world: catalog.deployment(&name)?.world,
+                    name: Some(name),
+                })
+            });
+        let topics = removal.topics.into_iter().filter_map(|name| {
+            let topic = catalog.topic(&name)?;
+            let delayed = self.db.views.schedules().count(topic.id) as u64;
+            let records =
+                topic.is_local().then(|| self.db.describe(&name, topic).records() + delayed);
+            Some(DependentTopic {
+                name: Some(name),
+                records,
+                is_auto_delete: topic.is_auto_delete(),
+            })
+        });
+        Ok(Dependents { deployments: deployments.collect(), topics: topics.collect() })
+    }
+
+    /// The existing parts of the HTTP subscription of which a deployment is the binding or the webhook. Empty for any other.
+    #[must_use]
+    pub fn subscription_parts(&self, name: &DeploymentName) -> Removal {
+        let catalog = self.db.views.catalog();
+        let settings = catalog.active_version(name).map(|version| &version.settings);
+        let part = settings.filter(|settings| {
+            settings.subscription().is_some() || settings.sns_subscriber().is_some()
+        });
+        let mut parts = Removal::default();
+        for name in
+            part.and_then(DeploymentSpec::owner).into_iter().flat_map(|other| [other, name.clone()])
+        {
+            parts.topics.extend(cascade::own_topics(&catalog, &name));
+            parts.deployments.extend(catalog.deployment(&name).map(|_| name));
+        }
+        parts
+    }
+
+    /// Commits a deletion. The result omits a deployment that it names, whose lock the caller holds. If it can include
+    /// deployments, the caller has begun a change, and [finishes](Self::finish_removal) it.
+    pub(super) async fn commit_removal(
+        &self,
+        deletion: Deletion<'_>,
+        check: Check<'_>,
+    ) -> Result<Removal, Error> {
+        self.db.require_controller()?;
+        if let Some(why) = self.db.quarantine.everything() {
+            return Err(Error::Quarantined(why.to_owned()));
+        }
+        for _ in 0..CATALOG_TRIES_MAX {
+            match Box::pin(self.try_removal(deletion, check)).await {
+                Ok(Some(removal)) => return Ok(removal),
+                Err(error) if !error.is_end_moved() => return Err(error),
+                _ => {}
+            }
+        }
+        Err(rejected("its dependents are being modified concurrently; try again"))
+    }
+
+    /// Returns None, and changes nothing, if the deletion has come to include lanes that it has not stopped.
+    async fn try_removal(
+        &self,
+        deletion: Deletion<'_>,
+        check: Check<'_>,
+    ) -> Result<Option<Removal>, Error> {
+        let named = if let Deletion::Deployment(name, _) = deletion { Some(name) } else { None };
+        let to_stop = |catalog: &Catalog, removal: &Removal| -> BTreeMap<_, _> {
+            let records = removal
+                .deployments
+                .iter()
+                .filter_map(|name| Some((name, catalog.deployment(name)?)));
+            records
+                .filter(|(name, record)| record.world.has_lanes() || Some(*name) == named)
+                .map(|(name, record)| (name.clone(), record.id))
+                .collect()
+        };
+        // Also planned here, so that a rejected request interrupts no lanes.
+        let stopped = {
+            let catalog = self.db.views.catalog();
+            check(&catalog)?;
+            to_stop(&catalog, &cascade::plan(&catalog, self, deletion)?)
+        };
+        // In the order of their names, so that concurrent removals cannot deadlock.
+        let mut locks = Vec::new();
+        for name in stopped.keys() {
+            if Some(name) != named {
+                locks.push(self.supervisor.control.lock_begun(name).await);
+            }
+        }
+        let stopping: Vec<_> =
+            stopped.keys().map(|name| self.supervisor.stop_lanes(name)).collect();
+        join_all(stopping).await;
+        let plan = |catalog: &CatalogCopy| {
+            let preconditions = check(catalog)?;
+            let mut removal = cascade::plan(catalog, self, deletion)?;
+            if to_stop(catalog, &removal).iter().any(|(name, id)| stopped.get(name) != Some(id)) {
+                return Ok((CatalogChange::default(), None));
+            }
+            let change = self.removal_change(catalog, &removal, preconditions)?;
+            removal.deployments.retain(|name| Some(name) != named);
+            Ok((change, Some(removal)))
+        };
+        let removed = self.db.change_catalog(plan).await;
+        for (name, id) in stopped {
+            if self.db.views.catalog().deployment(&name).is_some() {
+                self.supervisor.activate(&name).await;
+            } else {
+                self.supervisor.remove(&name);
+                self.replays.end_all_of(id).await;
+            }
+        }
+        removed
+    }
+
+    fn removal_change(
         &self,
         catalog: &CatalogCopy,
-        removal: &mut Removal,
+        removal: &Removal,
+        preconditions: Vec<Precondition>,
     ) -> Result<CatalogChange, Error> {
-        removal.add_unbound(catalog, |topic| self.is_removable(catalog, topic));
-        let mut outputs: BTreeSet<TopicName> =
-            removal.deployments.iter().flat_map(|name| queue_outputs(catalog, name)).collect();
-        let redrive: BTreeSet<TopicName> =
-            removal.deployments.iter().filter_map(|name| redrive_topic(catalog, name)).collect();
-        outputs.retain(|topic| !redrive.contains(topic));
-        let implicit: BTreeSet<TopicName> =
-            removal.deployments.iter().flat_map(|name| implicit_topics(catalog, name)).collect();
-        for topic in outputs.into_iter().chain(implicit) {
-            if self.is_unused_after(catalog, removal, &topic) {
-                removal.topics.insert(topic);
-            }
-        }
-        let mut change =
-            CatalogChange { class: CommitClass::Housekeeping, ..CatalogChange::default() };
-        for topic in redrive {
-            if self.is_unused_after(catalog, removal, &topic)
-                && let Some(ends) = self.empty_ends(catalog, &topic)
-            {
-                change.preconditions.extend(ends);
-                removal.topics.insert(topic);
-            }
-        }
+        let mut change = CatalogChange {
+            class: CommitClass::Housekeeping,
+            preconditions,
+            ..CatalogChange::default()
+        };
         for name in &removal.deployments {
             self.plan_deletion(catalog, name, &mut change)?;
         }
@@ -300,48 +297,32 @@ impl Deployments {
             let topic = catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?;
             change.catalog.push(CatalogRecord::Topic(name.clone(), None));
             change.segments.extend(self.db.starts_of(topic.stored_partitions()));
+            if removal.empty.contains(name) && !topic.policy.route_only {
+                let is_empty = |partition| Precondition::EndOffset {
+                    partition,
+                    end: self.db.log.start_offset(partition),
+                };
+                change.preconditions.extend(topic.local_partitions().map(is_empty));
+            }
         }
+        let kept = removal.kept.clone().into_iter();
+        change.catalog.extend(kept.map(|(name, topic)| CatalogRecord::Topic(name, Some(topic))));
         Ok(change)
     }
 
-    /// Stops supervising the bindings of a committed removal. The caller has begun a change, and holds the
-    /// lock of no binding.
-    pub(super) async fn finish_removal(&self, removal: &Removal) {
-        let Removal { deployments: bindings, topics } = removal;
-        if !topics.is_empty() {
-            let topics: Vec<&str> = topics.iter().map(TopicName::as_str).collect();
-            let bindings: Vec<&str> = bindings.iter().map(DeploymentName::as_str).collect();
-            let topics = topics.join(",");
-            let bindings = bindings.join(",");
+    /// Stops supervising the bindings of a committed removal. The caller holds no lock other than that of a queue.
+    pub(super) async fn finish_removal(&self, removal: Removal) -> Removal {
+        if !removal.topics.is_empty() {
+            let topics = removal.topics.iter().join(",");
+            let bindings = removal.deployments.iter().join(",");
             tracing::info!(%topics, %bindings, "deleted topics with their bindings");
         }
-        for binding in bindings {
+        for binding in &removal.deployments {
             let _control = self.supervisor.control.lock_begun(binding).await;
             if self.db.views.catalog().deployment(binding).is_none() {
                 self.supervisor.remove(binding);
             }
         }
-    }
-
-    /// Deletes a binding, with the auto-delete topics that it leaves without one. `lock` is its lock.
-    /// Returns what was deleted with it.
-    pub(super) async fn delete_binding(
-        &self,
-        name: &DeploymentName,
-        lock: OwnedMutexGuard<()>,
-    ) -> Result<Removal, Error> {
-        // Other changes lock a binding last, so it must not be held while waiting for a webhook. The name of a
-        // subscription determines its topics, so the authorization stays valid without the lock.
-        let lock = (!is_http_subscription(&self.db.views.catalog(), name)).then_some(lock);
-        let select = |_: &CatalogCopy| -> Result<Removal, Error> {
-            let mut removal = Removal::default();
-            removal.deployments.insert(name.clone());
-            Ok(removal)
-        };
-        let mut removal = self.commit_removal(select).await?;
-        drop(lock);
-        self.finish_removal(&removal).await;
-        removal.deployments.remove(name);
-        Ok(removal)
+        removal
     }
 }

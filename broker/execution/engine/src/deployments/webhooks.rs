@@ -11,6 +11,7 @@ use logmill_wire::{
 };
 use sha2::{Digest as _, Sha256};
 
+use crate::cascade::filter_in_use;
 use crate::dependencies::unfiltered_topic;
 use crate::deployments::Deployments;
 use crate::egress::url::parse as parse_url;
@@ -38,9 +39,7 @@ pub(super) fn check_filter_users(
             Some((user.world(), unfiltered_topic(name.as_str(), &filter.settings, on, user)?))
         });
     match needed {
-        Some((world, topic)) => Err(Error::DeploymentRejected(format!(
-            "a {world} uses filter {name} on topic {topic}; delete the {world} first"
-        ))),
+        Some((world, topic)) => Err(filter_in_use(name, world, topic)),
         None => Ok(()),
     }
 }

@@ -50,7 +50,7 @@ impl LaneSpec {
             topic_id,
             source,
             policy: DeliveryPolicy::new(delivery, seed(name, topic, source.index)),
-            dlq: delivery.dlq.clone(),
+            dlq: version.settings.dlq().cloned().unwrap_or_else(|| name.dead_letter_topic()),
             log: Arc::clone(log),
             tracer: None,
         })

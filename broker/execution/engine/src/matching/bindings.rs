@@ -14,7 +14,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use logmill_model::{
-    DeploymentName, DeploymentSpec, Idempotency, RecordConditions, RecordRef, SnsSubscriber,
+    DeploymentName, DeploymentSpec, Idempotency, RecordConditions, RecordRef, SubscriptionState,
     Timestamp, TopicName, Unrouted,
 };
 use tokio::sync::Semaphore;
@@ -22,7 +22,6 @@ use tokio::sync::Semaphore;
 use super::constant_headers::ConstantHeaders;
 use super::key_index::KeySlot;
 use super::{FailureCounter, InvalidBinding, MatchInput, Matcher};
-use crate::dependencies::{has_valid_exchange, is_alternate};
 use crate::limits::{BATCHES_MAX, HOPS_MAX, ROUTE_DEPTH_MAX};
 
 pub(crate) use topic::TopicBindings;
@@ -31,13 +30,13 @@ pub(crate) use topic::TopicBindings;
 #[derive(Debug)]
 pub(crate) struct Binding {
     matcher: Matcher,
-    /// None if it takes only unrouted records.
+    /// None for an unconfirmed subscription, which matches nothing.
     slot: Option<KeySlot>,
     headers: ConstantHeaders,
     to: Vec<TopicName>,
     /// Whether only the first destination that a queue reads gets a copy.
     needs_queue: bool,
-    /// The queue that each destination is for, as far as that is known.
+    /// The queue that each destination is for.
     queues: HashMap<TopicName, DeploymentName>,
     is_marked: bool,
     /// The name of the SNS topic, if it is a subscription.
@@ -59,26 +58,22 @@ impl Binding {
         if let Some(same) = settings.outputs().find(|topic| settings.on.contains(topic)) {
             return Err(InvalidBinding::Loop(same.clone()));
         }
-        let fallback = settings.config_entry(DeploymentSpec::BINDING_WITHOUT_QUEUE);
-        let others = settings.out[1..].iter().map(|grant| grant.topic.as_str());
-        if fallback.is_some() && !others.eq(fallback.filter(|topic| !topic.is_empty())) {
-            return Err(InvalidBinding::WithoutQueue);
-        }
-        if !has_valid_exchange(settings) {
-            return Err(InvalidBinding::Exchange);
-        }
-        let mark = settings.config_entry(DeploymentSpec::BINDING_MARK);
+        let subscription = settings.subscription();
+        let subscriber = subscription.map(|found| &found.subscriber);
+        let queues = subscription.into_iter().flat_map(|found| &found.queues);
+        let is_active =
+            subscription.is_none_or(|found| found.endpoint.state == SubscriptionState::Confirmed);
+        let mark = subscriber.map(ToString::to_string);
         let mut matcher = Matcher::new(conditions)?;
-        let subscriber = mark.and_then(SnsSubscriber::parse);
-        matcher.protocol = subscriber.as_ref().map(|subscriber| subscriber.protocol);
+        matcher.protocol = subscriber.map(|subscriber| subscriber.protocol);
         Ok(Self {
             matcher,
-            slot: (!is_alternate(settings)).then(|| KeySlot::new(conditions)),
+            slot: is_active.then(|| KeySlot::new(conditions)),
             headers: ConstantHeaders::new(&conditions.set_headers)?
-                .with_mark(&settings.on, mark)?,
+                .with_mark(&settings.on, mark.as_deref())?,
             to: settings.out.iter().map(|grant| grant.topic.clone()).collect(),
-            needs_queue: fallback.is_some(),
-            queues: parse_queues(settings)?,
+            needs_queue: settings.needs_queue(),
+            queues: settings.outputs().cloned().zip(queues.cloned()).collect(),
             is_marked: mark.is_some(),
             sns_topic: subscriber.map(|subscriber| subscriber.topic_name().to_owned()),
             unrouted: settings.unrouted().cloned().unwrap_or_default(),
@@ -94,18 +89,8 @@ impl Binding {
     }
 }
 
-/// Parses the entry [`DeploymentSpec::BINDING_QUEUES`].
-fn parse_queues(
-    settings: &DeploymentSpec,
-) -> Result<HashMap<TopicName, DeploymentName>, InvalidBinding> {
-    let entry = settings.config_entry(DeploymentSpec::BINDING_QUEUES).unwrap_or_default();
-    let parse = |pair: &str| -> Option<(TopicName, DeploymentName)> {
-        let (topic, queue) = pair.split_once('=')?;
-        Some((topic.parse().ok()?, queue.parse().ok()?))
-    };
-    let pairs = entry.split_whitespace();
-    pairs.map(|pair| parse(pair).ok_or_else(|| InvalidBinding::Queues(pair.to_owned()))).collect()
-}
+/// The name under which an exchange routes to its alternate, and the topic that is the alternate now.
+pub(crate) type Alternate<'a> = (&'a DeploymentName, Result<&'a TopicName, NoExchange>);
 
 /// A binding and its name.
 pub(crate) type NamedBinding<'a> = (&'a DeploymentName, &'a Arc<Binding>);
@@ -118,13 +103,9 @@ pub(crate) trait Routes {
     /// A binding that leads to such a topic makes no copy, so it is not a hop.
     fn is_route_only(&self, topic: &TopicName) -> bool;
 
-    /// The topic that now stands for the alternate `to` of a binding; None while there is none.
-    fn alternate<'a>(
-        &'a self,
-        _binding: &DeploymentName,
-        to: &'a TopicName,
-    ) -> Option<Result<&'a TopicName, NoExchange>> {
-        Some(Ok(to))
+    /// The alternate exchange of a topic, while that exists.
+    fn alternate_exchange(&self, _topic: &TopicName) -> Option<Alternate<'_>> {
+        None
     }
 
     /// If not, any destination of a binding that needs a queue may have a copy.
@@ -495,26 +476,24 @@ fn next_topics<'a>(
     if !next.is_empty() {
         return next;
     }
-    let mut obstacle = None;
     for (name, binding) in bindings.with_unrouted_policy() {
         match &binding.unrouted {
             Unrouted::Keep => {}
-            Unrouted::Alternate(to) => match routes.alternate(name, to) {
-                None => {}
-                Some(Ok(exchange)) => next.push((name, exchange, None)),
-                Some(Err(why)) => obstacle = Some((name, why)),
-            },
+            Unrouted::Alternate(to) => next.push((name, to, None)),
             Unrouted::Refuse => {
                 let detail = format!("no binding of topic {topic} matches it");
                 failures.rejection.get_or_insert_with(|| no_route(name, NoRoute::UNROUTED, detail));
             }
         }
     }
-    // A later declaration may have added a binding that reaches the exchange.
-    if let Some((name, why)) = obstacle.filter(|_| next.is_empty()) {
-        failures
-            .missing_copy
-            .get_or_insert_with(|| no_route(name, NoRoute::UNROUTED, why.to_string()));
+    match routes.alternate_exchange(topic) {
+        Some((name, Ok(to))) => next.push((name, to, None)),
+        Some((name, Err(why))) if next.is_empty() => {
+            failures
+                .missing_copy
+                .get_or_insert_with(|| no_route(name, NoRoute::UNROUTED, why.to_string()));
+        }
+        _ => {}
     }
     next
 }
@@ -624,6 +603,19 @@ mod tests {
         };
         assert!(route(32).unwrap().ends_with("t.310 t.321"));
         assert_eq!(route(33), Err("b32 hops".to_owned()));
+    }
+
+    #[test]
+    fn each_reason_fits_in_an_amqp_reply_text() {
+        for obstacle in [NoExchange::Denied, NoExchange::Routed] {
+            let error = crate::Error::RouterRejected {
+                deployment: logmill_model::ForeignName::Binding(&[]).deployment(""),
+                index: 9999,
+                reason: "unrouted".to_owned(),
+                detail: obstacle.to_string(),
+            };
+            assert!(format!("PRECONDITION_FAILED - {error}").len() <= 255, "{error}");
+        }
     }
 
     #[test]

@@ -2,7 +2,9 @@
 
 use http::header::{CONTENT_TYPE, USER_AGENT};
 use http::{HeaderMap, HeaderValue};
-use logmill_model::{DeploymentName, DeploymentSpec, Record, SnsMessageType, SnsSubscriber};
+use logmill_model::{
+    DeploymentName, DeploymentSpec, Record, SnsMessageType, SnsSubscriber, SnsWebhook,
+};
 
 use super::SetupError;
 use crate::Error;
@@ -30,15 +32,14 @@ impl SnsFormat {
         spec: &DeploymentSpec,
         notifications: &Notifications,
     ) -> Result<Option<Self>, SetupError> {
-        let Some(text) = spec.config_entry(DeploymentSpec::WEBHOOK_SNS_SUBSCRIBER) else {
+        let Some(sns) = spec.webhook().and_then(|target| target.sns.clone()) else {
             return Ok(None);
         };
-        let subscriber = SnsSubscriber::parse(text).filter(|subscriber| {
-            matches!(spec.on.as_slice(), [topic] if subscriber.has_webhook_topic(topic) && topic.as_str() == name.as_str())
-        });
-        let url = spec.config_entry(DeploymentSpec::WEBHOOK_SNS_URL);
-        let (subscriber, url) = subscriber.zip(url).ok_or(SetupError::NotASubscription)?;
-        Ok(Some(Self { subscriber, url: url.to_owned(), notifications: notifications.clone() }))
+        let SnsWebhook { subscriber, api_url: url } = *sns;
+        if *name != subscriber.webhook() || spec.on != [subscriber.webhook_topic()] {
+            return Err(SetupError::NotASubscription);
+        }
+        Ok(Some(Self { subscriber, url, notifications: notifications.clone() }))
     }
 
     /// Renders a record whose requests have this ID.

@@ -1,7 +1,5 @@
 //! Webhooks: each record is the body of a signed request to one URL.
 
-use std::num::NonZeroU32;
-
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderName};
 use http::{HeaderMap, HeaderValue, Method};
@@ -91,10 +89,7 @@ impl Webhook {
         }
         let gate = outbox.hosts.gate(&url::host_of(&url));
         let sns = SnsFormat::new(name, spec, &outbox.notifications)?;
-        let rate = spec
-            .config_entry(DeploymentSpec::WEBHOOK_RATE)
-            .map(|text| text.parse::<NonZeroU32>().map_err(|_| SetupError::Rate(text.to_owned())));
-        let rate = rate.transpose()?.map(|max| Mutex::new(RateLimit::new(max)));
+        let rate = settings.requests_per_second.map(|max| Mutex::new(RateLimit::new(max)));
         Ok(Self { url, keys, allow_private: *allow_private, headers, sns, rate, gate })
     }
 

@@ -13,7 +13,6 @@ use logmill_state::views::catalog::{Catalog, Role};
 
 use super::lane::QueueLane;
 use super::records::StoredRecord;
-use crate::dependencies::exchange_topic;
 use crate::lanes::driver::LaneDriver;
 use crate::limits::{LONE_RECORD_BYTES_MAX, QUEUE_UNROUTABLE_MS};
 use crate::rules::Fit;
@@ -32,7 +31,7 @@ pub(super) enum Routing {
 
 /// Whether the destination of a route is one that its deploy has authorized.
 fn is_authorized(route: &DeadLetterRoute, topic: &TopicName) -> bool {
-    route.exchange.is_none() || route.topics().contains(topic)
+    route.exchange().is_none_or(|exchange| exchange.allows(topic))
 }
 
 /// Whether a topic is read by the queue of its name.
@@ -46,8 +45,8 @@ fn has_queue(catalog: &Catalog, topic: &TopicName) -> bool {
 impl QueueLane {
     /// The topic that a route now leads to for a record with this key. It may not exist.
     fn destination(&self, route: &DeadLetterRoute, key: Option<&[u8]>) -> Option<TopicName> {
-        let Some(exchange) = &route.exchange else { return route.topic(key) };
-        exchange_topic(&self.driver.db.views.catalog(), exchange)
+        let Some(exchange) = route.exchange() else { return route.topic(key) };
+        self.driver.db.views.catalog().exchange(exchange)
     }
 
     /// Checks the destination that all dead letters share, if there is one.
@@ -208,6 +207,7 @@ impl QueueLane {
     fn has_destination(&self, route: &DeadLetterRoute, topic: &TopicName) -> bool {
         let catalog = self.driver.db.views.catalog();
         catalog.topic(topic).is_some()
-            && (matches!(route.target, RouteTarget::Topic(_)) || has_queue(&catalog, topic))
+            && (!matches!(route.target, RouteTarget::QueueByKey { .. })
+                || has_queue(&catalog, topic))
     }
 }

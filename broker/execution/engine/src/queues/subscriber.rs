@@ -1,6 +1,6 @@
 //! Applies the policy and the size limit of a queue to the dead letters of an SNS subscription's webhook.
 
-use logmill_model::{LogLevel, Offset, Record, SnsSubscriber};
+use logmill_model::{LogLevel, Offset, Record};
 
 use super::lane::QueueLane;
 use crate::Error;
@@ -25,7 +25,7 @@ impl QueueLane {
             return Ok(true);
         };
         let table = self.commits.rules.table();
-        let Some(why) = table.policies.check_dead_letter(&spec.dlq, &subscriber, record)? else {
+        let Some(why) = table.policies.check_dead_letter(&spec.dlq, subscriber, record)? else {
             return Ok(true);
         };
         let text = format!(
@@ -35,8 +35,7 @@ impl QueueLane {
             why.detail()
         );
         spec.log.write(db.clock.now(), LogLevel::Error, None, &text);
-        let binding = SnsSubscriber::binding_name(subscriber.topic_name(), &subscriber.id);
-        report_undelivered(&table, &[(binding, why)]);
+        report_undelivered(&table, &[(subscriber.binding(), why)]);
         Ok(false)
     }
 }

@@ -180,8 +180,9 @@ impl<'a> Copier<'a> {
         // The alternate exchange cannot be reached, and a `basic.nack` has no reason.
         if let Some(NoRoute { binding, reason: NoRoute::UNROUTED, detail }) =
             &destinations.failures.missing_copy
+            && !std::mem::replace(&mut self.has_logged, true)
         {
-            table.record_undelivered(binding, detail);
+            tracing::warn!(exchange = %binding, %detail, "cannot route a record");
         }
         let deaths = record.control(DeathHistory::HEADER).and_then(DeathHistory::decode);
         let (copies, bytes) = measure(table, &destinations, record, deaths.as_ref());

@@ -29,9 +29,10 @@ impl QueuePolicies {
         settings: &DeploymentSpec,
         is_added: bool,
     ) {
-        let json = settings.queue_policy().filter(|_| is_added);
+        let added = settings.queue().filter(|_| is_added);
+        let json = added.and_then(|queue| queue.policy.as_deref());
         let policy = json.map(|json| QueuePolicy::parse(json, queue.as_str()).ok().map(Arc::new));
-        let size_limit = settings.queue_message_bytes_max().filter(|_| is_added);
+        let size_limit = added.and_then(|queue| queue.max_message_bytes);
         for topic in &settings.on {
             self.policies.set_in(topic, queue, policy.clone());
             self.size_limits.set_in(topic, queue, size_limit);
@@ -83,7 +84,7 @@ impl QueuePolicies {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::{Header, World};
+    use logmill_model::{DeploymentKind, Header, World};
 
     use super::*;
 
@@ -95,8 +96,10 @@ mod tests {
             "Condition": {"ArnLike": {"aws:SourceArn": "arn:aws:sns:r:1:a"}}}}"#;
         let mut settings = DeploymentSpec::new(&queue, World::Queue);
         settings.on.push(topic.clone());
-        settings.config.push((DeploymentSpec::QUEUE_POLICY.to_owned(), json.to_owned()));
-        settings.config.push(("sqs.MaximumMessageSize".to_owned(), "1024".to_owned()));
+        if let DeploymentKind::Queue(queue) = &mut settings.kind {
+            queue.policy = Some(json.to_owned());
+            queue.max_message_bytes = Some(1024);
+        }
         let mut policies = QueuePolicies::default();
         policies.set(&queue, &settings, true);
         assert!(!policies.denies(&topic, "a") && policies.denies(&topic, "b"));

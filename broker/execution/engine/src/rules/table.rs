@@ -1,26 +1,30 @@
 //! The routing table: the compiled bindings and queue policies of one version of the catalog.
 //!
-//! **An entry depends only on the records of its own deployment**, so a change replaces only those of the
-//! deployments that it touches. Everything else is looked up in the catalog when a record needs it.
+//! **An entry depends only on the records of its own resource**, so a change replaces only those of the
+//! resources that it touches. Everything else is looked up in the catalog when a record needs it.
 
 mod paths;
 
 use std::sync::Arc;
 
-use logmill_model::{DeploymentKind, DeploymentName, DesiredState, Timestamp, TopicName};
+use logmill_model::{
+    DedupeScope, DeploymentKind, DeploymentName, DesiredState, Timestamp, TopicName,
+};
 use logmill_state::Append;
+use logmill_state::internal::ResourceName;
 use logmill_state::internal::VersionRecord;
 use logmill_state::shared_map::{NestedMap, SharedMap};
 use logmill_state::views::catalog::{Catalog, CatalogCopy, Role};
 use logmill_wire::ExpressionFailures;
+use tokio::sync::Semaphore;
 
-use super::alternates::{Exchange, find_exchange};
 use super::queue_policies::QueuePolicies;
 use super::route_only::is_route_only;
 use crate::Error;
-use crate::dependencies::outlives;
+use crate::cascade::owns;
+use crate::limits::BATCHES_MAX;
 use crate::matching::bindings::{
-    Binding, Destinations, NamedBinding, NoExchange, NoQueue, Restriction, Routes, TopicBindings,
+    Alternate, Binding, Destinations, NoExchange, NoQueue, Restriction, Routes, TopicBindings,
     destinations,
 };
 use crate::matching::{FailureCounter, InvalidBinding, MatchInput};
@@ -33,13 +37,18 @@ pub(crate) struct RoutingTable {
     /// Why no binding may run, if the catalog has lost records.
     quarantine: Option<String>,
     compiled: SharedMap<DeploymentName, Compiled>,
-    /// Each topic with bindings, and those of them that are valid, whatever their state.
+    /// Each topic with bindings or an alternate exchange, and the bindings that are valid, whatever their state.
     by_source: SharedMap<TopicName, TopicBindings>,
     /// The bindings of each topic that would miss its records, with their states.
     blocked: NestedMap<TopicName, DeploymentName, String>,
+    /// The exchanges with an alternate. Each routes to it like a binding of its own name, with these permits.
+    alternating: SharedMap<TopicName, (DeploymentName, Arc<Semaphore>)>,
     pub(crate) policies: QueuePolicies,
     paths: paths::Cache,
 }
+
+/// The name of the binding that a batch is charged to, and its permits.
+type FirstBinding<'a> = (&'a DeploymentName, &'a Arc<Semaphore>);
 
 /// A version of a binding.
 #[derive(Clone)]
@@ -69,10 +78,8 @@ impl Compiled {
 
 /// Whether a topic is deleted with a temporary queue.
 fn is_temporary(catalog: &Catalog, name: &TopicName) -> bool {
-    let Some(topic) = catalog.topic(name) else { return false };
     catalog.users_in(name, &[Role::Reader, Role::DeadLetters]).any(|(queue, settings)| {
-        settings.queue_lifetime().is_temporary()
-            && catalog.deployment(queue).is_some_and(|queue| queue.own_topics.contains(&topic.id))
+        settings.queue_lifetime().is_temporary() && owns(catalog, queue, name)
     })
 }
 
@@ -84,18 +91,25 @@ impl RoutingTable {
 
     /// The table of a later version of its catalog.
     pub(super) fn updated(&self, catalog: Arc<CatalogCopy>) -> Self {
-        let changed =
-            Vec::from_iter(catalog.changed_deployments(&self.catalog).into_iter().cloned());
+        let changed = catalog.changed_since(&self.catalog);
         let mut table = Self {
             catalog,
             quarantine: self.quarantine.clone(),
             compiled: self.compiled.clone(),
             by_source: self.by_source.clone(),
             blocked: self.blocked.clone(),
+            alternating: self.alternating.clone(),
             policies: self.policies.clone(),
             paths: paths::Cache::default(),
         };
         for name in &changed {
+            let name = match name {
+                ResourceName::Deployment(name) => name,
+                ResourceName::Topic(topic) => {
+                    table.set_alternate(topic);
+                    continue;
+                }
+            };
             if let Some(old) = self.catalog.active_version(name) {
                 table.policies.set(name, &old.settings, false);
             }
@@ -114,6 +128,19 @@ impl RoutingTable {
         table
     }
 
+    /// Updates the entries for the alternate exchange of a topic.
+    fn set_alternate(&mut self, topic: &TopicName) {
+        let has_one = self.catalog.topic(topic).is_some_and(|topic| topic.alternate().is_some());
+        if has_one == self.alternating.contains_key(topic) {
+            return;
+        }
+        let name = topic.as_str().parse().ok().filter(|_| has_one);
+        self.alternating.set(topic, name.map(|name| (name, Arc::new(Semaphore::new(BATCHES_MAX)))));
+        self.by_source.update(topic, |bindings| {
+            has_one || !bindings.is_empty() || self.blocked.contains_key(topic)
+        });
+    }
+
     /// Adds or removes the entries of a binding.
     fn set_binding(&mut self, name: &DeploymentName, compiled: &Compiled, is_added: bool) {
         let record = self.catalog.deployment(name).filter(|_| is_added);
@@ -130,7 +157,9 @@ impl RoutingTable {
                 if let Ok(binding) = &compiled.binding {
                     bindings.set(name, binding, is_added);
                 }
-                !bindings.is_empty() || self.blocked.contains_key(topic)
+                !bindings.is_empty()
+                    || self.blocked.contains_key(topic)
+                    || self.alternating.contains_key(topic)
             });
         }
         self.compiled.set(name, is_added.then(|| compiled.clone()));
@@ -145,17 +174,13 @@ impl RoutingTable {
         destinations(self, source, input)
     }
 
-    /// Whether a binding has an effect, which an alternate lacks while its exchange does not exist.
-    fn has_effect(&self, name: &DeploymentName) -> bool {
-        let compiled = self.compiled.get(name);
-        let alternate =
-            compiled.and_then(|compiled| compiled.version.settings.unrouted()?.alternate());
-        alternate.is_none_or(|to| self.alternate(name, to).is_some())
-    }
-
     /// The first binding of a topic.
-    pub(super) fn first_of(&self, topic: &TopicName) -> Option<NamedBinding<'_>> {
-        self.bindings(topic)?.iter().find(|(name, _)| self.has_effect(name))
+    pub(super) fn first_of(&self, topic: &TopicName) -> Option<FirstBinding<'_>> {
+        let first = self.bindings(topic)?.iter().next();
+        first.map(|(name, binding)| (name, &binding.permits)).or_else(|| {
+            let (name, permits) = self.alternating.get(topic)?;
+            self.alternate_exchange(topic).map(|_| (name, permits))
+        })
     }
 
     /// Whether a topic has a router or a binding, even one that only rejects records.
@@ -187,7 +212,7 @@ impl RoutingTable {
         }
         let passed = self.passed(topic);
         let mut blocked = passed.iter().flat_map(|topic| self.blocked.iter_in(topic));
-        match blocked.find(|(name, _)| self.has_effect(name)) {
+        match blocked.next() {
             Some((name, state)) => {
                 Err(Error::RouterNotReady { deployment: name.clone(), state: state.clone() })
             }
@@ -202,7 +227,7 @@ impl RoutingTable {
     pub(super) fn first_binding(
         &self,
         appends: &[Append],
-    ) -> Result<Option<NamedBinding<'_>>, Error> {
+    ) -> Result<Option<FirstBinding<'_>>, Error> {
         if self.by_source.is_empty() {
             return Ok(None);
         }
@@ -226,20 +251,19 @@ impl Routes for RoutingTable {
         is_route_only(&self.catalog, topic)
     }
 
-    fn alternate<'a>(
-        &'a self,
-        binding: &DeploymentName,
-        to: &'a TopicName,
-    ) -> Option<Result<&'a TopicName, NoExchange>> {
+    fn alternate_exchange(&self, topic: &TopicName) -> Option<Alternate<'_>> {
         let catalog = &self.catalog;
-        let settings = &catalog.active_version(binding)?.settings;
-        if !outlives(settings, to) {
-            return Some(Ok(to));
-        }
-        let has_router = |topic: &TopicName| catalog.has_user(topic, Role::Router);
-        let Exchange { topic, obstacle } = find_exchange(catalog, settings, to, has_router)?;
-        let topic = catalog.topic_name(catalog.topic(&topic)?.id)?;
-        Some(obstacle.map_or(Ok(topic), Err))
+        let (name, _) = self.alternating.get(topic)?;
+        let exchange = catalog.topic(topic)?.alternate()?;
+        let to = catalog.topic_name(catalog.topic(&catalog.exchange(exchange)?)?.id)?;
+        let found = if !exchange.allows(to) || catalog.timers_owner(to).is_some() {
+            Err(NoExchange::Denied)
+        } else if catalog.has_user(to, Role::Router) {
+            Err(NoExchange::Routed)
+        } else {
+            Ok(to)
+        };
+        (to != topic).then_some((name, found))
     }
 
     fn knows_queues(&self) -> bool {
@@ -264,7 +288,9 @@ impl Routes for RoutingTable {
     }
 
     fn deduplicates_per_group(&self, topic: &TopicName) -> bool {
-        self.catalog.queues_on(topic).any(|(_, queue)| queue.deduplicates_per_group())
+        self.catalog.queues_on(topic).any(|(_, queue)| {
+            queue.queue().is_some_and(|queue| queue.dedupe_scope == DedupeScope::Key)
+        })
     }
 }
 

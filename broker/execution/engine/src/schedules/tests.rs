@@ -218,7 +218,7 @@ async fn a_full_or_deleted_topic_blocks_no_other() {
     delay(&engine, "full", "b", MINUTE).await;
     delay(&engine, "gone", "c", 1000 * MINUTE).await;
     delay(&engine, "t", "d", MINUTE).await;
-    engine.topics().delete(&topic("gone"), None).await.unwrap();
+    engine.deployments().delete_topic(&topic("gone"), None, None).await.unwrap();
     machine.mock_clock.advance(MINUTE);
     assert_eq!(wait_for(&engine, "t", 1).await, ["d"]);
     assert_eq!(delivered(&engine, "full").await.len(), 1);
@@ -302,7 +302,7 @@ async fn a_replaced_cron_entry_keeps_its_owner_and_misses_no_occurrence() {
     assert_eq!(schedules.replace_cron(second).await.unwrap().next[0], due);
     // Without its topic, the occurrence stays due until after the next replacement.
     create(&engine, "u").await;
-    engine.topics().delete(&topic("t"), None).await.unwrap();
+    engine.deployments().delete_topic(&topic("t"), None, None).await.unwrap();
     machine.mock_clock.advance(MINUTE);
     let yearly = CronEntry { topic: topic("u"), ..entry("c", "0 0 1 1 *", Some("shop")) };
     schedules.replace_cron(yearly).await.unwrap();

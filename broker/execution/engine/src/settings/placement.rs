@@ -12,7 +12,7 @@ use logmill_model::{
     DeploymentName, DeploymentSpec, Offset, ShardId, StartPosition, TopicName, Unrouted, World,
 };
 use logmill_state::database::CatalogChange;
-use logmill_state::views::catalog::Catalog;
+use logmill_state::views::catalog::{Catalog, Role};
 
 use super::{rejected, stream};
 use crate::Error;
@@ -190,7 +190,7 @@ pub(crate) fn partitions_for(catalog: &Catalog, topic: &TopicName, requested: u3
 /// Checks the bindings of a topic with a dedupe window. If other shards write to it, its bindings run in a later
 /// commit, which can neither reject a record nor know which topics already have a copy.
 fn check_chains(catalog: &Catalog, window: &TopicName) -> Result<(), Error> {
-    if !catalog.readers_of(window).any(|(_, user)| user.world() == World::Binding)
+    if !(catalog.has_user(window, Role::Binding) || catalog.alternates_of(window).next().is_some())
         || catalog.shards_affected_by(&ResourceName::Topic(window.clone()))
             == [ShardId::CONTROLLER].into()
     {
@@ -198,11 +198,17 @@ fn check_chains(catalog: &Catalog, window: &TopicName) -> Result<(), Error> {
     }
     let outputs = |topic: &TopicName| {
         let bindings = catalog.readers_of(topic).filter(|(_, user)| user.world() == World::Binding);
-        bindings.flat_map(|(_, binding)| binding.targets()).collect()
+        bindings
+            .flat_map(|(_, binding)| binding.targets())
+            .chain(catalog.alternates_of(topic))
+            .collect()
     };
     let sources = |topic: &TopicName| {
         let bindings = catalog.targeting(topic).filter(|(_, user)| user.world() == World::Binding);
-        bindings.flat_map(|(_, binding)| binding.on.clone()).collect()
+        bindings
+            .flat_map(|(_, binding)| binding.on.clone())
+            .chain(catalog.alternating_to(topic).cloned())
+            .collect()
     };
     let reach = |mut pending: Vec<TopicName>, step: &dyn Fn(&TopicName) -> Vec<TopicName>| {
         let mut found = BTreeSet::new();

@@ -61,23 +61,27 @@ fn state_name(state: &DesiredState) -> &'static str {
     }
 }
 
-/// Each setting as text, by its JSON name; the entries of `config` are listed one by one.
+/// Each setting as text, by its JSON name; the annotations and the entries of `config` are listed one by one.
 pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
     let (digest, settings, limits) = content;
     let mut named = BTreeMap::new();
     named.extend(digest.map(|digest| ("digest".to_owned(), digest.to_string())));
-    let built_in = match &settings.kind {
-        DeploymentKind::Queue { lease_ms, .. } => Ok(serde_json::json!({"lease_ms": lease_ms})),
-        DeploymentKind::Binding { conditions, .. } => {
-            // Their order has no effect.
-            let mut conditions = conditions.clone();
-            conditions.headers.sort();
-            serde_json::to_value(conditions)
+    let mut flat = settings.clone();
+    match &mut flat.kind {
+        // Their order has no effect.
+        DeploymentKind::Binding { conditions, .. } => conditions.headers.sort(),
+        DeploymentKind::Webhook { target, .. } => {
+            *target = WebhookSettings {
+                keys: Vec::new(),
+                headers: Vec::new(),
+                secret_headers: Vec::new(),
+                ..target.clone()
+            }
         }
-        _ => Ok(Value::Null),
-    };
+        _ => {}
+    }
     let stream = serde_json::to_value(settings.stream());
-    for part in [serde_json::to_value(settings), serde_json::to_value(limits), built_in, stream] {
+    for part in [serde_json::to_value(flat), serde_json::to_value(limits), stream] {
         let Value::Object(part) = part.expect("map keys are strings") else { continue };
         named.extend(part.into_iter().map(|(name, value)| match value {
             Value::String(text) => (name, text),
@@ -99,18 +103,19 @@ pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
     if let Some(webhook) = settings.webhook() {
         named.extend(webhook_by_name(webhook));
     }
-    for nested in ["built_in", "config", "stream", "timers"] {
+    for nested in ["annotations", "config", "stream", "timers"] {
         named.remove(nested);
     }
+    let annotations = settings.annotations.iter();
+    named.extend(annotations.map(|(name, value)| (format!("annotations.{name}"), value.clone())));
     let config = settings.config.iter();
     named.extend(config.map(|(name, value)| (format!("config.{name}"), value.clone())));
     named
 }
 
 /// Each secret is shown by a hash of its encrypted form.
-fn webhook_by_name(webhook: &WebhookSettings) -> impl Iterator<Item = (String, String)> {
-    let WebhookSettings { url, keys, filter, expression, allow_private, headers, secret_headers } =
-        webhook;
+fn webhook_by_name(webhook: &WebhookSettings) -> Vec<(String, String)> {
+    let WebhookSettings { keys, headers, secret_headers, .. } = webhook;
     let hash = |secret: &SealedSecret| hex::encode(&Sha256::digest(&secret.sealed)[..4]);
     let keys = keys.iter().map(|key| hash(&key.secret));
     let plain = headers.iter().map(|(name, value)| (format!("header.{name}"), value.clone()));
@@ -118,15 +123,8 @@ fn webhook_by_name(webhook: &WebhookSettings) -> impl Iterator<Item = (String, S
         let value = header.value.as_ref().map(hash).unwrap_or_default();
         (format!("secret_header.{}", header.name), value)
     });
-    let headers: Vec<_> = plain.chain(secret).collect();
-    let named = [
-        ("url", Some(url.clone())),
-        ("secret", Some(keys.collect::<Vec<_>>().join(", "))),
-        ("filter", filter.as_ref().map(ToString::to_string)),
-        ("where", expression.clone()),
-        ("allow_private", allow_private.then(|| allow_private.to_string())),
-    ];
-    present(named).into_iter().chain(headers)
+    let keys = ("secret".to_owned(), keys.collect::<Vec<_>>().join(", "));
+    plain.chain(secret).chain([keys]).collect()
 }
 
 /// A list whose order has no effect, as text.

@@ -150,7 +150,7 @@ impl<'a> Launcher<'a> {
     /// The reason it cannot run.
     pub(super) fn start_built_in(mut self) -> Result<(), SetupError> {
         match &self.version.settings.kind {
-            DeploymentKind::Queue { lease_ms, .. } => self.start_queue(*lease_ms)?,
+            DeploymentKind::Queue(queue) => self.start_queue(queue.lease_ms)?,
             DeploymentKind::Webhook { target, .. } => self.start_webhook(target)?,
             DeploymentKind::Consumer(_)
             | DeploymentKind::Router { .. }
@@ -339,15 +339,15 @@ impl<'a> Launcher<'a> {
 
     fn leasing(&self, holder: LeaseHolder, lease_ms: u64) -> Leasing {
         let is_paused = self.record.state != DesiredState::Running;
-        let delay_ms = self.version.settings.queue_delay_ms();
+        let queue = self.version.settings.queue();
         let sessions = self.deployment.sessions.clone();
         Leasing {
             holder,
             lease_ms,
-            delay_ms,
-            default_delay_ms: self.version.settings.queue_default_delay_ms(),
+            delay_ms: queue.map_or(0, |queue| queue.delay_ms),
+            default_delay_ms: queue.map_or(0, |queue| queue.default_delay_ms),
             ttl_ms: self.version.settings.queue_ttl_ms(),
-            route: self.version.settings.dead_letter_route().map(Arc::new),
+            route: self.version.settings.dead_letter_route().cloned().map(Arc::new),
             is_paused,
             available: watch::Sender::new(()),
             sessions,
@@ -363,7 +363,8 @@ impl<'a> Launcher<'a> {
     fn selection(&self, lane: &PlannedLane) -> Result<Option<Selection>, SetupError> {
         let settings = self.version.settings.selection();
         let failures = &self.deployment.expression_failures;
-        let deleted_ts = self.version.settings.queue_predecessor_deleted_ts();
+        let deleted_ts =
+            self.version.settings.queue().and_then(|queue| queue.predecessor_deleted_ts);
         Ok(Selection::new(self.filter_host(), &settings, deleted_ts, &lane.spec, failures)?)
     }
 

@@ -23,7 +23,8 @@ pub(crate) fn choose(
 /// Checks a topic after a change of its policy or partitions.
 pub(super) fn check(name: &TopicName, topic: &TopicRecord) -> Result<(), Error> {
     let policy = &topic.policy;
-    if (needs_controller(name, policy) && topic.shards() != [ShardId::CONTROLLER])
+    if ((needs_controller(name, policy) || topic.exchange.is_some())
+        && topic.shards() != [ShardId::CONTROLLER])
         || (policy.dedupe_window_ms.is_some() && topic.is_spread())
     {
         return Err(conflict(name, policy));
@@ -36,8 +37,10 @@ fn conflict(name: &TopicName, policy: &TopicPolicy) -> Error {
         true if policy.remove_processed => {
             "remove-processed needs a topic that is not spread and has no shard offset"
         }
-        true => "an AMQP exchange or SNS topic is not spread and has no shard offset",
-        false => "a dedupe window needs a topic that is not spread",
+        false if policy.dedupe_window_ms.is_some() => {
+            "a dedupe window needs a topic that is not spread"
+        }
+        _ => "an AMQP exchange or SNS topic is not spread and has no shard offset",
     };
     Error::InvalidParameter(format!(
         "{rule}, unlike topic {name}; create one with `logmill topic create NAME --no-spread`"

@@ -25,6 +25,7 @@ impl Topics {
         visible: impl Fn(&DeploymentName) -> bool,
     ) -> Result<Plan, Error> {
         let TopicPlan {
+            exchange,
             topic: name,
             partitions,
             policy,
@@ -97,6 +98,14 @@ impl Topics {
             &by_name(topic.partitions, &topic.policy, &topic.kafka_settings, &topic.labels),
             &by_name(*partitions, policy, &kafka_settings, &labels),
         );
+        if exchange.is_some() && *exchange != topic.exchange {
+            let [before, after] =
+                [&topic.exchange, exchange].map(|it| it.as_ref().map(ToString::to_string));
+            effects.extend(before.is_some().then(|| {
+                format!("replace the settings of exchange {name}, which its clients must declare")
+            }));
+            changed.push(SettingChange { setting: "exchange".to_owned(), before, after });
+        }
         let loss = self.webhook_loss(name, &topic, webhook.as_ref());
         if loss.is_some() || (topic.webhook.is_none() && webhook.is_some()) {
             changed.push(SettingChange {

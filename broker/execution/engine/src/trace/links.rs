@@ -14,8 +14,8 @@ use futures_util::future::join_all;
 use logmill_model::internal::TopicRecord;
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
-    Csn, DeploymentKind, DeploymentName, Header, Idempotency, Offset, OutputGrant, PartitionId,
-    Record, RecordBatch, Timestamp, TopicName, Unrouted,
+    Csn, DeploymentKind, DeploymentName, DeploymentSpec, Header, Idempotency, Offset, OutputGrant,
+    PartitionId, Record, RecordBatch, RecordConditions, Timestamp, TopicName, Unrouted, World,
 };
 use logmill_state::database::peers::{CommitQuery, Direction, ForwardedRecord, Links, Source};
 use logmill_state::internal::{RecordPosition, VersionRecord};
@@ -26,14 +26,12 @@ use super::forwarded::{Lineage, commit_time, is_queued};
 use super::{read_record, search_bytes_max, source_at};
 use crate::Error;
 use crate::backward::batch_bytes;
-use crate::dependencies::{never, second_topic};
 use crate::limits::{
     TRACE_EQUAL_MAX, TRACE_FORWARD_DELAY_MS, TRACE_PARTITIONS_MAX, TRACE_READ_BYTES,
 };
 use crate::matching::MatchInput;
 use crate::matching::bindings::{Binding, Bindings, destinations};
 use crate::matching::constant_headers::ConstantHeaders;
-use crate::rules::alternates::find_exchange;
 
 /// For a record in another shard: its forwarding queue here, and its offset there.
 type Position = (PartitionId, Offset);
@@ -60,7 +58,7 @@ pub(super) struct LinkSearch<'a> {
     is_ts_guessed: bool,
     hops: u8,
     record: Record,
-    /// The bindings at the time of the commit, in name order, with the numbers of their versions.
+    /// The bindings at the time of the commit, with the numbers of their versions.
     bindings: Vec<(DeploymentName, u32, Arc<VersionRecord>)>,
     /// Bytes read so far.
     bytes: usize,
@@ -477,26 +475,44 @@ fn bindings_at(catalog: &Catalog, ts: Timestamp) -> Vec<(DeploymentName, u32, Ar
         if let Some((number, version)) = found
             && matches!(version.settings.kind, DeploymentKind::Binding { .. })
         {
-            bindings.push((name.clone(), number, with_current_exchange(catalog, version)));
+            bindings.push((name.clone(), number, Arc::clone(version)));
         }
     }
     bindings
+        .extend(catalog.topics().filter_map(|(name, topic)| alternate_of(catalog, name, topic)));
+    bindings
 }
 
-/// Makes the second topic of an alternate its output if that is the exchange now. Earlier exchanges are not known.
-fn with_current_exchange(catalog: &Catalog, stored: &Arc<VersionRecord>) -> Arc<VersionRecord> {
-    let mut version = Arc::clone(stored);
-    if let Some(topic) = second_topic(&stored.settings)
-        && let Some(output) = stored.settings.outputs().next()
-        && find_exchange(catalog, &stored.settings, output, |_| false)
-            .is_some_and(|exchange| exchange.topic == topic)
-    {
-        let settings = &mut Arc::make_mut(&mut version).settings;
-        settings.out = vec![OutputGrant { alias: None, topic: topic.clone() }];
-        let unrouted = Unrouted::Alternate(topic);
-        settings.kind = DeploymentKind::Binding { conditions: never(), unrouted };
-    }
-    version
+/// A binding that routes like the current alternate of an exchange. Earlier alternates are not known.
+fn alternate_of(
+    catalog: &Catalog,
+    source: &TopicName,
+    record: &TopicRecord,
+) -> Option<(DeploymentName, u32, Arc<VersionRecord>)> {
+    let alternate = record.alternate()?;
+    let topic = catalog.exchange(alternate).filter(|topic| alternate.allows(topic))?;
+    let name = source.as_str().parse().ok()?;
+    let conditions =
+        RecordConditions { expression: Some("false".to_owned()), ..Default::default() };
+    let settings = DeploymentSpec {
+        on: vec![source.clone()],
+        out: vec![OutputGrant { alias: None, topic: topic.clone() }],
+        kind: DeploymentKind::Binding {
+            conditions,
+            unrouted: Unrouted::Alternate(topic),
+            queue: None,
+            subscription: None,
+        },
+        ..DeploymentSpec::new(&name, World::Binding)
+    };
+    let version = VersionRecord {
+        digest: None,
+        settings,
+        created_ts: record.created_ts,
+        note: None,
+        records: 0,
+    };
+    Some((name, 1, Arc::new(version)))
 }
 
 /// Whether two records are equal, apart from what a binding does to the idempotency key of a copy for a

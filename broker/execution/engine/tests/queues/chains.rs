@@ -53,7 +53,7 @@ async fn a_dead_letter_is_not_redriven_into_a_later_topic_of_the_same_name() {
     bench.produce(&["old"]).await;
     fail(&bench, &queue()).await;
     engine.deployments().delete(&queue(), None).await.unwrap();
-    engine.topics().delete(&topic(), None).await.unwrap();
+    engine.deployments().delete_topic(&topic(), None, None).await.unwrap();
     engine.topics().create(&topic(), 1, TopicPolicy::default()).await.unwrap();
     engine.deployments().deploy(&Principal::Operator, settings()).await.unwrap();
     let redrive = async |offset| {

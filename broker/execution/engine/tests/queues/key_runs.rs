@@ -1,6 +1,6 @@
 //! Leasing several records of a key together, and a queue's delay.
 
-use logmill_model::{DeploymentSpec, Header, Record, RecordBatch};
+use logmill_model::{Header, Record, RecordBatch};
 use logmill_wire::SettleOutcome::Done;
 use logmill_wire::{Disposition, LeaseId, QueuePoll};
 
@@ -52,7 +52,7 @@ async fn the_rest_of_a_run_returns_in_order_if_a_record_fails() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_queue_delivers_a_record_only_after_its_delay() {
     let mut request = ordered();
-    request.patch.config = Some(vec![(DeploymentSpec::QUEUE_DELAY.to_owned(), "5000".to_owned())]);
+    request.patch.delay_ms = Some(5000);
     let bench = Bench::new(request).await;
     bench.produce(&["a", "a"]).await;
     bench.mock_clock.advance(4999);
@@ -68,7 +68,7 @@ async fn a_queue_delivers_a_record_only_after_its_delay() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_default_delay_applies_only_to_messages_of_other_protocols() {
     let mut request = super::settings();
-    request.patch.config = Some(vec![("sqs.DelaySeconds".to_owned(), "20".to_owned())]);
+    request.patch.default_delay_ms = Some(20_000);
     let bench = Bench::new(request).await;
     let amqp = Record { headers: vec![Header::new("amqp-properties", "p")], ..Record::default() };
     let batch = RecordBatch::from_records(&[amqp, Record::default()]).unwrap();

@@ -1,9 +1,9 @@
 //! Queues that the broker deletes.
 
-use logmill_engine::{Error, Principal, QueueHolder, Session, SessionRole};
+use logmill_engine::{Error, OwnerConnection, Principal, Session, SessionRole};
 use logmill_model::{
-    DeploymentName, DeploymentPatch, DeploymentSpec, PolicyChange, RecordConditions,
-    RetentionLimit, Unrouted,
+    DeploymentName, DeploymentPatch, PolicyChange, RecordConditions, RetentionLimit, Unrouted,
+    Update,
 };
 use logmill_wire::{DeployRequest, QueuePoll};
 
@@ -14,25 +14,32 @@ fn name() -> DeploymentName {
     "short".parse().unwrap()
 }
 
-/// A queue on `source` with one configuration entry.
-fn request(source: &str, key: &str, value: &str) -> DeployRequest {
-    let patch = DeploymentPatch {
-        on: Some(vec![source.parse().unwrap()]),
-        config: Some(vec![(key.to_owned(), value.to_owned())]),
-        ..DeploymentPatch::default()
-    };
-    DeployRequest::queue(name(), None, patch)
+/// A queue on `source` with a lifetime.
+fn request(source: &str, lifetime: DeploymentPatch) -> DeployRequest {
+    DeployRequest::queue(
+        name(),
+        None,
+        DeploymentPatch { on: Some(vec![source.parse().unwrap()]), ..lifetime },
+    )
+}
+
+fn expires(ms: u64) -> DeploymentPatch {
+    DeploymentPatch { expires_ms: Some(Update::Set(ms)), ..DeploymentPatch::default() }
+}
+
+fn auto_delete() -> DeploymentPatch {
+    DeploymentPatch { auto_delete: Some(true), ..DeploymentPatch::default() }
 }
 
 async fn deploy(bench: &Bench, request: DeployRequest) -> Result<(), Error> {
     bench.engine.deployments().deploy(&Principal::Operator, request).await.map(drop)
 }
 
-async fn open(bench: &Bench, holder: Option<&QueueHolder>) -> Result<Session, Error> {
+async fn open(bench: &Bench, connection: Option<&OwnerConnection>) -> Result<Session, Error> {
     bench
         .engine
         .queues()
-        .open_session(&name(), "worker".to_owned(), SessionRole::Consumer, holder)
+        .open_session(&name(), "worker".to_owned(), SessionRole::Consumer, connection)
         .await
 }
 
@@ -47,8 +54,11 @@ fn has_topic(bench: &Bench, name: &str) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_held_queue_is_exclusive_and_ends_with_its_topics_and_bindings() {
     let bench = Bench::new(settings()).await;
-    let holder = bench.engine.queues().new_holder().unwrap();
-    let held = request("own", DeploymentSpec::QUEUE_HOLDER, &holder.id().to_string());
+    let connection = bench.engine.queues().new_owner_connection().unwrap();
+    let held = request(
+        "own",
+        DeploymentPatch { owner_connection: Some(connection.id()), ..Default::default() },
+    );
     deploy(&bench, held.clone()).await.unwrap();
     let binding: DeploymentName = "to-own".parse().unwrap();
     let patch = DeploymentPatch {
@@ -60,8 +70,8 @@ async fn a_held_queue_is_exclusive_and_ends_with_its_topics_and_bindings() {
     deploy(&bench, copy).await.unwrap();
     assert!(matches!(open(&bench, None).await, Err(Error::QueueLocked(_))));
     assert!(matches!(bench.send(QueuePoll::new(name())).await, Err(Error::QueueLocked(_))));
-    let session = open(&bench, Some(&holder)).await.unwrap();
-    drop(holder);
+    let session = open(&bench, Some(&connection)).await.unwrap();
+    drop(connection);
     session.deleted().await;
     assert!(!has_topic(&bench, "own") && !has_topic(&bench, "short.dlq"));
     assert!(bench.engine.deployments().describe(&binding).is_err());
@@ -72,7 +82,7 @@ async fn a_held_queue_is_exclusive_and_ends_with_its_topics_and_bindings() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_auto_delete_queue_survives_a_start_only_until_it_has_had_a_session() {
     let mut bench = Bench::new(settings()).await;
-    deploy(&bench, request("own", DeploymentSpec::QUEUE_AUTO_DELETE, "true")).await.unwrap();
+    deploy(&bench, request("own", auto_delete())).await.unwrap();
     bench.restart().await;
     let _session = open(&bench, None).await.unwrap();
     bench.restart().await;
@@ -84,7 +94,7 @@ async fn an_auto_delete_queue_survives_a_start_only_until_it_has_had_a_session()
 #[tokio::test(flavor = "multi_thread")]
 async fn a_topic_that_another_queue_reads_outlives_the_last_session() {
     let bench = Bench::new(settings()).await;
-    deploy(&bench, request("own", DeploymentSpec::QUEUE_AUTO_DELETE, "true")).await.unwrap();
+    deploy(&bench, request("own", auto_delete())).await.unwrap();
     let patch = DeploymentPatch { on: Some(vec!["own".parse().unwrap()]), ..settings().patch };
     deploy(&bench, DeployRequest::queue("other".parse().unwrap(), None, patch)).await.unwrap();
     drop(open(&bench, None).await.unwrap());
@@ -99,8 +109,8 @@ async fn an_idle_queue_expires_without_the_topic_that_existed_before() {
     let earlier = "earlier".parse().unwrap();
     let policy = logmill_model::TopicPolicy::default();
     bench.engine.topics().create(&earlier, 1, policy).await.unwrap();
-    deploy(&bench, request("earlier", DeploymentSpec::QUEUE_EXPIRES, "10000")).await.unwrap();
-    let shorter = deploy(&bench, request("earlier", DeploymentSpec::QUEUE_EXPIRES, "5000")).await;
+    deploy(&bench, request("earlier", expires(10000))).await.unwrap();
+    let shorter = deploy(&bench, request("earlier", expires(5000))).await;
     assert!(matches!(shorter, Err(Error::ConfirmationRequired { .. })));
     bench.mock_clock.advance(20_000);
     wait_for_deletion(&bench).await;
@@ -113,7 +123,7 @@ async fn a_queue_does_not_expire_while_it_has_a_lease_or_is_paused() {
     let bench = Bench::new(settings()).await;
     let expiring = |name: &str| DeployRequest {
         name: name.parse().unwrap(),
-        ..request(topic().as_str(), DeploymentSpec::QUEUE_EXPIRES, "5000")
+        ..request(topic().as_str(), expires(5000))
     };
     let (leased, paused) = (expiring("leased"), expiring("paused"));
     for request in [leased.clone(), paused.clone(), expiring("short")] {
@@ -136,7 +146,7 @@ async fn a_queue_does_not_expire_while_it_has_a_lease_or_is_paused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_topic_outlives_its_queue_if_it_was_altered_or_a_binding_rejects_records_for_it() {
     let bench = Bench::new(settings()).await;
-    deploy(&bench, request("own", DeploymentSpec::QUEUE_EXPIRES, "5000")).await.unwrap();
+    deploy(&bench, request("own", expires(5000))).await.unwrap();
     let longer = PolicyChange {
         retention_time_ms: Some(RetentionLimit::Of(1 << 40)),
         ..PolicyChange::default()
@@ -160,9 +170,9 @@ async fn a_topic_outlives_its_queue_if_it_was_altered_or_a_binding_rejects_recor
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shared_topic_ends_with_the_last_queue_that_has_a_lifetime() {
     let bench = Bench::new(settings()).await;
-    deploy(&bench, request("own", DeploymentSpec::QUEUE_EXPIRES, "5000")).await.unwrap();
+    deploy(&bench, request("own", expires(5000))).await.unwrap();
     let heir: DeploymentName = "heir".parse().unwrap();
-    let later = request("own", DeploymentSpec::QUEUE_EXPIRES, "60000");
+    let later = request("own", expires(60000));
     deploy(&bench, DeployRequest { name: heir.clone(), ..later }).await.unwrap();
     bench.mock_clock.advance(20_000);
     wait_for_deletion(&bench).await;

@@ -1,7 +1,8 @@
 //! A queue on the topic of a deleted SQS queue.
 
-use logmill_engine::Principal;
-use logmill_model::{DeploymentSpec, Header, Record, RecordBatch, Timestamp};
+use logmill_engine::{Principal, QueueDeclaration, RemoveIf};
+use logmill_model::{DeploymentName, Header, Record, RecordBatch, Timestamp};
+use logmill_wire::{DeployRequest, QueuePoll};
 
 use super::{Bench, settings};
 use crate::harness::topic;
@@ -19,19 +20,31 @@ async fn append(bench: &Bench, target: Option<&str>, create_ts: Timestamp) {
 async fn a_queue_drops_only_the_messages_that_were_delayed_when_its_predecessor_was_deleted() {
     let mut bench = Bench::new(settings()).await;
     let own = topic().to_string();
-    let deleted_ts = bench.engine.now();
-    append(&bench, Some(&own), deleted_ts).await;
+    let name: DeploymentName = own.parse().unwrap();
+    let deployments = bench.engine.deployments();
+    let declare = || {
+        Box::pin(deployments.declare_queue(
+            &Principal::Operator,
+            QueueDeclaration::new(name.clone()),
+            None,
+        ))
+    };
+    declare().await.unwrap();
+    append(&bench, None, bench.engine.now()).await;
+    deployments.remove_queue(name.clone(), RemoveIf::default(), None).await.unwrap();
+    let deleted_ts = bench.engine.topics().record(&topic()).unwrap().queue_deleted_ts.unwrap();
     bench.mock_clock.advance(1000);
     append(&bench, Some(&own), deleted_ts).await;
     append(&bench, Some(&own), deleted_ts.plus_ms(1)).await;
     append(&bench, Some("another-topic"), deleted_ts).await;
     append(&bench, None, deleted_ts).await;
-    let mut request = settings();
-    let name = DeploymentSpec::QUEUE_PREDECESSOR_DELETED.to_owned();
-    request.patch.config = Some(vec![(name, deleted_ts.0.to_string())]);
-    bench.engine.deployments().deploy(&Principal::Operator, request).await.unwrap();
+    declare().await.unwrap();
+    // A whole specification does not replace the queue's history.
+    let request = DeployRequest { name: name.clone(), complete: true, ..settings() };
+    deployments.deploy(&Principal::Operator, request).await.unwrap();
     bench.restart().await;
-    let offsets: Vec<u64> = bench.receive(10).await.iter().map(|leased| leased.1).collect();
-    assert_eq!(offsets, [0, 2, 3, 4]);
+    let poll = QueuePoll { max: 10, wait_ms: 5000, ..QueuePoll::new(name) };
+    let records = bench.send(poll).await.unwrap().records;
+    assert_eq!(Vec::from_iter(records.iter().map(|(_, leased)| leased.offset.0)), [2, 3, 4]);
     bench.engine.shutdown().await.unwrap();
 }

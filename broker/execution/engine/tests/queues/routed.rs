@@ -5,9 +5,9 @@ use logmill_engine::{
 };
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
-    DeadLetterRoute, DeathHistory, DeathReason, DeploymentPatch, DeploymentSpec, FailureAction,
+    DeadLetterRoute, DeathHistory, DeathReason, DeploymentPatch, ExchangeRef, FailureAction,
     Header, Idempotency, Offset, OnFull, OutputGrant, PolicyChange, Record, RecordBatch,
-    RecordConditions, RetentionLimit, Right, Rights, RouteTarget, TopicName, TopicPolicy,
+    RecordConditions, RetentionLimit, Right, Rights, RouteTarget, TopicName, TopicPolicy, Update,
 };
 use logmill_wire::{DeployRequest, Disposition, LeaseId, QueuePoll, SettleOutcome};
 
@@ -24,14 +24,17 @@ fn to_topic(topic: &str) -> DeadLetterRoute {
     DeadLetterRoute::new(RouteTarget::Topic(name(topic)))
 }
 
-fn config(route: &DeadLetterRoute, ttl_ms: Option<u64>) -> Option<Vec<(String, String)>> {
-    let ttl = ttl_ms.map(|ms| (DeploymentSpec::QUEUE_TTL.to_owned(), ms.to_string()));
-    Some(route.to_config().into_iter().chain(ttl).collect())
+fn routed(route: &DeadLetterRoute, ttl_ms: Option<u64>) -> DeploymentPatch {
+    DeploymentPatch {
+        route: Some(Update::Set(route.clone().into())),
+        ttl_ms: Some(ttl_ms.into()),
+        ..DeploymentPatch::default()
+    }
 }
 
 /// The queue `q` on the topic `t`.
 fn routing(route: &DeadLetterRoute, ttl_ms: Option<u64>) -> DeployRequest {
-    let patch = DeploymentPatch { config: config(route, ttl_ms), ..settings().patch };
+    let patch = routed(route, ttl_ms).or(settings().patch);
     DeployRequest { patch, ..settings() }
 }
 
@@ -40,9 +43,9 @@ async fn deploy(bench: &Bench, request: DeployRequest) -> Result<(), Error> {
 }
 
 /// Creates a topic, and a queue of the same name.
-async fn add_queue(bench: &Bench, text: &str, config: Option<Vec<(String, String)>>) {
+async fn add_queue(bench: &Bench, text: &str, patch: Option<DeploymentPatch>) {
     bench.engine.topics().create(&name(text), 1, TopicPolicy::default()).await.unwrap();
-    let patch = DeploymentPatch { on: Some(vec![name(text)]), config, ..Default::default() };
+    let patch = DeploymentPatch { on: Some(vec![name(text)]), ..patch.unwrap_or_default() };
     deploy(bench, DeployRequest::queue(text.parse().unwrap(), None, patch)).await.unwrap();
 }
 
@@ -137,7 +140,7 @@ async fn records_that_await_their_own_expiry_need_no_worker() {
 async fn a_retry_loop_outlasts_the_hop_limit() {
     let bench =
         Bench::new(routing(&DeadLetterRoute::for_exchange("", "q", "", Some("wait")), None)).await;
-    add_queue(&bench, "wait", config(&to_topic("x"), Some(0))).await;
+    add_queue(&bench, "wait", Some(routed(&to_topic("x"), Some(0)))).await;
     add_exchange(&bench, &["t"]).await;
     bench.produce(&["k"]).await;
     for _ in 0..20 {
@@ -175,7 +178,7 @@ async fn a_record_stays_where_a_chain_of_expiries_outgrows_its_history() {
     let mut first = "t".to_owned();
     for number in (1..=DeathHistory::DEATHS_MAX).rev() {
         let text = format!("c{number}");
-        add_queue(&bench, &text, config(&to_topic(&first), Some(0))).await;
+        add_queue(&bench, &text, Some(routed(&to_topic(&first), Some(0)))).await;
         first = text;
     }
     produce(&bench, &first, &[keyed("v")]).await;
@@ -505,22 +508,21 @@ async fn a_route_needs_a_right_on_each_topic_that_it_may_reach() {
     let rights = Rights::new([Right::Deploy], "own*".parse().unwrap());
     let tenant = Principal::Token(Token::transient("tenant".parse().unwrap(), rights));
     bench.engine.topics().create(&name("own"), 1, TopicPolicy::default()).await.unwrap();
-    let following = |exchange: &str, second: Option<&str>| DeadLetterRoute {
-        exchange: Some(exchange.to_owned()),
-        second_topic: second.map(name),
-        ..to_topic(exchange)
+    let following = |exchange: &str, only: Option<&str>| {
+        DeadLetterRoute::new(
+            ExchangeRef { only: only.map(name), ..ExchangeRef::new("", exchange) }.into(),
+        )
     };
     for (route, is_allowed) in [
         (to_topic("foreign"), false),
         (DeadLetterRoute::for_exchange("", "own", "", Some("foreign")), false),
         (DeadLetterRoute::for_exchange("", "own", "", None), false),
-        (following("own-failed", Some("exchange..own-failed")), false),
-        (following("own-failed", None), true),
+        (following("own-failed", None), false),
+        (following("own-failed", Some("own-failed")), true),
         (to_topic("own-failed"), true),
     ] {
         let on = Some(vec![name("own")]);
-        let config = config(&route, None);
-        let patch = DeploymentPatch { on, config, ..Default::default() };
+        let patch = DeploymentPatch { on, ..routed(&route, None) };
         let request = DeployRequest::queue("own".parse().unwrap(), None, patch);
         let result = Box::pin(bench.engine.deployments().deploy(&tenant, request)).await.map(drop);
         let is_forbidden = matches!(result, Err(Error::Forbidden { .. }));

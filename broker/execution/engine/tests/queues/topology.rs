@@ -5,9 +5,10 @@ use logmill_engine::{
     RemoveIf, ScanQuota, Session, SessionRole, WaitReason,
 };
 use logmill_model::{
-    DeadLetterRoute, DeliverAt, DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction,
-    Offset, Record, RecordBatch, RecordConditions, TopicLabels, TopicName, TopicPolicy,
+    DeadLetterRoute, DeliverAt, DeploymentName, DeploymentPatch, Exchange, ExchangeKind,
+    ExchangeRef, FailureAction, Offset, Record, RecordBatch, TopicName, TopicPolicy, Update,
 };
+use logmill_wire::DeployRequest;
 use logmill_wire::ops::TopicCreate;
 use logmill_wire::{Disposition, ErrorCode, Fault, ScheduleRequest, SettleOutcome};
 
@@ -24,10 +25,25 @@ fn topic(name: &str) -> TopicName {
 }
 
 fn declaration() -> QueueDeclaration {
-    let on_failure = Some(FailureAction::Drop);
-    let config = Some(vec![(DeploymentSpec::QUEUE_DECLARED_NAME.to_owned(), "jobs".to_owned())]);
-    let patch = DeploymentPatch { on_failure, config, ..DeploymentPatch::default() };
+    declaration_with(DeploymentPatch::default())
+}
+
+fn declaration_with(patch: DeploymentPatch) -> QueueDeclaration {
+    let patch = DeploymentPatch { on_failure: Some(FailureAction::Drop), ..patch };
     QueueDeclaration { patch, ..QueueDeclaration::new(jobs()) }
+}
+
+/// Creates the exchange `x` with this alternate exchange.
+async fn create_with_alternate(bench: &Bench, alternate: &str) {
+    create(
+        bench,
+        "x",
+        Exchange {
+            alternate: Some(ExchangeRef::new("", alternate)),
+            ..Exchange::new(ExchangeKind::Direct)
+        },
+    )
+    .await;
 }
 
 async fn declare(bench: &Bench, declaration: QueueDeclaration) -> QueueState {
@@ -50,10 +66,13 @@ async fn open(bench: &Bench, role: SessionRole) -> Session {
 }
 
 async fn create_exchange(bench: &Bench, name: &str, auto_delete: bool) {
+    create(bench, name, Exchange { auto_delete, ..Exchange::new(ExchangeKind::Topic) }).await;
+}
+
+async fn create(bench: &Bench, name: &str, exchange: Exchange) {
     let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
-    let label = (TopicLabels::AUTO_DELETE.to_owned(), auto_delete.to_string());
-    let labels = TopicLabels([label].into());
-    let request = TopicCreate { labels, ..TopicCreate::new(topic(name), 1, policy) };
+    let request =
+        TopicCreate { exchange: Some(exchange), ..TopicCreate::new(topic(name), 1, policy) };
     bench.engine.topics().create_as(&Principal::Operator, request).await.unwrap();
 }
 
@@ -67,14 +86,11 @@ async fn bind_between(
     destination: &str,
     ends: BindingEnds,
 ) -> Result<bool, Error> {
-    let binding = Binding {
-        name: format!("{source}-{destination}").parse().unwrap(),
-        source: topic(source),
-        destination: topic(destination),
-        conditions: RecordConditions::default(),
-        takes_unrouted: false,
-        config: Vec::new(),
-    };
+    let binding = Binding::new(
+        format!("{source}-{destination}").parse().unwrap(),
+        topic(source),
+        topic(destination),
+    );
     Box::pin(bench.engine.deployments().bind(&Principal::Operator, binding, ends, false, None))
         .await
 }
@@ -112,7 +128,10 @@ fn has_topic(bench: &Bench, name: &str) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_two_concurrent_declarations_creates_the_queue_with_its_topic() {
     let bench = Bench::new(settings()).await;
-    let expiring = QueueDeclaration { expires_ms: Some(60_000), ..declaration() };
+    let expiring = declaration_with(DeploymentPatch {
+        expires_ms: Some(Update::Set(60_000)),
+        ..Default::default()
+    });
     let (first, second) = tokio::join!(declare(&bench, declaration()), declare(&bench, expiring));
     assert_ne!(first.is_created, second.is_created);
     assert_eq!(first.settings, second.settings);
@@ -181,16 +200,13 @@ async fn a_binding_for_a_deleted_queue_is_rejected_although_its_topic_remains() 
 async fn a_binding_is_rejected_if_its_source_was_declared_differently_meanwhile() {
     let bench = Bench::new(settings()).await;
     declare(&bench, declaration()).await;
-    let ends = |value: &str| BindingEnds {
-        source_label: Some((TopicLabels::AUTO_DELETE.to_owned(), value.to_owned())),
-        ..BindingEnds::default()
-    };
-    create_exchange(&bench, "x", true).await;
+    let ends = |kind| BindingEnds { source_kind: Some(kind), ..BindingEnds::default() };
+    create(&bench, "x", Exchange::new(ExchangeKind::Fanout)).await;
     bench.engine.deployments().remove_topic(topic("x"), false).await.unwrap();
     create_exchange(&bench, "x", false).await;
-    let from_earlier = bind_between(&bench, "x", "jobs", ends("true")).await;
+    let from_earlier = bind_between(&bench, "x", "jobs", ends(ExchangeKind::Fanout)).await;
     assert!(matches!(from_earlier, Err(Error::UnknownTopic(_))));
-    assert!(bind_between(&bench, "x", "jobs", ends("false")).await.unwrap());
+    assert!(bind_between(&bench, "x", "jobs", ends(ExchangeKind::Topic)).await.unwrap());
     bench.engine.shutdown().await.unwrap();
 }
 
@@ -215,17 +231,9 @@ async fn a_topic_is_removed_with_its_bindings_in_both_directions() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_alternate_takes_effect_whenever_its_exchange_exists() {
     const OTHER: &str = "exchange..other";
-    async fn link(bench: &Bench, destination: &str) -> Result<bool, Error> {
-        let binding = Binding::alternate("link".parse().unwrap(), topic("x"), topic(destination));
-        let ends = BindingEnds::default();
-        Box::pin(bench.engine.deployments().bind(&Principal::Operator, binding, ends, false, None))
-            .await
-    }
     let mut bench = Bench::new(settings()).await;
     declare(&bench, declaration()).await;
-    create_exchange(&bench, "x", false).await;
-    assert!(matches!(link(&bench, "plain").await, Err(Error::UnknownTopic(_))));
-    assert!(link(&bench, OTHER).await.unwrap());
+    create_with_alternate(&bench, "other").await;
     for (auto_delete, ready) in [(false, 1), (true, 2), (false, 3)] {
         assert!(!has_topic(&bench, OTHER));
         produce(&bench, "x", 1).await;
@@ -241,11 +249,7 @@ async fn an_alternate_takes_effect_whenever_its_exchange_exists() {
         }
     }
     create_exchange(&bench, OTHER, false).await;
-    bench.engine.topics().delete(&topic(OTHER), None).await.unwrap();
-    let source = bench.engine.topics().delete(&topic("x"), None).await;
-    assert!(matches!(source, Err(Error::TopicInUse { .. })));
-    assert!(unbind(&bench, "link").await);
-    assert!(link(&bench, OTHER).await.unwrap());
+    bench.engine.deployments().delete_topic(&topic(OTHER), None, None).await.unwrap();
     bench.engine.deployments().remove_topic(topic("x"), true).await.unwrap();
     assert!(bench.engine.deployments().bindings(None).is_empty());
     bench.engine.shutdown().await.unwrap();
@@ -255,16 +259,7 @@ async fn an_alternate_takes_effect_whenever_its_exchange_exists() {
 async fn an_alternate_follows_whichever_topic_is_its_exchange() {
     let mut bench = Bench::new(settings()).await;
     declare(&bench, declaration()).await;
-    create_exchange(&bench, "x", false).await;
-    let config = [("binding.exchange", "other"), ("binding.second-topic", "exchange..other")];
-    let binding = Binding {
-        config: config.map(|(key, value)| (key.to_owned(), value.to_owned())).to_vec(),
-        ..Binding::alternate("link".parse().unwrap(), topic("x"), topic("other"))
-    };
-    let ends = BindingEnds::default();
-    Box::pin(bench.engine.deployments().bind(&Principal::Operator, binding, ends, false, None))
-        .await
-        .unwrap();
+    create_with_alternate(&bench, "other").await;
     for (name, ready) in [("other", 1), ("exchange..other", 2), ("other", 3)] {
         produce(&bench, "x", 1).await;
         Box::pin(bench.restart()).await;
@@ -280,23 +275,14 @@ async fn an_alternate_follows_whichever_topic_is_its_exchange() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_trace_follows_an_alternate_to_its_second_topic() {
+async fn a_trace_follows_an_alternate_to_a_native_topic() {
     let bench = Bench::new(settings()).await;
     let (source, rest) = (topic("source"), topic("rest"));
     for name in [&source, &rest] {
         bench.engine.topics().create(name, 1, TopicPolicy::default()).await.unwrap();
     }
-    let config = [("binding.exchange", "rest"), ("binding.second-topic", "rest")];
-    let binding = Binding {
-        config: config.map(|(key, value)| (key.to_owned(), value.to_owned())).to_vec(),
-        ..Binding::alternate("link".parse().unwrap(), topic("x"), topic("exchange..rest"))
-    };
-    create_exchange(&bench, "x", false).await;
+    create_with_alternate(&bench, "rest").await;
     bind(&bench, "source", "x").await.unwrap();
-    let ends = BindingEnds::default();
-    Box::pin(bench.engine.deployments().bind(&Principal::Operator, binding, ends, false, None))
-        .await
-        .unwrap();
     produce(&bench, "source", 1).await;
     let quota = ScanQuota::unlimited();
     let traced =
@@ -348,7 +334,8 @@ async fn a_purge_counts_the_ready_records_and_spares_the_leased_ones() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_consumers_decide_when_an_auto_delete_queue_is_deleted() {
     let bench = Bench::new(settings()).await;
-    let auto_delete = || QueueDeclaration { auto_delete: true, ..declaration() };
+    let auto_delete =
+        || declaration_with(DeploymentPatch { auto_delete: Some(true), ..Default::default() });
     declare(&bench, auto_delete()).await;
     drop(open(&bench, SessionRole::Passive).await);
     assert!(!declare(&bench, auto_delete()).await.is_created);
@@ -363,9 +350,9 @@ async fn only_consumers_decide_when_an_auto_delete_queue_is_deleted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_durable_auto_delete_queue_survives_the_loss_of_its_consumers_in_a_restart() {
     let mut bench = Bench::new(settings()).await;
-    let mut durable = QueueDeclaration { auto_delete: true, ..declaration() };
-    let entry = (DeploymentSpec::QUEUE_DECLARED_DURABLE.to_owned(), "true".to_owned());
-    durable.patch.config.get_or_insert_default().push(entry);
+    let mut durable =
+        declaration_with(DeploymentPatch { auto_delete: Some(true), ..Default::default() });
+    durable.patch.survives_restart = Some(true);
     declare(&bench, durable.clone()).await;
     produce(&bench, "jobs", 1).await;
     let _lost = open(&bench, SessionRole::Consumer).await;
@@ -390,7 +377,12 @@ async fn a_durable_auto_delete_queue_survives_the_loss_of_its_consumers_in_a_res
 #[tokio::test(flavor = "multi_thread")]
 async fn an_expired_queue_counts_as_missing_until_its_deletion_is_durable() {
     let bench = Bench::new(settings()).await;
-    let expiring = || QueueDeclaration { expires_ms: Some(10_000), ..declaration() };
+    let expiring = || {
+        declaration_with(DeploymentPatch {
+            expires_ms: Some(Update::Set(10_000)),
+            ..Default::default()
+        })
+    };
     declare(&bench, expiring()).await;
     bench.storage.hold_syncs();
     bench.mock_clock.advance(20_000);
@@ -411,7 +403,8 @@ async fn an_expired_queue_counts_as_missing_until_its_deletion_is_durable() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_letter_that_follows_the_deletion_of_its_queue_does_not_reach_the_next_one() {
     let mut request = settings();
-    request.patch.config = Some(DeadLetterRoute::for_exchange("", "q", "", None).to_config());
+    request.patch.route =
+        Some(Update::Set(DeadLetterRoute::for_exchange("", "q", "", None).into()));
     let bench = Bench::new(request).await;
     declare_with_other_reader(&bench).await;
     bench.produce(&["jobs"]).await;
@@ -455,5 +448,21 @@ async fn a_delayed_message_for_a_deleted_queue_is_rejected_although_its_topic_re
     let error = schedules.create_for_queue(request(), jobs()).await.unwrap_err();
     assert_eq!(Fault::from(error).code, ErrorCode::UnknownDeployment);
     assert_eq!(schedules.list(10, |_| true).total, 1);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_has_annotations_but_no_config() {
+    let bench = Bench::new(settings()).await;
+    let deployments = bench.engine.deployments();
+    let entry = ("queue.ttl-ms".to_owned(), "1000".to_owned());
+    let configured = DeployRequest { config_set: vec![entry.clone()], ..settings() };
+    let error = deployments.deploy(&Principal::Operator, configured).await.unwrap_err();
+    assert!(error.to_string().contains("only modules have a config"), "{error}");
+    let annotated =
+        declare(&bench, declaration_with(DeploymentPatch::default().annotated([entry].into())))
+            .await
+            .settings;
+    assert_eq!((annotated.annotations.len(), annotated.queue_ttl_ms()), (1, None));
     bench.engine.shutdown().await.unwrap();
 }

@@ -217,7 +217,7 @@ async fn a_pending_offset_is_not_committed_for_a_later_topic_of_the_same_name() 
     let missing =
         transactions.missing_right(&id, |right, name| right == Right::Produce || *name == source);
     assert_eq!(missing, None);
-    topics.delete(&source, None).await.unwrap();
+    bench.engine.deployments().delete_topic(&source, None, None).await.unwrap();
     topics.create(&source, 1, TopicPolicy::default()).await.unwrap();
     assert_eq!(transactions.pending_offsets(&group).await.unwrap(), []);
     transactions.end(&id, producer, TransactionResult::Commit).await.unwrap();

@@ -2,15 +2,14 @@
 //! the policies of queues.
 
 use logmill_engine::{
-    Binding, BindingEnds, DeclaredTopics, Error, Principal, QueueDeclaration, RemoveIf,
+    Binding, BindingEnds, DeclaredTopics, Ending, Error, Principal, QueueDeclaration, RemoveIf,
 };
 use logmill_model::{
     DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction, PolicyChange, Record,
-    RecordBatch, RecordConditions, SnsSubscriber, TopicLabels, TopicName, TopicPolicy,
-    WebhookSettings,
+    RecordBatch, SnsSubscriber, SnsSubscription, SnsWebhook, SubscriptionState, Timestamp,
+    TopicLifetime, TopicName, TopicPolicy, Update, WebhookSettings, World,
 };
 use logmill_wire::DeployRequest;
-use logmill_wire::ops::TopicCreate;
 
 use super::Bench;
 use crate::harness::until;
@@ -55,9 +54,9 @@ async fn deploy(bench: &Bench, request: DeployRequest) {
 async fn bind(bench: &Bench, binding: Binding) {
     let operator = Principal::Operator;
     let deployments = bench.engine.deployments();
-    Box::pin(deployments.bind(&operator, binding, BindingEnds::default(), false, None))
-        .await
-        .unwrap();
+    let declared = [(binding.destination.clone(), Default::default())].into();
+    let ends = BindingEnds { declared, ..BindingEnds::default() };
+    Box::pin(deployments.bind(&operator, binding, ends, false, None)).await.unwrap();
 }
 
 async fn unbind(bench: &Bench, binding: &Binding) {
@@ -69,29 +68,24 @@ async fn subscribe(bench: &Bench, id: &str) -> Subscription {
     let mark = format!("sns https raw arn:aws:sns:us-east-1:000000000000:orders:{id}");
     let subscriber = SnsSubscriber::parse(&mark).unwrap();
     let destination = subscriber.webhook_topic();
-    let webhook = subscriber.webhook(&destination);
-    let config = vec![
-        (DeploymentSpec::WEBHOOK_SNS_SUBSCRIBER.to_owned(), mark.clone()),
-        (DeploymentSpec::WEBHOOK_SNS_URL.to_owned(), "http://localhost/sns".to_owned()),
-    ];
+    let webhook = subscriber.webhook();
+    let sns =
+        SnsWebhook { subscriber: subscriber.clone(), api_url: "http://localhost/sns".to_owned() };
     let patch = DeploymentPatch {
         on: Some(vec![destination.clone()]),
-        config: Some(config),
         dlq: Some(webhook.dead_letter_topic()),
         ..DeploymentPatch::default()
     };
-    let target =
-        WebhookSettings { url: "https://example.com/".to_owned(), ..WebhookSettings::default() };
-    let request = DeployRequest::webhook(webhook.clone(), target, patch);
-    create_topic(bench, &destination).await;
-    let binding = Binding {
-        name: SnsSubscriber::binding_name("orders", id),
-        source: orders(),
-        destination,
-        conditions: RecordConditions::default(),
-        takes_unrouted: false,
-        config: vec![(DeploymentSpec::BINDING_MARK.to_owned(), mark)],
+    let target = WebhookSettings {
+        url: "https://example.com/".to_owned(),
+        sns: Some(sns.into()),
+        ..WebhookSettings::default()
     };
+    let request = DeployRequest::webhook(webhook.clone(), target, patch);
+    let binding = Binding::for_subscription(
+        SnsSubscription::new(subscriber, String::new(), Vec::new()),
+        destination,
+    );
     bind(bench, binding.clone()).await;
     deploy(bench, request.clone()).await;
     Subscription { binding, webhook, request }
@@ -105,18 +99,17 @@ async fn subscribe_with_redrive(bench: &Bench, id: &str, dead_letters: &TopicNam
     subscription
 }
 
-/// Creates the empty topic of a missing queue. By its name, it instead lacks the label (`plain`), or has a reader
+/// Creates the empty topic of a missing queue. By its name, it instead is independent (`plain`), or has a reader
 /// (`read`), an operator's retention (`retained`) or a record (`filled`).
 async fn create_queue_topic(bench: &Bench, name: &str) -> TopicName {
     let topics = bench.engine.topics();
     let topic: TopicName = name.parse().unwrap();
-    let mut labels = TopicLabels::default();
-    if name != "plain" {
-        labels.set_for_queue();
+    if name == "plain" {
+        create_topic(bench, &topic).await;
     }
-    let request =
-        TopicCreate { labels, ..TopicCreate::new(topic.clone(), 1, TopicPolicy::default()) };
-    topics.create_as(&Principal::Operator, request).await.unwrap();
+    let queue = DeployRequest::queue(name.parse().unwrap(), None, DeploymentPatch::default());
+    deploy(bench, DeployRequest { queue_topic: Some(Box::default()), ..queue.clone() }).await;
+    bench.engine.deployments().delete(&queue.name, None).await.unwrap();
     if name == "read" {
         add_reader(bench, topic.clone()).await;
     } else if name == "retained" {
@@ -180,7 +173,7 @@ async fn deleting_the_binding_or_the_webhook_deletes_the_whole_subscription() {
     deployments.delete(&first.binding.name, None).await.unwrap();
     assert_eq!([first.parts(&bench), second.parts(&bench)], [[false; 4], [true; 4]]);
 
-    let removal = deployments.delete_with(&second.webhook, None, false).await.unwrap();
+    let removal = deployments.delete_with(&second.webhook, None, Ending::Deleted).await.unwrap();
     assert_eq!(second.parts(&bench), [false; 4]);
     assert_eq!(Vec::from_iter(removal.deployments), [second.binding.name]);
     bench.engine.shutdown().await.unwrap();
@@ -195,8 +188,6 @@ async fn the_topic_of_a_deleted_redrive_queue_is_deleted_with_its_last_subscript
     let exists = || bench.engine.topics().record(&topic).is_ok();
     let mut declaration = QueueDeclaration::new(queue.clone());
     declaration.patch.on_failure = Some(FailureAction::Drop);
-    declaration.patch.config =
-        Some(vec![(DeploymentSpec::QUEUE_DECLARED_NAME.to_owned(), "failed".to_owned())]);
     Box::pin(deployments.declare_queue(&Principal::Operator, declaration, None)).await.unwrap();
     let first = subscribe_with_redrive(&bench, "1", &topic).await;
     subscribe_with_redrive(&bench, "2", &topic).await;
@@ -236,8 +227,12 @@ async fn the_topic_of_a_missing_queue_is_abandoned_only_if_it_is_unclaimed_unuse
             subscribe_with_redrive(&bench, name, &topic).await;
         }
         let is_abandoned = name == "abandoned";
-        assert_eq!(deployments.is_abandoned(&topic), is_abandoned, "{name}");
-        assert_eq!(deployments.remove_abandoned(&topic).await.unwrap(), is_abandoned, "{name}");
+        let replaced = DeploymentSpec {
+            on: vec![topic.clone()],
+            ..DeploymentSpec::new(&"b".parse().unwrap(), World::Binding)
+        };
+        let released = deployments.release(&Principal::Operator, Some(replaced)).await;
+        assert_eq!(released.topics.contains(&topic), is_abandoned, "{name}");
         assert_eq!(topics.record(&topic).is_err(), is_abandoned, "{name}");
     }
     bench.engine.shutdown().await.unwrap();
@@ -258,10 +253,8 @@ async fn the_webhook_of_a_subscription_does_not_create_the_topic_of_a_redrive_qu
 
 /// Declares these as the topics of missing queues.
 fn queue_topics(topics: &[&TopicName]) -> DeclaredTopics {
-    let mut labels = TopicLabels::default();
-    labels.set_for_queue();
     let policy = TopicPolicy { retention_time_ms: Some(3_600_000), ..TopicPolicy::default() };
-    topics.iter().map(|&topic| (topic.clone(), (policy, labels.clone()))).collect()
+    topics.iter().map(|&topic| (topic.clone(), (policy, TopicLifetime::Vacant))).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -272,14 +265,7 @@ async fn a_declared_topic_is_created_only_with_a_binding_to_it() {
         ["missing", "jobs", "unused"].map(|name| name.parse::<TopicName>().unwrap());
     let declared = queue_topics(&[&missing, &jobs, &unused]);
     for (source, is_bound) in [(missing.clone(), false), (orders(), true)] {
-        let binding = Binding {
-            name: "copy".parse().unwrap(),
-            source,
-            destination: jobs.clone(),
-            conditions: RecordConditions::default(),
-            takes_unrouted: false,
-            config: Vec::new(),
-        };
+        let binding = Binding::new("copy".parse().unwrap(), source, jobs.clone());
         let ends = BindingEnds { declared: declared.clone(), ..BindingEnds::default() };
         let deployments = bench.engine.deployments();
         let bound =
@@ -287,7 +273,7 @@ async fn a_declared_topic_is_created_only_with_a_binding_to_it() {
         assert_eq!((bound.is_ok(), topics.record(&jobs).is_ok()), (is_bound, is_bound));
     }
     let created = topics.record(&jobs).unwrap();
-    assert_eq!((created.policy, created.labels.clone()), declared[&jobs]);
+    assert_eq!((created.policy, created.lifetime), declared[&jobs]);
     assert!(topics.record(&missing).is_err() && topics.record(&unused).is_err());
     bench.engine.shutdown().await.unwrap();
 }
@@ -309,31 +295,35 @@ async fn a_declared_redrive_topic_is_created_only_with_its_webhook() {
         let deployed =
             Box::pin(deployments.deploy_with_topics(&Principal::Operator, request, declared)).await;
         assert_eq!(deployed.is_ok(), is_bound);
-        let is_labeled = topics.record(&topic).ok().map(|record| record.labels.is_for_queue());
-        assert_eq!(is_labeled, is_bound.then_some(true));
+        let lifetime = topics.record(&topic).ok().map(|record| record.lifetime);
+        assert_eq!(lifetime, is_bound.then_some(TopicLifetime::Vacant));
     }
     bench.engine.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_binding_that_imitates_a_subscription_deletes_none_of_its_parts() {
+async fn a_binding_cannot_imitate_a_subscription() {
     let bench = with_orders().await;
     let genuine = subscribe(&bench, "1").await;
     let renamed = Binding { name: "imitation".parse().unwrap(), ..genuine.binding.clone() };
-    bind(&bench, renamed.clone()).await;
-    unbind(&bench, &renamed).await;
-    assert_eq!(genuine.parts(&bench), [true; 4]);
 
     let source: TopicName = "topic..other".parse().unwrap();
     create_topic(&bench, &source).await;
-    let mark = "sns https raw arn:aws:sns:us-east-1:000000000000:other:1".to_owned();
-    let foreign = Binding {
-        name: SnsSubscriber::binding_name("other", "1"),
-        source: source.clone(),
-        config: vec![(DeploymentSpec::BINDING_MARK.to_owned(), mark)],
-        ..renamed
-    };
-    bind(&bench, foreign).await;
+    let subscriber = SnsSubscriber::parse("sns https raw arn:aws:sns:r:1:other:1").unwrap();
+    let foreign = Binding::for_subscription(
+        SnsSubscription::new(subscriber, String::new(), Vec::new()),
+        genuine.binding.destination.clone(),
+    );
+    for binding in [renamed, foreign] {
+        let bound = bench.engine.deployments().bind(
+            &Principal::Operator,
+            binding,
+            BindingEnds::default(),
+            false,
+            None,
+        );
+        assert!(matches!(Box::pin(bound).await, Err(Error::DeploymentRejected(_))));
+    }
     bench.engine.deployments().remove_topic(source, false).await.unwrap();
     assert_eq!(genuine.parts(&bench), [true; 4]);
     bench.engine.shutdown().await.unwrap();
@@ -361,15 +351,16 @@ async fn an_expired_subscription_is_deleted_with_all_its_parts() {
     let deployments = bench.engine.deployments();
     let mut kept = Vec::new();
     for (id, state, asked_ts, expires) in [
-        ("1", "confirmed", 1_u64, false),
-        ("2", "pending", 4_000_000_000_000, false),
-        ("3", "pending", 1, true),
-        ("4", "deleted", 1, true),
+        ("1", SubscriptionState::Confirmed, 1_u64, false),
+        ("2", SubscriptionState::Pending, 4_000_000_000_000, false),
+        ("3", SubscriptionState::Pending, 1, true),
+        ("4", SubscriptionState::Deleted, 1, true),
     ] {
         let subscription = subscribe(&bench, id).await;
         let mut binding = subscription.binding.clone();
-        let stored = format!(r#"{{"settings": {{"state": "{state}", "asked_ts": {asked_ts}}}}}"#);
-        binding.config.push(("sns.subscription".to_owned(), stored));
+        let endpoint = &mut binding.subscription.as_mut().unwrap().endpoint;
+        endpoint.state = state;
+        endpoint.confirmation_requested_ts = Some(Timestamp(asked_ts));
         let ends = BindingEnds::default();
         Box::pin(deployments.bind(&Principal::Operator, binding, ends, true, None)).await.unwrap();
         if expires {
@@ -386,12 +377,10 @@ async fn an_expired_subscription_is_deleted_with_all_its_parts() {
 async fn restrict_queue(bench: &Bench, sns_topic: &str) {
     let policy = r#"{"Statement": {"Effect": "Allow", "Principal": "*", "Action": "sqs:*",
         "Condition": {"ArnLike": {"aws:SourceArn": "arn:aws:sns:r:1:NAME"}}}}"#;
-    let config = vec![
-        (DeploymentSpec::QUEUE_POLICY.to_owned(), policy.replace("NAME", sns_topic)),
-        ("sqs.MaximumMessageSize".to_owned(), "1024".to_owned()),
-    ];
+    let policy = Some(Update::Set(policy.replace("NAME", sns_topic)));
     let on = Some(vec!["failed".parse().unwrap()]);
-    let patch = DeploymentPatch { on, config: Some(config), ..DeploymentPatch::default() };
+    let patch =
+        DeploymentPatch { on, policy, max_message_bytes: Some(1024), ..DeploymentPatch::default() };
     let request = DeployRequest::queue("failed".parse().unwrap(), Some(30_000), patch);
     deploy(bench, DeployRequest { confirmed: true, ..request }).await;
 }

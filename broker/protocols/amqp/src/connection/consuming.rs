@@ -87,8 +87,8 @@ impl Connection {
         }
         let (is_quorum, position, timeout) = {
             let state = self.host.queue(&queue).await?;
-            let config = &state.settings.config;
-            let timeout = timeout.or_else(|| arguments::queue_consumer_timeout(config));
+            let annotations = &state.settings.annotations;
+            let timeout = timeout.or_else(|| arguments::queue_consumer_timeout(annotations));
             (is_quorum(&state), requeue_position(&state), timeout)
         };
         let role = if consume.exclusive { SessionRole::Exclusive } else { SessionRole::Consumer };
@@ -181,7 +181,7 @@ impl Connection {
         let state = self.host.queue(&queue).await?;
         session.set_retry_position(requeue_position(&state));
         let is_quorum = is_quorum(&state);
-        let timeout = arguments::queue_consumer_timeout(&state.settings.config);
+        let timeout = arguments::queue_consumer_timeout(&state.settings.annotations);
         let remaining = saturate(state.ready);
         channel
             .sender

@@ -1,12 +1,12 @@
 //! Creates and removes bindings.
 
 use amq_protocol::types::FieldTable;
-use logmill_model::{DeploymentSpec, ForeignName, RecordConditions, Right, TopicName};
+use logmill_model::{ForeignName, RecordConditions, Right, TopicName};
 use logmill_service::{Binding, BindingEnds, ErrorCode};
 
 use super::VirtualHost;
-use super::exchanges::Exchange;
-use crate::arguments::PREFIX;
+use super::exchanges::FoundExchange;
+use crate::arguments::{PREFIX, conditions};
 use crate::error::{Code, Result};
 use crate::properties::encode_field;
 
@@ -35,12 +35,15 @@ impl VirtualHost {
             }
             Target::Exchange(name) => (self.exchange(name, Some(Right::Deploy)).await?.topic, None),
         };
-        let implicit = match route.target {
+        let declared = match route.target {
             Target::Queue(_) => self.predeclared_topics([route.source]),
             Target::Exchange(name) => self.predeclared_topics([route.source, name]),
         };
-        let source_label = source.type_label();
-        let ends = BindingEnds { implicit, source_label, queue, ..BindingEnds::default() };
+        let ends = BindingEnds {
+            declared,
+            source_kind: source.declared.as_ref().map(|found| found.kind),
+            queue,
+        };
         Ok((self.binding_between(source, destination, route)?, ends))
     }
 
@@ -52,7 +55,7 @@ impl VirtualHost {
 
     fn binding_between(
         &self,
-        source: Exchange,
+        source: FoundExchange,
         destination: TopicName,
         route: &Route<'_>,
     ) -> Result<Binding> {
@@ -66,20 +69,14 @@ impl VirtualHost {
             [source.topic.as_str(), destination.as_str(), route.key].map(str::as_bytes);
         let name =
             ForeignName::Binding(&[from, to, key, encoded.as_slice()]).deployment(&self.namespace);
-        let config = [
-            (format!("{PREFIX}source"), route.source),
-            (DeploymentSpec::BINDING_DECLARED_DESTINATION.to_owned(), target),
-            (format!("{PREFIX}routing_key"), route.key),
-        ]
-        .map(|(name, value)| (name, value.to_owned()));
-        let conditions = source.kind.conditions(route.key, route.arguments)?;
+        let annotations =
+            [("source", route.source), ("destination", target), ("routing_key", route.key)]
+                .map(|(name, value)| (format!("{PREFIX}{name}"), value.to_owned()));
         Ok(Binding {
-            name,
-            source: source.topic,
-            destination,
-            conditions,
-            takes_unrouted: false,
-            config: config.into(),
+            conditions: conditions(source.kind, route.key, route.arguments)?,
+            queue: matches!(route.target, Target::Queue(_)).then(|| self.queue_name(target)),
+            annotations: annotations.into(),
+            ..Binding::new(name, source.topic, destination)
         })
     }
 

@@ -33,7 +33,7 @@ impl VirtualHost {
             return Err(self.no_exchange(exchange));
         };
         let writer = self.caller.writer(&found.topic)?;
-        if found.is_internal {
+        if found.declared.is_some_and(|declared| declared.internal) {
             let text =
                 format!("cannot publish to internal {}", self.describe("exchange", exchange));
             return Err(Code::AccessRefused.error(text));

@@ -1,47 +1,28 @@
 //! Declares, finds and deletes exchanges.
 //!
-//! An exchange is a route-only topic whose labels record its declaration. In the virtual host `/`, a topic
-//! that has a plain name and no queue also acts as a topic exchange, unless an exchange of that name was
-//! declared before it. Clients can declare such a native exchange, but neither change nor delete it.
+//! An exchange is a route-only topic with the settings of its declaration. In the virtual host `/`, a topic
+//! that has a plain name and no queue also acts as a topic exchange, unless an exchange of that name is declared.
+//! Clients can declare such a native exchange, but neither change nor delete it.
 
 use amq_protocol::protocol::exchange;
 use logmill_model::{
-    DeadLetterRoute, DeploymentSpec, ForeignName, Right, TopicLabels, TopicName, TopicPolicy,
+    Exchange, ExchangeKind, ExchangeRef, ForeignName, Right, TopicLabels, TopicLifetime, TopicName,
+    TopicPolicy,
 };
-use logmill_service::{Binding, BindingEnds, ErrorCode, ImplicitTopics, unless_missing};
+use logmill_service::{DeclaredTopics, ErrorCode, unless_missing};
 
 use super::{RESERVED_PREFIX, VirtualHost, reserved};
-use crate::arguments::{self, ExchangeType, NAME, PREFIX};
+use crate::arguments;
 use crate::error::{Code, Error, Result};
 use crate::frame::check_name;
 use crate::limits;
 
-const TYPE: &str = "amqp.type";
-const INTERNAL: &str = "amqp.internal";
-const ALTERNATE: &str = TopicLabels::ALTERNATE_EXCHANGE;
-const PREDECLARED: Flags = Flags { durable: true, auto_delete: false, internal: false };
-
-/// The flags with which an exchange is declared.
-#[derive(Clone, Copy)]
-struct Flags {
-    durable: bool,
-    auto_delete: bool,
-    internal: bool,
-}
-
-pub(super) struct Exchange {
+/// The topic that serves as an exchange.
+pub(super) struct FoundExchange {
     pub(super) topic: TopicName,
-    pub(super) kind: ExchangeType,
-    pub(super) is_internal: bool,
-    /// Whether a client has chosen its type, which can then change with its next declaration.
-    is_declared: bool,
-}
-
-impl Exchange {
-    /// The label of its topic from which its type was read.
-    pub(super) fn type_label(&self) -> Option<(String, String)> {
-        self.is_declared.then(|| (TYPE.to_owned(), self.kind.name().to_owned()))
-    }
+    pub(super) kind: ExchangeKind,
+    /// The settings that are stored with the topic. Its next declaration can have others.
+    pub(super) declared: Option<Exchange>,
 }
 
 fn require_named(exchange: &str) -> Result<()> {
@@ -56,66 +37,28 @@ fn policy() -> TopicPolicy {
     TopicPolicy { route_only: true, ..TopicPolicy::default() }
 }
 
-/// The labels of an exchange.
-fn labels(name: &str, kind: ExchangeType, flags: Flags) -> TopicLabels {
-    let Flags { durable, auto_delete, internal } = flags;
-    let mut labels = TopicLabels::default();
-    labels.0.insert(NAME.to_owned(), name.to_owned());
-    labels.0.insert(TYPE.to_owned(), kind.name().to_owned());
-    for (flag, is_set) in
-        [("durable", durable), ("auto_delete", auto_delete), ("internal", internal)]
-    {
-        labels.0.insert(format!("{PREFIX}{flag}"), is_set.to_string());
-    }
-    if auto_delete {
-        labels.0.insert(TopicLabels::AUTO_DELETE.to_owned(), "true".to_owned());
-    }
-    labels
-}
-
-fn entries(labels: &TopicLabels) -> Vec<(String, String)> {
-    labels.0.clone().into_iter().collect()
-}
-
 impl VirtualHost {
     pub(super) fn no_exchange(&self, name: &str) -> Error {
         Code::NotFound.error(format!("no {}", self.describe("exchange", name)))
     }
 
     /// Finds an exchange that is predeclared, or on which the caller has a right.
-    pub(super) fn visible_exchange(&self, name: &str) -> Result<Option<Exchange>> {
-        let declared = self.exchange_topic(name);
-        // Its topic may be missing, or have been created without labels.
-        if let Some(kind) = ExchangeType::from_predeclared_name(name) {
-            return Ok(Some(Exchange {
-                topic: declared,
-                kind,
-                is_internal: false,
-                is_declared: false,
-            }));
+    pub(super) fn visible_exchange(&self, name: &str) -> Result<Option<FoundExchange>> {
+        let own = self.exchange_topic(name);
+        // Its topic may be missing.
+        if let Some(kind) = ForeignName::predeclared_type(name) {
+            return Ok(Some(FoundExchange { topic: own, kind, declared: None }));
         }
-        if let Some(topic) = self.plain_name(name)
-            && self.caller.acts_as_exchange(&topic, Some(&declared))
-        {
-            let is_visible = self.caller.principal().sees(&topic);
-            let exchange = Exchange {
-                topic,
-                kind: ExchangeType::Topic,
-                is_internal: false,
-                is_declared: false,
-            };
-            return Ok(is_visible.then_some(exchange));
+        let native =
+            self.plain_name(name).filter(|topic| self.caller.acts_as_exchange(topic, Some(&own)));
+        let topic = native.unwrap_or(own);
+        if !self.caller.principal().sees(&topic) {
+            return Ok(None);
         }
-        if self.caller.principal().sees(&declared)
-            && let Some(labels) = unless_missing(self.caller.topic_labels(&declared))?
-        {
-            let kind = labels.0.get(TYPE).and_then(|kind| ExchangeType::parse(kind));
-            let is_internal = labels.0.get(INTERNAL).is_some_and(|flag| flag == "true");
-            let is_declared = kind.is_some();
-            let kind = kind.unwrap_or(ExchangeType::Topic);
-            return Ok(Some(Exchange { topic: declared, kind, is_internal, is_declared }));
-        }
-        Ok(None)
+        Ok(unless_missing(self.caller.topic_exchange(&topic))?.map(|declared| {
+            let kind = declared.as_ref().map(|exchange| exchange.kind).unwrap_or_default();
+            FoundExchange { topic, kind, declared }
+        }))
     }
 
     /// The topic with the plain name `name`, if it acts as the exchange of that name.
@@ -124,14 +67,21 @@ impl VirtualHost {
         Ok(topic.filter(|topic| *topic != self.exchange_topic(name)))
     }
 
-    /// Those of `exchange..NAME` and `NAME` on which the caller may deploy. None unless the exchange can be native.
-    pub(super) fn deployable_topics(&self, name: &str) -> Option<Vec<TopicName>> {
-        let can_be_native =
-            self.namespace.is_empty() && ExchangeType::from_predeclared_name(name).is_none();
-        let topics = DeadLetterRoute::exchange_topics(name).filter(|_| can_be_native)?;
-        let mut allowed = Vec::from(topics);
-        allowed.retain(|topic| self.caller.principal().allows(Right::Deploy, topic));
-        Some(allowed)
+    /// Names an exchange, which need not exist. Unless the caller has these rights on each topic that can be the
+    /// exchange, the result leads to only one: the current exchange, or else one on which it has them.
+    pub(super) fn exchange_ref(&self, name: &str, rights: &[Right]) -> Result<ExchangeRef> {
+        let exchange = ExchangeRef::new(&self.namespace, name);
+        let is_allowed = |topic: &TopicName| {
+            rights.iter().all(|right| self.caller.principal().allows(*right, topic))
+        };
+        if exchange.candidates().all(|topic| is_allowed(&topic)) {
+            return Ok(exchange);
+        }
+        let current = self.visible_exchange(name)?.map(|found| found.topic);
+        Ok(ExchangeRef {
+            only: current.or_else(|| exchange.candidates().find(is_allowed)),
+            ..exchange
+        })
     }
 
     /// The error for an operation that a native exchange does not support.
@@ -152,7 +102,11 @@ impl VirtualHost {
 
     /// Finds an exchange. A caller without any right on its name does not learn whether it exists: the denial
     /// names the `needed` right.
-    pub(super) async fn exchange(&self, name: &str, needed: Option<Right>) -> Result<Exchange> {
+    pub(super) async fn exchange(
+        &self,
+        name: &str,
+        needed: Option<Right>,
+    ) -> Result<FoundExchange> {
         require_named(name)?;
         let found = self.visible_exchange(name)?;
         let topic =
@@ -170,135 +124,45 @@ impl VirtualHost {
         }
         require_named(name)?;
         check_name("the name of an exchange", name)?;
-        let kind = ExchangeType::declared(declare.kind.as_str())?;
+        let kind = arguments::exchange_kind(declare.kind.as_str())?;
         let alternate = arguments::alternate_exchange(&declare.arguments)?;
         let exchange::Declare { durable, auto_delete, internal, .. } = *declare;
-        if self.native_exchange(name)?.is_some() {
-            if kind != ExchangeType::Topic || auto_delete || internal || alternate.is_some() {
+        let found = self.visible_exchange(name)?;
+        let own = self.exchange_topic(name);
+        if found.as_ref().is_some_and(|found| found.topic != own && found.declared.is_none()) {
+            if kind != ExchangeKind::Topic || auto_delete || internal || alternate.is_some() {
                 let reason = "which can only be declared with type 'topic', and without auto-delete, internal or an alternate exchange";
                 return Err(self.native_error(name, reason));
             }
             self.remember_native_exchange(name);
             return Ok(());
         }
-        let mut received = labels(name, kind, Flags { durable, auto_delete, internal });
-        received.0.extend(alternate.map(|alternate| (ALTERNATE.to_owned(), alternate.to_owned())));
-        let topic = self.exchange_topic(name);
-        let mut is_new = false;
-        let current = match ExchangeType::from_predeclared_name(name) {
-            Some(kind) => labels(name, kind, PREDECLARED),
+        let alternate = alternate
+            .map(|name| self.exchange_ref(name, &[Right::Produce, Right::Deploy]))
+            .transpose()?;
+        let received = Exchange { kind, durable, auto_delete, internal, alternate };
+        let topic = found.as_ref().map_or(own, |found| found.topic.clone());
+        let current = match ForeignName::predeclared_type(name) {
+            Some(kind) => Some(Exchange::new(kind)),
             None if name.starts_with(RESERVED_PREFIX) => return Err(reserved("exchange", name)),
             None => {
-                is_new = match Box::pin(self.topology.topic_for(&topic, None)).await {
-                    Err(fault) if fault.code == ErrorCode::UnknownTopic => true,
-                    found => found.map(|_| false)?,
-                };
-                if is_new {
+                if found.is_none() {
                     self.check_exchange_name_is_free(name)?;
                 }
-                // One commit creates both, so that no failure leaves an exchange that discards its unroutable messages.
-                if let Some(alternate) = alternate.filter(|_| is_new) {
-                    let destination = self.alternate_topic(alternate)?;
-                    self.caller.writer(&destination)?;
-                    self.topology.authorize_destination(&destination)?;
-                    let labels = Some(received.clone());
-                    Box::pin(self.link_alternate(topic.clone(), alternate, labels)).await?;
-                }
-                self.declare_topic(&topic, received.clone()).await?
+                let declared = self.topology.declare_topic(
+                    &topic,
+                    policy(),
+                    TopicLabels::default(),
+                    Some(received.clone()),
+                );
+                Box::pin(declared).await?.exchange.clone()
             }
         };
-        let exchange = self.describe("exchange", name);
-        arguments::check_equivalent(&exchange, &entries(&received), &entries(&current))?;
-        if let Some(alternate) = alternate {
-            match Box::pin(self.link_alternate(topic, alternate, None)).await {
-                // Any right allows redeclaring an existing exchange.
-                Err(error) if error.code == Code::AccessRefused && !is_new => {}
-                linked => linked?,
-            }
+        arguments::check_exchange(&self.describe("exchange", name), &received, current.as_ref())?;
+        if let Some(alternate) = current.and_then(|current| current.alternate) {
+            unless_missing(Box::pin(self.topology.widen_alternate(topic, &alternate)).await)?;
         }
         Ok(())
-    }
-
-    /// The topic of an alternate exchange. For a missing one, the topic that its declaration would create.
-    fn alternate_topic(&self, alternate: &str) -> Result<TopicName> {
-        let found = self.visible_exchange(alternate)?;
-        Ok(found.map_or_else(|| self.exchange_topic(alternate), |exchange| exchange.topic))
-    }
-
-    /// Binds an exchange's topic to its alternate exchange, if the topic still names it. The alternate need not
-    /// exist, so only the rights of a client that names it are used, and never those of its creator. With
-    /// `labels`, the same commit creates a missing source.
-    async fn link_alternate(
-        &self,
-        source: TopicName,
-        alternate: &str,
-        labels: Option<TopicLabels>,
-    ) -> Result<()> {
-        let destination = self.alternate_topic(alternate)?;
-        if source == destination {
-            return Ok(());
-        }
-        let binding_to = |destination: TopicName| {
-            let topics = [source.as_str(), destination.as_str()].map(str::as_bytes);
-            let name = ForeignName::Binding(&topics).deployment(&self.namespace);
-            let config = self.alternate_config(alternate, &destination);
-            Binding { config, ..Binding::alternate(name, source.clone(), destination) }
-        };
-        let ends = BindingEnds {
-            implicit: self.predeclared_topics([alternate]),
-            declared: labels
-                .map(|labels| (source.clone(), (policy(), labels)))
-                .into_iter()
-                .collect(),
-            source_label: Some((ALTERNATE.to_owned(), alternate.to_owned())),
-            ..BindingEnds::default()
-        };
-        // An existing binding is named after the topic that was the exchange at its creation.
-        for topic in self.deployable_topics(alternate).unwrap_or_default() {
-            if Box::pin(self.extend_alternate(binding_to(topic), ends.clone())).await? {
-                return Ok(());
-            }
-        }
-        let binding = binding_to(destination);
-        match Box::pin(self.topology.bind_between(binding.clone(), ends.clone())).await {
-            Ok(false) => Box::pin(self.extend_alternate(binding, ends)).await.map(drop),
-            Err(fault) if fault.code != ErrorCode::UnknownTopic => Err(fault.into()),
-            _ => Ok(()),
-        }
-    }
-
-    /// The config entries that make a binding resolve the name of an alternate exchange that can be native. It
-    /// may lead only to the topics on which the caller has the rights to name it.
-    fn alternate_config(&self, alternate: &str, destination: &TopicName) -> Vec<(String, String)> {
-        let Some(allowed) = self.deployable_topics(alternate) else { return Vec::new() };
-        let second = allowed.iter().find(|topic| {
-            *topic != destination && self.caller.principal().allows(Right::Produce, topic)
-        });
-        let mut config = vec![(DeploymentSpec::BINDING_EXCHANGE.to_owned(), alternate.to_owned())];
-        config.extend(
-            second
-                .map(|topic| (DeploymentSpec::BINDING_SECOND_TOPIC.to_owned(), topic.to_string())),
-        );
-        config
-    }
-
-    /// Adds the config entries that the binding to an alternate exchange lacks, because a
-    /// token with fewer rights has created it. Removes none. Returns whether the binding exists.
-    async fn extend_alternate(&self, declared: Binding, ends: BindingEnds) -> Result<bool> {
-        let Some(mut current) = self.topology.binding(&declared.name).await? else {
-            return Ok(false);
-        };
-        let may_change = [&current.source, &current.destination]
-            .into_iter()
-            .all(|topic| self.caller.principal().allows(Right::Deploy, topic));
-        let is_alternate = current.takes_unrouted && current.conditions == declared.conditions;
-        let mut added = declared.config;
-        added.retain(|(key, _)| current.config.iter().all(|(other, _)| other != key));
-        if !added.is_empty() && may_change && is_alternate {
-            current.config.extend(added);
-            unless_missing(Box::pin(self.topology.replace_binding_between(current, ends)).await)?;
-        }
-        Ok(true)
     }
 
     fn remember_native_exchange(&mut self, name: &str) {
@@ -307,12 +171,6 @@ impl VirtualHost {
             declared.pop_first();
         }
         declared.insert(name.to_owned());
-    }
-
-    /// Returns the labels of the new or existing topic.
-    async fn declare_topic(&self, topic: &TopicName, labels: TopicLabels) -> Result<TopicLabels> {
-        let record = Box::pin(self.topology.declare_topic(topic, policy(), labels)).await?;
-        Ok(record.labels.clone())
     }
 
     pub(crate) async fn delete_exchange(&self, name: &str, if_unused: bool) -> Result<()> {
@@ -329,16 +187,15 @@ impl VirtualHost {
         }
     }
 
-    /// The topics of the predeclared exchanges among `exchanges`. These topics exist only while they have
-    /// bindings.
+    /// The topics of the predeclared exchanges among `exchanges`. These topics exist only while they have bindings.
     pub(super) fn predeclared_topics<'a>(
         &self,
         exchanges: impl IntoIterator<Item = &'a str>,
-    ) -> ImplicitTopics {
-        let topic = |name: &str| {
-            let kind = ExchangeType::from_predeclared_name(name)?;
-            Some((self.exchange_topic(name), labels(name, kind, PREDECLARED)))
-        };
-        exchanges.into_iter().filter_map(topic).collect()
+    ) -> DeclaredTopics {
+        let predeclared =
+            exchanges.into_iter().filter(|name| ForeignName::predeclared_type(name).is_some());
+        predeclared
+            .map(|name| (self.exchange_topic(name), (policy(), TopicLifetime::WhileReferenced)))
+            .collect()
     }
 }

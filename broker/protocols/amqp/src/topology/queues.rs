@@ -2,21 +2,20 @@
 
 use amq_protocol::protocol::queue;
 use logmill_model::{
-    DeadLetterRoute, DeliverySpec, ForeignName, PrivateKind, PrivateName, Right, RouteTarget,
-    TopicName,
+    DeliverySpec, ForeignName, PrivateKind, PrivateName, Right, RouteTarget, Update,
 };
 use logmill_service::{
     ErrorCode, Fault, QueueSession, QueueState, RemoveIf, RetryPosition, SessionRole,
 };
 
 use super::{RESERVED_PREFIX, VirtualHost, reserved};
-use crate::arguments::{self, QueueArguments};
+use crate::arguments;
 use crate::error::{Code, Error, Result};
 use crate::message::DIRECT_REPLY_TO;
 
 /// Whether the redeliveries of a queue have the header `x-delivery-count`.
 pub(crate) fn is_quorum(queue: &QueueState) -> bool {
-    queue.settings.config_entry(arguments::QUORUM).is_some()
+    queue.settings.annotations.contains_key(arguments::QUORUM)
 }
 
 /// Where a message goes that a client requeues. As in RabbitMQ, that is the back of a quorum queue, unless a
@@ -103,44 +102,22 @@ impl VirtualHost {
         Err(self.native_error(name, reason))
     }
 
-    /// The name of the exchange that a client declared for a route, if that can be a native exchange, and those
-    /// of `NAME` and `exchange..NAME` on which the caller may deploy.
-    fn native_route(&self, route: &DeadLetterRoute) -> Option<(String, Vec<TopicName>)> {
-        let name = route.target_alias.clone()?;
-        let allowed = self.deployable_topics(&name)?;
-        Some((name, allowed))
-    }
-
-    /// If the dead-letter exchange in a queue's config can be a native exchange, makes the route resolve that
-    /// name for each dead letter. The route may lead only to the topics on which the caller may deploy.
-    fn route_by_exchange_name(&self, config: &mut Vec<(String, String)>) -> Result<()> {
-        // The deploy rejects invalid entries.
-        let Ok(Some(route)) = DeadLetterRoute::from_config(config) else { return Ok(()) };
-        let Some((name, allowed)) = self.native_route(&route) else { return Ok(()) };
-        // The deploy checks the first topic, so it fails if the current exchange cannot take dead letters.
-        let current = self.visible_exchange(&name)?.map(|exchange| exchange.topic);
-        let Some(first) = current.or_else(|| allowed.first().cloned()) else { return Ok(()) };
-        let second_topic = allowed.into_iter().find(|topic| *topic != first);
-        let target = RouteTarget::Topic(first);
-        let route = DeadLetterRoute { target, exchange: Some(name), second_topic, ..route };
-        config.retain(|(key, _)| !DeadLetterRoute::ENTRIES.contains(&key.as_str()));
-        config.extend(route.to_config());
-        Ok(())
-    }
-
     async fn create_queue(&self, name: &str, declare: &queue::Declare) -> Result<QueueState> {
         let mut declaration = arguments::queue_declaration(&self.namespace, name, declare)?;
         Box::pin(self.check_queue_name_is_free(name)).await?;
-        let config = declaration.patch.config.get_or_insert_default();
-        self.route_by_exchange_name(config)?;
-        let received = QueueArguments::from_declaration(&declaration);
+        if let Some(Update::Set(route)) = &mut declaration.patch.route
+            && let RouteTarget::Exchange(exchange) = &mut route.target
+        {
+            *exchange = self.exchange_ref(&exchange.name, &[Right::Deploy])?;
+        }
+        let received = arguments::declared_settings(&declaration);
         let state = Box::pin(self.topology.declare_queue(declaration)).await;
         let state = state.map_err(|fault| self.queue_error(name, fault))?;
-        if state.settings.queue_lifetime().holder.is_some() != declare.exclusive {
+        if state.settings.queue_lifetime().owner_connection.is_some() != declare.exclusive {
             return Err(self.locked(name));
         }
         let queue = self.describe("queue", name);
-        received.check(&queue, &self.namespace, &QueueArguments::from_settings(&state.settings))?;
+        arguments::check_queue(&queue, &self.namespace, &received, &state.settings)?;
         Ok(state)
     }
 

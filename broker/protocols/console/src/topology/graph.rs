@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use logmill_model::{DeploymentSpec, TopicName};
+use logmill_model::{Exchange, TopicName};
 use logmill_wire::{DeploymentDescription, ProblemKind, TopicDescription};
 
 use crate::{History, overview, text};
@@ -39,11 +39,12 @@ pub(super) struct Edge {
     pub(super) class: &'static str,
 }
 
-/// The nodes of a deployment's outputs. That of the binding to an alternate exchange may not exist.
-fn output_nodes(spec: &DeploymentSpec, index: impl Fn(&TopicName) -> Option<usize>) -> Vec<usize> {
-    let second = spec.config_entry(DeploymentSpec::BINDING_SECOND_TOPIC);
-    let second = second.and_then(|name| index(&name.parse::<TopicName>().ok()?));
-    spec.outputs().filter_map(|topic| index(topic).or(second)).collect()
+/// The node of a topic's alternate exchange, which may not exist.
+fn alternate_node(
+    exchange: &Exchange,
+    index: impl Fn(&TopicName) -> Option<usize>,
+) -> Option<usize> {
+    exchange.alternate.as_ref()?.topics().find_map(|topic| index(&topic))
 }
 
 impl Graph {
@@ -79,9 +80,14 @@ impl Graph {
             let writes = |class: &'static str| move |to: usize| Edge { from: own, to, class };
             edges.extend(deployment.sources.iter().filter_map(index).map(reads("records")));
             edges.extend(spec.tables().iter().filter_map(index).map(reads("table")));
-            edges.extend(output_nodes(spec, index).into_iter().map(writes("records")));
+            edges.extend(spec.outputs().filter_map(index).map(writes("records")));
             edges.extend(spec.dlq().and_then(index).map(writes("dead-letters")));
         }
+        edges.extend(topics.iter().filter_map(|topic| {
+            let to = alternate_node(topic.exchange.as_ref()?, index)?;
+            Some(Edge { from: index(&topic.name)?, to, class: "records" })
+                .filter(|edge| edge.from != to)
+        }));
         graph.edges.extend(edges);
         graph
     }
@@ -190,7 +196,6 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::{OutputGrant, World};
 
     use super::*;
 
@@ -202,15 +207,16 @@ mod tests {
 
     #[test]
     fn an_alternate_leads_to_the_topic_of_its_exchange_that_exists() {
-        let mut spec = DeploymentSpec::new(&"link".parse().unwrap(), World::Binding);
-        spec.out = vec![OutputGrant { alias: None, topic: "exchange..rest".parse().unwrap() }];
-        spec.config = vec![(DeploymentSpec::BINDING_SECOND_TOPIC.to_owned(), "rest".to_owned())];
+        let alternate = Some(logmill_model::ExchangeRef::new("", "rest"));
+        let exchange = Exchange { alternate, ..Exchange::new(Default::default()) };
         let nodes = |topics: &[&str]| {
-            output_nodes(&spec, |topic| topics.iter().position(|name| *name == topic.as_str()))
+            alternate_node(&exchange, |topic| {
+                topics.iter().position(|name| *name == topic.as_str())
+            })
         };
-        assert!(nodes(&["x"]).is_empty());
-        assert_eq!(nodes(&["x", "rest"]), [1]);
-        assert_eq!(nodes(&["x", "rest", "exchange..rest"]), [2]);
+        assert!(nodes(&["x"]).is_none());
+        assert_eq!(nodes(&["x", "rest"]), Some(1));
+        assert_eq!(nodes(&["x", "rest", "exchange..rest"]), Some(2));
     }
 
     #[test]

@@ -356,6 +356,7 @@ async fn alter(
         confirmed: true,
         for_queue: false,
         owner: None,
+        exchange: None,
     };
     caller.call(alter).await.map(drop).map_err(reject(INVALID_CONFIG))
 }

@@ -189,6 +189,7 @@ async fn create(
         labels: Default::default(),
         placement: Default::default(),
         owner: None,
+        exchange: None,
     };
     match caller.call(create).await {
         Ok(_) => Ok(response),
@@ -338,6 +339,7 @@ async fn extend(
             placement: Default::default(),
             webhook: None,
             owner: None,
+            exchange: None,
         };
         return caller.call(plan).await.map(drop).map_err(reject(INVALID_PARTITIONS));
     }
@@ -351,6 +353,7 @@ async fn extend(
         confirmed: false,
         for_queue: false,
         owner: None,
+        exchange: None,
     };
     caller.call(alter).await.map(drop).map_err(reject(INVALID_PARTITIONS))
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::{Header, Record, SnsMessageType, sns_header};
+use logmill_model::{Header, Record, SnsMessageType, SubscriptionState, sns_header};
 use logmill_service::{Batches, Binding, ErrorCode, Peer, Shard, random_token};
 use logmill_sqs::Client;
 
@@ -11,7 +11,7 @@ use super::{Context, new_id};
 use crate::arn::{SubscriptionArn, TopicArn};
 use crate::form::Form;
 use crate::message::identity_headers;
-use crate::subscription::{State, Subscription, arn_from_token, invalid_token};
+use crate::subscription::{Subscription, arn_from_token, invalid_token};
 use crate::topic::Topic;
 use crate::xml::Xml;
 use crate::{Error, Kind};
@@ -60,8 +60,8 @@ pub(crate) async fn confirm(cx: &Context<'_>, mut form: Form) -> Result<Xml, Err
     let found = cx.find_subscription(&arn_from_token(topic, &token)?).await?;
     let (_, mut subscription) =
         found.filter(|(_, found)| found.accepts(&token)).ok_or_else(invalid_token)?;
-    subscription.stored.state = State::Confirmed;
-    subscription.stored.is_authenticated |= authenticates;
+    subscription.endpoint.state = SubscriptionState::Confirmed;
+    subscription.endpoint.is_authenticated |= authenticates;
     cx.topology.replace_binding(subscription.to_binding()).await?;
     Ok(Xml::default().text("SubscriptionArn", &subscription.arn.to_string()))
 }
@@ -72,12 +72,12 @@ pub(crate) async fn deactivate(cx: &Context<'_>, mut form: Form) -> Result<(), E
     let arn = cx.subscription_arn(&mut form)?;
     form.finish()?;
     let (topic, mut subscription) = cx.subscription(&arn).await?;
-    if subscription.stored.state != State::Confirmed {
+    if subscription.endpoint.state != SubscriptionState::Confirmed {
         return Ok(());
     }
-    subscription.stored.state = State::Deleted;
-    subscription.stored.confirmation_requested_ts = Some(cx.now());
-    subscription.stored.secret = random_token()?;
+    subscription.endpoint.state = SubscriptionState::Deleted;
+    subscription.endpoint.confirmation_requested_ts = Some(cx.now());
+    subscription.endpoint.secret = random_token()?;
     cx.topology.replace_binding(subscription.to_binding()).await?;
     let text = format!(
         "You have chosen to deactivate subscription {arn}.\nTo cancel this operation and restore the subscription, visit the SubscribeURL included in this message."
@@ -115,7 +115,7 @@ impl LinkRequest<'_> {
     /// Authenticates an `UnsubscribeURL` by the random ID in its ARN.
     pub(crate) fn authenticate_unsubscribe(&self, form: &Form) -> Result<Client, Error> {
         let arn = SubscriptionArn::parse(form.get("SubscriptionArn").unwrap_or_default())?;
-        let is_open = |found: &Subscription| !found.is_queue() && !found.stored.is_authenticated;
+        let is_open = |found: &Subscription| !found.is_queue() && !found.endpoint.is_authenticated;
         let text = "the subscription does not exist, or only a signed request can unsubscribe it";
         self.authenticate(&arn, is_open)?.ok_or_else(|| Error::new(Kind::Denied, text))
     }

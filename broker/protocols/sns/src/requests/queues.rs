@@ -1,6 +1,6 @@
 //! Resolves the queues that a subscription names to their topics.
 
-use logmill_model::{DeploymentName, DeploymentSpec, Right, TopicLabels, TopicName, TopicPolicy};
+use logmill_model::{DeploymentName, DeploymentSpec, Right, TopicLifetime, TopicName, TopicPolicy};
 use logmill_service::{DeclaredTopics, unless_missing};
 use logmill_sqs::default_queue_storage;
 
@@ -47,17 +47,15 @@ pub(super) async fn queue_topic(
 /// The topics that the engine creates with the binding or the webhook of a subscription, if it writes to them.
 pub(super) fn declared_topics(subscription: &Subscription) -> Result<DeclaredTopics, Error> {
     let mut topics = DeclaredTopics::new();
-    let mut labels = TopicLabels::default();
     if !subscription.is_queue() {
         let policy = TopicPolicy { remove_processed: true, ..TopicPolicy::default() };
-        topics.insert(subscription.destination.clone(), (policy, labels.clone()));
+        topics.insert(subscription.destination.clone(), (policy, TopicLifetime::default()));
     }
-    labels.set_for_queue();
     for queue in
         subscription.queue()?.into_iter().chain(subscription.attributes.dead_letter_queue()?)
     {
         if let Ok(topic) = queue.as_str().parse::<TopicName>() {
-            topics.insert(topic, (default_queue_storage(&queue), labels.clone()));
+            topics.insert(topic, (default_queue_storage(&queue), TopicLifetime::Vacant));
         }
     }
     Ok(topics)

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{
-    DeploymentName, DeploymentSpec, Right, Secret, SecretHeader, SnsProtocol, TopicName,
-    WebhookSettings,
+    DeploymentName, DeploymentSpec, Right, Secret, SecretHeader, SnsEndpoint, SnsProtocol,
+    SubscriptionState, TopicName, WebhookSettings,
 };
 use logmill_service::{Binding, BindingEnds, Permission, ops, random_token};
 use logmill_sqs::{ACCOUNT, deploy_without_prompt, is_fifo};
@@ -20,7 +20,7 @@ use crate::endpoint::{
     authorization, has_unescaped_password, is_loopback, masked, without_credentials,
 };
 use crate::form::{Form, excerpt, parse_bool};
-use crate::subscription::{Attributes, REDRIVE, State, Stored, Subscription};
+use crate::subscription::{Attributes, REDRIVE, Subscription};
 use crate::topic::Topic;
 use crate::xml::Xml;
 use crate::{Error, Kind};
@@ -61,7 +61,7 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
     let existing = Box::pin(find_existing(cx, &topic, queue.as_ref(), &endpoint)).await?;
     let subscription = match existing {
         Some(mut existing) => {
-            if private.is_some_and(|wanted| wanted != existing.stored.allow_private)
+            if private.is_some_and(|wanted| wanted != existing.endpoint.allow_private)
                 || !Box::pin(has_attributes(cx, &topic, &existing, &requested)).await?
             {
                 let reason = "the subscription already exists with different attributes; change them with SetSubscriptionAttributes";
@@ -70,7 +70,7 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
             let needs_repair = has_lost_password(cx, &existing, &endpoint)
                 && readable_credentials(cx, &existing).is_none();
             if needs_repair {
-                existing.stored.endpoint.clone_from(&endpoint);
+                existing.endpoint.address.clone_from(&endpoint);
                 seal_password(cx, &mut existing)?;
             }
             // Deploying the stored settings must not revert a native change that the request has named.
@@ -80,13 +80,14 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
             if needs_repair && !may_deploy {
                 return Err(lost_password(&existing));
             }
-            let has_moved = may_deploy && existing.stored.api_url != cx.client.url;
-            if needs_repair || has_moved || existing.stored.state != State::Confirmed {
+            let has_moved = may_deploy && existing.endpoint.api_url != cx.client.url;
+            if needs_repair || has_moved || existing.endpoint.state != SubscriptionState::Confirmed
+            {
                 if may_deploy {
-                    existing.stored.api_url.clone_from(&cx.client.url);
+                    existing.endpoint.api_url.clone_from(&cx.client.url);
                     deploy_webhook(cx, &topic, &existing).await?;
                 }
-                existing.stored.confirmation_requested_ts = Some(cx.now());
+                existing.endpoint.confirmation_requested_ts = Some(cx.now());
                 cx.topology.replace_binding(existing.to_binding()).await?;
             }
             existing
@@ -95,7 +96,7 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
             Box::pin(create(cx, &topic, protocol, endpoint, queue, attributes, private)).await?
         }
     };
-    let is_confirmed = subscription.stored.state == State::Confirmed;
+    let is_confirmed = subscription.endpoint.state == SubscriptionState::Confirmed;
     if !is_confirmed {
         confirmations::request(cx, &topic, &subscription).await?;
     }
@@ -132,7 +133,7 @@ async fn find_existing(
             return Ok(Some(other));
         }
         if is_lost && readable_credentials(cx, &other).is_some() {
-            replaced = Some(other.subscriber().webhook(&other.destination));
+            replaced = Some(other.subscriber().webhook());
         } else if is_lost {
             lost.push(other);
         }
@@ -166,7 +167,7 @@ async fn has_attributes(
 
 /// Whether a subscription was created with this URL. As in AWS, one with another password is another endpoint.
 fn has_url(cx: &Context<'_>, subscription: &Subscription, url: &str) -> bool {
-    let Stored { endpoint, credentials, .. } = &subscription.stored;
+    let SnsEndpoint { address: endpoint, credentials, .. } = &subscription.endpoint;
     if credentials.is_none() {
         return endpoint == url;
     }
@@ -174,7 +175,7 @@ fn has_url(cx: &Context<'_>, subscription: &Subscription, url: &str) -> bool {
         return false;
     }
     readable_credentials(cx, subscription).zip(authorization(url)).is_some_and(|(sealed, value)| {
-        let webhook = subscription.subscriber().webhook(&subscription.destination);
+        let webhook = subscription.subscriber().webhook();
         let shard = cx.client.caller.home();
         shard.credentials_equal(&webhook, &without_credentials(url), &sealed, &Secret::new(value))
     })
@@ -183,37 +184,37 @@ fn has_url(cx: &Context<'_>, subscription: &Subscription, url: &str) -> bool {
 /// The credentials that the webhook of a subscription can use. None if its URL has no encrypted password, or if that
 /// cannot be decrypted and the webhook has no replacement.
 fn readable_credentials(cx: &Context<'_>, subscription: &Subscription) -> Option<SecretHeader> {
-    let stored = subscription.stored.credentials.as_ref()?;
-    let webhook = subscription.subscriber().webhook(&subscription.destination);
-    let url = without_credentials(&subscription.stored.endpoint);
+    let stored = subscription.endpoint.credentials.as_ref()?;
+    let webhook = subscription.subscriber().webhook();
+    let url = without_credentials(&subscription.endpoint.address);
     cx.topology.readable_credentials(&webhook, &url, stored)
 }
 
 /// Whether a subscription has this URL apart from the password, and its own password cannot be decrypted.
 fn has_lost_password(cx: &Context<'_>, subscription: &Subscription, url: &str) -> bool {
-    subscription.stored.endpoint == masked(url)
-        && readable_credentials(cx, subscription) != subscription.stored.credentials
+    subscription.endpoint.address == masked(url)
+        && readable_credentials(cx, subscription) != subscription.endpoint.credentials
 }
 
 fn lost_password(subscription: &Subscription) -> Error {
     let text = format!(
         "cannot decrypt the password of {}; repeat Subscribe with the password in the URL and without attributes",
-        subscription.stored.endpoint
+        subscription.endpoint.address
     );
     Error::new(Kind::BadParameter, text)
 }
 
 /// Moves the password in the URL of a subscription to its encrypted credentials.
 fn seal_password(cx: &Context<'_>, subscription: &mut Subscription) -> Result<(), Error> {
-    let url = subscription.stored.endpoint.clone();
+    let url = subscription.endpoint.address.clone();
     let shown = masked(&url);
     let Some(value) = authorization(&url).filter(|_| shown != url) else { return Ok(()) };
-    let webhook = subscription.subscriber().webhook(&subscription.destination);
+    let webhook = subscription.subscriber().webhook();
     let shard = cx.client.caller.home();
     let sealed =
         shard.seal_credentials(&webhook, &without_credentials(&url), &Secret::new(value))?;
-    subscription.stored.credentials = Some(sealed);
-    subscription.stored.endpoint = shown;
+    subscription.endpoint.credentials = Some(sealed);
+    subscription.endpoint.address = shown;
     Ok(())
 }
 
@@ -267,15 +268,12 @@ async fn create(
         destination: source,
         dead_letters: None,
         attributes,
-        stored: Stored {
-            endpoint,
-            principal: caller.principal().name().to_owned(),
-            ..Stored::default()
-        },
+        endpoint: SnsEndpoint { address: endpoint, ..SnsEndpoint::default() },
+        principal: caller.principal().name().to_owned(),
     };
     subscription.dead_letters = dead_letter_topic(cx, &subscription).await?;
     if let Some(queue) = &queue {
-        subscription.stored.is_authenticated = true;
+        subscription.endpoint.is_authenticated = true;
         subscription.destination = Box::pin(queue_topic(cx, queue)).await?;
         bind(cx, &subscription).await?;
     } else {
@@ -296,18 +294,18 @@ async fn bind_url(
     // Otherwise, the removal of a rejected subscription would be denied too.
     caller
         .authorize("topic.declare", &Permission::Topic(Right::Deploy, &subscription.destination))?;
-    subscription.stored.state = State::Pending;
-    subscription.stored.confirmation_requested_ts = Some(cx.now());
-    subscription.stored.secret = random_token()?;
-    subscription.stored.api_url.clone_from(&cx.client.url);
-    subscription.stored.allow_private = allow_private.unwrap_or_else(|| {
+    subscription.endpoint.state = SubscriptionState::Pending;
+    subscription.endpoint.confirmation_requested_ts = Some(cx.now());
+    subscription.endpoint.secret = random_token()?;
+    subscription.endpoint.api_url.clone_from(&cx.client.url);
+    subscription.endpoint.allow_private = allow_private.unwrap_or_else(|| {
         caller.principal().is_administrator()
             && is_loopback(&cx.client.url)
-            && is_loopback(&without_credentials(&subscription.stored.endpoint))
+            && is_loopback(&without_credentials(&subscription.endpoint.address))
     });
     // The binding is stored before the webhook is authorized, and remains if the request is interrupted. Another
     // client's request would then deploy the webhook with other rights.
-    if subscription.stored.allow_private {
+    if subscription.endpoint.allow_private {
         caller.authorize("module.deploy", &Permission::Administrator)?;
     }
     seal_password(cx, subscription)?;
@@ -352,7 +350,7 @@ pub(super) async fn authorize_webhooks(cx: &Context<'_>, topic: &TopicArn) -> Re
     }
     for subscription in cx.subscriptions(Some(&source)).await? {
         if !subscription.is_queue() {
-            let webhook = subscription.subscriber().webhook(&subscription.destination);
+            let webhook = subscription.subscriber().webhook();
             cx.client.caller.authorize("module.deploy", &Permission::DeadLetters(&webhook))?;
         }
     }
@@ -370,7 +368,7 @@ pub(super) async fn deploy_webhook(
         return Ok(());
     }
     let credentials = readable_credentials(cx, subscription);
-    if credentials.is_none() && subscription.stored.credentials.is_some() {
+    if credentials.is_none() && subscription.endpoint.credentials.is_some() {
         return Err(lost_password(subscription));
     }
     let active = Box::pin(webhook_settings(cx, subscription)).await?;
@@ -446,7 +444,7 @@ async fn webhook_settings(
     if subscription.is_queue() {
         return Ok(None);
     }
-    let name = subscription.subscriber().webhook(&subscription.destination);
+    let name = subscription.subscriber().webhook();
     Ok(cx.topology.deployment_settings(&name).await?)
 }
 
@@ -456,19 +454,9 @@ async fn resolve_redrive_policy(
     subscription: &mut Subscription,
     webhook: Option<&DeploymentSpec>,
 ) -> Result<(), Error> {
-    let actual: Option<TopicName> = match webhook {
-        Some(settings) => {
-            let name = subscription.subscriber().webhook(&subscription.destination);
-            settings.dlq().filter(|dlq| **dlq != name.dead_letter_topic()).cloned()
-        }
-        None if subscription.is_queue() => {
-            let binding = cx.topology.binding(&subscription.arn.binding()).await?;
-            let mut config = binding.into_iter().flat_map(|binding| binding.config);
-            let entry = config.find(|(key, _)| key == DeploymentSpec::BINDING_WITHOUT_QUEUE);
-            entry.and_then(|(_, topic)| topic.parse().ok())
-        }
-        None => return Ok(()),
-    };
+    let Some(settings) = webhook else { return Ok(()) };
+    let own = subscription.subscriber().webhook().dead_letter_topic();
+    let actual = settings.dlq().filter(|dlq| **dlq != own).cloned();
     if actual != subscription.dead_letters {
         let queues = cx.client.caller.queues().await?;
         let reader = actual

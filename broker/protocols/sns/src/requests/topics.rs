@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::{LabelChange, PolicyChange, Right, TopicLabels};
+use logmill_model::{LabelChange, PolicyChange, Right, SubscriptionState, TopicLabels};
 use logmill_service::{Permission, ops, unless_missing};
 
 use super::{Context, Page, subscriptions};
 use crate::arn::TopicArn;
 use crate::form::{Form, parse_bool};
-use crate::subscription::State;
 use crate::topic::{DELIVERY_POLICY, NAME_PREFIX, POLICY, Topic};
 use crate::xml::Xml;
 use crate::{Error, Kind, access_policy};
@@ -26,7 +25,7 @@ pub(crate) async fn create(cx: &Context<'_>, mut form: Form) -> Result<Xml, Erro
     }
     let wanted = configure(Topic::new(arn.clone()), &attributes, &tags)?;
     let name = arn.topic();
-    let declared = cx.topology.declare_topic(&name, wanted.storage(), wanted.labels).await?;
+    let declared = cx.topology.declare_topic(&name, wanted.storage(), wanted.labels, None).await?;
     let found =
         Topic::from_labels(&arn.region, name.as_str(), &declared.labels).ok_or_else(|| {
             Error::parameter(
@@ -81,11 +80,11 @@ pub(crate) async fn attributes(cx: &Context<'_>, mut form: Form) -> Result<Xml, 
     let mut attributes = cx.topic(&arn).await?.effective_attributes()?;
     let all = cx.subscriptions(Some(&arn.topic())).await?;
     for (name, state) in [
-        ("SubscriptionsConfirmed", State::Confirmed),
-        ("SubscriptionsPending", State::Pending),
-        ("SubscriptionsDeleted", State::Deleted),
+        ("SubscriptionsConfirmed", SubscriptionState::Confirmed),
+        ("SubscriptionsPending", SubscriptionState::Pending),
+        ("SubscriptionsDeleted", SubscriptionState::Deleted),
     ] {
-        let count = all.iter().filter(|subscription| subscription.stored.state == state).count();
+        let count = all.iter().filter(|subscription| subscription.endpoint.state == state).count();
         attributes.insert(name.to_owned(), count.to_string());
     }
     Ok(Xml::default().map("Attributes", &attributes))
@@ -196,6 +195,7 @@ async fn change(
         confirmed: false,
         for_queue: false,
         owner: None,
+        exchange: None,
     };
     cx.client.caller.call(alter).await?;
     Ok(after)

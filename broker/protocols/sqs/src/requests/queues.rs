@@ -6,9 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
     Backoff, DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction, PolicyChange, Right,
-    StartPosition, TopicName, TopicPolicy,
+    TopicLifetime, TopicName, TopicPolicy,
 };
-use logmill_service::{Caller, ErrorCode, Fault, Handler, Queue as Handle, TopicPlacement, ops};
+use logmill_service::{
+    Caller, ErrorCode, Fault, Handler, Permission, Queue as Handle, ops, unless_missing,
+};
 use logmill_wire::DeployRequest;
 use serde::{Deserialize, Serialize};
 
@@ -21,8 +23,8 @@ use crate::settings::{
 use crate::{Error, Kind};
 
 const LISTED_MAX: usize = 1000;
-/// How often `CreateQueue` starts if the existing topic of its name is deleted meanwhile.
-const CREATE_TRIES_MAX: u32 = 5;
+/// An annotation of each queue that an AMQP client has declared.
+const AMQP_NAME: &str = "amqp.name";
 /// Read-only attributes.
 const READ_ONLY: [&str; 6] = [
     "ApproximateNumberOfMessages",
@@ -50,17 +52,6 @@ pub(crate) struct Address {
 
 /// Creates a queue. Succeeds without changes if the queue exists with these attributes.
 pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, Error> {
-    let mut tries = 1;
-    loop {
-        match Box::pin(try_create(client, request.clone())).await {
-            // SNS deletes the topic of a missing queue when no subscription names it any longer.
-            Err(error) if error.kind == Kind::NoQueue && tries < CREATE_TRIES_MAX => tries += 1,
-            created => return created,
-        }
-    }
-}
-
-async fn try_create(client: &Client, request: Named) -> Result<Address, Error> {
     let Named { queue_name, attributes: requested, tags } = request;
     let name = parse_name(&queue_name)?;
     let topic: TopicName = queue_name.parse()?;
@@ -90,94 +81,39 @@ async fn try_create(client: &Client, request: Named) -> Result<Address, Error> {
         attributes.set(&name, attribute, value)?;
     }
     attributes.set_tags(tags)?;
-    // Reject invalid attributes before creating the topic.
-    deploy_request(client, &name, &attributes, true)?;
-    let caller = &client.caller;
+    let mut patch = attributes.patch(&name, attributes.names());
+    patch.backoff = Some(Backoff::Fixed(0));
+    patch.order = Some(delivery_order(&name));
+    set_redrive(client, &name, &attributes, &mut patch)?;
     let policy = attributes.policy(&name);
-    let create = ops::TopicCreate {
-        topic: topic.clone(),
-        partitions: 1,
-        policy,
-        placement: Default::default(),
-        owner: None,
-
-        kafka_settings: Default::default(),
-        labels: Default::default(),
+    Box::pin(check_existing_topic(client, &topic, &policy, requested.contains_key(RETENTION)))
+        .await?;
+    let request = DeployRequest {
+        queue_topic: Some(policy.into()),
+        ..DeployRequest::queue(name, None, patch)
     };
-    let created = caller.call(create).await;
-    let is_created = created.is_ok();
-    let mut from = None;
-    match created {
-        Ok(_) => attributes.set_own_topic(caller.topic(&topic)?.id),
-        Err(fault) if fault.code == ErrorCode::TopicExists => {
-            let sets_retention = requested.contains_key(RETENTION);
-            from = Box::pin(adopt(client, &name, &topic, &mut attributes, sets_retention)).await?;
-        }
-        Err(error) => return Err(error.into()),
-    }
-    let mut request = deploy_request(client, &name, &attributes, true)?;
-    request.patch.on = Some(vec![topic.clone()]);
-    request.patch.from = from;
-    let deployed = client.caller.call(ops::ModuleDeploy(request.into())).await;
-    // Otherwise a later queue of this name would not own the topic.
-    if deployed.is_err() && is_created {
-        let delete = ops::TopicDelete { topic: topic.clone(), owner: None, created_ts: None };
-        if let Err(fault) = caller.call(delete).await {
-            tracing::warn!(%name, error = fault.text, "failed to delete the topic of a rejected queue");
-        }
-    }
-    let is_recreated = deployed?.created.contains(&topic);
-    if is_recreated {
-        Box::pin(own_recreated(client, &name, topic, attributes)).await?;
-    }
+    client.caller.call(ops::ModuleDeploy(request.into())).await?;
     Ok(address)
 }
 
-/// Makes a new queue own the plain topic that its deploy has created, because the adopted one had been deleted.
-async fn own_recreated(
+/// Checks that the topic of a new queue, if it exists, can provide the `wanted` policy.
+async fn check_existing_topic(
     client: &Client,
-    name: &DeploymentName,
-    topic: TopicName,
-    mut attributes: Attributes,
-) -> Result<(), Error> {
-    attributes.set_own_topic(client.caller.topic(&topic)?.id);
-    let request = deploy_request(client, name, &attributes, true)?;
-    client.caller.call(ops::ModuleDeploy(request.into())).await?;
-    alter_topic(client, topic, attributes.policy(name).as_change()).await
-}
-
-/// Prepares the existing topic of a new queue, and returns where the queue starts.
-async fn adopt(
-    client: &Client,
-    name: &DeploymentName,
     topic: &TopicName,
-    attributes: &mut Attributes,
+    wanted: &TopicPolicy,
     sets_retention: bool,
-) -> Result<Option<StartPosition>, Error> {
-    let TopicPlacement { id, policy, queue_deleted_ts, .. } = client.caller.topic(topic)?;
-    if is_fifo(name) && policy.dedupe_window_ms.is_none() {
+) -> Result<(), Error> {
+    client.caller.authorize("topic.create", &Permission::Topic(Right::Admin, topic))?;
+    // First, because a topic that is deleted meanwhile cannot be taken over either, but is no reason for a rejection.
+    let must_match = sets_retention && !Box::pin(client.caller.may_take_over(topic)).await?;
+    let Some(found) = unless_missing(client.caller.topic(topic))? else { return Ok(()) };
+    if wanted.dedupe_window_ms.is_some() && found.policy.dedupe_window_ms.is_none() {
         let text = format!(
             "topic {topic} exists and does not deduplicate; run `logmill topic alter {topic} --dedupe-window 5m`"
         );
         return Err(Error::new(Kind::BadParameter, text));
     }
-    let wanted = attributes.policy(name);
-    if Box::pin(client.caller.may_take_over(topic)).await? {
-        attributes.set_own_topic(id);
-        if policy.retention_time_ms != wanted.retention_time_ms || policy.remove_processed {
-            let change = PolicyChange { remove_processed: Some(false), ..retention_of(wanted) };
-            alter_topic(client, topic.clone(), change).await?;
-        }
-    } else if sets_retention {
-        // A topic that was deleted meanwhile cannot be taken over either, but is no reason to reject the request.
-        client.caller.topic(topic)?;
-        check_retention(topic, &policy, &wanted)?;
-    }
-    if let Some(time) = queue_deleted_ts {
-        attributes.set_predecessor_deleted_ts(time);
-    }
-    // The topic's records become the first messages, except those of a deleted queue.
-    Ok(queue_deleted_ts.map(StartPosition::after))
+    if must_match { check_retention(topic, &found.policy, wanted) } else { Ok(()) }
 }
 
 /// The change that gives a topic the retention time of a policy.
@@ -201,6 +137,7 @@ async fn alter_topic(client: &Client, topic: TopicName, change: PolicyChange) ->
         owner: None,
         kafka_settings: Default::default(),
         labels: Default::default(),
+        exchange: None,
     };
     client.caller.call(alter).await?;
     Ok(())
@@ -279,27 +216,21 @@ fn check_same(queue: &Queue, requested: &BTreeMap<String, String>) -> Result<(),
     Ok(())
 }
 
-/// Builds the deployment for a queue with these attributes.
-fn deploy_request(
+/// Adds the settings that implement the redrive policy of these attributes, or its absence.
+fn set_redrive(
     client: &Client,
     name: &DeploymentName,
     attributes: &Attributes,
-    sets_redrive: bool,
-) -> Result<DeployRequest, Error> {
-    let dlq = match attributes.redrive_policy() {
-        _ if !sets_redrive => None,
-        Some(policy) => Some(dead_letter_topic(client, name, &policy.target)?),
-        None => Some(name.dead_letter_topic()),
-    };
-    let patch = DeploymentPatch {
-        max_attempts: sets_redrive.then(|| attributes.attempts_max()),
-        backoff: Some(Backoff::Fixed(0)),
-        order: Some(delivery_order(name)),
-        dlq,
-        config: Some(attributes.to_config(name)),
-        ..DeploymentPatch::default()
-    };
-    Ok(DeployRequest::queue(name.clone(), Some(attributes.lease_ms()), patch))
+    patch: &mut DeploymentPatch,
+) -> Result<(), Error> {
+    let policy = attributes.redrive_policy();
+    patch.max_attempts = Some(attributes.attempts_max());
+    patch.on_failure = policy.is_some().then_some(FailureAction::DeadLetter);
+    patch.dlq = Some(match policy {
+        Some(policy) => dead_letter_topic(client, name, &policy.target)?,
+        None => name.dead_letter_topic(),
+    });
+    Ok(())
 }
 
 /// Returns the topic of the dead-letter queue `target`.
@@ -327,30 +258,28 @@ fn dead_letter_topic(
     Ok(queue.topic()?.clone())
 }
 
-/// Applies the attributes of an existing queue. Settings from `logmill queue create` or an AMQP client are
-/// kept, except for what a redrive policy replaces if `sets_redrive` is true.
-pub(super) async fn deploy(client: &Client, queue: Queue, sets_redrive: bool) -> Result<(), Error> {
-    let mut request = deploy_request(client, &queue.name, &queue.attributes, sets_redrive)?;
-    (request.patch.backoff, request.patch.order) = (None, None);
-    if sets_redrive && queue.attributes.redrive_policy().is_some() {
+/// Rejects a redrive policy for a queue that handles its failed messages otherwise.
+fn check_redrive(Queue { name, settings, attributes }: &Queue) -> Result<(), Error> {
+    let why = if attributes.redrive_policy().is_none() {
+        return Ok(());
+    } else if settings.annotations.contains_key(AMQP_NAME) {
         // Its declaration would no longer match its settings.
-        if queue.settings.is_declared_queue() {
-            let text = format!(
-                "queue {} was declared through AMQP, so it cannot have a RedrivePolicy; use x-dead-letter-exchange",
-                queue.name
-            );
-            return Err(Error::new(Kind::BadParameter, text));
-        }
-        if queue.settings.dead_letter_route().is_some() {
-            let text = format!(
-                "queue {} has a dead-letter exchange or route, so it cannot have a RedrivePolicy",
-                queue.name
-            );
-            return Err(Error::new(Kind::BadParameter, text));
-        }
-        request.patch.on_failure = Some(FailureAction::DeadLetter);
-    }
-    request.config_set.extend(queue.kept_config());
+        "was declared through AMQP, so it cannot have a RedrivePolicy; use x-dead-letter-exchange"
+    } else if settings.dead_letter_route().is_some() {
+        "has a dead-letter exchange or route, so it cannot have a RedrivePolicy"
+    } else {
+        return Ok(());
+    };
+    Err(Error::new(Kind::BadParameter, format!("queue {name} {why}")))
+}
+
+/// Changes single settings of an existing queue, so that concurrent changes of others stay.
+pub(super) async fn change(
+    client: &Client,
+    queue: &Queue,
+    patch: DeploymentPatch,
+) -> Result<(), Error> {
+    let request = DeployRequest::queue(queue.name.clone(), None, patch);
     Ok(deploy_without_prompt(&client.caller, request, Some(&queue.settings), ops::ModuleDeploy)
         .await?)
 }
@@ -398,23 +327,31 @@ pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Re
             let text = "FifoQueue cannot be changed; create a new queue";
             return Err(Error::new(Kind::BadAttributeName, text));
         }
-        queue.set_attribute(name, value)?;
+        queue.attributes.set(&queue.name, name, value)?;
     }
     let topic = queue.topic()?.clone();
     let policy = queue.attributes.policy(&queue.name);
     let sets_retention = request.attributes.contains_key(RETENTION);
-    if sets_retention && !queue.reads_own_topic(&handle) {
-        let is_dedicated = topic.as_str() == queue.name.as_str()
+    if sets_retention {
+        let found = client.caller.topic(&topic)?;
+        let is_own = topic.as_str() == queue.name.as_str()
             && queue.settings.on.len() == 1
-            && !handle.shares(&topic);
-        if !(is_dedicated && Box::pin(share_project(client, &queue.name, &topic)).await?) {
-            check_retention(&topic, &client.caller.topic(&topic)?.policy, &policy)?;
+            && (found.lifetime == TopicLifetime::Queue
+                || (!handle.shares(&topic)
+                    && Box::pin(share_project(client, &queue.name, &topic)).await?));
+        if !is_own {
+            check_retention(&topic, &found.policy, &policy)?;
         }
     }
     let sets_redrive =
         request.attributes.get(REDRIVE).is_some_and(|value| had_redrive || !value.is_empty());
+    let mut patch = queue.attributes.patch(&queue.name, request.attributes.keys());
+    if sets_redrive {
+        check_redrive(&queue)?;
+        set_redrive(client, &queue.name, &queue.attributes, &mut patch)?;
+    }
     // Deploy first, because it may be rejected.
-    deploy(client, queue, sets_redrive).await?;
+    change(client, &queue, patch).await?;
     if sets_retention {
         alter_topic(client, topic, retention_of(policy)).await?;
     }
@@ -423,37 +360,9 @@ pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Re
 
 /// Deletes a queue, and the topics that were created with it unless others use them.
 pub(crate) async fn delete(client: &Client, request: QueueRequest) -> Result<(), Error> {
-    let (handle, queue) = client.queue(&request.queue_url, Right::Admin)?;
-    let caller = &client.caller;
-    let may_delete = |topic: &TopicName| caller.principal().allows(Right::Admin, topic);
-    // Described first, because SNS may delete the topic as soon as the queue is missing.
-    let mut own = None;
-    if let Some(topic) = queue.own_topic(&handle).filter(may_delete) {
-        let created_ts = caller.call(ops::TopicDescribe { topic: topic.clone() }).await?.created_ts;
-        own = Some((topic, created_ts));
-    }
-    caller
-        .call(ops::ModuleDelete { name: queue.name.clone(), owner: None, discards_messages: true })
-        .await?;
-    let Some((own, created_ts)) = own else { return Ok(()) };
-    let dlq = queue.name.dead_letter_topic();
-    let is_unused = queue.settings.dlq() == Some(&dlq)
-        && may_delete(&dlq)
-        && caller.call(ops::TopicDescribe { topic: dlq.clone() }).await.is_ok_and(|topic| {
-            topic.created_ts >= created_ts
-                && topic.partitions.iter().all(|partition| partition.end.0 == 0)
-        });
-    for topic in is_unused.then_some(dlq).into_iter().chain([own]) {
-        // Consumer groups do not prevent the deletion of a topic.
-        if handle.shares(&topic) {
-            continue;
-        }
-        match caller.call(ops::TopicDelete { topic, owner: None, created_ts: None }).await {
-            Ok(()) | Err(Fault { code: ErrorCode::TopicInUse | ErrorCode::UnknownTopic, .. }) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Ok(())
+    let (_, queue) = client.queue(&request.queue_url, Right::Admin)?;
+    let delete = ops::ModuleDelete { name: queue.name, owner: None, discards_messages: true };
+    Ok(client.caller.call(delete).await?)
 }
 
 /// Skips all messages, including those in flight.

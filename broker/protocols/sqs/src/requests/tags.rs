@@ -8,6 +8,7 @@ use serde::Serialize;
 use super::{QueueRequest, queues};
 use crate::Error;
 use crate::api::Client;
+use crate::settings::tag_patch;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -23,12 +24,13 @@ pub(crate) fn list(client: &Client, request: QueueRequest) -> Result<Tags, Error
 
 pub(crate) async fn add(client: &Client, request: QueueRequest) -> Result<(), Error> {
     let (_, mut queue) = client.queue(&request.queue_url, Right::Admin)?;
-    queue.attributes.set_tags(request.tags)?;
-    queues::deploy(client, queue, false).await
+    queue.attributes.set_tags(request.tags.clone())?;
+    let tags = request.tags.into_iter().map(|(name, value)| (name, Some(value)));
+    queues::change(client, &queue, tag_patch(tags)).await
 }
 
 pub(crate) async fn remove(client: &Client, request: QueueRequest) -> Result<(), Error> {
-    let (_, mut queue) = client.queue(&request.queue_url, Right::Admin)?;
-    queue.attributes.remove_tags(&request.tag_keys);
-    queues::deploy(client, queue, false).await
+    let (_, queue) = client.queue(&request.queue_url, Right::Admin)?;
+    let tags = request.tag_keys.into_iter().map(|name| (name, None));
+    queues::change(client, &queue, tag_patch(tags)).await
 }

@@ -89,6 +89,7 @@ impl Database {
             policy: topic.policy,
             kafka_settings: topic.kafka_settings.clone(),
             labels: topic.labels.clone(),
+            exchange: topic.exchange.clone(),
             partitions: partitions.collect(),
             placement: topic.layout.placement,
             shard: self.directory.cluster.as_ref().map(|_| topic.layout.shard_of(0)),

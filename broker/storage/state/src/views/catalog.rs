@@ -9,8 +9,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use logmill_model::{
-    CATALOG_LOSS, CATALOG_REPAIR_EFFECT, DeploymentId, DeploymentName, DeploymentSpec, LaneId,
-    ModuleDigest, PartitionId, Record, RecordRef, ShardId, TopicId, TopicName,
+    CATALOG_LOSS, CATALOG_REPAIR_EFFECT, DeploymentId, DeploymentName, DeploymentSpec, ExchangeRef,
+    LaneId, ModuleDigest, PartitionId, Record, RecordRef, ShardId, TopicId, TopicName,
 };
 
 use super::view::{AppendPoint, LogChange, View, ViewCopy};
@@ -292,6 +292,11 @@ impl Catalog {
         self.deployments
             .keys()
             .filter_map(|name| Some((name, &self.active_version(name)?.settings)))
+    }
+
+    /// The topic that is now the exchange of this name, if there is one.
+    pub fn exchange(&self, exchange: &ExchangeRef) -> Option<TopicName> {
+        exchange.resolve(|topic| Some(self.topic(topic)?.lifetime))
     }
 
     /// The stream module whose timers topic this is.

@@ -87,7 +87,7 @@ impl Quarantine {
     }
 
     /// The error for a topic that is not in the catalog.
-    pub(crate) fn no_topic(&self, name: &TopicName) -> Error {
+    pub fn no_topic(&self, name: &TopicName) -> Error {
         self.existence_unknown("topic", name).unwrap_or_else(|| Error::UnknownTopic(name.clone()))
     }
 

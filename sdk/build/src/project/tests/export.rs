@@ -31,7 +31,7 @@ fn resolve(
 ) -> (DeploymentSpec, ModuleLimits) {
     let mut spec = patch.assumed_defaults(name, world);
     let mut limits = ModuleLimits::default();
-    patch.apply(&mut spec, &mut limits).unwrap();
+    patch.apply(name, &mut spec, &mut limits).unwrap();
     (spec, limits)
 }
 

@@ -1,8 +1,6 @@
 //! The meaning of declarations, overrides and variables.
 
-use logmill_model::{
-    BuiltIn, Header, OnExpired, OnFull, Right, TopicPolicy, Unrouted, WebhookScheme,
-};
+use logmill_model::{Header, OnExpired, OnFull, Right, TopicPolicy, Unrouted, WebhookScheme};
 
 use super::{DEFAULT_ENVIRONMENT, EVERYTHING, Location, Source, declare, declared, parse};
 use crate::values::{SecretSource, WebhookHeaderValue};
@@ -39,7 +37,7 @@ fn a_topic_has_a_whole_policy() {
 #[test]
 fn resources_become_the_types_of_the_model() {
     let all = declared(EVERYTHING);
-    assert_eq!(all.queues[0].patch().built_in, Some(BuiltIn::Queue { lease_ms: 60_000 }));
+    assert_eq!(all.queues[0].patch().lease_ms, Some(60_000));
     assert_eq!(all.bindings[0].headers.len(), 2);
     assert_eq!(
         all.bindings[1].patch().unrouted,

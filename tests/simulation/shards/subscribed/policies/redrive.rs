@@ -2,8 +2,8 @@
 
 use logmill_engine::{Binding, BindingEnds, Principal};
 use logmill_model::{
-    DeploymentName, DeploymentPatch, DeploymentSpec, RecordBatch, RecordConditions, ShardId,
-    SnsSubscriber, TopicPolicy, WebhookSettings,
+    DeploymentName, DeploymentPatch, RecordBatch, ShardId, SnsSubscriber, SnsSubscription,
+    SnsWebhook, TopicPolicy, WebhookSettings,
 };
 use logmill_wire::DeployRequest;
 
@@ -42,7 +42,7 @@ fn subscriber(sns_topic: &str) -> SnsSubscriber {
 
 fn webhook(sns_topic: &str) -> DeploymentName {
     let subscriber = subscriber(sns_topic);
-    subscriber.webhook(&subscriber.webhook_topic())
+    subscriber.webhook()
 }
 
 /// The numbers of a webhook's messages that are done, dropped and dead-lettered.
@@ -104,28 +104,26 @@ async fn subscribe(driver: &Driver) -> Checked {
         let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
         Box::pin(topics.create(&source(sns_topic), 1, policy)).await?;
         Box::pin(topics.create(&destination, 1, TopicPolicy::default())).await?;
-        let config = vec![
-            (DeploymentSpec::WEBHOOK_SNS_SUBSCRIBER.to_owned(), subscriber.to_string()),
-            (DeploymentSpec::WEBHOOK_SNS_URL.to_owned(), "http://localhost/sns".to_owned()),
-        ];
+        let sns = Some(
+            SnsWebhook {
+                subscriber: subscriber.clone(),
+                api_url: "http://localhost/sns".to_owned(),
+            }
+            .into(),
+        );
         let patch = DeploymentPatch {
             on: Some(vec![destination.clone()]),
-            config: Some(config),
             dlq: Some(topic(QUEUE)),
             ..DeploymentPatch::default()
         };
-        let binding = Binding {
-            name: SnsSubscriber::binding_name(sns_topic, &subscriber.id),
-            source: source(sns_topic),
+        let binding = Binding::for_subscription(
+            SnsSubscription::new(subscriber.clone(), String::new(), Vec::new()),
             destination,
-            conditions: RecordConditions::default(),
-            takes_unrouted: false,
-            config: vec![(DeploymentSpec::BINDING_MARK.to_owned(), subscriber.to_string())],
-        };
+        );
         let ends = BindingEnds::default();
         Box::pin(deployments.bind(&Principal::Operator, binding, ends, false, None)).await?;
         let url = format!("https://{}/", host(sns_topic));
-        let target = WebhookSettings { url, ..WebhookSettings::default() };
+        let target = WebhookSettings { url, sns, ..WebhookSettings::default() };
         let request = DeployRequest::webhook(webhook(sns_topic), target, patch);
         let request = DeployRequest { confirmed: true, ..request };
         Box::pin(deployments.deploy(&Principal::Operator, request)).await?;

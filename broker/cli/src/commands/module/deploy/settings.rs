@@ -146,7 +146,7 @@ impl Flags {
         }
         let patch = self.patch()?;
         let mut defaults = patch.assumed_defaults(name, world);
-        patch.apply(&mut defaults, &mut ModuleLimits::default()).map_err(usage)
+        patch.apply(name, &mut defaults, &mut ModuleLimits::default()).map_err(usage)
     }
 
     /// Builds the request. Flags override the project file.
@@ -176,7 +176,6 @@ impl Flags {
             backoff: flags.backoff,
             order: flags.order,
             max_parked: flags.max_parked,
-            on_failure: None,
             dlq: flags.dlq,
             idempotency: flags.idempotency,
             idempotency_window_ms: flags.idempotency_window,
@@ -194,8 +193,7 @@ impl Flags {
             memory_bytes: flags.memory,
             deadline_ms: flags.deadline,
             max_state_bytes: flags.max_state,
-            selection: None,
-            built_in: None,
+            ..DeploymentPatch::default()
         })
     }
 }

@@ -13,13 +13,13 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Polled, Queues, check};
-use crate::deployments::lifetimes::require_holder;
+use crate::deployments::lifetimes::require_connection;
 use crate::limits::QUEUE_FREE_CREDIT_MAX;
 use crate::queues::credit::PartitionEnds;
 use crate::queues::sessions::{SessionRole, Sessions};
 use crate::queues::{RetryPosition, SettleOutcome};
 use crate::rules::wait::FormatReason;
-use crate::{Error, Principal, QueueHolder};
+use crate::{Error, OwnerConnection, Principal};
 
 /// Limits the records that a session has received and not settled. The default allows none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -86,8 +86,8 @@ impl Unsettled {
 
 impl Queues {
     /// Opens a session under the name `worker`, of 1 to 128 bytes. While an exclusive one is open,
-    /// the queue rejects other consumers and leases nothing to polls. A queue that has a holder
-    /// requires that `holder`.
+    /// the queue rejects other consumers and leases nothing to polls. A queue that has a connection
+    /// requires that `connection`.
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`], [`Error::NotAQueue`]; [`Error::QueueRejected`] if the queue is
@@ -97,12 +97,12 @@ impl Queues {
         name: &DeploymentName,
         worker: String,
         role: SessionRole,
-        holder: Option<&QueueHolder>,
+        connection: Option<&OwnerConnection>,
     ) -> Result<Session, Error> {
         check(&QueuePoll { worker: Some(worker.clone()), ..QueuePoll::new(name.clone()) })?;
         self.require_one_shard(name)?;
         let sessions = self.queue(name).await?.sessions.clone();
-        require_holder(&self.db.views.catalog(), name, holder.map(QueueHolder::id))?;
+        require_connection(&self.db.views.catalog(), name, connection.map(OwnerConnection::id))?;
         let id = u64::from_be_bytes(random_bytes()?);
         sessions.open(name, id, role, self.partition_ends(name))?;
         let session = Session {
@@ -125,8 +125,8 @@ impl Queues {
     ///
     /// # Errors
     /// [`Error::Io`] if no random ID is available.
-    pub fn new_holder(&self) -> Result<QueueHolder, Error> {
-        self.supervisor.holders.add()
+    pub fn new_owner_connection(&self) -> Result<OwnerConnection, Error> {
+        self.supervisor.connections.add()
     }
 
     /// Notes that an auto-delete queue has had a session. Unless the queue is durable, this is stored, so that
@@ -141,7 +141,7 @@ impl Queues {
             if !record.had_session
                 && active.is_some_and(|version| {
                     version.settings.queue_lifetime().auto_delete
-                        && !version.settings.is_declared_durable()
+                        && !version.settings.queue_lifetime().survives_restart
                 })
             {
                 let record = DeploymentRecord { had_session: true, ..(**record).clone() };
@@ -320,7 +320,7 @@ impl Session {
     pub fn make_passive(&self) {
         self.sessions.touch(self.queues.db.clock.now());
         self.sessions.make_passive(self.id);
-        self.queues.supervisor.holders.released.notify_one();
+        self.queues.supervisor.connections.released.notify_one();
     }
 
     /// Waits until its queue is deleted. A later queue of the same name is another queue.
@@ -345,6 +345,6 @@ impl Drop for Session {
     fn drop(&mut self) {
         self.sessions.touch(self.queues.db.clock.now());
         self.sessions.close(self.id);
-        self.queues.supervisor.holders.released.notify_one();
+        self.queues.supervisor.connections.released.notify_one();
     }
 }

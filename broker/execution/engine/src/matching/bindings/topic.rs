@@ -62,10 +62,9 @@ impl TopicBindings {
         self.with_unrouted_policy.iter()
     }
 
-    /// Those that have an alternate, each with its topic.
-    pub(crate) fn alternates(&self) -> impl Iterator<Item = (&DeploymentName, &TopicName)> {
-        self.with_unrouted_policy()
-            .filter_map(|(name, binding)| Some((name, binding.unrouted.alternate()?)))
+    /// Their alternate topics.
+    pub(crate) fn alternates(&self) -> impl Iterator<Item = &TopicName> {
+        self.with_unrouted_policy().filter_map(|(_, binding)| binding.unrouted.alternate())
     }
 
     /// An upper bound for the copies that they make of a record that matches.

@@ -44,7 +44,7 @@ impl RoutingTable {
     /// The topics that now get the unrouted records of a topic.
     fn alternates(&self, topic: &TopicName) -> BTreeSet<&TopicName> {
         let all = self.bindings(topic).into_iter().flat_map(|bindings| bindings.alternates());
-        all.filter_map(|(name, to)| self.alternate(name, to)?.ok()).collect()
+        all.chain(self.alternate_exchange(topic).and_then(|(_, to)| to.ok())).collect()
     }
 
     /// The topics whose bindings the records of a topic may pass, nearest first.
@@ -114,7 +114,7 @@ impl RoutingTable {
         let has_one_queue = catalog.queues_on(topic).exactly_one().is_ok();
         let queue = topic.as_str().parse::<DeploymentName>().ok();
         let mut is_tied = false;
-        let mut lasting = BTreeSet::new();
+        let mut lasting = BTreeSet::from_iter(catalog.alternating_to(topic));
         let writers = catalog.users(topic, Role::Output);
         for (name, settings) in writers.filter(|(_, writer)| writer.world() == World::Binding) {
             let ends = (settings.needs_queue() && has_one_queue)

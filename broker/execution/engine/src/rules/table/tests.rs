@@ -1,6 +1,7 @@
 use logmill_model::{
-    DeadLetterRoute, DeploymentId, DeploymentSpec, OutputGrant, Record, RecordBatch,
-    RecordConditions, TopicId, Unrouted, World,
+    DeadLetterRoute, DeploymentId, DeploymentSpec, Exchange, ExchangeKind, ExchangeRef, OnFailure,
+    OutputGrant, QueueSpec, Record, RecordBatch, RecordConditions, SnsSubscriber, SnsSubscription,
+    TopicId, Unrouted, World,
 };
 use logmill_state::internal::{CatalogRecord, DeploymentRecord, TopicRecord};
 use logmill_state::views::view::DurableView;
@@ -27,12 +28,27 @@ fn create_topic(number: u8, route_only: bool) -> CatalogRecord {
     CatalogRecord::Topic(topic(number), Some(record))
 }
 
+fn create_exchange(number: u8, alternate: ExchangeRef) -> CatalogRecord {
+    let mut record = create_topic(number, true);
+    if let CatalogRecord::Topic(_, Some(topic)) = &mut record {
+        topic.exchange =
+            Some(Exchange { alternate: Some(alternate), ..Exchange::new(ExchangeKind::Topic) });
+    }
+    record
+}
+
+fn queue_of(settings: &mut DeploymentSpec) -> &mut QueueSpec {
+    let DeploymentKind::Queue(queue) = &mut settings.kind else { panic!("no queue") };
+    queue
+}
+
 fn binding(on: u8, pattern: &str, to: &[u8], unrouted: Unrouted) -> DeploymentSpec {
     let mut settings = DeploymentSpec::new(&name(0), World::Binding);
     settings.on.push(topic(on));
     settings.out.extend(to.iter().map(|to| OutputGrant { alias: None, topic: topic(*to) }));
     let conditions = RecordConditions { pattern: Some(pattern.to_owned()), ..Default::default() };
-    settings.kind = DeploymentKind::Binding { conditions, unrouted };
+    settings.kind =
+        DeploymentKind::Binding { conditions, unrouted, queue: None, subscription: None };
     settings
 }
 
@@ -76,7 +92,6 @@ fn change() -> impl Strategy<Value = Vec<CatalogRecord>> {
     (0..12_u8, 0..8_u8, 0..TOPICS, pattern, vec(0..TOPICS, 1..3)).prop_map(
         |(kind, number, on, pattern, to)| {
             let mut settings = binding(on, pattern, &to, Unrouted::Keep);
-            let entry = |key: &str, value: &str| (key.to_owned(), value.to_owned());
             match kind {
                 0 => return vec![CatalogRecord::Deployment(name(number), None)],
                 1 => return vec![pause(number)],
@@ -85,15 +100,23 @@ fn change() -> impl Strategy<Value = Vec<CatalogRecord>> {
                 4 => {
                     settings = DeploymentSpec::new(&name(number), World::Queue);
                     settings.on.push(topic(on));
-                    settings.config.push(entry("sqs.MaximumMessageSize", &to[0].to_string()));
+                    queue_of(&mut settings).max_message_bytes = Some(to[0].into());
                 }
                 5 => settings = binding(on, pattern, &to, Unrouted::Refuse),
                 6 => {
                     settings =
                         binding(on, pattern, &to, Unrouted::Alternate(topic(number % TOPICS)))
                 }
-                7 => settings.config.push(entry(DeploymentSpec::BINDING_MARK, "mark")),
-                8 => settings.config.push(entry(DeploymentSpec::BINDING_WITHOUT_QUEUE, "")),
+                7 | 8 => {
+                    let subscriber =
+                        SnsSubscriber::parse("sns sqs raw arn:aws:sns:r:1:t:1").unwrap();
+                    let queues = Vec::from_iter((kind == 8).then(|| name(0)));
+                    if let DeploymentKind::Binding { subscription, .. } = &mut settings.kind {
+                        *subscription =
+                            Some(SnsSubscription::new(subscriber, String::new(), queues).into());
+                    }
+                }
+                9 => return vec![create_exchange(on, ExchangeRef::new("", topic(to[0]).as_str()))],
                 _ => {}
             }
             deploy(number, settings)
@@ -164,7 +187,8 @@ fn a_fan_out_counts_only_the_bindings_that_one_key_can_match() {
     assert_eq!(*table.limiting_topics(&topic(0)), [topic(0)]);
 
     let mut by_key = DeploymentSpec::new(&name(0), World::Queue);
-    by_key.config = DeadLetterRoute::for_exchange("", "q", "", None).to_config();
+    let route = DeadLetterRoute::for_exchange("", "q", "", None).into();
+    queue_of(&mut by_key).delivery.on_failure = OnFailure::Route { route };
     assert_eq!(table.fan_out_of(&by_key).bytes(1, 10), 30);
 }
 
@@ -178,4 +202,25 @@ fn a_record_passes_each_topic_within_the_depth_limit_once() {
     let length = 2 * ROUTE_DEPTH_MAX;
     let chain = table_of(length + 1, (0..length).map(|on| edge(on, &[on + 1])));
     assert_eq!(*chain.passed(&topic(0)), Vec::from_iter((0..=ROUTE_DEPTH_MAX).map(topic)));
+}
+
+#[test]
+fn an_alternate_exchange_must_exist_be_authorized_and_have_no_router() {
+    let find =
+        |table: &RoutingTable| table.alternate_exchange(&topic(0)).map(|(_, to)| to.cloned());
+    let alternate = ExchangeRef::new("", "t1");
+    let table = changed(&RoutingTable::default(), [create_exchange(0, alternate.clone())]);
+    assert!(find(&table).is_none() && !table.has_routes(&topic(0)));
+    let table = changed(&table, [create_topic(1, false)]);
+    assert_eq!(find(&table), Some(Ok(topic(1))));
+    assert!(table.has_routes(&topic(0)));
+
+    let restricted = ExchangeRef { only: Some(alternate.declared_topic()), ..alternate };
+    assert_eq!(
+        find(&changed(&table, [create_exchange(0, restricted)])),
+        Some(Err(NoExchange::Denied))
+    );
+    let mut router = DeploymentSpec::new(&name(0), World::Router);
+    router.on.push(topic(1));
+    assert_eq!(find(&changed(&table, deploy(0, router))), Some(Err(NoExchange::Routed)));
 }

@@ -7,11 +7,12 @@ use std::sync::Arc;
 
 use itertools::Itertools;
 use logmill_model::{
-    DeploymentId, DeploymentName, DeploymentSpec, OnFull, PrivateName, SnsSubscriber, TopicName,
-    World,
+    DeploymentId, DeploymentName, DeploymentSpec, ExchangeRef, OnFull, PrivateName,
+    SubscriptionState, TopicName, World,
 };
 
 use super::Catalog;
+use crate::internal::ResourceName;
 use crate::internal::{CatalogRecord, DeploymentRecord, TopicRecord, VersionRecord};
 use crate::limits::CATALOG_CHANGES_KEPT;
 use crate::shared_map::{NestedMap, SharedMap};
@@ -87,14 +88,16 @@ fn is_private(name: &str) -> bool {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Index {
     users: NestedMap<(Role, TopicName), DeploymentName, Arc<VersionRecord>>,
+    /// The exchanges, by each candidate for their alternate.
+    alternates: NestedMap<TopicName, TopicName, ()>,
     deployment_names: SharedMap<DeploymentId, DeploymentName>,
     deployments: NestedMap<DeploymentSet, DeploymentName, Arc<DeploymentRecord>>,
     topics: NestedMap<TopicSet, TopicName, Arc<TopicRecord>>,
 }
 
-/// The deployments that the most recent records have changed, numbered from 0.
+/// The resources that the most recent records have changed, numbered from 0.
 #[derive(Debug, Clone, Default)]
-pub(super) struct RecentChanges(SharedMap<u64, DeploymentName>);
+pub(super) struct RecentChanges(SharedMap<u64, ResourceName>);
 
 impl RecentChanges {
     fn end(&self) -> u64 {
@@ -102,11 +105,14 @@ impl RecentChanges {
     }
 
     pub(super) fn push(&mut self, record: &CatalogRecord) {
-        let (CatalogRecord::Deployment(name, _) | CatalogRecord::Version(name, ..)) = record else {
-            return;
+        let name = match record {
+            CatalogRecord::Topic(name, _) => ResourceName::Topic(name.clone()),
+            CatalogRecord::Deployment(name, _) | CatalogRecord::Version(name, ..) => {
+                ResourceName::Deployment(name.clone())
+            }
         };
         let number = self.end();
-        self.0.insert(number, name.clone());
+        self.0.insert(number, name);
         if let Some(oldest) = number.checked_sub(CATALOG_CHANGES_KEPT) {
             self.0.remove(&oldest);
         }
@@ -126,6 +132,9 @@ impl Catalog {
 
     fn index_topic(&mut self, name: &TopicName, is_added: bool) {
         let Some(topic) = self.topics.get(name) else { return };
+        for candidate in topic.alternate().into_iter().flat_map(ExchangeRef::candidates) {
+            self.index.alternates.set_in(&candidate, name, is_added.then_some(()));
+        }
         let policy = &topic.policy;
         let is_limited = policy.removed_after_ms().is_some()
             || (policy.retention_bytes.is_some() && policy.on_full == OnFull::DropOldest);
@@ -148,7 +157,9 @@ impl Catalog {
                 self.index.users.set_in(&reference, name, is_added.then(|| Arc::clone(&version)));
             }
             if settings.queue_lifetime().is_limited()
-                || SnsSubscriber::expiry_ts(&settings.config).is_some()
+                || settings
+                    .subscription()
+                    .is_some_and(|found| found.endpoint.state != SubscriptionState::Confirmed)
             {
                 sets.push(DeploymentSet::Expiring);
             }
@@ -202,6 +213,23 @@ impl Catalog {
         self.users_in(topic, &Role::TARGETS)
     }
 
+    /// The exchanges whose alternate has a topic among its [candidates](ExchangeRef::candidates).
+    pub fn alternating_to<'a>(
+        &'a self,
+        topic: &TopicName,
+    ) -> impl Iterator<Item = &'a TopicName> + use<'a> {
+        self.index.alternates.iter_in(topic).map(|(name, ())| name)
+    }
+
+    /// The candidates for the alternate exchange of a topic.
+    pub fn alternates_of(&self, topic: &TopicName) -> impl Iterator<Item = TopicName> + use<> {
+        self.topic(topic)
+            .and_then(|topic| topic.alternate())
+            .map(ExchangeRef::candidates)
+            .into_iter()
+            .flatten()
+    }
+
     /// The queues that read a topic, by name.
     pub fn queues_on<'a>(&'a self, topic: &TopicName) -> impl Iterator<Item = User<'a>> + use<'a> {
         self.users(topic, Role::Reader).filter(|(_, settings)| settings.world() == World::Queue)
@@ -229,20 +257,28 @@ impl Catalog {
         self.index.topics.iter_in(&set)
     }
 
-    /// The deployments that may have been created, changed or deleted since an `older` clone of this catalog was
-    /// made. If that is too long ago, these are all deployments of both.
-    pub fn changed_deployments<'a>(&'a self, older: &'a Self) -> BTreeSet<&'a DeploymentName> {
+    /// The resources that may have been created, changed or deleted since an `older` clone of this catalog was made.
+    /// If that is too long ago, these are all resources of both.
+    pub fn changed_since(&self, older: &Self) -> BTreeSet<ResourceName> {
         let since = older.recent.end();
         if self.recent.end() > since + CATALOG_CHANGES_KEPT {
-            return self.deployments.keys().chain(older.deployments.keys()).collect();
+            let topics = self.topics.keys().chain(older.topics.keys()).cloned();
+            let deployments = self.deployments.keys().chain(older.deployments.keys()).cloned();
+            return topics
+                .map(ResourceName::Topic)
+                .chain(deployments.map(ResourceName::Deployment))
+                .collect();
         }
-        self.recent.0.range(since..).map(|(_, name)| name).collect()
+        self.recent.0.range(since..).map(|(_, name)| name.clone()).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::{DeadLetterRoute, OutputGrant, RouteTarget, Timestamp, TopicId};
+    use logmill_model::{
+        DeadLetterRoute, DeploymentKind, Exchange, ExchangeKind, OnFailure, OutputGrant,
+        RouteTarget, Timestamp, TopicId,
+    };
     use proptest::collection::vec;
     use proptest::prelude::*;
 
@@ -263,8 +299,10 @@ mod tests {
                 let mut settings = DeploymentSpec::new(&name, world);
                 settings.on.push(topic(topics[0]));
                 settings.out.push(OutputGrant { alias: None, topic: topic(topics[1]) });
-                settings.config =
-                    DeadLetterRoute::new(RouteTarget::Topic(topic(topics[2]))).to_config();
+                if let DeploymentKind::Queue(queue) = &mut settings.kind {
+                    let route = DeadLetterRoute::new(RouteTarget::Topic(topic(topics[2]))).into();
+                    queue.delivery.on_failure = OnFailure::Route { route };
+                }
                 let version = VersionRecord {
                     digest: None,
                     settings,
@@ -279,6 +317,9 @@ mod tests {
                 let mut stored =
                     TopicRecord::new(TopicId(TopicId::FIRST_USER + id), 1, Timestamp(0));
                 stored.policy.retention_time_ms = (number == 1).then_some(1000);
+                let alternate = Some(ExchangeRef::new("", topic(topics[0]).as_str()));
+                stored.exchange =
+                    Some(Exchange { alternate, ..Exchange::new(ExchangeKind::Topic) });
                 match kind {
                     0..3 => CatalogRecord::Deployment(name, (kind > 0).then_some(deployment)),
                     3..7 => CatalogRecord::Version(name, number, (kind > 3).then_some(version)),
@@ -316,13 +357,13 @@ mod tests {
     itertools::assert_equal(catalog.targeting(&name), scanned);
                     }
                 }
-                let changed = newer.changed_deployments(&older);
+                let changed = newer.changed_since(&older);
                 for (name, _) in older.deployments().chain(newer.deployments()) {
                     let is_same = older.deployment(name) == newer.deployment(name)
                         && older.active_version(name) == newer.active_version(name);
-                    assert!(is_same || changed.contains(name), "{name}");
+                    assert!(is_same || changed.contains(&ResourceName::Deployment(name.clone())), "{name}");
                 }
-                assert!(newer.changed_deployments(&newer).is_empty());
+                assert!(newer.changed_since(&newer).is_empty());
             }
         }
 }

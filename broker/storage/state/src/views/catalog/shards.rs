@@ -24,6 +24,7 @@ impl Catalog {
                 continue;
             };
             shards.extend(topic.shards());
+            pending.extend(self.alternating_to(&name).cloned());
             for (writer, settings) in self.targeting(&name) {
                 match settings.world() {
                     World::Binding => pending.extend_from_slice(&settings.on),
@@ -55,11 +56,16 @@ impl Catalog {
             let is_used = own.has(&name) || self.shards_of(&name).contains(&shard);
             match &name {
                 ResourceName::Topic(topic) => {
-                    let is_target =
-                        || self.targeting(topic).any(|(user, _)| self.acts_in(shard, user, has));
+                    let is_target = || {
+                        self.targeting(topic).any(|(user, _)| self.acts_in(shard, user, has))
+                            || self.alternating_to(topic).any(has)
+                    };
                     if needed.contains(&name) || !(is_used || (self.has(&name) && is_target())) {
                         continue;
                     }
+                    pending.extend(
+                        self.alternates_of(topic).filter(|to| !has(to)).map(ResourceName::Topic),
+                    );
                     let users = self.readers_of(topic).chain(self.targeting(topic));
                     pending.extend(users.map(|(user, _)| ResourceName::Deployment(user.clone())));
                 }

@@ -10,20 +10,20 @@ use tokio::sync::Notify;
 
 use crate::Error;
 
-/// The holders of a shard.
+/// The connections of a shard.
 #[derive(Default)]
-pub(crate) struct Holders {
+pub(crate) struct OwnerConnections {
     live: Mutex<BTreeSet<u64>>,
     /// Notified when the lifetime of a queue may have ended.
     pub(crate) released: Notify,
     is_suspended: AtomicBool,
 }
 
-impl Holders {
-    pub(crate) fn add(self: &Arc<Self>) -> Result<QueueHolder, Error> {
+impl OwnerConnections {
+    pub(crate) fn add(self: &Arc<Self>) -> Result<OwnerConnection, Error> {
         let id = u64::from_be_bytes(random_bytes()?);
         self.live.lock().insert(id);
-        Ok(QueueHolder { id, holders: Arc::clone(self) })
+        Ok(OwnerConnection { id, connections: Arc::clone(self) })
     }
 
     pub(crate) fn is_live(&self, id: u64) -> bool {
@@ -41,22 +41,22 @@ impl Holders {
 }
 
 /// Keeps alive the queues that were created with its [ID](Self::id), and is required to consume them.
-pub struct QueueHolder {
+pub struct OwnerConnection {
     id: u64,
-    holders: Arc<Holders>,
+    connections: Arc<OwnerConnections>,
 }
 
-impl QueueHolder {
-    /// The value for [`QUEUE_HOLDER`](logmill_model::DeploymentSpec::QUEUE_HOLDER).
+impl OwnerConnection {
+    /// The value for [`owner_connection`](logmill_model::QueueLifetime::owner_connection).
     #[must_use]
     pub fn id(&self) -> u64 {
         self.id
     }
 }
 
-impl Drop for QueueHolder {
+impl Drop for OwnerConnection {
     fn drop(&mut self) {
-        self.holders.live.lock().remove(&self.id);
-        self.holders.released.notify_one();
+        self.connections.live.lock().remove(&self.id);
+        self.connections.released.notify_one();
     }
 }

@@ -1,0 +1,114 @@
+//! The rules for the topics that are AMQP exchanges.
+
+use logmill_model::internal::{CatalogRecord, TopicRecord};
+use logmill_model::{
+    DeploymentName, Exchange, ExchangeRef, ForeignName, PolicyChange, Right, TopicName,
+    TopicPolicy, World,
+};
+use logmill_state::database::CatalogChange;
+use logmill_state::views::catalog::{Catalog, CatalogCopy};
+
+use super::Topics;
+use crate::settings::check_exchange_ref;
+use crate::{Error, Principal};
+
+/// Checks and authorizes a new or changed topic as an exchange. Pure.
+pub(super) fn check(
+    catalog: &Catalog,
+    principal: &Principal,
+    name: &TopicName,
+    policy: &TopicPolicy,
+    exchange: Option<&Exchange>,
+) -> Result<(), Error> {
+    let current = catalog.topic(name);
+    if current.is_none() {
+        check_name(catalog, principal, name)?;
+    }
+    let before = current.and_then(|topic| topic.exchange.as_ref());
+    let Some(exchange) = exchange.filter(|_| exchange != before) else { return Ok(()) };
+    let invalid = |why: &str| Error::InvalidParameter(format!("invalid exchange {name}: {why}"));
+    if ForeignName::is_predeclared(name) {
+        return Err(invalid("its settings are predefined"));
+    }
+    // Its alternate runs as a binding of this name.
+    name.as_str().parse::<DeploymentName>()?;
+    if exchange.auto_delete && !policy.route_only {
+        return Err(invalid("auto-delete requires route-only"));
+    }
+    let Some(alternate) = &exchange.alternate else { return Ok(()) };
+    check_exchange_ref(alternate).map_err(|why| invalid(&why))?;
+    principal.authorize_alternate(alternate.topics())
+}
+
+/// Checks that a new exchange diverts no messages from the topic that has its plain name.
+///
+/// A topic with a queue of its name gets only dead letters and unroutable messages, and `deploy` on it allows diverting those.
+fn check_name(catalog: &Catalog, principal: &Principal, new: &TopicName) -> Result<(), Error> {
+    let exchange = ForeignName::plain_exchange_name(new).map(|name| ExchangeRef::new("", &name));
+    let Some(native) = exchange.and_then(|exchange| catalog.exchange(&exchange)) else {
+        return Ok(());
+    };
+    let queue = catalog.deployment(&native.as_str().parse()?);
+    if queue.is_none_or(|queue| queue.world != World::Queue) {
+        return Err(Error::InvalidParameter(format!(
+            "cannot create {new}, because topic {native} already acts as this exchange; use another name"
+        )));
+    }
+    let is_named = || {
+        let routes =
+            catalog.targeting(&native).filter_map(|(_, user)| user.dead_letter_route()?.exchange());
+        let alternates =
+            catalog.alternating_to(&native).filter_map(|source| catalog.topic(source)?.alternate());
+        routes.chain(alternates).any(|exchange| exchange.topics().any(|topic| topic == native))
+    };
+    if !principal.allows(Right::Deploy, &native) && is_named() {
+        return Err(principal.denial(Right::Deploy, "the topic that now acts as this exchange"));
+    }
+    Ok(())
+}
+
+impl Topics {
+    /// Checks and authorizes giving a topic, which need not exist, these settings as an exchange.
+    ///
+    /// # Errors
+    /// [`Error::InvalidParameter`], [`Error::Forbidden`].
+    pub fn check_exchange(
+        &self,
+        principal: &Principal,
+        name: &TopicName,
+        change: &PolicyChange,
+        exchange: Option<&Exchange>,
+    ) -> Result<(), Error> {
+        let catalog = self.db.views.catalog();
+        let mut policy = catalog.topic(name).map(|topic| topic.policy).unwrap_or_default();
+        policy.route_only = change.route_only.unwrap_or(policy.route_only);
+        check(&catalog, principal, name, &policy, exchange)
+    }
+
+    /// Lifts the [restriction](ExchangeRef::only) of a topic's alternate exchange.
+    ///
+    /// # Errors
+    /// [`Error::UnknownTopic`], [`Error::Forbidden`].
+    pub async fn widen_alternate(
+        &self,
+        principal: &Principal,
+        name: &TopicName,
+    ) -> Result<(), Error> {
+        let plan = |catalog: &CatalogCopy| {
+            let mut topic = TopicRecord::clone(
+                catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?,
+            );
+            let mut change = CatalogChange::default();
+            if let Some(alternate) =
+                topic.exchange.as_mut().and_then(|exchange| exchange.alternate.as_mut())
+                && alternate.only.take().is_some()
+            {
+                principal.authorize_widening(alternate)?;
+                change.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
+                self.supervisor.place(catalog, &mut change, None)?;
+            }
+            Ok((change, ()))
+        };
+        self.db.change_catalog(plan).await
+    }
+}
