@@ -5,6 +5,9 @@
 
 #![expect(clippy::unwrap_used, reason = "the harness fails a test by panicking")]
 
+#[expect(dead_code, reason = "other tests use the other helpers")]
+#[path = "../broker/execution/engine/tests/harness/changes.rs"]
+mod changes;
 mod simulation {
     pub(crate) mod broker;
     pub(crate) mod driver;

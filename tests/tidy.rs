@@ -48,6 +48,11 @@ fn the_methods_of_the_engine_are_in_one_file() {
 }
 
 #[test]
+fn only_the_reconciler_writes_the_catalog() {
+    none(Repository::read().each_rust_file(layers::catalog_writes));
+}
+
+#[test]
 fn the_binary_and_the_tests_resolve_the_same_features() {
     none(manifests::feature_differences());
 }

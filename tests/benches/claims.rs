@@ -24,7 +24,7 @@ use logmill_model::{
     TopicName, TopicPolicy, World,
 };
 use logmill_tests::guest;
-use logmill_wire::DeployRequest;
+use logmill_wire::{DeployRequest, Mode, ops};
 
 const BATCH: u64 = 512;
 const IN_FLIGHT: usize = 64;
@@ -66,7 +66,11 @@ impl Fixture {
             },
             ..DeployRequest::new(DeploymentName::clone(&name), digest)
         };
-        engine.deployments().deploy(&Principal::Operator, request).await.unwrap();
+        engine
+            .executor()
+            .apply_one(&Principal::Operator, ops::ModuleDeploy(request.into()), Mode::default())
+            .await
+            .unwrap();
         Self { engine: engine.clone(), name, topic, produced: 0 }
     }
 
@@ -108,19 +112,35 @@ impl Fixture {
 
     /// Processes all pending records and returns the elapsed time.
     async fn handle(&self) -> Duration {
-        self.engine.deployments().resume(&self.name, None).await.unwrap();
+        self.engine
+            .executor()
+            .apply_one(
+                &Principal::Operator,
+                ops::ModuleResume { name: self.name.clone(), skip_lost: false, owner: None },
+                Mode::default(),
+            )
+            .await
+            .unwrap();
         let started = Instant::now();
         let mut ticks = tokio::time::interval(Duration::from_millis(2));
         let counts = loop {
             ticks.tick().await;
-            let found = self.engine.deployments().describe(&self.name).unwrap();
+            let found = self.engine.reports().describe(&self.name).unwrap();
             if found.lanes[0].lag == 0 {
                 break found.counts;
             }
         };
         let took = started.elapsed();
         assert_eq!((counts.dropped, counts.duplicates), (self.produced, 0));
-        self.engine.deployments().pause(&self.name).await.unwrap();
+        self.engine
+            .executor()
+            .apply_one(
+                &Principal::Operator,
+                ops::ModulePause { name: self.name.clone() },
+                Mode::default(),
+            )
+            .await
+            .unwrap();
         took
     }
 }
@@ -136,7 +156,7 @@ async fn run(component: &Path, dir: &Path) {
     let keys = measure::setting("LOGMILL_BENCH_KEYS", 10_000_000);
     let engine = measure::engine(dir).await;
     let uploaded =
-        engine.deployments().upload_module(std::fs::read(component).unwrap().into()).await.unwrap();
+        engine.components().upload(std::fs::read(component).unwrap().into()).await.unwrap();
     let mut plain = Fixture::new(&engine, "plain", uploaded.digest, None).await;
     let mut claiming =
         Fixture::new(&engine, "claiming", uploaded.digest, Some(Idempotency::Key)).await;

@@ -19,7 +19,7 @@ use logmill_model::{
     BatchBuilder, DeploymentName, DeploymentPatch, Order, Record, StartPosition, TopicPolicy, World,
 };
 use logmill_tests::guest;
-use logmill_wire::DeployRequest;
+use logmill_wire::{DeployRequest, Mode, ops};
 
 const KEYS: u64 = 10_000;
 /// One key in this many fails.
@@ -59,23 +59,27 @@ async fn run(component: &[u8], records: u64, fails: bool) -> (Duration, u64) {
     produce(&engine, records, fails).await;
     let healthy = (0..records).filter(|nth| record(*nth, fails).value.unwrap().ends_with(b"none"));
     let healthy = healthy.count() as u64;
-    let module = engine.deployments().upload_module(component.to_vec().into()).await.unwrap();
+    let module = engine.components().upload(component.to_vec().into()).await.unwrap();
     let name: DeploymentName = "bench".parse().unwrap();
     let started = Instant::now();
     engine
-        .deployments()
-        .deploy(
+        .executor()
+        .apply_one(
             &Principal::Operator,
-            DeployRequest {
-                world: Some(World::Consumer),
-                patch: DeploymentPatch {
-                    on: Some(vec![measure::topic()]),
-                    from: Some(StartPosition::Earliest),
-                    order: Some(Order::Key),
-                    ..DeploymentPatch::default()
-                },
-                ..DeployRequest::new(name.clone(), module.digest)
-            },
+            ops::ModuleDeploy(
+                DeployRequest {
+                    world: Some(World::Consumer),
+                    patch: DeploymentPatch {
+                        on: Some(vec![measure::topic()]),
+                        from: Some(StartPosition::Earliest),
+                        order: Some(Order::Key),
+                        ..DeploymentPatch::default()
+                    },
+                    ..DeployRequest::new(name.clone(), module.digest)
+                }
+                .into(),
+            ),
+            Mode::default(),
         )
         .await
         .unwrap();
@@ -83,7 +87,7 @@ async fn run(component: &[u8], records: u64, fails: bool) -> (Duration, u64) {
     let mut ticks = tokio::time::interval(Duration::from_millis(2));
     loop {
         ticks.tick().await;
-        let described = engine.deployments().describe(&name).unwrap();
+        let described = engine.reports().describe(&name).unwrap();
         parked = parked.max(described.lanes.iter().map(|lane| lane.parked).sum());
         if described.counts.done >= healthy {
             break;

@@ -19,7 +19,7 @@ use logmill_benches::measure;
 use logmill_engine::{Engine, Principal};
 use logmill_model::{DeploymentName, DeploymentPatch, RecordBatch, StartPosition, World};
 use logmill_tests::guest;
-use logmill_wire::DeployRequest;
+use logmill_wire::{DeployRequest, Mode, ops};
 use tokio::task::JoinSet;
 
 /// Batches in flight.
@@ -131,7 +131,7 @@ async fn deployments() {
         let batch = RecordBatch::from_records(&(0..1000).map(record).collect::<Vec<_>>()).unwrap();
         let each = RECORDS / deployments;
         produce(&engine, &batch, 1, each / 1000).await;
-        let module = engine.deployments().upload_module(component.clone().into()).await.unwrap();
+        let module = engine.components().upload(component.clone().into()).await.unwrap();
         let names: Vec<DeploymentName> =
             (0..deployments).map(|nth| format!("consumer-{nth}").parse().unwrap()).collect();
         for name in &names {
@@ -145,15 +145,27 @@ async fn deployments() {
                 },
                 ..DeployRequest::new(name.clone(), module.digest)
             };
-            engine.deployments().deploy(&Principal::Operator, request).await.unwrap();
+            engine
+                .executor()
+                .apply_one(&Principal::Operator, ops::ModuleDeploy(request.into()), Mode::default())
+                .await
+                .unwrap();
         }
         let started = Instant::now();
         for name in &names {
-            engine.deployments().resume(name, None).await.unwrap();
+            engine
+                .executor()
+                .apply_one(
+                    &Principal::Operator,
+                    ops::ModuleResume { name: name.clone(), skip_lost: false, owner: None },
+                    Mode::default(),
+                )
+                .await
+                .unwrap();
         }
         let mut ticks = tokio::time::interval(Duration::from_millis(2));
         for name in &names {
-            while engine.deployments().describe(name).unwrap().counts.done < each {
+            while engine.reports().describe(name).unwrap().counts.done < each {
                 ticks.tick().await;
             }
         }

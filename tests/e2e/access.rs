@@ -173,7 +173,9 @@ impl Row {
             }
             Role::Revoked if !is_public => (revoked, Some("authenticate"), "unauthenticated"),
             Role::Foreign if self.denies_foreign() => {
-                (foreign, self.denied.as_deref(), "forbidden")
+                // The audit log names the denied change of an apply, and the metrics the request.
+                let apply = self.operation.as_deref().filter(|name| *name == "catalog.apply");
+                (foreign, apply.or(self.denied.as_deref()), "forbidden")
             }
             _ => (allowed, self.operation.as_deref(), self.result),
         }

@@ -110,7 +110,7 @@ impl Project {
         CommandResult::run(&mut command_in(self.0.path(), broker, line), b"").await
     }
 
-    /// Applies these resources with `--prune`, and runs `meanwhile` between the plan and the first step.
+    /// Applies these resources with `--prune`, and runs `meanwhile` between the plan and its application.
     /// Cron entries make the plan longer than a pipe holds, so `apply` waits until it is read, as at a prompt.
     async fn apply_around(
         &self,
@@ -210,7 +210,8 @@ async fn labels_are_changed_exported_and_applied() {
     let project = Project::new("").await;
     let created: Value = broker.json("topic create t --label team=billing --label tier=1").await;
     assert_eq!(created["labels"], json!({"team": "billing", "tier": "1"}));
-    let altered: Value = broker.json("topic alter t --label tier=2 --remove-label team").await;
+    let altered: Value =
+        broker.json("topic alter t --label tier=2 --remove-label team --yes").await;
     assert_eq!(altered["labels"], json!({"tier": "2"}));
     assert!(broker.run("topic describe t").await.ok().stdout.contains("tier=2"));
 
@@ -392,18 +393,18 @@ async fn an_invalid_project_is_reported_with_its_place_and_changes_nothing() {
         (queue("from = 999"), "queue q: offset out of range"),
         (token("anonymous", "produce", "aws = true"), "cannot have an AWS access key"),
         (token("brief", "produce", "expires = '0s'"), "would expire immediately"),
-        (queue("filter = 'none'"), "logmill.toml:5:8: queue q: none must be a filter"),
-        (queue(&router), "queue q: no deployment may write to a topic with a router"),
+        (queue("filter = 'none'"), "logmill.toml:5:8: queue q: unknown deployment"),
+        (queue(&router), "router"),
         (module("m", "consumer", "on = ['t'], config = { init = 'fail' }"), "init failed"),
         ("[[topic]]\nname = 'u'\nwebhook_secret = 'github:env:UNSET'".into(), "UNSET is not set"),
-        ("[[cron]]\nname = 'c'\nschedule = '0 3 * * *'\non = 'u'".into(), "u does not exist"),
-        (binding("exchange..x", "t"), "topic exchange..x does not exist; declare it in a"),
-        (binding("t", "topic..n"), "[[topic]] table with `route_only = true`"),
-        (queue("dlq = 'exchange..amq.topic'"), "exchange..amq.topic does not exist; declare it"),
         (
-            queue(&format!("dlq = 'exchange..x'\n{exchange}")),
-            "queue q: topic exchange..x is route-only",
+            "[[cron]]\nname = 'c'\nschedule = '0 3 * * *'\non = 'u'".into(),
+            "no [[topic]] table declares",
         ),
+        (binding("exchange..x", "t"), "topic exchange..x does not exist"),
+        (binding("t", "topic..n"), "[[topic]] table with `route_only = true`"),
+        (queue("dlq = 'exchange..amq.topic'"), "exchange..amq.topic does not exist"),
+        (queue(&format!("dlq = 'exchange..x'\n{exchange}")), "topic exchange..x is route-only"),
     ] {
         project.declare(&format!("[[topic]]\nname = 't'\n{resources}"));
         project.run(&broker, "apply --yes").await.rejected(1, expected);
@@ -447,10 +448,10 @@ async fn prune_deletes_only_what_this_project_and_environment_created() {
     let plan = project.run(&broker, "plan").await.ok();
     assert!(plan.stderr.contains("queue mails is no longer declared"), "{plan}");
     broker.run("queue create theirs --on jobs").await.ok();
-    project.run(&broker, "apply --prune --yes").await.rejected(1, "queue theirs still uses it");
+    project.run(&broker, "apply --prune --yes").await.rejected(1, "in use by deployment theirs");
     broker.run("queue delete theirs --yes").await.ok();
     project.declare("[[queue]]\nname = 'new'\non = ['jobs']");
-    project.run(&broker, "apply --prune --yes").await.rejected(1, "queue new still uses it");
+    project.run(&broker, "apply --prune --yes").await.rejected(1, "in use by deployment new");
     project.declare("");
     broker.run("consume jobs --group readers").await.ok();
     let losses =
@@ -467,7 +468,7 @@ async fn prune_deletes_only_what_this_project_and_environment_created() {
 }
 
 #[tokio::test]
-async fn a_step_waits_for_the_steps_that_make_it_possible() {
+async fn only_the_result_of_a_project_must_be_valid() {
     let broker = Broker::start(PROGRAM).await;
     let writer =
         |topic: &str| module("writer", "consumer", &format!("on = ['a'], out = ['{topic}']"));
@@ -477,28 +478,28 @@ async fn a_step_waits_for_the_steps_that_make_it_possible() {
     project.run(&broker, "apply").await.ok();
     project.declare(&(router("b") + &writer("c")));
     let applied = project.run(&broker, "apply -o json").await.ok();
-    assert_eq!(steps(&applied), ["change module writer", "create module router"]);
+    assert_eq!(steps(&applied), ["create module router", "change module writer"]);
     project.declare(&router("c"));
     project.run(&broker, "apply --yes").await.rejected(1, "add --prune");
     let applied = project.run(&broker, "apply --prune --yes -o json").await.ok();
-    assert_eq!(steps(&applied), ["delete module writer", "change module router"]);
+    assert_eq!(steps(&applied), ["change module router", "delete module writer"]);
 }
 
 #[tokio::test]
-async fn a_filter_is_paused_after_its_users_are_deployed() {
+async fn a_filter_gets_users_in_the_apply_that_pauses_it() {
     let broker = Broker::start(PROGRAM).await;
     let filter = module("f", "filter", "on = ['t'], config = { keep = 'done' }, paused = true");
     let queue = |name: &str| format!("[[queue]]\nname = '{name}'\non = ['t']\nfilter = 'f'\n");
     let project = Project::new(&(queue("a") + &filter)).await;
     let applied = project.run(&broker, "apply -o json").await.ok();
-    assert_eq!(steps(&applied), ["create module f", "create queue a", "change module f"]);
+    assert_eq!(steps(&applied), ["create module f", "create queue a"]);
     assert_eq!(broker.describe("f").await.state, DeploymentStatus::Paused);
     project.assert_applied(&broker, "").await;
 
     broker.run("module resume f").await.ok();
     project.declare(&(queue("a") + &queue("b") + &filter));
     let applied = project.run(&broker, "apply -o json").await.ok();
-    assert_eq!(steps(&applied), ["create queue b", "change module f"]);
+    assert_eq!(steps(&applied), ["change module f", "create queue b"]);
     project.assert_applied(&broker, "").await;
 }
 
@@ -531,7 +532,7 @@ async fn a_start_offset_is_rejected_if_the_plan_adds_partitions() {
     for reader in [queue, webhook] {
         project.declare(&format!("{topic}{reader}"));
         for line in ["plan", "apply --yes"] {
-            project.run(&broker, line).await.rejected(1, "that this plan adds to topic t");
+            project.run(&broker, line).await.rejected(1, "offset out of range");
         }
         assert_eq!(state(&broker).await, before);
     }
@@ -567,11 +568,11 @@ async fn a_plan_that_exceeds_a_limit_as_a_whole_changes_nothing() {
     let project = Project::new("").await;
     let before = state(&broker).await;
     for (client, resources, expected) in [
-        (&tenant, queues(&["x", "y", "z"]), "queue a.z: this step needs a total of 3 deployments"),
-        (&tenant, consumer("a.x") + &consumer("a.y"), "a.y: this step needs a total of 128MiB"),
-        (&tenant, crons(2, 4000), "per minute for cron entries"),
-        (operator, crons(1001, 1), "1001 cron entries, but the limit is 1000"),
-        (operator, tokens.concat(), "1001 tokens, but the limit is 1000"),
+        (&tenant, queues(&["x", "y", "z"]), "queue a.z: quota exceeded"),
+        (&tenant, consumer("a.x") + &consumer("a.y"), "a.y: quota exceeded"),
+        (&tenant, crons(2, 4000), "cron c1: quota exceeded"),
+        (operator, crons(1001, 1), "1000 cron entries"),
+        (operator, tokens.concat(), "limit of 1000 tokens"),
     ] {
         project.declare(&resources);
         for line in ["plan", "apply --yes"] {
@@ -582,7 +583,7 @@ async fn a_plan_that_exceeds_a_limit_as_a_whole_changes_nothing() {
 }
 
 #[tokio::test]
-async fn only_earlier_steps_make_room_in_a_quota() {
+async fn any_step_makes_room_in_a_quota() {
     let broker = Broker::start(PROGRAM).await;
     let flags = "--allow admin --topic a.* --max-deployments 2 --max-module-memory 64MiB";
     let tenant = broker.with_token("tenant", flags).await;
@@ -598,19 +599,14 @@ async fn only_earlier_steps_make_room_in_a_quota() {
     let project = Project::new(&writer("64MiB")).await;
     project.run(&tenant, "apply").await.ok();
     project.declare(&format!("{filter}{}", writer("32MiB")));
-    project.run(&tenant, "apply").await.rejected(1, "a total of 96MiB");
-    project.declare(&(writer("32MiB") + &filter));
     project.run(&tenant, "apply").await.ok();
 
     let before = state(&broker).await;
     project.declare(&(queues(&["q"]) + &filter));
-    project.run(&tenant, "apply --prune --yes").await.rejected(1, "deletions come last");
+    project.run(&tenant, "apply --yes").await.rejected(1, "add --prune");
     assert_eq!(state(&broker).await, before);
-    // The writer blocks the router, so it is deleted first.
-    let router = module("a.r", "router", "on = ['a.b'], out = ['a.c'], memory = '32MiB'");
-    project.declare(&(router + &filter));
     let applied = project.run(&tenant, "apply --prune --yes -o json").await.ok();
-    assert_eq!(steps(&applied), ["delete module a.writer", "create module a.r"]);
+    assert_eq!(steps(&applied), ["create queue a.q", "delete module a.writer"]);
 }
 
 /// The state after an interruption is that of a project with only the first steps.
@@ -798,7 +794,7 @@ async fn a_project_spans_the_shards_of_a_cluster() {
     let far = "[[topic]]\nname = 'a.in'\nshard_offset = 1\n";
     let near = "[[queue]]\nname = 'a.near'\non = ['a.near.in']\n";
     project.declare(&format!("{far}{near}{}", queues(&["x"])));
-    project.run(&tenant, "apply").await.rejected(1, "queue a.x: this step needs a total of 2");
+    project.run(&tenant, "apply").await.rejected(1, "queue a.x: quota exceeded");
     project.declare(&format!("{far}{}", queues(&["x"])));
     project.run(&tenant, "apply").await.ok();
 }
@@ -829,7 +825,7 @@ async fn a_project_derives_and_exports_the_placement_of_its_topics() {
     })
     .await;
     project.declare(&format!("{topics}{new}{wide}{}", queue("a.y", "'a.far'")));
-    project.run(&tenant, "apply").await.rejected(1, "queue a.y: this step needs a total of 2");
+    project.run(&tenant, "apply").await.rejected(1, "queue a.y: quota exceeded");
 
     // New topics stay in one shard if they are read with idempotency, or with a topic that does.
     let single = ["joined", "indirect", "claimed"];
@@ -904,10 +900,7 @@ async fn pruning_a_binding_states_the_chain_of_auto_delete_topics() {
     project.run(&broker, "apply").await.ok();
     project.declare("[[topic]]\nname = 'other'\n");
     for topic in ["near", "far"] {
-        project
-            .run(&broker, "apply --prune")
-            .await
-            .rejected(2, &format!("auto-delete topic {topic}"));
+        project.run(&broker, "apply --prune").await.rejected(2, &format!("delete topic {topic}"));
     }
     project.run(&broker, "apply --prune --yes").await.ok();
     assert!(!broker.has_topic("far").await);
@@ -995,7 +988,7 @@ async fn kafka_settings_are_kept_unless_the_file_declares_them() {
     }
     project.run(&broker, "apply --yes").await.ok();
     project.assert_applied(&broker, "").await;
-    let altered = broker.run("topic alter t --reset-kafka-setting segment.ms").await.ok();
+    let altered = broker.run("topic alter t --reset-kafka-setting segment.ms --yes").await.ok();
     assert!(!altered.stdout.contains("kafka-setting"), "{altered}");
 }
 
@@ -1035,13 +1028,11 @@ async fn the_broker_checks_the_owner_with_each_change_and_deletion() {
         topic: events(),
         change: PolicyChange::default(),
         partitions,
-        accepts_moved_keys: true,
+        exchange: None,
         confirmed: true,
-        for_queue: false,
         owner: owner(),
         kafka_settings: Default::default(),
         labels: Default::default(),
-        exchange: None,
     };
     let webhook =
         ops::TopicWebhook { topic: events(), webhook: None, confirmed: true, owner: owner() };
@@ -1055,11 +1046,7 @@ async fn the_broker_checks_the_owner_with_each_change_and_deletion() {
     ] {
         assert!(error.to_string().contains("belongs to environment default"), "{error}");
     }
-    let delete = |topic: &str| ops::TopicDelete {
-        topic: topic.parse().unwrap(),
-        owner: owner(),
-        created_ts: None,
-    };
+    let delete = |topic: &str| ops::TopicDelete { topic: topic.parse().unwrap(), owner: owner() };
     let queue = ops::ModuleDelete {
         name: "mails".parse().unwrap(),
         owner: owner(),
@@ -1122,6 +1109,7 @@ async fn apply_neither_changes_nor_resumes_a_resource_that_got_another_owner_aft
         });
         let applied = project.apply_around(&broker, &resource.replace(old, new), replace).await;
         applied.rejected(1, "x belongs to environment other");
+        assert!(!broker.has_topic("a.in").await, "the earlier steps have no effect either");
         other.assert_applied(&broker, "--env other").await;
     }
 }
@@ -1220,4 +1208,49 @@ async fn modules_with_the_same_source_share_one_build() {
         assert_eq!(std::fs::read_to_string(&builds).unwrap(), "shared\nown\n", "{command}");
         std::fs::remove_file(&builds).unwrap();
     }
+}
+
+#[tokio::test]
+async fn a_filter_and_its_user_move_to_another_topic_together() {
+    let broker = Broker::start(PROGRAM).await;
+    let on = |filter: &str, queue: &str| {
+        module("f", "filter", &format!("on = ['{filter}'], config = {{ keep = 'done' }}"))
+            + &format!("[[queue]]\nname = 'q'\non = ['{queue}']\nfilter = 'f'\n")
+    };
+    let project = Project::new(&on("a", "a")).await;
+    project.run(&broker, "apply").await.ok();
+
+    let before = state(&broker).await;
+    for (resources, culprit) in [(on("b", "a"), "module f: "), (on("a", "b"), "queue q: ")] {
+        project.declare(&resources);
+        project.run(&broker, "apply --yes").await.rejected(1, culprit);
+        assert_eq!(state(&broker).await, before);
+    }
+
+    project.declare(&on("b", "b"));
+    project.run(&broker, "apply --yes").await.ok();
+    project.assert_applied(&broker, "").await;
+    broker.produce("b", &["1 done"]).await;
+    until("the queue delivers from its new source", async || {
+        broker.run("queue receive q").await.stdout.contains("1 done").then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_standalone_broker_checks_a_project_for_a_cluster() {
+    let broker = Broker::start(PROGRAM).await;
+    let topic = |keys: &str| {
+        format!("[[topic]]\nname = 't'\npartitions = 4\n{keys}\n")
+            + &module("once", "consumer", "on = ['t'], idempotency = 'key'")
+    };
+    let project = Project::new(&topic("")).await;
+    project.differences(&broker, "--shards 3").await;
+    assert!(!broker.has_topic("t").await);
+
+    project.declare(&topic("spread = true"));
+    project.run(&broker, "apply").await.ok();
+    project.assert_applied(&broker, "--shards 1").await;
+    project.run(&broker, "plan --shards 3").await.rejected(1, "module once: ");
+    project.run(&broker, "plan --shards 0").await.rejected(1, "between 1 and");
 }

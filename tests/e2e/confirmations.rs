@@ -1,6 +1,8 @@
 //! Destructive side effects are stated, and the broker requires their confirmation.
 
-use logmill_client::{DeploymentPatch, ErrorCode, StartPosition, World};
+use logmill_client::{
+    DeploymentPatch, Error, ErrorCode, ImpactKind, Mode, StartPosition, World, ops,
+};
 use logmill_tests::{Broker, Receiver, Reply, guest};
 use logmill_wire::{DeployRequest, DeploymentStatus, ResetRequest};
 
@@ -11,7 +13,7 @@ async fn removing_a_source_with_state_needs_confirmation() {
     let broker = Broker::start(PROGRAM).await;
     let module = guest("stateful").await;
     broker.deploy("m", World::Consumer, &module, "--on other --out out").await;
-    let deployed = broker.deploy("m", World::Consumer, &module, "--on payments").await;
+    let deployed = broker.deploy("m", World::Consumer, &module, "--on payments --yes").await;
     broker.produce("payments", &["1 count n"]).await;
     broker.settled("m").await;
 
@@ -72,7 +74,7 @@ async fn resending_http_requests_needs_confirmation() {
         partition: None,
         forget_claims: false,
         forget_state: false,
-        confirmed: false,
+        mode: Mode::default(),
     };
     let rejected = broker.admin().await.reset(reset).await.unwrap_err();
     assert_eq!(rejected.code(), Some(ErrorCode::ConfirmationRequired));
@@ -94,7 +96,7 @@ async fn a_policy_that_removes_existing_records_needs_confirmation() {
     for value in ["a", "b", "c"] {
         broker.produce("t", &[&value.repeat(300_000)]).await;
     }
-    broker.run("topic alter t --retention-time 7d").await.ok();
+    broker.run("topic alter t --retention-time 7d --yes").await.ok();
     for (flags, consequence) in [
         ("--retention-time 1ms --partitions 2", "oldest records of topic t (3)"),
         ("--retention-bytes 1", "oldest records of topic t (2)"),
@@ -142,7 +144,9 @@ async fn expiring_a_backlog_or_shortening_a_dedupe_window_needs_confirmation() {
     ] {
         broker.run(&format!("topic alter t {flags}")).await.rejected(2, consequence);
     }
-    for flags in ["--dedupe-window 2h", "--ttl 1h", "--ttl 1ms --on-expired dead-letter"] {
+    for flags in
+        ["--dedupe-window 2h", "--ttl 1h --yes", "--ttl 1ms --on-expired dead-letter --yes"]
+    {
         broker.run(&format!("topic alter t {flags}")).await.ok();
     }
     broker.run("topic alter t --on-expired drop").await.rejected(2, "drop the unprocessed records");
@@ -159,6 +163,7 @@ async fn forgetting_claims_or_abandoning_dead_letters_needs_confirmation() {
     broker.settled("m").await;
     for (flags, consequence) in [
         ("--idempotency-window 1h", "forget its older keys"),
+        ("--idempotency none", "stop skipping the duplicates"),
         ("--dlq other", "leave open dead letters (1)"),
     ] {
         broker.try_deploy("m", World::Consumer, &module, flags).await.rejected(2, consequence);
@@ -166,6 +171,7 @@ async fn forgetting_claims_or_abandoning_dead_letters_needs_confirmation() {
     broker.deploy("m", World::Consumer, &module, "--idempotency-window 7d").await;
     broker.run("module rollback m").await.rejected(2, "forget its older keys");
     broker.deploy("m", World::Consumer, &module, "--idempotency-window 1h --dlq other --yes").await;
+    broker.deploy("m", World::Consumer, &module, "--idempotency none --yes").await;
 }
 
 #[tokio::test]
@@ -287,4 +293,40 @@ async fn a_missing_confirmation_names_the_other_modules_that_it_would_cover() {
     broker.produce("payments", &["1 count n"]).await;
     broker.settled("first").await;
     deploy("payment").await.rejected(2, "losses of the modules that follow: second");
+}
+
+#[tokio::test]
+async fn a_confirmation_covers_only_the_impacts_that_were_reported() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("queue create q --on t").await.ok();
+    let admin = broker.admin().await;
+    let seek = async |mode| {
+        let queue = "q".parse().unwrap();
+        admin
+            .call(ops::QueueSeek {
+                queue,
+                to: StartPosition::Latest,
+                topic: None,
+                partition: None,
+                mode,
+            })
+            .await
+    };
+    let impacts = async |mode| match seek(mode).await {
+        Err(Error::Rejected { impacts, .. }) => impacts,
+        other => panic!("{other:?}"),
+    };
+    let shown = impacts(Mode::default()).await;
+
+    broker.run("topic alter t --remove-processed --yes").await.ok();
+    let all = impacts(Mode::accepting(&shown)).await;
+    let kinds = Vec::from_iter(all.iter().map(|impact| impact.key.kind));
+    assert_eq!(kinds, [ImpactKind::RepeatsRecords, ImpactKind::DeletesRecords]);
+
+    // Quantities may change.
+    broker.produce("t", &["a"]).await;
+    seek(Mode::DryRun).await.unwrap();
+    assert_eq!(broker.describe("q").await.lag(), 1);
+    seek(Mode::accepting(&all)).await.unwrap();
+    assert_eq!(broker.describe("q").await.lag(), 0);
 }

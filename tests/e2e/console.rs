@@ -225,7 +225,7 @@ async fn the_console_can_be_read_only_or_disabled() {
 async fn a_destructive_rollback_is_confirmed_on_a_second_page() {
     let broker = Broker::start(PROGRAM).await;
     broker.run("queue create q --on old").await.ok();
-    broker.run("queue create q --on new").await.ok();
+    broker.run("queue create q --on new --yes").await.ok();
     broker.produce("new", &["a"]).await;
     let cookie = sign_in(&broker).await;
     let headers =
@@ -233,6 +233,8 @@ async fn a_destructive_rollback_is_confirmed_on_a_second_page() {
     let page = http(&broker, "POST /deployments/q/rollback", &headers, b"to=1").await;
     assert!(page.body.contains("This will remove the source new"), "{page:?}");
     assert_eq!(broker.describe("q").await.active_version, 2);
-    http(&broker, "POST /deployments/q/rollback", &headers, b"to=1&confirmed=true").await;
+    let field = page.body.split_once(r#"name="accepted" value=""#).unwrap().1;
+    let form = format!("to=1&accepted={}", field.split('"').next().unwrap().replace("&#34;", "\""));
+    http(&broker, "POST /deployments/q/rollback", &headers, form.as_bytes()).await;
     assert_eq!(broker.describe("q").await.active_version, 1);
 }

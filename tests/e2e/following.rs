@@ -13,7 +13,7 @@ async fn follow_growth(counts: [u32; 3]) {
     let options = SubscribeOptions::new("t".parse().unwrap()).from(StartPosition::Latest);
     let mut follower = client.subscribe(options).await.unwrap();
     for count in &counts[1..] {
-        broker.run(&format!("topic alter t --partitions {count}")).await.ok();
+        broker.run(&format!("topic alter t --partitions {count} --yes")).await.ok();
         for partition in [count - 1, 0] {
             broker.run(&format!("produce t v{count} --partition {partition}")).await.ok();
             let read = within("a record", follower.next()).await.unwrap().unwrap();

@@ -326,7 +326,7 @@ async fn the_filter_of_a_webhook_cannot_leave_its_topic() {
     broker.run("module delete f --yes").await.rejected(1, in_use);
     broker.run("module rollback f --yes").await.rejected(1, in_use);
     broker.try_deploy("f", World::Filter, &module, "--on other --yes").await.rejected(1, in_use);
-    broker.deploy("f", World::Filter, &module, "--on in").await;
+    broker.deploy("f", World::Filter, &module, "--on in --yes").await;
     broker.produce("in", &["1 keep"]).await;
     assert_eq!(bodies(&receiver.received(1).await), ["1 keep"]);
     broker.run("webhook delete w --yes").await.ok();

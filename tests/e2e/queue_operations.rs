@@ -335,7 +335,7 @@ async fn the_dead_letter_of_an_expired_record_has_its_last_failure() {
     let leased = lines(&broker, "queue receive mails").await;
     let id = leased[0]["lease"]["id"].as_str().unwrap();
     broker.run(&format!("queue retry mails {id} --after 1h --reason overheated")).await.ok();
-    broker.run("topic alter jobs --ttl 1s --on-expired dead-letter").await.ok();
+    broker.run("topic alter jobs --ttl 1s --on-expired dead-letter --yes").await.ok();
     broker.described("mails", |queue| queue.counts.dead_lettered == 1).await;
     for command in ["dlq show mails", "module logs mails"] {
         let shown = broker.run(command).await.ok();

@@ -44,7 +44,7 @@ async fn a_policy_can_be_created_altered_and_shown() {
         ("--compact=false --retention-time 7d", policy(week, gib, false, "drop-oldest")),
         ("--retention-bytes unlimited", policy(week, None, false, "drop-oldest")),
     ] {
-        let altered = broker.json::<Value>(&format!("topic alter t {flags}")).await;
+        let altered = broker.json::<Value>(&format!("topic alter t {flags} --yes")).await;
         assert_eq!(altered["policy"], expected, "{flags}");
         assert_eq!(broker.json::<Value>("topic describe t").await, altered, "{flags}");
     }

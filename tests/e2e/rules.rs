@@ -77,7 +77,7 @@ async fn a_live_replay_splits_a_commit_whose_copies_do_not_fit() {
 #[tokio::test]
 async fn a_route_only_topic_passes_on_outputs_and_delayed_outputs() {
     let broker = with_module().await;
-    broker.run("topic alter out --route-only").await.ok();
+    broker.run("topic alter out --route-only --yes").await.ok();
     assert!(broker.run("topic describe out").await.ok().stdout.contains("route-only"));
     broker.produce("out", &["unrouted"]).await;
     broker.run("binding create b --on out --to copies").await.ok();
@@ -370,7 +370,7 @@ async fn a_router_and_a_replay_to_its_topic_are_rejected_in_either_order() {
     broker.deploy("r", World::Router, &module, "--on out --out a").await;
     let live = "replay m --from earliest --version 1 --mode live --again --yes";
     broker.run(live).await.rejected(1, "topic out has a router");
-    broker.deploy("r", World::Router, &module, "--on out.replay-1").await;
+    broker.deploy("r", World::Router, &module, "--on out.replay-1 --yes").await;
     let shadow = "replay m --from earliest --version 1 --mode shadow";
     broker.run(shadow).await.rejected(1, "topic out.replay-1 has a router");
 
@@ -379,7 +379,7 @@ async fn a_router_and_a_replay_to_its_topic_are_rejected_in_either_order() {
     let replay = start_live_replay(&broker).await;
     for command in ["pause", "resume"] {
         broker.run(&format!("replay {command} {replay}")).await.ok();
-        let deployed = broker.try_deploy("r", World::Router, &module, "--on out").await;
+        let deployed = broker.try_deploy("r", World::Router, &module, "--on out --yes").await;
         assert_eq!(deployed.code, Some(1), "{deployed}");
         assert!(deployed.stderr.contains("a replay writes to topic out"), "{deployed}");
         broker.run("module rollback r --yes").await.rejected(1, "a replay writes to topic out");
@@ -467,7 +467,7 @@ async fn a_trace_suggests_a_redrive_only_for_a_dead_letter() {
 #[tokio::test]
 async fn replays_skip_expired_records_and_say_so() {
     let broker = with_module().await;
-    broker.run("topic alter in --on-expired drop").await.ok();
+    broker.run("topic alter in --on-expired drop --yes").await.ok();
     broker.logmill(&["produce", "in", "1 done", "--header", "ttl=0s"]).await.ok();
     broker.produce("in", &["2 done"]).await;
     broker.settled("m").await;

@@ -135,7 +135,7 @@ async fn modules_delay_their_outputs_and_get_no_expired_records() {
     // An explicit redrive overrides the expiry.
     broker.run("dlq redrive m").await.ok();
     broker.described("m", |status| status.counts.done == 5).await;
-    broker.run("topic alter in --on-expired drop").await.ok();
+    broker.run("topic alter in --on-expired drop --yes").await.ok();
     broker.logmill(&["produce", "in", "6 done", "--header", "ttl=0s"]).await.ok();
     broker.described("m", |status| status.counts.expired == 1).await;
     let replay: Value = broker.json("replay m --from earliest").await;

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use futures_util::future::join_all;
 use logmill_client::DeployRequest;
 use logmill_model::{DeploymentPatch, ForeignName, SnsSubscriber, Update};
 use logmill_tests::{
@@ -1424,4 +1425,59 @@ async fn an_export_reproduces_the_subscriptions_of_queues() {
         copy.publish(&"x".repeat(bytes)).await;
         assert_eq!(copy.receive(queue).await, "x".repeat(bytes));
     }
+}
+
+#[tokio::test]
+async fn conflicting_requests_have_the_effect_of_a_serial_order() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = &Aws::new(&broker);
+    let accepted = |responses: Vec<HttpResponse>, rejection: &str| {
+        for response in &responses {
+            assert!(
+                response.status == 200 || response.body.contains(rejection),
+                "{}",
+                response.body
+            );
+        }
+        responses.iter().filter(|response| response.status == 200).count()
+    };
+
+    let create = |seconds: u32| {
+        let attributes = json!({"MessageRetentionPeriod": seconds.to_string()});
+        aws.try_sqs("CreateQueue", json!({"QueueName": "q", "Attributes": attributes}))
+    };
+    assert_eq!(accepted(join_all((60..66).map(create)).await, "QueueNameExists"), 1);
+    let tag = |client| {
+        let tags = Value::from_iter((0..20).map(|number| (format!("{client}-{number}"), "")));
+        aws.try_sqs("TagQueue", json!({"QueueUrl": "q", "Tags": tags}))
+    };
+    assert_eq!(accepted(join_all((0..6).map(tag)).await, "at most 50 tags"), 2);
+
+    for (protocol, endpoint) in [("sqs", queue_arn("q").as_str()), ("http", "http://127.0.0.1:1/")]
+    {
+        let arns = join_all((0..6).map(|_| aws.subscribe(protocol, endpoint))).await;
+        assert!(arns.iter().all(|arn| *arn == arns[0]), "{arns:?}");
+        let changes = [("RawMessageDelivery", "true"), ("FilterPolicy", r#"{"color":["red"]}"#)];
+        join_all(changes.map(|(name, value)| aws.set(&arns[0], name, value))).await;
+        let found =
+            aws.sns("GetSubscriptionAttributes", &[("SubscriptionArn", &arns[0])]).await.body;
+        assert!(
+            found.contains("RawMessageDelivery</key><value>true") && found.contains("color"),
+            "{found}"
+        );
+    }
+
+    let labels = ["grant-a", "grant-b", "grant-c", "grant-d"];
+    let grant = |label| async move {
+        let parameters = [
+            ("TopicArn", TOPIC),
+            ("Label", label),
+            ("AWSAccountId.member.1", "000000000000"),
+            ("ActionName.member.1", "Publish"),
+        ];
+        aws.sns("AddPermission", &parameters).await
+    };
+    join_all(labels.map(grant)).await;
+    let found = aws.sns("GetTopicAttributes", &[("TopicArn", TOPIC)]).await.body;
+    assert!(labels.iter().all(|label| found.contains(label)), "{found}");
 }

@@ -53,7 +53,7 @@ async fn an_earlier_version_needs_rights_on_its_topics() {
     let (broker, tenant) = start().await;
     let module = guest("scripted").await;
     broker.deploy("a.m", World::Consumer, &module, "--on b.pay --out a.out").await;
-    broker.deploy("a.m", World::Consumer, &module, "--on a.in").await;
+    broker.deploy("a.m", World::Consumer, &module, "--on a.in --yes").await;
     for line in [
         "module logs a.m",
         "module diff a.m 1 2",
@@ -374,7 +374,7 @@ async fn a_waiting_log_reader_gets_no_lines_about_foreign_topics() {
     };
     let last = poll(None, 0).await.unwrap().last().map(|line| line.sequence);
     let change = async {
-        broker.deploy("a.m", World::Consumer, &module, "--on b.pay").await;
+        broker.deploy("a.m", World::Consumer, &module, "--on b.pay --yes").await;
         broker.produce("b.pay", &["1 log card"]).await;
     };
     let (lines, ()) = tokio::join!(poll(last, 30_000), change);

@@ -172,7 +172,7 @@ impl Broker {
     /// In a real cluster, the shards share their modules.
     pub(crate) async fn upload(&self, module: ops::ModuleUpload) -> Result<ModuleDigest, Fault> {
         for run in &self.shards[1..] {
-            Box::pin(run.engine.deployments().upload_module(module.component.clone())).await?;
+            Box::pin(run.engine.components().upload(module.component.clone())).await?;
         }
         Ok(self.call_in(ShardId::CONTROLLER, module).await?.digest)
     }

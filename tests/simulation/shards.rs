@@ -39,12 +39,13 @@ use logmill_model::{
 };
 use logmill_service::Fault;
 use logmill_tests::{DEADLINE, Rng, pause, rounds, soaks};
-use logmill_wire::{DeployRequest, DeploymentStatus, LeaseId};
+use logmill_wire::{DeployRequest, DeploymentStatus, LeaseId, ops};
 
 use crate::broker::Machine;
 use crate::broker::clock::MockClock;
 use crate::broker::network::Network;
 use crate::broker::shard::ShardRun;
+use crate::changes::Changes;
 use crate::driver::{module, panics};
 use crate::model::topics::Content;
 use crate::operation::Place::{In, Spread};
@@ -112,7 +113,7 @@ pub(crate) fn shut_down_while_replicas_stop() -> Result<(), String> {
         Box::pin(driver.set_up()).await?;
         let engine = driver.engine(ShardId(1)).unwrap();
         let shutdown = tokio::spawn(async move {
-            let state = || engine.deployments().describe(&deployment("count")).unwrap().state;
+            let state = || engine.reports().describe(&deployment("count")).unwrap().state;
             while state() == DeploymentStatus::Running {
                 // Unlike `yield_now`, this lets every other task take only one step.
                 let mut has_yielded = false;
@@ -132,7 +133,7 @@ pub(crate) fn shut_down_while_replicas_stop() -> Result<(), String> {
             while !shutdown.is_finished() {
                 retention_ms += 1;
                 let policy = retention(retention_ms).as_change();
-                Box::pin(first.topics().alter(&topic("brief"), &policy, None)).await?;
+                first.alter_topic(&topic("brief"), &policy).await?;
                 pause(Duration::from_millis(3)).await;
             }
             Ok::<_, Error>(())
@@ -248,7 +249,7 @@ impl Driver {
         self.start_all().await?;
         let first = self.engine(ShardId::CONTROLLER).unwrap();
         for (name, _) in CONSUMERS {
-            Box::pin(first.deployments().resume(&deployment(name), None)).await?;
+            first.resume(&deployment(name)).await?;
         }
         self.eventually(async || Box::pin(self.check()).await).await
     }
@@ -501,29 +502,37 @@ impl Driver {
         let Some(first) = self.engine(ShardId::CONTROLLER) else {
             return Ok("0 is down".to_owned());
         };
-        let (deployments, topics) = (first.deployments(), first.topics());
-        let (id, operator) = (deployment(name), Principal::Operator);
+        let topics = first.topics();
+        let id = deployment(name);
         let count = topics.record(&topic(grown))?.partitions + step;
         let is_done = match kind {
             "deploy" => {
                 let request = consumer(name, out, digest, self.history.len() + 1);
-                self.attempt(Box::pin(deployments.deploy(&operator, request))).await?
+                self.attempt(Box::pin(first.deploy(request))).await?
             }
-            "rollback" if deployments.describe(&id)?.active_version > 1 => {
-                self.attempt(Box::pin(deployments.rollback(&operator, &id, Some(1), true))).await?
+            "rollback" if first.reports().describe(&id)?.active_version > 1 => {
+                self.attempt(Box::pin(first.change(ops::ModuleRollback {
+                    name: id,
+                    to: Some(1),
+                    confirmed: true,
+                })))
+                .await?
             }
-            "pause" => self.attempt(Box::pin(deployments.pause(&id))).await?,
-            "resume" => self.attempt(Box::pin(deployments.resume(&id, None))).await?,
+            "pause" => self.attempt(Box::pin(first.pause(&id))).await?,
+            "resume" => self.attempt(Box::pin(first.resume(&id))).await?,
             "grow" if count <= PARTITIONS_MAX => {
                 self.model.partitions.entry(grown).or_default().push(count);
                 let name = topic(grown);
-                let growing = topics.add_partitions(&name, count, true, None, |_| true);
+                let growing = first.force(ops::TopicAlter {
+                    partitions: Some(count),
+                    ..ops::TopicAlter::new(name)
+                });
                 let is_done = self.attempt(Box::pin(growing)).await?;
                 return Ok(format!("grow {grown} to {count}: {is_done}"));
             }
             "alter" => {
                 let brief = topic("brief");
-                let is_done = self.attempt(Box::pin(topics.alter(&brief, &policy, None))).await?;
+                let is_done = self.attempt(Box::pin(first.alter_topic(&brief, &policy))).await?;
                 return Ok(format!("alter brief: {is_done}"));
             }
             _ => false,
@@ -543,7 +552,7 @@ impl Driver {
             let delayed = engine.schedules().list(1, |_| true).total;
             ensure!(delayed == 0, "delayed records are delivered", "{delayed} in shard {shard}");
             for (name, _) in CONSUMERS {
-                let lanes = engine.deployments().describe(&deployment(name))?.lanes;
+                let lanes = engine.reports().describe(&deployment(name))?.lanes;
                 let is_idle = lanes.iter().all(|lane| lane.lag == 0 && lane.in_flight == 0);
                 ensure!(is_idle, "each record has an outcome", "{name} in {shard}: {lanes:?}");
             }
@@ -569,8 +578,8 @@ fn check_replicas(first: &Engine, engine: &Engine) -> Checked {
     let bindings =
         BINDINGS.into_iter().filter(|binding| binding.1 != "pinned" || shard == ShardId(2));
     for name in bindings.map(|binding| binding.0).chain(CONSUMERS.map(|consumer| consumer.0)) {
-        let wanted = first.deployments().describe(&deployment(name))?;
-        let found = engine.deployments().describe(&deployment(name))?;
+        let wanted = first.reports().describe(&deployment(name))?;
+        let found = engine.reports().describe(&deployment(name))?;
         let matches = (found.active_version, &found.state, &found.settings)
             == (wanted.active_version, &wanted.state, &wanted.settings);
         ensure!(matches, rule, "{name} in {shard}: {found:?} instead of {wanted:?}");

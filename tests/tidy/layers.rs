@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::repository::Repository;
+use super::repository::{Repository, TextFile};
+use super::rust::production;
 
 /// The top-level modules that each one imports.
 type Imports = BTreeMap<String, BTreeSet<String>>;
@@ -64,6 +65,36 @@ pub(crate) fn engine_methods(repository: &Repository) -> Vec<String> {
         .filter(|file| file.text.contains("impl Engine ") && !file.path.ends_with("/engine.rs"))
         .map(|file| format!("{}: add methods to a feature's handle, not to Engine", file.path))
         .collect()
+}
+
+/// Reports code that adds definitions to a `CatalogChange`. Outside the reconciler, that bypasses the planner's rules.
+pub(crate) fn catalog_writes(file: &TextFile) -> Vec<String> {
+    if file.is_test() || file.path.starts_with("broker/execution/engine/src/reconciler") {
+        return Vec::new();
+    }
+    let code: String = production(&file.text).split_whitespace().collect();
+    let sets_field = |literal: &str| {
+        literal.split('}').next().unwrap().split([',', ':']).any(|field| field == "catalog")
+    };
+    let writes = code.split("CatalogChange{").skip(1).any(sets_field)
+        || ["push(", "extend(", "append(", "insert("]
+            .iter()
+            .any(|method| code.contains(&format!(".catalog.{method}")))
+        || code.contains("change.catalog=");
+    Vec::from_iter(
+        writes.then(|| format!("{}: change definitions with a command of the planner", file.path)),
+    )
+}
+
+#[test]
+fn only_writes_of_definitions_are_reported() {
+    for (code, count) in [
+        ("change\n.catalog\n.push(record)", 1),
+        ("CatalogChange { class, catalog: vec![record] }", 1),
+        ("CatalogChange { cursors }; change.catalog.len()", 0),
+    ] {
+        assert_eq!(catalog_writes(&TextFile::new("broker/a.rs", code)).len(), count, "{code}");
+    }
 }
 
 #[test]

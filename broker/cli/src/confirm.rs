@@ -1,10 +1,15 @@
 //! Confirmation of destructive actions, by prompt or with `--yes`.
 
-use logmill_client::{Admin, Error, ErrorCode};
-use logmill_wire::Control;
+use std::time::Duration;
 
-use crate::losses::{self, Action};
+use anyhow::Context as _;
+use logmill_client::{Admin, Error, ErrorCode};
+use logmill_wire::{Change, ChangeReport, Deployed, Impact, Mode};
+
 use crate::{Failure, Result, terminal, usage};
+
+/// How long a deletion with `--yes` waits for its impacts.
+const IMPACTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The flag of every command that destroys data.
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -15,49 +20,66 @@ pub(crate) struct ConfirmFlag {
 }
 
 impl ConfirmFlag {
-    /// Sends a request unconfirmed. If the broker reports a destructive side effect, shows it and, once
-    /// it is confirmed, calls `request` again with true.
+    /// Sends a request that accepts no impacts. If the broker reports some, has them confirmed, and sends it again
+    /// with exactly those.
     pub(crate) async fn send<T>(
         self,
-        request: impl AsyncFn(bool) -> Result<T, Error>,
+        request: impl AsyncFn(Mode) -> Result<T, Error>,
     ) -> Result<T> {
-        self.send_with("", request).await
-    }
-
-    /// Like [`send`](Self::send), and adds [`losses`](Self::losses) to the side effect.
-    pub(crate) async fn send_with<T>(
-        self,
-        losses: &str,
-        request: impl AsyncFn(bool) -> Result<T, Error>,
-    ) -> Result<T> {
-        let text = match request(false).await {
-            Err(Error::Rejected { code: ErrorCode::ConfirmationRequired, text, .. }) => text,
-            result => return Ok(result?),
-        };
-        let consequence = ErrorCode::consequence(&text);
-        self.require(&format!("{consequence}{losses}"))?;
-        if self.yes {
-            terminal::note(&format!("this will {consequence}"));
+        match request(Mode::default()).await {
+            Err(Error::Rejected { impacts, .. }) if !impacts.is_empty() => {
+                request(self.accept(&impacts)?).await.map_err(with_new_impacts)
+            }
+            result => Ok(result?),
         }
-        Ok(request(true).await?)
     }
 
-    /// Sends the dry run of an action, so that an invalid request fails before the prompt. With the flag, there is
-    /// no prompt, and it sends nothing.
-    pub(crate) async fn validate(self, admin: &Admin, dry_run: impl Control) -> Result<()> {
-        if !self.yes {
-            Box::pin(admin.call(dry_run)).await?;
+    /// [Sends](Self::send) changes of definitions.
+    pub(crate) async fn apply(
+        self,
+        admin: &Admin,
+        changes: &[Change],
+    ) -> Result<Vec<ChangeReport>> {
+        self.send(async |mode| admin.apply(changes.to_vec(), mode).await).await
+    }
+
+    /// [Sends](Self::send) a change that activates a version.
+    pub(crate) async fn deploy(self, admin: &Admin, change: impl Into<Change>) -> Result<Deployed> {
+        let report = self.apply(admin, &[change.into()]).await?.remove(0);
+        Ok(*report.deployed.context("the broker reported no version")?)
+    }
+
+    /// Makes a change that is always destructive, such as a deletion. With the flag, it is made even if its impacts
+    /// cannot be determined, since that may be how an operator ends an outage.
+    pub(crate) async fn destroy(self, admin: &Admin, change: impl Into<Change>) -> Result<()> {
+        let changes = vec![change.into()];
+        let limit = if self.yes { IMPACTS_TIMEOUT } else { Duration::MAX };
+        let mode =
+            match tokio::time::timeout(limit, admin.apply(changes.clone(), Mode::DryRun)).await {
+                Ok(Ok(reports)) => self.accept(&reports[0].impacts)?,
+                Ok(Err(error)) if !self.yes || error.code() == Some(ErrorCode::Forbidden) => {
+                    return Err(error.into());
+                }
+                _ => Mode::Force,
+            };
+        let is_forced = mode == Mode::Force;
+        admin.apply(changes, mode).await.map_err(with_new_impacts)?;
+        if is_forced {
+            terminal::note("the broker could not determine the impacts of this change beforehand");
         }
         Ok(())
     }
 
-    /// What an action costs the topics that it affects, as the continuation of its confirmation. With the
-    /// flag, it is empty and needs no request.
-    pub(crate) async fn losses(self, admin: &Admin, action: Action<'_>) -> String {
-        if self.yes {
-            return String::new();
+    /// Shows impacts, and returns the mode that accepts them once they are confirmed.
+    fn accept(self, impacts: &[Impact]) -> Result<Mode> {
+        if !impacts.is_empty() {
+            let what = terminal::escaped(&Impact::join(impacts)).into_owned();
+            self.require(&what)?;
+            if self.yes {
+                terminal::note(&format!("this will {what}"));
+            }
         }
-        Box::pin(losses::look_up(admin, action)).await
+        Ok(Mode::accepting(impacts))
     }
 
     /// Fails if `--yes` is absent and there is no terminal to prompt on.
@@ -76,5 +98,18 @@ impl ConfirmFlag {
             return Ok(());
         }
         Err(Failure::Declined.into())
+    }
+}
+
+/// Converts the error of a request whose impacts were confirmed.
+pub(crate) fn with_new_impacts(error: Error) -> anyhow::Error {
+    match error {
+        Error::Rejected { impacts, no_side_effects: true, .. } if !impacts.is_empty() => {
+            usage(format!(
+                "the impacts have changed, and this would now {}; run the command again",
+                Impact::join(&impacts)
+            ))
+        }
+        error => error.into(),
     }
 }

@@ -116,6 +116,7 @@ mod tests {
         let rejected = |code, text: &str| logmill_client::Error::Rejected {
             code,
             index: None,
+            impacts: Vec::new(),
             retryable: false,
             no_side_effects: true,
             text: text.to_owned(),

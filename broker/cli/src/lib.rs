@@ -20,7 +20,6 @@ mod hooks;
 mod input;
 mod lane_flags;
 mod logging;
-mod losses;
 mod mapping;
 mod output;
 mod pointer_misses;

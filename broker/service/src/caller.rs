@@ -9,6 +9,7 @@ use logmill_engine::{Engine, Error, MissingGrants, Principal, Removal};
 use logmill_model::internal::ResourceName;
 use logmill_model::{Right, ShardId, TopicName};
 use logmill_wire::{Effect, ErrorCode, Fault, Operation, Request, Response, with_operation};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -16,6 +17,7 @@ use crate::admission::Account;
 use crate::audit::{Audit, removal_detail};
 use crate::authentication::{Credential, Peer, Proof};
 use crate::forwarding::calls::{Call, mismatch};
+use crate::handles::attempts::Attempt;
 use crate::memory::MemoryBudget;
 use crate::permission::Permission;
 use crate::quota::Throttle;
@@ -90,6 +92,7 @@ pub struct Caller {
     is_read_only: bool,
     /// Whether its operations cover only the local part of a spread topic or deployment.
     is_part: bool,
+    attempt: Option<Arc<Mutex<Attempt>>>,
 }
 
 struct Identity {
@@ -117,7 +120,13 @@ impl Caller {
             requests,
             throttle,
         };
-        Self { identity: Arc::new(identity), pinned: None, is_read_only: false, is_part: false }
+        Self {
+            identity: Arc::new(identity),
+            pinned: None,
+            is_read_only: false,
+            is_part: false,
+            attempt: None,
+        }
     }
 
     /// Denies producing and administrative changes, whatever the token allows.
@@ -166,6 +175,15 @@ impl Caller {
 
     pub(crate) fn is_part(&self) -> bool {
         self.is_part
+    }
+
+    #[must_use]
+    pub(crate) fn for_attempt(self, attempt: Arc<Mutex<Attempt>>) -> Self {
+        Self { attempt: Some(attempt), ..self }
+    }
+
+    pub(crate) fn attempt(&self) -> Option<&Mutex<Attempt>> {
+        self.attempt.as_deref()
     }
 
     pub(crate) fn is_pinned(&self) -> bool {
@@ -401,7 +419,7 @@ impl Context {
 
     /// Like [`confirmed`](Self::confirmed), for an operation that is not safe to retry. If it may have
     /// committed before the shard was lost, the fault must not claim that it had no effect.
-    async fn confirmed_write<T>(&self, result: Result<T, Error>) -> Result<T> {
+    pub(crate) async fn confirmed_write<T>(&self, result: Result<T, Error>) -> Result<T> {
         let may_have_committed = !result.as_ref().is_err_and(Error::has_no_side_effects);
         match self.engine().confirm().await {
             Err(Error::ShuttingDown) if may_have_committed => Err(Error::Unknown),
@@ -420,7 +438,7 @@ impl Context {
         }
     }
 
-    fn authorize(
+    pub(crate) fn authorize(
         &self,
         operation: &'static str,
         effect: Effect,
@@ -456,7 +474,7 @@ impl Context {
         }
     }
 
-    fn audit(&self, operation: &str, resource: String) -> Audit {
+    pub(crate) fn audit(&self, operation: &str, resource: String) -> Audit {
         Audit::new(self.caller.peer(), &self.shard, self.principal().name(), operation, resource)
     }
 
@@ -470,6 +488,7 @@ impl Context {
         let resource = permission.to_string();
         let subject = permission.subject().filter(|_| self.service().is_clustered());
         let is_audited = operation.effect() == Effect::Admin;
+        let has_resource = !matches!(permission, Permission::Authenticated);
         let is_throttled =
             !is_audited && matches!(permission, Permission::Topic(Right::Produce, _));
         let audit = is_audited.then(|| (self.audit(name, resource.clone()), operation.detail()));
@@ -503,7 +522,10 @@ impl Context {
             // The token may have been revoked while the records were read.
             let result = if returns_records { self.verify().and(result) } else { result };
             // The engine denies the settings that a request resolves to.
-            if !is_audited && let Err(fault) = &result {
+            if !is_audited
+                && has_resource
+                && let Err(fault) = &result
+            {
                 self.audit_denial(name, &resource, fault);
             }
             result

@@ -13,6 +13,7 @@ macro_rules! operation {
     };
 }
 
+mod apply;
 mod broker;
 pub(crate) mod dead_letters;
 pub(crate) mod deployments;
@@ -48,7 +49,7 @@ async fn list<T: Send + 'static>(cx: &Context, list: fn(&Context) -> T) -> Resul
 /// Describes all deployments, including those that the caller may not see. It blocks, so it runs in [`list`].
 fn report_all(cx: &Context) -> Vec<DeploymentDescription> {
     let format = |reason: &WaitReason| cx.format_wait_reason(reason);
-    Handle::current().block_on(cx.engine().deployments().report_all(&format))
+    Handle::current().block_on(cx.engine().reports().report_all(&format))
 }
 
 /// Removes the topic's name from a denial: the caller may not know the topics of an earlier version.

@@ -46,7 +46,7 @@ pub use handles::topology::Topology;
 pub use handles::transaction::Transaction;
 pub use handles::writer::{Batches, Published, Stored, Storing, TopicWriter};
 pub use logmill_engine::{
-    Ack, ActiveProducer, Binding, BindingEnds, BrokerAddress, BrokerView, ClassicGroup,
+    Ack, ActiveProducer, Binding, BindingEnds, BrokerAddress, BrokerView, ClassicGroup, Command,
     CommittedOffset, Credit, DeclaredTopics, EssentialTasks, Isolation, Join, Joined,
     LinkCredential, MemberError, PartitionChunk, Polled, Produce, QueueDeclaration, QueueState,
     QueuedRecord, RemoveIf, RetryPosition, SecretsKey, SessionRole, TransactionRecord,
@@ -67,7 +67,7 @@ pub mod ops {
     pub use logmill_wire::ops::*;
 
     pub use crate::handlers::dead_letters::DlqEdit;
-    pub use crate::handlers::deployments::{DeployWithTopics, ModuleUpload};
+    pub use crate::handlers::deployments::ModuleUpload;
     pub use crate::handlers::groups::GroupDeleteOffsets;
     pub use crate::handlers::queues::QueuePurge;
     pub use crate::handlers::topics::TopicTrim;

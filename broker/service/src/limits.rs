@@ -58,7 +58,7 @@ pub const DECOMPRESSED_BYTES_MAX: usize = 16 * 1024 * 1024;
 pub const DECOMPRESS_INLINE_BYTES_MAX: usize = 32 * 1024;
 /// Minimum size of a read, even while other subscriptions of the client are blocked.
 pub const CHUNK_BYTES_MIN: usize = 16 * 1024;
-/// Maximum bytes of modules that are being received, of all clients.
+/// Maximum bytes of uploads and large control requests, of all clients.
 pub const UPLOAD_BYTES_MAX: usize = 2 * MODULE_BYTES_MAX;
 /// Maximum modules that are compiled at once. Each takes a few times its size.
 pub const COMPILING_MAX: usize = 2;

@@ -98,7 +98,7 @@ pub fn poll_lags(service: &Service) {
     let engines = service.engines();
     static KNOWN: Mutex<BTreeSet<DeploymentName>> = Mutex::new(BTreeSet::new());
     let parts =
-        engines.iter().flat_map(|engine| Handle::current().block_on(engine.deployments().lags()));
+        engines.iter().flat_map(|engine| Handle::current().block_on(engine.reports().lags()));
     let mut lags = BTreeMap::<DeploymentName, Lag>::new();
     for part in parts {
         lags.entry(part.name.clone()).and_modify(|lag| lag.merge(&part)).or_insert(part);

@@ -1,13 +1,13 @@
 //! Decides which rights an operation needs. The engine additionally authorizes the settings that a deploy,
 //! rollback or replay resolves to, since those depend on stored versions.
 
-use logmill_model::internal::ResourceName;
 use std::fmt;
 
 use logmill_engine::{Engine, Error, MissingGrants, Principal};
-use logmill_model::Right::{self, Admin, Consume, Deploy, Produce, ReadState};
+use logmill_model::Right::{Admin, Consume, Deploy, Produce, ReadState};
+use logmill_model::internal::ResourceName;
 use logmill_model::{
-    CronName, DeploymentName, GroupName, ProducerName, ResourceKind, ScheduleId, TokenName,
+    CronName, DeploymentName, GroupName, ProducerName, ResourceKind, Right, ScheduleId, TokenName,
     TopicName, TransactionalId,
 };
 use logmill_wire::ReplayId;
@@ -164,15 +164,15 @@ impl Permission<'_> {
             }
             Self::Deployment(name) => {
                 deployment(Deploy, name)?;
-                topics(Deploy, &engine.deployments().topics_of(name))
+                topics(Deploy, &engine.reports().topics_of(name))
             }
             Self::DeadLetters(name) => {
                 deployment(Deploy, name)?;
-                topics(Deploy, &engine.deployments().topics_with_dlq(name))
+                topics(Deploy, &engine.reports().topics_with_dlq(name))
             }
             Self::History(name) => {
                 deployment(Deploy, name)?;
-                topics(Deploy, &engine.deployments().topics_of_all_versions(name))
+                topics(Deploy, &engine.reports().topics_of_all_versions(name))
             }
             Self::State(name) => authorize_state(principal, engine, name, missing),
             Self::Queue(right, name) | Self::LocalQueue(right, name) => {
@@ -225,7 +225,7 @@ impl Permission<'_> {
             return Err(principal.denial(right, &self.to_string()));
         }
         let foreign = || principal.denial(right, &format!("a topic of {self}"));
-        let used = engine.deployments().topics_of(name);
+        let used = engine.reports().topics_of(name);
         principal.require(right, &used).map_err(|_| foreign())?;
         if right == Consume {
             authorize_sources(principal, engine, name, &used)?;
@@ -253,7 +253,7 @@ fn authorize_private(
         let resource = "any topic (a server-named queue needs that, or the produce right)";
         return Err(principal.denial(Consume, resource));
     }
-    let used = engine.deployments().topics_of(name);
+    let used = engine.reports().topics_of(name);
     let foreign = |_| principal.denial(Consume, &format!("a topic of queue {name}"));
     principal.require(Consume, &used).map_err(foreign)?;
     authorize_sources(principal, engine, name, &used)
@@ -284,22 +284,6 @@ pub(crate) fn authorize_exclusive(
     Ok(())
 }
 
-/// Authorizes the deletion of each part of an SNS subscription, if a deployment is its binding or webhook.
-pub(crate) fn authorize_subscription(
-    principal: &Principal,
-    engine: &Engine,
-    name: &DeploymentName,
-) -> Result<(), Error> {
-    let parts = engine.deployments().subscription_parts(name);
-    let is_allowed = parts.topics.iter().all(|topic| principal.allows(Deploy, topic))
-        && (parts.deployments.iter())
-            .all(|part| Permission::Deployment(part).check(principal, engine).is_ok());
-    if is_allowed {
-        return Ok(());
-    }
-    Err(principal.denial(Deploy, &format!("a part of the SNS subscription of deployment {name}")))
-}
-
 /// Authorizes reading a deployment's state.
 fn authorize_state(
     principal: &Principal,
@@ -307,8 +291,8 @@ fn authorize_state(
     name: &DeploymentName,
     missing: &mut MissingGrants,
 ) -> Result<(), Error> {
-    let exists = !engine.deployments().topics_of(name).is_empty();
-    *missing = engine.deployments().missing_state_grants(principal, name);
+    let exists = !engine.reports().topics_of(name).is_empty();
+    *missing = engine.reports().missing_state_grants(principal, name);
     let is_allowed = principal.may_read_state(name)
         && if exists { missing.is_empty() } else { covers_unknown(principal, engine, name) };
     is_allowed.then_some(()).ok_or_else(|| principal.state_denial(name, missing))

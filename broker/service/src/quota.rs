@@ -19,8 +19,6 @@ pub(crate) struct Throttles(Mutex<LruCache<(String, NonZeroU64), Arc<Throttle>>>
 pub(crate) struct Throttle {
     pub(crate) produce: RateLimit,
     pub(crate) consume: RateLimit,
-    /// Held while a cron entry is checked against the quota and created.
-    pub(crate) crons: tokio::sync::Mutex<()>,
 }
 
 impl Default for Throttles {
@@ -32,13 +30,8 @@ impl Default for Throttles {
 impl Throttles {
     pub(crate) fn get(&self, principal: &Principal) -> Option<Arc<Throttle>> {
         let rate = principal.quotas.bytes_per_second?;
-        let new = || {
-            Arc::new(Throttle {
-                produce: RateLimit::new(rate),
-                consume: RateLimit::new(rate),
-                crons: tokio::sync::Mutex::new(()),
-            })
-        };
+        let new =
+            || Arc::new(Throttle { produce: RateLimit::new(rate), consume: RateLimit::new(rate) });
         Some(Arc::clone(self.0.lock().get_or_insert((principal.name().to_owned(), rate), new)))
     }
 }

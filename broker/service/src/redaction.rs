@@ -11,8 +11,7 @@ use logmill_model::{
     OnFailure, RecordConditions, Right, WebhookSettings,
 };
 use logmill_wire::{
-    BrokerStatus, DependentTopic, Dependents, DeploymentDescription, DeploymentStatus,
-    LaneDescription, LaneState,
+    BrokerStatus, DeploymentDescription, DeploymentStatus, LaneDescription, LaneState,
 };
 
 use crate::caller::Context;
@@ -55,18 +54,6 @@ impl Context {
         }
     }
 
-    /// Leaves only the number of the dependents that the caller may not see.
-    pub(crate) fn redact_dependents(&self, dependents: &mut Dependents) {
-        for deployment in &mut dependents.deployments {
-            deployment.name = deployment.name.take().filter(|name| !self.hides(name));
-        }
-        for topic in &mut dependents.topics {
-            if !topic.name.as_ref().is_some_and(|name| self.principal().sees(name)) {
-                *topic = DependentTopic::default();
-            }
-        }
-    }
-
     /// Whether the caller has any right on a deployment's name.
     pub(crate) fn is_granted(&self, name: &DeploymentName) -> bool {
         self.principal().is_granted(name)
@@ -74,10 +61,7 @@ impl Context {
 
     /// Whether an error must not name a deployment. The topics of a deleted one are unknown.
     pub(crate) fn hides(&self, name: &DeploymentName) -> bool {
-        let topics = self.engine().deployments().topics_of(name);
-        let sees_all = topics.iter().all(|topic| self.principal().sees(topic));
-        !self.principal().is_administrator()
-            && (topics.is_empty() || !sees_all || !self.is_granted(name))
+        !self.engine().reports().is_visible(self.principal(), name)
     }
 
     /// The text of a wait reason, or a replacement if it names a deployment or topic hidden from the caller.
@@ -133,7 +117,7 @@ impl Context {
             | Error::TimersTopic(_)
             | Error::PartitionCount { .. }
             | Error::FewerPartitions { .. }
-            | Error::KeysRemapped { .. }
+            | Error::Fault(_)
             | Error::UnknownPartition { .. }
             | Error::Invalid(_)
             | Error::OffsetOutOfRange { .. }

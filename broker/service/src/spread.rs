@@ -36,7 +36,7 @@ pub(crate) fn run_to_end<T: Send + 'static>(work: Work<T>) -> Work<T> {
 }
 
 /// The fault of one shard, when others may have changed.
-fn after_change(mut fault: Fault, context: &str) -> Fault {
+pub(crate) fn after_change(mut fault: Fault, context: &str) -> Fault {
     // This truncates the text.
     fault.text = Fault::new(fault.code, format!("{context}: {}", fault.text)).text;
     fault.no_side_effects = false;
@@ -216,7 +216,6 @@ impl Parts {
             R::TraceOf(op) => self.decisions(op.0).await?.into(),
 
             R::ModuleReset(op) => self.reset(op).await?.into(),
-            R::ResetCheck(op) => self.check_reset(op).await?.into(),
             R::QueueSeek(op) => self.seek(op).await?.into(),
             R::ModuleLogs(op) => self.logs(op).await?.into(),
             R::StateRead(op) => self.read_state(*op.0).await?.into(),

@@ -16,8 +16,8 @@ use futures_util::future::BoxFuture;
 use logmill_model::limits::{MODULE_BYTES_MAX, RECORD_BYTES_MAX};
 use logmill_model::{BackupReport, ModuleDescription, ProducerIdentity, ProducerName};
 use logmill_wire::{
-    Accepts, BrokerStatus, Control, DeadLetterEdit, Effect, ErrorCode, Fault, Request, Response,
-    Sharded, StreamKind, Upload, ops,
+    Accepts, BrokerStatus, Change, ChangeReport, Control, DeadLetterEdit, Effect, ErrorCode, Fault,
+    Mode, Request, Response, Sharded, StreamKind, Upload, ops,
 };
 use quinn::Connection;
 
@@ -60,6 +60,20 @@ impl Admin {
     /// the other fields come from the owner of the controller shard.
     pub async fn status(&self) -> Result<BrokerStatus, Error> {
         self.call_all(ops::Status).await
+    }
+
+    /// Makes several changes of definitions at once, and reports each; see [`ops::CatalogApply`].
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: confirmation required, with the impacts; or the error and the index of a change.
+    pub async fn apply(
+        &self,
+        changes: Vec<Change>,
+        mode: Mode,
+    ) -> Result<Vec<ChangeReport>, Error> {
+        let count = changes.len();
+        let reports = self.call(ops::CatalogApply { changes, mode, shards: None }).await?;
+        if reports.len() == count { Ok(reports) } else { Err(unexpected_response()) }
     }
 
     /// Accepts the system clock of the broker's machine after a jump. Unless it is `confirmed`, the

@@ -19,7 +19,7 @@ pub enum Error {
     Rejected {
         /// The error code.
         code: ErrorCode,
-        /// Index of the record in the batch that caused the rejection, if any.
+        /// Index of the record or change that caused the rejection, if any.
         index: Option<u32>,
         /// Whether the same request may succeed later, unchanged.
         retryable: bool,
@@ -27,6 +27,8 @@ pub enum Error {
         no_side_effects: bool,
         /// What failed, why, and what to do.
         text: String,
+        /// For [`ErrorCode::ConfirmationRequired`], the impacts to [accept](crate::Mode::accepting).
+        impacts: Vec<logmill_wire::Impact>,
     },
     /// The connection was lost before the response arrived: the request may have been applied. A
     /// batch is appended completely or not at all, but a request that takes several commits, such as
@@ -174,6 +176,7 @@ impl Error {
             Self::Rejected { code, text, .. } => Self::Rejected {
                 code,
                 index: None,
+                impacts: Vec::new(),
                 retryable: true,
                 no_side_effects: true,
                 text: format!(
@@ -226,8 +229,8 @@ impl Error {
 
 impl From<Fault> for Error {
     fn from(fault: Fault) -> Self {
-        let Fault { code, index, retryable, no_side_effects, text, .. } = fault;
-        Self::Rejected { code, index, retryable, no_side_effects, text }
+        let Fault { code, index, retryable, no_side_effects, text, impacts, .. } = fault;
+        Self::Rejected { code, index, retryable, no_side_effects, text, impacts }
     }
 }
 

@@ -38,7 +38,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         get("/timeline?key=k", "timeline").access(Authenticated).shows("acme-payload"),
         get("/groups", "group.ls").access(Authenticated).shows("acme.readers"),
         get("/groups/acme.readers", "group.describe").shows("acme.in"),
-        post("/groups/acme.readers", "topic=acme.in&to=latest", "group.reset").audited(),
+        post("/groups/acme.readers", r#"topic=acme.in&to=latest&accepted=[{"kind":"skips_records","resource":"acme.readers"}]"#, "group.reset").audited(),
         get("/replays", "replay.ls").access(Authenticated).shows("acme.worker"),
         get(&replay(""), "replay.show").shows("acme.worker"),
         post(&replay("/cancel"), "", "replay.set").audited(),
@@ -62,7 +62,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         deployment("pause", ""),
         deployment("resume", ""),
         deployment("limits", "deadline=3000"),
-        deployment("rollback", "to=1"),
+        post("/deployments/acme.worker/rollback", "to=1", "catalog.apply").denied_as("module.rollback").audited_as(&["module.rollback"]),
         sign_in.into_row("", signed_in).access(Authenticated),
         get("/sign-in", "").access(Public),
         post("/sign-out", "", "")

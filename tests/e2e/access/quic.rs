@@ -4,8 +4,8 @@ use bytes::Bytes;
 use logmill_model::{Offset, RecordBatch, Secret, StartPosition, WebhookScheme};
 use logmill_tests::{Connector, RawConnection, encoded, guest, record};
 use logmill_wire::{
-    ALPN, Accepts, DeadLetterEdit, DeployRequest, Frame, FrameType, Message, Produce, ProduceOpen,
-    QueuePoll, Response, StreamKind, SubscribeOpen, TopicPartition, Upload, ops,
+    ALPN, Accepts, Change, DeadLetterEdit, DeployRequest, Frame, FrameType, Message, Mode, Produce,
+    ProduceOpen, QueuePoll, Response, StreamKind, SubscribeOpen, TopicPartition, Upload, ops,
 };
 use serde_json::{Value, json};
 
@@ -78,7 +78,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         control("module.ls", none()).access(Authenticated).shows("acme.worker"),
         worker("module.describe", none()).shows("acme.out"),
         worker("module.versions", none()),
-        worker("module.dependents", none()),
+        worker("module.download", json!({"digest": fixture.digest, "offset": 0})),
         worker("module.diff", json!({"from": 1, "to": 2})),
         worker("state.read", none()),
         worker(
@@ -92,8 +92,8 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         worker("module.pause", none()).audited(),
         worker("module.resume", none()).audited(),
         worker("replay.start", json!({"from": "earliest", "mode": "shadow"})).audited(),
-        worker("reset.check", json!({"to": "latest"})),
-        worker("module.reset", json!({"to": "latest", "confirmed": true})).audited(),
+        worker("module.reset", json!({"to": "latest", "mode": "dry_run"})),
+        worker("module.reset", json!({"to": "latest", "mode": "force"})).audited(),
         control(
             "webhook.create",
             json!({"name": "acme.hook", "on": ["acme.events"], "url": "https://example.com"}),
@@ -103,7 +103,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         control("webhook.rotate", json!({"name": "acme.hook"})).audited(),
         control("module.delete", json!({"name": "acme.hook"})).audited(),
     ];
-    rows.extend([queue_rows(), plan_rows(fixture), rebuild_rows()].into_iter().flatten());
+    rows.extend([queue_rows(), apply_rows(fixture), rebuild_rows()].into_iter().flatten());
     rows.extend(group_rows(&partition));
     rows.extend(schedule_rows(fixture).await);
     rows
@@ -120,8 +120,9 @@ fn group_rows(partition: &TopicPartition) -> Vec<Row> {
         group("group.describe", json!({})).shows("acme.in"),
         control("group.ls", json!({})).access(Authenticated).shows("acme.native"),
         group("group.leave", json!({"member": "m"})),
-        group("group.reset", json!({"topic": "acme.in", "to": "latest"})).audited(),
-        group("group.delete", json!({})).audited(),
+        group("group.reset", json!({"topic": "acme.in", "to": "latest", "mode": "force"}))
+            .audited(),
+        group("group.delete", json!({"mode": "force"})).audited(),
     ]
 }
 
@@ -139,27 +140,39 @@ async fn schedule_rows(fixture: &Fixture) -> Vec<Row> {
     ]
 }
 
-fn plan_rows(fixture: &Fixture) -> Vec<Row> {
+/// Each change needs the rights of its own operation, also in a dry run.
+fn apply_rows(fixture: &Fixture) -> Vec<Row> {
+    let parsed = |change: Value| serde_json::from_value::<Change>(change).unwrap();
     let deploy = DeployRequest::new("acme.worker".parse().unwrap(), fixture.digest);
     let webhook =
-        || json!({"name": "acme.planned", "on": ["acme.events"], "url": "https://example.com"});
-    let entry = || cron("acme.yearly", "acme.in", "acme-payload none").0;
-    vec![
-        control("topic.plan", json!({"topic": "acme.in", "partitions": 2})).shows("partitions"),
-        typed(ops::ModulePlan(deploy.into())).shows("exists: true"),
-        control(
-            "module.download",
-            json!({"name": "acme.worker", "digest": fixture.digest, "offset": 0}),
-        ),
-        control("webhook.create", webhook()).audited(),
-        control("webhook.plan", webhook()).shows("exists: true"),
-        control("webhook.replace", json!({"webhook": webhook()})).audited(),
-        typed(ops::CronPlan(entry())).shows("acme-payload"),
-        typed(ops::CronReplace(entry())).audited(),
-        control("usage.ls", json!({})).access(Authenticated).shows("Crons"),
-        control("token.plan", json!({"name": "new", "allow": ["produce"], "topic": "*"}))
-            .access(Administrator),
-    ]
+        json!({"name": "acme.planned", "on": ["acme.events"], "url": "https://example.com"});
+    let token =
+        |right: &str| json!({"token_define": {"name": "planned", "allow": [right], "topic": "*"}});
+    let topic = |partitions: u32| json!({"topic_define": {"topic": "acme.planned", "partitions": partitions}});
+    let changes = [
+        ("topic.create", parsed(topic(1))),
+        ("topic.alter", parsed(topic(2))),
+        ("topic.delete", parsed(json!({"topic_delete": {"topic": "acme.planned"}}))),
+        ("module.deploy", ops::ModuleDeploy(deploy.into()).into()),
+        ("webhook.create", parsed(json!({"webhook_define": webhook}))),
+        ("webhook.replace", parsed(json!({"webhook_define": webhook}))),
+        ("module.delete", parsed(json!({"module_delete": {"name": "acme.planned"}}))),
+        ("cron.replace", Change::CronDefine(cron("acme.yearly", "acme.in", "acme-payload none").0)),
+        ("token.create", parsed(token("produce"))),
+        ("token.alter", parsed(token("consume"))),
+        ("token.revoke", parsed(json!({"token_revoke": {"name": "planned"}}))),
+    ];
+    let mut rows = Vec::new();
+    for (operation, change) in changes {
+        let row = |mode| {
+            let row =
+                typed(ops::CatalogApply { changes: vec![change.clone()], mode, shards: None })
+                    .denied_as(operation);
+            if operation.starts_with("token") { row.access(Administrator) } else { row }
+        };
+        rows.extend([row(Mode::DryRun), row(Mode::Force).audited_as(&[operation])]);
+    }
+    rows
 }
 
 fn rebuild_rows() -> Vec<Row> {
@@ -179,8 +192,8 @@ fn queue_rows() -> Vec<Row> {
             .shows("acme-payload"),
         control("queue.ls", json!({})).access(Authenticated).shows("acme.jobs"),
         control("queue.pending", json!({"queue": "acme.jobs", "max": 10})).shows("quic://"),
-        control("queue.release", json!({"queue": "acme.jobs", "confirmed": true})).audited(),
-        control("queue.seek", json!({"queue": "acme.jobs", "to": "earliest", "confirmed": true}))
+        control("queue.release", json!({"queue": "acme.jobs", "mode": "force"})).audited(),
+        control("queue.seek", json!({"queue": "acme.jobs", "to": "earliest", "mode": "force"}))
             .audited(),
     ]
 }

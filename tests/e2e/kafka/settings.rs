@@ -117,6 +117,29 @@ async fn a_topic_can_be_described_as_soon_as_a_cluster_has_created_it() {
 }
 
 #[tokio::test]
+async fn concurrent_changes_through_two_brokers_have_the_effect_of_a_serial_order() {
+    let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 2, 2).await;
+    // A shard that moves closes connections.
+    until("each broker has a shard", async || {
+        (cluster.owner_of(0).await != cluster.owner_of(1).await).then_some(())
+    })
+    .await;
+    cluster.brokers[&0].create_topic("t", 2).await;
+    let mut first = Connection::authenticated(&cluster.brokers[&0], "").await;
+    let mut second = Connection::authenticated(&cluster.brokers[&1], "").await;
+    for retention in ["1000", "2000", "3000", "4000"] {
+        set(&mut first, "cleanup.policy", "delete").await;
+        tokio::join!(
+            set(&mut first, "cleanup.policy", "compact"),
+            set(&mut second, "retention.ms", retention)
+        );
+        assert!(reports(&mut first, resource(), "cleanup.policy", "compact", 1).await);
+        assert!(reports(&mut first, resource(), "retention.ms", retention, 1).await);
+        std::mem::swap(&mut first, &mut second);
+    }
+}
+
+#[tokio::test]
 async fn topics_get_the_default_partition_count() {
     let flags = vec!["--default-partitions".to_owned(), "3".to_owned()];
     let broker = Broker::start_with(PROGRAM, Setup { flags, ..Setup::default() }).await;

@@ -3,6 +3,7 @@
 use logmill_client::{ErrorCode, GroupReset, Offset, Record, StartPosition, SubscribeOptions, ops};
 use logmill_model::RecordBatch;
 use logmill_tests::{Cluster, ObjectStore, read_all, record, within};
+use logmill_wire::Mode;
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
@@ -62,7 +63,7 @@ async fn clients_reach_every_shard_of_a_topic() {
             topic: topic.parse().unwrap(),
             partition: None,
             to: StartPosition::Ago(3_600_000),
-            dry_run: false,
+            mode: Mode::Force,
         };
         assert_eq!(client.admin().call(ops::GroupReset(reset)).await.unwrap().len(), partitions);
     }
@@ -71,7 +72,7 @@ async fn clients_reach_every_shard_of_a_topic() {
         topic: "t".parse().unwrap(),
         partition: Some(1),
         to: StartPosition::Offset(Offset(3)),
-        dry_run: false,
+        mode: Mode::Force,
     };
     let error = client.admin().call(ops::GroupReset(beyond)).await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::OffsetOutOfRange));

@@ -4,7 +4,9 @@ use std::path::Path;
 
 use logmill_client::{ErrorCode, StartPosition, World};
 use logmill_tests::{Broker, Cluster, ObjectStore, guest, read_all, until};
-use logmill_wire::{ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState, ops};
+use logmill_wire::{
+    Mode, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState, ops,
+};
 
 use crate::PROGRAM;
 
@@ -86,7 +88,12 @@ async fn check_former_output(broker: &Broker, component: &Path) {
     }
     broker.run("binding create guard --on guarded --to routed --unrouted refuse").await.ok();
     let all = ReplayRequest::new("former".parse().unwrap(), StartPosition::Earliest);
-    let live = ReplayRequest { mode: ReplayMode::Live, version: Some(1), ..all };
+    let live = ReplayRequest {
+        mode: ReplayMode::Live,
+        confirmation: Mode::Force,
+        version: Some(1),
+        ..all
+    };
     let done = replay(broker, ReplayRequest { again: true, ..live }).await.counts.verdicts.done;
     assert_eq!(done, 6);
     until("all outputs are copied", async || {
@@ -112,7 +119,7 @@ async fn check_live_replay(broker: &Broker, component: &Path) {
 
     broker.deploy("r", World::Consumer, component, "--config step=1 --config max=99").await;
     let all = ReplayRequest::new("r".parse().unwrap(), StartPosition::Earliest);
-    let live = ReplayRequest { mode: ReplayMode::Live, ..all };
+    let live = ReplayRequest { mode: ReplayMode::Live, confirmation: Mode::Force, ..all };
     let counts = replay(broker, live.clone()).await.counts;
     assert_eq!((counts.verdicts.done, counts.skipped), (2, 4));
     assert_eq!(open_dead_letters().await, 0);

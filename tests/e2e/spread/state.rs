@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use logmill_model::World;
 use logmill_tests::{Broker, Cluster, ObjectStore, guest, sqs, until};
-use logmill_wire::{Disposition, QueuePoll, SettleOutcome, StateRequest, ops};
+use logmill_wire::{Disposition, Mode, QueuePoll, SettleOutcome, StateRequest, ops};
 use serde_json::json;
 
 use crate::PROGRAM;
@@ -103,7 +103,7 @@ async fn check_queue(broker: &Broker) {
     let release = ops::QueueRelease {
         queue: poll.queue.clone(),
         only: ops::LeaseFilter::default(),
-        confirmed: true,
+        mode: Mode::Force,
     };
     assert_eq!(admin.call(release).await.unwrap().released, 2);
     assert_eq!(sqs(broker, "PurgeQueue", &json!({"QueueUrl": "mails"})).await.status, 200);

@@ -30,14 +30,14 @@ async fn lanes_follow_the_sources_which_grow_only_to_multiples() {
     assert_eq!(broker.settled("s").await.stream_lanes.len(), 2);
 
     broker.run("topic alter a --partitions 5 --yes").await.rejected(1, "multiple of 2, not 5");
-    broker.run("topic alter a --partitions 8").await.ok();
+    broker.run("topic alter a --partitions 8 --yes").await.ok();
     broker.run("produce a v --key k").await.ok();
     assert_eq!(broker.settled("s").await.counts.done, 2);
 
     try_deploy(&broker, "s", "--lanes 1").await.rejected(1, "fixed at 2");
     let plain = guest("scripted").await;
     broker.try_deploy("s", World::Consumer, &plain, "").await.rejected(1, "is a stream module");
-    deploy(&broker, "s", "--on a").await;
+    deploy(&broker, "s", "--on a --yes").await;
     broker.run("topic alter b --partitions 7").await.ok();
     broker.run("module rollback s").await.rejected(1, "multiple of 2, not 7");
 }

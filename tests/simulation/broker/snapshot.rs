@@ -293,7 +293,7 @@ impl Broker {
             let state = progress.state.get_or_insert_default();
             let request =
                 StateRequest { unkeyed: true, ..StateRequest::new(name.parse().unwrap()) };
-            for entry in engine.deployments().read_state(&request).await?.values {
+            for entry in engine.reports().read_state(&request).await?.values {
                 let (StateLane::Partition { partition, .. }
                 | StateLane::Stream { lane: partition }) = entry.lane;
                 let key = String::from_utf8_lossy(&entry.key).into_owned();

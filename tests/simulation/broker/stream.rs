@@ -53,7 +53,7 @@ impl Broker {
         let began = Instant::now();
         let mut request = StateRequest::new(NAME.parse().unwrap());
         loop {
-            let page = match engine.deployments().read_state(&request).await.map_err(Fault::from) {
+            let page = match engine.reports().read_state(&request).await.map_err(Fault::from) {
                 // The cache is being rebuilt.
                 Err(fault) if fault.code.is_retryable() && began.elapsed() < DEADLINE => {
                     pause(began.elapsed() / 8).await;

@@ -7,7 +7,7 @@ use logmill_model::{
 };
 use logmill_service::{ErrorCode, Fault, ops};
 use logmill_wire::{
-    CreateWebhook, DeployRequest, LaneState, ReplayMode, ReplayRequest, ResetRequest,
+    Change, CreateWebhook, DeployRequest, LaneState, Mode, ReplayMode, ReplayRequest, ResetRequest,
 };
 
 use super::apply::{Comparison, Via};
@@ -163,25 +163,27 @@ impl Driver {
                 DeployRequest { world, patch, ..DeployRequest::new(parsed(name), digest) }
             }
         };
-        Ok(DeployRequest { complete, owner: owner(complete), ..request })
+        Ok(DeployRequest { complete, confirmed: !complete, owner: owner(complete), ..request })
     }
 
     /// Deploys a revision, and returns its version.
-    async fn install(
-        &self,
-        name: &str,
-        spec: Spec,
-        revision: u32,
-        via: Via,
-        confirmed: bool,
-    ) -> Result<u32, Fault> {
-        let request = DeployRequest { confirmed, ..self.request(name, spec, revision, via).await? };
-        let deploy = self.broker.call(ops::ModuleDeploy(Box::new(request)));
+    async fn install(&self, name: &str, spec: Spec, revision: u32, via: Via) -> Result<u32, Fault> {
+        let request = ops::ModuleDeploy(Box::new(self.request(name, spec, revision, via).await?));
+        let deploy = async {
+            match via {
+                Via::Command => Ok(self.broker.call(request).await?.version),
+                Via::Apply => self.apply_version(request.into()).await,
+            }
+        };
         let is_probed = spec.kind == Kind::Binding && !self.model.may_block(spec.on);
         tokio::select! {
-        deployed = deploy => Ok(deployed?.version),
+        deployed = deploy => deployed,
         fault = self.probe(spec.on), if is_probed => Err(fault),
         }
+    }
+
+    async fn apply_version(&self, change: Change) -> Result<u32, Fault> {
+        Ok(self.apply(change).await?.deployed.unwrap().version)
     }
 
     /// Produces without records until that is rejected, which a new binding must never cause.
@@ -206,14 +208,11 @@ impl Driver {
         // A webhook's dead-letter topic has the default name at first, and no record fails until it is set.
         let (default, place) = (parsed(name).dead_letter_topic(), self.place(spec.on));
         self.create_topic(default.clone(), place).await?;
-        self.broker
-            .call(ops::WebhookCreate(webhook(
-                name,
-                spec,
-                self.model.layout,
-                owner(via == Via::Apply),
-            )))
-            .await?;
+        let request = webhook(name, spec, self.model.layout, owner(via == Via::Apply));
+        match via {
+            Via::Command => drop(self.broker.call(ops::WebhookCreate(request)).await?),
+            Via::Apply => drop(self.apply(Change::WebhookDefine(request)).await?),
+        }
         let version = self.set_webhook_dlq(name, spec).await;
         if version.is_err() {
             self.broker
@@ -224,9 +223,7 @@ impl Driver {
                 })
                 .await?;
         }
-        self.broker
-            .call(ops::TopicDelete { topic: default, owner: None, created_ts: None })
-            .await?;
+        self.broker.call(ops::TopicDelete { topic: default, owner: None }).await?;
         version
     }
 
@@ -243,22 +240,23 @@ impl Driver {
         Ok(self.broker.call(ops::ModuleDeploy(Box::new(request))).await?.version)
     }
 
-    /// Checks the plan of a revision, and returns whether it needs confirmation.
+    /// Checks the plan of a revision.
     async fn plan_revision(
         &mut self,
         name: &str,
         spec: Spec,
         revision: u32,
         expected: Comparison,
-    ) -> Checked<bool> {
+    ) -> Checked {
         let is_owned = self.model.deployments.get(name).is_some_and(|known| known.is_owned);
         if spec.kind == Kind::Webhook {
             let layout = self.model.layout;
-            let request = |owner| ops::WebhookPlan(webhook(name, spec, layout, owner));
+            let request = |owner| Change::WebhookDefine(webhook(name, spec, layout, owner));
             return self.plan(request, is_owned, expected).await;
         }
         let deploy = self.request(name, spec, revision, Via::Apply).await?;
-        let request = |owner| ops::ModulePlan(Box::new(DeployRequest { owner, ..deploy.clone() }));
+        let request =
+            |owner| ops::ModuleDeploy(Box::new(DeployRequest { owner, ..deploy.clone() })).into();
         self.plan(request, is_owned, expected).await
     }
 
@@ -270,14 +268,12 @@ impl Driver {
         let bypasses_window = self.model.would_bypass_window(Some(spec), None);
         let may_be_rejected =
             bypasses_window || self.model.would_feed_router(&Deployment::new(spec, 0));
-        // Even the plan of a route to a router is rejected.
-        let has_no_plan = is_misplaced || bypasses_window || (spec.routes && may_be_rejected);
-        let via = if has_no_plan { Via::Command } else { via };
-        let confirmed =
-            via == Via::Command || self.plan_revision(name, spec, 0, Comparison::Missing).await?;
+        if via == Via::Apply && !is_misplaced && !may_be_rejected {
+            self.plan_revision(name, spec, 0, Comparison::Missing).await?;
+        }
         let version = match spec.kind {
             Kind::Webhook => self.create_webhook(name, spec, via).await,
-            _ => self.install(name, spec, 0, via, confirmed).await,
+            _ => self.install(name, spec, 0, via).await,
         };
         if is_misplaced {
             ensure!(
@@ -323,7 +319,7 @@ impl Driver {
             let rotate: ops::WebhookRotate = serde_json::from_value(rotate).unwrap();
             self.broker.call(rotate).await?.version
         } else {
-            self.install(name, spec, revision, via, true).await?
+            self.install(name, spec, revision, via).await?
         };
         let deployment = self.deployment(name);
         deployment.activate(version, revision);
@@ -340,12 +336,12 @@ impl Driver {
             self.plan_revision(name, spec, revision, Comparison::Changed).await?;
         } else {
             self.plan_revision(name, spec, revision, Comparison::Unchanged).await?;
-            let again = self.install(name, spec, revision, Via::Apply, false).await?;
+            let again = self.install(name, spec, revision, Via::Apply).await?;
             ensure!(again == version, "an unchanged specification creates no version", "{name}");
         }
         let revision = revision + 1;
-        let confirmed = self.plan_revision(name, spec, revision, Comparison::Changed).await?;
-        let version = self.install(name, spec, revision, Via::Apply, confirmed).await?;
+        self.plan_revision(name, spec, revision, Comparison::Changed).await?;
+        let version = self.install(name, spec, revision, Via::Apply).await?;
         let deployment = self.deployment(name);
         deployment.activate(version, revision);
         deployment.has_state_limit = false;
@@ -361,21 +357,15 @@ impl Driver {
         self.pause(name).await?;
         let (default, place) = (parsed(name).dead_letter_topic(), self.place(spec.on));
         self.create_topic(default.clone(), place).await?;
-        let layout = self.model.layout;
-        let replace = |confirmed| ops::WebhookReplace {
-            webhook: webhook(name, spec, layout, owner(true)),
-            confirmed,
-        };
-        let confirmed = self.plan_revision(name, spec, revision, Comparison::Changed).await?;
-        let version = self.broker.call(replace(confirmed)).await?.version;
+        let replace = Change::WebhookDefine(webhook(name, spec, self.model.layout, owner(true)));
+        self.plan_revision(name, spec, revision, Comparison::Changed).await?;
+        let version = self.apply_version(replace.clone()).await?;
         self.plan_revision(name, spec, revision, Comparison::Unchanged).await?;
-        let again = self.broker.call(replace(false)).await?.version;
+        let again = self.apply_version(replace).await?;
         ensure!(again == version, "an unchanged specification creates no version", "{name}");
         let version = self.set_webhook_dlq(name, spec).await?;
         self.deployment(name).activate(version, revision);
-        self.broker
-            .call(ops::TopicDelete { topic: default, owner: None, created_ts: None })
-            .await?;
+        self.broker.call(ops::TopicDelete { topic: default, owner: None }).await?;
         self.settle().await?;
         if is_paused { Ok(()) } else { self.resume(name).await }
     }
@@ -395,8 +385,7 @@ impl Driver {
             "deleting module state needs confirmation",
             "{name}: {deployed:?}"
         );
-        // The lanes were stopped for the check, and a halted one makes its due attempts when it restarts.
-        self.settle().await
+        Ok(())
     }
 
     pub(super) async fn rollback(&mut self, name: &str) -> Checked {
@@ -469,7 +458,7 @@ impl Driver {
             partition: None,
             forget_claims: false,
             forget_state: false,
-            confirmed: true,
+            mode: Mode::Force,
         };
         let source = self.model.topics[spec.on].clone();
         for moved in self.broker.call(ops::ModuleReset(request)).await? {
@@ -526,6 +515,7 @@ impl Driver {
         let request = ReplayRequest {
             topic: Some(self.model.layout.topic_name(spec.on)),
             mode: if is_live { ReplayMode::Live } else { ReplayMode::DryRun },
+            confirmation: if is_live { Mode::Force } else { Mode::default() },
             ..ReplayRequest::new(parsed(name), StartPosition::Earliest)
         };
         let id = self.broker.call(ops::ReplayStart(request)).await?.replay;

@@ -3,12 +3,12 @@
 use std::time::Instant;
 
 use logmill_model::{
-    Backoff, DeploymentPatch, EventTime, Header, Offset, Order, OutputGrant, PolicyChange, Record,
-    StartPosition, TopicName, TopicPolicy, World,
+    Backoff, DeploymentPatch, EventTime, Header, Offset, Order, OutputGrant, Record, StartPosition,
+    TopicName, TopicPolicy, World,
 };
 use logmill_service::{Batches, ops};
 use logmill_tests::{DEADLINE, pause};
-use logmill_wire::{DeployRequest, ReplayRequest, ReplayState};
+use logmill_wire::{DeployRequest, ImpactKind, Mode, ReplayRequest, ReplayState};
 
 use super::deployments::parsed;
 use super::{Driver, module};
@@ -178,18 +178,13 @@ impl Driver {
         let partitions = 2 * self.stream().spec.lanes;
         if std::mem::replace(&mut self.stream().partitions[side], partitions) < partitions {
             let alter = ops::TopicAlter {
-                topic: topic(SIDES[side]),
-                change: PolicyChange::default(),
                 partitions: Some(partitions),
-                accepts_moved_keys: false,
-                confirmed: false,
-                for_queue: false,
-                owner: None,
-                kafka_settings: Default::default(),
-                labels: Default::default(),
-                exchange: None,
+                ..ops::TopicAlter::new(topic(SIDES[side]))
             };
-            self.broker.call(alter).await?;
+            let impacts = self.apply(alter.into()).await?.impacts;
+            let only_remaps =
+                impacts.iter().all(|impact| impact.key.kind == ImpactKind::RemapsKeys);
+            ensure!(only_remaps, "the keys of a stream module stay in their lane", "{impacts:?}");
             self.mark_stream(Feature::Partitions);
         }
         Ok(())
@@ -204,7 +199,7 @@ impl Driver {
             name: parsed(NAME),
             partition,
             offsets,
-            dry_run: false,
+            mode: Mode::Force,
             force: false,
         };
         let marked = self.broker.call(redrive).await?;

@@ -9,7 +9,7 @@ use logmill_model::{
 };
 use logmill_service::{ErrorCode, Fault, Stored, ops};
 use logmill_tests::{DEADLINE, pause};
-use logmill_wire::{CronEntry, ScheduleRequest, TopicPartition};
+use logmill_wire::{Change, CronEntry, ScheduleRequest, TopicPartition, TopicSpec};
 
 use super::Driver;
 use super::apply::{Comparison, Via};
@@ -269,15 +269,15 @@ impl Driver {
             self.broker.call(ops::CronDelete { name, owner: None }).await?;
         }
         match input {
-            Some(input) => self.create_cron(topic, input, false).await,
+            Some(input) => self.create_cron(topic, input).await,
             None => Ok(()),
         }
     }
 
-    async fn create_cron(&mut self, topic: usize, input: &Input, is_owned: bool) -> Checked {
-        let entry = cron_entry(self.model.layout, topic, input, owner(is_owned));
+    async fn create_cron(&mut self, topic: usize, input: &Input) -> Checked {
+        let entry = cron_entry(self.model.layout, topic, input, None);
         self.broker.call(ops::CronCreate(Box::new(entry))).await?;
-        let cron = Cron { content: input.into(), last_ms: self.model.now_ms, is_owned };
+        let cron = Cron { content: input.into(), last_ms: self.model.now_ms, is_owned: false };
         self.model.timers.crons.insert(topic, cron);
         Ok(())
     }
@@ -286,17 +286,13 @@ impl Driver {
     async fn apply_cron(&mut self, topic: usize, input: &Input) -> Checked {
         let layout = self.model.layout;
         let entry = |owner| Box::new(cron_entry(layout, topic, input, owner));
-        let request = |owner| ops::CronPlan(entry(owner));
+        let request = |owner| Change::CronDefine(entry(owner));
         let known = self.model.timers.crons.get(&topic);
         let expected = Comparison::new(known.map(|cron| &cron.content), &input.into());
         self.plan(request, known.is_some_and(|cron| cron.is_owned), expected).await?;
-        match self.model.timers.crons.get_mut(&topic) {
-            Some(cron) => {
-                self.broker.call(ops::CronReplace(entry(owner(true)))).await?;
-                cron.content = input.into();
-            }
-            None => self.create_cron(topic, input, true).await?,
-        }
+        self.apply(request(owner(true))).await?;
+        let new = Cron { content: input.into(), last_ms: self.model.now_ms, is_owned: true };
+        self.model.timers.crons.entry(topic).or_insert(new).content = input.into();
         self.plan(request, self.model.timers.crons[&topic].is_owned, Comparison::Unchanged).await?;
         self.mark(topic, Feature::Apply);
         Ok(())
@@ -311,16 +307,13 @@ impl Driver {
         }
         match via {
             _ if policy.dedupe && self.model.would_bypass_window(None, Some(topic)) => {
-                match self
-                    .change_topic(topic, settings(policy, false).as_change(), None, true)
-                    .await
-                {
+                match self.change_topic(topic, settings(policy, false).as_change(), None).await {
                     Err(fault) if fault.code == ErrorCode::DeploymentRejected => return Ok(()),
                     changed => changed?,
                 }
             }
             Via::Command => {
-                self.change_topic(topic, settings(policy, false).as_change(), None, true).await?
+                self.change_topic(topic, settings(policy, false).as_change(), None).await?
             }
             Via::Apply => {
                 self.apply_topic(topic, policy, self.model.topics[topic].partitions.len()).await?;
@@ -334,23 +327,25 @@ impl Driver {
         let partitions = count as u32;
         let layout = self.model.layout;
         let specified = settings(policy, layout.route_only[topic]);
-        let request = |owner| ops::TopicPlan {
-            topic: layout.topic_name(topic),
-            partitions,
-            policy: specified,
-            kafka_settings: Default::default(),
-            labels: Default::default(),
-            placement: Default::default(),
-            webhook: None,
-            owner,
-            exchange: None,
+        let request = |owner| {
+            Change::TopicDefine(Box::new(TopicSpec {
+                topic: layout.topic_name(topic),
+                partitions,
+                policy: specified,
+                kafka_settings: Default::default(),
+                labels: Default::default(),
+                exchange: None,
+                placement: Default::default(),
+                webhook: None,
+                owner,
+            }))
         };
         let known = &self.model.topics[topic];
         let is_owned = known.is_owned;
         let expected =
             Comparison::new(Some((known.policy, known.partitions.len())), (policy, count));
-        let confirmed = self.plan(request, is_owned, expected).await?;
-        self.change_topic(topic, specified.as_change(), Some(partitions), confirmed).await?;
+        self.plan(request, is_owned, expected).await?;
+        self.apply(request(owner(true))).await?;
         self.plan(request, is_owned, Comparison::Unchanged).await?;
         self.mark(topic, Feature::Apply);
         Ok(())
@@ -362,7 +357,7 @@ impl Driver {
             match via {
                 Via::Command => {
                     let partitions = Some((count + 1) as u32);
-                    self.change_topic(topic, PolicyChange::default(), partitions, true).await?;
+                    self.change_topic(topic, PolicyChange::default(), partitions).await?;
                 }
                 Via::Apply => {
                     self.apply_topic(topic, self.model.topics[topic].policy, count + 1).await?
@@ -384,21 +379,10 @@ impl Driver {
         topic: usize,
         change: PolicyChange,
         partitions: Option<u32>,
-        confirmed: bool,
     ) -> Result<(), Fault> {
         let topic = self.model.layout.topic_name(topic);
-        let alter = ops::TopicAlter {
-            topic,
-            change,
-            partitions,
-            accepts_moved_keys: confirmed,
-            confirmed,
-            for_queue: false,
-            owner: None,
-            kafka_settings: Default::default(),
-            labels: Default::default(),
-            exchange: None,
-        };
+        let alter =
+            ops::TopicAlter { change, partitions, confirmed: true, ..ops::TopicAlter::new(topic) };
         self.broker.call(alter).await?;
         Ok(())
     }
@@ -411,11 +395,7 @@ impl Driver {
         }
         let deleted = self
             .broker
-            .call(ops::TopicDelete {
-                topic: self.model.layout.topic_name(topic),
-                owner: None,
-                created_ts: None,
-            })
+            .call(ops::TopicDelete { topic: self.model.layout.topic_name(topic), owner: None })
             .await;
         let is_rejected = deleted.as_ref().is_err_and(|fault| fault.code == ErrorCode::TopicInUse);
         if self.model.deployments.values().any(|deployment| deployment.uses(topic)) {
@@ -437,9 +417,7 @@ impl Driver {
             for _ in 0..3 {
                 self.broker.produce(&barrier(shard), None, std::slice::from_ref(&filler)).await?;
             }
-            self.broker
-                .call(ops::TopicDelete { topic: barrier(shard), owner: None, created_ts: None })
-                .await?;
+            self.broker.call(ops::TopicDelete { topic: barrier(shard), owner: None }).await?;
             self.create_topic(barrier(shard), Place::In(shard.0)).await?;
         }
         for _ in 0..CLEAN_ROUNDS_MAX {

@@ -4,7 +4,7 @@ use logmill_model::{Offset, Right};
 use logmill_service::{Queue, ops};
 use logmill_tests::pause;
 use logmill_wire::{
-    DeadLetterEdit, DeadLetterStatus, Disposition, LeaseDescription, SettleOutcome,
+    DeadLetterEdit, DeadLetterStatus, Disposition, LeaseDescription, Mode, SettleOutcome,
 };
 
 use std::time::{Duration, Instant};
@@ -84,7 +84,8 @@ impl Driver {
             return Ok(());
         };
         let listed = self.broker.leases(name, only).await?;
-        let release = ops::QueueRelease { queue: parsed(name), only: only.into(), confirmed: true };
+        let release =
+            ops::QueueRelease { queue: parsed(name), only: only.into(), mode: Mode::Force };
         let released = self.broker.call(release).await?.released;
         if released > 0 {
             self.mark(spec.on, Feature::Release);
@@ -173,7 +174,7 @@ impl Driver {
             name: parsed(name),
             partition: position.partition,
             offsets: vec![Offset(position.offset)],
-            dry_run: false,
+            mode: Mode::Force,
             force,
         };
         let mut marked = self.broker.call(redrive(false)).await?;

@@ -5,11 +5,12 @@ mod races;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use logmill_engine::{Binding, BindingEnds, Engine, Principal, QueueDeclaration, RemoveIf};
+use logmill_engine::{Binding, BindingEnds, Engine, QueueDeclaration, RemoveIf};
 use logmill_model::{DeploymentPatch, FailureAction, Record, RecordBatch, ShardId, TopicPolicy};
 
 use super::events::cover;
 use super::{Driver, deployment, drive, read, topic};
+use crate::changes::Changes;
 use crate::model::topics::Content;
 use crate::violation::{Checked, ensure};
 
@@ -46,14 +47,7 @@ async fn run_steps(driver: &mut Driver) -> Checked {
 
 async fn bind(engine: &Engine, name: &str) -> Checked {
     let binding = Binding::new(deployment(&format!("to-{name}")), topic("in"), topic(name));
-    Box::pin(engine.deployments().bind(
-        &Principal::Operator,
-        binding,
-        BindingEnds::default(),
-        false,
-        None,
-    ))
-    .await?;
+    engine.bind(binding, BindingEnds::default()).await?;
     Ok(())
 }
 
@@ -63,10 +57,9 @@ async fn churn(engine: &Engine, is_done: &AtomicBool) -> Checked {
             patch: DeploymentPatch { on_failure: Some(FailureAction::Drop), ..Default::default() },
             ..QueueDeclaration::new(deployment("brief"))
         };
-        let deployments = engine.deployments();
-        Box::pin(deployments.declare_queue(&Principal::Operator, declaration, None)).await?;
+        engine.declare_queue(declaration, None).await?;
         bind(engine, "brief").await?;
-        Box::pin(deployments.remove_queue(deployment("brief"), RemoveIf::default(), None)).await?;
+        engine.remove_queue(deployment("brief"), RemoveIf::default()).await?;
     }
     is_done.store(true, Ordering::Relaxed);
     Ok(())

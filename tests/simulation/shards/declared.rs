@@ -7,8 +7,8 @@ mod auto_delete;
 use std::time::{Duration, Instant};
 
 use logmill_engine::{
-    Binding, BindingEnds, Credit, Engine, OwnerConnection, Principal, QueueDeclaration, Session,
-    SessionRole, WaitReason,
+    Binding, BindingEnds, Command, Credit, Engine, OwnerConnection, Principal, QueueDeclaration,
+    Session, SessionRole, WaitReason,
 };
 use logmill_model::{
     DeploymentPatch, FailureAction, Record, RecordBatch, RecordConditions, ShardId, TopicPolicy,
@@ -19,6 +19,7 @@ use logmill_wire::{Disposition, SettleOutcome};
 
 use super::events::cover;
 use super::{Driver, deployment, drive, topic};
+use crate::changes::Changes;
 use crate::violation::{Checked, ensure};
 
 const SEEDS: u64 = 3;
@@ -58,7 +59,6 @@ async fn declare(
     is_new: bool,
 ) -> Checked<Session> {
     let engine = driver.engine(ShardId::CONTROLLER).unwrap();
-    let operator = Principal::Operator;
     let queue = deployment(name);
     let declaration = QueueDeclaration {
         patch: DeploymentPatch {
@@ -69,7 +69,7 @@ async fn declare(
         is_exclusive: name == "held",
         ..QueueDeclaration::new(queue.clone())
     };
-    let declaring = engine.deployments().declare_queue(&operator, declaration, Some(connection));
+    let declaring = engine.declare_queue(declaration, Some(connection));
     let state = driver.response(Box::pin(declaring)).await??;
     let rule = "a declaration creates only a missing queue, and finds no purged record";
     ensure!(state.is_created == is_new && state.ready == 0, rule, "{name}: {state:?}");
@@ -85,14 +85,12 @@ async fn declare(
         conditions: RecordConditions { set_headers, ..RecordConditions::default() },
         ..Binding::new(deployment(&format!("to-{name}")), topic("in"), state.topic)
     };
-    let binding = engine.deployments().bind(
-        &operator,
-        binding,
-        BindingEnds::default(),
-        false,
-        Some(connection),
-    );
-    let is_created = driver.response(Box::pin(binding)).await??;
+    let binding = engine.change(Command::Bind(
+        binding.into(),
+        BindingEnds::default().into(),
+        Some(connection.id()),
+    ));
+    let is_created = !driver.response(Box::pin(binding)).await??.exists;
     ensure!(is_created == is_new, "a binding lasts as long as its queue", "{name}");
     Ok(session)
 }
@@ -118,13 +116,13 @@ async fn consume(driver: &Driver, session: &Session, name: &str, count: u64) -> 
 /// Lets time pass until a queue is deleted.
 async fn wait_for_end(driver: &Driver, engine: &Engine, name: &str, step_ms: u64) -> Checked {
     let began = Instant::now();
-    while engine.deployments().describe(&deployment(name)).is_ok() {
+    while engine.reports().describe(&deployment(name)).is_ok() {
         ensure!(began.elapsed() < DEADLINE, "a queue ends with its lifetime", "{name}");
         driver.clock.advance(step_ms).await;
         pause(Duration::from_millis(3)).await;
     }
     let has_rest = engine.topics().record(&topic(name)).is_ok()
-        || engine.deployments().binding(&deployment(&format!("to-{name}"))).is_some();
+        || engine.reports().binding(&deployment(&format!("to-{name}"))).is_some();
     ensure!(!has_rest, "a queue ends together with its topic and its binding", "{name}");
     Ok(())
 }

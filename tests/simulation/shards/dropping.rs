@@ -121,7 +121,7 @@ fn check(driver: &Driver) -> Checked {
         let engine = driver.engine(shard).unwrap();
         let has_dlq = engine.topics().record(&topic("work.dlq")).is_ok();
         ensure!(!has_dlq, "a queue that drops has no dead-letter topic", "{shard} has one");
-        let counts = engine.deployments().describe(&deployment("work"))?.counts;
+        let counts = engine.reports().describe(&deployment("work"))?.counts;
         found = (found.0 + counts.done, found.1 + counts.dropped, found.2 + counts.dead_lettered);
     }
     let half = u64::from(SHARDS) * RECORDS / 2;

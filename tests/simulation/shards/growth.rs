@@ -4,9 +4,11 @@
 //! shard of partition 0 forwards all records, so that they may reach a shard before it has a lane.
 
 use logmill_model::{ShardId, StartPosition};
+use logmill_wire::ops;
 
 use super::events::{Events, cover_on_shards};
 use super::{Driver, SHARDS, consumer, topic};
+use crate::changes::Changes;
 use crate::operation::{Kind, Place};
 use crate::violation::Checked;
 
@@ -72,7 +74,8 @@ async fn grow(driver: &mut Driver, count: u32) -> Checked {
     for name in ["in", "out"] {
         driver.model.partitions.entry(name).or_default().push(count);
         let name = topic(name);
-        let growing = controller.topics().add_partitions(&name, count, true, None, |_| true);
+        let growing = controller
+            .force(ops::TopicAlter { partitions: Some(count), ..ops::TopicAlter::new(name) });
         driver.response(Box::pin(growing)).await??;
     }
     Ok(())

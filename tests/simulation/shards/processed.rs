@@ -11,9 +11,10 @@ use logmill_model::{
 };
 use logmill_tests::DEADLINE;
 use logmill_wire::ops::QueueSeek;
-use logmill_wire::{DeployRequest, Disposition, GroupReset, QueuePoll};
+use logmill_wire::{DeployRequest, Disposition, GroupReset, Mode, QueuePoll};
 
 use super::{Driver, deployment, drive, topic};
+use crate::changes::Changes;
 use crate::driver::{module, panics};
 use crate::operation::LEASE_MS;
 use crate::search::{only_seed, patience};
@@ -98,7 +99,7 @@ async fn set_up(driver: &Driver) -> Checked {
     };
     let queue = DeployRequest::queue(deployment("work"), Some(LEASE_MS), patch);
     let request = DeployRequest { confirmed: true, ..queue };
-    Box::pin(engine.deployments().deploy(&Principal::Operator, request)).await?;
+    engine.deploy(request).await?;
     Box::pin(move_group(driver, "jobs", StartPosition::Earliest)).await
 }
 
@@ -132,15 +133,15 @@ async fn seek(driver: &Driver) -> Checked {
         to: StartPosition::Earliest,
         topic: None,
         partition: None,
-        confirmed: true,
+        mode: Mode::Force,
     };
-    driver.attempt(Box::pin(engine.deployments().seek(request))).await.map(drop)
+    driver.attempt(Box::pin(engine.cursors().seek(request))).await.map(drop)
 }
 
 async fn move_group(driver: &Driver, name: &str, to: StartPosition) -> Checked {
     let engine = engine(driver);
     let reset =
-        GroupReset { group: group(), topic: topic(name), partition: None, to, dry_run: false };
+        GroupReset { group: group(), topic: topic(name), partition: None, to, mode: Mode::Force };
     driver.response(Box::pin(engine.groups().reset(&reset))).await??;
     Ok(())
 }
@@ -151,7 +152,7 @@ async fn check(driver: &Driver) -> Checked<(u64, u64)> {
     let rule = "no reader loses a record";
     let jobs = engine.topics().describe(&topic("jobs"))?;
     let start = jobs.partitions[0].start.0;
-    let work = engine.deployments().describe(&deployment("work"))?;
+    let work = engine.reports().describe(&deployment("work"))?;
     let is_intact = work.counts.lost == 0 && work.lanes.iter().all(|lane| lane.cursor.0 >= start);
     ensure!(is_intact, rule, "the start is {start}: {work:?}");
     let name = group();

@@ -1,12 +1,13 @@
 //! The requests that the scenarios share. Definitions go to the controller shard, and do not wait for the others.
 
-use logmill_engine::{Engine, Principal, Produce};
+use logmill_engine::{Engine, Produce};
 use logmill_model::{ModuleDigest, Record, RecordBatch, ShardId, TopicPolicy};
 use logmill_wire::DeployRequest;
 use logmill_wire::ops::TopicCreate;
 
 use super::model::Found;
 use super::{Driver, deployment, read, topic};
+use crate::changes::Changes;
 use crate::driver::module;
 use crate::operation::{Kind, Place};
 use crate::violation::{Checked, ensure};
@@ -40,12 +41,12 @@ impl Driver {
             placement: place.into(),
             ..TopicCreate::new(topic(name), partitions, policy)
         };
-        Box::pin(self.controller().topics().create_as(&Principal::Operator, request)).await?;
+        self.controller().change(request).await?;
         Ok(())
     }
 
     pub(super) async fn delete_topic(&self, name: &str) -> Checked {
-        Ok(Box::pin(self.controller().deployments().delete_topic(&topic(name), None, None)).await?)
+        Ok(self.controller().delete_topic(&topic(name)).await?)
     }
 
     /// In a real cluster, the shards share their modules.
@@ -54,18 +55,18 @@ impl Driver {
         for shard in self.shards() {
             let engine = self.engine(shard).unwrap();
             let component = module::upload(kind).component;
-            digest = Some(Box::pin(engine.deployments().upload_module(component)).await?.digest);
+            digest = Some(Box::pin(engine.components().upload(component)).await?.digest);
         }
         Ok(digest.unwrap())
     }
 
     pub(super) async fn deploy(&self, request: DeployRequest) -> Checked {
-        Box::pin(self.controller().deployments().deploy(&Principal::Operator, request)).await?;
+        self.controller().deploy(request).await?;
         Ok(())
     }
 
     pub(super) async fn delete_deployment(&self, name: &str) -> Checked {
-        Box::pin(self.controller().deployments().delete(&deployment(name), None)).await?;
+        self.controller().delete(&deployment(name)).await?;
         Ok(())
     }
 

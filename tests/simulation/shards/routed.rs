@@ -8,6 +8,7 @@ use logmill_model::{
 use logmill_wire::{DeployRequest, Disposition, QueuePoll, SettleOutcome};
 
 use super::{Driver, deployment, drive, topic};
+use crate::changes::Changes;
 use crate::driver::{module, panics};
 use crate::search::only_seed;
 use crate::violation::{Checked, ensure};
@@ -58,7 +59,7 @@ async fn set_up(driver: &Driver) -> Checked {
             ..DeploymentPatch::default()
         };
         let request = DeployRequest::queue(deployment(name), Some(LEASE_MS), patch);
-        Box::pin(engine.deployments().deploy(&Principal::Operator, request)).await?;
+        engine.deploy(request).await?;
     }
     let source = topic("work");
     let batch = RecordBatch::from_records(&[Record::default()]).unwrap();

@@ -3,7 +3,7 @@
 
 pub(crate) mod policies;
 
-use logmill_engine::{Binding, BindingEnds, Principal};
+use logmill_engine::{Binding, BindingEnds};
 use logmill_model::{
     DeploymentPatch, FailureAction, Record, RecordBatch, ShardId, SnsSubscriber, SnsSubscription,
     TopicPolicy,
@@ -12,6 +12,7 @@ use logmill_wire::DeployRequest;
 
 use super::events::cover;
 use super::{Driver, deployment, drive, topic};
+use crate::changes::Changes;
 use crate::violation::{Checked, ensure};
 
 const SEEDS: u64 = 3;
@@ -65,15 +66,13 @@ async fn run_steps(driver: &mut Driver) -> Checked {
 
 async fn subscribe(driver: &Driver) -> Checked {
     let engine = driver.engine(ShardId::CONTROLLER).unwrap();
-    let operator = Principal::Operator;
     for name in ["topic..in", QUEUES[0], QUEUES[1]] {
         let policy = TopicPolicy { route_only: name == "topic..in", ..TopicPolicy::default() };
         driver.response(Box::pin(engine.topics().create(&topic(name), 1, policy))).await??;
     }
     for id in IDS {
         let marked = subscription("in", id, &QUEUES);
-        let bound =
-            engine.deployments().bind(&operator, marked, BindingEnds::default(), false, None);
+        let bound = engine.bind(marked, BindingEnds::default());
         driver.response(Box::pin(bound)).await??;
     }
     Ok(())
@@ -82,7 +81,6 @@ async fn subscribe(driver: &Driver) -> Checked {
 /// Creates or deletes a queue. Its topic stays.
 async fn set_queue(driver: &Driver, name: &str, exists: bool) -> Checked {
     let engine = driver.engine(ShardId::CONTROLLER).unwrap();
-    let operator = Principal::Operator;
     let queue = deployment(name);
     if exists {
         let patch = DeploymentPatch {
@@ -91,9 +89,9 @@ async fn set_queue(driver: &Driver, name: &str, exists: bool) -> Checked {
             ..DeploymentPatch::default()
         };
         let request = DeployRequest::queue(queue, None, patch);
-        driver.response(Box::pin(engine.deployments().deploy(&operator, request))).await??;
+        driver.response(Box::pin(engine.deploy(request))).await??;
     } else {
-        driver.response(Box::pin(engine.deployments().delete(&queue, None))).await??;
+        driver.response(Box::pin(engine.delete(&queue))).await??;
     }
     Ok(())
 }

@@ -1,15 +1,11 @@
 //! `logmill plan` and `logmill apply`: bring a broker to the state that a project file declares.
-//!
-//! `resources` turns the file into requests, and the broker compares each with what it has. `steps` and
-//! `order` decide what to do, `totals` checks it against the broker's limits, `report` shows it, and `execute`
-//! does it. Only `execute` changes a resource.
+//! `resources` turns the file into changes, and the broker checks them all in one dry run. `steps` keeps those
+//! with an effect, `report` shows them, and `execute` applies them in one request.
 
 mod execute;
-mod order;
 mod report;
 mod resources;
 mod steps;
-mod totals;
 
 use std::path::{Path, PathBuf};
 
@@ -19,15 +15,15 @@ use logmill_build::project::{Declarations, FILE};
 use logmill_client::Admin;
 use logmill_engine::clock::Clock;
 use logmill_model::{EnvironmentName, World};
-use logmill_wire::{ReplayState, ops};
+use logmill_wire::{Mode, ReplayState, ops};
 
 use crate::commands::module::deploy::dry_run;
-use crate::commands::{replay, topic};
+use crate::commands::replay;
 use crate::confirm::ConfirmFlag;
 use crate::project::{Builds, EnvironmentFlag};
 use crate::quantity::parse_ms;
 use crate::{Failure, Result, Session, terminal};
-use resources::{Desired, Kind, Request};
+use resources::Desired;
 use steps::{Changes, Options, Step};
 
 pub(crate) use resources::Live;
@@ -41,14 +37,16 @@ pub(crate) use resources::Live;
 pub(crate) struct PlanArgs {
     #[command(flatten)]
     flags: Flags,
+    /// Also check that a new cluster of this many shards would accept the project
+    #[arg(long, value_name = "N")]
+    shards: Option<u16>,
 }
 
 /// Create and change the resources that a project declares
 ///
-/// Shows the plan, then applies it. Nothing changes unless the broker accepts each resource, the plan
-/// stays within all quotas, and the destructive steps are confirmed. Resources are changed in place,
-/// so they keep their records, positions and secrets. A key that logmill.toml omits returns to its
-/// default. If interrupted, run it again.
+/// Shows the plan, then applies it. Nothing changes unless the broker accepts the whole project and the
+/// destructive steps are confirmed. Resources are changed in place, so they keep their records, positions
+/// and secrets. A key that logmill.toml omits returns to its default. If interrupted, run it again.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill apply\n  logmill apply shop --env prod --prune --yes")]
 pub(crate) struct Args {
@@ -101,7 +99,8 @@ impl Flags {
 impl PlanArgs {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         let (admin, desired) = self.flags.load(session).await?;
-        let options = Options { uploads: self.flags.check_last.is_some(), ..self.flags.options() };
+        let uploads = self.flags.check_last.is_some() || self.shards.is_some();
+        let options = Options { uploads, shards: self.shards, ..self.flags.options() };
         let changes = Box::pin(plan(&admin, &desired, options)).await?;
         for step in &changes.steps {
             session.output.json(&report::step_json(step))?;
@@ -138,7 +137,7 @@ impl Args {
         }
         if !changes.steps.is_empty() {
             output.text("")?;
-            Box::pin(execute::run(output, &admin, &desired, &changes.steps)).await?;
+            Box::pin(execute::run(output, &admin, &changes.steps)).await?;
             output.text(report::applied(&changes))?;
         }
         output.json(&report::summary_json(&changes))
@@ -165,7 +164,7 @@ pub(crate) async fn develop(
         None if changes.steps.is_empty() => session.output.text("nothing changed")?,
         None => {}
     }
-    Box::pin(execute::run(&mut session.output, &admin, &desired, &changes.steps)).await
+    Box::pin(execute::run(&mut session.output, &admin, &changes.steps)).await
 }
 
 /// Everything that needs confirmation, as a phrase that starts with a verb.
@@ -177,39 +176,43 @@ fn consequences(changes: &Changes<'_>) -> Option<String> {
 /// Validates all resources with the broker, and returns the steps. Prints the notes of the plan.
 async fn plan<'a>(admin: &Admin, desired: &'a Desired, options: Options) -> Result<Changes<'a>> {
     let live = Live::read(admin).await?;
-    let mut plans = Vec::with_capacity(desired.resources.len());
-    for resource in &desired.resources {
-        // Without an owner, the broker also compares a resource of another project.
-        let other_owner = desired.other_owner(resource, &live);
-        let owner = desired.owner.as_ref().filter(|_| other_owner.is_none());
-        let compare = async {
-            let plan = resource.plan(admin, owner).await?;
-            // The broker runs a module's `init` only if it has the component.
-            match options.uploads && resource.upload(admin, &plan).await? {
-                true => resource.plan(admin, owner).await,
-                false => Ok(plan),
-            }
-        };
-        let context = || match other_owner {
-            Some(other) => format!("{resource}, which belongs to {other}"),
-            None => resource.to_string(),
-        };
-        plans.push(Box::pin(compare).await.with_context(context)?);
+    let (mut proposed, mut undeclared) =
+        steps::propose(desired, &live, options, Clock::machine().now())?;
+    if options.uploads {
+        execute::upload(admin, &proposed).await?;
     }
-    let mut changes = steps::decide(desired, plans, &live, options, Clock::machine().now())?;
+    if let Some(count) = options.shards {
+        let changes = proposed.iter().map(|step| step.change.clone()).collect();
+        let checked = admin
+            .call(ops::CatalogApply { changes, mode: Mode::DryRun, shards: Some(count) })
+            .await;
+        checked
+            .map_err(|error| steps::locate(&proposed, error))
+            .with_context(|| format!("with --shards {count}"))?;
+    }
+    if options.prune {
+        proposed.append(&mut undeclared);
+    }
+    let reports = match admin.apply(steps::changes(&proposed), Mode::DryRun).await {
+        Ok(reports) => reports,
+        Err(error) => {
+            let may_prune = !undeclared.is_empty() && !error.is_retryable();
+            let error = steps::locate(&proposed, error);
+            proposed.append(&mut undeclared);
+            if may_prune && admin.apply(steps::changes(&proposed), Mode::DryRun).await.is_ok() {
+                bail!("{error:#}; the cause is no longer declared, so add --prune");
+            }
+            return Err(error);
+        }
+    };
+    let mut changes = steps::decide(proposed, reports, undeclared)?;
     // Last, because the client may lose the rights that the other steps need.
     changes.steps.sort_by_key(|step| execute::is_own_token(admin, step));
-    if !changes.steps.is_empty() {
-        let usage = Box::pin(admin.call(ops::UsageLs)).await?;
-        totals::check(&changes.steps, &live, usage)?;
-    }
     for step in &mut changes.steps {
         let Some(resource) = step.resource else {
-            Box::pin(add_topic_losses(admin, step)).await?;
             continue;
         };
-        if let (Request::Deployment(request), Some(last_ms)) =
-            (&resource.request, options.check_last_ms)
+        if let (Some(request), Some(last_ms)) = (resource.deploy(), options.check_last_ms)
             && request.world == Some(World::Consumer)
             && step.plan.changed.iter().any(|change| change.setting != "state")
         {
@@ -226,16 +229,4 @@ async fn plan<'a>(admin: &Admin, desired: &'a Desired, options: Options) -> Resu
         terminal::note(&terminal::escaped(note));
     }
     Ok(changes)
-}
-
-/// Adds the delayed records and the group offsets of a topic to the consequence of deleting it.
-async fn add_topic_losses(admin: &Admin, step: &mut Step<'_>) -> Result<()> {
-    let (Kind::Topic, Some(consequence)) = (step.kind, &mut step.plan.confirmation) else {
-        return Ok(());
-    };
-    for loss in topic::deletion_losses(admin, &step.name.parse()?).await? {
-        consequence.push_str(", and ");
-        consequence.push_str(&loss);
-    }
-    Ok(())
 }

@@ -162,11 +162,7 @@ impl Commands {
                     let text = format!("{name} is a {world}; use `logmill module delete {name}`");
                     return Err(usage(text));
                 }
-                let from = found.sources.iter().join(", ");
-                let to = found.settings.out.iter().map(|out| &out.topic).join(", ");
-                let what = format!("delete binding {name} from {from} to {to}");
-                super::module::confirm_deletion(&admin, confirm, &found, &what).await?;
-                super::module::delete(session, name).await
+                super::module::delete(session, name, confirm).await
             }
         }
     }

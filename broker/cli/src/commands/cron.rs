@@ -1,6 +1,5 @@
 //! `logmill cron`: produces records on a recurring schedule.
 
-use anyhow::ensure;
 use clap::Subcommand;
 use itertools::Itertools as _;
 use logmill_model::{CronName, Header, Record, TopicName};
@@ -89,12 +88,12 @@ impl Commands {
             }
             Self::Delete { name, confirm } => {
                 let admin = session.admin().await?;
-                ensure!(
-                    confirm.yes || admin.crons().await?.iter().any(|cron| cron.entry.name == name),
-                    "cron entry {name} does not exist, or you may not see it; `logmill cron ls` lists them"
-                );
-                confirm.require(&format!("delete cron entry {name}"))?;
-                admin.delete_cron(name.clone()).await?;
+                confirm
+                    .destroy(
+                        &admin,
+                        logmill_wire::ops::CronDelete { name: name.clone(), owner: None },
+                    )
+                    .await?;
                 let deleted = serde_json::json!({"deleted": name});
                 session.output.show(&deleted, format_args!("deleted cron entry {name}"))
             }

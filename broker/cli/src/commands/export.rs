@@ -11,13 +11,12 @@ use logmill_build::project::{
 use logmill_build::values::{SecretSource, WebhookHeaderValue};
 use logmill_client::{Admin, Error, ErrorCode, ops};
 use logmill_engine::clock::Clock;
-use logmill_engine::dependencies::needs_topic;
 use logmill_model::internal::needs_controller;
 use logmill_model::{
-    DeploymentKind, DeploymentPatch, DeploymentSpec, HeaderRole, PrivateName, ProjectName, Rights,
+    DeploymentKind, DeploymentPatch, DeploymentSpec, HeaderRole, PrivateName, ProjectName,
     StartPosition, Timestamp, TokenDescription, TopicName, World,
 };
-use logmill_wire::{CronEntry, DeploymentDescription, DeploymentStatus, TopicDescription};
+use logmill_wire::{CronEntry, DeploymentDescription, DeploymentStatus, Mode, TopicDescription};
 
 use crate::commands::apply::Live;
 use crate::confirm::ConfirmFlag;
@@ -96,17 +95,11 @@ impl Args {
     }
 }
 
-/// Whether the client is an administrator. Lists are filtered silently, so this asks for the plan of a token,
+/// Whether the client is an administrator. Lists are filtered silently, so this dry-runs the revocation of a token,
 /// which changes nothing and is denied to all others.
 async fn is_administrator(admin: &Admin) -> Result<bool> {
-    let plan = ops::TokenPlan {
-        name: DEFAULT_PROJECT.parse()?,
-        rights: Rights::all(),
-        ttl_ms: None,
-        aws: false,
-        owner: None,
-    };
-    match admin.call(plan).await {
+    let revoke = ops::TokenRevoke { name: DEFAULT_PROJECT.parse()?, owner: None };
+    match admin.apply(vec![revoke.into()], Mode::DryRun).await {
         Ok(_) => Ok(true),
         // The broker authorizes a request before it can reject it for another reason.
         Err(Error::Rejected { code, .. }) => Ok(code != ErrorCode::Forbidden),
@@ -149,7 +142,7 @@ fn remove_temporary(live: &mut Live) -> bool {
 
 /// Removes a topic with the bindings to it, and with those from it if `is_source`, unless it has other users.
 fn remove_with_bindings(live: &mut Live, topic: &TopicName, is_source: bool) {
-    let uses = |user: &DeploymentDescription| needs_topic(&user.settings, topic);
+    let uses = |user: &DeploymentDescription| user.settings.topics().any(|used| used == topic);
     let is_dependent = |user: &DeploymentDescription| {
         let leads_to =
             !user.sources.contains(topic) && user.settings.outputs().all(|output| output == topic);

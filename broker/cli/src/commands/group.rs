@@ -1,14 +1,12 @@
 //! `logmill group`: lists, describes, resets and deletes consumer groups.
 
 use clap::Subcommand;
-use logmill_client::{Admin, Error, ErrorCode};
 use logmill_model::{GroupName, StartPosition, TopicName};
 use logmill_wire::{
-    GroupDescription, GroupPartition, GroupReset, MovedOffset, TopicPartition, ops,
+    GroupDescription, GroupPartition, GroupReset, Mode, MovedOffset, TopicPartition, ops,
 };
 
 use crate::confirm::ConfirmFlag;
-use crate::losses::Action;
 use crate::output::row;
 use crate::quantity::format_duration;
 use crate::{Output, Result, Session};
@@ -80,27 +78,13 @@ impl Commands {
             }
             Self::Reset { group, topic, partition, from: to, dry_run, confirm } => {
                 let admin = session.admin().await?;
-                let reset = GroupReset {
-                    group: group.clone(),
-                    topic: topic.clone(),
-                    partition,
-                    to,
-                    dry_run,
+                let reset = async |mode| {
+                    let (group, topic) = (group.clone(), topic.clone());
+                    admin.reset_group(GroupReset { group, topic, partition, to, mode }).await
                 };
-                if !dry_run {
-                    let trial = GroupReset { dry_run: true, ..reset.clone() };
-                    confirm.validate(&admin, ops::GroupReset(trial)).await?;
-                    let action = Action::Reset { topics: std::slice::from_ref(&topic), to };
-                    let losses = confirm.losses(&admin, action).await;
-                    let what = match look_up(&admin, confirm, &group).await {
-                        Ok(_) => format!("move group {group}"),
-                        Err(_) => {
-                            format!("create group {group}, which does not exist, and move it")
-                        }
-                    };
-                    confirm.require(&format!("{what} to {to} in {topic}{losses}"))?;
-                }
-                for moved in admin.reset_group(reset).await? {
+                let all =
+                    if dry_run { reset(Mode::DryRun).await? } else { confirm.send(reset).await? };
+                for moved in all {
                     let MovedOffset { topic, partition, from, to, .. } = &moved;
                     let from = from.map_or_else(|| "nothing".to_owned(), |from| from.to_string());
                     let verb = if dry_run { "would move" } else { "moved" };
@@ -111,30 +95,13 @@ impl Commands {
             }
             Self::Delete { group, confirm } => {
                 let admin = session.admin().await?;
-                let found = look_up(&admin, confirm, &group).await?;
-                let losses = confirm.losses(&admin, Action::DeleteGroup(found.as_ref())).await;
-                confirm.require(&format!("delete the offsets of group {group}{losses}"))?;
-                admin.delete_group(group.clone()).await?;
+                let delete =
+                    async |mode| admin.call(ops::GroupDelete { group: group.clone(), mode }).await;
+                confirm.send(delete).await?;
                 let deleted = serde_json::json!({"deleted": group});
                 session.output.show(&deleted, format_args!("deleted group {group}"))
             }
         }
-    }
-}
-
-/// Describes a group for a prompt, and fails if it does not exist. Other errors are left to the action, which may
-/// succeed although this request does not.
-async fn look_up(
-    admin: &Admin,
-    confirm: ConfirmFlag,
-    group: &GroupName,
-) -> Result<Option<GroupDescription>, Error> {
-    if confirm.yes {
-        return Ok(None);
-    }
-    match admin.group(group.clone()).await {
-        Err(error) if error.code() == Some(ErrorCode::UnknownGroup) => Err(error),
-        found => Ok(found.ok()),
     }
 }
 

@@ -15,16 +15,13 @@ mod versions;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use itertools::Itertools as _;
-use logmill_client::Admin;
-use logmill_model::{DeploymentName, LimitsChange, TopicName, World};
-use logmill_wire::{DependentTopic, Dependents, DeploymentDescription, ops};
+use logmill_model::{DeploymentName, LimitsChange};
+use logmill_wire::ops;
 
 use crate::confirm::ConfirmFlag;
-use crate::losses::Action;
 use crate::project;
-use crate::quantity::{counted, format_bytes, parse_bytes, parse_ms};
-use crate::{Result, Session, terminal};
+use crate::quantity::{format_bytes, parse_bytes, parse_ms};
+use crate::{Result, Session};
 
 /// Build, deploy and manage modules
 #[derive(Debug, Subcommand)]
@@ -157,8 +154,8 @@ impl Commands {
             Self::Diff { name, from, to } => versions::diff(session, name, from, to).await,
             Self::Rollback { name, to, confirm } => {
                 let admin = session.admin().await?;
-                let rollback = async |confirmed| admin.rollback(name.clone(), to, confirmed).await;
-                let deployed = confirm.send(rollback).await?;
+                let rollback = ops::ModuleRollback { name, to, confirmed: false };
+                let deployed = confirm.deploy(&admin, rollback).await?;
                 session.output.show_lines(&deployed, deploy::summary(&deployed, "activated"))
             }
             Self::Limits {
@@ -172,97 +169,19 @@ impl Commands {
                 versions::limits(session, name, change, confirm).await
             }
             Self::State(args) => args.run(session).await,
-            Self::Delete { name, confirm } => {
-                let admin = session.admin().await?;
-                let found = admin.deployment(name.clone()).await?;
-                let what = format!(
-                    "delete the {} {name} and its cursors, module state, idempotency keys and versions",
-                    found.kind()
-                );
-                confirm_deletion(&admin, confirm, &found, &what).await?;
-                delete(session, name).await
-            }
+            Self::Delete { name, confirm } => delete(session, name, confirm).await,
         }
     }
 }
 
-/// Asks for confirmation of `what`, and of anything that the broker deletes with the deployment.
-pub(super) async fn confirm_deletion(
-    admin: &Admin,
+/// Deletes a deployment once that is confirmed, and reports it.
+pub(super) async fn delete(
+    session: &mut Session,
+    name: DeploymentName,
     confirm: ConfirmFlag,
-    deployment: &DeploymentDescription,
-    what: &str,
 ) -> Result<()> {
-    let report = admin.call(ops::ModuleDependents { name: deployment.name.clone() }).await;
-    let (dependents, unknown) = match report {
-        Ok(dependents) => (dependents, String::new()),
-        Err(error) => (
-            Dependents::default(),
-            format!("; which topics and bindings are deleted with it is unknown ({error})"),
-        ),
-    };
-    let deleted: Vec<&TopicName> =
-        dependents.topics.iter().filter_map(|topic| topic.name.as_ref()).collect();
-    let what = format!("{what}{}", format_dependents(deployment, &dependents, &deleted));
-    let action = Action::DeleteDeployment { deployment, with_topics: &deleted };
-    let losses = confirm.losses(admin, action).await;
-    confirm.require(&format!("{what}{losses}{unknown}"))?;
-    if confirm.yes && dependents != Dependents::default() {
-        terminal::note(&format!("this will {what}"));
-    }
-    Ok(())
-}
-
-/// The continuation of `delete queue NAME`. `deleted` has the names of the dependent topics.
-fn format_dependents(
-    deployment: &DeploymentDescription,
-    dependents: &Dependents,
-    deleted: &[&TopicName],
-) -> String {
-    let DeploymentDescription { name, settings, world, lanes, .. } = deployment;
-    let remaining = lanes.iter().filter(|lane| !deleted.contains(&&lane.topic));
-    let abandoned: u64 = remaining.map(|lane| lane.lag).sum();
-    let messages = if *world == World::Queue { deployment.lag() - abandoned } else { 0 };
-    let mut parts = Vec::new();
-    if messages > 0 {
-        parts.push(format!("its {}", counted(messages, "message")));
-    }
-    let http = settings.subscription().filter(|found| found.queues.is_empty());
-    if let Some(subscriber) =
-        http.map(|found| &found.subscriber).or_else(|| settings.sns_subscriber())
-    {
-        parts.push(format!("its subscription to SNS topic {}", subscriber.topic_name()));
-    }
-    let worlds = dependents.deployments.iter().map(|other| other.world.as_str()).sorted();
-    parts.extend(worlds.dedup_with_count().map(|(count, noun)| counted(count as u64, noun)));
-    let mut text =
-        if parts.is_empty() { String::new() } else { format!(" with {}", parts.join(" and ")) };
-    for DependentTopic { name: topic, records, is_auto_delete } in &dependents.topics {
-        let phrase = match (topic, *records) {
-            (None, _) => "a topic that this token cannot access".to_owned(),
-            (Some(topic), Some(0)) if *is_auto_delete => format!("auto-delete topic {topic}"),
-            (Some(topic), Some(0)) => format!("empty topic {topic}"),
-            // These are the messages above.
-            (Some(topic), Some(count)) if count == messages && topic.as_str() == name.as_str() => {
-                continue;
-            }
-            (Some(topic), Some(count)) => {
-                format!("topic {topic} with its {}", counted(count, "record"))
-            }
-            (Some(topic), None) => format!("topic {topic} with its records"),
-        };
-        text.push_str(", and ");
-        text.push_str(&phrase);
-    }
-    if abandoned > 0 {
-        text.push_str(&format!(", and abandon its {}", counted(abandoned, "unprocessed record")));
-    }
-    text
-}
-
-/// Deletes a deployment and reports it. The caller has asked for confirmation.
-pub(super) async fn delete(session: &mut Session, name: DeploymentName) -> Result<()> {
-    session.admin().await?.delete_deployment(name.clone()).await?;
+    let delete = ops::ModuleDelete { name: name.clone(), owner: None, discards_messages: false };
+    confirm.destroy(&session.admin().await?, delete).await?;
     session.output.show(&serde_json::json!({"deleted": name}), format_args!("deleted {name}"))
 }
 

@@ -261,10 +261,9 @@ impl Commands {
                 describe::show(output, &describe_queue(&admin, queue).await?)
             }
             Self::Delete { queue, confirm } => {
-                let found = describe_queue(&admin, queue.clone()).await?;
-                let what = format!("delete queue {queue}");
-                super::module::confirm_deletion(&admin, confirm, &found, &what).await?;
-                admin.delete_deployment(queue.clone()).await?;
+                let name = describe_queue(&admin, queue.clone()).await?.name;
+                let delete = ops::ModuleDelete { name, owner: None, discards_messages: false };
+                confirm.destroy(&admin, delete).await?;
                 let deleted = serde_json::json!({"deleted": queue});
                 output.show(&deleted, format_args!("deleted queue {queue}"))
             }

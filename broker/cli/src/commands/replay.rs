@@ -4,12 +4,11 @@ mod difference;
 
 use std::time::Duration;
 
-use anyhow::ensure;
 use itertools::Itertools as _;
 use logmill_client::Admin;
-use logmill_model::{DeploymentName, RecordSource, StartPosition, World};
+use logmill_model::{DeploymentName, RecordSource, StartPosition};
 use logmill_wire::{
-    ReplayBaseline, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState,
+    Mode, ReplayBaseline, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState,
 };
 use serde_json::json;
 
@@ -115,20 +114,6 @@ impl Args {
         }
         let (Some(name), Some(from)) = (name, from) else { unreachable!("clap requires them") };
         let admin = session.admin().await?;
-        if self.mode == ReplayMode::Live && !confirm.yes {
-            let world = admin.deployment(name.clone()).await?.world;
-            ensure!(
-                world == World::Consumer,
-                "{name} is a {world}; only consumers can be replayed"
-            );
-            let what = match self.again {
-                true => format!(
-                    "reprocess all these records of {name} with real outputs, and send their HTTP requests under new idempotency keys"
-                ),
-                false => format!("reprocess the failed records of {name} with real outputs"),
-            };
-            confirm.require(&what)?;
-        }
         let request = ReplayRequest {
             name,
             from,
@@ -142,9 +127,13 @@ impl Args {
             rate: self.rate,
             again: self.again,
             failed: self.failed,
+            confirmation: Mode::default(),
             part_of: None,
         };
-        let replay = admin.replay(request).await?.replay;
+        let start = async |confirmation| {
+            admin.replay(ReplayRequest { confirmation, ..request.clone() }).await
+        };
+        let replay = confirm.send(start).await?.replay;
         let Some(replay) = wait(&admin, replay).await? else {
             terminal::note(&format!(
                 "replay {replay} continues; `logmill replay show {replay}` shows it, `logmill replay cancel {replay}` cancels it"

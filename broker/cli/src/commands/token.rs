@@ -2,7 +2,6 @@
 
 use std::num::NonZeroU64;
 
-use anyhow::ensure;
 use clap::{ArgGroup, Subcommand};
 use itertools::Itertools as _;
 use logmill_build::values::parse_byte_rate;
@@ -217,10 +216,6 @@ impl Commands {
                 session.output.show_lines(&created, format_secrets(&created))
             }
             Self::Alter { name, rights, confirm } => {
-                require_listed(session, confirm, &name).await?;
-                confirm.require(&format!(
-                    "replace all grants and quotas of token {name} and disconnect its clients"
-                ))?;
                 let alter = ops::TokenAlter {
                     name: name.clone(),
                     rights: rights.into(),
@@ -231,7 +226,7 @@ impl Commands {
                 let grants = format_grants(&alter.rights);
                 let quotas = format_quotas(&alter.rights.quotas);
                 let quotas = if quotas.is_empty() { "none" } else { &quotas };
-                session.admin().await?.call(alter).await?;
+                confirm.destroy(&session.admin().await?, alter).await?;
                 let altered = serde_json::json!({"altered": name});
                 session.output.show(
                     &altered,
@@ -244,26 +239,11 @@ impl Commands {
                 session.output.list(&tokens, &head, row)
             }
             Self::Revoke { name, confirm } => {
-                require_listed(session, confirm, &name).await?;
-                confirm.require(&format!("revoke token {name} and disconnect its clients"))?;
-                session.admin().await?.revoke_token(name.clone()).await?;
+                let revoke = ops::TokenRevoke { name: name.clone(), owner: None };
+                confirm.destroy(&session.admin().await?, revoke).await?;
                 let revoked = serde_json::json!({"revoked": name});
                 session.output.show(&revoked, format_args!("revoked token {name}"))
             }
         }
     }
-}
-
-/// Fails before a prompt if the client cannot see a token.
-async fn require_listed(
-    session: &mut Session,
-    confirm: ConfirmFlag,
-    name: &TokenName,
-) -> Result<()> {
-    ensure!(
-        confirm.yes
-            || session.admin().await?.tokens().await?.iter().any(|token| token.name == *name),
-        "token {name} does not exist, or you may not see it; `logmill token ls` lists them"
-    );
-    Ok(())
 }

@@ -7,15 +7,13 @@ mod webhook;
 
 use clap::Subcommand;
 use itertools::Itertools as _;
-use logmill_client::Admin;
-use logmill_engine::dependencies::needs_topic;
 use logmill_model::{LabelChange, PlacementRequest, PolicyChange, TopicName, TopicPolicy};
 use logmill_wire::{PartitionDescription, TopicDescription, ops};
 
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
 use crate::quantity::{counted, format_bytes, format_time};
-use crate::{Output, Result, Session, terminal, usage};
+use crate::{Output, Result, Session, usage};
 use kafka::KafkaFlags;
 use labels::LabelFlags;
 use policy::{Flags, show_policy};
@@ -56,9 +54,9 @@ pub(crate) enum Commands {
     /// can move a key to a different partition, so it requires --yes if a module reading the topic
     /// keeps state or relies on key order. Groups read new partitions immediately; producers and
     /// other subscribers use them after reconnecting.
-    #[command(after_help = "Example:\n  logmill topic alter orders --retention-time 7d\n  \
-        logmill topic alter orders --retention-time unlimited --retention-bytes 10GiB\n  \
-        logmill topic alter orders --partitions 8\n  \
+    #[command(after_help = "Example:\n  logmill topic alter orders --retention-time 7d --yes\n  \
+        logmill topic alter orders --retention-time unlimited --retention-bytes 10GiB --yes\n  \
+        logmill topic alter orders --partitions 8 --yes\n  \
         logmill topic alter github.events --webhook-secret github:env:GITHUB_SECRET")]
     Alter {
         /// The topic
@@ -78,7 +76,7 @@ pub(crate) enum Commands {
         /// New number of partitions; it can only grow
         #[arg(long, value_name = "N")]
         partitions: Option<u32>,
-        /// Confirm removing records, replacing a webhook secret, or moving keys to new partitions
+        /// Confirm the impacts, such as a shorter retention, a replaced secret or keys that move to new partitions
         #[arg(long)]
         yes: bool,
         /// Accept webhooks over HTTP that are signed with this secret: `github:`, `gitlab:`, `shopify:`, `slack:`,
@@ -155,32 +153,27 @@ impl Commands {
                 }
                 let webhook = webhook_secret.map(WebhookFlag::read).transpose()?;
                 let admin = session.admin().await?;
-                let confirm = ConfirmFlag { yes };
-                let alter = async |confirmed| {
-                    let request = ops::TopicAlter {
-                        topic: topic.clone(),
-                        change,
-                        kafka_settings: kafka_settings.clone(),
-                        labels: labels.clone(),
-                        partitions,
-                        accepts_moved_keys: confirmed,
-                        confirmed,
-                        for_queue: false,
-                        owner: None,
-                        exchange: None,
-                    };
-                    admin.call(request).await
+                let alter = ops::TopicAlter {
+                    change,
+                    kafka_settings,
+                    labels,
+                    partitions,
+                    ..ops::TopicAlter::new(topic.clone())
                 };
-                let mut topic = confirm.send(alter).await?;
-                if let Some(webhook) = webhook {
-                    let set = async |confirmed| {
-                        admin.set_webhook(topic.name.clone(), webhook.clone(), confirmed).await
-                    };
-                    topic = confirm.send(set).await.inspect_err(|_| {
-                        if has_settings || partitions.is_some() {
-                            terminal::note("all settings except the webhook secret were changed");
-                        }
-                    })?;
+                let sets_secret = webhook.is_some();
+                let mut changes = vec![alter.into()];
+                changes.extend(webhook.map(|webhook| {
+                    ops::TopicWebhook {
+                        topic: topic.clone(),
+                        webhook,
+                        confirmed: false,
+                        owner: None,
+                    }
+                    .into()
+                }));
+                ConfirmFlag { yes }.apply(&admin, &changes).await?;
+                let topic = admin.topic(topic).await?;
+                if sets_secret {
                     webhook::warn_without_dedupe_window(&topic);
                 }
                 let partitions = counted(topic.partitions.len() as u64, "partition");
@@ -204,43 +197,9 @@ impl Commands {
 async fn delete(session: &mut Session, topic: TopicName, confirm: ConfirmFlag) -> Result<()> {
     let admin = session.admin().await?;
     let records = admin.topic(topic.clone()).await?.records();
-    let mut effects = vec![format!("delete topic {topic} and its {}", counted(records, "record"))];
-    if !confirm.yes {
-        // The broker also checks the deployments that this client cannot list.
-        let deployments = admin.deployments().await?;
-        if let Some(user) = deployments.iter().find(|found| needs_topic(&found.settings, &topic)) {
-            let deployment = user.name.clone();
-            return Err(logmill_engine::Error::TopicInUse { topic, deployment }.into());
-        }
-        effects.extend(Box::pin(deletion_losses(&admin, &topic)).await?);
-    }
-    let crons = admin.crons().await?;
-    let crons = crons.iter().filter(|cron| cron.entry.topic == topic);
-    effects.extend(crons.map(|cron| {
-        format!("make cron entry {} fail until the topic exists again", cron.entry.name)
-    }));
-    confirm.require(&effects.join(", and "))?;
-    admin.delete_topic(topic.clone()).await?;
+    confirm.destroy(&admin, ops::TopicDelete { topic: topic.clone(), owner: None }).await?;
     let deleted = serde_json::json!({"deleted": topic, "records": records});
     session.output.show(&deleted, format_args!("deleted topic {topic}"))
-}
-
-/// The delayed records and the group offsets that are lost with a topic, as phrases that start with a verb.
-pub(crate) async fn deletion_losses(admin: &Admin, topic: &TopicName) -> Result<Vec<String>> {
-    let mut losses = Vec::new();
-    if let count @ 1.. = admin.schedules(Some(topic.clone()), 0).await?.total {
-        losses.push(format!("cancel {}", counted(count, "delayed record")));
-    }
-    let mut groups = admin.call(ops::GroupLs).await?;
-    groups.retain(|group| {
-        group.partitions.iter().any(|at| at.topic == *topic && at.committed.is_some())
-    });
-    if !groups.is_empty() {
-        let count = counted(groups.len() as u64, "consumer group");
-        let names = groups.iter().map(|group| &group.group).join(", ");
-        losses.push(format!("discard the offsets of {count} ({names})"));
-    }
-    Ok(losses)
 }
 
 /// The shards of a topic in the order of its partitions, such as `2, 0 to 1`.

@@ -169,10 +169,8 @@ impl AlterArgs {
             ));
         }
         let admin = session.admin().await?;
-        let alter = async |confirmed| {
-            admin.alter_webhook(AlterWebhook { confirmed, ..request.clone() }).await
-        };
-        let altered = self.confirm.send(alter).await?;
+        let altered =
+            self.confirm.deploy(&admin, logmill_wire::ops::WebhookAlter(Box::new(request))).await?;
         let changes = format_changes(&altered.changed);
         let text = format!("webhook {}, version {}{changes}", altered.name, altered.version);
         session.output.show_lines(&altered, text)
@@ -228,7 +226,6 @@ impl Commands {
                 session.output.list(&webhooks, &columns, row)
             }
             Self::Delete { name, confirm } => {
-                let what = format!("delete webhook {name}");
                 let admin = session.admin().await?;
                 let found = admin.deployment(name.clone()).await?;
                 let world = found.world;
@@ -237,8 +234,7 @@ impl Commands {
                         format!("{name} is a {world}; delete it with `logmill module delete`");
                     return Err(usage(text));
                 }
-                super::module::confirm_deletion(&admin, confirm, &found, &what).await?;
-                super::module::delete(session, name).await
+                super::module::delete(session, name, confirm).await
             }
         }
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Exchange, KafkaChange};
+use crate::Error;
 
 const LABELS_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 255;
@@ -32,19 +32,6 @@ pub struct LabelChange {
     /// Whether to remove all labels that are not in `set`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub replace: bool,
-}
-
-/// The changes of what a topic stores besides its policy. The default changes nothing.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct TopicExtras {
-    /// The change of its Kafka settings.
-    pub kafka_settings: KafkaChange,
-    /// The change of its labels.
-    pub labels: LabelChange,
-    /// Its new settings as an exchange.
-    pub exchange: Option<Exchange>,
-    /// Whether a change of its retention is a setting of a client's queue, which the next queue may replace.
-    pub for_queue: bool,
 }
 
 impl TopicLabels {

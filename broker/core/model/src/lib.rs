@@ -92,7 +92,7 @@ pub use ids::{
 };
 pub use kafka_settings::{KafkaChange, KafkaCodec, KafkaSettings};
 pub use key_text::{InvalidKey, format_key, parse_binary_key, parse_key};
-pub use labels::{LabelChange, TopicExtras, TopicLabels};
+pub use labels::{LabelChange, TopicLabels};
 pub use later_failure::LaterFailure;
 pub use message::{MessageAttribute, as_uuid};
 pub use module::{

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::{Error, limits};
+use crate::{Error, Impact, Request, limits};
 
 /// A message of the protocol.
 pub trait Message: Serialize + DeserializeOwned {
@@ -67,13 +67,44 @@ macro_rules! messages {
 messages! {
     Hello "hello" HELLO_BYTES_MAX;
     Welcome "welcome" HELLO_BYTES_MAX;
-    Request "request" REQUEST_BYTES_MAX;
     Response "response" RESPONSE_BYTES_MAX;
     ProduceOpen "produce open" OPEN_BYTES_MAX;
     ProduceOpened "produce opened" OPEN_BYTES_MAX;
     SubscribeOpen "subscribe open" OPEN_BYTES_MAX;
     SubscribeOpened "subscribe opened" OPEN_BYTES_MAX;
     Upload "upload" OPEN_BYTES_MAX;
+}
+
+impl Message for Request {
+    const NAME: &'static str = "request";
+    const BYTES_MAX: usize = limits::APPLY_BYTES_MAX;
+
+    #[inline(never)]
+    fn to_bytes(&self) -> Result<Bytes, Error> {
+        let bytes = encode(self)?;
+        check_request_length(self, bytes.len())?;
+        Ok(bytes)
+    }
+
+    #[inline(never)]
+    fn from_bytes(bytes: &[u8]) -> Result<Self, Error> {
+        let request = decode(bytes)?;
+        check_request_length(&request, bytes.len())?;
+        Ok(request)
+    }
+}
+
+fn check_request_length(request: &Request, bytes: usize) -> Result<(), Error> {
+    let max = limits::REQUEST_BYTES_MAX;
+    if bytes <= max || matches!(request, Request::CatalogApply(_)) {
+        return Ok(());
+    }
+    Err(Error::MessageTooLong { message: Request::NAME, bytes, max })
+}
+
+impl Message for Vec<Impact> {
+    const NAME: &'static str = "impacts";
+    const BYTES_MAX: usize = limits::FAULT_IMPACTS_BYTES_MAX;
 }
 
 fn encode<M: Message>(message: &M) -> Result<Bytes, Error> {

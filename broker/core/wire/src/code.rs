@@ -161,8 +161,8 @@ codes! {
     /// The topic or deployment is in another shard, whose number is the index of the error. Connect
     /// to that shard and repeat the request there.
     OtherShard = 48 "other shard" retry no_effect;
-    /// The request has a destructive side effect, which the message states. Repeat it with
-    /// `confirmed`, or with `replace` for a token.
+    /// The request has a destructive side effect, which the message states. Repeat it with a `mode`
+    /// that accepts its impacts, with `confirmed`, or with `replace` for a token.
     ConfirmationRequired = 49 "confirmation required" no_retry no_effect;
     /// The group has members.
     GroupInUse = 50 "group in use" no_retry no_effect;
@@ -189,14 +189,6 @@ codes! {
     QueueLocked = 59 "queue locked" no_retry no_effect;
     /// The queue has an exclusive consumer, or has consumers and so cannot get an exclusive one.
     ConsumerConflict = 60 "consumer conflict" no_retry no_effect;
-}
-
-impl ErrorCode {
-    /// The side effect in the text of a [`ConfirmationRequired`](Self::ConfirmationRequired), as a verb
-    /// phrase for a prompt.
-    pub fn consequence(text: &str) -> &str {
-        text.rsplit_once("; ").map_or(text, |(effect, _)| effect).trim_start_matches("this would ")
-    }
 }
 
 impl fmt::Display for ErrorCode {

@@ -10,12 +10,13 @@ use crate::frame_type::{
     CREDIT_BYTES, FAULT_HEAD_BYTES, MAGIC, PRODUCE_HEAD_BYTES, PROGRESS_BYTES,
     UNEVALUATED_HEAD_BYTES,
 };
-use crate::{Error, ErrorCode, FrameType, StreamKind, limits};
+use crate::{Error, ErrorCode, FrameType, Impact, Message as _, StreamKind, limits};
 
 pub use append::{Ack, Append, AppendBatch};
 
 const RETRYABLE: u8 = 1;
 const NO_SIDE_EFFECTS: u8 = 2;
+const HAS_IMPACTS: u8 = 4;
 const NO_INDEX: u32 = u32::MAX;
 
 /// A frame.
@@ -67,7 +68,8 @@ impl Produce {
 }
 
 /// An error. Body, 16 bytes and the text: request u64, code u16, flags u8 (bit 0: a retry may
-/// succeed, bit 1: no side effects), 0 u8, index u32 of the record (0xffffffff: none), then UTF-8.
+/// succeed, bit 1: no side effects, bit 2: impacts), 0 u8, index u32 of the record (0xffffffff: none),
+/// with bit 2 the length u32 and the CBOR of the impacts, then UTF-8.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
     /// The request ID of the rejected produce frame; the stream continues. 0 means that the stream
@@ -79,10 +81,13 @@ pub struct Fault {
     pub retryable: bool,
     /// Whether the request certainly had no effect.
     pub no_side_effects: bool,
-    /// The record in the batch that caused it, if any. For [`ErrorCode::OtherShard`], the shard.
+    /// The record or change that caused it, if any. For [`ErrorCode::OtherShard`], the shard.
     pub index: Option<u32>,
     /// Human-readable text: what failed, why, and what to do.
     pub text: String,
+    /// For [`ErrorCode::ConfirmationRequired`], all impacts of the request. A frame omits them if they exceed
+    /// [`FAULT_IMPACTS_BYTES_MAX`](limits::FAULT_IMPACTS_BYTES_MAX).
+    pub impacts: Vec<Impact>,
 }
 
 impl Fault {
@@ -97,6 +102,7 @@ impl Fault {
             no_side_effects: code.has_no_side_effects(),
             index: None,
             text,
+            impacts: Vec::new(),
         }
     }
 
@@ -227,7 +233,11 @@ impl Frame {
     fn head_bytes(&self) -> usize {
         match self {
             Self::Open(..) | Self::Reply(_) | Self::Page(_) => 0,
-            Self::Fault(fault) => FAULT_HEAD_BYTES + fault.text.len(),
+            Self::Fault(fault) => {
+                let impacts =
+                    fault.encoded_impacts().map_or(0, |bytes| size_of::<u32>() + bytes.len());
+                FAULT_HEAD_BYTES + impacts + fault.text.len()
+            }
             Self::Produce(_) => PRODUCE_HEAD_BYTES,
             Self::Append(append) => append.head_bytes(),
             Self::Ack(ack) => ack.bytes(),
@@ -332,6 +342,8 @@ enum LayoutError {
     #[error("text is not UTF-8")]
     NotUtf8,
     #[error(transparent)]
+    Impacts(#[from] Error),
+    #[error(transparent)]
     Envelope(#[from] logmill_model::Error),
     #[error("batch length does not match the envelope")]
     EnvelopeMismatch,
@@ -366,13 +378,23 @@ impl Produce {
 }
 
 impl Fault {
+    fn encoded_impacts(&self) -> Option<Bytes> {
+        if self.impacts.is_empty() { None } else { self.impacts.to_bytes().ok() }
+    }
+
     fn encode(&self, out: &mut impl BufMut) {
+        let impacts = self.encoded_impacts();
         let flags = if self.retryable { RETRYABLE } else { 0 }
-            | if self.no_side_effects { NO_SIDE_EFFECTS } else { 0 };
+            | if self.no_side_effects { NO_SIDE_EFFECTS } else { 0 }
+            | if impacts.is_some() { HAS_IMPACTS } else { 0 };
         out.put_u64_le(self.request);
         out.put_u16_le(self.code.number());
         out.put_slice(&[flags, 0]);
         out.put_u32_le(self.index.unwrap_or(NO_INDEX));
+        if let Some(impacts) = impacts {
+            out.put_u32_le(u32::try_from(impacts.len()).expect("their size is limited"));
+            out.put_slice(&impacts);
+        }
         out.put_slice(self.text.as_bytes());
     }
 
@@ -382,10 +404,17 @@ impl Fault {
         let code = ErrorCode::from_number(body.get_u16_le());
         let flags = body.get_u8();
         let zero = body.get_u8();
-        if flags & !(RETRYABLE | NO_SIDE_EFFECTS) != 0 || zero != 0 {
+        if flags & !(RETRYABLE | NO_SIDE_EFFECTS | HAS_IMPACTS) != 0 || zero != 0 {
             return Err(LayoutError::UnknownFlags);
         }
         let index = body.get_u32_le();
+        let mut impacts = Vec::new();
+        if flags & HAS_IMPACTS != 0 {
+            body = at_least(body, size_of::<u32>())?;
+            let length = body.get_u32_le() as usize;
+            body = at_least(body, length)?;
+            impacts = Vec::from_bytes(&body.split_to(length))?;
+        }
         let text = std::str::from_utf8(&body).map_err(|_| LayoutError::NotUtf8)?;
         Ok(Self {
             request,
@@ -394,6 +423,7 @@ impl Fault {
             no_side_effects: flags & NO_SIDE_EFFECTS != 0,
             index: (index != NO_INDEX).then_some(index),
             text: text.to_owned(),
+            impacts,
         })
     }
 }

@@ -92,7 +92,7 @@ frame_types! {
     /// Opens the hello stream: a [`Hello`](crate::Hello).
     Hello = 1, "hello", limits::HELLO_BYTES_MAX;
     /// Opens a control stream: a [`Request`](crate::Request).
-    Request = 2, "request", limits::REQUEST_BYTES_MAX;
+    Request = 2, "request", limits::APPLY_BYTES_MAX;
     /// Opens a produce stream: a [`ProduceOpen`](crate::ProduceOpen).
     ProduceOpen = 3, "produce open", limits::OPEN_BYTES_MAX;
     /// Opens a subscribe stream: a [`SubscribeOpen`](crate::SubscribeOpen).
@@ -102,7 +102,7 @@ frame_types! {
     /// The broker's response to the first frame of a stream, or to an upload.
     Reply = 16, "reply", limits::REPLY_BYTES_MAX;
     /// An error response: a [`Fault`](crate::Fault).
-    Fault = 17, "fault", FAULT_HEAD_BYTES + limits::FAULT_TEXT_BYTES_MAX;
+    Fault = 17, "fault", FAULT_HEAD_BYTES + size_of::<u32>() + limits::FAULT_IMPACTS_BYTES_MAX + limits::FAULT_TEXT_BYTES_MAX;
     /// A part of a reply that exceeds one frame; the next part follows.
     Page = 18, "page", limits::REPLY_BYTES_MAX;
     /// A batch to append: a [`Produce`](crate::Produce).

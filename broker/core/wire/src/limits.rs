@@ -9,7 +9,9 @@ use crate::frame_type::{APPEND_BATCH_HEAD_BYTES, APPEND_HEAD_BYTES};
 pub const HELLO_BYTES_MAX: usize = 4 * 1024;
 /// Maximum size of the opening of a produce, subscribe or upload stream, in bytes.
 pub const OPEN_BYTES_MAX: usize = 4 * 1024;
-/// Maximum size of a control [`Request`](crate::Request), in bytes.
+/// Maximum size of a [`CatalogApply`](crate::ops::CatalogApply), in bytes.
+pub const APPLY_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Maximum size of any other control [`Request`](crate::Request), in bytes.
 pub const REQUEST_BYTES_MAX: usize = 256 * 1024;
 /// Maximum size of a reply frame or of a page of a [`Response`](crate::Response), in bytes.
 pub const REPLY_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -18,6 +20,8 @@ pub const REPLY_BYTES_MAX: usize = 16 * 1024 * 1024;
 pub const RESPONSE_BYTES_MAX: usize = 1024 * 1024 * 1024;
 /// Maximum text length of a [`Fault`](crate::Fault), in bytes; longer ones are truncated.
 pub const FAULT_TEXT_BYTES_MAX: usize = 4 * 1024;
+/// Maximum encoded size of the impacts of a [`Fault`](crate::Fault), in bytes.
+pub const FAULT_IMPACTS_BYTES_MAX: usize = 56 * 1024;
 /// Maximum nesting depth of arrays and maps in a message.
 pub const NESTING_MAX: usize = 16;
 /// Maximum client name length in a [`Hello`](crate::Hello), in bytes.

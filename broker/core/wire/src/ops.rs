@@ -1,6 +1,7 @@
 //! The control operations. A row has the name on the wire, the parameters, the response type and the
 //! [`Effect`]. The broker does not compile until each row has a handler.
 
+use crate::{Change, ChangeReport, Mode};
 use logmill_model::{
     BackupReport, CronName, DeploymentName, Exchange, GroupName, Idempotency, KafkaChange,
     LabelChange, ModuleDescription, ModuleDigest, Offset, Owner, PlacementRequest, PolicyChange,
@@ -14,13 +15,26 @@ use crate::{
     AlterWebhook, AuditEntry, AuditQuery, BrokerStatus, ClusterDescription, ComponentChunk,
     CreateWebhook, CronDescription, CronEntry, DeadLettersMarked, DeadLettersPage, DecisionQuery,
     DecisionsPage, DelayedRecord, DeployRequest, Deployed, DeploymentDescription, GroupAssignment,
-    GroupDescription, ModuleLogLine, MovedLane, MovedOffset, OpenTransaction, Plan, QueueReply,
+    GroupDescription, ModuleLogLine, MovedLane, MovedOffset, OpenTransaction, QueueReply,
     RebuildDescription, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState,
     ResetRequest, ScheduleDescription, ScheduleRequest, SchedulesPage, SettingChange, SkippedLane,
-    TopicDescription, TopicPartition, Usage, VersionDescription, WebhookHeader, WebhookSecret,
+    TopicDescription, TopicPartition, VersionDescription, WebhookHeader, WebhookSecret,
 };
 
 operations! {
+    /// Makes several changes, each after those that it depends on, and reports each. If one is rejected, none is
+    /// made, and the fault has its index.
+    ///
+    /// Topics and deployments change in one commit, up to about 1 MiB of definitions. Cron entries and tokens follow.
+    "catalog.apply" CatalogApply {
+        /// The changes.
+        pub changes: Vec<Change>,
+        /// Whether to make them, and with which impacts.
+        #[serde(default)]
+        pub mode: Mode,
+        /// For a dry run: checks the changes as if they were the first in a cluster of this many shards.
+        pub shards: Option<u16>,
+    } -> Vec<ChangeReport>, Write, unless |op| op.mode == Mode::DryRun => Read;
     /// Creates a topic.
     "topic.create" TopicCreate {
         /// The topic name.
@@ -61,15 +75,9 @@ operations! {
         pub exchange: Option<Exchange>,
         /// The new number of partitions; it can only grow.
         pub partitions: Option<u32>,
-        /// Whether to add partitions even though deployments need a key's records in one partition.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        pub accepts_moved_keys: bool,
-        /// Whether the change may remove existing records.
+        /// Accepts all impacts of the change.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub confirmed: bool,
-        /// Whether the new retention is a setting of a client's queue, which the next queue may replace.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        pub for_queue: bool,
         /// The project and environment of the request; another owner is an error.
         pub owner: Option<Owner>,
     } -> TopicDescription, Admin;
@@ -85,31 +93,6 @@ operations! {
         /// The project and environment of the request; another owner is an error.
         pub owner: Option<Owner>,
     } -> TopicDescription, Admin;
-    /// Compares a topic with its whole specification, without changing it.
-    "topic.plan" TopicPlan {
-        /// The topic name.
-        pub topic: TopicName,
-        /// The partition count; fewer than the topic has are an error.
-        pub partitions: u32,
-        /// The retention policy; the default if absent. `kafka_cleanup` is not compared.
-        #[serde(default, skip_serializing_if = "TopicPolicy::is_default")]
-        pub policy: TopicPolicy,
-        /// The changes of the settings that have Kafka's names, as in [`TopicAlter`].
-        #[serde(default, skip_serializing_if = "KafkaChange::is_empty")]
-        pub kafka_settings: KafkaChange,
-        /// The change of its labels, as in [`TopicAlter`].
-        #[serde(default, skip_serializing_if = "logmill_model::is_default")]
-        pub labels: LabelChange,
-        /// Its new settings as an AMQP exchange; absent keeps them.
-        pub exchange: Option<Exchange>,
-        /// Its placement. A value that differs from that of an existing topic is an error.
-        #[serde(default, skip_serializing_if = "logmill_model::is_default")]
-        pub placement: PlacementRequest,
-        /// The scheme and the secret of incoming webhooks; absent if it has none.
-        pub webhook: Option<(WebhookScheme, Secret)>,
-        /// The project and environment of the request; another owner is an error.
-        pub owner: Option<Owner>,
-    } -> Plan, Read;
     /// Lists the topics.
     "topic.ls" TopicLs -> Vec<TopicDescription>, Read;
     /// Describes a topic.
@@ -123,8 +106,6 @@ operations! {
         pub topic: TopicName,
         /// If present, the owner that it must have.
         pub owner: Option<Owner>,
-        /// If present, the creation time that it must have. A namesake counts as unknown.
-        pub created_ts: Option<Timestamp>,
     } -> (), Admin;
     /// Registers a producer.
     "producer.register" ProducerRegister {
@@ -133,8 +114,6 @@ operations! {
     } -> ProducerIdentity, Write;
     /// Returns the broker's status.
     "status" Status -> BrokerStatus, Read;
-    /// Lists the limited totals that the client's changes count toward.
-    "usage.ls" UsageLs -> Vec<Usage>, Read;
     /// Accepts the system clock after a jump.
     "clock.accept" ClockAccept {
         /// Confirms that retention and expiry may act on that time. Required.
@@ -151,8 +130,6 @@ operations! {
     } -> BackupReport, Admin;
     /// Deploys a module, or a new version.
     "module.deploy" ModuleDeploy(pub Box<DeployRequest>) -> Deployed, Admin;
-    /// Reports the effect of `module.deploy`, without changing anything.
-    "module.plan" ModulePlan(pub Box<DeployRequest>) -> Plan, Read;
     /// Reads a part of the component of a deployment's active version.
     "module.download" ModuleDownload {
         /// The deployment name.
@@ -224,9 +201,7 @@ operations! {
     } -> logmill_model::ModuleLimits, Admin,
         unless |op| op.memory_bytes.or(op.deadline_ms).or(op.max_state_bytes).is_none() => Read;
     /// Resets a deployment's cursors.
-    "module.reset" ModuleReset(pub ResetRequest) -> Vec<MovedLane>, Admin;
-    /// Fails if `module.reset` would reject the request although it is confirmed. Changes nothing.
-    "reset.check" ResetCheck(pub ResetRequest) -> (), Read;
+    "module.reset" ModuleReset(pub ResetRequest) -> Vec<MovedLane>, Admin, unless |op| op.0.mode == Mode::DryRun => Read;
     /// Starts to recompute a deployment's state, or returns its unfinished rebuild.
     "rebuild.start" RebuildStart {
         /// The deployment name.
@@ -285,12 +260,7 @@ operations! {
         /// Its new state: paused, running or canceled.
         pub state: ReplayState,
     } -> ReplayDescription, Admin;
-    /// Reports what [`ModuleDelete`] without `discards_messages` would now delete with a deployment.
-    "module.dependents" ModuleDependents {
-        /// The deployment name.
-        pub name: DeploymentName,
-    } -> crate::Dependents, Read;
-    /// Deletes a deployment with its cursors and its [dependents](ModuleDependents).
+    /// Deletes a deployment with its cursors, and the bindings and topics that exist only for it.
     "module.delete" ModuleDelete {
         /// The deployment name.
         pub name: DeploymentName,
@@ -352,12 +322,15 @@ operations! {
         pub group: GroupName,
     } -> GroupDescription, Read;
     /// Moves the offsets of a group without members.
-    "group.reset" GroupReset(pub crate::GroupReset) -> Vec<MovedOffset>, Admin, unless |op| op.0.dry_run => Read;
+    "group.reset" GroupReset(pub crate::GroupReset) -> Vec<MovedOffset>, Admin, unless |op| op.0.mode == Mode::DryRun => Read;
     /// Deletes a group without members.
     "group.delete" GroupDelete {
         /// The group name.
         pub group: GroupName,
-    } -> (), Admin;
+        /// Whether it takes effect, and with which impacts.
+        #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+        pub mode: Mode,
+    } -> (), Admin, unless |op| op.mode == Mode::DryRun => Read;
     /// Settles a worker's leases, and leases new records to it.
     "queue.poll" QueuePoll(pub Box<crate::QueuePoll>) -> QueueReply, Idempotent;
     /// Lists the queues that the client may manage or receive from.
@@ -381,11 +354,10 @@ operations! {
         /// The leases to release; all by default.
         #[serde(default)]
         pub only: LeaseFilter,
-        /// Confirms that records in progress may be processed twice. Required unless `only` names a
-        /// worker or an offset.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        pub confirmed: bool,
-    } -> ReleasedLeases, Admin;
+        /// Whether it takes effect, and with which impacts.
+        #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+        pub mode: Mode,
+    } -> ReleasedLeases, Admin, unless |op| op.mode == Mode::DryRun => Read;
     /// Moves a queue: records before the position count as settled, and all later ones are delivered.
     "queue.seek" QueueSeek {
         /// The queue.
@@ -396,10 +368,10 @@ operations! {
         pub topic: Option<TopicName>,
         /// Only this partition.
         pub partition: Option<u32>,
-        /// Confirms that records are skipped or delivered again, and leases revoked. Required.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        pub confirmed: bool,
-    } -> Vec<MovedLane>, Admin;
+        /// Whether it takes effect, and with which impacts.
+        #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+        pub mode: Mode,
+    } -> Vec<MovedLane>, Admin, unless |op| op.mode == Mode::DryRun => Read;
     /// Creates a token, or replaces that of the same name.
     "token.create" TokenCreate {
         /// The token name. `anonymous` stands for clients without a token.
@@ -444,22 +416,6 @@ operations! {
         /// The project and environment of the request; another owner is an error.
         pub owner: Option<Owner>,
     } -> (), Admin;
-    /// Compares a token with its whole specification, without changing it.
-    "token.plan" TokenPlan {
-        /// The token name.
-        pub name: TokenName,
-        /// Its grants and quotas. Grants are compared as a set.
-        #[serde(flatten)]
-        pub rights: Rights,
-        /// The time to live of a new token, in milliseconds. It is checked, and not compared.
-        #[serde(rename = "lasts_ms", default)]
-        pub ttl_ms: Option<u64>,
-        /// Whether it has an AWS access key; adding one to an existing token is an error.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        pub aws: bool,
-        /// The project and environment of the request; another owner is an error.
-        pub owner: Option<Owner>,
-    } -> Plan, Read;
     /// Reads the newest matching entries of the audit log, oldest first.
     "audit.ls" AuditLs(pub AuditQuery) -> Vec<AuditEntry>, Read;
     /// Revokes a token.
@@ -491,10 +447,6 @@ operations! {
     } -> bool, Admin;
     /// Creates a cron entry.
     "cron.create" CronCreate(pub Box<CronEntry>) -> CronDescription, Admin;
-    /// Replaces the topic, schedule and record of a cron entry, without missing or repeating an occurrence.
-    "cron.replace" CronReplace(pub Box<CronEntry>) -> CronDescription, Admin;
-    /// Reports the effect of `cron.create` or `cron.replace`, without changing anything.
-    "cron.plan" CronPlan(pub Box<CronEntry>) -> Plan, Read;
     /// Lists the cron entries.
     "cron.ls" CronLs -> Vec<CronDescription>, Read;
     /// Deletes a cron entry.
@@ -508,16 +460,6 @@ operations! {
     "webhook.create" WebhookCreate(pub Box<CreateWebhook>) -> WebhookSecret, Admin;
     /// Changes the settings of a webhook, and keeps its secret.
     "webhook.alter" WebhookAlter(pub Box<AlterWebhook>) -> Deployed, Admin;
-    /// Replaces all settings of a webhook, and keeps its secret, its position and its pause.
-    "webhook.replace" WebhookReplace {
-        /// The whole specification.
-        pub webhook: Box<CreateWebhook>,
-        /// As [`DeployRequest::confirmed`].
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        pub confirmed: bool,
-    } -> Deployed, Admin;
-    /// Reports the effect of `webhook.create` or `webhook.replace`, without changing anything.
-    "webhook.plan" WebhookPlan(pub Box<CreateWebhook>) -> Plan, Read;
     /// Replaces the secret of a webhook.
     "webhook.rotate" WebhookRotate {
         /// The webhook name.
@@ -547,13 +489,13 @@ operations! {
         pub partition: u32,
         /// Their offsets, at most 256.
         pub offsets: Vec<Offset>,
-        /// Whether to only report what would change.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        pub dry_run: bool,
+        /// Whether it takes effect, and with which impacts.
+        #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+        pub mode: Mode,
         /// Whether to redrive them even if their records were processed again after a reset.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub force: bool,
-    } -> DeadLettersMarked, Admin, unless |op| op.dry_run => Read;
+    } -> DeadLettersMarked, Admin, unless |op| op.mode == Mode::DryRun => Read;
     /// Purges dead letters.
     "dlq.purge" DlqPurge {
         /// The deployment.
@@ -649,12 +591,8 @@ responses! {
     Marked(DeadLettersMarked),
     /// Entries of the audit log.
     Audit(Vec<AuditEntry>),
-    /// The difference between a resource and its specification.
-    Plan(Plan),
-    /// What would be deleted with a deployment.
-    Dependents(crate::Dependents),
-    /// Totals with their limits.
-    Usage(Vec<Usage>),
+    /// The effects of changes, in their order.
+    Reports(Vec<ChangeReport>),
     /// A part of a component.
     Component(ComponentChunk),
     /// The uploaded module: the reply to an [`Upload`](crate::Upload).
@@ -729,6 +667,30 @@ impl TopicCreate {
     pub fn new(topic: TopicName, partitions: u32, policy: TopicPolicy) -> Self {
         let (kafka_settings, labels, placement, owner) = Default::default();
         Self { topic, partitions, policy, kafka_settings, labels, placement, owner, exchange: None }
+    }
+}
+
+impl TopicAlter {
+    /// A request that changes nothing.
+    #[must_use]
+    pub fn new(topic: TopicName) -> Self {
+        let (change, kafka_settings, labels, exchange, partitions, owner) = Default::default();
+        Self {
+            topic,
+            change,
+            kafka_settings,
+            labels,
+            exchange,
+            partitions,
+            confirmed: false,
+            owner,
+        }
+    }
+}
+
+impl From<QueueSeek> for ResetRequest {
+    fn from(QueueSeek { queue: name, to, topic, partition, mode }: QueueSeek) -> Self {
+        Self { name, to, topic, partition, forget_claims: false, forget_state: false, mode }
     }
 }
 

@@ -43,7 +43,7 @@ pub use module_state::{
     InvalidSourceOffset, SourceOffset, StateJson, StateLane, StatePage, StateRequest, StateValue,
 };
 pub use outgoing_webhook::{AlterWebhook, CreateWebhook, WebhookHeader, WebhookSecret};
-pub use plan::{DependentDeployment, DependentTopic, Dependents, Plan, Total, Usage};
+pub use plan::{Change, ChangeReport, Impact, ImpactKey, ImpactKind, Mode, TopicSpec};
 pub use problem::{Problem, ProblemKind};
 pub use queue::{
     Disposition, LeaseDescription, LeaseId, LeasedRecords, QueuePoll, QueueReply, SettleOutcome,

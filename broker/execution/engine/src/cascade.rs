@@ -10,6 +10,7 @@ use logmill_model::{DeploymentName, DeploymentSpec, Reference, TopicLifetime, To
 use logmill_state::views::catalog::Catalog;
 
 use crate::Error;
+use crate::planner::Facts;
 
 /// What to delete.
 #[derive(Debug, Clone, Copy)]
@@ -22,7 +23,7 @@ pub(crate) enum Deletion<'a> {
 
 /// Why a deployment is deleted, which decides what remains of a queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub(crate) enum Ending {
     /// An operator or a project deletes it, and keeps its records unless it is temporary or a client's.
     Deleted,
     /// A client deletes it or its lifetime ends, so that a client's next queue of its name starts empty.
@@ -39,14 +40,6 @@ pub(crate) enum Unbind {
     None,
     Incoming,
     All,
-}
-
-/// What the catalog does not show about a topic.
-pub(crate) trait TopicFacts {
-    /// Whether a consumer group or a replay uses it.
-    fn is_held(&self, topic: &TopicName) -> bool;
-    /// Whether it is known to have no records, and none are scheduled for it.
-    fn is_empty(&self, topic: &TopicName) -> bool;
 }
 
 /// What one commit deletes.
@@ -69,7 +62,7 @@ pub struct Removal {
 /// filter that is in use.
 pub(crate) fn plan(
     catalog: &Catalog,
-    facts: &dyn TopicFacts,
+    facts: &dyn Facts,
     deletion: Deletion<'_>,
 ) -> Result<Removal, Error> {
     let mut cascade =
@@ -147,7 +140,7 @@ enum Cleanup {
 
 struct Cascade<'a> {
     catalog: &'a Catalog,
-    facts: &'a dyn TopicFacts,
+    facts: &'a dyn Facts,
     ending: Ending,
     removal: Removal,
 }

@@ -1,9 +1,9 @@
 //! The rules between the settings of two deployments. Pure.
-//!
-//! A deploy checks them against the catalog, and `logmill apply` orders its steps by them.
 
 use logmill_model::{DeploymentName, DeploymentSpec, TopicName, World};
 use logmill_state::views::catalog::Catalog;
+
+use crate::Error;
 
 /// The topics that a deployment writes to: those of its outputs or copies, and of its dead letters.
 pub(crate) fn written_topics(settings: &DeploymentSpec) -> impl Iterator<Item = &TopicName> {
@@ -17,7 +17,7 @@ pub(crate) fn routed_topics(settings: &DeploymentSpec) -> &[TopicName] {
 
 /// The topic that a queue routes its failed records to, unless it depends on their keys.
 #[must_use]
-pub fn route_topic(settings: &DeploymentSpec) -> Option<TopicName> {
+pub(crate) fn route_topic(settings: &DeploymentSpec) -> Option<TopicName> {
     settings.dead_letter_route()?.topic(None)
 }
 
@@ -28,12 +28,6 @@ pub(crate) fn writes(settings: &DeploymentSpec, topic: &TopicName) -> bool {
 
 pub(crate) fn routes(settings: &DeploymentSpec, topic: &TopicName) -> bool {
     routed_topics(settings).contains(topic)
-}
-
-/// Whether a deployment with these settings needs this topic to exist.
-#[must_use]
-pub fn needs_topic(settings: &DeploymentSpec, topic: &TopicName) -> bool {
-    settings.topics().any(|used| used == topic)
 }
 
 /// The topics whose stored records a deployment needs, each with its use.
@@ -48,7 +42,7 @@ pub(crate) fn needed_topics(
 
 /// Why a deployment cannot have these settings, if it needs the records of a route-only topic.
 #[must_use]
-pub fn route_only_conflict(
+pub(crate) fn route_only_conflict(
     settings: &DeploymentSpec,
     is_route_only: impl Fn(&TopicName) -> bool,
 ) -> Option<String> {
@@ -76,7 +70,7 @@ pub(crate) fn is_deleted_with_queue(
 /// A topic on which records would bypass a router: `settings` writes to it and `other` routes it, or the
 /// reverse. `other` may be `settings` itself.
 #[must_use]
-pub fn bypassed_topic<'a>(
+pub(crate) fn bypassed_topic<'a>(
     settings: &'a DeploymentSpec,
     other: &DeploymentSpec,
 ) -> Option<&'a TopicName> {
@@ -84,30 +78,9 @@ pub fn bypassed_topic<'a>(
     written.or_else(|| routed_topics(settings).iter().find(|topic| writes(other, topic)))
 }
 
-/// A topic on which `user` would lose its filter if the deployment `name`, whose settings are `filter`, ran only on
-/// the topics `kept`.
-#[must_use]
-pub fn unfiltered_topic<'a>(
-    name: &str,
-    filter: &DeploymentSpec,
-    kept: &[TopicName],
-    user: &'a DeploymentSpec,
-) -> Option<&'a TopicName> {
-    let is_used = filter.world() == World::Filter
-        && user.selection().filter.is_some_and(|used| used.as_str() == name);
-    user.on.iter().find(|topic| is_used && filter.on.contains(topic) && !kept.contains(topic))
-}
-
-/// Whether a change keeps the sources and the selection. Its filter then need not run, so that a paused filter
-/// does not prevent other changes.
-#[must_use]
-pub fn keeps_selection(before: Option<&DeploymentSpec>, after: &DeploymentSpec) -> bool {
-    before.is_some_and(|before| before.on == after.on && before.selection() == after.selection())
-}
-
 /// A source through which the watermark of `after` would depend on itself: a cycle of stream modules that each
 /// take the watermark of the one before.
-pub fn upstream_cycle<'a, 'b>(
+pub(crate) fn upstream_cycle<'a, 'b>(
     after: &'a DeploymentSpec,
     others: impl Iterator<Item = &'b DeploymentSpec>,
 ) -> Option<&'a TopicName> {
@@ -129,4 +102,19 @@ pub fn upstream_cycle<'a, 'b>(
 /// Whether a deployment takes its watermark from the writers of its sources.
 pub(crate) fn follows_upstream(settings: &DeploymentSpec) -> bool {
     settings.stream().is_some_and(|stream| stream.event_time == logmill_model::EventTime::Upstream)
+}
+
+/// Checks that a deployment is a filter on a topic.
+pub(crate) fn check_filter(
+    catalog: &Catalog,
+    name: &DeploymentName,
+    topic: &TopicName,
+) -> Result<(), Error> {
+    let settings = catalog.settings(name).ok_or_else(|| Error::UnknownDeployment(name.clone()))?;
+    let what = match settings.world() {
+        World::Filter if settings.on.contains(topic) => return Ok(()),
+        World::Filter => format!("it is not deployed on topic {topic}"),
+        world => format!("it is a {world}, not a filter"),
+    };
+    Err(Error::FilterUnusable { deployment: name.clone(), what })
 }

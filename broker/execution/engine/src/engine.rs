@@ -1,6 +1,5 @@
 //! Opens the engine, wires its features together, runs its background tasks and shuts it down.
 
-use crate::shards::Shards;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,13 +17,18 @@ use logmill_state::maintenance::{expired, processed, retention};
 use logmill_state::recovery::recover;
 use logmill_state::secrets_key::Secrets;
 use logmill_state::store::StateTask;
-use logmill_wire::{BrokerStatus, Usage};
+use logmill_wire::ops::TopicCreate;
+use logmill_wire::{BrokerStatus, Impact, ImpactKind, Mode, ReplayDescription, ReplayRequest};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-use crate::deployments::{self, handle_pause_requests};
+use crate::components::Components;
+use crate::deployments::Reports;
+use crate::deployments::reset::Cursors;
+use crate::executor::Executor;
+use crate::executor::breaker::handle_pause_requests;
 use crate::lanes::breaker::PauseRequest;
 use crate::limits::{ALARMS_MAX, CONFIRM_MAX, CONTROL_WAIT_MAX, STATE_QUERIES_MAX};
 use crate::modules::in_flight::{InFlightFile, RUN_SLOTS};
@@ -32,11 +36,14 @@ use crate::modules::workers::Workers;
 use crate::modules::{Modules, crash_reports};
 use crate::notifications::Notifications;
 use crate::options::runtime_of;
+use crate::planner::Command;
+use crate::reconciler::Reconciler;
 use crate::rules::wait::{FormatReason, WaitReason};
+use crate::shards::Shards;
 use crate::supervisor::{LaneServices, Supervisor};
 use crate::{
-    AuditLog, Backups, DeadLetters, Deployments, Error, Groups, Options, Principal, Queues,
-    Rebuilds, Replays, Schedules, Tokens, Topics, Traces, Transactions, groups, schedules, usage,
+    AuditLog, Backups, DeadLetters, Error, Groups, Options, Principal, Queues, Rebuilds, Replays,
+    Schedules, Tokens, Topics, Traces, Transactions, groups, schedules,
 };
 
 /// Why an engine no longer accepts work.
@@ -55,11 +62,11 @@ pub enum Unavailable {
 pub struct Engine(Arc<Inner>);
 
 struct Inner {
-    options: Options,
+    options: Arc<Options>,
     db: Arc<Database>,
     supervisor: Arc<Supervisor>,
     topics: Topics,
-    deployments: Deployments,
+    cursors: Cursors,
     shards: Shards,
     rebuilds: Rebuilds,
     queues: Queues,
@@ -139,13 +146,18 @@ impl Engine {
         let (pause, pauses) = mpsc::channel(ALARMS_MAX);
         let lanes = LaneServices::new(&options, in_flight, pause);
         let supervisor = Supervisor::new(Arc::clone(&db), Arc::new(modules), workers, lanes);
-        let (topics, deployments) = topics_and_deployments(&supervisor, &options);
-        let groups = Arc::clone(&deployments.groups);
+        let options = Arc::new(options);
+        let (topics, cursors) = topics_and_cursors(&supervisor, &options);
+        let groups = Arc::clone(&topics.executor.groups);
         let transactions =
             Transactions::new(topics.clone(), Arc::clone(&groups), recovered.cluster);
         let engine = Self(Arc::new(Inner {
-            queues: Queues { db: Arc::clone(&db), supervisor: Arc::clone(&supervisor) },
-            shards: Shards::new(topics.clone(), deployments.clone(), transactions.clone()),
+            queues: Queues {
+                db: Arc::clone(&db),
+                supervisor: Arc::clone(&supervisor),
+                executor: topics.executor.clone(),
+            },
+            shards: Shards::new(topics.clone(), transactions.clone()),
             rebuilds: Rebuilds::new(Arc::clone(&supervisor)),
             groups,
             transactions,
@@ -153,7 +165,6 @@ impl Engine {
             tokens: Tokens {
                 db: Arc::clone(&db),
                 secrets: topics.secrets.clone(),
-                deployments: deployments.clone(),
                 allow_anonymous: options.allow_anonymous,
             },
             traces: Traces::new(&supervisor),
@@ -167,7 +178,7 @@ impl Engine {
             db,
             supervisor,
             topics,
-            deployments,
+            cursors,
             recovered,
             started,
             fatal,
@@ -227,21 +238,21 @@ impl Engine {
         self.supervise("transactions", move |_, stop| transactions.clone().maintain(stop));
         let topics = self.topics().clone();
         self.supervise("schedules", move |_, stop| schedules::run(topics.clone(), stop));
-        let owner = self.deployments().clone();
+        let owner = self.components().clone();
         self.supervise("unused modules", move |_, stop| {
-            deployments::modules::run(owner.clone(), stop)
+            crate::components::run(owner.clone(), stop)
         });
-        let owner = self.deployments().clone();
+        let owner = self.executor().clone();
         let allow_anonymous = self.0.options.allow_anonymous;
         self.supervise_cancelable("queue lifetimes", move || {
-            deployments::lifetimes::run(owner.clone(), interval, allow_anonymous)
+            crate::executor::lifetimes::run(owner.clone(), interval, allow_anonymous)
         });
         let maintain = maintenance.attach(self.0.db.clone());
         self.supervise("log maintenance", move |_, stop| maintain(stop));
         // These handle the panics of their work themselves.
         tasks.spawn(self.0.state_task.clone().run(stop()));
         // Canceled at any point: a shutdown may hold the lock that a pause needs.
-        let pausing = handle_pause_requests(self.deployments().clone(), pauses);
+        let pausing = handle_pause_requests(self.executor().clone(), pauses);
         tasks.spawn(stop().run_until_cancelled_owned(pausing));
         tasks.close();
     }
@@ -279,9 +290,44 @@ impl Engine {
         &self.0.topics
     }
 
-    /// Modules, queues, bindings and webhooks.
-    pub fn deployments(&self) -> &Deployments {
-        &self.0.deployments
+    /// Changes topics, deployments, cron entries and tokens.
+    pub fn executor(&self) -> &Executor {
+        &self.0.topics.executor
+    }
+
+    /// Describes modules, queues, bindings and webhooks.
+    pub fn reports(&self) -> &Reports {
+        &self.0.cursors.reports
+    }
+
+    /// The cursors of lanes.
+    pub fn cursors(&self) -> &Cursors {
+        &self.0.cursors
+    }
+
+    /// Uploaded modules.
+    pub fn components(&self) -> &Components {
+        &self.executor().components
+    }
+
+    /// Starts a replay with its shadow topics, and returns its description immediately.
+    ///
+    /// # Errors
+    /// [`Error::UnknownDeployment`]; [`Error::Forbidden`]; [`Error::ReplayRejected`]; [`Error::ShardUnavailable`].
+    pub async fn start_replay(
+        &self,
+        principal: &Principal,
+        request: ReplayRequest,
+    ) -> Result<ReplayDescription, Error> {
+        let create = |topics: Vec<TopicCreate>| async move {
+            let commands = topics.into_iter().map(Command::from).collect();
+            self.executor()
+                .apply(principal, commands, Mode::Force)
+                .await
+                .map(drop)
+                .map_err(|failure| *failure.error)
+        };
+        self.replays().create(principal, request, create).await
     }
 
     /// The links to the other shards of a cluster.
@@ -296,7 +342,7 @@ impl Engine {
 
     /// Dead letters.
     pub fn dead_letters(&self) -> &DeadLetters {
-        &self.0.deployments.dead_letters
+        &self.executor().dead_letters
     }
 
     /// Rebuilds of module state.
@@ -307,7 +353,7 @@ impl Engine {
 
     /// Replays.
     pub fn replays(&self) -> &Replays {
-        &self.0.deployments.replays
+        &self.executor().reconciler.replays
     }
 
     /// Consumer groups.
@@ -347,7 +393,7 @@ impl Engine {
 
     /// Backups.
     pub fn backups(&self) -> &Arc<Backups> {
-        &self.0.deployments.backups
+        &self.components().backups
     }
 
     /// The broker's time.
@@ -387,12 +433,6 @@ impl Engine {
     #[must_use]
     pub fn shard(&self) -> ShardId {
         self.0.recovered.shard
-    }
-
-    /// The totals that have a limit for the principal.
-    #[must_use]
-    pub fn usage(&self, principal: &Principal) -> Vec<Usage> {
-        usage::list(&self.0.db, principal)
     }
 
     /// The newest durable commit.
@@ -498,7 +538,7 @@ impl Engine {
 
     /// Like [`status`](Self::status), with wait reasons formatted for a caller.
     pub async fn status_with(&self, format: FormatReason<'_>) -> BrokerStatus {
-        let deployments = self.deployments().report_all(format).await;
+        let deployments = self.reports().report_all(format).await;
         let stats = self.log_stats();
         let disk = self.options().log.disk_usage(stats.journal_bytes).await;
         BrokerStatus {
@@ -579,7 +619,11 @@ impl Engine {
             let consequence = format!(
                 "accept {wall} as the current time, and permanently delete the records and idempotency keys that have expired by then"
             );
-            return Err(Error::ConfirmationRequired { consequence, flag: "--yes" });
+            return Err(Error::ConfirmationRequired(vec![Impact::new(
+                ImpactKind::ChangesTime,
+                &"clock",
+                consequence,
+            )]));
         }
         // The correction starts a new journal file.
         self.0.db.check_space(CommitClass::Produce)?;
@@ -597,38 +641,43 @@ impl Engine {
     }
 }
 
-fn topics_and_deployments(
-    supervisor: &Arc<Supervisor>,
-    options: &Options,
-) -> (Topics, Deployments) {
+fn topics_and_cursors(supervisor: &Arc<Supervisor>, options: &Arc<Options>) -> (Topics, Cursors) {
     let db = || Arc::clone(&supervisor.db);
+    let supervisor = || Arc::clone(supervisor);
     let secrets = Secrets(options.secrets_key.clone());
+    let replays = Arc::new(Replays::new(supervisor(), options.create_topics));
+    let reconciler = Reconciler { db: db(), supervisor: supervisor(), replays };
+    let dead_letters = DeadLetters { db: db(), supervisor: supervisor(), shared: Arc::default() };
+    let backups = Arc::new(Backups::new(db(), supervisor().stopping.clone()));
+    let executor = Executor {
+        db: db(),
+        supervisor: supervisor(),
+        reconciler: reconciler.clone(),
+        components: Components { db: db(), supervisor: supervisor(), backups },
+        dead_letters: dead_letters.clone(),
+        groups: Arc::new(Groups::new(db())),
+        secrets: secrets.clone(),
+        options: Arc::clone(options),
+        registry: Arc::default(),
+    };
+    let reports = Reports {
+        db: db(),
+        supervisor: supervisor(),
+        secrets: secrets.clone(),
+        dead_letters,
+        state_queries: Arc::new(Semaphore::new(STATE_QUERIES_MAX)),
+        lag_warned_at: Arc::default(),
+    };
     let topics = Topics {
         db: db(),
-        supervisor: Arc::clone(supervisor),
-        secrets: secrets.clone(),
+        supervisor: supervisor(),
+        secrets,
+        executor,
         topics_on_demand: options.topics_on_demand,
         create_topics: options.create_topics,
         default_partitions: options.default_partitions,
     };
-    let deployments = Deployments {
-        webhook_changes: Arc::default(),
-        lag_warned_at: Arc::default(),
-        state_queries: Arc::new(Semaphore::new(STATE_QUERIES_MAX)),
-        db: db(),
-        supervisor: Arc::clone(supervisor),
-        secrets,
-        replays: Arc::new(Replays::new(Arc::clone(supervisor), options.create_topics)),
-        dead_letters: DeadLetters {
-            db: db(),
-            supervisor: Arc::clone(supervisor),
-            shared: Arc::default(),
-        },
-        groups: Arc::new(Groups::new(db())),
-        backups: Arc::new(Backups::new(db(), supervisor.stopping.clone())),
-        create_topics: options.create_topics,
-    };
-    (topics, deployments)
+    (topics, Cursors { db: db(), reconciler, reports })
 }
 
 fn needs_cluster() -> Error {

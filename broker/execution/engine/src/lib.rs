@@ -11,11 +11,13 @@ mod audit;
 mod backup;
 mod backward;
 mod cascade;
+mod components;
 mod dead_letters;
-pub mod dependencies;
+mod dependencies;
 mod deployments;
 mod egress;
 mod engine;
+mod executor;
 mod groups;
 mod lanes;
 mod limits;
@@ -24,10 +26,12 @@ mod modules;
 mod notifications;
 mod options;
 mod outbox;
+mod planner;
 mod precompile;
 mod principal;
 mod queues;
 mod rebuild;
+mod reconciler;
 mod replay;
 mod rules;
 mod schedules;
@@ -40,7 +44,6 @@ mod tokens;
 mod topics;
 mod trace;
 mod transactions;
-mod usage;
 
 pub use logmill_log::{
     BrokerAddress, BrokerView, Cluster, Contents, EssentialTasks, LinkCredential, LogStore,
@@ -59,15 +62,16 @@ pub use logmill_state::{Error, MemberError, TransactionError, clock};
 pub use crate::audit::AuditLog;
 pub use crate::backup::Backups;
 pub use crate::backward::ScanQuota;
-pub use crate::cascade::{Ending, Removal};
+pub use crate::cascade::Removal;
+pub use crate::components::Components;
 pub use crate::dead_letters::DeadLetters;
 pub use crate::deployments::queues::session::{Credit, Session};
+pub use crate::deployments::queues::state::QueueState;
 pub use crate::deployments::queues::{Polled, Queues};
-pub use crate::deployments::topology::{
-    Binding, BindingEnds, DeclaredTopics, QueueDeclaration, QueueState, RemoveIf, RemovedQueue,
-};
-pub use crate::deployments::{Deployments, Lag};
+pub use crate::deployments::reset::Cursors;
+pub use crate::deployments::{Lag, Reports};
 pub use crate::engine::{Engine, Unavailable};
+pub use crate::executor::{ApplyError, Executor};
 pub use crate::groups::admin::ClassicGroup;
 pub use crate::groups::member::{ClassicMember, Join, Joined};
 pub use crate::groups::{CommittedOffset, Committer, Groups};
@@ -78,6 +82,11 @@ pub use crate::modules::crash_reports::report_crash;
 pub use crate::notifications::{Notification, Notifications, SigningCertificate};
 pub use crate::options::Options;
 pub use crate::outbox::{BoxError, HttpClient, HttpError, HttpRequest, HttpResponse};
+pub use crate::planner::declarations::{
+    Binding, BindingEnds, DeclaredTopics, QueueDeclaration, RemoveIf,
+};
+pub use crate::planner::tokens::{AccessKey, NewToken};
+pub use crate::planner::{Command, Maintenance, Observed, Outcome};
 pub use crate::precompile::compile_ahead;
 pub use crate::principal::{MissingGrants, Principal, Token};
 pub use crate::queues::sessions::SessionRole;
@@ -92,7 +101,7 @@ pub use crate::schedules::Schedules;
 pub use crate::shards::{RoomPermit, Shards};
 pub use crate::spans::{Span, Tracer, Work};
 pub use crate::supervisor::connections::OwnerConnection;
-pub use crate::tokens::{AccessKey, NewToken, Tokens};
+pub use crate::tokens::Tokens;
 pub use crate::topics::Topics;
 pub use crate::topics::produce::{Ack, Produce, Producing};
 pub use crate::topics::read::PartitionChunk;
@@ -104,5 +113,8 @@ pub use logmill_log::TaskFuture;
 pub use logmill_state::database::Isolation;
 pub use logmill_state::database::peers::{PeerRequest, PeerResponse, ShardLinks};
 
+// For the helpers that the unit tests share with the integration tests.
+#[cfg(test)]
+extern crate self as logmill_engine;
 #[cfg(test)]
 mod tests;

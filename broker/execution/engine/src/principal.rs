@@ -151,6 +151,16 @@ impl Principal {
         Right::DESCRIBING.into_iter().any(allows)
     }
 
+    /// Whether an error may name a deployment. The topics of a deleted one are unknown.
+    #[must_use]
+    pub fn sees_deployment(&self, catalog: &Catalog, name: &DeploymentName) -> bool {
+        let sees_topics = |settings: &DeploymentSpec| {
+            settings.sources_and_outputs().all(|topic| self.sees(topic))
+        };
+        self.is_administrator()
+            || (self.is_granted(name) && catalog.settings(name).is_some_and(sees_topics))
+    }
+
     /// Whether it may read state under a deployment's name. A name can change its owner, so a read
     /// also needs a right on the topics that it uses.
     #[must_use]

@@ -8,7 +8,6 @@
 mod cron;
 pub(crate) mod crons;
 pub(crate) mod delayed;
-mod expression;
 mod group;
 
 use std::collections::HashMap;
@@ -28,7 +27,7 @@ use crate::rules::wait::is_permanent;
 use crate::topics::Topics;
 use group::Group;
 
-pub(crate) use expression::Expression;
+pub(crate) use crate::planner::crons::expression::Expression;
 
 /// Manages and delivers delayed records and cron entries.
 pub struct Schedules {

@@ -8,15 +8,15 @@ pub(crate) mod stream;
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
+use logmill_model::internal::TopicRecord;
 use logmill_model::{
     DeathHistory, DeliverySpec, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
-    DesiredState, ExchangeRef, HttpGrants, Idempotency, ModuleDigest, ModuleLimits, OnFailure,
+    DesiredState, ExchangeRef, HttpGrants, Idempotency, ModuleDescription, ModuleLimits, OnFailure,
     Order, OutputGrant, Owner, QueuePolicy, QueueSpec, RouteTarget, StartPosition, TopicName,
     World, format_duration,
 };
 use logmill_state::views::catalog::{Catalog, DeploymentSet, Role};
-use logmill_wasm::Module;
-use logmill_wire::{DeployRequest, Deployed, StartOffset};
+use logmill_wire::DeployRequest;
 
 use crate::egress::access::HttpAccess;
 use crate::egress::{url, webhook_headers};
@@ -97,23 +97,9 @@ pub(crate) fn require_owner(
 }
 
 impl ResolvedSettings {
-    /// Resolves a request, and authorizes the result.
+    /// Resolves a request, and authorizes the result. Its module exports these worlds; None without a module. A
+    /// consumer `is_stream` if it also exports `timers`.
     pub(crate) fn resolve(
-        principal: &Principal,
-        request: &DeployRequest,
-        module: Option<&Module>,
-        catalog: &Catalog,
-    ) -> Result<Self, Error> {
-        let worlds = module.map(|module| module.description().worlds.as_slice());
-        let is_stream = module.is_some_and(|module| module.description().is_stream);
-        let resolved = Self::resolve_for_worlds(principal, request, worlds, is_stream, catalog)?;
-        principal.check_quotas(catalog, &request.name, resolved.limits.memory_bytes)?;
-        Ok(resolved)
-    }
-
-    /// Like [`resolve`](Self::resolve), for a module that exports these worlds; None without a module.
-    /// A consumer `is_stream` if it also exports `timers`. It does not check quotas.
-    pub(crate) fn resolve_for_worlds(
         principal: &Principal,
         request: &DeployRequest,
         worlds: Option<&[World]>,
@@ -174,11 +160,8 @@ impl ResolvedSettings {
         if let Some(consumer) = settings.consumer_mut() {
             approve_hosts(principal, request, &mut consumer.http, active)?;
         }
-        match world.has_module() {
-            true => check_limits(&limits, world, name, catalog)?,
-            false => {
-                limits = ModuleLimits { memory_bytes: 0, deadline_ms: 0, ..ModuleLimits::default() }
-            }
+        if !world.has_module() {
+            limits = ModuleLimits { memory_bytes: 0, deadline_ms: 0, ..ModuleLimits::default() };
         }
         let requested = match request.paused {
             true => DesiredState::Paused { reason: MANUAL_PAUSE_REASON.to_owned() },
@@ -194,39 +177,24 @@ impl ResolvedSettings {
         Ok(Self { settings, limits, declared, state, previous: Some(previous) })
     }
 
-    /// Whether it needs a key, for the ids of leases or of HTTP requests.
-    pub(crate) fn needs_key(&self) -> bool {
-        let world = self.settings.world();
-        (world.has_lanes() && !world.has_module()) || !self.settings.http().is_empty()
+    /// Resolves the settings of a module that runs without being deployed, on a machine with this much memory.
+    pub(crate) fn resolve_trial(
+        principal: &Principal,
+        request: &DeployRequest,
+        module: &ModuleDescription,
+        catalog: &Catalog,
+        machine: u64,
+    ) -> Result<Self, Error> {
+        let resolved =
+            Self::resolve(principal, request, Some(&module.worlds), module.is_stream, catalog)?;
+        check_limits(&resolved.limits, resolved.settings.world(), &request.name, catalog, machine)?;
+        principal.check_quotas(catalog, &request.name, resolved.limits.memory_bytes)?;
+        Ok(resolved)
     }
 
     /// Whether the active version has the same module and settings.
     pub(crate) fn keeps_version(&self) -> bool {
         self.previous.as_ref().is_some_and(|previous| previous.is_same)
-    }
-
-    /// The response to the deploy request.
-    pub(crate) fn deployed(
-        &self,
-        name: &DeploymentName,
-        version: u32,
-        digest: Option<ModuleDigest>,
-        start: Vec<StartOffset>,
-    ) -> Deployed {
-        Deployed {
-            name: name.clone(),
-            version,
-            digest,
-            start,
-            created: Vec::new(),
-            is_stream: self.settings.stream().is_some(),
-            previous_version: self.previous.as_ref().map(|previous| previous.version),
-            changed: self
-                .previous
-                .iter()
-                .flat_map(|previous| previous.changed.iter().cloned())
-                .collect(),
-        }
     }
 }
 
@@ -331,6 +299,7 @@ pub(crate) fn check_limits(
     world: World,
     name: &DeploymentName,
     catalog: &Catalog,
+    machine: u64,
 ) -> Result<(), Error> {
     if !MEMORY_BYTES.contains(&limits.memory_bytes) {
         let bytes = limits.memory_bytes;
@@ -344,7 +313,6 @@ pub(crate) fn check_limits(
     }
     let others = catalog.deployments_in(DeploymentSet::Modules).filter(|(other, _)| *other != name);
     let others: u64 = others.map(|(_, record)| record.limits.memory_bytes).sum();
-    let machine = logmill_platform::current().memory_bytes();
     let state = limits.max_state_bytes;
     if world != World::Consumer && state != ModuleLimits::default().max_state_bytes {
         return Err(rejected(format!("--max-state applies only to consumers, not to a {world}")));
@@ -486,6 +454,11 @@ fn read_own_topic(
         .filter(|_| !has_sources)
         .ok_or_else(|| rejected("a declared queue reads only the topic of its name"))?;
     if let Some(time) = catalog.topic(&topic).and_then(|kept| kept.queue_deleted_ts) {
+        if time == TopicRecord::QUEUE_DELETED_NOW {
+            return Err(rejected(format!(
+                "one request cannot delete queue {name} and declare it again"
+            )));
+        }
         queue.delivery.from = StartPosition::after(time);
         queue.predecessor_deleted_ts = Some(time);
     }
@@ -557,6 +530,8 @@ pub(crate) fn unknown_version(name: &DeploymentName, number: u32) -> String {
 
 #[cfg(test)]
 mod tests {
+    use logmill_model::ModuleDigest;
+
     use super::*;
 
     fn pairs(text: &str) -> Vec<(String, String)> {

@@ -12,28 +12,25 @@ mod room;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::limits::TABLE_CHECK;
 use logmill_log::backup::Checkpoint;
 use logmill_model::internal::ResourceName;
 use logmill_model::{
-    DeploymentId, DeploymentName, DeploymentSpec, DesiredState, Offset, StartPosition, TopicId,
-    TopicPolicy,
+    DeploymentName, DesiredState, Offset, ShardId, StartPosition, TopicId, TopicName,
 };
-use logmill_model::{ShardId, TopicName};
 use logmill_state::database::Database;
 use logmill_state::database::peers::{
-    CommitQuery, Definitions, Forward, LaneReport, Links, PeerHandler, Received, TableChunk,
-    TraceRequest, TransactionRef, TransactionRequest,
+    CommitQuery, Definitions, Forward, LaneReport, Links, PeerHandler, PeerRequest, PeerResponse,
+    Received, Replication, ShardLinks, TableChunk, TraceRequest, TransactionRef,
+    TransactionRequest,
 };
-use logmill_state::database::peers::{PeerRequest, PeerResponse, Replication, ShardLinks};
-use logmill_state::views::catalog::{Catalog, DeploymentSet};
+use logmill_state::views::catalog::{Catalog, DeploymentSet, Measure};
 use logmill_state::views::replays::ReplayParts;
 use logmill_wire::StartOffset;
 use tokio::sync::watch;
 
 use crate::Error;
-use crate::deployments::Deployments;
-use crate::deployments::replicas::FirstStarts;
+use crate::limits::TABLE_CHECK;
+use crate::reconciler::follower::FirstStarts;
 use crate::topics::Topics;
 use crate::trace::Traces;
 use crate::transactions::Transactions;
@@ -45,7 +42,7 @@ pub use room::RoomPermit;
 pub struct Shards {
     db: Arc<Database>,
     topics: Topics,
-    deployments: Deployments,
+
     transactions: Transactions,
     forwarders: Arc<forwarder::Forwarders>,
     /// Changes when another shard has acknowledged records.
@@ -57,16 +54,11 @@ pub struct Shards {
 }
 
 impl Shards {
-    pub(crate) fn new(
-        topics: Topics,
-        deployments: Deployments,
-        transactions: Transactions,
-    ) -> Self {
+    pub(crate) fn new(topics: Topics, transactions: Transactions) -> Self {
         let (forwarders, replication, first_starts) = Default::default();
         Self {
             db: Arc::clone(&topics.db),
             topics,
-            deployments,
             transactions,
             forwarders,
             progress: watch::Sender::new(()),
@@ -152,8 +144,8 @@ impl PeerHandler for Shards {
         marks.map_err(|_| Error::Panicked("appending forwarded records panicked"))?
     }
 
-    async fn is_forwarding(&self, topic: TopicName) -> Result<bool, Error> {
-        Ok(self.has_backlog(&topic))
+    async fn measure(&self, measures: Vec<Measure>) -> Result<Vec<u64>, Error> {
+        self.topics.executor.measure(&measures, |topic| self.has_backlog(topic)).await
     }
 
     async fn room(
@@ -196,32 +188,11 @@ impl PeerHandler for Shards {
 
     async fn starts(&self, name: DeploymentName, is_new: bool) -> Result<Vec<StartOffset>, Error> {
         let first = self.first_starts.lock().get(&name).cloned().filter(|_| is_new);
-        first.map_or_else(|| self.deployments.lane_starts(&name), Ok)
-    }
-
-    async fn version_losses(
-        &self,
-        name: DeploymentName,
-        settings: Option<Box<DeploymentSpec>>,
-        max_state_bytes: Option<u64>,
-    ) -> Result<Vec<String>, Error> {
-        self.deployments.local_losses(&name, settings.as_deref(), max_state_bytes).await
-    }
-
-    async fn policy_losses(
-        &self,
-        topic: TopicName,
-        policy: TopicPolicy,
-    ) -> Result<Vec<String>, Error> {
-        self.topics.local_losses(&topic, policy).await
-    }
-
-    async fn has_claims(&self, id: DeploymentId) -> Result<bool, Error> {
-        Ok(self.topics.supervisor.has_claims(id))
+        Ok(first.unwrap_or_else(|| self.topics.executor.reconciler.lane_starts(&name)))
     }
 
     async fn pause(&self, name: DeploymentName, version: u32, reason: String) -> Result<(), Error> {
-        self.deployments.pause_version(name, version, reason).await
+        self.topics.executor.pause_version(name, version, reason).await
     }
 
     async fn lanes(&self, name: DeploymentName, report: LaneReport) -> Result<LaneReport, Error> {
@@ -234,15 +205,15 @@ impl PeerHandler for Shards {
     }
 
     async fn hold(&self, backup: u64) -> Result<(), Error> {
-        self.deployments.backups.hold(backup).await
+        self.topics.executor.components.backups.hold(backup).await
     }
 
     async fn checkpoint(&self, backup: u64) -> Result<Checkpoint, Error> {
-        self.deployments.backups.checkpoint(backup).await
+        self.topics.executor.components.backups.checkpoint(backup).await
     }
 
     async fn release(&self, backup: u64) -> Result<(), Error> {
-        self.deployments.backups.release(backup)
+        self.topics.executor.components.backups.release(backup)
     }
 
     async fn links(

@@ -9,14 +9,13 @@ pub(crate) mod connections;
 pub(crate) mod control;
 pub(crate) mod deployment;
 mod launcher;
-pub(crate) mod placement;
 mod restart;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use logmill_model::internal::DeploymentRecord;
-use logmill_model::{DeploymentName, DesiredState, TopicName, World};
+use logmill_model::{DeploymentName, DesiredState, TopicName};
 use logmill_state::database::Database;
 use logmill_state::secrets_key::Secrets;
 use logmill_state::views::catalog::{Catalog, Role};
@@ -25,6 +24,7 @@ use parking_lot::RwLock;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout_at;
 
+use crate::dependencies::check_filter;
 use crate::lanes::breaker::PauseRequest;
 use crate::lanes::call::BeforeCall;
 use crate::lanes::pipeline::metric_label;
@@ -207,16 +207,6 @@ impl Supervisor {
         }
     }
 
-    /// Locks and [activates](Self::activate) each of these deployments that still exists.
-    pub(crate) async fn reactivate(&self, names: Vec<DeploymentName>) {
-        for name in names {
-            let _control = self.control.lock(&name).await;
-            if !self.stopping.is_canceled() && self.db.views.catalog().deployment(&name).is_some() {
-                self.activate(&name).await;
-            }
-        }
-    }
-
     /// Whether a deployment has lanes in this shard.
     pub(crate) fn has_lanes_of(&self, record: &DeploymentRecord) -> bool {
         record.world.has_lanes() && record.shards.contains(&self.db.shard())
@@ -357,16 +347,8 @@ impl Supervisor {
         topic: &TopicName,
     ) -> Result<Arc<ActiveVersion>, Error> {
         let catalog = self.db.views.catalog();
-        let version =
-            catalog.active_version(name).ok_or_else(|| self.db.quarantine.no_deployment(name))?;
-        let settings = &version.settings;
-        let unusable = |what| Error::FilterUnusable { deployment: name.clone(), what };
-        if settings.world() != World::Filter {
-            return Err(unusable(format!("it is a {}, not a filter", settings.world())));
-        }
-        if !settings.on.contains(topic) {
-            return Err(unusable(format!("it is not deployed on topic {topic}")));
-        }
+        catalog.active_version(name).ok_or_else(|| self.db.quarantine.no_deployment(name))?;
+        check_filter(&catalog, name, topic)?;
         self.ready(&catalog, name, topic).map_err(|state| Error::FilterNotReady {
             deployment: name.clone(),
             state: state.to_string(),

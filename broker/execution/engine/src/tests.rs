@@ -14,6 +14,9 @@ use tempfile::TempDir;
 
 use crate::{Ack, Engine, Options};
 
+#[expect(dead_code, reason = "other tests use the other helpers")]
+#[path = "../tests/harness/changes.rs"]
+pub(crate) mod changes;
 mod processed;
 
 const MINUTE: u64 = 60_000;

@@ -12,6 +12,7 @@ use logmill_model::{
 };
 use tempfile::TempDir;
 
+use crate::harness::changes::Changes;
 use crate::harness::{options, topic};
 
 mod panics;
@@ -146,7 +147,7 @@ async fn a_topic_is_compacted_as_soon_as_its_policy_requires_it() {
     while tokio::time::timeout(Duration::from_secs(1), stats.changed()).await.is_ok() {}
     assert_eq!(stats.borrow().files_removed, 0, "all records are needed");
     let compact = PolicyChange { compact: Some(true), ..PolicyChange::default() };
-    engine.topics().alter(&topic(), &compact, None).await.unwrap();
+    engine.alter_topic(&topic(), &compact).await.unwrap();
     wait(&engine, |stats| stats.segments > 0 && stats.reclaimed_bytes > 100_000).await;
     assert_eq!(read(&engine).await.0, expected(400));
     engine.shutdown().await.unwrap();
@@ -164,10 +165,7 @@ async fn the_space_of_a_deleted_topic_is_reclaimed() {
     produce(&engine, &topic(), 0..400).await;
     produce(&engine, &other, 20..60).await;
     let bytes = bytes_on(&storage);
-    let created_ts = engine.topics().describe(&topic()).unwrap().created_ts;
-    let earlier = logmill_model::Timestamp(created_ts.0 - 1);
-    engine.deployments().delete_topic(&topic(), None, Some(earlier)).await.unwrap_err();
-    engine.deployments().delete_topic(&topic(), None, Some(created_ts)).await.unwrap();
+    engine.delete_topic(&topic()).await.unwrap();
     wait(&engine, |stats| stats.reclaimed_bytes > 150_000).await;
     shrinks_below(&storage, bytes - 150_000).await;
     engine.shutdown().await.unwrap();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use logmill_engine::clock::Clock;
-use logmill_engine::{Ack, Engine, Error, Options, Principal, Produce, Subscribe};
+use logmill_engine::{Ack, Engine, Error, Options, Produce, Subscribe};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
     Compression, DeploymentPatch, DuplicateRecord, Header, Offset, OutputGrant, ProducerIdentity,
@@ -13,6 +13,7 @@ use logmill_state::testing::MockClock;
 use logmill_wire::DeployRequest;
 use tempfile::TempDir;
 
+use crate::harness::changes::Changes;
 use crate::harness::{options, topic};
 
 const WINDOW_MS: u64 = 60_000;
@@ -167,7 +168,7 @@ async fn copies_of_duplicates_are_left_out() {
         ..DeploymentPatch::default()
     };
     let binding = DeployRequest::binding("b".parse().unwrap(), RecordConditions::default(), patch);
-    engine.deployments().deploy(&Principal::Operator, binding).await.unwrap();
+    engine.deploy(binding).await.unwrap();
     for (first, second, stored, copied) in [
         (&["a", "b", "a"][..], &["b", "c"][..], 3, "of a of b of c"),
         (&["c", "d"], &["a", "", "d", "e"], 6, "of a of b of c of d of  of e"),

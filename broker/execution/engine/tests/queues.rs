@@ -13,6 +13,7 @@ use logmill_wire::{
 };
 use tempfile::TempDir;
 
+use crate::harness::changes::Changes;
 use crate::harness::{options, topic, until};
 
 mod chains;
@@ -63,7 +64,7 @@ impl Bench {
         let mock_clock = MockClock::new();
         let engine = open(&storage, &modules, &mock_clock).await;
         engine.topics().create(&topic(), 1, TopicPolicy::default()).await.unwrap();
-        engine.deployments().deploy(&Principal::Operator, request).await.unwrap();
+        engine.deploy(request).await.unwrap();
         Self { storage, modules, mock_clock, engine }
     }
 
@@ -141,7 +142,7 @@ async fn a_record_is_leased_to_one_worker_until_its_lease_expires() {
     assert_eq!(again.iter().map(|leased| (leased.1, leased.2)).collect::<Vec<_>>(), [(1, 2)]);
     assert_eq!(bench.answer(first[1].0, retry()).await, SettleOutcome::LeaseLost, "too late");
     assert_eq!(bench.answer(again[0].0, Disposition::Ack).await, SettleOutcome::Done);
-    let described = bench.engine.deployments().describe(&queue()).unwrap();
+    let described = bench.engine.reports().describe(&queue()).unwrap();
     assert_eq!((described.counts.done, described.counts.timed_out), (3, 1));
     assert_eq!((described.lanes[0].lag, described.lanes[0].cursor), (0, Offset(3)));
     bench.engine.shutdown().await.unwrap();
@@ -214,14 +215,14 @@ async fn a_lease_of_a_last_attempt_does_not_expire_while_its_dead_letter_cannot_
         retention_bytes: Some(RetentionLimit::Of(1)),
         ..PolicyChange::default()
     };
-    bench.engine.topics().alter(&dlq, &full(OnFull::Reject), None).await.unwrap();
+    bench.engine.alter_topic(&dlq, &full(OnFull::Reject)).await.unwrap();
     bench.mock_clock.advance(LEASE_MS);
     assert_eq!(bench.receive(1).await, []);
     let reject = Disposition::Reject { reason: String::new() };
     let outcome = bench.answer(leased[0].0, reject).await;
     assert!(matches!(&outcome, SettleOutcome::Failed(why) if why.contains("q.dlq")), "{outcome:?}");
     assert_eq!(bench.answer(leased[0].0, Disposition::Ack).await, SettleOutcome::Done);
-    bench.engine.topics().alter(&dlq, &full(OnFull::DropOldest), None).await.unwrap();
+    bench.engine.alter_topic(&dlq, &full(OnFull::DropOldest)).await.unwrap();
     until("another dead letter", || bench.dead_letters() != 1).await;
     assert_eq!(bench.answer(leased[1].0, Disposition::Ack).await, SettleOutcome::LeaseLost);
     bench.engine.shutdown().await.unwrap();
@@ -270,7 +271,7 @@ async fn no_worker_gets_an_expired_record() {
             on_expired: Some(on_expired),
             ..PolicyChange::default()
         };
-        bench.engine.topics().alter(&topic(), &change, None).await.unwrap();
+        bench.engine.alter_topic(&topic(), &change).await.unwrap();
         bench.produce(&["a", "b"]).await;
         bench.mock_clock.advance(1000);
         bench.produce(&["c"]).await;
@@ -278,7 +279,7 @@ async fn no_worker_gets_an_expired_record() {
         assert_eq!(received.iter().map(|leased| leased.1).collect::<Vec<_>>(), [2]);
         assert_eq!(bench.answer(received[0].0, Disposition::Ack).await, SettleOutcome::Done);
         assert_eq!(bench.dead_letters(), dead_letters);
-        let queue = bench.engine.deployments().describe(&queue()).unwrap();
+        let queue = bench.engine.reports().describe(&queue()).unwrap();
         assert_eq!((queue.counts.done, queue.counts.expired), (1, 2 - dead_letters));
         bench.engine.shutdown().await.unwrap();
     }
@@ -288,11 +289,11 @@ async fn no_worker_gets_an_expired_record() {
 async fn a_queue_without_workers_reports_it() {
     let bench = Bench::new(settings()).await;
     bench.produce(&[""]).await;
-    let waiting = || bench.engine.deployments().describe(&queue()).unwrap().lanes.remove(0).waiting;
+    let waiting = || bench.engine.reports().describe(&queue()).unwrap().lanes.remove(0).waiting;
     assert_eq!(waiting(), None);
     bench.mock_clock.advance(61_000);
     assert_eq!(waiting().as_deref(), Some(LaneDescription::NO_WORKER));
-    let mut described = bench.engine.deployments().describe(&queue()).unwrap();
+    let mut described = bench.engine.reports().describe(&queue()).unwrap();
     assert!(described.problems().iter().any(|problem| problem.text.starts_with("1 record")));
     described.settings.queue_mut().unwrap().selection.expression = Some("false".to_owned());
     assert!(described.problems().iter().any(|problem| problem.text.starts_with("up to 1 record")));

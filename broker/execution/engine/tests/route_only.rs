@@ -14,9 +14,10 @@ use logmill_model::{
     TransactionalId, Unrouted,
 };
 use logmill_state::testing::MockClock;
-use logmill_wire::{DeployRequest, TopicPartition};
+use logmill_wire::{DeployRequest, TopicPartition, ops};
 use tokio::time::timeout;
 
+use crate::harness::changes::Changes;
 use crate::harness::{options, topic};
 
 fn name(text: &str) -> TopicName {
@@ -40,7 +41,7 @@ fn reading(source: &str) -> DeploymentPatch {
 }
 
 async fn deploy(engine: &Engine, request: DeployRequest) -> Result<(), Error> {
-    Box::pin(engine.deployments().deploy(&Principal::Operator, request)).await.map(drop)
+    engine.deploy(request).await.map(drop)
 }
 
 async fn bind(engine: &Engine, on: &str, pattern: &str, to: &str, unrouted: Option<Unrouted>) {
@@ -75,7 +76,7 @@ async fn subscribe(engine: &Engine, queue: &str) {
 }
 
 async fn delete_queue(engine: &Engine, queue: &str) {
-    Box::pin(engine.deployments().delete(&queue.parse().unwrap(), None)).await.unwrap();
+    engine.delete(&queue.parse().unwrap()).await.unwrap();
 }
 
 /// A batch whose records have these keys, also as idempotency keys.
@@ -303,16 +304,15 @@ async fn a_topic_whose_records_are_needed_cannot_be_route_only() {
         assert!(error.contains("is route-only") && error.contains(role), "{error}");
     }
 
-    let topics = engine.topics();
     let copies = name("copies");
     let change = route_only().as_change();
-    topics.check_policy_change(&copies, &change, false).await.unwrap();
     send(&engine, "copies", batch(&["a"])).await.unwrap();
-    let unconfirmed = topics.check_policy_change(&copies, &change, false).await;
-    assert!(matches!(unconfirmed, Err(Error::ConfirmationRequired { .. })), "{unconfirmed:?}");
+    let unconfirmed =
+        engine.change(ops::TopicAlter { change, ..ops::TopicAlter::new(copies.clone()) }).await;
+    assert!(matches!(unconfirmed, Err(Error::ConfirmationRequired(_))), "{unconfirmed:?}");
     deploy(&engine, queue(reading("copies"))).await.unwrap();
     for used in [copies, name("q.dlq")] {
-        let error = topics.alter(&used, &change, None).await.unwrap_err().to_string();
+        let error = engine.alter_topic(&used, &change).await.unwrap_err().to_string();
         assert!(error.contains("cannot become route-only"), "{error}");
     }
     engine.shutdown().await.unwrap();
@@ -395,9 +395,8 @@ async fn a_recreated_queue_gets_only_what_was_routed_after_the_deletion() {
     send_during_deletion(&engine, &storage).await;
     send(&engine, "q", batch(&["after"])).await.unwrap();
 
-    let operator = Principal::Operator;
     let declaration = QueueDeclaration::new("q".parse().unwrap());
-    let declared = Box::pin(engine.deployments().declare_queue(&operator, declaration, None)).await;
+    let declared = engine.declare_queue(declaration, None).await;
     assert_eq!(declared.unwrap().ready, 1, "{}", keys(&engine, "q").await);
     engine.shutdown().await.unwrap();
 }
@@ -445,7 +444,7 @@ async fn a_record_whose_only_copy_is_omitted_is_unrouted() {
 
     // The deletion is sequenced, but the routing table has its binding until it is durable.
     storage.hold_syncs();
-    let deleting = Box::pin(engine.deployments().remove_topic(name("gone"), false));
+    let deleting = Box::pin(engine.remove_topic(name("gone"), false));
     let producing = Box::pin(async {
         let gone = name("gone");
         while engine.topics().produce_all(&gone, vec![batch(&["x"])]).await.unwrap().is_sequenced()
@@ -479,7 +478,7 @@ async fn a_batch_is_stored_without_its_copy_for_a_topic_that_is_being_deleted() 
 
     // The deletion is sequenced, but the routing table has its binding until it is durable.
     storage.hold_syncs();
-    let deleting = Box::pin(engine.deployments().remove_topic(gone.clone(), false));
+    let deleting = Box::pin(engine.remove_topic(gone.clone(), false));
     let producing = Box::pin(async {
         let mut attempts = 0_u32;
         let direct = loop {

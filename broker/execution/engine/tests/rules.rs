@@ -17,13 +17,14 @@ use logmill_model::{
 };
 use logmill_state::testing::MockClock;
 use logmill_wire::{
-    CronEntry, DeadLetterEdit, DeployRequest, Disposition, QueuePoll, SettleOutcome,
+    CronEntry, DeadLetterEdit, DeployRequest, Disposition, QueuePoll, SettleOutcome, ops,
 };
 use tempfile::TempDir;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::dedupe::values;
+use crate::harness::changes::Changes;
 use crate::harness::{options, topic, until};
 
 /// A stored build of `tests/guests/stateful`.
@@ -122,7 +123,7 @@ impl Bench {
     }
 
     async fn deploy(&self, request: DeployRequest) {
-        Box::pin(self.engine.deployments().deploy(&Principal::Operator, request)).await.unwrap();
+        self.engine.deploy(request).await.unwrap();
     }
 
     async fn produce(&self, topic: &str, record: Record) -> Ack {
@@ -156,7 +157,7 @@ impl Bench {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_rules_of_a_topic_apply_to_http_replies() {
     let mut bench = Bench::new().await;
-    let uploaded = bench.engine.deployments().upload_module(Bytes::from_static(STATEFUL)).await;
+    let uploaded = bench.engine.components().upload(Bytes::from_static(STATEFUL)).await;
     let patch = DeploymentPatch {
         allow_http: Some(vec!["example.com".to_owned()]),
         secrets: Some(vec![("token".to_owned(), "env:TOKEN".to_owned())]),
@@ -200,7 +201,7 @@ async fn the_rules_of_a_topic_apply_to_cron_records() {
         owner: None,
     };
     let schedules = bench.engine.schedules();
-    schedules.create_cron(entry).await.unwrap();
+    bench.engine.change(ops::CronCreate(entry.into())).await.unwrap();
     // The second occurrence is within the window of the first.
     for stored in [1, 1, 2] {
         let last_ts = schedules.crons()[0].last_ts;
@@ -208,7 +209,11 @@ async fn the_rules_of_a_topic_apply_to_cron_records() {
         until("the entry advances", || schedules.crons()[0].last_ts != last_ts).await;
         bench.expect_stored_and_copied(&["tick"; 2][..stored]).await;
     }
-    schedules.delete_cron(&"minutely".parse().unwrap(), None).await.unwrap();
+    bench
+        .engine
+        .force(ops::CronDelete { name: "minutely".parse().unwrap(), owner: None })
+        .await
+        .unwrap();
 
     bench.mock_clock.advance(TTL_MS);
     bench.expect_values("q.dlq", &["tick", "tick"]).await;
@@ -252,7 +257,7 @@ async fn a_binding_copies_the_records_that_its_filter_policy_accepts() {
         DeployRequest::binding("eu".parse().unwrap(), conditions, piping("in", "eu"))
     };
     let invalid = binding(r#"{"region": []}"#);
-    let result = Box::pin(bench.engine.deployments().deploy(&Principal::Operator, invalid)).await;
+    let result = bench.engine.deploy(invalid).await;
     assert!(result.is_err_and(|error| error.to_string().contains("invalid filter policy")));
     bench.deploy(binding(r#"{"region": [{"prefix": "eu-"}]}"#)).await;
     for region in ["us-east", "eu-west"] {

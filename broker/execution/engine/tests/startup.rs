@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
-use logmill_engine::{Engine, Options, Principal};
+use logmill_engine::{Engine, Options};
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{Error, ExpectedState, LogFuture, LogStore, Objects, OnFatal, OpenLog};
 use logmill_model::{DeploymentName, DeploymentPatch, DiskUsage, World};
@@ -14,6 +14,7 @@ use logmill_wire::{DeployRequest, DeploymentDescription, DeploymentStatus};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
+use crate::harness::changes::Changes;
 use crate::harness::{options, topic};
 use crate::rules::STATEFUL;
 
@@ -81,7 +82,7 @@ async fn restart(
     let name: DeploymentName = name.parse().unwrap();
     let first = Options { create_topics: true, ..options(&storage, dir.path()) };
     let first = Engine::open(first).await.unwrap();
-    let uploaded = first.deployments().upload_module(Bytes::from_static(STATEFUL)).await.unwrap();
+    let uploaded = first.components().upload(Bytes::from_static(STATEFUL)).await.unwrap();
     let patch = DeploymentPatch { on: Some(vec![topic()]), ..DeploymentPatch::default() };
     let module = DeployRequest {
         world: Some(World::Consumer),
@@ -89,14 +90,14 @@ async fn restart(
         ..DeployRequest::new("m".parse().unwrap(), uploaded.digest)
     };
     for request in [module, DeployRequest::queue("q".parse().unwrap(), None, patch)] {
-        Box::pin(first.deployments().deploy(&Principal::Operator, request)).await.unwrap();
+        first.deploy(request).await.unwrap();
     }
     first.shutdown().await.unwrap();
 
     let options = options(&storage, dir.path());
     let log = Arc::new(Hooked(Arc::clone(&options.log), before_read));
     let engine = Engine::open(Options { log, ..options }).await.unwrap();
-    let describe = || engine.deployments().describe(&name).unwrap();
+    let describe = || engine.reports().describe(&name).unwrap();
     let started = timeout(Duration::from_secs(120), async {
         while describe().state == DeploymentStatus::Compiling {
             tokio::task::yield_now().await;

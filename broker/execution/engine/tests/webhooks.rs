@@ -16,12 +16,14 @@ use logmill_model::{
 };
 use logmill_state::testing::MockClock;
 use logmill_wire::{
-    AlterWebhook, CreateWebhook, DeploymentDescription, DeploymentStatus, WebhookHeader,
+    AlterWebhook, Change, CreateWebhook, DeploymentDescription, DeploymentStatus, Mode,
+    WebhookHeader, ops,
 };
 use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::harness::changes::Changes;
 use crate::harness::{options, topic};
 use crate::plans::{changed, owner};
 
@@ -95,7 +97,11 @@ fn hook() -> DeploymentName {
     "hook".parse().unwrap()
 }
 
-fn request() -> CreateWebhook {
+pub(crate) fn silent_receiver() -> Arc<dyn HttpClient> {
+    Arc::new(Receiver { respond: |_, _| None, sent: watch::Sender::default() })
+}
+
+pub(crate) fn request() -> CreateWebhook {
     CreateWebhook {
         shard_offset: None,
         name: hook(),
@@ -149,7 +155,7 @@ impl Bench {
         let modules = tempfile::tempdir().unwrap();
         let (engine, sent) = open(&storage, &modules, clock, respond).await;
         engine.topics().create(&topic(), 1, TopicPolicy::default()).await.unwrap();
-        engine.deployments().create_webhook(&Principal::Operator, request).await.unwrap();
+        engine.change(ops::WebhookCreate(request.into())).await.unwrap();
         Self { storage, modules, engine, sent }
     }
 
@@ -190,7 +196,7 @@ impl Bench {
 
     /// Polls the webhook's description until `find` returns a value.
     async fn described<T>(&self, find: impl Fn(DeploymentDescription) -> Option<T>) -> T {
-        let describe = || self.engine.deployments().describe(&hook()).unwrap();
+        let describe = || self.engine.reports().describe(&hook()).unwrap();
         let found = timeout(Duration::from_secs(30), async {
             loop {
                 match find(describe()) {
@@ -375,29 +381,29 @@ async fn a_replaced_secret_signs_for_a_while_and_no_description_has_one() {
     assert_eq!(bench.outcomes(1).await, (1, 0));
     let rotated = bench
         .engine
-        .deployments()
-        .rotate_webhook(&Principal::Operator, hook(), Vec::new())
+        .change(ops::WebhookRotate { name: hook(), headers: Vec::new() })
         .await
+        .unwrap()
+        .secret
         .unwrap();
     assert!(rotated.version == 2 && rotated.previous_until.is_some());
     bench.produce(&[("a", "2")]).await;
     let sent = bench.sent(2).await;
     assert_eq!(bodies(&sent), ["1", "2"]);
     assert_eq!([sent[0].signatures, sent[1].signatures], [1, 2]);
-    let described = bench.engine.deployments().describe(&hook()).unwrap();
+    let described = bench.engine.reports().describe(&hook()).unwrap();
     assert_eq!(described.state, DeploymentStatus::Running);
-    let text = format!("{described:?} {:?}", bench.engine.deployments().versions(&hook()).unwrap());
+    let text = format!("{described:?} {:?}", bench.engine.reports().versions(&hook()).unwrap());
     assert!(!text.contains("sealed") && !text.contains("whsec"), "{text}");
     assert!(
-        bench.engine.deployments().create_webhook(&Principal::Operator, request()).await.is_err(),
+        bench.engine.change(ops::WebhookCreate(request().into())).await.is_err(),
         "the name is in use"
     );
     let name = "other".parse().unwrap();
     let url = "https://user:pw@example.com/".to_owned();
     let rejected = bench
         .engine
-        .deployments()
-        .create_webhook(&Principal::Operator, CreateWebhook { name, url, ..request() })
+        .change(ops::WebhookCreate(CreateWebhook { name, url, ..request() }.into()))
         .await;
     assert!(rejected.unwrap_err().to_string().contains("belong in a header"));
 }
@@ -415,8 +421,7 @@ fn alter_tenant(value: &'static str) -> AlterWebhook {
 async fn changing_a_header_keeps_the_signing_secret() {
     let request = CreateWebhook { headers: set_tenant("us"), ..request() };
     let mut bench = Bench::with(request, |_, _| Some(200)).await;
-    let deployments = bench.engine.deployments();
-    let altered = deployments.alter_webhook(&Principal::Operator, alter_tenant("eu")).await;
+    let altered = bench.engine.change(ops::WebhookAlter(alter_tenant("eu").into())).await;
     let changed = altered.unwrap().changed;
     let changed: Vec<_> = changed.iter().map(|change| change.setting.as_str()).collect();
     assert_eq!(changed, ["header.x-tenant"], "a new signing secret is listed as `secret`");
@@ -433,43 +438,80 @@ async fn replacing_a_webhook_changes_only_what_differs_and_keeps_its_secret() {
         CreateWebhook { headers, owner: Some(owner("prod")), ..request() }
     };
     let bench = Bench::with(secret("us"), |_, _| Some(200)).await;
-    let deployments = bench.engine.deployments();
-    let operator = &Principal::Operator;
-    deployments.rotate_webhook(operator, hook(), Vec::new()).await.unwrap();
-    assert!(deployments.plan_webhook(operator, secret("us")).await.unwrap().is_unchanged());
+    bench.engine.change(ops::WebhookRotate { name: hook(), headers: Vec::new() }).await.unwrap();
+    assert!(
+        bench
+            .engine
+            .dry_run(Change::WebhookDefine(secret("us").into()))
+            .await
+            .unwrap()
+            .is_unchanged()
+    );
     assert_eq!(
-        deployments.replace_webhook(operator, secret("us"), false).await.unwrap().version,
+        bench
+            .engine
+            .change(Change::WebhookDefine(secret("us").into()))
+            .await
+            .unwrap()
+            .deployed
+            .unwrap()
+            .version,
         2
     );
-    let plan = deployments.plan_webhook(operator, secret("eu")).await.unwrap();
+    let plan = bench.engine.dry_run(Change::WebhookDefine(secret("eu").into())).await.unwrap();
     assert_eq!(changed(&plan), ["secret_header.x-tenant"]);
 
     let rights = Rights::new([Right::Deploy], "*".parse().unwrap());
     let guesser = Principal::Token(Token::transient("guesser".parse().unwrap(), rights));
     for guess in ["us", "eu"] {
-        assert!(deployments.plan_webhook(&guesser, secret(guess)).await.is_err(), "{guess}");
+        assert!(
+            bench
+                .engine
+                .executor()
+                .apply_one(&guesser, Change::WebhookDefine(secret(guess).into()), Mode::DryRun)
+                .await
+                .is_err(),
+            "{guess}"
+        );
     }
 
     let on = vec![topic(), "other".parse().unwrap()];
     let desired =
         CreateWebhook { on, order: Some(Order::Partition), max_attempts: None, ..request() };
-    let plan = deployments.plan_webhook(operator, desired.clone()).await.unwrap();
+    let plan = bench.engine.dry_run(Change::WebhookDefine(desired.clone().into())).await.unwrap();
     assert_eq!(changed(&plan), ["max_attempts", "on", "order", "secret_header.x-tenant"]);
-    let replaced = deployments.replace_webhook(operator, desired, false).await.unwrap();
+    let replaced = bench.engine.force(Change::WebhookDefine(desired.into())).await.unwrap().report;
     assert_eq!(replaced.changed, plan.changed);
-    assert_eq!(deployments.describe(&hook()).unwrap().owner, Some(owner("prod")));
+    assert_eq!(bench.engine.reports().describe(&hook()).unwrap().owner, Some(owner("prod")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_secrets_are_distinct() {
+    let bench = Bench::new(|_, _| Some(200)).await;
+    let rotate = async || {
+        bench
+            .engine
+            .change(ops::WebhookRotate { name: hook(), headers: Vec::new() })
+            .await
+            .unwrap()
+            .secret
+            .unwrap()
+            .secret
+    };
+    assert_ne!(rotate().await, rotate().await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_header_change_and_a_concurrent_rotation_both_take_effect() {
     let mut bench = Bench::new(|_, _| Some(200)).await;
-    let deployments = bench.engine.deployments();
-    let operator = Principal::Operator;
     let (rotated, altered) = tokio::join!(
-        Box::pin(deployments.rotate_webhook(&operator, hook(), Vec::new())),
-        Box::pin(deployments.alter_webhook(&operator, alter_tenant("eu"))),
+        Box::pin(bench.engine.change(ops::WebhookRotate { name: hook(), headers: Vec::new() })),
+        Box::pin(bench.engine.change(ops::WebhookAlter(alter_tenant("eu").into()))),
     );
-    assert_ne!(rotated.unwrap().version, altered.unwrap().version);
+    assert_ne!(
+        rotated.unwrap().secret.unwrap().version,
+        altered.unwrap().deployed.unwrap().version
+    );
     bench.produce(&[("a", "1")]).await;
     let sent = bench.sent(1).await;
     assert_eq!((sent[0].tenant.as_deref(), sent[0].signatures), (Some("eu"), 2));
@@ -489,7 +531,7 @@ async fn a_slow_receiver_of_large_records_leaves_memory_to_others() {
     let url = "https://other.example/hook".to_owned();
     let name = "other".parse().unwrap();
     let request = CreateWebhook { name, url, on: vec![other.clone()], ..request() };
-    bench.engine.deployments().create_webhook(&Principal::Operator, request).await.unwrap();
+    bench.engine.change(ops::WebhookCreate(request.into())).await.unwrap();
     let record = Record { value: Some("fast".into()), ..Record::default() };
     let batch = RecordBatch::from_records([&record]).unwrap();
     bench.engine.topics().produce(&other, 0, batch).await.unwrap().await.unwrap();
@@ -507,9 +549,9 @@ async fn a_webhook_continues_after_retention_has_removed_its_records() {
         retention_time_ms: Some(RetentionLimit::Of(ms)),
         ..PolicyChange::default()
     };
-    bench.engine.topics().alter(&topic(), &keep(1), None).await.unwrap();
+    bench.engine.alter_topic(&topic(), &keep(1)).await.unwrap();
     bench.described(|found| (found.counts.lost == 2).then_some(())).await;
-    bench.engine.topics().alter(&topic(), &keep(3_600_000), None).await.unwrap();
+    bench.engine.alter_topic(&topic(), &keep(3_600_000)).await.unwrap();
     bench.produce(&[("k", "new")]).await;
     assert_eq!(bench.outcomes(1).await, (1, 0));
     bench.engine.shutdown().await.unwrap();

@@ -103,11 +103,17 @@ pub struct ErrorResponse {
     pub status: StatusCode,
     /// The error message.
     pub text: String,
+    /// The impacts of a request that needs confirmation.
+    pub impacts: Vec<logmill_wire::Impact>,
 }
 
 impl ErrorResponse {
+    pub(crate) fn new(status: StatusCode, text: impl Into<String>) -> Self {
+        Self { status, text: text.into(), impacts: Vec::new() }
+    }
+
     pub(crate) fn bad(text: impl Into<String>) -> Self {
-        Self { status: StatusCode::BAD_REQUEST, text: text.into() }
+        Self::new(StatusCode::BAD_REQUEST, text)
     }
 }
 
@@ -172,8 +178,10 @@ impl dyn Broker + '_ {
 }
 
 fn typed<T: TryFrom<Response>>(response: Response) -> Result<T, ErrorResponse> {
-    response.try_into().map_err(|_| ErrorResponse {
-        status: StatusCode::INTERNAL_SERVER_ERROR,
-        text: "the response does not match the request".to_owned(),
+    response.try_into().map_err(|_| {
+        ErrorResponse::new(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "the response does not match the request".to_owned(),
+        )
     })
 }

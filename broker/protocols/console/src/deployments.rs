@@ -4,18 +4,17 @@ use std::collections::VecDeque;
 
 use askama::Template;
 use axum::extract::Path;
-use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
 use logmill_model::{DeliverySpec, DeploymentKind, DeploymentName, OnFailure, QueueSpec, World};
 use logmill_wire::{
-    DeploymentDescription, DeploymentStatus, ErrorCode, LaneState, ModuleLogLine,
-    VersionDescription, ops,
+    DeploymentDescription, DeploymentStatus, LaneState, ModuleLogLine, VersionDescription, ops,
 };
 use serde::Deserialize;
 
 use crate::broker::{BrokerExt, ErrorResponse};
 use crate::chart::Chart;
+use crate::confirm::{self, Confirm};
 use crate::layout::{Frame, Page, done, render};
 use crate::watermarks::Watermarks;
 use crate::{History, form, module_log, text};
@@ -209,7 +208,7 @@ struct Change {
     /// The version to switch to.
     to: String,
     skip_lost: bool,
-    confirmed: bool,
+    accepted: Option<String>,
     /// In MiB.
     memory: String,
     /// In milliseconds.
@@ -222,7 +221,7 @@ async fn change(
     Form(change): Form<Change>,
 ) -> Page {
     let name: DeploymentName = name.parse()?;
-    let Change { skip_lost, confirmed, .. } = change;
+    let skip_lost = change.skip_lost;
     let target = name.clone();
     let text = match action.as_str() {
         "pause" => {
@@ -235,11 +234,18 @@ async fn change(
         }
         "rollback" => {
             let to: u32 = form::required("version", &change.to)?;
-            match broker.call(ops::ModuleRollback { name, to: Some(to), confirmed }).await {
-                Err(ErrorResponse { status: StatusCode::PRECONDITION_REQUIRED, text }) => {
-                    let frame = Frame::new(&*broker, "/deployments", "Confirm rollback");
-                    let consequence = ErrorCode::consequence(&text);
-                    return render(&ConfirmRollback { frame, name: target, to, consequence });
+            let changes = vec![ops::ModuleRollback { name, to: Some(to), confirmed: false }.into()];
+            let mode = confirm::mode(change.accepted.as_deref())?;
+            match broker.call(ops::CatalogApply { changes, mode, shards: None }).await {
+                Err(ErrorResponse { impacts, .. }) if !impacts.is_empty() => {
+                    return render(&Confirm {
+                        frame: Frame::new(&*broker, "/deployments", "Confirm rollback"),
+                        question: format!("Switch {target} to version {to}?"),
+                        impacts,
+                        action: format!("/deployments/{target}/rollback"),
+                        fields: vec![("to", to.to_string())],
+                        back: format!("/deployments/{target}"),
+                    });
                 }
                 result => result.map(|_| format!("{target} now runs version {to}."))?,
             }
@@ -253,7 +259,7 @@ async fn change(
                 memory_bytes,
                 deadline_ms,
                 max_state_bytes: None,
-                confirmed,
+                confirmed: false,
             };
             broker.call(limits).await?;
             format!("The limits of {target} were updated.")
@@ -261,13 +267,4 @@ async fn change(
         _ => return Err(ErrorResponse::bad(format!("unknown deployment action {action:?}"))),
     };
     done(&format!("/deployments/{target}"), &text)
-}
-
-#[derive(Template)]
-#[template(path = "confirm_rollback.html")]
-struct ConfirmRollback<'a> {
-    frame: Frame,
-    name: DeploymentName,
-    to: u32,
-    consequence: &'a str,
 }

@@ -11,8 +11,9 @@ use logmill_wire::{GroupDescription, GroupReset, ops};
 use serde::Deserialize;
 
 use crate::broker::BrokerExt;
+use crate::confirm::{self, Confirm};
 use crate::layout::{Frame, Page, done, render};
-use crate::{deployments, form, text};
+use crate::{ErrorResponse, deployments, form, text};
 
 const PARTITIONS_SHOWN: usize = 100;
 
@@ -65,19 +66,7 @@ async fn show(Extension(broker): BrokerExt, Path(name): Path<String>) -> Page {
 struct Reset {
     topic: String,
     to: String,
-    #[serde(default)]
-    confirmed: bool,
-}
-
-#[derive(Template)]
-#[template(path = "confirm_reset.html")]
-struct ConfirmReset {
-    frame: Frame,
-    group: GroupName,
-    topic: TopicName,
-    to: StartPosition,
-    /// Whether the topic is known to remove processed records.
-    is_certain: bool,
+    accepted: Option<String>,
 }
 
 async fn reset(
@@ -88,19 +77,22 @@ async fn reset(
     let group: GroupName = name.parse()?;
     let to: StartPosition = form::required("position", &reset.to)?;
     let topic: TopicName = reset.topic.parse()?;
-    if !reset.confirmed && to != StartPosition::Earliest {
-        // A token that does not see the topic may not reset a group in it either.
-        let topics = broker.call_all(ops::TopicLs).await?;
-        let is_certain =
-            topics.iter().any(|found| found.name == topic && found.policy.remove_processed);
-        // All topics that remove processed records are in the shard of the groups.
-        if is_certain || !broker.has_groups() {
-            let frame = Frame::new(&*broker, "/groups", "Confirm reset");
-            return render(&ConfirmReset { frame, group, topic, to, is_certain });
+    let mode = confirm::mode(reset.accepted.as_deref())?;
+    let path = format!("/groups/{}", text::encoded(&name));
+    let request = GroupReset { group, topic, partition: None, to, mode };
+    let moved = match broker.call(ops::GroupReset(request)).await {
+        Err(ErrorResponse { impacts, .. }) if !impacts.is_empty() => {
+            return render(&Confirm {
+                frame: Frame::new(&*broker, "/groups", "Confirm reset"),
+                question: format!("Reset {name} to {to}?"),
+                impacts,
+                action: path.clone(),
+                fields: vec![("topic", reset.topic), ("to", reset.to)],
+                back: path,
+            });
         }
-    }
-    let reset = GroupReset { group, topic, partition: None, to, dry_run: false };
-    let moved = broker.call(ops::GroupReset(reset)).await?;
+        result => result?,
+    };
     let moved = text::counted(&(moved.len() as u64), "partition");
-    done(&format!("/groups/{}", text::encoded(&name)), &format!("Reset {moved} of {name} to {to}."))
+    done(&path, &format!("Reset {moved} of {name} to {to}."))
 }

@@ -69,9 +69,11 @@ impl Frame {
 pub(crate) type Page = Result<Response, ErrorResponse>;
 
 pub(crate) fn render(template: &impl Template) -> Page {
-    let text = template.render().map_err(|error| ErrorResponse {
-        status: StatusCode::INTERNAL_SERVER_ERROR,
-        text: format!("failed to render the page: {error}"),
+    let text = template.render().map_err(|error| {
+        ErrorResponse::new(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            format!("failed to render the page: {error}"),
+        )
     })?;
     Ok(Html(text).into_response())
 }

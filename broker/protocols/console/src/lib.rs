@@ -31,6 +31,7 @@ mod assets;
 mod broker;
 mod chart;
 mod cluster;
+mod confirm;
 mod dead_letters;
 mod deployments;
 mod events;

@@ -158,12 +158,9 @@ pub(crate) async fn read_one(
 ) -> Result<ReadRecord, ErrorResponse> {
     let read = broker.read(topic, partition, StartPosition::Offset(offset), 1).await?;
     let found = read.records.into_iter().find(|stored| stored.offset == offset);
-    found.ok_or_else(|| ErrorResponse {
-        status: StatusCode::NOT_FOUND,
-        text: format!(
+    found.ok_or_else(|| ErrorResponse::new(StatusCode::NOT_FOUND, format!(
             "{topic}/{partition} has no record at offset {offset}: it was removed, or has not been produced yet"
-        ),
-    })
+        )))
 }
 
 /// The class of a verdict's tag.

@@ -14,7 +14,9 @@ use logmill_model::{
     Offset, Order, ReadRecord, ReadRecords, Record, RecordSource, Search, SearchFailure,
     SearchMatch, SearchPage, ShardId, StartPosition, Timestamp, TopicName,
 };
-use logmill_wire::{BrokerStatus, DeadLetterEdit, Request, Response, Sharded as _, ops};
+use logmill_wire::{
+    BrokerStatus, DeadLetterEdit, Impact, ImpactKind, Request, Response, Sharded as _, ops,
+};
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
@@ -36,12 +38,6 @@ struct FakeBroker {
 fn topic(name: &str) -> Value {
     json!({"name": name, "created_ts": 1, "policy": {},
         "partitions": [{"partition": 0, "start": 0, "end": 3, "bytes": 300, "lost": 0}]})
-}
-
-fn removing_topic(name: &str) -> Value {
-    let mut topic = topic(name);
-    topic["policy"] = json!({"remove_processed": true});
-    topic
 }
 
 fn deployment() -> Value {
@@ -106,7 +102,7 @@ fn respond(request: &Request) -> Value {
                 "topics": [topic("in")], "deployments": [deployment()],
             }),
         ),
-        R::TopicLs(ops::TopicLs) => ("topics", json!([removing_topic("in")])),
+        R::TopicLs(ops::TopicLs) => ("topics", json!([topic("in")])),
         R::TopicDescribe(ops::TopicDescribe { topic: name }) => ("topic", topic(name.as_str())),
         R::ModuleLs(ops::ModuleLs) => ("deployments", json!([deployment()])),
         R::QueueLs(ops::QueueLs) => ("deployments", json!([])),
@@ -135,10 +131,7 @@ fn respond(request: &Request) -> Value {
             json!({"letters": [{"offset": 0, "status": "open", "reason": "rejected",
                 "source": {"topic": "in", "partition": 0, "offset": 2}}]}),
         ),
-        R::ModuleRollback(_) => (
-            "deployed",
-            json!({"name": "triage", "version": 1, "digest": "07".repeat(32), "start": [], "changed": []}),
-        ),
+        R::CatalogApply(_) => ("reports", json!([])),
         R::ModuleLimits(_) => (
             "limits",
             json!({"memory_bytes": 64 << 20, "deadline_ms": 1000, "max_state_bytes": 8_u64 << 30}),
@@ -210,7 +203,15 @@ impl Broker for FakeBroker {
         Box::pin(async move {
             let failure = *self.describe_failure.lock().unwrap();
             if let (Request::TopicDescribe(_), Some(status)) = (&request, failure) {
-                return Err(ErrorResponse { status, text: "failed to describe".to_owned() });
+                return Err(ErrorResponse::new(status, "failed to describe"));
+            }
+            let impact = Impact::new(ImpactKind::SkipsRecords, &"billing", HOSTILE.to_owned());
+            if matches!(&request, Request::GroupReset(reset) if reset.0.topic.as_str() == "work" && !reset.0.mode.accepts(&impact))
+            {
+                return Err(ErrorResponse {
+                    impacts: vec![impact],
+                    ..ErrorResponse::new(StatusCode::PRECONDITION_REQUIRED, "")
+                });
             }
             let mut response = respond(&request);
             // A restricted token sees nothing.
@@ -659,16 +660,16 @@ async fn change_sends_request_and_redirects() {
 }
 
 #[tokio::test]
-async fn a_reset_that_may_remove_records_needs_confirmation() {
-    for (form, missing, warning) in [
-        ("topic=in&to=latest", None, Some("Topic in removes processed records")),
-        ("topic=other&to=latest", Some(ShardId::CONTROLLER), Some("If topic other removes")),
-        ("topic=in&to=latest&confirmed=true", None, None),
-        ("topic=in&to=earliest", None, None),
-        ("topic=other&to=latest", None, None),
+async fn a_reset_accepts_only_the_impacts_that_were_shown() {
+    for (form, warning) in [
+        ("topic=work&to=latest", Some("skips_records")),
+        (
+            r#"topic=work&to=latest&accepted=[{"kind":"deletes_records","resource":"billing"}]"#,
+            Some("This will"),
+        ),
+        (r#"topic=work&to=latest&accepted=[{"kind":"skips_records","resource":"billing"}]"#, None),
     ] {
         let (console, broker) = console(false);
-        broker.unavailable.lock().unwrap().extend(missing);
         let request = HttpRequest::post("/groups/billing")
             .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
             .body(Body::from(form))
@@ -676,6 +677,7 @@ async fn a_reset_that_may_remove_records_needs_confirmation() {
         let response = console.oneshot(request).await.unwrap();
         let body = to_bytes(response.into_body(), 1 << 20).await.unwrap();
         let page = String::from_utf8_lossy(&body);
+        assert!(!page.contains(HOSTILE), "{page}");
         assert!(warning.is_none_or(|text| page.contains(text)), "{form}: {page}");
         let all = format!("{:?}", broker.requests.lock().unwrap());
         assert_eq!(all.contains("GroupReset"), warning.is_none(), "{form}: {all}");

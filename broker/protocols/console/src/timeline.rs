@@ -86,7 +86,7 @@ async fn show(Extension(broker): BrokerExt, Query(selection): Query<Selection>) 
         && broker.missing_shards().is_empty()
     {
         let text = format!("topic {topic} does not exist");
-        return Err(ErrorResponse { status: StatusCode::NOT_FOUND, text });
+        return Err(ErrorResponse::new(StatusCode::NOT_FOUND, text));
     }
     let now = broker.now();
     let found = Found {

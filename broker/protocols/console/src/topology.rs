@@ -113,7 +113,7 @@ fn select(graph: &Graph, focus: &str, steps: usize) -> Result<Vec<usize>, ErrorR
     let starts: Vec<usize> = starts.collect();
     if starts.is_empty() {
         let text = format!("the topology has no topic or deployment {focus:?}");
-        return Err(ErrorResponse { status: StatusCode::NOT_FOUND, text });
+        return Err(ErrorResponse::new(StatusCode::NOT_FOUND, text));
     }
     Ok(graph.neighborhood(&starts, steps))
 }

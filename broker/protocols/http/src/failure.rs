@@ -43,7 +43,7 @@ impl Failure {
     /// Converts the failure for a console page.
     pub(crate) fn into_error_response(self) -> ErrorResponse {
         metrics::fault(self.fault.code);
-        ErrorResponse { status: self.status, text: self.fault.text }
+        ErrorResponse { status: self.status, text: self.fault.text, impacts: self.fault.impacts }
     }
 }
 

@@ -213,11 +213,15 @@ async fn serve_streams(
 async fn serve_stream(client: Arc<Client>, send: SendStream, recv: RecvStream) {
     let mut reader = FrameReader::new(recv, logmill_wire::Accepts::OPENINGS);
     let writer = FrameWriter::new(send);
-    let (kind, bytes) = match reader.next().await {
-        Ok(Some(Frame::Open(kind, bytes))) => (kind, bytes),
+    let opening = reader.next_within(&client.caller.peer().uploads, limits::LARGE_REQUEST_BYTES);
+    let (kind, bytes, mut memory) = match opening.await {
+        Ok(Some((Frame::Open(kind, bytes), memory))) => (kind, bytes, memory),
         Ok(_) => return,
         Err(end) => return StreamError::from(end).end(&mut reader, writer).await,
     };
+    if bytes.len() >= limits::LARGE_REQUEST_BYTES {
+        memory.grow(bytes.len() * limits::DECODED_BYTES_PER_BYTE, 0).await;
+    }
     let _open = metrics::Open::stream(kind);
     match kind {
         StreamKind::Control => handlers::control(&client, &bytes, writer).await,

@@ -50,6 +50,10 @@ pub(crate) const CHUNK_BYTES_MAX: usize = 1024 * 1024;
 pub(crate) const LARGE_RESPONSES_MAX: usize = 4;
 /// Larger responses count toward [`RESPONSE_BYTES_MAX`].
 pub(crate) const LARGE_RESPONSE_BYTES: usize = 64 * 1024;
+/// Requests of at least this size count toward [`UPLOAD_BYTES_MAX`]. Smaller ones never wait for memory.
+pub(crate) const LARGE_REQUEST_BYTES: usize = logmill_wire::limits::REQUEST_BYTES_MAX + 1;
+/// The memory that one byte of a request can take once it is decoded, roughly.
+pub(crate) const DECODED_BYTES_PER_BYTE: usize = 32;
 /// Time limit of an upload.
 pub(crate) const UPLOAD_DEADLINE: Duration = Duration::from_secs(600);
 

@@ -75,10 +75,12 @@ impl FrameReader {
     }
 
     /// Like [`next`](Self::next), but reserves memory as the frame's bytes arrive. The permit is
-    /// too small for a frame that arrived all at once; the caller must grow it.
+    /// too small for a frame that arrived all at once; the caller must grow it. Fewer than `uncharged`
+    /// bytes need no reservation.
     pub(crate) async fn next_within(
         &mut self,
         budget: &MemoryBudget,
+        uncharged: usize,
     ) -> Result<Option<(Frame, MemoryPermit)>, ReadEnd> {
         if !self.has_frame().await? {
             return Ok(None);
@@ -89,7 +91,7 @@ impl FrameReader {
                 return Ok(Some((frame, memory)));
             }
             let (bytes, missing) = self.decoder.incomplete();
-            if memory.grow(bytes, missing).await {
+            if bytes >= uncharged && memory.grow(bytes, missing).await {
                 // Waiting for memory does not count against the client's deadline.
                 self.deadline = None;
             }

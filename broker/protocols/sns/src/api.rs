@@ -6,7 +6,6 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use logmill_service::{Peer, Shard};
 use logmill_sqs::Client;
-use tokio::sync::Mutex;
 
 use crate::form::{Form, excerpt};
 use crate::requests::confirmations::{self, LinkRequest};
@@ -20,12 +19,13 @@ const VERSION: &str = "2010-03-31";
 /// The future of an operation. Its output is None if the response has no result element.
 type Work<'a> = Pin<Box<dyn Future<Output = Result<Option<Xml>, Error>> + Send + 'a>>;
 
-/// Handles SNS requests on the owner of shard 0. All durable state is in the engine.
+/// An operation that changes a topic or subscription.
+type Change = for<'a> fn(&'a Context<'a>, Form) -> Work<'a>;
+
+/// Handles SNS requests on the owner of the controller shard. All durable state is in the engine.
 #[derive(Default)]
 pub struct Api {
     sequencer: Sequencer,
-    /// Locked while a topic or subscription is changed, since each change is a read followed by a write.
-    changes: Mutex<()>,
 }
 
 /// A decoded request.
@@ -99,7 +99,7 @@ impl Api {
                 "ListSubscriptions" => with_result(subscriptions::list_all(&cx, form)),
                 "ListSubscriptionsByTopic" => with_result(subscriptions::list_by_topic(&cx, form)),
                 "GetSubscriptionAttributes" => with_result(subscriptions::attributes(&cx, form)),
-                _ => self.serialized(change(&cx, &action, form)?),
+                _ => retry_on_conflict(client, form, change(&action)?),
             };
             let result = work.await?;
             Ok(Response { action, result })
@@ -107,7 +107,7 @@ impl Api {
     }
 
     /// Handles a request without credentials, which must be the `SubscribeURL` or the `UnsubscribeURL` of a
-    /// message. `shard` is shard 0, and `url` that of this API.
+    /// message. `shard` is the controller shard, and `url` that of this API.
     ///
     /// # Errors
     /// The SNS error to return to the client.
@@ -127,9 +127,9 @@ impl Api {
                 }
                 "Unsubscribe" => {
                     let client = link.authenticate_unsubscribe(&request.form)?;
-                    let cx = Context::new(&client)?;
-                    let work = without_result(confirmations::deactivate(&cx, request.form));
-                    let result = self.serialized(work).await?;
+                    let run: Change =
+                        |cx, form| without_result(confirmations::deactivate(cx, form));
+                    let result = retry_on_conflict(&client, request.form, run).await?;
                     Ok(Response { action: request.action, result })
                 }
                 _ => {
@@ -142,29 +142,30 @@ impl Api {
             }
         })
     }
-
-    fn serialized<'a>(&'a self, work: Work<'a>) -> Work<'a> {
-        Box::pin(async move {
-            let _change = self.changes.lock().await;
-            work.await
-        })
-    }
 }
 
-/// The operations that change a topic or subscription.
-fn change<'a>(cx: &'a Context<'a>, action: &str, form: Form) -> Result<Work<'a>, Error> {
+fn retry_on_conflict(client: &Client, form: Form, run: Change) -> Work<'_> {
+    Box::pin(client.caller.retry_on_conflict(move |caller| {
+        let (client, form) = (Client { caller, ..client.clone() }, form.clone());
+        async move { run(&Context::new(&client)?, form).await }
+    }))
+}
+
+fn change(action: &str) -> Result<Change, Error> {
     Ok(match action {
-        "CreateTopic" => with_result(topics::create(cx, form)),
-        "DeleteTopic" => without_result(topics::delete(cx, form)),
-        "SetTopicAttributes" => without_result(topics::set_attribute(cx, form)),
-        "AddPermission" => without_result(topics::add_permission(cx, form)),
-        "RemovePermission" => without_result(topics::remove_permission(cx, form)),
-        "TagResource" => with_result(topics::add_tags(cx, form)),
-        "UntagResource" => with_result(topics::remove_tags(cx, form)),
-        "Subscribe" => with_result(subscriptions::subscribe(cx, form)),
-        "ConfirmSubscription" => with_result(confirmations::confirm(cx, form)),
-        "SetSubscriptionAttributes" => without_result(subscriptions::set_attribute(cx, form)),
-        "Unsubscribe" => without_result(subscriptions::unsubscribe(cx, form)),
+        "CreateTopic" => |cx, form| with_result(topics::create(cx, form)),
+        "DeleteTopic" => |cx, form| without_result(topics::delete(cx, form)),
+        "SetTopicAttributes" => |cx, form| without_result(topics::set_attribute(cx, form)),
+        "AddPermission" => |cx, form| without_result(topics::add_permission(cx, form)),
+        "RemovePermission" => |cx, form| without_result(topics::remove_permission(cx, form)),
+        "TagResource" => |cx, form| with_result(topics::add_tags(cx, form)),
+        "UntagResource" => |cx, form| with_result(topics::remove_tags(cx, form)),
+        "Subscribe" => |cx, form| with_result(subscriptions::subscribe(cx, form)),
+        "ConfirmSubscription" => |cx, form| with_result(confirmations::confirm(cx, form)),
+        "SetSubscriptionAttributes" => {
+            |cx, form| without_result(subscriptions::set_attribute(cx, form))
+        }
+        "Unsubscribe" => |cx, form| without_result(subscriptions::unsubscribe(cx, form)),
         _ => {
             let text = format!(
                 "the SNS operation {:?} does not exist or is not supported; SMS, mobile push and data protection are unavailable",

@@ -12,7 +12,7 @@ use crate::Error;
 const PARAMETERS_MAX: usize = 4096;
 
 /// The parameters that have not been taken yet.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Form(BTreeMap<String, String>);
 
 impl Form {

@@ -8,12 +8,14 @@ pub(crate) mod topics;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use logmill_model::{Right, Timestamp, TopicName};
-use logmill_service::{Binding, Topology, random_token, unless_missing};
+use logmill_model::{Right, Timestamp, TopicName, WebhookSettings};
+use logmill_service::{Binding, Command, Topology, random_token, unless_missing};
 use logmill_sqs::Client;
+use logmill_wire::{ImpactKey, ImpactKind, Mode};
 
 use crate::arn::{SubscriptionArn, TopicArn};
 use crate::form::Form;
+use crate::requests::subscriptions::ALLOW_PRIVATE;
 use crate::subscription::Subscription;
 use crate::topic::Topic;
 use crate::{Error, Kind};
@@ -30,6 +32,24 @@ pub(crate) struct Context<'a> {
 impl<'a> Context<'a> {
     pub(crate) fn new(client: &'a Client) -> Result<Self, Error> {
         Ok(Self { client, topology: client.caller.topology()? })
+    }
+
+    /// Makes the change of a request.
+    async fn apply(&self, commands: Vec<Command>) -> Result<(), Error> {
+        // The deploy of a subscription's webhook reverts native changes, also those of its secret headers.
+        let accepted = commands.iter().filter_map(|command| match command {
+            Command::DeployWithTopics(deploy, _) => Some(ImpactKey {
+                kind: ImpactKind::ReplacesSecret,
+                resource: deploy.0.name.to_string(),
+            }),
+            _ => None,
+        });
+        let mode = Mode::Apply { accepted: accepted.collect() };
+        Box::pin(logmill_sqs::apply(self.client, commands, mode)).await.map_err(|mut fault| {
+            let remedy = format!("an administrator to subscribe it with {ALLOW_PRIVATE}=true");
+            fault.text = fault.text.replace(WebhookSettings::PRIVATE_GRANT, &remedy);
+            fault.into()
+        })
     }
 
     fn now(&self) -> Timestamp {

@@ -7,7 +7,6 @@ use logmill_model::{DeploymentName, Right, Timestamp};
 use logmill_service::{Caller, ErrorCode, Queue as Handle, Resource};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::Mutex;
 
 use crate::attempts::Attempts;
 use crate::requests::moves::Moves;
@@ -36,19 +35,19 @@ pub struct Client {
 pub struct Api {
     moves: Arc<Moves>,
     attempts: parking_lot::Mutex<Attempts>,
-    /// Locked by the requests that first check whether a queue exists, or count its tags.
-    changes: Mutex<()>,
 }
 
 impl Api {
-    /// The queue whose owner must handle a request in a cluster, since it has the queue's leases, receive
-    /// attempts and move tasks. None if any broker can handle the request, or will reject it.
+    /// The resource whose owner must handle a request in a cluster: the controller for a change of a definition, or else
+    /// the queue, with its leases, receive attempts and move tasks. None if any broker can handle the request, or will reject it.
     #[must_use]
     pub fn resource(operation: &str, body: &[u8]) -> Option<Resource> {
         let request: Addressed = parse(body).ok()?;
         let address = match operation {
             "ListQueues" => return None,
-            "CreateQueue" => return Some(Resource::Controller),
+            "CreateQueue" | "DeleteQueue" | "SetQueueAttributes" | "TagQueue" | "UntagQueue" => {
+                return Some(Resource::Controller);
+            }
             "GetQueueUrl" => request.queue_name,
             "StartMessageMoveTask" | "ListMessageMoveTasks" => request.source_arn,
             "CancelMessageMoveTask" => request.task_handle,
@@ -68,10 +67,6 @@ impl Api {
         body: &'a [u8],
     ) -> BoxFuture<'a, Result<Vec<u8>, Error>> {
         Box::pin(async move {
-            let _change = match operation {
-                "CreateQueue" | "TagQueue" => Some(self.changes.lock().await),
-                _ => None,
-            };
             match operation {
                 "SendMessage" => json(&send::one(client, parse(body)?).await?),
                 "SendMessageBatch" => json(&send::batch(client, parse(body)?).await?),
@@ -82,17 +77,17 @@ impl Api {
                 "ChangeMessageVisibilityBatch" => {
                     json(&settle::change_batch(client, parse(body)?).await?)
                 }
-                "CreateQueue" => json(&queues::create(client, parse(body)?).await?),
-                "DeleteQueue" => done(queues::delete(client, parse(body)?).await),
+                "CreateQueue" => json(&change(client, body, queues::create).await?),
+                "DeleteQueue" => done(change(client, body, queues::delete).await),
                 "PurgeQueue" => done(queues::purge(client, parse(body)?).await),
                 "GetQueueUrl" => json(&queues::url(client, parse(body)?)?),
                 "ListQueues" => json(&queues::list(client, parse(body)?).await?),
                 "ListDeadLetterSourceQueues" => json(&queues::list_sources(client, parse(body)?)?),
                 "GetQueueAttributes" => json(&queues::attributes(client, parse(body)?).await?),
-                "SetQueueAttributes" => done(queues::set_attributes(client, parse(body)?).await),
+                "SetQueueAttributes" => done(change(client, body, queues::set_attributes).await),
                 "ListQueueTags" => json(&tags::list(client, parse(body)?)?),
-                "TagQueue" => done(tags::add(client, parse(body)?).await),
-                "UntagQueue" => done(tags::remove(client, parse(body)?).await),
+                "TagQueue" => done(change(client, body, tags::add).await),
+                "UntagQueue" => done(change(client, body, tags::remove).await),
                 "StartMessageMoveTask" => {
                     json(&moves::start(&self.moves, client, parse(body)?).await?)
                 }
@@ -109,6 +104,19 @@ impl Api {
             }
         })
     }
+}
+
+/// Runs a request that changes a definition.
+async fn change<R: DeserializeOwned + Clone, T, F: Future<Output = Result<T, Error>>>(
+    client: &Client,
+    body: &[u8],
+    run: fn(Client, R) -> F,
+) -> Result<T, Error> {
+    let request: R = parse(body)?;
+    client
+        .caller
+        .retry_on_conflict(|caller| run(Client { caller, ..client.clone() }, request.clone()))
+        .await
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {

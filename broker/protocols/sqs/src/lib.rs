@@ -33,5 +33,5 @@ pub use signature::Signature;
 pub use attributes::{AttributeJson, TRACE, parse_attribute};
 pub use messages::{check_message_id, is_xml_character};
 pub use requests::batch::check as check_batch;
-pub use requests::queues::deploy_without_prompt;
+pub use requests::queues::{apply, without_prompt};
 pub use settings::{ACCOUNT, DEDUPE_WINDOW_MS, FIFO, default_queue_storage, is_fifo};

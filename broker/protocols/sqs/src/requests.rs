@@ -24,7 +24,7 @@ pub(crate) struct Addressed {
 }
 
 /// A request that names a queue.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct QueueRequest {
     pub(crate) queue_url: String,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use logmill_model::{PolicyChange, RetentionLimit, StartPosition, TopicName, TopicPolicy};
-use logmill_wire::{Frame, Request, ResetRequest, Response, StreamKind, ops};
+use logmill_wire::{Frame, Mode, Request, ResetRequest, Response, StreamKind, ops};
 
 use super::support::{Client, Site, audit_entries};
 
@@ -29,11 +29,7 @@ async fn topics_are_created_listed_described_and_deleted() {
         client.call(Request::TopicDescribe(ops::TopicDescribe { topic: topic("a") })).await;
     assert_eq!(described, Ok(Response::Topic(created)));
     let deleted = client
-        .call(Request::TopicDelete(ops::TopicDelete {
-            topic: topic("a"),
-            owner: None,
-            created_ts: None,
-        }))
+        .call(Request::TopicDelete(ops::TopicDelete { topic: topic("a"), owner: None }))
         .await;
     assert_eq!(deleted, Ok(Response::Done));
     match client.call(Request::Status(ops::Status)).await {
@@ -64,9 +60,7 @@ fn altered(name: &str, change: PolicyChange) -> Request {
         topic: topic(name),
         change,
         partitions: None,
-        accepts_moved_keys: false,
         confirmed: true,
-        for_queue: false,
         owner: None,
         kafka_settings: Default::default(),
         labels: Default::default(),
@@ -90,7 +84,7 @@ async fn a_bad_request_is_rejected_with_its_code_and_changes_nothing() {
         PolicyChange { retention_time_ms: Some(RetentionLimit::Of(0)), ..PolicyChange::default() };
     let to = StartPosition::Earliest;
     let reset = ResetRequest {
-        confirmed: false,
+        mode: Mode::Force,
         name: name(),
         to,
         topic: None,
@@ -105,14 +99,7 @@ async fn a_bad_request_is_rejected_with_its_code_and_changes_nothing() {
         (altered("b", unlimited), 11),
         (altered("a", zero), 2),
         (Request::TopicDescribe(ops::TopicDescribe { topic: topic("b") }), 11),
-        (
-            Request::TopicDelete(ops::TopicDelete {
-                topic: topic("b"),
-                owner: None,
-                created_ts: None,
-            }),
-            11,
-        ),
+        (Request::TopicDelete(ops::TopicDelete { topic: topic("b"), owner: None }), 11),
         (Request::ModuleDescribe(ops::ModuleDescribe { name: name() }), 30),
         (Request::ModulePause(ops::ModulePause { name: name() }), 30),
         (

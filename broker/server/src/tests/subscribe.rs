@@ -188,11 +188,7 @@ async fn a_subscription_cannot_resume_on_a_replaced_topic() {
     let resumed = SubscribeOpen { topic_id: opened.topic_id, ..next };
     assert_eq!(subscribe(&client, resumed.clone()).await.1.start, Offset(1));
     client
-        .call(Request::TopicDelete(ops::TopicDelete {
-            topic: "t".parse().unwrap(),
-            owner: None,
-            created_ts: None,
-        }))
+        .call(Request::TopicDelete(ops::TopicDelete { topic: "t".parse().unwrap(), owner: None }))
         .await
         .unwrap();
     client.create("t", 1).await;

@@ -11,8 +11,8 @@ use logmill_model::{
     StartPosition, TopicName, TopicPolicy,
 };
 use logmill_wire::{
-    DecisionQuery, DeployRequest, Disposition, Effect, ErrorCode, Operation, Protocol, QueuePoll,
-    ops,
+    DecisionQuery, DeployRequest, Disposition, Effect, ErrorCode, Mode, Operation, Protocol,
+    QueuePoll, ops,
 };
 use tempfile::TempDir;
 use tokio::sync::watch;
@@ -100,7 +100,11 @@ async fn process_a_record(engine: &Engine, topic: &TopicName, queue: &Deployment
     engine.topics().create(topic, 1, TopicPolicy::default()).await.unwrap();
     let patch = DeploymentPatch { on: Some(vec![topic.clone()]), ..DeploymentPatch::default() };
     let request = DeployRequest::queue(queue.clone(), None, patch);
-    engine.deployments().deploy(&operator, request).await.unwrap();
+    engine
+        .executor()
+        .apply_one(&operator, ops::ModuleDeploy(request.into()), Mode::default())
+        .await
+        .unwrap();
     let record = Record { value: Some(vec![0_u8; 1000].into()), ..Record::default() };
     let batch = RecordBatch::from_records([&record]).unwrap();
     engine.topics().produce(topic, 0, batch).await.unwrap().await.unwrap();

@@ -10,15 +10,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use logmill_engine::Polled;
+use logmill_engine::{Observed, Polled};
 use logmill_model::limits::{COMMIT_BYTES_MAX, RECORD_BYTES_MAX};
 use logmill_model::{
     DeploymentName, DeploymentSpec, Offset, ReadRecords, Record, RecordSource, Search, SearchPage,
     ShardId, StartPosition, TopicName,
 };
 use logmill_wire::{
-    DeadLetterEdit, DeadLettersMarked, ErrorCode, Fault, Message, ModuleLogLine, Protocol,
-    QueuePoll, Request, ResetRequest, Response, ops,
+    Change, DeadLetterEdit, DeadLettersMarked, ErrorCode, Fault, Message, Mode, ModuleLogLine,
+    Protocol, QueuePoll, Request, ResetRequest, Response, ops,
 };
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt as _;
@@ -146,9 +146,9 @@ calls! {
     History: history(chart: Option<DeploymentName>) -> (Option<u32>, Bytes) = caller.history_here(chart.as_ref());
     /// Creates a missing topic for a producer.
     AutoCreate: auto_create(topic: TopicName) -> () = caller.call(TopicAutoCreate { topic }).await;
-    /// Asks the controller shard whether a new queue takes over this topic.
-    MayTakeOver: may_take_over(topic: TopicName) -> bool =
-        Ok(caller.route(|_| true).engine().deployments().may_take_over(&topic));
+    /// Makes a change if these lookups are still current.
+    Change: change(change: Change, mode: Mode, observed: Vec<Observed>) -> () =
+        caller.change_here(change, mode, observed).await;
     Poll: poll(poll: QueuePoll) -> Polled = caller.call(PollPart(poll)).await;
     /// Waits until a queue may have a record, or for the longest time of a poll.
     Watch: watch(queue: DeploymentName) -> () = caller.call(Watch(queue)).await;

@@ -51,17 +51,26 @@ pub(super) struct SentFault {
     no_side_effects: bool,
     index: Option<u32>,
     text: String,
+    impacts: Vec<logmill_wire::Impact>,
 }
 
 impl From<Fault> for SentFault {
-    fn from(Fault { code, retryable, no_side_effects, index, text, .. }: Fault) -> Self {
-        Self { code: code.number(), retryable, no_side_effects, index, text }
+    fn from(Fault { code, retryable, no_side_effects, index, text, impacts, .. }: Fault) -> Self {
+        Self { code: code.number(), retryable, no_side_effects, index, text, impacts }
     }
 }
 
 impl From<SentFault> for Fault {
-    fn from(SentFault { code, retryable, no_side_effects, index, text }: SentFault) -> Self {
-        Self { retryable, no_side_effects, index, ..Self::new(ErrorCode::from_number(code), text) }
+    fn from(
+        SentFault { code, retryable, no_side_effects, index, text, impacts }: SentFault,
+    ) -> Self {
+        Self {
+            retryable,
+            no_side_effects,
+            index,
+            impacts,
+            ..Self::new(ErrorCode::from_number(code), text)
+        }
     }
 }
 

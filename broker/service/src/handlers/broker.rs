@@ -1,8 +1,8 @@
 //! The broker itself: status, backups, tokens and the audit log.
 
-use logmill_engine::{Error, NewToken, Principal, WaitReason};
-use logmill_model::{Right, Rights, Secret, TokenName};
-use logmill_wire::ops;
+use logmill_engine::{Command, Error, NewToken, Principal, WaitReason};
+use logmill_model::{Rights, Secret, TokenName};
+use logmill_wire::{Mode, ops};
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 
@@ -37,18 +37,6 @@ impl Handler for ops::Status {
             open.id = open.id.take().filter(|id| is_own && cx.allows(Permission::Transaction(id)));
         }
         Ok(status)
-    }
-}
-
-impl Handler for ops::UsageLs {
-    const SCOPE: Scope = Scope::Controller;
-
-    fn permission(&self) -> Permission<'_> {
-        Permission::AnyTopic(Right::Deploy)
-    }
-
-    async fn run(self, cx: &Context) -> Result<Self::Response> {
-        Ok(cx.engine().usage(cx.principal()))
     }
 }
 
@@ -120,6 +108,31 @@ impl Handler for ops::AuditLs {
     }
 }
 
+/// Makes the secrets of a token, and the command that stores it.
+pub(super) fn new_token(request: ops::TokenCreate) -> Result<(Command, ops::CreatedToken)> {
+    let ops::TokenCreate { name, rights, ttl_ms, aws, replace, owner } = request;
+    check_token_name(&name)?;
+    let random = || random_token().map_err(|_| Error::Panicked("no random numbers are available"));
+    let token = if name == TokenName::anonymous() { String::new() } else { random()? };
+    let hash = (!token.is_empty()).then(|| hash_token(&token));
+    let scram = hash.is_some().then(|| Box::new(scram_verifiers(name.as_str(), &token)));
+    let key = aws.then_some((
+        random()?[..ACCESS_KEY_CHARS].to_uppercase(),
+        random()?[..SECRET_KEY_CHARS].to_owned(),
+    ));
+    let access_key = key
+        .clone()
+        .map(|(id, secret)| logmill_engine::AccessKey { id, secret: Secret::new(secret) });
+    let new =
+        NewToken { name: name.clone(), hash, scram, rights, ttl_ms, access_key, replace, owner };
+
+    let (access_key, secret_key) = key.unzip();
+    Ok((
+        Command::CreateToken(Box::new(new)),
+        ops::CreatedToken { name, token, access_key, secret_key },
+    ))
+}
+
 impl Handler for ops::TokenCreate {
     const SCOPE: Scope = Scope::Controller;
 
@@ -132,33 +145,9 @@ impl Handler for ops::TokenCreate {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self { name, rights, ttl_ms, aws, replace, owner } = self;
-        check_token_name(&name)?;
-        let random =
-            || random_token().map_err(|_| Error::Panicked("no random numbers are available"));
-        let token = if name == TokenName::anonymous() { String::new() } else { random()? };
-        let hash = (!token.is_empty()).then(|| hash_token(&token));
-        let scram = hash.is_some().then(|| Box::new(scram_verifiers(name.as_str(), &token)));
-        let key = aws.then_some((
-            random()?[..ACCESS_KEY_CHARS].to_uppercase(),
-            random()?[..SECRET_KEY_CHARS].to_owned(),
-        ));
-        let access_key = key
-            .clone()
-            .map(|(id, secret)| logmill_engine::AccessKey { id, secret: Secret::new(secret) });
-        let new = NewToken {
-            name: name.clone(),
-            hash,
-            scram,
-            rights,
-            ttl_ms,
-            access_key,
-            replace,
-            owner,
-        };
-        cx.engine().tokens().create(new).await?;
-        let (access_key, secret_key) = key.unzip();
-        Ok(ops::CreatedToken { name, token, access_key, secret_key })
+        let (command, secrets) = new_token(self)?;
+        cx.change(command, Mode::default()).await?;
+        Ok(secrets)
     }
 }
 
@@ -174,23 +163,7 @@ impl Handler for ops::TokenAlter {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine()
-            .tokens()
-            .alter(&self.name, &self.rights, self.remove_aws, self.owner.as_ref())
-            .await
-    }
-}
-
-impl Handler for ops::TokenPlan {
-    const SCOPE: Scope = Scope::Controller;
-
-    fn permission(&self) -> Permission<'_> {
-        Permission::Token(&self.name)
-    }
-
-    async fn run(self, cx: &Context) -> Result<Self::Response> {
-        check_token_name(&self.name)?;
-        cx.engine().tokens().plan(&self)
+        cx.change(self, Mode::Force).await.map(drop)
     }
 }
 
@@ -219,7 +192,7 @@ impl Handler for ops::TokenRevoke {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().tokens().revoke(&self.name, self.owner.as_ref()).await
+        cx.change(self, Mode::Force).await.map(drop)
     }
 }
 

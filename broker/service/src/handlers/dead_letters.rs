@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use logmill_model::Offset;
-use logmill_wire::{DeadLetterEdit, ops};
+use logmill_wire::{DeadLetterEdit, Mode, ops};
 use serde_json::json;
 
 use super::{Result, parameters};
@@ -34,7 +34,13 @@ impl Handler for ops::DlqRedrive {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.engine()
             .dead_letters()
-            .redrive(&self.name, self.partition, &self.offsets, self.dry_run, self.force)
+            .redrive(
+                &self.name,
+                self.partition,
+                &self.offsets,
+                self.mode == Mode::DryRun,
+                self.force,
+            )
             .await
     }
 }

@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use logmill_engine::{DeclaredTopics, Ending, Error, WaitReason};
-use logmill_model::{
-    DeploymentPatch, LimitsChange, ModuleDescription, RecordConditions, RecordSelection,
-    ResourceKind, Right,
-};
+use logmill_engine::{Error, WaitReason};
+use logmill_model::internal::ResourceName;
+use logmill_model::{DeploymentPatch, ModuleDescription, RecordConditions, RecordSelection, Right};
 use logmill_wire::limits::{LOG_LINES_MAX, LOG_WAIT_MS_MAX};
-use logmill_wire::{AlterWebhook, CreateWebhook, DeployRequest, WebhookHeader, ops};
+use logmill_wire::{
+    AlterWebhook, Change, CreateWebhook, DeployRequest, Deployed, Mode, WebhookHeader, ops,
+};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::{Result, list, parameters, redact_topic, report_all};
+use super::{Result, list, parameters, report_all};
 use crate::caller::{Context, Cost, Handler, Scope};
-use crate::permission::{Permission, authorize_exclusive, authorize_subscription};
+use crate::permission::Permission;
 
 /// Compiles and stores a module. It has no effect until it is deployed.
 #[derive(Debug, Clone)]
@@ -33,7 +33,7 @@ impl Handler for ModuleUpload {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let permit = cx.shard.unless_stopping(cx.service().compiling.acquire()).await;
         let _permit = permit.map_err(|_| Error::ShuttingDown)?;
-        cx.engine().deployments().upload_module(self.component).await
+        cx.engine().components().upload(self.component).await
     }
 }
 
@@ -84,50 +84,7 @@ impl Handler for ops::ModuleDeploy {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        with_all_lanes(cx, cx.engine().deployments().deploy(cx.principal(), *self.0).await?).await
-    }
-}
-
-/// A deploy on this broker that creates a missing dead-letter topic as declared, and releases a replaced one.
-#[derive(Debug, Clone)]
-pub struct DeployWithTopics(pub ops::ModuleDeploy, pub DeclaredTopics);
-operation!("module.deploy" DeployWithTopics -> logmill_wire::Deployed, Admin);
-
-impl Handler for DeployWithTopics {
-    const SCOPE: Scope = Scope::Controller;
-
-    fn permission(&self) -> Permission<'_> {
-        self.0.permission()
-    }
-
-    fn detail(&self) -> String {
-        self.0.detail()
-    }
-
-    fn resolved_detail(deployed: &Self::Response) -> Option<String> {
-        ops::ModuleDeploy::resolved_detail(deployed)
-    }
-
-    async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self(ops::ModuleDeploy(request), declared) = self;
-        let deployments = cx.engine().deployments();
-        let replaced = deployments.displayed_settings(&request.name);
-        let deployed =
-            Box::pin(deployments.deploy_with_topics(cx.principal(), *request, declared)).await?;
-        cx.audit_removal(&deployments.release(cx.principal(), replaced).await);
-        Ok(deployed)
-    }
-}
-
-impl Handler for ops::ModulePlan {
-    const SCOPE: Scope = Scope::Controller;
-
-    fn permission(&self) -> Permission<'_> {
-        Permission::Deployment(&self.0.name)
-    }
-
-    async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().deployments().plan(cx.principal(), &self.0).await
+        deploy(cx, self.into()).await
     }
 }
 
@@ -140,7 +97,7 @@ impl Handler for ops::ModuleDownload {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().deployments().download_module(&self.name, self.digest, self.offset).await
+        cx.engine().components().download(&self.name, self.digest, self.offset).await
     }
 }
 
@@ -191,7 +148,7 @@ impl Handler for ops::ModuleDescribe {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let format = |reason: &WaitReason| cx.format_wait_reason(reason);
-        cx.engine().deployments().report(&self.name, &format).await
+        cx.engine().reports().report(&self.name, &format).await
     }
 }
 
@@ -203,7 +160,7 @@ impl Handler for ops::ModulePause {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().deployments().pause(&self.name).await
+        cx.change(self, Mode::Force).await.map(drop)
     }
 }
 
@@ -219,11 +176,13 @@ impl Handler for ops::ModuleResume {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self { name, skip_lost, owner } = self;
-        let deployments = cx.engine().deployments();
-        match skip_lost {
-            true => deployments.resume_skipping_lost(&name, owner).await.map(Some),
-            false => deployments.resume(&name, owner).await.map(|()| None),
+        // Each shard skips for its own lanes, once the controller has resumed them.
+        if !self.skip_lost || cx.engine().require_controller().is_ok() {
+            cx.change(Self { skip_lost: false, ..self.clone() }, Mode::Force).await?;
+        }
+        match self.skip_lost {
+            true => cx.engine().cursors().skip_lost(&self.name).await.map(Some),
+            false => Ok(None),
         }
     }
 }
@@ -234,7 +193,7 @@ impl Handler for ops::ModuleVersions {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().deployments().versions(&self.name)
+        cx.engine().reports().versions(&self.name)
     }
 }
 
@@ -246,7 +205,7 @@ impl Handler for ops::ModuleDiff {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().deployments().compare_versions(&self.name, self.from, self.to)
+        cx.engine().reports().compare_versions(&self.name, self.from, self.to)
     }
 }
 
@@ -266,10 +225,7 @@ impl Handler for ops::ModuleRollback {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let deployed =
-            cx.engine().deployments().rollback(cx.principal(), &self.name, self.to, self.confirmed);
-        with_all_lanes(cx, deployed.await.map_err(|error| redact_topic(cx, &self.name, error))?)
-            .await
+        deploy(cx, self.into()).await
     }
 }
 
@@ -285,9 +241,9 @@ impl Handler for ops::ModuleLimits {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self { name, memory_bytes, deadline_ms, max_state_bytes, confirmed } = self;
-        let change = LimitsChange { memory_bytes, deadline_ms, max_state_bytes };
-        cx.engine().deployments().set_limits(cx.principal(), &name, change, confirmed).await
+        let name = self.name.clone();
+        cx.change(self, Mode::default()).await?;
+        cx.engine().reports().limits(&name)
     }
 }
 
@@ -297,39 +253,11 @@ impl Handler for ops::ModuleReset {
     }
 
     fn detail(&self) -> String {
-        parameters([json!(self)])
+        parameters([json!(logmill_wire::ResetRequest { mode: Mode::default(), ..self.0.clone() })])
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().deployments().reset(self.0).await
-    }
-}
-
-impl Handler for ops::ResetCheck {
-    fn permission(&self) -> Permission<'_> {
-        Permission::DeadLetters(&self.0.name)
-    }
-
-    async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().deployments().check_reset(&self.0).await
-    }
-}
-
-impl Handler for ops::ModuleDependents {
-    const SCOPE: Scope = Scope::Controller;
-    const COST: Cost = Cost::Large;
-
-    fn permission(&self) -> Permission<'_> {
-        Permission::Deployment(&self.name)
-    }
-
-    async fn run(self, cx: &Context) -> Result<Self::Response> {
-        authorize_exclusive(cx.principal(), cx.engine(), self.name.as_str())?;
-        authorize_subscription(cx.principal(), cx.engine(), &self.name)?;
-        let deployments = cx.engine().deployments();
-        let mut dependents = deployments.dependents(&self.name)?;
-        cx.redact_dependents(&mut dependents);
-        Ok(dependents)
+        cx.engine().cursors().reset(self.0).await
     }
 }
 
@@ -341,16 +269,7 @@ impl Handler for ops::ModuleDelete {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        authorize_exclusive(cx.principal(), cx.engine(), self.name.as_str())?;
-        authorize_subscription(cx.principal(), cx.engine(), &self.name)?;
-        let Self { name, owner, discards_messages } = self;
-        let deployments = cx.engine().deployments();
-        let is_admin = cx.principal().allows_name(Right::Admin, ResourceKind::Topic, name.as_str());
-        let ending =
-            if discards_messages { Ending::Discarded { is_admin } } else { Ending::Deleted };
-        let removal = deployments.delete_with(&name, owner.as_ref(), ending).await?;
-        cx.audit_removal(&removal);
-        Ok(())
+        cx.change(self, Mode::Force).await.map(drop)
     }
 }
 
@@ -361,8 +280,7 @@ impl Handler for ops::ModuleLogs {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let max = self.max.min(LOG_LINES_MAX) as usize;
-        let lines =
-            cx.engine().deployments().module_log(&self.name, self.after, max, false).await?;
+        let lines = cx.engine().reports().module_log(&self.name, self.after, max, false).await?;
         if !lines.is_empty() || self.wait_ms == 0 || max == 0 {
             return Ok(lines);
         }
@@ -371,7 +289,7 @@ impl Handler for ops::ModuleLogs {
             .shard
             .unless_stopping(timeout(
                 wait,
-                cx.engine().deployments().module_log(&self.name, self.after, max, true),
+                cx.engine().reports().module_log(&self.name, self.after, max, true),
             ))
             .await;
         // The deployment may have moved to other topics in the meantime.
@@ -388,57 +306,19 @@ impl Handler for ops::WebhookCreate {
     }
 
     fn detail(&self) -> String {
-        webhook_detail(&self.0, false)
+        webhook_detail(&self.0)
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.principal().require(Right::Deploy, &self.0.on)?;
-        cx.engine().deployments().create_webhook(cx.principal(), *self.0).await
-    }
-}
-
-impl Handler for ops::WebhookReplace {
-    const SCOPE: Scope = Scope::Controller;
-
-    fn permission(&self) -> Permission<'_> {
-        Permission::Deployment(&self.webhook.name)
-    }
-
-    fn detail(&self) -> String {
-        webhook_detail(&self.webhook, self.confirmed)
-    }
-
-    fn resolved_detail(deployed: &Self::Response) -> Option<String> {
-        ops::ModuleDeploy::resolved_detail(deployed)
-    }
-
-    async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine()
-            .deployments()
-            .replace_webhook(cx.principal(), *self.webhook, self.confirmed)
-            .await
-    }
-}
-
-impl Handler for ops::WebhookPlan {
-    const SCOPE: Scope = Scope::Controller;
-
-    fn permission(&self) -> Permission<'_> {
-        Permission::Deployment(&self.0.name)
-    }
-
-    async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.principal().require(Right::Deploy, &self.0.on)?;
-        cx.engine().deployments().plan_webhook(cx.principal(), *self.0).await
+        Ok(*cx.change(self, Mode::default()).await?.secret.expect("it makes a secret"))
     }
 }
 
 /// The URL is omitted, since it may hold credentials.
-fn webhook_detail(webhook: &CreateWebhook, confirmed: bool) -> String {
+pub(super) fn webhook_detail(webhook: &CreateWebhook) -> String {
     let CreateWebhook { on, filter, expression, allow_private, .. } = webhook;
     let CreateWebhook { from, max_attempts, backoff, order, .. } = webhook;
     parameters([
-        json!({"confirmed": confirmed.then_some(true)}),
         json!({"allow_private": allow_private, "filter": filter, "where": expression.is_some()}),
         json!({"on": on, "from": from, "max_attempts": max_attempts, "backoff": backoff, "order": order}),
         json!({"owner": webhook.owner, "paused": webhook.paused.then_some(true)}),
@@ -470,7 +350,7 @@ impl Handler for ops::WebhookAlter {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().deployments().alter_webhook(cx.principal(), *self.0).await
+        deploy(cx, self.into()).await
     }
 }
 
@@ -486,7 +366,7 @@ impl Handler for ops::WebhookRotate {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().deployments().rotate_webhook(cx.principal(), self.name, self.headers).await
+        Ok(*cx.change(self, Mode::Force).await?.secret.expect("it makes a secret"))
     }
 }
 
@@ -500,15 +380,14 @@ fn header_parameters(headers: &[WebhookHeader]) -> Value {
     json!({"headers": names(true), "removed_headers": names(false)})
 }
 
-/// Adds the lanes that a spread deployment has in the other shards, once those have applied the change.
-async fn with_all_lanes(
-    cx: &Context,
-    mut deployed: logmill_wire::Deployed,
-) -> Result<logmill_wire::Deployed> {
-    let name = logmill_model::internal::ResourceName::Deployment(deployed.name.clone());
-    cx.wait_for_replicas(cx.affected_shards(Some(&name))).await?;
-    if let Err(error) = cx.engine().deployments().add_replica_starts(&mut deployed).await {
-        tracing::warn!(%error, deployment = %deployed.name, "the response to a deploy lacks the lanes of a shard");
-    }
+/// Activates a version, and reports its lanes in all shards.
+async fn deploy(cx: &Context, change: Change) -> Result<Deployed> {
+    let mut deployed =
+        *cx.change(change, Mode::default()).await?.deployed.expect("it activates a version");
+    cx.wait_for_replicas(
+        cx.affected_shards(Some(&ResourceName::Deployment(deployed.name.clone()))),
+    )
+    .await?;
+    cx.add_remote_lanes(&mut deployed).await;
     Ok(deployed)
 }

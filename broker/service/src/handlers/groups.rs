@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use logmill_engine::{CommittedOffset, Committer, Error};
 use logmill_model::{GroupName, TopicName};
-use logmill_wire::{TopicPartition, ops};
+use logmill_wire::{Mode, TopicPartition, ops};
 use serde_json::json;
 
 use super::{Result, parameters};
@@ -103,7 +103,7 @@ impl Handler for ops::GroupReset {
     }
 
     fn detail(&self) -> String {
-        parameters([json!(self)])
+        parameters([json!(logmill_wire::GroupReset { mode: Mode::default(), ..self.0.clone() })])
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
@@ -119,7 +119,7 @@ impl Handler for ops::GroupDelete {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().groups().delete(&self.group).await
+        cx.engine().groups().delete(&self.group, &self.mode).await
     }
 }
 

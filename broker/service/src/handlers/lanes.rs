@@ -61,7 +61,7 @@ impl Handler for CheckReset {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().deployments().check_spread_reset(&self.0).await
+        cx.engine().cursors().check_spread_reset(&self.0).await
     }
 }
 
@@ -77,6 +77,6 @@ impl Handler for LogPart {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let Self(ops::ModuleLogs { name, after, max, .. }, floor) = self;
         let max = max.min(LOG_LINES_MAX) as usize;
-        cx.engine().deployments().module_log_part(&name, after, max, floor)
+        cx.engine().reports().module_log_part(&name, after, max, floor)
     }
 }

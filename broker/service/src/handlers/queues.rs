@@ -6,7 +6,7 @@ use logmill_model::{
     StartPosition, TopicName, World,
 };
 use logmill_wire::{
-    DeadLettersMarked, DeploymentDescription, LeaseDescription, LeasedRecords, QueuePoll,
+    DeadLettersMarked, DeploymentDescription, LeaseDescription, LeasedRecords, Mode, QueuePoll,
     QueueReply, ResetRequest, ops,
 };
 use serde_json::json;
@@ -150,7 +150,7 @@ impl Handler for ops::QueueRelease {
     }
 
     fn detail(&self) -> String {
-        parameters([json!(self.only), json!({"confirmed": self.confirmed.then_some(true)})])
+        parameters([json!(self.only)])
     }
 
     fn resolved_detail(response: &Self::Response) -> Option<String> {
@@ -169,20 +169,16 @@ impl Handler for ops::QueueSeek {
     }
 
     fn detail(&self) -> String {
-        parameters([json!(self)])
+        parameters([json!(Self { mode: Mode::default(), ..self.clone() })])
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().deployments().seek(self).await
+        cx.engine().cursors().seek(self).await
     }
 }
 
 /// Whether a topic has readers other than `queue`, or this broker cannot rule that out.
-pub(crate) fn may_have_other_readers(
-    cx: &Context,
-    queue: &DeploymentName,
-    topic: &TopicName,
-) -> bool {
+fn may_have_other_readers(cx: &Context, queue: &DeploymentName, topic: &TopicName) -> bool {
     let has_other = cx.engine().shards().with_definitions(|catalog| {
         catalog.readers_of(topic).any(|(reader, _)| reader != queue)
             || catalog.targeting(topic).any(|(_, user)| user.tables().contains(topic))
@@ -238,9 +234,9 @@ impl Handler for QueuePurge {
             partition: None,
             forget_claims: false,
             forget_state: false,
-            confirmed: false,
+            mode: Mode::Force,
         };
-        cx.engine().deployments().reset(reset).await.map(drop)
+        cx.engine().cursors().reset(reset).await.map(drop)
     }
 }
 

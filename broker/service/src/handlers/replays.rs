@@ -2,7 +2,7 @@
 
 use logmill_engine::Error;
 use logmill_model::{HttpOutput, Right, TopicName};
-use logmill_wire::{ReplayBaseline, ReplayDescription, ReplayState, TracedVerdict, ops};
+use logmill_wire::{Mode, ReplayBaseline, ReplayDescription, ReplayState, TracedVerdict, ops};
 use serde_json::json;
 
 use super::{Result, parameters, redact_topic};
@@ -69,6 +69,7 @@ impl Handler for ops::ReplayStart {
 
     fn detail(&self) -> String {
         let mut request = self.0.clone();
+        request.confirmation = Mode::default();
         // A candidate's configuration may hold credentials.
         let candidate = request.deploy.take().map(|deploy| ops::ModuleDeploy(deploy).detail());
         format!("{} {}", parameters([json!(request)]), candidate.unwrap_or_default())
@@ -84,12 +85,10 @@ impl Handler for ops::ReplayStart {
         }
         let is_versioned = self.0.version.is_some() || self.0.compare != ReplayBaseline::Recorded;
         let versioned = is_versioned.then(|| self.0.name.clone());
-        cx.engine().replays().create(cx.principal(), self.0).await.map_err(
-            |error| match versioned {
-                Some(name) => redact_topic(cx, &name, error),
-                None => error,
-            },
-        )
+        cx.engine().start_replay(cx.principal(), self.0).await.map_err(|error| match versioned {
+            Some(name) => redact_topic(cx, &name, error),
+            None => error,
+        })
     }
 }
 

@@ -16,7 +16,7 @@ impl Handler for ops::StateRead {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        query(cx, &self.0.name, cx.engine().deployments().read_state(&self.0)).await
+        query(cx, &self.0.name, cx.engine().reports().read_state(&self.0)).await
     }
 }
 
@@ -27,8 +27,7 @@ impl Handler for ops::StateWait {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let Self { name, record, wait_ms } = &self;
-        query(cx, name, cx.engine().deployments().wait_until_processed(name, record, *wait_ms))
-            .await
+        query(cx, name, cx.engine().reports().wait_until_processed(name, record, *wait_ms)).await
     }
 }
 

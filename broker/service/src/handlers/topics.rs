@@ -1,8 +1,7 @@
 //! Topics and producers.
 
-use logmill_engine::Error;
-use logmill_model::{DeploymentName, Offset, Right, TopicExtras, TopicLabels, TopicName};
-use logmill_wire::ops;
+use logmill_model::{Offset, Right, TopicLabels, TopicName};
+use logmill_wire::{Mode, ops};
 use serde_json::json;
 
 use super::{Result, list, parameters};
@@ -33,7 +32,9 @@ impl Handler for ops::TopicCreate {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().topics().create_as(cx.principal(), self).await
+        let name = self.topic.clone();
+        cx.change(self, Mode::default()).await?;
+        cx.engine().topics().describe(&name)
     }
 }
 
@@ -45,7 +46,7 @@ impl Handler for ops::TopicAlter {
     }
 
     fn detail(&self) -> String {
-        let confirmed = (self.confirmed || self.accepts_moved_keys).then_some(true);
+        let confirmed = self.confirmed.then_some(true);
         parameters([
             json!({"partitions": self.partitions, "confirmed": confirmed}),
             json!(self.change),
@@ -57,40 +58,9 @@ impl Handler for ops::TopicAlter {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let topics = cx.engine().topics();
-        let visible = |name: &DeploymentName| !cx.hides(name);
-        topics.check_exchange(cx.principal(), &self.topic, &self.change, self.exchange.as_ref())?;
-        // First, because partitions cannot be removed.
-        let mut checked =
-            topics.check_policy_change(&self.topic, &self.change, self.confirmed).await;
-        // A client confirms both side effects at once, so it must see both.
-        if let Err(Error::ConfirmationRequired { consequence, .. }) = &mut checked
-            && let Some(remapping) =
-                self.partitions.and_then(|count| topics.remapping(&self.topic, count, visible))
-        {
-            *consequence = format!("{consequence}, and {remapping}");
-        }
-        checked?;
-        let extras = TopicExtras {
-            kafka_settings: self.kafka_settings,
-            labels: self.labels,
-            for_queue: self.for_queue,
-            exchange: self.exchange,
-        };
-        topics.record(&self.topic)?.kafka_settings.changed(&extras.kafka_settings)?;
-        topics.record(&self.topic)?.labels.changed(&extras.labels)?;
-        if let Some(partitions) = self.partitions {
-            topics
-                .add_partitions(
-                    &self.topic,
-                    partitions,
-                    self.accepts_moved_keys,
-                    self.owner.as_ref(),
-                    visible,
-                )
-                .await?;
-        }
-        topics.configure(&self.topic, &self.change, &extras, self.owner.as_ref()).await
+        let name = self.topic.clone();
+        cx.change(self, Mode::default()).await?;
+        cx.engine().topics().describe(&name)
     }
 }
 
@@ -106,30 +76,9 @@ impl Handler for ops::TopicWebhook {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine()
-            .topics()
-            .set_webhook(&self.topic, self.webhook, self.confirmed, self.owner.as_ref())
-            .await
-    }
-}
-
-impl Handler for ops::TopicPlan {
-    const SCOPE: Scope = Scope::Controller;
-
-    fn permission(&self) -> Permission<'_> {
-        Permission::Topic(Right::Admin, &self.topic)
-    }
-
-    async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let visible = |name: &DeploymentName| !cx.hides(name);
-        let topics = cx.engine().topics();
-        topics.check_exchange(
-            cx.principal(),
-            &self.topic,
-            &self.policy.as_change(),
-            self.exchange.as_ref(),
-        )?;
-        topics.plan(&self, visible).await
+        let name = self.topic.clone();
+        cx.change(self, Mode::default()).await?;
+        cx.engine().topics().describe(&name)
     }
 }
 
@@ -141,10 +90,7 @@ impl Handler for ops::TopicDelete {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine()
-            .deployments()
-            .delete_topic(&self.topic, self.owner.as_ref(), self.created_ts)
-            .await
+        cx.change(self, Mode::Force).await.map(drop)
     }
 }
 

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 
 use crate::forwarding::calls::Call;
-use logmill_engine::Error;
+use logmill_engine::{Error, Observed};
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
-    DeploymentName, Exchange, KafkaSettings, Right, ShardId, Timestamp, TopicLifetime, TopicName,
-    TopicPolicy,
+    DeploymentName, Exchange, KafkaSettings, Right, ShardId, TopicName, TopicPolicy,
 };
 use logmill_wire::ErrorCode;
 use tokio::time::{Instant, timeout_at};
@@ -21,26 +20,20 @@ use crate::{Result, metrics};
 pub struct TopicPlacement {
     /// Unique among all topics.
     pub id: u64,
-    /// When it was created.
-    pub created_ts: Timestamp,
     layout: logmill_model::internal::TopicLayout,
     /// Its partition count.
     pub partitions: u32,
     /// Its policy.
     pub policy: TopicPolicy,
-    /// When the broker deletes it.
-    pub lifetime: TopicLifetime,
 }
 
 impl TopicPlacement {
     fn new(topic: &TopicRecord) -> Self {
         Self {
             id: topic.identity(),
-            created_ts: topic.created_ts,
             layout: topic.layout,
             partitions: topic.partitions,
             policy: topic.policy,
-            lifetime: topic.lifetime,
         }
     }
 
@@ -158,9 +151,10 @@ impl Caller {
     }
 
     fn read_topic<T>(&self, topic: &TopicName, read: impl Fn(&TopicRecord) -> T) -> Option<T> {
-        self.route(|_| true)
-            .engine()
-            .shards()
-            .with_definitions(|catalog| Some(read(catalog.topic(topic)?)))
+        self.route(|_| true).engine().shards().with_definitions(|catalog| {
+            let record = catalog.topic(topic).map(AsRef::as_ref);
+            self.observe(|| Observed::topic(topic, record));
+            record.map(read)
+        })
     }
 }

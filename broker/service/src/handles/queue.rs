@@ -4,17 +4,15 @@ use std::collections::BTreeMap;
 
 use logmill_engine::{Error, Polled};
 use logmill_model::internal::ResourceName;
-use logmill_model::{DeploymentName, DeploymentSpec, Offset, Right, Timestamp, TopicName};
+use logmill_model::{DeploymentName, DeploymentSpec, Offset, Right, Timestamp};
 use logmill_wire::{
-    DeadLettersMarked, Disposition, ErrorCode, Fault, LeaseId, QueuePoll, ScheduleDescription,
-    ScheduleRequest, SettleOutcome, ops,
+    DeadLettersMarked, Disposition, ErrorCode, Fault, LeaseId, Mode, QueuePoll,
+    ScheduleDescription, ScheduleRequest, SettleOutcome, ops,
 };
 
 use crate::caller::{Caller, Context};
 use crate::forwarding::calls::Call;
-use crate::handlers::queues::{
-    QueuePurge, QueueRedrive, may_have_other_readers, poll, wait_for_response_memory,
-};
+use crate::handlers::queues::{QueuePurge, QueueRedrive, poll, wait_for_response_memory};
 use crate::handlers::schedules::QueueSchedule;
 use crate::permission::Permission;
 use crate::spread::{Parts, run_to_end};
@@ -72,6 +70,7 @@ impl Caller {
         needed: Right,
     ) -> Result<Queue> {
         let cx = self.route_to(|| ResourceName::Deployment(name.clone()));
+        cx.observe_deployment(&name);
         let right = right.or_else(|| any_right(&cx, &name)).unwrap_or(needed);
         let settings = cx.look_up("queue.open", &Permission::LocalQueue(right, &name), || {
             cx.engine().queues().settings(&name).map_err(|error| open_fault(&cx, error))
@@ -88,16 +87,6 @@ impl Caller {
             Some(parts) => run_to_end(Box::pin(async move { parts.purge(name).await })).await,
             None => self.call(QueuePurge { name }).await,
         }
-    }
-
-    /// Whether a new queue takes over the existing topic of its name: a client's queue or subscription has
-    /// created it, no project or operator has claimed it, and nothing reads it. The caller has a right on the topic.
-    ///
-    /// # Errors
-    /// Not owner or unknown, if the controller shard is unavailable.
-    pub async fn may_take_over(&self, topic: &TopicName) -> Result<bool> {
-        let call = Call::may_take_over(topic.clone());
-        self.call_shard(logmill_model::ShardId::CONTROLLER, &call).await
     }
 
     /// The queues of all shards on which it has any right, with their settings.
@@ -215,7 +204,7 @@ impl Queue {
         partition: u32,
         offsets: Vec<Offset>,
     ) -> Result<DeadLettersMarked> {
-        let dlq = self.consumer()?.engine().deployments().describe(&name)?.dlq();
+        let dlq = self.consumer()?.engine().reports().describe(&name)?.dlq();
         if !self.settings.on.contains(&dlq) {
             return Err(Fault::bad_request(format!(
                 "{name} no longer sends its dead letters to {}",
@@ -223,7 +212,8 @@ impl Queue {
             )));
         }
         let parts = self.cx.caller.dead_letter_parts(&name);
-        let redrive = ops::DlqRedrive { name, partition, offsets, dry_run: false, force: false };
+        let redrive =
+            ops::DlqRedrive { name, partition, offsets, mode: Mode::default(), force: false };
         match parts {
             Some(parts) => Box::pin(parts.redrive_for_queue(redrive)).await,
             None => self.cx.caller.call(QueueRedrive(redrive)).await,
@@ -244,7 +234,7 @@ impl Queue {
     /// Counts its records in this shard.
     pub(crate) async fn local_stats(&self) -> Result<QueueStats> {
         let engine = self.cx.engine();
-        let lanes = self.cx.confirmed(engine.deployments().describe(&self.name)).await?.lanes;
+        let lanes = self.cx.confirmed(engine.reports().describe(&self.name)).await?.lanes;
         let leased = lanes.iter().map(|lane| lane.in_flight).sum();
         let lag: u64 = lanes.iter().map(|lane| lane.lag).sum();
         let delayed = engine.queues().count_delayed(&self.name).await?;
@@ -254,7 +244,7 @@ impl Queue {
             leased,
             delayed: delayed + scheduled,
             modified_ts: engine
-                .deployments()
+                .reports()
                 .versions(&self.name)?
                 .first()
                 .map(|version| version.created_ts)
@@ -277,11 +267,6 @@ impl Queue {
             .ok()
             .and_then(|topic| self.cx.engine().topics().id(&topic).ok())
             .unwrap_or_default()
-    }
-
-    /// Whether another deployment or a consumer group may need a topic of the queue's shard.
-    pub fn shares(&self, topic: &TopicName) -> bool {
-        may_have_other_readers(&self.cx, &self.name, topic)
     }
 
     fn parts(&self) -> Option<Parts> {

@@ -46,7 +46,7 @@ impl Shard {
         url: &str,
         value: &Secret,
     ) -> Result<SecretHeader> {
-        Ok(self.engine.deployments().seal_authorization(webhook, url, value)?)
+        Ok(self.engine.reports().seal_authorization(webhook, url, value)?)
     }
 
     /// Whether [encrypted credentials](Self::seal_credentials) have this value.
@@ -58,7 +58,7 @@ impl Shard {
         sealed: &SecretHeader,
         value: &Secret,
     ) -> bool {
-        self.engine.deployments().header_equals(webhook, url, sealed, value)
+        self.engine.reports().header_equals(webhook, url, sealed, value)
     }
 }
 
@@ -75,7 +75,7 @@ impl Peer {
         binding: &DeploymentName,
         verify: impl FnOnce(&Binding) -> bool,
     ) -> Result<Caller> {
-        let found = shard.engine.deployments().binding(binding);
+        let found = shard.engine.reports().binding(binding);
         let Some(Binding { source, destination, .. }) = found.filter(verify) else {
             self.authentication_failed(shard);
             return Err(Fault::new(ErrorCode::Unauthenticated, "the link is not valid"));

@@ -3,25 +3,26 @@
 use std::sync::Arc;
 
 use logmill_engine::{
-    Binding, BindingEnds, Error, Principal, QueueDeclaration, QueueState, RemoveIf, SessionRole,
+    Binding, BindingEnds, Command, Error, Observed, Outcome, OwnerConnection, Principal,
+    QueueDeclaration, QueueState, RemoveIf, SessionRole,
 };
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
     DeploymentName, DeploymentSpec, Exchange, ExchangeRef, PrivateKind, PrivateName, Right,
     SecretHeader, ShardId, TopicLabels, TopicName, TopicPolicy,
 };
-use logmill_wire::{ErrorCode, Fault};
+use logmill_wire::ops::TopicCreate;
+use logmill_wire::{ErrorCode, Fault, Mode};
 
 use super::queue::any_right;
 use super::session::QueueSession;
-use crate::Result;
 use crate::authentication::random_token;
-use crate::caller::{Caller, Context, Handler};
-use crate::handlers::topology::{
-    AlternateWiden, BindingDeclare, BindingRemove, LazyConnection, QueueDeclare, QueueRemove,
-    QueueSkipReady, TopicDeclare, TopicRemove,
-};
+use crate::caller::{Caller, Context};
+use crate::handlers::topology::{LazyConnection, QueueSkipReady};
 use crate::permission::Permission;
+use crate::{Result, unless_missing};
+
+const DECLARE_TRIES_MAX: usize = 16;
 
 /// A connection's view of the queues, topics and bindings in shard 0.
 ///
@@ -95,7 +96,7 @@ impl Topology {
             return self.find("queue.open", &Permission::AnyTopic(Right::Produce), find).await;
         }
         let right = granted.unwrap_or(needed);
-        let find = || self.cx.engine().deployments().queue_state(name, self.connection.get());
+        let find = || self.cx.engine().queues().state(name, self.connection.get());
         self.find("queue.open", &Permission::LocalQueue(right, name), find).await
     }
 
@@ -105,12 +106,30 @@ impl Topology {
     /// As [`queue`](Self::queue); deployment rejected or bad request for invalid settings; quota exceeded.
     pub async fn declare_queue(&self, declaration: QueueDeclaration) -> Result<QueueState> {
         let declaration = Box::new(declaration);
-        match self.queue_for(&declaration.name, Right::Deploy).await {
-            Err(fault) if fault.code == ErrorCode::UnknownDeployment => {}
-            found => return found,
+        let name = &declaration.name;
+        let mut found = self.queue_for(name, Right::Deploy).await;
+        // Another client may create it first, and delete it before it is described.
+        for _ in 0..DECLARE_TRIES_MAX {
+            if !found.as_ref().is_err_and(|fault| fault.code == ErrorCode::UnknownDeployment) {
+                break;
+            }
+            if declaration.is_exclusive && self.connection().is_none() {
+                let new = self.cx.engine().queues().new_owner_connection()?;
+                self.connection.get_or_init(|| new);
+            }
+            self.delete_if_ended(name).await?;
+            let declared =
+                self.change(Command::DeclareQueue(declaration.clone(), self.connection())).await?;
+            found = self.queue_for(name, Right::Deploy).await;
+            if let Some(created) = declared.queue {
+                // It may have expired already.
+                let current = found.ok().filter(|state| state.id == created.id);
+                return Ok(
+                    current.map_or(*created, |state| QueueState { is_created: true, ..state })
+                );
+            }
         }
-        let declare = QueueDeclare { declaration, connection: Arc::clone(&self.connection) };
-        Ok(*self.change(declare).await?)
+        found
     }
 
     /// Deletes a queue with its topic and the bindings to that in one commit. Returns the number of its
@@ -119,8 +138,8 @@ impl Topology {
     /// # Errors
     /// As [`queue`](Self::queue); bad request if a condition does not hold.
     pub async fn remove_queue(&self, name: DeploymentName, only: RemoveIf) -> Result<u64> {
-        let remove = QueueRemove { name, only, connection: Arc::clone(&self.connection) };
-        Ok(self.change(remove).await?.ready)
+        self.delete_if_ended(&name).await?;
+        Ok(self.change(Command::RemoveQueue(name, only, self.connection())).await?.ready)
     }
 
     /// Discards the ready records of a queue, and returns their number. Leased records stay.
@@ -128,7 +147,11 @@ impl Topology {
     /// # Errors
     /// As [`queue`](Self::queue); forbidden without the right to consume.
     pub async fn purge_queue(&self, name: DeploymentName) -> Result<u64> {
-        self.change(QueueSkipReady { name, connection: Arc::clone(&self.connection) }).await
+        self.cx
+            .caller
+            .call(QueueSkipReady { name, connection: Arc::clone(&self.connection) })
+            .await
+            .map_err(reject_redirect)
     }
 
     /// Opens a session on a queue, which may be an exclusive one of this connection.
@@ -163,7 +186,11 @@ impl Topology {
         name: &TopicName,
         needed: Option<Right>,
     ) -> Result<Arc<TopicRecord>> {
-        let find = || self.cx.engine().topics().record(name);
+        let find = || {
+            let found = self.cx.engine().topics().record(name);
+            self.cx.caller.observe(|| Observed::topic(name, found.as_deref().ok()));
+            found
+        };
         self.find("topic.open", &Permission::Find(needed, name), find).await
     }
 
@@ -213,27 +240,29 @@ impl Topology {
         self.find("topic.ls", &Permission::Authenticated, find).await
     }
 
-    /// Creates a topic with one partition, or returns the existing one unchanged.
+    /// Creates a topic with one partition and returns None, or returns the existing one unchanged.
     ///
     /// # Errors
-    /// Forbidden; bad request for an invalid policy or labels; unknown topic if it is deleted meanwhile.
+    /// Forbidden; bad request for an invalid policy or labels.
     pub async fn declare_topic(
         &self,
         name: &TopicName,
         policy: TopicPolicy,
         labels: TopicLabels,
         exchange: Option<Exchange>,
-    ) -> Result<Arc<TopicRecord>> {
-        match self.topic_for(name, None).await {
-            Err(fault) if fault.code == ErrorCode::UnknownTopic => {}
-            found => return found,
+    ) -> Result<Option<Arc<TopicRecord>>> {
+        let new =
+            Box::new(TopicCreate { labels, exchange, ..TopicCreate::new(name.clone(), 1, policy) });
+        // Another client may create it first, and delete it before it is described.
+        for _ in 0..DECLARE_TRIES_MAX {
+            let found = unless_missing(self.topic_for(name, None).await)?;
+            if found.is_some()
+                || !self.change(Command::DeclareTopic(new.clone())).await?.report.exists
+            {
+                return Ok(found);
+            }
         }
-        let declare = TopicDeclare { topic: name.clone(), policy, labels, exchange };
-        match self.change(declare).await {
-            Err(fault) if fault.code == ErrorCode::TopicExists => {}
-            created => created?,
-        }
-        self.topic(name).await
+        self.topic(name).await.map(Some)
     }
 
     /// Deletes a topic with the bindings to and from it in one commit. This needs only `deploy`, and not
@@ -243,7 +272,7 @@ impl Topology {
     /// Forbidden, unknown topic; topic in use if another kind of deployment uses it, or `if_unused` is set
     /// and it is the source of a binding.
     pub async fn remove_topic(&self, topic: TopicName, if_unused: bool) -> Result<()> {
-        self.change(TopicRemove { topic, if_unused }).await
+        self.change(Command::RemoveTopic { topic, if_unused }).await.map(drop)
     }
 
     /// Lets the `alternate` of an exchange also lead to the topic that its creator had no right on, if the caller may do that.
@@ -256,7 +285,7 @@ impl Topology {
             && principal.allows(Right::Deploy, &topic)
             && principal.authorize_widening(alternate).is_ok()
         {
-            self.change(AlternateWiden(topic)).await?;
+            self.change(Command::WidenAlternate(topic)).await?;
         }
         Ok(())
     }
@@ -275,35 +304,11 @@ impl Topology {
         self.cx.caller.authorize("binding.open", &to)?;
         let from =
             Permission::Find(Some(Principal::right_to_bind(&binding.source)), &binding.source);
-        let find = || self.cx.engine().deployments().is_bound(&binding, self.connection.get());
+        let find = || self.cx.engine().reports().is_bound(&binding, self.connection.get());
         if self.find("binding.open", &from, find).await? {
             return Ok(false);
         }
-        let connection = Arc::clone(&self.connection);
-        self.change(BindingDeclare { binding, ends, replace: false, connection }).await
-    }
-
-    /// Replaces the conditions and configuration of a binding, and releases a missing queue's topic that it had.
-    ///
-    /// # Errors
-    /// As [`bind_between`](Self::bind_between); unknown deployment.
-    pub async fn replace_binding(&self, binding: Binding) -> Result<()> {
-        Box::pin(self.replace_binding_between(binding, BindingEnds::default())).await
-    }
-
-    /// Like [`replace_binding`](Self::replace_binding), but only while its `ends` are as the caller has found them.
-    ///
-    /// # Errors
-    /// As [`replace_binding`](Self::replace_binding).
-    pub async fn replace_binding_between(&self, binding: Binding, ends: BindingEnds) -> Result<()> {
-        let binding = Box::new(binding);
-        let replace = BindingDeclare {
-            binding,
-            ends: Box::new(ends),
-            replace: true,
-            connection: Arc::clone(&self.connection),
-        };
-        self.change(replace).await.map(drop)
+        Ok(!self.change(Command::Bind(binding, ends, self.connection())).await?.report.exists)
     }
 
     /// Deletes a binding, and returns whether it existed. Here and in [`remove_topic`](Self::remove_topic), the
@@ -312,7 +317,7 @@ impl Topology {
     /// # Errors
     /// Forbidden, queue locked.
     pub async fn unbind(&self, name: DeploymentName) -> Result<bool> {
-        self.change(BindingRemove { name, connection: Arc::clone(&self.connection) }).await
+        Ok(self.change(Command::Unbind(name, self.connection())).await?.report.exists)
     }
 
     /// A binding, if it exists and the caller has a right on both of its topics.
@@ -321,7 +326,8 @@ impl Topology {
     /// Unauthenticated, shutting down.
     pub async fn binding(&self, name: &DeploymentName) -> Result<Option<Binding>> {
         let find = || {
-            let binding = self.cx.engine().deployments().binding(name);
+            self.cx.observe_deployment(name);
+            let binding = self.cx.engine().reports().binding(name);
             Ok(binding.filter(|binding| self.sees(binding)))
         };
         self.find("binding.open", &Permission::Authenticated, find).await
@@ -333,11 +339,20 @@ impl Topology {
     /// Unauthenticated, shutting down.
     pub async fn bindings(&self, source: Option<&TopicName>) -> Result<Vec<Binding>> {
         let find = || {
-            let mut bindings = self.cx.engine().deployments().bindings(source);
+            let mut bindings = self.cx.engine().reports().bindings(source);
             bindings.retain(|binding| self.sees(binding));
             Ok(bindings)
         };
         self.find("binding.ls", &Permission::Authenticated, find).await
+    }
+
+    /// Makes the change of an [attempt](Caller::retry_on_conflict) depend on a topic's subscriptions for `queue`, or for
+    /// URLs if that is None. Call it before listing them. A whole list is no precondition, since unrelated requests would conflict.
+    pub fn observe_subscriptions(&self, topic: &TopicName, queue: Option<&DeploymentName>) {
+        let shards = self.cx.engine().shards();
+        self.cx.caller.observe(|| {
+            shards.with_definitions(|catalog| Observed::subscriptions(catalog, topic, queue))
+        });
     }
 
     /// Whether [`bindings`](Self::bindings) omits one from this topic that is `relevant`. Only the administrator of
@@ -351,7 +366,7 @@ impl Topology {
         relevant: impl Fn(&Binding) -> bool,
     ) -> Result<bool> {
         let find = || {
-            let bindings = self.cx.engine().deployments().bindings(Some(source));
+            let bindings = self.cx.engine().reports().bindings(Some(source));
             Ok(bindings.iter().any(|binding| !self.sees(binding) && relevant(binding)))
         };
         self.find("binding.ls", &Permission::Topic(Right::Admin, source), find).await
@@ -366,7 +381,8 @@ impl Topology {
         &self,
         name: &DeploymentName,
     ) -> Result<Option<DeploymentSpec>> {
-        let found = self.cx.engine().deployments().displayed_settings(name);
+        self.cx.observe_deployment(name);
+        let found = self.cx.engine().reports().displayed_settings(name);
         let visible = found.filter(|_| self.cx.allows(Permission::Deployment(name)));
         self.cx.confirmed(Ok(visible)).await
     }
@@ -380,7 +396,7 @@ impl Topology {
         url: &str,
         stored: &SecretHeader,
     ) -> Option<SecretHeader> {
-        self.cx.engine().deployments().readable_header(webhook, url, stored)
+        self.cx.engine().reports().readable_header(webhook, url, stored)
     }
 
     fn sees(&self, binding: &Binding) -> bool {
@@ -399,7 +415,46 @@ impl Topology {
         self.cx.caller.count(operation, found)
     }
 
-    async fn change<O: Handler>(&self, operation: O) -> Result<O::Response> {
-        self.cx.caller.call(operation).await.map_err(reject_redirect)
+    /// Makes several changes in one commit. Each needs the right of the method with the same effect.
+    ///
+    /// # Errors
+    /// Those of the first command that is rejected; none is applied then. Overloaded if a lookup of this
+    /// [attempt](Caller::retry_on_conflict) is outdated.
+    pub async fn apply(&self, mut commands: Vec<Command>, mode: Mode) -> Result<Vec<Outcome>> {
+        let Some((operation, ..)) = commands.first().map(|command| self.cx.describe(command))
+        else {
+            return Ok(Vec::new());
+        };
+        let count = commands.len();
+        let observed = self.cx.caller.observed();
+        commands.extend((!observed.is_empty()).then_some(Command::Expect(observed)));
+        let mut applied = self.cx.apply(commands, mode, None).await;
+        match &mut applied {
+            Ok(outcomes) => outcomes.truncate(count),
+            Err(fault) => self.cx.caller.note_conflict(fault, count),
+        }
+        let confirmed =
+            self.cx.confirmed_write(applied.map_err(|fault| Error::Fault(Box::new(fault)))).await;
+        self.cx.caller.count(operation, confirmed)
+    }
+
+    async fn change(&self, command: Command) -> Result<Outcome> {
+        Ok(self.apply(vec![command], Mode::default()).await?.swap_remove(0))
+    }
+
+    /// The ID by which commands name this connection, once it has had an exclusive queue.
+    #[must_use]
+    pub fn connection(&self) -> Option<u64> {
+        self.connection.get().map(OwnerConnection::id)
+    }
+
+    /// Completes the end of a queue that already counts as missing.
+    async fn delete_if_ended(&self, name: &DeploymentName) -> Result<()> {
+        self.cx
+            .engine()
+            .executor()
+            .delete_if_ended(name)
+            .await
+            .map_err(|error| self.cx.fault(error))
     }
 }

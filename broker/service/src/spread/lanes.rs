@@ -2,10 +2,10 @@
 
 use futures_util::future::{select_all, try_join_all};
 use logmill_engine::Error;
-use logmill_model::ShardId;
+use logmill_model::StartPosition;
 use logmill_wire::limits::{LOG_LINES_MAX, STATE_ENTRIES_MAX};
 use logmill_wire::{
-    ErrorCode, Fault, ModuleLogLine, MovedLane, ResetRequest, StatePage, StateRequest, ops,
+    ErrorCode, ImpactKind, Mode, ModuleLogLine, MovedLane, StatePage, StateRequest, ops,
 };
 
 use super::Parts;
@@ -62,47 +62,39 @@ impl Parts {
         self.all(reset).await.map(merge_moves)
     }
 
-    pub(super) async fn check_reset(&self, check: ops::ResetCheck) -> Result<()> {
-        if let Some(partition) = check.0.partition {
-            return self.one(self.shard_of(partition), check).await;
-        }
-        let reset = ResetRequest { confirmed: true, ..check.0 };
-        self.check_all(&Call::check_reset(reset)).await
-    }
-
     pub(super) async fn seek(&self, seek: ops::QueueSeek) -> Result<Vec<MovedLane>> {
         if let Some(partition) = seek.partition {
             return self.one(self.shard_of(partition), seek).await;
         }
-        let reset = ResetRequest {
-            name: seek.queue.clone(),
-            to: seek.to,
-            topic: seek.topic.clone(),
-            partition: None,
-            forget_claims: false,
-            forget_state: false,
-            confirmed: true,
-        };
-        self.check_reset(ops::ResetCheck(reset)).await?;
-        if !seek.confirmed {
-            self.check_all(&Call::control(seek.clone().into())).await?;
-        }
+        // Rejects any other kind of deployment.
+        let probe =
+            ops::QueueSeek { to: StartPosition::Latest, mode: Mode::DryRun, ..seek.clone() };
+        self.one(self.shards[0], probe).await?;
+        self.check_all(&Call::check_reset(seek.clone().into())).await?;
         self.all(seek).await.map(merge_moves)
     }
 
-    /// Runs a call that changes nothing on all shards, and joins the confirmations that they require.
+    /// Runs a call that changes nothing on all shards, and joins the impacts that they report.
     pub(super) async fn check_all<R>(&self, call: &Call<R>) -> Result<()> {
-        let mut effects = Vec::new();
+        let mut impacts = Vec::new();
         for shard in &self.shards {
             match self.caller.call_shard(*shard, call).await {
                 Ok(_) => {}
                 Err(fault) if fault.code == ErrorCode::ConfirmationRequired => {
-                    effects.push((*shard, ErrorCode::consequence(&fault.text).to_owned()));
+                    for mut impact in fault.impacts {
+                        // Only these have quantities, which are those of one shard.
+                        if impact.key.kind == ImpactKind::RepeatsRecords {
+                            impact.text += &format!(" in shard {shard}");
+                        }
+                        if !impacts.contains(&impact) {
+                            impacts.push(impact);
+                        }
+                    }
                 }
                 Err(fault) => return Err(fault),
             }
         }
-        if effects.is_empty() { Ok(()) } else { Err(confirmation(&effects)) }
+        Ok(Error::unless_accepted(&Mode::default(), impacts)?)
     }
 
     /// Returns only lines below a sequence that no shard will use again, so one number is a position in the
@@ -156,18 +148,6 @@ fn merge_moves(parts: Vec<Vec<MovedLane>>) -> Vec<MovedLane> {
     let mut moved: Vec<_> = parts.into_iter().flatten().collect();
     moved.sort_by(|a, b| (a.topic.as_str(), a.partition).cmp(&(b.topic.as_str(), b.partition)));
     moved
-}
-
-/// Names the effects in the first shards only, since the text of a fault is limited.
-fn confirmation(effects: &[(ShardId, String)]) -> Fault {
-    const SHOWN: usize = 2;
-    let shown = effects.iter().take(SHOWN);
-    let mut all: Vec<_> =
-        shown.map(|(shard, effect)| format!("{effect} in shard {shard}")).collect();
-    if effects.len() > SHOWN {
-        all.push(format!("do likewise in further shards ({})", effects.len() - SHOWN));
-    }
-    Error::ConfirmationRequired { consequence: all.join(", and "), flag: "--yes" }.into()
 }
 
 #[cfg(test)]

@@ -9,7 +9,8 @@ use futures_util::stream::FuturesUnordered;
 use logmill_engine::{Polled, Queues};
 use logmill_model::{DeploymentName, Right, ShardId};
 use logmill_wire::{
-    DeadLettersMarked, ErrorCode, Fault, QueuePoll, QueueReply, SettleOutcome, TopicPartition, ops,
+    DeadLettersMarked, ErrorCode, Fault, Mode, QueuePoll, QueueReply, SettleOutcome,
+    TopicPartition, ops,
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -190,7 +191,7 @@ impl Parts {
         if let Some(shard) = self.shard_of_leases("queue.release", &request.queue, &request.only)? {
             return self.one(shard, request).await;
         }
-        if !request.confirmed && request.only.worker.is_none() {
+        if request.mode == Mode::default() && request.only.worker.is_none() {
             self.check_all(&Call::control(request.clone().into())).await?;
         }
         let released = self.all(request).await?.iter().map(|part| part.released).sum();

@@ -40,7 +40,7 @@ use crate::limits::{CATALOG_TRIES_MAX, DEAD_LETTERS_TRIES_MAX, ORPHANS_MAX, READ
 use crate::recovery::RecoveredState;
 use crate::schedule_ids::ScheduleIds;
 use crate::views::Views;
-use crate::views::catalog::{Catalog, CatalogCopy};
+use crate::views::catalog::CatalogCopy;
 use crate::views::dead_letters::Marking;
 use crate::views::quarantine::Quarantine;
 use crate::{Append, Commit, Committed, Error, Outcome, Precondition, Rejection};
@@ -97,8 +97,6 @@ pub struct CatalogChange {
     /// [`CommitClass::Produce`] if it adds data. Deletions and pauses are
     /// [`CommitClass::Housekeeping`], so that an operator can free space even on a full disk.
     pub class: CommitClass,
-    /// Whether it only updates this shard's copy of definitions. Any other change of them needs the controller.
-    pub is_local: bool,
 }
 
 /// Returns the change for the current catalog.
@@ -247,9 +245,6 @@ impl Database {
             if change.is_empty() {
                 return Ok(());
             }
-            if !change.catalog.is_empty() && !change.is_local {
-                self.require_controller()?;
-            }
             for record in &change.catalog {
                 if let CatalogRecord::Topic(name, Some(topic)) = record
                     && let Some(before) = catalog.topic(name)
@@ -312,15 +307,6 @@ impl CatalogChange {
                 before.policy != topic.policy || before.kafka_settings != topic.kafka_settings
             })
         })
-    }
-
-    /// The catalog that results from it.
-    pub fn applied_to(&self, catalog: &Catalog) -> Catalog {
-        let mut after = catalog.clone();
-        for record in &self.catalog {
-            after.apply(record);
-        }
-        after
     }
 
     /// Whether it changes neither the catalog nor a cursor.

@@ -1,6 +1,7 @@
 //! The engine's error type and its mapping to error codes.
 
 use crate::TransactionError;
+use logmill_wire::{Impact, ImpactKind, Mode};
 use std::fmt;
 
 use logmill_model::{
@@ -96,16 +97,6 @@ pub enum Error {
         /// The current partition count.
         has: u32,
     },
-    /// Adding partitions would remap keys, and deployments depend on the mapping.
-    #[error(
-        "this would {consequence}; run `logmill topic alter {topic} --partitions N --yes` to confirm"
-    )]
-    KeysRemapped {
-        /// The topic.
-        topic: TopicName,
-        /// The side effect, as a verb phrase.
-        consequence: String,
-    },
     /// The partition does not exist.
     #[error("partition {partition} does not exist; topic {topic} has partitions 0 to {last}", last = .partitions - 1)]
     UnknownPartition {
@@ -185,14 +176,12 @@ pub enum Error {
     /// A parameter is outside its range.
     #[error("{0}")]
     InvalidParameter(String),
-    /// The request has a destructive side effect that it did not confirm. Nothing was changed.
-    #[error("this would {consequence}; add {flag} to confirm")]
-    ConfirmationRequired {
-        /// The side effect, as a verb phrase.
-        consequence: String,
-        /// The command-line flag that confirms it.
-        flag: &'static str,
-    },
+    /// The request has not accepted all of these impacts. Nothing was changed.
+    #[error("this would {}; add {} to confirm", Impact::join(.0), confirming_flag(.0))]
+    ConfirmationRequired(Vec<Impact>),
+    /// An error that is already converted and redacted for the client.
+    #[error("{}", .0.text)]
+    Fault(Box<Fault>),
     /// A token cannot be created or revoked.
     #[error("{0}")]
     TokenRejected(String),
@@ -460,6 +449,14 @@ pub enum MemberError {
     Full,
 }
 
+fn confirming_flag(impacts: &[Impact]) -> &'static str {
+    if impacts.iter().any(|impact| impact.key.kind == ImpactKind::ReplacesToken) {
+        "--replace"
+    } else {
+        "--yes"
+    }
+}
+
 fn removal_hint(asked: &Offset, start: &Offset) -> &'static str {
     if asked < start {
         " (earlier records were removed: by retention, or once processed if the topic has remove_processed, as that of an AMQP queue or an SNS subscription of a URL does)"
@@ -491,6 +488,17 @@ impl From<logmill_log::Error> for Error {
 }
 
 impl Error {
+    /// Checks that a request's mode accepts all of its impacts.
+    ///
+    /// # Errors
+    /// [`Error::ConfirmationRequired`], with all of them.
+    pub fn unless_accepted(mode: &Mode, impacts: Vec<Impact>) -> Result<(), Self> {
+        match impacts.iter().all(|impact| mode.accepts(impact)) {
+            true => Ok(()),
+            false => Err(Self::ConfirmationRequired(impacts)),
+        }
+    }
+
     /// The error for a stored module that does not match its digest.
     pub fn damaged_module(path: &str) -> Self {
         Self::ModuleRejected(format!("{path} is damaged; upload the module again"))
@@ -579,6 +587,9 @@ impl Error {
     /// Whether it is certain that nothing was changed.
     #[must_use]
     pub fn has_no_side_effects(&self) -> bool {
+        if let Self::Fault(fault) = self {
+            return fault.no_side_effects;
+        }
         !matches!(
             self,
             Self::Unknown
@@ -606,6 +617,7 @@ impl From<Error> for Fault {
     fn from(error: Error) -> Self {
         let code = match &error {
             Error::Invalid(error) => return error.clone().into(),
+            Error::Fault(fault) => return Self::clone(fault),
             Error::OtherShard { .. } => ErrorCode::OtherShard,
             Error::NoController => ErrorCode::NotOwner,
             Error::UnknownTopic(_) => ErrorCode::UnknownTopic,
@@ -634,9 +646,7 @@ impl From<Error> for Fault {
             Error::Member(MemberError::OtherProtocol | MemberError::Full) => ErrorCode::BadRequest,
             Error::Member(_) => ErrorCode::NotMember,
             Error::Forbidden { .. } => ErrorCode::Forbidden,
-            Error::ConfirmationRequired { .. } | Error::KeysRemapped { .. } => {
-                ErrorCode::ConfirmationRequired
-            }
+            Error::ConfirmationRequired(_) => ErrorCode::ConfirmationRequired,
             Error::UnknownGroup(_) => ErrorCode::UnknownGroup,
             Error::GroupInUse(_) => ErrorCode::GroupInUse,
             Error::QueueLocked(_) => ErrorCode::QueueLocked,
@@ -683,7 +693,12 @@ impl From<Error> for Fault {
             Error::OtherShard { shard, .. } => Some(shard.0.into()),
             _ => None,
         };
+        let impacts = match &error {
+            Error::ConfirmationRequired(impacts) => impacts.clone(),
+            _ => Vec::new(),
+        };
         Self {
+            impacts,
             retryable: error.is_retryable(),
             no_side_effects: error.has_no_side_effects(),
             ..Self::new(code, error.redacted()).at_record(index)

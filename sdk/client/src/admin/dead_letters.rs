@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use logmill_model::{DeploymentName, Offset};
-use logmill_wire::{DeadLetterEdit, DeadLettersMarked, DeadLettersPage, Response, ops};
+use logmill_wire::{DeadLetterEdit, DeadLettersMarked, DeadLettersPage, Mode, Response, ops};
 
 use super::{Admin, unexpected_response};
 use crate::Error;
@@ -41,7 +41,8 @@ impl Admin {
         offsets: Vec<Offset>,
         dry_run: bool,
     ) -> Result<DeadLettersMarked, Error> {
-        self.call(ops::DlqRedrive { name, partition, offsets, dry_run, force: false }).await
+        let mode = if dry_run { Mode::DryRun } else { Mode::default() };
+        self.call(ops::DlqRedrive { name, partition, offsets, mode, force: false }).await
     }
 
     /// Purges open dead letters, at most 256 per call. The records stay in their topic.

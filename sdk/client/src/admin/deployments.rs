@@ -96,7 +96,7 @@ impl Admin {
     ///
     /// # Errors
     /// [`Error::Rejected`]: unknown deployment, a position that does not exist, an offset for more
-    /// than one lane.
+    /// than one lane, confirmation required.
     pub async fn reset(&self, request: ResetRequest) -> Result<Vec<MovedLane>, Error> {
         self.call(ops::ModuleReset(request)).await
     }
@@ -144,7 +144,7 @@ impl Admin {
     }
 
     /// Activates an earlier version; None is the one before the active one.
-    /// Removing a source that has module state or unprocessed records must be `confirmed`.
+    /// A rollback with impacts, such as removing a source, must be `confirmed`.
     ///
     /// # Errors
     /// [`Error::Rejected`]: unknown deployment; deployment refused if the version is not kept.

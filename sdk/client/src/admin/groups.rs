@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use logmill_model::GroupName;
-use logmill_wire::{ErrorCode, GroupDescription, GroupReset, MovedOffset, ops};
+use logmill_wire::{ErrorCode, GroupDescription, GroupReset, Mode, MovedOffset, ops};
 
 use crate::{Admin, Error};
 
@@ -52,7 +52,8 @@ impl Admin {
     /// Resets the offsets of a group without members. A dry run only reports what would change.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: bad request if the group has members, unknown topic, offset out of range.
+    /// [`Error::Rejected`]: bad request if the group has members, unknown topic, offset out of range,
+    /// confirmation required.
     pub async fn reset_group(&self, reset: GroupReset) -> Result<Vec<MovedOffset>, Error> {
         self.call(ops::GroupReset(reset)).await
     }
@@ -62,6 +63,6 @@ impl Admin {
     /// # Errors
     /// [`Error::Rejected`]: unknown group, bad request if the group has members.
     pub async fn delete_group(&self, group: GroupName) -> Result<(), Error> {
-        self.call(ops::GroupDelete { group }).await
+        self.call(ops::GroupDelete { group, mode: Mode::Force }).await
     }
 }

@@ -113,9 +113,7 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
                 topic: name(),
                 change,
                 partitions: None,
-                accepts_moved_keys: false,
                 confirmed: false,
-                for_queue: false,
                 owner: None,
                 kafka_settings: Default::default(),
                 labels: Default::default(),
@@ -275,14 +273,7 @@ async fn a_change_is_sent_on_a_new_connection_if_the_old_one_was_lost_before() {
         soon(async { tokio::join!(admin.delete_topic("t".parse().unwrap()), serve) }).await;
     assert_eq!(
         (deleted, request),
-        (
-            Ok(()),
-            Request::TopicDelete(ops::TopicDelete {
-                topic: topic().name,
-                owner: None,
-                created_ts: None
-            })
-        )
+        (Ok(()), Request::TopicDelete(ops::TopicDelete { topic: topic().name, owner: None }))
     );
 }
 

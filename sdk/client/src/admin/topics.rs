@@ -12,10 +12,7 @@ pub struct TopicChange {
     pub policy: PolicyChange,
     /// The new partition count, which can only grow. Producers use new partitions once they are reopened.
     pub partitions: Option<u32>,
-    /// Whether to add partitions although a deployment has state or per-key ordering: later records of a
-    /// key may go to another partition.
-    pub accepts_moved_keys: bool,
-    /// Whether the new policy may remove existing records.
+    /// Accepts all impacts of the change, such as removed records or remapped keys.
     pub confirmed: bool,
 }
 
@@ -55,14 +52,13 @@ impl Admin {
         topic: TopicName,
         change: TopicChange,
     ) -> Result<TopicDescription, Error> {
-        let TopicChange { policy: change, partitions, accepts_moved_keys, confirmed } = change;
+        let TopicChange { policy: change, partitions, confirmed } = change;
         let request = ops::TopicAlter {
             topic,
             change,
             partitions,
-            accepts_moved_keys,
+
             confirmed,
-            for_queue: false,
             owner: None,
             kafka_settings: Default::default(),
             labels: Default::default(),
@@ -103,6 +99,6 @@ impl Admin {
     /// # Errors
     /// [`Error::Rejected`]: unknown topic, topic in use.
     pub async fn delete_topic(&self, topic: TopicName) -> Result<(), Error> {
-        self.call(ops::TopicDelete { topic, owner: None, created_ts: None }).await
+        self.call(ops::TopicDelete { topic, owner: None }).await
     }
 }

@@ -9,6 +9,7 @@
 use logmill_model::{Header, Idempotency, Record, ShardId, TopicPolicy};
 
 use super::bind;
+use crate::changes::Changes;
 use crate::operation::Place::{In, Spread};
 use crate::shards::events::cover_on_shards;
 use crate::shards::requests::scripted;
@@ -49,7 +50,7 @@ async fn scenario(driver: &mut Driver) -> Checked {
                 .history
                 .push(format!("set the window to {has_window} after {} records", ids.len()));
             let change = policy(*has_window).as_change();
-            Box::pin(driver.controller().topics().alter(&topic("unique"), &change, None)).await?;
+            driver.controller().alter_topic(&topic("unique"), &change).await?;
             // The shards learn of the change at different times.
             produce_distinct(driver, &mut ids).await?;
             driver.wait_for_replicas().await?;

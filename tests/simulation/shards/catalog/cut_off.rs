@@ -89,7 +89,7 @@ async fn check_stopped(driver: &Driver) -> Checked {
     let rule = "a shard stops once it sees a revision that it cannot fetch";
     let engine = driver.engine(CUT_OFF).unwrap();
     let is_stopped = async || {
-        let described = engine.deployments().describe(&deployment("count"))?;
+        let described = engine.reports().describe(&deployment("count"))?;
         ensure!(described.state != DeploymentStatus::Running, rule, "{described:?}");
         Ok(())
     };

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use logmill_engine::Principal;
 use logmill_model::ModuleDigest;
 use logmill_service::{ErrorCode, Fault};
 use logmill_tests::pause;
 
+use crate::changes::Changes;
 use crate::operation::{Kind, Place};
 use crate::shards::events::{Events, cover_on_shards};
 use crate::shards::requests::scripted;
@@ -79,7 +79,7 @@ async fn race(driver: &mut Driver, module: Option<ModuleDigest>, deleted: &str) 
     let controller = driver.controller();
     let storage = &driver.machines[0].storage;
     let name = topic(deleted);
-    let deploying = Box::pin(controller.deployments().deploy(&Principal::Operator, request));
+    let deploying = Box::pin(controller.deploy(request));
     let deleting = async {
         if !delay.is_zero() {
             pause(delay).await;
@@ -88,8 +88,7 @@ async fn race(driver: &mut Driver, module: Option<ModuleDigest>, deleted: &str) 
             pause(Duration::from_millis(2)).await;
             storage.release_syncs();
         };
-        tokio::join!(Box::pin(controller.deployments().delete_topic(&name, None, None)), releasing)
-            .0
+        tokio::join!(Box::pin(controller.delete_topic(&name)), releasing).0
     };
     storage.hold_syncs();
     let (deploy, deletion) = tokio::join!(deploying, deleting);

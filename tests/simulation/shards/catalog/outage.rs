@@ -7,6 +7,7 @@
 use logmill_model::ShardId;
 use logmill_wire::DeploymentStatus;
 
+use crate::changes::Changes;
 use crate::operation::Kind;
 use crate::operation::Place::{In, Spread};
 use crate::shards::events::cover_on_shards;
@@ -71,7 +72,7 @@ async fn fail_on_everything(driver: &mut Driver) -> Checked {
     let name = deployment("count");
     let is_paused = async || {
         for shard in OTHERS {
-            let state = driver.engine(shard).unwrap().deployments().describe(&name)?.state;
+            let state = driver.engine(shard).unwrap().reports().describe(&name)?.state;
             let rule = "the controller shard pauses a stopped module everywhere";
             ensure!(state == DeploymentStatus::Paused, rule, "{state:?} in {shard}");
         }
@@ -81,6 +82,6 @@ async fn fail_on_everything(driver: &mut Driver) -> Checked {
     // A late request for the pause would also apply after the resume.
     driver.idle().await;
     driver.expect(rule, &["count-dead"], &ids[..TRAPS_MAX]).await?;
-    Box::pin(driver.controller().deployments().resume(&name, None)).await?;
+    driver.controller().resume(&name).await?;
     driver.expect("a resumed module continues", &["count-dead"], &ids).await
 }

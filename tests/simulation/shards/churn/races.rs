@@ -8,15 +8,16 @@ use std::time::Duration;
 
 use futures_util::future::try_join;
 use logmill_engine::{
-    Binding, BindingEnds, Engine, Principal, QueueDeclaration, RemoveIf, SessionRole, WaitReason,
+    Binding, BindingEnds, Engine, QueueDeclaration, RemoveIf, SessionRole, WaitReason,
 };
 use logmill_model::{
-    DeploymentPatch, Exchange, ExchangeKind, ExchangeRef, FailureAction, ForeignName, PolicyChange,
-    Record, RecordBatch, ShardId, TopicExtras, TopicName, TopicPolicy,
+    DeploymentPatch, Exchange, ExchangeKind, ExchangeRef, FailureAction, ForeignName, Record,
+    RecordBatch, ShardId, TopicName, TopicPolicy,
 };
 use logmill_tests::pause;
-use logmill_wire::Disposition;
+use logmill_wire::{Disposition, ops};
 
+use crate::changes::Changes;
 use crate::shards::events::Events;
 use crate::shards::subscribed::subscription;
 use crate::shards::{Driver, deployment, read, topic};
@@ -72,7 +73,7 @@ impl Target {
     fn exists(self, engine: &Engine) -> bool {
         match self.exchange() {
             Some(exchange) => engine.topics().record(&topic(exchange)).is_ok(),
-            None => engine.deployments().displayed_settings(&deployment(self.name())).is_some(),
+            None => engine.reports().displayed_settings(&deployment(self.name())).is_some(),
         }
     }
 }
@@ -121,14 +122,12 @@ async fn set_up(driver: &Driver, target: Target) -> Checked {
             alternate: Some(ExchangeRef::new("", "rest")),
             ..Exchange::new(ExchangeKind::Direct)
         };
-        let extras = TopicExtras { exchange: Some(exchange), ..TopicExtras::default() };
-        Box::pin(engine.topics().configure(
-            &target.source(),
-            &PolicyChange::default(),
-            &extras,
-            None,
-        ))
-        .await?;
+        engine
+            .force(ops::TopicAlter {
+                exchange: Some(exchange),
+                ..ops::TopicAlter::new(target.source())
+            })
+            .await?;
     }
     driver.response(Box::pin(declare(&engine, target))).await?
 }
@@ -145,7 +144,7 @@ async fn declare(engine: &Engine, target: Target) -> Checked {
     let patch =
         DeploymentPatch { on_failure: Some(FailureAction::Drop), ..DeploymentPatch::default() };
     let declaration = QueueDeclaration { patch, ..QueueDeclaration::new(deployment(name)) };
-    Box::pin(engine.deployments().declare_queue(&Principal::Operator, declaration, None)).await?;
+    engine.declare_queue(declaration, None).await?;
     let between = |source: TopicName, destination: &str| {
         Binding::new(deployment(&format!("to-{destination}")), source, topic(destination))
     };
@@ -167,17 +166,16 @@ async fn declare(engine: &Engine, target: Target) -> Checked {
 
 async fn bind(engine: &Engine, binding: Binding) -> Checked {
     let ends = BindingEnds::default();
-    Box::pin(engine.deployments().bind(&Principal::Operator, binding, ends, false, None)).await?;
+    engine.bind(binding, ends).await?;
     Ok(())
 }
 
 async fn delete(engine: &Engine, target: Target) -> Checked {
-    let deployments = engine.deployments();
     if let Some(exchange) = target.exchange() {
-        Box::pin(deployments.remove_topic(topic(exchange), false)).await?;
+        engine.remove_topic(topic(exchange), false).await?;
     } else {
         let queue = deployment(target.name());
-        Box::pin(deployments.remove_queue(queue, RemoveIf::default(), None)).await?;
+        engine.remove_queue(queue, RemoveIf::default()).await?;
     }
     Ok(())
 }
@@ -315,7 +313,7 @@ async fn drain(driver: &Driver, target: Target, expected: &[String]) -> Checked 
     let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     let queue = deployment(target.name());
     let rule = "a queue has the copies since its declaration, and no earlier ones";
-    let ready = engine.deployments().queue_state(&queue, None)?.ready;
+    let ready = engine.queues().state(&queue, None)?.ready;
     ensure!(ready == expected.len() as u64, rule, "{target:?} has {ready} instead of {expected:?}");
     let opening =
         engine.queues().open_session(&queue, "worker".to_owned(), SessionRole::Consumer, None);

@@ -3,12 +3,14 @@
 //! Either of two topics can be the exchange of that name. The declared one is, if both exist, so it cannot be
 //! created while the other serves as the exchange.
 
-use logmill_engine::{Binding, BindingEnds, Principal};
+use logmill_engine::{Binding, BindingEnds};
 use logmill_model::{
-    Exchange, ExchangeKind, ExchangeRef, PolicyChange, Record, RecordBatch, RecordConditions,
-    ShardId, TopicExtras, TopicPolicy,
+    Exchange, ExchangeKind, ExchangeRef, Record, RecordBatch, RecordConditions, ShardId,
+    TopicPolicy,
 };
+use logmill_wire::ops;
 
+use crate::changes::Changes;
 use crate::shards::events::{Events, cover};
 use crate::shards::{Driver, deployment, drive, read, topic};
 use crate::violation::{Checked, ensure};
@@ -65,7 +67,7 @@ async fn scenario(driver: &mut Driver, events: &mut Events) -> Checked {
         if existing.contains(&at) {
             existing.retain(|other| *other != at);
             let engine = driver.engine(ShardId::CONTROLLER).unwrap();
-            let removal = engine.deployments().remove_topic(topic(EXCHANGES[at]), false);
+            let removal = engine.remove_topic(topic(EXCHANGES[at]), false);
             driver.response(Box::pin(removal)).await??;
         } else if existing == [0] {
             let declared =
@@ -97,8 +99,8 @@ async fn set_up(driver: &Driver) -> Checked {
         alternate: Some(ExchangeRef::new("", EXCHANGES[0])),
         ..Exchange::new(ExchangeKind::Direct)
     };
-    let extras = TopicExtras { exchange: Some(exchange), ..TopicExtras::default() };
-    Box::pin(engine.topics().configure(&topic("in"), &PolicyChange::default(), &extras, None))
+    engine
+        .force(ops::TopicAlter { exchange: Some(exchange), ..ops::TopicAlter::new(topic("in")) })
         .await?;
     Ok(())
 }
@@ -113,7 +115,7 @@ async fn declare(driver: &Driver, exchange: &str, store: &str, key: Option<&str>
         ..Binding::new(deployment(&format!("to-{store}")), topic(exchange), topic(store))
     };
     let ends = BindingEnds::default();
-    Box::pin(engine.deployments().bind(&Principal::Operator, binding, ends, false, None)).await?;
+    engine.bind(binding, ends).await?;
     Ok(())
 }
 

@@ -1,11 +1,12 @@
 //! A durable and a non-durable auto-delete queue, whose consumers come and go between restarts.
 
-use logmill_engine::{Binding, BindingEnds, Principal, QueueDeclaration, Session, SessionRole};
+use logmill_engine::{Binding, BindingEnds, QueueDeclaration, Session, SessionRole};
 use logmill_model::{
     DeliverySpec, DeploymentPatch, FailureAction, Record, RecordBatch, ShardId, TopicPolicy,
 };
 
 use super::wait_for_end;
+use crate::changes::Changes;
 use crate::shards::events::Events;
 use crate::shards::{Driver, deployment, topic};
 use crate::violation::{Checked, ensure};
@@ -111,7 +112,6 @@ impl Queue {
 
     async fn declare(&mut self, driver: &Driver) -> Checked {
         let engine = driver.engine(ShardId::CONTROLLER).unwrap();
-        let operator = Principal::Operator;
         let name = self.name();
         let patch = DeploymentPatch {
             on_failure: Some(FailureAction::Drop),
@@ -121,13 +121,12 @@ impl Queue {
             ..DeploymentPatch::default()
         };
         let declaration = QueueDeclaration { patch, ..QueueDeclaration::new(deployment(name)) };
-        let declaring = engine.deployments().declare_queue(&operator, declaration, None);
+        let declaring = engine.declare_queue(declaration, None);
         let state = driver.response(Box::pin(declaring)).await??;
         let rule = "a declaration creates only a missing queue";
         ensure!(state.is_created != self.exists, rule, "{name}: {state:?}");
         let binding = Binding::new(deployment(&format!("to-{name}")), topic(SOURCE), state.topic);
-        let binding =
-            engine.deployments().bind(&operator, binding, BindingEnds::default(), false, None);
+        let binding = engine.bind(binding, BindingEnds::default());
         let is_created = driver.response(Box::pin(binding)).await??;
         ensure!(is_created != self.exists, "a binding lasts as long as its queue", "{name}");
         self.exists = true;
@@ -193,7 +192,7 @@ impl Queue {
     async fn check(&self, driver: &Driver) -> Checked {
         let engine = driver.engine(ShardId::CONTROLLER).unwrap();
         let name = self.name();
-        let state = engine.deployments().queue_state(&deployment(name), None);
+        let state = engine.queues().state(&deployment(name), None);
         let found = state.ok().map(|state| (state.ready, state.consumers));
         let wanted = self.exists.then_some((self.ready.len() as u64, self.consumers.len() as u64));
         let rule =

@@ -8,6 +8,7 @@ use logmill_engine::{Join, Principal};
 use logmill_model::{GroupName, StartPosition, TopicPolicy};
 use logmill_tests::DEADLINE;
 use logmill_wire::GroupPoll;
+use logmill_wire::Mode;
 
 use super::{SEEDS, engine, move_group, produce};
 use crate::shards::events::{Events, cover};
@@ -77,7 +78,9 @@ async fn scenario(driver: &mut Driver, events: &mut Events) -> Checked {
             }
             "wait" => Box::pin(wait(driver, &mut readers)).await?,
             "delete" if readers[at].take().is_some() => {
-                driver.response(Box::pin(engine(driver).groups().delete(&group(at)))).await??;
+                driver
+                    .response(Box::pin(engine(driver).groups().delete(&group(at), &Mode::Force)))
+                    .await??;
             }
             _ => Box::pin(driver.restart()).await?,
         }

@@ -2,13 +2,14 @@
 
 pub(crate) mod redrive;
 
-use logmill_engine::{BindingEnds, Principal};
+use logmill_engine::BindingEnds;
 use logmill_model::{
     DeploymentPatch, FailureAction, ForeignName, Header, Record, RecordBatch, ShardId, TopicName,
     TopicPolicy,
 };
 use logmill_wire::DeployRequest;
 
+use crate::changes::Changes;
 use crate::shards::events::Events;
 use crate::shards::{Driver, deployment, read, topic};
 use crate::violation::{Checked, ensure};
@@ -118,8 +119,7 @@ async fn subscribe(driver: &Driver) -> Checked {
         Box::pin(engine.topics().create(&source(sns_topic), 1, policy)).await?;
         let binding = super::subscription(sns_topic, "id", &QUEUES);
         let ends = BindingEnds::default();
-        Box::pin(engine.deployments().bind(&Principal::Operator, binding, ends, false, None))
-            .await?;
+        engine.bind(binding, ends).await?;
     }
     Ok(())
 }
@@ -137,7 +137,7 @@ async fn change(
     driver.history.push(format!("set {name} to {:?}", queue.attributes));
     let engine = driver.engine(ShardId::CONTROLLER).unwrap();
     if deletes {
-        driver.response(Box::pin(engine.deployments().delete(&deployment(name), None))).await??;
+        driver.response(Box::pin(engine.delete(&deployment(name)))).await??;
         return Ok(());
     }
     let patch = DeploymentPatch {
@@ -146,7 +146,7 @@ async fn change(
         ..new.to_patch()
     };
     let request = DeployRequest::queue(deployment(name), None, patch);
-    driver.response(Box::pin(engine.deployments().deploy(&Principal::Operator, request))).await??;
+    driver.response(Box::pin(engine.deploy(request))).await??;
     let Some(old) = old else { return Ok(()) };
     if old.allowed.and(new.allowed).is_some() && old.allows("orders") != new.allows("orders") {
         events.count("policy changes");

@@ -111,7 +111,6 @@ fn destructive(changes: &Changes<'_>) -> usize {
 /// The declared keys of the resource, if the step creates it.
 fn new_keys(step: &Step<'_>) -> Option<Vec<(String, Value)>> {
     let mut keys = step.resource.filter(|_| !step.plan.exists)?.keys.clone();
-    keys.retain(|(key, _)| !step.defers_pause || key != "paused");
     for (key, value) in keys.iter_mut().filter(|_| step.kind == Kind::Webhook) {
         mask(key, value);
     }
@@ -120,7 +119,7 @@ fn new_keys(step: &Step<'_>) -> Option<Vec<(String, Value)>> {
 
 /// The changes of a step, as the project file would have them.
 pub(super) fn changed_keys(step: &Step<'_>) -> Vec<SettingChange> {
-    let resume = step.resume.map(|state| {
+    let resume = step.resume.as_ref().map(|(state, _)| {
         let (key, before, after) = match state {
             DeploymentStatus::Failed => ("state", "failed", "running"),
             _ => ("paused", "true", "false"),

@@ -11,12 +11,12 @@ use logmill_build::values::{SecretSource, WebhookHeaderValue};
 use logmill_client::Admin;
 use logmill_model::internal::needs_controller;
 use logmill_model::{
-    DeploymentPatch, DeploymentSpec, EnvironmentName, ForeignName, KafkaSettings, ModuleLimits,
-    Owner, PlacementRequest, ProjectName, RecordConditions, Secret, TokenDescription, TopicLabels,
-    TopicName, WebhookSettings, World,
+    EnvironmentName, ForeignName, KafkaSettings, Owner, PlacementRequest, ProjectName,
+    RecordConditions, Secret, TokenDescription, TopicLabels, TopicName, World,
 };
 use logmill_wire::{
-    CreateWebhook, CronEntry, DeployRequest, DeploymentDescription, Plan, TopicDescription, ops,
+    Change, CreateWebhook, CronEntry, DeployRequest, DeploymentDescription, TopicDescription,
+    TopicSpec, ops,
 };
 
 use crate::commands::webhook::header;
@@ -32,12 +32,6 @@ pub(super) enum Kind {
     Webhook,
     Cron,
     Token,
-}
-
-impl Kind {
-    pub(super) fn is_deployment(self) -> bool {
-        !matches!(self, Self::Topic | Self::Cron | Self::Token)
-    }
 }
 
 impl From<World> for Kind {
@@ -65,27 +59,15 @@ impl fmt::Display for Kind {
     }
 }
 
-/// The whole specification of a resource, without its owner.
-pub(super) enum Request {
-    Topic(Box<ops::TopicPlan>),
-    /// A module, queue or binding.
-    Deployment(Box<DeployRequest>),
-    Webhook(Box<CreateWebhook>),
-    Cron(Box<CronEntry>),
-    Token(Box<ops::TokenCreate>),
-}
-
-impl Request {
-    /// Applies the `shard_offset` of the project.
-    fn inherit(&mut self, shard_offset: Option<u16>) {
-        match self {
-            Self::Topic(topic) if !needs_controller(&topic.topic, &topic.policy) => {
-                topic.placement.shard_offset = topic.placement.shard_offset.or(shard_offset);
-            }
-            Self::Deployment(request) => request.shard_offset = shard_offset,
-            Self::Webhook(webhook) => webhook.shard_offset = shard_offset,
-            Self::Topic(_) | Self::Cron(_) | Self::Token(_) => {}
+/// Applies the `shard_offset` of the project.
+fn inherit(change: &mut Change, shard_offset: Option<u16>) {
+    match change {
+        Change::TopicDefine(topic) if !needs_controller(&topic.topic, &topic.policy) => {
+            topic.placement.shard_offset = topic.placement.shard_offset.or(shard_offset);
         }
+        Change::ModuleDeploy(deploy) => deploy.0.shard_offset = shard_offset,
+        Change::WebhookDefine(webhook) => webhook.shard_offset = shard_offset,
+        _ => {}
     }
 }
 
@@ -95,9 +77,8 @@ pub(super) struct Resource {
     pub(super) name: String,
     /// `FILE:LINE:COLUMN`.
     place: String,
-    pub(super) request: Request,
-    /// The topics and the selection of a deployment, which determine the order of steps.
-    pub(super) settings: Option<DeploymentSpec>,
+    /// Its whole specification, without its owner.
+    change: Change,
     /// The key `paused` of a deployment.
     pub(super) paused: Option<bool>,
     /// Its keys and values in the file, without secrets.
@@ -113,35 +94,34 @@ impl fmt::Display for Resource {
 }
 
 impl Resource {
-    /// Has the broker compare it with what exists.
-    pub(super) async fn plan(&self, admin: &Admin, owner: Option<&Owner>) -> Result<Plan> {
-        let owner = owner.cloned();
-        Ok(match &self.request {
-            Request::Topic(topic) => admin.call(ops::TopicPlan { owner, ..*topic.clone() }).await?,
-            Request::Deployment(request) => {
-                let request = DeployRequest { owner, ..*request.clone() };
-                admin.call(ops::ModulePlan(Box::new(request))).await?
-            }
-            Request::Webhook(webhook) => {
-                let webhook = CreateWebhook { owner, ..*webhook.clone() };
-                admin.call(ops::WebhookPlan(Box::new(webhook))).await?
-            }
-            Request::Cron(entry) => {
-                admin.call(ops::CronPlan(Box::new(CronEntry { owner, ..*entry.clone() }))).await?
-            }
-            Request::Token(token) => {
-                let ops::TokenCreate { name, rights, ttl_ms, aws, .. } = *token.clone();
-                admin.call(ops::TokenPlan { name, rights, ttl_ms, aws, owner }).await?
-            }
-        })
+    /// The change that brings it to its declaration.
+    pub(super) fn change(&self, owner: Option<Owner>) -> Change {
+        let mut change = self.change.clone();
+        match &mut change {
+            Change::TopicDefine(topic) => topic.owner = owner,
+            Change::ModuleDeploy(deploy) => deploy.0.owner = owner,
+            Change::WebhookDefine(webhook) => webhook.owner = owner,
+            Change::CronDefine(entry) => entry.owner = owner,
+            Change::TokenDefine(token) => token.owner = owner,
+            _ => {}
+        }
+        change
     }
 
-    /// Uploads the component of a module unless it is deployed, and returns whether it did.
-    pub(super) async fn upload(&self, admin: &Admin, plan: &Plan) -> Result<bool> {
-        let is_new = !plan.exists || plan.changed.iter().any(|change| change.setting == "digest");
-        let Some(component) = self.component.clone().filter(|_| is_new) else { return Ok(false) };
-        admin.upload(component).await?;
-        Ok(true)
+    /// The request of a module, queue or binding.
+    pub(super) fn deploy(&self) -> Option<&DeployRequest> {
+        match &self.change {
+            Change::ModuleDeploy(deploy) => Some(&deploy.0),
+            _ => None,
+        }
+    }
+
+    /// Uploads the component of a module.
+    pub(super) async fn upload(&self, admin: &Admin) -> Result<()> {
+        if let Some(component) = self.component.clone() {
+            admin.upload(component).await.with_context(|| self.to_string())?;
+        }
+        Ok(())
     }
 }
 
@@ -153,8 +133,8 @@ pub(super) struct Desired {
     pub(super) resources: Vec<Resource>,
 }
 
-/// A request, and the key `paused` and the component of a deployment.
-type Converted = (Request, Option<bool>, Option<Bytes>);
+/// A change, and the key `paused` and the component of a deployment.
+type Converted = (Change, Option<bool>, Option<Bytes>);
 
 impl Desired {
     /// Reads the secrets and builds the modules of the project in `dir`.
@@ -171,21 +151,11 @@ impl Desired {
         let mut add = |kind: Kind, name: &str, location: Location, converted: Result<Converted>| {
             let place = format!("{}:{location}", dir.join(FILE).display());
             let context = || format!("{place}: {kind} {name}");
-            let (mut request, paused, component) = converted.with_context(context)?;
-            request.inherit(declared.shard_offset);
-            let settings = settings(&request).with_context(context)?;
+            let (mut change, paused, component) = converted.with_context(context)?;
+            inherit(&mut change, declared.shard_offset);
             let name = name.to_owned();
             let keys = all_keys.remove(&format!("{kind} {name}")).unwrap_or_default();
-            resources.push(Resource {
-                kind,
-                name,
-                place,
-                request,
-                settings,
-                paused,
-                keys,
-                component,
-            });
+            resources.push(Resource { kind, name, place, change, paused, keys, component });
             anyhow::Ok(())
         };
         // An exchange cannot be created while the topic of its plain name serves as one.
@@ -216,25 +186,6 @@ impl Desired {
         }
         Ok(Self { owner, resources })
     }
-
-    pub(super) fn declares(&self, kind: Kind, name: &str) -> bool {
-        self.resources.iter().any(|resource| resource.kind == kind && resource.name == name)
-    }
-
-    pub(super) fn topic(&self, name: &TopicName) -> Option<&ops::TopicPlan> {
-        self.resources.iter().find_map(|resource| match &resource.request {
-            Request::Topic(request) if request.topic == *name => Some(&**request),
-            _ => None,
-        })
-    }
-
-    /// The owner of a declared resource, if that is another project or environment.
-    pub(super) fn other_owner<'a>(&self, resource: &Resource, live: &'a Live) -> Option<&'a Owner> {
-        let own = self.owner.as_ref()?;
-        let mut all = live.resources();
-        let found = all.find(|(kind, name, _)| *kind == resource.kind && *name == resource.name);
-        found?.2.filter(|owner| *owner != own)
-    }
 }
 
 fn topic(dir: &Path, topic: &file::Topic) -> Result<Converted> {
@@ -245,7 +196,7 @@ fn topic(dir: &Path, topic: &file::Topic) -> Result<Converted> {
         }
         None => None,
     };
-    let request = ops::TopicPlan {
+    let request = TopicSpec {
         topic: topic.name.clone(),
         partitions: topic.partitions,
         policy: topic.policy(),
@@ -260,7 +211,7 @@ fn topic(dir: &Path, topic: &file::Topic) -> Result<Converted> {
         webhook,
         owner: None,
     };
-    Ok((Request::Topic(Box::new(request)), None, None))
+    Ok((Change::TopicDefine(Box::new(request)), None, None))
 }
 
 async fn module(
@@ -292,7 +243,7 @@ fn binding(binding: &file::Binding) -> Converted {
 
 fn deployment(request: DeployRequest, paused: Option<bool>, component: Option<Bytes>) -> Converted {
     let request = DeployRequest { complete: true, paused: paused == Some(true), ..request };
-    (Request::Deployment(Box::new(request)), paused, component)
+    (ops::ModuleDeploy(Box::new(request)).into(), paused, component)
 }
 
 fn webhook(dir: &Path, webhook: &file::Webhook) -> Result<Converted> {
@@ -317,7 +268,7 @@ fn webhook(dir: &Path, webhook: &file::Webhook) -> Result<Converted> {
         shard_offset: None,
         owner: None,
     };
-    Ok((Request::Webhook(Box::new(request)), webhook.paused, None))
+    Ok((Change::WebhookDefine(Box::new(request)), webhook.paused, None))
 }
 
 fn cron(cron: &file::Cron) -> Converted {
@@ -329,7 +280,7 @@ fn cron(cron: &file::Cron) -> Converted {
         record: cron.record(),
         owner: None,
     };
-    (Request::Cron(Box::new(entry)), None, None)
+    (Change::CronDefine(Box::new(entry)), None, None)
 }
 
 fn token(token: &file::Token) -> Converted {
@@ -341,7 +292,7 @@ fn token(token: &file::Token) -> Converted {
         replace: false,
         owner: None,
     };
-    (Request::Token(Box::new(request)), None, None)
+    (Change::TokenDefine(Box::new(request)), None, None)
 }
 
 /// Resolves a path relative to the project's directory.
@@ -350,24 +301,6 @@ fn in_project(dir: &Path, source: &SecretSource) -> SecretSource {
         SecretSource::File(path) => SecretSource::File(dir.join(path)),
         SecretSource::Variable(_) => source.clone(),
     }
-}
-
-/// The settings of a deployment. Those of a webhook are only its sources, its selection and its start.
-fn settings(request: &Request) -> Result<Option<DeploymentSpec>> {
-    let request = match request {
-        Request::Deployment(request) => *request.clone(),
-        Request::Webhook(webhook) => {
-            let CreateWebhook { name, on, filter, expression, from, .. } = *webhook.clone();
-            let target = WebhookSettings { filter, expression, ..WebhookSettings::default() };
-            let patch = DeploymentPatch { on: Some(on), from, ..DeploymentPatch::default() };
-            DeployRequest::webhook(name, target, patch)
-        }
-        Request::Topic(_) | Request::Cron(_) | Request::Token(_) => return Ok(None),
-    };
-    let Some(world) = request.world else { return Ok(None) };
-    let mut settings = request.patch.assumed_defaults(&request.name, world);
-    request.patch.apply(&request.name, &mut settings, &mut ModuleLimits::default())?;
-    Ok(Some(settings))
 }
 
 /// The resources of a broker that the client may see.
@@ -395,8 +328,7 @@ impl Live {
         self.resources().filter_map(|(_, _, owner)| owner)
     }
 
-    /// The kind, name and owner of each resource. Users precede what they use, except for filters, and
-    /// the client's own token may be among the last.
+    /// The kind, name and owner of each resource. Users precede their topics.
     pub(super) fn resources(&self) -> impl Iterator<Item = (Kind, &str, Option<&Owner>)> {
         let Self { topics, deployments, crons, tokens, .. } = self;
         let crons = crons.iter().map(|each| (Kind::Cron, each.name.as_str(), &each.owner));
@@ -407,17 +339,5 @@ impl Live {
         let tokens = tokens.iter().map(|each| (Kind::Token, each.name.as_str(), &each.owner));
         let all = crons.chain(deployments).chain(topics).chain(tokens);
         all.map(|(kind, name, owner)| (kind, name, owner.as_ref()))
-    }
-
-    pub(super) fn deployment(&self, name: &str) -> Option<&DeploymentDescription> {
-        self.deployments.iter().find(|deployment| deployment.name.as_str() == name)
-    }
-
-    pub(super) fn cron(&self, name: &str) -> Option<&CronEntry> {
-        self.crons.iter().find(|entry| entry.name.as_str() == name)
-    }
-
-    pub(super) fn topic(&self, name: &str) -> Option<&TopicDescription> {
-        self.topics.iter().find(|topic| topic.name.as_str() == name)
     }
 }

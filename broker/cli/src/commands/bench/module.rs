@@ -16,7 +16,7 @@ use logmill_model::{
     Timestamp, TopicName, TopicPolicy, Verdict, World,
 };
 use logmill_wasm::{CallContext, Called, CancelFlag, InstanceOptions, Limits, Seed};
-use logmill_wire::DeployRequest;
+use logmill_wire::{Change, DeployRequest, Mode, ops};
 use parking_lot::Mutex;
 use serde::Serialize;
 
@@ -305,7 +305,7 @@ async fn consume(
     for ack in in_flight {
         ack.await?;
     }
-    let module = engine.deployments().upload_module(component.to_vec().into()).await?;
+    let module = engine.components().upload(component.to_vec().into()).await?;
     let name: DeploymentName = name.parse()?;
     let request = DeployRequest {
         world: Some(World::Consumer),
@@ -319,12 +319,15 @@ async fn consume(
         },
         ..DeployRequest::new(name.clone(), module.digest)
     };
-    engine.deployments().deploy(&Principal::Operator, request).await?;
+    let apply = async |change: Change| {
+        engine.executor().apply_one(&Principal::Operator, change, Mode::Force).await
+    };
+    apply(ops::ModuleDeploy(request.into()).into()).await?;
     let started = Instant::now();
-    engine.deployments().resume(&name, None).await?;
+    apply(ops::ModuleResume { name: name.clone(), skip_lost: false, owner: None }.into()).await?;
     loop {
         tokio::time::sleep(POLL).await;
-        let deployment = engine.deployments().describe(&name)?;
+        let deployment = engine.reports().describe(&name)?;
         let done = deployment.counts.done;
         progress.set_position(done);
         if done >= plan.records {
@@ -336,9 +339,10 @@ async fn consume(
     }
     let elapsed = started.elapsed();
     progress.finish_and_clear();
-    engine.deployments().delete(&name, None).await?;
+    apply(ops::ModuleDelete { name: name.clone(), owner: None, discards_messages: false }.into())
+        .await?;
     for topic in [topic, out, name.dead_letter_topic()] {
-        engine.deployments().delete_topic(&topic, None, None).await?;
+        apply(ops::TopicDelete { topic, owner: None }.into()).await?;
     }
     Ok(elapsed)
 }

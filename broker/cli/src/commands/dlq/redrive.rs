@@ -15,7 +15,7 @@ use logmill_client::{
 };
 use logmill_model::limits::DEAD_LETTERS_MAX;
 use logmill_model::{DeploymentName, TopicName, World};
-use logmill_wire::ops;
+use logmill_wire::{Mode, ops};
 use serde::Serialize;
 use tokio::time::sleep;
 
@@ -201,7 +201,7 @@ impl Work {
                 name: name.clone(),
                 partition,
                 offsets: offsets.clone(),
-                dry_run: report.dry_run,
+                mode: if report.dry_run { Mode::DryRun } else { Mode::default() },
                 force: *force,
             };
             admin.call(redrive).await

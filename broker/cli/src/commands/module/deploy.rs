@@ -11,8 +11,8 @@ use logmill_build::project::Module;
 use logmill_client::{Admin, Error, ErrorCode};
 use logmill_model::{DeploymentName, StartPosition, TopicName};
 use logmill_wire::{
-    DeployRequest, Deployed, ReplayBaseline, ReplayDescription, ReplayRequest, ReplayState,
-    SettingChange,
+    DeployRequest, Deployed, Impact, ReplayBaseline, ReplayDescription, ReplayRequest, ReplayState,
+    SettingChange, ops,
 };
 
 use crate::commands::replay;
@@ -152,17 +152,15 @@ pub(crate) async fn deploy_confirmed(
     request: DeployRequest,
     confirm: ConfirmFlag,
 ) -> Result<Deployed> {
-    confirm
-        .send(async |confirmed| admin.deploy(DeployRequest { confirmed, ..request.clone() }).await)
-        .await
+    confirm.deploy(admin, ops::ModuleDeploy(Box::new(request))).await
 }
 
 /// Deploys after `--check-last`. Its `--yes` accepts changed outcomes, so it cannot also confirm a
 /// loss that the user has not seen.
 async fn deploy_unconfirmed(admin: &Admin, request: DeployRequest) -> Result<Deployed> {
     match admin.deploy(request).await {
-        Err(Error::Rejected { code: ErrorCode::ConfirmationRequired, text, .. }) => {
-            let consequence = ErrorCode::consequence(&text);
+        Err(Error::Rejected { code: ErrorCode::ConfirmationRequired, impacts, .. }) => {
+            let consequence = Impact::join(&impacts);
             Err(usage(format!(
                 "this would {consequence}; to confirm, deploy with --yes and without --check-last"
             )))

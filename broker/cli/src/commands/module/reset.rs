@@ -1,11 +1,10 @@
 //! `logmill module reset`: moves the cursors of a deployment.
 
 use logmill_model::{DeploymentName, StartPosition};
-use logmill_wire::{MovedLane, ResetRequest, ops};
+use logmill_wire::{MovedLane, ResetRequest};
 
 use crate::confirm::ConfirmFlag;
 use crate::lane_flags::LaneFlags;
-use crate::losses::Action;
 use crate::{Result, Session};
 
 /// Reset a deployment's cursors to reprocess or skip records
@@ -43,32 +42,21 @@ impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
         let Self { name, to, lanes, forget_claims, forget_state, confirm } = self;
         let LaneFlags { topic, partition } = lanes;
-        let what = match forget_state {
-            true => format!("delete the state and timers of {name}, move its cursors to {to}"),
-            false => format!("move cursors of {name} to {to}"),
-        };
         let admin = session.admin().await?;
-        let deployment = admin.deployment(name.clone()).await?;
-        let request = ResetRequest {
-            name: name.clone(),
-            to,
-            topic: topic.clone(),
-            partition,
-            forget_claims,
-            forget_state,
-            confirmed: false,
+        let reset = async |mode| {
+            let (name, topic) = (name.clone(), topic.clone());
+            admin
+                .reset(ResetRequest {
+                    name,
+                    to,
+                    topic,
+                    partition,
+                    forget_claims,
+                    forget_state,
+                    mode,
+                })
+                .await
         };
-        confirm.validate(&admin, ops::ResetCheck(request.clone())).await?;
-        let topics = if topic.is_some() { topic.as_slice() } else { &deployment.settings.on[..] };
-        let losses = confirm.losses(&admin, Action::Reset { topics, to }).await;
-        confirm.check(&format!("{what}, and reprocess or skip records{losses}; HTTP requests of reprocessed records are sent again under new idempotency keys, and their dead letters stay open until a redrive closes them as superseded"))?;
-        confirm.require(&format!(
-            "{what}{losses}; {name} is a {}, {}",
-            deployment.kind(),
-            deployment.state
-        ))?;
-        let reset =
-            async |confirmed| admin.reset(ResetRequest { confirmed, ..request.clone() }).await;
         for lane in confirm.send(reset).await? {
             let MovedLane { topic, partition, from, to } = &lane;
             let text = format!("{topic}/{partition} moved from {from} to {to}");

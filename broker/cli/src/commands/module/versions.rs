@@ -56,8 +56,18 @@ pub(super) async fn limits(
     confirm: ConfirmFlag,
 ) -> Result<()> {
     let admin = session.admin().await?;
-    let set = async |confirmed| admin.set_limits(name.clone(), change, confirmed).await;
-    let limits = confirm.send(set).await?;
+    if change != LimitsChange::default() {
+        let LimitsChange { memory_bytes, deadline_ms, max_state_bytes } = change;
+        let request = logmill_wire::ops::ModuleLimits {
+            name: name.clone(),
+            memory_bytes,
+            deadline_ms,
+            max_state_bytes,
+            confirmed: false,
+        };
+        confirm.apply(&admin, &[request.into()]).await?;
+    }
+    let limits = admin.set_limits(name.clone(), LimitsChange::default(), false).await?;
     let memory = format_bytes(limits.memory_bytes);
     let deadline = format_duration(limits.deadline_ms);
     let state = format_bytes(limits.max_state_bytes);

@@ -2,7 +2,7 @@
 
 use logmill_client::Admin;
 use logmill_model::DeploymentName;
-use logmill_wire::{Disposition, LeaseId, ops};
+use logmill_wire::{Disposition, LeaseId, Mode, ops};
 
 use super::{LeaseFlags, Leased};
 use crate::confirm::ConfirmFlag;
@@ -41,9 +41,8 @@ impl Args {
         if let Some(lease) = lease {
             return Leased { queue, lease }.settle(admin, output, Disposition::Release).await;
         }
-        let request = ops::QueueRelease { queue, only: only.into(), confirmed: false };
-        let release =
-            async |confirmed| admin.call(ops::QueueRelease { confirmed, ..request.clone() }).await;
+        let request = ops::QueueRelease { queue, only: only.into(), mode: Mode::default() };
+        let release = async |mode| admin.call(ops::QueueRelease { mode, ..request.clone() }).await;
         let response = confirm.send(release).await?;
         anyhow::ensure!(
             all || response.released > 0 || request.only.min_age_ms.is_some(),

@@ -7,7 +7,6 @@ use logmill_wire::{MovedLane, ops};
 
 use crate::confirm::ConfirmFlag;
 use crate::lane_flags::LaneFlags;
-use crate::losses::Action;
 use crate::{Output, Result};
 
 /// Move a queue to a time, to deliver records again or to skip them
@@ -47,12 +46,11 @@ impl Args {
     pub(super) async fn run(self, admin: &Admin, output: &mut Output) -> Result<()> {
         let Self { queue, time, to, lanes: LaneFlags { topic, partition }, confirm } = self;
         let to = time.or(to).context("specify --time or --to")?;
-        let action = Action::SeekQueue { name: &queue, topic: topic.as_ref(), to };
-        let losses = confirm.losses(admin, action).await;
-        let request = ops::QueueSeek { queue, to, topic, partition, confirmed: false };
-        let seek =
-            async |confirmed| admin.call(ops::QueueSeek { confirmed, ..request.clone() }).await;
-        for lane in confirm.send_with(&losses, seek).await? {
+        let seek = async |mode| {
+            let (queue, topic) = (queue.clone(), topic.clone());
+            admin.call(ops::QueueSeek { queue, to, topic, partition, mode }).await
+        };
+        for lane in confirm.send(seek).await? {
             let MovedLane { topic, partition, from, to } = &lane;
             output.show(&lane, format!("{topic}/{partition} moved from {from} to {to}"))?;
         }

@@ -150,14 +150,11 @@ fn deployment() -> DeploymentDescription {
 
 fn alter(change: PolicyChange) -> Request {
     let partitions = None;
-    let accepts_moved_keys = false;
     Request::TopicAlter(ops::TopicAlter {
         topic: name("t"),
         change,
         partitions,
-        accepts_moved_keys,
         confirmed: true,
-        for_queue: false,
         owner: None,
         kafka_settings: Default::default(),
         labels: Default::default(),
@@ -226,7 +223,7 @@ fn every_other_request_round_trips() {
         Request::ProducerRegister(ops::ProducerRegister { name: Some("billing".parse().unwrap()) }),
         Request::TopicLs(ops::TopicLs),
         Request::TopicDescribe(ops::TopicDescribe { topic: name("t") }),
-        Request::TopicDelete(ops::TopicDelete { topic: name("t"), owner: None, created_ts: None }),
+        Request::TopicDelete(ops::TopicDelete { topic: name("t"), owner: None }),
         Request::Status(ops::Status),
         Request::ClockAccept(ops::ClockAccept { confirmed: false }),
         Request::Backup(ops::Backup { to: "/var/backups/logmill".into(), all_shards: false }),
@@ -246,7 +243,7 @@ fn every_other_request_round_trips() {
             owner: None,
         }),
         Request::ModuleReset(ops::ModuleReset(ResetRequest {
-            confirmed: true,
+            mode: crate::Mode::Force,
             name: deployment(),
             to: StartPosition::Ago(60_000),
             topic: Some(name("t")),
@@ -433,14 +430,14 @@ fn dead_letter_messages_round_trip() {
             name: deployment(),
             partition: 3,
             offsets: vec![Offset(4), Offset(7)],
-            dry_run: false,
+            mode: crate::Mode::default(),
             force: false,
         }),
         Request::DlqRedrive(ops::DlqRedrive {
             name: deployment(),
             partition: 3,
             offsets: Vec::new(),
-            dry_run: true,
+            mode: crate::Mode::DryRun,
             force: true,
         }),
         Request::DlqPurge(ops::DlqPurge {
@@ -726,4 +723,25 @@ fn state_requests_and_pages_round_trip() {
     };
     let values = vec![StateValue { lane: StateLane::Stream { lane: 1 }, ..value.clone() }, value];
     round_trip(Response::from(StatePage { values, next: Some("x".to_owned()) }));
+}
+
+#[test]
+fn only_an_apply_may_exceed_the_size_of_a_request() {
+    let backup =
+        Request::from(ops::Backup { to: "x".repeat(limits::REQUEST_BYTES_MAX), all_shards: true });
+    assert!(matches!(backup.to_bytes(), Err(Error::MessageTooLong { .. })));
+    assert!(matches!(
+        Request::from_bytes(&encode(&backup).unwrap()),
+        Err(Error::MessageTooLong { .. })
+    ));
+
+    let change = ops::ModulePause { name: "a-deployment-with-a-rather-long-name".parse().unwrap() };
+    let apply = Request::from(ops::CatalogApply {
+        changes: vec![change.into(); 5000],
+        mode: crate::Mode::default(),
+        shards: None,
+    });
+    let bytes = apply.to_bytes().unwrap();
+    assert!(bytes.len() > limits::REQUEST_BYTES_MAX);
+    assert_eq!(Request::from_bytes(&bytes).unwrap(), apply);
 }

@@ -7,7 +7,10 @@ use logmill_model::{
 use proptest::prelude::*;
 
 use super::*;
-use crate::{Ack, Append, AppendBatch, Data, ErrorCode, Fault, Produce, Progress, StreamKind};
+use crate::{
+    Ack, Append, AppendBatch, Data, ErrorCode, Fault, Impact, ImpactKind, Produce, Progress,
+    StreamKind,
+};
 
 const ALL: Accepts = Accepts::new(FrameType::ALL);
 
@@ -19,7 +22,9 @@ fn fault() -> impl Strategy<Value = Fault> {
     (any::<(u64, u16, bool, bool)>(), prop::option::of(0..u32::MAX), ".{0,40}").prop_map(
         |((request, code, retryable, no_side_effects), index, text)| {
             let code = ErrorCode::from_number(code);
-            Fault { request, code, retryable, no_side_effects, index, text }
+            let impact = Impact::new(ImpactKind::DeletesTopic, &"t", text.clone());
+            let impacts = vec![impact; text.len() % 3];
+            Fault { request, code, retryable, no_side_effects, index, text, impacts }
         },
     )
 }

@@ -127,9 +127,9 @@ pub struct GroupReset {
     pub partition: Option<u32>,
     /// Where the group continues.
     pub to: StartPosition,
-    /// Whether to only report the changes.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub dry_run: bool,
+    /// Whether it takes effect, and with which impacts.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub mode: crate::Mode,
 }
 
 /// An offset of a group that was moved.

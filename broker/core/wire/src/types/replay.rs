@@ -120,6 +120,9 @@ pub struct ReplayRequest {
     /// Whether to skip all records without an open dead letter, as a live replay does.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failed: bool,
+    /// The impacts that a live replay may have. It cannot be a dry run: `mode` selects that.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub confirmation: crate::Mode,
     /// The replay that this is a part of. Only brokers set it, for a deployment that is spread over shards.
     pub part_of: Option<ReplayId>,
 }
@@ -142,6 +145,7 @@ impl ReplayRequest {
             rate,
             again,
             failed,
+            confirmation: crate::Mode::default(),
             part_of: None,
         }
     }

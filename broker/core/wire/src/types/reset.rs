@@ -3,6 +3,8 @@
 use logmill_model::{DeploymentName, Offset, StartPosition, TopicName};
 use serde::{Deserialize, Serialize};
 
+use crate::Mode;
+
 /// Resets cursors of a deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -24,9 +26,9 @@ pub struct ResetRequest {
     /// Whether to delete the module state of the lanes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub forget_state: bool,
-    /// Confirms that HTTP requests are sent again under new idempotency keys.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub confirmed: bool,
+    /// Whether it takes effect, and with which impacts.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub mode: Mode,
 }
 
 /// A lane whose cursor was reset.

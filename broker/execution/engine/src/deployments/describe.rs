@@ -12,7 +12,7 @@ use logmill_wire::{
 
 use crate::Error;
 use crate::cascade::own_topics;
-use crate::deployments::Deployments;
+use crate::deployments::Reports;
 use crate::deployments::stream_lanes::partition_status;
 use crate::limits::QUEUE_REMOVAL_REPORTED_MS;
 use crate::rules::wait::{FormatReason, WaitReason};
@@ -20,7 +20,7 @@ use crate::supervisor::deployment::{Deployment, ModuleStatus};
 
 const NO_WORKER: &str = LaneDescription::NO_WORKER;
 
-impl Deployments {
+impl Reports {
     /// Like [`list`](Self::list), for a response: it first updates the counts of dead letters. It reports
     /// no lag if only aborted records remain, and no missing worker if records only await their expiry.
     pub async fn report_all(&self, format: FormatReason<'_>) -> Vec<DeploymentDescription> {

@@ -10,7 +10,7 @@ use logmill_state::database::backlog::Backlog;
 use logmill_wire::{DeploymentDescription, DeploymentStatus, LaneDescription};
 
 use crate::Error;
-use crate::deployments::Deployments;
+use crate::deployments::Reports;
 use crate::deployments::stream_lanes::partition_status;
 use crate::limits::{LAG_WARNING_INTERVAL, QUEUE_DELAY_SAMPLE_BYTES};
 use crate::rules::wait::WaitReason;
@@ -54,7 +54,7 @@ fn delays_records(settings: &DeploymentSpec, counts: &Counts) -> bool {
     counts.done == 0 && settings.dead_letter_route().is_some()
 }
 
-impl Deployments {
+impl Reports {
     /// How long a lane holds its oldest record, at `from`, on purpose, in milliseconds. Unless its queue has a TTL,
     /// all of the oldest records need their own. May read from disk.
     async fn intended_delay_ms(

@@ -1,45 +1,35 @@
 //! Skips the lost records of lanes whose next record, of a source or a table, was removed by retention.
 
 use itertools::Itertools as _;
-use logmill_model::{DeploymentName, DesiredState, Owner, PartitionId};
+use logmill_model::{DeploymentName, PartitionId};
 use logmill_state::database::CatalogChange;
 use logmill_state::delivery::Delivery;
-use logmill_state::internal::{CatalogRecord, DeploymentRecord};
 use logmill_state::views::catalog::Catalog;
 use logmill_wire::{LostOffsets, SkippedLane};
 
 use crate::Error;
-use crate::deployments::Deployments;
+use crate::deployments::reset::Cursors;
 use crate::limits::PARKED_RECORDS_MAX;
-use crate::settings::{check_owner, require_complete_reset};
+use crate::reconciler::run_to_completion;
+use crate::settings::require_complete_reset;
 
-impl Deployments {
-    /// Resumes like [`resume`](Self::resume), and moves each lost lane to the first available record. The
+impl Cursors {
+    /// Moves each lost lane to the first available record. The
     /// skipped records of sources are counted as `lost`, durably. Those of tables are only returned.
     ///
     /// # Errors
-    /// As `resume`.
-    pub async fn resume_skipping_lost(
-        &self,
-        name: &DeploymentName,
-        owner: Option<Owner>,
-    ) -> Result<Vec<SkippedLane>, Error> {
+    /// [`Error::UnknownDeployment`].
+    pub async fn skip_lost(&self, name: &DeploymentName) -> Result<Vec<SkippedLane>, Error> {
         let this = self.clone();
         let name = name.clone();
-        self.run_change(name.clone(), async move {
-            this.while_stopped(&name, this.skip_all(&name, owner)).await
-        })
+        run_to_completion(
+            async move { this.while_stopped(&name, Box::pin(this.skip_all(&name))).await },
+        )
         .await
     }
 
     /// Moves all lost lanes, as many in one commit as fit.
-    async fn skip_all(
-        &self,
-        name: &DeploymentName,
-        owner: Option<Owner>,
-    ) -> Result<Vec<SkippedLane>, Error> {
-        let found = self.db.views.catalog().existing(name)?.owner.clone();
-        check_owner(format_args!("deployment {name}"), found.as_ref(), owner.as_ref())?;
+    async fn skip_all(&self, name: &DeploymentName) -> Result<Vec<SkippedLane>, Error> {
         require_complete_reset(&self.db.views.catalog(), name)?;
         let mut all = Vec::<SkippedLane>::new();
         loop {
@@ -63,10 +53,6 @@ impl Deployments {
         let record = catalog.deployment(name).ok_or_else(unknown)?;
         let mut change = CatalogChange::default();
         let mut skipped = Vec::new();
-        if record.state != DesiredState::Running {
-            let running = DeploymentRecord { state: DesiredState::Running, ..(**record).clone() };
-            change.catalog.push(CatalogRecord::Deployment(name.clone(), Some(running)));
-        }
         let tables =
             catalog.active_version(name).map_or(&[][..], |version| version.settings.tables());
         let mut positions = 0;

@@ -1,6 +1,7 @@
 //! Leases queue records to workers, and settles the leases.
 
 pub(crate) mod session;
+pub(crate) mod state;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,15 +17,16 @@ use logmill_state::views::cursors::LaneCursor;
 use logmill_wire::ops::{
     LeaseFilter, PendingLease, PendingPage, QueuePending, QueueRelease, ReleasedLeases,
 };
-use logmill_wire::{Disposition, LeaseId, QueuePoll, TopicPartition};
+use logmill_wire::{Disposition, Impact, ImpactKind, LeaseId, Mode, QueuePoll, TopicPartition};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use self::session::Session;
-use super::lifetimes::require_connection;
+use crate::executor::Executor;
 use crate::limits::{
     LEASE_MS_RANGE, QUEUE_RESTART_WAIT, QUEUE_SESSION_RECORDS_MAX, QUEUE_SWEEP_BYTES,
 };
+use crate::planner::declarations::{require_connection, require_queue};
 use crate::queues::{
     Leased, Queue, QueueRequest, Receive, ReceiveMode, RetryPosition, SettleOutcome,
     takes_default_delay,
@@ -53,6 +55,7 @@ pub struct Polled {
 pub struct Queues {
     pub(crate) db: Arc<Database>,
     pub(crate) supervisor: Arc<Supervisor>,
+    pub(crate) executor: Executor,
 }
 
 impl Queues {
@@ -467,15 +470,21 @@ impl Queues {
         request: &QueueRelease,
         format: FormatReason<'_>,
     ) -> Result<ReleasedLeases, Error> {
-        let QueueRelease { queue: name, only, confirmed } = request;
+        let QueueRelease { queue: name, only, mode } = request;
         let lanes = self.select_lanes(name, only)?;
         let now = self.db.now();
-        if !confirmed && only.worker.is_none() && only.offset.is_none() {
-            let count: usize = lanes.iter().map(|lane| lane.matching(only, now).len()).sum();
+        let count: usize = lanes.iter().map(|lane| lane.matching(only, now).len()).sum();
+        if *mode == Mode::DryRun {
+            return Ok(ReleasedLeases { released: count as u64 });
+        }
+        if only.worker.is_none() && only.offset.is_none() {
             let consequence = format!(
                 "release leased records of queue {name} ({count}), so those that are in progress may be processed twice"
             );
-            return Err(Error::ConfirmationRequired { consequence, flag: "--yes" });
+            Error::unless_accepted(
+                mode,
+                vec![Impact::new(ImpactKind::RepeatsRecords, name, consequence)],
+            )?;
         }
         let queue = self.queue(name).await?;
         let mut released = 0;
@@ -527,13 +536,6 @@ impl Queues {
             ))),
             _ => Ok(lanes),
         }
-    }
-}
-
-pub(super) fn require_queue(name: &DeploymentName, world: World) -> Result<(), Error> {
-    match world {
-        World::Queue => Ok(()),
-        _ => Err(Error::NotAQueue { name: name.clone(), world }),
     }
 }
 

@@ -1,22 +1,28 @@
 //! Resets the cursors of a deployment.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
 use logmill_model::{
     CommitClass, DeploymentName, DesiredState, LaneId, OnExpired, PartitionId, StartPosition, World,
 };
-use logmill_state::database::CatalogChange;
+use logmill_state::database::{CatalogChange, Database};
 use logmill_state::delivery::{Delivery, DeliveryChanges};
 use logmill_state::internal::{SegmentsRecord, StartRecord};
 use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
 use logmill_state::views::cursors::LaneCursor;
 use logmill_wire::ops::QueueSeek;
-use logmill_wire::{MovedLane, ResetRequest};
+use logmill_wire::{Impact, ImpactKind, Mode, MovedLane, ResetRequest};
 
-use super::queues::require_queue;
-use crate::Error;
-use crate::deployments::Deployments;
+use crate::deployments::Reports;
 use crate::limits::PARKED_RECORDS_MAX;
+use crate::planner::declarations::require_queue;
+use crate::planner::processed_losses;
+use crate::reconciler::{Reconciler, Starts, run_to_completion};
 use crate::rules::wait::WaitReason;
 use crate::settings::{MANUAL_PAUSE_REASON, RESET_PAUSE_REASON};
+use crate::{Error, Principal};
 
 /// The size of a cursor in a commit, at most, in units of a deleted parked record.
 const CURSOR_WEIGHT: usize = 20;
@@ -31,7 +37,25 @@ struct Move {
     is_home: bool,
 }
 
-impl Deployments {
+/// Moves the cursors of this shard's lanes.
+#[derive(Clone)]
+pub struct Cursors {
+    pub(crate) db: Arc<Database>,
+    pub(crate) reconciler: Reconciler,
+    pub(crate) reports: Reports,
+}
+
+impl Cursors {
+    /// Locks a deployment, and runs `change` while its lanes are stopped.
+    pub(super) async fn while_stopped<T>(
+        &self,
+        name: &DeploymentName,
+        change: BoxFuture<'_, Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let _control = self.reconciler.supervisor.control.lock(name).await;
+        self.reconciler.while_stopped(&[name.clone()].into(), &Starts::new(), change).await
+    }
+
     /// Moves the cursors of a deployment: all, or those of a topic or partition. Pending retries
     /// are discarded, and their records are reprocessed when the cursor reaches them. Unhandled
     /// redriven records become open dead letters again. Counts are kept.
@@ -41,22 +65,25 @@ impl Deployments {
     ///
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::ResetRejected`] with the reason; [`Error::OffsetOutOfRange`];
-    /// [`Error::Quarantined`]. Nothing has changed then. After any other error some lanes may have moved; the
-    /// same request moves the others.
+    /// [`Error::Quarantined`]; [`Error::ConfirmationRequired`]. Nothing has changed then. After any other error
+    /// some lanes may have moved; the same request moves the others.
     pub async fn reset(&self, request: ResetRequest) -> Result<Vec<MovedLane>, Error> {
+        if request.mode != Mode::Force {
+            let moves = self.plan_moves(&request).await?;
+            if request.mode == Mode::DryRun {
+                return Ok(moves
+                    .into_iter()
+                    .filter(|planned| !planned.is_home)
+                    .map(|planned| planned.moved)
+                    .collect());
+            }
+            Box::pin(self.check_impacts(&request, &moves)).await?;
+        }
         let this = self.clone();
-        self.run_change(request.name.clone(), async move {
-            this.while_stopped(&request.name, this.move_lanes(&request)).await
+        run_to_completion(async move {
+            this.while_stopped(&request.name, Box::pin(this.move_lanes(&request))).await
         })
         .await
-    }
-
-    /// Checks the lanes and the position of a [reset](Self::reset), and changes nothing.
-    ///
-    /// # Errors
-    /// Those of a confirmed reset.
-    pub async fn check_reset(&self, request: &ResetRequest) -> Result<(), Error> {
-        self.plan_moves(request).await.map(drop)
     }
 
     /// Checks this shard's part of a [reset](Self::reset) of all shards, and changes nothing.
@@ -81,30 +108,59 @@ impl Deployments {
                 "its lanes share their clocks across shards; run `logmill module pause` first, and resume it once the reset has succeeded",
             ));
         }
-        self.confirm_resending(request, &moves)
+        Box::pin(self.check_impacts(request, &moves)).await
     }
 
-    /// [Resets](Self::reset) a queue, once the caller has confirmed the effect.
+    /// [Resets](Self::reset) a queue.
     ///
     /// # Errors
     /// [`Error::ConfirmationRequired`]; [`Error::NotAQueue`]; those of a reset.
     pub async fn seek(&self, request: QueueSeek) -> Result<Vec<MovedLane>, Error> {
-        let QueueSeek { queue: name, to, topic, partition, confirmed } = request;
-        let world = self.db.views.catalog().existing(&name)?.world;
-        require_queue(&name, world)?;
-        let request = ResetRequest {
-            name,
-            to,
-            topic,
-            partition,
-            forget_claims: false,
-            forget_state: false,
-            confirmed,
-        };
-        if confirmed {
-            return self.reset(request).await;
+        require_queue(&request.queue, self.db.views.catalog().existing(&request.queue)?.world)?;
+        self.reset(request.into()).await
+    }
+
+    /// Checks that a request accepts the impacts of its moves.
+    async fn check_impacts(&self, request: &ResetRequest, moves: &[Move]) -> Result<(), Error> {
+        let ResetRequest { name, to, mode, .. } = request;
+        let catalog = self.db.views.catalog();
+        let mut impacts = Vec::new();
+        let mut add = |kind, text| impacts.push(Impact::new(kind, name, text));
+        if request.forget_state {
+            add(ImpactKind::DeletesState, format!("delete the state and timers of {name}"));
         }
-        let moves = self.plan_moves(&request).await?;
+        if request.forget_claims {
+            add(ImpactKind::DisablesIdempotency, format!("forget the idempotency keys of {name}"));
+        }
+        match catalog.existing(name)?.world {
+            World::Queue => {
+                add(ImpactKind::RepeatsRecords, self.describe_seek(request, moves).await?)
+            }
+            _ => add(
+                ImpactKind::SkipsRecords,
+                format!(
+                    "move cursors of {name} to {to}, and reprocess or skip records, whose dead letters stay open until a redrive closes them as superseded"
+                ),
+            ),
+        }
+        impacts.extend(self.resending(request, moves));
+        if *to != StartPosition::Earliest {
+            let topics = BTreeSet::from_iter(
+                moves.iter().filter(|planned| !planned.is_home).map(|planned| &planned.moved.topic),
+            );
+            // A client that may reset a deployment sees its sources.
+            impacts.extend(processed_losses(
+                &catalog,
+                &Principal::Operator,
+                topics,
+                "the skipped records that no other reader needs",
+            ));
+        }
+        Error::unless_accepted(mode, impacts)
+    }
+
+    async fn describe_seek(&self, request: &ResetRequest, moves: &[Move]) -> Result<String, Error> {
+        let to = request.to;
         let sum = |count: fn(&Move) -> u64| moves.iter().map(count).sum::<u64>();
         let repeated = sum(|lane| lane.cursor.record.next.0.saturating_sub(lane.moved.to.0));
         let mut consequence = format!(
@@ -115,12 +171,13 @@ impl Deployments {
         );
         if repeated > 0 {
             consequence += ", except that records past their TTL expire instead of being delivered";
-            if self.dead_letters_expired_records(&moves) {
+            if self.dead_letters_expired_records(moves) {
                 consequence += " and are dead-lettered, even if they were before";
             }
         }
         let reopened = sum(|lane| lane.cursor.dead_letters().count() as u64);
-        let open = self.report(&request.name, &WaitReason::to_string).await?.open_dead_letters;
+        let open =
+            self.reports.report(&request.name, &WaitReason::to_string).await?.open_dead_letters;
         let open = open + reopened;
         let mut effects = vec![consequence];
         if reopened > 0 {
@@ -133,8 +190,7 @@ impl Deployments {
                 "leave its dead letters open ({open}), until a redrive closes those whose records were processed again"
             ));
         }
-        let consequence = effects.join(", and ");
-        Err(Error::ConfirmationRequired { consequence, flag: "--yes" })
+        Ok(effects.join(", and "))
     }
 
     /// Whether a lane that moves back reads a topic whose expired records become dead letters.
@@ -152,11 +208,14 @@ impl Deployments {
         let sources = catalog.active_version(&request.name).map(|version| &version.settings.on);
         let _hold = self.db.hold_starts(sources.cloned().unwrap_or_default()).await;
         let moves = self.plan_moves(request).await?;
-        self.confirm_resending(request, &moves)?;
+        // The lanes have advanced since the impacts were accepted.
+        Error::unless_accepted(&request.mode, Vec::from_iter(self.resending(request, &moves)))?;
         if request.forget_state {
             // The pause and the deletions are not undone, so the later steps must be possible.
             self.db.check_space(CommitClass::Progress)?;
-            self.deployment_store(&request.name, self.deployment_id(&request.name)?).await?;
+            self.reconciler
+                .deployment_store(&request.name, self.reports.deployment_id(&request.name)?)
+                .await?;
         }
         if !moves.iter().any(|planned| planned.is_home) {
             return self.apply_moves(request, moves).await;
@@ -168,14 +227,14 @@ impl Deployments {
         if state == resetting {
             state = DesiredState::Paused { reason: MANUAL_PAUSE_REASON.to_owned() };
         }
-        self.commit_state(name, resetting.clone()).await?;
+        self.reconciler.commit_state(name, resetting.clone()).await?;
         let moved = self.apply_moves(request, moves).await?;
         if !self.db.is_controller() {
             // The controller may have paused or resumed it meanwhile.
             let defined = self.db.with_definitions(|all| Some(all.deployment(name)?.state.clone()));
             state = defined.filter(|defined| *defined != resetting).unwrap_or(state);
         }
-        self.commit_state(name, state).await?;
+        self.reconciler.commit_state(name, state).await?;
         Ok(moved)
     }
 
@@ -188,7 +247,7 @@ impl Deployments {
         let mut batch = Vec::<Move>::new();
         let lanes: Vec<LaneId> = moves.iter().map(|planned| planned.lane).collect();
         if request.forget_state {
-            self.forget_state(&request.name, &lanes).await?;
+            self.reconciler.forget_state(&request.name, &lanes).await?;
         }
         // Forget the claims in the first commit, or else the moved lanes would find their records claimed.
         let first = lanes.first().filter(|_| request.forget_claims);
@@ -208,28 +267,26 @@ impl Deployments {
         }
         self.commit_moves(&batch, claims).await?;
         if request.forget_claims
-            && let Some(deployment) = self.supervisor.get(&request.name)
+            && let Some(deployment) = self.reconciler.supervisor.get(&request.name)
         {
             deployment.forget_claims();
         }
         Ok(moved)
     }
 
-    /// Requires confirmation if the moves repeat HTTP requests.
-    fn confirm_resending(&self, request: &ResetRequest, moves: &[Move]) -> Result<(), Error> {
+    /// The impact of moves that repeat HTTP requests.
+    fn resending(&self, request: &ResetRequest, moves: &[Move]) -> Option<Impact> {
         let catalog = self.db.views.catalog();
         let sends = catalog.active_version(&request.name).is_some_and(|version| {
             version.settings.webhook().is_some() || !version.settings.http().hosts.is_empty()
         });
         let repeated = |lane: &Move| lane.cursor.record.next.0.saturating_sub(lane.moved.to.0);
         let records: u64 = moves.iter().map(repeated).sum();
-        if request.confirmed || !sends || records == 0 {
-            return Ok(());
-        }
         let consequence = format!(
             "reprocess records ({records}) and send their HTTP requests again under new idempotency keys, so receivers will not recognize them as duplicates"
         );
-        Err(Error::ConfirmationRequired { consequence, flag: "--yes" })
+        (sends && records > 0)
+            .then(|| Impact::new(ImpactKind::RepeatsRecords, &request.name, consequence))
     }
 
     /// A start record after all claims of the lane's deployment, which forgets them. None of its lanes is

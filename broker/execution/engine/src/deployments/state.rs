@@ -15,7 +15,7 @@ use logmill_wire::limits::STATE_WAIT_MS_MAX;
 use logmill_wire::{SourceOffset, StateLane, StatePage, StateRequest};
 use tokio::time::timeout;
 
-use crate::deployments::Deployments;
+use crate::deployments::Reports;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::STATE_READY_WAIT;
 use crate::state_value::lane_label;
@@ -24,7 +24,7 @@ use crate::{Error, MissingGrants, Principal};
 use outcome::Lookup;
 use page::{PageQuery, QueriedLane};
 
-impl Deployments {
+impl Reports {
     /// The grants that a principal lacks to read the state of an existing deployment.
     #[must_use]
     pub fn missing_state_grants(

@@ -12,7 +12,7 @@ use logmill_state::views::catalog::Catalog;
 use logmill_state::views::cursors::LaneCursor;
 use logmill_wire::StreamLaneDescription;
 
-use crate::deployments::Deployments;
+use crate::deployments::Reports;
 use crate::deployments::lost::describe_loss;
 use crate::lanes::status::LaneStatus;
 use crate::lanes::stream::upstream::{Upstream, slowest_writer};
@@ -46,7 +46,7 @@ pub(super) fn partition_status(
     own
 }
 
-impl Deployments {
+impl Reports {
     /// The lanes of a stream module; empty for other kinds. Reads only memory.
     pub(super) fn stream_lanes(
         &self,

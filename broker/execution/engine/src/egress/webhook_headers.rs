@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use http::HeaderValue;
 use http::header::HeaderName;
-use logmill_model::WebhookSettings;
+use logmill_model::{DeploymentName, WebhookSettings};
 
 use super::access::is_own;
 
@@ -72,4 +72,14 @@ pub(crate) fn check(settings: &WebhookSettings) -> Result<(), InvalidHeader> {
         parse_value(&parse_name(name)?, value.as_bytes())?;
     }
     Ok(())
+}
+
+/// The encryption context of a webhook's secrets.
+pub(crate) fn purpose(name: &DeploymentName) -> String {
+    format!("outgoing-webhook/{name}")
+}
+
+/// The encryption context of a secret header, which therefore cannot be sent to another host.
+pub(crate) fn header_purpose(name: &DeploymentName, url: &::url::Url, header: &str) -> String {
+    format!("{} {} {header}", purpose(name), url.origin().ascii_serialization())
 }

@@ -9,12 +9,13 @@ use logmill_model::{
 use logmill_state::database::backlog::Backlog;
 use logmill_state::internal::{CommittedRecord, GroupsRecord};
 use logmill_wire::{
-    GroupDescription, GroupMember, GroupPartition, GroupReset, GroupState, MovedOffset,
-    TopicPartition,
+    GroupDescription, GroupMember, GroupPartition, GroupReset, GroupState, Impact, ImpactKind,
+    Mode, MovedOffset, TopicPartition,
 };
 
 use crate::groups::member::{ClassicMember, assigned_partitions};
 use crate::groups::{Groups, Members, commit_records};
+use crate::planner::processed_losses;
 use crate::{Error, MemberError, Principal};
 
 impl Groups {
@@ -233,13 +234,13 @@ impl Groups {
         self.db.views.groups().topics(name).next().is_some()
     }
 
-    /// Durably moves the committed offsets of an empty group; `dry_run` only reports the changes.
+    /// Durably moves the committed offsets of an empty group.
     ///
     /// # Errors
     /// [`Error::GroupInUse`], [`Error::UnknownTopic`], [`Error::OffsetOutOfRange`],
-    /// [`Error::ShardUnavailable`].
+    /// [`Error::ShardUnavailable`], [`Error::ConfirmationRequired`].
     pub async fn reset(&self, reset: &GroupReset) -> Result<Vec<MovedOffset>, Error> {
-        let GroupReset { group: name, topic, partition: only, to, dry_run } = reset;
+        let GroupReset { group: name, topic, partition: only, to, mode } = reset;
         let db = &self.db;
         let count = db.topic(topic)?.partitions;
         if let Some(only) = only {
@@ -272,9 +273,22 @@ impl Groups {
                 to: offset,
             });
         }
-        if !dry_run {
-            self.commit_if_unused(name, records, || false).await?;
+        let text = match self.is_stored(name) {
+            true => format!("move group {name} to {to} in {topic}"),
+            false => {
+                format!("create group {name}, which does not exist, and move it to {to} in {topic}")
+            }
+        };
+        let mut impacts = vec![Impact::new(ImpactKind::SkipsRecords, name, text)];
+        if *to != StartPosition::Earliest {
+            impacts.extend(processed_losses(
+                &db.views.catalog(),
+                &Principal::Operator,
+                [topic],
+                "the skipped records that no other reader needs",
+            ));
         }
+        self.commit_if_accepted(name, records, mode, impacts).await?;
         Ok(moved)
     }
 
@@ -319,9 +333,39 @@ impl Groups {
     /// Deletes the committed and pending offsets of a group without members.
     ///
     /// # Errors
-    /// [`Error::UnknownGroup`], [`Error::GroupInUse`].
-    pub async fn delete(&self, name: &GroupName) -> Result<(), Error> {
+    /// [`Error::UnknownGroup`], [`Error::GroupInUse`], [`Error::ConfirmationRequired`].
+    pub async fn delete(&self, name: &GroupName, mode: &Mode) -> Result<(), Error> {
         let records = self.deletions(name, None).await?;
+        let mut impacts = vec![Impact::new(
+            ImpactKind::DeletesResource,
+            name,
+            format!("delete the offsets of group {name}"),
+        )];
+        // A client that may use a group sees its topics.
+        impacts.extend(processed_losses(
+            &self.db.views.catalog(),
+            &Principal::Operator,
+            &self.stored_topics(name),
+            "the records that the remaining readers have processed",
+        ));
+        self.commit_if_accepted(name, records, mode, impacts).await
+    }
+
+    /// Commits records unless this is a dry run, the group has members, or the impacts are not accepted.
+    async fn commit_if_accepted(
+        &self,
+        name: &GroupName,
+        records: Vec<GroupsRecord>,
+        mode: &Mode,
+        impacts: Vec<Impact>,
+    ) -> Result<(), Error> {
+        if *mode == Mode::DryRun {
+            return Ok(());
+        }
+        if !self.describe_members(name)?.1.is_empty() {
+            return Err(Error::GroupInUse(name.clone()));
+        }
+        Error::unless_accepted(mode, impacts)?;
         self.commit_if_unused(name, records, || false).await
     }
 

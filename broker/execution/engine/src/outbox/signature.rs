@@ -3,20 +3,10 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use logmill_model::Secret;
-use logmill_state::secrets_key::SecretsKeyError;
 use ring::hmac;
-use ring::rand::{SecureRandom as _, SystemRandom};
 
 /// Prefix of a secret's text form. The base64-encoded key follows.
 const PREFIX: &str = "whsec_";
-const KEY_BYTES: usize = 32;
-
-/// Generates a secret in text form.
-pub(crate) fn new_secret() -> Result<Secret, SecretsKeyError> {
-    let mut key = [0; KEY_BYTES];
-    SystemRandom::new().fill(&mut key).map_err(|_| SecretsKeyError::NoRandom)?;
-    Ok(Secret::new(format!("{PREFIX}{}", BASE64_STANDARD.encode(key))))
-}
 
 /// Parses a secret's key. Returns `None` if it is malformed.
 pub(super) fn key_of(secret: &Secret) -> Option<hmac::Key> {
@@ -59,10 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn new_secrets_are_distinct() {
-        let one = new_secret().unwrap();
-        let two = new_secret().unwrap();
-        assert_ne!(one, two);
-        assert!(key_of(&one).is_some() && key_of(&Secret::new("whsec_!")).is_none());
+    fn a_malformed_secret_has_no_key() {
+        assert!(key_of(&Secret::new("whsec_!")).is_none());
     }
 }

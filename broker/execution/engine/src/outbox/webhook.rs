@@ -1,5 +1,6 @@
 //! Webhooks: each record is the body of a signed request to one URL.
 
+use crate::egress::webhook_headers::{header_purpose, purpose};
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderName};
 use http::{HeaderMap, HeaderValue, Method};
@@ -33,16 +34,6 @@ pub(crate) struct Webhook {
     sns: Option<SnsFormat>,
     rate: Option<Mutex<RateLimit>>,
     pub(super) gate: Gate,
-}
-
-/// The encryption context of a webhook's secrets.
-pub(crate) fn purpose(name: &DeploymentName) -> String {
-    format!("outgoing-webhook/{name}")
-}
-
-/// The encryption context of a secret header, which therefore cannot be sent to another host.
-pub(crate) fn header_purpose(name: &DeploymentName, url: &::url::Url, header: &str) -> String {
-    format!("{} {} {header}", purpose(name), url.origin().ascii_serialization())
 }
 
 /// Decrypts the value of a secret header.

@@ -4,16 +4,16 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use logmill_model::{
-    DeploymentId, DeploymentSpec, LaneId, PartitionId, ResourceKind, Right, ShardId, StartPosition,
-    TopicName, TopicPolicy, World,
+    DeploymentId, DeploymentSpec, LaneId, PartitionId, PlacementRequest, ResourceKind, Right,
+    ShardId, StartPosition, TopicName, TopicPolicy, World,
 };
-use logmill_state::database::CatalogChange;
 use logmill_state::internal::{ReplayRange, ReplayRecord, ReplayedVersion, VersionRecord};
 use logmill_state::views::catalog::Catalog;
 use logmill_state::views::replays::Replay;
+use logmill_wire::ops::TopicCreate;
 use logmill_wire::{
-    ReplayBaseline, ReplayCounts, ReplayDescription, ReplayId, ReplayMode, ReplayPartition,
-    ReplayRemoval, ReplayRequest, ReplayState,
+    Impact, ImpactKind, Mode, ReplayBaseline, ReplayCounts, ReplayDescription, ReplayId,
+    ReplayMode, ReplayPartition, ReplayRemoval, ReplayRequest, ReplayState,
 };
 use tokio::sync::MutexGuard;
 
@@ -34,10 +34,11 @@ impl Replays {
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::Forbidden`]; [`Error::ReplayRejected`] with the reason;
     /// [`Error::ShardUnavailable`]. Nothing has changed then.
-    pub async fn create(
+    pub(crate) async fn create<F: Future<Output = Result<(), Error>>>(
         &self,
         principal: &Principal,
         request: ReplayRequest,
+        create_topics: impl FnOnce(Vec<TopicCreate>) -> F,
     ) -> Result<ReplayDescription, Error> {
         let name = &request.name;
         let db = &self.db;
@@ -72,6 +73,7 @@ impl Replays {
         }
         principal.authorize_state_history(&catalog, name)?;
         placement::check(db, &request, &version)?;
+        check_impacts(&request)?;
         let shards = placement::parts(&deployment.shards);
         let rate_shares = placement::rate_shares(&request, &deployment.shards);
         let evicted = placement::evict_parts(db, &shards).await?;
@@ -129,7 +131,7 @@ impl Replays {
         let outputs = destinations(id, &record);
         routers::check_replay(&db.views.catalog(), &outputs)?;
         if mode == ReplayMode::Shadow && db.is_controller() {
-            self.create_shadow_topics(id, &record).await?;
+            create_topics(self.missing_shadow_topics(id, &record)?).await?;
         }
         super::commit_replay(db, id, record, evicted).await?;
         self.start_replay(id);
@@ -137,11 +139,8 @@ impl Replays {
     }
 
     /// Keeps replays from starting while a router is checked against them and committed.
-    pub(crate) async fn lock_for(&self, world: World) -> Option<MutexGuard<'_, ()>> {
-        match world {
-            World::Router => Some(self.control.lock().await),
-            _ => None,
-        }
+    pub(crate) async fn lock_if(&self, has_router: bool) -> Option<MutexGuard<'_, ()>> {
+        if has_router { Some(self.control.lock().await) } else { None }
     }
 
     /// Whether a running or paused replay writes to a topic.
@@ -170,8 +169,13 @@ impl Replays {
                 let digest =
                     deploy.digest.ok_or_else(|| rejected("the candidate has no module"))?;
                 let module = self.supervisor.modules.get(digest).await?;
-                let resolved =
-                    ResolvedSettings::resolve(principal, deploy, Some(&module), catalog)?;
+                let resolved = ResolvedSettings::resolve_trial(
+                    principal,
+                    deploy,
+                    module.description(),
+                    catalog,
+                    logmill_platform::current().memory_bytes(),
+                )?;
                 let number =
                     catalog.version_numbers(&request.name).last().copied().unwrap_or(0) + 1;
                 let created_ts = self.db.clock.now();
@@ -281,43 +285,42 @@ impl Replays {
         Ok((ranges, removed))
     }
 
-    async fn create_shadow_topics(&self, id: ReplayId, record: &ReplayRecord) -> Result<(), Error> {
+    fn missing_shadow_topics(
+        &self,
+        id: ReplayId,
+        record: &ReplayRecord,
+    ) -> Result<Vec<TopicCreate>, Error> {
         let originals = written_topics(record);
-        let create = |catalog: &logmill_state::views::catalog::CatalogCopy| {
-            let mut change = CatalogChange::default();
-            let shards = &catalog.existing(&record.name)?.shards;
-            let placement =
-                logmill_model::Placement { shard_offset: shards[0].0, spread: shards.len() > 1 };
-            for topic in &originals {
-                let shadow = shadow_topic(topic, id)?;
-                match catalog.topic(&shadow).map(|found| found.shards()) {
-                    Some(found) if shards.iter().all(|shard| found.contains(shard)) => continue,
-                    Some(_) => {
-                        return Err(rejected(format!(
-                            "topic {shadow} must have the partitions and shard offset of the sources of {}",
-                            record.name
-                        )));
-                    }
-                    None => {}
-                }
-                if !self.create_topics {
+        let catalog = self.db.views.catalog();
+        let mut missing = Vec::new();
+        let shards = &catalog.existing(&record.name)?.shards;
+        let placement =
+            PlacementRequest { shard_offset: Some(shards[0].0), spread: Some(shards.len() > 1) };
+        for topic in &originals {
+            let shadow = shadow_topic(topic, id)?;
+            match catalog.topic(&shadow).map(|found| found.shards()) {
+                Some(found) if shards.iter().all(|shard| found.contains(shard)) => continue,
+                Some(_) => {
                     return Err(rejected(format!(
-                        "topic {shadow} does not exist, and this broker does not create topics automatically; create it with `logmill topic create {shadow}`"
+                        "topic {shadow} must have the partitions and shard offset of the sources of {}",
+                        record.name
                     )));
                 }
-                let partitions = catalog.topic(topic).map_or(1, |topic| topic.partitions);
-                let partitions = partitions.max(crate::settings::placement::count(shards));
-                change.create_topic(
-                    catalog,
-                    &shadow,
-                    partitions,
-                    TopicPolicy::default(),
-                    self.db.directory.layout(placement),
-                );
+                None => {}
             }
-            Ok((change, ()))
-        };
-        self.db.change_catalog(create).await
+            if !self.create_topics {
+                return Err(rejected(format!(
+                    "topic {shadow} does not exist, and this broker does not create topics automatically; create it with `logmill topic create {shadow}`"
+                )));
+            }
+            let partitions = catalog.topic(topic).map_or(1, |topic| topic.partitions);
+            let partitions = partitions.max(crate::settings::placement::count(shards));
+            missing.push(TopicCreate {
+                placement,
+                ..TopicCreate::new(shadow, partitions, TopicPolicy::default())
+            });
+        }
+        Ok(missing)
     }
 
     fn start_replay(&self, id: ReplayId) {
@@ -550,4 +553,23 @@ fn written_topics(record: &ReplayRecord) -> Vec<TopicName> {
     topics.sort_unstable();
     topics.dedup();
     topics
+}
+
+/// Only a live replay has an impact.
+fn check_impacts(request: &ReplayRequest) -> Result<(), Error> {
+    let name = &request.name;
+    if request.confirmation == Mode::DryRun {
+        return Err(rejected("the confirmation of a replay cannot be a dry run; set its mode"));
+    }
+    let text = match request.mode {
+        ReplayMode::Live if request.again => format!(
+            "reprocess all these records of {name} with real outputs, and send their HTTP requests under new idempotency keys"
+        ),
+        ReplayMode::Live => format!("reprocess the failed records of {name} with real outputs"),
+        _ => return Ok(()),
+    };
+    Error::unless_accepted(
+        &request.confirmation,
+        vec![Impact::new(ImpactKind::RepeatsRecords, name, text)],
+    )
 }

@@ -83,11 +83,12 @@ impl ModuleTest {
     /// # Errors
     /// [`Error::DeploymentRejected`] if a deploy would be rejected.
     pub fn new(request: &DeployRequest, module: Module) -> Result<Self, Error> {
-        let resolved = ResolvedSettings::resolve(
+        let resolved = ResolvedSettings::resolve_trial(
             &Principal::Operator,
             request,
-            Some(&module),
+            module.description(),
             &Catalog::default(),
+            logmill_platform::current().memory_bytes(),
         )?;
         let settings = resolved.settings;
         let world = settings.world();

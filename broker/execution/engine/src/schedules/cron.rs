@@ -12,9 +12,9 @@ use logmill_state::internal::{CronRecord, SchedulesRecord};
 use logmill_state::schedule_ids::Lock;
 
 use super::Deliverer;
-use super::expression::Expression;
 use crate::Error;
 use crate::limits::{SCHEDULE_RETRY_MS, SCHEDULE_SKIP_MS};
+use crate::planner::crons::expression::Expression;
 use crate::topics::Topics;
 use crate::topics::produce::Produce;
 
@@ -79,7 +79,7 @@ impl DueEntry {
     ) -> Result<impl Future<Output = Result<Vec<crate::Ack>, Error>> + use<>, Error> {
         let entry = &self.cron.entry;
         // The topic may have been created again.
-        super::crons::check_topic(&topics.db, entry)?;
+        crate::planner::crons::check_cron_topic(&topics.db.views.catalog(), entry)?;
         let expression = Expression::new(entry)?;
         let time = expression.last(now).unwrap_or(self.cron.next_ts).max(self.cron.next_ts);
         // An expression that is limited to a certain year may have no next occurrence.

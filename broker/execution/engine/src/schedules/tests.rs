@@ -15,11 +15,12 @@ use logmill_state::clock::Clock;
 use logmill_state::internal::ScheduleRecord;
 use logmill_state::testing::MockClock;
 use logmill_state::{Append, Commit, Rejection};
-use logmill_wire::{CronEntry, DeployRequest, ScheduleDescription, ScheduleRequest};
+use logmill_wire::{Change, CronEntry, DeployRequest, ScheduleDescription, ScheduleRequest, ops};
 use tempfile::TempDir;
 
 use super::*;
-use crate::{Engine, Options, Principal};
+use crate::tests::changes::Changes;
+use crate::{Engine, Options};
 
 const MINUTE: u64 = 60_000;
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -145,7 +146,7 @@ async fn a_delayed_record_may_have_as_many_copies_as_a_produced_one() {
     let patch =
         DeploymentPatch { on: Some(vec![topic("t")]), out: Some(out), ..Default::default() };
     let binding = DeployRequest::binding("b".parse().unwrap(), RecordConditions::default(), patch);
-    Box::pin(engine.deployments().deploy(&Principal::Operator, binding)).await.unwrap();
+    engine.deploy(binding).await.unwrap();
     delay(&engine, "t", &"x".repeat(900_000), 0).await;
     assert_eq!(wait_for(&engine, "c5", 1).await.len(), 1);
     engine.shutdown().await.unwrap();
@@ -218,7 +219,7 @@ async fn a_full_or_deleted_topic_blocks_no_other() {
     delay(&engine, "full", "b", MINUTE).await;
     delay(&engine, "gone", "c", 1000 * MINUTE).await;
     delay(&engine, "t", "d", MINUTE).await;
-    engine.deployments().delete_topic(&topic("gone"), None, None).await.unwrap();
+    engine.delete_topic(&topic("gone")).await.unwrap();
     machine.mock_clock.advance(MINUTE);
     assert_eq!(wait_for(&engine, "t", 1).await, ["d"]);
     assert_eq!(delivered(&engine, "full").await.len(), 1);
@@ -226,7 +227,7 @@ async fn a_full_or_deleted_topic_blocks_no_other() {
         retention_bytes: Some(logmill_model::RetentionLimit::Of(1 << 20)),
         ..Default::default()
     };
-    engine.topics().alter(&topic("full"), &more, None).await.unwrap();
+    engine.alter_topic(&topic("full"), &more).await.unwrap();
     machine.mock_clock.advance(SCHEDULE_RETRY_MS);
     assert_eq!(wait_for(&engine, "full", 2).await, ["a", "b"]);
     assert_eq!(engine.topics().db.views.schedules().len(), 0);
@@ -246,10 +247,11 @@ async fn cron_produces_one_record_per_occurrence_and_one_after_downtime() {
         record: Record { value: Some("tick".into()), ..Record::default() },
         owner: None,
     };
-    let created = engine.schedules().create_cron(entry.clone()).await.unwrap();
-    assert!(engine.schedules().create_cron(entry.clone()).await.is_err());
+    engine.change(ops::CronCreate(entry.clone().into())).await.unwrap();
+    let created = engine.schedules().cron(&entry.name).unwrap();
+    assert!(engine.change(ops::CronCreate(entry.clone().into())).await.is_err());
     let never = CronEntry { name: "n".parse().unwrap(), expression: "0 0 30 2 *".into(), ..entry };
-    assert!(engine.schedules().create_cron(never).await.is_err());
+    assert!(engine.change(ops::CronCreate(never.into())).await.is_err());
     let first = created.next[0];
     assert_eq!(created.next[1], first.plus_ms(MINUTE));
     for count in 1..=3 {
@@ -263,7 +265,7 @@ async fn cron_produces_one_record_per_occurrence_and_one_after_downtime() {
     let cron = engine.schedules().crons().remove(0);
     assert_eq!(cron.last_ts, Some(first.plus_ms(102 * MINUTE)));
     assert_eq!(cron.next[0], first.plus_ms(103 * MINUTE));
-    engine.schedules().delete_cron(&cron.entry.name, None).await.unwrap();
+    engine.force(ops::CronDelete { name: cron.entry.name, owner: None }).await.unwrap();
     machine.mock_clock.advance(5 * MINUTE);
     delay(&engine, "t", "last", 0).await;
     assert_eq!(wait_for(&engine, "t", 5).await[4], "last");
@@ -287,25 +289,25 @@ async fn a_replaced_cron_entry_keeps_its_owner_and_misses_no_occurrence() {
         }),
     };
     let first = entry("a", "* * * * *", Some("shop"));
-    let plan = schedules.plan_cron(&first).unwrap();
-    assert_eq!((plan.exists, plan.required_topics), (false, vec![topic("t")]));
-    assert!(schedules.plan_cron(&entry("a", "0 0 30 2 *", None)).is_err());
+    let define = |entry: &CronEntry| Change::CronDefine(entry.clone().into());
+    assert!(matches!(engine.dry_run(define(&first)).await, Err(Error::UnknownTopic(_))));
     create(&engine, "t").await;
-    assert!(schedules.replace_cron(first.clone()).await.is_err());
-    let due = schedules.create_cron(first.clone()).await.unwrap().next[0];
-    assert!(schedules.plan_cron(&first).unwrap().is_unchanged());
-    let foreign = schedules.replace_cron(entry("x", "* * * * *", Some("other"))).await;
+    assert!(engine.dry_run(define(&entry("a", "0 0 30 2 *", None))).await.is_err());
+    assert!(!engine.change(define(&first)).await.unwrap().exists);
+    let due = schedules.crons()[0].next[0];
+    assert!(engine.dry_run(define(&first)).await.unwrap().is_unchanged());
+    let foreign = engine.change(define(&entry("x", "* * * * *", Some("other")))).await;
     assert!(foreign.unwrap_err().to_string().contains("project shop"));
 
     let second = entry("b", "* * * * *", None);
-    assert_eq!(schedules.plan_cron(&second).unwrap().changed[0].setting, "value");
-    assert_eq!(schedules.replace_cron(second).await.unwrap().next[0], due);
+    assert_eq!(engine.change(define(&second)).await.unwrap().changed[0].setting, "value");
+    assert_eq!(schedules.crons()[0].next[0], due);
     // Without its topic, the occurrence stays due until after the next replacement.
     create(&engine, "u").await;
-    engine.deployments().delete_topic(&topic("t"), None, None).await.unwrap();
+    engine.delete_topic(&topic("t")).await.unwrap();
     machine.mock_clock.advance(MINUTE);
     let yearly = CronEntry { topic: topic("u"), ..entry("c", "0 0 1 1 *", Some("shop")) };
-    schedules.replace_cron(yearly).await.unwrap();
+    engine.change(define(&yearly)).await.unwrap();
     machine.mock_clock.advance(SCHEDULE_SKIP_MS);
     assert_eq!(wait_for(&engine, "u", 1).await, ["c"]);
     engine.shutdown().await.unwrap();

@@ -11,7 +11,6 @@ use logmill_model::internal::{
 use logmill_model::{
     DeploymentName, DeploymentSpec, Offset, ShardId, StartPosition, TopicName, Unrouted, World,
 };
-use logmill_state::database::CatalogChange;
 use logmill_state::views::catalog::{Catalog, Role};
 
 use super::{rejected, stream};
@@ -99,52 +98,11 @@ fn controller_setting(
     .find_map(|(is_set, setting)| is_set.then_some(setting))
 }
 
-/// Completes a change: sets the shards of the deployments that it concerns, and grows their dead-letter topics
-/// until each of those shards has a partition. Returns the topics that it has grown.
-///
-/// # Errors
-/// [`Error::DeploymentRejected`] if a deployment of the change cannot run; [`Error::InvalidParameter`] for another.
-pub(crate) fn place(
-    catalog: &Catalog,
-    change: &mut CatalogChange,
-) -> Result<Vec<TopicName>, Error> {
-    let mut after = change.applied_to(catalog);
-    let mut grown = Vec::new();
-    // The records that it adds are visited too.
-    let mut next = 0;
-    while let Some(record) = change.catalog.get(next) {
-        next += 1;
-        let (names, cause) = match record {
-            CatalogRecord::Deployment(name, Some(_)) => (vec![name.clone()], None),
-            CatalogRecord::Topic(topic, Some(_)) if catalog.topic(topic).is_some() => {
-                (after.users_of(topic).cloned().collect(), Some(topic.clone()))
-            }
-            _ => continue,
-        };
-        for name in names {
-            let records = place_one(&after, &name).map_err(|why| match &cause {
-                None => rejected(why),
-                Some(topic) => Error::InvalidParameter(format!(
-                    "cannot change topic {topic} while a deployment uses it: {why}"
-                )),
-            })?;
-            for record in records {
-                after.apply(&record);
-                if let CatalogRecord::Topic(topic, _) = &record {
-                    grown.push(topic.clone());
-                }
-                change.catalog.push(record);
-            }
-        }
-    }
-    for topic in after.deduplicated_topics() {
-        check_chains(&after, topic)?;
-    }
-    Ok(grown)
-}
-
 /// The records that bring the shards and the dead-letter topic of a deployment up to date.
-fn place_one(catalog: &Catalog, name: &DeploymentName) -> Result<Vec<CatalogRecord>, String> {
+pub(crate) fn place_one(
+    catalog: &Catalog,
+    name: &DeploymentName,
+) -> Result<Vec<CatalogRecord>, String> {
     let mut records = Vec::new();
     let Some((record, active)) = catalog.deployment(name).zip(catalog.active_version(name)) else {
         return Ok(records);
@@ -189,7 +147,7 @@ pub(crate) fn partitions_for(catalog: &Catalog, topic: &TopicName, requested: u3
 
 /// Checks the bindings of a topic with a dedupe window. If other shards write to it, its bindings run in a later
 /// commit, which can neither reject a record nor know which topics already have a copy.
-fn check_chains(catalog: &Catalog, window: &TopicName) -> Result<(), Error> {
+pub(crate) fn check_chains(catalog: &Catalog, window: &TopicName) -> Result<(), Error> {
     if !(catalog.has_user(window, Role::Binding) || catalog.alternates_of(window).next().is_some())
         || catalog.shards_affected_by(&ResourceName::Topic(window.clone()))
             == [ShardId::CONTROLLER].into()

@@ -115,12 +115,8 @@ pub(crate) fn check_deploy(
             "topic {topic} holds the timers of a stream module, which no {world} sees; use a consumer"
         )));
     }
-    let Some(stream) = settings.stream() else { return Ok(()) };
-    if catalog.deployment(name).is_none() && catalog.topic(&stream.timers).is_some() {
-        return Err(rejected(format!(
-            "topic {} already exists, but {name} needs this name for its timers; delete the topic, or use another name",
-            stream.timers
-        )));
+    if settings.stream().is_none() {
+        return Ok(());
     }
     let count = |topic: &TopicName| catalog.topic(topic).map(|topic| topic.partitions);
     if let Some(why) = misfit(settings, count) {
@@ -214,7 +210,7 @@ mod tests {
         let worlds = Some(&[World::Consumer][..]);
         let operator = &Principal::Operator;
         let ResolvedSettings { settings, limits, state, declared, .. } =
-            ResolvedSettings::resolve_for_worlds(operator, &request, worlds, is_stream, catalog)?;
+            ResolvedSettings::resolve(operator, &request, worlds, is_stream, catalog)?;
         check_deploy(catalog, &name, &settings)?;
         let record = DeploymentRecord {
             state,

@@ -85,21 +85,21 @@ impl Shards {
                 let published =
                     db.directory.contents().get(&ShardId::CONTROLLER).map(|its| its.revision);
                 if published > progress.applied {
-                    self.deployments.set_current(false).await;
+                    self.topics.executor.reconciler.set_current(false).await;
                 }
                 sleep(FORWARD_RETRY_WAIT).await;
                 continue;
             }
             let followed = db.take_followed();
             changed.extend(followed.changed);
-            let applying = self.deployments.replicate(
+            let applying = self.topics.executor.reconciler.replicate(
                 &followed.catalog,
                 &changed,
                 &self.first_starts,
                 cut_off,
             );
             let applied = Box::pin(applying).await;
-            self.deployments.set_current(applied.is_ok()).await;
+            self.topics.executor.reconciler.set_current(applied.is_ok()).await;
             match applied {
                 Err(Error::ShuttingDown) => return,
                 Ok(()) => {

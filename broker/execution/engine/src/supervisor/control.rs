@@ -11,8 +11,6 @@ type DeploymentLock = tokio::sync::Mutex<()>;
 
 #[derive(Default)]
 pub(crate) struct Control {
-    /// Held by a change that counts against a quota.
-    pub(crate) quota: tokio::sync::Mutex<()>,
     /// Read-locked during each change.
     changes: RwLock<()>,
     /// The locks that are held or waited for.

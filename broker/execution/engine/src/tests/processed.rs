@@ -14,11 +14,13 @@ use logmill_model::{
 };
 use logmill_state::maintenance::processed;
 use logmill_wire::{
-    DeployRequest, Disposition, GroupPoll, GroupReset, LeaseId, QueuePoll, TopicPartition,
+    DeployRequest, Disposition, GroupPoll, GroupReset, LeaseId, Mode, QueuePoll, TopicPartition,
+    ops,
 };
 
 use super::{Machine, create, send, topic};
 use crate::limits::GROUP_READER_RENEWAL_MS;
+use crate::tests::changes::Changes;
 use crate::{
     CommittedOffset, Committer, Engine, Error, Isolation, Join, Options, Polled, Principal,
     WaitReason,
@@ -53,7 +55,7 @@ async fn add_queue(engine: &Engine, name: &str) -> DeploymentName {
     let queue: DeploymentName = name.parse().unwrap();
     let request = DeployRequest::queue(queue.clone(), Some(30_000), patch);
     let request = DeployRequest { confirmed: true, ..request };
-    Box::pin(engine.deployments().deploy(&Principal::Operator, request)).await.unwrap();
+    engine.deploy(request).await.unwrap();
     queue
 }
 
@@ -80,7 +82,8 @@ async fn ack(engine: &Engine, queue: &DeploymentName, leases: &[LeaseId]) {
 }
 
 async fn reset_group(engine: &Engine, to: StartPosition) {
-    let reset = GroupReset { group: group(), topic: topic(), partition: None, to, dry_run: false };
+    let reset =
+        GroupReset { group: group(), topic: topic(), partition: None, to, mode: Mode::Force };
     Box::pin(engine.groups().reset(&reset)).await.unwrap();
 }
 
@@ -116,11 +119,11 @@ async fn the_start_follows_the_first_record_without_an_outcome_in_any_deployment
     let queue = add_queue(&engine, "q").await;
     let paused = add_queue(&engine, "paused").await;
     let held = receive(&engine, &paused).await;
-    Box::pin(engine.deployments().pause(&paused)).await.unwrap();
+    engine.pause(&paused).await.unwrap();
     let leases = receive(&engine, &queue).await;
     ack(&engine, &queue, &[leases[0], leases[2]]).await;
     assert_eq!(pass(&engine).await, 0);
-    Box::pin(engine.deployments().resume(&paused, None)).await.unwrap();
+    engine.resume(&paused).await.unwrap();
     ack(&engine, &paused, &held).await;
     assert_eq!(pass(&engine).await, 1);
 
@@ -172,7 +175,7 @@ async fn a_member_without_an_offset_holds_the_start() {
     assert_eq!(pass(&engine).await, 0);
     let described = Box::pin(engine.groups().describe(&join.group)).await.unwrap();
     assert_eq!((described.partitions[0].committed, described.partitions[0].lag), (None, 3));
-    Box::pin(engine.groups().delete(&join.group)).await.unwrap();
+    Box::pin(engine.groups().delete(&join.group, &Mode::Force)).await.unwrap();
     assert_eq!(pass(&engine).await, 3);
     engine.shutdown().await.unwrap();
 }
@@ -218,7 +221,7 @@ async fn a_restored_backup_retains_the_records_of_a_group_without_an_offset() {
         chunk.batches.iter().map(|stored| stored.envelope.end_offset().0).collect();
     assert_eq!(ends, [1, 2, 3]);
     engine.groups().leave(&join.group, "m").unwrap();
-    Box::pin(engine.groups().delete(&join.group)).await.unwrap();
+    Box::pin(engine.groups().delete(&join.group, &Mode::Force)).await.unwrap();
     assert_eq!(pass(&engine).await, 3, "only that group has retained them");
     engine.shutdown().await.unwrap();
 }
@@ -232,11 +235,11 @@ async fn a_route_only_topic_has_no_group_as_a_reader() {
     engine.groups().leave(&join.group, "m").unwrap();
     engine.groups().require_stored(&topic()).unwrap();
     let change = TopicPolicy { route_only: true, ..TopicPolicy::default() }.as_change();
-    let error = engine.topics().alter(&topic(), &change, None).await.unwrap_err().to_string();
+    let error = engine.alter_topic(&topic(), &change).await.unwrap_err().to_string();
     assert!(error.contains("cannot become route-only while a consumer group"), "{error}");
 
-    Box::pin(engine.groups().delete(&join.group)).await.unwrap();
-    engine.topics().alter(&topic(), &change, None).await.unwrap();
+    Box::pin(engine.groups().delete(&join.group, &Mode::Force)).await.unwrap();
+    engine.alter_topic(&topic(), &change).await.unwrap();
     let error = engine.groups().require_stored(&topic()).unwrap_err().to_string();
     assert!(error.contains("is route-only"), "{error}");
     // A member that has left cannot return.
@@ -290,7 +293,7 @@ async fn enabling_the_policy_stores_the_groups_that_have_members() {
     let name = join_kafka(&engine).await;
     assert!(!engine.groups().is_stored(&name));
     let change = PolicyChange { remove_processed: Some(true), ..PolicyChange::default() };
-    engine.topics().alter(&topic(), &change, None).await.unwrap();
+    engine.alter_topic(&topic(), &change).await.unwrap();
     let stored = async {
         while !engine.groups().is_stored(&name) {
             tokio::task::yield_now().await;
@@ -346,9 +349,10 @@ async fn enabling_the_policy_requires_confirmation() {
     assert_eq!(pass(&engine).await, 0);
     let name = topic();
     let change = PolicyChange { remove_processed: Some(true), ..PolicyChange::default() };
-    let checked = Box::pin(engine.topics().check_policy_change(&name, &change, false)).await;
-    assert!(matches!(checked, Err(Error::ConfirmationRequired { .. })), "{checked:?}");
-    engine.topics().alter(&name, &change, None).await.unwrap();
+    let checked =
+        engine.change(ops::TopicAlter { change, ..ops::TopicAlter::new(name.clone()) }).await;
+    assert!(matches!(checked, Err(Error::ConfirmationRequired(_))), "{checked:?}");
+    engine.alter_topic(&name, &change).await.unwrap();
     assert_eq!(pass(&engine).await, 3);
     engine.shutdown().await.unwrap();
 }
@@ -381,9 +385,8 @@ async fn a_first_reader_needs_confirmation_to_skip_the_backlog() {
     };
     engine.topics().create(&"late.dlq".parse().unwrap(), 1, TopicPolicy::default()).await.unwrap();
     let request = DeployRequest::queue("late".parse().unwrap(), None, patch);
-    let deploy =
-        async || Box::pin(engine.deployments().deploy(&Principal::Operator, request.clone())).await;
-    assert!(matches!(deploy().await, Err(Error::ConfirmationRequired { .. })));
+    let deploy = async || engine.deploy(request.clone()).await;
+    assert!(matches!(deploy().await, Err(Error::ConfirmationRequired(_))));
     add_queue(&engine, "q").await;
     deploy().await.unwrap();
     engine.shutdown().await.unwrap();

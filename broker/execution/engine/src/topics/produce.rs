@@ -8,6 +8,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use crate::modules::active_version::Router;
+use crate::rules::table::RoutingTable;
 use futures_util::future::BoxFuture;
 use logmill_model::{
     BatchKeys, Compression, Csn, DeploymentName, DuplicateRecord, Epoch, Offset, ProducerIdentity,
@@ -19,6 +21,7 @@ use logmill_state::views::Views;
 use logmill_state::{
     Append, Commit, Committed, Outcome, Precondition, Rejection, TransactionError,
 };
+use tokio::sync::OwnedSemaphorePermit;
 
 use crate::Error;
 use crate::limits::{ABORTED_RANGES_MAX, TRANSACTIONAL_PRODUCER};
@@ -148,6 +151,23 @@ impl Future for Producing {
     }
 }
 
+/// A commit on its way from a producer to the sequencer.
+#[derive(Default)]
+struct Draft {
+    commit: Commit,
+    /// The number of the producer's batches, which are the first appends.
+    count: usize,
+    transaction: Option<ProducerIdentity>,
+    /// The records that stay in memory for their idempotency keys.
+    decompressed_bytes: usize,
+    /// See [`Produce::is_direct`].
+    is_direct: bool,
+    routers: Vec<Router>,
+    order: InputOrder,
+    /// The records for which a router has a delayed output.
+    delayed: Vec<RecordIndex>,
+}
+
 impl Topics {
     /// Registers a producer, durably: its batches are then appended once, however often they are sent.
     /// Registering an existing name again returns the same producer in its next epoch, and fences off the
@@ -234,97 +254,146 @@ impl Topics {
     pub(crate) fn produce_with<'a>(
         &'a self,
         topic: &'a TopicName,
-        mut batches: Vec<Produce>,
+        batches: Vec<Produce>,
         others: Vec<Append>,
     ) -> BoxFuture<'a, Result<Producing, Error>> {
         Box::pin(async move {
             let db = &self.db;
             let traced = TracedProduce::begin(self, topic, &batches).await?;
-            let rules = &self.supervisor.rules;
             if !db.peers.is_current() {
                 Box::pin(db.peers.wait_until_current()).await?;
             }
-            let table = rules.table();
-            let is_direct = batches.iter().any(|produce| produce.is_direct)
-                && !route_only::is_route_only(&table.catalog, topic);
-            let routers =
-                if is_direct { Vec::new() } else { self.supervisor.routers_of(&table, topic)? };
-            let mut commit = Commit::default();
-            let count = batches.len();
-            let mut decompressed = 0;
-            let mut transaction = None;
-            for produce in &batches {
-                transaction = self.transaction_of(produce)?;
-            }
-            for Produce { partition, batch, producer, expected_end, queue, .. } in &batches {
-                let partition = db.partition_or_queue(topic, *partition)?;
-                let keys = if table.catalog.dedupe_window_ms(partition.topic).is_some() {
-                    // These records stay in memory as well.
-                    decompressed += decompressed_bytes(batch);
-                    Some(keys_of(batch.clone()).await?)
-                } else {
-                    None
-                };
-                let append = Append::new(partition, batch.clone());
-                let transaction = transaction.map(|producer| (producer, TransactionRole::Records));
-                commit.appends.push(Append { producer: *producer, keys, transaction, ..append });
-                let condition = expected_end.map(|end| Precondition::EndOffset { partition, end });
-                commit.preconditions.extend(condition);
-                if let Some(queue) = queue
-                    && table.catalog.topic(topic).is_some_and(|record| record.is_local())
-                {
-                    commit.preconditions.push(Precondition::Deployment(queue.clone()));
-                }
-            }
-            // Check early, before waiting for other commits and before running routers. Batches of registered
-            // producers skip this: they may be duplicates, which succeed on a full disk, and only the sequencer
-            // can detect those.
-            if batches.iter().all(|produce| produce.producer.is_none()) {
-                db.check_space(commit.class)?;
-            }
-            // The permits are held until memory for the outputs is reserved.
-            let router = routers.first().map(|first| Arc::clone(&first.active));
+            let table = self.supervisor.rules.table();
+            let mut draft = self.admit(&table, topic, &batches).await?;
+            // The permits are held until the sequencer has reserved memory for the outputs and copies.
+            let router = draft.routers.first().map(|first| Arc::clone(&first.active));
             let _routing = match &router {
                 Some(router) => {
                     Some(router.permits.acquire().await.map_err(|_| Error::ShuttingDown)?)
                 }
                 None => None,
             };
-            let indexes = batches.iter_mut().map(|produce| std::mem::take(&mut produce.indexes));
-            let order = InputOrder(indexes.take_while(|indexes| !indexes.is_empty()).collect());
-            let mut delayed = Vec::new();
-            if let Some(first) = routers.first() {
-                let db = Arc::clone(&self.db);
-                let topic = topic.clone();
-                let payer = Some(first.deployment.clone());
-                let has_keys = commit.appends.iter().any(|append| append.keys.is_some());
-                let order = order.clone();
-                let route = move || Route::all(&db, &topic, &batches, &order, &routers, has_keys);
-                let mut routed = self.supervisor.workers.front_pool.run(payer, route).await??;
-                delayed = std::mem::take(&mut routed.delayed_sources);
-                commit.appends.extend(routed.into_appends(&self.db.schedule_ids));
-            }
-            commit.appends.extend(others);
-            let (_copying, reach) = if is_direct {
-                table.catalog.require_ordinary(topic)?;
-                (None, Reach::default())
-            } else {
-                let appends = &mut commit.appends;
-                rules.apply_in_order(&table, appends, OnFailure::Reject, order, delayed).await?
+            self.route(&mut draft, topic, batches).await?;
+            draft.commit.appends.extend(others);
+            let (_copying, reach) = self.copy(&mut draft, &table, topic).await?;
+            self.sequence(draft, topic, reach, traced).await
+        })
+    }
+
+    /// Checks the batches against their topic, and makes an append of each, with its preconditions and idempotency keys.
+    async fn admit(
+        &self,
+        table: &RoutingTable,
+        topic: &TopicName,
+        batches: &[Produce],
+    ) -> Result<Draft, Error> {
+        let catalog = &table.catalog;
+        let is_direct = batches.iter().any(|produce| produce.is_direct)
+            && !route_only::is_route_only(catalog, topic);
+        let routers =
+            if is_direct { Vec::new() } else { self.supervisor.routers_of(table, topic)? };
+        let mut draft = Draft { count: batches.len(), is_direct, routers, ..Draft::default() };
+        for produce in batches {
+            draft.transaction = self.transaction_of(produce)?;
+        }
+        let commit = &mut draft.commit;
+        for Produce { partition, batch, producer, expected_end, queue, .. } in batches {
+            let partition = self.db.partition_or_queue(topic, *partition)?;
+            let transaction =
+                draft.transaction.map(|producer| (producer, TransactionRole::Records));
+            let mut append = Append {
+                producer: *producer,
+                transaction,
+                ..Append::new(partition, batch.clone())
             };
+            if catalog.dedupe_window_ms(partition.topic).is_some() {
+                draft.decompressed_bytes += decompressed_bytes(batch);
+                append.keys = Some(keys_of(batch.clone()).await?);
+            }
+            commit.appends.push(append);
+            commit
+                .preconditions
+                .extend(expected_end.map(|end| Precondition::EndOffset { partition, end }));
+            if let Some(queue) = queue
+                && catalog.topic(topic).is_some_and(|record| record.is_local())
+            {
+                commit.preconditions.push(Precondition::Deployment(queue.clone()));
+            }
+        }
+        // Batches of registered producers may be duplicates, which succeed on a full disk. Only the sequencer detects those.
+        if batches.iter().all(|produce| produce.producer.is_none()) {
+            self.db.check_space(commit.class)?;
+        }
+        Ok(draft)
+    }
+
+    /// Adds the outputs of the topic's routers.
+    async fn route(
+        &self,
+        draft: &mut Draft,
+        topic: &TopicName,
+        mut batches: Vec<Produce>,
+    ) -> Result<(), Error> {
+        let indexes = batches.iter_mut().map(|produce| std::mem::take(&mut produce.indexes));
+        draft.order = InputOrder(indexes.take_while(|indexes| !indexes.is_empty()).collect());
+        let routers = std::mem::take(&mut draft.routers);
+        let Some(payer) = routers.first().map(|first| first.deployment.clone()) else {
+            return Ok(());
+        };
+        let has_keys = draft.commit.appends.iter().any(|append| append.keys.is_some());
+        let (db, topic, order) = (Arc::clone(&self.db), topic.clone(), draft.order.clone());
+        let route = move || Route::all(&db, &topic, &batches, &order, &routers, has_keys);
+        let mut routed = self.supervisor.workers.front_pool.run(Some(payer), route).await??;
+        draft.delayed = std::mem::take(&mut routed.delayed_sources);
+        draft.commit.appends.extend(routed.into_appends(&self.db.schedule_ids));
+        Ok(())
+    }
+
+    /// Adds the copies that bindings make of all records so far.
+    async fn copy(
+        &self,
+        draft: &mut Draft,
+        table: &Arc<RoutingTable>,
+        topic: &TopicName,
+    ) -> Result<(Option<OwnedSemaphorePermit>, Reach), Error> {
+        if draft.is_direct {
+            return table.catalog.require_ordinary(topic).map(|()| (None, Reach::default()));
+        }
+        let (order, delayed) =
+            (std::mem::take(&mut draft.order), std::mem::take(&mut draft.delayed));
+        self.supervisor
+            .rules
+            .apply_in_order(table, &mut draft.commit.appends, OnFailure::Reject, order, delayed)
+            .await
+    }
+
+    /// Proposes the commit, which fixes its place in the log.
+    async fn sequence(
+        &self,
+        draft: Draft,
+        topic: &TopicName,
+        reach: Reach,
+        traced: Option<TracedProduce>,
+    ) -> Result<Producing, Error> {
+        let Draft { mut commit, count, transaction, decompressed_bytes, .. } = draft;
+        let db = &self.db;
+        if let Some(producer) = transaction {
             for append in &mut commit.appends[count..] {
-                append.transaction =
-                    transaction.map(|producer| (producer, TransactionRole::Copies));
+                append.transaction = Some((producer, TransactionRole::Copies));
             }
-            if let Some(producer) = transaction {
-                self.check_aborted_ranges(producer, &commit.appends)?;
-            }
-            let permit = db.sequencer.reserve(commit.batch_bytes() + decompressed).await?;
-            let id = commit.appends[..count].first().map(|append| append.partition.topic);
-            let handle = db.sequencer.propose_in(permit, commit)?;
-            let views = Arc::clone(&db.views);
-            let epoch = db.epoch();
-            Ok(Producing { handle, count, topic: (topic.clone(), id), reach, traced, views, epoch })
+            self.check_aborted_ranges(producer, &commit.appends)?;
+        }
+        let permit = db.sequencer.reserve(commit.batch_bytes() + decompressed_bytes).await?;
+        let id = commit.appends[..count].first().map(|append| append.partition.topic);
+        let handle = db.sequencer.propose_in(permit, commit)?;
+        Ok(Producing {
+            handle,
+            count,
+            topic: (topic.clone(), id),
+            reach,
+            traced,
+            views: Arc::clone(&db.views),
+            epoch: db.epoch(),
         })
     }
 

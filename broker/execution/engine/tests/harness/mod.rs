@@ -1,5 +1,7 @@
 //! Options for an engine on a simulated disk.
 
+pub(crate) mod changes;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;

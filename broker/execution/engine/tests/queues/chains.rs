@@ -1,10 +1,10 @@
 //! The sources of dead letters: other dead letters, and deleted topics.
 
-use logmill_engine::Principal;
 use logmill_model::{DeadLetter, DeploymentName, DeploymentPatch, Offset, Record, TopicPolicy};
 use logmill_wire::{DeployRequest, QueuePoll};
 
 use super::{Bench, LEASE_MS, queue, retry, settings};
+use crate::harness::changes::Changes;
 use crate::harness::topic;
 
 /// Receives one record and fails both of its attempts.
@@ -26,7 +26,7 @@ async fn a_dead_letter_of_a_dead_letter_belongs_to_the_queue_that_failed() {
     let second: DeploymentName = "second".parse().unwrap();
     let patch = DeploymentPatch { on: Some(vec!["q.dlq".parse().unwrap()]), ..settings().patch };
     let request = DeployRequest::queue(second.clone(), Some(LEASE_MS), patch);
-    bench.engine.deployments().deploy(&Principal::Operator, request).await.unwrap();
+    bench.engine.deploy(request).await.unwrap();
     bench.produce(&["a"]).await;
     let original = fail(&bench, &queue()).await;
     let seen = fail(&bench, &second).await;
@@ -52,10 +52,10 @@ async fn a_dead_letter_is_not_redriven_into_a_later_topic_of_the_same_name() {
     let engine = &bench.engine;
     bench.produce(&["old"]).await;
     fail(&bench, &queue()).await;
-    engine.deployments().delete(&queue(), None).await.unwrap();
-    engine.deployments().delete_topic(&topic(), None, None).await.unwrap();
+    engine.delete(&queue()).await.unwrap();
+    engine.delete_topic(&topic()).await.unwrap();
     engine.topics().create(&topic(), 1, TopicPolicy::default()).await.unwrap();
-    engine.deployments().deploy(&Principal::Operator, settings()).await.unwrap();
+    engine.deploy(settings()).await.unwrap();
     let redrive = async |offset| {
         engine.dead_letters().redrive(&queue(), 0, &[Offset(offset)], false, false).await.unwrap()
     };

@@ -1,6 +1,6 @@
 //! Queues that drop failed records, and queues with unlimited attempts.
 
-use logmill_engine::{Error, Principal};
+use logmill_engine::Error;
 use logmill_model::{
     DeliverySpec, DeploymentPatch, FailureAction, Offset, OnExpired, PolicyChange, RetentionLimit,
 };
@@ -9,6 +9,7 @@ use logmill_wire::{DeployRequest, Disposition};
 
 use super::sweep::described;
 use super::{Bench, LEASE_MS, queue, retry, settings};
+use crate::harness::changes::Changes;
 use crate::harness::topic;
 
 fn with_action(action: FailureAction) -> DeployRequest {
@@ -25,7 +26,7 @@ fn has_dlq(bench: &Bench) -> bool {
 }
 
 async fn deploy(bench: &Bench, request: DeployRequest) -> Result<(), Error> {
-    bench.engine.deployments().deploy(&Principal::Operator, request).await.map(drop)
+    bench.engine.deploy(request).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -59,7 +60,7 @@ async fn an_expired_record_needs_no_dead_letter_topic() {
         on_expired: Some(OnExpired::DeadLetter),
         ..PolicyChange::default()
     };
-    bench.engine.topics().alter(&topic(), &change, None).await.unwrap();
+    bench.engine.alter_topic(&topic(), &change).await.unwrap();
     bench.produce(&[""]).await;
     bench.mock_clock.advance(100);
     let counts = described(&bench, |found| found.counts.expired == 1).await.counts;
@@ -76,7 +77,7 @@ async fn dead_lettering_creates_the_topic_and_dropping_needs_confirmation() {
     deploy(&bench, with_action(FailureAction::DeadLetter)).await.unwrap();
     assert!(has_dlq(&bench));
     let unconfirmed = deploy(&bench, with_action(FailureAction::Drop)).await;
-    assert!(matches!(unconfirmed, Err(Error::ConfirmationRequired { .. })), "{unconfirmed:?}");
+    assert!(matches!(unconfirmed, Err(Error::ConfirmationRequired(_))), "{unconfirmed:?}");
     let confirmed = DeployRequest { confirmed: true, ..with_action(FailureAction::Drop) };
     deploy(&bench, confirmed).await.unwrap();
     bench.produce(&[""]).await;

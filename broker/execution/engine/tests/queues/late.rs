@@ -1,11 +1,12 @@
 //! Settling a lease after it has ended.
 
-use logmill_engine::{Principal, ScanQuota};
+use logmill_engine::ScanQuota;
 use logmill_model::{DeploymentPatch, Offset, StartPosition};
 use logmill_wire::SettleOutcome::{Done, LeaseLost};
-use logmill_wire::{DeployRequest, Disposition, LeaseId, ResetRequest, TracedVerdict};
+use logmill_wire::{DeployRequest, Disposition, LeaseId, Mode, ResetRequest, TracedVerdict};
 
 use super::{Bench, LEASE_MS, ordered, queue, retry, settings};
+use crate::harness::changes::Changes;
 use crate::harness::topic;
 
 /// Leases the next record, and lets the lease expire.
@@ -18,7 +19,7 @@ async fn expired_lease(bench: &Bench) -> LeaseId {
 async fn allow_attempts(bench: &Bench, max_attempts: u32) {
     let patch = DeploymentPatch { max_attempts: Some(max_attempts), ..DeploymentPatch::default() };
     let request = DeployRequest::queue(queue(), None, patch);
-    bench.engine.deployments().deploy(&Principal::Operator, request).await.unwrap();
+    bench.engine.deploy(request).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -32,7 +33,7 @@ async fn a_late_ack_counts_while_the_record_waits_and_after_a_restart() {
         assert_eq!(bench.answer(late, Disposition::Ack).await, Done);
         assert_eq!(bench.answer(late, Disposition::Ack).await, LeaseLost, "it has an outcome");
         assert_eq!(bench.receive(1).await[0].1, 1);
-        assert_eq!(bench.engine.deployments().describe(&queue()).unwrap().counts.done, 1);
+        assert_eq!(bench.engine.reports().describe(&queue()).unwrap().counts.done, 1);
         bench.engine.shutdown().await.unwrap();
     }
 }
@@ -48,7 +49,7 @@ async fn a_late_ack_counts_after_newer_leases_only_without_an_order() {
         let newest = bench.receive(1).await[0].0;
         let acks = vec![(oldest, Disposition::Ack), (newest, Disposition::Ack)];
         assert_eq!(bench.poll(0, acks).await.outcomes, expected);
-        let described = bench.engine.deployments().describe(&queue()).unwrap();
+        let described = bench.engine.reports().describe(&queue()).unwrap();
         assert_eq!((described.counts.done, described.lag()), (1, 0));
         bench.engine.shutdown().await.unwrap();
     }
@@ -83,9 +84,9 @@ async fn a_lease_from_before_a_reset_or_a_redrive_settles_nothing() {
                 partition: None,
                 forget_claims: false,
                 forget_state: false,
-                confirmed: false,
+                mode: Mode::Force,
             };
-            bench.engine.deployments().reset(reset).await.unwrap();
+            bench.engine.cursors().reset(reset).await.unwrap();
         } else {
             assert_eq!(bench.answer(old[1], retry()).await, Done);
             bench

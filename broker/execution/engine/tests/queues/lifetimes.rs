@@ -1,6 +1,6 @@
 //! Queues that the broker deletes.
 
-use logmill_engine::{Error, OwnerConnection, Principal, Session, SessionRole};
+use logmill_engine::{Error, OwnerConnection, Session, SessionRole};
 use logmill_model::{
     DeploymentName, DeploymentPatch, PolicyChange, RecordConditions, RetentionLimit, Unrouted,
     Update,
@@ -8,6 +8,7 @@ use logmill_model::{
 use logmill_wire::{DeployRequest, QueuePoll};
 
 use super::{Bench, queue, settings};
+use crate::harness::changes::Changes;
 use crate::harness::{topic, until};
 
 fn name() -> DeploymentName {
@@ -32,7 +33,7 @@ fn auto_delete() -> DeploymentPatch {
 }
 
 async fn deploy(bench: &Bench, request: DeployRequest) -> Result<(), Error> {
-    bench.engine.deployments().deploy(&Principal::Operator, request).await.map(drop)
+    bench.engine.deploy(request).await.map(drop)
 }
 
 async fn open(bench: &Bench, connection: Option<&OwnerConnection>) -> Result<Session, Error> {
@@ -44,7 +45,7 @@ async fn open(bench: &Bench, connection: Option<&OwnerConnection>) -> Result<Ses
 }
 
 async fn wait_for_deletion(bench: &Bench) {
-    until("the queue is deleted", || bench.engine.deployments().describe(&name()).is_err()).await;
+    until("the queue is deleted", || bench.engine.reports().describe(&name()).is_err()).await;
 }
 
 fn has_topic(bench: &Bench, name: &str) -> bool {
@@ -74,7 +75,7 @@ async fn a_held_queue_is_exclusive_and_ends_with_its_topics_and_bindings() {
     drop(connection);
     session.deleted().await;
     assert!(!has_topic(&bench, "own") && !has_topic(&bench, "short.dlq"));
-    assert!(bench.engine.deployments().describe(&binding).is_err());
+    assert!(bench.engine.reports().describe(&binding).is_err());
     assert!(matches!(deploy(&bench, held).await, Err(Error::DeploymentRejected(_))));
     bench.engine.shutdown().await.unwrap();
 }
@@ -111,7 +112,7 @@ async fn an_idle_queue_expires_without_the_topic_that_existed_before() {
     bench.engine.topics().create(&earlier, 1, policy).await.unwrap();
     deploy(&bench, request("earlier", expires(10000))).await.unwrap();
     let shorter = deploy(&bench, request("earlier", expires(5000))).await;
-    assert!(matches!(shorter, Err(Error::ConfirmationRequired { .. })));
+    assert!(matches!(shorter, Err(Error::ConfirmationRequired(_))));
     bench.mock_clock.advance(20_000);
     wait_for_deletion(&bench).await;
     assert!(has_topic(&bench, "earlier") && !has_topic(&bench, "short.dlq"));
@@ -129,7 +130,7 @@ async fn a_queue_does_not_expire_while_it_has_a_lease_or_is_paused() {
     for request in [leased.clone(), paused.clone(), expiring("short")] {
         deploy(&bench, request).await.unwrap();
     }
-    bench.engine.deployments().pause(&paused.name).await.unwrap();
+    bench.engine.pause(&paused.name).await.unwrap();
     bench.produce(&["a"]).await;
     let poll =
         QueuePoll { wait_ms: 5000, lease_ms: Some(600_000), ..QueuePoll::new(leased.name.clone()) };
@@ -138,7 +139,7 @@ async fn a_queue_does_not_expire_while_it_has_a_lease_or_is_paused() {
     // Queues are checked in the order of their names, so this one is the last.
     wait_for_deletion(&bench).await;
     for name in [leased.name, paused.name, queue()] {
-        assert!(bench.engine.deployments().describe(&name).is_ok(), "{name}");
+        assert!(bench.engine.reports().describe(&name).is_ok(), "{name}");
     }
     bench.engine.shutdown().await.unwrap();
 }
@@ -151,7 +152,7 @@ async fn a_topic_outlives_its_queue_if_it_was_altered_or_a_binding_rejects_recor
         retention_time_ms: Some(RetentionLimit::Of(1 << 40)),
         ..PolicyChange::default()
     };
-    bench.engine.topics().alter(&"short.dlq".parse().unwrap(), &longer, None).await.unwrap();
+    bench.engine.alter_topic(&"short.dlq".parse().unwrap(), &longer).await.unwrap();
     let patch = DeploymentPatch {
         on: Some(vec![topic()]),
         out: Some(vec!["own".parse().unwrap()]),
@@ -178,7 +179,7 @@ async fn a_shared_topic_ends_with_the_last_queue_that_has_a_lifetime() {
     wait_for_deletion(&bench).await;
     assert!(has_topic(&bench, "own"));
     bench.mock_clock.advance(60_000);
-    until("the queue is deleted", || bench.engine.deployments().describe(&heir).is_err()).await;
+    until("the queue is deleted", || bench.engine.reports().describe(&heir).is_err()).await;
     assert!(!has_topic(&bench, "own"));
     bench.engine.shutdown().await.unwrap();
 }

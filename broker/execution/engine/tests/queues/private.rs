@@ -1,10 +1,12 @@
 //! Private queues are deleted with their tokens.
 
 use logmill_engine::clock::Clock;
-use logmill_engine::{Engine, NewToken, Options, Principal, QueueDeclaration};
+use logmill_engine::{Command, Engine, NewToken, Options, QueueDeclaration};
 use logmill_model::{DeploymentName, PrivateKind, Right, Rights, TokenName, TopicPattern};
+use logmill_wire::ops;
 
 use super::{Bench, settings};
+use crate::harness::changes::Changes;
 use crate::harness::{options, until};
 
 async fn create_token(bench: &Bench, name: &str, hash: u8, ttl_ms: Option<u64>) {
@@ -18,7 +20,7 @@ async fn create_token(bench: &Bench, name: &str, hash: u8, ttl_ms: Option<u64>) 
         replace: false,
         owner: None,
     };
-    bench.engine.tokens().create(new).await.unwrap();
+    bench.engine.change(Command::CreateToken(new.into())).await.unwrap();
 }
 
 /// Declares a private queue of a token, or of the operator.
@@ -27,8 +29,7 @@ async fn declare(bench: &Bench, token: Option<&str>) -> DeploymentName {
     let name: DeploymentName =
         PrivateKind::ServerNamed.name("seed", token.as_ref()).parse().unwrap();
     let declaration = QueueDeclaration::new(name.clone());
-    let declared =
-        bench.engine.deployments().declare_queue(&Principal::Operator, declaration, None);
+    let declared = bench.engine.declare_queue(declaration, None);
     Box::pin(declared).await.unwrap();
     name
 }
@@ -38,8 +39,7 @@ async fn declare_orphan(bench: &Bench, token: &str) -> DeploymentName {
     let token: TokenName = token.parse().unwrap();
     let name: DeploymentName = PrivateKind::ServerNamed.name("seed", Some(&token)).parse().unwrap();
     let declaration = QueueDeclaration::new(name.clone());
-    let declared =
-        bench.engine.deployments().declare_queue(&Principal::Operator, declaration, None);
+    let declared = bench.engine.declare_queue(declaration, None);
     // The maintenance may delete the queue before the declaration returns.
     drop(Box::pin(declared).await);
     name
@@ -62,7 +62,11 @@ async fn a_private_queue_is_deleted_when_its_token_expires_or_is_missing() {
     let kept = [declare(&bench, Some("lasting")).await, declare(&bench, None).await];
     let expiring = declare(&bench, Some("short")).await;
     let revoked = declare(&bench, Some("revoked")).await;
-    bench.engine.tokens().revoke(&"revoked".parse().unwrap(), None).await.unwrap();
+    bench
+        .engine
+        .force(ops::TokenRevoke { name: "revoked".parse().unwrap(), owner: None })
+        .await
+        .unwrap();
     assert!(!has_topic(&bench, &revoked));
 
     // A declaration that was authorized before the revocation.

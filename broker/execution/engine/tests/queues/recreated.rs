@@ -1,10 +1,11 @@
 //! A queue on the topic of a deleted SQS queue.
 
-use logmill_engine::{Principal, QueueDeclaration, RemoveIf};
+use logmill_engine::{QueueDeclaration, RemoveIf};
 use logmill_model::{DeploymentName, Header, Record, RecordBatch, Timestamp};
 use logmill_wire::{DeployRequest, QueuePoll};
 
 use super::{Bench, settings};
+use crate::harness::changes::Changes;
 use crate::harness::topic;
 
 /// Appends a record like a delayed message that was sent to `target` at `create_ts`.
@@ -21,17 +22,11 @@ async fn a_queue_drops_only_the_messages_that_were_delayed_when_its_predecessor_
     let mut bench = Bench::new(settings()).await;
     let own = topic().to_string();
     let name: DeploymentName = own.parse().unwrap();
-    let deployments = bench.engine.deployments();
-    let declare = || {
-        Box::pin(deployments.declare_queue(
-            &Principal::Operator,
-            QueueDeclaration::new(name.clone()),
-            None,
-        ))
-    };
+    let declare =
+        || Box::pin(bench.engine.declare_queue(QueueDeclaration::new(name.clone()), None));
     declare().await.unwrap();
     append(&bench, None, bench.engine.now()).await;
-    deployments.remove_queue(name.clone(), RemoveIf::default(), None).await.unwrap();
+    bench.engine.remove_queue(name.clone(), RemoveIf::default()).await.unwrap();
     let deleted_ts = bench.engine.topics().record(&topic()).unwrap().queue_deleted_ts.unwrap();
     bench.mock_clock.advance(1000);
     append(&bench, Some(&own), deleted_ts).await;
@@ -41,7 +36,7 @@ async fn a_queue_drops_only_the_messages_that_were_delayed_when_its_predecessor_
     declare().await.unwrap();
     // A whole specification does not replace the queue's history.
     let request = DeployRequest { name: name.clone(), complete: true, ..settings() };
-    deployments.deploy(&Principal::Operator, request).await.unwrap();
+    bench.engine.deploy(request).await.unwrap();
     bench.restart().await;
     let poll = QueuePoll { max: 10, wait_ms: 5000, ..QueuePoll::new(name) };
     let records = bench.send(poll).await.unwrap().records;

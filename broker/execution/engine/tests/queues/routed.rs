@@ -9,10 +9,11 @@ use logmill_model::{
     Header, Idempotency, Offset, OnFull, OutputGrant, PolicyChange, Record, RecordBatch,
     RecordConditions, RetentionLimit, Right, Rights, RouteTarget, TopicName, TopicPolicy, Update,
 };
-use logmill_wire::{DeployRequest, Disposition, LeaseId, QueuePoll, SettleOutcome};
+use logmill_wire::{DeployRequest, Disposition, LeaseId, Mode, QueuePoll, SettleOutcome, ops};
 
 use super::sweep::described;
 use super::{Bench, queue, retry, settings};
+use crate::harness::changes::Changes;
 
 const FIVE_YEARS_MS: u64 = 5 * 365 * 24 * 3600 * 1000;
 
@@ -39,7 +40,7 @@ fn routing(route: &DeadLetterRoute, ttl_ms: Option<u64>) -> DeployRequest {
 }
 
 async fn deploy(bench: &Bench, request: DeployRequest) -> Result<(), Error> {
-    Box::pin(bench.engine.deployments().deploy(&Principal::Operator, request)).await.map(drop)
+    bench.engine.deploy(request).await.map(drop)
 }
 
 /// Creates a topic, and a queue of the same name.
@@ -111,10 +112,10 @@ async fn a_queue_that_only_delays_records_needs_no_worker_and_is_not_behind() {
 
 /// Asserts the lag of the queue, and whether it is reported as lacking a worker and as behind.
 async fn assert_backlog(bench: &Bench, records: u64, is_reported: bool) {
-    let described = bench.engine.deployments().report(&queue(), &WaitReason::to_string).await;
+    let described = bench.engine.reports().report(&queue(), &WaitReason::to_string).await;
     let problems = described.unwrap().problems();
     assert_eq!(!problems.is_empty(), is_reported, "{problems:?}");
-    let lag = bench.engine.deployments().lags().await.remove(0);
+    let lag = bench.engine.reports().lags().await.remove(0);
     assert_eq!((lag.records, lag.age_ms.unwrap() > 0), (records, is_reported));
 }
 
@@ -226,7 +227,7 @@ async fn set_on_full(bench: &Bench, on_full: OnFull) {
         retention_bytes: Some(RetentionLimit::Of(1)),
         ..PolicyChange::default()
     };
-    bench.engine.topics().alter(&name("full"), &limit, None).await.unwrap();
+    bench.engine.alter_topic(&name("full"), &limit).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -524,7 +525,12 @@ async fn a_route_needs_a_right_on_each_topic_that_it_may_reach() {
         let on = Some(vec![name("own")]);
         let patch = DeploymentPatch { on, ..routed(&route, None) };
         let request = DeployRequest::queue("own".parse().unwrap(), None, patch);
-        let result = Box::pin(bench.engine.deployments().deploy(&tenant, request)).await.map(drop);
+        let result = bench
+            .engine
+            .executor()
+            .apply_one(&tenant, ops::ModuleDeploy(request.into()), Mode::default())
+            .await
+            .map(drop);
         let is_forbidden = matches!(result, Err(Error::Forbidden { .. }));
         assert_eq!((result.is_ok(), is_forbidden), (is_allowed, !is_allowed), "{result:?}");
     }

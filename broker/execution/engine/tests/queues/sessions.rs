@@ -5,6 +5,7 @@ use logmill_model::Backoff;
 use logmill_wire::{Disposition, LeaseId, QueuePoll, SettleOutcome};
 
 use super::{Bench, LEASE_MS, ordered, queue, retry, settings};
+use crate::harness::changes::Changes;
 
 const CREDIT: Credit = Credit { records: 10, bytes: 1 << 20 };
 
@@ -52,7 +53,7 @@ async fn a_lease_of_a_session_outlasts_time_and_a_redeploy_but_not_a_start() {
     bench.mock_clock.advance(2 * LEASE_MS);
     let mut request = settings();
     request.patch.max_attempts = Some(3);
-    bench.engine.deployments().deploy(&Principal::Operator, request).await.unwrap();
+    bench.engine.deploy(request).await.unwrap();
     assert_eq!(bench.receive(1).await, []);
     bench.restart().await;
     let after = open(&bench, false).await.unwrap();
@@ -100,7 +101,7 @@ async fn a_canceled_receive_returns_its_records() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_exclusive_session_is_the_only_consumer() {
     let bench = Bench::new(settings()).await;
-    let count = || bench.engine.deployments().describe(&queue()).unwrap().sessions;
+    let count = || bench.engine.reports().describe(&queue()).unwrap().sessions;
     let shared = open(&bench, false).await.unwrap();
     assert!(matches!(open(&bench, true).await, Err(Error::ConsumerConflict(_))));
     assert_eq!(count(), 1);
@@ -118,9 +119,9 @@ async fn an_exclusive_session_is_the_only_consumer() {
 async fn a_session_ends_with_its_queue_although_the_name_is_reused() {
     let bench = Bench::new(settings()).await;
     let session = open(&bench, false).await.unwrap();
-    bench.engine.deployments().delete(&queue(), None).await.unwrap();
+    bench.engine.delete(&queue()).await.unwrap();
     session.deleted().await;
-    bench.engine.deployments().deploy(&Principal::Operator, settings()).await.unwrap();
+    bench.engine.deploy(settings()).await.unwrap();
     let received = session.receive(&Principal::Operator, CREDIT, 0).await;
     assert!(matches!(received, Err(Error::UnknownDeployment(_))));
     bench.engine.shutdown().await.unwrap();

@@ -8,6 +8,7 @@ use logmill_wire::{DeploymentDescription, Disposition, LaneState};
 use tokio::time::timeout;
 
 use super::{Bench, ordered, queue, retry, settings};
+use crate::harness::changes::Changes;
 use crate::harness::topic;
 
 /// Waits until the queue's description satisfies a condition.
@@ -15,7 +16,7 @@ pub(super) async fn described(
     bench: &Bench,
     holds: impl Fn(&DeploymentDescription) -> bool,
 ) -> DeploymentDescription {
-    let describe = || bench.engine.deployments().describe(&queue()).unwrap();
+    let describe = || bench.engine.reports().describe(&queue()).unwrap();
     let held = timeout(Duration::from_secs(30), async {
         while !holds(&describe()) {
             tokio::task::yield_now().await;
@@ -34,7 +35,7 @@ async fn new_and_parked_records_expire_without_a_worker() {
             on_expired: Some(on_expired),
             ..PolicyChange::default()
         };
-        bench.engine.topics().alter(&topic(), &change, None).await.unwrap();
+        bench.engine.alter_topic(&topic(), &change).await.unwrap();
         bench.produce(&["leased", "parked", "new"]).await;
         let leased = bench.receive(2).await;
         let later = Disposition::Retry { after_ms: Some(3_600_000), reason: String::new() };
@@ -78,7 +79,7 @@ async fn removed_records_are_counted_unless_their_worker_acks_them() {
         ..PolicyChange::default()
     };
     bench.mock_clock.advance(2000);
-    bench.engine.topics().alter(&topic(), &change, None).await.unwrap();
+    bench.engine.alter_topic(&topic(), &change).await.unwrap();
     described(&bench, |found| found.counts.lost == 2).await;
     bench.produce(&["acked"]).await;
     assert_eq!(bench.receive(1).await, [], "its key is still leased");

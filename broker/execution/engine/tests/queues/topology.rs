@@ -1,7 +1,7 @@
 //! Queues, topics and bindings that clients declare and remove.
 
 use logmill_engine::{
-    Binding, BindingEnds, Credit, Error, Principal, Produce, QueueDeclaration, QueueState,
+    Binding, BindingEnds, Command, Credit, Error, Principal, Produce, QueueDeclaration, QueueState,
     RemoveIf, ScanQuota, Session, SessionRole, WaitReason,
 };
 use logmill_model::{
@@ -13,6 +13,7 @@ use logmill_wire::ops::TopicCreate;
 use logmill_wire::{Disposition, ErrorCode, Fault, ScheduleRequest, SettleOutcome};
 
 use super::{Bench, settings};
+use crate::harness::changes::Changes;
 
 const ONE: Credit = Credit { records: 1, bytes: 1 << 20 };
 
@@ -47,17 +48,16 @@ async fn create_with_alternate(bench: &Bench, alternate: &str) {
 }
 
 async fn declare(bench: &Bench, declaration: QueueDeclaration) -> QueueState {
-    let operator = Principal::Operator;
-    Box::pin(bench.engine.deployments().declare_queue(&operator, declaration, None)).await.unwrap()
+    bench.engine.declare_queue(declaration, None).await.unwrap()
 }
 
 async fn remove(bench: &Bench, only: RemoveIf) -> Result<u64, Error> {
-    bench.engine.deployments().remove_queue(jobs(), only, None).await.map(|removed| removed.ready)
+    bench.engine.remove_queue(jobs(), only).await.map(|removed| removed.ready)
 }
 
 /// The numbers of ready records and of consumers.
 fn counts(bench: &Bench) -> (u64, u64) {
-    let state = bench.engine.deployments().queue_state(&jobs(), None).unwrap();
+    let state = bench.engine.queues().state(&jobs(), None).unwrap();
     (state.ready, state.consumers)
 }
 
@@ -73,7 +73,7 @@ async fn create(bench: &Bench, name: &str, exchange: Exchange) {
     let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
     let request =
         TopicCreate { exchange: Some(exchange), ..TopicCreate::new(topic(name), 1, policy) };
-    bench.engine.topics().create_as(&Principal::Operator, request).await.unwrap();
+    bench.engine.change(request).await.unwrap();
 }
 
 async fn bind(bench: &Bench, source: &str, destination: &str) -> Result<bool, Error> {
@@ -91,13 +91,12 @@ async fn bind_between(
         topic(source),
         topic(destination),
     );
-    Box::pin(bench.engine.deployments().bind(&Principal::Operator, binding, ends, false, None))
-        .await
+    bench.engine.bind(binding, ends).await
 }
 
 async fn unbind(bench: &Bench, name: &str) -> bool {
     let name = name.parse().unwrap();
-    bench.engine.deployments().unbind(&Principal::Operator, name, None).await.unwrap().is_some()
+    bench.engine.change(Command::Unbind(name, None)).await.unwrap().exists
 }
 
 async fn produce(bench: &Bench, to: &str, count: usize) {
@@ -118,7 +117,7 @@ async fn declare_with_other_reader(bench: &Bench) {
     other_reader.name = "other".parse().unwrap();
     other_reader.patch.on = Some(vec![topic("jobs")]);
     declare(bench, declaration()).await;
-    bench.engine.deployments().deploy(&Principal::Operator, other_reader).await.unwrap();
+    bench.engine.deploy(other_reader).await.unwrap();
 }
 
 fn has_topic(bench: &Bench, name: &str) -> bool {
@@ -152,7 +151,7 @@ async fn a_queue_is_removed_with_its_topic_and_bindings_if_its_conditions_hold()
         assert!(matches!(remove(&bench, only).await, Err(Error::QueueRejected(_))), "{only:?}");
     }
     assert_eq!(remove(&bench, RemoveIf::default()).await.unwrap(), 2);
-    assert!(has_topic(&bench, "x") && bench.engine.deployments().bindings(None).is_empty());
+    assert!(has_topic(&bench, "x") && bench.engine.reports().bindings(None).is_empty());
     assert!(matches!(bind(&bench, "x", "jobs").await, Err(Error::UnknownTopic(_))));
     assert_eq!(declare(&bench, declaration()).await.ready, 0);
     assert_eq!(remove(&bench, RemoveIf { unused: true, empty: true }).await.unwrap(), 0);
@@ -171,7 +170,7 @@ async fn a_message_for_a_deleted_queue_is_rejected_although_its_topic_remains() 
     assert_eq!(declare(&bench, declaration()).await.ready, 0);
     send_to_queue(&bench).await.unwrap();
     assert_eq!(counts(&bench), (1, 0));
-    let other = bench.engine.deployments().queue_state(&"other".parse().unwrap(), None).unwrap();
+    let other = bench.engine.queues().state(&"other".parse().unwrap(), None).unwrap();
     assert_eq!(other.ready, 2, "it has each acknowledged record");
     bench.engine.shutdown().await.unwrap();
 }
@@ -182,7 +181,7 @@ async fn a_binding_for_a_deleted_queue_is_rejected_although_its_topic_remains() 
     declare_with_other_reader(&bench).await;
     create_exchange(&bench, "x", false).await;
     let find = || {
-        let id = bench.engine.deployments().queue_state(&jobs(), None).unwrap().id;
+        let id = bench.engine.queues().state(&jobs(), None).unwrap().id;
         BindingEnds { queue: Some((jobs(), id)), ..BindingEnds::default() }
     };
     let found = find();
@@ -202,7 +201,7 @@ async fn a_binding_is_rejected_if_its_source_was_declared_differently_meanwhile(
     declare(&bench, declaration()).await;
     let ends = |kind| BindingEnds { source_kind: Some(kind), ..BindingEnds::default() };
     create(&bench, "x", Exchange::new(ExchangeKind::Fanout)).await;
-    bench.engine.deployments().remove_topic(topic("x"), false).await.unwrap();
+    bench.engine.remove_topic(topic("x"), false).await.unwrap();
     create_exchange(&bench, "x", false).await;
     let from_earlier = bind_between(&bench, "x", "jobs", ends(ExchangeKind::Fanout)).await;
     assert!(matches!(from_earlier, Err(Error::UnknownTopic(_))));
@@ -218,13 +217,12 @@ async fn a_topic_is_removed_with_its_bindings_in_both_directions() {
     declare(&bench, declaration()).await;
     bind(&bench, "x", "y").await.unwrap();
     bind(&bench, "y", "jobs").await.unwrap();
-    let deployments = bench.engine.deployments();
     for (name, if_unused) in [("y", true), ("jobs", false)] {
-        let removed = deployments.remove_topic(topic(name), if_unused).await;
+        let removed = bench.engine.remove_topic(topic(name), if_unused).await;
         assert!(matches!(removed, Err(Error::TopicInUse { .. })), "{name}");
     }
-    deployments.remove_topic(topic("y"), false).await.unwrap();
-    assert!(!has_topic(&bench, "y") && deployments.bindings(None).is_empty());
+    bench.engine.remove_topic(topic("y"), false).await.unwrap();
+    assert!(!has_topic(&bench, "y") && bench.engine.reports().bindings(None).is_empty());
     bench.engine.shutdown().await.unwrap();
 }
 
@@ -245,13 +243,13 @@ async fn an_alternate_takes_effect_whenever_its_exchange_exists() {
         if auto_delete {
             assert!(unbind(&bench, "exchange..other-jobs").await);
         } else {
-            bench.engine.deployments().remove_topic(topic(OTHER), false).await.unwrap();
+            bench.engine.remove_topic(topic(OTHER), false).await.unwrap();
         }
     }
     create_exchange(&bench, OTHER, false).await;
-    bench.engine.deployments().delete_topic(&topic(OTHER), None, None).await.unwrap();
-    bench.engine.deployments().remove_topic(topic("x"), true).await.unwrap();
-    assert!(bench.engine.deployments().bindings(None).is_empty());
+    bench.engine.delete_topic(&topic(OTHER)).await.unwrap();
+    bench.engine.remove_topic(topic("x"), true).await.unwrap();
+    assert!(bench.engine.reports().bindings(None).is_empty());
     bench.engine.shutdown().await.unwrap();
 }
 
@@ -269,7 +267,7 @@ async fn an_alternate_follows_whichever_topic_is_its_exchange() {
         bind(&bench, name, "x").await.unwrap();
         produce(&bench, "x", 1).await;
         assert_eq!(counts(&bench), (ready, 0));
-        bench.engine.deployments().remove_topic(topic(name), false).await.unwrap();
+        bench.engine.remove_topic(topic(name), false).await.unwrap();
     }
     bench.engine.shutdown().await.unwrap();
 }
@@ -389,7 +387,7 @@ async fn an_expired_queue_counts_as_missing_until_its_deletion_is_durable() {
     let find = async {
         let storage = bench.storage.clone();
         tokio::task::spawn_blocking(move || storage.wait_for_held_sync()).await.unwrap();
-        let found = bench.engine.deployments().queue_state(&jobs(), None);
+        let found = bench.engine.queues().state(&jobs(), None);
         bench.storage.release_syncs();
         found
     };
@@ -454,10 +452,9 @@ async fn a_delayed_message_for_a_deleted_queue_is_rejected_although_its_topic_re
 #[tokio::test(flavor = "multi_thread")]
 async fn a_queue_has_annotations_but_no_config() {
     let bench = Bench::new(settings()).await;
-    let deployments = bench.engine.deployments();
     let entry = ("queue.ttl-ms".to_owned(), "1000".to_owned());
     let configured = DeployRequest { config_set: vec![entry.clone()], ..settings() };
-    let error = deployments.deploy(&Principal::Operator, configured).await.unwrap_err();
+    let error = bench.engine.deploy(configured).await.unwrap_err();
     assert!(error.to_string().contains("only modules have a config"), "{error}");
     let annotated =
         declare(&bench, declaration_with(DeploymentPatch::default().annotated([entry].into())))

@@ -11,11 +11,14 @@ use logmill_model::{
     DeploymentName, DeploymentPatch, GroupName, Offset, ProducerIdentity, ProducerStamp, Record,
     RecordBatch, Right, StartPosition, TopicName, TopicPolicy, TransactionalId,
 };
-use logmill_wire::{DeployRequest, Disposition, GroupReset, SettleOutcome, TopicPartition};
+use logmill_wire::{
+    DeployRequest, Disposition, GroupReset, Mode, SettleOutcome, TopicPartition, ops,
+};
 use tokio::time::timeout;
 
 use super::sweep::described;
 use super::{Bench, LEASE_MS, open, queue, settings};
+use crate::harness::changes::Changes;
 use crate::harness::topic;
 
 /// Opens a transaction with two records.
@@ -90,12 +93,14 @@ async fn a_group_has_no_lag_if_only_markers_and_aborted_records_remain() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_queue_has_no_lag_if_only_aborted_records_remain() {
     let bench = Bench::new(settings()).await;
-    let deployments = bench.engine.deployments();
-    deployments.pause(&queue()).await.unwrap();
+    bench.engine.pause(&queue()).await.unwrap();
     let (id, producer) = begin(&bench, "a").await;
     bench.engine.transactions().end(&id, producer, TransactionResult::Abort).await.unwrap();
-    assert_eq!(deployments.report(&queue(), &WaitReason::to_string).await.unwrap().lag(), 0);
-    let lag = deployments.lags().await.remove(0);
+    assert_eq!(
+        bench.engine.reports().report(&queue(), &WaitReason::to_string).await.unwrap().lag(),
+        0
+    );
+    let lag = bench.engine.reports().lags().await.remove(0);
     assert_eq!((lag.records, lag.age_ms), (0, Some(0)));
     bench.engine.shutdown().await.unwrap();
 }
@@ -136,15 +141,14 @@ async fn subscriptions_and_traces_have_no_uncommitted_records() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dedupe_window_needs_confirmation_once_a_transaction_has_written_to_the_topic() {
     let bench = Bench::new(settings()).await;
-    let topics = bench.engine.topics();
     let policy = TopicPolicy { dedupe_window_ms: Some(60_000), ..TopicPolicy::default() };
-    let change = policy.as_change();
-    topics.check_policy_change(&topic(), &change, false).await.unwrap();
+    let request = ops::TopicAlter { change: policy.as_change(), ..ops::TopicAlter::new(topic()) };
+    assert_eq!(bench.engine.dry_run(request.clone()).await.unwrap().impacts, []);
     let (id, producer) = begin(&bench, "a").await;
     bench.engine.transactions().end(&id, producer, TransactionResult::Commit).await.unwrap();
-    let checked = topics.check_policy_change(&topic(), &change, false).await;
-    assert!(matches!(checked, Err(Error::ConfirmationRequired { .. })), "{checked:?}");
-    topics.check_policy_change(&topic(), &change, true).await.unwrap();
+    let checked = bench.engine.change(request.clone()).await;
+    assert!(matches!(checked, Err(Error::ConfirmationRequired(_))), "{checked:?}");
+    bench.engine.change(ops::TopicAlter { confirmed: true, ..request }).await.unwrap();
     bench.engine.shutdown().await.unwrap();
 }
 
@@ -160,7 +164,7 @@ async fn a_dead_letter_topic_rejects_transactions_and_reports_an_earlier_one() {
         let on = Some(vec![source.clone()]);
         let patch = DeploymentPatch { on, dlq: Some(topic()), ..settings().patch };
         let request = DeployRequest::queue(name.clone(), Some(LEASE_MS), patch);
-        engine.deployments().deploy(&Principal::Operator, request).await.unwrap();
+        engine.deploy(request).await.unwrap();
     }
     let dead_letters = engine.dead_letters();
     let listed = dead_letters.list(&names[0], 0, Offset(0)..Offset(2), 10).await.unwrap_err();
@@ -179,7 +183,7 @@ async fn a_dead_letter_topic_rejects_transactions_and_reports_an_earlier_one() {
         let error = produce().await.unwrap_err();
         let expected = TransactionError::Unsupported("reach a dead-letter topic");
         assert_eq!(error.transaction_error(), Some(&expected));
-        engine.deployments().delete(name, None).await.unwrap();
+        engine.delete(name).await.unwrap();
     }
     produce().await.unwrap();
     engine.shutdown().await.unwrap();
@@ -217,7 +221,7 @@ async fn a_pending_offset_is_not_committed_for_a_later_topic_of_the_same_name() 
     let missing =
         transactions.missing_right(&id, |right, name| right == Right::Produce || *name == source);
     assert_eq!(missing, None);
-    bench.engine.deployments().delete_topic(&source, None, None).await.unwrap();
+    bench.engine.delete_topic(&source).await.unwrap();
     topics.create(&source, 1, TopicPolicy::default()).await.unwrap();
     assert_eq!(transactions.pending_offsets(&group).await.unwrap(), []);
     transactions.end(&id, producer, TransactionResult::Commit).await.unwrap();
@@ -253,13 +257,13 @@ async fn a_later_commit_or_deletion_supersedes_a_pending_offset() {
         topic: source.clone(),
         partition: Some(0),
         to: StartPosition::Earliest,
-        dry_run: false,
+        mode: Mode::Force,
     };
     // Both change the record of the transaction, so one has to plan again.
     let commit = groups.commit_offsets(later, by, vec![at(0, 3)]);
     tokio::try_join!(commit, groups.reset(&request)).unwrap();
     groups.delete_offsets(trimmed, vec![at(0, 0).partition]).await.unwrap();
-    groups.delete(deleted).await.unwrap();
+    groups.delete(deleted, &Mode::Force).await.unwrap();
     transactions.end(&id, producer, TransactionResult::Commit).await.unwrap();
     for (group, expected) in [
         (earlier, vec![at(0, 5), at(1, 5)]),

@@ -2,16 +2,17 @@
 //! the policies of queues.
 
 use logmill_engine::{
-    Binding, BindingEnds, DeclaredTopics, Ending, Error, Principal, QueueDeclaration, RemoveIf,
+    Binding, BindingEnds, Command, DeclaredTopics, Error, QueueDeclaration, RemoveIf,
 };
 use logmill_model::{
-    DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction, PolicyChange, Record,
-    RecordBatch, SnsSubscriber, SnsSubscription, SnsWebhook, SubscriptionState, Timestamp,
-    TopicLifetime, TopicName, TopicPolicy, Update, WebhookSettings, World,
+    DeploymentName, DeploymentPatch, FailureAction, PolicyChange, Record, RecordBatch,
+    SnsSubscriber, SnsSubscription, SnsWebhook, SubscriptionState, Timestamp, TopicLifetime,
+    TopicName, TopicPolicy, Update, WebhookSettings,
 };
-use logmill_wire::DeployRequest;
+use logmill_wire::{DeployRequest, ops};
 
 use super::Bench;
+use crate::harness::changes::Changes;
 use crate::harness::until;
 
 fn orders() -> TopicName {
@@ -29,8 +30,8 @@ impl Subscription {
     /// Whether its binding, webhook, topic and dead-letter topic exist.
     fn parts(&self, bench: &Bench) -> [bool; 4] {
         [
-            bench.engine.deployments().binding(&self.binding.name).is_some(),
-            bench.engine.deployments().describe(&self.webhook).is_ok(),
+            bench.engine.reports().binding(&self.binding.name).is_some(),
+            bench.engine.reports().describe(&self.webhook).is_ok(),
             bench.engine.topics().record(&self.binding.destination).is_ok(),
             bench.engine.topics().record(&self.webhook.dead_letter_topic()).is_ok(),
         ]
@@ -48,20 +49,18 @@ async fn with_orders() -> Bench {
 }
 
 async fn deploy(bench: &Bench, request: DeployRequest) {
-    Box::pin(bench.engine.deployments().deploy(&Principal::Operator, request)).await.unwrap();
+    bench.engine.deploy(request).await.unwrap();
 }
 
 async fn bind(bench: &Bench, binding: Binding) {
-    let operator = Principal::Operator;
-    let deployments = bench.engine.deployments();
     let declared = [(binding.destination.clone(), Default::default())].into();
     let ends = BindingEnds { declared, ..BindingEnds::default() };
-    Box::pin(deployments.bind(&operator, binding, ends, false, None)).await.unwrap();
+    bench.engine.bind(binding, ends).await.unwrap();
 }
 
 async fn unbind(bench: &Bench, binding: &Binding) {
     let name = binding.name.clone();
-    bench.engine.deployments().unbind(&Principal::Operator, name, None).await.unwrap();
+    bench.engine.change(Command::Unbind(name, None)).await.unwrap();
 }
 
 async fn subscribe(bench: &Bench, id: &str) -> Subscription {
@@ -109,14 +108,14 @@ async fn create_queue_topic(bench: &Bench, name: &str) -> TopicName {
     }
     let queue = DeployRequest::queue(name.parse().unwrap(), None, DeploymentPatch::default());
     deploy(bench, DeployRequest { queue_topic: Some(Box::default()), ..queue.clone() }).await;
-    bench.engine.deployments().delete(&queue.name, None).await.unwrap();
+    bench.engine.delete(&queue.name).await.unwrap();
     if name == "read" {
         add_reader(bench, topic.clone()).await;
     } else if name == "retained" {
         let policy = TopicPolicy { retention_time_ms: Some(3_600_000), ..TopicPolicy::default() };
         let retention_time_ms = policy.as_change().retention_time_ms;
         let change = PolicyChange { retention_time_ms, ..PolicyChange::default() };
-        topics.alter(&topic, &change, None).await.unwrap();
+        bench.engine.alter_topic(&topic, &change).await.unwrap();
     } else if name == "filled" {
         let records = [Record { value: Some("a".to_owned().into()), ..Record::default() }];
         let batch = RecordBatch::from_records(&records).unwrap();
@@ -138,13 +137,12 @@ async fn a_topic_is_removed_with_all_parts_of_its_subscriptions_or_none() {
     let first = subscribe(&bench, "1").await;
     let second = subscribe(&bench, "2").await;
     let reader = add_reader(&bench, orders()).await;
-    let deployments = bench.engine.deployments();
-    let rejected = deployments.remove_topic(orders(), false).await;
+    let rejected = bench.engine.remove_topic(orders(), false).await;
     assert!(matches!(rejected, Err(Error::TopicInUse { .. })));
     assert_eq!([first.parts(&bench), second.parts(&bench)], [[true; 4]; 2]);
 
-    deployments.delete(&reader, None).await.unwrap();
-    deployments.remove_topic(orders(), false).await.unwrap();
+    bench.engine.delete(&reader).await.unwrap();
+    bench.engine.remove_topic(orders(), false).await.unwrap();
     assert_eq!([first.parts(&bench), second.parts(&bench)], [[false; 4]; 2]);
     bench.engine.shutdown().await.unwrap();
 }
@@ -169,11 +167,10 @@ async fn deleting_the_binding_or_the_webhook_deletes_the_whole_subscription() {
     let bench = with_orders().await;
     let first = subscribe(&bench, "1").await;
     let second = subscribe(&bench, "2").await;
-    let deployments = bench.engine.deployments();
-    deployments.delete(&first.binding.name, None).await.unwrap();
+    bench.engine.delete(&first.binding.name).await.unwrap();
     assert_eq!([first.parts(&bench), second.parts(&bench)], [[false; 4], [true; 4]]);
 
-    let removal = deployments.delete_with(&second.webhook, None, Ending::Deleted).await.unwrap();
+    let removal = bench.engine.delete(&second.webhook).await.unwrap().removal;
     assert_eq!(second.parts(&bench), [false; 4]);
     assert_eq!(Vec::from_iter(removal.deployments), [second.binding.name]);
     bench.engine.shutdown().await.unwrap();
@@ -182,20 +179,19 @@ async fn deleting_the_binding_or_the_webhook_deletes_the_whole_subscription() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_topic_of_a_deleted_redrive_queue_is_deleted_with_its_last_subscription() {
     let bench = with_orders().await;
-    let deployments = bench.engine.deployments();
     let queue: DeploymentName = "failed".parse().unwrap();
     let topic: TopicName = "failed".parse().unwrap();
     let exists = || bench.engine.topics().record(&topic).is_ok();
     let mut declaration = QueueDeclaration::new(queue.clone());
     declaration.patch.on_failure = Some(FailureAction::Drop);
-    Box::pin(deployments.declare_queue(&Principal::Operator, declaration, None)).await.unwrap();
+    bench.engine.declare_queue(declaration, None).await.unwrap();
     let first = subscribe_with_redrive(&bench, "1", &topic).await;
     subscribe_with_redrive(&bench, "2", &topic).await;
-    deployments.remove_queue(queue, RemoveIf::default(), None).await.unwrap();
+    bench.engine.remove_queue(queue, RemoveIf::default()).await.unwrap();
     unbind(&bench, &first.binding).await;
     assert!(exists());
 
-    deployments.remove_topic(orders(), false).await.unwrap();
+    bench.engine.remove_topic(orders(), false).await.unwrap();
     assert!(!exists());
     bench.engine.shutdown().await.unwrap();
 }
@@ -220,18 +216,16 @@ async fn a_redrive_topic_outlives_its_subscription_unless_it_is_empty_and_only_f
 async fn the_topic_of_a_missing_queue_is_abandoned_only_if_it_is_unclaimed_unused_and_empty() {
     let bench = with_orders().await;
     let topics = bench.engine.topics();
-    let deployments = bench.engine.deployments();
     for name in ["abandoned", "plain", "read", "subscribed", "retained", "filled"] {
         let topic = create_queue_topic(&bench, name).await;
         if name == "subscribed" {
             subscribe_with_redrive(&bench, name, &topic).await;
         }
         let is_abandoned = name == "abandoned";
-        let replaced = DeploymentSpec {
-            on: vec![topic.clone()],
-            ..DeploymentSpec::new(&"b".parse().unwrap(), World::Binding)
-        };
-        let released = deployments.release(&Principal::Operator, Some(replaced)).await;
+        let mut request =
+            subscribe_with_redrive(&bench, &format!("{name}-2"), &topic).await.request;
+        request.patch.dlq = Some(request.name.dead_letter_topic());
+        let released = bench.engine.force(ops::ModuleDeploy(request.into())).await.unwrap().removal;
         assert_eq!(released.topics.contains(&topic), is_abandoned, "{name}");
         assert_eq!(topics.record(&topic).is_err(), is_abandoned, "{name}");
     }
@@ -245,7 +239,7 @@ async fn the_webhook_of_a_subscription_does_not_create_the_topic_of_a_redrive_qu
     let mut request = subscribe(&bench, "1").await.request;
     request.patch.dlq = Some(topic.clone());
     request.confirmed = true;
-    let deployed = Box::pin(bench.engine.deployments().deploy(&Principal::Operator, request)).await;
+    let deployed = bench.engine.deploy(request).await;
     assert!(matches!(deployed, Err(Error::UnknownTopic(missing)) if missing == topic));
     assert!(bench.engine.topics().record(&topic).is_err());
     bench.engine.shutdown().await.unwrap();
@@ -267,9 +261,7 @@ async fn a_declared_topic_is_created_only_with_a_binding_to_it() {
     for (source, is_bound) in [(missing.clone(), false), (orders(), true)] {
         let binding = Binding::new("copy".parse().unwrap(), source, jobs.clone());
         let ends = BindingEnds { declared: declared.clone(), ..BindingEnds::default() };
-        let deployments = bench.engine.deployments();
-        let bound =
-            Box::pin(deployments.bind(&Principal::Operator, binding, ends, false, None)).await;
+        let bound = bench.engine.bind(binding, ends).await;
         assert_eq!((bound.is_ok(), topics.record(&jobs).is_ok()), (is_bound, is_bound));
     }
     let created = topics.record(&jobs).unwrap();
@@ -282,7 +274,6 @@ async fn a_declared_topic_is_created_only_with_a_binding_to_it() {
 async fn a_declared_redrive_topic_is_created_only_with_its_webhook() {
     let bench = with_orders().await;
     let topics = bench.engine.topics();
-    let deployments = bench.engine.deployments();
     for (id, is_bound) in [("unbound", false), ("bound", true)] {
         let topic: TopicName = id.parse().unwrap();
         let Subscription { binding, mut request, .. } = subscribe(&bench, id).await;
@@ -292,8 +283,10 @@ async fn a_declared_redrive_topic_is_created_only_with_its_webhook() {
         request.patch.dlq = Some(topic.clone());
         request.confirmed = true;
         let declared = queue_topics(&[&topic]);
-        let deployed =
-            Box::pin(deployments.deploy_with_topics(&Principal::Operator, request, declared)).await;
+        let deployed = bench
+            .engine
+            .change(Command::DeployWithTopics(ops::ModuleDeploy(request.into()), declared))
+            .await;
         assert_eq!(deployed.is_ok(), is_bound);
         let lifetime = topics.record(&topic).ok().map(|record| record.lifetime);
         assert_eq!(lifetime, is_bound.then_some(TopicLifetime::Vacant));
@@ -315,16 +308,10 @@ async fn a_binding_cannot_imitate_a_subscription() {
         genuine.binding.destination.clone(),
     );
     for binding in [renamed, foreign] {
-        let bound = bench.engine.deployments().bind(
-            &Principal::Operator,
-            binding,
-            BindingEnds::default(),
-            false,
-            None,
-        );
+        let bound = bench.engine.bind(binding, BindingEnds::default());
         assert!(matches!(Box::pin(bound).await, Err(Error::DeploymentRejected(_))));
     }
-    bench.engine.deployments().remove_topic(source, false).await.unwrap();
+    bench.engine.remove_topic(source, false).await.unwrap();
     assert_eq!(genuine.parts(&bench), [true; 4]);
     bench.engine.shutdown().await.unwrap();
 }
@@ -339,7 +326,7 @@ async fn a_late_request_recreates_no_part_of_a_deleted_subscription() {
     unbind(&bench, &subscription.binding).await;
 
     let request = subscription.request.clone();
-    let late = Box::pin(bench.engine.deployments().deploy(&Principal::Operator, request)).await;
+    let late = bench.engine.deploy(request).await;
     assert!(matches!(late, Err(Error::UnknownDeployment(_))));
     assert_eq!(subscription.parts(&bench), [false; 4]);
     bench.engine.shutdown().await.unwrap();
@@ -348,7 +335,6 @@ async fn a_late_request_recreates_no_part_of_a_deleted_subscription() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_expired_subscription_is_deleted_with_all_its_parts() {
     let bench = with_orders().await;
-    let deployments = bench.engine.deployments();
     let mut kept = Vec::new();
     for (id, state, asked_ts, expires) in [
         ("1", SubscriptionState::Confirmed, 1_u64, false),
@@ -362,7 +348,7 @@ async fn an_expired_subscription_is_deleted_with_all_its_parts() {
         endpoint.state = state;
         endpoint.confirmation_requested_ts = Some(Timestamp(asked_ts));
         let ends = BindingEnds::default();
-        Box::pin(deployments.bind(&Principal::Operator, binding, ends, true, None)).await.unwrap();
+        bench.engine.change(Command::Rebind(binding.into(), ends.into(), None)).await.unwrap();
         if expires {
             until("it is deleted", || subscription.parts(&bench) == [false; 4]).await;
         } else {
@@ -392,7 +378,7 @@ async fn a_failed_message_is_dropped_unless_its_dead_letter_queue_accepts_it() {
     create_topic(&bench, &orders()).await;
     create_topic(&bench, &failed).await;
     let subscription = subscribe_with_redrive(&bench, "1", &failed).await;
-    let describe = |name| bench.engine.deployments().describe(name).unwrap();
+    let describe = |name| bench.engine.reports().describe(name).unwrap();
     for (allowed, bytes, dropped, dead_lettered) in
         [("other", 1, 1, 0), ("orders", 1025, 2, 0), ("orders", 1024, 2, 1)]
     {

@@ -2,7 +2,8 @@
 
 use amq_protocol::types::FieldTable;
 use logmill_model::{ForeignName, RecordConditions, Right, TopicName};
-use logmill_service::{Binding, BindingEnds, ErrorCode};
+use logmill_service::{Binding, BindingEnds, Caller, Command, ErrorCode};
+use logmill_wire::Mode;
 
 use super::VirtualHost;
 use super::exchanges::FoundExchange;
@@ -94,22 +95,31 @@ impl VirtualHost {
             _ => fault.into(),
         })?;
         if !is_new {
-            Box::pin(self.restore_conditions(binding, ends)).await?;
+            let restore = |caller| self.restore_conditions(caller, &binding, &ends);
+            self.caller.retry_on_conflict(restore).await?;
         }
         Ok(())
     }
 
     /// Makes an existing binding match the declared messages again, if another interface has changed it.
-    async fn restore_conditions(&self, declared: Binding, ends: BindingEnds) -> Result<()> {
-        let Some(current) = self.topology.binding(&declared.name).await? else { return Ok(()) };
+    async fn restore_conditions(
+        &self,
+        caller: Caller,
+        declared: &Binding,
+        ends: &BindingEnds,
+    ) -> Result<()> {
+        let topology = caller.topology()?;
+        let Some(current) = topology.binding(&declared.name).await? else { return Ok(()) };
         let set_headers = current.conditions.set_headers.clone();
-        let conditions = RecordConditions { set_headers, ..declared.conditions };
+        let conditions = RecordConditions { set_headers, ..declared.conditions.clone() };
         if conditions == current.conditions {
             return Ok(());
         }
         let binding = Binding { conditions, ..current };
-        match Box::pin(self.topology.replace_binding_between(binding, ends)).await {
-            // It was deleted after this request had found it.
+        let rebind =
+            Command::Rebind(binding.into(), ends.clone().into(), self.topology.connection());
+        match topology.apply(vec![rebind], Mode::Force).await.map(drop) {
+            // Its queue was deleted after this request had found it.
             Err(fault) if fault.code == ErrorCode::UnknownDeployment => Ok(()),
             Err(fault) if fault.code == ErrorCode::Forbidden => {
                 Err(Code::AccessRefused.error(format!(

@@ -105,7 +105,7 @@ mod tests {
     use amq_protocol::protocol::{AMQPClass, basic, channel, confirm};
     use logmill_engine::{Engine, Options};
     use logmill_log::MemoryStore;
-    use logmill_model::{Rights, ShardId};
+    use logmill_model::Rights;
     use logmill_service::{Caller, Phase, Service, Shard, hash_token, ops};
     use logmill_wire::Protocol;
     use tempfile::TempDir;
@@ -129,7 +129,7 @@ mod tests {
         let (sender, phase) = watch::channel(Phase::Serving);
         let service = Arc::new(Service::new(16, 64 << 20, phase.clone(), None));
         let shard = Arc::new(Shard::new(engine, phase));
-        service.set_shard(ShardId::CONTROLLER, Some(Arc::clone(&shard)));
+        service.set_shard(shard.id(), Some(Arc::clone(&shard)));
         service.set_operator_tokens(vec![hash_token("secret")]);
         let peer = service.peer(Protocol::Amqp, "127.0.0.1:1".parse().unwrap());
         let operator = peer.authenticate(&shard, None, "secret").await.unwrap();

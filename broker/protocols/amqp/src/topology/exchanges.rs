@@ -155,7 +155,8 @@ impl VirtualHost {
                     TopicLabels::default(),
                     Some(received.clone()),
                 );
-                Box::pin(declared).await?.exchange.clone()
+                let Some(existing) = Box::pin(declared).await? else { return Ok(()) };
+                existing.exchange.clone()
             }
         };
         arguments::check_exchange(&self.describe("exchange", name), &received, current.as_ref())?;

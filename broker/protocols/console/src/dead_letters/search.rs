@@ -7,7 +7,7 @@ use std::ops::Range;
 use logmill_model::limits::DEAD_LETTERS_MAX;
 use logmill_model::{DeadLetter, DeploymentName, Offset, ReadRecord, Record, Timestamp};
 use logmill_wire::{
-    DeadLetterStatus, DeadLettersMarked, DeploymentDescription, PartitionDescription, ops,
+    DeadLetterStatus, DeadLettersMarked, DeploymentDescription, Mode, PartitionDescription, ops,
 };
 
 use crate::broker::{Broker, ErrorResponse};
@@ -153,8 +153,13 @@ pub(super) async fn mark(
             let offsets = entries.iter().map(|entry| entry.offset).collect();
             let marked = match action {
                 "redrive" => {
-                    let redrive =
-                        ops::DlqRedrive { name, partition, offsets, dry_run: false, force: false };
+                    let redrive = ops::DlqRedrive {
+                        name,
+                        partition,
+                        offsets,
+                        mode: Mode::default(),
+                        force: false,
+                    };
                     broker.call(redrive).await
                 }
                 "purge" => broker.call(ops::DlqPurge { name, partition, offsets }).await,

@@ -11,10 +11,10 @@ use logmill_model::limits::{PRODUCER_IDLE_MS, TRANSACTION_TIMEOUT_MS_MAX};
 use logmill_model::{
     KafkaChange, KafkaCleanup, KafkaSettings, PolicyChange, Right, TopicName, TopicPolicy,
 };
-use logmill_service::{GROUP_IDLE_MS, Permission, ops};
+use logmill_service::{Caller, GROUP_IDLE_MS, Permission, ops};
 
 use super::signed;
-use super::topics::parse_topic;
+use super::topics::{mode, parse_topic};
 use crate::error::{ApiError, INVALID_CONFIG, INVALID_REQUEST, NONE, reject};
 use crate::limits::KAFKA_IDLE_TIMEOUT;
 use crate::messages::{
@@ -245,18 +245,15 @@ pub(crate) async fn describe_configs(
     DescribeConfigsResponse { throttle_ms: 0, resources }
 }
 
-fn settings(
-    session: &Session,
-    topic: &TopicName,
-) -> Result<(TopicPolicy, KafkaSettings), ApiError> {
-    session.caller().topic_settings(topic).map_err(reject(INVALID_REQUEST))
+fn settings(caller: &Caller, topic: &TopicName) -> Result<(TopicPolicy, KafkaSettings), ApiError> {
+    caller.topic_settings(topic).map_err(reject(INVALID_REQUEST))
 }
 
 fn describe(session: &Session, resource: ConfigResource) -> DescribedResource {
     let ConfigResource { kind, name, keys } = resource;
     let found = match kind {
         TOPIC => parse_topic(&name)
-            .and_then(|topic| settings(session, &topic))
+            .and_then(|topic| settings(&session.caller(), &topic))
             .map(|(policy, others)| to_configs(&policy, &others)),
         BROKER => Ok(broker_configs(session)),
         _ => Err((INVALID_REQUEST, None)),
@@ -289,8 +286,10 @@ pub(crate) async fn alter_configs(
         let configs: Vec<_> =
             resource.configs.into_iter().map(|config| (config.name, SET, config.value)).collect();
         // Omitted configs are reset.
-        let altered =
-            alter(session, resource.kind, &resource.name, true, &configs, request.is_dry_run).await;
+        let attempt = |caller| {
+            alter(caller, resource.kind, &resource.name, true, &configs, request.is_dry_run)
+        };
+        let altered = session.caller().retry_on_conflict(attempt).await;
         let (error, text) = altered.err().unwrap_or((NONE, None));
         resources.push(ResourceResult { error, text, kind: resource.kind, name: resource.name });
     }
@@ -306,9 +305,10 @@ pub(crate) async fn incremental_alter_configs(
     for resource in request.resources {
         let change = |config: ConfigOperation| (config.name, config.operation, config.value);
         let changes: Vec<_> = resource.configs.into_iter().map(change).collect();
-        let altered =
-            alter(session, resource.kind, &resource.name, false, &changes, request.is_dry_run)
-                .await;
+        let attempt = |caller| {
+            alter(caller, resource.kind, &resource.name, false, &changes, request.is_dry_run)
+        };
+        let altered = session.caller().retry_on_conflict(attempt).await;
         let (error, text) = altered.err().unwrap_or((NONE, None));
         resources.push(ResourceResult { error, text, kind: resource.kind, name: resource.name });
     }
@@ -316,7 +316,7 @@ pub(crate) async fn incremental_alter_configs(
 }
 
 async fn alter(
-    session: &Session,
+    caller: Caller,
     kind: i8,
     name: &str,
     resets: bool,
@@ -327,11 +327,10 @@ async fn alter(
         return Err((INVALID_REQUEST, Some("only topics can be configured".to_owned())));
     }
     let topic = parse_topic(name)?;
-    let caller = session.caller();
     caller
         .authorize("topic.alter", &Permission::Topic(Right::Admin, &topic))
         .map_err(reject(INVALID_CONFIG))?;
-    let (before, others) = settings(session, &topic)?;
+    let (before, _) = settings(&caller, &topic)?;
     let (base, mut kafka_settings) = match resets {
         true => (Cleanup::from(&TopicPolicy::default()).apply(before), KafkaSettings::reset()),
         false => (before, KafkaChange::new()),
@@ -341,27 +340,11 @@ async fn alter(
         configs.iter().map(|(name, operation, value)| (&name[..], *operation, value.as_deref()));
     let policy = apply_configs(base, &mut kafka_settings, configs)?;
     let change = policy_change(before, policy, is_named);
-    others.changed(&kafka_settings).map_err(invalid_config)?;
-    if is_dry_run {
-        return Ok(());
-    }
-    // The protocol has no way to confirm.
-    let alter = ops::TopicAlter {
-        topic,
-        change,
-        kafka_settings,
-        labels: Default::default(),
-        partitions: None,
-        accepts_moved_keys: false,
-        confirmed: true,
-        for_queue: false,
-        owner: None,
-        exchange: None,
-    };
-    caller.call(alter).await.map(drop).map_err(reject(INVALID_CONFIG))
+    let alter = ops::TopicAlter { change, kafka_settings, ..ops::TopicAlter::new(topic) };
+    caller.change(alter.into(), mode(is_dry_run)).await.map_err(reject(INVALID_CONFIG))
 }
 
-/// Returns only what a request names or affects, because `before` may be outdated.
+/// Returns only what a request names or affects, because setting its retention makes a topic independent of its queue.
 fn policy_change(
     before: TopicPolicy,
     after: TopicPolicy,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use logmill_model::GroupName;
 use logmill_service::{ClassicGroup, Group, GroupError, Join, Joined, MemberError, ops};
-use logmill_wire::GroupState;
+use logmill_wire::{GroupState, Mode};
 use tokio::task::yield_now;
 
 use super::NO_OPERATIONS;
@@ -257,9 +257,11 @@ pub(crate) async fn delete_groups(
     let mut groups = Vec::new();
     for name in request.groups {
         let deleted = match parse_group(&name) {
-            Ok(group) => {
-                session.caller().call(ops::GroupDelete { group }).await.map_err(error::group_code)
-            }
+            Ok(group) => session
+                .caller()
+                .call(ops::GroupDelete { group, mode: Mode::Force })
+                .await
+                .map_err(error::group_code),
             Err(error) => Err(error),
         };
         groups.push(GroupResult { group: name, error: deleted.err().unwrap_or(NONE) });

@@ -5,10 +5,9 @@ use std::str::FromStr as _;
 use std::time::Duration;
 
 use logmill_model::limits::PARTITIONS_MAX;
-use logmill_model::{
-    KafkaChange, KafkaSettings, Offset, PolicyChange, Right, TopicName, TopicPolicy,
-};
-use logmill_service::{ErrorCode, Permission, ops};
+use logmill_model::{KafkaChange, KafkaSettings, Offset, Right, TopicName, TopicPolicy};
+use logmill_service::{Caller, ErrorCode, Permission, ops};
+use logmill_wire::{Impact, ImpactKey, ImpactKind, Mode};
 use tokio::time::Instant;
 
 use super::cluster::{topic_id, topics_by_id};
@@ -31,6 +30,11 @@ const HIGH_WATERMARK: i64 = -1;
 
 pub(super) fn parse_topic(name: &str) -> Result<TopicName, ApiError> {
     TopicName::from_str(name).map_err(|error| (error::INVALID_TOPIC, Some(error.to_string())))
+}
+
+/// The protocol has no way to confirm an impact.
+pub(super) fn mode(is_dry_run: bool) -> Mode {
+    if is_dry_run { Mode::DryRun } else { Mode::Force }
 }
 
 fn result(done: Result<(), ApiError>) -> ApiError {
@@ -173,28 +177,14 @@ async fn create(
         configs: Some(configs.collect()),
         ..CreatedTopic::default()
     };
-    let caller = session.caller();
-    let exists = (error::TOPIC_ALREADY_EXISTS, Some(format!("topic {name} already exists")));
-    if is_dry_run {
-        caller
-            .authorize("topic.create", &Permission::Topic(Right::Admin, &name))
-            .map_err(reject(INVALID_REQUEST))?;
-        return if caller.topic(&name).is_ok() { Err(exists) } else { Ok(response) };
-    }
-    let create = ops::TopicCreate {
-        topic: name,
-        partitions,
-        policy,
-        kafka_settings,
-        labels: Default::default(),
-        placement: Default::default(),
-        owner: None,
-        exchange: None,
-    };
-    match caller.call(create).await {
-        Ok(_) => Ok(response),
-        Err(fault) => Err(reject(INVALID_PARTITIONS)(fault)),
-    }
+    let create =
+        ops::TopicCreate { kafka_settings, ..ops::TopicCreate::new(name, partitions, policy) };
+    session
+        .caller()
+        .change(create.into(), mode(is_dry_run))
+        .await
+        .map_err(reject(INVALID_PARTITIONS))?;
+    Ok(response)
 }
 
 pub(crate) async fn delete_topics(
@@ -210,22 +200,14 @@ pub(crate) async fn delete_topics(
     let mut topics = Vec::new();
     for DeleteTopic { mut name, id } in requested {
         let found = match (&name, id) {
-            (Some(name), 0) => parse_topic(name).map(|topic| (topic, None)),
-            // The metadata may be outdated, so the owner checks that the topic was not recreated.
-            (None, 1..) => known
-                .get(&id)
-                .map(|(topic, place)| (topic.clone(), Some(place.created_ts)))
-                .ok_or_else(unknown_id),
+            (Some(name), 0) => parse_topic(name),
+            (None, 1..) => known.get(&id).map(|(topic, _)| topic.clone()).ok_or_else(unknown_id),
             _ => Err((INVALID_REQUEST, Some("specify either a topic's name or its ID".to_owned()))),
         };
         let deleted = match found {
-            Ok((topic, created_ts)) => {
+            Ok(topic) => {
                 name = Some(topic.to_string());
-                let delete = ops::TopicDelete { topic, owner: None, created_ts };
-                caller.call(delete).await.map_err(|fault| match fault.code {
-                    ErrorCode::UnknownTopic if id != 0 => unknown_id(),
-                    _ => reject(INVALID_REQUEST)(fault),
-                })
+                caller.retry_on_conflict(|caller| delete(caller, &topic, id)).await
             }
             Err(error) => Err(error),
         };
@@ -233,6 +215,15 @@ pub(crate) async fn delete_topics(
         topics.push(DeletedTopic { name, id, error, text });
     }
     DeleteTopicsResponse { throttle_ms: 0, topics }
+}
+
+/// Deletes a topic, which must have this ID unless that is 0.
+async fn delete(caller: Caller, topic: &TopicName, id: u128) -> Result<(), ApiError> {
+    if id != 0 && !caller.topic(topic).is_ok_and(|place| topic_id(&place) == id) {
+        return Err(unknown_id());
+    }
+    let delete = ops::TopicDelete { topic: topic.clone(), owner: None };
+    caller.change(delete.into(), Mode::Force).await.map_err(reject(INVALID_REQUEST))
 }
 
 fn unknown_id() -> ApiError {
@@ -296,7 +287,11 @@ pub(crate) async fn create_partitions(
     for requested in &request.topics {
         let added = match repeated.contains(requested.name.as_str()) {
             true => fail(INVALID_REQUEST, "the request names the topic more than once"),
-            false => extend(session, requested, request.is_dry_run, until).await,
+            false => {
+                let attempt =
+                    |caller| extend(session, caller, requested, request.is_dry_run, until);
+                session.caller().retry_on_conflict(attempt).await
+            }
         };
         let (error, text) = result(added);
         topics.push(PartitionsResult { name: requested.name.clone(), error, text });
@@ -306,12 +301,12 @@ pub(crate) async fn create_partitions(
 
 async fn extend(
     session: &Session,
+    caller: Caller,
     requested: &CreatePartitionsTopic,
     is_dry_run: bool,
     until: Instant,
 ) -> Result<(), ApiError> {
     let topic = parse_topic(&requested.name)?;
-    let caller = session.caller();
     caller
         .authorize("topic.alter", &Permission::Topic(Right::Admin, &topic))
         .map_err(reject(INVALID_REQUEST))?;
@@ -328,32 +323,18 @@ async fn extend(
         }
         check_replicas(session, assignments.iter().map(|each| each.brokers.as_slice()))?;
     }
-    if is_dry_run {
-        let policy = place.policy;
-        let plan = ops::TopicPlan {
-            topic,
-            partitions,
-            policy,
-            kafka_settings: KafkaChange::new(),
-            labels: Default::default(),
-            placement: Default::default(),
-            webhook: None,
-            owner: None,
-            exchange: None,
-        };
-        return caller.call(plan).await.map(drop).map_err(reject(INVALID_PARTITIONS));
-    }
-    let alter = ops::TopicAlter {
-        topic,
-        change: PolicyChange::default(),
-        kafka_settings: KafkaChange::new(),
-        labels: Default::default(),
-        partitions: Some(partitions),
-        accepts_moved_keys: false,
-        confirmed: false,
-        for_queue: false,
-        owner: None,
-        exchange: None,
-    };
-    caller.call(alter).await.map(drop).map_err(reject(INVALID_PARTITIONS))
+    // Kafka remaps keys too, but has no deployments that rely on them.
+    let accepted = [ImpactKey { kind: ImpactKind::RemapsKeys, resource: topic.to_string() }].into();
+    let mode = if is_dry_run { Mode::DryRun } else { Mode::Apply { accepted } };
+    let alter =
+        ops::TopicAlter { partitions: Some(partitions), ..ops::TopicAlter::new(topic.clone()) };
+    caller.change(alter.into(), mode).await.map_err(|mut fault| {
+        if fault.code == ErrorCode::ConfirmationRequired {
+            fault.text = format!(
+                "this would {}; run `logmill topic alter {topic} --partitions N --yes` to confirm",
+                Impact::join(fault.impacts.iter())
+            );
+        }
+        reject(INVALID_PARTITIONS)(fault)
+    })
 }

@@ -43,7 +43,14 @@ pub(crate) async fn control(client: &Client, bytes: &[u8], writer: FrameWriter) 
 /// Sends a response. Returns false if the client does not get it.
 async fn reply(client: &Client, response: &Response, mut writer: FrameWriter) -> bool {
     let mut memory = client.caller.peer().responses.permit();
-    let fault = match response.to_bytes() {
+    let encoded = response.to_bytes();
+    // The reports of an apply have secrets that no second request returns.
+    if let (Response::Reports(_), Ok(bytes)) = (response, &encoded)
+        && bytes.len() > limits::LARGE_RESPONSE_BYTES
+    {
+        memory.grow(bytes.len(), 0).await;
+    }
+    let fault = match encoded {
         Ok(bytes)
             if bytes.len() <= limits::LARGE_RESPONSE_BYTES || memory.try_grow(bytes.len(), 0) =>
         {

@@ -89,7 +89,7 @@ async fn next(
     client: &Client,
     reader: &mut FrameReader,
 ) -> Result<Option<(Append, MemoryPermit)>, StreamError> {
-    let Some((frame, mut memory)) = reader.next_within(client.caller.requests()).await? else {
+    let Some((frame, mut memory)) = reader.next_within(client.caller.requests(), 0).await? else {
         return Ok(None);
     };
     let Some(append) = into_append(frame) else {

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_model::{Header, Record, SnsMessageType, SubscriptionState, sns_header};
-use logmill_service::{Batches, Binding, ErrorCode, Peer, Shard, random_token};
+use logmill_service::{Batches, Binding, ErrorCode, Peer, Shard, random_token, unless_missing};
 use logmill_sqs::Client;
 
+use super::subscriptions::rebind;
 use super::{Context, new_id};
 use crate::arn::{SubscriptionArn, TopicArn};
 use crate::form::Form;
@@ -47,7 +48,8 @@ async fn send(
         create_ts: caller.home().now(),
     };
     let writer = caller.writer(&subscription.destination)?;
-    writer.publish(Batches::new(&[record], Some(0), 1)?).await?;
+    // The subscription may have been deleted since its change.
+    unless_missing(writer.publish(Batches::new(&[record], Some(0), 1)?).await)?;
     Ok(())
 }
 
@@ -62,7 +64,7 @@ pub(crate) async fn confirm(cx: &Context<'_>, mut form: Form) -> Result<Xml, Err
         found.filter(|(_, found)| found.accepts(&token)).ok_or_else(invalid_token)?;
     subscription.endpoint.state = SubscriptionState::Confirmed;
     subscription.endpoint.is_authenticated |= authenticates;
-    cx.topology.replace_binding(subscription.to_binding()).await?;
+    cx.apply(vec![rebind(&subscription)]).await?;
     Ok(Xml::default().text("SubscriptionArn", &subscription.arn.to_string()))
 }
 
@@ -72,17 +74,26 @@ pub(crate) async fn deactivate(cx: &Context<'_>, mut form: Form) -> Result<(), E
     let arn = cx.subscription_arn(&mut form)?;
     form.finish()?;
     let (topic, mut subscription) = cx.subscription(&arn).await?;
+    // It may have been confirmed since the link was authenticated.
+    if subscription.endpoint.is_authenticated {
+        return Err(unsigned());
+    }
     if subscription.endpoint.state != SubscriptionState::Confirmed {
         return Ok(());
     }
     subscription.endpoint.state = SubscriptionState::Deleted;
     subscription.endpoint.confirmation_requested_ts = Some(cx.now());
     subscription.endpoint.secret = random_token()?;
-    cx.topology.replace_binding(subscription.to_binding()).await?;
+    cx.apply(vec![rebind(&subscription)]).await?;
     let text = format!(
         "You have chosen to deactivate subscription {arn}.\nTo cancel this operation and restore the subscription, visit the SubscribeURL included in this message."
     );
     send(cx, &topic, &subscription, SnsMessageType::UnsubscribeConfirmation, text).await
+}
+
+fn unsigned() -> Error {
+    let text = "the subscription does not exist, or only a signed request can unsubscribe it";
+    Error::new(Kind::Denied, text)
 }
 
 /// A request without credentials for a `SubscribeURL` or an `UnsubscribeURL`.
@@ -116,8 +127,7 @@ impl LinkRequest<'_> {
     pub(crate) fn authenticate_unsubscribe(&self, form: &Form) -> Result<Client, Error> {
         let arn = SubscriptionArn::parse(form.get("SubscriptionArn").unwrap_or_default())?;
         let is_open = |found: &Subscription| !found.is_queue() && !found.endpoint.is_authenticated;
-        let text = "the subscription does not exist, or only a signed request can unsubscribe it";
-        self.authenticate(&arn, is_open)?.ok_or_else(|| Error::new(Kind::Denied, text))
+        self.authenticate(&arn, is_open)?.ok_or_else(unsigned)
     }
 
     fn authenticate(

@@ -1,21 +1,18 @@
 //! Creates, lists, changes and deletes subscriptions.
-//!
-//! A subscription is deleted in one commit, and that of a queue is also created in one. An HTTP subscription takes
-//! two. Its binding is created before its webhook, so a client can complete an interrupted request by repeating it.
-//! Each commit also creates the topics that it needs.
+//! Each request is one commit, which covers the binding, the webhook of an HTTP subscription, and their topics.
 
 use std::collections::BTreeMap;
 
 use logmill_model::{
     DeploymentName, DeploymentSpec, Right, Secret, SecretHeader, SnsEndpoint, SnsProtocol,
-    SubscriptionState, TopicName, WebhookSettings,
+    SubscriptionState, TopicName,
 };
-use logmill_service::{Binding, BindingEnds, Permission, ops, random_token};
-use logmill_sqs::{ACCOUNT, deploy_without_prompt, is_fifo};
+use logmill_service::{Binding, BindingEnds, Command, Permission, random_token};
+use logmill_sqs::{ACCOUNT, is_fifo, without_prompt};
 
 use super::queues::{dead_letter_topic, declared_topics, queue_topic};
 use super::{Context, Page, confirmations, new_id};
-use crate::arn::{SubscriptionArn, TopicArn, parse_queue};
+use crate::arn::{SubscriptionArn, parse_queue};
 use crate::endpoint::{
     authorization, has_unescaped_password, is_loopback, masked, without_credentials,
 };
@@ -26,7 +23,7 @@ use crate::xml::Xml;
 use crate::{Error, Kind};
 
 /// The attribute of `Subscribe` that corresponds to `--allow-private` of a webhook. AWS has none.
-const ALLOW_PRIVATE: &str = "AllowPrivateEndpoint";
+pub(super) const ALLOW_PRIVATE: &str = "AllowPrivateEndpoint";
 
 /// Creates a subscription, or returns the existing one if the endpoint has one with these attributes.
 ///
@@ -83,12 +80,14 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
             let has_moved = may_deploy && existing.endpoint.api_url != cx.client.url;
             if needs_repair || has_moved || existing.endpoint.state != SubscriptionState::Confirmed
             {
+                let mut commands = Vec::new();
                 if may_deploy {
                     existing.endpoint.api_url.clone_from(&cx.client.url);
-                    deploy_webhook(cx, &topic, &existing).await?;
+                    commands.extend(deploy_webhook(cx, &topic, &existing).await?);
                 }
                 existing.endpoint.confirmation_requested_ts = Some(cx.now());
-                cx.topology.replace_binding(existing.to_binding()).await?;
+                commands.push(rebind(&existing));
+                cx.apply(commands).await?;
             }
             existing
         }
@@ -116,6 +115,7 @@ async fn find_existing(
     queue: Option<&DeploymentName>,
     endpoint: &str,
 ) -> Result<Option<Subscription>, Error> {
+    cx.topology.observe_subscriptions(&topic.arn.topic(), queue);
     let all = cx.subscriptions(Some(&topic.arn.topic())).await?;
     if queue.is_some() {
         let mut all = all.into_iter();
@@ -275,59 +275,34 @@ async fn create(
     if let Some(queue) = &queue {
         subscription.endpoint.is_authenticated = true;
         subscription.destination = Box::pin(queue_topic(cx, queue)).await?;
-        bind(cx, &subscription).await?;
     } else {
-        Box::pin(bind_url(cx, topic, &mut subscription, allow_private)).await?;
+        subscription.destination = subscription.subscriber().webhook_topic();
+        let endpoint = &mut subscription.endpoint;
+        endpoint.state = SubscriptionState::Pending;
+        endpoint.confirmation_requested_ts = Some(cx.now());
+        endpoint.secret = random_token()?;
+        endpoint.api_url.clone_from(&cx.client.url);
+        endpoint.allow_private = allow_private.unwrap_or_else(|| {
+            caller.principal().is_administrator()
+                && is_loopback(&cx.client.url)
+                && is_loopback(&without_credentials(&endpoint.address))
+        });
+        seal_password(cx, &mut subscription)?;
     }
+    let mut commands =
+        vec![Command::Bind(subscription.to_binding().into(), ends(&subscription)?, None)];
+    commands.extend(Box::pin(deploy_webhook(cx, topic, &subscription)).await?);
+    cx.apply(commands).await?;
     Ok(subscription)
 }
 
-/// Creates the binding and the webhook of an HTTP subscription, and unbinds it if one is rejected.
-async fn bind_url(
-    cx: &Context<'_>,
-    topic: &Topic,
-    subscription: &mut Subscription,
-    allow_private: Option<bool>,
-) -> Result<(), Error> {
-    let caller = &cx.client.caller;
-    subscription.destination = subscription.subscriber().webhook_topic();
-    // Otherwise, the removal of a rejected subscription would be denied too.
-    caller
-        .authorize("topic.declare", &Permission::Topic(Right::Deploy, &subscription.destination))?;
-    subscription.endpoint.state = SubscriptionState::Pending;
-    subscription.endpoint.confirmation_requested_ts = Some(cx.now());
-    subscription.endpoint.secret = random_token()?;
-    subscription.endpoint.api_url.clone_from(&cx.client.url);
-    subscription.endpoint.allow_private = allow_private.unwrap_or_else(|| {
-        caller.principal().is_administrator()
-            && is_loopback(&cx.client.url)
-            && is_loopback(&without_credentials(&subscription.endpoint.address))
-    });
-    // The binding is stored before the webhook is authorized, and remains if the request is interrupted. Another
-    // client's request would then deploy the webhook with other rights.
-    if subscription.endpoint.allow_private {
-        caller.authorize("module.deploy", &Permission::Administrator)?;
-    }
-    seal_password(cx, subscription)?;
-    if let Some(dead_letters) = &subscription.dead_letters {
-        caller.authorize("module.deploy", &Permission::Topic(Right::Deploy, dead_letters))?;
-    }
-    let created = match bind(cx, subscription).await {
-        Ok(()) => deploy_webhook(cx, topic, subscription).await,
-        rejected => rejected,
-    };
-    if created.is_err()
-        && let Err(fault) = cx.topology.unbind(subscription.arn.binding()).await
-    {
-        tracing::warn!(topic = %subscription.destination, error = fault.text, "failed to remove a rejected SNS subscription");
-    }
-    created
+fn ends(subscription: &Subscription) -> Result<Box<BindingEnds>, Error> {
+    Ok(Box::new(BindingEnds { declared: declared_topics(subscription)?, ..BindingEnds::default() }))
 }
 
-async fn bind(cx: &Context<'_>, subscription: &Subscription) -> Result<(), Error> {
-    let ends = BindingEnds { declared: declared_topics(subscription)?, ..BindingEnds::default() };
-    Box::pin(cx.topology.bind_between(subscription.to_binding(), ends)).await?;
-    Ok(())
+/// The command that stores a change of a subscription's endpoint.
+pub(super) fn rebind(subscription: &Subscription) -> Command {
+    Command::Rebind(subscription.to_binding().into(), Box::default(), None)
 }
 
 /// The permission on its topic that is required to create or change a subscription.
@@ -335,37 +310,42 @@ fn permission(topic: &TopicName, is_queue: bool) -> Permission<'_> {
     if is_queue { Permission::Bind(topic) } else { Permission::Topic(Right::Deploy, topic) }
 }
 
-/// Authorizes updating the webhooks of all subscriptions of a topic, so that a request changes all or none.
-pub(super) async fn authorize_webhooks(cx: &Context<'_>, topic: &TopicArn) -> Result<(), Error> {
-    let source = topic.topic();
+/// The commands that update the webhooks of all subscriptions of a topic.
+pub(super) async fn deploy_webhooks(
+    cx: &Context<'_>,
+    topic: &Topic,
+) -> Result<Vec<Command>, Error> {
+    let source = topic.arn.topic();
+    cx.topology.observe_subscriptions(&source, None);
     let has_webhook = |binding: &Binding| {
-        cx.read_subscription(&topic.region, binding).is_some_and(|found| !found.is_queue())
+        cx.read_subscription(&topic.arn.region, binding).is_some_and(|found| !found.is_queue())
     };
     if cx.topology.hides_binding(&source, has_webhook).await? {
         let text = format!(
             "topic {} has an HTTP subscription that this token cannot access; changing its delivery policy requires the deploy right on each",
-            topic.name
+            topic.arn.name
         );
         return Err(Error::new(Kind::Denied, text));
     }
+    let mut commands = Vec::new();
     for subscription in cx.subscriptions(Some(&source)).await? {
         if !subscription.is_queue() {
             let webhook = subscription.subscriber().webhook();
             cx.client.caller.authorize("module.deploy", &Permission::DeadLetters(&webhook))?;
+            commands.extend(Box::pin(deploy_webhook(cx, topic, &subscription)).await?);
         }
     }
-    Ok(())
+    Ok(commands)
 }
 
-/// Creates or updates the webhook of an HTTP subscription. Does nothing for a queue subscription. Fails with
-/// [`Kind::NotFound`] if the subscription was deleted meanwhile.
-pub(super) async fn deploy_webhook(
+/// The command that creates or updates the webhook of an HTTP subscription. None for a queue subscription.
+async fn deploy_webhook(
     cx: &Context<'_>,
     topic: &Topic,
     subscription: &Subscription,
-) -> Result<(), Error> {
+) -> Result<Option<Command>, Error> {
     if subscription.is_queue() {
-        return Ok(());
+        return Ok(None);
     }
     let credentials = readable_credentials(cx, subscription);
     if credentials.is_none() && subscription.endpoint.credentials.is_some() {
@@ -373,16 +353,8 @@ pub(super) async fn deploy_webhook(
     }
     let active = Box::pin(webhook_settings(cx, subscription)).await?;
     let request = subscription.to_webhook(&topic.delivery()?, credentials)?;
-    let declared = declared_topics(subscription)?;
-    let deploy = |request| ops::DeployWithTopics(ops::ModuleDeploy(request), declared);
-    let deployed =
-        Box::pin(deploy_without_prompt(&cx.client.caller, request, active.as_ref(), deploy)).await;
-    deployed.map_err(|mut fault| {
-        let remedy = format!("an administrator to subscribe it with {ALLOW_PRIVATE}=true");
-        fault.text = fault.text.replace(WebhookSettings::PRIVATE_GRANT, &remedy);
-        fault
-    })?;
-    Ok(())
+    let deploy = without_prompt(request, active.as_ref());
+    Ok(Some(Command::DeployWithTopics(deploy, declared_topics(subscription)?)))
 }
 
 /// Deletes a subscription, if it exists.
@@ -482,8 +454,7 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
     if changes.contains_key(REDRIVE) {
         subscription.dead_letters = dead_letter_topic(cx, &subscription).await?;
     }
-    // Deploy the webhook first, because that may be rejected.
-    Box::pin(deploy_webhook(cx, &topic, &subscription)).await?;
-    let ends = BindingEnds { declared: declared_topics(&subscription)?, ..BindingEnds::default() };
-    Ok(Box::pin(cx.topology.replace_binding_between(subscription.to_binding(), ends)).await?)
+    let mut commands = Vec::from_iter(Box::pin(deploy_webhook(cx, &topic, &subscription)).await?);
+    commands.push(Command::Rebind(subscription.to_binding().into(), ends(&subscription)?, None));
+    cx.apply(commands).await
 }

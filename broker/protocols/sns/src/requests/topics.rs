@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::{LabelChange, PolicyChange, Right, SubscriptionState, TopicLabels};
-use logmill_service::{Permission, ops, unless_missing};
+use logmill_model::{LabelChange, Right, SubscriptionState, TopicLabels};
+use logmill_service::{Command, Permission, ops, unless_missing};
 
 use super::{Context, Page, subscriptions};
 use crate::arn::TopicArn;
@@ -26,6 +26,8 @@ pub(crate) async fn create(cx: &Context<'_>, mut form: Form) -> Result<Xml, Erro
     let wanted = configure(Topic::new(arn.clone()), &attributes, &tags)?;
     let name = arn.topic();
     let declared = cx.topology.declare_topic(&name, wanted.storage(), wanted.labels, None).await?;
+    let response = Xml::default().text("TopicArn", &arn.to_string());
+    let Some(declared) = declared else { return Ok(response) };
     let found =
         Topic::from_labels(&arn.region, name.as_str(), &declared.labels).ok_or_else(|| {
             Error::parameter(
@@ -37,7 +39,7 @@ pub(crate) async fn create(cx: &Context<'_>, mut form: Form) -> Result<Xml, Erro
         let reason = "the topic already exists with different attributes or tags; change them with SetTopicAttributes or TagResource";
         return Err(Error::parameter("Attributes", reason));
     }
-    Ok(Xml::default().text("TopicArn", &arn.to_string()))
+    Ok(response)
 }
 
 fn configure(
@@ -96,26 +98,16 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
     let value = form.take("AttributeValue").unwrap_or_default();
     form.finish()?;
     let before = cx.topic_for(&arn, Right::Admin).await?;
+    let mut after = before.clone();
+    after.set(&name, &value)?;
+    let mut commands = vec![relabel(&before, &after)];
     if name == DELIVERY_POLICY {
         cx.client
             .caller
             .authorize("topic.alter", &Permission::Topic(Right::Admin, &arn.topic()))?;
-        subscriptions::authorize_webhooks(cx, &arn).await?;
+        commands.extend(subscriptions::deploy_webhooks(cx, &after).await?);
     }
-    let topic = change(cx, before, |topic| topic.set(&name, &value)).await?;
-    // Redeploy even if the policy is unchanged, so that a retry completes an interrupted request.
-    if name == DELIVERY_POLICY {
-        for subscription in cx.subscriptions(Some(&arn.topic())).await? {
-            let deployed = Box::pin(subscriptions::deploy_webhook(cx, &topic, &subscription)).await;
-            // It may have been deleted meanwhile, but the missing resource may also be its dead-letter topic.
-            let is_deleted = deployed.as_ref().is_err_and(|error| error.kind == Kind::NotFound)
-                && cx.topology.binding(&subscription.arn.binding()).await?.is_none();
-            if !is_deleted {
-                deployed?;
-            }
-        }
-    }
-    Ok(())
+    cx.apply(commands).await
 }
 
 pub(crate) async fn add_permission(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
@@ -127,7 +119,7 @@ pub(crate) async fn add_permission(cx: &Context<'_>, mut form: Form) -> Result<(
     let topic = cx.topic_for(&arn, Right::Admin).await?;
     let policy =
         access_policy::with_permission(&topic.policy(), &arn, &label, &accounts, &actions)?;
-    change(cx, topic, |topic| topic.set(POLICY, &policy)).await.map(drop)
+    change(cx, topic, |topic| topic.set(POLICY, &policy)).await
 }
 
 pub(crate) async fn remove_permission(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
@@ -136,7 +128,7 @@ pub(crate) async fn remove_permission(cx: &Context<'_>, mut form: Form) -> Resul
     form.finish()?;
     let topic = cx.topic_for(&arn, Right::Admin).await?;
     let policy = access_policy::without_permission(&topic.policy(), &label)?;
-    change(cx, topic, |topic| topic.set(POLICY, &policy)).await.map(drop)
+    change(cx, topic, |topic| topic.set(POLICY, &policy)).await
 }
 
 pub(crate) async fn list_tags(cx: &Context<'_>, form: Form) -> Result<Xml, Error> {
@@ -173,30 +165,27 @@ async fn resource_topic(cx: &Context<'_>, mut form: Form, needed: Right) -> Resu
     })
 }
 
-/// Stores the labels that `edit` changes, and returns the new topic.
+/// Stores the labels that `edit` changes.
 async fn change(
     cx: &Context<'_>,
     before: Topic,
     edit: impl FnOnce(&mut Topic) -> Result<(), Error>,
-) -> Result<Topic, Error> {
+) -> Result<(), Error> {
     let mut after = before.clone();
     edit(&mut after)?;
+    cx.apply(vec![relabel(&before, &after)]).await
+}
+
+fn relabel(before: &Topic, after: &Topic) -> Command {
     let mut set = after.labels.0.clone();
     set.retain(|name, value| before.labels.0.get(name) != Some(&*value));
-    let remove =
-        before.labels.0.into_keys().filter(|name| !after.labels.0.contains_key(name)).collect();
-    let alter = ops::TopicAlter {
-        topic: after.arn.topic(),
-        change: PolicyChange::default(),
-        kafka_settings: Default::default(),
-        labels: LabelChange { set: TopicLabels(set), remove, replace: false },
-        partitions: None,
-        accepts_moved_keys: false,
-        confirmed: false,
-        for_queue: false,
-        owner: None,
-        exchange: None,
-    };
-    cx.client.caller.call(alter).await?;
-    Ok(after)
+    let remove = before
+        .labels
+        .0
+        .keys()
+        .filter(|name| !after.labels.0.contains_key(*name))
+        .cloned()
+        .collect();
+    let labels = LabelChange { set: TopicLabels(set), remove, replace: false };
+    ops::TopicAlter { labels, confirmed: true, ..ops::TopicAlter::new(after.arn.topic()) }.into()
 }

@@ -5,13 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction, PolicyChange, Right,
-    TopicLifetime, TopicName, TopicPolicy,
+    Backoff, DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction, Right, TopicName,
 };
-use logmill_service::{
-    Caller, ErrorCode, Fault, Handler, Permission, Queue as Handle, ops, unless_missing,
-};
-use logmill_wire::DeployRequest;
+use logmill_service::{Command, Fault, Permission, Queue as Handle, ops, unless_missing};
+use logmill_wire::{DeployRequest, ImpactKind, Mode};
 use serde::{Deserialize, Serialize};
 
 use super::QueueRequest;
@@ -51,14 +48,14 @@ pub(crate) struct Address {
 }
 
 /// Creates a queue. Succeeds without changes if the queue exists with these attributes.
-pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, Error> {
+pub(crate) async fn create(client: Client, request: Named) -> Result<Address, Error> {
     let Named { queue_name, attributes: requested, tags } = request;
     let name = parse_name(&queue_name)?;
     let topic: TopicName = queue_name.parse()?;
     let address = Address { queue_url: client.queue_url(&name) };
     match client.find(name.clone(), None) {
         Ok((handle, mut queue)) => {
-            resolve(client, &handle, &mut queue, |name| requested.contains_key(name))?;
+            resolve(&client, &handle, &mut queue, |name| requested.contains_key(name))?;
             return check_same(&queue, &requested).map(|()| address);
         }
         Err(Error { kind: Kind::NoQueue, .. }) => {}
@@ -84,90 +81,31 @@ pub(crate) async fn create(client: &Client, request: Named) -> Result<Address, E
     let mut patch = attributes.patch(&name, attributes.names());
     patch.backoff = Some(Backoff::Fixed(0));
     patch.order = Some(delivery_order(&name));
-    set_redrive(client, &name, &attributes, &mut patch)?;
+    set_redrive(&client, &name, &attributes, &mut patch)?;
     let policy = attributes.policy(&name);
-    Box::pin(check_existing_topic(client, &topic, &policy, requested.contains_key(RETENTION)))
-        .await?;
+    client.caller.authorize("topic.create", &Permission::Topic(Right::Admin, &topic))?;
     let request = DeployRequest {
         queue_topic: Some(policy.into()),
-        ..DeployRequest::queue(name, None, patch)
+        ..DeployRequest::queue(name.clone(), None, patch)
     };
-    client.caller.call(ops::ModuleDeploy(request.into())).await?;
+    let mut commands = vec![ops::ModuleDeploy(request.into()).into()];
+    if let Some(found) = unless_missing(client.caller.topic(&topic))? {
+        if policy.dedupe_window_ms.is_some() && found.policy.dedupe_window_ms.is_none() {
+            let text = format!(
+                "topic {topic} exists and does not deduplicate; run `logmill topic alter {topic} --dedupe-window 5m`"
+            );
+            return Err(Error::new(Kind::BadParameter, text));
+        }
+        if requested.contains_key(RETENTION) {
+            commands.push(Command::RetainForQueue {
+                queue: name,
+                topic,
+                time_ms: policy.retention_time_ms,
+            });
+        }
+    }
+    client.caller.topology()?.apply(commands, Mode::default()).await?;
     Ok(address)
-}
-
-/// Checks that the topic of a new queue, if it exists, can provide the `wanted` policy.
-async fn check_existing_topic(
-    client: &Client,
-    topic: &TopicName,
-    wanted: &TopicPolicy,
-    sets_retention: bool,
-) -> Result<(), Error> {
-    client.caller.authorize("topic.create", &Permission::Topic(Right::Admin, topic))?;
-    // First, because a topic that is deleted meanwhile cannot be taken over either, but is no reason for a rejection.
-    let must_match = sets_retention && !Box::pin(client.caller.may_take_over(topic)).await?;
-    let Some(found) = unless_missing(client.caller.topic(topic))? else { return Ok(()) };
-    if wanted.dedupe_window_ms.is_some() && found.policy.dedupe_window_ms.is_none() {
-        let text = format!(
-            "topic {topic} exists and does not deduplicate; run `logmill topic alter {topic} --dedupe-window 5m`"
-        );
-        return Err(Error::new(Kind::BadParameter, text));
-    }
-    if must_match { check_retention(topic, &found.policy, wanted) } else { Ok(()) }
-}
-
-/// The change that gives a topic the retention time of a policy.
-fn retention_of(policy: TopicPolicy) -> PolicyChange {
-    PolicyChange {
-        retention_time_ms: policy.as_change().retention_time_ms,
-        ..PolicyChange::default()
-    }
-}
-
-/// Changes the policy of a queue's own topic.
-async fn alter_topic(client: &Client, topic: TopicName, change: PolicyChange) -> Result<(), Error> {
-    // The protocol has no way to confirm.
-    let alter = ops::TopicAlter {
-        topic,
-        change,
-        partitions: None,
-        accepts_moved_keys: false,
-        confirmed: true,
-        for_queue: true,
-        owner: None,
-        kafka_settings: Default::default(),
-        labels: Default::default(),
-        exchange: None,
-    };
-    client.caller.call(alter).await?;
-    Ok(())
-}
-
-/// A queue does not change the retention of a topic that it did not create.
-fn check_retention(
-    topic: &TopicName,
-    actual: &TopicPolicy,
-    wanted: &TopicPolicy,
-) -> Result<(), Error> {
-    if actual.retention_time_ms == wanted.retention_time_ms {
-        return Ok(());
-    }
-    let text = format!(
-        "{RETENTION} does not apply to the existing topic {topic}; use `logmill topic alter {topic} --retention-time`"
-    );
-    Err(Error::new(Kind::BadParameter, text))
-}
-
-/// Whether one project has created a queue and a topic, as it does from the export of an SQS queue.
-async fn share_project(
-    client: &Client,
-    name: &DeploymentName,
-    topic: &TopicName,
-) -> Result<bool, Error> {
-    let caller = &client.caller;
-    let owner = caller.call(ops::TopicDescribe { topic: topic.clone() }).await?.owner;
-    Ok(owner.is_some()
-        && caller.call(ops::ModuleDescribe { name: name.clone() }).await?.owner == owner)
 }
 
 /// Replaces the wanted attributes with those in effect, since other interfaces may have changed the queue or its topics.
@@ -273,51 +211,45 @@ fn check_redrive(Queue { name, settings, attributes }: &Queue) -> Result<(), Err
     Err(Error::new(Kind::BadParameter, format!("queue {name} {why}")))
 }
 
-/// Changes single settings of an existing queue, so that concurrent changes of others stay.
-pub(super) async fn change(
-    client: &Client,
-    queue: &Queue,
-    patch: DeploymentPatch,
-) -> Result<(), Error> {
-    let request = DeployRequest::queue(queue.name.clone(), None, patch);
-    Ok(deploy_without_prompt(&client.caller, request, Some(&queue.settings), ops::ModuleDeploy)
-        .await?)
+/// The command that changes single settings of an existing queue.
+pub(super) fn change(queue: &Queue, patch: DeploymentPatch) -> Command {
+    without_prompt(DeployRequest::queue(queue.name.clone(), None, patch), Some(&queue.settings))
+        .into()
 }
 
-/// Deploys a queue or webhook with the `active` settings, for an API that cannot prompt for a confirmation.
+/// The deploy of a queue or webhook with the `active` settings, for an API that cannot prompt for a confirmation.
 ///
 /// As in AWS, a dead-letter queue can always be replaced, because its messages stay readable. The deployment's own
 /// dead-letter topic can be replaced only while it has no open dead letters, which could then not be listed.
-///
-/// # Errors
-/// As a deploy.
-pub async fn deploy_without_prompt<O: Handler>(
-    caller: &Caller,
-    mut request: DeployRequest,
+#[must_use]
+pub fn without_prompt(
+    request: DeployRequest,
     active: Option<&DeploymentSpec>,
-    to_operation: impl FnOnce(Box<DeployRequest>) -> O,
-) -> Result<(), Fault> {
-    let name = request.name.clone();
-    let own = name.dead_letter_topic();
+) -> ops::ModuleDeploy {
+    let own = request.name.dead_letter_topic();
     let replaces_own = active.and_then(DeploymentSpec::dlq) == Some(&own)
         && request.patch.dlq.as_ref().is_some_and(|dlq| *dlq != own);
-    request.confirmed = !replaces_own;
-    let deployed = caller.call(to_operation(request.into())).await;
-    deployed.map(drop).map_err(|mut fault| {
-        if fault.code == ErrorCode::ConfirmationRequired {
-            fault.text = format!(
-                "this RedrivePolicy would {}; run `logmill dlq redrive {name}` or `logmill dlq purge {name}` first",
-                ErrorCode::consequence(&fault.text)
-            );
-        }
-        fault
-    })
+    ops::ModuleDeploy(DeployRequest { confirmed: !replaces_own, ..request }.into())
 }
 
-pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Result<(), Error> {
+/// Makes the change of a request, whose deploys are [`without_prompt`].
+///
+/// # Errors
+/// Those of the first command that is rejected.
+pub async fn apply(client: &Client, commands: Vec<Command>, mode: Mode) -> Result<(), Fault> {
+    client.caller.topology()?.apply(commands, mode).await.map(drop).map_err(|mut fault| {
+if let Some(impact) = fault.impacts.iter().find(|impact| impact.key.kind == ImpactKind::DeletesRecords) {
+let (text, name) = (&impact.text, &impact.key.resource);
+fault.text = format!("this RedrivePolicy would {text}; run `logmill dlq redrive {name}` or `logmill dlq purge {name}` first");
+}
+fault
+})
+}
+
+pub(crate) async fn set_attributes(client: Client, request: QueueRequest) -> Result<(), Error> {
     let (handle, mut queue) = client.queue(&request.queue_url, Right::Admin)?;
     let mut reported = queue.clone();
-    resolve(client, &handle, &mut reported, |name| {
+    resolve(&client, &handle, &mut reported, |name| {
         name == REDRIVE && request.attributes.contains_key(name)
     })?;
     let had_redrive = queue.attributes.redrive_policy().is_some()
@@ -329,40 +261,30 @@ pub(crate) async fn set_attributes(client: &Client, request: QueueRequest) -> Re
         }
         queue.attributes.set(&queue.name, name, value)?;
     }
-    let topic = queue.topic()?.clone();
-    let policy = queue.attributes.policy(&queue.name);
-    let sets_retention = request.attributes.contains_key(RETENTION);
-    if sets_retention {
-        let found = client.caller.topic(&topic)?;
-        let is_own = topic.as_str() == queue.name.as_str()
-            && queue.settings.on.len() == 1
-            && (found.lifetime == TopicLifetime::Queue
-                || (!handle.shares(&topic)
-                    && Box::pin(share_project(client, &queue.name, &topic)).await?));
-        if !is_own {
-            check_retention(&topic, &found.policy, &policy)?;
-        }
-    }
     let sets_redrive =
         request.attributes.get(REDRIVE).is_some_and(|value| had_redrive || !value.is_empty());
     let mut patch = queue.attributes.patch(&queue.name, request.attributes.keys());
     if sets_redrive {
         check_redrive(&queue)?;
-        set_redrive(client, &queue.name, &queue.attributes, &mut patch)?;
+        set_redrive(&client, &queue.name, &queue.attributes, &mut patch)?;
     }
-    // Deploy first, because it may be rejected.
-    change(client, &queue, patch).await?;
-    if sets_retention {
-        alter_topic(client, topic, retention_of(policy)).await?;
+    let mut commands = vec![change(&queue, patch)];
+    if request.attributes.contains_key(RETENTION) {
+        let time_ms = queue.attributes.policy(&queue.name).retention_time_ms;
+        commands.push(Command::RetainForQueue {
+            topic: queue.topic()?.clone(),
+            queue: queue.name,
+            time_ms,
+        });
     }
-    Ok(())
+    Ok(apply(&client, commands, Mode::default()).await?)
 }
 
 /// Deletes a queue, and the topics that were created with it unless others use them.
-pub(crate) async fn delete(client: &Client, request: QueueRequest) -> Result<(), Error> {
+pub(crate) async fn delete(client: Client, request: QueueRequest) -> Result<(), Error> {
     let (_, queue) = client.queue(&request.queue_url, Right::Admin)?;
     let delete = ops::ModuleDelete { name: queue.name, owner: None, discards_messages: true };
-    Ok(client.caller.call(delete).await?)
+    Ok(apply(&client, vec![delete.into()], Mode::Force).await?)
 }
 
 /// Skips all messages, including those in flight.

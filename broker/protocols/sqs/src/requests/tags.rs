@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use logmill_model::Right;
+use logmill_wire::Mode;
 use serde::Serialize;
 
 use super::{QueueRequest, queues};
@@ -22,15 +23,15 @@ pub(crate) fn list(client: &Client, request: QueueRequest) -> Result<Tags, Error
     Ok(Tags { tags: tags.map(|(name, value)| (name.to_owned(), value.to_owned())).collect() })
 }
 
-pub(crate) async fn add(client: &Client, request: QueueRequest) -> Result<(), Error> {
+pub(crate) async fn add(client: Client, request: QueueRequest) -> Result<(), Error> {
     let (_, mut queue) = client.queue(&request.queue_url, Right::Admin)?;
     queue.attributes.set_tags(request.tags.clone())?;
     let tags = request.tags.into_iter().map(|(name, value)| (name, Some(value)));
-    queues::change(client, &queue, tag_patch(tags)).await
+    Ok(queues::apply(&client, vec![queues::change(&queue, tag_patch(tags))], Mode::Force).await?)
 }
 
-pub(crate) async fn remove(client: &Client, request: QueueRequest) -> Result<(), Error> {
+pub(crate) async fn remove(client: Client, request: QueueRequest) -> Result<(), Error> {
     let (_, queue) = client.queue(&request.queue_url, Right::Admin)?;
     let tags = request.tag_keys.into_iter().map(|name| (name, None));
-    queues::change(client, &queue, tag_patch(tags)).await
+    Ok(queues::apply(&client, vec![queues::change(&queue, tag_patch(tags))], Mode::Force).await?)
 }

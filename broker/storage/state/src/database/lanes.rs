@@ -51,16 +51,15 @@ impl Database {
         &self,
         id: DeploymentId,
         settings: &DeploymentSpec,
-        start_offset: impl Fn(PartitionId) -> Result<Offset, Error>,
-        catalog: &Catalog,
+        start_offset: impl Fn(PartitionId) -> Offset,
+        with_new_topics: &Catalog,
         change: &mut CatalogChange,
     ) -> Result<Vec<StartOffset>, Error> {
-        let with_new_topics = change.applied_to(catalog);
         let wanted: BTreeSet<LaneId> =
             with_new_topics.lanes(id, &settings.on).into_iter().collect();
         let homes = BTreeSet::from_iter(with_new_topics.lanes(id, settings.timers()));
         // An existing deployment may have read a partition before, and may still have dead letters from it.
-        let exists = catalog.deployment_name(id).is_some();
+        let exists = self.views.catalog().deployment_name(id).is_some();
         let new_cursor = |source: PartitionId, next: Offset| {
             let end = self.log.end_offset(source);
             let passes = (exists && end > Offset::ZERO).then(|| Pass::forgotten(end, self.now()));
@@ -78,7 +77,7 @@ impl Database {
                 Some(cursor) => (cursor, 0),
                 None => {
                     let source = lane.source;
-                    let next = start_offset(lane.source)?;
+                    let next = start_offset(lane.source);
                     let history_start = history.map(Box::new);
                     let cursor = CursorRecord { history_start, ..new_cursor(source, next) };
                     change.create_cursor(*lane, cursor);

@@ -8,13 +8,13 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use crate::views::catalog::Measure;
 use bytes::Bytes;
 use logmill_log::backup::Checkpoint;
 use logmill_log::{StoredBatch, TaskFuture};
 use logmill_model::{
-    Csn, DeploymentId, DeploymentName, DeploymentSpec, ENVELOPE_BYTES, Envelope, Offset,
-    PartitionId, ProducerIdentity, Record, RecordBatch, ShardId, StartPosition, Timestamp, TopicId,
-    TopicName, TopicPolicy, TransactionalId,
+    Csn, DeploymentName, ENVELOPE_BYTES, Envelope, Offset, PartitionId, ProducerIdentity, Record,
+    RecordBatch, ShardId, StartPosition, Timestamp, TopicId, TopicName, TransactionalId,
 };
 use logmill_wire::{ErrorCode, Fault, StartOffset, TopicPartition, TracedCopy, TracedSource};
 use parking_lot::Mutex;
@@ -91,8 +91,6 @@ requests! {
     /// Appends the records of forwarding queues. Returns for each partition the first offset of its queue that is
     /// not appended yet.
     Forward: forward(records: Forward) -> Vec<(u32, Offset)>;
-    /// Whether the shard still has records to forward to a topic.
-    IsForwarding: is_forwarding(topic: TopicName) -> bool;
     /// The bytes by which these partitions are below their limit; `u64::MAX` without one. Fails if one is full.
     Room: room(topic: TopicName, id: TopicId, partitions: Vec<u32>) -> Vec<u64>;
     /// Resolves a position in these partitions.
@@ -103,12 +101,8 @@ requests! {
     Definitions: definitions(since: Option<Offset>, report: Option<Replication>) -> Definitions;
     /// Where the shard's lanes of a deployment are, or where they began if it `is_new`.
     Starts: starts(name: DeploymentName, is_new: bool) -> Vec<StartOffset>;
-    /// What the shard's lanes would lose with these settings and this state limit, as verb phrases.
-    VersionLosses: version_losses(name: DeploymentName, settings: Option<Box<DeploymentSpec>>, max_state_bytes: Option<u64>) -> Vec<String>;
-    /// What the shard's partitions would lose with this policy, as verb phrases.
-    PolicyLosses: policy_losses(topic: TopicName, policy: TopicPolicy) -> Vec<String>;
-    /// Whether a consumer has claims in the shard.
-    HasClaims: has_claims(id: DeploymentId) -> bool;
+    /// The shard's part of each quantity.
+    Measure: measure(measures: Vec<Measure>) -> Vec<u64>;
     /// Pauses this version of a deployment in all shards.
     Pause: pause(name: DeploymentName, version: u32, reason: String) -> ();
     /// Reports lanes of a stream module to the shard of lane 0, and returns those of all shards.

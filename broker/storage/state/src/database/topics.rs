@@ -1,15 +1,13 @@
 //! Looks up and creates topics.
 
-use logmill_model::internal::TopicLayout;
 use std::sync::Arc;
 
-use logmill_model::{Offset, PartitionId, TopicId, TopicName, TopicPolicy};
+use logmill_model::{Offset, PartitionId, TopicName};
 use logmill_wire::{PartitionDescription, TopicDescription, TopicPartition};
 
-use super::{CatalogChange, Database};
+use super::Database;
 use crate::Error;
-use crate::internal::{CatalogRecord, SegmentsRecord, TopicRecord};
-use crate::views::catalog::CatalogCopy;
+use crate::internal::{SegmentsRecord, TopicRecord};
 
 impl Database {
     pub fn topic(&self, name: &TopicName) -> Result<Arc<TopicRecord>, Error> {
@@ -97,31 +95,5 @@ impl Database {
             webhook: topic.webhook.as_ref().map(|webhook| webhook.scheme),
             owner: topic.owner.clone(),
         }
-    }
-}
-
-impl CatalogChange {
-    /// Adds a new topic, and returns its record. Its id is computed from the offset that its record will have in the catalog.
-    pub fn create_topic(
-        &mut self,
-        catalog: &CatalogCopy,
-        name: &TopicName,
-        partitions: u32,
-        policy: TopicPolicy,
-        layout: TopicLayout,
-    ) -> &mut TopicRecord {
-        let id = TopicId(TopicId::FIRST_USER + self.next_offset(catalog));
-        let created_ts = crate::clock::now();
-        let topic = TopicRecord { policy, layout, ..TopicRecord::new(id, partitions, created_ts) };
-        self.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
-        let Some(CatalogRecord::Topic(_, Some(topic))) = self.catalog.last_mut() else {
-            unreachable!("it was just added")
-        };
-        topic
-    }
-
-    /// The offset that the next record of this change will have in `_catalog`.
-    pub fn next_offset(&self, catalog: &CatalogCopy) -> u64 {
-        catalog.end().0 + self.catalog.len() as u64
     }
 }

@@ -3,6 +3,7 @@
 //! The sequencer's copy includes commits that are not durable yet; the copy for readers does not.
 
 mod index;
+mod measure;
 mod shards;
 
 use std::collections::HashSet;
@@ -21,6 +22,7 @@ use crate::shared_map::SharedMap;
 use crate::{CorruptRange, Error};
 
 pub use index::{DeploymentSet, Role, TopicSet};
+pub use measure::{DeploymentMeasure, Measure, TopicMeasure};
 
 /// The catalog as of an end of `_catalog`. Changes are conditional on that end.
 pub type CatalogCopy = ViewCopy<Catalog>;
@@ -248,6 +250,11 @@ impl Catalog {
 
     pub fn version(&self, name: &DeploymentName, number: u32) -> Option<&Arc<VersionRecord>> {
         self.versions.get(&(name.clone(), number))
+    }
+
+    /// The settings of a deployment's active version.
+    pub fn settings(&self, name: &DeploymentName) -> Option<&DeploymentSpec> {
+        Some(&self.active_version(name)?.settings)
     }
 
     /// The numbers of a deployment's versions, in ascending order.

@@ -1,6 +1,6 @@
 //! The HTTP subscriptions of both SNS topics, with one dead-letter queue whose policy and size limit change.
 
-use logmill_engine::{Binding, BindingEnds, Principal};
+use logmill_engine::{Binding, BindingEnds};
 use logmill_model::{
     DeploymentName, DeploymentPatch, RecordBatch, ShardId, SnsSubscriber, SnsSubscription,
     SnsWebhook, TopicPolicy, WebhookSettings,
@@ -9,6 +9,7 @@ use logmill_wire::DeployRequest;
 
 use super::{Queue, SIZES, SNS_TOPICS, arn, change, decide, message, source};
 use crate::broker::receiver::host;
+use crate::changes::Changes;
 use crate::shards::events::{Events, cover};
 use crate::shards::{Driver, drive, read, topic};
 use crate::violation::{Checked, ensure};
@@ -48,7 +49,7 @@ fn webhook(sns_topic: &str) -> DeploymentName {
 /// The numbers of a webhook's messages that are done, dropped and dead-lettered.
 fn counts(driver: &Driver, sns_topic: &str) -> Checked<[u64; 3]> {
     let engine = driver.engine(ShardId::CONTROLLER).unwrap();
-    let counts = engine.deployments().describe(&webhook(sns_topic))?.counts;
+    let counts = engine.reports().describe(&webhook(sns_topic))?.counts;
     Ok([counts.done, counts.dropped, counts.dead_lettered])
 }
 
@@ -96,7 +97,7 @@ async fn scenario(driver: &mut Driver, events: &mut Events) -> Checked {
 
 async fn subscribe(driver: &Driver) -> Checked {
     let engine = driver.engine(ShardId::CONTROLLER).unwrap();
-    let (topics, deployments) = (engine.topics(), engine.deployments());
+    let topics = engine.topics();
     Box::pin(topics.create(&topic(QUEUE), 1, TopicPolicy::default())).await?;
     for sns_topic in SNS_TOPICS {
         let subscriber = subscriber(sns_topic);
@@ -121,12 +122,12 @@ async fn subscribe(driver: &Driver) -> Checked {
             destination,
         );
         let ends = BindingEnds::default();
-        Box::pin(deployments.bind(&Principal::Operator, binding, ends, false, None)).await?;
+        engine.bind(binding, ends).await?;
         let url = format!("https://{}/", host(sns_topic));
         let target = WebhookSettings { url, sns, ..WebhookSettings::default() };
         let request = DeployRequest::webhook(webhook(sns_topic), target, patch);
         let request = DeployRequest { confirmed: true, ..request };
-        Box::pin(deployments.deploy(&Principal::Operator, request)).await?;
+        engine.deploy(request).await?;
     }
     Ok(())
 }

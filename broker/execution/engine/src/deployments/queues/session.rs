@@ -3,18 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use logmill_model::{BatchBuilder, DeploymentName, LaneId, Offset};
-use logmill_state::database::CatalogChange;
-use logmill_state::internal::{CatalogRecord, DeploymentRecord};
+use logmill_model::{BatchBuilder, DeploymentName, DeploymentSpec, LaneId, Offset};
 use logmill_state::seed::random_bytes;
-use logmill_state::views::catalog::CatalogCopy;
 use logmill_wire::{Disposition, LeaseId, QueuePoll};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Polled, Queues, check};
-use crate::deployments::lifetimes::require_connection;
 use crate::limits::QUEUE_FREE_CREDIT_MAX;
+use crate::planner::Maintenance;
+use crate::planner::declarations::require_connection;
 use crate::queues::credit::PartitionEnds;
 use crate::queues::sessions::{SessionRole, Sessions};
 use crate::queues::{RetryPosition, SettleOutcome};
@@ -133,32 +131,18 @@ impl Queues {
     /// it also ends after a crash.
     async fn note_first_session(&self, session: &Session) -> Result<(), Error> {
         let name = &session.name;
-        let plan = |catalog: &CatalogCopy| -> Result<(CatalogChange, ()), Error> {
-            session.check_queue()?;
-            let record = catalog.existing(name)?;
-            let active = catalog.active_version(name);
-            let mut change = CatalogChange::default();
-            if !record.had_session
-                && active.is_some_and(|version| {
-                    version.settings.queue_lifetime().auto_delete
-                        && !version.settings.queue_lifetime().survives_restart
-                })
-            {
-                let record = DeploymentRecord { had_session: true, ..(**record).clone() };
-                change.catalog.push(CatalogRecord::Deployment(name.clone(), Some(record)));
-            }
-            Ok((change, ()))
-        };
         let catalog = self.db.views.catalog();
-        let active = catalog.active_version(name);
-        if active.is_some_and(|version| version.settings.queue_lifetime().auto_delete) {
+        session.check_queue()?;
+        let record = catalog.existing(name)?;
+        let lifetime =
+            catalog.settings(name).map(DeploymentSpec::queue_lifetime).unwrap_or_default();
+        if lifetime.auto_delete {
             session.sessions.note_consumer();
+            if !lifetime.survives_restart && !record.had_session {
+                self.executor.maintain(name, Maintenance::NoteSession(record.id)).await?;
+            }
         }
-        // Most sessions need not wait for other changes of the catalog.
-        if plan(&catalog)?.0.catalog.is_empty() {
-            return Ok(());
-        }
-        self.db.change_catalog(plan).await
+        session.check_queue()
     }
 
     fn partition_ends(&self, name: &DeploymentName) -> PartitionEnds {

@@ -1,14 +1,11 @@
 //! The rules for the topics that are AMQP exchanges.
 
-use logmill_model::internal::{CatalogRecord, TopicRecord};
 use logmill_model::{
-    DeploymentName, Exchange, ExchangeRef, ForeignName, PolicyChange, Right, TopicName,
-    TopicPolicy, World,
+    DeploymentName, Exchange, ExchangeRef, ForeignName, Right, TopicName, TopicPolicy, World,
 };
-use logmill_state::database::CatalogChange;
-use logmill_state::views::catalog::{Catalog, CatalogCopy};
+use logmill_state::views::catalog::Catalog;
 
-use super::Topics;
+use crate::planner::Planner;
 use crate::settings::check_exchange_ref;
 use crate::{Error, Principal};
 
@@ -67,48 +64,15 @@ fn check_name(catalog: &Catalog, principal: &Principal, new: &TopicName) -> Resu
     Ok(())
 }
 
-impl Topics {
-    /// Checks and authorizes giving a topic, which need not exist, these settings as an exchange.
-    ///
-    /// # Errors
-    /// [`Error::InvalidParameter`], [`Error::Forbidden`].
-    pub fn check_exchange(
-        &self,
-        principal: &Principal,
-        name: &TopicName,
-        change: &PolicyChange,
-        exchange: Option<&Exchange>,
-    ) -> Result<(), Error> {
-        let catalog = self.db.views.catalog();
-        let mut policy = catalog.topic(name).map(|topic| topic.policy).unwrap_or_default();
-        policy.route_only = change.route_only.unwrap_or(policy.route_only);
-        check(&catalog, principal, name, &policy, exchange)
-    }
-
-    /// Lifts the [restriction](ExchangeRef::only) of a topic's alternate exchange.
-    ///
-    /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::Forbidden`].
-    pub async fn widen_alternate(
-        &self,
-        principal: &Principal,
-        name: &TopicName,
-    ) -> Result<(), Error> {
-        let plan = |catalog: &CatalogCopy| {
-            let mut topic = TopicRecord::clone(
-                catalog.topic(name).ok_or_else(|| Error::UnknownTopic(name.clone()))?,
-            );
-            let mut change = CatalogChange::default();
-            if let Some(alternate) =
-                topic.exchange.as_mut().and_then(|exchange| exchange.alternate.as_mut())
-                && alternate.only.take().is_some()
-            {
-                principal.authorize_widening(alternate)?;
-                change.catalog.push(CatalogRecord::Topic(name.clone(), Some(topic)));
-                self.supervisor.place(catalog, &mut change, None)?;
-            }
-            Ok((change, ()))
-        };
-        self.db.change_catalog(plan).await
+impl Planner<'_> {
+    pub(super) fn widen_alternate(&mut self, name: &TopicName) -> Result<(), Error> {
+        let mut topic = self.topic(name)?;
+        if let Some(alternate) =
+            topic.exchange.as_mut().and_then(|exchange| exchange.alternate.as_mut())
+            && alternate.only.take().is_some()
+        {
+            self.principal.authorize_widening(alternate)?;
+        }
+        self.replace_topic(name, topic)
     }
 }

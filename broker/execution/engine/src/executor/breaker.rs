@@ -1,27 +1,28 @@
 //! Pauses deployments whose module fails on every record.
 
-use logmill_model::{DeploymentName, DesiredState};
+use logmill_model::DeploymentName;
 use tokio::sync::mpsc;
 
 use crate::Error;
-use crate::deployments::Deployments;
+use crate::executor::Executor;
 use crate::lanes::breaker::PauseRequest;
 use crate::limits::LANE_RETRY_WAIT;
+use crate::planner::Maintenance;
 
 /// Handles pause requests. The lanes that send them wait until they are stopped. Cancel safe.
 pub(crate) async fn handle_pause_requests(
-    deployments: Deployments,
+    executor: Executor,
     mut requests: mpsc::Receiver<PauseRequest>,
 ) {
     while let Some(request) = requests.recv().await {
-        while let Err(error) = deployments.pause_requested(&request).await {
+        while let Err(error) = executor.pause_requested(&request).await {
             tracing::error!(deployment = request.deployment, %error, "failed to pause a failing deployment; retrying");
             tokio::time::sleep(LANE_RETRY_WAIT).await;
         }
     }
 }
 
-impl Deployments {
+impl Executor {
     async fn pause_requested(&self, request: &PauseRequest) -> Result<(), Error> {
         // This always parses: the name was checked when it was deployed.
         let Ok(name) = request.deployment.parse::<DeploymentName>() else { return Ok(()) };
@@ -43,29 +44,9 @@ impl Deployments {
         version: u32,
         reason: String,
     ) -> Result<(), Error> {
-        let this = self.clone();
-        self.run_change(name.clone(), async move { this.apply_pause(&name, version, reason).await })
-            .await
-    }
-
-    /// Pauses a deployment, unless it was redeployed, paused or deleted in the meantime.
-    async fn apply_pause(
-        &self,
-        name: &DeploymentName,
-        version: u32,
-        reason: String,
-    ) -> Result<(), Error> {
-        let _control = self.supervisor.control.lock(name).await;
-        let catalog = self.db.views.catalog();
-        let is_current = catalog.deployment(name).is_some_and(|record| {
-            record.active_version == version && record.state == DesiredState::Running
-        });
-        if !is_current || self.supervisor.stopping.is_canceled() {
-            return Ok(());
+        if self.maintain(&name, Maintenance::Pause(version, reason.clone())).await? {
+            tracing::error!(deployment = %name, version, reason, "deployment paused");
         }
-        tracing::error!(deployment = %name, version, reason, "deployment paused");
-        self.commit_state(name, DesiredState::Paused { reason }).await?;
-        self.supervisor.activate(name).await;
         Ok(())
     }
 }

@@ -5,21 +5,30 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use logmill_model::{CommitClass, DeploymentName, ModuleDescription, ModuleDigest};
+use logmill_state::database::Database;
 use logmill_wire::ComponentChunk;
 use logmill_wire::limits::COMPONENT_CHUNK_BYTES_MAX;
 use tokio_util::sync::CancellationToken;
 
-use crate::Error;
-use crate::deployments::Deployments;
 use crate::limits::UNUSED_MODULES_EVERY;
+use crate::supervisor::Supervisor;
+use crate::{Backups, Error};
 
-impl Deployments {
+/// The stored WebAssembly components.
+#[derive(Clone)]
+pub struct Components {
+    pub(crate) db: Arc<Database>,
+    pub(crate) supervisor: Arc<Supervisor>,
+    pub(crate) backups: Arc<Backups>,
+}
+
+impl Components {
     /// Uploads a module: checks it, compiles it, and stores it under its digest. Uploading the same
     /// bytes again changes nothing.
     ///
     /// # Errors
     /// [`Error::ModuleRejected`]; [`Error::DiskFull`]; [`Error::Log`] if it cannot be stored.
-    pub async fn upload_module(&self, bytes: Bytes) -> Result<ModuleDescription, Error> {
+    pub async fn upload(&self, bytes: Bytes) -> Result<ModuleDescription, Error> {
         self.db.check_space(CommitClass::Produce)?;
         let modules = &self.supervisor.modules;
         let compiler = Arc::clone(modules);
@@ -36,7 +45,7 @@ impl Deployments {
     /// # Errors
     /// [`Error::UnknownDeployment`]; [`Error::InvalidParameter`] if the active version has another module or
     /// none, or the offset is beyond the end.
-    pub async fn download_module(
+    pub async fn download(
         &self,
         name: &DeploymentName,
         digest: ModuleDigest,
@@ -63,7 +72,7 @@ impl Deployments {
 
     /// Removes the modules that no version uses. Does nothing while a change is in progress, which
     /// may be about to use one.
-    pub(crate) async fn remove_unused_modules(&self) {
+    pub(crate) async fn remove_unused(&self) {
         let Some(_control) = self.supervisor.control.try_lock_all() else { return };
         // A backup copies the modules of the versions that existed when it started, and a corrupt
         // catalog may not list all versions.
@@ -78,9 +87,9 @@ impl Deployments {
 }
 
 /// Removes unused modules periodically, until `stop` is canceled.
-pub(crate) async fn run(deployments: Deployments, stop: CancellationToken) {
+pub(crate) async fn run(components: Components, stop: CancellationToken) {
     while stop.run_until_cancelled(tokio::time::sleep(UNUSED_MODULES_EVERY)).await.is_some() {
-        deployments.supervisor.modules.forget_unused(Instant::now());
-        deployments.remove_unused_modules().await;
+        components.supervisor.modules.forget_unused(Instant::now());
+        components.remove_unused().await;
     }
 }

@@ -7,15 +7,16 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use logmill_model::{
-    DeploymentName, DeploymentSpec, Offset, OnFailure, PrivateName, Right, RouteTarget, Timestamp,
-    TokenName, TopicName, Unrouted, World,
+    DeploymentSpec, Offset, OnFailure, PrivateName, Right, RouteTarget, Timestamp, TokenName,
+    Unrouted, World,
 };
 use logmill_state::views::catalog::{Catalog, DeploymentSet, TopicSet};
 use logmill_state::views::tokens::Tokens;
+use logmill_wire::Mode;
 
-use super::Deployments;
-use super::removal::UNCONDITIONAL;
-use super::topology::Binding;
+use crate::executor::Executor;
+use crate::planner::declarations::Binding;
+use crate::planner::{Command, Maintenance};
 use crate::{Error, Principal, Token};
 
 /// The tokens of the private names that the previous check has found. Finding one takes a hash per token.
@@ -39,19 +40,12 @@ impl Creator {
     }
 }
 
-/// A resource that its creator may no longer have, and that must be deleted.
-enum Orphan {
-    Deployment(DeploymentName),
-    Queue(DeploymentName),
-    Topic(TopicName),
-}
-
-/// Finds the resources that the creators of private names may no longer have. The bindings come first, so that
+/// The deletions of the resources that the creators of private names may no longer have. The bindings come first, so that
 /// no more records arrive even if a topic cannot be deleted.
 fn find_orphans(
     catalog: &Catalog,
     mut find_creator: impl FnMut(&str, PrivateName<'_>) -> Creator,
-) -> Vec<Orphan> {
+) -> Vec<Command> {
     let mut is_orphan = |name: &str, is_allowed: &dyn Fn(&Principal) -> bool| {
         PrivateName::parse(name).is_some_and(|private| match find_creator(name, private) {
             Creator::Exempt => false,
@@ -76,20 +70,15 @@ fn find_orphans(
             && !settings.out.is_empty()
             && settings.outputs().all(|output| is_orphan(output.as_str(), &may_declare))
         {
-            orphans.push(Orphan::Deployment(name.clone()));
+            orphans.push(Command::Maintain(name.clone(), Maintenance::Discard));
         } else if is_orphan(name.as_str(), &may_declare) {
-            let is_queue = record.world == World::Queue;
-            named.push(if is_queue {
-                Orphan::Queue(name.clone())
-            } else {
-                Orphan::Deployment(name.clone())
-            });
+            named.push(Command::Maintain(name.clone(), Maintenance::Discard));
         }
     }
     orphans.extend(named);
     for (name, _) in catalog.topics_in(TopicSet::Private) {
         if is_orphan(name.as_str(), &|_: &Principal| true) {
-            orphans.push(Orphan::Topic(name.clone()));
+            orphans.push(Command::RemoveTopic { topic: name.clone(), if_unused: false });
         }
     }
     orphans
@@ -113,7 +102,7 @@ fn with_narrowed_route(
     Some(narrowed)
 }
 
-impl Deployments {
+impl Executor {
     /// Deletes the private resources that one token may no longer have at this time.
     pub(crate) async fn delete_private_orphans_of(
         &self,
@@ -175,7 +164,7 @@ impl Deployments {
     fn find_private_orphans(
         &self,
         mut find_creator: impl FnMut(&Tokens, &str, PrivateName<'_>) -> Creator,
-    ) -> (Offset, Vec<Orphan>) {
+    ) -> (Offset, Vec<Command>) {
         // In this order, so that no queue is newer than the tokens.
         let catalog = self.db.views.catalog();
         let copy = self.db.views.tokens();
@@ -184,36 +173,17 @@ impl Deployments {
     }
 
     /// Continues after an error, and returns the first one. Stops if the tokens have changed since `tokens_end`.
-    async fn delete_orphans(&self, tokens_end: Offset, orphans: Vec<Orphan>) -> Result<(), Error> {
+    async fn delete_orphans(&self, tokens_end: Offset, orphans: Vec<Command>) -> Result<(), Error> {
         let mut result = Ok(());
         for orphan in orphans {
             if self.db.views.tokens().end() != tokens_end {
                 break;
             }
-            let deleted = match orphan {
-                Orphan::Deployment(name) => Box::pin(self.delete(&name, None)).await,
-                Orphan::Queue(name) => Box::pin(self.delete_private_queue(name)).await,
-                Orphan::Topic(topic) => Box::pin(self.remove_topic(topic, false)).await.map(drop),
-            };
-            match deleted {
-                Ok(()) | Err(Error::UnknownDeployment(_) | Error::UnknownTopic(_)) => {}
+            match self.apply_one(&Principal::Operator, orphan, Mode::Force).await {
+                Ok(_) | Err(Error::UnknownTopic(_)) => {}
                 Err(error) => result = result.and(Err(error)),
             }
         }
         result
-    }
-
-    /// Deletes a queue with its topic and bindings in one commit, even if it is exclusive to a connection.
-    async fn delete_private_queue(&self, name: DeploymentName) -> Result<(), Error> {
-        let this = self.clone();
-        self.run_change(name.clone(), async move {
-            let _control = this.supervisor.control.lock(&name).await;
-            // It is deleted already, or the engine has not started it yet.
-            if this.supervisor.get(&name).is_none() {
-                return Ok(());
-            }
-            this.discard_queue(&name, UNCONDITIONAL).await.map(drop)
-        })
-        .await
     }
 }

@@ -1,0 +1,66 @@
+//! Encrypts and compares the credentials of SNS subscribers.
+
+use http::header::AUTHORIZATION;
+use logmill_model::{DeploymentName, Secret, SecretHeader};
+use sha2::{Digest as _, Sha256};
+
+use crate::Error;
+use crate::deployments::Reports;
+use crate::egress::url::parse as parse_url;
+use crate::egress::webhook_headers::{header_purpose, parse_value};
+use crate::outbox::webhook::unseal_header;
+use crate::settings::rejected;
+
+impl Reports {
+    /// Encrypts the `authorization` header for a webhook with this name and URL, which need not exist yet.
+    ///
+    /// # Errors
+    /// [`Error::DeploymentRejected`] if the URL or the value is invalid; [`Error::Secret`].
+    pub fn seal_authorization(
+        &self,
+        name: &DeploymentName,
+        url: &str,
+        value: &Secret,
+    ) -> Result<SecretHeader, Error> {
+        let url = parse_url(url).map_err(rejected)?;
+        let header = AUTHORIZATION;
+        parse_value(&header, value.expose()).map_err(rejected)?;
+        let sealed = self.secrets.seal(&header_purpose(name, &url, header.as_str()), value)?;
+        Ok(SecretHeader { name: header.to_string(), value: Some(sealed) })
+    }
+
+    /// Decrypts a header of a webhook with this name and URL, and compares it with `value`. False if it cannot
+    /// be decrypted.
+    #[must_use]
+    pub fn header_equals(
+        &self,
+        name: &DeploymentName,
+        url: &str,
+        header: &SecretHeader,
+        value: &Secret,
+    ) -> bool {
+        let Ok(url) = parse_url(url) else { return false };
+        // Hashes, so that the time of the comparison reveals no prefix of the secret.
+        unseal_header(&self.secrets, name, &url, header)
+            .is_ok_and(|known| Sha256::digest(known.expose()) == Sha256::digest(value.expose()))
+    }
+
+    /// Returns `header` if it can be decrypted for a webhook with this name and URL. Otherwise, returns the
+    /// webhook's current header of that name if that can: an operator may have set it again.
+    #[must_use]
+    pub fn readable_header(
+        &self,
+        name: &DeploymentName,
+        url: &str,
+        header: &SecretHeader,
+    ) -> Option<SecretHeader> {
+        let url = parse_url(url).ok()?;
+        let is_readable =
+            |candidate: &SecretHeader| unseal_header(&self.secrets, name, &url, candidate).is_ok();
+        if is_readable(header) {
+            return Some(header.clone());
+        }
+        let current = self.db.views.catalog().settings(name)?.webhook()?.secret_headers.clone();
+        current.into_iter().find(|other| other.name == header.name && is_readable(other))
+    }
+}

@@ -1,0 +1,223 @@
+//! Deletes queues whose lifetime has ended, and expired SNS subscriptions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use logmill_model::{
+    DeploymentId, DeploymentName, DeploymentSpec, DesiredState, QueueLifetime, Timestamp,
+};
+use logmill_state::views::catalog::{Catalog, DeploymentSet};
+use tokio::time::{sleep, timeout};
+
+use super::private::KnownCreators;
+use crate::Error;
+use crate::executor::Executor;
+use crate::limits::QUEUE_LIFETIME_CHECK;
+use crate::planner::declarations::{RemoveIf, not_empty};
+use crate::planner::{Condition, Maintenance, Plan};
+use crate::supervisor::Supervisor;
+use crate::supervisor::deployment::Deployment;
+
+/// What decides whether a queue has ended, apart from its use.
+#[derive(Clone, Copy)]
+struct Conditions {
+    lifetime: QueueLifetime,
+    has_lost_connection: bool,
+    had_session: bool,
+    /// None while the queue does not run, and so cannot be used.
+    now: Option<Timestamp>,
+}
+
+impl Conditions {
+    /// Why the queue has ended, if it has. `idle_since` is `None` while it has a session.
+    fn end_reason(self, idle_since: Option<Timestamp>) -> Option<&'static str> {
+        if self.has_lost_connection {
+            return Some("connection");
+        }
+        let since = idle_since?;
+        if self.lifetime.auto_delete && self.had_session {
+            return Some("auto-delete");
+        }
+        (since.ms_until(self.now?) >= self.lifetime.expires_ms?).then_some("expired")
+    }
+}
+
+/// Deletes the queues whose lifetime has ended, the private queues that their tokens may no longer have,
+/// and expired SNS subscriptions, at least once per `interval`. Only the controller shard does.
+pub(crate) async fn run(executor: Executor, interval: Duration, allow_anonymous: bool) {
+    if !executor.db.is_controller() {
+        return;
+    }
+    let interval = interval.min(QUEUE_LIFETIME_CHECK);
+    // Separate loops, because a deletion may wait for a webhook.
+    let queues = Box::pin(end_queues(&executor, interval, allow_anonymous));
+    let subscriptions = Box::pin(end_subscriptions(&executor, interval));
+    tokio::join!(queues, subscriptions);
+}
+
+async fn end_subscriptions(executor: &Executor, interval: Duration) {
+    loop {
+        let now = executor.db.clock.confirmed_now();
+        let expired = executor.expiring(|catalog, name| {
+            catalog
+                .settings(name)
+                .and_then(DeploymentSpec::subscription)
+                .is_some_and(|found| found.endpoint.has_expired(now))
+        });
+        for name in expired {
+            match executor.maintain(&name, Maintenance::EndSubscription(now)).await {
+                Ok(_) | Err(Error::ShuttingDown) => {}
+                Err(error) => {
+                    tracing::warn!(binding = %name, %error, "failed to delete an expired SNS subscription; retrying")
+                }
+            }
+        }
+        sleep(interval).await;
+    }
+}
+
+async fn end_queues(executor: &Executor, interval: Duration, allow_anonymous: bool) {
+    let mut creators = KnownCreators::new();
+    loop {
+        // Exposes the counter before the first deletion.
+        metrics::counter!("logmill_queues_ended_total").increment(0);
+        for name in executor.expiring(|catalog, name| executor.has_ended(catalog, name)) {
+            if let Err(error) = executor.delete_if_ended(&name).await {
+                tracing::warn!(queue = %name, %error, "failed to delete a queue whose lifetime has ended; retrying");
+            }
+        }
+        Box::pin(executor.delete_private_orphans(&mut creators, allow_anonymous)).await;
+        let released = executor.supervisor.connections.released.notified();
+        let _ = timeout(interval, released).await;
+    }
+}
+
+/// Keeps a queue from getting new sessions until it is dropped.
+pub(super) struct EndingQueue<'a>(&'a Supervisor, Arc<Deployment>);
+
+impl Drop for EndingQueue<'_> {
+    fn drop(&mut self) {
+        if self.0.get(&self.1.name).is_some_and(|running| Arc::ptr_eq(&running, &self.1)) {
+            self.1.sessions.cancel_end();
+        }
+    }
+}
+
+impl Executor {
+    /// None if the queue has no lifetime, or the supervisor does not know it yet. Restarts the idle time of
+    /// a queue that is paused or has leases.
+    fn conditions(&self, catalog: &Catalog, name: &DeploymentName) -> Option<Conditions> {
+        let settings = &catalog.active_version(name)?.settings;
+        let lifetime = settings.queue_lifetime();
+        if !lifetime.is_limited() {
+            return None;
+        }
+        let record = catalog.deployment(name)?;
+        let running = self.supervisor.get(name)?;
+        // A worker need not poll while it holds a lease, and gets nothing from a paused queue.
+        let lanes = self.db.views.lanes_of(record.id);
+        if record.state != DesiredState::Running
+            || lanes.iter().any(|(_, cursor)| cursor.leased().next().is_some())
+        {
+            running.sessions.touch(self.db.clock.now());
+        }
+        let had_session = if lifetime.survives_restart {
+            running.sessions.had_consumer()
+        } else {
+            record.had_session
+        };
+        Some(Conditions {
+            lifetime,
+            has_lost_connection: lifetime
+                .owner_connection
+                .is_some_and(|id| !self.supervisor.connections.is_live(id)),
+            had_session,
+            now: running.queue().map(|_| self.db.clock.confirmed_now()),
+        })
+    }
+
+    /// Whether the lifetime of a queue has ended, so that it is about to be deleted.
+    pub(crate) fn has_ended(&self, catalog: &Catalog, name: &DeploymentName) -> bool {
+        let found = self.conditions(catalog, name).zip(self.supervisor.get(name));
+        found.is_some_and(|(conditions, running)| {
+            conditions.end_reason(running.sessions.idle_since()).is_some()
+        })
+    }
+
+    fn expiring(
+        &self,
+        has_ended: impl Fn(&Catalog, &DeploymentName) -> bool,
+    ) -> Vec<DeploymentName> {
+        let catalog = self.db.views.catalog();
+        let names = catalog.deployments_in(DeploymentSet::Expiring).map(|(name, _)| name);
+        names.filter(|name| has_ended(&catalog, name)).cloned().collect()
+    }
+
+    /// Deletes a queue whose lifetime has ended, or waits for a deletion that has begun.
+    ///
+    /// # Errors
+    /// Those of a commit.
+    pub async fn delete_if_ended(&self, name: &DeploymentName) -> Result<(), Error> {
+        if !self.has_ended(&self.db.views.catalog(), name)
+            && self.supervisor.get(name).is_none_or(|running| !running.sessions.is_ending())
+        {
+            return Ok(());
+        }
+        match self.maintain(name, Maintenance::EndQueue).await {
+            Ok(true) => metrics::counter!("logmill_queues_ended_total").increment(1),
+            Ok(false) | Err(Error::QueueRejected(_) | Error::ShuttingDown) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Checks the conditions of a plan on the sessions of its queues, and keeps them true. The caller has locked those.
+    pub(super) fn end_queues(&self, plan: &Plan) -> Result<Vec<EndingQueue<'_>>, Error> {
+        let mut ending = Vec::new();
+        for condition in plan.steps.iter().flat_map(|step| &step.conditions) {
+            let (Condition::QueueIs(name, _) | Condition::QueueHasEnded(name)) = condition else {
+                continue;
+            };
+            let running =
+                self.supervisor.get(name).ok_or_else(|| Error::UnknownDeployment(name.clone()))?;
+            let may_end = if let Condition::QueueIs(_, only) = condition {
+                // Also checked here, so that the lanes are not interrupted.
+                self.check_ready(name, *only)?;
+                running.sessions.end_if(|idle| (idle.is_some() || !only.unused).then_some(()))
+            } else {
+                let conditions = self
+                    .conditions(&self.db.views.catalog(), name)
+                    .filter(|_| !self.supervisor.connections.is_suspended());
+                let reason = running.sessions.end_if(|idle| conditions?.end_reason(idle));
+                reason.map(|reason| tracing::info!(queue = %name, reason, "deleting a queue whose lifetime has ended"))
+            };
+            may_end.ok_or_else(|| Error::QueueRejected(format!("queue {name} is in use")))?;
+            ending.push(EndingQueue(&self.supervisor, running));
+        }
+        Ok(ending)
+    }
+
+    /// The number of ready records of a queue, unless they prevent its removal.
+    pub(super) fn check_ready(&self, name: &DeploymentName, only: RemoveIf) -> Result<u64, Error> {
+        match self.count_ready(name, self.db.views.catalog().existing(name)?.id) {
+            1.. if only.empty => Err(not_empty(name)),
+            ready => Ok(ready),
+        }
+    }
+
+    /// The records of a closed session count at once, although its lanes release them a moment later.
+    pub(crate) fn count_ready(&self, name: &DeploymentName, id: DeploymentId) -> u64 {
+        let running = self.supervisor.get(name);
+        let mut ready = 0;
+        for (lane, cursor) in self.db.views.lanes_of(id) {
+            let held = cursor.leases.values().filter(|lease| {
+                lease.session().is_none_or(|session| {
+                    running.as_ref().is_some_and(|queue| queue.sessions.is_open(session))
+                })
+            });
+            let leased = held.map(|lease| lease.0.len() as u64).sum();
+            ready += self.db.lag(lane, &cursor).saturating_sub(leased);
+        }
+        ready
+    }
+}

@@ -1,0 +1,119 @@
+//! Determines this shard's part of the quantities that a plan depends on.
+
+use logmill_model::{DeploymentName, OnFull, PartitionId, TopicName, TopicPolicy};
+use logmill_state::maintenance::retention;
+use logmill_state::views::catalog::{DeploymentMeasure, Measure, TopicMeasure};
+
+use crate::Error;
+use crate::executor::Executor;
+use crate::limits::TRANSACTIONAL_PRODUCER;
+
+impl Executor {
+    /// `is_forwarding` returns whether records for a topic have yet to leave this shard.
+    pub(crate) async fn measure(
+        &self,
+        measures: &[Measure],
+        is_forwarding: impl Fn(&TopicName) -> bool,
+    ) -> Result<Vec<u64>, Error> {
+        let mut parts = Vec::with_capacity(measures.len());
+        for measure in measures {
+            parts.push(match measure {
+                Measure::Topic(name, what) => {
+                    self.measure_topic(name, *what, is_forwarding(name)).await?
+                }
+                Measure::Deployment(name, what) => {
+                    Box::pin(self.measure_deployment(name, what)).await?
+                }
+            });
+        }
+        Ok(parts)
+    }
+
+    async fn measure_topic(
+        &self,
+        name: &TopicName,
+        what: TopicMeasure,
+        is_forwarding: bool,
+    ) -> Result<u64, Error> {
+        let db = &self.db;
+        let Ok(topic) = db.topic(name) else { return Ok(0) };
+        Ok(match what {
+            TopicMeasure::Records => db.describe(name, &topic).records(),
+            TopicMeasure::Delayed => db.views.schedules().count(topic.id) as u64,
+            TopicMeasure::InTransit => is_forwarding.into(),
+            TopicMeasure::Beyond { time_ms, bytes } => {
+                let policy = TopicPolicy {
+                    retention_time_ms: time_ms,
+                    retention_bytes: bytes,
+                    on_full: OnFull::DropOldest,
+                    ..topic.policy
+                };
+                retention::removed_by(db, &topic, &policy).await
+            }
+            TopicMeasure::TransactionalProducers => {
+                let producers = db.sequencer.producers_of_topic(topic.id, db.now())?;
+                producers.iter().filter(|id| *id & TRANSACTIONAL_PRODUCER != 0).count() as u64
+            }
+        })
+    }
+
+    async fn measure_deployment(
+        &self,
+        name: &DeploymentName,
+        what: &DeploymentMeasure,
+    ) -> Result<u64, Error> {
+        let db = &self.db;
+        let catalog = db.views.catalog();
+        let Some((record, settings)) = catalog.deployment(name).zip(catalog.settings(name)) else {
+            return Ok(0);
+        };
+        let id = record.id;
+        let has_records = |partition: Option<PartitionId>| {
+            partition.is_some_and(|partition| !db.log.ends(partition).is_empty())
+        };
+        let has_state = has_records(PartitionId::state_of(id));
+        Ok(match what {
+            DeploymentMeasure::Lag(source) => catalog
+                .lanes(id, [source])
+                .into_iter()
+                .filter_map(|lane| Some(db.lag(lane, &db.views.cursor(lane)?)))
+                .sum(),
+            DeploymentMeasure::StateBytes(_) | DeploymentMeasure::LanesAbove(_) if !has_state => 0,
+            DeploymentMeasure::StateBytes(source) => {
+                let store = self.reconciler.deployment_store(name, id).await?;
+                catalog.lanes(id, [source]).iter().map(|lane| store.lane(lane.source).bytes()).sum()
+            }
+            DeploymentMeasure::LanesAbove(max) => {
+                let lanes = self.reconciler.deployment_store(name, id).await?.all();
+                lanes.iter().filter(|(_, state)| state.bytes() > *max).count() as u64
+            }
+            DeploymentMeasure::WithState => has_state.into(),
+            DeploymentMeasure::WithClaims => has_records(PartitionId::claims_of(id)).into(),
+            DeploymentMeasure::WithHistoryBeyond(ms) => {
+                let since =
+                    ms.map_or_else(|| db.state_since(), |ms| db.clock.confirmed_now().minus_ms(ms));
+                (has_state && since > db.state_since_of(id)).into()
+            }
+            DeploymentMeasure::StartedClocks => db
+                .views
+                .lanes_of(id)
+                .iter()
+                .filter(|(_, cursor)| cursor.record.stream.is_some())
+                .count() as u64,
+            DeploymentMeasure::DeadLetters => {
+                let Some(dlq) = settings.dlq() else { return Ok(0) };
+                let open = self.dead_letters.count_open_in(&catalog, dlq);
+                // The undelivered confirmations of a subscription are of no further use.
+                let may_be_confirmations = open > 0
+                    && settings.sns_subscriber().is_some()
+                    && *dlq == name.dead_letter_topic()
+                    && db.topic(dlq)?.partitions == 1;
+                if may_be_confirmations && self.dead_letters.has_only_confirmations(name).await? {
+                    0
+                } else {
+                    open
+                }
+            }
+        })
+    }
+}

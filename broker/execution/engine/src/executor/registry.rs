@@ -1,0 +1,109 @@
+//! Commits cron entries and tokens. They have internal topics and a lock of their own, so that no deploy delays a
+//! revocation.
+
+use logmill_model::{CommitClass, CronName, PartitionId, Record, RecordBatch, TokenName};
+use logmill_state::internal::{CronRecord, SchedulesRecord, TokenRecord, TokensRecord};
+use logmill_state::{Append, Commit};
+use logmill_wire::CronEntry;
+
+use crate::Error;
+use crate::executor::{ApplyError, Executor, Request};
+use crate::planner::crons::first_occurrence;
+
+impl Executor {
+    /// Plans the cron entries and tokens among these commands again, and commits each.
+    pub(super) async fn commit_registry(
+        &self,
+        request: &mut Request,
+        mut part: Vec<usize>,
+    ) -> Result<(), ApplyError> {
+        part.retain(|index| request.commands[*index].store() != PartitionId::CATALOG);
+        if part.is_empty() {
+            return Ok(());
+        }
+        let lock = self.registry.lock().await;
+        let mut tokens = Vec::new();
+        for step in self.prepare(request, &part).await?.steps {
+            if let Some((name, entry)) = step.cron {
+                self.commit_cron(name, entry).await?;
+            }
+            if let Some((name, token)) = step.token {
+                self.commit_token(&name, token).await?;
+                tokens.push(name);
+            }
+            request.has_committed = true;
+            request.outcomes[step.index] = step.outcome;
+        }
+        drop(lock);
+        for token in tokens {
+            if let Err(error) =
+                self.delete_private_orphans_of(&token, self.db.clock.confirmed_now()).await
+            {
+                tracing::warn!(%token, %error, "failed to delete the private queues of a token; retrying");
+            }
+        }
+        Ok(())
+    }
+
+    /// An occurrence of a replaced entry that is due is still produced, with the new record.
+    async fn commit_cron(&self, name: CronName, entry: Option<CronEntry>) -> Result<(), Error> {
+        let ids = &self.db.schedule_ids;
+        let _firing = ids.locks.lock(ids.for_cron(&name)).await;
+        let Some(entry) = entry else {
+            return self
+                .append(
+                    PartitionId::SCHEDULES,
+                    SchedulesRecord::Cron(name, None).encode(),
+                    CommitClass::Housekeeping,
+                )
+                .await;
+        };
+        let now = self.db.now();
+        let old = self.db.views.schedules().crons().get(&name).cloned();
+        let last_ts = old.as_ref().and_then(|old| old.last_ts);
+        let next_ts = match old {
+            Some(old)
+                if old.next_ts <= now
+                    || (old.entry.expression == entry.expression
+                        && old.entry.timezone == entry.timezone) =>
+            {
+                old.next_ts
+            }
+            // The clock may have been set back since the last record.
+            _ => first_occurrence(&entry, last_ts.map_or(now, |last| last.max(now)))?,
+        };
+        let record =
+            SchedulesRecord::Cron(name, Some(Box::new(CronRecord { entry, last_ts, next_ts })));
+        self.append(PartitionId::SCHEDULES, record.encode(), CommitClass::Produce).await
+    }
+
+    async fn commit_token(
+        &self,
+        name: &TokenName,
+        token: Option<TokenRecord>,
+    ) -> Result<(), Error> {
+        let now = self.db.now();
+        let was_valid =
+            self.db.views.tokens().by_name.get(name).is_some_and(|old| old.is_valid_at(now));
+        // A new token must not inherit the private queues of a revoked or expired one of its name.
+        if !was_valid && token.as_ref().is_some_and(|new| new.is_valid_at(now)) {
+            self.delete_private_orphans_of(name, now).await?;
+        }
+        self.append(
+            PartitionId::TOKENS,
+            TokensRecord(name.clone(), token).encode(),
+            CommitClass::Housekeeping,
+        )
+        .await
+    }
+
+    async fn append(
+        &self,
+        partition: PartitionId,
+        record: Record,
+        class: CommitClass,
+    ) -> Result<(), Error> {
+        let appends = vec![Append::new(partition, RecordBatch::from_records([&record])?)];
+        self.db.commit(Commit { appends, class, ..Commit::default() }).await.map(drop)
+    }
+}

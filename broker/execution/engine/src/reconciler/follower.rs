@@ -1,0 +1,231 @@
+//! Copies the definitions that a shard needs from the controller's catalog to its own, with their cursors.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use logmill_model::internal::{DeploymentRecord, ResourceName};
+use logmill_model::{BatchBuilder, DeploymentName, StartPosition, Timestamp, TopicName, as_ms};
+use logmill_state::views::catalog::{Catalog, CatalogCopy};
+use logmill_wire::StartOffset;
+
+use crate::Error;
+use crate::limits::REPLICATION_WAIT;
+use crate::reconciler::{Reconciler, Starts};
+
+/// The bytes of definitions, and the cursors, at which a commit takes no further resource.
+const COMMIT_BYTES: usize = 1 << 20;
+const COMMIT_CURSORS: usize = 4096;
+
+/// Where the lanes of the replicas began that were created since the shard was opened.
+pub(crate) type FirstStarts = parking_lot::Mutex<BTreeMap<DeploymentName, Vec<StartOffset>>>;
+
+/// How a replica's version has become active.
+#[derive(Debug, Clone, Copy)]
+enum Activation {
+    /// The replica is new.
+    First,
+    Deploy,
+    /// Its time is unknown, but not before `cut_off`, since when this shard could not fetch definitions.
+    Rollback {
+        cut_off: Option<Timestamp>,
+    },
+}
+
+impl Activation {
+    fn find(
+        own: &Catalog,
+        all: &Catalog,
+        name: &DeploymentName,
+        wanted: &DeploymentRecord,
+        cut_off: Option<Timestamp>,
+    ) -> Self {
+        // A deploy activates a version that is new, and the last.
+        let number = wanted.active_version;
+        let is_old = own.version(name, number).is_some() || all.version(name, number + 1).is_some();
+        match own.deployment(name).filter(|record| record.id == wanted.id) {
+            None => Self::First,
+            Some(record) if record.active_version != number && is_old => Self::Rollback { cut_off },
+            Some(_) => Self::Deploy,
+        }
+    }
+
+    /// Where lanes without a cursor begin, so that they skip no record that was produced after the activation.
+    fn start(self, from: StartPosition, created: Timestamp, now: Timestamp) -> StartPosition {
+        // While the deploy waits for this shard, no record that is produced after it has arrived.
+        let is_awaited = created.ms_until(now) < as_ms(REPLICATION_WAIT) / 2;
+        match (self, from) {
+            (Self::Rollback { cut_off }, _) => {
+                cut_off.map_or(StartPosition::Latest, StartPosition::Time)
+            }
+            (Self::First, StartPosition::Offset(_)) => StartPosition::Earliest,
+            (_, StartPosition::Latest | StartPosition::Offset(_)) if is_awaited => {
+                StartPosition::Latest
+            }
+            (_, StartPosition::Latest | StartPosition::Offset(_)) => StartPosition::Time(created),
+            (_, StartPosition::Ago(ms)) => StartPosition::Time(created.minus_ms(ms)),
+            (_, from) => from,
+        }
+    }
+}
+
+impl Reconciler {
+    /// Applies the `changed` resources of the controller's catalog, `all`. When it returns, the lanes run the active
+    /// versions. `cut_off` is the time since when this shard has missed changes, if it has.
+    pub(crate) async fn replicate(
+        &self,
+        all: &Catalog,
+        changed: &BTreeSet<ResourceName>,
+        first: &FirstStarts,
+        cut_off: Option<Timestamp>,
+    ) -> Result<(), Error> {
+        let own = self.db.views.catalog();
+        let mut names = Vec::from_iter(all.needed_in(self.db.shard(), &own, changed));
+        names.retain(|name| self.differs(&own, all, name));
+        let deployments = BTreeSet::from_iter(names.iter().filter_map(|name| match name {
+            ResourceName::Deployment(name) => Some(name.clone()),
+            ResourceName::Topic(_) => None,
+        }));
+        let _change = self.supervisor.control.begin().await;
+        let mut starts = Starts::new();
+        for name in &deployments {
+            let Some((record, active)) = all.deployment(name).zip(all.active_version(name)) else {
+                continue;
+            };
+            if let Some(delivery) = active.settings.delivery() {
+                let from = Activation::find(&own, all, name, record, cut_off).start(
+                    delivery.from,
+                    active.created_ts,
+                    self.db.now(),
+                );
+                self.find_starts(all, name, &active.settings.on, from, &mut starts).await?;
+            }
+            if let Some(digest) = active
+                .digest
+                .filter(|_| self.db.peers.is_current() && record.shards.contains(&self.db.shard()))
+            {
+                // Compiled while the lanes still run. The activation reports an error.
+                let _ = self.supervisor.modules.get(digest).await;
+            }
+        }
+        let _locks = self.lock(&deployments).await;
+        self.while_stopped(
+            &deployments,
+            &starts,
+            Box::pin(self.commit_replicas(all, &names, &starts, first)),
+        )
+        .await
+    }
+
+    /// Whether this shard's copy of a resource is outdated, or lacks a cursor.
+    fn differs(&self, own: &Catalog, all: &Catalog, name: &ResourceName) -> bool {
+        let name = match name {
+            ResourceName::Topic(name) => {
+                return own.topic(name).map(|topic| &**topic)
+                    != self.topic_replica(all, name).as_ref();
+            }
+            ResourceName::Deployment(name) => name,
+        };
+        let (Some(record), Some(wanted), Some(active)) =
+            (own.deployment(name), all.deployment(name), all.active_version(name))
+        else {
+            return true;
+        };
+        let settings = &active.settings;
+        let count = |catalog: &Catalog, topic: &TopicName| {
+            catalog.topic(topic).map(|topic| topic.partitions)
+        };
+        let lacks_lanes = || {
+            settings
+                .inputs()
+                .chain(settings.tables())
+                .any(|topic| count(own, topic) != count(all, topic))
+                || own
+                    .lanes(record.id, settings.inputs())
+                    .iter()
+                    .any(|lane| self.db.views.cursor(*lane).is_none())
+        };
+        **record != self.deployment_replica(wanted, record.records_before)
+            || own.version_numbers(name) != all.version_numbers(name)
+            || (self.supervisor.has_lanes_of(record) && lacks_lanes())
+    }
+
+    /// Commits the copies of these resources. If that takes several commits, the shard accepts no records in between.
+    async fn commit_replicas(
+        &self,
+        all: &Catalog,
+        mut names: &[ResourceName],
+        starts: &Starts,
+        first: &FirstStarts,
+    ) -> Result<(), Error> {
+        while !names.is_empty() {
+            let plan = |own: &CatalogCopy| {
+                let mut transition = self.transition(own, all, starts);
+                let (mut bytes, mut done) = (0, 0);
+                while done < names.len()
+                    && bytes < COMMIT_BYTES
+                    && transition.change.cursors.len() < COMMIT_CURSORS
+                {
+                    let before = transition.change.catalog.len();
+                    transition.add(&names[done])?;
+                    let added = transition.change.catalog[before..].iter();
+                    bytes += added
+                        .map(|record| BatchBuilder::encoded_bytes(&record.encode()))
+                        .sum::<usize>();
+                    done += 1;
+                }
+                if done < names.len() {
+                    self.db.peers.set_current(false);
+                }
+                let is_new = |name: &DeploymentName| {
+                    all.deployment(name)
+                        .is_some_and(|record| own.deployment_name(record.id).is_none())
+                };
+                let mut first = first.lock();
+                for name in &names[..done] {
+                    if let ResourceName::Deployment(name) = name
+                        && all.deployment(name).is_none()
+                    {
+                        first.remove(name);
+                    }
+                }
+                first.extend(transition.began.into_iter().filter(|(name, _)| is_new(name)));
+                Ok((transition.change, done))
+            };
+            names = &names[self.db.change_catalog(plan).await?..];
+        }
+        Ok(())
+    }
+
+    /// Starts all deployments, or stops them because their definitions may have changed.
+    pub(crate) async fn set_current(&self, is_current: bool) {
+        if self.db.peers.set_current(is_current) == is_current {
+            return;
+        }
+        if is_current {
+            self.supervisor.start_all();
+        } else {
+            let catalog = self.db.views.catalog();
+            let _change = self.supervisor.control.begin().await;
+            self.refresh(catalog.deployments().map(|(name, _)| name.clone()).collect()).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shard_that_learns_of_an_activation_late_skips_no_record() {
+        use StartPosition::{Earliest, Latest, Time};
+        let (created, cut_off, late) = (Timestamp(1000), Timestamp(5000), Timestamp(90_000));
+        for (activation, from, now, expected) in [
+            (Activation::Deploy, Latest, created, Latest),
+            (Activation::Deploy, Latest, late, Time(created)),
+            (Activation::First, Earliest, late, Earliest),
+            (Activation::Rollback { cut_off: None }, Earliest, late, Latest),
+            (Activation::Rollback { cut_off: Some(cut_off) }, Earliest, late, Time(cut_off)),
+        ] {
+            assert_eq!(activation.start(from, created, now), expected, "{activation:?}");
+        }
+    }
+}

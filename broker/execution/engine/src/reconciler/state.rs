@@ -1,0 +1,102 @@
+//! Deletes the state of removed lanes, so that a recreated lane starts without state.
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use logmill_model::{DeploymentId, DeploymentName, LaneId, PartitionId, World};
+use logmill_state::store::DiskReads;
+
+use crate::Error;
+use crate::lanes::deployment_store::DeploymentStore;
+use crate::reconciler::Reconciler;
+
+/// The keys that are read and deleted at once.
+const DELETED_KEYS_MAX: usize = 4096;
+/// The bytes of these keys and their values.
+const DELETED_BYTES_MAX: usize = 4 << 20;
+
+impl Reconciler {
+    /// Deletes the state of a deployment's removed lanes. Must run before lanes are created: a new lane of the
+    /// same source would find the old state.
+    pub(crate) async fn clear_state(&self, name: &DeploymentName) -> Result<(), Error> {
+        let consumer = self
+            .db
+            .views
+            .catalog()
+            .deployment(name)
+            .filter(|record| record.world == World::Consumer)
+            .map(|record| record.id);
+        let Some(deployment) = consumer else { return Ok(()) };
+        // A new deployment has no removed lanes.
+        if self.supervisor.get(name).is_none() {
+            return Ok(());
+        }
+        let deployment_store = self.deployment_store(name, deployment).await?;
+        for (source, _) in deployment_store.all() {
+            if self.db.views.cursor(LaneId { deployment, source }).is_some() {
+                continue;
+            }
+            self.delete_state(&deployment_store, source).await?;
+        }
+        Ok(())
+    }
+
+    /// Like [`clear_state`](Self::clear_state), after a change that has taken effect.
+    pub(crate) async fn clear_state_or_warn(&self, name: &DeploymentName) {
+        if let Err(error) = self.clear_state(name).await {
+            tracing::warn!(deployment = %name, %error, "failed to delete the state of removed lanes; the next deploy will retry");
+        }
+    }
+
+    /// Deletes the state of these lanes, none of which is running.
+    pub(crate) async fn forget_state(
+        &self,
+        name: &DeploymentName,
+        lanes: &[LaneId],
+    ) -> Result<(), Error> {
+        for LaneId { deployment, source } in lanes {
+            let deployment_store = self.deployment_store(name, *deployment).await?;
+            self.delete_state(&deployment_store, *source).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the state of a lane that is not running, a page at a time.
+    async fn delete_state(
+        &self,
+        store: &DeploymentStore,
+        source: PartitionId,
+    ) -> Result<(), Error> {
+        let mut after = None::<Bytes>;
+        loop {
+            let state = store.lane(source);
+            let page = tokio::task::spawn_blocking(move || {
+                let start = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+                let range = (start, Bound::Unbounded);
+                state.scan(range, DELETED_KEYS_MAX, DELETED_BYTES_MAX, &mut DiskReads::default())
+            });
+            let page = page.await.map_err(|_| Error::ShuttingDown)??;
+            let Some((last, _)) = page.last() else { break };
+            after = Some(last.clone());
+            // The index is last, and goes with its entries.
+            let deletions = page.into_iter().map(|(key, _)| (key, None)).collect();
+            store.write(&self.db, source, deletions).await?;
+        }
+        store.forget(source);
+        Ok(())
+    }
+
+    /// The recovered state of a deployment.
+    pub(crate) async fn deployment_store(
+        &self,
+        name: &DeploymentName,
+        id: DeploymentId,
+    ) -> Result<Arc<DeploymentStore>, Error> {
+        let deployment = self.supervisor.get(name);
+        let deployment = deployment.ok_or_else(|| self.db.quarantine.no_deployment(name))?;
+        let deployment_store = deployment.deployment_store(id);
+        deployment_store.recover(&self.db).await?;
+        Ok(deployment_store)
+    }
+}
