@@ -340,7 +340,7 @@ async fn a_missing_queue_gets_no_messages_and_its_dead_letter_queue_gets_them_in
     let deployments = broker.admin().await.deployments().await.unwrap();
     let binding = deployments.iter().find(|found| found.settings.needs_queue()).unwrap();
     let delete = format!("binding delete {}", binding.name);
-    broker.run(&delete).await.rejected(2, "and topic late with its 3 records; add --yes");
+    broker.run(&delete).await.rejected(2, "and delete topic late and its 3 records; add --yes");
     aws.sns("Unsubscribe", &[("SubscriptionArn", subscription.as_str())]).await;
     assert_ne!(broker.run("topic describe late").await.code, Some(0));
     broker.run("topic describe failed").await.ok();
@@ -354,10 +354,13 @@ async fn the_confirmation_names_the_topic_of_a_missing_queue_only_if_it_is_delet
     let deployments = broker.admin().await.deployments().await.unwrap();
     let binding = deployments.iter().find(|found| found.settings.needs_queue()).unwrap();
     let delete = format!("binding delete {}", binding.name);
-    broker.run(&delete).await.rejected(2, "to late, and topic late with its 23 records; add --yes");
+    broker.run(&delete).await.rejected(2, "and delete topic late and its 23 records; add --yes");
 
     broker.run("queue create audit --on late --from earliest").await.ok();
-    broker.run(&delete).await.rejected(2, "from topic..orders to late; add --yes");
+    broker
+        .run(&delete)
+        .await
+        .rejected(2, "to late with its subscription to SNS topic orders; add --yes");
     let abandoned = "delete queue audit, and abandon its 23 unprocessed records";
     broker.run("queue delete audit").await.rejected(2, abandoned);
     broker.run(&format!("{delete} --yes")).await.ok();
@@ -901,10 +904,7 @@ async fn a_publisher_can_neither_read_nor_write_nor_delete_an_http_subscription(
     // Its messages and its dead letters.
     assert_eq!(unconfirmed.stderr.matches(&format!("topic {topic}")).count(), 2, "{unconfirmed}");
     let partial = broker.with_token("partial", &format!("--allow deploy --topic {topic}*")).await;
-    partial
-        .run(&command)
-        .await
-        .rejected(2, "which topics and bindings are deleted with it is unknown");
+    partial.run(&command).await.rejected(1, "a part of the SNS subscription");
     let denied = partial.run(&format!("{command} --yes")).await;
     assert!(denied.stderr.contains("a part of the SNS subscription"), "{denied}");
     broker.run(&format!("{command} --yes")).await.ok();
