@@ -230,3 +230,18 @@ async fn a_broker_reports_its_settings_under_the_names_of_broker_configs() {
     }
     assert!(!reports(&mut kafka, node(), "cleanup.policy", "delete", 5).await);
 }
+
+#[tokio::test]
+async fn a_topic_with_records_grows_unless_a_deployment_relies_on_its_keys() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("t", 1).await;
+    broker.produce("t", &["v"]).await;
+    let mut kafka = Connection::authenticated(&broker, "").await;
+    let extend = |count| fields().i32(1).string("t").i32(count).i32(-1).i32(0).raw(&[0]);
+    assert_eq!(kafka.call(Api::CreatePartitions, 0, &extend(2)).await.slice(11..).get_i16(), 0);
+    broker.run("queue create ordered --on t --order key").await.ok();
+    let response = kafka.call(Api::CreatePartitions, 0, &extend(3)).await;
+    assert_eq!(response.slice(11..).get_i16(), POLICY_VIOLATION);
+    assert!(contains(&response, &fields().raw(b"ordered; run `logmill topic alter t")));
+    assert_eq!(partitions(&broker, "t").await, 2);
+}
