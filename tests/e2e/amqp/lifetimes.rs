@@ -73,15 +73,16 @@ async fn unused_queues_and_exchanges_are_deleted_if_declared_so() {
     let deployments = broker.admin().await.deployments().await.unwrap();
     let bound = deployments.iter().find(|found| found.name.as_str().starts_with("binding.."));
     let delete = format!("binding delete {}", bound.unwrap().name);
-    let unbound = "from exchange..x to bound, and auto-delete topic exchange..x; add --yes";
+    let unbound = "from exchange..x to bound, and delete topic exchange..x and its 0 records; add --yes";
     broker.run(&delete).await.rejected(2, unbound);
     client.call(exchange::Declare { auto_delete: true, ..typed_exchange("up", "fanout") }).await;
     let (source, destination) = ("up".into(), "x".into());
     client.call(exchange::Bind { source, destination, ..Default::default() }).await;
     enqueue(&mut client, "bound", &["a", "b"]).await;
     ready(&mut client, "bound", 2).await;
-    let cascade = "delete queue bound with its 2 messages and 2 bindings, and auto-delete topic exchange..up, \
-                   and auto-delete topic exchange..x; add --yes";
+    let cascade = "delete queue bound with 2 bindings, and delete topic bound and its 2 records, \
+                   and delete topic exchange..up and its 0 records, \
+                   and delete topic exchange..x and its 0 records; add --yes";
     broker.run("queue delete bound").await.rejected(2, cascade);
     let owner = broker.with_token("owner", "--allow admin --topic bound").await;
     let redacted = owner.run("queue delete bound").await;

@@ -337,6 +337,8 @@ async fn a_consumer_gets_the_records_that_it_had_credit_for_however_late() {
         consumer.settle(answers, &WaitReason::to_string).await.unwrap();
         let rest: Vec<u64> = receive(&consumer).await.iter().map(|(id, _)| id.offset.0).collect();
         assert_eq!(rest, Vec::from_iter(256..300));
+        // A sweep before the first delivery may have postponed the expiry of the retry.
+        bench.mock_clock.advance(1000);
         described(&bench, |found| found.counts.dead_lettered == 11).await;
 
         bench.produce(&["withdrawn"]).await;
