@@ -174,7 +174,7 @@ async fn denials_that_depend_on_an_earlier_version_are_audited_and_name_no_topic
     let tenant = broker.with_token("a", "--allow deploy --topic a.*").await;
     let module = guest("scripted").await;
     broker.deploy("a.m", World::Consumer, &module, "--on b.pay").await;
-    broker.deploy("a.m", World::Consumer, &module, "--on a.in").await;
+    broker.deploy("a.m", World::Consumer, &module, "--on a.in --yes").await;
     for request in [
         json!({"op": "module.rollback", "name": "a.m"}),
         json!({"op": "replay.start", "name": "a.m", "from": "earliest", "version": 1}),

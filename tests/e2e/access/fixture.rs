@@ -150,7 +150,7 @@ async fn add_tenant(broker: &Broker, tenant: &str) -> ModuleDigest {
 
 /// Creates a group with an offset in a topic.
 pub(super) async fn add_group(broker: &Connector, group: &str, topic: &str) {
-    let reset = json!({"op": "group.reset", "group": group, "topic": topic, "to": "earliest"});
+    let reset = json!({"op": "group.reset", "group": group, "topic": topic, "to": "earliest", "mode": "force"});
     assert_eq!(quic::status(broker, reset).await, "ok");
 }
 
