@@ -47,7 +47,7 @@ pub use handles::transaction::Transaction;
 pub use handles::writer::{Batches, Published, Stored, Storing, TopicWriter};
 pub use logmill_engine::{
     Ack, ActiveProducer, Binding, BindingEnds, BrokerAddress, BrokerView, ClassicGroup, Command,
-    CommittedOffset, Credit, DeclaredTopics, EssentialTasks, Isolation, Join, Joined,
+    CommittedOffset, Credit, DeclaredTopics, Endpoints, EssentialTasks, Isolation, Join, Joined,
     LinkCredential, MemberError, PartitionChunk, Polled, Produce, QueueDeclaration, QueueState,
     QueuedRecord, RemoveIf, RetryPosition, SecretsKey, SessionRole, TransactionRecord,
     TransactionResult, TransactionState, Unavailable, clock, spawn_logged,

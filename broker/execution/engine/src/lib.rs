@@ -86,7 +86,7 @@ pub use crate::planner::declarations::{
     Binding, BindingEnds, DeclaredTopics, QueueDeclaration, RemoveIf,
 };
 pub use crate::planner::tokens::{AccessKey, NewToken};
-pub use crate::planner::{Command, Maintenance, Observed, Outcome};
+pub use crate::planner::{Command, Endpoints, Maintenance, Observed, Outcome};
 pub use crate::precompile::compile_ahead;
 pub use crate::principal::{MissingGrants, Principal, Token};
 pub use crate::queues::sessions::SessionRole;

@@ -39,7 +39,7 @@ pub use command::{Command, Maintenance};
 pub(crate) use deletions::processed_losses;
 pub(crate) use deployments::{difference, version};
 pub(crate) use facts::{Environment, Facts};
-pub use observed::Observed;
+pub use observed::{Endpoints, Observed};
 pub(crate) use shards::{choose_spread, in_cluster};
 
 /// How often a command is tried, which bounds the length of a chain of dependencies in reverse order.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use logmill_engine::{
-    Binding, BindingEnds, Command, Error, Observed, Outcome, OwnerConnection, Principal,
+    Binding, BindingEnds, Command, Endpoints, Error, Observed, Outcome, OwnerConnection, Principal,
     QueueDeclaration, QueueState, RemoveIf, SessionRole,
 };
 use logmill_model::internal::TopicRecord;
@@ -346,12 +346,12 @@ impl Topology {
         self.find("binding.ls", &Permission::Authenticated, find).await
     }
 
-    /// Makes the change of an [attempt](Caller::retry_on_conflict) depend on a topic's subscriptions for `queue`, or for
-    /// URLs if that is None. Call it before listing them. A whole list is no precondition, since unrelated requests would conflict.
-    pub fn observe_subscriptions(&self, topic: &TopicName, queue: Option<&DeploymentName>) {
+    /// Makes the change of an [attempt](Caller::retry_on_conflict) depend on a topic's subscriptions for these
+    /// endpoints. Call it before listing them. A whole list is no precondition, since unrelated requests would conflict.
+    pub fn observe_subscriptions(&self, topic: &TopicName, endpoints: Endpoints) {
         let shards = self.cx.engine().shards();
         self.cx.caller.observe(|| {
-            shards.with_definitions(|catalog| Observed::subscriptions(catalog, topic, queue))
+            shards.with_definitions(|catalog| Observed::subscriptions(catalog, topic, endpoints))
         });
     }
 

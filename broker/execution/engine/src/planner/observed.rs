@@ -1,7 +1,9 @@
 //! The precondition of a request that was derived from earlier lookups.
 
 use logmill_model::internal::TopicRecord;
-use logmill_model::{DeploymentId, DeploymentName, ShardId, TopicName};
+use logmill_model::{
+    DeploymentId, DeploymentName, DeploymentSpec, ShardId, SnsSubscription, TopicName,
+};
 use logmill_state::views::catalog::{Catalog, Role};
 use logmill_wire::{ErrorCode, Fault};
 use serde::{Deserialize, Serialize};
@@ -15,8 +17,19 @@ pub enum Observed {
     Topic(TopicName, Option<Box<TopicRecord>>),
     /// The active version of a deployment, or its absence.
     Deployment(DeploymentName, Option<(DeploymentId, u32)>),
-    /// The versions of a topic's SNS subscriptions for one queue, or for all URLs.
-    Subscriptions(TopicName, Option<DeploymentName>, Vec<(DeploymentId, u32)>),
+    /// The versions of a topic's SNS subscriptions for some endpoints.
+    Subscriptions(TopicName, Endpoints, Vec<(DeploymentId, u32)>),
+}
+
+/// Selects SNS subscriptions.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Endpoints {
+    /// Those of this queue.
+    Queue(DeploymentName),
+    /// Those whose webhook has this URL.
+    Url(String),
+    /// All HTTP subscriptions.
+    AllUrls,
 }
 
 impl Observed {
@@ -36,20 +49,25 @@ impl Observed {
         Self::Deployment(name.clone(), version(catalog, name))
     }
 
-    /// The subscriptions of a topic as they are now: those for `queue`, or for URLs if that is None.
+    /// The subscriptions of a topic for these endpoints, as they are now.
     #[must_use]
-    pub fn subscriptions(
-        catalog: &Catalog,
-        topic: &TopicName,
-        queue: Option<&DeploymentName>,
-    ) -> Self {
+    pub fn subscriptions(catalog: &Catalog, topic: &TopicName, endpoints: Endpoints) -> Self {
+        let is_selected = |found: &SnsSubscription| match &endpoints {
+            Endpoints::Queue(queue) => found.queues.first() == Some(queue),
+            Endpoints::Url(url) => {
+                let settings = catalog.settings(&found.subscriber.webhook());
+                settings
+                    .and_then(DeploymentSpec::webhook)
+                    .is_some_and(|webhook| webhook.url == *url)
+            }
+            Endpoints::AllUrls => found.queues.is_empty(),
+        };
         let versions = catalog
             .users(topic, Role::Binding)
-            .filter(|(_, settings)| {
-                settings.subscription().is_some_and(|found| found.queues.first() == queue)
-            })
-            .filter_map(|(name, _)| version(catalog, name));
-        Self::Subscriptions(topic.clone(), queue.cloned(), versions.collect())
+            .filter(|(_, settings)| settings.subscription().is_some_and(is_selected))
+            .filter_map(|(name, _)| version(catalog, name))
+            .collect();
+        Self::Subscriptions(topic.clone(), endpoints, versions)
     }
 
     /// Fails if the same lookup would now have another result.
@@ -57,8 +75,8 @@ impl Observed {
         let current = match self {
             Self::Topic(name, _) => Self::topic(name, catalog.topic(name).map(AsRef::as_ref)),
             Self::Deployment(name, _) => Self::deployment(catalog, name),
-            Self::Subscriptions(topic, queue, _) => {
-                Self::subscriptions(catalog, topic, queue.as_ref())
+            Self::Subscriptions(topic, endpoints, _) => {
+                Self::subscriptions(catalog, topic, endpoints.clone())
             }
         };
         if current == *self {

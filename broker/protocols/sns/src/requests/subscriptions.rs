@@ -7,7 +7,7 @@ use logmill_model::{
     DeploymentName, DeploymentSpec, Right, Secret, SecretHeader, SnsEndpoint, SnsProtocol,
     SubscriptionState, TopicName,
 };
-use logmill_service::{Binding, BindingEnds, Command, Permission, random_token};
+use logmill_service::{Binding, BindingEnds, Command, Endpoints, Permission, random_token};
 use logmill_sqs::{ACCOUNT, is_fifo, without_prompt};
 
 use super::queues::{dead_letter_topic, declared_topics, queue_topic};
@@ -115,7 +115,9 @@ async fn find_existing(
     queue: Option<&DeploymentName>,
     endpoint: &str,
 ) -> Result<Option<Subscription>, Error> {
-    cx.topology.observe_subscriptions(&topic.arn.topic(), queue);
+    let url = || Endpoints::Url(without_credentials(endpoint));
+    let endpoints = queue.cloned().map_or_else(url, Endpoints::Queue);
+    cx.topology.observe_subscriptions(&topic.arn.topic(), endpoints);
     let all = cx.subscriptions(Some(&topic.arn.topic())).await?;
     if queue.is_some() {
         let mut all = all.into_iter();
@@ -316,7 +318,7 @@ pub(super) async fn deploy_webhooks(
     topic: &Topic,
 ) -> Result<Vec<Command>, Error> {
     let source = topic.arn.topic();
-    cx.topology.observe_subscriptions(&source, None);
+    cx.topology.observe_subscriptions(&source, Endpoints::AllUrls);
     let has_webhook = |binding: &Binding| {
         cx.read_subscription(&topic.arn.region, binding).is_some_and(|found| !found.is_queue())
     };
