@@ -772,9 +772,9 @@ async fn a_project_spans_the_shards_of_a_cluster() {
         let topic = broker.admin().await.topic(name.parse().unwrap()).await.unwrap();
         assert_eq!(topic.shard, Some(ShardId(shard)), "{name}");
     }
-    project.declare(&format!("{text}[[queue]]\nname = 'q'\non = ['jobs']\ndlq = 'i.dlq'"));
-    project.run(broker, "apply").await.rejected(1, "shard offset");
     for conflict in [
+        format!("{text}[[queue]]\nname = 'q'\non = ['jobs']\ndlq = 'i.dlq'"),
+        format!("{text}[[queue]]\nname = 'q'\non = ['new', 'jobs']"),
         format!("{text}[[queue]]\nname = 'q'\non = ['orders', 'jobs']"),
         text.replace("shard_offset = 1", "shard_offset = 0"),
     ] {
