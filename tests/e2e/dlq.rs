@@ -335,7 +335,7 @@ async fn dead_letters_that_cannot_be_redriven_are_skipped_with_the_reason() {
     let component = guest("scripted").await;
     let broker = with_dead_letters(&["reject"], 3, "").await;
     broker.create_topic("other", 1).await;
-    broker.deploy("c", World::Consumer, &component, "--on other --out out").await;
+    broker.deploy("c", World::Consumer, &component, "--on other --out out --yes").await;
     let report = redrive(&broker, "").await;
     assert_eq!((report["redriven"].as_u64(), report["skipped"].as_u64()), (Some(0), Some(3)));
     assert_eq!(report["reasons"], json!({"topic in is no longer a source of c": 3}));
@@ -344,7 +344,7 @@ async fn dead_letters_that_cannot_be_redriven_are_skipped_with_the_reason() {
 
     // Once the topic is a source again from its beginning, they are the deployment's own dead
     // letters. Their records were processed again, so only a forced redrive repeats them.
-    deploy(&broker, "--config fixed=yes").await;
+    deploy(&broker, "--config fixed=yes --yes").await;
     broker.described("c", |status| status.counts.done == 3).await;
     assert_eq!(redrive_counts(&broker, "").await, [0, 0, 3]);
     assert_eq!(redrive(&broker, "--offset 0 --offset 1 --offset 2 --force").await["redriven"], 3);
@@ -470,7 +470,7 @@ async fn with_superseded_dead_letter() -> Broker {
 async fn a_source_that_is_added_again_leaves_only_its_earlier_dead_letters_open() {
     let broker = with_superseded_dead_letter().await;
     broker.create_topic("other", 1).await;
-    broker.deploy("c", World::Consumer, &guest("scripted").await, "--on other").await;
+    broker.deploy("c", World::Consumer, &guest("scripted").await, "--on other --yes").await;
     broker.run("module rollback c --to 1 --yes").await.ok();
     broker.produce("in", &["2 reject"]).await;
     broker.described("c", |status| status.open_dead_letters == 3).await;

@@ -465,12 +465,12 @@ async fn only_an_admin_gives_a_host_a_secret_header() {
     let create = format!("webhook create w --on in --url https://example.com/ {header}");
     deployer.run(&create).await.rejected(1, "lacks the admin right");
     broker.run(&create).await.ok();
-    for command in ["rotate", "alter"] {
+    for (command, yes) in [("rotate", ""), ("alter", " --yes")] {
         broker.run(&format!("webhook alter w {header}")).await.ok();
         deployer.run(&format!("webhook {command} w --header x-tenant={command}")).await.ok();
         let set_secret = format!("webhook {command} w {header}");
         deployer.run(&set_secret).await.rejected(1, "lacks the admin right");
-        deployer.run(&format!("webhook {command} w --remove-header x-key")).await.ok();
+        deployer.run(&format!("webhook {command} w --remove-header x-key{yes}")).await.ok();
     }
     deployer.run("webhook alter w").await.rejected(2, "--header or --remove-header");
     deployer.run("module rollback w --yes").await.rejected(1, "lacks the admin right");
@@ -523,7 +523,7 @@ async fn a_new_host_inherits_neither_secret_headers_nor_private_access() {
     ] {
         deployer.run(&line).await.rejected(1, "lacks the admin right");
     }
-    deployer.run(&format!("{alter} --remove-header x-key")).await.ok();
+    deployer.run(&format!("{alter} --remove-header x-key --yes")).await.ok();
     let described = broker.admin().await.deployment("w".parse().unwrap()).await.unwrap();
     let settings = described.settings.webhook().unwrap();
     assert_eq!(settings.url, "https://other.example/");

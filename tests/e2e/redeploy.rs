@@ -44,7 +44,7 @@ async fn a_deploy_changes_only_the_given_settings() {
     let unknown = broker.try_deploy("c", World::Consumer, &component, "--unset region").await;
     unknown.rejected(1, "cannot unset region: its config has tag, new");
     // The list of topics is always complete.
-    let fourth = deploy("--on other --out a --out b=out").await;
+    let fourth = deploy("--on other --out a --out b=out --yes").await;
     let names: Vec<&str> = fourth.changed.iter().map(|changed| changed.setting.as_str()).collect();
     assert_eq!(names, ["on", "out"]);
     let settings = broker.describe("c").await.settings;

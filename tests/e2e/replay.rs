@@ -196,7 +196,7 @@ async fn repairable(records: usize) -> Broker {
 }
 
 async fn start_live(broker: &Broker, rate: u64) -> ReplayId {
-    let request = json!({"name": "m", "from": "earliest", "mode": "live", "rate": rate});
+    let request = json!({"name": "m", "from": "earliest", "mode": "live", "confirmation": "force", "rate": rate});
     let request = serde_json::from_value(request).unwrap();
     broker.admin().await.replay(request).await.unwrap().replay
 }

@@ -202,7 +202,7 @@ async fn processed_records_are_removed_in_the_background() {
     broker.run("group reset g --topic t --from earliest").await.rejected(2, "in t; add --yes");
     let stranger = broker.with_token("stranger", "--allow consume --topic other").await;
     stranger.run(commands[0]).await.rejected(1, "forbidden");
-    stranger.run(commands[1]).await.rejected(2, "let any topic that removes processed records");
+    stranger.run(commands[1]).await.rejected(1, "forbidden");
 
     let altered = broker.json::<Value>("topic alter t --remove-processed=false").await;
     assert_eq!(altered["policy"].get("remove_processed"), None);

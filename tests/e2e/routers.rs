@@ -26,7 +26,7 @@ async fn a_record_without_a_route_is_kept_or_rejected_depending_on_the_deploymen
     assert_eq!(values(&client, "a").await, ["0 to a"]);
     assert_eq!(values(&client, "bb").await, ["2 to b"]);
 
-    broker.deploy("r", World::Router, &component, "--unrouted refuse").await;
+    broker.deploy("r", World::Router, &component, "--unrouted refuse --yes").await;
     broker.running("r").await;
     let producer = client.producer("t".parse().unwrap()).await.unwrap();
     let batch = ["3 to a", "4 none"].map(|value| record("k", value));

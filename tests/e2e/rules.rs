@@ -219,8 +219,7 @@ async fn a_lane_waits_for_its_destinations_without_spending_an_attempt() {
 
 /// Starts a live replay of all records with version 1 of `m`.
 async fn start_live_replay(broker: &Broker) -> ReplayId {
-    let request =
-        json!({"name": "m", "from": "earliest", "mode": "live", "again": true, "version": 1});
+    let request = json!({"name": "m", "from": "earliest", "mode": "live", "confirmation": "force", "again": true, "version": 1});
     broker.admin().await.replay(serde_json::from_value(request).unwrap()).await.unwrap().replay
 }
 
@@ -309,6 +308,8 @@ async fn without_a_terminal_a_replay_notes_its_wait_once() {
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let mut notes = BufReader::new(child.stderr.take().unwrap()).lines();
     let deadline = Duration::from_secs(60);
+    let impact = timeout(deadline, notes.next_line()).await.unwrap().unwrap().unwrap();
+    assert!(impact.starts_with("this will reprocess"), "{impact}");
     let note = timeout(deadline, notes.next_line()).await.unwrap().unwrap().unwrap();
     assert!(note.contains("is waiting: binding b is paused"), "{note}");
     broker.run("module resume b").await.ok();

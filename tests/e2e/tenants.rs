@@ -307,7 +307,7 @@ async fn a_producer_gets_the_message_of_a_foreign_router_but_not_its_outputs() {
     assert!(rejection(&producer, "1 to x", code).await.contains("not-granted"));
     assert!(rejection(&producer, "2 fail", code).await.contains("scripted"));
 
-    broker.deploy("b.rt", World::Router, &module, "--out a.routed").await;
+    broker.deploy("b.rt", World::Router, &module, "--out a.routed --yes").await;
     broker.running("b.rt").await;
     producer.logmill(&["produce", "a.in", "3 to x"]).await.rejected(1, "granted topics: a.routed");
 }

@@ -130,7 +130,10 @@ impl CommandResult {
     pub fn rejected(self, code: i32, expected: &str) -> Self {
         assert_eq!(self.code, Some(code), "{self}");
         assert!(self.stderr.contains(expected), "stderr does not contain {expected:?}: {self}");
-        assert_eq!(self.stderr.trim_end().lines().count(), 1, "stderr is not one line: {self}");
+        // A confirmed command first reports its impacts.
+        let error =
+            self.stderr.trim_end().lines().skip_while(|line| line.starts_with("this will "));
+        assert_eq!(error.count(), 1, "stderr is not one line: {self}");
         self
     }
 

@@ -33,16 +33,14 @@ const TABLE: &str = "broker/cli/src/cli.rs";
 /// These run other programs, or this one, with arbitrary flags.
 const CALLERS: [&str; 1] = ["broker/cli/src/commands/demo/child.rs"];
 /// The commands that flags in other files' texts belong to.
-const SUBJECTS: [(&str, &str); 27] = [
+const SUBJECTS: &[(&str, &str)] = &[
+    ("broker/cli/src/commands/apply.rs", "apply"),
+    ("broker/cli/src/commands/apply.rs", "plan"),
+    ("broker/storage/state/src/error.rs", "token"),
     ("broker/cli/src/confirm.rs", "topic delete"),
-    ("broker/execution/engine/src/deployments/cleanup.rs", "module deploy"),
     ("broker/execution/engine/src/deployments/queues.rs", "queue release"),
     ("broker/execution/engine/src/deployments/reset.rs", "module reset"),
-    ("broker/execution/engine/src/deployments/versions.rs", "module rollback"),
     ("broker/execution/engine/src/engine.rs", "clock accept"),
-    ("broker/execution/engine/src/topics.rs", "topic alter"),
-    ("broker/execution/engine/src/topics/webhooks.rs", "topic alter"),
-    ("broker/execution/engine/src/tokens.rs", "token create"),
     ("broker/execution/engine/src/settings.rs", "module deploy"),
     ("broker/execution/engine/src/settings/stream.rs", "module deploy"),
     ("broker/execution/engine/src/deployments/stream_lanes.rs", "module deploy"),
@@ -58,6 +56,7 @@ const SUBJECTS: [(&str, &str); 27] = [
     ("broker/core/model/src/outgoing_webhook.rs", "module deploy"),
     ("broker/service/src/caller.rs", "serve"),
     ("broker/core/model/src/deployment/patch.rs", "module deploy"),
+    ("broker/core/model/src/deployment/patch.rs", "queue create"),
     ("broker/core/model/src/topic.rs", "topic alter"),
     ("broker/execution/wasm/src/budget.rs", "module deploy"),
     ("broker/protocols/sns/src/requests/subscriptions.rs", "webhook create"),
@@ -166,7 +165,15 @@ impl Program {
                 },
                 Part::Prose(text) => (subject.clone(), text),
             };
-            for flag in flags(rest).filter(|flag| !self.has_flag(&command, flag)) {
+            // Prose may be about any of the file's subjects.
+            let others = SUBJECTS
+                .iter()
+                .filter(|(path, _)| *path == file.path && matches!(part, Part::Prose(_)));
+            let commands =
+                Vec::from_iter(others.map(|(_, other)| *other).chain([command.as_str()]));
+            for flag in flags(rest)
+                .filter(|flag| !commands.iter().any(|command| self.has_flag(command, flag)))
+            {
                 violations.push(format!("{}: `logmill {command}` has no {flag}", file.path));
             }
         }

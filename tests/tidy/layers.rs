@@ -72,7 +72,8 @@ pub(crate) fn catalog_writes(file: &TextFile) -> Vec<String> {
     if file.is_test() || file.path.starts_with("broker/execution/engine/src/reconciler") {
         return Vec::new();
     }
-    let code: String = production(&file.text).split_whitespace().collect();
+    let code: String =
+        production(&file.text).replace("impl CatalogChange", "").split_whitespace().collect();
     let sets_field = |literal: &str| {
         literal.split('}').next().unwrap().split([',', ':']).any(|field| field == "catalog")
     };

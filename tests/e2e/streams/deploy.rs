@@ -231,7 +231,7 @@ async fn a_project_grows_a_source_for_its_lanes_and_keeps_them() {
         std::fs::write(dir.path().join("logmill.toml"), text).unwrap();
         broker.logmill(&["apply", dir.path().to_str().unwrap()]).await
     };
-    apply(6, "lanes = 4").await.rejected(1, "would be 6");
+    apply(6, "lanes = 4").await.rejected(1, "multiple of 4, not 6");
     assert_eq!(partitions(&broker, "in").await, 2);
     apply(4, "lanes = 4").await.ok();
     apply(6, "").await.rejected(1, "multiple of 4, not 6");

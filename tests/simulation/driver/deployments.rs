@@ -205,9 +205,7 @@ impl Driver {
     }
 
     async fn create_webhook(&self, name: &str, spec: Spec, via: Via) -> Result<u32, Fault> {
-        // A webhook's dead-letter topic has the default name at first, and no record fails until it is set.
-        let (default, place) = (parsed(name).dead_letter_topic(), self.place(spec.on));
-        self.create_topic(default.clone(), place).await?;
+        let default = parsed(name).dead_letter_topic();
         let request = webhook(name, spec, self.model.layout, owner(via == Via::Apply));
         match via {
             Via::Command => drop(self.broker.call(ops::WebhookCreate(request)).await?),
@@ -268,6 +266,10 @@ impl Driver {
         let bypasses_window = self.model.would_bypass_window(Some(spec), None);
         let may_be_rejected =
             bypasses_window || self.model.would_feed_router(&Deployment::new(spec, 0));
+        if spec.kind == Kind::Webhook {
+            // Its dead-letter topic has the default name at first, and no record fails until it is set.
+            self.create_topic(parsed(name).dead_letter_topic(), self.place(spec.on)).await?;
+        }
         if via == Via::Apply && !is_misplaced && !may_be_rejected {
             self.plan_revision(name, spec, 0, Comparison::Missing).await?;
         }

@@ -252,7 +252,7 @@ impl Driver {
             && matches!(self.place(topic), Place::In(1..))
         {
             let entry = cron_entry(self.model.layout, topic, input, None);
-            let created = self.broker.call(ops::CronCreate(Box::new(entry))).await;
+            let created = self.apply(Change::CronDefine(Box::new(entry))).await;
             ensure!(
                 created.as_ref().is_err_and(|fault| fault.text.contains("idempotency key")),
                 "a cron entry has no idempotency key for another shard",

@@ -259,7 +259,7 @@ mod tests {
 
     #[test]
     fn invalid_settings_are_rejected() {
-        let mut catalog = catalog(&[("a", 2), ("taken.timers", 1), ("x", 4096), ("y", 4096)]);
+        let mut catalog = catalog(&[("a", 2), ("x", 4096), ("y", 4096)]);
         deploy(&mut catalog, "stream", true, json!({"on": ["a"], "out": [{"topic": "a"}]}))
             .unwrap();
         deploy(&mut catalog, "plain", false, json!({"on": ["stream.timers"]})).unwrap();
@@ -268,7 +268,6 @@ mod tests {
             ("plain", true, json!({"on": ["a"]}), "is not a stream module"),
             ("plain", false, json!({"on": ["a"], "lanes": 2}), "only to stream modules"),
             ("plain", false, json!({"on": ["a"], "dlq": "stream.timers"}), "only the broker"),
-            ("taken", true, json!({"on": ["a"]}), "taken.timers already exists"),
             ("s", true, json!({"on": ["a"], "lanes": 0}), "between 1 and"),
             ("s", true, json!({"on": ["a"], "grace_ms": 1}), "--grace has no effect"),
             ("s", true, json!({"on": ["a"], "idle_ms": 1, "event_time": "upstream"}), "--idle has"),

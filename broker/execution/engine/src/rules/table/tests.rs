@@ -1,3 +1,5 @@
+//! Tests the routing table against changes of the catalog.
+
 use logmill_model::{
     DeadLetterRoute, DeploymentId, DeploymentSpec, Exchange, ExchangeKind, ExchangeRef, OnFailure,
     OutputGrant, QueueSpec, Record, RecordBatch, RecordConditions, SnsSubscriber, SnsSubscription,
