@@ -38,8 +38,20 @@ fn dependencies_point_one_way() {
 #[test]
 fn features_do_not_import_one_another() {
     let repository = Repository::read();
-    none(layers::cycles(&repository, "broker/execution/engine/src/"));
-    none(layers::cycles(&repository, "broker/storage/state/src/"));
+    for name in [
+        "core/catalog",
+        "storage/state",
+        "execution/runtime",
+        "execution/history",
+        "execution/engine",
+    ] {
+        none(layers::cycles(&repository, &format!("broker/{name}/src/")));
+    }
+}
+
+#[test]
+fn the_catalog_performs_no_io() {
+    none(Repository::read().each_rust_file(layers::io_in_catalog));
 }
 
 #[test]

@@ -32,7 +32,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use logmill_engine::{Credit, Engine, Error, Principal, Session};
+use logmill_engine::{Credit, Engine, Error, Principal, Session, StateError};
 use logmill_model::{
     DeploymentName, DeploymentPatch, Header, Idempotency, ModuleDigest, Order, OutputGrant, Record,
     RecordConditions, ShardId, StartPosition, TopicName, TopicPolicy, World,
@@ -48,8 +48,8 @@ use crate::broker::shard::ShardRun;
 use crate::changes::Changes;
 use crate::driver::{module, panics};
 use crate::model::topics::Content;
-use crate::operation::Place::{In, Spread};
-use crate::operation::{Kind, Place};
+use crate::operation::Kind;
+use crate::operation::Place::{self, In, Spread};
 use crate::search::{only_seed, patience};
 use crate::violation::{Checked, Violation, ensure};
 use model::{DIRECT, Found, Input, Model};
@@ -313,7 +313,7 @@ impl Driver {
     async fn attempt<T>(&self, request: impl Future<Output = Result<T, Error>>) -> Checked<bool> {
         match self.response(request).await? {
             Ok(_) => Ok(true),
-            Err(Error::ShardUnavailable { .. }) => Ok(false),
+            Err(Error::State(StateError::ShardUnavailable { .. })) => Ok(false),
             Err(error) => match Fault::from(error) {
                 fault if fault.code.is_retryable() => Ok(false),
                 fault => Err(fault.into()),

@@ -9,7 +9,11 @@ use super::repository::{Repository, TextFile};
 use super::rust::production;
 
 /// The crates with texts for users.
-const CRATES: [&str; 15] = [
+const CRATES: [&str; 19] = [
+    "broker/core/matching/src/",
+    "broker/core/catalog/src/",
+    "broker/execution/runtime/src/",
+    "broker/execution/history/src/",
     "broker/cli/src/",
     "broker/execution/engine/src/",
     "broker/protocols/http/src/",
@@ -36,19 +40,19 @@ const CALLERS: [&str; 1] = ["broker/cli/src/commands/demo/child.rs"];
 const SUBJECTS: &[(&str, &str)] = &[
     ("broker/cli/src/commands/apply.rs", "apply"),
     ("broker/cli/src/commands/apply.rs", "plan"),
-    ("broker/storage/state/src/error.rs", "token"),
+    ("broker/core/catalog/src/error.rs", "token"),
     ("broker/cli/src/confirm.rs", "topic delete"),
     ("broker/execution/engine/src/deployments/queues.rs", "queue release"),
     ("broker/execution/engine/src/deployments/reset.rs", "module reset"),
     ("broker/execution/engine/src/engine.rs", "clock accept"),
-    ("broker/execution/engine/src/settings.rs", "module deploy"),
-    ("broker/execution/engine/src/settings/stream.rs", "module deploy"),
+    ("broker/core/catalog/src/settings.rs", "module deploy"),
+    ("broker/core/catalog/src/settings/stream.rs", "module deploy"),
     ("broker/execution/engine/src/deployments/stream_lanes.rs", "module deploy"),
-    ("broker/execution/engine/src/modules/outputs.rs", "module deploy"),
-    ("broker/execution/engine/src/egress/access.rs", "module deploy"),
-    ("broker/execution/engine/src/rebuild.rs", "module rebuild"),
-    ("broker/execution/engine/src/replay/control.rs", "replay"),
-    ("broker/execution/engine/src/replay/placement.rs", "replay"),
+    ("broker/execution/runtime/src/modules/outputs.rs", "module deploy"),
+    ("broker/core/catalog/src/egress/access.rs", "module deploy"),
+    ("broker/execution/history/src/rebuild.rs", "module rebuild"),
+    ("broker/execution/history/src/replay/control.rs", "replay"),
+    ("broker/execution/history/src/replay/placement.rs", "replay"),
     ("broker/service/src/spread/lanes.rs", "module reset"),
     ("broker/storage/state/src/secrets_key.rs", "serve"),
     ("broker/server/src/config.rs", "serve"),
@@ -256,7 +260,7 @@ fn a_missing_flag_or_command_is_found() {
     let violations = |path: &str, text: &str| {
         Program::default().violations(&TextFile::new(path, &format!("const X: &str = {text:?};")))
     };
-    let settings = "broker/execution/engine/src/settings.rs";
+    let settings = "broker/core/catalog/src/settings.rs";
     assert!(violations(settings, "say which with --on; `logmill module ls` lists them").is_empty());
     assert!(violations("broker/cli/src/commands/dlq/selection.rs", "with --reason").is_empty());
     for (path, text, expected) in [

@@ -1,4 +1,4 @@
-//! Checks the structure inside the engine and the state crate.
+//! Checks the structure inside the engine and the crates below it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -85,6 +85,19 @@ pub(crate) fn catalog_writes(file: &TextFile) -> Vec<String> {
     Vec::from_iter(
         writes.then(|| format!("{}: change definitions with a command of the planner", file.path)),
     )
+}
+
+/// The planner's result must depend only on its arguments.
+pub(crate) fn io_in_catalog(file: &TextFile) -> Vec<String> {
+    if !file.path.starts_with("broker/core/catalog/") {
+        return Vec::new();
+    }
+    let found = ["async ", "std::fs", "std::io", "std::env", "std::thread", "::now("]
+        .into_iter()
+        .filter(|word| file.text.contains(word));
+    found
+        .map(|word| format!("{}: replace `{word}` with one of the planner's facts", file.path))
+        .collect()
 }
 
 #[test]

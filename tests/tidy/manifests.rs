@@ -43,7 +43,7 @@ impl Metadata {
 }
 
 /// The allowed dependencies between our packages. Describe a new one in broker/ARCHITECTURE.md.
-const EDGES: [(&str, &[&str]); 22] = [
+const EDGES: [(&str, &[&str]); 26] = [
     ("logmill-model", &[]),
     ("logmill-wire", &["logmill-model"]),
     ("logmill-platform", &[]),
@@ -51,16 +51,52 @@ const EDGES: [(&str, &[&str]); 22] = [
     ("logmill-log", &["logmill-model", "logmill-platform"]),
     ("logmill-cluster", &["logmill-model", "logmill-platform", "logmill-log"]),
     ("logmill-wasm", &["logmill-model", "logmill-platform"]),
-    ("logmill-state", &["logmill-model", "logmill-platform", "logmill-wire", "logmill-log"]),
+    ("logmill-matching", &["logmill-model", "logmill-platform", "logmill-wire"]),
+    ("logmill-catalog", &["logmill-model", "logmill-wire", "logmill-matching"]),
+    (
+        "logmill-state",
+        &["logmill-model", "logmill-platform", "logmill-wire", "logmill-catalog", "logmill-log"],
+    ),
+    (
+        "logmill-runtime",
+        &[
+            "logmill-model",
+            "logmill-wire",
+            "logmill-matching",
+            "logmill-catalog",
+            "logmill-log",
+            "logmill-wasm",
+            "logmill-state",
+            "logmill-platform",
+        ],
+    ),
+    (
+        "logmill-history",
+        &[
+            "logmill-model",
+            "logmill-wire",
+            "logmill-matching",
+            "logmill-catalog",
+            "logmill-log",
+            "logmill-wasm",
+            "logmill-state",
+            "logmill-platform",
+            "logmill-runtime",
+        ],
+    ),
     (
         "logmill-engine",
         &[
             "logmill-model",
-            "logmill-platform",
             "logmill-wire",
+            "logmill-matching",
+            "logmill-catalog",
             "logmill-log",
             "logmill-wasm",
             "logmill-state",
+            "logmill-platform",
+            "logmill-runtime",
+            "logmill-history",
         ],
     ),
     ("logmill-service", &["logmill-model", "logmill-platform", "logmill-wire", "logmill-engine"]),

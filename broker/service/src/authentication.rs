@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use logmill_engine::{Error, Principal, Token};
+use logmill_engine::{CatalogError, Error, Principal, Token};
 use logmill_model::{Right, Rights, Secret, TokenName, TopicName, WebhookScheme};
 use logmill_wire::{ErrorCode, Fault, Protocol};
 use serde::{Deserialize, Serialize};
@@ -182,7 +182,7 @@ impl Peer {
         let verified = match shard.engine.topics().webhook(topic) {
             Ok(Some((scheme, key))) => verify(scheme, &key)
                 .map_err(|error| invalid(Some(format!("topic {topic}")), &error))?,
-            Ok(None) | Err(Error::UnknownTopic(_)) => {
+            Ok(None) | Err(Error::Catalog(CatalogError::UnknownTopic(_))) => {
                 let reason = format!(
                     "the topic does not exist or has no webhook secret; set one as `webhook_secret` in its project file if it has one, or else with `logmill topic alter {topic} --webhook-secret`"
                 );

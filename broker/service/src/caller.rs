@@ -5,7 +5,7 @@ pub(crate) mod erased;
 use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
-use logmill_engine::{Engine, Error, MissingGrants, Principal, Removal};
+use logmill_engine::{Engine, Error, MissingGrants, Principal, Removal, StateError};
 use logmill_model::internal::ResourceName;
 use logmill_model::{Right, ShardId, TopicName};
 use logmill_wire::{Effect, ErrorCode, Fault, Operation, Request, Response, with_operation};
@@ -422,7 +422,9 @@ impl Context {
     pub(crate) async fn confirmed_write<T>(&self, result: Result<T, Error>) -> Result<T> {
         let may_have_committed = !result.as_ref().is_err_and(Error::has_no_side_effects);
         match self.engine().confirm().await {
-            Err(Error::ShuttingDown) if may_have_committed => Err(Error::Unknown),
+            Err(Error::State(StateError::ShuttingDown)) if may_have_committed => {
+                Err(StateError::Unknown.into())
+            }
             confirmed => confirmed.and(result),
         }
         .map_err(|error| self.fault(error))
@@ -561,7 +563,7 @@ async fn run_audited(
         audit.finish(result.as_ref().err().map(|fault| fault.code)).await;
         result
     });
-    task.await.map_err(|_| Error::Panicked("an operation panicked"))?
+    task.await.map_err(|_| StateError::Panicked("an operation panicked"))?
 }
 
 /// Runs on its own thread, for as long as the client waits.
@@ -583,8 +585,9 @@ async fn run_at_low_priority(
             }
         });
     });
-    thread.map_err(|source| Error::Io { what: "failed to spawn a thread".to_owned(), source })?;
-    receiver.await.map_err(|_| Error::Panicked("an operation panicked"))?
+    thread
+        .map_err(|source| StateError::Io { what: "failed to spawn a thread".to_owned(), source })?;
+    receiver.await.map_err(|_| StateError::Panicked("an operation panicked"))?
 }
 
 #[cfg(test)]

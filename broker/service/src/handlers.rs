@@ -28,7 +28,7 @@ mod timeline;
 pub(crate) mod topics;
 pub(crate) mod topology;
 
-use logmill_engine::{Error, WaitReason};
+use logmill_engine::{CatalogError, Error, StateError, WaitReason};
 use logmill_model::{DeploymentName, Right};
 use logmill_wire::DeploymentDescription;
 use serde_json::Value;
@@ -43,7 +43,9 @@ type Result<T> = std::result::Result<T, Error>;
 async fn list<T: Send + 'static>(cx: &Context, list: fn(&Context) -> T) -> Result<T> {
     let _permit = cx.service().listing.acquire().await;
     let cx = cx.clone();
-    tokio::task::spawn_blocking(move || list(&cx)).await.map_err(|_| Error::ShuttingDown)
+    tokio::task::spawn_blocking(move || list(&cx))
+        .await
+        .map_err(|_| Error::State(StateError::ShuttingDown))
 }
 
 /// Describes all deployments, including those that the caller may not see. It blocks, so it runs in [`list`].
@@ -55,8 +57,8 @@ fn report_all(cx: &Context) -> Vec<DeploymentDescription> {
 /// Removes the topic's name from a denial: the caller may not know the topics of an earlier version.
 fn redact_topic(cx: &Context, name: &DeploymentName, error: Error) -> Error {
     match error {
-        Error::Forbidden { right: Right::Deploy, .. } => {
-            cx.principal().denial(Right::Deploy, &format!("a topic of deployment {name}"))
+        Error::Catalog(CatalogError::Forbidden { right: Right::Deploy, .. }) => {
+            cx.principal().denial(Right::Deploy, &format!("a topic of deployment {name}")).into()
         }
         error => error,
     }

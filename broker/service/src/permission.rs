@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use logmill_engine::{Engine, Error, MissingGrants, Principal};
+use logmill_engine::{CatalogError, Engine, Error, MissingGrants, Principal, StateError};
 use logmill_model::Right::{Admin, Consume, Deploy, Produce, ReadState};
 use logmill_model::internal::ResourceName;
 use logmill_model::{
@@ -111,11 +111,12 @@ impl Permission<'_> {
         if principal.is_administrator() {
             return Ok(());
         }
+        let denial = |right, resource: &str| Error::from(principal.denial(right, resource));
         let require = |right, is_allowed| match is_allowed {
             true => Ok(()),
-            false => Err(principal.denial(right, &self.to_string())),
+            false => Err(denial(right, &self.to_string())),
         };
-        let foreign = |right| principal.denial(right, &format!("a topic of {self}"));
+        let foreign = |right| denial(right, &format!("a topic of {self}"));
         let topics = |right, topics: &[TopicName]| {
             require(right, principal.has(right))?;
             principal.require(right, topics).map_err(|_| foreign(right))
@@ -145,7 +146,7 @@ impl Permission<'_> {
             Self::Describe(topic) => require(Consume, principal.sees(topic)),
             Self::Find(Some(right), topic) => require(right, principal.sees(topic)),
             Self::Find(None, topic) => principal.sees(topic).then_some(()).ok_or_else(|| {
-                principal.denial(Deploy, &format!("{self} (if it exists, any right is enough)"))
+                denial(Deploy, &format!("{self} (if it exists, any right is enough)"))
             }),
             Self::Bind(topic) => {
                 require(Principal::right_to_bind(topic), principal.may_bind_from(topic))
@@ -222,7 +223,7 @@ impl Permission<'_> {
         };
         let missing = missing.filter(|right| !may_use(*right));
         if let Some(right) = missing.or_else(|| (!principal.has(right)).then_some(right)) {
-            return Err(principal.denial(right, &self.to_string()));
+            return Err(principal.denial(right, &self.to_string()).into());
         }
         let foreign = || principal.denial(right, &format!("a topic of {self}"));
         let used = engine.reports().topics_of(name);
@@ -235,10 +236,10 @@ impl Permission<'_> {
         if !used.is_empty() || principal.allows_name(right, ResourceKind::Topic, name.as_str()) {
             return Ok(());
         }
-        match (self, engine.redirect(Error::UnknownDeployment(name.clone()))) {
+        match (self, engine.redirect(CatalogError::UnknownDeployment(name.clone()).into())) {
             // Only the queue's shard knows its topics.
-            (Self::Queue(..), Error::OtherShard { .. }) => Ok(()),
-            _ => Err(foreign()),
+            (Self::Queue(..), Error::State(StateError::OtherShard { .. })) => Ok(()),
+            _ => Err(foreign().into()),
         }
     }
 }
@@ -251,7 +252,7 @@ fn authorize_private(
 ) -> Result<(), Error> {
     if !principal.owns(name.as_str()) {
         let resource = "any topic (a server-named queue needs that, or the produce right)";
-        return Err(principal.denial(Consume, resource));
+        return Err(principal.denial(Consume, resource).into());
     }
     let used = engine.reports().topics_of(name);
     let foreign = |_| principal.denial(Consume, &format!("a topic of queue {name}"));
@@ -279,7 +280,7 @@ pub(crate) fn authorize_exclusive(
     name: &str,
 ) -> Result<(), Error> {
     if !principal.allows_everywhere(Admin) && engine.topics().is_exclusive(name) {
-        return Err(principal.exclusive_denial(name));
+        return Err(principal.exclusive_denial(name).into());
     }
     Ok(())
 }
@@ -295,14 +296,14 @@ fn authorize_state(
     *missing = engine.reports().missing_state_grants(principal, name);
     let is_allowed = principal.may_read_state(name)
         && if exists { missing.is_empty() } else { covers_unknown(principal, engine, name) };
-    is_allowed.then_some(()).ok_or_else(|| principal.state_denial(name, missing))
+    is_allowed.then_some(()).ok_or_else(|| principal.state_denial(name, missing).into())
 }
 
 /// Whether a principal's topic grants allow a state read for a deployment that this shard does not have.
 fn covers_unknown(principal: &Principal, engine: &Engine, name: &DeploymentName) -> bool {
     // Only the deployment's shard knows its topics.
-    let missing = engine.redirect(Error::UnknownDeployment(name.clone()));
-    matches!(missing, Error::OtherShard { .. })
+    let missing = engine.redirect(CatalogError::UnknownDeployment(name.clone()).into());
+    matches!(missing, Error::State(StateError::OtherShard { .. }))
         || principal.has(Deploy)
         || principal.allows_name(ReadState, ResourceKind::Topic, name.as_str())
 }

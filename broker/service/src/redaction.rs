@@ -5,7 +5,9 @@
 //!
 //! Only administrators see the paths of files and the URLs of buckets; see [`Error::redacted`].
 
-use logmill_engine::{BlockedBy, Error, WaitReason};
+use logmill_engine::{
+    BlockedBy, CatalogError, Error, HistoryError, RuntimeError, StateError, WaitReason,
+};
 use logmill_model::{
     DeadLetterRoute, DeploymentKind, DeploymentName, DeploymentSpec, FailureReason, HttpGrants,
     OnFailure, RecordConditions, Right, WebhookSettings,
@@ -88,16 +90,16 @@ impl Context {
     /// The message that replaces that of an error; None if it names no hidden topic or deployment.
     pub(crate) fn redacted_text(&self, error: &Error) -> Option<String> {
         match error {
-            Error::TopicFull { topic, .. } => (!self.principal().sees(topic)).then(|| {
+            Error::State(StateError::TopicFull { topic, .. }) => (!self.principal().sees(topic)).then(|| {
                 "topic full: the records are routed to a topic that is full; ask an administrator to raise its limit".to_owned()
             }),
-            Error::TopicInUse { topic, deployment } => self.hides(deployment).then(|| {
+            Error::Catalog(CatalogError::TopicInUse { topic, deployment }) => self.hides(deployment).then(|| {
                 format!("topic {topic} is in use by a deployment that this token cannot access; ask an administrator to delete or redeploy it first")
             }),
-            Error::RouterNotReady { deployment, .. } => self.hides(deployment).then(|| {
+            Error::Runtime(RuntimeError::RouterNotReady { deployment, .. }) => self.hides(deployment).then(|| {
                 "router not ready: a router or binding that this token cannot access is not running; try again later, or ask an administrator".to_owned()
             }),
-            Error::RouterRejected { deployment, index, reason, detail } => {
+            Error::Runtime(RuntimeError::RouterRejected { deployment, index, reason, detail }) => {
                 // Routers run only on the producer's topic, so a module's own error is meant for it.
                 let is_from_module = reason.as_str() == FailureReason::Error.as_str();
                 let detail = if is_from_module { detail.as_str() } else { "ask an administrator for details" };
@@ -106,70 +108,7 @@ impl Context {
                 })
             }
             // These name only what the request names, or what it was authorized for.
-            Error::NoStore
-            | Error::NoCluster
-            | Error::OtherShard { .. }
-             | Error::ShardUnavailable { .. } | Error::NotReplicated(_)
-            | Error::ShardRejected { .. }
-            | Error::NoController
-            | Error::UnknownTopic(_)
-            | Error::TopicExists(_)
-            | Error::TimersTopic(_)
-            | Error::PartitionCount { .. }
-            | Error::FewerPartitions { .. }
-            | Error::Fault(_)
-            | Error::UnknownPartition { .. }
-            | Error::Invalid(_)
-            | Error::OffsetOutOfRange { .. }
-            | Error::ReadInterrupted
-            | Error::Member(_)
-            | Error::AmbiguousOffset { .. }
-            | Error::UnknownGroup(_)
-            | Error::GroupInUse(_)
-            | Error::Forbidden { .. }
-            | Error::QuotaExceeded { .. }
-            | Error::InvalidParameter(_)
-            | Error::ConfirmationRequired { .. }
-            | Error::TokenRejected(_)
-            | Error::Secret(_)
-            | Error::UnknownDeployment(_)
-            | Error::StateNotReady(_)
-            | Error::NotProcessed { .. }
-            | Error::RecordFailed { .. }
-            | Error::TooManyWaiters(_)
-            | Error::UnknownModule(_)
-            | Error::ModuleRejected(_)
-            | Error::DeploymentRejected(_)
-            | Error::ResetRejected { .. }
-            | Error::QueueRejected(_)
-            | Error::QueueLocked(_)
-            | Error::ConsumerConflict(_)
-            | Error::NotAQueue { .. }
-            | Error::ReplayRejected(_)
-            | Error::RebuildRejected(_)
-            | Error::LettersRejected(_)
-            | Error::LettersFull
-            | Error::ScheduleRejected(_)
-            | Error::Backup(_)
-            | Error::FilterNotReady { .. }
-            | Error::FilterUnusable { .. }
-            | Error::BadExpression(_)
-            | Error::TooSlow { .. }
-            | Error::FilterFailed { .. }
-            | Error::Unreadable { .. }
-            | Error::Rejected(_)
-            | Error::DiskFull
-            | Error::CorruptRange(_)
-            | Error::Corrupt(_)
-            | Error::Quarantined(_)
-            | Error::StateUnavailable(_)
-            | Error::Unknown
-            | Error::Panicked(_)
-            | Error::ShuttingDown
-            | Error::UnreadableState { .. }
-            | Error::Log(_)
-            | Error::Wasm(_)
-            | Error::Io { .. } => None,
+Error::Catalog(CatalogError::UnknownTopic(_) | CatalogError::TopicExists(_) | CatalogError::TimersTopic(_) | CatalogError::UnknownDeployment(_) | CatalogError::UnknownModule(_) | CatalogError::DeploymentRejected(_) | CatalogError::NotAQueue { .. } | CatalogError::QueueLocked(_) | CatalogError::FilterNotReady { .. } | CatalogError::FilterUnusable { .. } | CatalogError::Forbidden { .. } | CatalogError::QuotaExceeded { .. } | CatalogError::ConfirmationRequired(_) | CatalogError::QueueNotEmpty(_) | CatalogError::StartOutOfRange { .. } | CatalogError::InvalidChange(_) | CatalogError::BadExpression(_) | CatalogError::Invalid(_) | CatalogError::Conflict | CatalogError::NoFact(_)) | Error::State(StateError::Catalog(_) | StateError::NoStore | StateError::OtherShard { .. } | StateError::ShardUnavailable { .. } | StateError::NoController | StateError::UnknownPartition { .. } | StateError::Invalid(_) | StateError::OffsetOutOfRange { .. } | StateError::ReadInterrupted | StateError::StateNotReady(_) | StateError::LettersFull | StateError::Backup(_) | StateError::Unreadable { .. } | StateError::Rejected(_) | StateError::DiskFull | StateError::CorruptRange(_) | StateError::StateUnavailable(_) | StateError::Corrupt(_) | StateError::Quarantined(_) | StateError::Unknown | StateError::Panicked(_) | StateError::ShuttingDown | StateError::UnreadableState { .. } | StateError::Log(_) | StateError::Io { .. } | StateError::Secret(_) | StateError::DamagedModule(_) | StateError::StateCompacted(_)) | Error::Runtime(RuntimeError::Catalog(_) | RuntimeError::State(_) | RuntimeError::ModuleRejected(_) | RuntimeError::ConsumerConflict(_) | RuntimeError::FilterFailed { .. }) | Error::History(_) | Error::InvalidParameter(_) | Error::NoCluster | Error::ShardRejected { .. } | Error::NotReplicated(_) | Error::Member(_) | Error::AmbiguousOffset { .. } | Error::UnknownGroup(_) | Error::GroupInUse(_) | Error::NotProcessed { .. } | Error::RecordFailed { .. } | Error::TooManyWaiters(_) | Error::ResetRejected { .. } | Error::QueueRejected(_) | Error::LettersRejected(_) | Error::TooSlow { .. } | Error::Wasm(_) | Error::Fault(_) => None,
         }
     }
 }

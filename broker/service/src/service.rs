@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use logmill_engine::{BrokerView, Cluster, Engine, Error, Unavailable};
+use logmill_engine::{BrokerView, Cluster, Engine, Error, StateError, Unavailable};
 use logmill_model::{DiskLevel, ShardId, TopicName, as_ms};
 use logmill_wire::{
     BrokerDescription, ClusterDescription, DeadBrokerDescription, ErrorCode, Fault, Protocol,
@@ -263,7 +263,7 @@ impl Service {
     /// Drains a broker, or undoes that. Returns the cluster with the shards as they were before.
     ///
     /// # Errors
-    /// [`Error::NoCluster`], [`Error::InvalidParameter`], [`Error::NoStore`].
+    /// [`Error::NoCluster`], [`Error::InvalidParameter`], [`StateError::NoStore`].
     pub(crate) async fn set_drained(
         &self,
         name: &str,
@@ -285,7 +285,7 @@ impl Service {
             )));
         }
         if !cluster.set_drained(id, is_drained).await {
-            return Err(Error::NoStore);
+            return Err(StateError::NoStore.into());
         }
         for broker in described.brokers.iter_mut().filter(|broker| broker.id == id) {
             broker.is_drained = is_drained;

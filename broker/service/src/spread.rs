@@ -10,18 +10,16 @@ mod queues;
 mod replays;
 mod trace;
 
-use crate::caller::Scope;
-use futures_util::future::join_all;
-use logmill_engine::{Engine, Error};
-use logmill_model::DeploymentName;
-use logmill_model::ShardId;
-use logmill_model::internal::{ResourceName, shard_of_partition};
-use logmill_wire::ops;
-use logmill_wire::{Control, Effect, Fault, Request, Response};
 use std::collections::BTreeSet;
 
+use futures_util::future::join_all;
+use logmill_engine::{Engine, Error, StateError};
+use logmill_model::internal::{ResourceName, shard_of_partition};
+use logmill_model::{DeploymentName, ShardId};
+use logmill_wire::{Control, Effect, Fault, Request, Response, ops};
+
 use crate::Result;
-use crate::caller::{Caller, Context, Work, erased};
+use crate::caller::{Caller, Context, Scope, Work, erased};
 use crate::forwarding::calls::{Call, mismatch};
 use crate::permission::Permission;
 
@@ -30,7 +28,7 @@ pub(crate) fn run_to_end<T: Send + 'static>(work: Work<T>) -> Work<T> {
     Box::pin(async move {
         match tokio::spawn(work).await {
             Ok(result) => result,
-            Err(_) => Err(Error::Panicked("an operation panicked").into()),
+            Err(_) => Err(StateError::Panicked("an operation panicked").into()),
         }
     })
 }
@@ -126,7 +124,7 @@ impl Context {
             return Ok(());
         }
         let waiting = self.engine().shards().wait_for_replicas(&others);
-        self.shard.unless_stopping(waiting).await.map_err(|_| Error::Unknown)?
+        self.shard.unless_stopping(waiting).await.map_err(|_| StateError::Unknown)?
     }
 }
 

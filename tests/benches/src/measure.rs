@@ -10,7 +10,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use logmill_engine::{Engine, Options};
+use logmill_engine::{CatalogError, Engine, Options};
 use logmill_log::storage::DiskStorage;
 use logmill_log::{
     Cleaner, Durability, JournalLog, JournalStore, LogWriter, NewEntry, Opened, Settings,
@@ -221,7 +221,7 @@ pub async fn engine(dir: &Path) -> Engine {
 /// Creates the topic of the benches, if it is missing.
 pub async fn create_topic(engine: &Engine, partitions: u32) {
     match engine.topics().create(&topic(), partitions, TopicPolicy::default()).await {
-        Ok(_) | Err(logmill_engine::Error::TopicExists(_)) => {}
+        Ok(_) | Err(logmill_engine::Error::Catalog(CatalogError::TopicExists(_))) => {}
         Err(error) => panic!("failed to create the topic: {error}"),
     }
 }

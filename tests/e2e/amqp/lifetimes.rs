@@ -73,7 +73,8 @@ async fn unused_queues_and_exchanges_are_deleted_if_declared_so() {
     let deployments = broker.admin().await.deployments().await.unwrap();
     let bound = deployments.iter().find(|found| found.name.as_str().starts_with("binding.."));
     let delete = format!("binding delete {}", bound.unwrap().name);
-    let unbound = "from exchange..x to bound, and delete topic exchange..x and its 0 records; add --yes";
+    let unbound =
+        "from exchange..x to bound, and delete topic exchange..x and its 0 records; add --yes";
     broker.run(&delete).await.rejected(2, unbound);
     client.call(exchange::Declare { auto_delete: true, ..typed_exchange("up", "fanout") }).await;
     let (source, destination) = ("up".into(), "x".into());

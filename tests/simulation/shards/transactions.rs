@@ -282,9 +282,8 @@ impl Run<'_> {
                 self.count("interrupted");
                 Reply::Unknown
             }
-            Err(error) if error.is_retryable() => Reply::Unknown,
             Err(error) => match Fault::from(error) {
-                fault if fault.code.is_retryable() => Reply::Unknown,
+                fault if fault.retryable || fault.code.is_retryable() => Reply::Unknown,
                 fault => Reply::Rejected(fault),
             },
         };

@@ -50,6 +50,8 @@ pub const PRODUCER_IDLE_MS: u64 = 7 * 24 * 3600 * 1000;
 pub const SHARDS_MAX: u16 = 64;
 /// Maximum number of partitions of one topic.
 pub const PARTITIONS_MAX: u32 = 4096;
+/// Modules, dead letters and bindings that a record may have passed through to be passed on.
+pub const HOPS_MAX: u8 = 16;
 /// Longest detail text in a dead letter, in bytes.
 pub const DETAIL_BYTES_MAX: usize = 1024;
 /// Maximum number of dead letters that one request redrives or purges.

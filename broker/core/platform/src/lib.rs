@@ -20,6 +20,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use rustix::time::{ClockId, clock_gettime};
+
 pub use counters::{CpuTicks, OomKills};
 pub use resources::ProcessLimits;
 
@@ -50,6 +52,15 @@ pub fn use_fallbacks() {
 pub const fn is_sent_signal(code: i32) -> bool {
     // Linux numbers these codes downward from 0, and macOS upward from 0x10001.
     !matches!(code, 1..=0x10000)
+}
+
+/// The CPU time of this thread.
+#[must_use]
+pub fn thread_cpu_time() -> Duration {
+    let time = clock_gettime(ClockId::ThreadCPUTime);
+    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
+    let nanos = u32::try_from(time.tv_nsec).unwrap_or(0);
+    Duration::new(seconds, nanos)
 }
 
 /// The services of an operating system.

@@ -9,7 +9,7 @@ use logmill_state::internal::AuditRecord;
 use logmill_state::{Append, Commit, Outcome};
 use logmill_wire::{AuditEntry, AuditQuery};
 
-use crate::Error;
+use crate::{Error, StateError};
 
 /// The number of records in one step of a backward search.
 const STEP_RECORDS: u64 = 256;
@@ -25,7 +25,7 @@ impl AuditLog {
     /// is durable.
     ///
     /// # Errors
-    /// [`Error::ShuttingDown`]; from the future [`Error::DiskFull`] and [`Error::Unknown`].
+    /// [`StateError::ShuttingDown`]; from the future [`StateError::DiskFull`] and [`StateError::Unknown`].
     pub async fn append(
         &self,
         record: &AuditRecord,
@@ -39,7 +39,7 @@ impl AuditLog {
             match outcome.await {
                 Outcome::Committed(_) => Ok(()),
                 Outcome::Rejected(rejection) => Err(rejection.into()),
-                Outcome::Unknown => Err(Error::Unknown),
+                Outcome::Unknown => Err(StateError::Unknown.into()),
             }
         })
     }
@@ -47,7 +47,7 @@ impl AuditLog {
     /// The newest matching entries, oldest first.
     ///
     /// # Errors
-    /// [`Error::CorruptRange`], [`Error::Log`].
+    /// [`StateError::CorruptRange`], [`StateError::Log`].
     pub async fn search(&self, query: &AuditQuery) -> Result<Vec<AuditEntry>, Error> {
         if !(1..=AuditQuery::MAX).contains(&query.max) {
             return Err(Error::InvalidParameter(format!(

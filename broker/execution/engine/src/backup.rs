@@ -9,14 +9,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use logmill_log::backup::BackupRequest;
 use logmill_model::BackupReport;
+use logmill_runtime::modules::is_intact;
 use logmill_state::database::Database;
 use logmill_state::module_objects::{self, digest_of};
 use logmill_wasm::CancelFlag;
 use logmill_wire::BackupProgress;
 use parking_lot::Mutex;
 
-use crate::Error;
-use crate::modules::is_intact;
+use crate::{Error, StateError};
 
 /// Creates backups, one at a time.
 pub struct Backups {
@@ -48,14 +48,14 @@ impl Backups {
     /// earlier backup in the same directory are not copied again.
     ///
     /// # Errors
-    /// [`Error::Backup`] if the directory holds other files, another backup is running, or the shard shares
-    /// topics with others. [`Error::Log`] if
+    /// [`StateError::Backup`] if the directory holds other files, another backup is running, or the shard shares
+    /// topics with others. [`StateError::Log`] if
     /// a file of the log is damaged, or the directory cannot be written: the backup is then marked as
     /// incomplete, and the next one continues it.
     pub async fn create(self: &Arc<Self>, to: PathBuf) -> Result<BackupReport, Error> {
         if self.db.directory.shard_count() > 1 {
             let why = "this shard shares topics with others, and cannot be restored alone; back up the whole cluster with `logmill backup DIR`";
-            return Err(Error::Backup(why.to_owned()));
+            return Err(StateError::Backup(why.to_owned()).into());
         }
         // The guard lives until the copy finishes, even if the caller is canceled.
         let running = Running::begin(Arc::clone(self))?;
@@ -85,7 +85,10 @@ struct Running(Arc<Backups>);
 impl Running {
     fn begin(backups: Arc<Backups>) -> Result<Self, Error> {
         if backups.running.swap(true, Relaxed) {
-            return Err(Error::Backup("another backup is running; try again later".to_owned()));
+            return Err(StateError::Backup(
+                "another backup is running; try again later".to_owned(),
+            )
+            .into());
         }
         backups.total_bytes.store(0, Relaxed);
         backups.done_bytes.store(0, Relaxed);

@@ -5,14 +5,14 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use logmill_model::{CommitClass, DeploymentName, ModuleDescription, ModuleDigest};
+use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
 use logmill_wire::ComponentChunk;
 use logmill_wire::limits::COMPONENT_CHUNK_BYTES_MAX;
 use tokio_util::sync::CancellationToken;
 
 use crate::limits::UNUSED_MODULES_EVERY;
-use crate::supervisor::Supervisor;
-use crate::{Backups, Error};
+use crate::{Backups, Error, StateError};
 
 /// The stored WebAssembly components.
 #[derive(Clone)]
@@ -27,7 +27,7 @@ impl Components {
     /// bytes again changes nothing.
     ///
     /// # Errors
-    /// [`Error::ModuleRejected`]; [`Error::DiskFull`]; [`Error::Log`] if it cannot be stored.
+    /// [`RuntimeError::ModuleRejected`]; [`StateError::DiskFull`]; [`StateError::Log`] if it cannot be stored.
     pub async fn upload(&self, bytes: Bytes) -> Result<ModuleDescription, Error> {
         self.db.check_space(CommitClass::Produce)?;
         let modules = &self.supervisor.modules;
@@ -35,7 +35,7 @@ impl Components {
         let component = bytes.clone();
         let compile = move || compiler.compile(&component);
         let module =
-            tokio::task::spawn_blocking(compile).await.map_err(|_| Error::ShuttingDown)??;
+            tokio::task::spawn_blocking(compile).await.map_err(|_| StateError::ShuttingDown)??;
         modules.keep(module.description().digest, bytes).await?;
         Ok(module.description().clone())
     }
@@ -43,7 +43,7 @@ impl Components {
     /// Reads the component of a deployment's active version, from byte `offset`. The caller verifies the digest.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::InvalidParameter`] if the active version has another module or
+    /// [`CatalogError::UnknownDeployment`]; [`Error::InvalidParameter`] if the active version has another module or
     /// none, or the offset is beyond the end.
     pub async fn download(
         &self,

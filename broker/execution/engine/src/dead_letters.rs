@@ -5,10 +5,9 @@
 
 use std::sync::Arc;
 
+use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
 use parking_lot::Mutex;
-
-use crate::supervisor::Supervisor;
 
 mod edit;
 mod find;

@@ -12,16 +12,16 @@ mod versions;
 
 use std::sync::Arc;
 
+use logmill_catalog::Role;
+use logmill_catalog::planner::declarations::Binding;
 use logmill_model::internal::ResourceName;
 use logmill_model::{DeploymentId, DeploymentName, DeploymentSpec, ModuleLimits, TopicName};
+use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
 use logmill_state::secrets_key::Secrets;
-use logmill_state::views::catalog::Role;
 use logmill_wire::Deployed;
 
 use crate::dead_letters::DeadLetters;
-use crate::planner::declarations::Binding;
-use crate::supervisor::Supervisor;
 use crate::{Error, OwnerConnection, Principal};
 
 pub use lag::Lag;
@@ -50,7 +50,7 @@ impl Reports {
     /// Whether a binding exists, perhaps with other conditions.
     ///
     /// # Errors
-    /// [`Error::QueueLocked`]; [`Error::DeploymentRejected`] if its name belongs to something else.
+    /// [`CatalogError::QueueLocked`]; [`CatalogError::DeploymentRejected`] if its name belongs to something else.
     pub fn is_bound(
         &self,
         binding: &Binding,
@@ -93,7 +93,7 @@ impl Reports {
     /// Adds the lanes of the other shards to the result of a deploy that they have applied.
     ///
     /// # Errors
-    /// [`Error::ShardUnavailable`].
+    /// [`StateError::ShardUnavailable`].
     pub async fn add_replica_starts(&self, deployed: &mut Deployed) -> Result<(), Error> {
         let mut shards =
             self.db.views.catalog().shards_of(&ResourceName::Deployment(deployed.name.clone()));
@@ -121,7 +121,7 @@ impl Reports {
     /// The limits of a deployment's instances.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`].
+    /// [`CatalogError::UnknownDeployment`].
     pub fn limits(&self, name: &DeploymentName) -> Result<ModuleLimits, Error> {
         Ok(self.db.views.catalog().existing(name)?.limits)
     }

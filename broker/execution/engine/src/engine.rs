@@ -5,11 +5,19 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Instant;
 
+use logmill_catalog::planner::Command;
 use logmill_log::{CleanerStats, Corruption, LogMaintenance, Recovered};
 use logmill_model::{
     CommitClass, CorruptOffsets, CorruptionDescription, Csn, DiskLevel, DiskUsage, Epoch, ShardId,
     Timestamp, as_ms,
 };
+use logmill_runtime::lanes::breaker::PauseRequest;
+use logmill_runtime::modules::in_flight::{InFlightFile, RUN_SLOTS};
+use logmill_runtime::modules::workers::Workers;
+use logmill_runtime::modules::{Modules, crash_reports};
+use logmill_runtime::notifications::Notifications;
+use logmill_runtime::rules::wait::{FormatReason, WaitReason};
+use logmill_runtime::supervisor::{LaneServices, Supervisor};
 use logmill_state::Outcome;
 use logmill_state::database::{Database, Started};
 use logmill_state::maintenance::snapshots::SnapshotTask;
@@ -29,21 +37,14 @@ use crate::deployments::Reports;
 use crate::deployments::reset::Cursors;
 use crate::executor::Executor;
 use crate::executor::breaker::handle_pause_requests;
-use crate::lanes::breaker::PauseRequest;
 use crate::limits::{ALARMS_MAX, CONFIRM_MAX, CONTROL_WAIT_MAX, STATE_QUERIES_MAX};
-use crate::modules::in_flight::{InFlightFile, RUN_SLOTS};
-use crate::modules::workers::Workers;
-use crate::modules::{Modules, crash_reports};
-use crate::notifications::Notifications;
 use crate::options::runtime_of;
-use crate::planner::Command;
 use crate::reconciler::Reconciler;
-use crate::rules::wait::{FormatReason, WaitReason};
 use crate::shards::Shards;
-use crate::supervisor::{LaneServices, Supervisor};
 use crate::{
-    AuditLog, Backups, DeadLetters, Error, Groups, Options, Principal, Queues, Rebuilds, Replays,
-    Schedules, Tokens, Topics, Traces, Transactions, groups, schedules,
+    AuditLog, Backups, CatalogError, DeadLetters, Error, Groups, HistoryError, Options, Principal,
+    Queues, Rebuilds, Replays, Schedules, StateError, Tokens, Topics, Traces, Transactions, groups,
+    schedules,
 };
 
 /// Why an engine no longer accepts work.
@@ -92,8 +93,8 @@ impl Engine {
     /// Returns after the log was read.
     ///
     /// # Errors
-    /// [`Error::Log`] if the data directory cannot be used; nothing in it was changed. [`Error::Wasm`];
-    /// [`Error::Io`].
+    /// [`StateError::Log`] if the data directory cannot be used; nothing in it was changed. [`Error::Wasm`];
+    /// [`StateError::Io`].
     pub fn open(options: Options) -> Pin<Box<dyn Future<Output = Result<Self, Error>> + Send>> {
         // Boxed, so that callers don't compile the recovery again.
         Box::pin(Self::recover(options))
@@ -144,7 +145,7 @@ impl Engine {
             Arc::clone(&options.state_budget),
         );
         let (pause, pauses) = mpsc::channel(ALARMS_MAX);
-        let lanes = LaneServices::new(&options, in_flight, pause);
+        let lanes = options.lane_services(in_flight, pause);
         let supervisor = Supervisor::new(Arc::clone(&db), Arc::new(modules), workers, lanes);
         let options = Arc::new(options);
         let (topics, cursors) = topics_and_cursors(&supervisor, &options);
@@ -313,7 +314,7 @@ impl Engine {
     /// Starts a replay with its shadow topics, and returns its description immediately.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::Forbidden`]; [`Error::ReplayRejected`]; [`Error::ShardUnavailable`].
+    /// [`CatalogError::UnknownDeployment`]; [`CatalogError::Forbidden`]; [`HistoryError::ReplayRejected`]; [`StateError::ShardUnavailable`].
     pub async fn start_replay(
         &self,
         principal: &Principal,
@@ -321,13 +322,15 @@ impl Engine {
     ) -> Result<ReplayDescription, Error> {
         let create = |topics: Vec<TopicCreate>| async move {
             let commands = topics.into_iter().map(Command::from).collect();
-            self.executor()
-                .apply(principal, commands, Mode::Force)
-                .await
-                .map(drop)
-                .map_err(|failure| *failure.error)
+            self.executor().apply(principal, commands, Mode::Force).await.map(drop).map_err(
+                |failure| match *failure.error {
+                    Error::Catalog(error) => error.into(),
+                    Error::State(error) => error.into(),
+                    error => HistoryError::ReplayRejected(error.redacted()),
+                },
+            )
         };
-        self.replays().create(principal, request, create).await
+        Ok(self.replays().create(principal, request, create).await?)
     }
 
     /// The links to the other shards of a cluster.
@@ -403,12 +406,15 @@ impl Engine {
 
     /// See [`Database::redirect`].
     pub fn redirect(&self, error: Error) -> Error {
-        self.0.db.redirect(error)
+        match error {
+            Error::Catalog(error) => self.0.db.redirect(error.into()).into(),
+            error => error,
+        }
     }
 
     /// See [`Database::require_controller`].
     pub fn require_controller(&self) -> Result<(), Error> {
-        self.0.db.require_controller()
+        Ok(self.0.db.require_controller()?)
     }
 
     /// The options that the engine was opened with.
@@ -496,7 +502,7 @@ impl Engine {
     /// sealed after the last proposed commit.
     ///
     /// # Errors
-    /// [`Error::Log`] if the journal could not be closed cleanly. Acknowledged records are safe.
+    /// [`StateError::Log`] if the journal could not be closed cleanly. Acknowledged records are safe.
     pub async fn shutdown(&self) -> Result<(), Error> {
         self.0.supervisor.stopping.cancel();
         // A deploy that takes longer finds the sequencer closed.
@@ -513,19 +519,19 @@ impl Engine {
         tokio::join!(self.0.snapshot_task.save(), self.0.state_task.close());
         self.0.supervisor.workers.close();
         self.0.supervisor.lane_services().in_flight.remove();
-        self.0.db.sequencer.close().await
+        Ok(self.0.db.sequencer.close().await?)
     }
 
     /// Waits until it is certain that no other broker owned the log when the last response was
     /// computed. Call it before sending a response.
     ///
     /// # Errors
-    /// [`Error::ShuttingDown`] if another broker owns it now; [`Error::NoStore`].
+    /// [`StateError::ShuttingDown`] if another broker owns it now; [`StateError::NoStore`].
     pub async fn confirm(&self) -> Result<(), Error> {
         match self.0.db.log.confirm() {
             Some(confirmed) => match timeout(CONFIRM_MAX, confirmed).await {
-                Ok(confirmed) => confirmed.map_err(|_| Error::ShuttingDown),
-                Err(_) => Err(Error::NoStore),
+                Ok(confirmed) => confirmed.map_err(|_| Error::State(StateError::ShuttingDown)),
+                Err(_) => Err(StateError::NoStore.into()),
             },
             None => Ok(()),
         }
@@ -610,8 +616,8 @@ impl Engine {
     /// claims and retry deadlines.
     ///
     /// # Errors
-    /// [`Error::ConfirmationRequired`], [`Error::DiskFull`]: nothing has changed. [`Error::Unknown`],
-    /// [`Error::ShuttingDown`].
+    /// [`CatalogError::ConfirmationRequired`], [`StateError::DiskFull`]: nothing has changed. [`StateError::Unknown`],
+    /// [`StateError::ShuttingDown`].
     pub async fn accept_clock(&self, confirmed: bool) -> Result<(), Error> {
         if !confirmed {
             let clock = &self.options().clock;
@@ -619,11 +625,12 @@ impl Engine {
             let consequence = format!(
                 "accept {wall} as the current time, and permanently delete the records and idempotency keys that have expired by then"
             );
-            return Err(Error::ConfirmationRequired(vec![Impact::new(
+            return Err(CatalogError::ConfirmationRequired(vec![Impact::new(
                 ImpactKind::ChangesTime,
                 &"clock",
                 consequence,
-            )]));
+            )])
+            .into());
         }
         // The correction starts a new journal file.
         self.0.db.check_space(CommitClass::Produce)?;
@@ -631,7 +638,7 @@ impl Engine {
         match self.0.db.sequencer.correct_time().await? {
             Outcome::Committed(_) => {}
             Outcome::Rejected(rejection) => return Err(rejection.into()),
-            Outcome::Unknown => return Err(Error::Unknown),
+            Outcome::Unknown => return Err(StateError::Unknown.into()),
         }
         for (name, _) in self.0.db.views.catalog().deployments() {
             let _control = self.0.supervisor.control.lock(name).await;
@@ -683,9 +690,9 @@ fn topics_and_cursors(supervisor: &Arc<Supervisor>, options: &Arc<Options>) -> (
 fn needs_cluster() -> Error {
     let why = "it is one shard of a cluster, and shares topics with the others; restore the backup of the whole cluster with `logmill serve --store URL --restore-from DIR`";
     let what = "a standalone broker cannot serve this log".to_owned();
-    Error::Io { what, source: std::io::Error::other(why) }
+    Error::State(StateError::Io { what, source: std::io::Error::other(why) })
 }
 
 fn spawn_error(source: std::io::Error) -> Error {
-    Error::Io { what: "failed to spawn a thread".to_owned(), source }
+    Error::State(StateError::Io { what: "failed to spawn a thread".to_owned(), source })
 }

@@ -1,4 +1,4 @@
-//! Carries out what the [planner](crate::planner) decides: gathers its facts, commits its plan, and has the lanes follow.
+//! Carries out what the [planner](logmill_catalog::planner) decides: gathers its facts, commits its plan, and has the lanes follow.
 //!
 //! It has no rules of its own. A request is planned once without locks, so that slow facts delay no other request and
 //! a rejection interrupts no lane, and again under the lock of the catalog. **Only that plan is committed**, so
@@ -17,24 +17,25 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use itertools::Itertools as _;
+use logmill_catalog::Catalog;
+use logmill_catalog::planner::{self, Command, Condition, Maintenance, Outcome, Plan};
+use logmill_catalog::settings::rejected;
 use logmill_model::{DeploymentName, PartitionId, World};
+use logmill_runtime::supervisor::Supervisor;
 use logmill_state::Precondition;
 use logmill_state::database::{CatalogChange, Database};
 use logmill_state::limits::CATALOG_TRIES_MAX;
 use logmill_state::secrets_key::Secrets;
-use logmill_state::views::catalog::{Catalog, CatalogCopy};
+use logmill_state::views::catalog::CatalogCopy;
 use logmill_wire::{Deployed, Mode};
 
 use crate::components::Components;
 use crate::dead_letters::DeadLetters;
 use crate::executor::facts::Known;
 use crate::groups::Groups;
-use crate::planner::{Command, Condition, Maintenance, Outcome, Plan};
 use crate::reconciler::transition::Transition;
 use crate::reconciler::{Reconciler, Starts, run_to_completion};
-use crate::settings::rejected;
-use crate::supervisor::Supervisor;
-use crate::{Error, Options, Principal, planner};
+use crate::{CatalogError, Error, Options, Principal, StateError};
 
 /// Changes definitions. All clones share one state.
 #[derive(Clone)]
@@ -62,8 +63,12 @@ pub struct ApplyError {
     pub is_partial: bool,
 }
 
-impl From<Error> for ApplyError {
-    fn from(error: Error) -> Self {
+impl<E> From<E> for ApplyError
+where
+    Error: From<E>,
+{
+    fn from(error: E) -> Self {
+        let error = Error::from(error);
         Self { index: None, error: Box::new(error), is_partial: false }
     }
 }
@@ -103,7 +108,7 @@ impl Executor {
     /// follow them. It completes even if the caller is canceled.
     ///
     /// # Errors
-    /// Those of the planner; [`Error::ConfirmationRequired`]; [`Error::OtherShard`] outside the controller shard.
+    /// Those of the planner; [`CatalogError::ConfirmationRequired`]; [`StateError::OtherShard`] outside the controller shard.
     pub async fn apply(
         &self,
         principal: &Principal,
@@ -189,7 +194,7 @@ impl Executor {
             PartitionId::SCHEDULES => quarantine.schedules(),
             _ => quarantine.everything(),
         });
-        damage.map_or(Ok(()), |why| Err(Error::Quarantined(why.to_owned())))?;
+        damage.map_or(Ok(()), |why| Err(Error::State(StateError::Quarantined(why.to_owned()))))?;
 
         let mut pending = vec![Vec::from_iter(0..request.commands.len())];
         let mut has_modules = false;
@@ -248,7 +253,9 @@ impl Executor {
                     self.finish(&mut plan).await;
                     return Ok(plan);
                 }
-                Err(error) if !error.is_end_moved() => return Err(error.into()),
+                Err(error) if !matches!(&error, Error::State(error) if error.is_end_moved()) => {
+                    return Err(error.into());
+                }
                 _ => {}
             }
         }
@@ -279,7 +286,7 @@ impl Executor {
                 && plan.restarts(must_stop).is_subset(stopped)
                 && plan.steps.iter().filter_map(|step| step.start.as_ref()).eq(&wanted)
                 && plan.steps.iter().all(|step| request.known.untried(step).is_none())
-                && Error::unless_accepted(&request.mode, plan.impacts()).is_ok()
+                && CatalogError::unless_accepted(&request.mode, plan.impacts()).is_ok()
         };
         let replan =
             |request: &Request, catalog: &CatalogCopy| match self.plan(request, part, catalog) {

@@ -32,7 +32,7 @@ use tokio::sync::{RwLock, watch};
 use tokio::time::timeout_at;
 
 use crate::limits::GROUPS_MAX;
-use crate::{Error, MemberError, TransactionError};
+use crate::{Error, MemberError, StateError, TransactionError};
 use classic::Classic;
 use memory::MemberMemory;
 pub(crate) use native::{CLUSTER_SESSION, Native, SESSION, Topics};
@@ -181,7 +181,7 @@ impl Groups {
     /// change. A member that does not poll again within the session timeout is removed.
     ///
     /// # Errors
-    /// [`Error::Member`], [`Error::UnknownTopic`], [`Error::Quarantined`].
+    /// [`Error::Member`], [`CatalogError::UnknownTopic`], [`StateError::Quarantined`].
     pub async fn poll(&self, poll: &GroupPoll) -> Result<GroupAssignment, Error> {
         let group = self.get(&poll.group)?;
         let wait = Duration::from_millis(poll.wait_ms).min(POLL_WAIT_MAX);
@@ -220,7 +220,7 @@ impl Groups {
         let catalog = self.db.views.catalog();
         let views = &self.db.views;
         if let Some(why) = self.db.quarantine.groups() {
-            return Err(Error::Quarantined(why.to_owned()));
+            return Err(StateError::Quarantined(why.to_owned()).into());
         }
         let groups = views.groups();
         let named = assigned.into_iter().filter_map(|id| {
@@ -242,7 +242,7 @@ impl Groups {
     /// A member's topics.
     fn readable(&self, poll: &GroupPoll) -> Result<Topics, Error> {
         let record = |topic| self.db.topic(topic).map(|topic| (topic.id, topic.partitions));
-        poll.topics.iter().map(record).collect()
+        Ok(poll.topics.iter().map(record).collect::<Result<_, _>>()?)
     }
 
     fn find_partition(&self, partition: &TopicPartition) -> Option<PartitionId> {
@@ -263,7 +263,7 @@ impl Groups {
     /// Durably commits a group's offsets. Offsets of polling members never decrease.
     ///
     /// # Errors
-    /// [`Error::Member`] if the member may not commit; [`Error::UnknownTopic`], [`Error::UnknownPartition`].
+    /// [`Error::Member`] if the member may not commit; [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`].
     pub async fn commit_offsets(
         &self,
         name: &GroupName,
@@ -272,7 +272,7 @@ impl Groups {
     ) -> Result<(), Error> {
         let db = &self.db;
         if let Some(why) = db.quarantine.groups() {
-            return Err(Error::Quarantined(why.to_owned()));
+            return Err(StateError::Quarantined(why.to_owned()).into());
         }
         let committed_ts = db.clock.now();
         let mut records = Vec::new();
@@ -309,7 +309,7 @@ impl Groups {
         commit: Commit,
     ) -> Result<(), Error> {
         if let Some(why) = self.db.quarantine.groups() {
-            return Err(Error::Quarantined(why.to_owned()));
+            return Err(StateError::Quarantined(why.to_owned()).into());
         }
         let check = |members: &mut Members| members.classic()?.check_member(member, generation);
         commit_checked(&self.db, &*self.get(name)?, commit, check).await
@@ -324,14 +324,14 @@ impl Groups {
     /// Returns a group's committed offsets for `partitions`, or for all partitions.
     ///
     /// # Errors
-    /// [`Error::Quarantined`].
+    /// [`StateError::Quarantined`].
     pub async fn committed_offsets(
         &self,
         name: &GroupName,
         partitions: Option<&[TopicPartition]>,
     ) -> Result<Vec<CommittedOffset>, Error> {
         if let Some(why) = self.db.quarantine.groups() {
-            return Err(Error::Quarantined(why.to_owned()));
+            return Err(StateError::Quarantined(why.to_owned()).into());
         }
         self.wait_for_commits(name).await?;
         // A Kafka member that has just joined resolves its position next.
@@ -411,6 +411,6 @@ async fn commit_checked(
     match committed.await {
         Outcome::Committed(_) => Ok(()),
         Outcome::Rejected(rejection) => Err(rejection.into()),
-        Outcome::Unknown => Err(Error::Unknown),
+        Outcome::Unknown => Err(StateError::Unknown.into()),
     }
 }

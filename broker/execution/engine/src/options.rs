@@ -7,11 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_log::{Cluster, LogStore};
+use logmill_runtime::lanes::breaker::PauseRequest;
+use logmill_runtime::modules::in_flight::InFlightFile;
+use logmill_runtime::modules::pool;
+use logmill_runtime::outbox::Outbox;
+use logmill_runtime::supervisor::LaneServices;
 use logmill_state::clock::Clock;
+use logmill_state::secrets_key::Secrets;
 use logmill_wasm::Runtime;
+use tokio::sync::mpsc;
 
-use crate::modules::pool;
-use crate::{BeforeCall, Error, HttpClient, SecretsKey, StateBudget, Tracer};
+use crate::{BeforeCall, Error, HttpClient, SecretsKey, StateBudget, StateError, Tracer};
 
 /// Options for opening an engine.
 #[derive(Clone)]
@@ -86,11 +92,29 @@ impl Options {
         }
     }
 
+    pub(crate) fn lane_services(
+        &self,
+        in_flight: InFlightFile,
+        pauses: mpsc::Sender<PauseRequest>,
+    ) -> LaneServices {
+        LaneServices {
+            in_flight: Arc::new(in_flight),
+            outbox: Arc::new(Outbox::new(
+                self.http_client.clone(),
+                Secrets(self.secrets_key.clone()),
+            )),
+            before_call: self.before_call.clone(),
+            before_lane_poll: self.before_lane_poll.clone(),
+            tracer: self.tracer.clone(),
+            pauses,
+        }
+    }
+
     /// Creates the directory of local files, which a further shard of a cluster does not have yet.
     pub(crate) fn create_data_dir(&self) -> Result<(), Error> {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.data_dir);
         let what = format!("failed to create {}", self.data_dir.display());
-        created.map_err(|source| Error::Io { what, source })
+        created.map_err(|source| Error::State(StateError::Io { what, source }))
     }
 }
 

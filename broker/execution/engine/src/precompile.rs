@@ -4,7 +4,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::modules::{Modules, list};
+use logmill_runtime::modules::{Modules, list};
+
 use crate::options::runtime_of;
 use crate::{Error, Options};
 

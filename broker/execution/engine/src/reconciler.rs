@@ -11,20 +11,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, join_all};
+use logmill_catalog::Catalog;
+use logmill_history::replay::Replays;
 use logmill_model::{
     CommitClass, DeploymentName, DesiredState, LaneId, Offset, PartitionId, StartPosition,
     TopicName,
 };
+use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::lanes::start_of;
 use logmill_state::database::{CatalogChange, Database};
 use logmill_state::internal::{CatalogRecord, DeploymentRecord};
-use logmill_state::views::catalog::Catalog;
 use logmill_wire::StartOffset;
 use tokio::sync::OwnedMutexGuard;
 
-use crate::Error;
-use crate::replay::Replays;
-use crate::supervisor::Supervisor;
+use crate::{Error, StateError};
 
 /// Where the new lanes of each deployment begin. Any others begin at offset 0.
 pub(crate) type Starts = BTreeMap<DeploymentName, BTreeMap<PartitionId, Offset>>;
@@ -76,7 +76,7 @@ impl Reconciler {
         change: BoxFuture<'_, Result<T, Error>>,
     ) -> Result<T, Error> {
         if self.supervisor.stopping.is_canceled() {
-            return Err(Error::ShuttingDown);
+            return Err(StateError::ShuttingDown.into());
         }
         let before = self.db.views.catalog();
         let stopping = Vec::from_iter(names.iter().map(|name| self.supervisor.stop_lanes(name)));
@@ -105,7 +105,8 @@ impl Reconciler {
             }
             self.start_or_forget(name).await;
         }
-        result.unwrap_or(Err(Error::Panicked("a change of a deployment panicked")))
+        result
+            .unwrap_or(Err(Error::State(StateError::Panicked("a change of a deployment panicked"))))
     }
 
     /// Locks each of these deployments, and has it run as the catalog says. The caller has begun a change.
@@ -162,16 +163,17 @@ impl Reconciler {
                 Ok((change, ()))
             })
             .await
+            .into()
     }
 }
 
 /// Completes a change even if its caller is canceled, because lanes that were stopped for the
 /// change must be restarted.
-pub(crate) async fn run_to_completion<T: Send + 'static, E: From<Error> + Send + 'static>(
+pub(crate) async fn run_to_completion<T: Send + 'static, E: From<StateError> + Send + 'static>(
     change: impl Future<Output = Result<T, E>> + Send + 'static,
 ) -> Result<T, E> {
     let done = tokio::spawn(change).await;
-    done.map_err(|_| Error::Panicked("a change of a deployment panicked"))?
+    done.map_err(|_| StateError::Panicked("a change of a deployment panicked"))?
 }
 
 #[cfg(test)]
@@ -207,7 +209,7 @@ mod tests {
             .reconciler
             .while_stopped(&[name.clone()].into(), &Starts::new(), Box::pin(panics))
             .await;
-        assert!(matches!(result, Err(Error::Panicked(_))));
+        assert!(matches!(result, Err(Error::State(StateError::Panicked(_)))));
         assert!(executor.supervisor.get(&name).unwrap().queue().is_some());
         assert_eq!(executor.db.recent_panics()[0].deployment, Some(name));
         engine.shutdown().await.unwrap();

@@ -15,19 +15,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_model::{PartitionId, ScheduleId, Timestamp, TopicId};
+use logmill_runtime::limits::SCHEDULE_CHECK;
+use logmill_runtime::rules::wait::is_permanent;
 use logmill_state::database::Database;
 use logmill_state::internal::ScheduleLocation;
 use tokio_util::sync::CancellationToken;
 
-use crate::Error;
 use crate::limits::{
-    SCHEDULE_CHECK, SCHEDULE_GROUP_MAX, SCHEDULE_GROUPS_AHEAD, SCHEDULE_RETRY_MS, SCHEDULE_SKIP_MS,
+    SCHEDULE_GROUP_MAX, SCHEDULE_GROUPS_AHEAD, SCHEDULE_RETRY_MS, SCHEDULE_SKIP_MS,
 };
-use crate::rules::wait::is_permanent;
 use crate::topics::Topics;
+use crate::{Error, RuntimeError, StateError};
 use group::Group;
 
-pub(crate) use crate::planner::crons::expression::Expression;
+pub(crate) use logmill_catalog::planner::crons::expression::Expression;
 
 /// Manages and delivers delayed records and cron entries.
 pub struct Schedules {
@@ -72,7 +73,7 @@ impl Deliverer {
         let db = &topics.db;
         loop {
             if topics.supervisor.stopping.is_canceled() {
-                return Err(Error::ShuttingDown);
+                return Err(StateError::ShuttingDown.into());
             }
             let now = db.clock.now();
             if db.quarantine.schedules().is_some() {
@@ -140,7 +141,10 @@ impl Deliverer {
             }
             match result {
                 Ok(()) => self.on_delivered(&group),
-                Err(error @ (Error::ShuttingDown | Error::Unknown)) => return Err(error),
+                Err(
+                    error @ (Error::State(StateError::ShuttingDown)
+                    | Error::State(StateError::Unknown)),
+                ) => return Err(error),
                 Err(error) => self.on_failed(&group, &error, now),
             }
         }
@@ -198,8 +202,12 @@ impl Deliverer {
 /// Whether the records of a group caused its failure, so that a smaller group may succeed.
 fn is_caused_by_records(error: &Error) -> bool {
     match error {
-        Error::Rejected(rejection) => is_permanent(rejection),
-        error => matches!(error, Error::Invalid(_) | Error::RouterRejected { .. }),
+        Error::State(StateError::Rejected(rejection)) => is_permanent(rejection),
+        error => matches!(
+            error,
+            Error::State(StateError::Invalid(_))
+                | Error::Runtime(RuntimeError::RouterRejected { .. })
+        ),
     }
 }
 

@@ -12,28 +12,28 @@ mod room;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use logmill_catalog::{Catalog, DeploymentSet, Measure};
+use logmill_history::trace::Traces;
 use logmill_log::backup::Checkpoint;
 use logmill_model::internal::ResourceName;
 use logmill_model::{
     DeploymentName, DesiredState, Offset, ShardId, StartPosition, TopicId, TopicName,
 };
+use logmill_runtime::limits::TABLE_CHECK;
 use logmill_state::database::Database;
 use logmill_state::database::peers::{
     CommitQuery, Definitions, Forward, LaneReport, Links, PeerHandler, PeerRequest, PeerResponse,
     Received, Replication, ShardLinks, TableChunk, TraceRequest, TransactionRef,
     TransactionRequest,
 };
-use logmill_state::views::catalog::{Catalog, DeploymentSet, Measure};
 use logmill_state::views::replays::ReplayParts;
 use logmill_wire::StartOffset;
 use tokio::sync::watch;
 
-use crate::Error;
-use crate::limits::TABLE_CHECK;
 use crate::reconciler::follower::FirstStarts;
 use crate::topics::Topics;
-use crate::trace::Traces;
 use crate::transactions::Transactions;
+use crate::{Error, StateError};
 
 pub use room::RoomPermit;
 
@@ -88,7 +88,7 @@ impl Shards {
 
     /// See [`Database::require_part`].
     pub fn require_part(&self, name: &ResourceName) -> Result<(), Error> {
-        self.db.require_part(name)
+        Ok(self.db.require_part(name)?)
     }
 
     /// See [`Database::with_definitions`].
@@ -99,9 +99,9 @@ impl Shards {
     /// Fetches the changes of the [definitions](Self::with_definitions) that the controller has committed so far.
     ///
     /// # Errors
-    /// [`Error::ShardUnavailable`].
+    /// [`StateError::ShardUnavailable`].
     pub async fn catch_up(&self) -> Result<(), Error> {
-        self.db.fetch_definitions(None).await
+        Ok(self.db.fetch_definitions(None).await?)
     }
 
     /// Copies the new rows of tables also for lanes that have no records, so that retention does not overtake them.
@@ -137,11 +137,13 @@ impl Shards {
 }
 
 impl PeerHandler for Shards {
+    type Error = Error;
+
     async fn forward(&self, records: Forward) -> Result<Vec<(u32, Offset)>, Error> {
         // Spawned, so that a lost link leaves no commit in flight without the gate.
         let rules = Arc::clone(&self.topics.supervisor.rules);
         let marks = tokio::spawn(receive::receive(Arc::clone(&self.db), rules, records)).await;
-        marks.map_err(|_| Error::Panicked("appending forwarded records panicked"))?
+        marks.map_err(|_| StateError::Panicked("appending forwarded records panicked"))?
     }
 
     async fn measure(&self, measures: Vec<Measure>) -> Result<Vec<u64>, Error> {
@@ -175,7 +177,7 @@ impl PeerHandler for Shards {
         topic: TopicName,
         from: Vec<(u32, Offset)>,
     ) -> Result<Vec<TableChunk>, Error> {
-        self.db.read_table(&topic, &from).await
+        Ok(self.db.read_table(&topic, &from).await?)
     }
 
     async fn definitions(
@@ -197,7 +199,7 @@ impl PeerHandler for Shards {
 
     async fn lanes(&self, name: DeploymentName, report: LaneReport) -> Result<LaneReport, Error> {
         let shared = self.topics.supervisor.get(&name).and_then(|running| running.shared());
-        Ok(shared.ok_or(Error::StateNotReady(name))?.exchange(report))
+        Ok(shared.ok_or(StateError::StateNotReady(name))?.exchange(report))
     }
 
     async fn replays(&self) -> Result<ReplayParts, Error> {
@@ -221,7 +223,7 @@ impl PeerHandler for Shards {
         request: Box<TraceRequest>,
         bytes_max: usize,
     ) -> Result<(Box<Links>, usize), Error> {
-        Box::pin(self.traces().serve(*request, bytes_max)).await
+        Ok(Box::pin(self.traces().serve(*request, bytes_max)).await?)
     }
 
     async fn received(
@@ -229,13 +231,13 @@ impl PeerHandler for Shards {
         query: Box<CommitQuery>,
         bytes_max: usize,
     ) -> Result<(Received, usize), Error> {
-        self.traces().received(&query, bytes_max).await
+        Ok(self.traces().received(&query, bytes_max).await?)
     }
 
     async fn transaction(&self, step: Box<TransactionRequest>) -> Result<(), Error> {
         // Spawned, so that a lost link leaves no commit in flight without the gate.
         let served = tokio::spawn(self.transactions.clone().serve(*step)).await;
-        served.map_err(|_| Error::Panicked("a step of a transaction panicked"))?
+        served.map_err(|_| StateError::Panicked("a step of a transaction panicked"))?
     }
 
     async fn is_pending(&self, transaction: TransactionRef) -> Result<bool, Error> {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use logmill_catalog::planner::tokens::access_key_purpose;
 use logmill_model::internal::ScramVerifiers;
 use logmill_model::{PartitionId, Rights, Secret, TokenDescription, TokenName};
 use logmill_state::database::Database;
@@ -9,7 +10,6 @@ use logmill_state::internal::{AccessKeyRecord, TokenRecord};
 use logmill_state::secrets_key::Secrets;
 use tokio::time::{Duration, sleep};
 
-use crate::planner::tokens::access_key_purpose;
 use crate::{Error, Token};
 
 /// How often a token that will expire is checked.

@@ -9,6 +9,7 @@ pub(crate) mod webhooks;
 use std::sync::Arc;
 
 use logmill_model::{ForeignName, TopicName, TopicPolicy};
+use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
 use logmill_state::internal::TopicRecord;
 use logmill_state::secrets_key::Secrets;
@@ -16,8 +17,7 @@ use logmill_wire::ops::TopicCreate;
 use logmill_wire::{Mode, TopicDescription};
 
 use crate::executor::Executor;
-use crate::supervisor::Supervisor;
-use crate::{Error, Principal};
+use crate::{CatalogError, Error, Principal};
 
 /// Describes topics, and writes and reads their records.
 #[derive(Clone)]
@@ -38,7 +38,7 @@ impl Topics {
     /// Creates a topic, durably.
     ///
     /// # Errors
-    /// [`Error::TopicExists`], [`Error::PartitionCount`]; [`Error::Invalid`] if the policy's settings
+    /// [`CatalogError::TopicExists`], [`Error::InvalidParameter`]; [`StateError::Invalid`] if the policy's settings
     /// conflict.
     pub async fn create(
         &self,
@@ -55,24 +55,24 @@ impl Topics {
     /// of an exclusive queue is for one connection.
     ///
     /// # Errors
-    /// [`Error::Forbidden`].
+    /// [`CatalogError::Forbidden`].
     pub fn authorize_read<'a>(
         &self,
         principal: &Principal,
         topics: impl IntoIterator<Item = &'a TopicName>,
     ) -> Result<(), Error> {
         let catalog = self.db.views.catalog();
-        topics.into_iter().try_for_each(|topic| {
+        Ok(topics.into_iter().try_for_each(|topic| {
             principal.authorize_exclusive(&catalog, [topic])?;
             principal.authorize_timers(&catalog, [topic])
-        })
+        })?)
     }
 
     /// Whether a name is that of an exclusive queue, and of the topic that was created with it.
     #[must_use]
     pub fn is_exclusive(&self, name: &str) -> bool {
         name.parse::<TopicName>()
-            .is_ok_and(|topic| crate::principal::is_exclusive(&self.db.views.catalog(), &topic))
+            .is_ok_and(|topic| logmill_catalog::is_exclusive(&self.db.views.catalog(), &topic))
     }
 
     /// The topics that have partitions in this shard, by name.
@@ -98,7 +98,7 @@ impl Topics {
     /// One topic.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`].
+    /// [`CatalogError::UnknownTopic`].
     pub fn describe(&self, name: &TopicName) -> Result<TopicDescription, Error> {
         let topic = self.db.topic(name)?;
         Ok(self.db.describe(name, &topic))
@@ -112,10 +112,12 @@ impl Topics {
     /// One topic. If it is missing and the broker creates topics on demand, creates it.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`].
+    /// [`CatalogError::UnknownTopic`].
     pub async fn open(&self, name: &TopicName) -> Result<TopicDescription, Error> {
         match self.describe(name) {
-            Err(Error::UnknownTopic(_)) if self.is_created_on_demand(name) => {
+            Err(Error::Catalog(CatalogError::UnknownTopic(_)))
+                if self.is_created_on_demand(name) =>
+            {
                 self.create_with_defaults(name).await
             }
             found => found,
@@ -125,7 +127,7 @@ impl Topics {
     /// Creates a topic on first use. If a concurrent request has created it, describes that one.
     async fn create_with_defaults(&self, name: &TopicName) -> Result<TopicDescription, Error> {
         match self.create(name, self.default_partitions, TopicPolicy::default()).await {
-            Err(Error::TopicExists(_)) => self.describe(name),
+            Err(Error::Catalog(CatalogError::TopicExists(_))) => self.describe(name),
             created => created,
         }
     }
@@ -134,7 +136,7 @@ impl Topics {
     /// [`open_topic`](Self::open) does.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`].
+    /// [`CatalogError::UnknownTopic`].
     pub async fn partition_count(&self, name: &TopicName) -> Result<u32, Error> {
         match self.db.topic(name) {
             Ok(topic) => Ok(topic.partitions),
@@ -148,16 +150,16 @@ impl Topics {
     /// The settings of a topic, without reading its partitions.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`].
+    /// [`CatalogError::UnknownTopic`].
     pub fn record(&self, name: &TopicName) -> Result<Arc<TopicRecord>, Error> {
-        self.db.topic(name)
+        Ok(self.db.topic(name)?)
     }
 
     /// A number that identifies the topic. No other topic has it, not even a deleted one of the same name or
     /// one of another broker.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`].
+    /// [`CatalogError::UnknownTopic`].
     pub fn id(&self, name: &TopicName) -> Result<u64, Error> {
         Ok(self.db.topic(name)?.identity())
     }

@@ -36,7 +36,7 @@ use tokio::time::timeout;
 use crate::groups::{CommittedOffset, Groups};
 use crate::limits::{TRANSACTION_BYTES_MAX, TRANSACTIONAL_PRODUCER, TRANSACTIONS_BYTES_MAX};
 use crate::topics::Topics;
-use crate::{Error, Principal};
+use crate::{Error, Principal, StateError};
 use transitions::Registration;
 
 /// How long a request waits for the markers of a decided transaction in other shards.
@@ -137,7 +137,7 @@ impl Transactions {
             let producer = record.producer;
             match self.db.commit(self.change(id, before.as_ref(), record)?).await {
                 Err(error) if error.is_conflict() => {}
-                committed => return committed.map(|_| producer),
+                committed => return Ok(committed.map(|_| producer)?),
             }
         }
         Err(TransactionError::Concurrent.into())
@@ -146,7 +146,7 @@ impl Transactions {
     /// Adds partitions of any shards to the producer's transaction, which begins if none is open.
     ///
     /// # Errors
-    /// [`TransactionError`]; [`Error::UnknownTopic`], [`Error::UnknownPartition`]; [`Error::ShardUnavailable`],
+    /// [`TransactionError`]; [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`]; [`StateError::ShardUnavailable`],
     /// after which the request must be repeated; [`Error::ShardRejected`].
     pub async fn add_partitions(
         &self,
@@ -250,7 +250,7 @@ impl Transactions {
     /// The partitions for which an open transaction has an offset of this group.
     ///
     /// # Errors
-    /// [`Error::Quarantined`].
+    /// [`StateError::Quarantined`].
     pub async fn pending_offsets(&self, group: &GroupName) -> Result<Vec<TopicPartition>, Error> {
         self.require_coordinator()?;
         self.groups.wait_for_commits(group).await?;
@@ -426,7 +426,7 @@ impl Transactions {
 
     fn require_coordinator(&self) -> Result<(), Error> {
         self.db.require_controller()?;
-        self.db.quarantine.require_transactions()
+        Ok(self.db.quarantine.require_transactions()?)
     }
 
     fn shard_of(&self, partition: &TopicPartition) -> Result<ShardId, Error> {
@@ -441,21 +441,21 @@ impl Transactions {
 
 /// Separates the permanent errors of a participant from those after which a client repeats its request. An
 /// unknown topic is not permanent: the coordinator knows it, so it is being replicated.
-fn classify_shard_error(error: Error) -> Error {
+fn classify_shard_error(error: StateError) -> Error {
     use ErrorCode::{BadRequest, Corrupt, Fenced, QuotaExceeded};
     match error {
-        Error::ShardUnavailable {
+        StateError::ShardUnavailable {
             shard,
             code:
                 code @ (BadRequest | Corrupt | Fenced | QuotaExceeded | ErrorCode::TransactionState),
             cause,
         } => Error::ShardRejected { shard, code, cause },
-        error => error,
+        error => error.into(),
     }
 }
 
 /// Commits what `plan` returns, if anything, with `submit`. Plans again after a concurrent change.
-async fn commit_with<T, R, F: Future<Output = Result<R, Error>>>(
+async fn commit_with<T, R, E: Into<Error>, F: Future<Output = Result<R, E>>>(
     plan: impl Fn() -> Result<(Commit, T), Error>,
     submit: impl Fn(Commit) -> F,
 ) -> Result<T, Error> {
@@ -464,7 +464,7 @@ async fn commit_with<T, R, F: Future<Output = Result<R, Error>>>(
         if commit.appends.is_empty() {
             return Ok(planned);
         }
-        match submit(commit).await {
+        match submit(commit).await.map_err(E::into) {
             Err(error) if error.is_conflict() => {}
             committed => return committed.map(|_| planned),
         }

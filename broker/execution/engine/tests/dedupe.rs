@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use logmill_engine::clock::Clock;
-use logmill_engine::{Ack, Engine, Error, Options, Produce, Subscribe};
+use logmill_engine::{Ack, Engine, Error, Options, Produce, StateError, Subscribe};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
     Compression, DeploymentPatch, DuplicateRecord, Header, Offset, OutputGrant, ProducerIdentity,
@@ -202,7 +202,12 @@ async fn a_batch_with_an_empty_key_is_rejected_with_the_index_of_the_record() {
         let sent = vec![Produce::new(1, batch), Produce::new(0, self::batch(&["b"]))];
         let rejected = engine.topics().produce_all(&topic(), sent).await.err();
         let is_named = |error: &Error| {
-            matches!(error, Error::Invalid(logmill_model::Error::EmptyIdempotencyKey { index: 2 }))
+            matches!(
+                error,
+                Error::State(StateError::Invalid(logmill_model::Error::EmptyIdempotencyKey {
+                    index: 2
+                }))
+            )
         };
         assert!(rejected.as_ref().is_some_and(is_named), "{rejected:?}");
     }
@@ -228,6 +233,6 @@ async fn a_topic_without_a_dedupe_window_stores_duplicates() {
     let compact =
         TopicPolicy { dedupe_window_ms: Some(5), compact: true, ..TopicPolicy::default() };
     let rejected = engine.topics().create(&"u".parse().unwrap(), 1, compact).await;
-    assert!(matches!(rejected, Err(Error::Invalid(_))), "{rejected:?}");
+    assert!(matches!(rejected, Err(Error::State(StateError::Invalid(_)))), "{rejected:?}");
     engine.shutdown().await.unwrap();
 }

@@ -5,7 +5,9 @@ mod requests;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_engine::{AccessKey, Command, Engine, Error, NewToken, Options, SecretsKey};
+use logmill_engine::{
+    AccessKey, CatalogError, Command, Engine, Error, NewToken, Options, SecretsKey,
+};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
     DeploymentName, DeploymentPatch, LabelChange, ModuleDigest, Owner, Record, RecordBatch,
@@ -151,7 +153,7 @@ async fn a_plan_reports_impacts_and_rejections() {
     );
     let error = bench.deploy(&moved).await.unwrap_err();
     assert!(
-        matches!(&error, Error::ConfirmationRequired (impacts) if *impacts == planned),
+        matches!(&error, Error::Catalog(CatalogError::ConfirmationRequired(impacts)) if *impacts == planned),
         "{error}"
     );
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use logmill_engine::{Ack, Engine, Error, Produce};
+use logmill_engine::{Ack, Engine, Error, Produce, StateError};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
     Offset, OnFull, ProducerIdentity, ProducerStamp, Record, RecordBatch, TopicPolicy,
@@ -77,10 +77,16 @@ async fn a_duplicate_is_detected_after_its_files_were_removed_and_after_a_power_
     let start = engine.topics().describe(&topic()).unwrap().partitions[0].start;
     assert!(start > Offset(40), "the producer's batches were not removed: {start}");
     let old = send(&engine, producer, 0).await;
-    assert!(matches!(old, Err(Error::Rejected(Rejection::ExpiredDuplicate { .. }))), "{old:?}");
+    assert!(
+        matches!(old, Err(Error::State(StateError::Rejected(Rejection::ExpiredDuplicate { .. })))),
+        "{old:?}"
+    );
     let gap = send(&engine, producer, 42).await;
     assert!(
-        matches!(gap, Err(Error::Rejected(Rejection::SequenceGap { last: Some(39), .. }))),
+        matches!(
+            gap,
+            Err(Error::State(StateError::Rejected(Rejection::SequenceGap { last: Some(39), .. })))
+        ),
         "{gap:?}"
     );
     drop(engine);
@@ -96,7 +102,10 @@ async fn a_duplicate_is_detected_after_its_files_were_removed_and_after_a_power_
     assert_eq!((next.id, next.epoch), (producer.id, producer.epoch + 1));
     assert!(other.id > producer.id && other.epoch == 1);
     let fenced = send(&engine, producer, 42).await;
-    assert!(matches!(fenced, Err(Error::Rejected(Rejection::Fenced { .. }))), "{fenced:?}");
+    assert!(
+        matches!(fenced, Err(Error::State(StateError::Rejected(Rejection::Fenced { .. })))),
+        "{fenced:?}"
+    );
     engine.shutdown().await.unwrap();
 }
 
@@ -150,18 +159,27 @@ async fn batches_for_several_partitions_are_appended_all_or_none_and_once() {
     let mut gap = all(2);
     gap[1] = stamped(producer, 1, 4);
     let gap = send_all(&engine, gap).await;
-    assert!(matches!(gap, Err(Error::Rejected(Rejection::SequenceGap { .. }))), "{gap:?}");
+    assert!(
+        matches!(gap, Err(Error::State(StateError::Rejected(Rejection::SequenceGap { .. })))),
+        "{gap:?}"
+    );
     let mut moved = all(2);
     moved[2].expected_end = Some(Offset(1));
     let moved = send_all(&engine, moved).await;
     assert!(
-        matches!(moved, Err(Error::Rejected(Rejection::EndMoved { end: Offset(2), .. }))),
+        matches!(
+            moved,
+            Err(Error::State(StateError::Rejected(Rejection::EndMoved { end: Offset(2), .. })))
+        ),
         "{moved:?}"
     );
     let mut half = all(2);
     half[0] = stamped(producer, 0, 0);
     let half = send_all(&engine, half).await;
-    assert!(matches!(half, Err(Error::Rejected(Rejection::Invalid { .. }))), "{half:?}");
+    assert!(
+        matches!(half, Err(Error::State(StateError::Rejected(Rejection::Invalid { .. })))),
+        "{half:?}"
+    );
     assert_eq!(ends(), [2, 2, 2]);
     let mut expected = all(2);
     expected[2].expected_end = Some(Offset(2));
@@ -183,7 +201,7 @@ async fn a_full_topic_still_acknowledges_duplicates() {
     let producer = engine.topics().register_producer(None).await.unwrap();
     assert_eq!(send(&engine, producer, 0).await.unwrap(), (Offset(0), false));
     let more = send(&engine, producer, 2).await;
-    assert!(matches!(more, Err(Error::TopicFull { .. })), "{more:?}");
+    assert!(matches!(more, Err(Error::State(StateError::TopicFull { .. }))), "{more:?}");
     assert_eq!(send(&engine, producer, 0).await.unwrap(), (Offset(0), true));
     engine.shutdown().await.unwrap();
 }

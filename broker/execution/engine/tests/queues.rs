@@ -1,7 +1,9 @@
 //! Tests that a queue gives each record to one worker at a time, and counts attempts exactly.
 
 use logmill_engine::clock::Clock;
-use logmill_engine::{Engine, Error, Options, Polled, Principal, ScanQuota, Token, WaitReason};
+use logmill_engine::{
+    CatalogError, Engine, Error, Options, Polled, Principal, ScanQuota, Token, WaitReason,
+};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
     Backoff, DeploymentName, DeploymentPatch, Offset, OnExpired, OnFull, Order, PolicyChange,
@@ -333,7 +335,7 @@ async fn a_poll_is_authorized_for_the_topic_that_it_leases_from() {
     let tenant = Principal::Token(Token::transient("other".parse().unwrap(), rights));
     let poll = QueuePoll::new(queue());
     let denied = bench.engine.queues().poll(&tenant, poll, &WaitReason::to_string).await;
-    assert!(matches!(denied, Err(Error::Forbidden { .. })), "{denied:?}");
+    assert!(matches!(denied, Err(Error::Catalog(CatalogError::Forbidden { .. }))), "{denied:?}");
     assert_eq!(bench.receive(1).await[0].2, 1, "no attempt was used");
     bench.engine.shutdown().await.unwrap();
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use logmill_engine::clock::Clock;
 use logmill_engine::{
-    Ack, Engine, Error, Isolation, Options, Principal, Produce, QueueDeclaration, ScanQuota,
-    TransactionResult,
+    Ack, CatalogError, Engine, Error, Isolation, Options, Principal, Produce, QueueDeclaration,
+    RuntimeError, ScanQuota, TransactionResult,
 };
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
@@ -198,7 +198,10 @@ async fn an_unmatched_record_still_fails_its_batch_if_a_binding_rejects_it() {
     let engine = open(options(&FaultyStorage::new(), modules.path())).await;
     bind(&engine, "t", "a", "copies", Some(Unrouted::Refuse)).await;
     let sent = send(&engine, "t", batch(&["a", "b"])).await;
-    assert!(matches!(sent, Err(Error::RouterRejected { index: 1, .. })), "{sent:?}");
+    assert!(
+        matches!(sent, Err(Error::Runtime(RuntimeError::RouterRejected { index: 1, .. }))),
+        "{sent:?}"
+    );
     assert_eq!(keys(&engine, "copies").await, "");
     engine.shutdown().await.unwrap();
 }
@@ -309,7 +312,10 @@ async fn a_topic_whose_records_are_needed_cannot_be_route_only() {
     send(&engine, "copies", batch(&["a"])).await.unwrap();
     let unconfirmed =
         engine.change(ops::TopicAlter { change, ..ops::TopicAlter::new(copies.clone()) }).await;
-    assert!(matches!(unconfirmed, Err(Error::ConfirmationRequired(_))), "{unconfirmed:?}");
+    assert!(
+        matches!(unconfirmed, Err(Error::Catalog(CatalogError::ConfirmationRequired(_)))),
+        "{unconfirmed:?}"
+    );
     deploy(&engine, queue(reading("copies"))).await.unwrap();
     for used in [copies, name("q.dlq")] {
         let error = engine.alter_topic(&used, &change).await.unwrap_err().to_string();
@@ -497,7 +503,7 @@ async fn a_batch_is_stored_without_its_copy_for_a_topic_that_is_being_deleted() 
     let both = timeout(Duration::from_secs(60), async { tokio::join!(deleting, producing) });
     let (deleted, (direct, is_sequenced, routed)) = both.await.unwrap();
     deleted.unwrap();
-    assert!(matches!(direct, Err(Error::UnknownTopic(_))), "{direct:?}");
+    assert!(matches!(direct, Err(Error::Catalog(CatalogError::UnknownTopic(_)))), "{direct:?}");
     let ack = routed.unwrap().remove(0);
     assert!(is_sequenced && ack.unrouted.is_empty() && ack.base_offset == Offset(0), "{ack:?}");
     assert_eq!(keys(&engine, "copies").await, "a b");
@@ -512,6 +518,6 @@ async fn an_exchange_or_sns_topic_is_not_created_on_demand() {
     engine.topics().open(&name("plain")).await.unwrap();
     for missing in ["exchange..x", "topic..x"] {
         let opened = engine.topics().open(&name(missing)).await;
-        assert!(matches!(opened, Err(Error::UnknownTopic(_))), "{opened:?}");
+        assert!(matches!(opened, Err(Error::Catalog(CatalogError::UnknownTopic(_)))), "{opened:?}");
     }
 }

@@ -49,7 +49,6 @@ pub use fatal_signals::record_fatal_signals;
 pub use instance::{CallContext, Called, Instance, InstanceOptions};
 pub use limits::Limits;
 pub use logmill_model::Failure;
-pub use meter::thread_cpu_time;
 pub use module::Module;
 pub use random::Seed;
 pub use runtime::{Runtime, Settings};

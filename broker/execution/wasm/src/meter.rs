@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use logmill_model::FailureReason;
+use logmill_platform::thread_cpu_time;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::{Failure, failure};
@@ -59,14 +60,6 @@ impl Meter {
         }
         Ok(())
     }
-}
-
-/// The CPU time of this thread.
-pub fn thread_cpu_time() -> Duration {
-    let time = clock_gettime(ClockId::ThreadCPUTime);
-    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
-    let nanos = u32::try_from(time.tv_nsec).unwrap_or(0);
-    Duration::new(seconds, nanos)
 }
 
 #[cfg(test)]

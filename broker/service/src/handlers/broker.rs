@@ -1,6 +1,6 @@
 //! The broker itself: status, backups, tokens and the audit log.
 
-use logmill_engine::{Command, Error, NewToken, Principal, WaitReason};
+use logmill_engine::{Command, Error, NewToken, Principal, StateError, WaitReason};
 use logmill_model::{Rights, Secret, TokenName};
 use logmill_wire::{Mode, ops};
 use serde_json::{Value, json};
@@ -112,7 +112,10 @@ impl Handler for ops::AuditLs {
 pub(super) fn new_token(request: ops::TokenCreate) -> Result<(Command, ops::CreatedToken)> {
     let ops::TokenCreate { name, rights, ttl_ms, aws, replace, owner } = request;
     check_token_name(&name)?;
-    let random = || random_token().map_err(|_| Error::Panicked("no random numbers are available"));
+    let random = || {
+        random_token()
+            .map_err(|_| Error::State(StateError::Panicked("no random numbers are available")))
+    };
     let token = if name == TokenName::anonymous() { String::new() } else { random()? };
     let hash = (!token.is_empty()).then(|| hash_token(&token));
     let scram = hash.is_some().then(|| Box::new(scram_verifiers(name.as_str(), &token)));

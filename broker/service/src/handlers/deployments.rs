@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use logmill_engine::{Error, WaitReason};
+use logmill_engine::{Error, StateError, WaitReason};
 use logmill_model::internal::ResourceName;
 use logmill_model::{DeploymentPatch, ModuleDescription, RecordConditions, RecordSelection, Right};
 use logmill_wire::limits::{LOG_LINES_MAX, LOG_WAIT_MS_MAX};
@@ -32,7 +32,7 @@ impl Handler for ModuleUpload {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let permit = cx.shard.unless_stopping(cx.service().compiling.acquire()).await;
-        let _permit = permit.map_err(|_| Error::ShuttingDown)?;
+        let _permit = permit.map_err(|_| StateError::ShuttingDown)?;
         cx.engine().components().upload(self.component).await
     }
 }
@@ -294,7 +294,7 @@ impl Handler for ops::ModuleLogs {
             .await;
         // The deployment may have moved to other topics in the meantime.
         self.permission().check(cx.principal(), cx.engine())?;
-        lines.map_err(|_| Error::ShuttingDown)?.unwrap_or(Ok(Vec::new()))
+        lines.map_err(|_| StateError::ShuttingDown)?.unwrap_or(Ok(Vec::new()))
     }
 }
 

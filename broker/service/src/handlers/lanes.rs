@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logmill_engine::{Error, Polled};
+use logmill_engine::{Error, Polled, StateError};
 use logmill_model::{DeploymentName, Right};
 use logmill_wire::limits::LOG_LINES_MAX;
 use logmill_wire::{ModuleLogLine, QueuePoll, ResetRequest, ops};
@@ -28,7 +28,7 @@ impl Handler for PollPart {
             cx.shard
                 .unless_stopping(wait_for_response_memory(&cx.caller))
                 .await
-                .map_err(|_| Error::ShuttingDown)?;
+                .map_err(|_| StateError::ShuttingDown)?;
         }
         poll(cx, self.0).await
     }
@@ -47,7 +47,11 @@ impl Handler for Watch {
         let wait = Duration::from_millis(QueuePoll::WAIT_MS_MAX);
         let queues = cx.engine().queues();
         let waiting = timeout(wait, queues.wait_for_records(&self.0));
-        cx.shard.unless_stopping(waiting).await.map_err(|_| Error::ShuttingDown)?.unwrap_or(Ok(()))
+        cx.shard
+            .unless_stopping(waiting)
+            .await
+            .map_err(|_| StateError::ShuttingDown)?
+            .unwrap_or(Ok(()))
     }
 }
 

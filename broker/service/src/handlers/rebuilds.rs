@@ -17,7 +17,7 @@ impl Handler for ops::RebuildStart {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.engine().rebuilds().authorize(cx.principal(), &self.name)?;
-        cx.engine().rebuilds().start(&self.name, self.allow_rejected)
+        Ok(cx.engine().rebuilds().start(&self.name, self.allow_rejected)?)
     }
 }
 
@@ -28,7 +28,7 @@ impl Handler for ops::RebuildShow {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.engine().rebuilds().authorize(cx.principal(), &self.name)?;
-        cx.engine().rebuilds().describe(&self.name)
+        Ok(cx.engine().rebuilds().describe(&self.name)?)
     }
 }
 
@@ -48,7 +48,7 @@ impl Handler for ops::RebuildConfirm {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.engine().rebuilds().authorize(cx.principal(), &self.name)?;
-        cx.engine().rebuilds().confirm(&self.name, self.rebuild)
+        Ok(cx.engine().rebuilds().confirm(&self.name, self.rebuild)?)
     }
 }
 
@@ -59,6 +59,6 @@ impl Handler for ops::RebuildCancel {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.engine().rebuilds().authorize(cx.principal(), &self.name)?;
-        cx.engine().rebuilds().cancel(&self.name)
+        Ok(cx.engine().rebuilds().cancel(&self.name)?)
     }
 }

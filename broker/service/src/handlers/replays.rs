@@ -1,6 +1,6 @@
 //! Traces and replays. Their results reach beyond the requested topic, so they are redacted.
 
-use logmill_engine::Error;
+use logmill_engine::{Error, HistoryError};
 use logmill_model::{HttpOutput, Right, TopicName};
 use logmill_wire::{Mode, ReplayBaseline, ReplayDescription, ReplayState, TracedVerdict, ops};
 use serde_json::json;
@@ -56,7 +56,7 @@ impl Handler for ops::TraceOf {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().traces().decisions(&self.0, &cx.caller.scan_quota()).await
+        Ok(cx.engine().traces().decisions(&self.0, &cx.caller.scan_quota()).await?)
     }
 }
 
@@ -81,7 +81,9 @@ impl Handler for ops::ReplayStart {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         if self.0.part_of.is_some() && !cx.caller.is_part() {
-            return Err(Error::ReplayRejected("only a broker may set `part_of`".to_owned()));
+            return Err(
+                HistoryError::ReplayRejected("only a broker may set `part_of`".to_owned()).into()
+            );
         }
         let is_versioned = self.0.version.is_some() || self.0.compare != ReplayBaseline::Recorded;
         let versioned = is_versioned.then(|| self.0.name.clone());
@@ -148,6 +150,6 @@ impl Handler for ops::ReplaySet {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().replays().change(self.replay, self.state).await
+        Ok(cx.engine().replays().change(self.replay, self.state).await?)
     }
 }

@@ -1,6 +1,6 @@
 //! Queries of module state.
 
-use logmill_engine::Error;
+use logmill_engine::{Error, StateError};
 use logmill_model::DeploymentName;
 use logmill_wire::ops;
 
@@ -38,7 +38,7 @@ async fn query<T>(
     name: &DeploymentName,
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
-    let result = cx.shard.unless_stopping(work).await.map_err(|_| Error::ShuttingDown)?;
+    let result = cx.shard.unless_stopping(work).await.map_err(|_| StateError::ShuttingDown)?;
     Permission::State(name).check(cx.principal(), cx.engine())?;
     result
 }

@@ -1,6 +1,6 @@
 //! The timeline of a key. Each of its parts needs the right of the operation that shows it by itself.
 
-use logmill_engine::{Error, TimelinePart};
+use logmill_engine::{Error, StateError, TimelinePart};
 use logmill_model::Right;
 use logmill_wire::{TimelineKind, TimelinePage, ops};
 
@@ -24,7 +24,8 @@ impl Handler for ops::Timeline {
         let allows = |part: TimelinePart<'_>| is_allowed(cx, part);
         let quota = cx.caller.scan_quota();
         let search = Box::pin(cx.engine().traces().timeline(&self.0, &allows, &quota));
-        let page = cx.shard.unless_stopping(search).await.map_err(|_| Error::ShuttingDown)??;
+        let page =
+            cx.shard.unless_stopping(search).await.map_err(|_| StateError::ShuttingDown)??;
         record_sent(cx, &page);
         Ok(page)
     }

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::forwarding::calls::Call;
-use logmill_engine::{Error, Observed};
+use logmill_engine::{CatalogError, Error, Observed, StateError};
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
     DeploymentName, Exchange, KafkaSettings, Right, ShardId, TopicName, TopicPolicy,
@@ -12,6 +11,7 @@ use logmill_wire::ErrorCode;
 use tokio::time::{Instant, timeout_at};
 
 use crate::caller::Caller;
+use crate::forwarding::calls::Call;
 use crate::permission::Permission;
 use crate::{Result, metrics};
 
@@ -65,7 +65,8 @@ impl Caller {
     /// Forbidden, unknown topic.
     pub fn topic(&self, topic: &TopicName) -> Result<TopicPlacement> {
         self.route(|_| true).look_up("topic.describe", &Permission::Describe(topic), || {
-            self.place(topic).ok_or_else(|| Error::UnknownTopic(topic.clone()).into())
+            self.place(topic)
+                .ok_or_else(|| Error::Catalog(CatalogError::UnknownTopic(topic.clone())).into())
         })
     }
 
@@ -76,7 +77,7 @@ impl Caller {
     pub fn topic_settings(&self, topic: &TopicName) -> Result<(TopicPolicy, KafkaSettings)> {
         self.route(|_| true).look_up("topic.describe", &Permission::Describe(topic), || {
             self.read_topic(topic, |record| (record.policy, record.kafka_settings.clone()))
-                .ok_or_else(|| Error::UnknownTopic(topic.clone()).into())
+                .ok_or_else(|| Error::Catalog(CatalogError::UnknownTopic(topic.clone())).into())
         })
     }
 
@@ -87,7 +88,7 @@ impl Caller {
     pub fn topic_exchange(&self, topic: &TopicName) -> Result<Option<Exchange>> {
         self.route(|_| true).look_up("topic.describe", &Permission::Describe(topic), || {
             self.read_topic(topic, |record| record.exchange.clone())
-                .ok_or_else(|| Error::UnknownTopic(topic.clone()).into())
+                .ok_or_else(|| Error::Catalog(CatalogError::UnknownTopic(topic.clone())).into())
         })
     }
 
@@ -103,7 +104,11 @@ impl Caller {
         let is_queue = |name: DeploymentName| {
             self.contexts().any(|cx| {
                 let settings = cx.engine().queues().settings(&name);
-                !matches!(settings, Err(Error::UnknownDeployment(_) | Error::NotAQueue { .. }))
+                !matches!(
+                    settings,
+                    Err(Error::Catalog(CatalogError::UnknownDeployment(_))
+                        | Error::Catalog(CatalogError::NotAQueue { .. }))
+                )
             })
         };
         let has_queue = || topic.as_str().parse::<DeploymentName>().is_ok_and(is_queue);
@@ -142,7 +147,7 @@ impl Caller {
         }
         match timeout_at(deadline, cx.engine().shards().catch_up()).await {
             Ok(Ok(())) => self.topic(topic),
-            _ => Err(Error::NoController.into()),
+            _ => Err(StateError::NoController.into()),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use logmill_engine::{Error, Polled};
+use logmill_engine::{CatalogError, Error, Polled};
 use logmill_model::internal::ResourceName;
 use logmill_model::{DeploymentName, DeploymentSpec, Offset, Right, Timestamp};
 use logmill_wire::{
@@ -113,10 +113,12 @@ impl Caller {
 /// A deployment of another kind counts as a missing queue. Only a caller that may see it learns its kind.
 fn open_fault(cx: &Context, error: Error) -> Fault {
     match error {
-        Error::NotAQueue { name, .. } if cx.hides(&name) => {
-            cx.fault(Error::UnknownDeployment(name))
+        Error::Catalog(CatalogError::NotAQueue { name, .. }) if cx.hides(&name) => {
+            cx.fault(Error::Catalog(CatalogError::UnknownDeployment(name)))
         }
-        Error::NotAQueue { .. } => Fault::new(ErrorCode::UnknownDeployment, error.to_string()),
+        Error::Catalog(CatalogError::NotAQueue { .. }) => {
+            Fault::new(ErrorCode::UnknownDeployment, error.to_string())
+        }
         error => cx.fault(error),
     }
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use logmill_engine::{
-    Binding, BindingEnds, Command, Endpoints, Error, Observed, Outcome, OwnerConnection, Principal,
-    QueueDeclaration, QueueState, RemoveIf, SessionRole,
+    Binding, BindingEnds, CatalogError, Command, Endpoints, Error, Observed, Outcome,
+    OwnerConnection, Principal, QueueDeclaration, QueueState, RemoveIf, SessionRole,
 };
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
@@ -91,7 +91,7 @@ impl Topology {
         {
             let find = || -> Result<QueueState, Error> {
                 self.cx.engine().queues().settings(name)?;
-                Err(Error::QueueLocked(name.clone()))
+                Err(CatalogError::QueueLocked(name.clone()).into())
             };
             return self.find("queue.open", &Permission::AnyTopic(Right::Produce), find).await;
         }
@@ -213,7 +213,7 @@ impl Topology {
             return Err(Fault::shutting_down());
         }
         match self.cx.engine().topics().record(name) {
-            Ok(_) | Err(Error::UnknownTopic(_)) => Ok(()),
+            Ok(_) | Err(Error::Catalog(CatalogError::UnknownTopic(_))) => Ok(()),
             Err(error) => Err(self.cx.fault(error)),
         }
     }

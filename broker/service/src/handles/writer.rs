@@ -10,9 +10,8 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
-use logmill_engine::{Ack, Error, Isolation, Produce, RoomPermit, TransactionError};
-use logmill_model::internal::ResourceName;
-use logmill_model::internal::TopicRecord;
+use logmill_engine::{Ack, Error, Isolation, Produce, RoomPermit, StateError, TransactionError};
+use logmill_model::internal::{ResourceName, TopicRecord};
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
     BatchBuilder, DeploymentName, Offset, PrivateName, Record, RecordBatch, Right, ShardId,
@@ -170,10 +169,12 @@ impl TopicWriter {
             .await
             .map_err(|error| self.cx.fault(error))?;
         match required.filter(|partition| *partition >= partitions) {
-            Some(partition) => {
-                Err(Error::UnknownPartition { topic: self.topic.clone(), partition, partitions }
-                    .into())
+            Some(partition) => Err(StateError::UnknownPartition {
+                topic: self.topic.clone(),
+                partition,
+                partitions,
             }
+            .into()),
             None => Ok(partitions),
         }
     }
@@ -439,7 +440,7 @@ impl TopicWriter {
             return Err(Fault::new(ErrorCode::Unavailable, text));
         };
         reserved.map_err(|error| match error {
-            Error::ShardUnavailable { shard, code, cause } => {
+            Error::State(StateError::ShardUnavailable { shard, code, cause }) => {
                 forwarding_fault(topic, shard, code, &cause, cx.principal().is_administrator())
             }
             error => cx.fault(error),
@@ -492,7 +493,7 @@ impl TopicWriter {
             .read_partition(&self.topic, partition, offset, 1, Isolation::Committed)
             .await
         {
-            Err(Error::OffsetOutOfRange { .. }) => return Ok(None),
+            Err(Error::State(StateError::OffsetOutOfRange { .. })) => return Ok(None),
             chunk => chunk?,
         };
         let Some(stored) = chunk.batches.first() else { return Ok(None) };
@@ -514,7 +515,7 @@ impl TopicWriter {
             .read_partition(&self.topic, record.partition, record.offset, 1, Isolation::Committed)
             .await
         {
-            Err(Error::OffsetOutOfRange { .. }) => Ok(None),
+            Err(Error::State(StateError::OffsetOutOfRange { .. })) => Ok(None),
             chunk => Ok(chunk?.batches.first().map(|stored| stored.envelope.append_ts)),
         }
     }

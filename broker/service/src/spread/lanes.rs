@@ -1,7 +1,7 @@
 //! The state, cursors and log of a spread deployment.
 
 use futures_util::future::{select_all, try_join_all};
-use logmill_engine::Error;
+use logmill_engine::{CatalogError, Error};
 use logmill_model::StartPosition;
 use logmill_wire::limits::{LOG_LINES_MAX, STATE_ENTRIES_MAX};
 use logmill_wire::{
@@ -94,7 +94,7 @@ impl Parts {
                 Err(fault) => return Err(fault),
             }
         }
-        Ok(Error::unless_accepted(&Mode::default(), impacts)?)
+        Ok(CatalogError::unless_accepted(&Mode::default(), impacts)?)
     }
 
     /// Returns only lines below a sequence that no shard will use again, so one number is a position in the

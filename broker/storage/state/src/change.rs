@@ -332,17 +332,6 @@ pub enum TransactionError {
     Full(&'static str),
 }
 
-impl crate::Error {
-    /// The cause, if the error is about a transaction.
-    #[must_use]
-    pub fn transaction_error(&self) -> Option<&TransactionError> {
-        match self {
-            Self::Rejected(Rejection::Transaction(error)) => Some(error),
-            _ => None,
-        }
-    }
-}
-
 impl From<TransactionError> for crate::Error {
     fn from(error: TransactionError) -> Self {
         Self::Rejected(Rejection::Transaction(error))

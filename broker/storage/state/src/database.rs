@@ -100,7 +100,7 @@ pub struct CatalogChange {
 }
 
 /// Returns the change for the current catalog.
-type Plan<'a> = dyn FnMut(&CatalogCopy) -> Result<CatalogChange, Error> + Send + 'a;
+type Plan<'a> = dyn FnMut(&CatalogCopy) -> CatalogChange + Send + 'a;
 
 /// A started database, and the maintenance that the caller must run.
 pub struct Started {
@@ -212,18 +212,21 @@ impl Database {
 
     /// Changes the catalog. `plan` returns the change for the current catalog, and runs again if another
     /// change was committed first.
-    pub async fn change_catalog<T: Send>(
+    pub async fn change_catalog<T: Send, E: From<Error> + Send>(
         &self,
-        mut plan: impl FnMut(&CatalogCopy) -> Result<(CatalogChange, T), Error> + Send,
-    ) -> Result<T, Error> {
+        mut plan: impl FnMut(&CatalogCopy) -> Result<(CatalogChange, T), E> + Send,
+    ) -> Result<T, E> {
         let mut planned = None;
         self.commit_plan(&mut |catalog| {
-            let (change, result) = plan(catalog)?;
+            let (change, result) = match plan(catalog) {
+                Ok((change, result)) => (change, Ok(result)),
+                Err(error) => (CatalogChange::default(), Err(error)),
+            };
             planned = Some(result);
-            Ok(change)
+            change
         })
         .await?;
-        Ok(planned.expect("a change succeeds only after it is planned"))
+        planned.expect("a change succeeds only after it is planned")
     }
 
     /// Boxed, so that it is compiled once.
@@ -241,7 +244,7 @@ impl Database {
         let mut conflict = None;
         for _ in 0..CATALOG_TRIES_MAX {
             let catalog = self.views.catalog();
-            let change = plan(&catalog)?;
+            let change = plan(&catalog);
             if change.is_empty() {
                 return Ok(());
             }

@@ -1,29 +1,26 @@
-//! The engine's error type and its mapping to error codes.
+//! The errors of reads and commits, and their codes.
 
-use crate::TransactionError;
-use logmill_wire::{Impact, ImpactKind, Mode};
 use std::fmt;
 
-use logmill_model::{
-    DeploymentName, FailureReason, GroupName, Offset, PartitionId, Right, ShardId, TopicName,
-};
+use logmill_catalog::{Catalog, Error as CatalogError};
+use logmill_model::{DeploymentName, Offset, PartitionId, ShardId, StartPosition, TopicName};
 use logmill_wire::{ErrorCode, Fault};
 
 use crate::corrupt::without_location;
-use crate::{CorruptRange, Rejection};
+use crate::{CorruptRange, Rejection, TransactionError};
 
-/// An error returned by an engine request. Its message is for operators, and may name files and buckets;
+/// Why a read or a commit has failed. Its message is for operators, and may name files and buckets;
 /// [`redacted`](Self::redacted) is for all others.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// A definition is missing, or does not allow the request.
+    #[error(transparent)]
+    Catalog(#[from] CatalogError),
     /// The cluster's store is not responding.
     #[error(
         "the cluster's store is not responding; the broker resumes when it recovers, so check whether the request took effect and retry"
     )]
     NoStore,
-    /// The request requires a cluster, but the broker is standalone.
-    #[error("this is a standalone broker; use `logmill serve --store URL` to run a cluster")]
-    NoCluster,
     /// The resource belongs to another shard.
     #[error("{name} is in shard {shard}; connect to that shard")]
     OtherShard {
@@ -42,61 +39,9 @@ pub enum Error {
         /// Its error, or that of the link.
         cause: String,
     },
-    /// Another shard has rejected a request, and would do so again. Clients get its code.
-    #[error("shard {shard} has rejected the request: {cause}")]
-    ShardRejected {
-        /// The shard.
-        shard: ShardId,
-        /// The code of its error.
-        code: ErrorCode,
-        /// Its error.
-        cause: String,
-    },
-    /// A change of the catalog is committed, but not in effect everywhere yet.
-    #[error(
-        "the change is committed, but these shards have not applied it yet: {0}; they do so once they are reachable, so do not repeat it"
-    )]
-    NotReplicated(String),
     /// The shard may lack changes of the catalog.
     #[error("this shard is waiting for the catalog from shard 0; try again")]
     NoController,
-    /// The topic does not exist.
-    #[error(
-        "topic {0} does not exist; list topics with `logmill topic ls`, or create it with `logmill topic create {0}`"
-    )]
-    UnknownTopic(TopicName),
-    /// A topic of this name already exists.
-    #[error("topic {0} already exists")]
-    TopicExists(TopicName),
-    /// A deployment reads from or writes to the topic.
-    #[error(
-        "topic {topic} is in use by deployment {deployment}; first delete or redeploy that and any other deployment that uses the topic"
-    )]
-    TopicInUse {
-        /// The topic.
-        topic: TopicName,
-        /// The deployment.
-        deployment: DeploymentName,
-    },
-    /// The topic belongs to a stream module. Nothing was changed.
-    #[error(
-        "topic {0} holds the timers of a stream module; only the broker writes and changes it, and deletes it with the module"
-    )]
-    TimersTopic(TopicName),
-    /// The requested number of partitions is out of range.
-    #[error("partition count must be between 1 and {max}, got {asked}", max = logmill_model::limits::PARTITIONS_MAX)]
-    PartitionCount {
-        /// The requested number.
-        asked: u32,
-    },
-    /// Partitions can only be added.
-    #[error("cannot remove partitions from topic {topic}; partition count must be at least {has}")]
-    FewerPartitions {
-        /// The topic.
-        topic: TopicName,
-        /// The current partition count.
-        has: u32,
-    },
     /// The partition does not exist.
     #[error("partition {partition} does not exist; topic {topic} has partitions 0 to {last}", last = .partitions - 1)]
     UnknownPartition {
@@ -128,214 +73,17 @@ pub enum Error {
         "the read was repeatedly interrupted by the cleanup of aborted transactions; try again"
     )]
     ReadInterrupted,
-    /// A group membership error.
-    #[error(transparent)]
-    Member(#[from] MemberError),
-    /// An offset was given for several partitions.
-    #[error(
-        "topic {topic} has {partitions} partitions; specify the offset's partition with `logmill group reset --partition`"
-    )]
-    AmbiguousOffset {
-        /// The topic.
-        topic: TopicName,
-        /// The topic's partition count.
-        partitions: u32,
-    },
-    /// The group has neither members nor committed offsets.
-    #[error("group {0} does not exist; list groups with `logmill group ls`")]
-    UnknownGroup(GroupName),
-    /// The group has members.
-    #[error("group {0} has members; stop them first (see `logmill group describe {0}`)")]
-    GroupInUse(GroupName),
-    /// The client's token lacks a right. Nothing was changed.
-    #[error(
-        "token {token} lacks the {right} right on {resource}; an administrator can grant it with `logmill token alter`"
-    )]
-    Forbidden {
-        /// The token's name.
-        token: String,
-        /// The missing right.
-        right: Right,
-        /// The resource that requires the right, such as `topic orders`.
-        resource: String,
-    },
-    /// The change would exceed a quota of the client's token. Nothing was changed.
-    #[error(
-        "token {token} has a quota of {max} {quota}, but this request requires {needed}; delete unused resources, or have an administrator raise the quota with `logmill token alter`"
-    )]
-    QuotaExceeded {
-        /// The token's name.
-        token: String,
-        /// The unit of the quota.
-        quota: &'static str,
-        /// The quota.
-        max: u64,
-        /// The usage after the change.
-        needed: u64,
-    },
-    /// A parameter is outside its range.
-    #[error("{0}")]
-    InvalidParameter(String),
-    /// The request has not accepted all of these impacts. Nothing was changed.
-    #[error("this would {}; add {} to confirm", Impact::join(.0), confirming_flag(.0))]
-    ConfirmationRequired(Vec<Impact>),
-    /// An error that is already converted and redacted for the client.
-    #[error("{}", .0.text)]
-    Fault(Box<Fault>),
-    /// A token cannot be created or revoked.
-    #[error("{0}")]
-    TokenRejected(String),
-    /// A secret cannot be encrypted or decrypted.
-    #[error(transparent)]
-    Secret(#[from] crate::SecretsKeyError),
-    /// The deployment does not exist.
-    #[error(
-        "deployment {0} does not exist; list deployments with `logmill module ls`, or only queues with `logmill queue ls`"
-    )]
-    UnknownDeployment(DeploymentName),
     /// A deployment's state did not become readable in time.
     #[error("the state of {0} is being loaded or rebuilt; try again later")]
     StateNotReady(DeploymentName),
-    /// A record had no final outcome when the wait for it ended.
-    #[error(
-        "{deployment} has not processed {record} yet; try again, or see `logmill module describe {deployment}` for its lag and status"
-    )]
-    NotProcessed {
-        /// The deployment.
-        deployment: DeploymentName,
-        /// The record.
-        record: logmill_wire::SourceOffset,
-    },
-    /// An awaited record has failed, so it has not changed the state.
-    #[error(
-        "{deployment} has {outcome} {record} (reason: {reason}), so its state does not include that record; see `logmill trace {record}`"
-    )]
-    RecordFailed {
-        /// The deployment.
-        deployment: DeploymentName,
-        /// The record.
-        record: logmill_wire::SourceOffset,
-        /// `dead-lettered`, `dropped`, `lost` or `skipped`.
-        outcome: &'static str,
-        /// Why it has failed.
-        reason: String,
-    },
-    /// The limit on requests that wait for a deployment is reached.
-    #[error("too many requests are waiting for {0} to process a record; try again later")]
-    TooManyWaiters(DeploymentName),
-    /// The module was not uploaded.
-    #[error("unknown module {0}; upload it first")]
-    UnknownModule(logmill_model::ModuleDigest),
-    /// The module cannot run on this broker.
-    #[error("module refused: {0}")]
-    ModuleRejected(String),
-    /// The deployment's settings are incompatible with its module, its world or the broker.
-    #[error("deployment refused: {0}")]
-    DeploymentRejected(String),
-    /// The deployment's cursors cannot be moved as requested. Nothing was changed.
-    #[error("cannot reset deployment {deployment}: {what}")]
-    ResetRejected {
-        /// The deployment.
-        deployment: DeploymentName,
-        /// The reason.
-        what: String,
-    },
-    /// A worker's request is invalid for the queue.
-    #[error("queue request rejected: {0}")]
-    QueueRejected(String),
-    /// The queue is exclusive to another connection.
-    #[error("queue {0} is exclusive to the connection that created it")]
-    QueueLocked(DeploymentName),
-    /// An exclusive session and another consumer of a queue exclude each other.
-    #[error("{0}")]
-    ConsumerConflict(String),
-    /// A request for a queue names a deployment of another kind.
-    #[error("{name} is a {world}, not a queue")]
-    NotAQueue {
-        /// The deployment.
-        name: DeploymentName,
-        /// Its kind.
-        world: logmill_model::World,
-    },
-    /// The replay request is invalid, or the replay could not continue.
-    #[error("replay request rejected: {0}")]
-    ReplayRejected(String),
-    /// The request is invalid for the deployment or its rebuild, or the rebuild could not continue.
-    #[error("rebuild request rejected: {0}")]
-    RebuildRejected(String),
-    /// The request is invalid for these dead letters. Nothing was changed.
-    #[error("dead-letter request rejected: {0}")]
-    LettersRejected(String),
     /// Tracking more redriven or purged dead letters would take too much memory.
     #[error(
         "too many redriven or purged dead letters to track; shorten the retention of their topics, so that old ones expire"
     )]
     LettersFull,
-    /// A request to delay a record or change a cron entry is invalid. Nothing was changed.
-    #[error("{0}")]
-    ScheduleRejected(String),
     /// The backup request is invalid. Nothing was changed.
     #[error("backup failed: {0}")]
     Backup(String),
-    /// A router of the topic is compiling, paused or failed.
-    #[error("router not ready: deployment {deployment} is {state}")]
-    RouterNotReady {
-        /// The router.
-        deployment: DeploymentName,
-        /// Its state.
-        state: String,
-    },
-    /// A router rejected a record of the batch, or failed on it.
-    #[error("router {deployment} rejected record {index}: {reason}: {detail}")]
-    RouterRejected {
-        /// The router.
-        deployment: DeploymentName,
-        /// The record's index in the batch.
-        index: u32,
-        /// `unrouted`, or how the router failed.
-        reason: String,
-        /// Details.
-        detail: String,
-    },
-    /// A subscription's filter is compiling, paused or failed.
-    #[error("filter not ready: deployment {deployment} is {state}")]
-    FilterNotReady {
-        /// The filter.
-        deployment: DeploymentName,
-        /// Its state.
-        state: String,
-    },
-    /// A subscription names a deployment that is not a filter on its topic.
-    #[error("cannot use filter {deployment}: {what}")]
-    FilterUnusable {
-        /// The filter.
-        deployment: DeploymentName,
-        /// The reason.
-        what: String,
-    },
-    /// A subscription's expression failed to compile.
-    #[error("invalid expression: {0}")]
-    BadExpression(String),
-    /// A subscription's expression timed out on a record.
-    #[error("filter failed at offset {offset}: {why}")]
-    TooSlow {
-        /// The record's offset.
-        offset: Offset,
-        /// Details.
-        why: String,
-    },
-    /// A subscription's filter failed on a record.
-    #[error("filter {deployment} failed at offset {offset}: {reason}: {detail}")]
-    FilterFailed {
-        /// The filter.
-        deployment: DeploymentName,
-        /// The record's offset.
-        offset: Offset,
-        /// The failure reason.
-        reason: FailureReason,
-        /// Details.
-        detail: String,
-    },
     /// An accepted batch has the right checksum, but its records don't match its header.
     #[error("cannot read the batch at offset {base}: {error}")]
     Unreadable {
@@ -405,9 +153,6 @@ pub enum Error {
     /// The log cannot be read or written.
     #[error(transparent)]
     Log(logmill_log::Error),
-    /// The Wasm runtime could not be set up.
-    #[error(transparent)]
-    Wasm(Box<dyn std::error::Error + Send + Sync>),
     /// A file of the data directory cannot be read or written.
     #[error("{what}: {source}")]
     Io {
@@ -416,45 +161,15 @@ pub enum Error {
         /// The underlying error.
         source: std::io::Error,
     },
-}
-
-/// A membership error, which clients handle according to the group protocol.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum MemberError {
-    /// The member is not in the group and must rejoin as a new member.
-    #[error("unknown member")]
-    Unknown,
-    /// The member must rejoin with this ID.
-    #[error("member ID required; rejoin as {0}")]
-    IdRequired(String),
-    /// The member's generation is stale.
-    #[error("the member's generation is stale")]
-    OldGeneration,
-    /// The group is rebalancing: the member must rejoin.
-    #[error("the group is rebalancing")]
-    Rebalancing,
-    /// The other members use another protocol, or the group belongs to clients of the other kind.
-    #[error(
-        "the group's members use another protocol (Kafka and Logmill clients cannot share a group); stop them first, or use another group"
-    )]
-    OtherProtocol,
-    /// Another client has replaced this static member.
-    #[error("fenced by another client with the same instance ID")]
-    Fenced,
-    /// The session timeout is too short or too long.
-    #[error("session timeout must be between 500ms and 30m")]
-    Session,
-    /// The group has too many members.
-    #[error("the group is full")]
-    Full,
-}
-
-fn confirming_flag(impacts: &[Impact]) -> &'static str {
-    if impacts.iter().any(|impact| impact.key.kind == ImpactKind::ReplacesToken) {
-        "--replace"
-    } else {
-        "--yes"
-    }
+    /// A secret cannot be encrypted or decrypted.
+    #[error(transparent)]
+    Secret(#[from] crate::SecretsKeyError),
+    /// The stored module at this path does not match its digest.
+    #[error("module refused: {0} is damaged; upload the module again")]
+    DamagedModule(String),
+    /// Compaction may have removed values of a module's state before this position.
+    #[error("the module's state at that position is no longer known; begin at {0} or later")]
+    StateCompacted(StartPosition),
 }
 
 fn removal_hint(asked: &Offset, start: &Offset) -> &'static str {
@@ -480,7 +195,7 @@ impl From<logmill_log::Error> for Error {
             }
             logmill_log::Error::Interrupted => Self::ShuttingDown,
             logmill_log::Error::BackupRejected(what) => Self::Backup(what),
-            logmill_log::Error::ObjectDamaged { name } => Self::damaged_module(&name),
+            logmill_log::Error::ObjectDamaged { name } => Self::DamagedModule(name),
             error if error.is_corrupt() => Self::Corrupt(error),
             other => Self::Log(other),
         }
@@ -488,20 +203,10 @@ impl From<logmill_log::Error> for Error {
 }
 
 impl Error {
-    /// Checks that a request's mode accepts all of its impacts.
-    ///
-    /// # Errors
-    /// [`Error::ConfirmationRequired`], with all of them.
-    pub fn unless_accepted(mode: &Mode, impacts: Vec<Impact>) -> Result<(), Self> {
-        match impacts.iter().all(|impact| mode.accepts(impact)) {
-            true => Ok(()),
-            false => Err(Self::ConfirmationRequired(impacts)),
-        }
-    }
-
-    /// The error for a stored module that does not match its digest.
-    pub fn damaged_module(path: &str) -> Self {
-        Self::ModuleRejected(format!("{path} is damaged; upload the module again"))
+    /// Converts a read error to one that names the topic.
+    pub(crate) fn from_read(error: logmill_log::Error, catalog: &Catalog) -> Self {
+        let name = |topic| catalog.display_topic(topic);
+        CorruptRange::from_log_error(error, name).map_or_else(Self::from, Self::CorruptRange)
     }
 
     /// The message without the paths of files and the URLs of buckets.
@@ -516,21 +221,9 @@ impl Error {
             Self::Log(_) => "the broker's storage is unavailable".to_owned(),
             Self::Corrupt(_) => "the broker's storage is corrupt".to_owned(),
             Self::Io { source, .. } => format!("internal error: I/O error ({})", source.kind()),
-            Self::Wasm(_) => "internal error: the Wasm runtime has failed".to_owned(),
             _ => return without_location(&self.to_string()),
         };
         format!("{what}; see the broker's log")
-    }
-
-    /// Returns the [redacted](Self::redacted) message, and logs the whole one if it differs. For a text
-    /// that is shown to every caller alike, such as the reason why a replay has failed.
-    #[must_use]
-    pub fn log_and_redact(&self) -> String {
-        let redacted = self.redacted();
-        if redacted != self.to_string() {
-            tracing::warn!(error = %self, "an operation has failed");
-        }
-        redacted
     }
 
     /// The corruption that caused this error, if any.
@@ -547,16 +240,12 @@ impl Error {
     pub fn is_retryable(&self) -> bool {
         matches!(
             self,
-            Self::RouterNotReady { .. }
-                | Self::FilterNotReady { .. }
-                | Self::ShuttingDown
+            Self::ShuttingDown
                 | Self::OtherShard { .. }
                 | Self::NoController
                 | Self::ShardUnavailable { .. }
                 | Self::ReadInterrupted
                 | Self::StateNotReady(_)
-                | Self::NotProcessed { .. }
-                | Self::TooManyWaiters(_)
                 | Self::TopicFull { .. }
                 | Self::DiskFull
                 | Self::StateUnavailable(_)
@@ -587,17 +276,9 @@ impl Error {
     /// Whether it is certain that nothing was changed.
     #[must_use]
     pub fn has_no_side_effects(&self) -> bool {
-        if let Self::Fault(fault) = self {
-            return fault.no_side_effects;
-        }
         !matches!(
             self,
-            Self::Unknown
-                | Self::NotReplicated(_)
-                | Self::NoStore
-                | Self::Log(_)
-                | Self::Io { .. }
-                | Self::Panicked(_)
+            Self::Unknown | Self::NoStore | Self::Log(_) | Self::Io { .. } | Self::Panicked(_)
         )
     }
 }
@@ -611,94 +292,45 @@ impl From<Rejection> for Error {
     }
 }
 
-/// The only mapping to error codes. Each protocol maps the codes to its own. The text is
-/// [redacted](Error::redacted).
+/// The text is [redacted](Error::redacted).
 impl From<Error> for Fault {
     fn from(error: Error) -> Self {
-        let code = match &error {
-            Error::Invalid(error) => return error.clone().into(),
-            Error::Fault(fault) => return Self::clone(fault),
+        let code = match error {
+            Error::Catalog(error) => return error.into(),
+            Error::Invalid(error) => return error.into(),
             Error::OtherShard { .. } => ErrorCode::OtherShard,
             Error::NoController => ErrorCode::NotOwner,
-            Error::UnknownTopic(_) => ErrorCode::UnknownTopic,
-            Error::TopicExists(_) => ErrorCode::TopicExists,
-            Error::TopicInUse { .. } => ErrorCode::TopicInUse,
-            Error::PartitionCount { .. }
-            | Error::FewerPartitions { .. }
-            | Error::TimersTopic(_) => ErrorCode::BadRequest,
             Error::UnknownPartition { .. } => ErrorCode::UnknownPartition,
             Error::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
             Error::TopicFull { .. } => ErrorCode::TopicFull,
-            Error::UnknownDeployment(_) => ErrorCode::UnknownDeployment,
             Error::StateNotReady(_)
             | Error::StateUnavailable(_)
             | Error::ReadInterrupted
             | Error::ShardUnavailable { .. } => ErrorCode::Unavailable,
-            Error::ShardRejected { code, .. } => *code,
-            Error::NotProcessed { .. } => ErrorCode::NotProcessed,
-            Error::RecordFailed { .. } => ErrorCode::RecordFailed,
-            Error::TooManyWaiters(_) => ErrorCode::Overloaded,
-            Error::UnknownModule(_) => ErrorCode::UnknownModule,
-            Error::ModuleRejected(_) => ErrorCode::ModuleRejected,
-            Error::DeploymentRejected(_) | Error::FilterUnusable { .. } => {
-                ErrorCode::DeploymentRejected
-            }
-            Error::Member(MemberError::OtherProtocol | MemberError::Full) => ErrorCode::BadRequest,
-            Error::Member(_) => ErrorCode::NotMember,
-            Error::Forbidden { .. } => ErrorCode::Forbidden,
-            Error::ConfirmationRequired(_) => ErrorCode::ConfirmationRequired,
-            Error::UnknownGroup(_) => ErrorCode::UnknownGroup,
-            Error::GroupInUse(_) => ErrorCode::GroupInUse,
-            Error::QueueLocked(_) => ErrorCode::QueueLocked,
-            Error::ConsumerConflict(_) => ErrorCode::ConsumerConflict,
-            Error::QuotaExceeded { .. } => ErrorCode::QuotaExceeded,
-            Error::AmbiguousOffset { .. }
-            | Error::BadExpression(_)
-            | Error::InvalidParameter(_)
-            | Error::TokenRejected(_)
-            | Error::Secret(_)
-            | Error::Backup(_)
-            | Error::NoCluster
-            | Error::QueueRejected(_)
-            | Error::NotAQueue { .. }
-            | Error::ReplayRejected(_)
-            | Error::RebuildRejected(_)
-            | Error::ScheduleRejected(_)
-            | Error::ResetRejected { .. }
-            | Error::LettersRejected(_) => ErrorCode::BadRequest,
+            Error::DamagedModule(_) => ErrorCode::ModuleRejected,
+            Error::Backup(_) | Error::Secret(_) | Error::StateCompacted(_) => ErrorCode::BadRequest,
             Error::LettersFull => ErrorCode::Overloaded,
-            Error::RouterNotReady { .. } => ErrorCode::RouterNotReady,
-            Error::RouterRejected { .. } => ErrorCode::RouterRejected,
-            Error::FilterFailed { .. } | Error::TooSlow { .. } => ErrorCode::FilterFailed,
-            Error::FilterNotReady { .. } => ErrorCode::FilterNotReady,
-            Error::Rejected(rejection) => rejection_code(rejection),
+            Error::Rejected(ref rejection) => rejection_code(rejection),
             Error::DiskFull => ErrorCode::DiskFull,
             Error::CorruptRange(_)
             | Error::Corrupt(_)
             | Error::Unreadable { .. }
             | Error::Quarantined(_) => ErrorCode::Corrupt,
-            Error::Unknown | Error::NotReplicated(_) | Error::NoStore => ErrorCode::Unknown,
+            Error::Unknown | Error::NoStore => ErrorCode::Unknown,
             Error::ShuttingDown => ErrorCode::ShuttingDown,
             Error::Log(_)
             | Error::UnreadableState { .. }
-            | Error::Wasm(_)
             | Error::Io { .. }
             | Error::Panicked(_) => {
                 tracing::warn!(%error, "request failed with an internal error");
                 ErrorCode::Internal
             }
         };
-        let index = match &error {
-            Error::RouterRejected { index, .. } => Some(*index),
+        let index = match error {
             Error::OtherShard { shard, .. } => Some(shard.0.into()),
             _ => None,
         };
-        let impacts = match &error {
-            Error::ConfirmationRequired(impacts) => impacts.clone(),
-            _ => Vec::new(),
-        };
         Self {
-            impacts,
             retryable: error.is_retryable(),
             no_side_effects: error.has_no_side_effects(),
             ..Self::new(code, error.redacted()).at_record(index)
@@ -787,14 +419,13 @@ mod tests {
         let (from, to) = (Offset(1), Offset(2));
         let topic = "t".to_owned();
         let range = CorruptRange { topic, partition: 0, from, to, path: path(), position: 9 };
-        let errors: [(Error, &str); 8] = [
+        let errors: [(Error, &str); 7] = [
             (io.into(), "I/O error (permission denied); see the broker's log"),
             (LogError::Fenced { place: path() }.into(), "is unavailable"),
             (LogError::Corrupt { path: path(), position: 9, what: path() }.into(), "is corrupt"),
             (Error::Io { what: path(), source: denied() }, "permission denied"),
-            (Error::Wasm(path().into()), "Wasm runtime"),
             (Error::Quarantined(format!("corrupt: {range}: more")), "to 2 (exclusive): more"),
-            (Error::LettersRejected(range.to_string()), "t/0 is corrupt from offset 1 to 2"),
+            (Error::StateUnavailable(range.to_string()), "t/0 is corrupt from offset 1 to 2"),
             (Error::CorruptRange(range), "(exclusive); resume from offset 2"),
         ];
         for (error, kept) in errors {

@@ -28,7 +28,6 @@
 //! | 26 | [`ReplayDifference`](logmill_wire::ReplayDifference) | `_replays` | `difference/ID/TOPIC ID/PARTITION/OFFSET` |
 //! | 27 | [`CommittedRecord`] | `_groups` | `offset/TOPIC ID/PARTITION/GROUP` |
 //! | 28 | [`TokenRecord`] | `_tokens` | `token/NAME` |
-//! | 29 | [`PlacementRecord`] | `_catalog` | `place/topic/NAME`, `place/deployment/NAME` |
 //! | 32 | [`Lease`] | `_cursors` | as of a cursor, the lease's id u64, and a zero |
 //! | 33 | [`ReaderRecord`] | `_groups` | `reader/TOPIC ID/GROUP` |
 //! | 40 | [`ScheduleRecord`] | `_schedules` | `schedule/`, and the id as 16 bytes |

@@ -22,7 +22,6 @@ pub mod recovery;
 pub mod schedule_ids;
 pub mod secrets_key;
 pub mod seed;
-pub mod shared_map;
 pub mod store;
 pub mod testing;
 
@@ -33,5 +32,6 @@ pub use change::{
     TransactionError,
 };
 pub use corrupt::CorruptRange;
-pub use error::{Error, MemberError};
+pub use error::Error;
+pub use logmill_catalog::Error as CatalogError;
 pub use secrets_key::SecretsKeyError;

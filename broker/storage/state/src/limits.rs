@@ -4,9 +4,6 @@ use std::time::Duration;
 
 use logmill_model::limits::COMMIT_BYTES_MAX;
 
-/// Modules, dead letters and bindings that a record may have passed through to be passed on.
-pub const HOPS_MAX: u8 = 16;
-
 /// In-flight commit bytes, across all proposers except lanes.
 pub const PROPOSALS_BYTES_MAX: usize = 48 << 20;
 
@@ -15,9 +12,6 @@ pub const MODULES_BYTES_MAX: usize = 16 << 20;
 
 /// Attempts at a catalog change that conflicts with concurrent changes.
 pub const CATALOG_TRIES_MAX: usize = 16;
-
-/// The most recent changes of deployments that a catalog can list. A reader that is further behind compares all.
-pub(crate) const CATALOG_CHANGES_KEPT: u64 = if cfg!(test) { 8 } else { 4096 };
 
 /// Bytes of records that a lane may park under `order = key`. The records stay in the log; this limits how
 /// much has to be read again.

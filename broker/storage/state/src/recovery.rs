@@ -5,13 +5,13 @@ pub mod expected;
 
 use std::collections::HashMap;
 
+use logmill_catalog::Catalog;
 use logmill_log::{ExpectedState, Log, LogStore, OnFatal, OpenLog, Recovered, StoredBatch};
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Offset, PartitionId, RecordBatch, Timestamp};
 
 use crate::Error;
 use crate::commit::{CommitValidator, Keys, fingerprints};
-use crate::views::catalog::Catalog;
 use crate::views::producers::Producers;
 use crate::views::quarantine::Quarantine;
 use crate::views::recovery::PartitionReader;

@@ -42,7 +42,7 @@ pub fn scratch_state(db: &Database) -> Arc<LaneState> {
 /// and the offset in `_state` at which the changes of that commit begin.
 ///
 /// # Errors
-/// [`Error::ReplayRejected`] if compaction may have removed values that the lane had then;
+/// [`Error::StateCompacted`] if compaction may have removed values that the lane had then;
 /// [`Error::StateUnavailable`], [`Error::Quarantined`], [`Error::Log`].
 pub async fn state_before(
     db: &Database,
@@ -70,10 +70,7 @@ pub async fn state_before(
     // The horizon may have moved while the log was read.
     let since = db.state_since_of(lane.deployment);
     if !is_whole && time < since {
-        let since = StartPosition::Time(since);
-        return Err(Error::ReplayRejected(format!(
-            "the module's state at that position is no longer known; begin at {since} or later"
-        )));
+        return Err(Error::StateCompacted(StartPosition::Time(since)));
     }
     Ok(loader.into_lane(lane.source))
 }

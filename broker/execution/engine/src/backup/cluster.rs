@@ -19,7 +19,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::{Backups, Running};
-use crate::Error;
+use crate::{Error, StateError};
 
 /// The longest wait for the changes that are in progress. New ones wait meanwhile.
 const GATE_WAIT: Duration = Duration::from_secs(10);
@@ -54,19 +54,21 @@ impl Lease {
 }
 
 /// Sends a request to shards, and waits for all of them.
-async fn on_all<F: Future<Output = Result<(), Error>>>(
+async fn on_all<F: Future<Output = Result<(), StateError>>>(
     shards: &BTreeSet<ShardId>,
     send: impl Fn(ShardId) -> F,
-) -> Result<(), Error> {
+) -> Result<(), StateError> {
     join_all(shards.iter().copied().map(send).collect::<Vec<_>>()).await.into_iter().collect()
 }
 
 fn lease_lost() -> Error {
-    Error::Backup("the lease has expired, or the shard has another owner; try again".to_owned())
+    Error::State(StateError::Backup(
+        "the lease has expired, or the shard has another owner; try again".to_owned(),
+    ))
 }
 
 fn panicked(_: tokio::task::JoinError) -> Error {
-    Error::Panicked("the backup panicked")
+    Error::State(StateError::Panicked("the backup panicked"))
 }
 
 impl Backups {
@@ -74,8 +76,8 @@ impl Backups {
     /// there is no other shard, this is [`create`](Self::create).
     ///
     /// # Errors
-    /// [`Error::OtherShard`] unless this is the controller shard; [`Error::Backup`];
-    /// [`Error::Log`]. The directory then has no manifest, and cannot be restored.
+    /// [`StateError::OtherShard`] unless this is the controller shard; [`StateError::Backup`];
+    /// [`StateError::Log`]. The directory then has no manifest, and cannot be restored.
     pub async fn create_for_cluster(self: &Arc<Self>, to: PathBuf) -> Result<BackupReport, Error> {
         let Some(cluster) = self.db.directory.cluster.clone() else { return self.create(to).await };
         self.db.require_controller()?;
@@ -104,8 +106,8 @@ impl Backups {
         let backup = (self.db.directory.epoch.0 << 32) | number;
         let copied = match self.fix_all(backup, cluster.shard_count(), &mut fixed).await {
             Ok(()) => self.copy_all(&cluster, &to, &fixed, &running).await,
-            Err(error @ Error::Backup(_)) => Err(error),
-            Err(error) => Err(Error::Backup(error.to_string())),
+            Err(error @ Error::State(StateError::Backup(_))) => Err(error),
+            Err(error) => Err(StateError::Backup(error.to_string()).into()),
         };
         let mut shards = Vec::new();
         for (shard, checkpoint) in fixed {
@@ -143,7 +145,7 @@ impl Backups {
             done = self.fix(&others, backup, fixed).await;
         }
         let released = on_all(&(&first | &others), |shard| peers.release(shard, backup)).await;
-        done.and(released)
+        Ok(done.and(released)?)
     }
 
     async fn fix(
@@ -151,7 +153,7 @@ impl Backups {
         shards: &BTreeSet<ShardId>,
         backup: u64,
         fixed: &mut Vec<Fixed>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), StateError> {
         let mut calls = Vec::new();
         for shard in shards {
             calls.push(self.db.peers.checkpoint(*shard, backup));
@@ -215,7 +217,7 @@ impl Backups {
         self.lease.lock().end_up_to(backup.saturating_sub(1));
         let gate = timeout(GATE_WAIT, Arc::clone(&self.db.peers.gate).write_owned()).await;
         let busy = "a change has not finished in time; try again";
-        let gate = gate.map_err(|_| Error::Backup(busy.to_owned()))?;
+        let gate = gate.map_err(|_| StateError::Backup(busy.to_owned()))?;
         self.lease.lock().begin(backup, gate)?;
         let backups = Arc::downgrade(self);
         tokio::spawn(async move {

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{BatchBuilder, DeadLetter, Offset, Record, RecordBatch};
+use logmill_runtime::rules::OnFailure;
 use logmill_state::internal::RecordPosition;
 use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
 use logmill_state::{Append, Commit};
@@ -10,9 +11,8 @@ use logmill_wire::{DeadLetterEdit, DeadLetterStatus};
 
 use super::find::{Dlq, Lookup};
 use super::purge::NOT_A_DEAD_LETTER;
-use crate::Error;
 use crate::dead_letters::DeadLetters;
-use crate::rules::OnFailure;
+use crate::{Error, StateError};
 
 /// The reason not to edit a dead letter that a redrive would purge.
 const SUPERSEDED: &str = "it is superseded, because its record was processed again after a seek or reset; if the record failed again, edit its newest dead letter";
@@ -22,9 +22,9 @@ impl DeadLetters {
     /// commit. Returns the offset of the copy in the same partition.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`], [`Error::UnknownPartition`], [`Error::LettersRejected`] if the offset has
-    /// no open dead letter or a superseded one, [`Error::Invalid`] if the value is too large,
-    /// [`Error::Quarantined`].
+    /// [`CatalogError::UnknownDeployment`], [`StateError::UnknownPartition`], [`Error::LettersRejected`] if the offset has
+    /// no open dead letter or a superseded one, [`StateError::Invalid`] if the value is too large,
+    /// [`StateError::Quarantined`].
     pub async fn edit(&self, edit: &DeadLetterEdit, value: Bytes) -> Result<Offset, Error> {
         let dlq = self.dlq_to_change(&edit.name, edit.partition)?;
         let mut found = dlq.find(&self.db, [edit.offset].into(), |dead_letter| dead_letter).await?;
@@ -52,7 +52,7 @@ impl DeadLetters {
         record: &Record,
     ) -> Result<Offset, Error> {
         let position = dlq.position(offset);
-        let mut conflict = Error::ShuttingDown;
+        let mut conflict = Error::State(StateError::ShuttingDown);
         let batch = RecordBatch::from_records([record])?;
         let mut written = vec![Append { hops, ..Append::new(dlq.partition, batch) }];
         let rules = &self.supervisor.rules;
@@ -71,8 +71,8 @@ impl DeadLetters {
             let commit = Commit { appends, preconditions, ..Commit::default() };
             match self.db.commit(commit).await {
                 Ok(committed) => return Ok(committed.base_offsets[0]),
-                Err(error) if error.is_conflict() => conflict = error,
-                Err(error) => return Err(error),
+                Err(error) if error.is_conflict() => conflict = error.into(),
+                Err(error) => return Err(error.into()),
             }
         }
         Err(conflict)

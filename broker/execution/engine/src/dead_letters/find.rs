@@ -11,8 +11,8 @@ use logmill_model::{
 use logmill_state::database::Database;
 use logmill_state::internal::DeploymentRecord;
 
-use crate::Error;
 use crate::dead_letters::DeadLetters;
+use crate::{Error, StateError};
 
 /// A consumer's dead letters in one partition of their topic, which may have other records as well.
 pub(super) struct Dlq {
@@ -75,7 +75,7 @@ impl DeadLetters {
     ) -> Result<Dlq, Error> {
         let quarantine = &self.db.quarantine;
         if let Some(why) = quarantine.everything().or_else(|| quarantine.dead_letters()) {
-            return Err(Error::Quarantined(why.to_owned()));
+            return Err(StateError::Quarantined(why.to_owned()).into());
         }
         self.dlq(name, partition)
     }
@@ -125,7 +125,7 @@ impl Dlq {
             self.require_stable(db, offset)?;
             let stored = match db.read(self.partition, offset, 1).await {
                 Ok(batches) => batches.into_iter().next(),
-                Err(Error::OffsetOutOfRange { .. }) => None,
+                Err(StateError::OffsetOutOfRange { .. }) => None,
                 Err(error) => {
                     let what = error.corrupt().map(ToString::to_string).ok_or(error)?;
                     found.insert(offset, Lookup::Unreadable(what));

@@ -8,8 +8,8 @@ use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
 use logmill_wire::{DeadLetterStatus, DeadLettersMarked, SkippedDeadLetters};
 
 use super::find::{Dlq, Lookup, requested_offsets};
-use crate::Error;
 use crate::dead_letters::DeadLetters;
+use crate::{Error, StateError};
 
 /// The reason for skipping a record that is not a dead letter.
 pub(super) const NOT_A_DEAD_LETTER: &str =
@@ -20,8 +20,8 @@ impl DeadLetters {
     /// removes them.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`], [`Error::LettersRejected`], [`Error::LettersFull`],
-    /// [`Error::UnknownPartition`], [`Error::Quarantined`].
+    /// [`CatalogError::UnknownDeployment`], [`Error::LettersRejected`], [`StateError::LettersFull`],
+    /// [`StateError::UnknownPartition`], [`StateError::Quarantined`].
     pub async fn purge(
         &self,
         name: &DeploymentName,
@@ -49,7 +49,7 @@ impl DeadLetters {
 }
 
 async fn purge(db: &Database, dlq: &Dlq, dead_letters: &[Offset]) -> Result<u64, Error> {
-    let mut conflict = Error::ShuttingDown;
+    let mut conflict = Error::State(StateError::ShuttingDown);
     for _ in 0..DEAD_LETTERS_TRIES_MAX {
         let positions = dead_letters.iter().map(|offset| dlq.position(*offset));
         let (count, marking) = {
@@ -69,8 +69,8 @@ async fn purge(db: &Database, dlq: &Dlq, dead_letters: &[Offset]) -> Result<u64,
         };
         match db.commit(commit).await {
             Ok(_) => return Ok(count),
-            Err(error) if error.is_conflict() => conflict = error,
-            Err(error) => return Err(error),
+            Err(error) if error.is_conflict() => conflict = error.into(),
+            Err(error) => return Err(error.into()),
         }
     }
     Err(conflict)

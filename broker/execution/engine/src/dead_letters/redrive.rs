@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use logmill_model::{
     BatchBuilder, DeadLetter, DeploymentName, HttpOutput, LaneId, Offset, PartitionId,
 };
+use logmill_runtime::lanes::redrive::{Redrive, redrive};
 use logmill_state::corrupt::without_location;
 use logmill_state::delivery::{Delivery, DeliveryPolicy, RedriveCandidate, RedriveOutcome};
 use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
@@ -17,9 +18,8 @@ use logmill_wire::{DeadLetterStatus, DeadLettersMarked, SkippedDeadLetters};
 
 use super::find::{DeadLetterEntry, Dlq, Lookup, requested_offsets};
 use super::purge::NOT_A_DEAD_LETTER;
-use crate::Error;
 use crate::dead_letters::DeadLetters;
-use crate::lanes::redrive::{Redrive, redrive};
+use crate::{Error, StateError};
 
 /// The reason for skipping a dead letter that may be superseded.
 const UNCERTAIN: &str = "its record or timer may have been processed again after a reset or a change of sources; if so, purge the dead letter, or else use `logmill dlq redrive --force`";
@@ -48,8 +48,8 @@ impl DeadLetters {
     /// skipped if that is unknown or if it was edited.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`], [`Error::LettersRejected`], [`Error::LettersFull`],
-    /// [`Error::UnknownPartition`], [`Error::Quarantined`], [`Error::DiskFull`].
+    /// [`CatalogError::UnknownDeployment`], [`Error::LettersRejected`], [`StateError::LettersFull`],
+    /// [`StateError::UnknownPartition`], [`StateError::Quarantined`], [`StateError::DiskFull`].
     pub async fn redrive(
         &self,
         name: &DeploymentName,
@@ -85,7 +85,7 @@ impl DeadLetters {
                 // committed. The client retries these, and then gets the error if it persists.
                 Err(error)
                     if marked.marked + marked.superseded > 0
-                        && !matches!(error, Error::Unknown) =>
+                        && !matches!(error, Error::State(StateError::Unknown)) =>
                 {
                     tracing::debug!(%error, "a redrive was applied in part");
                     for candidate in &candidates {
@@ -244,10 +244,10 @@ impl DeadLetters {
             if redrives.send(request).await.is_err() {
                 return Ok(None);
             }
-            return reply.await.ok().transpose();
+            return Ok(reply.await.ok().transpose()?);
         }
         let Some(mut delivery) = self.load_delivery(dlq, lane) else { return Ok(None) };
-        redrive(&self.db, lane, &mut delivery, candidates).await.map(Some)
+        Ok(redrive(&self.db, lane, &mut delivery, candidates).await.map(Some)?)
     }
 }
 

@@ -3,19 +3,20 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use logmill_catalog::Catalog;
 use logmill_log::StoredBatch;
 use logmill_model::limits::{BATCH_BYTES_MAX, DEAD_LETTERS_PAGE_MAX};
 use logmill_model::{DeploymentName, Offset, PartitionId, RecordBatch, SnsMessageType, TopicName};
+use logmill_runtime::limits::READ_BYTES_MAX;
+use logmill_runtime::notifications::message_type;
 use logmill_state::database::Database;
 use logmill_state::internal::RecordPosition;
-use logmill_state::views::catalog::Catalog;
 use logmill_wire::{DeadLetterSummary, DeadLettersPage};
 
 use super::find::{DeadLetterEntry, Dlq, Lookup};
-use crate::Error;
 use crate::dead_letters::DeadLetters;
-use crate::limits::{READ_BYTES_MAX, SCAN_BYTES_MAX};
-use crate::notifications::message_type;
+use crate::limits::SCAN_BYTES_MAX;
+use crate::{Error, StateError};
 
 impl DeadLetters {
     /// The dead letters of a deployment in a range of one partition of its dead-letter topic, at most `max`
@@ -23,8 +24,8 @@ impl DeadLetters {
     /// are limited.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`], [`Error::LettersRejected`] if it is not a consumer or an open
-    /// transaction blocks the page, [`Error::UnknownTopic`], [`Error::UnknownPartition`].
+    /// [`CatalogError::UnknownDeployment`], [`Error::LettersRejected`] if it is not a consumer or an open
+    /// transaction blocks the page, [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`].
     pub async fn list(
         &self,
         name: &DeploymentName,
@@ -50,16 +51,16 @@ impl DeadLetters {
             let batches = match db.read(dlq.partition, next, READ_BYTES_MAX).await {
                 Ok(batches) => batches,
                 // Skip corrupt offsets.
-                Err(Error::CorruptRange(range)) => {
+                Err(StateError::CorruptRange(range)) => {
                     next = range.to;
                     continue;
                 }
                 // Retention has removed it in the meantime.
-                Err(Error::OffsetOutOfRange { start, .. }) if start > next => {
+                Err(StateError::OffsetOutOfRange { start, .. }) if start > next => {
                     next = start;
                     continue;
                 }
-                Err(error) => return Err(error),
+                Err(error) => return Err(error.into()),
             };
             if batches.is_empty() {
                 next = to;

@@ -7,14 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use logmill_catalog::Catalog;
 use logmill_log::StoredBatch;
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{DeadLetter, DeploymentName, Offset, PartitionId, RecordBatch, TopicName};
-use logmill_state::views::catalog::Catalog;
+use logmill_runtime::limits::READ_BYTES_MAX;
 
-use crate::Error;
 use crate::dead_letters::DeadLetters;
-use crate::limits::{READ_BYTES_MAX, SCAN_BYTES_MAX, SHARED_DLQ_RANGES_MAX};
+use crate::limits::{SCAN_BYTES_MAX, SHARED_DLQ_RANGES_MAX};
+use crate::{Error, StateError};
 
 /// The deployments of the dead letters in shared topics.
 #[derive(Debug, Default)]
@@ -78,7 +79,9 @@ impl DeadLetters {
                         bytes += batches.iter().map(StoredBatch::bytes).sum::<usize>();
                         (batches.iter().flat_map(deployments).collect(), last.envelope.end_offset())
                     }
-                    Err(Error::CorruptRange(range)) if range.to > from => (Vec::new(), range.to),
+                    Err(StateError::CorruptRange(range)) if range.to > from => {
+                        (Vec::new(), range.to)
+                    }
                     Err(error) => {
                         // The counts remain upper bounds, and the next call retries.
                         tracing::debug!(%error, "failed to index a shared dead-letter topic");

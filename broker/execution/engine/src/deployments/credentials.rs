@@ -1,21 +1,21 @@
 //! Encrypts and compares the credentials of SNS subscribers.
 
 use http::header::AUTHORIZATION;
+use logmill_catalog::egress::url::parse as parse_url;
+use logmill_catalog::egress::webhook_headers::{header_purpose, parse_value};
+use logmill_catalog::settings::rejected;
 use logmill_model::{DeploymentName, Secret, SecretHeader};
+use logmill_runtime::outbox::webhook::unseal_header;
 use sha2::{Digest as _, Sha256};
 
 use crate::Error;
 use crate::deployments::Reports;
-use crate::egress::url::parse as parse_url;
-use crate::egress::webhook_headers::{header_purpose, parse_value};
-use crate::outbox::webhook::unseal_header;
-use crate::settings::rejected;
 
 impl Reports {
     /// Encrypts the `authorization` header for a webhook with this name and URL, which need not exist yet.
     ///
     /// # Errors
-    /// [`Error::DeploymentRejected`] if the URL or the value is invalid; [`Error::Secret`].
+    /// [`CatalogError::DeploymentRejected`] if the URL or the value is invalid; [`Error::Secret`].
     pub fn seal_authorization(
         &self,
         name: &DeploymentName,

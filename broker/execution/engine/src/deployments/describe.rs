@@ -1,22 +1,22 @@
 //! Describes deployments and their lanes, and reads their logs.
 
+use logmill_catalog::Catalog;
+use logmill_catalog::cascade::own_topics;
 use logmill_model::{
     Counts, DeploymentId, DeploymentName, DesiredState, Offset, Order, Timestamp, TopicName,
 };
+use logmill_runtime::rules::wait::{FormatReason, WaitReason};
+use logmill_runtime::supervisor::deployment::{Deployment, ModuleStatus};
 use logmill_state::internal::{DeploymentRecord, FailedAttempts};
-use logmill_state::views::catalog::Catalog;
 use logmill_wire::{
     DeploymentDescription, DeploymentStatus, LaneDescription, LaneState, LostOffsets,
     ModuleLogLine, RequestsDescription, SkippedLane,
 };
 
 use crate::Error;
-use crate::cascade::own_topics;
 use crate::deployments::Reports;
 use crate::deployments::stream_lanes::partition_status;
 use crate::limits::QUEUE_REMOVAL_REPORTED_MS;
-use crate::rules::wait::{FormatReason, WaitReason};
-use crate::supervisor::deployment::{Deployment, ModuleStatus};
 
 const NO_WORKER: &str = LaneDescription::NO_WORKER;
 
@@ -36,7 +36,7 @@ impl Reports {
     /// One deployment, as in [`report_all`](Self::report_all).
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`].
+    /// [`CatalogError::UnknownDeployment`].
     pub async fn report(
         &self,
         name: &DeploymentName,
@@ -64,7 +64,7 @@ impl Reports {
     /// One deployment, as in [`list`](Self::list), with unredacted wait reasons.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`].
+    /// [`CatalogError::UnknownDeployment`].
     pub fn describe(&self, name: &DeploymentName) -> Result<DeploymentDescription, Error> {
         self.describe_with(name, &WaitReason::to_string)
     }
@@ -75,8 +75,9 @@ impl Reports {
         format: FormatReason<'_>,
     ) -> Result<DeploymentDescription, Error> {
         let catalog = self.db.views.catalog();
-        self.description(&catalog, name, format)
-            .ok_or_else(|| self.db.quarantine.no_deployment(name))
+        Ok(self
+            .description(&catalog, name, format)
+            .ok_or_else(|| self.db.quarantine.no_deployment(name))?)
     }
 
     fn description(
@@ -233,7 +234,7 @@ impl Reports {
     /// least one.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`].
+    /// [`CatalogError::UnknownDeployment`].
     pub async fn module_log(
         &self,
         name: &DeploymentName,
@@ -250,7 +251,7 @@ impl Reports {
     /// Also returns a sequence that no later line is below.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`].
+    /// [`CatalogError::UnknownDeployment`].
     pub fn module_log_part(
         &self,
         name: &DeploymentName,

@@ -6,14 +6,14 @@ use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     Counts, DeploymentName, DeploymentSpec, DesiredState, Offset, PartitionId, RecordBatch, expiry,
 };
+use logmill_runtime::rules::wait::WaitReason;
 use logmill_state::database::backlog::Backlog;
 use logmill_wire::{DeploymentDescription, DeploymentStatus, LaneDescription};
 
-use crate::Error;
 use crate::deployments::Reports;
 use crate::deployments::stream_lanes::partition_status;
 use crate::limits::{LAG_WARNING_INTERVAL, QUEUE_DELAY_SAMPLE_BYTES};
-use crate::rules::wait::WaitReason;
+use crate::{Error, StateError};
 
 /// The lag of a consumer, over all its lanes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,7 +102,11 @@ impl Reports {
     /// Logs a failed read of a queue's oldest records, unless one was logged recently: each scrape repeats it.
     fn report_unreadable(&self, source: PartitionId, error: &Error) {
         // Records may be removed after the cursor was read.
-        if matches!(error, Error::OffsetOutOfRange { .. } | Error::ShuttingDown) {
+        if matches!(
+            error,
+            Error::State(StateError::OffsetOutOfRange { .. })
+                | Error::State(StateError::ShuttingDown)
+        ) {
             return;
         }
         {

@@ -1,24 +1,24 @@
 //! Skips the lost records of lanes whose next record, of a source or a table, was removed by retention.
 
 use itertools::Itertools as _;
+use logmill_catalog::Catalog;
+use logmill_catalog::settings::require_complete_reset;
+use logmill_model::limits::PARKED_RECORDS_MAX;
 use logmill_model::{DeploymentName, PartitionId};
 use logmill_state::database::CatalogChange;
 use logmill_state::delivery::Delivery;
-use logmill_state::views::catalog::Catalog;
 use logmill_wire::{LostOffsets, SkippedLane};
 
-use crate::Error;
 use crate::deployments::reset::Cursors;
-use crate::limits::PARKED_RECORDS_MAX;
 use crate::reconciler::run_to_completion;
-use crate::settings::require_complete_reset;
+use crate::{CatalogError, Error};
 
 impl Cursors {
     /// Moves each lost lane to the first available record. The
     /// skipped records of sources are counted as `lost`, durably. Those of tables are only returned.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`].
+    /// [`CatalogError::UnknownDeployment`].
     pub async fn skip_lost(&self, name: &DeploymentName) -> Result<Vec<SkippedLane>, Error> {
         let this = self.clone();
         let name = name.clone();
@@ -49,7 +49,7 @@ impl Cursors {
         name: &DeploymentName,
         catalog: &Catalog,
     ) -> Result<(CatalogChange, Vec<SkippedLane>), Error> {
-        let unknown = || Error::UnknownDeployment(name.clone());
+        let unknown = || Error::Catalog(CatalogError::UnknownDeployment(name.clone()));
         let record = catalog.deployment(name).ok_or_else(unknown)?;
         let mut change = CatalogChange::default();
         let mut skipped = Vec::new();

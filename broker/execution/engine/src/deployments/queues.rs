@@ -7,11 +7,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use logmill_catalog::limits::LEASE_MS_RANGE;
+use logmill_catalog::planner::declarations::{require_connection, require_queue};
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     Backoff, DeploymentName, DeploymentSpec, LaneId, RecordBatch, Right, StartPosition, Timestamp,
     TopicName, World, as_ms,
 };
+use logmill_runtime::limits::QUEUE_SWEEP_BYTES;
+use logmill_runtime::queues::{
+    Leased, Queue, QueueRequest, Receive, ReceiveMode, RetryPosition, SettleOutcome,
+    takes_default_delay,
+};
+use logmill_runtime::rules::wait::FormatReason;
+use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
 use logmill_state::views::cursors::LaneCursor;
 use logmill_wire::ops::{
@@ -23,17 +32,8 @@ use tokio::time::{Instant, timeout_at};
 
 use self::session::Session;
 use crate::executor::Executor;
-use crate::limits::{
-    LEASE_MS_RANGE, QUEUE_RESTART_WAIT, QUEUE_SESSION_RECORDS_MAX, QUEUE_SWEEP_BYTES,
-};
-use crate::planner::declarations::{require_connection, require_queue};
-use crate::queues::{
-    Leased, Queue, QueueRequest, Receive, ReceiveMode, RetryPosition, SettleOutcome,
-    takes_default_delay,
-};
-use crate::rules::wait::FormatReason;
-use crate::supervisor::Supervisor;
-use crate::{Error, Principal, QueuedRecord};
+use crate::limits::{QUEUE_RESTART_WAIT, QUEUE_SESSION_RECORDS_MAX};
+use crate::{CatalogError, Error, Principal, QueuedRecord};
 
 /// The result of a queue poll.
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
@@ -63,8 +63,8 @@ impl Queues {
     /// `format` formats the reasons of failed outcomes.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`], [`Error::QueueRejected`]; nothing has changed then.
-    /// [`Error::Forbidden`] if the queue reads other topics by the time it leases records.
+    /// [`CatalogError::UnknownDeployment`], [`Error::QueueRejected`]; nothing has changed then.
+    /// [`CatalogError::Forbidden`] if the queue reads other topics by the time it leases records.
     pub async fn poll(
         &self,
         principal: &Principal,
@@ -113,7 +113,7 @@ impl Queues {
     /// Waits until a record may be available, and leases nothing.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`], [`Error::QueueRejected`].
+    /// [`CatalogError::UnknownDeployment`], [`Error::QueueRejected`].
     pub async fn wait_for_records(&self, name: &DeploymentName) -> Result<(), Error> {
         let queue = self.queue(name).await?;
         let mut available = queue.available.subscribe();
@@ -138,7 +138,7 @@ impl Queues {
     /// The settings of a queue.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`], [`Error::NotAQueue`].
+    /// [`CatalogError::UnknownDeployment`], [`CatalogError::NotAQueue`].
     pub fn settings(&self, name: &DeploymentName) -> Result<DeploymentSpec, Error> {
         let catalog = self.db.views.catalog();
         let unknown = || self.db.quarantine.no_deployment(name);
@@ -151,7 +151,7 @@ impl Queues {
     /// and redriven records stay.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`], [`Error::NotAQueue`]; [`Error::QueueRejected`] if a lane cannot
+    /// [`CatalogError::UnknownDeployment`], [`CatalogError::NotAQueue`]; [`Error::QueueRejected`] if a lane cannot
     /// commit now. Other lanes may have skipped their records then.
     pub async fn skip_waiting(&self, name: &DeploymentName) -> Result<u64, Error> {
         let queue = self.queue(name).await?;
@@ -171,7 +171,7 @@ impl Queues {
     /// have a delay, it examines the first 4 MiB of each partition within it.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; an error of reading the log.
+    /// [`CatalogError::UnknownDeployment`]; an error of reading the log.
     pub async fn count_delayed(&self, name: &DeploymentName) -> Result<u64, Error> {
         let settings = self.settings(name)?;
         let Some(queue) = settings.queue() else { return Ok(0) };
@@ -427,7 +427,7 @@ impl Queues {
     /// Lists a page of the leased records, by topic, partition and offset.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::QueueRejected`] with the reason.
+    /// [`CatalogError::UnknownDeployment`]; [`Error::QueueRejected`] with the reason.
     pub fn pending(&self, request: &QueuePending) -> Result<PendingPage, Error> {
         let QueuePending { queue, only, after, max } = request;
         if !(1..=PendingPage::LEASES_MAX).contains(max) {
@@ -463,7 +463,7 @@ impl Queues {
     /// that is durable.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`], [`Error::ConfirmationRequired`]; nothing has changed then.
+    /// [`CatalogError::UnknownDeployment`], [`CatalogError::ConfirmationRequired`]; nothing has changed then.
     /// [`Error::QueueRejected`] with the reason, which states whether some records were released.
     pub async fn release(
         &self,
@@ -481,7 +481,7 @@ impl Queues {
             let consequence = format!(
                 "release leased records of queue {name} ({count}), so those that are in progress may be processed twice"
             );
-            Error::unless_accepted(
+            CatalogError::unless_accepted(
                 mode,
                 vec![Impact::new(ImpactKind::RepeatsRecords, name, consequence)],
             )?;

@@ -4,9 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use logmill_catalog::planner::declarations::require_queue;
+use logmill_catalog::planner::processed_losses;
+use logmill_catalog::settings::{MANUAL_PAUSE_REASON, RESET_PAUSE_REASON};
+use logmill_model::limits::PARKED_RECORDS_MAX;
 use logmill_model::{
     CommitClass, DeploymentName, DesiredState, LaneId, OnExpired, PartitionId, StartPosition, World,
 };
+use logmill_runtime::rules::wait::WaitReason;
 use logmill_state::database::{CatalogChange, Database};
 use logmill_state::delivery::{Delivery, DeliveryChanges};
 use logmill_state::internal::{SegmentsRecord, StartRecord};
@@ -16,13 +21,8 @@ use logmill_wire::ops::QueueSeek;
 use logmill_wire::{Impact, ImpactKind, Mode, MovedLane, ResetRequest};
 
 use crate::deployments::Reports;
-use crate::limits::PARKED_RECORDS_MAX;
-use crate::planner::declarations::require_queue;
-use crate::planner::processed_losses;
 use crate::reconciler::{Reconciler, Starts, run_to_completion};
-use crate::rules::wait::WaitReason;
-use crate::settings::{MANUAL_PAUSE_REASON, RESET_PAUSE_REASON};
-use crate::{Error, Principal};
+use crate::{CatalogError, Error, Principal, StateError};
 
 /// The size of a cursor in a commit, at most, in units of a deleted parked record.
 const CURSOR_WEIGHT: usize = 20;
@@ -64,8 +64,8 @@ impl Cursors {
     /// stays paused until a reset is complete.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::ResetRejected`] with the reason; [`Error::OffsetOutOfRange`];
-    /// [`Error::Quarantined`]; [`Error::ConfirmationRequired`]. Nothing has changed then. After any other error
+    /// [`CatalogError::UnknownDeployment`]; [`Error::ResetRejected`] with the reason; [`StateError::OffsetOutOfRange`];
+    /// [`StateError::Quarantined`]; [`CatalogError::ConfirmationRequired`]. Nothing has changed then. After any other error
     /// some lanes may have moved; the same request moves the others.
     pub async fn reset(&self, request: ResetRequest) -> Result<Vec<MovedLane>, Error> {
         if request.mode != Mode::Force {
@@ -89,7 +89,7 @@ impl Cursors {
     /// Checks this shard's part of a [reset](Self::reset) of all shards, and changes nothing.
     ///
     /// # Errors
-    /// [`Error::ConfirmationRequired`]; those of a reset.
+    /// [`CatalogError::ConfirmationRequired`]; those of a reset.
     pub async fn check_spread_reset(&self, request: &ResetRequest) -> Result<(), Error> {
         let name = &request.name;
         if matches!(request.to, StartPosition::Offset(_)) {
@@ -114,7 +114,7 @@ impl Cursors {
     /// [Resets](Self::reset) a queue.
     ///
     /// # Errors
-    /// [`Error::ConfirmationRequired`]; [`Error::NotAQueue`]; those of a reset.
+    /// [`CatalogError::ConfirmationRequired`]; [`CatalogError::NotAQueue`]; those of a reset.
     pub async fn seek(&self, request: QueueSeek) -> Result<Vec<MovedLane>, Error> {
         require_queue(&request.queue, self.db.views.catalog().existing(&request.queue)?.world)?;
         self.reset(request.into()).await
@@ -156,7 +156,7 @@ impl Cursors {
                 "the skipped records that no other reader needs",
             ));
         }
-        Error::unless_accepted(mode, impacts)
+        Ok(CatalogError::unless_accepted(mode, impacts)?)
     }
 
     async fn describe_seek(&self, request: &ResetRequest, moves: &[Move]) -> Result<String, Error> {
@@ -209,7 +209,10 @@ impl Cursors {
         let _hold = self.db.hold_starts(sources.cloned().unwrap_or_default()).await;
         let moves = self.plan_moves(request).await?;
         // The lanes have advanced since the impacts were accepted.
-        Error::unless_accepted(&request.mode, Vec::from_iter(self.resending(request, &moves)))?;
+        CatalogError::unless_accepted(
+            &request.mode,
+            Vec::from_iter(self.resending(request, &moves)),
+        )?;
         if request.forget_state {
             // The pause and the deletions are not undone, so the later steps must be possible.
             self.db.check_space(CommitClass::Progress)?;
@@ -362,7 +365,7 @@ impl Cursors {
                 continue;
             }
             if let Some(why) = self.db.quarantine.lane(lane) {
-                return Err(Error::Quarantined(why.to_owned()));
+                return Err(StateError::Quarantined(why.to_owned()).into());
             }
             let is_home = timers == Some(source);
             let to = if is_home { StartPosition::Latest } else { *to };

@@ -8,19 +8,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use logmill_catalog::Catalog;
+use logmill_history::state_value::lane_label;
 use logmill_model::{DeploymentId, DeploymentName, DeploymentSpec, LaneId, PartitionId, TopicName};
+use logmill_runtime::lanes::deployment_store::DeploymentStore;
+use logmill_runtime::supervisor::deployment::Deployment;
 use logmill_state::internal::CursorRecord;
-use logmill_state::views::catalog::Catalog;
 use logmill_wire::limits::STATE_WAIT_MS_MAX;
 use logmill_wire::{SourceOffset, StateLane, StatePage, StateRequest};
 use tokio::time::timeout;
 
 use crate::deployments::Reports;
-use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::STATE_READY_WAIT;
-use crate::state_value::lane_label;
-use crate::supervisor::deployment::Deployment;
-use crate::{Error, MissingGrants, Principal};
+use crate::{CatalogError, Error, MissingGrants, Principal, StateError};
 use outcome::Lookup;
 use page::{PageQuery, QueriedLane};
 
@@ -38,8 +38,8 @@ impl Reports {
     /// A page of a module's state. It includes every commit that was durable when the call began.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::InvalidParameter`]; [`Error::Quarantined`] while some of it
-    /// may be lost; [`Error::StateNotReady`], or another retryable error, while it is loaded or rebuilt.
+    /// [`CatalogError::UnknownDeployment`]; [`Error::InvalidParameter`]; [`StateError::Quarantined`] while some of it
+    /// may be lost; [`StateError::StateNotReady`], or another retryable error, while it is loaded or rebuilt.
     pub async fn read_state(&self, request: &StateRequest) -> Result<StatePage, Error> {
         let name = &request.name;
         let (id, running) = self.running_deployment(name)?;
@@ -73,7 +73,7 @@ impl Reports {
             try_join_all(lanes).await
         };
         let lanes = timeout(STATE_READY_WAIT, current_lanes).await;
-        let lanes = lanes.map_err(|_| Error::StateNotReady(name.clone()))??;
+        let lanes = lanes.map_err(|_| StateError::StateNotReady(name.clone()))??;
         let page = self.read_page(query, lanes).await;
         if page.is_err() {
             // The read may have found damage, and a paused deployment has no lane that repairs it. The
@@ -81,7 +81,7 @@ impl Reports {
             let _ = timeout(STATE_READY_WAIT, self.recover_state(&running, &store)).await;
         }
         if store.swaps.begun() != swaps {
-            return Err(Error::StateNotReady(name.clone()));
+            return Err(StateError::StateNotReady(name.clone()).into());
         }
         // A deployment that was deleted meanwhile may have seemed empty.
         active_settings(&self.db.views.catalog(), name, id)?;
@@ -92,8 +92,8 @@ impl Reports {
     /// of the state include its changes, since they wait for the revision of the lane's cursor.
     ///
     /// # Errors
-    /// [`Error::NotProcessed`] after `wait_ms`; [`Error::UnknownDeployment`], also if it is deleted
-    /// meanwhile; [`Error::UnknownPartition`]; [`Error::InvalidParameter`] if the topic is not a source
+    /// [`Error::NotProcessed`] after `wait_ms`; [`CatalogError::UnknownDeployment`], also if it is deleted
+    /// meanwhile; [`StateError::UnknownPartition`]; [`Error::InvalidParameter`] if the topic is not a source
     /// or the offset does not exist yet; [`Error::TooManyWaiters`]; [`Error::RecordFailed`] if the record
     /// was dead-lettered, dropped without a call, or is known to be lost or skipped.
     pub async fn wait_until_processed(
@@ -121,7 +121,7 @@ impl Reports {
                     let full = |_| Error::TooManyWaiters(name.clone());
                     permit = Some(running.waiters.try_acquire().map_err(full)?);
                 }
-                commits.changed().await.map_err(|_| Error::ShuttingDown)?;
+                commits.changed().await.map_err(|_| StateError::ShuttingDown)?;
             }
         };
         let late = |_| Error::NotProcessed { deployment: name.clone(), record: record.clone() };
@@ -178,7 +178,7 @@ impl Reports {
         let id = self.deployment_id(name)?;
         // The supervisor learns of a new deployment after the catalog.
         let running =
-            self.supervisor.get(name).ok_or_else(|| Error::StateNotReady(name.clone()))?;
+            self.supervisor.get(name).ok_or_else(|| StateError::StateNotReady(name.clone()))?;
         Ok((id, running))
     }
 
@@ -201,7 +201,9 @@ impl Reports {
                 tracing::warn!(deployment = %name, %error, "failed to load the module state for a query");
             })
         });
-        recovery.await.map_err(|_| Error::Panicked("the recovery of module state panicked"))?
+        Ok(recovery
+            .await
+            .map_err(|_| StateError::Panicked("the recovery of module state panicked"))??)
     }
 
     async fn read_page(
@@ -214,7 +216,7 @@ impl Reports {
             let _permit = permit;
             query.read(&lanes)
         });
-        read.await.map_err(|_| Error::Panicked("a query of module state panicked"))?
+        read.await.map_err(|_| StateError::Panicked("a query of module state panicked"))?
     }
 }
 
@@ -226,7 +228,7 @@ fn active_settings<'a>(
 ) -> Result<&'a DeploymentSpec, Error> {
     let is_same = catalog.deployment(name).is_some_and(|record| record.id == id);
     let version = catalog.active_version(name).filter(|_| is_same);
-    Ok(&version.ok_or_else(|| Error::UnknownDeployment(name.clone()))?.settings)
+    Ok(&version.ok_or_else(|| CatalogError::UnknownDeployment(name.clone()))?.settings)
 }
 
 /// The lanes that read the partitions which a request selects, by the partition that identifies their state.

@@ -3,21 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use logmill_catalog::Catalog;
 use logmill_model::{
     DeploymentName, DesiredState, EventTime, LaneId, PartitionId, StreamSpec, TimeDomain,
     Timestamp, TopicId, TopicName, format_duration,
 };
+use logmill_runtime::lanes::status::LaneStatus;
+use logmill_runtime::lanes::stream::upstream::{Upstream, slowest_writer};
+use logmill_runtime::rules::wait::{FormatReason, WaitReason};
+use logmill_runtime::supervisor::deployment::Deployment;
 use logmill_state::internal::TopicRecord;
-use logmill_state::views::catalog::Catalog;
 use logmill_state::views::cursors::LaneCursor;
 use logmill_wire::StreamLaneDescription;
 
 use crate::deployments::Reports;
 use crate::deployments::lost::describe_loss;
-use crate::lanes::status::LaneStatus;
-use crate::lanes::stream::upstream::{Upstream, slowest_writer};
-use crate::rules::wait::{FormatReason, WaitReason};
-use crate::supervisor::deployment::Deployment;
 
 /// What holds a watermark.
 #[derive(Clone)]

@@ -1,18 +1,18 @@
 //! Lists and compares versions.
 
+use logmill_catalog::planner::difference;
 use logmill_model::DeploymentName;
 use logmill_wire::{SettingChange, VersionDescription};
 
 use crate::Error;
 use crate::deployments::Reports;
-use crate::planner::difference;
 use crate::reconciler::transition::settled_by_version;
 
 impl Reports {
     /// The versions of a deployment that are kept, newest first.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`].
+    /// [`CatalogError::UnknownDeployment`].
     pub fn versions(&self, name: &DeploymentName) -> Result<Vec<VersionDescription>, Error> {
         let catalog = self.db.views.catalog();
         let deployment = catalog.existing(name)?;
@@ -40,7 +40,7 @@ impl Reports {
     /// The differences between the settings of two versions.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::DeploymentRejected`] if a version is not kept.
+    /// [`CatalogError::UnknownDeployment`]; [`CatalogError::DeploymentRejected`] if a version is not kept.
     pub fn compare_versions(
         &self,
         name: &DeploymentName,
@@ -49,7 +49,7 @@ impl Reports {
     ) -> Result<Vec<SettingChange>, Error> {
         let catalog = self.db.views.catalog();
         catalog.existing(name)?;
-        let version = |number| crate::planner::version(&catalog, name, number);
+        let version = |number| logmill_catalog::planner::version(&catalog, name, number);
         Ok(difference(version(from)?, version(to)?))
     }
 }

@@ -1,13 +1,13 @@
 //! Pauses deployments whose module fails on every record.
 
+use logmill_catalog::planner::Maintenance;
 use logmill_model::DeploymentName;
+use logmill_runtime::lanes::breaker::PauseRequest;
+use logmill_runtime::limits::LANE_RETRY_WAIT;
 use tokio::sync::mpsc;
 
 use crate::Error;
 use crate::executor::Executor;
-use crate::lanes::breaker::PauseRequest;
-use crate::limits::LANE_RETRY_WAIT;
-use crate::planner::Maintenance;
 
 /// Handles pause requests. The lanes that send them wait until they are stopped. Cancel safe.
 pub(crate) async fn handle_pause_requests(
@@ -28,11 +28,11 @@ impl Executor {
         let Ok(name) = request.deployment.parse::<DeploymentName>() else { return Ok(()) };
         let reason = request.reason.clone();
         if !self.db.is_controller() {
-            return self
+            return Ok(self
                 .db
                 .peers
                 .pause(logmill_model::ShardId::CONTROLLER, name, request.version, reason)
-                .await;
+                .await?);
         }
         self.pause_version(name, request.version, reason).await
     }

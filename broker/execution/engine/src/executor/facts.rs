@@ -4,27 +4,28 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, LazyLock};
 
+use logmill_catalog::planner::{self, Command, Plan, Step, Trial};
+use logmill_catalog::settings::rejected;
+use logmill_catalog::{Catalog, Environment, Facts, Measure};
 use logmill_model::{
     CronName, DeploymentName, DeploymentSpec, GroupName, ModuleDescription, ModuleDigest, Offset,
     PartitionId, ResourceKind, Right, SealedSecret, Secret, ShardId, TokenName, TopicName,
 };
+use logmill_runtime::modules::handler::Guest;
+use logmill_runtime::modules::seed::SeedKey;
+use logmill_runtime::outbox::SetupError;
+use logmill_runtime::outbox::module_requests::ModuleRequests;
+use logmill_runtime::outbox::webhook::Webhook;
+use logmill_runtime::supervisor::deployment::ModuleStatus;
 use logmill_state::internal::TokenRecord;
 use logmill_state::limits::CATALOG_TRIES_MAX;
 use logmill_state::seed::random_bytes;
-use logmill_state::views::catalog::{Catalog, CatalogCopy, Measure};
+use logmill_state::views::catalog::CatalogCopy;
 use logmill_wasm::Module;
 use logmill_wire::CronEntry;
 
 use crate::executor::{ApplyError, Executor, Request};
-use crate::modules::handler::Guest;
-use crate::modules::seed::SeedKey;
-use crate::outbox::SetupError;
-use crate::outbox::module_requests::ModuleRequests;
-use crate::outbox::webhook::Webhook;
-use crate::planner::{Command, Environment, Facts, Plan, Step, Trial};
-use crate::settings::rejected;
-use crate::supervisor::deployment::ModuleStatus;
-use crate::{Error, planner};
+use crate::{CatalogError, Error, RuntimeError, StateError};
 
 /// The facts of a request that took time to gather.
 #[derive(Default)]
@@ -125,7 +126,7 @@ impl Executor {
                 tried.map_err(|error| ApplyError { index: Some(step.index), ..error.into() })?;
                 request.known.tried.push(trial.clone());
             }
-            Error::unless_accepted(&request.mode, plan.impacts())?;
+            CatalogError::unless_accepted(&request.mode, plan.impacts())?;
             return Ok(plan);
         }
         Err(rejected("its resources are being modified concurrently; try again").into())
@@ -145,7 +146,7 @@ impl Executor {
     async fn gather(&self, missing: Missing, known: &mut Known) -> Result<(), Error> {
         for digest in missing.modules {
             let module = match self.supervisor.modules.get(digest).await {
-                Err(Error::UnknownModule(_)) => None,
+                Err(RuntimeError::Catalog(CatalogError::UnknownModule(_))) => None,
                 module => Some(module?),
             };
             known.modules.insert(digest, module);
@@ -182,7 +183,8 @@ impl Executor {
             cancel: self.supervisor.stopping.clone(),
         };
         let now = self.db.clock.now();
-        let _permit = self.supervisor.inits.acquire().await.map_err(|_| Error::ShuttingDown)?;
+        let _permit =
+            self.supervisor.inits.acquire().await.map_err(|_| StateError::ShuttingDown)?;
         match self
             .supervisor
             .workers
@@ -191,10 +193,13 @@ impl Executor {
             .await?
         {
             Ok(()) => Ok(()),
-            Err(_) if self.supervisor.stopping.is_canceled() => Err(Error::ShuttingDown),
-            Err(failure) => {
-                Err(Error::DeploymentRejected(format!("the module's init failed: {failure}")))
+            Err(_) if self.supervisor.stopping.is_canceled() => {
+                Err(StateError::ShuttingDown.into())
             }
+            Err(failure) => Err(CatalogError::DeploymentRejected(format!(
+                "the module's init failed: {failure}"
+            ))
+            .into()),
         }
     }
 
@@ -300,16 +305,16 @@ impl Facts for Observer<'_> {
             .map_err(|error| error.to_string())
     }
 
-    fn seal(&self, purpose: &str, secret: &Secret) -> Result<SealedSecret, Error> {
-        Ok(self.executor.secrets.seal(purpose, secret)?)
+    fn seal(&self, purpose: &str, secret: &Secret) -> Result<SealedSecret, CatalogError> {
+        self.executor.secrets.seal(purpose, secret).map_err(|error| no_fact(error.into()))
     }
 
     fn unseal(&self, purpose: &str, secret: &SealedSecret) -> Option<Secret> {
         self.executor.secrets.unseal(purpose, secret).ok()
     }
 
-    fn random(&self) -> Result<[u8; 32], Error> {
-        random_bytes()
+    fn random(&self) -> Result<[u8; 32], CatalogError> {
+        random_bytes().map_err(no_fact)
     }
 
     fn crons(&self) -> BTreeMap<CronName, CronEntry> {
@@ -320,4 +325,8 @@ impl Facts for Observer<'_> {
     fn tokens(&self) -> BTreeMap<TokenName, Arc<TokenRecord>> {
         self.executor.db.views.tokens().by_name.clone()
     }
+}
+
+fn no_fact(error: StateError) -> CatalogError {
+    CatalogError::NoFact(Box::new(error.into()))
 }

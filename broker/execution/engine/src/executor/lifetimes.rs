@@ -3,20 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use logmill_catalog::planner::declarations::RemoveIf;
+use logmill_catalog::planner::{Condition, Maintenance, Plan};
+use logmill_catalog::{Catalog, DeploymentSet};
 use logmill_model::{
     DeploymentId, DeploymentName, DeploymentSpec, DesiredState, QueueLifetime, Timestamp,
 };
-use logmill_state::views::catalog::{Catalog, DeploymentSet};
+use logmill_runtime::supervisor::Supervisor;
+use logmill_runtime::supervisor::deployment::Deployment;
 use tokio::time::{sleep, timeout};
 
 use super::private::KnownCreators;
-use crate::Error;
 use crate::executor::Executor;
 use crate::limits::QUEUE_LIFETIME_CHECK;
-use crate::planner::declarations::{RemoveIf, not_empty};
-use crate::planner::{Condition, Maintenance, Plan};
-use crate::supervisor::Supervisor;
-use crate::supervisor::deployment::Deployment;
+use crate::{CatalogError, Error, StateError};
 
 /// What decides whether a queue has ended, apart from its use.
 #[derive(Clone, Copy)]
@@ -66,7 +66,7 @@ async fn end_subscriptions(executor: &Executor, interval: Duration) {
         });
         for name in expired {
             match executor.maintain(&name, Maintenance::EndSubscription(now)).await {
-                Ok(_) | Err(Error::ShuttingDown) => {}
+                Ok(_) | Err(Error::State(StateError::ShuttingDown)) => {}
                 Err(error) => {
                     tracing::warn!(binding = %name, %error, "failed to delete an expired SNS subscription; retrying")
                 }
@@ -165,7 +165,7 @@ impl Executor {
         }
         match self.maintain(name, Maintenance::EndQueue).await {
             Ok(true) => metrics::counter!("logmill_queues_ended_total").increment(1),
-            Ok(false) | Err(Error::QueueRejected(_) | Error::ShuttingDown) => {}
+            Ok(false) | Err(Error::QueueRejected(_) | Error::State(StateError::ShuttingDown)) => {}
             Err(error) => return Err(error),
         }
         Ok(())
@@ -178,8 +178,10 @@ impl Executor {
             let (Condition::QueueIs(name, _) | Condition::QueueHasEnded(name)) = condition else {
                 continue;
             };
-            let running =
-                self.supervisor.get(name).ok_or_else(|| Error::UnknownDeployment(name.clone()))?;
+            let running = self
+                .supervisor
+                .get(name)
+                .ok_or_else(|| CatalogError::UnknownDeployment(name.clone()))?;
             let may_end = if let Condition::QueueIs(_, only) = condition {
                 // Also checked here, so that the lanes are not interrupted.
                 self.check_ready(name, *only)?;
@@ -200,7 +202,7 @@ impl Executor {
     /// The number of ready records of a queue, unless they prevent its removal.
     pub(super) fn check_ready(&self, name: &DeploymentName, only: RemoveIf) -> Result<u64, Error> {
         match self.count_ready(name, self.db.views.catalog().existing(name)?.id) {
-            1.. if only.empty => Err(not_empty(name)),
+            1.. if only.empty => Err(CatalogError::QueueNotEmpty(name.clone()).into()),
             ready => Ok(ready),
         }
     }

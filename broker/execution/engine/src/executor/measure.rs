@@ -1,8 +1,8 @@
 //! Determines this shard's part of the quantities that a plan depends on.
 
+use logmill_catalog::{DeploymentMeasure, Measure, TopicMeasure};
 use logmill_model::{DeploymentName, OnFull, PartitionId, TopicName, TopicPolicy};
 use logmill_state::maintenance::retention;
-use logmill_state::views::catalog::{DeploymentMeasure, Measure, TopicMeasure};
 
 use crate::Error;
 use crate::executor::Executor;

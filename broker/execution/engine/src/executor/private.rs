@@ -6,18 +6,18 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use logmill_catalog::planner::declarations::Binding;
+use logmill_catalog::planner::{Command, Maintenance};
+use logmill_catalog::{Catalog, DeploymentSet, TopicSet};
 use logmill_model::{
     DeploymentSpec, Offset, OnFailure, PrivateName, Right, RouteTarget, Timestamp, TokenName,
     Unrouted, World,
 };
-use logmill_state::views::catalog::{Catalog, DeploymentSet, TopicSet};
 use logmill_state::views::tokens::Tokens;
 use logmill_wire::Mode;
 
 use crate::executor::Executor;
-use crate::planner::declarations::Binding;
-use crate::planner::{Command, Maintenance};
-use crate::{Error, Principal, Token};
+use crate::{CatalogError, Error, Principal, Token};
 
 /// The tokens of the private names that the previous check has found. Finding one takes a hash per token.
 pub(super) type KnownCreators = HashMap<String, TokenName>;
@@ -153,7 +153,7 @@ impl Executor {
         match self.delete_orphans(tokens_end, orphans).await {
             Ok(()) => {}
             // The topic remains for as long as another deployment uses it.
-            Err(error @ Error::TopicInUse { .. }) => {
+            Err(error @ Error::Catalog(CatalogError::TopicInUse { .. })) => {
                 tracing::debug!(%error, "kept the topic of a private queue");
             }
             Err(error) => tracing::warn!(%error, "failed to delete a private queue; retrying"),
@@ -180,7 +180,7 @@ impl Executor {
                 break;
             }
             match self.apply_one(&Principal::Operator, orphan, Mode::Force).await {
-                Ok(_) | Err(Error::UnknownTopic(_)) => {}
+                Ok(_) | Err(Error::Catalog(CatalogError::UnknownTopic(_))) => {}
                 Err(error) => result = result.and(Err(error)),
             }
         }

@@ -1,6 +1,7 @@
 //! Commits cron entries and tokens. They have internal topics and a lock of their own, so that no deploy delays a
 //! revocation.
 
+use logmill_catalog::planner::crons::first_occurrence;
 use logmill_model::{CommitClass, CronName, PartitionId, Record, RecordBatch, TokenName};
 use logmill_state::internal::{CronRecord, SchedulesRecord, TokenRecord, TokensRecord};
 use logmill_state::{Append, Commit};
@@ -8,7 +9,6 @@ use logmill_wire::CronEntry;
 
 use crate::Error;
 use crate::executor::{ApplyError, Executor, Request};
-use crate::planner::crons::first_occurrence;
 
 impl Executor {
     /// Plans the cron entries and tokens among these commands again, and commits each.
@@ -104,6 +104,6 @@ impl Executor {
         class: CommitClass,
     ) -> Result<(), Error> {
         let appends = vec![Append::new(partition, RecordBatch::from_records([&record])?)];
-        self.db.commit(Commit { appends, class, ..Commit::default() }).await.map(drop)
+        Ok(self.db.commit(Commit { appends, class, ..Commit::default() }).await.map(drop)?)
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use logmill_catalog::planner::processed_losses;
 use logmill_model::{
     GroupName, Offset, PartitionId, Right, ShardId, StartPosition, TopicId, TopicName,
 };
@@ -15,8 +16,7 @@ use logmill_wire::{
 
 use crate::groups::member::{ClassicMember, assigned_partitions};
 use crate::groups::{Groups, Members, commit_records};
-use crate::planner::processed_losses;
-use crate::{Error, MemberError, Principal};
+use crate::{CatalogError, Error, MemberError, Principal, StateError};
 
 impl Groups {
     /// The names of all groups: those that are [stored](Self::is_stored), and those with members.
@@ -49,7 +49,7 @@ impl Groups {
     /// has subscriptions or offsets, including pending ones, or retains records.
     ///
     /// # Errors
-    /// [`Error::Forbidden`].
+    /// [`CatalogError::Forbidden`].
     pub fn authorize(&self, principal: &Principal, name: &GroupName) -> Result<(), Error> {
         if principal.allows_everywhere(Right::Consume) {
             return Ok(());
@@ -75,13 +75,13 @@ impl Groups {
         {
             return Ok(());
         }
-        Err(principal.denial(Right::Consume, &format!("the topics of group {name}")))
+        Err(principal.denial(Right::Consume, &format!("the topics of group {name}")).into())
     }
 
     /// Describes a group.
     ///
     /// # Errors
-    /// [`Error::UnknownGroup`], [`Error::Quarantined`].
+    /// [`Error::UnknownGroup`], [`StateError::Quarantined`].
     pub async fn describe(&self, name: &GroupName) -> Result<GroupDescription, Error> {
         let (state, members) = self.describe_members(name)?;
         let committed = self.committed_offsets(name, None).await?;
@@ -210,7 +210,7 @@ impl Groups {
     /// How many partitions a topic has, in any shard.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`].
+    /// [`CatalogError::UnknownTopic`].
     pub fn partitions_for_groups(&self, topic: &TopicName) -> Result<u32, Error> {
         Ok(self.db.topic(topic)?.partitions)
     }
@@ -237,8 +237,8 @@ impl Groups {
     /// Durably moves the committed offsets of an empty group.
     ///
     /// # Errors
-    /// [`Error::GroupInUse`], [`Error::UnknownTopic`], [`Error::OffsetOutOfRange`],
-    /// [`Error::ShardUnavailable`], [`Error::ConfirmationRequired`].
+    /// [`Error::GroupInUse`], [`CatalogError::UnknownTopic`], [`StateError::OffsetOutOfRange`],
+    /// [`StateError::ShardUnavailable`], [`CatalogError::ConfirmationRequired`].
     pub async fn reset(&self, reset: &GroupReset) -> Result<Vec<MovedOffset>, Error> {
         let GroupReset { group: name, topic, partition: only, to, mode } = reset;
         let db = &self.db;
@@ -318,7 +318,7 @@ impl Groups {
                 let ends = resolve(StartPosition::Latest).await?;
                 for (start, end) in starts.into_iter().zip(ends) {
                     if !(start..=end).contains(&asked) {
-                        return Err(Error::OffsetOutOfRange { asked, start, end });
+                        return Err(StateError::OffsetOutOfRange { asked, start, end }.into());
                     }
                 }
                 vec![asked; partitions.len()]
@@ -333,7 +333,7 @@ impl Groups {
     /// Deletes the committed and pending offsets of a group without members.
     ///
     /// # Errors
-    /// [`Error::UnknownGroup`], [`Error::GroupInUse`], [`Error::ConfirmationRequired`].
+    /// [`Error::UnknownGroup`], [`Error::GroupInUse`], [`CatalogError::ConfirmationRequired`].
     pub async fn delete(&self, name: &GroupName, mode: &Mode) -> Result<(), Error> {
         let records = self.deletions(name, None).await?;
         let mut impacts = vec![Impact::new(
@@ -365,7 +365,7 @@ impl Groups {
         if !self.describe_members(name)?.1.is_empty() {
             return Err(Error::GroupInUse(name.clone()));
         }
-        Error::unless_accepted(mode, impacts)?;
+        CatalogError::unless_accepted(mode, impacts)?;
         self.commit_if_unused(name, records, || false).await
     }
 

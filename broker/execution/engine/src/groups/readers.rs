@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Group, Groups, Members, commit_records};
 use crate::limits::{GROUP_READER_RENEWAL_MS, GROUP_READERS_MAX};
-use crate::{Error, MemberError};
+use crate::{Error, MemberError, StateError};
 
 /// Renews reader records, and adds those for topics that got the policy after the members had joined, until the
 /// engine stops. Kafka members do not join again for that.
@@ -23,7 +23,9 @@ pub(crate) async fn run(groups: Arc<Groups>, interval: Duration, stop: Cancellat
         policies.mark_unchanged();
         match groups.record_all_readers().await {
             Ok(()) => {}
-            Err(Error::ShuttingDown | Error::Unknown) => return,
+            Err(Error::State(StateError::ShuttingDown) | Error::State(StateError::Unknown)) => {
+                return;
+            }
             Err(error) => tracing::warn!(%error, "failed to record a group's topics; will retry"),
         }
         tokio::select! {

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use logmill_catalog::Catalog;
 use logmill_model::internal::{DeploymentRecord, ResourceName};
 use logmill_model::{BatchBuilder, DeploymentName, StartPosition, Timestamp, TopicName, as_ms};
-use logmill_state::views::catalog::{Catalog, CatalogCopy};
+use logmill_state::views::catalog::CatalogCopy;
 use logmill_wire::StartOffset;
 
 use crate::Error;
@@ -188,7 +189,7 @@ impl Reconciler {
                     }
                 }
                 first.extend(transition.began.into_iter().filter(|(name, _)| is_new(name)));
-                Ok((transition.change, done))
+                Ok::<_, Error>((transition.change, done))
             };
             names = &names[self.db.change_catalog(plan).await?..];
         }

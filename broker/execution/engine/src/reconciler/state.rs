@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_model::{DeploymentId, DeploymentName, LaneId, PartitionId, World};
+use logmill_runtime::lanes::deployment_store::DeploymentStore;
 use logmill_state::store::DiskReads;
 
-use crate::Error;
-use crate::lanes::deployment_store::DeploymentStore;
 use crate::reconciler::Reconciler;
+use crate::{Error, StateError};
 
 /// The keys that are read and deleted at once.
 const DELETED_KEYS_MAX: usize = 4096;
@@ -76,7 +76,7 @@ impl Reconciler {
                 let range = (start, Bound::Unbounded);
                 state.scan(range, DELETED_KEYS_MAX, DELETED_BYTES_MAX, &mut DiskReads::default())
             });
-            let page = page.await.map_err(|_| Error::ShuttingDown)??;
+            let page = page.await.map_err(|_| StateError::ShuttingDown)??;
             let Some((last, _)) = page.last() else { break };
             after = Some(last.clone());
             // The index is last, and goes with its entries.

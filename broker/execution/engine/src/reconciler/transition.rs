@@ -4,18 +4,18 @@
 
 use std::collections::BTreeMap;
 
+use logmill_catalog::Catalog;
+use logmill_catalog::settings::RESET_PAUSE_REASON;
 use logmill_model::internal::{ResourceName, TopicRecord};
 use logmill_model::{
     CommitClass, DeploymentName, DeploymentSpec, DesiredState, LaneId, PartitionId, TopicName,
 };
 use logmill_state::database::{CatalogChange, Database};
 use logmill_state::internal::{CatalogRecord, DeploymentRecord, SegmentsRecord, VersionRecord};
-use logmill_state::views::catalog::Catalog;
 use logmill_wire::StartOffset;
 
 use crate::Error;
 use crate::reconciler::{Reconciler, Starts};
-use crate::settings::RESET_PAUSE_REASON;
 
 /// A commit in the making. Add topics before deployments.
 pub(crate) struct Transition<'a> {

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use logmill_catalog::planner::crons::expression::Expression;
 use logmill_model::{CronName, PartitionId, Record, RecordBatch, Timestamp};
 use logmill_state::Append;
 use logmill_state::database::Database;
@@ -12,11 +13,10 @@ use logmill_state::internal::{CronRecord, SchedulesRecord};
 use logmill_state::schedule_ids::Lock;
 
 use super::Deliverer;
-use crate::Error;
 use crate::limits::{SCHEDULE_RETRY_MS, SCHEDULE_SKIP_MS};
-use crate::planner::crons::expression::Expression;
 use crate::topics::Topics;
 use crate::topics::produce::Produce;
+use crate::{Error, StateError};
 
 /// A cron entry that is due, locked.
 pub(super) struct DueEntry {
@@ -57,11 +57,17 @@ impl Deliverer {
             };
             match result {
                 Ok(()) => {}
-                Err(error @ (Error::ShuttingDown | Error::Unknown)) => return Err(error),
+                Err(
+                    error @ (Error::State(StateError::ShuttingDown)
+                    | Error::State(StateError::Unknown)),
+                ) => return Err(error),
                 Err(error) => {
                     tracing::warn!(%name, %error, "failed to produce a cron entry's record; will retry");
-                    let ms =
-                        if error.is_retryable() { SCHEDULE_RETRY_MS } else { SCHEDULE_SKIP_MS };
+                    let ms = if logmill_wire::Fault::from(error).retryable {
+                        SCHEDULE_RETRY_MS
+                    } else {
+                        SCHEDULE_SKIP_MS
+                    };
                     let until = now.plus_ms(ms);
                     self.skipped.extend(lock.ids().iter().map(|id| (*id, until)));
                 }
@@ -79,7 +85,7 @@ impl DueEntry {
     ) -> Result<impl Future<Output = Result<Vec<crate::Ack>, Error>> + use<>, Error> {
         let entry = &self.cron.entry;
         // The topic may have been created again.
-        crate::planner::crons::check_cron_topic(&topics.db.views.catalog(), entry)?;
+        logmill_catalog::planner::crons::check_cron_topic(&topics.db.views.catalog(), entry)?;
         let expression = Expression::new(entry)?;
         let time = expression.last(now).unwrap_or(self.cron.next_ts).max(self.cron.next_ts);
         // An expression that is limited to a certain year may have no next occurrence.

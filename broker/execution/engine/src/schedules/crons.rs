@@ -1,11 +1,11 @@
 //! Describes cron entries.
 
+use logmill_catalog::planner::crons::unknown_cron;
 use logmill_model::{CronName, Timestamp, TopicName};
 use logmill_state::internal::CronRecord;
 use logmill_wire::CronDescription;
 
 use crate::Error;
-use crate::planner::crons::unknown_cron;
 use crate::schedules::{Expression, Schedules};
 
 /// Number of upcoming run times in a description.
@@ -21,10 +21,10 @@ impl Schedules {
     /// One cron entry.
     ///
     /// # Errors
-    /// [`Error::ScheduleRejected`] if it does not exist.
+    /// [`Error::InvalidParameter`] if it does not exist.
     pub fn cron(&self, name: &CronName) -> Result<CronDescription, Error> {
         let cron = self.db.views.schedules().crons().get(name).cloned();
-        cron.map(|cron| describe(&cron)).ok_or_else(|| unknown_cron(name))
+        Ok(cron.map(|cron| describe(&cron)).ok_or_else(|| unknown_cron(name))?)
     }
 
     /// The cron entries, by name.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use logmill_catalog::Catalog;
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
     CommitClass, DeploymentName, Idempotency, PartitionId, Record, RecordBatch, ScheduleId,
@@ -10,21 +11,20 @@ use logmill_model::{
 use logmill_state::commit::fingerprints;
 use logmill_state::internal::{ScheduleLocation, ScheduleRecord, SchedulesRecord};
 use logmill_state::limits::SCHEDULES_MAX;
-use logmill_state::views::catalog::Catalog;
 use logmill_state::{Append, Commit, Precondition};
 use logmill_wire::{DelayedRecord, ScheduleDescription, ScheduleRequest, SchedulesPage};
 
-use crate::Error;
 use crate::limits::SCHEDULES_PAGE_MAX;
 use crate::schedules::Schedules;
+use crate::{Error, StateError};
 
 impl Schedules {
     /// Durably schedules a record, which is produced to its topic when due, as if by a client.
     /// Requests with the same idempotency key are deduplicated until ten minutes after delivery.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`]; [`Error::Invalid`] if the record is invalid or the delay is
-    /// too long; [`Error::ScheduleRejected`] if too many records are pending; [`Error::DiskFull`], [`Error::Quarantined`].
+    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`]; [`StateError::Invalid`] if the record is invalid or the delay is
+    /// too long; [`Error::InvalidParameter`] if too many records are pending; [`StateError::DiskFull`], [`StateError::Quarantined`].
     pub async fn create(&self, request: ScheduleRequest) -> Result<ScheduleDescription, Error> {
         self.create_if(request, Vec::new()).await
     }
@@ -82,7 +82,7 @@ impl Schedules {
             if view.is_full() {
                 let text =
                     format!("limit of {SCHEDULES_MAX} delayed records reached; try again later");
-                return Err(Error::ScheduleRejected(text));
+                return Err(Error::InvalidParameter(text));
             }
         }
         let commit = Commit { preconditions, class: CommitClass::Produce, ..Commit::default() };
@@ -94,7 +94,7 @@ impl Schedules {
     /// existed.
     ///
     /// # Errors
-    /// [`Error::OtherShard`], [`Error::Quarantined`].
+    /// [`StateError::OtherShard`], [`StateError::Quarantined`].
     pub async fn cancel(&self, id: ScheduleId) -> Result<bool, Error> {
         self.require_schedules()?;
         self.require_schedule_shard(id)?;
@@ -134,7 +134,7 @@ impl Schedules {
             committed
         };
         let changed = tokio::spawn(change).await;
-        changed.map_err(|_| Error::Panicked("a change of delayed records"))?.map(drop)
+        Ok(changed.map_err(|_| StateError::Panicked("a change of delayed records"))?.map(drop)?)
     }
 
     /// The next delayed records of the topics that `is_visible` selects, at most `max`.
@@ -160,11 +160,11 @@ impl Schedules {
     /// A delayed record.
     ///
     /// # Errors
-    /// [`Error::ScheduleRejected`] if it is no longer pending; [`Error::OtherShard`]; [`Error::Corrupt`] if it cannot be read.
+    /// [`Error::InvalidParameter`] if it is no longer pending; [`StateError::OtherShard`]; [`StateError::Corrupt`] if it cannot be read.
     pub async fn describe(&self, id: ScheduleId) -> Result<DelayedRecord, Error> {
         let gone = || {
             let what = "is no longer pending; `logmill schedule ls` lists the pending ones";
-            Error::ScheduleRejected(format!("delayed record {id} {what}"))
+            Error::InvalidParameter(format!("delayed record {id} {what}"))
         };
         self.require_schedule_shard(id)?;
         let place = self.db.views.schedules().get(id).ok_or_else(gone)?;
@@ -191,7 +191,7 @@ impl Schedules {
 
     pub(crate) fn require_schedules(&self) -> Result<(), Error> {
         match self.db.quarantine.schedules() {
-            Some(why) => Err(Error::Quarantined(why.to_owned())),
+            Some(why) => Err(StateError::Quarantined(why.to_owned()).into()),
             None => Ok(()),
         }
     }
@@ -199,7 +199,9 @@ impl Schedules {
     fn require_schedule_shard(&self, id: ScheduleId) -> Result<(), Error> {
         let shard = id.shard();
         match shard != self.db.shard() && self.db.directory.cluster.is_some() {
-            true => Err(Error::OtherShard { name: format!("delayed record {id}"), shard }),
+            true => {
+                Err(StateError::OtherShard { name: format!("delayed record {id}"), shard }.into())
+            }
             false => Ok(()),
         }
     }

@@ -14,10 +14,10 @@ use logmill_state::internal::{ScheduleLocation, ScheduleRecord, SchedulesRecord}
 use logmill_state::schedule_ids::{Lock, Locks};
 use logmill_state::{Append, Commit};
 
-use crate::Error;
 use crate::limits::{SCHEDULE_GROUP_BYTES, SCHEDULE_READ_BYTES};
 use crate::topics::Topics;
 use crate::topics::produce::Produce;
+use crate::{Error, StateError};
 
 /// Records this close to each other are read at once.
 const NEAR: u64 = 64;
@@ -131,13 +131,13 @@ impl Group {
                 Ok(batches) => batches,
                 Err(error)
                     if error.corrupt().is_some()
-                        || matches!(error, Error::OffsetOutOfRange { .. }) =>
+                        || matches!(error, StateError::OffsetOutOfRange { .. }) =>
                 {
                     wanted.remove(&next);
                     self.unreadable.push((id, error.to_string()));
                     continue;
                 }
-                Err(error) => return Err(error),
+                Err(error) => return Err(error.into()),
             };
             for stored in &batches {
                 let Some(records) = stored.batch.plain() else { continue };

@@ -20,7 +20,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::tests::changes::Changes;
-use crate::{Engine, Options};
+use crate::{CatalogError, Engine, Options, StateError};
 
 const MINUTE: u64 = 60_000;
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -155,8 +155,8 @@ async fn a_delayed_record_may_have_as_many_copies_as_a_produced_one() {
 #[test]
 fn a_group_is_split_if_its_copies_exceed_a_commit() {
     let too_many = Rejection::TooManyAppends { appends: 2, max: 1 };
-    assert!(is_caused_by_records(&Error::Rejected(too_many)));
-    assert!(!is_caused_by_records(&Error::Rejected(Rejection::DiskFull)));
+    assert!(is_caused_by_records(&Error::State(StateError::Rejected(too_many))));
+    assert!(!is_caused_by_records(&Error::State(StateError::Rejected(Rejection::DiskFull))));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -290,7 +290,10 @@ async fn a_replaced_cron_entry_keeps_its_owner_and_misses_no_occurrence() {
     };
     let first = entry("a", "* * * * *", Some("shop"));
     let define = |entry: &CronEntry| Change::CronDefine(entry.clone().into());
-    assert!(matches!(engine.dry_run(define(&first)).await, Err(Error::UnknownTopic(_))));
+    assert!(matches!(
+        engine.dry_run(define(&first)).await,
+        Err(Error::Catalog(CatalogError::UnknownTopic(_)))
+    ));
     create(&engine, "t").await;
     assert!(engine.dry_run(define(&entry("a", "0 0 30 2 *", None))).await.is_err());
     assert!(!engine.change(define(&first)).await.unwrap().exists);

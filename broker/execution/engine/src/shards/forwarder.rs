@@ -8,10 +8,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures_util::future::select_all;
+use logmill_catalog::DeploymentSet;
 use logmill_model::{Offset, PartitionId, ShardId, TopicId, TopicName};
+use logmill_runtime::lanes::stream::upstream::{is_followed, slowest_local_writer};
+use logmill_runtime::limits::WATERMARK_CHECK;
 use logmill_state::database::Database;
 use logmill_state::database::peers::{Forward, SentBatch, Upstream};
-use logmill_state::views::catalog::DeploymentSet;
 use logmill_wire::{ErrorCode, ForwardingQueue};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -19,12 +21,10 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Shards;
-use crate::Error;
-use crate::lanes::stream::upstream::{is_followed, slowest_local_writer};
 use crate::limits::{
     FORWARD_BATCHES_MAX, FORWARD_BYTES_MAX, FORWARD_RETRY_WAIT, FORWARD_UPDATE_EVERY,
-    WATERMARK_CHECK,
 };
+use crate::{Error, StateError};
 
 /// The running forwarders.
 pub(super) type Forwarders = Mutex<BTreeMap<Route, Arc<Forwarder>>>;
@@ -216,7 +216,7 @@ impl Forwarder {
                     trimmed = Instant::now();
                     let starts: Vec<_> =
                         self.route.queues.iter().map(|queue| (*queue, self.next(*queue))).collect();
-                    self.db.trim(starts.into_iter()).await.map(|()| sent)
+                    self.db.trim(starts.into_iter()).await.map(|()| sent).map_err(Error::from)
                 }
                 sent => sent,
             };
@@ -245,7 +245,7 @@ impl Forwarder {
     fn report(&self, error: Option<&Error>) {
         let Route { topic, to, .. } = &self.route;
         let failure = error.map(|error| match error {
-            Error::ShardUnavailable { code, .. } => (*code, error.redacted()),
+            Error::State(StateError::ShardUnavailable { code, .. }) => (*code, error.redacted()),
             _ => (ErrorCode::Unavailable, error.redacted()),
         });
         let before = std::mem::replace(&mut *self.failure.lock(), failure);
@@ -304,11 +304,12 @@ impl Forwarder {
             let queue = PartitionId::new(route.id, index);
             if mark > db.log.end_offset(queue) {
                 let cause = "it has received records that this shard does not have; restore all shards from one backup";
-                return Err(Error::ShardUnavailable {
+                return Err(StateError::ShardUnavailable {
                     shard: route.to,
                     code: ErrorCode::Unavailable,
                     cause: cause.to_owned(),
-                });
+                }
+                .into());
             }
             forwarded += self.next(queue).distance_to(mark);
             self.acknowledged.lock().insert(queue, mark);

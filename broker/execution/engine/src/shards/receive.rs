@@ -6,21 +6,20 @@
 
 use std::sync::Arc;
 
-use logmill_model::CommitClass;
 use logmill_model::internal::TopicRecord;
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
-    BatchBuilder, BatchOrigin, DeploymentId, LaneId, Offset, PartitionId, RecordBatch,
+    BatchBuilder, BatchOrigin, CommitClass, DeploymentId, LaneId, Offset, PartitionId, RecordBatch,
 };
+use logmill_runtime::limits::ROUTE_BYTES_MAX;
+use logmill_runtime::rules::{FanOut, OnFailure, Rules, count_duplicates, route_only};
 use logmill_state::database::Database;
 use logmill_state::database::peers::Forward;
 use logmill_state::internal::{CursorRecord, CursorsRecord};
 use logmill_state::views::cursors::{LaneCursor, revision_precondition};
 use logmill_state::{Append, Commit, Rejection};
 
-use crate::Error;
-use crate::limits::ROUTE_BYTES_MAX;
-use crate::rules::{FanOut, OnFailure, Rules, count_duplicates, route_only};
+use crate::{CatalogError, Error, StateError};
 
 /// A commit that appends the first records of a request.
 #[derive(Default)]
@@ -48,7 +47,7 @@ pub(super) async fn receive(
     let _gate = db.peers.gate.read().await;
     let topic = db.topic(&forward.topic)?;
     if topic.id != forward.id {
-        return Err(Error::UnknownTopic(forward.topic));
+        return Err(CatalogError::UnknownTopic(forward.topic).into());
     }
     let table = rules.table();
     let fan_out = table.topic_fan_out(&forward.topic);
@@ -77,12 +76,12 @@ pub(super) async fn receive(
                 reach.count_unrouted(&committed);
                 break (marks, is_partial);
             }
-            Err(Error::Rejected(Rejection::TooLarge { .. } | Rejection::TooManyAppends { .. }))
-                if records > 1 =>
-            {
+            Err(StateError::Rejected(
+                Rejection::TooLarge { .. } | Rejection::TooManyAppends { .. },
+            )) if records > 1 => {
                 bytes_max /= 2;
             }
-            Err(error) => return Err(error),
+            Err(error) => return Err(error.into()),
         }
     };
     if let Some(upstream) = forward.upstream.filter(|_| !is_partial) {
@@ -112,7 +111,7 @@ fn plan(
         let deployment = DeploymentId::forwarder(forward.shard, forward.id);
         let lane = LaneId { deployment, source: PartitionId::new(topic.id, *index) };
         if let Some(why) = db.quarantine.lane(lane) {
-            return Err(Error::Quarantined(why.to_owned()));
+            return Err(StateError::Quarantined(why.to_owned()).into());
         }
         let cursor = db.views.cursor(lane).map(|cursor| cursor.record);
         let mut mark = cursor.as_ref().map(|cursor| cursor.next);

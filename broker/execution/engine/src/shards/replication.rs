@@ -4,15 +4,15 @@
 //! It is not [current](logmill_state::database::peers::Peers::is_current) before its first response, while it fails
 //! to apply one, or while the store shows a newer revision that it cannot fetch.
 
-use logmill_model::Offset;
-use logmill_model::{PartitionId, ShardId};
-use logmill_state::database::peers::{Definitions, Replication};
 use std::collections::{BTreeMap, BTreeSet};
+
+use logmill_model::{Offset, PartitionId, ShardId};
+use logmill_state::database::peers::{Definitions, Replication};
 use tokio::time::{sleep, timeout};
 
 use super::Shards;
-use crate::Error;
 use crate::limits::{FORWARD_RETRY_WAIT, REPLICATION_POLL, REPLICATION_WAIT};
+use crate::{Error, StateError};
 
 impl Shards {
     /// In the controller shard: notes another one's progress, and waits for changes that it has not applied.
@@ -23,7 +23,7 @@ impl Shards {
     ) -> Result<Definitions, Error> {
         self.db.require_controller()?;
         if let Some(why) = self.db.quarantine.everything() {
-            return Err(Error::Quarantined(why.to_owned()));
+            return Err(StateError::Quarantined(why.to_owned()).into());
         }
         if let Some(report) = report {
             let applied = report.applied;
@@ -101,7 +101,7 @@ impl Shards {
             let applied = Box::pin(applying).await;
             self.topics.executor.reconciler.set_current(applied.is_ok()).await;
             match applied {
-                Err(Error::ShuttingDown) => return,
+                Err(Error::State(StateError::ShuttingDown)) => return,
                 Ok(()) => {
                     changed.clear();
                     cut_off = None;

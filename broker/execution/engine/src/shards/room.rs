@@ -15,8 +15,8 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
 use super::Shards;
-use crate::Error;
 use crate::limits::FORWARD_RETRY_WAIT;
+use crate::{CatalogError, Error, StateError};
 
 /// The locks that are in use, each for the queues of one topic for one shard.
 pub(super) type Locks = Mutex<HashMap<(TopicId, ShardId), Weak<tokio::sync::Mutex<()>>>>;
@@ -32,7 +32,7 @@ impl Shards {
     /// waits for earlier records to be forwarded, so the caller must set a deadline.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`]; [`Error::ShardUnavailable`], which has the code for a full topic if a partition is
+    /// [`CatalogError::UnknownTopic`]; [`StateError::ShardUnavailable`], which has the code for a full topic if a partition is
     /// full. Its cause may name any topic or deployment.
     pub async fn reserve_room(
         &self,
@@ -96,10 +96,10 @@ impl Shards {
             db.topic(name)?;
             if let Some((_, code, cause)) = self.forwarding_failure(name, &BTreeSet::from([shard]))
             {
-                return Err(Error::ShardUnavailable { shard, code, cause });
+                return Err(StateError::ShardUnavailable { shard, code, cause }.into());
             }
         }
-        ask().await.map(drop)
+        Ok(ask().await.map(drop)?)
     }
 
     /// Responds to [`crate::PeerRequest::Room`].
@@ -111,11 +111,11 @@ impl Shards {
     ) -> Result<Vec<u64>, Error> {
         let db = &self.db;
         if db.topic(&name)?.id != id {
-            return Err(Error::UnknownTopic(name));
+            return Err(CatalogError::UnknownTopic(name).into());
         }
         let room = |index: &u32| -> Result<u64, Error> {
             let room = db.sequencer.room(db.partition(&name, *index)?)?;
-            room.map_err(|rejection| db.views.to_error(rejection))
+            Ok(room.map_err(|rejection| db.views.to_error(rejection))?)
         };
         partitions.iter().map(room).collect()
     }

@@ -22,8 +22,8 @@ use super::{Machine, create, send, topic};
 use crate::limits::GROUP_READER_RENEWAL_MS;
 use crate::tests::changes::Changes;
 use crate::{
-    CommittedOffset, Committer, Engine, Error, Isolation, Join, Options, Polled, Principal,
-    WaitReason,
+    CatalogError, CommittedOffset, Committer, Engine, Error, Isolation, Join, Options, Polled,
+    Principal, StateError, WaitReason,
 };
 
 fn policy() -> TopicPolicy {
@@ -334,7 +334,10 @@ async fn a_full_topic_accepts_records_once_its_own_are_processed() {
     let name = topic();
     let more = async { engine.topics().produce(&name, 0, batch).await?.await };
     let more = Box::pin(more).await;
-    assert!(matches!(more, Err(Error::TopicFull { frees_space: true, .. })), "{more:?}");
+    assert!(
+        matches!(more, Err(Error::State(StateError::TopicFull { frees_space: true, .. }))),
+        "{more:?}"
+    );
     reset_group(&engine, StartPosition::Latest).await;
     assert_eq!(pass(&engine).await, 1);
     send(&engine, "b").await;
@@ -351,7 +354,10 @@ async fn enabling_the_policy_requires_confirmation() {
     let change = PolicyChange { remove_processed: Some(true), ..PolicyChange::default() };
     let checked =
         engine.change(ops::TopicAlter { change, ..ops::TopicAlter::new(name.clone()) }).await;
-    assert!(matches!(checked, Err(Error::ConfirmationRequired(_))), "{checked:?}");
+    assert!(
+        matches!(checked, Err(Error::Catalog(CatalogError::ConfirmationRequired(_)))),
+        "{checked:?}"
+    );
     engine.alter_topic(&name, &change).await.unwrap();
     assert_eq!(pass(&engine).await, 3);
     engine.shutdown().await.unwrap();
@@ -386,7 +392,7 @@ async fn a_first_reader_needs_confirmation_to_skip_the_backlog() {
     engine.topics().create(&"late.dlq".parse().unwrap(), 1, TopicPolicy::default()).await.unwrap();
     let request = DeployRequest::queue("late".parse().unwrap(), None, patch);
     let deploy = async || engine.deploy(request.clone()).await;
-    assert!(matches!(deploy().await, Err(Error::ConfirmationRequired(_))));
+    assert!(matches!(deploy().await, Err(Error::Catalog(CatalogError::ConfirmationRequired(_)))));
     add_queue(&engine, "q").await;
     deploy().await.unwrap();
     engine.shutdown().await.unwrap();

@@ -8,14 +8,17 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use crate::modules::active_version::Router;
-use crate::rules::table::RoutingTable;
 use futures_util::future::BoxFuture;
 use logmill_model::{
     BatchKeys, Compression, Csn, DeploymentName, DuplicateRecord, Epoch, Offset, ProducerIdentity,
     ProducerName, ProducerStamp, RecordBatch, RecordIndex, SequencedBatch, Timestamp, TopicId,
     TopicName, TransactionRole, TransactionalId,
 };
+use logmill_runtime::modules::active_version::Router;
+use logmill_runtime::rules::order::InputOrder;
+use logmill_runtime::rules::route_only::{self, Reach};
+use logmill_runtime::rules::table::RoutingTable;
+use logmill_runtime::rules::{OnFailure, count_duplicates, with_records};
 use logmill_state::commit::{CommitHandle, Registrant, fingerprints};
 use logmill_state::views::Views;
 use logmill_state::{
@@ -23,12 +26,9 @@ use logmill_state::{
 };
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::Error;
 use crate::limits::{ABORTED_RANGES_MAX, TRANSACTIONAL_PRODUCER};
-use crate::rules::order::InputOrder;
-use crate::rules::route_only::{self, Reach};
-use crate::rules::{OnFailure, count_duplicates, with_records};
 use crate::topics::Topics;
+use crate::{CatalogError, Error, StateError};
 use route::Route;
 use traced::TracedProduce;
 
@@ -114,7 +114,7 @@ pub struct Producing {
 }
 
 impl Producing {
-    /// Whether the batches have their place in the log, so that only [`Error::Unknown`] can follow. Otherwise they
+    /// Whether the batches have their place in the log, so that only [`StateError::Unknown`] can follow. Otherwise they
     /// are rejected or duplicates, and later batches overtake another attempt.
     #[must_use]
     pub fn is_sequenced(&self) -> bool {
@@ -136,10 +136,10 @@ impl Future for Producing {
             Outcome::Rejected(Rejection::NoSuchPartition(missing))
                 if Some(missing.topic) == *id =>
             {
-                Err(Error::UnknownTopic(name.clone()))
+                Err(CatalogError::UnknownTopic(name.clone()).into())
             }
             Outcome::Rejected(Rejection::NoSuchDeployment(queue)) => {
-                Err(Error::UnknownDeployment(queue))
+                Err(CatalogError::UnknownDeployment(queue).into())
             }
             outcome => outcome_to_acks(outcome, self.count, &self.views, self.epoch),
         };
@@ -174,7 +174,7 @@ impl Topics {
     /// earlier holder of the name.
     ///
     /// # Errors
-    /// [`Error::DiskFull`], [`Error::Unknown`], [`Error::ShuttingDown`].
+    /// [`StateError::DiskFull`], [`StateError::Unknown`], [`StateError::ShuttingDown`].
     pub async fn register_producer(
         &self,
         name: Option<ProducerName>,
@@ -182,14 +182,14 @@ impl Topics {
         match self.db.sequencer.register(Registrant::New(name)).await? {
             (Outcome::Committed(_), Some(identity)) => Ok(identity),
             (Outcome::Rejected(rejection), _) => Err(rejection.into()),
-            (Outcome::Committed(_) | Outcome::Unknown, _) => Err(Error::Unknown),
+            (Outcome::Committed(_) | Outcome::Unknown, _) => Err(StateError::Unknown.into()),
         }
     }
 
     /// The topics that the holder of a producer name has written to.
     ///
     /// # Errors
-    /// [`Error::ShuttingDown`].
+    /// [`StateError::ShuttingDown`].
     pub fn topics_of_producer(&self, name: &ProducerName) -> Result<Vec<TopicName>, Error> {
         let catalog = self.db.views.catalog();
         let topics = self.db.sequencer.topics_of_producer(name)?.into_iter();
@@ -207,7 +207,7 @@ impl Topics {
         batch: RecordBatch,
     ) -> Result<impl Future<Output = Result<Ack, Error>> + Send + use<>, Error> {
         let durable = self.produce_all(topic, vec![Produce::new(partition, batch)]).await?;
-        Ok(async move { durable.await?.pop().ok_or(Error::Unknown) })
+        Ok(async move { durable.await?.pop().ok_or(Error::State(StateError::Unknown)) })
     }
 
     /// Produces batches to partitions of a topic, all or none, in two steps, so that callers can pipeline.
@@ -215,10 +215,10 @@ impl Topics {
     /// when they are durable, with an ack for each.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::RouterNotReady`],
-    /// [`Error::RouterRejected`], [`Error::Invalid`] for an empty idempotency key if the topic has a dedupe
-    /// window; from the future [`Error::Rejected`], [`Error::Unknown`], [`Error::UnknownTopic`] if the topic
-    /// was deleted meanwhile, and [`Error::UnknownDeployment`] if the [queue](Produce::queue) was.
+    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`RuntimeError::RouterNotReady`],
+    /// [`RuntimeError::RouterRejected`], [`StateError::Invalid`] for an empty idempotency key if the topic has a dedupe
+    /// window; from the future [`StateError::Rejected`], [`StateError::Unknown`], [`CatalogError::UnknownTopic`] if the topic
+    /// was deleted meanwhile, and [`CatalogError::UnknownDeployment`] if the [queue](Produce::queue) was.
     pub async fn produce_all(
         &self,
         topic: &TopicName,
@@ -269,7 +269,7 @@ impl Topics {
             let router = draft.routers.first().map(|first| Arc::clone(&first.active));
             let _routing = match &router {
                 Some(router) => {
-                    Some(router.permits.acquire().await.map_err(|_| Error::ShuttingDown)?)
+                    Some(router.permits.acquire().await.map_err(|_| StateError::ShuttingDown)?)
                 }
                 None => None,
             };
@@ -288,8 +288,8 @@ impl Topics {
         batches: &[Produce],
     ) -> Result<Draft, Error> {
         let catalog = &table.catalog;
-        let is_direct = batches.iter().any(|produce| produce.is_direct)
-            && !route_only::is_route_only(catalog, topic);
+        let is_direct =
+            batches.iter().any(|produce| produce.is_direct) && !catalog.is_route_only(topic);
         let routers =
             if is_direct { Vec::new() } else { self.supervisor.routers_of(table, topic)? };
         let mut draft = Draft { count: batches.len(), is_direct, routers, ..Draft::default() };
@@ -357,14 +357,15 @@ impl Topics {
         topic: &TopicName,
     ) -> Result<(Option<OwnedSemaphorePermit>, Reach), Error> {
         if draft.is_direct {
-            return table.catalog.require_ordinary(topic).map(|()| (None, Reach::default()));
+            return Ok(table.catalog.require_ordinary(topic).map(|()| (None, Reach::default()))?);
         }
         let (order, delayed) =
             (std::mem::take(&mut draft.order), std::mem::take(&mut draft.delayed));
-        self.supervisor
+        Ok(self
+            .supervisor
             .rules
             .apply_in_order(table, &mut draft.commit.appends, OnFailure::Reject, order, delayed)
-            .await
+            .await?)
     }
 
     /// Proposes the commit, which fixes its place in the log.
@@ -461,8 +462,8 @@ fn outcome_to_acks(
             let omitted = Vec::new();
             Ok(acks(&Committed { csn, epoch, time, base_offsets, duplicates, omitted }, count))
         }
-        Outcome::Rejected(rejection) => Err(views.to_error(rejection)),
-        Outcome::Unknown => Err(Error::Unknown),
+        Outcome::Rejected(rejection) => Err(views.to_error(rejection).into()),
+        Outcome::Unknown => Err(StateError::Unknown.into()),
     }
 }
 
@@ -486,7 +487,7 @@ async fn keys_of(batch: RecordBatch) -> Result<BatchKeys, Error> {
         fingerprints::check(&records)?;
         Ok(fingerprints::from_batch(records))
     };
-    with_records(batch, keys).await
+    Ok(with_records(batch, keys).await?)
 }
 
 /// The acks of a commit's first appends.

@@ -6,8 +6,8 @@ use logmill_state::database::Isolation;
 use logmill_wire::TopicDescription;
 use tokio::sync::watch;
 
-use crate::Error;
 use crate::topics::Topics;
+use crate::{CatalogError, Error, StateError};
 
 /// A part of a partition.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ impl Topics {
     /// The offset of a position. May read from disk.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::OffsetOutOfRange`].
+    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`StateError::OffsetOutOfRange`].
     pub async fn offset_of(
         &self,
         topic: &TopicName,
@@ -34,13 +34,13 @@ impl Topics {
         position: StartPosition,
     ) -> Result<Offset, Error> {
         let partition = self.db.partition(topic, partition)?;
-        self.db.position(partition, position).await
+        Ok(self.db.position(partition, position).await?)
     }
 
     /// Reads batches from an offset on, about `bytes_max` bytes, at least one if there is any. Doesn't wait for new ones.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::OffsetOutOfRange`], [`Error::Log`].
+    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`StateError::OffsetOutOfRange`], [`StateError::Log`].
     pub async fn read_partition(
         &self,
         topic: &TopicName,
@@ -54,7 +54,7 @@ impl Topics {
         let start = db.log.start_offset(id);
         let end = db.log.end_offset(id);
         if !(start..=end).contains(&from) {
-            return Err(Error::OffsetOutOfRange { asked: from, start, end });
+            return Err(StateError::OffsetOutOfRange { asked: from, start, end }.into());
         }
         let batches = if from == end || bytes_max == 0 {
             Vec::new()
@@ -69,7 +69,7 @@ impl Topics {
     /// The offset up to which a partition can be read.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`].
+    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`].
     pub fn readable_end(
         &self,
         topic: &TopicName,
@@ -86,7 +86,7 @@ impl Topics {
     /// Watches the stable end of a partition. Every append counts as a change. The channel closes when the topic is deleted.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`].
+    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`].
     pub fn watch_end(
         &self,
         topic: &TopicName,
@@ -98,7 +98,7 @@ impl Topics {
     /// Removes the records before an offset, or all for None. Returns the new start.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::OffsetOutOfRange`].
+    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`StateError::OffsetOutOfRange`].
     pub async fn delete_records(
         &self,
         topic: &TopicName,
@@ -111,7 +111,7 @@ impl Topics {
         let end = self.db.log.end_offset(id);
         let before = before.unwrap_or(end);
         if before > end {
-            return Err(Error::OffsetOutOfRange { asked: before, start, end });
+            return Err(StateError::OffsetOutOfRange { asked: before, start, end }.into());
         }
         self.db.trim([(id, before)].into_iter()).await?;
         Ok(before.max(start))
@@ -120,16 +120,18 @@ impl Topics {
     /// A topic. Creates it if it is missing, needs no declaration, and the broker's settings allow that.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`].
+    /// [`CatalogError::UnknownTopic`].
     pub async fn get_or_create_topic(&self, name: &TopicName) -> Result<TopicDescription, Error> {
         let found = self.describe(name);
         match found {
-            Err(Error::UnknownTopic(_))
+            Err(Error::Catalog(CatalogError::UnknownTopic(_)))
                 if !self.create_topics || logmill_model::ForeignName::needs_declaration(name) =>
             {
                 found
             }
-            Err(Error::UnknownTopic(_)) => self.create_with_defaults(name).await,
+            Err(Error::Catalog(CatalogError::UnknownTopic(_))) => {
+                self.create_with_defaults(name).await
+            }
             found => found,
         }
     }

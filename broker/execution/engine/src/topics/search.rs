@@ -1,6 +1,6 @@
 //! Searches the partitions of a topic from the newest record to the oldest.
 //!
-//! Each partition is read in [windows](crate::backward). The next window is always in the partition whose
+//! Each partition is read in [windows](logmill_history::backward). The next window is always in the partition whose
 //! remaining records may be the newest, which merges the partitions by append time. **A search keeps
 //! nothing between requests**: its cursor has every position.
 
@@ -9,13 +9,14 @@ mod scan;
 use std::sync::Arc;
 use std::time::Instant;
 
+use logmill_history::backward::ScanQuota;
+use logmill_history::limits::SEARCH_BYTES_MAX;
+use logmill_matching::Expression;
 use logmill_model::{Search, SearchPage, StartPosition, TopicName};
 
-use crate::Error;
-use crate::backward::ScanQuota;
-use crate::limits::{SEARCH_BYTES_MAX, SEARCH_TIME_MAX};
-use crate::matching::Expression;
+use crate::limits::SEARCH_TIME_MAX;
 use crate::topics::Topics;
+use crate::{CatalogError, Error};
 use scan::{Merge, Position, Scanner};
 
 impl Topics {
@@ -23,8 +24,8 @@ impl Topics {
     /// lowers the limit on bytes. Every page advances the cursor.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::BadExpression`];
-    /// [`Error::InvalidParameter`] if the cursor is not one of this topic; [`Error::Log`].
+    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`Error::BadExpression`];
+    /// [`Error::InvalidParameter`] if the cursor is not one of this topic; [`StateError::Log`].
     pub async fn search(
         &self,
         topic: &TopicName,
@@ -37,7 +38,13 @@ impl Topics {
         let mut merge = Merge::new(&self.describe(topic)?.partitions, search)?;
         let source = search.expression.clone();
         let compile = move || source.as_deref().map(Expression::new).transpose();
-        let expression = self.supervisor.workers.front_pool.run(None, compile).await??;
+        let expression = self
+            .supervisor
+            .workers
+            .front_pool
+            .run(None, compile)
+            .await?
+            .map_err(CatalogError::from)?;
         let scanner = Arc::new(Scanner {
             topic: topic.clone(),
             expression,
@@ -86,7 +93,7 @@ impl Topics {
             scanner.scan(&window.batches, window.start, &mut position, &mut page);
             (position, page)
         };
-        self.supervisor.workers.front_pool.run(None, job).await
+        Ok(self.supervisor.workers.front_pool.run(None, job).await?)
     }
 }
 

@@ -7,23 +7,24 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use logmill_log::StoredBatch;
+use logmill_matching::{Expression, MatchInput};
 use logmill_model::limits::{BATCH_BYTES_MAX, DETAIL_BYTES_MAX};
 use logmill_model::{
     DeploymentName, Envelope, Message, Offset, PartitionId, PlainBatch, Record, RecordBatch,
     RecordFilter, RecordRef, StartPosition, TopicName,
 };
+use logmill_runtime::limits::FILTER_TIME_MAX;
+use logmill_runtime::modules::active_version::ActiveVersion;
+use logmill_runtime::modules::filter::Filter;
+use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::{Database, Isolation};
 use logmill_wire::Unevaluated;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::Error;
-use crate::limits::{FILTER_BYTES_MAX, FILTER_TIME_MAX};
-use crate::matching::{Expression, MatchInput};
-use crate::modules::active_version::ActiveVersion;
-use crate::modules::filter::Filter;
-use crate::supervisor::Supervisor;
+use crate::limits::FILTER_BYTES_MAX;
 use crate::topics::Topics;
+use crate::{CatalogError, Error, StateError};
 
 /// A request for a subscription.
 #[derive(Debug, Clone)]
@@ -75,8 +76,8 @@ impl Topics {
     /// Opens a subscription.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::OffsetOutOfRange`],
-    /// [`Error::UnknownDeployment`], [`Error::FilterUnusable`], [`Error::BadExpression`].
+    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`StateError::OffsetOutOfRange`],
+    /// [`CatalogError::UnknownDeployment`], [`CatalogError::FilterUnusable`], [`Error::BadExpression`].
     pub async fn subscribe(&self, request: Subscribe) -> Result<Subscription, Error> {
         let Subscribe { topic, partition, from, filter } = request;
         let db = Arc::clone(&self.db);
@@ -84,7 +85,7 @@ impl Topics {
         let ends = db.views.watch(partition);
         let next = match db.position(partition, from).await {
             // Only markers and aborted records were removed from there on.
-            Err(Error::OffsetOutOfRange { asked, start, .. })
+            Err(StateError::OffsetOutOfRange { asked, start, .. })
                 if (db.views.removed_end(partition)..start).contains(&asked) =>
             {
                 asked
@@ -100,7 +101,7 @@ impl Topics {
                 Some(Selector::Module(name, Arc::new(Mutex::new(filter))))
             }
             Some(RecordFilter::Expression { expression }) => {
-                let expression = Expression::new(&expression)?;
+                let expression = Expression::new(&expression).map_err(CatalogError::from)?;
                 Some(Selector::Expression(Arc::new(expression)))
             }
             None => None,
@@ -133,14 +134,14 @@ impl Subscription {
     /// canceled call doesn't move the subscription.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`] if the topic was deleted; [`Error::FilterFailed`]; [`Error::Log`] if the
+    /// [`CatalogError::UnknownTopic`] if the topic was deleted; [`RuntimeError::FilterFailed`]; [`StateError::Log`] if the
     /// records cannot be read.
     pub async fn next(&mut self, bytes_max: usize) -> Result<Chunk, Error> {
         let next = self.next;
         self.ends
             .wait_for(|end| *end > next)
             .await
-            .map_err(|_| Error::UnknownTopic(self.topic.clone()))?;
+            .map_err(|_| CatalogError::UnknownTopic(self.topic.clone()))?;
         // Open subscriptions follow their filter when it is paused, deleted or redeployed.
         let active = match &self.selector {
             Some(Selector::Module(name, _)) => Some(self.supervisor.filter_of(name, &self.topic)?),
@@ -162,7 +163,7 @@ impl Subscription {
             return Ok(Chunk { batches, unevaluated: Vec::new(), next: after, end: self.end() });
         }
         // No records before the durable end: the topic was deleted.
-        let last = batches.last().ok_or_else(|| Error::UnknownTopic(self.topic.clone()))?;
+        let last = batches.last().ok_or_else(|| CatalogError::UnknownTopic(self.topic.clone()))?;
         let mut after = last.envelope.end_offset();
         let mut unevaluated = Vec::new();
         if let Some(selector) = self.selector.clone() {
@@ -192,7 +193,7 @@ impl Subscription {
                 filter_batches(&batches, from, |stored, records, record, offset| {
                     let record = record.to_record(records.bytes());
                     let message = message(&topic, partition, offset, stored, record);
-                    filter.matches_for_subscriber(&message, offset)
+                    Ok(filter.matches_for_subscriber(&message, offset)?)
                 })
                 .map(|(batches, after)| (batches, Vec::new(), after))
             }
@@ -241,7 +242,9 @@ fn filter_batches(
         let base = stored.envelope.base_offset;
         let records = match stored.batch.decompressed(BATCH_BYTES_MAX) {
             Ok(records) => records,
-            Err(error) if after == from => return Err(Error::Unreadable { base, error }),
+            Err(error) if after == from => {
+                return Err(StateError::Unreadable { base, error }.into());
+            }
             Err(_) => break,
         };
         let mut kept = HashSet::new();

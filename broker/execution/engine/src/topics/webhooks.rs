@@ -1,17 +1,17 @@
 //! Reads the secrets that verify incoming webhooks.
 
+use logmill_catalog::planner::topics::topic_secret_purpose;
 use logmill_model::{Secret, TopicName, WebhookScheme};
 use logmill_state::internal::WebhookRecord;
 
 use crate::Error;
-use crate::planner::topics::topic_secret_purpose;
 use crate::topics::Topics;
 
 impl Topics {
     /// The signature scheme and key of a topic's incoming webhooks, if configured.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::Secret`].
+    /// [`CatalogError::UnknownTopic`], [`Error::Secret`].
     pub fn webhook(&self, name: &TopicName) -> Result<Option<(WebhookScheme, Secret)>, Error> {
         let topic = self.db.topic(name)?;
         let Some(WebhookRecord { scheme, secret }) = &topic.webhook else { return Ok(None) };

@@ -101,7 +101,7 @@ impl Transactions {
     /// The registered transactional IDs. Only the controller shard has any.
     ///
     /// # Errors
-    /// [`Error::Quarantined`].
+    /// [`StateError::Quarantined`].
     pub fn ids(&self) -> Result<Vec<TransactionalId>, Error> {
         self.db.quarantine.require_transactions()?;
         Ok(self.db.views.transactions().by_id.keys().cloned().collect())
@@ -110,7 +110,7 @@ impl Transactions {
     /// The state of a transactional ID, if it is registered.
     ///
     /// # Errors
-    /// [`Error::Quarantined`].
+    /// [`StateError::Quarantined`].
     pub fn describe(&self, id: &TransactionalId) -> Result<Option<TransactionRecord>, Error> {
         self.db.quarantine.require_transactions()?;
         Ok(self.get(id))
@@ -119,7 +119,7 @@ impl Transactions {
     /// The producers that have written to a partition and are still known, by ID.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::OtherShard`], [`Error::Quarantined`].
+    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`StateError::OtherShard`], [`StateError::Quarantined`].
     pub fn producers(
         &self,
         topic: &TopicName,

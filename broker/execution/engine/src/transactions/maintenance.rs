@@ -132,7 +132,7 @@ impl Transactions {
         };
         let commit =
             Commit { class: CommitClass::Housekeeping, ..self.change(id, Some(before), record)? };
-        self.db.commit(commit).await.map(drop)
+        Ok(self.db.commit(commit).await.map(drop)?)
     }
 
     pub(super) async fn clean(&self) -> Result<(), Error> {
@@ -170,7 +170,7 @@ impl Transactions {
             ranges.into_iter().map(|range| (0, TransactionsRecord::Aborted(range, None))).collect();
         let mut commit = Commit { class: CommitClass::Housekeeping, ..Commit::default() };
         replace(&mut commit, &tombstones)?;
-        self.db.commit(commit).await.map(drop)
+        Ok(self.db.commit(commit).await.map(drop)?)
     }
 
     /// The transactions that have been open in this shard for longer than any timeout.

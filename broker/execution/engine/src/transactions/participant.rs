@@ -89,8 +89,8 @@ fn store(
 ) -> Result<(), Error> {
     let revision = before.map_or(0, |before| before.revision);
     let record = ParticipantRecord { revision: revision + 1, ..record };
-    replace(
+    Ok(replace(
         commit,
         &[(revision, TransactionsRecord::Participant(transaction.producer.id, Some(record)))],
-    )
+    )?)
 }

@@ -6,7 +6,7 @@ use logmill_wire::Fault;
 
 use super::*;
 use crate::limits::IDLE_PARTICIPANTS_MAX;
-use crate::{Engine, Options, Produce, Token};
+use crate::{CatalogError, Engine, Options, Produce, StateError, Token};
 
 /// Produces one record in the transaction of a new producer, and aborts it.
 async fn produce_and_abort(engine: &Engine, id: &str, topic: &TopicName) -> Result<(), Error> {
@@ -189,7 +189,10 @@ async fn pending_offsets_protect_their_group_from_expiry_and_other_tenants() {
         leader_epoch: None,
     }];
     transactions.add_offsets(&id, producer, (&group, "", -1), offsets.clone()).await.unwrap();
-    assert!(matches!(groups.authorize(&tenant, &group), Err(Error::Forbidden { .. })));
+    assert!(matches!(
+        groups.authorize(&tenant, &group),
+        Err(Error::Catalog(CatalogError::Forbidden { .. }))
+    ));
     assert!(matches!(groups.delete_idle(&group).await, Err(Error::GroupInUse(_))));
     transactions.end(&id, producer, TransactionResult::Commit).await.unwrap();
     assert_eq!(groups.committed_offsets(&group, None).await.unwrap(), offsets);
@@ -205,7 +208,7 @@ fn only_the_permanent_errors_of_a_participant_keep_their_code() {
         (ErrorCode::UnknownTopic, ErrorCode::Unavailable),
         (ErrorCode::ShuttingDown, ErrorCode::Unavailable),
     ] {
-        let error = Error::ShardUnavailable { shard: ShardId(1), code, cause: String::new() };
+        let error = StateError::ShardUnavailable { shard: ShardId(1), code, cause: String::new() };
         let fault = Fault::from(classify_shard_error(error));
         assert_eq!((fault.code, fault.retryable), (expected, expected == ErrorCode::Unavailable));
     }

@@ -5,8 +5,8 @@ use std::num::NonZeroU64;
 
 use bytes::Bytes;
 use logmill_engine::{
-    ApplyError, Binding, Command, Engine, Error, NewToken, Outcome, Principal, QueueDeclaration,
-    RemoveIf, Token, WaitReason,
+    ApplyError, Binding, CatalogError, Command, Engine, Error, NewToken, Outcome, Principal,
+    QueueDeclaration, RemoveIf, Token, WaitReason,
 };
 use logmill_model::{
     DeploymentPatch, Idempotency, ModuleDigest, Quotas, Record, RecordBatch, Right, Rights, Secret,
@@ -266,8 +266,14 @@ async fn a_request_does_what_its_dry_run_reports() {
                 let failure = apply(Mode::Force).await.unwrap_err();
                 assert_eq!(format!("{failure:?}"), format!("{predicted:?}"), "{commands:?}");
                 assert_eq!(definitions(engine), before, "{commands:?}");
-                denied += usize::from(matches!(*failure.error, Error::Forbidden { .. }));
-                over_quota += usize::from(matches!(*failure.error, Error::QuotaExceeded { .. }));
+                denied += usize::from(matches!(
+                    *failure.error,
+                    Error::Catalog(CatalogError::Forbidden { .. })
+                ));
+                over_quota += usize::from(matches!(
+                    *failure.error,
+                    Error::Catalog(CatalogError::QuotaExceeded { .. })
+                ));
                 continue;
             }
         };
@@ -285,7 +291,7 @@ async fn a_request_does_what_its_dry_run_reports() {
             let others = impacts.iter().copied().filter(|impact| impact.key != withheld.key);
             let failure = apply(Mode::accepting(others)).await.unwrap_err();
             assert!(
-                matches!(&*failure.error, Error::ConfirmationRequired(all) if all.contains(withheld)),
+                matches!(&*failure.error, Error::Catalog(CatalogError::ConfirmationRequired(all)) if all.contains(withheld)),
                 "{failure:?}"
             );
             kinds.insert(withheld.key.kind);
@@ -424,7 +430,8 @@ async fn concurrent_requests_do_not_exceed_a_quota_together() {
     }
     for failure in requests.join_all().await.into_iter().filter_map(Result::err) {
         assert!(
-            matches!(*failure.error, Error::QuotaExceeded { .. }) && !failure.is_partial,
+            matches!(*failure.error, Error::Catalog(CatalogError::QuotaExceeded { .. }))
+                && !failure.is_partial,
             "{failure:?}"
         );
     }

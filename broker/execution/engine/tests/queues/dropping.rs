@@ -1,6 +1,6 @@
 //! Queues that drop failed records, and queues with unlimited attempts.
 
-use logmill_engine::Error;
+use logmill_engine::{CatalogError, Error};
 use logmill_model::{
     DeliverySpec, DeploymentPatch, FailureAction, Offset, OnExpired, PolicyChange, RetentionLimit,
 };
@@ -73,11 +73,17 @@ async fn dead_lettering_creates_the_topic_and_dropping_needs_confirmation() {
     let bench = Bench::new(with_action(FailureAction::Drop)).await;
     let patch = DeploymentPatch { dlq: Some("dead".parse().unwrap()), ..settings().patch };
     let with_dlq = deploy(&bench, DeployRequest { patch, ..settings() }).await;
-    assert!(matches!(with_dlq, Err(Error::DeploymentRejected(_))), "{with_dlq:?}");
+    assert!(
+        matches!(with_dlq, Err(Error::Catalog(CatalogError::DeploymentRejected(_)))),
+        "{with_dlq:?}"
+    );
     deploy(&bench, with_action(FailureAction::DeadLetter)).await.unwrap();
     assert!(has_dlq(&bench));
     let unconfirmed = deploy(&bench, with_action(FailureAction::Drop)).await;
-    assert!(matches!(unconfirmed, Err(Error::ConfirmationRequired(_))), "{unconfirmed:?}");
+    assert!(
+        matches!(unconfirmed, Err(Error::Catalog(CatalogError::ConfirmationRequired(_)))),
+        "{unconfirmed:?}"
+    );
     let confirmed = DeployRequest { confirmed: true, ..with_action(FailureAction::Drop) };
     deploy(&bench, confirmed).await.unwrap();
     bench.produce(&[""]).await;

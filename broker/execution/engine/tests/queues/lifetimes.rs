@@ -1,6 +1,6 @@
 //! Queues that the broker deletes.
 
-use logmill_engine::{Error, OwnerConnection, Session, SessionRole};
+use logmill_engine::{CatalogError, Error, OwnerConnection, Session, SessionRole};
 use logmill_model::{
     DeploymentName, DeploymentPatch, PolicyChange, RecordConditions, RetentionLimit, Unrouted,
     Update,
@@ -69,14 +69,20 @@ async fn a_held_queue_is_exclusive_and_ends_with_its_topics_and_bindings() {
     };
     let copy = DeployRequest::binding(binding.clone(), RecordConditions::default(), patch);
     deploy(&bench, copy).await.unwrap();
-    assert!(matches!(open(&bench, None).await, Err(Error::QueueLocked(_))));
-    assert!(matches!(bench.send(QueuePoll::new(name())).await, Err(Error::QueueLocked(_))));
+    assert!(matches!(open(&bench, None).await, Err(Error::Catalog(CatalogError::QueueLocked(_)))));
+    assert!(matches!(
+        bench.send(QueuePoll::new(name())).await,
+        Err(Error::Catalog(CatalogError::QueueLocked(_)))
+    ));
     let session = open(&bench, Some(&connection)).await.unwrap();
     drop(connection);
     session.deleted().await;
     assert!(!has_topic(&bench, "own") && !has_topic(&bench, "short.dlq"));
     assert!(bench.engine.reports().describe(&binding).is_err());
-    assert!(matches!(deploy(&bench, held).await, Err(Error::DeploymentRejected(_))));
+    assert!(matches!(
+        deploy(&bench, held).await,
+        Err(Error::Catalog(CatalogError::DeploymentRejected(_)))
+    ));
     bench.engine.shutdown().await.unwrap();
 }
 
@@ -112,7 +118,7 @@ async fn an_idle_queue_expires_without_the_topic_that_existed_before() {
     bench.engine.topics().create(&earlier, 1, policy).await.unwrap();
     deploy(&bench, request("earlier", expires(10000))).await.unwrap();
     let shorter = deploy(&bench, request("earlier", expires(5000))).await;
-    assert!(matches!(shorter, Err(Error::ConfirmationRequired(_))));
+    assert!(matches!(shorter, Err(Error::Catalog(CatalogError::ConfirmationRequired(_)))));
     bench.mock_clock.advance(20_000);
     wait_for_deletion(&bench).await;
     assert!(has_topic(&bench, "earlier") && !has_topic(&bench, "short.dlq"));

@@ -1,7 +1,7 @@
 //! Queues that route their failed records, and the TTL of a queue.
 
 use logmill_engine::{
-    Credit, Error, Principal, ScanQuota, Session, SessionRole, Token, WaitReason,
+    CatalogError, Credit, Error, Principal, ScanQuota, Session, SessionRole, Token, WaitReason,
 };
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
@@ -358,7 +358,10 @@ async fn a_route_excludes_dropping_and_a_dead_letter_topic() {
         DeploymentPatch { dlq: Some(name("dead")), ..patch() },
     ] {
         let result = deploy(&bench, DeployRequest { patch, ..settings() }).await;
-        assert!(matches!(result, Err(Error::DeploymentRejected(_))), "{result:?}");
+        assert!(
+            matches!(result, Err(Error::Catalog(CatalogError::DeploymentRejected(_)))),
+            "{result:?}"
+        );
     }
     bench.engine.shutdown().await.unwrap();
 }
@@ -533,7 +536,7 @@ async fn a_route_needs_a_right_on_each_topic_that_it_may_reach() {
             .apply_one(&tenant, ops::ModuleDeploy(request.into()), Mode::default())
             .await
             .map(drop);
-        let is_forbidden = matches!(result, Err(Error::Forbidden { .. }));
+        let is_forbidden = matches!(result, Err(Error::Catalog(CatalogError::Forbidden { .. })));
         assert_eq!((result.is_ok(), is_forbidden), (is_allowed, !is_allowed), "{result:?}");
     }
     bench.engine.shutdown().await.unwrap();

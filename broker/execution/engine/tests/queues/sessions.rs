@@ -1,6 +1,9 @@
 //! Sessions, whose leases end with them instead of after a timeout.
 
-use logmill_engine::{Credit, Error, Principal, RetryPosition, Session, SessionRole, WaitReason};
+use logmill_engine::{
+    CatalogError, Credit, Error, Principal, RetryPosition, RuntimeError, Session, SessionRole,
+    WaitReason,
+};
 use logmill_model::Backoff;
 use logmill_wire::{Disposition, LeaseId, QueuePoll, SettleOutcome};
 
@@ -103,12 +106,21 @@ async fn an_exclusive_session_is_the_only_consumer() {
     let bench = Bench::new(settings()).await;
     let count = || bench.engine.reports().describe(&queue()).unwrap().sessions;
     let shared = open(&bench, false).await.unwrap();
-    assert!(matches!(open(&bench, true).await, Err(Error::ConsumerConflict(_))));
+    assert!(matches!(
+        open(&bench, true).await,
+        Err(Error::Runtime(RuntimeError::ConsumerConflict(_)))
+    ));
     assert_eq!(count(), 1);
     drop(shared);
     let exclusive = open(&bench, true).await.unwrap();
-    assert!(matches!(open(&bench, false).await, Err(Error::ConsumerConflict(_))));
-    assert!(matches!(bench.send(QueuePoll::new(queue())).await, Err(Error::ConsumerConflict(_))));
+    assert!(matches!(
+        open(&bench, false).await,
+        Err(Error::Runtime(RuntimeError::ConsumerConflict(_)))
+    ));
+    assert!(matches!(
+        bench.send(QueuePoll::new(queue())).await,
+        Err(Error::Runtime(RuntimeError::ConsumerConflict(_)))
+    ));
     drop(exclusive);
     assert_eq!(count(), 0);
     assert_eq!(bench.receive(1).await, []);
@@ -123,7 +135,7 @@ async fn a_session_ends_with_its_queue_although_the_name_is_reused() {
     session.deleted().await;
     bench.engine.deploy(settings()).await.unwrap();
     let received = session.receive(&Principal::Operator, CREDIT, 0).await;
-    assert!(matches!(received, Err(Error::UnknownDeployment(_))));
+    assert!(matches!(received, Err(Error::Catalog(CatalogError::UnknownDeployment(_)))));
     bench.engine.shutdown().await.unwrap();
 }
 

@@ -1,16 +1,15 @@
 //! Queues, topics and bindings that clients declare and remove.
 
 use logmill_engine::{
-    Binding, BindingEnds, Command, Credit, Error, Principal, Produce, QueueDeclaration, QueueState,
-    RemoveIf, ScanQuota, Session, SessionRole, WaitReason,
+    Binding, BindingEnds, CatalogError, Command, Credit, Error, Principal, Produce,
+    QueueDeclaration, QueueState, RemoveIf, ScanQuota, Session, SessionRole, WaitReason,
 };
 use logmill_model::{
     DeadLetterRoute, DeliverAt, DeploymentName, DeploymentPatch, Exchange, ExchangeKind,
     ExchangeRef, FailureAction, Offset, Record, RecordBatch, TopicName, TopicPolicy, Update,
 };
-use logmill_wire::DeployRequest;
 use logmill_wire::ops::TopicCreate;
-use logmill_wire::{Disposition, ErrorCode, Fault, ScheduleRequest, SettleOutcome};
+use logmill_wire::{DeployRequest, Disposition, ErrorCode, Fault, ScheduleRequest, SettleOutcome};
 
 use super::{Bench, settings};
 use crate::harness::changes::Changes;
@@ -148,11 +147,20 @@ async fn a_queue_is_removed_with_its_topic_and_bindings_if_its_conditions_hold()
     produce(&bench, "x", 2).await;
     let _session = open(&bench, SessionRole::Consumer).await;
     for only in [RemoveIf { unused: true, empty: false }, RemoveIf { unused: false, empty: true }] {
-        assert!(matches!(remove(&bench, only).await, Err(Error::QueueRejected(_))), "{only:?}");
+        assert!(
+            matches!(
+                remove(&bench, only).await,
+                Err(Error::QueueRejected(_) | Error::Catalog(CatalogError::QueueNotEmpty(_)))
+            ),
+            "{only:?}"
+        );
     }
     assert_eq!(remove(&bench, RemoveIf::default()).await.unwrap(), 2);
     assert!(has_topic(&bench, "x") && bench.engine.reports().bindings(None).is_empty());
-    assert!(matches!(bind(&bench, "x", "jobs").await, Err(Error::UnknownTopic(_))));
+    assert!(matches!(
+        bind(&bench, "x", "jobs").await,
+        Err(Error::Catalog(CatalogError::UnknownTopic(_)))
+    ));
     assert_eq!(declare(&bench, declaration()).await.ready, 0);
     assert_eq!(remove(&bench, RemoveIf { unused: true, empty: true }).await.unwrap(), 0);
     bench.engine.shutdown().await.unwrap();
@@ -166,7 +174,10 @@ async fn a_message_for_a_deleted_queue_is_rejected_although_its_topic_remains() 
     assert_eq!(remove(&bench, RemoveIf::default()).await.unwrap(), 1);
     assert!(has_topic(&bench, "jobs"));
 
-    assert!(matches!(send_to_queue(&bench).await, Err(Error::UnknownDeployment(_))));
+    assert!(matches!(
+        send_to_queue(&bench).await,
+        Err(Error::Catalog(CatalogError::UnknownDeployment(_)))
+    ));
     assert_eq!(declare(&bench, declaration()).await.ready, 0);
     send_to_queue(&bench).await.unwrap();
     assert_eq!(counts(&bench), (1, 0));
@@ -187,10 +198,10 @@ async fn a_binding_for_a_deleted_queue_is_rejected_although_its_topic_remains() 
     let found = find();
     remove(&bench, RemoveIf::default()).await.unwrap();
     let to_missing = bind_between(&bench, "x", "jobs", found.clone()).await;
-    assert!(matches!(to_missing, Err(Error::UnknownDeployment(_))));
+    assert!(matches!(to_missing, Err(Error::Catalog(CatalogError::UnknownDeployment(_)))));
     declare(&bench, declaration()).await;
     let to_next = bind_between(&bench, "x", "jobs", found).await;
-    assert!(matches!(to_next, Err(Error::UnknownDeployment(_))));
+    assert!(matches!(to_next, Err(Error::Catalog(CatalogError::UnknownDeployment(_)))));
     assert!(bind_between(&bench, "x", "jobs", find()).await.unwrap());
     bench.engine.shutdown().await.unwrap();
 }
@@ -204,7 +215,7 @@ async fn a_binding_is_rejected_if_its_source_was_declared_differently_meanwhile(
     bench.engine.remove_topic(topic("x"), false).await.unwrap();
     create_exchange(&bench, "x", false).await;
     let from_earlier = bind_between(&bench, "x", "jobs", ends(ExchangeKind::Fanout)).await;
-    assert!(matches!(from_earlier, Err(Error::UnknownTopic(_))));
+    assert!(matches!(from_earlier, Err(Error::Catalog(CatalogError::UnknownTopic(_)))));
     assert!(bind_between(&bench, "x", "jobs", ends(ExchangeKind::Topic)).await.unwrap());
     bench.engine.shutdown().await.unwrap();
 }
@@ -219,7 +230,7 @@ async fn a_topic_is_removed_with_its_bindings_in_both_directions() {
     bind(&bench, "y", "jobs").await.unwrap();
     for (name, if_unused) in [("y", true), ("jobs", false)] {
         let removed = bench.engine.remove_topic(topic(name), if_unused).await;
-        assert!(matches!(removed, Err(Error::TopicInUse { .. })), "{name}");
+        assert!(matches!(removed, Err(Error::Catalog(CatalogError::TopicInUse { .. }))), "{name}");
     }
     bench.engine.remove_topic(topic("y"), false).await.unwrap();
     assert!(!has_topic(&bench, "y") && bench.engine.reports().bindings(None).is_empty());
@@ -393,7 +404,7 @@ async fn an_expired_queue_counts_as_missing_until_its_deletion_is_durable() {
     };
     // The declaration deletes the expired queue, unless the maintenance does that first.
     let (declared, found) = tokio::join!(Box::pin(declare(&bench, expiring())), Box::pin(find));
-    assert!(matches!(found, Err(Error::UnknownDeployment(_))), "{found:?}");
+    assert!(matches!(found, Err(Error::Catalog(CatalogError::UnknownDeployment(_)))), "{found:?}");
     assert!(declared.is_created);
     bench.engine.shutdown().await.unwrap();
 }

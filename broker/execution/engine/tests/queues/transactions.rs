@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use logmill_engine::{
-    CommittedOffset, Committer, Error, Principal, Produce, ScanQuota, Subscribe, TransactionError,
-    TransactionResult, TransactionState, WaitReason,
+    CatalogError, CommittedOffset, Committer, Error, HistoryError, Principal, Produce, ScanQuota,
+    StateError, Subscribe, TransactionError, TransactionResult, TransactionState, WaitReason,
 };
 use logmill_log::storage::Storage as _;
 use logmill_model::{
@@ -39,7 +39,7 @@ async fn begin(bench: &Bench, id: &str) -> (TransactionalId, ProducerIdentity) {
 async fn rejected_trace(bench: &Bench, offset: u64) -> String {
     let (topic, quota) = (topic(), ScanQuota::unlimited());
     let traced = bench.engine.traces().trace(&topic, 0, Offset(offset), |_| true, &quota).await;
-    let Err(Error::InvalidParameter(why)) = traced else { unreachable!() };
+    let Err(HistoryError::InvalidParameter(why)) = traced else { unreachable!() };
     why
 }
 
@@ -147,7 +147,10 @@ async fn a_dedupe_window_needs_confirmation_once_a_transaction_has_written_to_th
     let (id, producer) = begin(&bench, "a").await;
     bench.engine.transactions().end(&id, producer, TransactionResult::Commit).await.unwrap();
     let checked = bench.engine.change(request.clone()).await;
-    assert!(matches!(checked, Err(Error::ConfirmationRequired(_))), "{checked:?}");
+    assert!(
+        matches!(checked, Err(Error::Catalog(CatalogError::ConfirmationRequired(_)))),
+        "{checked:?}"
+    );
     bench.engine.change(ops::TopicAlter { confirmed: true, ..request }).await.unwrap();
     bench.engine.shutdown().await.unwrap();
 }
@@ -296,8 +299,8 @@ async fn transactions_are_not_described_after_a_loss_of_their_state() {
     }
     bench.engine = open(&bench.storage, &bench.modules, &bench.mock_clock).await;
     let transactions = bench.engine.transactions();
-    assert!(matches!(transactions.describe(&id), Err(Error::Quarantined(_))));
-    assert!(matches!(transactions.ids(), Err(Error::Quarantined(_))));
+    assert!(matches!(transactions.describe(&id), Err(Error::State(StateError::Quarantined(_)))));
+    assert!(matches!(transactions.ids(), Err(Error::State(StateError::Quarantined(_)))));
     bench.engine.shutdown().await.unwrap();
 }
 

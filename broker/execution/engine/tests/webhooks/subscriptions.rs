@@ -2,7 +2,7 @@
 //! the policies of queues.
 
 use logmill_engine::{
-    Binding, BindingEnds, Command, DeclaredTopics, Error, QueueDeclaration, RemoveIf,
+    Binding, BindingEnds, CatalogError, Command, DeclaredTopics, Error, QueueDeclaration, RemoveIf,
 };
 use logmill_model::{
     DeploymentName, DeploymentPatch, FailureAction, PolicyChange, Record, RecordBatch,
@@ -138,7 +138,7 @@ async fn a_topic_is_removed_with_all_parts_of_its_subscriptions_or_none() {
     let second = subscribe(&bench, "2").await;
     let reader = add_reader(&bench, orders()).await;
     let rejected = bench.engine.remove_topic(orders(), false).await;
-    assert!(matches!(rejected, Err(Error::TopicInUse { .. })));
+    assert!(matches!(rejected, Err(Error::Catalog(CatalogError::TopicInUse { .. }))));
     assert_eq!([first.parts(&bench), second.parts(&bench)], [[true; 4]; 2]);
 
     bench.engine.delete(&reader).await.unwrap();
@@ -240,7 +240,9 @@ async fn the_webhook_of_a_subscription_does_not_create_the_topic_of_a_redrive_qu
     request.patch.dlq = Some(topic.clone());
     request.confirmed = true;
     let deployed = bench.engine.deploy(request).await;
-    assert!(matches!(deployed, Err(Error::UnknownTopic(missing)) if missing == topic));
+    assert!(
+        matches!(deployed, Err(Error::Catalog(CatalogError::UnknownTopic(missing))) if missing == topic)
+    );
     assert!(bench.engine.topics().record(&topic).is_err());
     bench.engine.shutdown().await.unwrap();
 }
@@ -309,7 +311,10 @@ async fn a_binding_cannot_imitate_a_subscription() {
     );
     for binding in [renamed, foreign] {
         let bound = bench.engine.bind(binding, BindingEnds::default());
-        assert!(matches!(Box::pin(bound).await, Err(Error::DeploymentRejected(_))));
+        assert!(matches!(
+            Box::pin(bound).await,
+            Err(Error::Catalog(CatalogError::DeploymentRejected(_)))
+        ));
     }
     bench.engine.remove_topic(source, false).await.unwrap();
     assert_eq!(genuine.parts(&bench), [true; 4]);
@@ -327,7 +332,7 @@ async fn a_late_request_recreates_no_part_of_a_deleted_subscription() {
 
     let request = subscription.request.clone();
     let late = bench.engine.deploy(request).await;
-    assert!(matches!(late, Err(Error::UnknownDeployment(_))));
+    assert!(matches!(late, Err(Error::Catalog(CatalogError::UnknownDeployment(_)))));
     assert_eq!(subscription.parts(&bench), [false; 4]);
     bench.engine.shutdown().await.unwrap();
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use logmill_model::{Clocks, Due, Entry, Timestamp};
-use logmill_wasm::{Claim, StateBackend, StateError, StateLimitExceeded, thread_cpu_time};
+use logmill_platform::thread_cpu_time;
+use logmill_wasm::{Claim, StateBackend, StateError, StateLimitExceeded};
 use parking_lot::Mutex;
 
 /// Returns fixed responses and records the requests.

@@ -7,11 +7,11 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use logmill_catalog::Catalog;
 use logmill_log::{Log, NewEntry};
 use logmill_model::PartitionId;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::views::catalog::Catalog;
 use crate::{Commit, Rejection};
 
 pub(super) struct Capacity {

@@ -4,9 +4,9 @@
 //! It gives a commit its CSN, time and offsets, or returns why it is rejected. **It does no I/O**,
 //! so the order of commits can be tested without a disk.
 
-use crate::views::transactions::Participants;
 use std::collections::{HashMap, VecDeque};
 
+use logmill_catalog::{Catalog, PartitionChange};
 use logmill_log::NewEntry;
 use logmill_model::{
     Csn, DuplicateRecord, Offset, PartitionId, ShardId, Timestamp, TopicId, limits,
@@ -16,9 +16,9 @@ use super::keys::Keys;
 use super::proposal::Proposal;
 use crate::internal::{CatalogRecord, SegmentsRecord};
 use crate::limits::DELETED_TOPICS_MAX;
-use crate::views::catalog::Catalog;
 use crate::views::producers::{Producers, SequenceCheck};
 use crate::views::table::{InternalAppend, InternalRecords};
+use crate::views::transactions::Participants;
 use crate::views::view::LogChange;
 use crate::{Append, Commit, Precondition, Rejection, Revision, RevisionKey};
 
@@ -320,12 +320,12 @@ impl CommitValidator {
             self.deleted.push_back(topic.id);
         }
         match self.catalog.apply(record) {
-            Some(LogChange::Created(partitions)) => {
+            Some(PartitionChange::Created(partitions)) => {
                 for partition in partitions {
                     self.ends.entry(partition).or_default();
                 }
             }
-            Some(LogChange::Deleted(partitions)) => {
+            Some(PartitionChange::Deleted(partitions)) => {
                 for partition in &partitions {
                     self.ends.remove(partition);
                 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use logmill_catalog::Catalog;
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Offset, PartitionId, Record, ShardId};
 
@@ -10,7 +11,6 @@ use super::Database;
 use super::peers::{Definitions, Replication};
 use crate::Error;
 use crate::internal::{CatalogRecord, ResourceName};
-use crate::views::catalog::Catalog;
 use crate::views::view::View as _;
 
 /// A shard that is behind by more records gets a snapshot.

@@ -6,8 +6,8 @@ use logmill_log::{Cluster, Contents};
 use logmill_model::{Epoch, Placement, ShardId};
 
 use super::Database;
-use crate::Error;
 use crate::internal::{ResourceName, TopicLayout};
+use crate::{CatalogError, Error};
 
 /// This shard's view of the cluster, if there is one.
 pub struct Directory {
@@ -44,8 +44,10 @@ impl Database {
     #[must_use]
     pub fn redirect(&self, error: Error) -> Error {
         let name = match error {
-            Error::UnknownTopic(name) if !self.is_controller() => ResourceName::Topic(name),
-            Error::UnknownDeployment(name) if !self.is_controller() => {
+            Error::Catalog(CatalogError::UnknownTopic(name)) if !self.is_controller() => {
+                ResourceName::Topic(name)
+            }
+            Error::Catalog(CatalogError::UnknownDeployment(name)) if !self.is_controller() => {
                 ResourceName::Deployment(name)
             }
             _ => return error,

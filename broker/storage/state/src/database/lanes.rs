@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use logmill_catalog::Catalog;
 use logmill_model::{DeploymentId, DeploymentSpec, LaneId, Offset, PartitionId, TopicName, World};
 use logmill_wire::{LostOffsets, StartOffset};
 
 use super::{CatalogChange, Database};
-use crate::Error;
 use crate::internal::{CursorRecord, CursorsRecord, HistoryStart, Pass};
-use crate::views::catalog::Catalog;
 use crate::views::cursors::{LaneCursor, revision_precondition};
+use crate::{CatalogError, Error};
 
 impl Database {
     /// The offsets that a lane has lost, if its cursor is before a removed record. A cursor that may be
@@ -87,8 +87,9 @@ impl Database {
                 }
             };
             let topic = with_new_topics.topic_name(lane.source.topic).cloned();
-            let topic = topic
-                .ok_or_else(|| Error::DeploymentRejected("a source topic is missing".into()))?;
+            let topic = topic.ok_or_else(|| {
+                CatalogError::DeploymentRejected("a source topic is missing".into())
+            })?;
             start.push(StartOffset { skipped, ..start_of(topic, *lane, &cursor) });
         }
         for (lane, cursor) in self.views.lanes_of(id) {

@@ -8,8 +8,8 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::views::catalog::Measure;
 use bytes::Bytes;
+use logmill_catalog::Measure;
 use logmill_log::backup::Checkpoint;
 use logmill_log::{StoredBatch, TaskFuture};
 use logmill_model::{
@@ -60,13 +60,15 @@ macro_rules! requests {
 
         /// Serves the requests of other shards.
         pub trait PeerHandler {
+            type Error;
+
             $($(#[$doc])*
-            fn $name(&self, $($field: $Field),*) -> impl Future<Output = Result<$Response, Error>> + Send;)*
+            fn $name(&self, $($field: $Field),*) -> impl Future<Output = Result<$Response, Self::Error>> + Send;)*
         }
 
         impl PeerRequest {
             /// Passes it to the method that serves it.
-            pub async fn run(self, handler: &impl PeerHandler) -> Result<PeerResponse, Error> {
+            pub async fn run<H: PeerHandler>(self, handler: &H) -> Result<PeerResponse, H::Error> {
                 match self {
                     $(Self::$Name($($field),*) => handler.$name($($field),*).await.map(PeerResponse::$Name),)*
                 }

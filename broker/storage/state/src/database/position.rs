@@ -43,6 +43,6 @@ impl Database {
     /// The first offset that was appended at this time or later; the end if there is none yet.
     async fn offset_at(&self, partition: PartitionId, time: Timestamp) -> Result<Offset, Error> {
         let found = self.log.offset_at(partition, time).await;
-        found.map_err(|error| self.views.catalog().read_error(error))
+        found.map_err(|error| Error::from_read(error, &self.views.catalog()))
     }
 }

@@ -111,7 +111,7 @@ impl Database {
         read.map_err(|error| match error {
             // The next owner of the log has the records: clients try again there.
             logmill_log::Error::Fenced { .. } => Error::ShuttingDown,
-            error => self.views.catalog().read_error(error),
+            error => Error::from_read(error, &self.views.catalog()),
         })
     }
 

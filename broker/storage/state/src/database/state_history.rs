@@ -1,11 +1,11 @@
 //! How much of the history of module state is retained.
 
+use logmill_catalog::{Catalog, DeploymentSet};
 use logmill_log::StateHistory;
 use logmill_model::{DeploymentId, DeploymentName, PartitionId, Timestamp, as_ms};
 
 use crate::database::Database;
 use crate::internal::VersionRecord;
-use crate::views::catalog::{Catalog, DeploymentSet};
 
 impl Database {
     /// The time from which `_state` has every change of a deployment.

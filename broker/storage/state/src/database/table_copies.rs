@@ -20,7 +20,7 @@ impl Database {
     /// Reads partitions of a table for another shard, each from an offset or from its start.
     ///
     /// # Errors
-    /// [`Error::UnknownTopic`], [`Error::OtherShard`], [`Error::OffsetOutOfRange`]; those of reading.
+    /// [`CatalogError::UnknownTopic`], [`Error::OtherShard`], [`Error::OffsetOutOfRange`]; those of reading.
     pub async fn read_table(
         &self,
         name: &TopicName,

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use logmill_catalog::Catalog;
 use logmill_model::{GroupName, PartitionId, RecordBatch};
 use logmill_wire::TopicPartition;
 
 use super::Database;
 use crate::internal::{PendingOffset, TransactionsRecord};
-use crate::views::catalog::Catalog;
 use crate::{Append, Commit, Error, Precondition};
 
 impl Database {

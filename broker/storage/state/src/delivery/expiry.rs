@@ -2,10 +2,10 @@
 //!
 //! The caller exempts redriven records, which are handled regardless of their age.
 
+use logmill_model::limits::HOPS_MAX;
 use logmill_model::{DeadLetter, Failure, FailureReason, OnExpired, Record, Timestamp, expiry};
 
 use crate::internal::TopicRecord;
-use crate::limits::HOPS_MAX;
 
 /// A topic's policy for expired records.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

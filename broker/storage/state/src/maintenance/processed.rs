@@ -6,6 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use logmill_catalog::{Catalog, Role};
 use logmill_model::{GroupName, LaneId, Offset, PartitionId, ShardId, TopicId, TopicName};
 
 use super::retention::Pass;
@@ -13,7 +14,6 @@ use crate::Error;
 use crate::database::Database;
 use crate::database::transactions::pending_partition;
 use crate::limits::STARTS_MAX;
-use crate::views::catalog::{Catalog, Role};
 use crate::views::cursors::LaneCursor;
 
 /// Returns the topics that the members of each group subscribe to.

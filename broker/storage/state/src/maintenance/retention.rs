@@ -11,6 +11,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use logmill_catalog::{Catalog, DeploymentSet, TopicSet};
 use logmill_log::Log;
 use logmill_model::{
     DeploymentName, LaneId, Offset, OnFull, PartitionId, Timestamp, TopicId, TopicPolicy,
@@ -21,7 +22,6 @@ use super::processed::{self, Subscriptions};
 use crate::database::Database;
 use crate::internal::{DeploymentRecord, TopicRecord};
 use crate::limits::{AGE_CHECK_MS_MAX, AUDIT_BYTES, SENT_REQUESTS_BYTES, STARTS_MAX};
-use crate::views::catalog::{Catalog, DeploymentSet, TopicSet};
 use crate::{Error, Rejection};
 
 /// How many times the age of a topic's records is checked within its retention time, at most. A check may

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use logmill_catalog::DeploymentSet;
 use logmill_log::Objects;
 use logmill_model::{ClusterId, DeploymentId, DeploymentName, PartitionId, World};
 use metrics::{counter, gauge};
@@ -20,7 +21,6 @@ use crate::cache::budget::StateBudget;
 use crate::cache::deployment::DeploymentState;
 use crate::cache::{Cache, FLUSHES, HITS, MISSES, blocking, disk, unique_name};
 use crate::database::Database;
-use crate::views::catalog::DeploymentSet;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(30);

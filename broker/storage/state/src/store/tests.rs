@@ -673,5 +673,5 @@ async fn a_state_before_the_history_is_rejected_if_earlier_records_are_gone() {
     check(&state, &before);
     broker.db.log.trim(STATE, second.logged.start);
     let rejected = state_before(&broker.db, lane, second.csn, Timestamp::ZERO).await;
-    assert!(matches!(rejected, Err(Error::ReplayRejected(_))));
+    assert!(matches!(rejected, Err(Error::StateCompacted(_))));
 }

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use logmill_catalog::Catalog;
 use logmill_model::{
     Counts, DeploymentId, DeploymentName, Error, LaneId, Offset, Order, PartitionId, Record,
     RecordRef, TopicId,
 };
 use logmill_wire::Waiting;
 
-use super::catalog::Catalog;
 use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
 use crate::corrupt::ADVICE;
 use crate::internal::{

@@ -9,13 +9,13 @@ mod recovery;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
+use logmill_catalog::Catalog;
 use logmill_model::limits::{KAFKA_EPOCHS, PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS};
 use logmill_model::{
     Csn, Envelope, Error, Offset, PartitionId, ProducerIdentity, ProducerName, ProducerStamp,
     RecordRef, SequencedBatch, Timestamp, TopicId,
 };
 
-use super::catalog::Catalog;
 use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
 use crate::Rejection;
 use crate::internal::ProducersRecord;

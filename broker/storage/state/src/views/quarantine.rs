@@ -8,7 +8,7 @@ use logmill_model::{DeploymentName, LaneId, TopicId, TopicName};
 
 use super::view::{Halted, TopicLosses, View};
 use crate::internal::CursorsRecord;
-use crate::{Error, RevisionKey};
+use crate::{CatalogError, Error, RevisionKey};
 
 /// The halted components, and why.
 #[derive(Debug, Default)]
@@ -88,13 +88,14 @@ impl Quarantine {
 
     /// The error for a topic that is not in the catalog.
     pub fn no_topic(&self, name: &TopicName) -> Error {
-        self.existence_unknown("topic", name).unwrap_or_else(|| Error::UnknownTopic(name.clone()))
+        self.existence_unknown("topic", name)
+            .unwrap_or_else(|| Error::Catalog(CatalogError::UnknownTopic(name.clone())))
     }
 
     /// The error for a deployment that is not in the catalog.
     pub fn no_deployment(&self, name: &DeploymentName) -> Error {
         self.existence_unknown("deployment", name)
-            .unwrap_or_else(|| Error::UnknownDeployment(name.clone()))
+            .unwrap_or_else(|| Error::Catalog(CatalogError::UnknownDeployment(name.clone())))
     }
 
     fn existence_unknown(&self, kind: &str, name: &dyn std::fmt::Display) -> Option<Error> {
@@ -111,12 +112,12 @@ mod tests {
 
     use logmill_model::{DeploymentId, Offset, PartitionId};
 
-    use super::super::catalog::Catalog;
     use super::super::cursors::Cursors;
     use super::super::dead_letters::DeadLetterIndex;
     use super::super::segments::Segments;
     use super::*;
     use crate::CorruptRange;
+    use logmill_catalog::Catalog;
 
     fn lane(index: u32) -> LaneId {
         LaneId { deployment: DeploymentId(7), source: PartitionId::new(TopicId(17), index) }
@@ -165,8 +166,14 @@ mod tests {
         }
         let quarantine = after_loss::<Segments>(TopicId::SEGMENTS);
         assert_eq!((quarantine.everything(), quarantine.dead_letters()), (None, None));
-        assert!(matches!(quarantine.no_topic(&topic), Error::UnknownTopic(_)));
-        assert!(matches!(quarantine.no_deployment(&deployment), Error::UnknownDeployment(_)));
+        assert!(matches!(
+            quarantine.no_topic(&topic),
+            Error::Catalog(CatalogError::UnknownTopic(_))
+        ));
+        assert!(matches!(
+            quarantine.no_deployment(&deployment),
+            Error::Catalog(CatalogError::UnknownDeployment(_))
+        ));
     }
 
     #[test]

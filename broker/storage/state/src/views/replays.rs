@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use logmill_catalog::Catalog;
 use logmill_model::{DeploymentId, Error, Offset, PartitionId, RecordRef, ShardId};
 use logmill_wire::{ReplayDifference, ReplayId, ReplayMode};
 
-use super::catalog::Catalog;
 use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
 use crate::internal::{ReplayProgressRecord, ReplayRange, ReplayRecord, ReplaysRecord};
 use crate::{Precondition, Revision, RevisionKey};

@@ -4,9 +4,9 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
+use logmill_catalog::Catalog;
 use logmill_model::{Error, Offset, PartitionId, RecordRef, Timestamp};
 
-use super::catalog::Catalog;
 use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
 use crate::internal::SegmentsRecord;
 

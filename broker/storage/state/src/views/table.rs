@@ -3,10 +3,10 @@
 
 use std::collections::HashMap;
 
+use logmill_catalog::Catalog;
 use logmill_log::Log;
 use logmill_model::{Error, Offset, PartitionId, Record, RecordBatch, TopicId};
 
-use super::catalog::Catalog;
 use super::cursors::Cursors;
 use super::dead_letters::DeadLetterIndex;
 use super::groups::Groups;

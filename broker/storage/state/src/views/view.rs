@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
+use logmill_catalog::Catalog;
 use logmill_log::Log;
 use logmill_model::{Csn, Error, Offset, PartitionId, Record, RecordBatch, RecordRef, Timestamp};
 use parking_lot::{RwLock, RwLockReadGuard};
 
-use super::catalog::Catalog;
 use super::recovery::{Recovered, recover};
 use super::snapshot::PartitionSnapshot;
 use crate::corrupt::ADVICE;

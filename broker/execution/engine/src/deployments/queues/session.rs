@@ -3,7 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use logmill_catalog::planner::Maintenance;
+use logmill_catalog::planner::declarations::require_connection;
 use logmill_model::{BatchBuilder, DeploymentName, DeploymentSpec, LaneId, Offset};
+use logmill_runtime::queues::credit::PartitionEnds;
+use logmill_runtime::queues::sessions::{SessionRole, Sessions};
+use logmill_runtime::queues::{RetryPosition, SettleOutcome};
+use logmill_runtime::rules::wait::FormatReason;
 use logmill_state::seed::random_bytes;
 use logmill_wire::{Disposition, LeaseId, QueuePoll};
 use tokio::sync::{Mutex, watch};
@@ -11,13 +17,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{Polled, Queues, check};
 use crate::limits::QUEUE_FREE_CREDIT_MAX;
-use crate::planner::Maintenance;
-use crate::planner::declarations::require_connection;
-use crate::queues::credit::PartitionEnds;
-use crate::queues::sessions::{SessionRole, Sessions};
-use crate::queues::{RetryPosition, SettleOutcome};
-use crate::rules::wait::FormatReason;
-use crate::{Error, OwnerConnection, Principal};
+use crate::{CatalogError, Error, OwnerConnection, Principal, StateError};
 
 /// Limits the records that a session has received and not settled. The default allows none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -88,8 +88,8 @@ impl Queues {
     /// requires that `connection`.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`], [`Error::NotAQueue`]; [`Error::QueueRejected`] if the queue is
-    /// spread over shards; [`Error::QueueLocked`], [`Error::ConsumerConflict`].
+    /// [`CatalogError::UnknownDeployment`], [`CatalogError::NotAQueue`]; [`Error::QueueRejected`] if the queue is
+    /// spread over shards; [`CatalogError::QueueLocked`], [`RuntimeError::ConsumerConflict`].
     pub async fn open_session(
         &self,
         name: &DeploymentName,
@@ -122,9 +122,9 @@ impl Queues {
     /// Creates a handle with which queues of this shard can end.
     ///
     /// # Errors
-    /// [`Error::Io`] if no random ID is available.
+    /// [`StateError::Io`] if no random ID is available.
     pub fn new_owner_connection(&self) -> Result<OwnerConnection, Error> {
-        self.supervisor.connections.add()
+        Ok(self.supervisor.connections.add()?)
     }
 
     /// Notes that an auto-delete queue has had a session. Unless the queue is durable, this is stored, so that
@@ -173,8 +173,8 @@ impl Session {
     /// On a queue with one partition, the sessions that wait get records round-robin.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`] once its queue is deleted; [`Error::QueueRejected`],
-    /// [`Error::Forbidden`], [`Error::ShuttingDown`].
+    /// [`CatalogError::UnknownDeployment`] once its queue is deleted; [`Error::QueueRejected`],
+    /// [`CatalogError::Forbidden`], [`StateError::ShuttingDown`].
     pub async fn receive(
         &self,
         principal: &Principal,
@@ -197,7 +197,7 @@ impl Session {
         };
         let ready = tokio::select! {
             biased;
-            () = self.deleted() => return Err(Error::UnknownDeployment(self.name.clone())),
+            () = self.deleted() => return Err(CatalogError::UnknownDeployment(self.name.clone()).into()),
             ready = timeout_at(until, ready) => ready,
         };
         let remaining = self.unsettled.borrow().remaining(credit);
@@ -209,7 +209,7 @@ impl Session {
         let leased = self.queues.lease_records(principal, &poll, Some(self), until).await?;
         let Some(polled) = leased else {
             return match self.queues.supervisor.stopping.is_canceled() {
-                true => Err(Error::ShuttingDown),
+                true => Err(StateError::ShuttingDown.into()),
                 false => Ok(Polled::default()),
             };
         };
@@ -225,7 +225,7 @@ impl Session {
     /// at once, unless they fail. A lease that an operator has ended uses credit until it is settled.
     ///
     /// # Errors
-    /// [`Error::UnknownDeployment`]; [`Error::QueueRejected`], also for [`Disposition::Extend`].
+    /// [`CatalogError::UnknownDeployment`]; [`Error::QueueRejected`], also for [`Disposition::Extend`].
     /// Nothing has changed then.
     pub async fn settle(
         &self,
@@ -319,7 +319,7 @@ impl Session {
     /// Checks that the name still belongs to its queue, and that the queue can have sessions.
     pub(super) fn check_queue(&self) -> Result<(), Error> {
         if self.sessions.is_deleted() {
-            return Err(Error::UnknownDeployment(self.name.clone()));
+            return Err(CatalogError::UnknownDeployment(self.name.clone()).into());
         }
         self.queues.require_one_shard(&self.name)
     }

@@ -1,12 +1,12 @@
 //! Looks up whether a processed record has failed.
 
+use logmill_history::limits::{TRACE_BYTES_MAX, TRACE_READ_BYTES};
 use logmill_model::{DeploymentName, LaneId, Offset, PartitionId, Timestamp};
 use logmill_state::database::Database;
 use logmill_state::internal::{CursorRecord, DecisionsRecord, RecordPosition};
 use logmill_wire::Decision;
 
-use crate::Error;
-use crate::limits::{TRACE_BYTES_MAX, TRACE_READ_BYTES};
+use crate::{Error, StateError};
 
 /// A record that a lane has passed, and what its outcome is looked up with.
 pub(super) struct Lookup {
@@ -155,7 +155,7 @@ fn outcome_in(commit: &DecisionsRecord, position: RecordPosition) -> Option<Deci
 /// When a record was appended, which is before all its decisions; zero if its batch is removed.
 async fn append_time(db: &Database, position: RecordPosition) -> Result<Timestamp, Error> {
     let envelope = match db.read(position.partition, position.offset, 1).await {
-        Err(Error::OffsetOutOfRange { .. }) => None,
+        Err(StateError::OffsetOutOfRange { .. }) => None,
         batches => batches?.first().map(|stored| stored.envelope),
     };
     let own = envelope.filter(|envelope| envelope.base_offset <= position.offset);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use bytes::{Buf as _, Bytes};
+use logmill_history::state_value::decode_value;
 use logmill_model::limits::{ENTRY_KEY_BYTES_MAX, STATE_KEY_BYTES_MAX};
 use logmill_model::{PartitionId, TopicId};
 use logmill_state::internal::StateKey;
@@ -14,7 +15,6 @@ use logmill_wire::{StateLane, StatePage, StateRequest};
 
 use crate::Error;
 use crate::limits::STATE_PAGE_BYTES_MAX;
-use crate::state_value::decode_value;
 
 /// A lane whose state is current.
 pub(super) struct QueriedLane {

@@ -3,23 +3,23 @@
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use logmill_catalog::Catalog;
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     DeploymentName, LogLevel, Message, PlainBatch, RecordIndex, RecordRef, Timestamp, TopicName,
     Unrouted,
 };
+use logmill_runtime::Error;
+use logmill_runtime::limits::{ROUTE_BYTES_MAX, ROUTE_TIME_MAX};
+use logmill_runtime::modules::active_version::Router;
+use logmill_runtime::modules::outputs::{BatchAccumulator, TopicMissing, demote_inherited_keys};
+use logmill_runtime::rules::order::{InputBatch, InputOrder};
 use logmill_state::database::Database;
 use logmill_state::delivery::RecordWrite;
 use logmill_state::seed::seed;
-use logmill_state::views::catalog::Catalog;
 use logmill_wasm::{CallContext, Failure, Instance};
 
 use super::Produce;
-use crate::Error;
-use crate::limits::{ROUTE_BYTES_MAX, ROUTE_TIME_MAX};
-use crate::modules::active_version::Router;
-use crate::modules::outputs::{BatchAccumulator, TopicMissing, demote_inherited_keys};
-use crate::rules::order::{InputBatch, InputOrder};
 
 /// One batch that the topic's routers handle.
 pub(super) struct Route<'a> {

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use logmill_model::{PlainBatch, Timestamp, TopicName};
+use logmill_runtime::spans::{HEADER, Span, TraceParent, Tracer, Work};
 
 use super::{Ack, Produce, with_records};
 use crate::Error;
-use crate::spans::{HEADER, Span, TraceParent, Tracer, Work};
 use crate::topics::Topics;
 
 /// The tracing state of a produce request.

@@ -4,18 +4,19 @@ use std::cmp::Reverse;
 use std::time::Instant;
 
 use bytes::Bytes;
+use logmill_history::backward::{BackwardReader, record_bytes};
 use logmill_log::StoredBatch;
+use logmill_matching::{Expression, MatchInput};
 use logmill_model::limits::{BATCH_BYTES_MAX, DETAIL_BYTES_MAX};
 use logmill_model::{
     Offset, RecordBatch, RecordRef, Search, SearchCursor, SearchFailure, SearchMatch, SearchPage,
     Timestamp, TopicName,
 };
+use logmill_runtime::limits::FILTER_TIME_MAX;
 use logmill_wire::PartitionDescription;
 
 use crate::Error;
-use crate::backward::{BackwardReader, record_bytes};
-use crate::limits::{FILTER_TIME_MAX, SEARCH_MATCHES_MAX, SEARCH_RECORDS_MAX};
-use crate::matching::{Expression, MatchInput};
+use crate::limits::{SEARCH_MATCHES_MAX, SEARCH_RECORDS_MAX};
 
 /// How much of a key or value a match keeps.
 const EXCERPT_BYTES_MAX: usize = 1024;

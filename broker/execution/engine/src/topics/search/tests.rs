@@ -14,7 +14,7 @@ use logmill_wire::{PartitionDescription, TimelineQuery};
 use tempfile::TempDir;
 
 use super::scan::{Merge, Scanner};
-use crate::{Engine, Error, Options, ScanQuota};
+use crate::{CatalogError, Engine, Error, Options, ScanQuota};
 
 fn topic() -> TopicName {
     "t".parse().unwrap()
@@ -111,7 +111,9 @@ async fn failures_are_counted_and_invalid_requests_are_rejected() {
     assert_eq!(pages.iter().map(|page| page.failures).sum::<u64>(), 293);
     assert!(pages[0].first_failure.as_ref().unwrap().error.contains("missing"));
     let invalid = engine.topics().search(&topic(), &matching("value.n = 3"), &quota(1)).await;
-    assert!(matches!(invalid, Err(Error::BadExpression(text)) if text.starts_with("1:9: ")));
+    assert!(
+        matches!(invalid, Err(Error::Catalog(CatalogError::BadExpression(why))) if why.to_string().starts_with("1:9: "))
+    );
     let foreign = Search { cursor: Some("1.1.1.1".parse().unwrap()), ..Search::default() };
     let foreign = engine.topics().search(&topic(), &foreign, &quota(1)).await;
     assert!(matches!(foreign, Err(Error::InvalidParameter(_))));

@@ -1,0 +1,31 @@
+//! The limits of definitions.
+
+use std::time::Duration;
+
+use logmill_model::limits::{COMMIT_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
+
+/// Maximum number of deployments per shard that a token may manage, unless it is an administrator or has a
+/// quota of its own.
+pub(crate) const TOKEN_DEPLOYMENTS_DEFAULT: u64 = if cfg!(test) { 100 } else { 20_000 };
+/// Maximum number of tokens.
+pub(crate) const TOKENS_MAX: usize = 1000;
+/// How long the dead letters of an SNS subscription without a redrive policy are kept: 14 days, the maximum of SQS.
+pub(crate) const SUBSCRIBER_DEAD_LETTER_RETENTION_MS: u64 = 14 * 24 * 3_600_000;
+/// Valid lease durations, in milliseconds.
+pub const LEASE_MS_RANGE: std::ops::RangeInclusive<u64> = 1_000..=12 * 3_600_000;
+
+/// How long requests are signed with a replaced secret too, in milliseconds.
+pub(crate) const WEBHOOK_KEY_MS: u64 = 24 * 3_600_000;
+
+/// Versions that are kept of a deployment, with the active one.
+pub(crate) const VERSIONS_MAX: usize = 20;
+
+/// Cron entries, and the bytes of the record of each.
+pub(crate) const CRONS_MAX: usize = 1000;
+pub(crate) const CRON_RECORD_BYTES_MAX: usize = 16 << 10;
+
+/// Partitions of the sources, tables and timers topic of a stream module. Their cursors are created in one batch.
+pub(crate) const STREAM_PARTITIONS_MAX: u32 = 10_000;
+
+/// The most recent changes of deployments that a catalog can list. A reader that is further behind compares all.
+pub(crate) const CATALOG_CHANGES_KEPT: u64 = if cfg!(test) { 8 } else { 4096 };

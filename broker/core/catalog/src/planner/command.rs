@@ -1,0 +1,246 @@
+//! Everything that can be asked of the planner.
+
+use logmill_model::internal::DeploymentRecord;
+use logmill_model::{
+    DeploymentId, DeploymentName, DeploymentSpec, DesiredState, PartitionId, Timestamp, TopicName,
+};
+use logmill_wire::{Change, ops};
+
+use crate::Error;
+use crate::cascade::{Deletion, Ending, Unbind};
+use crate::planner::declarations::{
+    Binding, BindingEnds, DeclaredTopics, QueueDeclaration, RemoveIf,
+};
+use crate::planner::tokens::NewToken;
+use crate::planner::{Condition, Observed, Planner};
+use crate::settings::MANUAL_PAUSE_REASON;
+
+/// A change that a client, a gateway or the broker requests. A `connection` is the ID of an owner of exclusive queues.
+#[derive(Debug, Clone)]
+pub enum Command {
+    /// One that any client can send.
+    Change(Change),
+    /// Rejects the request unless the catalog before it is as it was observed.
+    Expect(Vec<Observed>),
+    /// Creates a token with these secrets.
+    CreateToken(Box<NewToken>),
+    /// A deploy that creates a missing dead-letter topic as it is declared.
+    DeployWithTopics(ops::ModuleDeploy, DeclaredTopics),
+    /// Creates a topic unless it exists.
+    DeclareTopic(Box<ops::TopicCreate>),
+    /// Lifts the [restriction](logmill_model::ExchangeRef::only) of a topic's alternate exchange.
+    WidenAlternate(TopicName),
+    /// Deletes a topic with the bindings to and from it.
+    RemoveTopic {
+        /// The topic.
+        topic: TopicName,
+        /// Whether a binding from it prevents that.
+        if_unused: bool,
+    },
+    /// Creates a queue with its topic for a connection, unless the queue exists.
+    DeclareQueue(Box<QueueDeclaration>, Option<u64>),
+    /// Sets the retention time of a queue's own topic. Any other topic must already have it.
+    RetainForQueue {
+        /// The queue.
+        queue: DeploymentName,
+        /// The topic that it reads.
+        topic: TopicName,
+        /// The retention time in milliseconds; None is unlimited.
+        time_ms: Option<u64>,
+    },
+    /// Deletes a queue for a connection, with its messages, its topic and the bindings to that.
+    RemoveQueue(DeploymentName, RemoveIf, Option<u64>),
+    /// Creates a binding for a connection, unless it exists.
+    Bind(Box<Binding>, Box<BindingEnds>, Option<u64>),
+    /// Changes an existing binding for a connection.
+    Rebind(Box<Binding>, Box<BindingEnds>, Option<u64>),
+    /// Deletes a binding for a connection, if it exists.
+    Unbind(DeploymentName, Option<u64>),
+    /// What the broker does to a deployment by itself. It has no effect if there is none.
+    Maintain(DeploymentName, Maintenance),
+}
+
+/// A change that the broker decides on.
+#[derive(Debug, Clone)]
+pub enum Maintenance {
+    /// Pauses this version for a reason, if it is still running.
+    Pause(u32, String),
+    /// Notes that the auto-delete queue with this ID has had a session.
+    NoteSession(DeploymentId),
+    /// Deletes a queue if its lifetime is over.
+    EndQueue,
+    /// Deletes a subscription if it was not confirmed by this time.
+    EndSubscription(Timestamp),
+    /// Deletes it with its messages, even if it is exclusive to a connection.
+    Discard,
+}
+
+impl<C: Into<Change>> From<C> for Command {
+    fn from(change: C) -> Self {
+        Self::Change(change.into())
+    }
+}
+
+impl Command {
+    /// The internal topic that stores its resource.
+    pub fn store(&self) -> PartitionId {
+        match self {
+            Self::CreateToken(_)
+            | Self::Change(
+                Change::TokenAlter(_) | Change::TokenDefine(_) | Change::TokenRevoke(_),
+            ) => PartitionId::TOKENS,
+            Self::Change(Change::CronCreate(_) | Change::CronDefine(_) | Change::CronDelete(_)) => {
+                PartitionId::SCHEDULES
+            }
+            _ => PartitionId::CATALOG,
+        }
+    }
+
+    /// The topic that it may create with settings of its own.
+    pub(super) fn defined_topic(&self) -> Option<TopicName> {
+        match self {
+            Self::Change(Change::TopicCreate(new)) | Self::DeclareTopic(new) => {
+                Some(new.topic.clone())
+            }
+            Self::Change(Change::TopicDefine(spec)) => Some(spec.topic.clone()),
+            Self::Change(Change::ModuleDeploy(deploy)) => {
+                deploy.0.digest.map(|_| deploy.0.name.timers_topic())
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether it accepts all of its impacts. The other protocols have no confirmations.
+    pub(super) fn is_confirmed(&self) -> bool {
+        match self {
+            Self::Change(Change::TopicAlter(change)) => change.confirmed,
+            Self::Change(Change::TopicWebhook(change)) => change.confirmed,
+            Self::Change(Change::ModuleDeploy(change)) => change.0.confirmed,
+            Self::Change(Change::ModuleRollback(change)) => change.confirmed,
+            Self::Change(Change::ModuleLimits(change)) => change.confirmed,
+            Self::Change(Change::WebhookAlter(change)) => change.0.confirmed,
+            Self::DeployWithTopics(change, _) => change.0.confirmed,
+            Self::CreateToken(new) => new.replace,
+            Self::Change(_) | Self::DeclareQueue(..) => false,
+            _ => true,
+        }
+    }
+}
+
+impl Planner<'_> {
+    pub(super) fn run(&mut self, command: &Command) -> Result<(), Error> {
+        match command {
+            Command::Change(change) => self.change(change),
+            Command::Expect(all) => all.iter().try_for_each(|observed| observed.check(self.before)),
+            Command::CreateToken(new) => self.create_token(new),
+            Command::DeployWithTopics(deploy, declared) => self.deploy(&deploy.0, declared),
+            Command::DeclareTopic(new) if self.catalog.topic(&new.topic).is_some() => {
+                self.report().exists = true;
+                Ok(())
+            }
+            Command::DeclareTopic(new) => self.create_topic(new),
+            Command::WidenAlternate(topic) => self.widen_alternate(topic),
+            Command::RemoveTopic { topic, if_unused } => self.delete(Deletion::Topic(
+                topic,
+                if *if_unused { Unbind::Incoming } else { Unbind::All },
+            )),
+            Command::DeclareQueue(queue, connection) => self.declare_queue(queue, *connection),
+            Command::RetainForQueue { queue, topic, time_ms } => {
+                self.retain_for_queue(queue, topic, *time_ms)
+            }
+            Command::RemoveQueue(name, only, connection) => {
+                self.remove_queue(name, *only, *connection)
+            }
+            Command::Bind(binding, ..) if binding.exists(&self.catalog)? => {
+                self.report().exists = true;
+                Ok(())
+            }
+            Command::Rebind(binding, ..) if !binding.exists(&self.catalog)? => {
+                Err(Error::UnknownDeployment(binding.name.clone()))
+            }
+            Command::Bind(binding, ends, connection)
+            | Command::Rebind(binding, ends, connection) => self.bind(binding, ends, *connection),
+            Command::Unbind(name, connection) => self.unbind(name, *connection),
+            Command::Maintain(name, what) => self.maintain(name, what),
+        }
+    }
+
+    fn change(&mut self, change: &Change) -> Result<(), Error> {
+        match change {
+            Change::TopicCreate(new) => self.create_topic(new),
+            Change::TopicAlter(change) => self.alter_topic(change),
+            Change::TopicWebhook(change) => {
+                self.set_topic_secret(&change.topic, change.webhook.as_ref(), change.owner.as_ref())
+            }
+            Change::TopicDefine(spec) => self.define_topic(spec),
+            Change::TopicDelete(request) => self.delete_topic(request),
+            Change::ModuleDeploy(deploy) => self.deploy(&deploy.0, &DeclaredTopics::new()),
+            Change::ModuleRollback(request) => self.roll_back(&request.name, request.to),
+            Change::ModuleLimits(request) => self.set_limits(request),
+            Change::ModulePause(request) => self.set_state(
+                &request.name,
+                DesiredState::Paused { reason: MANUAL_PAUSE_REASON.to_owned() },
+                None,
+            ),
+            Change::ModuleResume(request) if request.skip_lost => Err(Error::InvalidChange(
+                "skip_lost needs a module.resume request of its own".to_owned(),
+            )),
+            Change::ModuleResume(request) => {
+                self.set_state(&request.name, DesiredState::Running, request.owner.as_ref())
+            }
+            Change::ModuleDelete(request) => self.delete_deployment(request),
+            Change::WebhookCreate(new) => self.create_webhook(&new.0),
+            Change::WebhookAlter(change) => self.alter_webhook(&change.0),
+            Change::WebhookRotate(request) => self.rotate_webhook(&request.name, &request.headers),
+            Change::WebhookDefine(spec) => self.define_webhook(spec),
+            Change::CronCreate(new) => self.create_cron(&new.0),
+            Change::CronDefine(entry) => self.define_cron(entry),
+            Change::CronDelete(request) => self.delete_cron(&request.name, request.owner.as_ref()),
+            Change::TokenAlter(change) => self.alter_token(
+                &change.name,
+                &change.rights,
+                change.remove_aws.then_some(false),
+                change.owner.as_ref(),
+            ),
+            Change::TokenDefine(spec) => {
+                self.alter_token(&spec.name, &spec.rights, Some(spec.aws), spec.owner.as_ref())
+            }
+            Change::TokenRevoke(request) => {
+                self.revoke_token(&request.name, request.owner.as_ref())
+            }
+        }
+    }
+
+    fn maintain(&mut self, name: &DeploymentName, what: &Maintenance) -> Result<(), Error> {
+        let Some(record) = self.catalog.deployment(name).cloned() else { return Ok(()) };
+        let discard = Deletion::Deployment(name, Ending::Discarded { is_admin: false });
+        let subscription = self.catalog.settings(name).and_then(DeploymentSpec::subscription);
+        match what {
+            Maintenance::Pause(version, reason)
+                if record.active_version == *version && record.state == DesiredState::Running =>
+            {
+                self.set_state(name, DesiredState::Paused { reason: reason.clone() }, None)
+            }
+            Maintenance::NoteSession(id) if record.id == *id => {
+                self.put_deployment(
+                    name,
+                    DeploymentRecord { had_session: true, ..DeploymentRecord::clone(&record) },
+                );
+                Ok(())
+            }
+            Maintenance::EndSubscription(now)
+                if subscription.is_some_and(|found| found.endpoint.has_expired(*now)) =>
+            {
+                self.delete(Deletion::Deployment(name, Ending::Deleted))
+            }
+            Maintenance::EndQueue => {
+                self.step.conditions.push(Condition::QueueHasEnded(name.clone()));
+                self.delete(discard)
+            }
+            Maintenance::Discard => self.delete(discard),
+            Maintenance::Pause(..)
+            | Maintenance::NoteSession(_)
+            | Maintenance::EndSubscription(_) => Ok(()),
+        }
+    }
+}

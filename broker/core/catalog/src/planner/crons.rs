@@ -1,0 +1,176 @@
+//! Creates, replaces and deletes cron entries.
+
+pub mod expression;
+
+use std::collections::BTreeMap;
+
+use logmill_model::limits::RECORD_BYTES_MAX;
+use logmill_model::{
+    BatchBuilder, CronName, ForeignName, Idempotency, Owner, RecordBatch, Right, Timestamp,
+    TopicPolicy,
+};
+use logmill_wire::{CronEntry, ImpactKind, ops};
+
+use crate::limits::{CRON_RECORD_BYTES_MAX, CRONS_MAX};
+use crate::planner::Planner;
+use crate::settings::previous::{changes, present};
+use crate::settings::{check_owner, require_owner};
+use crate::{Catalog, Error};
+use expression::Expression;
+
+impl Planner<'_> {
+    pub(super) fn crons(&mut self) -> &mut BTreeMap<CronName, CronEntry> {
+        self.crons.get_or_insert_with(|| self.facts.crons())
+    }
+
+    /// The entry of this name, which the principal must manage if it exists.
+    fn managed_cron(&mut self, name: &CronName) -> Result<Option<CronEntry>, Error> {
+        let entry = self.crons().get(name).cloned();
+        if entry.as_ref().is_some_and(|entry| !self.principal.allows(Right::Deploy, &entry.topic)) {
+            return Err(self
+                .principal
+                .denial(Right::Deploy, &format!("a topic of cron entry {name}")));
+        }
+        self.report().exists = entry.is_some();
+        Ok(entry)
+    }
+
+    pub(super) fn create_cron(&mut self, entry: &CronEntry) -> Result<(), Error> {
+        let name = &entry.name;
+        if self.crons().contains_key(name) {
+            return Err(rejected(format!(
+                "cron entry {name} already exists; delete it first: `logmill cron delete {name}`"
+            )));
+        }
+        self.define_cron(entry)
+    }
+
+    pub(super) fn define_cron(&mut self, entry: &CronEntry) -> Result<(), Error> {
+        let CronEntry { name, topic, .. } = entry;
+        let mut entry = entry.clone();
+        if let Some(old) = self.managed_cron(name)? {
+            check_owner(
+                format_args!("cron entry {name}"),
+                old.owner.as_ref(),
+                entry.owner.as_ref(),
+            )?;
+            self.report().changed = changes(&by_name(&old), &by_name(&entry));
+            entry.owner = old.owner;
+        } else if self.crons().len() >= CRONS_MAX {
+            return Err(rejected(format!(
+                "limit of {CRONS_MAX} cron entries reached; delete one first"
+            )));
+        }
+        if self.report().is_unchanged() {
+            return Ok(());
+        }
+        if let Err(unknown) = self.topic(topic) {
+            let may_create =
+                !ForeignName::needs_declaration(topic) && !self.expected.contains(topic);
+            let partitions =
+                self.environment.partitions_on_demand.filter(|_| may_create).ok_or(unknown)?;
+            self.create_topic(&ops::TopicCreate::new(
+                topic.clone(),
+                partitions,
+                TopicPolicy::default(),
+            ))?;
+        }
+        first_occurrence(&entry, self.environment.now)?;
+        self.check_cron_quota(&entry)?;
+        self.crons().insert(name.clone(), entry.clone());
+        self.step.cron = Some((name.clone(), Some(entry)));
+        Ok(())
+    }
+
+    /// Cron entries outlive their token and cannot be throttled, so the highest rate of those that the token may manage
+    /// must be within its quota. A token above its quota can still make changes that need no more.
+    fn check_cron_quota(&mut self, new: &CronEntry) -> Result<(), Error> {
+        let principal = self.principal;
+        let Some(max) = principal.quotas.bytes_per_second else { return Ok(()) };
+        let crons = self.crons();
+        let after = principal
+            .cron_usage(crons.values().filter(|entry| entry.name != new.name).chain([new]));
+        let needed = after.div_ceil(60);
+        if needed <= max.get() || after <= principal.cron_usage(crons.values()) {
+            return Ok(());
+        }
+        Err(Error::QuotaExceeded {
+            token: principal.name().to_owned(),
+            quota: "bytes per second for cron entries",
+            max: max.get(),
+            needed,
+        })
+    }
+
+    pub(super) fn delete_cron(
+        &mut self,
+        name: &CronName,
+        owner: Option<&Owner>,
+    ) -> Result<(), Error> {
+        let entry = self.managed_cron(name)?.ok_or_else(|| unknown_cron(name))?;
+        require_owner(format_args!("cron entry {name}"), entry.owner.as_ref(), owner)?;
+        self.impact(ImpactKind::DeletesResource, name, format!("delete cron entry {name}"));
+        self.crons().remove(name);
+        self.step.cron = Some((name.clone(), None));
+        Ok(())
+    }
+}
+
+/// Checks an entry, and returns its first occurrence after `now`.
+pub fn first_occurrence(entry: &CronEntry, now: Timestamp) -> Result<Timestamp, Error> {
+    let batch = RecordBatch::from_records([&entry.record])?;
+    batch.decompressed(RECORD_BYTES_MAX * 2)?.check_produced(RECORD_BYTES_MAX)?;
+    let bytes = BatchBuilder::encoded_bytes(&entry.record);
+    if bytes > CRON_RECORD_BYTES_MAX {
+        return Err(rejected(format!(
+            "the record has {bytes} bytes, at most {CRON_RECORD_BYTES_MAX} are allowed in a cron entry"
+        )));
+    }
+    let never = || rejected(format!("cron expression {:?} never matches", entry.expression));
+    Expression::new(entry)?.after(now).ok_or_else(never)
+}
+
+/// Each setting as text. Only the order of headers with the same name counts.
+fn by_name(entry: &CronEntry) -> BTreeMap<String, String> {
+    let text = |bytes: &[u8]| match std::str::from_utf8(bytes) {
+        Ok(text) => text.to_owned(),
+        Err(_) => bytes.escape_ascii().to_string(),
+    };
+    let mut named = present([
+        ("topic", Some(entry.topic.to_string())),
+        ("expression", Some(entry.expression.clone())),
+        ("timezone", Some(entry.timezone.clone())),
+        ("key", entry.record.key.as_deref().map(text)),
+        ("value", entry.record.value.as_deref().map(text)),
+    ]);
+    for header in &entry.record.headers {
+        let value = text(&header.value[..]);
+        named
+            .entry(format!("header.{}", header.name))
+            .and_modify(|values| *values = format!("{values}, {value}"))
+            .or_insert(value);
+    }
+    named
+}
+
+fn rejected(what: String) -> Error {
+    Error::InvalidChange(what)
+}
+
+pub fn unknown_cron(name: &CronName) -> Error {
+    rejected(format!("cron entry {name} does not exist; `logmill cron ls` lists them"))
+}
+
+/// Checks that an entry may write to its topic, if that exists. The topic's routers run in the controller shard, so a
+/// dedupe window in another could not drop their outputs with a duplicate.
+pub fn check_cron_topic(catalog: &Catalog, entry: &CronEntry) -> Result<(), Error> {
+    let name = &entry.topic;
+    if entry.record.control(Idempotency::HEADER).is_some()
+        && catalog.topic(name).is_some_and(|topic| !topic.is_local() && !topic.is_spread())
+    {
+        return Err(rejected(format!(
+            "a cron entry cannot have an idempotency key for topic {name}, which has a shard offset and is not spread; remove that header"
+        )));
+    }
+    catalog.require_ordinary(name)
+}

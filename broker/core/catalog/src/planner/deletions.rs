@@ -1,0 +1,232 @@
+//! Deletes topics and deployments with their dependents, and describes what is lost.
+
+use std::fmt::Display;
+
+use itertools::Itertools as _;
+use logmill_model::internal::{CatalogRecord, ResourceName};
+use logmill_model::{DeploymentName, ResourceKind, Right, TopicName, World};
+use logmill_wire::{Impact, ImpactKind, ops};
+
+use crate::cascade::{self, Deletion, Ending, Removal, Unbind, own_topics};
+use crate::planner::{Condition, Planner};
+use crate::settings::require_owner;
+use crate::{Catalog, DeploymentMeasure, Error, Principal, TopicMeasure};
+
+impl Planner<'_> {
+    /// Whether an earlier command has deleted a resource as one of its dependents.
+    fn is_deleted(&mut self, name: &ResourceName) -> bool {
+        self.report().exists = true;
+        self.step.is_implied = self.before.has(name) && !self.catalog.has(name);
+        self.step.is_implied
+    }
+
+    pub(super) fn delete_topic(&mut self, request: &ops::TopicDelete) -> Result<(), Error> {
+        let ops::TopicDelete { topic: name, owner } = request;
+        if self.is_deleted(&ResourceName::Topic(name.clone())) {
+            return Ok(());
+        }
+        let topic = self.topic(name)?;
+        require_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner.as_ref())?;
+        self.catalog.require_ordinary(name)?;
+        if owner.is_some() && self.crons().values().any(|entry| entry.topic == *name) {
+            return Err(Error::InvalidChange(format!(
+                "a cron entry still produces to topic {name}; delete that first"
+            )));
+        }
+        self.delete(Deletion::Topic(name, Unbind::None))
+    }
+
+    pub(super) fn delete_deployment(&mut self, request: &ops::ModuleDelete) -> Result<(), Error> {
+        let ops::ModuleDelete { name, owner, discards_messages } = request;
+        if self.is_deleted(&ResourceName::Deployment(name.clone())) {
+            return Ok(());
+        }
+        let (record, active) = self.managed(name)?;
+        let (principal, catalog) = (self.principal, &self.catalog);
+        principal.authorize_exclusive(catalog, &name.as_str().parse::<TopicName>().ok())?;
+        let settings = &active.settings;
+        if let Some(other) = settings
+            .owner()
+            .filter(|_| settings.subscription().is_some() || settings.sns_subscriber().is_some())
+        {
+            let may_delete = |part: &DeploymentName| {
+                catalog.settings(part).is_none_or(|settings| {
+                    principal.allows_name(Right::Deploy, ResourceKind::Deployment, part.as_str())
+                        && principal
+                            .require(
+                                Right::Deploy,
+                                settings.sources_and_outputs().chain(&own_topics(catalog, part)),
+                            )
+                            .is_ok()
+                })
+            };
+            if !(may_delete(name) && may_delete(&other)) {
+                return Err(principal.denial(
+                    Right::Deploy,
+                    &format!("a part of the SNS subscription of deployment {name}"),
+                ));
+            }
+        }
+        require_owner(format_args!("deployment {name}"), record.owner.as_ref(), owner.as_ref())?;
+        let is_admin = principal.allows_name(Right::Admin, ResourceKind::Topic, name.as_str());
+        let ending =
+            if *discards_messages { Ending::Discarded { is_admin } } else { Ending::Deleted };
+        self.delete(Deletion::Deployment(name, ending))
+    }
+
+    pub(super) fn delete(&mut self, deletion: Deletion<'_>) -> Result<(), Error> {
+        let mut removal = cascade::plan(&self.catalog, self.facts, deletion)?;
+        match deletion {
+            _ if !self.assesses => {}
+            Deletion::Deployment(name, _) => self.assess_deployment_deletion(name, &removal),
+            Deletion::Topic(name, _) => self.assess_topic_deletion(name),
+            Deletion::Abandoned(_) => {}
+        }
+        // Its ID would not be used up.
+        let transient = |name: &dyn Display| {
+            Error::InvalidChange(format!("one request cannot both create and delete {name}"))
+        };
+        for name in &removal.deployments {
+            self.before
+                .deployment_name(self.catalog.existing(name)?.id)
+                .ok_or_else(|| transient(name))?;
+            self.restart(name);
+            self.put(&CatalogRecord::Deployment(name.clone(), None));
+            for number in self.catalog.version_numbers(name) {
+                self.put(&CatalogRecord::Version(name.clone(), number, None));
+            }
+        }
+        for name in &removal.topics {
+            let topic = self.topic(name)?;
+            self.before.topic_name(topic.id).ok_or_else(|| transient(name))?;
+            if removal.empty.contains(name) && !topic.policy.route_only {
+                self.step.conditions.push(Condition::TopicIsEmpty(name.clone()));
+            }
+            self.put(&CatalogRecord::Topic(name.clone(), None));
+        }
+        for (name, topic) in removal.kept {
+            self.put_topic(&name, topic);
+        }
+        let outcome = &mut self.step.outcome;
+        outcome.report.exists |= match deletion {
+            Deletion::Deployment(name, _) => removal.deployments.remove(name),
+            Deletion::Topic(name, _) => removal.topics.remove(name),
+            Deletion::Abandoned(_) => false,
+        };
+        outcome.removal.deployments.extend(removal.deployments);
+        outcome.removal.topics.extend(removal.topics);
+        Ok(())
+    }
+
+    fn assess_topic_deletion(&mut self, name: &TopicName) {
+        let records = counted(self.of_topic(name, TopicMeasure::Records), "record");
+        let mut text = format!("delete topic {name} and its {records}");
+        if let delayed @ 1.. = self.of_topic(name, TopicMeasure::Delayed) {
+            text += &format!(", and cancel {}", counted(delayed, "delayed record"));
+        }
+        let groups = Vec::from_iter(self.facts.groups(name).into_iter().flatten());
+        if !groups.is_empty() {
+            text += &format!(
+                ", and discard the offsets of {} ({})",
+                counted(groups.len() as u64, "consumer group"),
+                groups.iter().join(", ")
+            );
+        }
+        let is_visible = [Right::Consume, Right::Deploy]
+            .into_iter()
+            .any(|right| self.principal.allows(right, name));
+        for entry in self.crons().values().filter(|entry| entry.topic == *name) {
+            let cron = if is_visible { entry.name.as_str() } else { "(hidden)" };
+            text += &format!(", and make cron entry {cron} fail until the topic exists again");
+        }
+        self.impact(ImpactKind::DeletesTopic, name, text);
+    }
+
+    fn assess_deployment_deletion(&mut self, name: &DeploymentName, removal: &Removal) {
+        let catalog = self.catalog.clone();
+        let Some(settings) = catalog.settings(name) else { return };
+        let world = settings.world();
+        let read =
+            settings.on.iter().chain(settings.tables()).filter(|_| world.has_lanes()).unique();
+        let kept = Vec::from_iter(read.filter(|topic| !removal.topics.contains(*topic)));
+
+        let mut text = format!("delete {world} {name}");
+        if world.has_module() {
+            text += " and its cursors, module state, idempotency keys and versions";
+        } else if world == World::Binding {
+            text += &format!(
+                " from {} to {}",
+                settings.on.iter().join(", "),
+                settings.outputs().join(", ")
+            );
+        }
+        let subscriber = settings
+            .subscription()
+            .map(|found| &found.subscriber)
+            .or_else(|| settings.sns_subscriber());
+        let mut parts = Vec::from_iter(subscriber.map(|subscriber| {
+            format!("its subscription to SNS topic {}", subscriber.topic_name())
+        }));
+        let others = removal.deployments.iter().filter(|other| *other != name);
+        let worlds =
+            others.filter_map(|other| Some(catalog.deployment(other)?.world.as_str())).sorted();
+        parts.extend(worlds.dedup_with_count().map(|(count, noun)| counted(count as u64, noun)));
+        if !parts.is_empty() {
+            text += &format!(" with {}", parts.join(" and "));
+        }
+        if let lag @ 1_u64.. = kept
+            .iter()
+            .map(|topic| self.of_deployment(name, DeploymentMeasure::Lag((*topic).clone())))
+            .sum()
+        {
+            text += &format!(", and abandon its {}", counted(lag, "unprocessed record"));
+        }
+        self.impact(ImpactKind::DeletesResource, name, text);
+
+        for topic in &removal.topics {
+            match self.principal.sees(topic) {
+                true => self.assess_topic_deletion(topic),
+                false => self.impact(
+                    ImpactKind::DeletesTopic,
+                    name,
+                    "delete a topic that this token cannot access".to_owned(),
+                ),
+            }
+        }
+        let losses = processed_losses(
+            &catalog,
+            self.principal,
+            kept,
+            "the records that the remaining readers have processed",
+        );
+        self.report().impacts.extend(losses);
+    }
+}
+
+/// The impacts on the topics that follow their slowest reader, when a reader leaves them or skips ahead. `records`
+/// describes what they then remove.
+pub fn processed_losses<'a>(
+    catalog: &Catalog,
+    principal: &Principal,
+    topics: impl IntoIterator<Item = &'a TopicName>,
+    records: &str,
+) -> Vec<Impact> {
+    let removing = topics
+        .into_iter()
+        .filter(|name| catalog.topic(name).is_some_and(|topic| topic.policy.remove_processed));
+    let impact = |name: &TopicName| {
+        let name = if principal.sees(name) { name.as_str() } else { "(hidden)" };
+        Impact::new(
+            ImpactKind::DeletesRecords,
+            &name,
+            format!(
+                "let topic {name}, which removes processed records, permanently remove {records}"
+            ),
+        )
+    };
+    removing.map(impact).collect()
+}
+
+fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}

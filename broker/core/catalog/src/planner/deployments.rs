@@ -1,0 +1,419 @@
+//! Deploys, rolls back, limits, pauses and resumes deployments.
+
+mod implicit;
+
+use logmill_model::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
+use logmill_model::{
+    CommitClass, DeploymentId, DeploymentName, DeploymentPatch, DeploymentSpec, DesiredState,
+    LimitsChange, ModuleLimits, Owner, PartitionId, Right, Secret, StartPosition, TopicName, World,
+};
+use logmill_wire::{DeployRequest, Deployed, Mode, SettingChange, ops};
+
+use crate::cascade::Deletion;
+use crate::limits::VERSIONS_MAX;
+use crate::planner::declarations::DeclaredTopics;
+use crate::planner::{Planner, Trial};
+use crate::settings::previous::{by_name, changes};
+use crate::settings::{
+    ResolvedSettings, check_limits, check_owner, placement, rejected, require_complete_reset,
+    unknown_version,
+};
+use crate::{Catalog, Error, Principal};
+
+impl Planner<'_> {
+    /// A deployment that the principal manages. Its name may have had another owner when the request was authorized.
+    pub(super) fn managed(
+        &mut self,
+        name: &DeploymentName,
+    ) -> Result<(DeploymentRecord, VersionRecord), Error> {
+        let record = DeploymentRecord::clone(self.catalog.existing(name)?);
+        let active = version(&self.catalog, name, record.active_version)?.clone();
+        self.principal
+            .require(Right::Deploy, active.settings.sources_and_outputs())
+            .map_err(|_| self.foreign(name))?;
+        self.report().exists = true;
+        Ok((record, active))
+    }
+
+    /// The denial for topics that the principal may not know.
+    fn foreign(&self, name: &DeploymentName) -> Error {
+        self.principal.denial(Right::Deploy, &format!("a topic of deployment {name}"))
+    }
+
+    /// Deploys with the settings that a client has chosen.
+    pub(super) fn deploy(
+        &mut self,
+        request: &DeployRequest,
+        declared: &DeclaredTopics,
+    ) -> Result<(), Error> {
+        self.principal.authorize_definition(&request.name)?;
+        if request.queue_topic.is_some() {
+            self.principal.require(Right::Admin, [&request.name.as_str().parse()?])?;
+        }
+        self.deploy_as(self.principal, request, declared)
+    }
+
+    /// Creates a deployment or a new version, which continues where the previous one stops. If the module and all
+    /// settings are unchanged, the active version stays.
+    pub(super) fn deploy_as(
+        &mut self,
+        principal: &Principal,
+        request: &DeployRequest,
+        declared: &DeclaredTopics,
+    ) -> Result<(), Error> {
+        let name = &request.name;
+        let (worlds, is_stream) = self.exports(request)?.unzip();
+        let resolved = ResolvedSettings::resolve(
+            principal,
+            request,
+            worlds.as_deref(),
+            is_stream == Some(true),
+            &self.catalog,
+        )?;
+        let keeps_version = resolved.keeps_version();
+        let ResolvedSettings { settings, limits, state, declared: in_file, previous } = resolved;
+        self.check_capacity(principal, name, settings.world(), limits)?;
+        self.check_requests(name, &settings)?;
+        require_complete_reset(&self.catalog, name)?;
+        let before = self.catalog.deployment(name).map(|record| DeploymentRecord::clone(record));
+        let report = self.report();
+        report.exists = previous.is_some();
+        report.changed = previous.map(|previous| previous.changed).unwrap_or_default();
+
+        let previous_version = before.as_ref().map(|record| record.active_version);
+        let mut created = Vec::new();
+        match before {
+            Some(record) if keeps_version => {
+                if record.state != state || self.facts.failure(name).is_some() {
+                    self.restart(name);
+                }
+                self.put_deployment(name, DeploymentRecord { state, declared: in_file, ..record });
+            }
+            _ => {
+                self.check_identity(name, &settings)?;
+                let record =
+                    before.map_or_else(|| self.new_deployment(request, settings.world()), Ok)?;
+                created = self.create_topics_for(request, record.id, &settings, declared)?;
+                self.assess_limits(name, record.limits, limits);
+                let version = VersionRecord {
+                    digest: request.digest,
+                    settings,
+                    created_ts: self.environment.now,
+                    note: request.note.clone(),
+                    records: 0,
+                };
+                self.try_init(&version, limits);
+                self.add_version(
+                    name,
+                    DeploymentRecord { state, limits, declared: in_file, ..record },
+                    version,
+                )?;
+            }
+        }
+        self.report_version(name, previous_version, created)
+    }
+
+    /// The worlds of a request's module, and whether it is a stream module; None without a module.
+    ///
+    /// A dry run needs no upload. It then assumes what the request and the deployment suggest.
+    fn exports(&self, request: &DeployRequest) -> Result<Option<(Vec<World>, bool)>, Error> {
+        let Some(digest) = request.digest else { return Ok(None) };
+        if let Some(module) = self.facts.module(digest) {
+            return Ok(Some((module.worlds.clone(), module.is_stream)));
+        }
+        let active = self.catalog.settings(&request.name);
+        let world = request
+            .world
+            .or_else(|| Some(active?.world()))
+            .filter(|world| world.has_module() && *self.mode == Mode::DryRun);
+        let is_stream = active.map_or_else(
+            || request.patch.has_stream_settings(),
+            |active| active.stream().is_some(),
+        );
+        Ok(Some((vec![world.ok_or(Error::UnknownModule(digest))?], is_stream)))
+    }
+
+    /// Checks the limits of a deployment against the machine and the principal's quotas.
+    fn check_capacity(
+        &self,
+        principal: &Principal,
+        name: &DeploymentName,
+        world: World,
+        limits: ModuleLimits,
+    ) -> Result<(), Error> {
+        if world.has_module() {
+            check_limits(&limits, world, name, &self.catalog, self.environment.memory_bytes)?;
+        }
+        principal.check_quotas(&self.catalog, name, limits.memory_bytes)
+    }
+
+    fn check_requests(
+        &self,
+        name: &DeploymentName,
+        settings: &DeploymentSpec,
+    ) -> Result<(), Error> {
+        self.facts.check_requests(name, settings).map_err(rejected)?;
+        // The changes of other webhooks check this when they set the URL.
+        let subscriber = settings.webhook().filter(|_| settings.sns_subscriber().is_some());
+        subscriber.map_or(Ok(()), |webhook| {
+            self.facts.check_url(&webhook.url, webhook.allow_private).map_err(rejected)
+        })
+    }
+
+    /// Checks what a deployment is tied to for its whole life: a connection, a subscription or a timers topic.
+    fn check_identity(
+        &self,
+        name: &DeploymentName,
+        settings: &DeploymentSpec,
+    ) -> Result<(), Error> {
+        let connection = settings.queue_lifetime().owner_connection;
+        let active = self.catalog.settings(name);
+        if active.is_some_and(|active| active.queue_lifetime().owner_connection != connection) {
+            return Err(rejected(format!(
+                "queue {name} already exists, and the connection to which it is exclusive cannot change"
+            )));
+        }
+        if active.is_none() && connection.is_some_and(|id| !self.facts.is_connected(id)) {
+            return Err(rejected("owner_connection names no open connection; remove it"));
+        }
+        if let Some(timers) = settings
+            .timers()
+            .filter(|timers| active.is_none() && self.catalog.topic(timers).is_some())
+        {
+            return Err(rejected(format!(
+                "topic {timers} already exists, but {name} needs this name for its timers; delete the topic, or use another name"
+            )));
+        }
+        // Nothing else would delete the webhook.
+        match settings.sns_subscriber().map(|subscriber| subscriber.binding()) {
+            Some(binding)
+                if self.catalog.settings(&binding).and_then(DeploymentSpec::owner).as_ref()
+                    != Some(name) =>
+            {
+                Err(Error::UnknownDeployment(binding))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn new_deployment(
+        &mut self,
+        request: &DeployRequest,
+        world: World,
+    ) -> Result<DeploymentRecord, Error> {
+        let id = DeploymentId(self.new_id());
+        // The IDs run out after four billion changes of the catalog.
+        PartitionId::claims_of(id).ok_or_else(|| rejected("deployment ids are exhausted"))?;
+        let secret = Secret::new(self.facts.random()?.to_vec());
+        Ok(DeploymentRecord {
+            secret,
+            owner: request.owner.clone(),
+            ..DeploymentRecord::new(id, world)
+        })
+    }
+
+    fn try_init(&mut self, version: &VersionRecord, limits: ModuleLimits) {
+        let VersionRecord { digest, settings, .. } = version;
+        let uploaded = digest.filter(|digest| self.facts.module(*digest).is_some());
+        self.step.trial = uploaded.map(|digest| Trial {
+            digest,
+            world: settings.world(),
+            config: settings.config.clone(),
+            limits,
+        });
+    }
+
+    /// Stores and activates a version, and removes the oldest ones.
+    fn add_version(
+        &mut self,
+        name: &DeploymentName,
+        mut record: DeploymentRecord,
+        version: VersionRecord,
+    ) -> Result<(), Error> {
+        let settings = &version.settings;
+        // It authenticates the IDs of leases and of HTTP requests.
+        let needs_key =
+            (record.world.has_lanes() && !record.world.has_module()) || !settings.http().is_empty();
+        if needs_key && record.lease_key.is_none() {
+            let random = self.facts.random()?;
+            record.lease_key = Some([0, 1].map(|at| u64::from_be_bytes(random.as_chunks().0[at])));
+        }
+        let numbers = self.catalog.version_numbers(name);
+        let old = &numbers[..numbers.len().saturating_sub(VERSIONS_MAX - 1)];
+        for removed in old.iter().filter_map(|number| self.catalog.version(name, *number)) {
+            // A replay takes each of these for a former source, so omit the tables that remain.
+            record.former_inputs.add(&removed.settings, settings.tables());
+        }
+        let from = match settings.delivery().map(|delivery| delivery.from) {
+            // The offset applied to the sources of the first version.
+            Some(StartPosition::Offset(_)) if !numbers.is_empty() => StartPosition::Latest,
+            from => from.unwrap_or(StartPosition::Latest),
+        };
+        record.active_version = numbers.last().map_or(1, |last| last + 1);
+        self.put(&CatalogRecord::Version(name.clone(), record.active_version, Some(version)));
+        self.activate(name, record, from)?;
+        for number in old {
+            self.put(&CatalogRecord::Version(name.clone(), *number, None));
+        }
+        Ok(())
+    }
+
+    /// Stores a record with another active version, whose new lanes begin at `from`.
+    fn activate(
+        &mut self,
+        name: &DeploymentName,
+        mut record: DeploymentRecord,
+        from: StartPosition,
+    ) -> Result<(), Error> {
+        let settings = version(&self.catalog, name, record.active_version)?.settings.clone();
+        let replaced = self.catalog.settings(name).cloned();
+        record.shards = placement::shards_for(&self.catalog, name, &settings).map_err(rejected)?;
+        if let StartPosition::Offset(asked) = from {
+            for lane in self.catalog.lanes(record.id, &settings.on) {
+                let (start, end) = self.facts.offsets(lane.source);
+                if !(start..=end).contains(&asked) {
+                    return Err(Error::StartOutOfRange { asked, start, end });
+                }
+            }
+        }
+        self.assess_version(name, replaced.as_ref(), &settings);
+        self.step.start = record.world.has_lanes().then(|| (name.clone(), settings.on, from));
+        self.step.class = Some(CommitClass::Produce);
+        self.put_deployment(name, record);
+        self.restart(name);
+        self.place(name, &rejected)?;
+        for topic in replaced.iter().flat_map(DeploymentSpec::topics) {
+            if self.principal.allows(Right::Deploy, topic) {
+                self.delete(Deletion::Abandoned(topic))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn report_version(
+        &mut self,
+        name: &DeploymentName,
+        previous_version: Option<u32>,
+        created: Vec<TopicName>,
+    ) -> Result<(), Error> {
+        let number = self.catalog.existing(name)?.active_version;
+        let active = version(&self.catalog, name, number)?;
+        let report = &mut self.step.outcome.report;
+        report.deployed = Some(Box::new(Deployed {
+            name: name.clone(),
+            version: number,
+            digest: active.digest,
+            start: Vec::new(),
+            created,
+            previous_version,
+            changed: report.changed.clone(),
+            is_stream: active.settings.stream().is_some(),
+        }));
+        Ok(())
+    }
+
+    /// Activates an earlier version; None is the one before the active one. A paused deployment runs again. Output and
+    /// dead-letter topics that were deleted meanwhile are created.
+    pub(super) fn roll_back(
+        &mut self,
+        name: &DeploymentName,
+        to: Option<u32>,
+    ) -> Result<(), Error> {
+        let (record, active) = self.managed(name)?;
+        let number = record.active_version;
+        let earlier =
+            || self.catalog.version_numbers(name).into_iter().rfind(|other| *other < number);
+        let to = to.or_else(earlier).ok_or_else(|| rejected(format!("{name} has no version before {number}; choose another one with `logmill module rollback {name} --to VERSION`")))?;
+        let target = version(&self.catalog, name, to)?.clone();
+        let settings = &target.settings;
+        self.principal.authorize_definition(name)?;
+        let authorized = self.principal.authorize_version(settings, Some(&active.settings));
+        match authorized.and_then(|()| self.principal.authorize_reads(&self.catalog, settings)) {
+            Err(Error::Forbidden { right: Right::Deploy, .. }) => return Err(self.foreign(name)),
+            authorized => authorized?,
+        }
+        if let Some(digest) = target.digest {
+            self.facts.module(digest).ok_or(Error::UnknownModule(digest))?;
+        }
+        require_complete_reset(&self.catalog, name)?;
+        self.check_requests(name, settings)?;
+        for topic in settings.on.iter().chain(settings.tables()) {
+            self.topic(topic)?;
+        }
+        let created = self.create_missing(name, settings, None)?;
+        self.report().changed = difference(&active, &target);
+        self.assess_rollback(name, to, &active.settings, settings);
+        self.activate(
+            name,
+            DeploymentRecord { active_version: to, state: DesiredState::Running, ..record },
+            StartPosition::Latest,
+        )?;
+        self.report_version(name, Some(number), created)
+    }
+
+    pub(super) fn set_limits(&mut self, request: &ops::ModuleLimits) -> Result<(), Error> {
+        let ops::ModuleLimits { ref name, memory_bytes, deadline_ms, max_state_bytes, .. } =
+            *request;
+        let (record, active) = self.managed(name)?;
+        if !record.world.has_module() {
+            return Err(rejected(format!(
+                "{name} is a {}, which has no module to limit",
+                record.world
+            )));
+        }
+        let limits =
+            record.limits.changed(LimitsChange { memory_bytes, deadline_ms, max_state_bytes });
+        if limits == record.limits {
+            return Ok(());
+        }
+        self.check_capacity(self.principal, name, record.world, limits)?;
+        let [before, after] =
+            [record.limits, limits].map(|limits| by_name((None, &active.settings, limits)));
+        self.report().changed = changes(&before, &after);
+        self.assess_limits(name, record.limits, limits);
+        self.try_init(&active, limits);
+        let patch = DeploymentPatch {
+            memory_bytes,
+            deadline_ms,
+            max_state_bytes,
+            ..DeploymentPatch::default()
+        };
+        let declared = &record.declared - &patch.names();
+        self.put_deployment(name, DeploymentRecord { limits, declared, ..record });
+        self.restart(name);
+        Ok(())
+    }
+
+    /// Pauses or resumes a deployment. A failed one is retried.
+    pub(super) fn set_state(
+        &mut self,
+        name: &DeploymentName,
+        state: DesiredState,
+        owner: Option<&Owner>,
+    ) -> Result<(), Error> {
+        let (record, _) = self.managed(name)?;
+        check_owner(format_args!("deployment {name}"), record.owner.as_ref(), owner)?;
+        require_complete_reset(&self.catalog, name)?;
+        self.step.class = (state == DesiredState::Running).then_some(CommitClass::Progress);
+        self.put_deployment(name, DeploymentRecord { state, ..record });
+        self.restart(name);
+        Ok(())
+    }
+}
+
+pub fn version<'a>(
+    catalog: &'a Catalog,
+    name: &DeploymentName,
+    number: u32,
+) -> Result<&'a VersionRecord, Error> {
+    let version = catalog.version(name, number).map(|version| &**version);
+    version.ok_or_else(|| rejected(unknown_version(name, number)))
+}
+
+/// The differences between two versions. Limits are not versioned.
+pub fn difference(before: &VersionRecord, after: &VersionRecord) -> Vec<SettingChange> {
+    let named = |version: &VersionRecord| {
+        by_name((version.digest, &version.settings, ModuleLimits::default()))
+    };
+    changes(&named(before), &named(after))
+}

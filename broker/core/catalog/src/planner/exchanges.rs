@@ -1,0 +1,77 @@
+//! The rules for the topics that are AMQP exchanges.
+
+use logmill_model::{
+    DeploymentName, Exchange, ExchangeRef, ForeignName, Right, TopicName, TopicPolicy, World,
+};
+
+use crate::planner::Planner;
+use crate::settings::check_exchange_ref;
+use crate::{Catalog, Error, Principal};
+
+/// Checks and authorizes a new or changed topic as an exchange. Pure.
+pub(super) fn check(
+    catalog: &Catalog,
+    principal: &Principal,
+    name: &TopicName,
+    policy: &TopicPolicy,
+    exchange: Option<&Exchange>,
+) -> Result<(), Error> {
+    let current = catalog.topic(name);
+    if current.is_none() {
+        check_name(catalog, principal, name)?;
+    }
+    let before = current.and_then(|topic| topic.exchange.as_ref());
+    let Some(exchange) = exchange.filter(|_| exchange != before) else { return Ok(()) };
+    let invalid = |why: &str| Error::InvalidChange(format!("invalid exchange {name}: {why}"));
+    if ForeignName::is_predeclared(name) {
+        return Err(invalid("its settings are predefined"));
+    }
+    // Its alternate runs as a binding of this name.
+    name.as_str().parse::<DeploymentName>()?;
+    if exchange.auto_delete && !policy.route_only {
+        return Err(invalid("auto-delete requires route-only"));
+    }
+    let Some(alternate) = &exchange.alternate else { return Ok(()) };
+    check_exchange_ref(alternate).map_err(|why| invalid(&why))?;
+    principal.authorize_alternate(alternate.topics())
+}
+
+/// Checks that a new exchange diverts no messages from the topic that has its plain name.
+///
+/// A topic with a queue of its name gets only dead letters and unroutable messages, and `deploy` on it allows diverting those.
+fn check_name(catalog: &Catalog, principal: &Principal, new: &TopicName) -> Result<(), Error> {
+    let exchange = ForeignName::plain_exchange_name(new).map(|name| ExchangeRef::new("", &name));
+    let Some(native) = exchange.and_then(|exchange| catalog.exchange(&exchange)) else {
+        return Ok(());
+    };
+    let queue = catalog.deployment(&native.as_str().parse()?);
+    if queue.is_none_or(|queue| queue.world != World::Queue) {
+        return Err(Error::InvalidChange(format!(
+            "cannot create {new}, because topic {native} already acts as this exchange; use another name"
+        )));
+    }
+    let is_named = || {
+        let routes =
+            catalog.targeting(&native).filter_map(|(_, user)| user.dead_letter_route()?.exchange());
+        let alternates =
+            catalog.alternating_to(&native).filter_map(|source| catalog.topic(source)?.alternate());
+        routes.chain(alternates).any(|exchange| exchange.topics().any(|topic| topic == native))
+    };
+    if !principal.allows(Right::Deploy, &native) && is_named() {
+        return Err(principal.denial(Right::Deploy, "the topic that now acts as this exchange"));
+    }
+    Ok(())
+}
+
+impl Planner<'_> {
+    pub(super) fn widen_alternate(&mut self, name: &TopicName) -> Result<(), Error> {
+        let mut topic = self.topic(name)?;
+        if let Some(alternate) =
+            topic.exchange.as_mut().and_then(|exchange| exchange.alternate.as_mut())
+            && alternate.only.take().is_some()
+        {
+            self.principal.authorize_widening(alternate)?;
+        }
+        self.replace_topic(name, topic)
+    }
+}

@@ -1,0 +1,390 @@
+//! The destructive effects of changed settings.
+//!
+//! A setting that discards data sooner is an impact even while there is none, since records keep arriving.
+
+use std::fmt::Display;
+
+use itertools::Itertools as _;
+use logmill_model::internal::TopicRecord;
+use logmill_model::{
+    DeploymentName, DeploymentSpec, Idempotency, ModuleLimits, OnExpired, OnFull, StartPosition,
+    TopicName, TopicPolicy, Unrouted, WebhookSettings, World,
+};
+use logmill_wire::Impact;
+use logmill_wire::ImpactKind::{
+    self, BreaksKeyAffinity, ChangesTime, DeletesRecords, DeletesState, DisablesIdempotency,
+    RejectsRecords, RemapsKeys, ReplacesSecret, ReplacesSettings, SkipsRecords,
+};
+
+use crate::planner::Planner;
+use crate::planner::webhooks::secret_header_names;
+use crate::{DeploymentMeasure, TopicMeasure};
+
+/// Whether a limit is lower than before. None is no limit.
+fn is_lower(after: Option<u64>, before: Option<u64>) -> bool {
+    after.unwrap_or(u64::MAX) < before.unwrap_or(u64::MAX)
+}
+
+/// The names that only `before` has, separated by commas; None if there are none.
+fn removed<T: Display + PartialEq>(
+    before: impl IntoIterator<Item = T>,
+    after: impl IntoIterator<Item = T>,
+) -> Option<String> {
+    let kept = Vec::from_iter(after);
+    Some(before.into_iter().filter(|name| !kept.contains(name)).join(", "))
+        .filter(|list| !list.is_empty())
+}
+
+impl Planner<'_> {
+    pub(super) fn impact(&mut self, kind: ImpactKind, resource: &impl ToString, text: String) {
+        if self.assesses {
+            self.report().impacts.push(Impact::new(kind, resource, text));
+        }
+    }
+
+    pub(super) fn assess_topic(
+        &mut self,
+        name: &TopicName,
+        before: &TopicRecord,
+        after: &TopicRecord,
+    ) {
+        if !self.assesses {
+            return;
+        }
+        self.assess_policy(name, &before.policy, &after.policy);
+        if after.partitions > before.partitions {
+            let keyed = self.keyed_readers(name);
+            let shown = |reader: &DeploymentName| match self
+                .principal
+                .sees_deployment(&self.catalog, reader)
+            {
+                true => reader.to_string(),
+                false => "some that this token cannot access".to_owned(),
+            };
+            let readers = keyed.iter().map(shown).unique().join(", ");
+            let text = format!("remap the keys of topic {name} to other partitions");
+            if !keyed.is_empty() {
+                self.impact(BreaksKeyAffinity, name, format!("{text}, although these deployments rely on keyed state or per-key order: {readers}"));
+            } else if self.of_topic(name, TopicMeasure::Records) > 0 {
+                self.impact(RemapsKeys, name, text);
+            }
+        }
+        if let Some(settings) =
+            removed(before.kafka_settings.0.keys(), after.kafka_settings.0.keys())
+        {
+            self.impact(ReplacesSettings, name, format!("reset {settings} of topic {name}"));
+        }
+        if let Some(labels) = removed(before.labels.0.keys(), after.labels.0.keys()) {
+            self.impact(
+                ReplacesSettings,
+                name,
+                format!("remove {labels} from the labels of topic {name}"),
+            );
+        }
+        if before.exchange.is_some() && before.exchange != after.exchange {
+            self.impact(
+                ReplacesSettings,
+                name,
+                format!("replace the settings of exchange {name}, which its clients must declare"),
+            );
+        }
+    }
+
+    fn assess_policy(&mut self, name: &TopicName, before: &TopicPolicy, after: &TopicPolicy) {
+        let kept_bytes = |policy: &TopicPolicy| {
+            policy.retention_bytes.filter(|_| policy.on_full == OnFull::DropOldest)
+        };
+        let (time_ms, bytes) = (after.retention_time_ms, kept_bytes(after));
+        let (is_shorter, is_smaller) =
+            (is_lower(time_ms, before.retention_time_ms), is_lower(bytes, kept_bytes(before)));
+        if is_shorter {
+            self.impact(
+                DeletesRecords,
+                name,
+                format!("shorten the retention time of topic {name}"),
+            );
+        }
+        if is_smaller {
+            self.impact(DeletesRecords, name, format!("retain fewer bytes of topic {name}"));
+        }
+        if (is_shorter || is_smaller)
+            && let records @ 1.. = self.of_topic(name, TopicMeasure::Beyond { time_ms, bytes })
+        {
+            self.impact(
+                DeletesRecords,
+                name,
+                format!("delete the oldest records of topic {name} ({records})"),
+            );
+        }
+        if after.remove_processed && !before.remove_processed {
+            self.impact(
+                DeletesRecords,
+                name,
+                format!("delete the records of topic {name} that all its readers have processed"),
+            );
+        }
+        if after.compact && !before.compact {
+            self.impact(
+                DeletesRecords,
+                name,
+                format!("delete all but the latest record of each key in topic {name}"),
+            );
+        }
+        if after.route_only && !before.route_only {
+            self.impact(
+                DeletesRecords,
+                name,
+                format!("delete the records of topic {name} and store no new ones"),
+            );
+        }
+        let drops_after =
+            |policy: &TopicPolicy| policy.ttl_ms.filter(|_| policy.on_expired == OnExpired::Drop);
+        if is_lower(drops_after(after), drops_after(before)) {
+            self.impact(
+                SkipsRecords,
+                name,
+                format!("drop the unprocessed records of topic {name} that are older than the ttl"),
+            );
+        } else if is_lower(after.ttl_ms, before.ttl_ms) {
+            self.impact(SkipsRecords, name, format!("dead-letter the unprocessed records of topic {name} that are older than the new ttl"));
+        }
+        if after.dedupe_window_ms < before.dedupe_window_ms {
+            self.impact(
+                DisablesIdempotency,
+                name,
+                format!("shorten the dedupe window of topic {name} and forget its older keys"),
+            );
+        }
+        if before.dedupe_window_ms.is_none()
+            && after.dedupe_window_ms.is_some()
+            && self.of_topic(name, TopicMeasure::TransactionalProducers) > 0
+        {
+            self.impact(
+                RejectsRecords,
+                name,
+                format!(
+                    "reject the records that transactional Kafka producers write to topic {name}"
+                ),
+            );
+        }
+    }
+
+    pub(super) fn assess_limits(
+        &mut self,
+        name: &DeploymentName,
+        before: ModuleLimits,
+        after: ModuleLimits,
+    ) {
+        let max = after.max_state_bytes;
+        if self.assesses
+            && max < before.max_state_bytes
+            && let lanes @ 1.. = self.of_deployment(name, DeploymentMeasure::LanesAbove(max))
+        {
+            self.impact(RejectsRecords, name, format!("lower the state limit of {name} to {max} bytes and halt a lane that has more ({lanes}) as soon as its state grows"));
+        }
+    }
+
+    /// Call it before the catalog has `after` as the active version.
+    pub(super) fn assess_version(
+        &mut self,
+        name: &DeploymentName,
+        before: Option<&DeploymentSpec>,
+        after: &DeploymentSpec,
+    ) {
+        if !self.assesses {
+            return;
+        }
+        self.assess_start(name, after);
+        let Some(before) = before else { return };
+        if after.world() == World::Binding {
+            // The records that it misses meanwhile are never copied.
+            let changed = self.report().changed.iter().map(|change| &change.setting).join(", ");
+            self.impact(
+                ReplacesSettings,
+                name,
+                format!("replace the existing binding {name} and change its settings ({changed})"),
+            );
+        }
+        for source in before.on.iter().filter(|source| !after.on.contains(source)) {
+            let mut text = format!("remove the source {source} from {name}");
+            let bytes = self.of_deployment(name, DeploymentMeasure::StateBytes(source.clone()));
+            let lag = self.of_deployment(name, DeploymentMeasure::Lag(source.clone()));
+            text.extend(
+                (bytes > 0).then(|| format!(" and delete its module state ({bytes} bytes)")),
+            );
+            text.extend((lag > 0).then(|| format!(" and abandon its unprocessed records ({lag})")));
+            text.extend((bytes + lag > 0).then_some(", which a rollback does not undo"));
+            self.impact(SkipsRecords, source, text);
+        }
+        self.assess_consumer(name, before, after);
+        self.assess_delivery(name, before, after);
+        if after.world() == World::Router {
+            if let Some(outputs) = removed(before.outputs(), after.outputs()) {
+                self.impact(
+                    SkipsRecords,
+                    name,
+                    format!("remove the output {outputs} from router {name}"),
+                );
+            }
+            if after.unrouted() == Some(&Unrouted::Refuse) && before.unrouted() != after.unrouted()
+            {
+                self.impact(
+                    RejectsRecords,
+                    name,
+                    format!("reject the produced records that router {name} does not route"),
+                );
+            }
+        }
+        if let Some((before, after)) = before.webhook().zip(after.webhook()) {
+            let [had, has] = [before, after].map(|webhook| {
+                Vec::from_iter(webhook.secret_headers.iter().map(|header| header.name.as_str()))
+            });
+            if let Some(headers) = removed(&had, &has) {
+                self.impact(
+                    ReplacesSecret,
+                    name,
+                    format!("remove secret headers of {name} ({headers})"),
+                );
+            }
+            let origin = |webhook: &WebhookSettings| {
+                crate::egress::url::parse(&webhook.url).ok().map(|url| url.origin())
+            };
+            if !had.is_empty() && !has.is_empty() && origin(before) != origin(after) {
+                self.impact(
+                    ReplacesSecret,
+                    name,
+                    format!(
+                        "send secret headers of {name} ({}) to another scheme, host or port",
+                        has.join(", ")
+                    ),
+                );
+            }
+        }
+    }
+
+    /// The first reader of a topic that removes processed records gives up those that it skips. The messages of a
+    /// deleted queue do not count: they were given up with that queue.
+    fn assess_start(&mut self, name: &DeploymentName, settings: &DeploymentSpec) {
+        let from = settings.delivery().map(|delivery| delivery.from);
+        for topic in
+            settings.on.iter().filter(|_| from.is_some_and(|from| from != StartPosition::Earliest))
+        {
+            if self.catalog.topic(topic).is_some_and(|record| {
+                record.policy.remove_processed
+                    && record.queue_deleted_ts.map(StartPosition::after) != from
+            }) && !self.catalog.readers_of(topic).any(|(_, other)| other.world().has_lanes())
+                && self.of_topic(topic, TopicMeasure::Records) > 0
+            {
+                self.impact(DeletesRecords, topic, format!("remove the records of {topic} before the start position of {name}, since the topic removes processed records and no other deployment reads it"));
+            }
+        }
+    }
+
+    fn assess_consumer(
+        &mut self,
+        name: &DeploymentName,
+        before: &DeploymentSpec,
+        after: &DeploymentSpec,
+    ) {
+        if let Some((from, to)) = before
+            .stream()
+            .zip(after.stream())
+            .map(|(before, after)| (&before.event_time, &after.event_time))
+            && from != to
+            && self.of_deployment(name, DeploymentMeasure::StartedClocks) > 0
+        {
+            self.impact(ChangesTime, name, format!("change the event time of {name} from {from} to {to}, although its watermark never goes back and its timers keep their due times, so that records may be late and timers may fire at once"));
+        }
+        let Some((before, after)) = before.consumer().zip(after.consumer()) else { return };
+        let history = after.state_history_ms;
+        if history != before.state_history_ms
+            && self.of_deployment(name, DeploymentMeasure::WithHistoryBeyond(history)) > 0
+        {
+            self.impact(DeletesState, name, format!("shorten the state history of {name}, so that older records can no longer be replayed"));
+        }
+        let deduplicates = before.idempotency != Idempotency::None;
+        if deduplicates && after.idempotency != before.idempotency {
+            self.impact(
+                DisablesIdempotency,
+                name,
+                format!(
+                    "stop skipping the duplicates that {name} detects by the idempotency source {}",
+                    before.idempotency
+                ),
+            );
+        }
+        if after.idempotency_window_ms < before.idempotency_window_ms
+            && (deduplicates || self.of_deployment(name, DeploymentMeasure::WithClaims) > 0)
+        {
+            self.impact(DisablesIdempotency, name, format!("shorten the idempotency window of {name} and forget its older keys, which a rollback does not undo"));
+        }
+    }
+
+    fn assess_delivery(
+        &mut self,
+        name: &DeploymentName,
+        before: &DeploymentSpec,
+        after: &DeploymentSpec,
+    ) {
+        if before.dlq() != after.dlq()
+            && let open @ 1.. = self.of_deployment(name, DeploymentMeasure::DeadLetters)
+        {
+            self.impact(DeletesRecords, name, format!("leave open dead letters ({open}) in the previous dead-letter topic of {name}, where they cannot be listed or redriven"));
+        }
+        if after.drops_failed() && !before.drops_failed() {
+            self.impact(
+                SkipsRecords,
+                name,
+                format!("drop the failed records of {name} instead of dead-lettering them"),
+            );
+        }
+        if is_lower(after.queue_ttl_ms(), before.queue_ttl_ms()) {
+            self.impact(
+                SkipsRecords,
+                name,
+                format!("shorten the TTL of {name}, and expire its older records"),
+            );
+        }
+        if !after.selection().selects_all() && after.selection() != before.selection() {
+            self.impact(SkipsRecords, name, format!("replace the selection of {name}, and drop the waiting records that the new one does not match, as they become due"));
+        }
+        let (before, after) = (before.queue_lifetime(), after.queue_lifetime());
+        if (after.auto_delete && !before.auto_delete)
+            || is_lower(after.expires_ms, before.expires_ms)
+        {
+            self.impact(SkipsRecords, name, format!("shorten the lifetime of queue {name}, so that it is deleted with its unprocessed records when it is unused"));
+        }
+    }
+
+    /// A rollback also restores the URL and the secrets of a webhook, which its request does not name.
+    pub(super) fn assess_rollback(
+        &mut self,
+        name: &DeploymentName,
+        to: u32,
+        active: &DeploymentSpec,
+        target: &DeploymentSpec,
+    ) {
+        let Some((active, target)) = active.webhook().zip(target.webhook()) else { return };
+        if active.url != target.url {
+            self.impact(
+                ReplacesSettings,
+                name,
+                format!("send the requests of {name} to the URL of version {to}"),
+            );
+        }
+        if active.keys != target.keys {
+            self.impact(ReplacesSecret, name, format!("sign the requests of {name} with the secret of version {to}, and discard newer secrets"));
+        }
+        let restored =
+            secret_header_names(target, |header| !active.secret_headers.contains(header));
+        if !restored.is_empty() {
+            self.impact(
+                ReplacesSecret,
+                name,
+                format!(
+                    "set secret headers of {name} ({restored}) to their values in version {to}"
+                ),
+            );
+        }
+    }
+}

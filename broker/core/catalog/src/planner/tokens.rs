@@ -1,0 +1,196 @@
+//! Creates, alters and revokes tokens.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use logmill_model::internal::{AccessKeyRecord, ScramVerifiers, TokenRecord};
+use logmill_model::{Owner, Quotas, Right, Rights, Secret, TokenName};
+use logmill_wire::ImpactKind;
+
+use crate::Error;
+use crate::limits::TOKENS_MAX;
+use crate::planner::Planner;
+use crate::settings::previous::{changes, join_sorted, present};
+use crate::settings::{check_owner, require_owner};
+
+/// A token to create.
+#[derive(Debug, Clone)]
+pub struct NewToken {
+    /// Its name.
+    pub name: TokenName,
+    /// The SHA-256 of its secret; without one, these are the rights of clients without a token.
+    pub hash: Option<[u8; 32]>,
+    /// The SCRAM verifiers of its secret.
+    pub scram: Option<Box<ScramVerifiers>>,
+    /// The token's rights.
+    pub rights: Rights,
+    /// When it expires, in milliseconds from now, if ever.
+    pub ttl_ms: Option<u64>,
+    /// The access key for AWS-style request signing.
+    pub access_key: Option<AccessKey>,
+    /// Whether it may replace a valid token of this name.
+    pub replace: bool,
+    /// The project and environment that create it, if any.
+    pub owner: Option<Owner>,
+}
+
+/// A key that signs requests.
+#[derive(Debug, Clone)]
+pub struct AccessKey {
+    /// The access key id, sent with each request.
+    pub id: String,
+    /// The secret access key.
+    pub secret: Secret,
+}
+
+impl Planner<'_> {
+    fn tokens(&mut self) -> &mut BTreeMap<TokenName, Arc<TokenRecord>> {
+        self.tokens.get_or_insert_with(|| self.facts.tokens())
+    }
+
+    fn token(&mut self, name: &TokenName) -> Result<TokenRecord, Error> {
+        self.report().exists = true;
+        let unknown = || {
+            Error::InvalidChange(format!(
+                "token {name} does not exist; `logmill token ls` lists them"
+            ))
+        };
+        Ok(TokenRecord::clone(self.tokens().get(name).ok_or_else(unknown)?))
+    }
+
+    fn put_token(&mut self, name: &TokenName, token: TokenRecord) -> Result<(), Error> {
+        check(&token.rights)?;
+        self.tokens().insert(name.clone(), Arc::new(token.clone()));
+        self.step.token = Some((name.clone(), Some(token)));
+        Ok(())
+    }
+
+    /// Creates a token, or replaces that of the same name.
+    pub(super) fn create_token(&mut self, new: &NewToken) -> Result<(), Error> {
+        let NewToken { name, hash, scram, rights, ttl_ms, access_key, owner, .. } = new.clone();
+        check_new(&name, access_key.is_some(), ttl_ms)?;
+        let seal = |AccessKey { id, secret }| {
+            self.facts
+                .seal(&access_key_purpose(&id), &secret)
+                .map(|secret| AccessKeyRecord { id, secret })
+        };
+        let access_key = access_key.map(seal).transpose()?;
+        let created_ts = self.environment.now;
+        match self.tokens().get(&name).map(|old| old.is_valid_at(created_ts)) {
+            Some(true) => self.impact(
+                ImpactKind::ReplacesToken,
+                &name,
+                format!("revoke token {name}, which already exists, and disconnect its clients"),
+            ),
+            None if self.tokens().len() >= TOKENS_MAX => {
+                return Err(Error::InvalidChange(format!(
+                    "limit of {TOKENS_MAX} tokens reached; revoke one first"
+                )));
+            }
+            _ => {}
+        }
+        let expires_ts = ttl_ms.map(|ms| created_ts.plus_ms(ms));
+        self.put_token(
+            &name,
+            TokenRecord { hash, rights, created_ts, expires_ts, access_key, owner, scram },
+        )
+    }
+
+    /// Replaces the grants and quotas of a token. `aws` is whether it must have an access key; None keeps that.
+    pub(super) fn alter_token(
+        &mut self,
+        name: &TokenName,
+        rights: &Rights,
+        aws: Option<bool>,
+        owner: Option<&Owner>,
+    ) -> Result<(), Error> {
+        let token = self.token(name)?;
+        check_owner(format_args!("token {name}"), token.owner.as_ref(), owner)?;
+        let has_key = token.access_key.is_some();
+        let aws = aws.unwrap_or(has_key);
+        if aws && !has_key {
+            return Err(Error::InvalidChange(format!(
+                "token {name} has no AWS access key, and only a new token can get one; revoke it first, or use another name"
+            )));
+        }
+        self.report().changed = changes(&by_name(&token.rights, has_key), &by_name(rights, aws));
+        if self.report().is_unchanged() {
+            return check(rights);
+        }
+        let key = if has_key == aws { "" } else { ", revoke its AWS access key," };
+        self.impact(
+            ImpactKind::DisconnectsClients,
+            name,
+            format!(
+                "replace the grants and quotas of token {name}{key} and disconnect its clients"
+            ),
+        );
+        let access_key = token.access_key.filter(|_| aws);
+        self.put_token(name, TokenRecord { rights: rights.clone(), access_key, ..token })
+    }
+
+    pub(super) fn revoke_token(
+        &mut self,
+        name: &TokenName,
+        owner: Option<&Owner>,
+    ) -> Result<(), Error> {
+        require_owner(format_args!("token {name}"), self.token(name)?.owner.as_ref(), owner)?;
+        self.impact(
+            ImpactKind::DisconnectsClients,
+            name,
+            format!("revoke token {name} and disconnect its clients"),
+        );
+        self.tokens().remove(name);
+        self.step.token = Some((name.clone(), None));
+        Ok(())
+    }
+}
+
+/// Checks the settings that apply only when a token is created.
+fn check_new(name: &TokenName, aws: bool, ttl_ms: Option<u64>) -> Result<(), Error> {
+    if aws && *name == TokenName::anonymous() {
+        return Err(Error::InvalidChange(format!(
+            "token {name} applies to clients without credentials, so it cannot have an AWS access key; use another name"
+        )));
+    }
+    if ttl_ms == Some(0) {
+        return Err(Error::InvalidChange(format!(
+            "token {name} would expire immediately; its lifetime must be greater than 0"
+        )));
+    }
+    Ok(())
+}
+
+/// The purpose that an access key's secret is sealed for.
+pub fn access_key_purpose(access_key: &str) -> String {
+    format!("access-key/{access_key}")
+}
+
+/// Each setting as text, by its JSON name.
+fn by_name(rights: &Rights, aws: bool) -> BTreeMap<String, String> {
+    let Quotas { bytes_per_second, deployments, module_memory_bytes } = rights.quotas;
+    present([
+        ("grants", Some(join_sorted(rights.all_grants().map(|grant| grant.to_string())))),
+        ("bytes_per_second", bytes_per_second.map(|max| max.to_string())),
+        ("deployments", deployments.map(|max| max.to_string())),
+        ("module_memory_bytes", module_memory_bytes.map(|max| max.to_string())),
+        ("aws", Some(aws.to_string())),
+    ])
+}
+
+fn check(rights: &Rights) -> Result<(), Error> {
+    let problem = if rights.grants.len() > Rights::GRANTS_MAX {
+        format!(
+            "a token must have at most {} grants, got {}",
+            Rights::GRANTS_MAX,
+            rights.grants.len()
+        )
+    } else if !Right::ALL.into_iter().any(|right| rights.has(right)) {
+        "a token must have a right on a topic; other grants only restrict names".to_owned()
+    } else if rights.restricts_monitor() {
+        "the right monitor applies to the whole broker; grant it as monitor:topic:*".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(Error::InvalidChange(problem))
+}

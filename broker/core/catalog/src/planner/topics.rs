@@ -1,0 +1,310 @@
+//! Creates and changes topics.
+
+mod placement;
+
+use std::collections::BTreeMap;
+
+use logmill_model::internal::{CatalogRecord, TopicLayout, TopicRecord, WebhookRecord};
+use logmill_model::limits::PARTITIONS_MAX;
+use logmill_model::{
+    DeploymentName, KafkaSettings, Owner, Placement, PolicyChange, Secret, ShardId, TopicId,
+    TopicLabels, TopicLifetime, TopicName, TopicPolicy, WebhookScheme,
+};
+use logmill_wire::{ChangeReport, ImpactKind, SettingChange, TopicSpec, ops};
+
+use crate::planner::Planner;
+use crate::settings::placement::partitions_for;
+use crate::settings::previous::{changes, present};
+use crate::settings::{check_owner, route_only, stream};
+use crate::{Error, Role};
+
+/// The purpose that the secret of a topic's incoming webhooks is sealed for.
+pub fn topic_secret_purpose(topic: &TopicName) -> String {
+    format!("webhook/{topic}")
+}
+
+impl Planner<'_> {
+    /// The record of a topic that does not exist yet.
+    pub(super) fn new_topic(
+        &mut self,
+        partitions: u32,
+        policy: TopicPolicy,
+        placement: Placement,
+    ) -> TopicRecord {
+        let id = TopicId(TopicId::FIRST_USER + self.new_id());
+        let layout = TopicLayout {
+            placement,
+            shard_count: self.environment.shard_count,
+            here: ShardId::CONTROLLER,
+        };
+        TopicRecord { policy, layout, ..TopicRecord::new(id, partitions, self.environment.now) }
+    }
+
+    pub(super) fn put_topic(&mut self, name: &TopicName, topic: TopicRecord) {
+        self.put(&CatalogRecord::Topic(name.clone(), Some(topic)));
+    }
+
+    pub(super) fn create_topic(&mut self, request: &ops::TopicCreate) -> Result<(), Error> {
+        let name = &request.topic;
+        let policy = request.policy.check()?;
+        check_count(request.partitions)?;
+        let placement = placement::choose(name, &policy, request.placement)?;
+        let topic = TopicRecord {
+            owner: request.owner.clone(),
+            kafka_settings: KafkaSettings::default().changed(&request.kafka_settings)?,
+            labels: TopicLabels::default().changed(&request.labels.clone().into_change())?,
+            exchange: request.exchange.clone(),
+            ..self.new_topic(request.partitions, policy, placement)
+        };
+        if self.catalog.topic(name).is_some() {
+            return Err(Error::TopicExists(name.clone()));
+        }
+        super::exchanges::check(
+            &self.catalog,
+            self.principal,
+            name,
+            &policy,
+            topic.exchange.as_ref(),
+        )?;
+        placement::check(name, &topic)?;
+        self.put_topic(name, topic);
+        Ok(())
+    }
+
+    /// A topic that a request of this owner may change.
+    fn changeable_topic(
+        &mut self,
+        name: &TopicName,
+        owner: Option<&Owner>,
+    ) -> Result<TopicRecord, Error> {
+        let topic = self.topic(name)?;
+        check_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner)?;
+        self.catalog.require_ordinary(name)?;
+        self.report().exists = true;
+        Ok(topic)
+    }
+
+    pub(super) fn alter_topic(&mut self, request: &ops::TopicAlter) -> Result<(), Error> {
+        let name = &request.topic;
+        let before = self.changeable_topic(name, request.owner.as_ref())?;
+        let mut after = TopicRecord {
+            policy: before.policy.changed(&request.change)?,
+            kafka_settings: before.kafka_settings.changed(&request.kafka_settings)?,
+            labels: before.labels.changed(&request.labels)?,
+            exchange: request.exchange.clone().or_else(|| before.exchange.clone()),
+            ..before.clone()
+        };
+        super::exchanges::check(
+            &self.catalog,
+            self.principal,
+            name,
+            &after.policy,
+            request.exchange.as_ref(),
+        )?;
+        if after.policy.route_only && !before.policy.route_only {
+            route_only::check_unread(&self.catalog, name)?;
+            if !self.facts.groups(name).is_empty() {
+                return Err(Error::InvalidChange(format!(
+                    "topic {name} cannot become route-only while a consumer group has offsets or retains records in it; delete the group first"
+                )));
+            }
+        }
+        // The broker neither deletes nor resets what an operator has configured.
+        let is_claimed = match before.lifetime.is_for_queue() {
+            true => request.change.sets_retention(),
+            false => after != before,
+        };
+        if is_claimed {
+            after.lifetime = TopicLifetime::Independent;
+        }
+        if let Some(partitions) = request.partitions {
+            after.partitions = partitions_for(&self.catalog, name, partitions);
+            if after.partitions < before.partitions {
+                return Err(Error::InvalidChange(format!(
+                    "cannot remove partitions from topic {name}; partition count must be at least {}",
+                    before.partitions
+                )));
+            }
+            check_count(partitions)?;
+            stream::check_growth(&self.catalog, name, after.partitions)?;
+        }
+        placement::check(name, &after)?;
+        self.report().changed = changes(&by_name(&before), &by_name(&after));
+        self.assess_topic(name, &before, &after);
+        self.replace_topic(name, after)
+    }
+
+    /// Unlike an operator's change, this keeps the topic's lifetime.
+    pub(super) fn retain_for_queue(
+        &mut self,
+        queue: &DeploymentName,
+        name: &TopicName,
+        time_ms: Option<u64>,
+    ) -> Result<(), Error> {
+        let (record, active) = self.managed(queue)?;
+        let topic = self.changeable_topic(name, None)?;
+        let policy = TopicPolicy { retention_time_ms: time_ms, ..topic.policy };
+        if policy == topic.policy {
+            return Ok(());
+        }
+        // The export of a client's queue becomes a queue and a topic of one project.
+        let is_exported = || {
+            topic.owner.is_some()
+                && topic.owner == record.owner
+                && self.catalog.readers_of(name).all(|(reader, _)| reader == queue)
+                && !self.catalog.has_user(name, Role::Table)
+                && self.facts.groups(name).is_empty()
+        };
+        let is_own = name.as_str() == queue.as_str()
+            && active.settings.on.len() == 1
+            && (topic.lifetime == TopicLifetime::Queue || is_exported());
+        if !is_own {
+            return Err(Error::InvalidChange(format!(
+                "the retention period of a queue does not apply to the existing topic {name}; use `logmill topic alter {name} --retention-time`"
+            )));
+        }
+        let change = PolicyChange {
+            retention_time_ms: policy.as_change().retention_time_ms,
+            ..PolicyChange::default()
+        };
+        self.replace_topic(name, TopicRecord { policy: topic.policy.changed(&change)?, ..topic })
+    }
+
+    pub(super) fn define_topic(&mut self, spec: &TopicSpec) -> Result<(), Error> {
+        let TopicSpec {
+            topic,
+            partitions,
+            policy,
+            kafka_settings,
+            labels,
+            exchange,
+            placement,
+            webhook,
+            owner,
+        } = spec.clone();
+        let Some(before) = self.catalog.topic(&topic) else {
+            self.create_topic(&ops::TopicCreate {
+                topic,
+                partitions,
+                policy,
+                kafka_settings,
+                labels: labels.set,
+                exchange,
+                placement,
+                owner,
+            })?;
+            self.set_topic_secret(&spec.topic, webhook.as_ref(), None)?;
+            *self.report() = ChangeReport::default();
+            return Ok(());
+        };
+        if placement.or(before.layout.placement) != before.layout.placement {
+            return Err(Error::InvalidChange(format!(
+                "topic {topic} has another shard offset or spread, and those cannot change; use another topic"
+            )));
+        }
+        let mut change = policy.check()?.as_change();
+        // Any of these in a change clears the cleanup policy that a Kafka client has set.
+        let cleanup = |policy: &TopicPolicy| {
+            (policy.compact, policy.retention_time_ms, policy.retention_bytes)
+        };
+        if cleanup(&policy) == cleanup(&before.policy) {
+            (change.compact, change.retention_time_ms, change.retention_bytes) = (None, None, None);
+        }
+        if before.policy.changed(&change)? == before.policy {
+            change = PolicyChange::default();
+        }
+        let partitions = Some(partitions);
+        self.alter_topic(&ops::TopicAlter {
+            topic,
+            change,
+            kafka_settings,
+            labels,
+            exchange,
+            partitions,
+            confirmed: false,
+            owner,
+        })?;
+        self.set_topic_secret(&spec.topic, webhook.as_ref(), None)
+    }
+
+    /// Sets or removes the secret that verifies incoming webhooks.
+    pub(super) fn set_topic_secret(
+        &mut self,
+        name: &TopicName,
+        wanted: Option<&(WebhookScheme, Secret)>,
+        owner: Option<&Owner>,
+    ) -> Result<(), Error> {
+        let topic = self.changeable_topic(name, owner)?;
+        let purpose = topic_secret_purpose(name);
+        let stored = topic
+            .webhook
+            .as_ref()
+            .map(|stored| (stored.scheme, self.facts.unseal(&purpose, &stored.secret)));
+        if stored == wanted.map(|(scheme, secret)| (*scheme, Some(secret.clone()))) {
+            return Ok(());
+        }
+        let mut webhook = None;
+        if let Some((scheme, secret)) = wanted {
+            scheme.key(secret)?;
+            webhook =
+                Some(WebhookRecord { scheme: *scheme, secret: self.facts.seal(&purpose, secret)? });
+        }
+        if stored.is_some() {
+            self.impact(ImpactKind::ReplacesSecret, name, format!("discard the webhook secret of topic {name} and reject deliveries signed with it"));
+        }
+        self.report().changed.push(SettingChange {
+            setting: "webhook_secret".to_owned(),
+            before: stored.map(|(scheme, _)| scheme.to_string()),
+            after: wanted.map(|(scheme, _)| format!("{scheme} (new secret)")),
+        });
+        self.put_topic(name, TopicRecord { webhook, ..topic });
+        Ok(())
+    }
+}
+
+fn check_count(partitions: u32) -> Result<(), Error> {
+    match (1..=PARTITIONS_MAX).contains(&partitions) {
+        true => Ok(()),
+        false => Err(Error::InvalidChange(format!(
+            "partition count must be between 1 and {PARTITIONS_MAX}, got {partitions}"
+        ))),
+    }
+}
+
+/// Each setting as text, by its JSON name.
+fn by_name(topic: &TopicRecord) -> BTreeMap<String, String> {
+    // Without `..`, so that a new setting does not compile here.
+    let TopicPolicy {
+        retention_time_ms,
+        retention_bytes,
+        compact,
+        route_only,
+        on_full,
+        remove_processed,
+        dedupe_window_ms,
+        ttl_ms,
+        on_expired,
+        kafka_cleanup: _,
+    } = topic.policy;
+    let text = |limit: Option<u64>| limit.map(|limit| limit.to_string());
+    let mut all = present([
+        ("partitions", Some(topic.partitions.to_string())),
+        ("exchange", topic.exchange.as_ref().map(ToString::to_string)),
+        ("retention_time_ms", text(retention_time_ms)),
+        ("retention_bytes", text(retention_bytes)),
+        ("compact", Some(compact.to_string())),
+        ("route_only", Some(route_only.to_string())),
+        ("on_full", Some(on_full.as_str().to_owned())),
+        ("remove_processed", Some(remove_processed.to_string())),
+        ("dedupe_window_ms", text(dedupe_window_ms)),
+        ("ttl_ms", text(ttl_ms)),
+        ("on_expired", Some(on_expired.as_str().to_owned())),
+    ]);
+    for (name, value) in &topic.kafka_settings.0 {
+        all.insert(format!("kafka_settings.{name}"), value.clone());
+    }
+    for (name, value) in &topic.labels.0 {
+        all.insert(format!("labels.{name}"), value.clone());
+    }
+    all
+}

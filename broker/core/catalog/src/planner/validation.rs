@@ -1,0 +1,110 @@
+//! The rules between resources. They hold for the resulting catalog, so one request can swap the roles of two.
+
+use logmill_model::internal::ResourceName;
+use logmill_model::{DeploymentName, DeploymentSpec, DesiredState, RecordSelection, World};
+
+use crate::cascade::filter_in_use;
+use crate::dependencies::check_filter;
+use crate::planner::{Planner, Step};
+use crate::settings::{placement, route_only, routers, stream};
+use crate::{DeploymentMeasure, Error, Role};
+
+impl Planner<'_> {
+    /// Checks what these steps have changed. An error has the position of the responsible command.
+    pub(super) fn validate(&self, steps: &[Step]) -> Result<(), (usize, Error)> {
+        for step in steps {
+            // It is committed after the catalog.
+            if let Some((_, Some(entry))) = &step.cron {
+                let checked = self
+                    .topic(&entry.topic)
+                    .and_then(|_| super::crons::check_cron_topic(&self.catalog, entry));
+                checked.map_err(|error| (step.index, error))?;
+            }
+            for name in &step.changed {
+                let ResourceName::Deployment(name) = name else { continue };
+                self.validate_deployment(name).map_err(|error| (step.index, error))?;
+            }
+        }
+        let last =
+            steps.iter().rfind(|step| step.changed.iter().any(|name| self.catalog.has(name)));
+        if let Some(last) = last.filter(|_| self.environment.shard_count > 1) {
+            for topic in self.catalog.deduplicated_topics() {
+                placement::check_chains(&self.catalog, topic)
+                    .map_err(|error| (last.index, error))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn validate_deployment(&self, name: &DeploymentName) -> Result<(), Error> {
+        let catalog = &self.catalog;
+        let Some((record, version)) = catalog.deployment(name).zip(catalog.active_version(name))
+        else {
+            return Ok(());
+        };
+        let before = self.before.deployment(name).filter(|before| before.id == record.id);
+        let is_new_version =
+            before.is_none_or(|before| before.active_version != record.active_version);
+        let was_unspread = before.is_some_and(|before| before.shards.len() == 1);
+        if let Some(digest) = version.digest
+            && record.shards.len() > 1
+            && (is_new_version || was_unspread)
+        {
+            let calls = self
+                .facts
+                .module(digest)
+                .is_some_and(|module| placement::calls_claim_key(&module.imports));
+            if calls
+                || (was_unspread && self.of_deployment(name, DeploymentMeasure::WithClaims) > 0)
+            {
+                return Err(placement::spread_claims());
+            }
+        }
+        if !is_new_version {
+            return Ok(());
+        }
+        let settings = &version.settings;
+        let previous = before.and_then(|_| self.before.settings(name));
+        // Otherwise a paused filter would prevent all other changes.
+        if previous.is_none_or(|previous| {
+            previous.on != settings.on || previous.selection() != settings.selection()
+        }) {
+            self.check_selection(settings)?;
+        }
+        let left = previous
+            .filter(|_| record.world == World::Filter)
+            .into_iter()
+            .flat_map(|previous| &previous.on);
+        for topic in left.filter(|topic| !settings.on.contains(topic)) {
+            let mut users = catalog.users(topic, Role::Reader);
+            if let Some((_, user)) =
+                users.find(|(_, user)| user.selection().filter.as_ref() == Some(name))
+            {
+                return Err(filter_in_use(name, user.world(), topic));
+            }
+        }
+        routers::check_deploy(catalog, name, settings, |topic| self.facts.is_replayed_to(topic))?;
+        stream::check_deploy(catalog, name, settings)?;
+        route_only::check_deploy(catalog, settings)
+    }
+
+    /// Checks the expression and the filter of a queue or webhook.
+    fn check_selection(&self, settings: &DeploymentSpec) -> Result<(), Error> {
+        let RecordSelection { filter, expression } = settings.selection();
+        if let Some(expression) = &expression {
+            logmill_matching::Expression::new(expression)?;
+        }
+        let Some(filter) = filter else { return Ok(()) };
+        settings.on.iter().try_for_each(|topic| check_filter(&self.catalog, &filter, topic))?;
+        // A request that also changes the filter has chosen its state.
+        let record = self.catalog.existing(&filter)?;
+        let state = match record.state {
+            _ if self.before.deployment(&filter) != Some(record) => None,
+            DesiredState::Paused { .. } => Some("paused".to_owned()),
+            DesiredState::Running => {
+                self.facts.failure(&filter).map(|why| format!("failed: {why}"))
+            }
+        };
+        state.map_or(Ok(()), |state| Err(Error::FilterNotReady { deployment: filter, state }))
+    }
+}

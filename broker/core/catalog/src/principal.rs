@@ -1,0 +1,717 @@
+//! The identity that a request runs as, and its rights.
+//!
+//! Some requests have an effect that depends on stored state: a deploy inherits settings, a rollback
+//! activates old ones, and a group has other members. The engine authorizes those after it has
+//! resolved them.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::ops::Deref;
+use std::sync::{Arc, LazyLock};
+
+use itertools::Itertools as _;
+use logmill_model::internal::TokenRecord;
+use logmill_model::{
+    DeploymentName, DeploymentSpec, ExchangeRef, ForeignName, Grant, PrivateName, ResourceKind,
+    Right, Rights, Timestamp, TokenName, TopicName,
+};
+use logmill_wire::CronEntry;
+
+use crate::cascade::owns;
+use crate::egress::access::HttpAccess;
+use crate::limits::TOKEN_DEPLOYMENTS_DEFAULT;
+use crate::{Catalog, Error};
+
+/// An authenticated client.
+#[derive(Debug, Clone)]
+pub enum Principal {
+    /// Has all rights.
+    Operator,
+    /// Has the rights of a stored token.
+    Token(Token),
+}
+
+impl Deref for Principal {
+    type Target = Rights;
+
+    fn deref(&self) -> &Rights {
+        static ALL: LazyLock<Rights> = LazyLock::new(Rights::all);
+        match self {
+            Self::Operator => &ALL,
+            Self::Token(token) => token.rights(),
+        }
+    }
+}
+
+impl Principal {
+    /// The token's name, or `operator`.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Operator => "operator",
+            Self::Token(token) => token.name().as_str(),
+        }
+    }
+
+    /// The name of its token; None for the operator.
+    #[must_use]
+    pub fn token_name(&self) -> Option<&TokenName> {
+        match self {
+            Self::Operator => None,
+            Self::Token(token) => Some(token.name()),
+        }
+    }
+
+    /// Whether it has a right on a topic.
+    #[must_use]
+    pub fn allows(&self, right: Right, topic: &TopicName) -> bool {
+        self.allows_name(right, ResourceKind::Topic, topic.as_str())
+    }
+
+    /// Like [`Rights::allows_name`], but no pattern covers the topic or deployment of a private queue.
+    /// Without `admin` on all topics, only its owner has rights on it: `consume` and `deploy`.
+    ///
+    /// Producing to the topic of a subscriber also needs `deploy` on it. The pattern of a publisher may cover
+    /// that topic, whose name is a secret and whose records the broker signs.
+    #[must_use]
+    pub fn allows_name(&self, right: Right, kind: ResourceKind, name: &str) -> bool {
+        let is_granted = Rights::allows_name(self, right, kind, name);
+        if matches!(kind, ResourceKind::Topic | ResourceKind::Deployment)
+            && PrivateName::parse(name).is_some()
+        {
+            return (is_granted && self.allows_everywhere(Right::Admin))
+                || (matches!(right, Right::Consume | Right::Deploy) && self.owns(name));
+        }
+        if right == Right::Produce
+            && kind == ResourceKind::Topic
+            && ForeignName::is_subscriber(name)
+        {
+            return is_granted && Rights::allows_name(self, Right::Deploy, kind, name);
+        }
+        is_granted
+    }
+
+    /// Whether this is the name of a private queue that was made for its token.
+    #[must_use]
+    pub fn is_creator(&self, name: &str) -> bool {
+        let private = PrivateName::parse(name).zip(self.token_name());
+        private.is_some_and(|(private, token)| private.belongs_to(token))
+    }
+
+    /// Whether it is the creator of a private queue, and may have one: it can produce or consume something.
+    #[must_use]
+    pub fn owns(&self, name: &str) -> bool {
+        self.is_creator(name) && (self.has(Right::Produce) || self.has(Right::Consume))
+    }
+
+    /// The least right with which a plain binding from a topic can be created or deleted. A binding can delay
+    /// or reject the writes to its source, so `consume` is enough only where subscribers are expected.
+    #[must_use]
+    pub fn right_to_bind(source: &TopicName) -> Right {
+        if ForeignName::is_fan_out(source) { Right::Consume } else { Right::Deploy }
+    }
+
+    /// Whether it has that right on the source of a binding, or `deploy`.
+    #[must_use]
+    pub fn may_bind_from(&self, source: &TopicName) -> bool {
+        self.allows(Right::Deploy, source) || self.allows(Self::right_to_bind(source), source)
+    }
+
+    /// The same principal with the right to deploy on one more topic, for one change.
+    pub(crate) fn deploying_on(&self, topic: &TopicName) -> Result<Self, Error> {
+        let Self::Token(token) = self else { return Ok(Self::Operator) };
+        let mut rights = token.rights().clone();
+        rights.grants.push(Grant::on_topics(Right::Deploy, topic.as_str().parse()?));
+        Ok(Self::Token(Token::transient(token.name.clone(), rights)))
+    }
+
+    /// The name of its token, unless it has this right on all topics. Such a token has a quota of shared memory.
+    pub fn restricted_token(&self, right: Right) -> Option<&TokenName> {
+        self.token_name().filter(|_| !self.allows_everywhere(right))
+    }
+
+    /// Whether it has a right on a topic other than `read-state`, and may therefore describe it.
+    #[must_use]
+    pub fn sees(&self, topic: &TopicName) -> bool {
+        Right::DESCRIBING.into_iter().any(|right| self.allows(right, topic))
+    }
+
+    /// Whether it may see that a record came from a topic. None is a deleted topic, which no grant names.
+    #[must_use]
+    pub fn sees_source(&self, topic: Option<&TopicName>) -> bool {
+        topic.map_or_else(|| self.is_administrator(), |topic| self.sees(topic))
+    }
+
+    /// Whether it has a right other than `read-state` on a deployment's name, regardless of the
+    /// deployment's topics.
+    #[must_use]
+    pub fn is_granted(&self, name: &DeploymentName) -> bool {
+        let allows = |right| self.allows_name(right, ResourceKind::Deployment, name.as_str());
+        Right::DESCRIBING.into_iter().any(allows)
+    }
+
+    /// Whether an error may name a deployment. The topics of a deleted one are unknown.
+    #[must_use]
+    pub fn sees_deployment(&self, catalog: &Catalog, name: &DeploymentName) -> bool {
+        let sees_topics = |settings: &DeploymentSpec| {
+            settings.sources_and_outputs().all(|topic| self.sees(topic))
+        };
+        self.is_administrator()
+            || (self.is_granted(name) && catalog.settings(name).is_some_and(sees_topics))
+    }
+
+    /// Whether it may read state under a deployment's name. A name can change its owner, so a read
+    /// also needs a right on the topics that it uses.
+    #[must_use]
+    pub fn may_read_state(&self, name: &DeploymentName) -> bool {
+        self.has(Right::ReadState)
+            && self.allows_name(Right::ReadState, ResourceKind::Deployment, name.as_str())
+    }
+
+    /// Authorizes selecting records with a filter. Call it before the name is looked up, since the
+    /// errors of that reveal what has the name.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`], which names the filter.
+    pub fn authorize_filter(&self, name: &DeploymentName) -> Result<(), Error> {
+        if self.is_granted(name) {
+            return Ok(());
+        }
+        Err(self.denial(Right::Consume, &format!("deployment {name}")))
+    }
+
+    /// Whether it may consume every topic that `other` may.
+    pub fn covers(&self, other: &Self) -> bool {
+        let patterns = |rights| Rights::patterns(rights, Right::Consume, ResourceKind::Topic);
+        // A `*` in the other pattern is only matched by a `*`.
+        patterns(other).all(|theirs| patterns(self).any(|own| own.matches(theirs.as_str())))
+    }
+
+    /// The error for a missing right on `resource`, such as `topic orders`.
+    #[must_use]
+    pub fn denial(&self, right: Right, resource: &str) -> Error {
+        let is_foreign = |word: &str| PrivateName::parse(word).is_some() && !self.is_creator(word);
+        let resource = if resource.split(' ').any(is_foreign) {
+            format!("{resource}, which is private and needs admin on all topics")
+        } else {
+            resource.to_owned()
+        };
+        Error::Forbidden { token: self.name().to_owned(), right, resource }
+    }
+
+    /// The error for a principal that may not read a deployment's state. It lists the missing grants,
+    /// unless that would reveal a topic or deployment.
+    #[must_use]
+    pub fn state_denial(&self, name: &DeploymentName, missing: &MissingGrants) -> Error {
+        let resource = if missing.is_hidden || missing.is_empty() {
+            format!(
+                "deployment {name}, or on one of its source and output topics, former sources or tables (after a denied state read, `logmill audit` lists the missing grants)"
+            )
+        } else {
+            format!("deployment {name} or its topics ({missing})")
+        };
+        self.denial(Right::ReadState, &resource)
+    }
+
+    /// Requires a right on each topic.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`], which names the topic.
+    pub fn require<'a>(
+        &self,
+        right: Right,
+        topics: impl IntoIterator<Item = &'a TopicName>,
+    ) -> Result<(), Error> {
+        match topics.into_iter().find(|topic| !self.allows(right, topic)) {
+            Some(topic) => Err(self.denial(right, &format!("topic {topic}"))),
+            None => Ok(()),
+        }
+    }
+
+    /// The number of deployments that it manages, other than `except`, and the sum of their memory limits.
+    pub(crate) fn deployment_usage(
+        &self,
+        catalog: &Catalog,
+        except: Option<&DeploymentName>,
+    ) -> (u64, u64) {
+        let manages = |name: &DeploymentName| {
+            let Some(version) = catalog.active_version(name) else { return false };
+            let settings = &version.settings;
+            let may_deploy = |topic: &TopicName| self.allows(Right::Deploy, topic);
+            if ForeignName::is_generated(name) {
+                return settings.on.iter().all(|source| self.may_bind_from(source))
+                    && settings.outputs().all(may_deploy)
+                    && (!settings.out.is_empty() || settings.on.iter().all(may_deploy));
+            }
+            self.allows_name(Right::Deploy, ResourceKind::Deployment, name.as_str())
+                && settings.sources_and_outputs().all(may_deploy)
+        };
+        let managed =
+            catalog.deployments().filter(|(name, _)| Some(*name) != except && manages(name));
+        managed.fold((0, 0), |(count, bytes), (_, record)| {
+            (count + 1, bytes + record.limits.memory_bytes)
+        })
+    }
+
+    /// The highest rate of the cron entries among these that it manages, in bytes per minute.
+    pub fn cron_usage<'a>(&self, entries: impl Iterator<Item = &'a CronEntry>) -> u64 {
+        let managed = entries.filter(|entry| self.allows(Right::Deploy, &entry.topic));
+        managed.map(CronEntry::bytes_per_minute).sum()
+    }
+
+    /// The number of deployments that it may manage in a shard; None for an administrator.
+    fn deployment_quota(&self) -> Option<u64> {
+        let default = (!self.is_administrator()).then_some(TOKEN_DEPLOYMENTS_DEFAULT);
+        self.quotas.deployments.or(default)
+    }
+
+    /// Checks the quotas for a deployment that is created, or gets this memory limit.
+    pub(crate) fn check_quotas(
+        &self,
+        catalog: &Catalog,
+        name: &DeploymentName,
+        memory_bytes: u64,
+    ) -> Result<(), Error> {
+        // Counting matches each deployment against the grants, so skip it unless a quota is within reach.
+        let count = catalog.deployment_count() as u64;
+        let may_exceed = self.deployment_quota().is_some_and(|max| count >= max)
+            || (memory_bytes > 0 && self.quotas.module_memory_bytes.is_some());
+        if self.is_administrator() || !may_exceed {
+            return Ok(());
+        }
+        let (others, used) = self.deployment_usage(catalog, Some(name));
+        let check = |quota, max: Option<u64>, needed| match max {
+            Some(max) if needed > max => {
+                Err(Error::QuotaExceeded { token: self.name().to_owned(), quota, max, needed })
+            }
+            _ => Ok(()),
+        };
+        // A token above its quota can still make changes that need no more.
+        let before = catalog.deployment(name).map(|record| record.limits.memory_bytes);
+        if before.is_none() {
+            check("deployments", self.deployment_quota(), others + 1)?;
+        }
+        if memory_bytes > before.unwrap_or(0) {
+            check("bytes of module memory", self.quotas.module_memory_bytes, used + memory_bytes)?;
+        }
+        Ok(())
+    }
+
+    /// The grants that it lacks to read the state and timers of an existing deployment.
+    pub fn missing_state_grants(&self, catalog: &Catalog, name: &DeploymentName) -> MissingGrants {
+        let mut missing = MissingGrants::default();
+        self.check_active_version(catalog, name, &mut missing);
+        self.check_inputs(catalog, name, Right::ReadState, &mut missing);
+        missing
+    }
+
+    /// Checks for `read-state` on a deployment's name, sources and outputs.
+    fn check_active_version(
+        &self,
+        catalog: &Catalog,
+        name: &DeploymentName,
+        missing: &mut MissingGrants,
+    ) {
+        let right = Right::ReadState;
+        if !self.allows_name(right, ResourceKind::Deployment, name.as_str()) {
+            missing.add(right, ResourceKind::Deployment, name.as_str(), self.is_granted(name));
+        }
+        let Some(version) = catalog.active_version(name) else {
+            // A denial must be the same as for another tenant's deployment.
+            missing.is_hidden = true;
+            return;
+        };
+        for topic in version.settings.sources_and_outputs() {
+            if !self.allows(right, topic) {
+                missing.add(right, ResourceKind::Topic, topic.as_str(), self.sees(topic));
+            }
+        }
+    }
+
+    /// Checks for `consume` or `right` on every topic that was ever among the sources or tables of a
+    /// stream module, since the state may hold data of each. For a timers topic among them, it must also be
+    /// allowed to read the state of its module. Modules may read each other's timers.
+    fn check_inputs(
+        &self,
+        catalog: &Catalog,
+        name: &DeploymentName,
+        right: Right,
+        missing: &mut MissingGrants,
+    ) {
+        let mut seen = BTreeSet::new();
+        let mut pending = vec![(name.clone(), right)];
+        while let Some((name, right)) = pending.pop() {
+            let inputs = catalog.inputs_of_all_versions(&name);
+            let rights = [Right::Consume, right];
+            if inputs.is_truncated && !rights.iter().any(|right| self.allows_everywhere(*right)) {
+                missing.add(right, ResourceKind::Topic, "*", true);
+            }
+            for topic in &inputs.topics {
+                if !rights.iter().any(|right| self.allows(*right, topic)) {
+                    missing.add(right, ResourceKind::Topic, topic.as_str(), self.sees(topic));
+                }
+                if let Some(owner) = catalog.timers_owner(topic)
+                    && seen.insert(owner.clone())
+                {
+                    self.check_active_version(catalog, &owner, missing);
+                    pending.push((owner, Right::ReadState));
+                }
+            }
+        }
+    }
+
+    /// Requires the right to read the state of each stream module whose timers topic is among these.
+    pub fn authorize_timers<'a>(
+        &self,
+        catalog: &Catalog,
+        topics: impl IntoIterator<Item = &'a TopicName>,
+    ) -> Result<(), Error> {
+        for owner in topics.into_iter().filter_map(|topic| catalog.timers_owner(topic)) {
+            let missing = self.missing_state_grants(catalog, &owner);
+            if !missing.is_empty() {
+                return Err(self.state_denial(&owner, &missing));
+            }
+        }
+        Ok(())
+    }
+
+    /// Requires `admin` on all topics to use the topic of an exclusive queue other than through that queue.
+    pub fn authorize_exclusive<'a>(
+        &self,
+        catalog: &Catalog,
+        topics: impl IntoIterator<Item = &'a TopicName>,
+    ) -> Result<(), Error> {
+        if self.allows_everywhere(Right::Admin) {
+            return Ok(());
+        }
+        match topics.into_iter().find(|topic| is_exclusive(catalog, topic)) {
+            Some(topic) => Err(self.exclusive_denial(topic.as_str())),
+            None => Ok(()),
+        }
+    }
+
+    /// The error for using an exclusive queue other than through its connection.
+    #[must_use]
+    pub fn exclusive_denial(&self, queue: &str) -> Error {
+        let resource = format!(
+            "all topics, which is required because queue {queue} is exclusive to a connection"
+        );
+        self.denial(Right::Admin, &resource)
+    }
+
+    /// Authorizes running a version on its tables, and on the timers topics and exclusive topics of other
+    /// deployments.
+    pub fn authorize_reads(
+        &self,
+        catalog: &Catalog,
+        settings: &DeploymentSpec,
+    ) -> Result<(), Error> {
+        let tables = settings.tables();
+        self.require(Right::Consume, tables)?;
+        // The deploy creates those that are missing.
+        self.require(Right::Deploy, tables.iter().filter(|table| catalog.topic(table).is_none()))?;
+        self.authorize_exclusive(catalog, settings.on.iter().chain(tables))?;
+        self.authorize_timers(catalog, settings.on.iter().chain(tables))
+    }
+
+    /// Authorizes using the history of a stream module's state. Other deployments need no further right.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`], which names no topic.
+    pub fn authorize_state_history(
+        &self,
+        catalog: &Catalog,
+        name: &DeploymentName,
+    ) -> Result<(), Error> {
+        let mut missing = MissingGrants::default();
+        // A principal that may deploy on a topic can read it through a module.
+        self.check_inputs(catalog, name, Right::Deploy, &mut missing);
+        missing.is_empty().then_some(()).ok_or_else(|| {
+            self.denial(Right::Consume, &format!("a current or former source or table of {name}"))
+        })
+    }
+
+    /// Authorizes choosing the settings of a deployment directly. The binding of a subscription holds settings
+    /// that were authorized when it was declared, and that later requests apply with their own rights.
+    pub(crate) fn authorize_definition(&self, name: &DeploymentName) -> Result<(), Error> {
+        if ForeignName::is_subscription(name) && !self.is_administrator() {
+            let resource = "all topics, which is required to define a subscription other than through the SNS API";
+            return Err(self.denial(Right::Admin, resource));
+        }
+        Ok(())
+    }
+
+    /// Authorizes making these topics reachable as an alternate exchange.
+    pub(crate) fn authorize_alternate(
+        &self,
+        mut topics: impl Iterator<Item = TopicName>,
+    ) -> Result<(), Error> {
+        topics.try_for_each(|topic| {
+            self.require(Right::Produce, [&topic])?;
+            self.require(Right::Deploy, [&topic])
+        })
+    }
+
+    /// Authorizes lifting the [restriction](ExchangeRef::only) of an alternate exchange.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`].
+    pub fn authorize_widening(&self, alternate: &ExchangeRef) -> Result<(), Error> {
+        self.authorize_alternate(alternate.candidates())
+    }
+
+    /// Authorizes replacing the `active` version of a deployment with one that has these settings.
+    pub fn authorize_version(
+        &self,
+        settings: &DeploymentSpec,
+        active: Option<&DeploymentSpec>,
+    ) -> Result<(), Error> {
+        for version in active.into_iter().chain([settings]) {
+            self.require(Right::Deploy, version.sources_and_outputs())?;
+        }
+        if let Some(dlq) = settings.dlq().filter(|dlq| !self.allows(Right::Deploy, dlq)) {
+            // An administrator may have chosen another tenant's topic.
+            let resource = match active.and_then(DeploymentSpec::dlq) == Some(dlq) {
+                true => "the current dead-letter topic".to_owned(),
+                false => format!("topic {dlq}, the dead-letter topic"),
+            };
+            return Err(self.denial(Right::Deploy, &resource));
+        }
+        if let Some(route) = settings.dead_letter_route() {
+            let topics = route.topics();
+            if topics.is_empty() && !self.is_administrator() {
+                let resource = "all topics, which is required to route failed records to any queue that their keys name";
+                return Err(self.denial(Right::Admin, resource));
+            }
+            if let Some(topic) = topics.iter().find(|topic| !self.allows(Right::Deploy, topic)) {
+                // An administrator may have chosen another tenant's topic.
+                let current = active.and_then(DeploymentSpec::dead_letter_route);
+                let resource = match current.is_some_and(|current| current.topics().contains(topic))
+                {
+                    true => "the current topic for failed records".to_owned(),
+                    false => format!("topic {topic}, the topic for failed records"),
+                };
+                return Err(self.denial(Right::Deploy, &resource));
+            }
+        }
+        if let Some(timers) = settings.timers().filter(|topic| !self.allows(Right::Deploy, topic)) {
+            return Err(self.denial(Right::Deploy, &format!("topic {timers}, the timers topic")));
+        }
+        if let Some(filter) = settings.selection().filter {
+            // An administrator may have chosen the filter for these sources.
+            let is_kept = active.is_some_and(|active| {
+                active.on == settings.on && active.selection().filter.as_ref() == Some(&filter)
+            });
+            if !is_kept {
+                self.authorize_filter(&filter)?;
+            }
+        }
+        if widens_privileges(settings, active) && !self.is_administrator() {
+            let resource =
+                "all topics, which is required to grant a host secrets or private-network access";
+            return Err(self.denial(Right::Admin, resource));
+        }
+        Ok(())
+    }
+}
+
+/// Whether a topic belongs to an exclusive queue of its name. Declaring such a queue on an existing topic
+/// does not lock that topic's readers out.
+pub fn is_exclusive(catalog: &Catalog, topic: &TopicName) -> bool {
+    let Ok(name) = topic.as_str().parse::<DeploymentName>() else { return false };
+    owns(catalog, &name, topic)
+        && catalog
+            .active_version(&name)
+            .is_some_and(|version| version.settings.queue_lifetime().owner_connection.is_some())
+}
+
+/// Whether a host gets a secret or private-network access that the active version does not give it.
+/// Both reach beyond topics: a secret can be any file that the broker can read, and private services
+/// trust the broker's machine.
+fn widens_privileges(settings: &DeploymentSpec, active: Option<&DeploymentSpec>) -> bool {
+    let url = private_webhook_url(settings);
+    if url.is_some() && url != active.and_then(private_webhook_url) {
+        return true;
+    }
+    if let Some(webhook) = settings.webhook() {
+        let current = active.and_then(DeploymentSpec::webhook);
+        return webhook.secret_headers.iter().any(|header| {
+            match current.filter(|current| current.secret_headers.contains(header)) {
+                Some(current) => current.url != webhook.url,
+                // An SNS subscriber provides its own credentials, which are encrypted for only its webhook.
+                None => header.name != "authorization" || settings.sns_subscriber().is_none(),
+            }
+        });
+    }
+    let grants = settings.http();
+    grants.is_privileged()
+        && active.map(DeploymentSpec::http).is_none_or(|active| {
+            (grants.allow_private && !active.allow_private)
+                || grants.secrets.iter().any(|secret| !active.secrets.contains(secret))
+                || HttpAccess::adds_hosts(grants, active)
+        })
+}
+
+fn private_webhook_url(settings: &DeploymentSpec) -> Option<&str> {
+    settings.webhook().filter(|webhook| webhook.allow_private).map(|webhook| webhook.url.as_str())
+}
+
+/// The grants that a principal lacks. Its text may name other tenants' topics, so only
+/// [`Principal::state_denial`] shows it to that principal.
+#[derive(Debug, Default)]
+pub struct MissingGrants {
+    /// Each as `RIGHT:KIND:NAME`.
+    grants: BTreeSet<String>,
+    /// Whether they reveal a topic or deployment that the principal may not see.
+    is_hidden: bool,
+}
+
+impl MissingGrants {
+    /// Whether no grant is missing.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.grants.is_empty()
+    }
+
+    fn add(&mut self, right: Right, kind: ResourceKind, name: &str, is_visible: bool) {
+        self.grants.insert(format!("{right}:{kind}:{name}"));
+        self.is_hidden |= !is_visible;
+    }
+}
+
+impl fmt::Display for MissingGrants {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "missing grants: {}", self.grants.iter().join(" "))
+    }
+}
+
+/// A token that a client has presented.
+#[derive(Debug, Clone)]
+pub struct Token {
+    pub name: TokenName,
+    pub token: Arc<TokenRecord>,
+}
+
+impl Token {
+    /// A token that is not stored: that of anonymous access, or of a verified webhook signature.
+    #[must_use]
+    pub fn transient(name: TokenName, rights: Rights) -> Self {
+        let token = TokenRecord {
+            hash: None,
+            rights,
+            created_ts: Timestamp::ZERO,
+            expires_ts: None,
+            access_key: None,
+            owner: None,
+            scram: None,
+        };
+        Self { name, token: Arc::new(token) }
+    }
+
+    /// The token's name.
+    #[must_use]
+    pub fn name(&self) -> &TokenName {
+        &self.name
+    }
+
+    /// The SHA-256 of its secret; None for anonymous access and for a transient token.
+    #[must_use]
+    pub fn hash(&self) -> Option<[u8; 32]> {
+        self.token.hash
+    }
+
+    /// The token's rights.
+    #[must_use]
+    pub fn rights(&self) -> &Rights {
+        &self.token.rights
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
+    use logmill_model::{DeploymentId, DeploymentKind, SecretHeader, World};
+
+    use super::*;
+
+    fn add_queue(catalog: &mut Catalog, number: u64) {
+        let name: DeploymentName = format!("q{number}").parse().unwrap();
+        let mut settings = DeploymentSpec::new(&name, World::Queue);
+        settings.on = vec!["a.jobs".parse().unwrap()];
+        let record = DeploymentRecord::new(DeploymentId(number), World::Queue);
+        let version = VersionRecord {
+            digest: None,
+            settings,
+            created_ts: Timestamp(0),
+            note: None,
+            records: 0,
+        };
+        catalog.apply(&CatalogRecord::Deployment(name.clone(), Some(record)));
+        catalog.apply(&CatalogRecord::Version(name, 1, Some(version)));
+    }
+
+    fn token(right: Right, topics: &str, deployments: Option<u64>) -> Principal {
+        let mut rights = Rights::new([right], topics.parse().unwrap());
+        rights.quotas.deployments = deployments;
+        Principal::Token(Token::transient("app".parse().unwrap(), rights))
+    }
+
+    #[test]
+    fn only_the_credentials_of_an_sns_subscriber_are_a_secret_that_needs_no_administrator() {
+        let webhook = |subscriber: &str, url: &str, header: &str| {
+            let mut settings = DeploymentSpec::new(&"w".parse().unwrap(), World::Webhook);
+            if let DeploymentKind::Webhook { target, .. } = &mut settings.kind {
+                target.sns = logmill_model::SnsSubscriber::parse(subscriber).map(|subscriber| {
+                    logmill_model::SnsWebhook { subscriber, api_url: String::new() }.into()
+                });
+                url.clone_into(&mut target.url);
+                target.secret_headers.push(SecretHeader { name: header.to_owned(), value: None });
+            }
+            settings
+        };
+        let subscriber = "sns https raw arn:aws:sns:r:0:t:1";
+        let own = webhook(subscriber, "https://h/a", "authorization");
+        assert!(!widens_privileges(&own, None) && !widens_privileges(&own, Some(&own)));
+        let moved = webhook(subscriber, "https://h/b", "authorization");
+        assert!(widens_privileges(&moved, Some(&own)));
+        assert!(widens_privileges(&webhook(subscriber, "https://h/a", "cookie"), None));
+        assert!(widens_privileges(&webhook("", "https://h/a", "authorization"), None));
+    }
+
+    #[test]
+    fn an_alternate_needs_rights_on_each_topic_that_it_may_reach() {
+        let open = ExchangeRef::new("", "pay");
+        let restricted = ExchangeRef { only: Some(open.declared_topic()), ..open.clone() };
+        let tenant = token(Right::Admin, "exchange..*", None);
+        tenant.authorize_alternate(restricted.topics()).unwrap();
+        assert!(tenant.authorize_alternate(open.topics()).is_err());
+        assert!(tenant.authorize_widening(&restricted).is_err());
+        assert!(token(Right::Produce, "*", None).authorize_alternate(open.topics()).is_err());
+    }
+
+    #[test]
+    fn a_token_without_a_quota_has_a_default_limit_of_deployments() {
+        let mut catalog = Catalog::default();
+        for number in 1..TOKEN_DEPLOYMENTS_DEFAULT {
+            add_queue(&mut catalog, number);
+        }
+        let new: DeploymentName = "new".parse().unwrap();
+        let tenant = token(Right::Deploy, "a.*", None);
+        tenant.check_quotas(&catalog, &new, 0).unwrap();
+        add_queue(&mut catalog, TOKEN_DEPLOYMENTS_DEFAULT);
+        tenant.check_quotas(&catalog, &"q1".parse().unwrap(), 0).unwrap();
+        for limited in [tenant, token(Right::Deploy, "*", None)] {
+            let error = limited.check_quotas(&catalog, &new, 0).unwrap_err().to_string();
+            assert!(error.contains("a quota of 100 deployments"), "{error}");
+            assert!(error.contains("logmill token alter"), "{error}");
+        }
+        for allowed in [
+            Principal::Operator,
+            token(Right::Admin, "*", None),
+            token(Right::Deploy, "b.*", None),
+            token(Right::Deploy, "a.*", Some(TOKEN_DEPLOYMENTS_DEFAULT + 1)),
+        ] {
+            allowed.check_quotas(&catalog, &new, 0).unwrap();
+        }
+    }
+}

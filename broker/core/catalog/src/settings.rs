@@ -1,0 +1,572 @@
+//! Resolves the settings of a deploy request: the request overrides the previous version, which overrides the
+//! defaults. Checks that the result fits the module and its world.
+
+pub mod placement;
+pub(crate) mod previous;
+pub(crate) mod route_only;
+pub mod routers;
+pub(crate) mod stream;
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+
+use logmill_matching::bindings::Binding;
+use logmill_model::internal::TopicRecord;
+use logmill_model::limits::PARKED_RECORDS_MAX;
+use logmill_model::{
+    DeathHistory, DeliverySpec, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
+    DesiredState, ExchangeRef, HttpGrants, Idempotency, ModuleDescription, ModuleLimits, OnFailure,
+    Order, OutputGrant, Owner, QueuePolicy, QueueSpec, RouteTarget, StartPosition, TopicName,
+    World, format_duration,
+};
+use logmill_wire::DeployRequest;
+
+use crate::egress::access::HttpAccess;
+use crate::egress::{url, webhook_headers};
+use crate::limits::LEASE_MS_RANGE;
+use crate::{Catalog, DeploymentSet, Error, Principal, Role};
+use previous::Previous;
+
+/// The pause reason of a deployment that was deployed paused, or paused by an operator.
+pub const MANUAL_PAUSE_REASON: &str = "by hand";
+/// The pause reason of a stream module while it is reset. Only a complete reset ends this pause.
+pub const RESET_PAUSE_REASON: &str =
+    "its reset is incomplete; run `logmill module reset` again, then resume it";
+const SOURCES_MAX: usize = 64;
+const OUTPUTS_MAX: usize = 64;
+const CONFIG_BYTES_MAX: usize = 64 * 1024;
+const EXPIRES_MS_MIN: u64 = 1000;
+const MESSAGE_BYTES: std::ops::RangeInclusive<u64> = 1 << 10..=1 << 20;
+const ATTEMPTS_MAX: u32 = DeliverySpec::ATTEMPTS_MAX;
+const MEMORY_BYTES: std::ops::RangeInclusive<u64> = 1 << 16..=4 << 30;
+const DEADLINE_MS: std::ops::RangeInclusive<u64> = 1..=60_000;
+
+/// The checked settings of a deployment.
+#[derive(Debug, PartialEq)]
+pub struct ResolvedSettings {
+    pub settings: DeploymentSpec,
+    pub limits: ModuleLimits,
+    pub state: DesiredState,
+    /// The settings that belong to a project file.
+    pub(crate) declared: BTreeSet<String>,
+    /// The previous version; None for a new deployment.
+    pub previous: Option<Previous>,
+}
+
+pub fn rejected(why: impl Display) -> Error {
+    Error::DeploymentRejected(why.to_string())
+}
+
+/// Rejects a change that could start a stream module of which a part was reset.
+pub fn require_complete_reset(catalog: &Catalog, name: &DeploymentName) -> Result<(), Error> {
+    match catalog.deployment(name).map(|record| &record.state) {
+        Some(DesiredState::Paused { reason }) if reason == RESET_PAUSE_REASON => {
+            Err(rejected(format!("{name} stays paused, because {reason}")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Rejects a project's change of a resource that another project or environment owns.
+pub(crate) fn check_owner(
+    resource: impl Display,
+    owner: Option<&Owner>,
+    requested: Option<&Owner>,
+) -> Result<(), Error> {
+    match owner.zip(requested).filter(|(owner, requested)| owner != requested) {
+        None => Ok(()),
+        Some((Owner { project, environment }, _)) => Err(Error::InvalidChange(format!(
+            "{resource} belongs to environment {environment} of project {project}; change it there, or use another name"
+        ))),
+    }
+}
+
+/// Rejects a project's deletion of a resource that it does not own.
+pub(crate) fn require_owner(
+    resource: impl Display,
+    owner: Option<&Owner>,
+    required: Option<&Owner>,
+) -> Result<(), Error> {
+    match required.filter(|required| owner != Some(*required)) {
+        None => Ok(()),
+        Some(Owner { project, environment }) => Err(Error::InvalidChange(format!(
+            "{resource} does not belong to environment {environment} of project {project}, so it was not deleted"
+        ))),
+    }
+}
+
+impl ResolvedSettings {
+    /// Resolves a request, and authorizes the result. Its module exports these worlds; None without a module. A
+    /// consumer `is_stream` if it also exports `timers`.
+    pub fn resolve(
+        principal: &Principal,
+        request: &DeployRequest,
+        worlds: Option<&[World]>,
+        is_stream: bool,
+        catalog: &Catalog,
+    ) -> Result<Self, Error> {
+        let existing = catalog.deployment(&request.name);
+        let before = catalog.active_version(&request.name);
+        let world = world(request, worlds, existing.map(|record| record.world))?;
+        let name = &request.name;
+        let active = before.map(|version| &version.settings);
+        let defaults = stream::defaults(name, world, is_stream, active)?;
+        let inherited = active.zip(existing).filter(|_| !request.complete);
+        let (mut settings, mut limits) = match inherited {
+            Some((active, record)) => (active.clone(), record.limits),
+            None => (defaults, ModuleLimits::default()),
+        };
+        let declared = existing.map(|record| record.declared.clone()).unwrap_or_default();
+        if request.declared.is_some() {
+            DeploymentPatch::reset(&declared, name, &mut settings, &mut limits);
+        }
+        let declared = declared_after(&declared, request);
+        request
+            .patch
+            .apply(name, &mut settings, &mut limits)
+            .map_err(|error| rejected(error.to_string()))?;
+        if existing.is_some()
+            && !request.complete
+            && let Some(from) = request.patch.from
+        {
+            let reset = match settings.stream() {
+                Some(_) => format!("`logmill module reset {name} --to {from} --forget-state`"),
+                None => format!("`logmill module reset {name} --to {from}`"),
+            };
+            return Err(rejected(format!(
+                "{name} already exists and keeps its position; deploy it without --from, and move it with {reset}"
+            )));
+        }
+        change_config(&mut settings.config, request)?;
+        if request.queue_topic.is_some() {
+            read_own_topic(name, &mut settings, catalog)?;
+        }
+        if let Some(active) = active.filter(|_| request.complete) {
+            settings.inherit_history(active);
+        }
+        stream::resolve_lanes(&mut settings, request, active, catalog)?;
+        check(&settings)?;
+        settings.queue().map_or(Ok(()), |queue| check_queue(name, queue, catalog))?;
+        if settings.subscription().is_some_and(|subscription| !subscription.fits(name, &settings)) {
+            return Err(rejected(
+                "the name and topics of a subscription must match its ARN and queues",
+            ));
+        }
+        principal.authorize_version(&settings, active)?;
+        principal.authorize_reads(catalog, &settings)?;
+        let owner = existing.and_then(|record| record.owner.as_ref());
+        check_owner(format_args!("{world} {name}"), owner, request.owner.as_ref())?;
+        if let Some(consumer) = settings.consumer_mut() {
+            approve_hosts(principal, request, &mut consumer.http, active)?;
+        }
+        if !world.has_module() {
+            limits = ModuleLimits { memory_bytes: 0, deadline_ms: 0, ..ModuleLimits::default() };
+        }
+        let requested = match request.paused {
+            true => DesiredState::Paused { reason: MANUAL_PAUSE_REASON.to_owned() },
+            false => DesiredState::Running,
+        };
+        let Some((record, version)) = existing.zip(before) else {
+            return Ok(Self { settings, limits, declared, state: requested, previous: None });
+        };
+        let keeps_pause = request.complete && record.state != DesiredState::Running;
+        let requested = if keeps_pause { record.state.clone() } else { requested };
+        let now = (request.digest, &settings, limits);
+        let (previous, state) = Previous::compare(record, version, now, requested);
+        Ok(Self { settings, limits, declared, state, previous: Some(previous) })
+    }
+
+    /// Resolves the settings of a module that runs without being deployed, on a machine with this much memory.
+    pub fn resolve_trial(
+        principal: &Principal,
+        request: &DeployRequest,
+        module: &ModuleDescription,
+        catalog: &Catalog,
+        machine: u64,
+    ) -> Result<Self, Error> {
+        let resolved =
+            Self::resolve(principal, request, Some(&module.worlds), module.is_stream, catalog)?;
+        check_limits(&resolved.limits, resolved.settings.world(), &request.name, catalog, machine)?;
+        principal.check_quotas(catalog, &request.name, resolved.limits.memory_bytes)?;
+        Ok(resolved)
+    }
+
+    /// Whether the active version has the same module and settings.
+    pub(crate) fn keeps_version(&self) -> bool {
+        self.previous.as_ref().is_some_and(|previous| previous.is_same)
+    }
+}
+
+/// The settings that belong to the project file after a request, so that removing one from the file
+/// removes it from the deployment while settings from flags stay: the three-way merge of `kubectl
+/// apply`. A removed setting stays in the set, since a rollback can restore its value.
+fn declared_after(before: &BTreeSet<String>, request: &DeployRequest) -> BTreeSet<String> {
+    let set = request.patch.names();
+    let mut declared = before - &set;
+    if !request.config_set.is_empty() {
+        declared.remove("config");
+    }
+    declared.extend(request.declared.iter().flat_map(|file| file & &set));
+    declared
+}
+
+/// Records whether an admin chose the hosts, so that an admin's secret never goes to an inherited host
+/// that another token chose.
+fn approve_hosts(
+    principal: &Principal,
+    request: &DeployRequest,
+    grants: &mut HttpGrants,
+    active: Option<&DeploymentSpec>,
+) -> Result<(), Error> {
+    let is_named_by_admin = request.patch.allow_http.is_some() && principal.is_administrator();
+    if is_named_by_admin || grants.hosts.is_empty() {
+        grants.has_unapproved_hosts = false;
+    } else if active.is_none_or(|active| HttpAccess::adds_hosts(grants, active.http())) {
+        grants.has_unapproved_hosts = true;
+    }
+    if grants.has_unapproved_hosts && grants.is_privileged() {
+        return Err(rejected(format!(
+            "a token without admin rights chose its hosts ({}); name the hosts that may get secrets or private-network access with --allow-http",
+            grants.hosts.join(", ")
+        )));
+    }
+    Ok(())
+}
+
+/// The world of the deployment. `exported` are those of its module; None if it has no module.
+fn world(
+    request: &DeployRequest,
+    exported: Option<&[World]>,
+    before: Option<World>,
+) -> Result<World, Error> {
+    let Some(exported) = exported else {
+        let world = request.world.filter(|world| !world.has_module());
+        let world = world.ok_or_else(|| rejected("it has no module; upload one first"))?;
+        return unchanged(request, world, before);
+    };
+    let list = exported.iter().map(|world| world.as_str()).collect::<Vec<_>>().join(", ");
+    let world = match (request.world.or(before), exported) {
+        (Some(world), _) => world,
+        (None, [world]) => *world,
+        (None, _) => {
+            return Err(rejected(format!(
+                "the module exports {list}; choose one with --world, or with `world` in its logmill.toml"
+            )));
+        }
+    };
+    if !exported.contains(&world) {
+        return Err(rejected(format!("the module exports {list}, not {world}")));
+    }
+    unchanged(request, world, before)
+}
+
+fn unchanged(request: &DeployRequest, world: World, before: Option<World>) -> Result<World, Error> {
+    match before.filter(|before| *before != world) {
+        None => Ok(world),
+        Some(before) => {
+            let name = &request.name;
+            Err(rejected(format!("{name} is a {before}, not a {world}; use another name")))
+        }
+    }
+}
+
+/// Sets and unsets single entries of the module's config. The others stay.
+fn change_config(config: &mut Vec<(String, String)>, request: &DeployRequest) -> Result<(), Error> {
+    for name in &request.config_unset {
+        if request.config_set.iter().any(|(set, _)| set == name) {
+            return Err(rejected(format!("cannot both set and unset {name}")));
+        }
+        let Some(at) = config.iter().position(|(known, _)| known == name) else {
+            let known: Vec<&str> = config.iter().map(|(known, _)| known.as_str()).collect();
+            let known = if known.is_empty() { "nothing".to_owned() } else { known.join(", ") };
+            return Err(rejected(format!("cannot unset {name}: its config has {known}")));
+        };
+        config.remove(at);
+    }
+    for (name, value) in &request.config_set {
+        match config.iter_mut().find(|(known, _)| known == name) {
+            Some((_, known)) => known.clone_from(value),
+            None => config.push((name.clone(), value.clone())),
+        }
+    }
+    Ok(())
+}
+
+/// Checks the limits of a deployment, and that the machine has the memory for one instance of each.
+pub(crate) fn check_limits(
+    limits: &ModuleLimits,
+    world: World,
+    name: &DeploymentName,
+    catalog: &Catalog,
+    machine: u64,
+) -> Result<(), Error> {
+    if !MEMORY_BYTES.contains(&limits.memory_bytes) {
+        let bytes = limits.memory_bytes;
+        return Err(rejected(format!(
+            "memory must be between 64 KiB and 4 GiB, got {bytes} bytes"
+        )));
+    }
+    if !DEADLINE_MS.contains(&limits.deadline_ms) {
+        let ms = limits.deadline_ms;
+        return Err(rejected(format!("deadline must be between 1ms and 60s, got {ms}ms")));
+    }
+    let others = catalog.deployments_in(DeploymentSet::Modules).filter(|(other, _)| *other != name);
+    let others: u64 = others.map(|(_, record)| record.limits.memory_bytes).sum();
+    let state = limits.max_state_bytes;
+    if world != World::Consumer && state != ModuleLimits::default().max_state_bytes {
+        return Err(rejected(format!("--max-state applies only to consumers, not to a {world}")));
+    }
+    if state == 0 {
+        return Err(rejected("the state limit must be at least 1 byte"));
+    }
+    if others + limits.memory_bytes > machine {
+        let mib = |bytes: u64| bytes >> 20;
+        return Err(rejected(format!(
+            "its instances may use {} MiB and those of other deployments {} MiB, but the machine has {} MiB; lower a limit with `logmill module limits NAME --memory`",
+            mib(limits.memory_bytes),
+            mib(others),
+            mib(machine)
+        )));
+    }
+    Ok(())
+}
+
+fn check(settings: &DeploymentSpec) -> Result<(), Error> {
+    let DeploymentSpec { on, out, config, .. } = settings;
+    if on.is_empty() {
+        return Err(rejected("a source topic is required; specify one with --on"));
+    }
+    if on.len() > SOURCES_MAX || out.len() > OUTPUTS_MAX {
+        return Err(rejected(format!(
+            "a deployment must have at most {SOURCES_MAX} sources and {OUTPUTS_MAX} outputs"
+        )));
+    }
+    if let Some(delivery) = settings.delivery() {
+        check_delivery(delivery, settings)?;
+    }
+    check_kind(settings)?;
+    stream::check(settings)?;
+    if !config.is_empty() && !settings.world().has_module() {
+        return Err(rejected(format!("only modules have a config, unlike a {}", settings.world())));
+    }
+    let annotations = settings.annotations.iter().flat_map(|(name, value)| [name, value]);
+    let policy = settings.queue().and_then(|queue| queue.policy.as_ref());
+    let endpoint = settings.subscription().map(|subscription| &subscription.endpoint.address);
+    let bytes: usize = annotations.chain(policy).chain(endpoint).map(String::len).sum();
+    if bytes > CONFIG_BYTES_MAX {
+        return Err(rejected(format!(
+            "annotations and policies must be at most {CONFIG_BYTES_MAX} bytes, got {bytes}"
+        )));
+    }
+    let config_bytes: usize = config.iter().map(|(key, value)| key.len() + value.len()).sum();
+    if config_bytes > CONFIG_BYTES_MAX {
+        return Err(rejected(format!(
+            "config must be at most {CONFIG_BYTES_MAX} bytes, got {config_bytes}"
+        )));
+    }
+    if let Some(name) = first_duplicate(on.iter().map(TopicName::as_str)) {
+        return Err(rejected(format!("source {name} is specified twice")));
+    }
+    if let Some(name) = first_duplicate(out.iter().map(OutputGrant::name)) {
+        return Err(rejected(format!("output {name} is specified twice")));
+    }
+    Ok(())
+}
+
+/// Checks the settings that only a queue has. The topic of its route need not exist.
+fn check_queue(name: &DeploymentName, queue: &QueueSpec, catalog: &Catalog) -> Result<(), Error> {
+    if !LEASE_MS_RANGE.contains(&queue.lease_ms) {
+        let lease = format_duration(queue.lease_ms);
+        return Err(rejected(format!("lease must be between 1s and 12h, got {lease}")));
+    }
+    if let Some(ms) = queue.lifetime.expires_ms.filter(|ms| *ms < EXPIRES_MS_MIN) {
+        return Err(rejected(format!("expires must be at least 1s, got {}", format_duration(ms))));
+    }
+    if let Some(bytes) = queue.max_message_bytes.filter(|bytes| !MESSAGE_BYTES.contains(bytes)) {
+        return Err(rejected(format!("message size must be between 1 KiB and 1 MiB, got {bytes}")));
+    }
+    if let Some(policy) = &queue.policy {
+        QueuePolicy::parse(policy, name.as_str())
+            .map_err(|why| rejected(format!("invalid policy: {why}")))?;
+    }
+    let OnFailure::Route { route } = &queue.delivery.on_failure else { return Ok(()) };
+    route
+        .key
+        .iter()
+        .chain(&route.queue_alias)
+        .try_for_each(|text| check_route_text(text))
+        .map_err(rejected)?;
+    let topic = match &route.target {
+        RouteTarget::Exchange(exchange) => check_exchange_ref(exchange)
+            .map(|()| catalog.exchange(exchange).filter(|topic| exchange.allows(topic))),
+        RouteTarget::QueueByKey { namespace } => {
+            check_route_text(namespace).map(|()| route.topic(None))
+        }
+        RouteTarget::Topic(topic) => Ok(Some(topic.clone())),
+    };
+    let Some(topic) = topic.map_err(rejected)? else { return Ok(()) };
+    catalog.require_ordinary(&topic)?;
+    if catalog.has_user(&topic, Role::Router) {
+        return Err(rejected(format!(
+            "topic {topic} has a router, which sees only produced records, not the failed ones of {name}; replace the router with a binding"
+        )));
+    }
+    Ok(())
+}
+
+fn check_route_text(text: &str) -> Result<(), String> {
+    match (text.len(), DeathHistory::TEXT_BYTES_MAX) {
+        (bytes, max) if bytes > max => {
+            Err(format!("a name or key must be at most {max} bytes, got {bytes}"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks an alternate or dead-letter exchange, or returns why it is invalid.
+pub(crate) fn check_exchange_ref(exchange: &ExchangeRef) -> Result<(), String> {
+    let ExchangeRef { namespace, name, only } = exchange;
+    check_route_text(namespace)?;
+    check_route_text(name)?;
+    match only {
+        _ if name.is_empty() => Err("the exchange must have a name".to_owned()),
+        Some(topic) if exchange.topics().next().is_none() => {
+            Err(format!("topic {topic} cannot be the exchange {name}"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Makes a client's new queue read the topic of its name. The records of a deleted queue do not become messages again.
+fn read_own_topic(
+    name: &DeploymentName,
+    settings: &mut DeploymentSpec,
+    catalog: &Catalog,
+) -> Result<(), Error> {
+    if catalog.deployment(name).is_some() {
+        return Err(rejected(format!("{name} already exists")));
+    }
+    let topic: TopicName = name.as_str().parse()?;
+    let has_sources = !settings.on.is_empty();
+    let queue = settings
+        .queue_mut()
+        .filter(|_| !has_sources)
+        .ok_or_else(|| rejected("a declared queue reads only the topic of its name"))?;
+    if let Some(time) = catalog.topic(&topic).and_then(|kept| kept.queue_deleted_ts) {
+        if time == TopicRecord::QUEUE_DELETED_NOW {
+            return Err(rejected(format!(
+                "one request cannot delete queue {name} and declare it again"
+            )));
+        }
+        queue.delivery.from = StartPosition::after(time);
+        queue.predecessor_deleted_ts = Some(time);
+    }
+    settings.on.push(topic);
+    Ok(())
+}
+
+fn check_delivery(delivery: &DeliverySpec, settings: &DeploymentSpec) -> Result<(), Error> {
+    let DeliverySpec { max_attempts, max_parked, order, .. } = delivery;
+    let world = settings.world();
+    let is_unlimited = world == World::Queue && *max_attempts == DeliverySpec::UNLIMITED_ATTEMPTS;
+    if !is_unlimited && !(1..=ATTEMPTS_MAX).contains(max_attempts) {
+        return Err(rejected(format!(
+            "max attempts must be between 1 and {ATTEMPTS_MAX}, got {max_attempts}"
+        )));
+    }
+    if !(1..=PARKED_RECORDS_MAX).contains(&(*max_parked as usize)) {
+        return Err(rejected(format!(
+            "max parked must be between 1 and {PARKED_RECORDS_MAX}, got {max_parked}"
+        )));
+    }
+    let (unsupported, orders) = match world == World::Queue {
+        true => (Order::Partition, "key or none"),
+        false => (Order::None, "partition or key"),
+    };
+    // SNS promises its subscribers no order.
+    if *order == unsupported && settings.sns_subscriber().is_none() {
+        return Err(rejected(format!("the order of a {world} must be {orders}, got {order}")));
+    }
+    if let Some(dlq) = settings.dlq().filter(|dlq| settings.on.contains(dlq)) {
+        return Err(rejected(format!("{dlq} is both a source and its dead-letter topic")));
+    }
+    Ok(())
+}
+
+/// Checks the settings that only one kind has.
+fn check_kind(settings: &DeploymentSpec) -> Result<(), Error> {
+    match &settings.kind {
+        DeploymentKind::Consumer(consumer) => {
+            HttpAccess::new(&consumer.http).map_err(rejected)?;
+            if !(1..=Idempotency::WINDOW_MS_MAX).contains(&consumer.idempotency_window_ms) {
+                let window = format_duration(consumer.idempotency_window_ms);
+                return Err(rejected(format!(
+                    "idempotency window must be between 1ms and 365d, got {window}"
+                )));
+            }
+        }
+        DeploymentKind::Webhook { target, .. } => {
+            url::parse(&target.url).map_err(rejected)?;
+            webhook_headers::check(target).map_err(rejected)?;
+        }
+        DeploymentKind::Binding { conditions, .. } => {
+            Binding::new(conditions, settings).map_err(rejected)?;
+        }
+        DeploymentKind::Queue(_) | DeploymentKind::Router { .. } | DeploymentKind::Filter => {}
+    }
+    Ok(())
+}
+
+fn first_duplicate<'a>(names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let mut names: Vec<_> = names.collect();
+    names.sort_unstable();
+    names.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0])
+}
+
+pub fn unknown_version(name: &DeploymentName, number: u32) -> String {
+    format!("{name} has no version {number}; `logmill module versions {name}` lists them")
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::ModuleDigest;
+
+    use super::*;
+
+    fn pairs(text: &str) -> Vec<(String, String)> {
+        let pair = |word: &str| {
+            let (name, value) = word.split_once('=').unwrap();
+            (name.to_owned(), value.to_owned())
+        };
+        text.split_whitespace().map(pair).collect()
+    }
+
+    #[test]
+    fn a_config_change_keeps_the_entries_that_it_does_not_name() {
+        for (set, unset, expected) in [
+            ("tag=us", "", Ok("tag=us region=north")),
+            ("new=1 tag=us", "", Ok("tag=us region=north new=1")),
+            ("", "tag", Ok("region=north")),
+            ("new=1", "region", Ok("tag=eu new=1")),
+            ("", "region tag", Ok("")),
+            ("", "", Ok("tag=eu region=north")),
+            ("", "regoin", Err("cannot unset regoin: its config has tag, region")),
+            ("", "tag region tag", Err("cannot unset tag: its config has nothing")),
+            ("tag=us", "tag", Err("cannot both set and unset tag")),
+        ] {
+            let mut config = pairs("tag=eu region=north");
+            let request = DeployRequest {
+                config_set: pairs(set),
+                config_unset: unset.split_whitespace().map(str::to_owned).collect(),
+                ..DeployRequest::new("m".parse().unwrap(), ModuleDigest([0; 32]))
+            };
+            match (change_config(&mut config, &request), expected) {
+                (Ok(()), Ok(expected)) => assert_eq!(config, pairs(expected)),
+                (Err(error), Err(message)) => {
+                    assert!(error.to_string().contains(message), "{error}")
+                }
+                (result, _) => unreachable!("--config {set} --unset {unset}: {result:?}"),
+            }
+        }
+    }
+}

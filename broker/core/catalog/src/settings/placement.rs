@@ -1,0 +1,225 @@
+//! The shards of deployments, and the rules for those whose topics are in several. Pure.
+//!
+//! A deployment runs in the shards of its sources, and its dead letters stay there. Its outputs and tables may be
+//! anywhere. An error names no other resource, since the caller may not see it.
+
+use std::collections::BTreeSet;
+
+use logmill_model::internal::{
+    CatalogRecord, DeploymentRecord, ResourceName, TopicRecord, shard_of_partition,
+};
+use logmill_model::{
+    DeploymentName, DeploymentSpec, Offset, ShardId, StartPosition, TopicName, Unrouted, World,
+};
+
+use super::{rejected, stream};
+use crate::{Catalog, Error, Role};
+
+const UNSPREAD: &str = "use topics from `logmill topic create NAME --no-spread`";
+
+/// The source whose layout the other sources of a deployment must have.
+pub(crate) fn widest_source<'a>(
+    catalog: &'a Catalog,
+    settings: &DeploymentSpec,
+) -> Option<&'a TopicRecord> {
+    let sources = settings.inputs().filter_map(|source| catalog.topic(source));
+    sources.map(|topic| &**topic).max_by_key(|topic| topic.partitions)
+}
+
+/// The shards that run a deployment with these settings. It disregards missing topics.
+///
+/// # Errors
+/// The reason why it cannot run there.
+pub fn shards_for(
+    catalog: &Catalog,
+    name: &DeploymentName,
+    settings: &DeploymentSpec,
+) -> Result<Vec<ShardId>, String> {
+    let sources = || settings.inputs().filter_map(|name| catalog.topic(name));
+    if !settings.world().has_lanes() {
+        return Ok(Vec::from_iter(BTreeSet::from_iter(sources().flat_map(|topic| topic.shards()))));
+    }
+    let mut shards = catalog.shards_of(&ResourceName::Deployment(name.clone()));
+    let is_new = shards.is_empty();
+    let Some(widest) = widest_source(catalog, settings) else { return Ok(shards) };
+    if widest.shards().starts_with(&shards) {
+        shards = widest.shards();
+    }
+    let lanes = settings.stream().map_or(u32::MAX, |stream| stream.lanes);
+    for topic in sources() {
+        for index in 0..topic.partitions {
+            if topic.layout.shard_of(index) != shard_of_partition(&shards, index) {
+                return Err("all sources of a deployment, including earlier ones, must have the same shard offset and spread".to_owned());
+            }
+            if topic.layout.shard_of(index) != topic.layout.shard_of(index % lanes) {
+                return Err(format!(
+                    "the sources of a stream module must be co-partitioned; give each one partition per lane ({lanes}), or {UNSPREAD}"
+                ));
+            }
+        }
+    }
+    if shards.len() > 1 && settings.uses_claims() {
+        return Err(format!("idempotency needs sources that are not spread; {UNSPREAD}"));
+    }
+    match controller_setting(catalog, settings, is_new).filter(|_| shards != [ShardId::CONTROLLER])
+    {
+        Some(setting) => Err(format!(
+            "{setting} needs sources that are not spread and have no shard offset; {UNSPREAD}"
+        )),
+        None => Ok(shards),
+    }
+}
+
+/// A setting that only the controller shard can honor.
+fn controller_setting(
+    catalog: &Catalog,
+    settings: &DeploymentSpec,
+    is_new: bool,
+) -> Option<&'static str> {
+    let from = settings.delivery().filter(|_| is_new).map(|delivery| delivery.from);
+    let mut tables = settings.tables().iter().filter_map(|table| catalog.topic(table));
+    [
+        (settings.queue_lifetime().is_limited(), "a queue that expires or is temporary"),
+        (
+            settings.dead_letter_route().is_some_and(|route| route.topics().is_empty()),
+            "routing failed records by their keys",
+        ),
+        (
+            tables.any(|table| table.policy.remove_processed),
+            "a table that removes processed records",
+        ),
+        (
+            matches!(from, Some(StartPosition::Offset(at)) if at > Offset::ZERO),
+            "starting at an offset",
+        ),
+    ]
+    .into_iter()
+    .find_map(|(is_set, setting)| is_set.then_some(setting))
+}
+
+/// The records that bring the shards and the dead-letter topic of a deployment up to date.
+pub(crate) fn place_one(
+    catalog: &Catalog,
+    name: &DeploymentName,
+) -> Result<Vec<CatalogRecord>, String> {
+    let mut records = Vec::new();
+    let Some((record, active)) = catalog.deployment(name).zip(catalog.active_version(name)) else {
+        return Ok(records);
+    };
+    let shards = shards_for(catalog, name, &active.settings)?;
+    if let Some((dlq, topic)) =
+        active.settings.dlq().and_then(|dlq| Some((dlq, catalog.topic(dlq)?)))
+    {
+        let partitions = topic.partitions.max(count(&shards));
+        let grown = TopicRecord { partitions, ..TopicRecord::clone(topic) };
+        let may_grow = || {
+            topic.policy.dedupe_window_ms.is_none()
+                && !topic.policy.remove_processed
+                && stream::check_growth(catalog, dlq, partitions).is_ok()
+        };
+        if !grown.shards().starts_with(&shards) || (partitions > topic.partitions && !may_grow()) {
+            return Err("a dead-letter topic must have the shard offset of the sources, and be able to spread as they do; use another one".to_owned());
+        }
+        records.extend(
+            (partitions > topic.partitions).then(|| CatalogRecord::Topic(dlq.clone(), Some(grown))),
+        );
+    }
+    if shards != record.shards {
+        let placed = DeploymentRecord { shards, ..DeploymentRecord::clone(record) };
+        records.push(CatalogRecord::Deployment(name.clone(), Some(placed)));
+    }
+    Ok(records)
+}
+
+/// The number of partitions that gives each of these shards one.
+pub fn count(shards: &[ShardId]) -> u32 {
+    u32::try_from(shards.len()).expect("at most SHARDS_MAX")
+}
+
+/// The partition count that a request results in: a dead-letter topic keeps what its deployments have added.
+pub(crate) fn partitions_for(catalog: &Catalog, topic: &TopicName, requested: u32) -> u32 {
+    let users = catalog.targeting(topic).filter(|(_, settings)| settings.dlq() == Some(topic));
+    let spread =
+        users.filter_map(|(name, _)| catalog.deployment(name)).filter(|user| user.shards.len() > 1);
+    spread.map(|user| count(&user.shards)).fold(requested, u32::max)
+}
+
+/// Checks the bindings of a topic with a dedupe window. If other shards write to it, its bindings run in a later
+/// commit, which can neither reject a record nor know which topics already have a copy.
+pub(crate) fn check_chains(catalog: &Catalog, window: &TopicName) -> Result<(), Error> {
+    if !(catalog.has_user(window, Role::Binding) || catalog.alternates_of(window).next().is_some())
+        || catalog.shards_affected_by(&ResourceName::Topic(window.clone()))
+            == [ShardId::CONTROLLER].into()
+    {
+        return Ok(());
+    }
+    let outputs = |topic: &TopicName| {
+        let bindings = catalog.readers_of(topic).filter(|(_, user)| user.world() == World::Binding);
+        bindings
+            .flat_map(|(_, binding)| binding.targets())
+            .chain(catalog.alternates_of(topic))
+            .collect()
+    };
+    let sources = |topic: &TopicName| {
+        let bindings = catalog.targeting(topic).filter(|(_, user)| user.world() == World::Binding);
+        bindings
+            .flat_map(|(_, binding)| binding.on.clone())
+            .chain(catalog.alternating_to(topic).cloned())
+            .collect()
+    };
+    let reach = |mut pending: Vec<TopicName>, step: &dyn Fn(&TopicName) -> Vec<TopicName>| {
+        let mut found = BTreeSet::new();
+        while let Some(topic) = pending.pop() {
+            if topic != *window && found.insert(topic.clone()) {
+                pending.extend(step(&topic));
+            }
+        }
+        found
+    };
+    let behind = reach(outputs(window), &outputs);
+    let beside = reach(Vec::from_iter(reach(sources(window), &sources)), &outputs);
+    let mut readers = behind.iter().chain([window]).flat_map(|topic| catalog.readers_of(topic));
+    if behind.is_disjoint(&beside)
+        && readers.all(|(_, reader)| reader.unrouted() != Some(&Unrouted::Refuse))
+    {
+        return Ok(());
+    }
+    Err(rejected(format!(
+        "a topic with a dedupe window has a shard offset, or would get records from other shards, so the bindings behind it can neither reject unrouted records nor lead to a topic that those records also reach on another path; remove that binding, or {UNSPREAD}"
+    )))
+}
+
+/// Whether the code of a module with these imports is known to call `claim-key`.
+///
+/// A compiler imports only the interfaces that the code calls. Toolchains that embed an interpreter, as for Python
+/// and JavaScript, import all of them, which proves nothing. On spread sources, such a module halts at its first claim.
+pub(crate) fn calls_claim_key(imports: &[String]) -> bool {
+    let has = |interface: &str| {
+        let mut paths = imports.iter().filter_map(|import| import.split('@').next());
+        paths.any(|path| path.strip_prefix("logmill:module/") == Some(interface))
+    };
+    has("idempotency") && !["log", "clock", "random", "state"].into_iter().all(has)
+}
+
+/// The error for a module that claims keys on spread sources.
+pub(crate) fn spread_claims() -> Error {
+    rejected(format!("a module that calls claim-key needs sources that are not spread; {UNSPREAD}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_selective_imports_prove_a_claim() {
+        for (interfaces, expected) in [
+            ("log idempotency", true),
+            ("log state", false),
+            ("log clock random state idempotency http", false),
+        ] {
+            let imports: Vec<_> =
+                interfaces.split(' ').map(|one| format!("logmill:module/{one}@0.1.1")).collect();
+            assert_eq!(calls_claim_key(&imports), expected, "{interfaces}");
+        }
+    }
+}

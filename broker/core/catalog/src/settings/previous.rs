@@ -1,0 +1,155 @@
+//! Compares a deployment with its previous version.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use logmill_model::internal::{DeploymentRecord, VersionRecord};
+use logmill_model::{
+    DeliverySpec, DeploymentKind, DeploymentSpec, DesiredState, HttpGrants, ModuleDigest,
+    ModuleLimits, SealedSecret, WebhookSettings,
+};
+use logmill_wire::SettingChange;
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+
+/// The content of a version: a module, its settings and its limits.
+type Content<'a> = (Option<ModuleDigest>, &'a DeploymentSpec, ModuleLimits);
+
+/// The version that a deploy follows.
+#[derive(Debug, PartialEq)]
+pub struct Previous {
+    pub(crate) version: u32,
+    /// Whether module and settings are the same, so that no new version is created.
+    pub(crate) is_same: bool,
+    /// The changed settings.
+    pub(crate) changed: Vec<SettingChange>,
+}
+
+impl Previous {
+    /// Compares the active version with the requested one, and returns the state that the deployment gets.
+    pub(crate) fn compare(
+        record: &DeploymentRecord,
+        version: &VersionRecord,
+        after: Content<'_>,
+        requested: DesiredState,
+    ) -> (Self, DesiredState) {
+        let before = (version.digest, &version.settings, record.limits);
+        let mut changed = changes(&by_name(before), &by_name(after));
+        let is_same = changed.is_empty();
+        // Only a new version of a module resumes a paused deployment.
+        let state = match (&record.state, requested) {
+            (DesiredState::Running, requested) => requested,
+            (paused, _) if is_same || !record.world.has_module() => paused.clone(),
+            (_, requested) => requested,
+        };
+        if state_name(&record.state) != state_name(&state) {
+            let before = state_name(&record.state);
+            let after = state_name(&state);
+            changed.push(SettingChange {
+                setting: "state".to_owned(),
+                before: Some(before.to_owned()),
+                after: Some(after.to_owned()),
+            });
+        }
+        (Self { version: record.active_version, is_same, changed }, state)
+    }
+}
+
+fn state_name(state: &DesiredState) -> &'static str {
+    match state {
+        DesiredState::Running => "running",
+        DesiredState::Paused { .. } => "paused",
+    }
+}
+
+/// Each setting as text, by its JSON name; the annotations and the entries of `config` are listed one by one.
+pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
+    let (digest, settings, limits) = content;
+    let mut named = BTreeMap::new();
+    named.extend(digest.map(|digest| ("digest".to_owned(), digest.to_string())));
+    let mut flat = settings.clone();
+    match &mut flat.kind {
+        // Their order has no effect.
+        DeploymentKind::Binding { conditions, .. } => conditions.headers.sort(),
+        DeploymentKind::Webhook { target, .. } => {
+            *target = WebhookSettings {
+                keys: Vec::new(),
+                headers: Vec::new(),
+                secret_headers: Vec::new(),
+                ..target.clone()
+            }
+        }
+        _ => {}
+    }
+    let stream = serde_json::to_value(settings.stream());
+    for part in [serde_json::to_value(flat), serde_json::to_value(limits), stream] {
+        let Value::Object(part) = part.expect("map keys are strings") else { continue };
+        named.extend(part.into_iter().map(|(name, value)| match value {
+            Value::String(text) => (name, text),
+            other => (name, other.to_string()),
+        }));
+    }
+    if let Some(delivery) = settings.delivery() {
+        let attempts = DeliverySpec::format_attempts(delivery.max_attempts);
+        named.insert("max_attempts".to_owned(), attempts);
+    }
+    if !settings.http().is_empty() {
+        named.remove("http");
+        let HttpGrants { hosts, allow_private, secrets, .. } = settings.http();
+        let secrets = secrets.iter().map(|(name, source)| format!("{name}={source}"));
+        named.insert("allow_http".to_owned(), hosts.join(", "));
+        named.insert("allow_private".to_owned(), allow_private.to_string());
+        named.insert("secrets".to_owned(), join_sorted(secrets));
+    }
+    if let Some(webhook) = settings.webhook() {
+        named.extend(webhook_by_name(webhook));
+    }
+    for nested in ["annotations", "config", "stream", "timers"] {
+        named.remove(nested);
+    }
+    let annotations = settings.annotations.iter();
+    named.extend(annotations.map(|(name, value)| (format!("annotations.{name}"), value.clone())));
+    let config = settings.config.iter();
+    named.extend(config.map(|(name, value)| (format!("config.{name}"), value.clone())));
+    named
+}
+
+/// Each secret is shown by a hash of its encrypted form.
+fn webhook_by_name(webhook: &WebhookSettings) -> Vec<(String, String)> {
+    let WebhookSettings { keys, headers, secret_headers, .. } = webhook;
+    let hash = |secret: &SealedSecret| hex::encode(&Sha256::digest(&secret.sealed)[..4]);
+    let keys = keys.iter().map(|key| hash(&key.secret));
+    let plain = headers.iter().map(|(name, value)| (format!("header.{name}"), value.clone()));
+    let secret = secret_headers.iter().map(|header| {
+        let value = header.value.as_ref().map(hash).unwrap_or_default();
+        (format!("secret_header.{}", header.name), value)
+    });
+    let keys = ("secret".to_owned(), keys.collect::<Vec<_>>().join(", "));
+    plain.chain(secret).chain([keys]).collect()
+}
+
+/// A list whose order has no effect, as text.
+pub(crate) fn join_sorted(items: impl Iterator<Item = String>) -> String {
+    Vec::from_iter(items.collect::<BTreeSet<_>>()).join(", ")
+}
+
+/// The settings that have a value, by name.
+pub(crate) fn present<const N: usize>(
+    settings: [(&str, Option<String>); N],
+) -> BTreeMap<String, String> {
+    settings.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
+}
+
+pub(crate) fn changes(
+    before: &BTreeMap<String, String>,
+    after: &BTreeMap<String, String>,
+) -> Vec<SettingChange> {
+    let names: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
+    let changed = names.into_iter().filter(|name| before.get(*name) != after.get(*name));
+    changed
+        .map(|name| SettingChange {
+            setting: name.clone(),
+            before: before.get(name).cloned(),
+            after: after.get(name).cloned(),
+        })
+        .collect()
+}

@@ -1,0 +1,613 @@
+//! Computes the topics that bindings copy a record to. Pure.
+//!
+//! A copy is routed again by the bindings of its destination. Each topic receives a record at most
+//! once, so cycles terminate. A copy has the constant headers of the first path that leads to it, and the
+//! conditions of the next bindings see them.
+//!
+//! A binding with a mark stands for a subscriber, and is independent of the others: it makes a copy of its
+//! own, also at most once, and a record on which its conditions are over budget goes to its dead-letter queue.
+//! Without one, that copy is missing, as for any other binding.
+
+mod topic;
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+
+use logmill_model::limits::HOPS_MAX;
+use logmill_model::{
+    DeploymentName, DeploymentSpec, Idempotency, RecordConditions, RecordRef, SubscriptionState,
+    Timestamp, TopicName, Unrouted,
+};
+use tokio::sync::Semaphore;
+
+use super::constant_headers::ConstantHeaders;
+use super::key_index::KeySlot;
+use super::{FailureCounter, InvalidBinding, MatchInput, Matcher};
+use crate::limits::{BATCHES_MAX, ROUTE_DEPTH_MAX};
+
+pub use topic::TopicBindings;
+
+/// A binding with its compiled conditions.
+#[derive(Debug)]
+pub struct Binding {
+    matcher: Matcher,
+    /// None for an unconfirmed subscription, which matches nothing.
+    slot: Option<KeySlot>,
+    headers: ConstantHeaders,
+    to: Vec<TopicName>,
+    /// Whether only the first destination that a queue reads gets a copy.
+    needs_queue: bool,
+    /// The queue that each destination is for.
+    queues: HashMap<TopicName, DeploymentName>,
+    is_marked: bool,
+    /// The name of the SNS topic, if it is a subscription.
+    sns_topic: Option<String>,
+    unrouted: Unrouted,
+    /// Permits for batches whose records it copies.
+    pub permits: Arc<Semaphore>,
+}
+
+impl Binding {
+    /// Compiles the conditions of a deployment, or returns why they are invalid.
+    pub fn new(
+        conditions: &RecordConditions,
+        settings: &DeploymentSpec,
+    ) -> Result<Self, InvalidBinding> {
+        if settings.out.is_empty() {
+            return Err(InvalidBinding::NoDestination);
+        }
+        if let Some(same) = settings.outputs().find(|topic| settings.on.contains(topic)) {
+            return Err(InvalidBinding::Loop(same.clone()));
+        }
+        let subscription = settings.subscription();
+        let subscriber = subscription.map(|found| &found.subscriber);
+        let queues = subscription.into_iter().flat_map(|found| &found.queues);
+        let is_active =
+            subscription.is_none_or(|found| found.endpoint.state == SubscriptionState::Confirmed);
+        let mark = subscriber.map(ToString::to_string);
+        let mut matcher = Matcher::new(conditions)?;
+        matcher.protocol = subscriber.map(|subscriber| subscriber.protocol);
+        Ok(Self {
+            matcher,
+            slot: is_active.then(|| KeySlot::new(conditions)),
+            headers: ConstantHeaders::new(&conditions.set_headers)?
+                .with_mark(&settings.on, mark.as_deref())?,
+            to: settings.out.iter().map(|grant| grant.topic.clone()).collect(),
+            needs_queue: settings.needs_queue(),
+            queues: settings.outputs().cloned().zip(queues.cloned()).collect(),
+            is_marked: mark.is_some(),
+            sns_topic: subscriber.map(|subscriber| subscriber.topic_name().to_owned()),
+            unrouted: settings.unrouted().cloned().unwrap_or_default(),
+            permits: Arc::new(Semaphore::new(BATCHES_MAX)),
+        })
+    }
+
+    /// Counts the failures of its expression as those of a deployment.
+    pub fn with_failure_counter(mut self, failures: &Arc<FailureCounter>) -> Self {
+        self.matcher.expression =
+            self.matcher.expression.map(|expression| expression.with_failure_counter(failures));
+        self
+    }
+}
+
+/// The name under which an exchange routes to its alternate, and the topic that is the alternate now.
+pub type Alternate<'a> = (&'a DeploymentName, Result<&'a TopicName, NoExchange>);
+
+/// A binding and its name.
+pub(crate) type NamedBinding<'a> = (&'a DeploymentName, &'a Arc<Binding>);
+
+/// The bindings of topics, and what else decides where a record goes. The defaults know no queue or exchange.
+pub trait Routes {
+    /// The bindings that apply to the records of a topic.
+    fn bindings(&self, topic: &TopicName) -> Option<&TopicBindings>;
+
+    /// A binding that leads to such a topic makes no copy, so it is not a hop.
+    fn is_route_only(&self, topic: &TopicName) -> bool;
+
+    /// The alternate exchange of a topic, while that exists.
+    fn alternate_exchange(&self, _topic: &TopicName) -> Option<Alternate<'_>> {
+        None
+    }
+
+    /// If not, any destination of a binding that needs a queue may have a copy.
+    fn knows_queues(&self) -> bool {
+        false
+    }
+
+    /// The records of an SNS topic for which a topic lacks the queue that a binding needs.
+    fn restriction(
+        &self,
+        _topic: &TopicName,
+        _queue: Option<&DeploymentName>,
+        _sns_topic: Option<&str>,
+    ) -> Option<Restriction> {
+        None
+    }
+
+    /// When the last queue of a topic was deleted, whose idempotency keys must not drop the copies for a later one.
+    fn queue_deleted_ts(&self, _topic: &TopicName) -> Option<Timestamp> {
+        None
+    }
+
+    /// Whether a queue of a topic deduplicates within each message group.
+    fn deduplicates_per_group(&self, _topic: &TopicName) -> bool {
+        false
+    }
+}
+
+/// Bindings without a catalog, such as the earlier versions in a trace.
+#[derive(Debug, Default)]
+pub struct Bindings {
+    by_source: HashMap<TopicName, TopicBindings>,
+    route_only: HashSet<TopicName>,
+}
+
+impl Bindings {
+    pub fn insert(&mut self, topic: &TopicName, name: &DeploymentName, binding: &Arc<Binding>) {
+        self.by_source.entry(topic.clone()).or_default().set(name, binding, true);
+    }
+
+    pub fn mark_route_only(&mut self, topic: &TopicName) {
+        self.route_only.insert(topic.clone());
+    }
+}
+
+impl Routes for Bindings {
+    fn bindings(&self, topic: &TopicName) -> Option<&TopicBindings> {
+        self.by_source.get(topic)
+    }
+
+    fn is_route_only(&self, topic: &TopicName) -> bool {
+        self.route_only.contains(topic)
+    }
+}
+
+/// Why records cannot reach an alternate exchange. Publishers may have no right on its topic, so the texts do not
+/// name it. Each must fit in an AMQP reply text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum NoExchange {
+    #[error(
+        "the alternate exchange is an unauthorized topic; redeclare the first exchange with `produce` and `deploy` on that topic"
+    )]
+    Denied,
+    #[error("the alternate exchange has a router; replace that with a binding")]
+    Routed,
+}
+
+/// A topic that a binding sends a record to, with that binding unless the topic is its alternate.
+type Step<'a> = (&'a DeploymentName, &'a TopicName, Option<&'a Binding>);
+
+/// Why a record cannot get all the copies that it should.
+#[derive(Debug, PartialEq)]
+pub struct NoRoute {
+    pub binding: DeploymentName,
+    pub reason: &'static str,
+    pub detail: String,
+}
+
+impl NoRoute {
+    /// The reason if no binding matches, and no alternate takes the record.
+    pub const UNROUTED: &str = "unrouted";
+}
+
+/// Why a destination lacks the queue that its binding needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NoQueue {
+    Missing,
+    Denied,
+    TooLarge,
+}
+
+/// The records for which a destination lacks a queue.
+#[derive(Debug, Clone, Copy)]
+pub enum Restriction {
+    All(NoQueue),
+    /// The SNS messages with more than this many bytes.
+    LargerThan(u64),
+}
+
+impl Restriction {
+    /// Why the queue does not get a message of this size, if the restriction applies to it.
+    pub fn check(self, message_bytes: impl FnOnce() -> usize) -> Option<NoQueue> {
+        match self {
+            Self::All(why) => Some(why),
+            Self::LargerThan(max) => (message_bytes() as u64 > max).then_some(NoQueue::TooLarge),
+        }
+    }
+}
+
+impl NoQueue {
+    /// The label in metrics.
+    pub fn reason(self) -> &'static str {
+        match self {
+            Self::Missing => "missing-queue",
+            Self::Denied => "queue-policy",
+            Self::TooLarge => "message-size",
+        }
+    }
+
+    pub fn detail(self) -> &'static str {
+        match self {
+            Self::Missing => "its queue does not exist",
+            Self::Denied => "the Policy of its queue does not allow the topic",
+            Self::TooLarge => "a message exceeds the MaximumMessageSize of its queue",
+        }
+    }
+}
+
+/// A topic that a record reaches.
+#[derive(Debug)]
+pub struct Destination<'a> {
+    pub topic: &'a TopicName,
+    /// The fewest bindings that lead there.
+    depth: u8,
+    /// Those of them that make a copy.
+    pub hops: u8,
+    /// The first binding that leads there; `None` for the record's own topic.
+    pub binding: Option<&'a DeploymentName>,
+    /// The headers that this binding and those before it set.
+    pub headers: ConstantHeaders,
+    /// The indices of the destinations whose bindings lead there.
+    pub from: Vec<usize>,
+}
+
+/// The topics that a record reaches.
+#[derive(Debug)]
+pub struct Destinations<'a> {
+    /// Ascending by depth. The first is the record's own topic.
+    pub found: Vec<Destination<'a>>,
+    pub failures: RouteFailures,
+}
+
+/// The first failure of each kind for one record. The other bindings are evaluated nevertheless.
+#[derive(Debug, Default)]
+pub struct RouteFailures {
+    /// A copy could not be made.
+    pub missing_copy: Option<NoRoute>,
+    /// No binding of a topic matches the record, and the unrouted policy rejects it. No copy is missing.
+    pub rejection: Option<NoRoute>,
+    /// A marked binding has failed, and its dead-letter queue gets the copy.
+    pub subscriber: Option<NoRoute>,
+    /// All bindings that match the record, but whose first destination lacks a queue for it.
+    pub undelivered: Vec<(DeploymentName, NoQueue)>,
+}
+
+impl Destinations<'_> {
+    /// The indices of the copies, each after all that lead to it. In a cycle, after at least one of them.
+    pub fn in_flow_order(&self) -> Vec<usize> {
+        let mut is_placed = vec![false; self.found.len()];
+        is_placed[0] = true;
+        let mut rest: VecDeque<usize> = (1..self.found.len()).collect();
+        let mut order = Vec::with_capacity(rest.len());
+        loop {
+            let is_ready = |at: &usize| self.found[*at].from.iter().all(|from| is_placed[*from]);
+            let next = rest.iter().position(is_ready).unwrap_or(0);
+            let Some(at) = rest.remove(next) else { return order };
+            is_placed[at] = true;
+            order.push(at);
+        }
+    }
+}
+
+/// The key that a message would have if it were sent to the queue of a topic directly. In `key`, its group
+/// and a space may precede its deduplication ID.
+fn key_in_queue(
+    routes: &dyn Routes,
+    topic: &TopicName,
+    group: &[u8],
+    key: &[u8],
+) -> Option<Vec<u8>> {
+    let group = std::str::from_utf8(group).ok()?;
+    let key = std::str::from_utf8(key).ok()?;
+    let id = key.strip_prefix(group).and_then(|rest| rest.strip_prefix(' ')).unwrap_or(key);
+    let scope = routes.deduplicates_per_group(topic).then_some(group);
+    Some(Idempotency::key_in_queue(scope, id).into_bytes())
+}
+
+/// The headers of a copy that a binding makes for a topic, after bindings that have set `before`.
+fn headers_for(
+    routes: &dyn Routes,
+    before: &ConstantHeaders,
+    binding: Option<&Binding>,
+    to: &TopicName,
+    record: RecordRef<'_>,
+) -> ConstantHeaders {
+    let Some(binding) = binding.filter(|binding| !binding.headers.is_empty()) else {
+        return before.clone();
+    };
+    let headers = before.followed_by(&binding.headers);
+    let key = record.control(Idempotency::HEADER).filter(|key| Idempotency::is_key(key));
+    let Some(key) = key.filter(|_| binding.is_marked) else { return headers };
+    let group = record.key.filter(|_| binding.needs_queue);
+    let scoped = group.and_then(|group| key_in_queue(routes, to, group, key));
+    let mut own = scoped.unwrap_or_else(|| key.to_vec());
+    if let Some(time) = routes.queue_deleted_ts(to) {
+        own.extend_from_slice(format!("{}{}", Idempotency::AFTER, time.0).as_bytes());
+    }
+    if own == key { headers } else { headers.with_idempotency_key(own) }
+}
+
+/// The first of these destinations of a binding that has a queue; all of them if that is not known.
+fn first_with_queue<'a>(
+    routes: &dyn Routes,
+    binding: &Binding,
+    topics: &'a [TopicName],
+    input: &MatchInput<'_>,
+) -> &'a [TopicName] {
+    if !routes.knows_queues() {
+        return topics;
+    }
+    let found = topics.iter().find(|topic| missing_queue(routes, binding, topic, input).is_none());
+    found.map(std::slice::from_ref).unwrap_or_default()
+}
+
+/// Why a destination of a binding that needs a queue gets no copy of a record.
+fn missing_queue(
+    routes: &dyn Routes,
+    binding: &Binding,
+    topic: &TopicName,
+    input: &MatchInput<'_>,
+) -> Option<NoQueue> {
+    let restriction =
+        routes.restriction(topic, binding.queues.get(topic), binding.sns_topic.as_deref())?;
+    restriction.check(|| input.sqs_message_bytes())
+}
+
+/// The topics that receive a copy of a record that is written to `source`.
+pub fn destinations<'a>(
+    routes: &'a dyn Routes,
+    source: &'a TopicName,
+    input: &MatchInput<'_>,
+) -> Destinations<'a> {
+    // By topic and marked binding.
+    let mut known: HashMap<(&TopicName, Option<&DeploymentName>), usize> =
+        HashMap::from([((source, None), 0)]);
+    let own = Destination {
+        topic: source,
+        depth: 0,
+        hops: 0,
+        binding: None,
+        headers: ConstantHeaders::default(),
+        from: Vec::new(),
+    };
+    let mut found = vec![own];
+    let mut failures = RouteFailures::default();
+    let mut next = 0_usize;
+    while let Some(&Destination { topic, depth, hops, .. }) = found.get(next) {
+        let before = &found[next].headers;
+        let is_changed = !before.is_empty() && routes.bindings(topic).is_some();
+        let copy = if is_changed { before.encode_copy(input.record) } else { None };
+        let steps = match copy.as_ref().and_then(|batch| batch.iter().next()) {
+            Some(copy) => {
+                let input = MatchInput::from_copy(copy, input);
+                next_topics(routes, topic, &input, &mut failures)
+            }
+            None => next_topics(routes, topic, input, &mut failures),
+        };
+        for (name, to, matched) in steps {
+            let is_own = to != source && matched.is_some_and(|binding| binding.is_marked);
+            let identity = (to, is_own.then_some(name));
+            if let Some(at) = known.get(&identity).copied() {
+                found[at].from.push(next);
+                continue;
+            }
+            let headers = headers_for(routes, &found[next].headers, matched, to, input.record);
+            let hops = hops + u8::from(!routes.is_route_only(to));
+            if !headers.fit(input.record) {
+                let detail = format!(
+                    "with the headers that are set, its copy for {to} exceeds the limits of a record"
+                );
+                failures.missing_copy.get_or_insert_with(|| no_route(name, "output-limit", detail));
+            } else if hops > HOPS_MAX {
+                let detail = format!("routing to {to} exceeds the limit of {HOPS_MAX} hops");
+                failures.missing_copy.get_or_insert_with(|| no_route(name, "hops", detail));
+            } else if depth == ROUTE_DEPTH_MAX {
+                let detail = format!(
+                    "routing to {to} exceeds the limit of {ROUTE_DEPTH_MAX} bindings in a row"
+                );
+                failures.missing_copy.get_or_insert_with(|| no_route(name, "hops", detail));
+            } else {
+                known.insert(identity, found.len());
+                let binding = Some(name);
+                found.push(Destination {
+                    topic: to,
+                    depth: depth + 1,
+                    hops,
+                    binding,
+                    headers,
+                    from: vec![next],
+                });
+            }
+        }
+        next += 1;
+    }
+    Destinations { found, failures }
+}
+
+/// The topics that the bindings of one topic send a record to.
+fn next_topics<'a>(
+    routes: &'a dyn Routes,
+    topic: &TopicName,
+    input: &MatchInput<'_>,
+    failures: &mut RouteFailures,
+) -> Vec<Step<'a>> {
+    let mut next: Vec<Step<'a>> = Vec::new();
+    let Some(bindings) = routes.bindings(topic) else { return next };
+    for (name, binding) in bindings.candidates(input.record.key.unwrap_or_default()) {
+        let binding: &'a Binding = binding;
+        let matched = binding.matcher.matches(topic.as_str(), input);
+        if matches!(matched, Ok(false)) {
+            continue;
+        }
+        let mut targets = binding.to.as_slice();
+        if binding.needs_queue {
+            targets = first_with_queue(routes, binding, targets, input);
+            if targets.first() != binding.to.first() {
+                let missing = missing_queue(routes, binding, &binding.to[0], input);
+                failures.undelivered.extend(missing.map(|why| (name.clone(), why)));
+            }
+        }
+        if targets.is_empty() {
+            continue;
+        }
+        let targets = match matched {
+            Ok(_) => targets,
+            Err(why) => {
+                let dead_letters = if binding.is_marked && binding.needs_queue {
+                    first_with_queue(routes, binding, &binding.to[1..], input)
+                } else {
+                    &[][..]
+                };
+                let first = if dead_letters.is_empty() {
+                    &mut failures.missing_copy
+                } else {
+                    &mut failures.subscriber
+                };
+                first.get_or_insert_with(|| no_route(name, "deadline", why.to_string()));
+                dead_letters
+            }
+        };
+        next.extend(targets.iter().map(|to| (name, to, Some(binding))));
+    }
+    if !next.is_empty() {
+        return next;
+    }
+    for (name, binding) in bindings.with_unrouted_policy() {
+        match &binding.unrouted {
+            Unrouted::Keep => {}
+            Unrouted::Alternate(to) => next.push((name, to, None)),
+            Unrouted::Refuse => {
+                let detail = format!("no binding of topic {topic} matches it");
+                failures.rejection.get_or_insert_with(|| no_route(name, NoRoute::UNROUTED, detail));
+            }
+        }
+    }
+    match routes.alternate_exchange(topic) {
+        Some((name, Ok(to))) => next.push((name, to, None)),
+        Some((name, Err(why))) if next.is_empty() => {
+            failures
+                .missing_copy
+                .get_or_insert_with(|| no_route(name, NoRoute::UNROUTED, why.to_string()));
+        }
+        _ => {}
+    }
+    next
+}
+
+fn no_route(binding: &DeploymentName, reason: &'static str, detail: String) -> NoRoute {
+    NoRoute { binding: binding.clone(), reason, detail }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::{Record, RecordBatch};
+
+    use super::*;
+
+    fn topic(name: &str) -> TopicName {
+        name.parse().unwrap()
+    }
+
+    /// Bindings as lines of `ON PATTERN TO UNROUTED`.
+    fn bindings(lines: &[&str]) -> Bindings {
+        let mut bindings = Bindings::default();
+        for (number, line) in lines.iter().enumerate() {
+            let [on, pattern, to, unrouted] = line.split(' ').collect::<Vec<_>>()[..] else {
+                panic!("{line}")
+            };
+            let pattern = Some(pattern.to_owned());
+            let conditions = RecordConditions { pattern, ..Default::default() };
+            let binding = Binding {
+                slot: Some(KeySlot::new(&conditions)),
+                needs_queue: false,
+                queues: HashMap::new(),
+                is_marked: false,
+                sns_topic: None,
+                matcher: Matcher::new(&conditions).unwrap(),
+                headers: ConstantHeaders::default(),
+                to: to.split(',').map(topic).collect(),
+                unrouted: match unrouted {
+                    "keep" => Unrouted::Keep,
+                    "refuse" => Unrouted::Refuse,
+                    alternate => Unrouted::Alternate(topic(alternate)),
+                },
+                permits: Arc::new(Semaphore::new(1)),
+            };
+            let name = format!("b{number}").parse().unwrap();
+            bindings.insert(&topic(on), &name, &Arc::new(binding));
+        }
+        bindings
+    }
+
+    /// The destinations of a record with this key in the topic `t`, with their hops.
+    fn routed(bindings: &Bindings, key: &str) -> Result<String, String> {
+        let record = Record { key: Some(key.to_owned().into()), ..Record::default() };
+        let batch = RecordBatch::from_records(&[record]).unwrap().plain().unwrap();
+        let source = topic("t");
+        let input = MatchInput::new(batch.iter().next().unwrap());
+        let destinations = destinations(bindings, &source, &input);
+        let RouteFailures { missing_copy, rejection, .. } = &destinations.failures;
+        if let Some(error) = missing_copy.as_ref().or(rejection.as_ref()) {
+            return Err(format!("{} {}", error.binding, error.reason));
+        }
+        let copies = destinations.found[1..].iter();
+        Ok(copies.map(|to| format!("{}{}", to.topic, to.hops)).collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn each_topic_gets_a_record_once_and_cycles_terminate() {
+        let some = bindings(&["t a b,c keep", "t a.# c,d keep", "c # e,t keep", "e # t,c,b keep"]);
+        assert_eq!(routed(&some, "a").unwrap(), "b1 c1 d1 e2");
+        assert_eq!(routed(&some, "a.x").unwrap(), "c1 d1 e2 b3");
+        assert_eq!(routed(&some, "x").unwrap(), "");
+        assert_eq!(routed(&Bindings::default(), "x").unwrap(), "");
+    }
+
+    /// Bindings from `t` through `t.1` and so on to `t.LENGTH`.
+    fn chain(length: usize) -> Bindings {
+        let name = |at| if at == 0 { "t".to_owned() } else { format!("t.{at}") };
+        let lines: Vec<_> =
+            (0..length).map(|at| format!("{} # {} keep", name(at), name(at + 1))).collect();
+        bindings(&lines.iter().map(String::as_str).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn a_chain_of_bindings_has_a_hop_limit() {
+        assert!(routed(&chain(16), "k").unwrap().ends_with("t.1616"));
+        assert_eq!(routed(&chain(17), "k"), Err("b16 hops".to_owned()));
+    }
+
+    #[test]
+    fn a_rejection_does_not_hide_a_later_failure() {
+        let mut bindings = chain(17);
+        for (on, line) in [("t", "t # strict keep"), ("strict", "strict other u refuse")] {
+            let single = self::bindings(&[line]);
+            let (_, binding) = single.by_source[&topic(on)].iter().next().unwrap();
+            bindings.insert(&topic(on), &"extra".parse().unwrap(), binding);
+        }
+        assert_eq!(routed(&bindings, "k"), Err("b16 hops".to_owned()));
+    }
+
+    #[test]
+    fn a_chain_of_route_only_topics_is_one_hop_and_has_a_depth_limit() {
+        let route = |length: usize| {
+            let mut bindings = chain(length);
+            for at in 1..length {
+                bindings.mark_route_only(&topic(&format!("t.{at}")));
+            }
+            routed(&bindings, "k")
+        };
+        assert!(route(32).unwrap().ends_with("t.310 t.321"));
+        assert_eq!(route(33), Err("b32 hops".to_owned()));
+    }
+
+    #[test]
+    fn unmatched_records_follow_the_unrouted_policy() {
+        let some = bindings(&["t a b keep", "t c d rest", "rest # all keep"]);
+        assert_eq!(routed(&some, "a").unwrap(), "b1");
+        assert_eq!(routed(&some, "x").unwrap(), "rest1 all2");
+        let strict = bindings(&["t a b keep", "t c d refuse"]);
+        assert_eq!(routed(&strict, "a").unwrap(), "b1");
+        assert_eq!(routed(&strict, "x"), Err("b1 unrouted".to_owned()));
+    }
+}

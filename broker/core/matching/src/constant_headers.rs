@@ -1,0 +1,188 @@
+//! The headers that bindings set on their copies. Pure.
+
+use bytes::Bytes;
+use logmill_model::limits::{PRODUCED_HEADERS_MAX, RECORD_BYTES_MAX};
+use logmill_model::{
+    BatchBuilder, Header, HeaderRole, Idempotency, PlainBatch, RECORD_OVERHEAD_BYTES, Record,
+    RecordBatch, RecordRef, TopicName,
+};
+
+/// Headers that one binding may set.
+const HEADERS_MAX: usize = 16;
+/// The size of their names and values.
+const BYTES_MAX: usize = 4096;
+/// The size of a mark.
+const MARK_BYTES_MAX: usize = 1024;
+
+/// Why a binding cannot set these headers.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidHeaders {
+    #[error(
+        "must set at most {HEADERS_MAX} headers with {BYTES_MAX} bytes, got {count} with {bytes}"
+    )]
+    TooLarge { count: usize, bytes: usize },
+    #[error(
+        "cannot set the header {0:?}; use a name that is not empty, reserved or that of a control header"
+    )]
+    Name(String),
+    #[error("the header {0:?} is set twice")]
+    Repeated(String),
+    #[error("a mark requires exactly one source, and must have at most {MARK_BYTES_MAX} bytes")]
+    Mark,
+}
+
+/// The headers that a binding, or a chain of them, sets. Their names differ.
+#[derive(Debug, Clone, Default)]
+pub struct ConstantHeaders {
+    headers: Vec<Header>,
+    /// Their encoded size.
+    bytes: usize,
+}
+
+impl ConstantHeaders {
+    /// Checks the headers of one binding.
+    pub fn new(pairs: &[(String, String)]) -> Result<Self, InvalidHeaders> {
+        let bytes: usize = pairs.iter().map(|(name, value)| name.len() + value.len()).sum();
+        if pairs.len() > HEADERS_MAX || bytes > BYTES_MAX {
+            return Err(InvalidHeaders::TooLarge { count: pairs.len(), bytes });
+        }
+        let mut headers: Vec<Header> = Vec::new();
+        for (name, value) in pairs {
+            let header = Header::new(Header::typed_name(name), value.clone());
+            let is_control = Header::CONTROLS.iter().any(|control| header.is_control(control));
+            if name.is_empty() || is_control || HeaderRole::Native.is_metadata(&header.name) {
+                return Err(InvalidHeaders::Name(name.clone()));
+            }
+            if headers.iter().any(|other| other.name == *name) {
+                return Err(InvalidHeaders::Repeated(name.clone()));
+            }
+            headers.push(header);
+        }
+        Ok(Self::from_record(Record { headers, ..Record::default() }))
+    }
+
+    /// Adds the reserved header for the mark of a binding with these sources.
+    pub(super) fn with_mark(
+        mut self,
+        sources: &[TopicName],
+        mark: Option<&str>,
+    ) -> Result<Self, InvalidHeaders> {
+        match (sources, mark) {
+            (_, None) => Ok(self),
+            ([source], Some(mark)) if mark.len() <= MARK_BYTES_MAX => {
+                self.headers.push(Header::new(Header::MARK, format!("{source} {mark}")));
+                Ok(Self::from_record(Record { headers: self.headers, ..Record::default() }))
+            }
+            (_, Some(_)) => Err(InvalidHeaders::Mark),
+        }
+    }
+
+    /// Adds an idempotency key, which replaces that of the record.
+    pub(super) fn with_idempotency_key(&self, key: Vec<u8>) -> Self {
+        let headers = vec![Header::new(Idempotency::HEADER, key)];
+        self.followed_by(&Self::from_record(Record { headers, ..Record::default() }))
+    }
+
+    fn from_record(record: Record) -> Self {
+        let bytes = BatchBuilder::encoded_bytes(&record) - RECORD_OVERHEAD_BYTES;
+        Self { headers: record.headers, bytes }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.headers.is_empty()
+    }
+
+    /// The most that they add to the size of a record, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The headers of a chain that continues with a binding that sets `later`.
+    pub(super) fn followed_by(&self, later: &Self) -> Self {
+        let record = Record { headers: self.headers.clone(), ..Record::default() };
+        Self::from_record(later.set_on(record))
+    }
+
+    /// Whether a record stays within the limits of a produced one, even if they replace none of its headers.
+    pub(super) fn fit(&self, record: RecordRef<'_>) -> bool {
+        self.is_empty()
+            || (record.encoded().len() + self.bytes <= RECORD_BYTES_MAX
+                && record.headers().count() + self.headers.len() <= PRODUCED_HEADERS_MAX)
+    }
+
+    /// The record without the headers that have these names.
+    pub fn removed_from(&self, mut record: Record) -> Record {
+        record.headers.retain(|header| {
+            // An attribute with the name of the idempotency key is not that key.
+            (header.name == Idempotency::HEADER && !header.is_control(Idempotency::HEADER))
+                || self.headers.iter().all(|set| set.name != header.name)
+        });
+        record
+    }
+
+    /// The copy of a record: its other headers, then these.
+    pub fn set_on(&self, record: Record) -> Record {
+        let mut copy = self.removed_from(record);
+        copy.headers.extend_from_slice(&self.headers);
+        copy
+    }
+
+    /// A batch of the copy of a record that they [fit](Self::fit).
+    pub(super) fn encode_copy(&self, record: RecordRef<'_>) -> Option<PlainBatch> {
+        let headers = record.headers_with_roles().map(|(role, name, value)| Header {
+            name: name.to_owned(),
+            value: Bytes::copy_from_slice(value),
+            role,
+        });
+        let copy = self.set_on(Record {
+            key: record.key.map(Bytes::copy_from_slice),
+            value: record.value.map(Bytes::copy_from_slice),
+            headers: headers.collect(),
+            create_ts: record.create_ts,
+        });
+        RecordBatch::from_records([&copy]).ok()?.plain()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn constant(names: &[&str]) -> Result<ConstantHeaders, InvalidHeaders> {
+        let pairs: Vec<_> = names.iter().map(|name| ((*name).to_owned(), "1".to_owned())).collect();
+        ConstantHeaders::new(&pairs)
+    }
+
+    #[test]
+    fn a_binding_cannot_set_headers_that_the_broker_interprets() {
+        let reserved = ["", "Idempotency-Key", "dlq-reason", "logmill-data:x", "sqs-delayed-for"];
+        for name in Header::CONTROLS.into_iter().chain(reserved) {
+            assert!(matches!(constant(&[name]), Err(InvalidHeaders::Name(_))), "{name}");
+        }
+        assert!(matches!(constant(&["x", "x"]), Err(InvalidHeaders::Repeated(_))));
+        assert!(matches!(constant(&["x"; HEADERS_MAX + 1]), Err(InvalidHeaders::TooLarge { .. })));
+        assert!(constant(&["x".repeat(BYTES_MAX).as_str()]).is_err());
+    }
+
+    #[test]
+    fn a_binding_can_set_any_amqp_header_that_is_not_metadata() {
+        assert_eq!(constant(&["amqp-source"]).unwrap().headers, [Header::new("amqp-source", "1")]);
+        assert!(matches!(constant(&[Header::AMQP_EXCHANGE]), Err(InvalidHeaders::Name(_))));
+    }
+
+    #[test]
+    fn a_copy_stays_within_the_limits_of_a_record() {
+        let headers = constant(&["x"]).unwrap();
+        let fits = |record: Record| {
+            let batch = RecordBatch::from_records([&record]).unwrap().plain().unwrap();
+            headers.fit(batch.iter().next().unwrap())
+        };
+        let sized =
+            |bytes: usize| Record { value: Some(vec![0; bytes].into()), ..Record::default() };
+        let room = RECORD_BYTES_MAX - RECORD_OVERHEAD_BYTES - headers.bytes();
+        assert!(fits(sized(room)) && !fits(sized(room + 1)));
+        let many =
+            |count| Record { headers: vec![Header::new("h", ""); count], ..Record::default() };
+        assert!(fits(many(PRODUCED_HEADERS_MAX - 1)) && !fits(many(PRODUCED_HEADERS_MAX)));
+    }
+}

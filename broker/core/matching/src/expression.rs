@@ -1,0 +1,211 @@
+//! CEL expressions on records, for bindings, subscriptions and searches.
+//!
+//! Expressions are untrusted, and evaluation cannot be interrupted from outside. `check.rs`
+//! therefore rejects constructs that could build large values, and instruments the rest with
+//! deadline checks.
+
+mod check;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock, OnceLock};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use cel::common::types::{CelBool, CelString};
+use cel::common::value::CowVal;
+use cel::context::VariableResolver;
+use cel::{Context, Env, IdedExpr, Value};
+use logmill_platform::thread_cpu_time;
+
+use super::input::MatchInput;
+use super::{FailureCounter, number};
+use crate::limits::{EXPRESSION_BYTES_MAX, EXPRESSION_TIME_MAX};
+
+/// Stack for parsing, which is recursive: 40 KiB for each byte of an expression.
+const PARSER_STACK_BYTES: usize = EXPRESSION_BYTES_MAX * (40 << 10);
+
+/// Evaluations shorter than this skip reading the thread's CPU time, which is a system call.
+const UNMEASURED: Duration = Duration::from_millis(1);
+
+/// A name that no expression can contain. It is true until the time is up, and then unknown.
+const HAS_TIME: &str = "@has_time";
+
+/// The functions that expressions may call, without optional values, regular expressions and times.
+static ENV: LazyLock<Arc<Env>> = LazyLock::new(|| {
+    let mut env = Env::stdlib().with_optional_support(false);
+    number::declare_operators(&mut env);
+    Arc::new(env)
+});
+
+/// A compiled expression.
+#[derive(Debug)]
+pub struct Expression {
+    checked: IdedExpr,
+    uses_value: bool,
+    failures: Arc<FailureCounter>,
+}
+
+/// Why an expression does not compile.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidExpression {
+    #[error("must be at most {EXPRESSION_BYTES_MAX} bytes, got {0}")]
+    TooLong(usize),
+    #[error("failed to spawn the parser thread: {0}")]
+    Spawn(std::io::Error),
+    #[error("the parser panicked")]
+    Panicked,
+    /// The position and the cause.
+    #[error("{0}")]
+    Syntax(String),
+}
+
+/// An expression took too long for a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the expression took more than {} ms", EXPRESSION_TIME_MAX.as_millis())]
+pub struct TooSlow;
+
+/// Why an expression has no result for a record.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum NoResult {
+    /// Usually because the record lacks a field.
+    #[error("{0}")]
+    Failed(String),
+    #[error("{}", TooSlow)]
+    TooSlow,
+}
+
+impl Expression {
+    /// Compiles an expression, or returns the position and cause of the error.
+    pub fn new(source: &str) -> Result<Self, InvalidExpression> {
+        if source.len() > EXPRESSION_BYTES_MAX {
+            return Err(InvalidExpression::TooLong(source.len()));
+        }
+        // Parse on a dedicated thread whose stack is large enough for any input of this size.
+        let parser = thread::Builder::new().stack_size(PARSER_STACK_BYTES);
+        thread::scope(|scope| {
+            let parsing = parser.spawn_scoped(scope, || Self::parse(source));
+            let parsed = parsing.map_err(InvalidExpression::Spawn)?.join();
+            parsed.unwrap_or(Err(InvalidExpression::Panicked))
+        })
+    }
+
+    /// Counts its failures as those of a deployment.
+    pub fn with_failure_counter(self, failures: &Arc<FailureCounter>) -> Self {
+        Self { failures: Arc::clone(failures), ..self }
+    }
+
+    fn parse(source: &str) -> Result<Self, InvalidExpression> {
+        let parsed = ENV.parser().parse_with_source_info(source);
+        let (mut expression, positions) = parsed.map_err(|errors| {
+            let first = errors.errors.into_iter().next();
+            InvalidExpression::Syntax(first.map_or_else(String::new, |error| {
+                let is_deep = error.msg.contains("Recursion limit");
+                let why = if is_deep { "expression is nested too deeply" } else { &error.msg };
+                format!("{}:{}: {why}", error.pos.0, error.pos.1)
+            }))
+        })?;
+        let uses_value = check::check(&mut expression, &positions).map_err(|invalid| {
+            let start = positions.offset_for(invalid.id).map_or(0, |(start, _)| start as usize);
+            let before: Vec<char> = source.chars().take(start).collect();
+            let line = before.iter().filter(|c| **c == '\n').count() + 1;
+            let column = before.iter().rev().take_while(|c| **c != '\n').count() + 1;
+            InvalidExpression::Syntax(format!("{line}:{column}: {}", invalid.why))
+        })?;
+        Ok(Self { checked: expression, uses_value, failures: Arc::default() })
+    }
+
+    /// Evaluates the expression on a record of `topic`. An evaluation error, such as a missing
+    /// field, is counted and treated as no match.
+    pub fn matches(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, TooSlow> {
+        self.matches_or_report(topic, input, drop)
+    }
+
+    /// As [`matches`](Self::matches), and passes an evaluation error to `report`.
+    pub fn matches_or_report(
+        &self,
+        topic: &str,
+        input: &MatchInput<'_>,
+        report: impl FnOnce(String),
+    ) -> Result<bool, TooSlow> {
+        match self.is_true(topic, input) {
+            Ok(is_true) => Ok(is_true),
+            Err(NoResult::TooSlow) => Err(TooSlow),
+            Err(NoResult::Failed(why)) => {
+                tracing::trace!(topic, why, "expression evaluation failed");
+                self.failures.count(&why);
+                report(why);
+                Ok(false)
+            }
+        }
+    }
+
+    /// As [`matches`](Self::matches), but returns an evaluation error instead of counting it.
+    pub fn is_true(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, NoResult> {
+        if self.uses_value {
+            // Parse before the timer starts: all expressions share the result.
+            input.value();
+        }
+        let since = Instant::now();
+        let cpu_time = OnceLock::new();
+        let timed_out = AtomicBool::new(false);
+        let variables = Variables { topic, input, since, cpu_time, timed_out };
+        let mut context = Context::with_env(Arc::clone(&ENV));
+        context.set_variable_resolver(&variables);
+        let result = Value::resolve(&self.checked, &context);
+        if variables.timed_out.load(Ordering::Relaxed) {
+            return Err(NoResult::TooSlow);
+        }
+        match result {
+            Ok(Value::Bool(is_true)) => Ok(is_true),
+            Ok(other) => {
+                Err(NoResult::Failed(format!("result must be a bool, got {}", other.type_of())))
+            }
+            Err(_) if self.uses_value && input.has_invalid_value() => {
+                Err(NoResult::Failed("the value is not JSON".to_owned()))
+            }
+            Err(error) => Err(NoResult::Failed(error.to_string())),
+        }
+    }
+}
+
+/// The variables of an evaluation, and its timer.
+struct Variables<'a, 'r> {
+    topic: &'a str,
+    input: &'a MatchInput<'r>,
+    since: Instant,
+    /// The thread's CPU time at the first measurement. Time spent descheduled does not count.
+    cpu_time: OnceLock<Duration>,
+    timed_out: AtomicBool,
+}
+
+impl Variables<'_, '_> {
+    fn has_time(&self) -> bool {
+        if self.since.elapsed() < UNMEASURED {
+            return true;
+        }
+        let now = thread_cpu_time();
+        let used = now.saturating_sub(*self.cpu_time.get_or_init(|| now));
+        if used > EXPRESSION_TIME_MAX {
+            self.timed_out.store(true, Ordering::Relaxed);
+        }
+        !self.timed_out.load(Ordering::Relaxed)
+    }
+}
+
+impl VariableResolver for Variables<'_, '_> {
+    fn resolve<'b>(&'b self, name: &str) -> Option<CowVal<'b, 'b>> {
+        match name {
+            // Resolve to unknown on timeout: that aborts loops, whereas `false` would only skip.
+            HAS_TIME => self.has_time().then(|| CowVal::owned(CelBool::from(true))),
+            "key" => Some(CowVal::Borrowed(self.input.key())),
+            "value" => Some(CowVal::Borrowed(self.input.value())),
+            "headers" => Some(CowVal::Borrowed(self.input.headers())),
+            "fields" => Some(CowVal::Borrowed(self.input.fields())),
+            "topic" => Some(CowVal::owned(CelString::from(self.topic))),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,179 @@
+//! Restricts parsed expressions to bounded time and little memory.
+//!
+//! No value may be larger than the record or constant that it comes from. So lists contain only
+//! constants, `+` adds only numbers, and `map` and `filter` are unavailable. Repeated access to
+//! large values is still expensive, so each variable access and loop iteration checks the deadline.
+
+use cel::IdedExpr;
+use cel::common::ast::{CallExpr, ComprehensionExpr, Expr, LiteralValue, SourceInfo, operators};
+
+use super::HAS_TIME;
+use crate::limits::EXPRESSION_DEPTH_MAX;
+use crate::number;
+
+const NAMES: [&str; 5] = ["key", "headers", "fields", "value", "topic"];
+const FUNCTIONS: [&str; 10] = [
+    "size",
+    "contains",
+    "startsWith",
+    "endsWith",
+    "string",
+    "bytes",
+    "int",
+    "uint",
+    "double",
+    "bool",
+];
+/// Operators and functions whose result isn't a boolean.
+const NEVER_BOOLEAN: [&str; 12] = [
+    operators::ADD,
+    operators::SUBSTRACT,
+    operators::MULTIPLY,
+    operators::DIVIDE,
+    operators::MODULO,
+    operators::NEGATE,
+    "size",
+    "string",
+    "bytes",
+    "int",
+    "uint",
+    "double",
+];
+
+/// The invalid node of an expression, and the reason.
+pub(super) struct Invalid {
+    pub(super) id: u64,
+    pub(super) why: String,
+}
+
+/// Validates an expression and adds deadline checks. Returns whether it uses the record's value.
+pub(super) fn check(expression: &mut IdedExpr, positions: &SourceInfo) -> Result<bool, Invalid> {
+    let is_boolean = match &expression.expr {
+        Expr::Literal(literal) => matches!(literal, LiteralValue::Boolean(_)),
+        Expr::Call(call) => !NEVER_BOOLEAN.contains(&call.func_name.as_str()),
+        Expr::Ident(name) => name == "value",
+        Expr::List(_) | Expr::Map(_) => false,
+        _ => true,
+    };
+    if !is_boolean {
+        let why = "the result must be true or false; use a comparison".to_owned();
+        return Err(Invalid { id: expression.id, why });
+    }
+    let mut check = Check { positions, uses_value: false, variables: Vec::new() };
+    check.visit(expression, 0)?;
+    Ok(check.uses_value)
+}
+
+struct Check<'a> {
+    positions: &'a SourceInfo,
+    uses_value: bool,
+    /// The variables of the enclosing loops.
+    variables: Vec<String>,
+}
+
+impl Check<'_> {
+    fn visit(&mut self, node: &mut IdedExpr, depth: usize) -> Result<(), Invalid> {
+        let id = node.id;
+        let depth = depth + 1;
+        let invalid = |why: &str| Err(Invalid { id, why: why.to_owned() });
+        if depth > EXPRESSION_DEPTH_MAX {
+            return invalid("expression is nested too deeply");
+        }
+        match &mut node.expr {
+            Expr::Literal(literal) => {
+                let text = self.positions.offset_for(id).and_then(|(first, last)| {
+                    self.positions.source.get(first as usize..=last as usize)
+                });
+                number::canonicalize(literal, text);
+                Ok(())
+            }
+            Expr::Ident(name) => {
+                self.check_name(id, name)?;
+                if !name.starts_with('@') {
+                    add_time_check(node);
+                }
+                Ok(())
+            }
+            Expr::Select(select) => self.visit(&mut select.operand, depth),
+            Expr::Call(call) => self.visit_call(id, call, depth),
+            Expr::Comprehension(each) => self.visit_loop(id, each, depth),
+            Expr::List(list) => {
+                match list.elements.iter().all(|element| matches!(element.expr, Expr::Literal(_))) {
+                    true => list.elements.iter_mut().try_for_each(|element| self.visit(element, 0)),
+                    false => invalid("a list must contain only constants"),
+                }
+            }
+            Expr::Map(_) | Expr::Struct(_) | Expr::Unspecified => {
+                invalid("expressions cannot create maps")
+            }
+        }
+    }
+
+    fn check_name(&mut self, id: u64, name: &str) -> Result<(), Invalid> {
+        if name.starts_with('@') || self.variables.iter().any(|variable| variable == name) {
+            return Ok(());
+        }
+        self.uses_value |= name == "value";
+        if NAMES.contains(&name) {
+            return Ok(());
+        }
+        let why = format!("unknown name {name}; expected one of {}", NAMES.join(", "));
+        Err(Invalid { id, why })
+    }
+
+    fn visit_call(&mut self, id: u64, call: &mut CallExpr, depth: usize) -> Result<(), Invalid> {
+        let name = call.func_name.as_str();
+        if name.starts_with(char::is_alphabetic) && !FUNCTIONS.contains(&name) {
+            let why = format!("unknown function {name}; expected one of {}", FUNCTIONS.join(", "));
+            return Err(Invalid { id, why });
+        }
+        if matches!(name, "int" | "uint")
+            && let [IdedExpr { expr: Expr::Call(argument), .. }] = &mut call.args[..]
+            && argument.func_name == operators::DIVIDE
+        {
+            number::QUOTIENT.clone_into(&mut argument.func_name);
+        }
+        // CEL cannot negate an unsigned integer, so `-x` becomes `0 - x`.
+        let is_negation = name == operators::NEGATE;
+        if is_negation {
+            let expr = Expr::Literal(LiteralValue::Int(0_i64.into()));
+            call.args.insert(0, IdedExpr { id, expr });
+        }
+        let operator = if is_negation { operators::SUBSTRACT } else { name };
+        if let Some(function) = number::replacement(operator) {
+            call.func_name = function.to_owned();
+        }
+        let mut parts = call.target.as_deref_mut().into_iter().chain(&mut call.args);
+        parts.try_for_each(|part| self.visit(part, depth))
+    }
+
+    fn visit_loop(
+        &mut self,
+        id: u64,
+        each: &mut ComprehensionExpr,
+        depth: usize,
+    ) -> Result<(), Invalid> {
+        if let Expr::List(_) = each.accu_init.expr {
+            let why = "map and filter are not available; use exists, all or exists_one".to_owned();
+            return Err(Invalid { id, why });
+        }
+        self.visit(&mut each.iter_range, depth)?;
+        self.variables.push(each.iter_var.clone());
+        self.visit(&mut each.loop_step, depth)?;
+        self.variables.pop();
+        add_time_check(&mut each.loop_cond);
+        Ok(())
+    }
+}
+
+/// Replaces `x` by `HAS_TIME ? x : false`, which fails when the time is up.
+fn add_time_check(node: &mut IdedExpr) {
+    let id = node.id;
+    let part = |expr| IdedExpr { id, expr };
+    let checked = std::mem::take(node);
+    let has_time = part(Expr::Ident(HAS_TIME.to_owned()));
+    let otherwise = part(Expr::Literal(LiteralValue::Boolean(false.into())));
+    let func_name = operators::CONDITIONAL.to_owned();
+    let args = vec![has_time, checked, otherwise];
+    *node = part(Expr::Call(CallExpr { func_name, target: None, args }));
+}

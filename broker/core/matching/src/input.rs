@@ -1,0 +1,380 @@
+//! A record as conditions see it: `key`, `headers`, `fields`, `value` and `topic`, and its message attributes.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::OnceLock;
+
+use cel::common::types::{
+    CelBool, CelBytes, CelInt, CelList, CelMap, CelMapKey, CelNull, CelString,
+};
+use cel::common::value::Val;
+use logmill_model::{
+    DeathHistory, Header, HeaderRole, MessageAttribute, RecordRef, SnsProtocol, TTL_HEADER,
+};
+use serde::de::{DeserializeSeed, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+
+use super::number::Number;
+use super::repair::repair;
+
+/// A record to match. Each field is converted lazily, and only once.
+pub struct MatchInput<'r> {
+    pub(super) record: RecordRef<'r>,
+    key: OnceLock<Box<dyn Val + 'r>>,
+    value: OnceLock<Box<dyn Val + 'r>>,
+    headers: OnceLock<Box<dyn Val + 'r>>,
+    fields: OnceLock<Box<dyn Val + 'r>>,
+    attributes: OnceLock<Box<dyn Val + 'r>>,
+    /// The value, if the parser accepts it only after a repair.
+    repaired: OnceLock<Box<dyn Val + 'r>>,
+    /// The messages that replace the value for the protocols of SNS; `None` if there is no such message.
+    messages: [OnceLock<Option<Box<dyn Val + 'r>>>; 3],
+    sqs_message_bytes: OnceLock<usize>,
+    /// The record that this is a copy of, which parses the value for both.
+    original: Option<&'r dyn Original>,
+}
+
+/// A [`MatchInput`] of any lifetime.
+trait Original: Sync {
+    fn shared_value(&self) -> &dyn Val;
+    fn shared_body(&self, protocol: Option<SnsProtocol>) -> &dyn Val;
+}
+
+impl Original for MatchInput<'_> {
+    fn shared_value(&self) -> &dyn Val {
+        self.value()
+    }
+
+    fn shared_body(&self, protocol: Option<SnsProtocol>) -> &dyn Val {
+        self.body(protocol)
+    }
+}
+
+impl<'r> MatchInput<'r> {
+    pub fn new(record: RecordRef<'r>) -> Self {
+        Self {
+            record,
+            key: OnceLock::new(),
+            value: OnceLock::new(),
+            headers: OnceLock::new(),
+            fields: OnceLock::new(),
+            attributes: OnceLock::new(),
+            repaired: OnceLock::new(),
+            messages: Default::default(),
+            sqs_message_bytes: OnceLock::new(),
+            original: None,
+        }
+    }
+
+    /// A copy of `original` with the headers that bindings have set.
+    pub(super) fn from_copy(copy: RecordRef<'r>, original: &'r MatchInput<'_>) -> Self {
+        let mut input = Self::new(copy);
+        input.original = Some(original);
+        input
+    }
+
+    /// A string; bytes if it isn't UTF-8; null if there is none.
+    pub(super) fn key(&self) -> &(dyn Val + 'r) {
+        &**self.key.get_or_init(|| self.record.key.map_or_else(|| Box::new(CelNull) as _, text))
+    }
+
+    /// The value as JSON; null if it isn't JSON.
+    pub(super) fn value(&self) -> &(dyn Val + 'r) {
+        if let Some(original) = self.original {
+            return original.shared_value();
+        }
+        let parse = || match self.record.value.map(Json::parse) {
+            Some(Ok(value)) => value,
+            _ => Box::new(CelNull),
+        };
+        &**self.value.get_or_init(parse)
+    }
+
+    /// Whether the record has a value that is not JSON.
+    pub(super) fn has_invalid_value(&self) -> bool {
+        self.record.value.is_some_and(|value| value.trim_ascii() != b"null")
+            && self.value().downcast_ref::<CelNull>().is_some()
+    }
+
+    /// The message for a protocol of SNS, or else the value, as JSON; null if it isn't JSON. Unlike
+    /// [`value`](Self::value), it is [repaired](repair) if necessary.
+    pub(super) fn body(&self, protocol: Option<SnsProtocol>) -> &(dyn Val + 'r) {
+        if let Some(original) = self.original {
+            return original.shared_body(protocol);
+        }
+        if let Some(protocol) = protocol {
+            let [sqs, http, https] = &self.messages;
+            let cell = match protocol {
+                SnsProtocol::Sqs => sqs,
+                SnsProtocol::Http => http,
+                SnsProtocol::Https => https,
+            };
+            if let Some(message) = cell.get_or_init(|| message_for(self.record, protocol)) {
+                return &**message;
+            }
+        }
+        let value = self.value();
+        if value.downcast_ref::<CelNull>().is_none() {
+            return value;
+        }
+        &**self.repaired.get_or_init(|| Json::parse_repaired(self.record.value.unwrap_or_default()))
+    }
+
+    /// A map; of repeated headers, the first counts.
+    pub(super) fn headers(&self) -> &(dyn Val + 'r) {
+        let convert = || {
+            let mut headers: HashMap<CelMapKey<'r>, Box<dyn Val + 'r>> = HashMap::new();
+            for (name, value) in self.record.headers() {
+                let name = CelMapKey::String(CelString::from(name));
+                headers.entry(name).or_insert_with(|| text(value));
+            }
+            Box::new(CelMap::from(headers)) as _
+        };
+        &**self.headers.get_or_init(convert)
+    }
+
+    /// A map of the application's headers with their types, as a headers exchange of AMQP sees them.
+    pub(super) fn fields(&self) -> &(dyn Val + 'r) {
+        &**self.fields.get_or_init(|| fields(self.record))
+    }
+
+    /// A map of the headers that SQS shows as message attributes, without binary ones; null if there are none.
+    pub(super) fn attributes(&self) -> &(dyn Val + 'r) {
+        &**self.attributes.get_or_init(|| attributes(self.record))
+    }
+
+    /// The [size](sns_message_bytes) of the message for a subscribed queue.
+    pub(super) fn sqs_message_bytes(&self) -> usize {
+        *self.sqs_message_bytes.get_or_init(|| sns_message_bytes(self.record, SnsProtocol::Sqs))
+    }
+}
+
+/// The size of the SNS message for a protocol: its text and its attributes, without an envelope.
+pub fn sns_message_bytes(record: RecordRef<'_>, protocol: SnsProtocol) -> usize {
+    let types = data_types(record);
+    let body = record.control(&protocol.message_header()).or(record.value);
+    let mut bytes = body.unwrap_or_default().len();
+    for (role, name, value) in record.headers_with_roles() {
+        if !role.is_metadata(name) && !value.is_empty() {
+            let data_type = types.get(name).copied().unwrap_or(MessageAttribute::TEXT.as_bytes());
+            bytes += name.len() + data_type.len() + value.len();
+        }
+    }
+    bytes
+}
+
+/// The data types of the headers that have one, by header name. The first of each name wins.
+fn data_types<'r>(record: RecordRef<'r>) -> HashMap<&'r str, &'r [u8]> {
+    let mut types: HashMap<&'r str, &'r [u8]> = HashMap::new();
+    for (role, name, value) in record.headers_with_roles() {
+        if let (HeaderRole::Native, Some(name)) = (role, name.strip_prefix(Header::SQS_TYPE_PREFIX))
+        {
+            types.entry(name).or_insert(value);
+        }
+    }
+    types
+}
+
+fn fields<'r>(record: RecordRef<'r>) -> Box<dyn Val + 'r> {
+    let types = data_types(record);
+    let mut map: HashMap<CelMapKey<'r>, Box<dyn Val + 'r>> = HashMap::new();
+    let mut add = |name: &'r str, value: Box<dyn Val + 'r>| {
+        map.entry(CelMapKey::String(CelString::from(name))).or_insert(value);
+    };
+    for (role, name, value) in record.headers_with_roles() {
+        match (role, name) {
+            (HeaderRole::Native, Header::AMQP_OPAQUE) => {
+                if let Ok(name) = str::from_utf8(value) {
+                    add(name, Box::new(CelNull));
+                }
+            }
+            (HeaderRole::Native, TTL_HEADER) => {}
+            _ if role.is_metadata(name) => {}
+            (HeaderRole::Null, _) => add(name, Box::new(CelNull)),
+            _ => add(name, field(types.get(name).copied().unwrap_or_default(), value)),
+        }
+    }
+    if let Some(history) = record.control(DeathHistory::HEADER).and_then(DeathHistory::decode) {
+        add(DeathHistory::X_DEATH, Box::new(CelNull));
+        let published = record.control(Header::AMQP_EXCHANGE).unwrap_or_default();
+        let published = String::from_utf8_lossy(published);
+        for (name, value) in history.first_death_headers(&published) {
+            add(name, Box::new(CelString::from(value.to_owned())));
+        }
+    }
+    Box::new(CelMap::from(map))
+}
+
+/// Converts a header to a number or a boolean, if it has that type.
+fn field<'r>(data_type: &[u8], value: &'r [u8]) -> Box<dyn Val + 'r> {
+    match data_type {
+        b"Number" | b"String.boolean" => Json::parse(value).unwrap_or_else(|_| text(value)),
+        _ => text(value),
+    }
+}
+
+fn message_for<'r>(record: RecordRef<'r>, protocol: SnsProtocol) -> Option<Box<dyn Val + 'r>> {
+    let name = protocol.message_header();
+    let message: &'r [u8] = record.control(&name)?;
+    Some(Json::parse(message).unwrap_or_else(|_| Json::parse_repaired(message)))
+}
+
+fn attributes<'r>(record: RecordRef<'r>) -> Box<dyn Val + 'r> {
+    let mut values: HashMap<&'r str, &'r [u8]> = HashMap::new();
+    for (role, name, value) in record.headers_with_roles() {
+        if !role.is_metadata(name) && !value.is_empty() {
+            values.entry(name).or_insert(value);
+        }
+    }
+    if values.is_empty() {
+        return Box::new(CelNull);
+    }
+    let types = data_types(record);
+    let mut map: HashMap<CelMapKey<'r>, Box<dyn Val + 'r>> = HashMap::new();
+    for (name, value) in values {
+        if let Some(value) = attribute(types.get(name).copied().unwrap_or_default(), value) {
+            map.insert(CelMapKey::String(CelString::from(name)), value);
+        }
+    }
+    Box::new(CelMap::from(map))
+}
+
+/// Converts an attribute, which is a string by default. `None` if it is binary, or not of its type.
+fn attribute<'r>(data_type: &[u8], value: &'r [u8]) -> Option<Box<dyn Val + 'r>> {
+    let string = str::from_utf8(value).ok()?;
+    match str::from_utf8(data_type).ok()? {
+        "String.Array" | "Number.Array" => Json::parse(value).ok(),
+        binary if binary.starts_with("Binary") => None,
+        numeric if numeric.starts_with("Number") => {
+            let number = string.parse::<f64>().ok().filter(|number| number.is_finite())?;
+            Some(Number::from(number).into_value())
+        }
+        _ => Some(text(value)),
+    }
+}
+
+fn text<'r>(bytes: &'r [u8]) -> Box<dyn Val + 'r> {
+    match str::from_utf8(bytes) {
+        Ok(text) => Box::new(CelString::from(text)),
+        Err(_) => Box::new(CelBytes::from(bytes)),
+    }
+}
+
+/// Converts a JSON document. Strings without escapes are borrowed.
+///
+/// There is no intermediate `serde_json::Value`, which would use several times as much memory.
+/// Recursion is bounded: the parser rejects more than 128 levels.
+struct Json<'r> {
+    /// The document after the last number whose text was needed.
+    rest: &'r [u8],
+    /// How many numbers of `rest` the parser has read.
+    numbers: usize,
+}
+
+#[derive(Deserialize)]
+struct Text<'r>(#[serde(borrow)] Cow<'r, str>);
+
+impl<'r> Json<'r> {
+    fn parse(document: &'r [u8]) -> serde_json::Result<Box<dyn Val + 'r>> {
+        let mut parser = serde_json::Deserializer::from_slice(document);
+        let mut json = Self { rest: document, numbers: 0 };
+        let value = parser.deserialize_any(&mut json)?;
+        parser.end()?;
+        Ok(value)
+    }
+
+    /// Converts a document that [`parse`](Self::parse) rejects; null if it isn't JSON. Strings are copied,
+    /// and numbers beyond 64 bits or with a fraction or an exponent are only as exact as doubles.
+    fn parse_repaired(document: &[u8]) -> Box<dyn Val + 'r> {
+        let Some(repaired) = repair(document) else { return Box::new(CelNull) };
+        let mut parser = serde_json::Deserializer::from_reader(repaired.as_slice());
+        let mut json = Self { rest: &[], numbers: 0 };
+        match Deserializer::<'r>::deserialize_any(&mut parser, &mut json) {
+            Ok(value) => value,
+            Err(_) => Box::new(CelNull),
+        }
+    }
+
+    /// Finds the unsigned text of the number that was read last, which the parser does not provide.
+    fn last_number(&mut self) -> Option<&'r str> {
+        let mut number: &'r [u8] = &[];
+        for _ in 0..std::mem::take(&mut self.numbers) {
+            let mut is_quoted = false;
+            let mut is_escaped = false;
+            let start = self.rest.iter().position(|byte| {
+                is_quoted ^= *byte == b'"' && !is_escaped;
+                is_escaped = *byte == b'\\' && !is_escaped;
+                !is_quoted && byte.is_ascii_digit()
+            })?;
+            let rest: &'r [u8] = &self.rest[start..];
+            let length = rest.iter().take_while(|byte| b"0123456789.eE+-".contains(byte)).count();
+            (number, self.rest) = rest.split_at(length);
+        }
+        str::from_utf8(number).ok()
+    }
+}
+
+impl<'r> DeserializeSeed<'r> for &mut Json<'r> {
+    type Value = Box<dyn Val + 'r>;
+
+    fn deserialize<D: Deserializer<'r>>(self, value: D) -> Result<Self::Value, D::Error> {
+        value.deserialize_any(self)
+    }
+}
+
+impl<'r> Visitor<'r> for &mut Json<'r> {
+    type Value = Box<dyn Val + 'r>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JSON")
+    }
+
+    fn visit_unit<E>(self) -> Result<Self::Value, E> {
+        Ok(Box::new(CelNull))
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Self::Value, E> {
+        Ok(Box::new(CelBool::from(value)))
+    }
+
+    fn visit_i64<E>(self, number: i64) -> Result<Self::Value, E> {
+        self.numbers += 1;
+        Ok(Box::new(CelInt::from(number)))
+    }
+
+    fn visit_u64<E>(self, number: u64) -> Result<Self::Value, E> {
+        self.numbers += 1;
+        Ok(Number::from(i128::from(number)).into_value())
+    }
+
+    fn visit_f64<E>(self, number: f64) -> Result<Self::Value, E> {
+        self.numbers += 1;
+        Ok(Number::from_parsed(number, || self.last_number()).into_value())
+    }
+
+    fn visit_borrowed_str<E>(self, text: &'r str) -> Result<Self::Value, E> {
+        Ok(Box::new(CelString::from(text)))
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<Self::Value, E> {
+        Ok(Box::new(CelString::from(text.to_owned())))
+    }
+
+    fn visit_seq<A: SeqAccess<'r>>(self, mut items: A) -> Result<Self::Value, A::Error> {
+        let mut list = Vec::new();
+        while let Some(item) = items.next_element_seed(&mut *self)? {
+            list.push(item);
+        }
+        Ok(Box::new(CelList::from(list)))
+    }
+
+    fn visit_map<A: MapAccess<'r>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
+        let mut map = HashMap::new();
+        while let Some(Text(name)) = fields.next_key()? {
+            let value = fields.next_value_seed(&mut *self)?;
+            map.insert(CelMapKey::String(CelString::from(name)), value);
+        }
+        Ok(Box::new(CelMap::from(map)))
+    }
+}

@@ -1,0 +1,158 @@
+//! Decides which records match, and where bindings send them.
+//!
+//! A condition is a key, a wildcard pattern, headers, an [`Expression`] or an SNS filter policy. [`bindings`] indexes
+//! them by key. **This crate performs no IO.**
+
+#![forbid(unsafe_code)]
+
+pub mod bindings;
+pub mod constant_headers;
+mod expression;
+mod failures;
+mod filter_policy;
+mod input;
+mod key_index;
+mod key_pattern;
+pub mod limits;
+mod number;
+mod repair;
+pub mod shared_map;
+
+use logmill_model::{RecordConditions, SnsProtocol, TopicName};
+
+pub use expression::{Expression, InvalidExpression, TooSlow};
+pub use failures::FailureCounter;
+use filter_policy::{FilterPolicy, STEPS_MAX};
+pub use filter_policy::{InvalidFilterPolicy, check_filter_policy};
+pub use input::{MatchInput, sns_message_bytes};
+use key_pattern::{KeyPattern, WORDS_MAX};
+
+/// Headers that a binding may name.
+const HEADERS_MAX: usize = 64;
+/// The size of a literal key.
+const KEY_BYTES_MAX: usize = 1024;
+
+/// Why the conditions or topics of a binding are invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidBinding {
+    #[error("must match on at most {HEADERS_MAX} headers, got {0}")]
+    TooManyHeaders(usize),
+    #[error("matching any header requires at least one header")]
+    NoHeaders,
+    #[error("key must have at most {KEY_BYTES_MAX} bytes, got {0}")]
+    LongKey(usize),
+    #[error(transparent)]
+    ConstantHeaders(#[from] constant_headers::InvalidHeaders),
+    #[error("pattern must have at most {WORDS_MAX} words")]
+    TooManyWords,
+    #[error("* and # must be whole words, as in a.*.b, got {0:?}")]
+    PartialWildcard(String),
+    #[error("invalid expression: {0}")]
+    Expression(#[from] InvalidExpression),
+    #[error("invalid filter policy: {0}")]
+    FilterPolicy(#[from] InvalidFilterPolicy),
+    #[error("a binding must have at least one destination topic")]
+    NoDestination,
+    #[error("{0} is both a source and a destination")]
+    Loop(TopicName),
+}
+
+/// A condition needs too much work for a record.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum OverBudget {
+    #[error(transparent)]
+    Expression(#[from] TooSlow),
+    #[error("the filter policy needs more than {STEPS_MAX} steps")]
+    FilterPolicy,
+}
+
+/// Compiled conditions.
+#[derive(Debug)]
+pub(crate) struct Matcher {
+    key: Option<String>,
+    pattern: Option<KeyPattern>,
+    headers: Vec<(String, String)>,
+    /// Whether one of the headers is enough.
+    any: bool,
+    expression: Option<Expression>,
+    policy: Option<FilterPolicy>,
+    /// The protocol of the SNS subscriber, which selects the message body that the policy applies to.
+    protocol: Option<SnsProtocol>,
+}
+
+impl Matcher {
+    /// Compiles conditions, or returns why they are invalid.
+    pub(crate) fn new(conditions: &RecordConditions) -> Result<Self, InvalidBinding> {
+        let RecordConditions {
+            key,
+            pattern,
+            headers,
+            any,
+            expression,
+            filter_policy,
+            filter_policy_scope,
+            set_headers: _,
+        } = conditions;
+        if let Some(key) = key.as_ref().filter(|key| key.len() > KEY_BYTES_MAX) {
+            return Err(InvalidBinding::LongKey(key.len()));
+        }
+        if headers.len() > HEADERS_MAX {
+            return Err(InvalidBinding::TooManyHeaders(headers.len()));
+        }
+        if *any && headers.is_empty() {
+            return Err(InvalidBinding::NoHeaders);
+        }
+        let pattern = pattern.as_deref().map(KeyPattern::new).transpose()?;
+        let expression = expression.as_deref().map(Expression::new).transpose()?;
+        let policy = filter_policy
+            .as_deref()
+            .map(|text| FilterPolicy::new(text, *filter_policy_scope))
+            .transpose()?;
+        Ok(Self {
+            key: key.clone(),
+            pattern,
+            headers: headers.clone(),
+            any: *any,
+            expression,
+            policy,
+            protocol: None,
+        })
+    }
+
+    /// Whether all conditions hold for a record of this topic.
+    pub(crate) fn matches(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, OverBudget> {
+        let key = input.record.key;
+        if self.key.as_ref().is_some_and(|wanted| wanted.as_bytes() != key.unwrap_or_default())
+            || self.pattern.as_ref().is_some_and(|pattern| !pattern.matches(key))
+            || !self.has_headers(input)
+        {
+            return Ok(false);
+        }
+        let by_policy =
+            self.policy.as_ref().map_or(Ok(true), |policy| policy.matches(input, self.protocol));
+        if by_policy == Ok(false) {
+            return Ok(false);
+        }
+        // A policy that is over budget is no failure if the expression excludes the record.
+        match &self.expression {
+            Some(expression) if !expression.matches(topic, input)? => Ok(false),
+            _ => by_policy,
+        }
+    }
+
+    fn has_headers(&self, input: &MatchInput<'_>) -> bool {
+        let has = |(name, value): &(String, String)| {
+            let mut headers = input.record.headers();
+            headers.any(|(other_name, other_value)| {
+                other_name == name && other_value == value.as_bytes()
+            })
+        };
+        match self.any {
+            true => self.headers.iter().any(has),
+            false => self.headers.iter().all(has),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,17 @@
+//! The limits of conditions and routes.
+
+use std::time::Duration;
+
+use logmill_model::limits::{COMMIT_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
+
+/// Bindings in a row that a record may pass in one commit. Celery's delayed delivery chains 28 exchanges.
+pub const ROUTE_DEPTH_MAX: u8 = 32;
+
+/// Batches at once that one router handles, or that are read from disk for one filter.
+pub const BATCHES_MAX: usize = 4;
+/// Size of an expression, in bytes. The whole subscribe request is limited to 4 KiB.
+pub const EXPRESSION_BYTES_MAX: usize = 3 << 10;
+/// How deeply an expression may be nested.
+pub(crate) const EXPRESSION_DEPTH_MAX: usize = 48;
+/// CPU time that an expression may take for one record.
+pub(crate) const EXPRESSION_TIME_MAX: Duration = Duration::from_millis(5);

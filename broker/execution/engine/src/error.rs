@@ -1,0 +1,242 @@
+//! The errors of requests to the engine, and their codes. Each protocol maps the codes to its own.
+
+use logmill_model::{DeploymentName, GroupName, Offset, ShardId, TopicName};
+use logmill_state::corrupt::without_location;
+use logmill_state::{Rejection, TransactionError};
+use logmill_wire::{ErrorCode, Fault};
+
+use crate::{CatalogError, HistoryError, RuntimeError, StateError};
+
+/// Why a request has failed. Its message is for operators; [`redacted`](Self::redacted) is for all others.
+///
+/// The conversion flattens nested errors, so an unknown topic is always [`Error::Catalog`].
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A definition is missing, or does not allow the request.
+    #[error(transparent)]
+    Catalog(CatalogError),
+    /// A read or a commit has failed.
+    #[error(transparent)]
+    State(StateError),
+    /// A deployment cannot run, or has rejected a record.
+    #[error(transparent)]
+    Runtime(RuntimeError),
+    /// A replay, rebuild or trace has failed.
+    #[error(transparent)]
+    History(HistoryError),
+    /// A parameter is outside its range.
+    #[error("{0}")]
+    InvalidParameter(String),
+    /// The request requires a cluster, but the broker is standalone.
+    #[error("this is a standalone broker; use `logmill serve --store URL` to run a cluster")]
+    NoCluster,
+    /// Another shard has rejected a request, and would do so again. Clients get its code.
+    #[error("shard {shard} has rejected the request: {cause}")]
+    ShardRejected {
+        /// The shard.
+        shard: ShardId,
+        /// The code of its error.
+        code: ErrorCode,
+        /// Its error.
+        cause: String,
+    },
+    /// A change of the catalog is committed, but not in effect everywhere yet.
+    #[error(
+        "the change is committed, but these shards have not applied it yet: {0}; they do so once they are reachable, so do not repeat it"
+    )]
+    NotReplicated(String),
+    /// A group membership error.
+    #[error(transparent)]
+    Member(#[from] MemberError),
+    /// An offset was given for several partitions.
+    #[error(
+        "topic {topic} has {partitions} partitions; specify the offset's partition with `logmill group reset --partition`"
+    )]
+    AmbiguousOffset {
+        /// The topic.
+        topic: TopicName,
+        /// The topic's partition count.
+        partitions: u32,
+    },
+    /// The group has neither members nor committed offsets.
+    #[error("group {0} does not exist; list groups with `logmill group ls`")]
+    UnknownGroup(GroupName),
+    /// The group has members.
+    #[error("group {0} has members; stop them first (see `logmill group describe {0}`)")]
+    GroupInUse(GroupName),
+    /// A record had no final outcome when the wait for it ended.
+    #[error(
+        "{deployment} has not processed {record} yet; try again, or see `logmill module describe {deployment}` for its lag and status"
+    )]
+    NotProcessed {
+        /// The deployment.
+        deployment: DeploymentName,
+        /// The record.
+        record: logmill_wire::SourceOffset,
+    },
+    /// An awaited record has failed, so it has not changed the state.
+    #[error(
+        "{deployment} has {outcome} {record} (reason: {reason}), so its state does not include that record; see `logmill trace {record}`"
+    )]
+    RecordFailed {
+        /// The deployment.
+        deployment: DeploymentName,
+        /// The record.
+        record: logmill_wire::SourceOffset,
+        /// `dead-lettered`, `dropped`, `lost` or `skipped`.
+        outcome: &'static str,
+        /// Why it has failed.
+        reason: String,
+    },
+    /// The limit on requests that wait for a deployment is reached.
+    #[error("too many requests are waiting for {0} to process a record; try again later")]
+    TooManyWaiters(DeploymentName),
+    /// The deployment's cursors cannot be moved as requested. Nothing was changed.
+    #[error("cannot reset deployment {deployment}: {what}")]
+    ResetRejected {
+        /// The deployment.
+        deployment: DeploymentName,
+        /// The reason.
+        what: String,
+    },
+    /// A worker's request is invalid for the queue.
+    #[error("queue request rejected: {0}")]
+    QueueRejected(String),
+    /// The request is invalid for these dead letters. Nothing was changed.
+    #[error("dead-letter request rejected: {0}")]
+    LettersRejected(String),
+    /// A subscription's expression timed out on a record.
+    #[error("filter failed at offset {offset}: {why}")]
+    TooSlow {
+        /// The record's offset.
+        offset: Offset,
+        /// Details.
+        why: String,
+    },
+    /// The Wasm runtime could not be set up.
+    #[error(transparent)]
+    Wasm(Box<dyn std::error::Error + Send + Sync>),
+    /// An error that is already converted and redacted for the client.
+    #[error("{}", .0.text)]
+    Fault(Box<Fault>),
+}
+
+impl Error {
+    /// The cause, if the error is about a transaction.
+    #[must_use]
+    pub fn transaction_error(&self) -> Option<&TransactionError> {
+        match self {
+            Self::State(StateError::Rejected(Rejection::Transaction(error))) => Some(error),
+            _ => None,
+        }
+    }
+
+    /// See [`StateError::is_conflict`].
+    pub(crate) fn is_conflict(&self) -> bool {
+        matches!(self, Self::State(error) if error.is_conflict())
+    }
+
+    /// Whether it is certain that nothing was changed.
+    #[must_use]
+    pub fn has_no_side_effects(&self) -> bool {
+        match self {
+            Self::State(error) => error.has_no_side_effects(),
+            Self::Fault(fault) => fault.no_side_effects,
+            other => !matches!(other, Self::NotReplicated(_)),
+        }
+    }
+
+    /// See [`StateError::redacted`].
+    #[must_use]
+    pub fn redacted(&self) -> String {
+        match self {
+            Self::State(error) => error.redacted(),
+            Self::Wasm(_) => {
+                "internal error: the Wasm runtime has failed; see the broker's log".to_owned()
+            }
+            _ => without_location(&self.to_string()),
+        }
+    }
+}
+
+/// Converts the errors of all lower layers.
+impl<E> From<E> for Error
+where
+    HistoryError: From<E>,
+{
+    fn from(error: E) -> Self {
+        match HistoryError::from(error) {
+            HistoryError::Catalog(error) => Self::Catalog(error),
+            HistoryError::State(error) => Self::State(error),
+            HistoryError::Runtime(error) => Self::Runtime(error),
+            error => Self::History(error),
+        }
+    }
+}
+
+impl From<Error> for Fault {
+    fn from(error: Error) -> Self {
+        let text = error.redacted();
+        let code = match error {
+            Error::Catalog(error) => return error.into(),
+            Error::State(error) => return error.into(),
+            Error::Runtime(error) => return error.into(),
+            Error::History(error) => return error.into(),
+            Error::Fault(fault) => return *fault,
+            Error::ShardRejected { code, .. } => {
+                return Self { retryable: false, no_side_effects: true, ..Self::new(code, text) };
+            }
+            Error::NotReplicated(_) => ErrorCode::Unknown,
+            Error::InvalidParameter(_)
+            | Error::NoCluster
+            | Error::Member(MemberError::OtherProtocol | MemberError::Full)
+            | Error::AmbiguousOffset { .. }
+            | Error::ResetRejected { .. }
+            | Error::QueueRejected(_)
+            | Error::LettersRejected(_) => ErrorCode::BadRequest,
+            Error::Member(_) => ErrorCode::NotMember,
+            Error::UnknownGroup(_) => ErrorCode::UnknownGroup,
+            Error::GroupInUse(_) => ErrorCode::GroupInUse,
+            Error::NotProcessed { .. } => ErrorCode::NotProcessed,
+            Error::RecordFailed { .. } => ErrorCode::RecordFailed,
+            Error::TooManyWaiters(_) => ErrorCode::Overloaded,
+            Error::TooSlow { .. } => ErrorCode::FilterFailed,
+            Error::Wasm(error) => {
+                tracing::warn!(%error, "request failed with an internal error");
+                ErrorCode::Internal
+            }
+        };
+        Self::new(code, text)
+    }
+}
+
+/// A membership error, which clients handle according to the group protocol.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum MemberError {
+    /// The member is not in the group and must rejoin as a new member.
+    #[error("unknown member")]
+    Unknown,
+    /// The member must rejoin with this ID.
+    #[error("member ID required; rejoin as {0}")]
+    IdRequired(String),
+    /// The member's generation is stale.
+    #[error("the member's generation is stale")]
+    OldGeneration,
+    /// The group is rebalancing: the member must rejoin.
+    #[error("the group is rebalancing")]
+    Rebalancing,
+    /// The other members use another protocol, or the group belongs to clients of the other kind.
+    #[error(
+        "the group's members use another protocol (Kafka and Logmill clients cannot share a group); stop them first, or use another group"
+    )]
+    OtherProtocol,
+    /// Another client has replaced this static member.
+    #[error("fenced by another client with the same instance ID")]
+    Fenced,
+    /// The session timeout is too short or too long.
+    #[error("session timeout must be between 500ms and 30m")]
+    Session,
+    /// The group has too many members.
+    #[error("the group is full")]
+    Full,
+}

@@ -1,0 +1,179 @@
+//! Reads a partition from its newest record to its oldest.
+//!
+//! The log reads only forward, so a partition is read in windows that move toward its start.
+//! **Every window makes progress**, also past records that are corrupt or that retention has removed.
+
+use std::ops::Range;
+
+use logmill_log::StoredBatch;
+use logmill_model::{Offset, PartitionId, RecordRef};
+use logmill_state::database::{Database, Isolation};
+
+use crate::{Error, StateError};
+
+/// The first window of a partition is small, because a topic may have thousands.
+const WINDOW_OFFSETS_MIN: u64 = 16;
+const READ_BYTES_MIN: usize = 16 << 10;
+const READ_BYTES_MAX: usize = 512 << 10;
+/// A small read of compressed batches may have any amount of records.
+const WINDOW_BYTES_MAX: usize = 4 << 20;
+
+/// The read quota of the client that a search, a timeline or a trace scans for.
+pub struct ScanQuota {
+    pub bytes_max: usize,
+    charge: Box<dyn Fn(usize) + Send + Sync>,
+}
+
+impl ScanQuota {
+    /// A page ends once it has scanned `bytes_max` bytes of keys, values and headers, and has made
+    /// progress. `charge` receives the bytes during the scan, so a request that fails or is canceled
+    /// also counts.
+    pub fn new(bytes_max: usize, charge: impl Fn(usize) + Send + Sync + 'static) -> Self {
+        Self { bytes_max, charge: Box::new(charge) }
+    }
+
+    /// A quota that limits and charges nothing.
+    #[must_use]
+    pub fn unlimited() -> Self {
+        Self::new(usize::MAX, |_| {})
+    }
+
+    pub fn charge(&self, bytes: usize) {
+        (self.charge)(bytes);
+    }
+}
+
+/// The bytes of a scanned record that count against a [`ScanQuota`].
+pub fn record_bytes(record: RecordRef<'_>) -> usize {
+    let headers: usize = record.headers().map(|(name, value)| name.len() + value.len()).sum();
+    headers + record.key.unwrap_or_default().len() + record.value.unwrap_or_default().len()
+}
+
+/// The offsets from `start` to the end of the range that was requested.
+pub struct Window {
+    pub start: Offset,
+    /// Its batches, oldest first. The first and the last may extend past it.
+    pub batches: Vec<StoredBatch>,
+    /// Whether it has no batches because they are corrupt.
+    pub is_corrupt: bool,
+}
+
+impl Window {
+    fn empty(start: Offset) -> Self {
+        Self { start, batches: Vec::new(), is_corrupt: false }
+    }
+
+    fn corrupt(start: Offset) -> Self {
+        Self { is_corrupt: true, ..Self::empty(start) }
+    }
+
+    /// The window of a read that covers `offsets`. It starts later if its records would exceed
+    /// [`WINDOW_BYTES_MAX`], but keeps at least one batch.
+    fn new(offsets: Range<Offset>, mut batches: Vec<StoredBatch>) -> Self {
+        batches.retain(|stored| stored.envelope.base_offset < offsets.end);
+        let mut start = offsets.start;
+        let mut bytes: usize = batches.iter().map(batch_bytes).sum();
+        let mut dropped = 0;
+        while bytes > WINDOW_BYTES_MAX && dropped + 1 < batches.len() {
+            bytes -= batch_bytes(&batches[dropped]);
+            dropped += 1;
+            start = batches[dropped].envelope.base_offset;
+        }
+        Self { start, batches: batches.split_off(dropped), is_corrupt: false }
+    }
+}
+
+/// The size of a batch. A compressed one counts with the size of its records.
+pub(crate) fn batch_bytes(stored: &StoredBatch) -> usize {
+    stored.bytes().max(stored.batch.records_bytes())
+}
+
+/// Reads the windows of one partition, and adapts their size to its batches.
+#[derive(Debug, Clone, Copy)]
+pub struct BackwardReader {
+    /// The number of offsets in the next window.
+    offsets: u64,
+    /// The size of the next read.
+    read_bytes: usize,
+}
+
+impl Default for BackwardReader {
+    fn default() -> Self {
+        Self::new(WINDOW_OFFSETS_MIN, READ_BYTES_MIN)
+    }
+}
+
+impl BackwardReader {
+    /// A reader whose first window has this many offsets, if they fit into a read of this size.
+    pub fn new(offsets: u64, read_bytes: usize) -> Self {
+        Self { offsets, read_bytes }
+    }
+
+    /// Reads the window at the end of `unread`. Shrinks it until a single read covers it.
+    pub async fn read(
+        &mut self,
+        db: &Database,
+        partition: PartitionId,
+        unread: Range<Offset>,
+    ) -> Result<Window, Error> {
+        let end = unread.end;
+        let planned = Offset(end.0.saturating_sub(self.offsets)).max(unread.start);
+        let mut from = planned;
+        let window = loop {
+            from = from.max(db.log.start_offset(partition));
+            if from >= end {
+                return Ok(Window::empty(unread.start));
+            }
+            let read =
+                db.read_limited(&db.reads, Isolation::Committed, partition, from, self.read_bytes);
+            match read.await.map(|(batches, _)| batches) {
+                Ok(batches) => match batches.last().map(|last| last.envelope.end_offset()) {
+                    Some(reached) if reached < end => {
+                        let fitting = from.distance_to(reached).min(from.distance_to(end) / 2);
+                        from = Offset(end.0 - fitting.max(1));
+                    }
+                    _ => break Window::new(from..end, batches),
+                },
+                // Retention has removed the batches in the meantime.
+                Err(_) if db.log.start_offset(partition) > from => {}
+                Err(StateError::CorruptRange(lost)) if lost.from >= end => {
+                    break Window::empty(from);
+                }
+                Err(StateError::CorruptRange(lost)) if lost.to >= end => {
+                    return Ok(Window::corrupt(lost.from.max(unread.start)));
+                }
+                Err(StateError::CorruptRange(lost)) if lost.to > from => from = lost.to,
+                // The log could not determine which offsets are lost.
+                Err(error) if error.corrupt().is_some() => break Window::corrupt(from),
+                Err(error) => return Err(error.into()),
+            }
+        };
+        self.resize(window.start.distance_to(end), window.start == planned);
+        Ok(window)
+    }
+
+    /// Sizes the next window, given the offsets of this one. It grows unless this one had to shrink, so
+    /// that compacted ranges take few reads.
+    fn resize(&mut self, offsets: u64, grows: bool) {
+        self.offsets = offsets.saturating_mul(if grows { 2 } else { 1 });
+        self.read_bytes = (2 * self.read_bytes).min(READ_BYTES_MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::{Record, RecordBatch};
+    use logmill_state::testing::stored_batch;
+
+    use super::*;
+
+    #[test]
+    fn a_window_keeps_its_newest_batches_up_to_the_size_limit() {
+        let record = Record { value: Some(vec![0_u8; 1 << 20].into()), ..Record::default() };
+        let batch = RecordBatch::from_records([&record]).unwrap();
+        let batches = (0..8).map(|base| stored_batch(Offset(base), batch.clone())).collect();
+        let window = Window::new(Offset(0)..Offset(7), batches);
+        let bases = window.batches.iter().map(|stored| stored.envelope.base_offset.0);
+        assert_eq!((window.start, bases.collect::<Vec<_>>()), (Offset(4), vec![4, 5, 6]));
+    }
+}

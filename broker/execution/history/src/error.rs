@@ -1,0 +1,82 @@
+//! The errors of replays, rebuilds and traces, and their codes.
+
+use logmill_state::corrupt::without_location;
+use logmill_wire::{ErrorCode, Fault};
+
+use crate::{CatalogError, RuntimeError, StateError};
+
+/// Why history cannot be read or repeated.
+///
+/// The conversion flattens nested errors, so an unknown topic is always [`Error::Catalog`].
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A definition is missing, or does not allow the request.
+    #[error(transparent)]
+    Catalog(CatalogError),
+    /// A read or a commit has failed.
+    #[error(transparent)]
+    State(StateError),
+    /// A deployment cannot run, or has rejected a record.
+    #[error(transparent)]
+    Runtime(RuntimeError),
+    /// The replay request is invalid, or the replay could not continue.
+    #[error("replay request rejected: {0}")]
+    ReplayRejected(String),
+    /// The request is invalid for the deployment or its rebuild, or the rebuild could not continue.
+    #[error("rebuild request rejected: {0}")]
+    RebuildRejected(String),
+    /// A parameter is outside its range.
+    #[error("{0}")]
+    InvalidParameter(String),
+}
+
+impl Error {
+    /// Returns the [redacted](Self::redacted) message, and logs the whole one if it differs. For a text
+    /// that is shown to every caller alike, such as the reason why a replay has failed.
+    #[must_use]
+    pub(crate) fn log_and_redact(&self) -> String {
+        let redacted = self.redacted();
+        if redacted != self.to_string() {
+            tracing::warn!(error = %self, "an operation has failed");
+        }
+        redacted
+    }
+
+    /// See [`StateError::redacted`].
+    #[must_use]
+    pub fn redacted(&self) -> String {
+        match self {
+            Self::State(error) => error.redacted(),
+            _ => without_location(&self.to_string()),
+        }
+    }
+}
+
+/// Converts the errors of all lower layers.
+impl<E> From<E> for Error
+where
+    RuntimeError: From<E>,
+{
+    fn from(error: E) -> Self {
+        match RuntimeError::from(error) {
+            RuntimeError::Catalog(error) => Self::Catalog(error),
+            RuntimeError::State(error) => Self::State(error),
+            error => Self::Runtime(error),
+        }
+    }
+}
+
+impl From<Error> for Fault {
+    fn from(error: Error) -> Self {
+        let text = error.redacted();
+        let code = match error {
+            Error::Catalog(error) => return error.into(),
+            Error::State(error) => return error.into(),
+            Error::Runtime(error) => return error.into(),
+            Error::ReplayRejected(_) | Error::RebuildRejected(_) | Error::InvalidParameter(_) => {
+                ErrorCode::BadRequest
+            }
+        };
+        Self::new(code, text)
+    }
+}

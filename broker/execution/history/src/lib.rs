@@ -1,0 +1,19 @@
+//! Reads and repeats what the lanes of one shard have done.
+//!
+//! Each commit of a lane records its decisions. A [`trace`] shows them for one record, a [`replay`] runs a module on
+//! them again and compares the outcomes, and a [`rebuild`] recomputes a module's state from them.
+
+#![forbid(unsafe_code)]
+
+pub mod backward;
+mod error;
+pub mod limits;
+pub mod rebuild;
+pub mod replay;
+pub mod state_value;
+pub mod trace;
+
+pub use error::Error;
+pub use logmill_catalog::Error as CatalogError;
+pub use logmill_runtime::Error as RuntimeError;
+pub use logmill_state::Error as StateError;

@@ -1,0 +1,82 @@
+//! The limits of replays, rebuilds and traces.
+
+use std::time::Duration;
+
+use logmill_model::limits::{COMMIT_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
+
+/// Bytes of keys, values and headers that a search scans for one page.
+pub const SEARCH_BYTES_MAX: u64 = 64 << 20;
+
+/// Bytes of a deployment's decisions that a trace reads: some millions of decisions.
+pub const TRACE_BYTES_MAX: usize = 64 << 20;
+/// Bytes of decisions that it reads at once.
+pub const TRACE_READ_BYTES: usize = 1 << 20;
+/// How many requests a trace sends to other shards.
+pub(crate) const TRACE_REQUESTS_MAX: usize = 256;
+/// How many equal records of one commit a trace finds in another shard.
+pub(crate) const TRACE_EQUAL_MAX: u64 = 1000;
+/// How many partitions of topics a trace searches for the time of a commit.
+pub(crate) const TRACE_PARTITIONS_MAX: usize = 256;
+/// How long before the arrival of a record a trace looks for its commit, if it cannot find that time.
+pub(crate) const TRACE_FORWARD_DELAY_MS: u64 = 10_000;
+/// How long before its commit a trace begins to look for a forwarded record, since clocks differ.
+pub(crate) const TRACE_CLOCK_SKEW_MS: u64 = 1000;
+
+/// Bytes of uncompressed batches that one request for a timeline searches.
+pub(crate) const TIMELINE_BYTES_MAX: usize = 256 << 20;
+/// The time that it searches.
+pub(crate) const TIMELINE_TIME_MAX: Duration = Duration::from_secs(10);
+/// Bytes that it reads at once to look up the key of a record.
+pub(crate) const TIMELINE_READ_BYTES: usize = 64 << 10;
+/// Events that it holds. A page has all events of its oldest millisecond, up to this number.
+pub(crate) const TIMELINE_EVENTS_HELD_MAX: usize = 4000;
+/// Positions of records with the key after which it looks up no more records.
+pub(crate) const TIMELINE_KEYED_RECORDS_MAX: usize = 500_000;
+/// Bytes of earlier state that it then searches for replaced values.
+pub(crate) const TIMELINE_EARLIER_BYTES_MAX: usize = 32 << 20;
+/// The time for that, and again for looking up the writers of its records.
+pub(crate) const TIMELINE_LOOKUP_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// Records whose recorded outcomes a replay has in memory: 2.6 MB.
+pub(crate) const REPLAY_CHUNK: u64 = 1 << 16;
+/// Bytes of other records' decisions that a replay reads before it considers an outcome lost.
+pub(crate) const REPLAY_LOOK_AHEAD_BYTES: usize = 16 << 20;
+/// Bytes that a replay reads ahead in each partition.
+pub(crate) const REPLAY_READ_BYTES: usize = 256 << 10;
+/// Bytes of changes that a replay collects before it applies them to its copy of the state.
+pub(crate) const REPLAY_CHANGES_BYTES: usize = 1 << 20;
+/// Redriven dead letters whose positions a replay has in memory: 6 MB.
+pub(crate) const REPLAY_REDRIVEN_MAX: usize = 1 << 16;
+/// Memory for the keys that a replayed version has changed in records whose retry or redrive is still to come.
+pub(crate) const REPLAY_AHEAD_BYTES_MAX: usize = 64 << 20;
+/// How often a replay commits its progress.
+pub(crate) const REPLAY_COMMIT_EVERY: Duration = Duration::from_secs(1);
+/// Differences that are kept of a replay.
+pub(crate) const REPLAY_DIFFERENCES_MAX: usize = 1000;
+/// Bytes of the outputs in them, of one replay.
+pub(crate) const REPLAY_DIFFERENCES_BYTES_MAX: usize = 4 << 20;
+/// Bytes of outputs that are kept of a record whose outcome differs, before and after each.
+pub(crate) const REPLAY_OUTPUTS_BYTES_MAX: usize = 32 << 10;
+/// Finished replays that are retained.
+pub(crate) const REPLAYS_KEPT: usize = 20;
+/// Replays that run at once.
+pub(crate) const REPLAYS_RUNNING_MAX: usize = 16;
+
+/// Rebuilds of a shard that run or await confirmation. Each has a thread and a copy of the state.
+pub(crate) const REBUILDS_MAX: usize = 2;
+/// Rebuilds that a shard remembers, including those that have ended.
+pub(crate) const REBUILDS_KEPT: usize = 16;
+/// How long the result of a rebuild awaits confirmation.
+pub(crate) const REBUILD_CONFIRM_WAIT: Duration = Duration::from_secs(15 * 60);
+/// How often a rebuild checks that its deployment is unchanged.
+pub(crate) const REBUILD_CHECK_EVERY: Duration = Duration::from_secs(1);
+/// How often a confirmed rebuild catches up with the running lanes before it stops them, at most.
+pub(crate) const REBUILD_ROUNDS_MAX: usize = 4;
+/// It stops them earlier after a round with at most this many records.
+pub(crate) const REBUILD_LAST_ROUND_RECORDS: u64 = 1000;
+/// Differences that are kept of a rebuild.
+pub(crate) const REBUILD_EXAMPLES_MAX: usize = 20;
+/// Bytes that are kept of each value in them.
+pub(crate) const REBUILD_EXAMPLE_BYTES: usize = 1024;
+
+const _: () = assert!(TIMELINE_EVENTS_HELD_MAX > logmill_wire::TimelineQuery::EVENTS_MAX as usize);

@@ -1,0 +1,157 @@
+//! Compares record outcomes and counts the differences. Pure.
+
+use logmill_model::RecordSource;
+use logmill_runtime::modules::outputs::OutputsHash;
+use logmill_state::internal::RecordedAttempt;
+use logmill_wire::{
+    Decision, OutputsChange, ReplayChange, ReplayCounts, ReplayVerdict, ReplayVerdicts,
+};
+
+use super::history::RecordedCommit;
+use super::recorded::RecordedOutcome;
+use super::runner::Handled;
+
+/// A record's outcome, with a digest of its outputs. A dead letter is not an output.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Outcome {
+    /// None for a timer that has not fired.
+    pub(crate) decision: Option<Decision>,
+    /// The number of outputs.
+    pub(crate) outputs: u32,
+    /// Their hash; None if it is not known.
+    pub(crate) hash: Option<u32>,
+}
+
+impl Outcome {
+    pub(crate) const NOT_FIRED: Self = Self { decision: None, outputs: 0, hash: None };
+
+    /// The outcome that a commit has recorded for one of its attempts.
+    pub(crate) fn from_attempt(commit: &RecordedCommit, attempt: &RecordedAttempt<'_>) -> Self {
+        RecordedOutcome::new(commit, attempt).into()
+    }
+}
+
+impl From<RecordedOutcome> for Outcome {
+    fn from(RecordedOutcome { decision, outputs, hash, .. }: RecordedOutcome) -> Self {
+        Self { decision: Some(decision), outputs, hash }
+    }
+}
+
+impl From<&Handled> for Outcome {
+    fn from(handled: &Handled) -> Self {
+        let mut hash = OutputsHash::default();
+        handled.outputs.iter().for_each(|write| hash.add(write));
+        let outputs = u32::try_from(handled.outputs.len()).unwrap_or(u32::MAX);
+        Self { decision: Some(handled.decision), outputs, hash: hash.take() }
+    }
+}
+
+/// Returns how two outcomes of a record differ, or `None` if they are equal.
+pub(crate) fn compare(before: &Outcome, after: &Outcome) -> Option<OutputsChange> {
+    let outputs = match (before.outputs, after.outputs) {
+        (0, 0) => OutputsChange::Same,
+        (0, _) => OutputsChange::New,
+        (_, 0) => OutputsChange::Vanished,
+        (before, after) if before != after => OutputsChange::Changed,
+        _ => match before.hash.zip(after.hash) {
+            Some((before, after)) if before != after => OutputsChange::Changed,
+            _ => OutputsChange::Same,
+        },
+    };
+    let is_same = before.decision == after.decision && outputs == OutputsChange::Same;
+    (!is_same).then_some(outputs)
+}
+
+/// Counts a record that was handled, and the attempts that failed before.
+pub(crate) fn count(counts: &mut ReplayCounts, decision: Decision, retries: u64) {
+    counts.records += 1;
+    let ReplayVerdicts { done, retry, dead_letter, drop, duplicate } = &mut counts.verdicts;
+    *retry += retries;
+    match decision {
+        Decision::Done => *done += 1,
+        Decision::Dropped | Decision::TooManyHops | Decision::Expired => *drop += 1,
+        Decision::Duplicate => *duplicate += 1,
+        Decision::DeadLettered(_) => *dead_letter += 1,
+        Decision::Retried(_) => *retry += 1,
+    }
+}
+
+/// Counts a record whose outcome differs.
+pub(super) fn count_difference(
+    counts: &mut ReplayCounts,
+    before: Option<Decision>,
+    after: Option<Decision>,
+    outputs: OutputsChange,
+    record: Option<RecordSource>,
+) {
+    counts.differences += 1;
+    let before = before.map_or(ReplayVerdict::NOT_FIRED, ReplayVerdict::from);
+    let after = after.map_or(ReplayVerdict::NOT_FIRED, ReplayVerdict::from);
+    counts.add_change(ReplayChange { before, after, outputs, records: 1, example: record });
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::FailureReason::{Error, Rejected, Trap};
+    use logmill_model::Offset;
+
+    use super::*;
+
+    fn outcome(decision: Decision, outputs: u32, hash: u32) -> Outcome {
+        Outcome { decision: Some(decision), outputs, hash: Some(hash) }
+    }
+
+    #[test]
+    fn outcomes_differ_by_verdict_reason_and_outputs() {
+        use Decision::{DeadLettered, Done, Dropped};
+        use OutputsChange::{Changed, New, Same, Vanished};
+        for (before, after, expected) in [
+            (outcome(Done, 1, 7), outcome(Done, 1, 7), None),
+            (outcome(Done, 1, 7), Outcome::NOT_FIRED, Some(Vanished)),
+            (Outcome::NOT_FIRED, outcome(Done, 0, 0), Some(Same)),
+            (outcome(Done, 1, 7), outcome(Done, 1, 8), Some(Changed)),
+            (outcome(Done, 1, 7), outcome(Done, 2, 7), Some(Changed)),
+            (outcome(Done, 0, 0), outcome(Done, 2, 7), Some(New)),
+            (outcome(Done, 2, 7), outcome(Done, 0, 0), Some(Vanished)),
+            (outcome(Done, 0, 0), outcome(Dropped, 0, 0), Some(Same)),
+            (outcome(DeadLettered(Trap), 0, 0), outcome(DeadLettered(Trap), 0, 0), None),
+            (outcome(DeadLettered(Trap), 0, 0), outcome(DeadLettered(Error), 0, 0), Some(Same)),
+            (outcome(DeadLettered(Rejected), 0, 0), outcome(Done, 1, 7), Some(New)),
+        ] {
+            assert_eq!(compare(&before, &after), expected, "{before:?} {after:?}");
+        }
+        let unknown = Outcome { hash: None, ..outcome(Done, 1, 7) };
+        assert_eq!(compare(&unknown, &outcome(Done, 1, 7)), None);
+        assert_eq!(compare(&unknown, &outcome(Done, 2, 7)), Some(Changed));
+    }
+
+    #[test]
+    fn differences_are_grouped_by_change_with_their_first_example() {
+        let mut counts = ReplayCounts::default();
+        let record = |offset| Some(RecordSource { topic: "in".into(), partition: 0, offset });
+        let fixed = (Some(Decision::DeadLettered(Trap)), Some(Decision::Done));
+        for offset in [3, 5, 7].map(Offset) {
+            count(&mut counts, Decision::Done, 1);
+            count_difference(&mut counts, fixed.0, fixed.1, OutputsChange::New, record(offset));
+        }
+        count(&mut counts, Decision::Dropped, 0);
+        count_difference(
+            &mut counts,
+            Some(Decision::Done),
+            Some(Decision::Dropped),
+            OutputsChange::Vanished,
+            record(Offset(8)),
+        );
+        let verdicts = ReplayVerdicts { done: 3, retry: 3, drop: 1, ..ReplayVerdicts::default() };
+        assert_eq!((counts.records, counts.differences, counts.verdicts), (4, 4, verdicts));
+        let changes: Vec<_> = counts
+            .changes
+            .iter()
+            .map(|change| (change.records, change.example.as_ref().unwrap().offset.0))
+            .collect();
+        assert_eq!(changes, [(3, 3), (1, 8)]);
+        let mut both = counts.clone();
+        both.add(&counts);
+        assert_eq!((both.records, both.changes.len(), both.changes[0].records), (8, 2, 6));
+    }
+}

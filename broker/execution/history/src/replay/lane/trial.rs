@@ -1,0 +1,288 @@
+//! Tries a candidate version on a copy of the lane's current state.
+//!
+//! In a replay, a candidate mostly reads state that it has written itself. Once deployed, it reads what
+//! the active version has written. So it also gets one attempt at each of a sample of recent records and
+//! pending timers. Every attempt starts from the current state, finds no key claimed, and is on time.
+
+use std::collections::{HashMap, HashSet};
+use std::ops::{Bound, Range};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::{
+    Clocks, Csn, FailureReason, LaneId, Offset, PartitionId, RecordBatch, TimeDomain, Timer,
+    TopicId,
+};
+use logmill_runtime::lanes::call::Call;
+use logmill_runtime::lanes::run::Blocker;
+use logmill_runtime::lanes::store::to_timer;
+use logmill_state::delivery::InputOffset;
+use logmill_state::internal::{RecordPosition, ReplaysRecord, StateKey, StoredEntry};
+use logmill_state::seed::key_hash;
+use logmill_state::store::{DiskReads, LaneState, state_before};
+use logmill_wire::{Decision, ReplayDifference, ReplayTimer};
+
+use super::LaneReplay;
+use super::differences::shown;
+use crate::Error;
+use crate::backward::{BackwardReader, batch_bytes};
+use crate::limits::REPLAY_READ_BYTES;
+use crate::replay::runner::{Handled, Runner, stopped};
+
+/// The size of a sample of records or timers.
+const SAMPLE_MAX: usize = 1000;
+/// The records of one key, or the timers of one kind, in a sample.
+const GROUP_MAX: usize = 100;
+/// The bytes of a partition that are searched for a sample.
+const SEARCH_BYTES_MAX: usize = 16 << 20;
+/// The failures after which the trial of a lane ends.
+const FAILURES_MAX: u64 = 20;
+
+/// Selects the first items of each group, so that a large group leaves room for the others.
+#[derive(Default)]
+struct Sample {
+    groups: HashMap<u64, usize>,
+    size: usize,
+}
+
+impl Sample {
+    fn select(&mut self, group: u64) -> bool {
+        if self.is_full() {
+            return false;
+        }
+        let count = self.groups.entry(group).or_default();
+        *count += 1;
+        self.size += usize::from(*count <= GROUP_MAX);
+        *count <= GROUP_MAX
+    }
+
+    fn is_full(&self) -> bool {
+        self.size == SAMPLE_MAX
+    }
+}
+
+/// How badly an attempt has ended. A module may well reject a record that is already in its state, which
+/// must not hide that the candidate cannot read that state.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Severity {
+    Handled,
+    Declined,
+    Failed,
+}
+
+impl From<&Handled> for Severity {
+    fn from(handled: &Handled) -> Self {
+        match handled.failures.last().map(|(failure, _)| failure.reason) {
+            None => Self::Handled,
+            Some(FailureReason::Rejected | FailureReason::Retry) => Self::Declined,
+            Some(_) => Self::Failed,
+        }
+    }
+}
+
+impl LaneReplay<'_> {
+    /// Adds the failures that a candidate has on the current state, and its baseline has not, to the next
+    /// commit. Replaces the runners, so it must be the last step.
+    pub(super) fn try_on_current_state(&mut self, former_sources: &[TopicId]) -> Result<(), Error> {
+        let Self { job, id, .. } = *self;
+        // Any trials were made before a restart.
+        if !job.record.version.is_candidate
+            || self.baseline.is_none()
+            || self.counts.state_trials.is_some()
+        {
+            return Ok(());
+        }
+        let now = job.db.clock.now();
+        let progress = job.db.views.cursor(id).and_then(|cursor| cursor.record.stream);
+        let next_commit = Csn(job.db.log.durable_csn().0 + 1);
+        let (state, _) = job.wait(state_before(&job.db, id, next_commit, now))?;
+        if state.bytes() == 0 {
+            return Ok(());
+        }
+        // Makes the differences of the replay visible, so that they are not reported twice.
+        self.commit()?;
+        self.restart(|| Ok(Arc::clone(&state)))?;
+        self.runners().for_each(|runner| runner.store.hide_deployment_claims());
+
+        let is_stream = self.runner.consumer.stream.is_some();
+        let clocks = progress.map(|progress| progress.clocks).unwrap_or_default();
+        if is_stream {
+            self.try_timers(&state, clocks)?;
+        }
+        let sources = self.runner.consumer.inputs[usize::from(is_stream)..].iter();
+        let sources: Vec<_> = sources.map(|input| input.source).collect();
+        for source in sources.into_iter().filter(|source| !former_sources.contains(&source.topic)) {
+            // The records before the cursor have left state, and those after it will meet that state.
+            let Some(cursor) = job.db.views.cursor(LaneId { source, ..id }) else { continue };
+            let next = cursor.record.next;
+            if next > Offset::ZERO {
+                self.counts.state_trials.get_or_insert(0);
+            }
+            self.try_records(source, Offset::ZERO..next, clocks)?;
+            self.try_records(source, next..job.db.views.stable_end(source), clocks)?;
+        }
+        Ok(())
+    }
+
+    /// Tries a sample of the pending timers, each at its due time.
+    fn try_timers(&mut self, state: &LaneState, clocks: Clocks) -> Result<(), Error> {
+        let mut sample = Sample::default();
+        let mut after = None::<Bytes>;
+        // Leaves room for the failures of records.
+        let has_room = |lane: &Self| lane.counts.state_failures < FAILURES_MAX / 2;
+        while !sample.is_full() && has_room(self) {
+            self.job.check()?;
+            let range =
+                (after.as_deref().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+            let page =
+                state.scan(range, SAMPLE_MAX, REPLAY_READ_BYTES, &mut DiskReads::default())?;
+            let Some((last, _)) = page.last() else { break };
+            after = Some(last.clone());
+            for (key, value) in page {
+                if matches!(StateKey::decode(&key), Some(StateKey::Entry { .. }))
+                    && let Some(timer) = to_timer(&key, StoredEntry::decode(&value)?)
+                    && has_room(self)
+                    && sample.select(timer_kind(&timer))
+                {
+                    let now = self.job.db.clock.now();
+                    self.try_call(|runner| {
+                        let has_event_time =
+                            !runner.consumer.stream.as_ref()?.spec.event_time.is_none();
+                        let clocks = due_clocks(&timer, clocks, has_event_time);
+                        let now = now.max(clocks.processing);
+                        Some(runner.consumer.fire(timer.clone(), Offset::ZERO, clocks, now))
+                    })?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Tries a sample of the newest records in a range.
+    fn try_records(
+        &mut self,
+        source: PartitionId,
+        mut unread: Range<Offset>,
+        clocks: Clocks,
+    ) -> Result<(), Error> {
+        let job = self.job;
+        let reported = self.failed_offsets(source);
+        let mut sample = Sample::default();
+        let mut reader = BackwardReader::default();
+        let mut bytes = 0;
+        while !unread.is_empty() && !sample.is_full() && bytes < SEARCH_BYTES_MAX {
+            job.check()?;
+            let window = job.wait(reader.read(&job.db, source, unread.clone()))?;
+            let offsets = window.start..unread.end;
+            unread.end = window.start;
+            for stored in window.batches.iter().rev() {
+                bytes += batch_bytes(stored);
+                let records = stored.batch.decompressed(BATCH_BYTES_MAX)?;
+                for record in Vec::from_iter(&records).into_iter().rev() {
+                    let offset =
+                        RecordBatch::offset_at(stored.envelope.base_offset, record.offset_delta);
+                    if !offsets.contains(&offset)
+                        || !sample.select(key_hash(record.key, offset))
+                        || reported.contains(&offset)
+                    {
+                        continue;
+                    }
+                    let now = job.db.clock.now();
+                    self.try_call(|runner| {
+                        let at = InputOffset { input: runner.input_of(source)?, offset };
+                        let record = record.to_record(records.bytes());
+                        let call = runner.consumer.first_attempt(at, &stored.envelope, record, now);
+                        let mut call = runner.consumer.with_clocks(call, clocks);
+                        if let Some(stream) = &mut call.stream {
+                            stream.clocks.watermark = clocks.watermark.min(stream.event_ts);
+                        }
+                        Some(call)
+                    })?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The records of a source for which the replay has reported a failure of the candidate.
+    fn failed_offsets(&self, source: PartitionId) -> HashSet<Offset> {
+        let catalog = self.job.db.views.catalog();
+        let topic = catalog.topic_name(source.topic);
+        let replays = self.job.db.views.replays();
+        let differences =
+            replays.get(self.job.id).into_iter().flat_map(|(_, replay)| replay.differences());
+        differences
+            .filter(|found| Some(&found.topic) == topic && found.partition == source.index)
+            .filter_map(|found| found.after.verdict.reason.and(found.offset))
+            .collect()
+    }
+
+    /// Makes one attempt with the candidate and, if that fails, with the baseline.
+    fn try_call(&mut self, call: impl Fn(&Runner) -> Option<Call>) -> Result<(), Error> {
+        let rehearse = |runner: &mut Runner| {
+            let Some(mut call) = call(runner) else { return Ok(None) };
+            match runner.rehearse(&mut call, None) {
+                Ok(handled) => Ok(Some((call, handled))),
+                // The module itself has succeeded.
+                Err(Blocker::StateFull { .. }) => Ok(Some((call, Handled::new(Decision::Done)))),
+                Err(blocker) => Err(stopped(blocker)),
+            }
+        };
+        if self.counts.state_failures == FAILURES_MAX {
+            return Ok(());
+        }
+        *self.counts.state_trials.get_or_insert(0) += 1;
+        if let Some((call, after)) = rehearse(&mut self.runner)?
+            && Severity::from(&after) > Severity::Handled
+            && let Some(baseline) = &mut self.baseline
+            && let Some((_, before)) = rehearse(baseline)?
+            && Severity::from(&after) > Severity::from(&before)
+        {
+            self.report_failure(&call, &before, &after);
+        }
+        Ok(())
+    }
+
+    fn report_failure(&mut self, call: &Call, before: &Handled, after: &Handled) {
+        let number = Offset(ReplaysRecord::STATE_FAILURES.0 + self.counts.state_failures);
+        self.counts.state_failures += 1;
+        self.counts.differences += 1;
+        if self.admit_difference() {
+            let difference = ReplayDifference {
+                topic: call.message.topic.clone(),
+                partition: call.message.partition,
+                offset: call.timer().is_none().then_some(call.at.offset),
+                timer: call.timer().map(ReplayTimer::from),
+                on_current_state: true,
+                // The outputs for a record that is already in the state would mislead.
+                before: shown(Some(&Handled::new(before.decision))),
+                after: shown(Some(after)),
+            };
+            self.keep_difference(
+                RecordPosition { partition: self.id.source, offset: number },
+                difference,
+            );
+        }
+    }
+}
+
+/// Identifies the first word of a timer's name. The rest, such as the start of a window, varies.
+fn timer_kind(timer: &Timer) -> u64 {
+    let word = timer
+        .entry
+        .name
+        .split(|letter: char| !letter.is_alphabetic() && !"-_".contains(letter))
+        .next();
+    key_hash(word.map(str::as_bytes), Offset::ZERO)
+}
+
+/// The clocks of a lane when they have just passed a timer.
+fn due_clocks(timer: &Timer, clocks: Clocks, has_event_time: bool) -> Clocks {
+    let passed = clocks.get(timer.domain).max(timer.at.plus_ms(1));
+    match timer.domain {
+        _ if !has_event_time => Clocks { processing: passed, watermark: passed },
+        TimeDomain::Processing => Clocks { processing: passed, ..clocks },
+        TimeDomain::Event => Clocks { watermark: passed, ..clocks },
+    }
+}

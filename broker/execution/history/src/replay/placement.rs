@@ -1,0 +1,85 @@
+//! The rules for a replay whose deployment or topics are in several shards.
+//!
+//! A replay has one *part* in each shard of its deployment, and one in the controller shard, which gives it its ID.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use logmill_model::{ShardId, TopicName};
+use logmill_state::database::Database;
+use logmill_state::internal::{ReplayedVersion, ReplaysRecord};
+use logmill_state::views::replays::Replays;
+use logmill_wire::{ReplayId, ReplayMode, ReplayRequest};
+
+use crate::Error;
+use crate::limits::REPLAYS_KEPT;
+
+/// Rejects a version that cannot use its topics in the shards where they are.
+pub(super) fn check(
+    db: &Database,
+    request: &ReplayRequest,
+    replayed: &ReplayedVersion,
+) -> Result<(), Error> {
+    let name = &request.name;
+    let settings = &replayed.version.settings;
+    let catalog = db.views.catalog();
+    let is_out_of_reach = |topic: &&TopicName| {
+        catalog.topic(topic).is_none() && db.with_definitions(|all| all.topic(topic).is_some())
+    };
+    if request.mode == ReplayMode::Live
+        && let Some(topic) = settings.outputs().find(is_out_of_reach)
+    {
+        return Err(Error::ReplayRejected(format!(
+            "topic {topic} is in another shard, and {name} does not write to it; deploy the version first, or use --mode shadow"
+        )));
+    }
+    if replayed.is_candidate {
+        logmill_catalog::settings::placement::shards_for(&catalog, name, settings)
+            .map_err(logmill_catalog::settings::rejected)?;
+    }
+    Ok(())
+}
+
+/// The shards with a part of a replay whose deployment runs in these; empty if that is only the controller.
+pub(super) fn parts(shards: &[ShardId]) -> Vec<ShardId> {
+    let all = BTreeSet::from_iter(shards.iter().copied().chain([ShardId::CONTROLLER]));
+    if all.len() > 1 { Vec::from_iter(all) } else { Vec::new() }
+}
+
+/// Tombstones for the old parts that a new replay in these shards evicts. Fails if one that it depends on
+/// is unavailable, so the controller shard does not start a replay that would be canceled at once.
+pub(super) async fn evict_parts(
+    db: &Database,
+    shards: &[ShardId],
+) -> Result<Vec<ReplaysRecord>, Error> {
+    if shards.is_empty() {
+        return Ok(Vec::new());
+    }
+    let own = db.shard();
+    let replays = Replays::clone(&db.views.replays());
+    let mut others = BTreeMap::new();
+    for &shard in shards {
+        if (shard == ShardId::CONTROLLER) != (own == ShardId::CONTROLLER) {
+            let parts = db.peers.replays(shard).await?;
+            others.insert(shard, parts);
+        }
+    }
+    Ok(replays.forget_parts(own, REPLAYS_KEPT - 1, &others))
+}
+
+/// The ID of a new replay or part. No other replay may start until it is committed.
+pub(super) fn id_of(db: &Database, request: &ReplayRequest) -> Result<ReplayId, Error> {
+    let replays = db.views.replays();
+    match (request.part_of, !db.is_controller()) {
+        (None, false) => Ok(replays.next_id(db.shard())),
+        (Some(id), true) if replays.get(id).is_none() => Ok(id),
+        _ => Err(Error::ReplayRejected(format!(
+            "the shards of {} have changed while the replay was started; try again",
+            request.name
+        ))),
+    }
+}
+
+/// The number of parts that share the rate. All partitions with one number are in one shard.
+pub(super) fn rate_shares(request: &ReplayRequest, shards: &[ShardId]) -> Option<u64> {
+    (request.partition.is_none() && shards.len() > 1).then_some(shards.len() as u64)
+}

@@ -1,0 +1,445 @@
+//! Follows the links of records across shards.
+//!
+//! A record and its copies share a commit, as do a decision and its outputs. Forwarding scatters the records of
+//! that commit, but each batch keeps its [origin](Envelope::origin). So **the shard of the commit establishes
+//! every link**, by the same rules as without forwarding, and asks the others what they have
+//! [received](Traces::received) of the commit. Requests thus nest at most three deep: for a record's source, for
+//! the links in its first commit, and for the parts of that commit.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use logmill_catalog::Catalog;
+use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::{Csn, Envelope, Offset, PartitionId, RecordBatch, ShardId, Timestamp};
+use logmill_state::database::Database;
+use logmill_state::database::peers::{
+    CommitQuery, Direction, ForwardedRecord, Links, Received, Source, TraceRequest,
+};
+use logmill_state::internal::DecisionsRecord;
+use logmill_wire::TracedForwarding;
+use parking_lot::Mutex;
+
+use super::links::{LinkSearch, is_copied_to};
+use super::{Traces, envelope_at, find_in_commit, read_record, search_bytes_max, source_at};
+use crate::backward::{ScanQuota, batch_bytes};
+use crate::limits::{TRACE_CLOCK_SKEW_MS, TRACE_READ_BYTES, TRACE_REQUESTS_MAX};
+use crate::{Error, StateError};
+
+/// The offsets of a commit's outputs in one partition of another shard, or why they are not known.
+type Arrivals = Result<Vec<Range<Offset>>, TracedForwarding>;
+
+/// The search for the links of one request.
+pub(super) struct Lineage<'a> {
+    pub(super) traces: &'a Traces,
+    pub(super) quota: &'a ScanQuota,
+    requests: AtomicUsize,
+    /// The shards that are not asked again, because a failure may take long.
+    failed: Mutex<BTreeSet<ShardId>>,
+}
+
+impl<'a> Lineage<'a> {
+    pub(super) fn new(traces: &'a Traces, quota: &'a ScanQuota) -> Self {
+        Self { traces, quota, requests: AtomicUsize::new(0), failed: Mutex::default() }
+    }
+
+    /// The record that one in this shard was derived or copied from.
+    pub(super) async fn source(
+        &self,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> Result<Links, Error> {
+        let traces = self.traces;
+        let envelope = envelope_at(&traces.db, partition, offset).await?;
+        let Some(envelope) = envelope else { return Ok(Links::default()) };
+        let routed = self.routed_record(partition, offset).await?;
+        // Routing may restart the count of hops.
+        if envelope.hops == 0 && routed.is_none() {
+            return Ok(Links::default());
+        }
+        if envelope.origin().is_some() {
+            return self.ask_origin((partition, offset), &envelope, Direction::Source).await;
+        }
+        if let Some(source) = traces.source(partition, offset, self.quota).await? {
+            return Ok(Links { source: Some(source), ..Links::default() });
+        }
+        let catalog = traces.db.views.catalog();
+        let mut links = match LinkSearch::new(self, &catalog, (partition, offset)).await? {
+            Some(search) => Box::pin(search.run(Direction::Source)).await?,
+            None => Links::default(),
+        };
+        if let Some(copy) = routed.filter(|_| links.source.is_none()) {
+            links.source = Box::pin(self.failed_source(&envelope, &copy)).await?;
+        }
+        Ok(links)
+    }
+
+    /// The source of a source, in any shard.
+    pub(super) async fn source_before(&self, source: Source) -> Result<Links, Error> {
+        let db = &self.traces.db;
+        let shard = source.shard;
+        if shard != db.shard() {
+            return Ok(self.links(shard, TraceRequest::Source(source)).await);
+        }
+        let partition = match (source.partition, &source.topic) {
+            (Some(partition), _) => partition,
+            (None, Some(topic)) => db.partition(topic, source.traced.partition)?,
+            (None, None) => return Ok(Links::cut()),
+        };
+        Box::pin(self.source(partition, source.traced.offset)).await
+    }
+
+    /// The copies of a record in this shard.
+    pub(super) async fn copies(
+        &self,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> Result<Links, Error> {
+        let db = &self.traces.db;
+        let catalog = db.views.catalog();
+        let search = LinkSearch::new(self, &catalog, (partition, offset)).await?;
+        let Some((search, topic)) = search.zip(catalog.topic_name(partition.topic)) else {
+            return Ok(Links::default());
+        };
+        // The writer's shard has made the copies, unless the topic has a dedupe window.
+        if let Some(envelope) = envelope_at(db, partition, offset).await?
+            && envelope.origin().is_some()
+            && catalog.dedupe_window_ms(partition.topic).is_none()
+            && search.is_copied_from(topic)?
+        {
+            return self.ask_origin((partition, offset), &envelope, Direction::Copies).await;
+        }
+        Box::pin(search.run(Direction::Copies)).await
+    }
+
+    /// Locates the `position`th output that a commit has appended to a forwarding queue.
+    pub(super) async fn locate(
+        &self,
+        catalog: &Catalog,
+        queue: PartitionId,
+        commit: (Csn, Timestamp),
+        decisions: &DecisionsRecord,
+        position: u64,
+    ) -> Result<Result<Offset, TracedForwarding>, Error> {
+        let arrivals = self.arrivals(catalog, queue, commit, decisions).await?;
+        Ok(arrivals
+            .and_then(|batches| offset_of(&batches, position).ok_or(TracedForwarding::Unknown)))
+    }
+
+    /// Where the outputs are that a commit has appended to a forwarding queue.
+    async fn arrivals(
+        &self,
+        catalog: &Catalog,
+        queue: PartitionId,
+        (csn, ts): (Csn, Timestamp),
+        decisions: &DecisionsRecord,
+    ) -> Result<Arrivals, Error> {
+        let db = &self.traces.db;
+        let unknown = Ok(Err(TracedForwarding::Unknown));
+        let target = catalog.forwarded_to(queue).zip(catalog.topic_name(queue.topic));
+        let Some((to, topic)) = target else { return unknown };
+        // Before the request: a record that has left the queue by then has arrived.
+        let is_waiting = is_queued(db, queue, (csn, ts)).await?;
+        let max = decisions.outputs_to(queue);
+        let query = CommitQuery {
+            topic: topic.clone(),
+            partition: Some(queue.index),
+            shard: db.shard(),
+            csn,
+            ts,
+            equal_to: None,
+            max,
+        };
+        let Some(received) = self.received(to, query).await else { return unknown };
+        // An output is known only by its position, which shifts if one before it was dropped or removed.
+        if received.count() < max {
+            let is_pending = is_waiting && !received.is_partial;
+            return if is_pending { Ok(Err(TracedForwarding::Pending)) } else { unknown };
+        }
+        // Copies of other outputs could make up for dropped ones in that count.
+        if received.has_window && decisions.written.len() > 1 && is_copied_to(catalog, topic, ts) {
+            return unknown;
+        }
+        Ok(Ok(received.offsets.into_iter().map(|(_, offsets)| offsets).collect()))
+    }
+
+    /// Asks the shard that has forwarded a record for its links.
+    async fn ask_origin(
+        &self,
+        (partition, offset): (PartitionId, Offset),
+        envelope: &Envelope,
+        direction: Direction,
+    ) -> Result<Links, Error> {
+        let db = &self.traces.db;
+        let topic = db.views.catalog().topic_name(partition.topic).cloned();
+        // A restored batch no longer has the number of its commit.
+        let origin = envelope.origin().filter(|origin| origin.csn != Csn::ZERO);
+        let Some((topic, origin)) = topic.zip(origin) else { return Ok(Links::cut()) };
+        let stored = read_record(db, partition, offset, self.quota).await?;
+        let record = ForwardedRecord {
+            topic,
+            partition: partition.index,
+            offset,
+            csn: origin.csn,
+            arrived_ts: envelope.append_ts,
+            hops: envelope.hops,
+            record: stored.map(|(_, record)| record),
+        };
+        Ok(self.links(origin.shard, TraceRequest::Links(record, direction)).await)
+    }
+
+    /// The links of a record that this shard has forwarded.
+    async fn links_of_sent(
+        &self,
+        sent: ForwardedRecord,
+        direction: Direction,
+    ) -> Result<Links, Error> {
+        let traces = self.traces;
+        let catalog = traces.db.views.catalog();
+        let topic = catalog.topic(&sent.topic);
+        let queue = topic.map(|topic| PartitionId::new(topic.id, sent.partition));
+        let Some(queue) = queue.filter(|queue| catalog.forwarded_to(*queue).is_some()) else {
+            return Ok(Links::cut());
+        };
+        let logs: Vec<_> = catalog
+            .deployments()
+            .filter(|(_, record)| record.world.has_lanes())
+            .filter_map(|(_, record)| PartitionId::decisions_of(record.id))
+            .collect();
+        let commit_ts = commit_time(&traces.db, &logs, sent.csn).await?;
+        if direction == Direction::Source
+            && let Some(ts) = commit_ts
+            && let Some((name, decisions)) =
+                traces.decisions_in_commit(queue, (sent.csn, ts), self.quota).await?
+        {
+            let arrivals = self.arrivals(&catalog, queue, (sent.csn, ts), &decisions);
+            let Ok(batches) = Box::pin(arrivals).await? else { return Ok(Links::cut()) };
+            let input =
+                position_of(&batches, sent.offset).and_then(|at| decisions.source_of(queue, at));
+            if let Some(input) = input {
+                let source = source_at(&traces.db, &catalog, input, (name, decisions.version));
+                return Ok(Links { source: Some(source), ..Links::default() });
+            }
+        }
+        match LinkSearch::of_sent(self, &catalog, queue, sent, commit_ts) {
+            Some(search) => Box::pin(search.run(direction)).await,
+            None => Ok(Links::default()),
+        }
+    }
+
+    /// What a shard has received of a commit; None if it cannot be asked.
+    pub(super) async fn received(&self, shard: ShardId, query: CommitQuery) -> Option<Received> {
+        self.call(
+            shard,
+            self.traces.db.peers.received(shard, Box::new(query), self.quota.bytes_max),
+        )
+        .await
+    }
+
+    async fn links(&self, shard: ShardId, request: TraceRequest) -> Links {
+        let found = self
+            .call(shard, self.traces.db.peers.links(shard, Box::new(request), self.quota.bytes_max))
+            .await;
+        found.map_or_else(Links::cut, |links| *links)
+    }
+
+    /// Runs a request on another shard, and charges its bytes. None if it fails, or if there were too many.
+    async fn call<T>(
+        &self,
+        shard: ShardId,
+        request: impl Future<Output = Result<(T, usize), StateError>>,
+    ) -> Option<T> {
+        let has_failed = self.failed.lock().contains(&shard);
+        if has_failed || self.requests.fetch_add(1, Ordering::Relaxed) >= TRACE_REQUESTS_MAX {
+            return None;
+        }
+        let Ok((found, bytes)) = Box::pin(request).await else {
+            self.failed.lock().insert(shard);
+            return None;
+        };
+        self.quota.charge(bytes);
+        Some(found)
+    }
+}
+
+impl Traces {
+    /// Runs a part of another shard's trace, with the limit of its client's quota.
+    pub async fn serve(
+        &self,
+        request: TraceRequest,
+        bytes_max: usize,
+    ) -> Result<(Box<Links>, usize), Error> {
+        let (quota, charged) = counting_quota(bytes_max);
+        let lineage = Lineage::new(self, &quota);
+        let links = match request {
+            TraceRequest::Source(source) => Box::pin(lineage.source_before(source)).await?,
+            TraceRequest::Links(sent, direction) => {
+                Box::pin(lineage.links_of_sent(sent, direction)).await?
+            }
+        };
+        Ok((Box::new(links), charged.load(Ordering::Relaxed)))
+    }
+
+    /// Finds the records of another shard's commit in this one.
+    pub async fn received(
+        &self,
+        query: &CommitQuery,
+        bytes_max: usize,
+    ) -> Result<(Received, usize), Error> {
+        let (quota, charged) = &counting_quota(bytes_max);
+        let topic = self.db.topic(&query.topic)?;
+        let partitions: Vec<_> = match query.partition {
+            Some(index) => vec![self.db.partition(&query.topic, index)?],
+            None => topic.local_partitions().collect(),
+        };
+        let has_window = topic.policy.dedupe_window_ms.is_some();
+        let mut received = Received { has_window, ..Received::default() };
+        // Only a later commit of that shard ends a scan early, so one partition could use up a common limit.
+        let bytes_max = search_bytes_max(quota) / partitions.len().max(1);
+        for partition in partitions {
+            let is_whole = self.scan_arrivals(partition, query, bytes_max, quota, &mut received);
+            let is_whole = is_whole.await?;
+            received.is_partial |= !is_whole;
+        }
+        Ok((received, charged.load(Ordering::Relaxed)))
+    }
+
+    /// Adds the selected records in one partition. Returns false if it has stopped at `bytes_max`.
+    async fn scan_arrivals(
+        &self,
+        partition: PartitionId,
+        query: &CommitQuery,
+        bytes_max: usize,
+        quota: &ScanQuota,
+        received: &mut Received,
+    ) -> Result<bool, Error> {
+        let db = &self.db;
+        let mut next = db.log.offset_at(partition, query.ts.minus_ms(TRACE_CLOCK_SKEW_MS)).await?;
+        let end = db.log.end_offset(partition);
+        let mut bytes = 0;
+        while next < end && received.count() < query.max {
+            if bytes >= bytes_max {
+                return Ok(false);
+            }
+            let batches = db.read(partition, next, TRACE_READ_BYTES.min(bytes_max)).await?;
+            let Some(last) = batches.last() else { break };
+            next = last.envelope.end_offset();
+            for stored in &batches {
+                bytes += stored.bytes();
+                let envelope = &stored.envelope;
+                let origin = envelope.origin().filter(|origin| origin.shard == query.shard);
+                // A restored batch may be of any commit.
+                received.is_partial |= origin.is_some_and(|origin| origin.csn == Csn::ZERO);
+                let Some(origin) = origin.filter(|origin| origin.csn >= query.csn) else {
+                    continue;
+                };
+                if origin.csn > query.csn {
+                    return Ok(true);
+                }
+                let base = envelope.base_offset;
+                match &query.equal_to {
+                    None => received.offsets.push((partition.index, base..envelope.end_offset())),
+                    Some((hops, wanted)) if *hops == envelope.hops => {
+                        quota.charge(batch_bytes(stored));
+                        let records = stored.batch.decompressed(BATCH_BYTES_MAX)?;
+                        let room = query.max.saturating_sub(received.count());
+                        let equal = records.to_records().filter(|(_, record)| record == wanted);
+                        for (_, (delta, _)) in (0..room).zip(equal) {
+                            let offset = RecordBatch::offset_at(base, delta);
+                            received.offsets.push((partition.index, offset..offset.next()));
+                        }
+                    }
+                    Some(_) => {}
+                }
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// A quota for the request of another shard, and the bytes that were charged to it.
+fn counting_quota(bytes_max: usize) -> (ScanQuota, Arc<AtomicUsize>) {
+    let charged = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&charged);
+    (
+        ScanQuota::new(bytes_max, move |bytes| {
+            counter.fetch_add(bytes, Ordering::Relaxed);
+        }),
+        charged,
+    )
+}
+
+/// Whether a forwarding queue still has records of a commit. They may have arrived nevertheless.
+pub(super) async fn is_queued(
+    db: &Database,
+    queue: PartitionId,
+    (csn, ts): (Csn, Timestamp),
+) -> Result<bool, Error> {
+    match find_in_commit(db, queue, csn, ts, 0).await {
+        Err(Error::State(StateError::OffsetOutOfRange { .. })) => Ok(true),
+        found => Ok(found?.is_some()),
+    }
+}
+
+/// The time of a commit, if one of these partitions still has a batch of it.
+pub(super) async fn commit_time(
+    db: &Database,
+    partitions: &[PartitionId],
+    csn: Csn,
+) -> Result<Option<Timestamp>, Error> {
+    for partition in partitions {
+        let (mut start, mut end) =
+            (db.log.start_offset(*partition), db.views.stable_end(*partition));
+        while start < end {
+            let middle = Offset(start.0 + start.distance_to(end) / 2);
+            match envelope_at(db, *partition, middle).await? {
+                Some(envelope) if envelope.csn == csn => return Ok(Some(envelope.append_ts)),
+                Some(envelope) if envelope.csn > csn => end = middle.min(envelope.base_offset),
+                Some(envelope) => start = middle.next().max(envelope.end_offset()),
+                None => start = middle.next(),
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// The offset of the `position`th record of these batches.
+fn offset_of(batches: &[Range<Offset>], mut position: u64) -> Option<Offset> {
+    for Range { start, end } in batches {
+        let count = start.distance_to(*end);
+        if position < count {
+            return start.checked_add(position);
+        }
+        position -= count;
+    }
+    None
+}
+
+/// The inverse of [`offset_of`].
+fn position_of(batches: &[Range<Offset>], offset: Offset) -> Option<u64> {
+    let mut before = 0;
+    for batch in batches {
+        if batch.contains(&offset) {
+            return Some(before + batch.start.distance_to(offset));
+        }
+        before += batch.start.distance_to(batch.end);
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn positions_skip_the_records_between_the_batches_of_a_commit() {
+        let batches = [Offset(3)..Offset(5), Offset(9)..Offset(10)];
+        for (position, offset) in [(0, 3), (1, 4), (2, 9)] {
+            assert_eq!(offset_of(&batches, position), Some(Offset(offset)));
+            assert_eq!(position_of(&batches, Offset(offset)), Some(position));
+        }
+        assert_eq!((offset_of(&batches, 3), position_of(&batches, Offset(5))), (None, None));
+    }
+}

@@ -1,0 +1,549 @@
+//! A lane is one deployment on one partition, or for a [stream module](stream) on several: its *inputs*.
+//! While it runs, it is the only writer of their cursors.
+//!
+//! A lane [reads](read) records, [runs](run) the module on them, settles each with its
+//! [`Delivery`](logmill_state::delivery::Delivery), and [commits](commits) outputs, dead letters, state, claims and the cursor
+//! atomically, so a crash cannot separate them. It shares its [driver] with the lanes of queues and
+//! webhooks.
+
+pub mod breaker;
+pub mod call;
+mod claim_wait;
+pub mod claims;
+mod clocks;
+mod commits;
+pub mod deployment_store;
+pub(crate) mod driver;
+pub(crate) mod pipeline;
+mod poison;
+mod read;
+mod recover;
+pub mod redrive;
+pub mod run;
+pub(crate) mod source;
+pub mod spec;
+pub mod status;
+pub mod store;
+pub mod stream;
+pub mod swap;
+pub(crate) mod traced;
+
+use std::collections::HashMap;
+use std::future::pending;
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::select_all;
+use logmill_model::{CommitClass, LaneId, Timestamp};
+use logmill_state::database::Database;
+use logmill_state::delivery::{DeliveryChanges, ExpiryPolicy, InputOffset, LaneDelivery as _};
+use logmill_state::store::LaneState;
+use logmill_wasm::Failure;
+use logmill_wire::LostOffsets;
+use parking_lot::Mutex;
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::limits::DUE_RECORDS_MAX;
+use crate::modules::handler::Handler;
+use crate::modules::outputs::OutputsHash;
+use crate::rules::Rules;
+use crate::rules::wait::WaitReason;
+use crate::{Error, StateError};
+use call::LaneContext;
+use commits::InFlightCommit;
+use driver::{Event, LaneDriver, Redriven};
+use pipeline::CommitPipeline;
+use poison::PoisonCheck;
+use read::{Batches, ReadAhead};
+use run::{Blocker, QueuedRun, Run, RunBudget, RunOrder, RunResult, StreamRun};
+use store::{ClaimWait, LaneStore, ReadError};
+use stream::watermarks::Watermarks;
+
+/// The lane of a consumer module.
+pub(crate) struct Lane {
+    db: Arc<Database>,
+    /// One for each of the [inputs](call::Consumer::inputs).
+    drivers: Vec<LaneDriver>,
+    commits: CommitPipeline<InFlightCommit>,
+    /// Set for a stream module.
+    watermarks: Option<Watermarks>,
+    /// The wall clock before the lane last looked for new records.
+    observed_ts: Timestamp,
+    context: Arc<LaneContext>,
+    store: LaneStore,
+    /// The instance cached between runs, and its memory permit.
+    /// The mutex is never locked: it only lets the lane be borrowed across an await.
+    handler: Mutex<Option<(Box<dyn Handler>, OwnedSemaphorePermit)>>,
+    /// By input.
+    read_ahead: HashMap<usize, ReadAhead>,
+    /// The result of the last run, until its commit is proposed.
+    unsent: Option<(RunResult, Vec<(LaneId, DeliveryChanges)>)>,
+    /// Record limit per run. Reduced when a run's outputs do not fit in one commit.
+    records_max: usize,
+    /// A record to settle as failed without another call.
+    failed: Option<(InputOffset, Failure)>,
+    poison: PoisonCheck,
+    /// Number of consecutive waits for a key held by another lane.
+    claim_waits: u32,
+}
+
+type Flow<T = ()> = ControlFlow<Interrupt, T>;
+
+/// The reason a step ended early.
+enum Interrupt {
+    /// The step's premises have changed; the next step starts at once.
+    Restart,
+    /// A dependency is unavailable for the given reason; the lane retries later.
+    Wait(WaitReason),
+    /// The lane cannot continue until an operator changes the deployment.
+    Halt(String),
+    /// The state's cache has failed.
+    Recover(ReadError),
+    /// These offsets of this input are unreadable. Corruption of a table has no offsets, and is reported
+    /// for the home input.
+    Corrupt(usize, String, Option<LostOffsets>),
+    /// The disk has no room for a commit of this class.
+    WaitForSpace(CommitClass),
+    /// A record is blocked on a claim.
+    WaitForClaim(ClaimWait),
+    /// The broker is shutting down.
+    Shutdown,
+}
+
+impl Lane {
+    /// `drivers` are those of the context's inputs.
+    pub(crate) fn new(drivers: Vec<LaneDriver>, rules: Arc<Rules>, context: LaneContext) -> Self {
+        let LaneDriver { db, id, spec, .. } = &drivers[0];
+        let watermarks = context
+            .stream
+            .as_ref()
+            .map(|stream| Watermarks::new(&stream.spec, drivers.len(), db.clock.now()));
+        Self {
+            db: Arc::clone(db),
+            commits: CommitPipeline::new(db, rules, *id, &spec.deployment),
+            watermarks,
+            observed_ts: Timestamp::ZERO,
+            store: LaneStore::new(db, &context.deployment_store, *id, context.window_ms),
+            handler: Mutex::default(),
+            read_ahead: HashMap::new(),
+            unsent: None,
+            records_max: context.run_records,
+            failed: None,
+            poison: PoisonCheck::new(
+                drivers.iter().map(|driver| context.in_flight.take(driver.id)),
+            ),
+            claim_waits: 0,
+            drivers,
+            context: Arc::new(context),
+        }
+    }
+
+    /// The first input. Its ID is the lane's, and its status has the conditions of the whole lane.
+    fn home(&self) -> &LaneDriver {
+        &self.drivers[0]
+    }
+
+    /// The inputs that have records to read: all but a stream module's timers.
+    fn sources(&self) -> impl Iterator<Item = (usize, &LaneDriver)> {
+        self.drivers.iter().enumerate().skip(usize::from(self.context.stream.is_some()))
+    }
+
+    /// Returns to the state of the last durable commit.
+    fn reload(&mut self) {
+        self.drivers.iter_mut().for_each(LaneDriver::reload);
+        self.store.reload();
+    }
+
+    /// Runs until the lane is stopped, committing handled records before it returns.
+    pub(crate) async fn run(mut self) {
+        if self.recover().await.is_continue() {
+            while self.step().await.is_continue() {}
+        }
+        if !self.has_pending_commits() {
+            self.store.state.set_revision(LaneState::AT_REST);
+        }
+    }
+
+    /// Takes the most urgent action. Breaks when the lane must exit.
+    async fn step(&mut self) -> ControlFlow<()> {
+        if self.has_next_run() {
+            let flow = self.handle_or_finish().await;
+            return self.resume(flow).await;
+        }
+        self.read_ahead.clear();
+        if self.has_pending_commits() {
+            let flow = self.finish_commit().await;
+            return self.resume(flow).await;
+        }
+        if self.home().stop.is_cancelled() {
+            return Break(());
+        }
+        if let Some(lost) = self.drivers.iter().position(LaneDriver::is_lost) {
+            self.halt_lost(lost).await;
+        } else if self.has_lost_table() {
+            tracing::error!("the lane is lost: retention deleted an uncopied record of a table");
+            // Its description follows from its cursor.
+            self.home().status.report(None);
+            self.halt().await;
+        } else if self.context.breaker.is_open() {
+            self.halt_for_pause().await;
+        } else if let Some(input) = self.next_redrive() {
+            match self.drivers[input].accept_redrive().await? {
+                Redriven::Committed => self.publish_revision(),
+                Redriven::Reloaded => self.reload(),
+            }
+        } else {
+            self.collect_candidates();
+            self.wait_for_records().await;
+        }
+        Continue(())
+    }
+
+    /// The first input that has a redrive request.
+    fn next_redrive(&mut self) -> Option<usize> {
+        self.drivers.iter_mut().position(|driver| driver.redrives.has_request())
+    }
+
+    /// Whether another run can start and nothing else takes priority.
+    fn has_next_run(&mut self) -> bool {
+        let has_request = self.home().stop.is_cancelled() || self.next_redrive().is_some();
+        let must_halt = self.drivers.iter().any(LaneDriver::is_lost)
+            || self.has_lost_table()
+            || self.context.breaker.is_open();
+        self.observe();
+        !has_request && !must_halt && self.has_available()
+    }
+
+    /// Whether a new record may be handled, a parked one is due, or a stream module has other work.
+    fn has_available(&self) -> bool {
+        (self.accepts_new() && self.sources().any(|(_, driver)| driver.has_unread()))
+            || self.next_due() == Some(Duration::ZERO)
+            || self.has_stream_work()
+    }
+
+    /// The time until the next parked record is due.
+    fn next_due(&self) -> Option<Duration> {
+        let due = self.drivers.next_due()?;
+        Some(Duration::from_millis(self.db.clock.now().ms_until(due)))
+    }
+
+    /// Reports the result of a step, and waits if it was interrupted. Breaks at shutdown.
+    async fn resume(&mut self, flow: Flow) -> ControlFlow<()> {
+        let statuses = self.drivers.iter().map(|driver| &driver.status);
+        match flow {
+            // A wait ends only when a commit is accepted.
+            Continue(()) | Break(Interrupt::Restart) if self.has_pending_commits() => {
+                statuses.for_each(|status| status.set_in_flight(0));
+                return Continue(());
+            }
+            Continue(()) | Break(Interrupt::Restart) => {
+                statuses.for_each(|status| status.report(None))
+            }
+            Break(interrupt) => {
+                statuses.for_each(|status| status.set_in_flight(0));
+                return self.wait_for(interrupt).await;
+            }
+        }
+        Continue(())
+    }
+
+    /// Waits until the cause of an interrupt may have passed. Breaks if the lane must exit.
+    async fn wait_for(&mut self, interrupt: Interrupt) -> ControlFlow<()> {
+        self.read_ahead.clear();
+        match interrupt {
+            Interrupt::Restart => {}
+            Interrupt::Wait(why) => {
+                self.home().status.report(Some(why));
+                self.home().wait_to_retry().await;
+            }
+            Interrupt::Halt(why) => {
+                self.home().status.report_halted(why);
+                self.halt().await;
+            }
+            Interrupt::Recover(why) => {
+                self.home().status.report(Some(why.to_string().into()));
+                self.store.reload();
+                self.recover().await?;
+                self.home().wait_to_retry().await;
+            }
+            Interrupt::Corrupt(input, why, lost) => {
+                self.drivers[input].status.report_corrupt(why, lost);
+                self.home().wait_to_retry().await;
+            }
+            Interrupt::WaitForSpace(class) => {
+                self.home().status.report(Some("disk full".to_owned().into()));
+                let db = Arc::clone(&self.db);
+                self.wait_for_event(false, None, db.wait_for_space(class)).await;
+            }
+            Interrupt::WaitForClaim(wait) => self.wait_for_claim(wait).await,
+            Interrupt::Shutdown => return Break(()),
+        }
+        Continue(())
+    }
+
+    /// Rejects all redrives, and waits until the lane is stopped.
+    async fn halt(&mut self) {
+        self.store.state.set_revision(LaneState::AT_REST);
+        self.drivers.iter_mut().for_each(|driver| driver.redrives.close());
+        self.home().stop.cancelled().await;
+    }
+
+    /// Halts a lane with a lost input. An operator must move its cursor, which starts a new lane.
+    async fn halt_lost(&mut self, input: usize) {
+        let LaneDriver { delivery, source, spec, .. } = &self.drivers[input];
+        let lost = format!("{}/{}", spec.topic, spec.source.index);
+        tracing::error!(lost, next = %delivery.cursor().next, to = %source.start(), "the lane is lost: retention deleted an unprocessed record");
+        // The description of the lost input follows from its cursor.
+        self.home().status.report(
+            (input > 0).then(|| format!("retention removed unprocessed records of {lost}").into()),
+        );
+        self.halt().await;
+    }
+
+    /// Requests a pause and stops handling records, since each would be dead-lettered.
+    async fn halt_for_pause(&mut self) {
+        let why = "the module fails on every record; it is being paused";
+        let home = self.home();
+        home.status.report(Some(why.to_owned().into()));
+        let request = self.context.breaker.request_pause(home.spec.dlq.as_str());
+        home.stop.run_until_cancelled(request).await;
+        self.halt().await;
+    }
+
+    /// Waits for new records, if there is room for them, or until a parked record or a timer is due.
+    async fn wait_for_records(&mut self) {
+        let held =
+            "too many due timers wait for the parked records of their keys; new records wait";
+        let held = self.store.due.is_held_full().then(|| held.to_owned());
+        if let Some(why) = self.drivers.describe_limit().or(held) {
+            self.home().status.report(Some(why.into()));
+        }
+        let db = Arc::clone(&self.db);
+        let claims = Arc::clone(&self.store.claims);
+        let timer = self.next_due().into_iter().chain(self.next_check()).min();
+        self.wait_for_event(self.accepts_new(), timer, claim_wait::expire_later(&claims, &db))
+            .await;
+    }
+
+    /// Waits for `own`, for the timer, for a redrive request or a stop, and perhaps for new records.
+    async fn wait_for_event(
+        &mut self,
+        wants_records: bool,
+        timer: Option<Duration>,
+        own: impl Future<Output = ()>,
+    ) {
+        let first_source = usize::from(self.context.stream.is_some());
+        let events = self.drivers.iter_mut().enumerate().map(|(input, driver)| {
+            let timer = timer.filter(|_| input == 0);
+            Box::pin(driver.next_event(
+                wants_records && input >= first_source,
+                timer,
+                pending::<()>(),
+            ))
+        });
+        let deleted = tokio::select! {
+            (event, input, _) = select_all(events) => matches!(event, Event::SourceDeleted).then_some(input),
+            () = own => None,
+        };
+        if let Some(input) = deleted {
+            self.drivers[input].report_deleted();
+            self.halt().await;
+        }
+    }
+
+    /// Handles records. If the lane must wait afterward, finishes its commits first.
+    async fn handle_or_finish(&mut self) -> Flow {
+        let flow = self.handle().await;
+        if !matches!(flow, Continue(()) | Break(Interrupt::Restart)) {
+            self.finish_commits().await?;
+        }
+        flow
+    }
+
+    async fn handle(&mut self) -> Flow {
+        // A stream module's run may remove entries without a call.
+        let class = if self.context.stream.is_some() {
+            CommitClass::Produce
+        } else {
+            CommitClass::Progress
+        };
+        if !self.db.space_level().admits(class) {
+            return Break(Interrupt::WaitForSpace(class));
+        }
+        let due = self.drivers.due_records(self.db.clock.now(), DUE_RECORDS_MAX);
+        if let Some((input, lost)) = self.accepted_loss(&due) {
+            self.drivers[input].delivery.skip_lost(lost);
+            // A skipped record may have held entries.
+            self.store.due.release(|holder| self.drivers.blocks(holder));
+            return self.commit(RunResult::default()).await;
+        }
+        self.wait_for_flush().await?;
+        // Acquired before the read: a lane that waits for a worker holds no records in memory.
+        let _slot = self.slot().await?;
+        self.collect_candidates();
+        if let Some(record) = self.next_candidate(&due) {
+            return self.handle_isolated(record).await;
+        }
+        self.observed_ts = self.db.clock.now();
+        self.observe();
+        let batches = self.read(&self.poison.exclude(due)).await?;
+        self.handle_batches(batches).await
+    }
+
+    /// Waits while too many changes of the state await their flush, which needs all earlier commits applied.
+    async fn wait_for_flush(&mut self) -> Flow {
+        if let Some(Ok(())) = self.store.state.wait_for_room().now_or_never() {
+            return Continue(());
+        }
+        self.finish_commits().await?;
+        match self.home().stop.run_until_cancelled(self.store.state.wait_for_room()).await {
+            Some(Ok(())) => Continue(()),
+            Some(Err(why)) => Break(Interrupt::Recover(why.into())),
+            None => Break(Interrupt::Restart),
+        }
+    }
+
+    /// Acquires one of the deployment's workers. A lane waits for it only when all its commits are durable.
+    async fn slot(&mut self) -> Flow<OwnedSemaphorePermit> {
+        if let Ok(slot) = Arc::clone(&self.context.slots).try_acquire_owned() {
+            return Continue(slot);
+        }
+        self.read_ahead.clear();
+        self.finish_commits().await?;
+        let slot = Arc::clone(&self.context.slots).acquire_owned();
+        match self.home().stop.run_until_cancelled(slot).await {
+            Some(Ok(slot)) => Continue(slot),
+            Some(Err(_)) => Break(Interrupt::Shutdown),
+            None => Break(Interrupt::Restart),
+        }
+    }
+
+    async fn handle_batches(&mut self, batches: Batches) -> Flow {
+        for (input, driver) in self.drivers.iter().enumerate() {
+            driver.status.set_in_flight(batches.records(input, self.records_max as u64));
+        }
+        let result = self.execute(batches).await?;
+        if self.has_changes() || !result.write_set.state.is_empty() {
+            return self.commit(result).await;
+        }
+        match result.blocker {
+            // A call may have been canceled.
+            _ if self.home().stop.is_cancelled() => Continue(()),
+            Some(Blocker::DiskFull) => Break(Interrupt::WaitForSpace(CommitClass::Produce)),
+            Some(Blocker::Claim(wait)) => Break(Interrupt::WaitForClaim(wait)),
+            Some(
+                why @ (Blocker::StateFull { .. }
+                | Blocker::MisplacedKey { .. }
+                | Blocker::State(ReadError::SpreadClaims)),
+            ) => Break(Interrupt::Halt(why.to_string())),
+            Some(Blocker::State(why)) => Break(Interrupt::Recover(why)),
+            Some(blocker) => Break(Interrupt::Wait(blocker.to_string().into())),
+            None => Continue(()),
+        }
+    }
+
+    /// Builds the next run, lending it the lane's handler and `Delivery`s.
+    fn next_run(&mut self) -> Run {
+        let catalog = self.db.views.catalog();
+        let expiry = |driver: &LaneDriver| {
+            catalog.topic(&driver.spec.topic).map(|topic| ExpiryPolicy::new(topic))
+        };
+        let progress = self.progress().cloned().unwrap_or_default();
+        Run {
+            context: Arc::clone(&self.context),
+            missing_topics: self.context.missing_topics(&catalog),
+            expiry: self.drivers.iter().map(|driver| expiry(driver).unwrap_or_default()).collect(),
+            catalog,
+            handler: self.handler.get_mut().take().map(|(handler, _)| handler),
+            deliveries: self
+                .drivers
+                .iter_mut()
+                .map(|driver| std::mem::take(&mut driver.delivery))
+                .collect(),
+            store: self.store.run(),
+            stream: self.context.stream.clone().zip(self.watermarks.clone()).map(
+                |(context, watermarks)| {
+                    StreamRun::new(context, progress, watermarks, self.observed_ts)
+                },
+            ),
+            failed: self.failed.take(),
+            suspects: self.poison.ranges.clone(),
+            order: RunOrder::default(),
+            disk_level: self.db.space_level(),
+            is_delay_full: self.db.views.schedules().is_full(),
+            budget: RunBudget::new(
+                self.records_max,
+                self.commits.fan_out(),
+                self.context.workers.pool.clone(),
+            ),
+            written: Vec::new(),
+            hash: OutputsHash::default(),
+            result: RunResult::default(),
+        }
+    }
+
+    /// Handles records on a worker. Meanwhile the lane proposes the previous run's commit and
+    /// processes commit outcomes, so no key is held longer than its commit takes. A stopped lane
+    /// does not wait for a worker.
+    async fn execute(&mut self, batches: Batches) -> Flow<RunResult> {
+        let queued = QueuedRun::new(self.next_run(), batches);
+        let job = queued.clone();
+        let payer = Some(self.home().spec.deployment.clone());
+        let started = self.context.workers.pool.begin(payer, move || job.execute());
+        let mut earlier = self.send_commit().await;
+        let mut running =
+            pin!(async { started?.await?.ok_or(Error::State(StateError::ShuttingDown)) });
+        let stop = self.home().stop.clone();
+        let run = loop {
+            tokio::select! {
+                run = &mut running => break run,
+                Some(run) = queued.take_back(&stop) => break Ok(run),
+                flow = self.outcomes(), if self.has_pending_commits() => {
+                    if earlier.is_continue() {
+                        earlier = flow;
+                    }
+                }
+            }
+        };
+        match run {
+            Ok(run) => {
+                self.keep(run.handler);
+                // The run is void if it depended on a commit that was rejected.
+                earlier?;
+                for (driver, delivery) in self.drivers.iter_mut().zip(run.deliveries) {
+                    driver.delivery = delivery;
+                }
+                self.watermarks = run.stream.map(|stream| stream.watermarks);
+                self.store.due = std::mem::take(&mut run.store.lock().state.due);
+                Continue(run.result)
+            }
+            Err(Error::State(StateError::ShuttingDown)) => Break(Interrupt::Shutdown),
+            Err(error) => {
+                if let Error::State(StateError::Panicked(cause)) = error {
+                    self.db.report_panic("run", Some(&self.home().spec.deployment), cause);
+                }
+                let rest = self.outcomes().await;
+                self.reload();
+                rest?;
+                earlier?;
+                Break(Interrupt::Wait(error.into()))
+            }
+        }
+    }
+
+    /// Caches an instance for the next run, unless cached instances use too much memory.
+    fn keep(&mut self, handler: Option<Box<dyn Handler>>) {
+        *self.handler.get_mut() = handler.and_then(|handler| {
+            let mib = u32::try_from(handler.memory_bytes() >> 20).unwrap_or(u32::MAX).max(1);
+            let permit =
+                Arc::clone(&self.context.workers.instances).try_acquire_many_owned(mib).ok()?;
+            Some((handler, permit))
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests;

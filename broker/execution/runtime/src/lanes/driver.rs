@@ -1,0 +1,192 @@
+//! The part of a lane that modules, queues and webhooks share.
+//!
+//! A driver owns the [`Delivery`] of one partition and keeps it consistent with the durable cursor. It
+//! also serves redrives, reports the status, and waits. It never handles a record: a module's lane
+//! calls the module, and a queue's lane leases the record to a worker. A stream module's lane has a
+//! driver for each of its partitions, and any other lane has one.
+
+use std::future::pending;
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::sync::Arc;
+use std::time::Duration;
+
+use logmill_model::{LaneId, Offset};
+use logmill_state::database::Database;
+use logmill_state::delivery::Delivery;
+use logmill_state::internal::RecordPosition;
+use logmill_state::views::cursors::LaneCursor;
+use tokio::sync::{mpsc, watch};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::redrive::{Redrive, RedriveInbox, redrive};
+use super::source::SourceReader;
+use super::spec::LaneSpec;
+use super::status::SharedStatus;
+use crate::limits::LANE_RETRY_WAIT;
+use crate::{Error, StateError};
+
+pub(crate) struct LaneDriver {
+    pub(crate) db: Arc<Database>,
+    pub(crate) id: LaneId,
+    pub(crate) spec: LaneSpec,
+    /// Includes all changes, durable or not.
+    pub(crate) delivery: Delivery,
+    pub(crate) source: SourceReader,
+    pub(crate) redrives: RedriveInbox,
+    pub(crate) status: SharedStatus,
+    pub(crate) stop: CancellationToken,
+    ends: watch::Receiver<Offset>,
+}
+
+/// A lane's connections to its supervisor.
+pub(crate) struct LaneChannels {
+    pub(crate) redrives: mpsc::Receiver<Redrive>,
+    pub(crate) status: SharedStatus,
+    pub(crate) stop: CancellationToken,
+}
+
+/// An event that wakes a lane, in order of priority.
+pub(crate) enum Event<E> {
+    /// An event that is specific to the kind of lane.
+    Own(E),
+    Redrive,
+    Stop,
+    SourceDeleted,
+    /// Records may be available, or the timer has fired.
+    Due,
+}
+
+/// The effect of a redrive request on the lane's [`Delivery`].
+pub(crate) enum Redriven {
+    /// Its changes, if any, are durable.
+    Committed,
+    /// The commit failed, and the durable state was reloaded.
+    Reloaded,
+}
+
+impl AsRef<Delivery> for LaneDriver {
+    fn as_ref(&self) -> &Delivery {
+        &self.delivery
+    }
+}
+
+impl LaneDriver {
+    pub(crate) fn new(
+        db: Arc<Database>,
+        id: LaneId,
+        spec: LaneSpec,
+        cursor: &LaneCursor,
+        channels: LaneChannels,
+    ) -> Self {
+        Self {
+            ends: db.views.watch(id.source),
+            delivery: Delivery::load(spec.policy.clone(), cursor, db.clock.now()),
+            source: SourceReader::new(&db, id.source),
+            redrives: RedriveInbox::new(channels.redrives),
+            status: channels.status,
+            stop: channels.stop,
+            db,
+            id,
+            spec,
+        }
+    }
+
+    /// Whether retention has deleted an unsettled record.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.delivery.low_watermark() < self.source.start()
+    }
+
+    /// Whether a new record may be handled.
+    pub(crate) fn has_new(&self) -> bool {
+        self.delivery.has_room() && self.has_unread()
+    }
+
+    /// Whether the partition has records from the cursor on.
+    pub(crate) fn has_unread(&self) -> bool {
+        self.delivery.cursor().next < self.source.end()
+    }
+
+    /// The time until the next parked record is due.
+    pub(crate) fn next_due(&self) -> Option<Duration> {
+        let due = self.delivery.next_due()?;
+        Some(Duration::from_millis(self.db.clock.now().ms_until(due)))
+    }
+
+    /// The position of a parked record's dead letter, if the record was redriven.
+    pub(crate) fn dead_letter_of(&self, offset: Offset) -> Option<RecordPosition> {
+        self.delivery.parked_record(offset)?.place.as_deref().copied()
+    }
+
+    /// Reloads the state of the last durable commit.
+    pub(crate) fn reload(&mut self) {
+        if let Some(cursor) = self.db.views.cursor(self.id) {
+            self.delivery = Delivery::load(self.spec.policy.clone(), &cursor, self.db.clock.now());
+        }
+    }
+
+    /// Serves the next redrive request. No commit may be in flight. Breaks at shutdown.
+    pub(crate) async fn accept_redrive(&mut self) -> ControlFlow<(), Redriven> {
+        let Some(Redrive { candidates, reply }) = self.redrives.take() else {
+            return Continue(Redriven::Committed);
+        };
+        let outcomes = redrive(&self.db, self.id, &mut self.delivery, &candidates).await;
+        let flow = match &outcomes {
+            Ok(_) => Continue(Redriven::Committed),
+            Err(Error::State(StateError::Unknown) | Error::State(StateError::ShuttingDown)) => {
+                Break(())
+            }
+            Err(_) => {
+                self.reload();
+                Continue(Redriven::Reloaded)
+            }
+        };
+        // A caller that has disconnected learns the outcome when it retries.
+        let _ = reply.send(outcomes);
+        flow
+    }
+
+    /// Waits for the next event. New records count only if the lane `wants_records` and has room
+    /// for them.
+    pub(crate) async fn next_event<E>(
+        &mut self,
+        wants_records: bool,
+        timer: Option<Duration>,
+        own: impl Future<Output = E>,
+    ) -> Event<E> {
+        let wants_records = wants_records && self.delivery.has_room();
+        let next = self.delivery.cursor().next;
+        let timer = async {
+            match timer {
+                Some(time) => sleep(time).await,
+                None => pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            event = own => Event::Own(event),
+            () = self.redrives.ready() => Event::Redrive,
+            () = self.stop.cancelled() => Event::Stop,
+            end = self.ends.wait_for(|end| wants_records && *end > next) => match end {
+                Ok(_) => Event::Due,
+                Err(_) => Event::SourceDeleted,
+            },
+            () = timer => Event::Due,
+        }
+    }
+
+    /// Waits until it is time to retry, or the lane is stopped.
+    pub(super) async fn wait_to_retry(&self) {
+        self.stop.run_until_cancelled(sleep(LANE_RETRY_WAIT)).await;
+    }
+
+    /// Rejects all redrives, and waits until the lane is stopped.
+    pub(crate) async fn halt(&mut self) {
+        self.redrives.close();
+        self.stop.cancelled().await;
+    }
+
+    pub(crate) fn report_deleted(&self) {
+        self.status.report(Some(format!("topic {} was deleted", self.spec.topic).into()));
+    }
+}

@@ -1,0 +1,380 @@
+//! Reads the records of a run: the parked ones that are due, new ones, and those of tables.
+
+use std::collections::VecDeque;
+use std::ops::ControlFlow::{Break, Continue};
+use std::sync::{Arc, OnceLock};
+
+use logmill_log::StoredBatch;
+use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::{Csn, EventTime, Offset, PartitionId, Timestamp};
+use logmill_state::delivery::{Delivery, InputOffset, LaneDelivery as _};
+use logmill_state::internal::RecordPosition;
+use logmill_wire::LostOffsets;
+
+use super::source::{corruption, covers};
+use super::stream::TIMERS;
+use super::stream::watermarks::is_in_future;
+use super::{Flow, Interrupt, Lane};
+use crate::limits::{DUE_BATCHES_MAX, READ_BYTES_MAX};
+use crate::rules::wait::WaitReason;
+use crate::{Error, StateError};
+
+/// The records of a run.
+#[derive(Default)]
+pub(super) struct Batches {
+    /// In the order in which to handle them.
+    pub(super) due: Vec<DueRecord>,
+    pub(super) due_batches: Vec<StoredBatch>,
+    /// Parked records that are due and no longer exist.
+    pub(super) missing: Vec<InputOffset>,
+    /// `None` if the run is to handle only the due records.
+    pub(super) new: Option<NewBatches>,
+    pub(super) tables: TableBatches,
+}
+
+/// A parked record that is due.
+#[derive(Clone, Copy)]
+pub(super) struct DueRecord {
+    pub(super) at: InputOffset,
+    /// An index into [`Batches::due_batches`].
+    pub(super) batch: usize,
+    /// Its offset in that batch's partition, which differs for a dead letter.
+    pub(super) stored_offset: Offset,
+}
+
+/// The first unread batches of a lane's inputs.
+pub(super) struct NewBatches {
+    pub(super) inputs: Vec<Unread>,
+    /// The `end` of each input includes all commits up to this one.
+    pub(super) cut: Csn,
+}
+
+impl NewBatches {
+    /// Whether each input has its next batch here, or is read to its end.
+    pub(super) fn is_known(&self, deliveries: &[Delivery]) -> bool {
+        self.inputs.iter().zip(deliveries).all(|(unread, delivery)| {
+            !unread.batches.is_empty() || delivery.cursor().next >= unread.end
+        })
+    }
+
+    /// The earliest append time among the next batches of the inputs.
+    pub(super) fn oldest_append_ts(&self) -> Option<Timestamp> {
+        let fronts = self.inputs.iter().filter_map(|unread| unread.batches.front());
+        fronts.map(|batch| batch.stored.envelope.append_ts).min()
+    }
+}
+
+pub(super) struct Unread {
+    pub(super) batches: VecDeque<Arc<NewBatch>>,
+    pub(super) end: Offset,
+}
+
+/// An unread batch, shared by the runs that it is [kept](ReadAhead) for.
+pub(super) struct NewBatch {
+    pub(super) stored: StoredBatch,
+    latest_event_ts: OnceLock<Option<Timestamp>>,
+}
+
+impl NewBatch {
+    fn new(stored: StoredBatch) -> Arc<Self> {
+        Arc::new(Self { stored, latest_event_ts: OnceLock::new() })
+    }
+
+    /// The highest event time of its records. Only the first call decompresses them. A time that is
+    /// invalid or in the future is left out here, and reported when it is handled. An invalid batch has the
+    /// maximum time, so that it stops the lane only after the earlier commits of other inputs. So has one
+    /// that ends with a tombstone without a time, since nothing shows that it precedes those commits.
+    pub(super) fn latest_event_ts(&self, event_time: &EventTime) -> Option<Timestamp> {
+        *self.latest_event_ts.get_or_init(|| {
+            let Ok(records) = self.stored.batch.decompressed(BATCH_BYTES_MAX) else {
+                return Some(Timestamp(u64::MAX));
+            };
+            let records = records.iter().map(|record| record.to_record(records.bytes()));
+            let times: Vec<_> =
+                records.filter_map(|record| event_time.extract(&record).ok()).collect();
+            if times.last() == Some(&None) {
+                return Some(Timestamp(u64::MAX));
+            }
+            times
+                .into_iter()
+                .flatten()
+                .filter(|time| !is_in_future(*time, self.stored.envelope.append_ts))
+                .max()
+        })
+    }
+}
+
+/// The batches that were last read of an input. A slow module needs many runs for them. A lane keeps them
+/// only from one run to the next, and not while it waits.
+#[derive(Default)]
+pub(super) struct ReadAhead {
+    /// The cursor before the last run.
+    from: Offset,
+    batches: VecDeque<Arc<NewBatch>>,
+}
+
+impl ReadAhead {
+    /// Moves to the cursor `next`. Returns whether enough records remain for a run like the last one.
+    fn advance(&mut self, next: Offset) -> bool {
+        let from = std::mem::replace(&mut self.from, next);
+        let end = |batch: &Arc<NewBatch>| batch.stored.envelope.end_offset();
+        self.batches.retain(|batch| end(batch) > next);
+        let left = self.batches.back().map(|last| next.distance_to(end(last)));
+        from <= next && left.is_some_and(|left| left >= from.distance_to(next))
+    }
+}
+
+/// The table records that a stream module's lane has not copied yet.
+pub(super) struct TableBatches {
+    pub(super) batches: Vec<StoredBatch>,
+    /// Where partitions continue: after an accepted loss, or at their start if they were never copied.
+    pub(super) skipped: Vec<(PartitionId, Offset)>,
+    /// Whether the batches reach the ends of all tables.
+    pub(super) is_complete: bool,
+}
+
+impl Default for TableBatches {
+    fn default() -> Self {
+        Self { batches: Vec::new(), skipped: Vec::new(), is_complete: true }
+    }
+}
+
+impl Batches {
+    /// Returns the number of an input's records, capped at `max`.
+    pub(super) fn records(&self, input: usize, max: u64) -> u64 {
+        let due = self.due.iter().filter(|record| record.at.input == input).count();
+        let new = self.new.iter().flat_map(|new| &new.inputs[input].batches);
+        let new: u64 = new.map(|batch| u64::from(batch.stored.envelope.records)).sum();
+        (due as u64 + new).min(max)
+    }
+
+    fn has_due(&self) -> bool {
+        !self.due.is_empty() || !self.missing.is_empty()
+    }
+}
+
+impl Lane {
+    /// Reads the parked records that are due, and new ones if they may be handled.
+    pub(super) async fn read(&mut self, due: &[InputOffset]) -> Flow<Batches> {
+        let mut batches = self.read_due(due).await?;
+        // Settling due records may make room. A redriven record also needs the new ones for its clocks.
+        if self.drivers.has_room() || batches.has_due() {
+            batches.new = Some(self.read_new().await?);
+        }
+        // Last, so that a record finds the rows that were written before it.
+        self.update_table_copies().await?;
+        batches.tables = self.read_tables().await?;
+        Continue(batches)
+    }
+
+    async fn read_new(&mut self) -> Flow<NewBatches> {
+        let cut = match self.sources().count() {
+            1 => Csn(u64::MAX),
+            _ => self.db.log.durable_csn(),
+        };
+        let unread = |end| Unread { batches: VecDeque::new(), end };
+        let mut inputs: Vec<_> = self.drivers.iter().map(|_| unread(Offset::ZERO)).collect();
+        let mut behind = Vec::new();
+        for (input, driver) in self.sources() {
+            inputs[input].end = driver.source.end();
+            let next = driver.delivery.cursor().next;
+            behind
+                .extend((next < inputs[input].end).then_some(InputOffset { input, offset: next }));
+        }
+        let mut read_ahead = std::mem::take(&mut self.read_ahead);
+        for from in &behind {
+            let mut read = read_ahead.remove(&from.input).unwrap_or_default();
+            if !read.advance(from.offset) {
+                let batches = self.read_at(*from, READ_BYTES_MAX / behind.len()).await?;
+                read.batches = batches.into_iter().map(NewBatch::new).collect();
+            }
+            inputs[from.input].batches = read.batches.clone();
+            self.read_ahead.insert(from.input, read);
+        }
+        Continue(NewBatches { inputs, cut })
+    }
+
+    pub(super) async fn read_due(&self, due: &[InputOffset]) -> Flow<Batches> {
+        let mut batches = Batches::default();
+        let mut bytes = 0;
+        for at in due.iter().copied() {
+            let driver = &self.drivers[at.input];
+            let dead_letter = driver.dead_letter_of(at.offset);
+            let position = dead_letter.unwrap_or_else(|| driver.source.position(at.offset));
+            let mut read = batches.due_batches.iter();
+            let known =
+                read.rposition(|stored| covers(stored.partition, &stored.envelope, position));
+            let batch = known.unwrap_or(batches.due_batches.len());
+            if known.is_none() {
+                if bytes >= READ_BYTES_MAX || batch >= DUE_BATCHES_MAX {
+                    break;
+                }
+                let read = match dead_letter {
+                    Some(position) => self.read_dead_letter(position, at).await?,
+                    None => self.read_at(at, 1).await?.into_iter().next(),
+                };
+                let Some(stored) = read else {
+                    batches.missing.push(at);
+                    continue;
+                };
+                bytes += stored.bytes();
+                batches.due_batches.push(stored);
+            }
+            batches.due.push(DueRecord { at, batch, stored_offset: position.offset });
+        }
+        Continue(batches)
+    }
+
+    async fn read_dead_letter(
+        &self,
+        position: RecordPosition,
+        source: InputOffset,
+    ) -> Flow<Option<StoredBatch>> {
+        match self.drivers[source.input].source.batch_at(position).await {
+            Ok(batch) => Continue(batch),
+            Err(error) => Break(interrupt(&error, source, true)),
+        }
+    }
+
+    async fn read_at(&self, from: InputOffset, bytes_max: usize) -> Flow<Vec<StoredBatch>> {
+        match self.drivers[from.input].source.read(from.offset, bytes_max).await {
+            Ok(batches) => Continue(batches),
+            // The next step finds the lane lost.
+            Err(Error::State(StateError::OffsetOutOfRange { .. })) => Break(Interrupt::Restart),
+            Err(error) => Break(interrupt(&error, from, false)),
+        }
+    }
+
+    /// Fetches the rows that other shards have for the lane's tables.
+    async fn update_table_copies(&self) -> Flow {
+        let tables = self.context.stream.as_ref().map_or(&[][..], |stream| &stream.spec.tables);
+        let catalog = (!tables.is_empty()).then(|| self.db.views.catalog());
+        if catalog.is_none_or(|catalog| catalog.distributed().next().is_none()) {
+            return Continue(());
+        }
+        match self
+            .home()
+            .stop
+            .run_until_cancelled(Box::pin(self.db.update_table_copies(tables)))
+            .await
+        {
+            Some(Ok(())) => Continue(()),
+            Some(Err(error)) => {
+                Break(Interrupt::Wait(WaitReason::from(error).context("cannot read its tables")))
+            }
+            None => Break(Interrupt::Restart),
+        }
+    }
+
+    /// Reads tables in commit order: after a topic has grown, a key has rows in two partitions.
+    async fn read_tables(&self) -> Flow<TableBatches> {
+        let mut tables = TableBatches::default();
+        // The commit up to which the batches of all partitions are known.
+        let mut cut = Csn(u64::MAX);
+        let unread_tables = self.unread_tables();
+        let bytes_max = READ_BYTES_MAX / unread_tables.len().max(1);
+        for (partition, unread) in unread_tables {
+            let log = &self.db.log;
+            let is_first = unread.start == Offset::ZERO;
+            let from = if is_first { log.start_offset(partition) } else { unread.start };
+            let from = log.after_accepted(partition, from);
+            tables.skipped.extend((from > unread.start).then_some((partition, from)));
+            let read = match self.db.read(partition, from, bytes_max).await {
+                Ok(read) => read,
+                // The next step finds the lane lost, or begins at the new start.
+                Err(StateError::OffsetOutOfRange { .. }) => {
+                    return Break(Interrupt::Restart);
+                }
+                Err(error) => {
+                    let error = Error::from(error);
+                    return Break(match corruption(&error, from, false) {
+                        Some((why, _)) => Interrupt::Corrupt(TIMERS, why, None),
+                        None => Interrupt::Wait(error.into()),
+                    });
+                }
+            };
+            if let Some(last) = read.last().filter(|last| last.envelope.end_offset() < unread.end) {
+                cut = cut.min(last.envelope.csn);
+                tables.is_complete = false;
+            }
+            tables.batches.extend(read);
+        }
+        tables.batches.retain(|stored| stored.envelope.csn <= cut);
+        tables.batches.sort_by_key(|stored| stored.envelope.csn);
+        Continue(tables)
+    }
+
+    /// Returns an input's next unreadable offsets, if an operator has accepted their loss.
+    pub(super) fn accepted_loss(&self, due: &[InputOffset]) -> Option<(usize, LostOffsets)> {
+        let next = self.drivers.iter().map(|driver| driver.delivery.cursor().next).enumerate();
+        let due =
+            due.iter().filter(|at| self.drivers[at.input].dead_letter_of(at.offset).is_none());
+        next.chain(due.map(|at| (at.input, at.offset))).find_map(|(input, from)| {
+            Some((input, self.drivers[input].source.accepted_loss(from)?))
+        })
+    }
+}
+
+fn interrupt(error: &Error, from: InputOffset, is_redriven: bool) -> Interrupt {
+    match corruption(error, from.offset, is_redriven) {
+        Some((why, lost)) => Interrupt::Corrupt(from.input, why, Some(lost)),
+        None => Interrupt::Wait(error.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::{Compression, Record, RecordBatch};
+    use logmill_state::testing::stored_batch;
+
+    use super::*;
+
+    fn batch(base: u64) -> StoredBatch {
+        let batch = RecordBatch::from_records(&vec![Record::default(); 10]).unwrap();
+        stored_batch(Offset(base), batch)
+    }
+
+    #[test]
+    fn a_time_more_than_a_minute_after_the_append_is_left_out() {
+        let record = |time| Record { create_ts: Timestamp(time), ..Record::default() };
+        let batch = RecordBatch::from_records(&[5, 60_001, 60_002].map(record)).unwrap();
+        let batch = NewBatch::new(stored_batch(Offset::ZERO, batch));
+        assert_eq!(batch.stored.envelope.append_ts, Timestamp(1));
+        assert_eq!(batch.latest_event_ts(&EventTime::CreateTime), Some(Timestamp(60_001)));
+    }
+
+    #[test]
+    fn an_invalid_batch_is_earlier_than_no_other() {
+        let latest = |batch: RecordBatch| {
+            NewBatch::new(stored_batch(Offset::ZERO, batch)).latest_event_ts(&EventTime::CreateTime)
+        };
+        let valid = batch(0).batch.compress(Compression::Lz4);
+        let truncated = valid.bytes().slice(..valid.bytes().len() - 1);
+        let invalid = RecordBatch::check(truncated.clone(), crc32c::crc32c(&truncated)).unwrap();
+        assert_eq!(latest(valid), Some(Timestamp::ZERO));
+        assert_eq!(latest(invalid), Some(Timestamp(u64::MAX)));
+    }
+
+    #[test]
+    fn batches_are_reused_while_they_fill_a_run_and_the_cursor_moves_forward() {
+        let read = || ReadAhead {
+            from: Offset(10),
+            batches: [batch(10), batch(20)].map(NewBatch::new).into(),
+        };
+        for (next, is_reused, kept) in [
+            (10, true, 2),
+            (19, true, 2),
+            (20, true, 1),
+            (21, false, 1),
+            (30, false, 0),
+            (9, false, 2),
+        ] {
+            let mut read = read();
+            assert_eq!(
+                (read.advance(Offset(next)), read.batches.len()),
+                (is_reused, kept),
+                "{next}"
+            );
+        }
+    }
+}

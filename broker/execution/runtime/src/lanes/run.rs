@@ -1,0 +1,354 @@
+//! A run: records and timers of one lane, handled sequentially on a worker thread.
+//!
+//! [`order`] decides which call is next, and this module makes it and settles it. A run ends when it
+//! exhausts its input or its budget, or at a record that blocks the rest. Its result becomes one commit.
+//! Its only IO is reading the state's cache.
+
+mod batch;
+mod blocker;
+mod budget;
+mod order;
+mod records;
+mod stream;
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use logmill_model::{
+    BatchBuilder, DiskLevel, FailureReason, Offset, PartitionId, Record, TopicName, Verdict,
+};
+use logmill_state::delivery::{
+    Delivery, ExpiryPolicy, InputOffset, RecordInfo, RecordWrite, Settlement,
+};
+use logmill_state::internal::DecisionsRecord;
+use logmill_state::seed::key_hash;
+use logmill_state::views::catalog::CatalogCopy;
+use logmill_wasm::Failure;
+use logmill_wire::Decision;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use super::breaker::FailureStreak;
+use super::call::{Call, CallOutcome, LaneContext};
+use super::read::Batches;
+use super::store::{RunStore, WriteSet};
+use super::traced::{TracedAttempt, continued_request};
+use crate::limits::BROKEN_RECORDS_MAX;
+use crate::modules::handler::Handler;
+use crate::modules::outputs::{BatchAccumulator, OutputsHash};
+
+pub use blocker::Blocker;
+pub(super) use budget::RunBudget;
+pub(super) use order::RunOrder;
+pub use records::OpenBatch;
+pub(super) use stream::StreamRun;
+
+pub(super) struct Run {
+    pub(super) context: Arc<LaneContext>,
+    pub(super) catalog: Arc<CatalogCopy>,
+    /// Writable topics that do not exist.
+    pub(super) missing_topics: Vec<TopicName>,
+    /// None when there is no instance yet, or when the last one was lost.
+    pub(super) handler: Option<Box<dyn Handler>>,
+    /// By input, as is `expiry`.
+    pub(super) deliveries: Vec<Delivery>,
+    pub(super) expiry: Vec<ExpiryPolicy>,
+    pub(super) store: RunStore,
+    pub(super) stream: Option<StreamRun>,
+    /// A record whose attempt has already failed. It is settled without a call.
+    pub(super) failed: Option<(InputOffset, Failure)>,
+    /// Records that may have crashed the process, by input. They are parked, to be handled in isolation.
+    pub(super) suspects: Vec<(usize, Range<Offset>)>,
+    /// On a full disk, the run ends before the first record that writes anything.
+    pub(super) disk_level: DiskLevel,
+    /// Whether the limit on delayed records has been reached.
+    pub(super) is_delay_full: bool,
+    pub(super) budget: RunBudget,
+    pub(super) order: RunOrder,
+    /// The partitions that the current record has written to.
+    pub(super) written: Vec<PartitionId>,
+    pub(super) hash: OutputsHash,
+    pub(super) result: RunResult,
+}
+
+/// A run that waits for a worker.
+#[derive(Clone)]
+pub(super) struct QueuedRun(Arc<Mutex<Option<(Run, Batches)>>>);
+
+/// A run's contribution to its commit, besides the changes to its [`Delivery`]s.
+#[derive(Default)]
+pub(super) struct RunResult {
+    /// The outputs and dead letters.
+    pub(super) outputs: BatchAccumulator,
+    /// The records of the timers that have fired.
+    pub(super) timers: Vec<Record>,
+    /// The changes of the module's state, and the claims.
+    pub(super) write_set: WriteSet,
+    /// The outcome of each attempt; None if nothing was handled.
+    pub(super) decisions: Option<DecisionsRecord>,
+    /// How many records and timers were handled or parked.
+    pub(super) records: usize,
+    pub(super) last: Option<InputOffset>,
+    pub(super) times: Times,
+    pub(super) failures: FailureStreak,
+    /// Why the run ended early, if the next one would end at once.
+    pub(super) blocker: Option<Blocker>,
+}
+
+/// Call counts and timings for metrics.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Times {
+    pub(super) calls: u64,
+    /// Duration of the first call, as a sample: timing every call is too expensive.
+    pub(super) first_call: Option<Duration>,
+    pub(super) run: Duration,
+}
+
+/// An attempt that has begun.
+struct Attempt {
+    call: Call,
+    /// Set if this call is timed.
+    started: Option<Instant>,
+    traced: Option<Box<TracedAttempt>>,
+}
+
+impl QueuedRun {
+    pub(super) fn new(run: Run, batches: Batches) -> Self {
+        Self(Arc::new(Mutex::new(Some((run, batches)))))
+    }
+
+    fn take(&self) -> Option<(Run, Batches)> {
+        self.0.lock().take()
+    }
+
+    /// Handles the records; None if the lane has taken the run back.
+    pub(super) fn execute(&self) -> Option<Run> {
+        let (run, batches) = self.take()?;
+        Some(run.execute(batches))
+    }
+
+    /// Waits until the lane is stopped, then takes the run back, unless it has started.
+    pub(super) async fn take_back(&self, stop: &CancellationToken) -> Option<Run> {
+        stop.cancelled().await;
+        self.take().map(|(run, _)| run)
+    }
+}
+
+impl Run {
+    pub(super) fn execute(mut self, batches: Batches) -> Self {
+        // Exclude the time spent waiting for a worker.
+        self.budget.started = Instant::now();
+        let now = self.context.clock.now();
+        let spec = self.context.spec();
+        self.result.decisions = Some(DecisionsRecord::new(spec.source, spec.version, now));
+        if let Err(blocker) = self.start(batches, now) {
+            self.end_before(blocker);
+        }
+        let mut next = self.begin_next();
+        while let Some(attempt) = next {
+            if self.can_batch(&attempt.call) {
+                (self, next) = self.call_batch(attempt);
+                continue;
+            }
+            match self.context.invoke(&mut self.handler, &self.store, &attempt.call) {
+                Ok(result) => self.conclude(&attempt, result),
+                Err(blocker) => self.end_before(blocker),
+            }
+            next = self.begin_next();
+        }
+        self.finish_stream();
+        // Frees the batches, and clears the notes of records in flight.
+        self.order = RunOrder::default();
+        self.result.write_set = self.store.take();
+        self.result.times.run = self.budget.started.elapsed();
+        self
+    }
+
+    /// Begins the next attempt that needs the module, and settles those before it that do not.
+    fn begin_next(&mut self) -> Option<Attempt> {
+        loop {
+            let call = self.next_call().unwrap_or_else(|blocker| {
+                self.end_before(blocker);
+                None
+            })?;
+            let failure = self.known_failure(&call);
+            let Call { at, message, .. } = &call;
+            let spec = &self.context.inputs[at.input];
+            let clock = &self.context.clock;
+            let traced =
+                TracedAttempt::begin(spec, clock, &message.record, at.offset, message.attempt);
+            let started = self.result.times.first_call.is_none().then(Instant::now);
+            let attempt = Attempt { call, started, traced: traced.map(Box::new) };
+            match self.context.prepare(&self.store, &attempt.call, failure) {
+                Ok(None) => return Some(attempt),
+                Ok(Some(outcome)) => self.settle(&attempt, outcome),
+                Err(blocker) => self.end_before(blocker),
+            }
+        }
+    }
+
+    /// The failure of an attempt that needs no call: that of a rejected commit, a crash or an expiry.
+    fn known_failure(&mut self, call: &Call) -> Option<Failure> {
+        if let Some((_, failure)) = self.failed.take_if(|(at, _)| *at == call.at) {
+            return Some(failure);
+        }
+        let may_expire = call.dead_letter.is_none() && call.timer().is_none();
+        let append_ts = call.message.append_ts.filter(|_| may_expire)?;
+        self.expiry[call.at.input].check(append_ts, call.hops, &call.message.record, call.now)
+    }
+
+    /// Ends an attempt with the result of the module.
+    fn conclude(&mut self, attempt: &Attempt, result: Result<Verdict, Failure>) {
+        match self.context.conclude(&self.store, &attempt.call, result) {
+            Ok(outcome) => self.settle(attempt, outcome),
+            Err(blocker) => self.end_before(blocker),
+        }
+    }
+
+    fn settle(&mut self, attempt: &Attempt, outcome: CallOutcome) {
+        let Attempt { call, started, traced } = attempt;
+        let InputOffset { input, offset } = call.at;
+        let outcome = match outcome {
+            CallOutcome::Failed(Failure { reason: FailureReason::Expired, .. }, _)
+                if self.expiry[input].drops() =>
+            {
+                CallOutcome::Expired
+            }
+            outcome => outcome,
+        };
+        let duration = started.map(|started| started.elapsed());
+        if let Some(traced) = traced {
+            traced.end(&self.context.inputs[input], outcome.failure());
+        }
+        let result = outcome.result(|| self.context.clock.now());
+        if let Some(blocker) = self.find_blocker(call.at, &outcome, result) {
+            return self.end_before(blocker);
+        }
+        let delivery = &mut self.deliveries[input];
+        let is_new = offset >= delivery.cursor().next;
+        let dead_letter = call
+            .dead_letter
+            .as_ref()
+            .and_then(|_| delivery.parked_record(offset)?.place.as_deref().copied());
+        let settlement =
+            delivery.settle(offset, result, || record_info(offset, &call.message.record));
+        self.order.has_parked |= settlement == Settlement::Retry;
+        if is_new {
+            self.arrive(call, &settlement);
+        } else {
+            self.keep_clocks(call);
+        }
+        let decision = self.add(call, outcome, settlement, traced.as_deref());
+        if let Some(dead_letter) = dead_letter
+            && let Some(decisions) = &mut self.result.decisions
+        {
+            decisions.push_dead_letter(dead_letter);
+        }
+        self.result.times.count(decision, duration);
+        self.result.failures.count(decision);
+        self.result.last = Some(call.at);
+        self.budget.bytes += self.store.settle(decision, self.result.decisions.as_mut());
+        self.count_record();
+        if self.result.failures.after(self.context.breaker.length()) >= BROKEN_RECORDS_MAX {
+            self.order.is_over = true;
+        }
+    }
+
+    /// Counts a record that was handled or parked, and ends the run if its budget is exhausted.
+    fn count_record(&mut self) {
+        self.result.records += 1;
+        self.order.is_over |= self.budget.is_exhausted(&self.result);
+    }
+
+    /// Adds the outputs or the dead letter of a call, and its decision, to the result of the run.
+    fn add(
+        &mut self,
+        call: &Call,
+        outcome: CallOutcome,
+        settlement: Settlement,
+        traced: Option<&TracedAttempt>,
+    ) -> Decision {
+        let mut attempt = call.message.attempt;
+        let (decision, writes) = match (outcome, settlement) {
+            (CallOutcome::Done(mut outputs), _) => {
+                if outputs.iter().any(RecordWrite::is_request) {
+                    let reset_ts = self.deliveries[call.at.input].cursor().reset_ts;
+                    self.context.origin(call, reset_ts).attach(&mut outputs);
+                }
+                (Decision::Done, outputs)
+            }
+            (CallOutcome::Dropped(_), _) => (Decision::Dropped, Vec::new()),
+            (CallOutcome::Duplicate, _) => (Decision::Duplicate, Vec::new()),
+            (CallOutcome::TooManyHops, _) => (Decision::TooManyHops, Vec::new()),
+            (CallOutcome::Expired, _) => (Decision::Expired, Vec::new()),
+            (CallOutcome::Failed(failure, _), Settlement::DeadLetter(failed)) => {
+                attempt = failed.attempts.max(1);
+                let reset_ts = self.deliveries[call.at.input].cursor().reset_ts;
+                let dead_letter = self.context.dead_letter(call, &failure, &failed, reset_ts);
+                (Decision::DeadLettered(failure.reason), vec![dead_letter])
+            }
+            (CallOutcome::Failed(failure, _), _) => (Decision::Retried(failure.reason), Vec::new()),
+        };
+        // A dead letter has the headers of its record.
+        let traced = traced.filter(|_| decision == Decision::Done);
+        let hash = self.write(call, &writes, traced).filter(|_| decision == Decision::Done);
+        if let Some(decisions) = &mut self.result.decisions {
+            let clocks = call.stream.as_ref().map(|stream| stream.clocks);
+            decisions.begin(self.context.position(call.at), clocks, call.dead_letter.is_some());
+            decisions.push(call.at.offset, attempt, decision, &self.written, hash);
+        }
+        decision
+    }
+
+    /// Adds the outputs or the dead letter of a record, and returns their hash.
+    fn write(
+        &mut self,
+        call: &Call,
+        writes: &[RecordWrite],
+        traced: Option<&TracedAttempt>,
+    ) -> Option<u32> {
+        self.written.clear();
+        for write in writes {
+            // Hash before adding the trace header, which a replay lacks.
+            self.hash.add(write);
+            let continued = match write.is_request() {
+                true => continued_request(write, &call.message.record, traced),
+                false => traced.and_then(|traced| traced.continued(write)),
+            };
+            let write = continued.as_ref().unwrap_or(write);
+            let deployment = self.context.deployment_store.deployment();
+            let outputs = &mut self.result.outputs;
+            let partition = outputs.add_output(deployment, &self.catalog, write, call.at.offset.0);
+            self.written.push(partition.expect("its topic exists, or it would block the run"));
+        }
+        self.hash.take()
+    }
+
+    /// Ends the run before the current record, releasing its claims without counting an attempt.
+    fn end_before(&mut self, blocker: Blocker) {
+        self.store.forget();
+        self.result.blocker = Some(blocker);
+        self.order.is_over = true;
+    }
+}
+
+impl Times {
+    fn count(&mut self, decision: Decision, duration: Option<Duration>) {
+        match decision {
+            Decision::Duplicate
+            | Decision::Expired
+            | Decision::TooManyHops
+            | Decision::DeadLettered(FailureReason::Expired) => {}
+            _ => {
+                self.calls += 1;
+                self.first_call = self.first_call.or(duration);
+            }
+        }
+    }
+}
+
+pub(crate) fn record_info(offset: Offset, record: &Record) -> RecordInfo {
+    let bytes = u32::try_from(BatchBuilder::encoded_bytes(record)).unwrap_or(u32::MAX);
+    RecordInfo { key: key_hash(record.key.as_deref(), offset), bytes }
+}

@@ -1,0 +1,110 @@
+//! Conditions that block a lane or a replay from handling a record or writing its outcome.
+
+use logmill_catalog::Catalog;
+use logmill_model::{CommitClass, DeploymentName, Offset, TopicName};
+use logmill_state::delivery::{AttemptResult, InputOffset, RecordWrite};
+use logmill_wasm::Failure;
+
+use super::Run;
+use crate::lanes::call::CallOutcome;
+use crate::lanes::store::{ClaimWait, ReadError};
+use crate::lanes::stream::partitioners::MisplacedKey;
+
+/// The reason a lane cannot handle its next record.
+#[derive(Debug, thiserror::Error)]
+pub enum Blocker {
+    #[error("the module's init failed: {0}")]
+    Init(Failure),
+    #[error("the batch at offset {0} cannot be read: {1}")]
+    Batch(Offset, logmill_model::Error),
+    #[error("waiting for a claim")]
+    Claim(ClaimWait),
+    #[error("disk full")]
+    DiskFull,
+    #[error("topic {0} does not exist; create it to continue")]
+    NoTopic(TopicName),
+    #[error("dlq unavailable: topic {0} does not exist; create it, and the lane continues")]
+    NoDeadLetterTopic(TopicName),
+    #[error("delayed record limit reached; waiting until some are delivered")]
+    DelayFull,
+    #[error(
+        "the lane has reached its state limit of {bytes_max} bytes; raise it with `logmill module limits {deployment} --max-state BYTES`"
+    )]
+    StateFull { deployment: DeploymentName, bytes_max: u64 },
+    #[error(transparent)]
+    State(#[from] ReadError),
+    #[error(
+        "the record at {record} is in the wrong lane: {why}. To continue, use `logmill module deploy --misplaced-keys dead-letter`"
+    )]
+    MisplacedKey { record: String, why: MisplacedKey },
+    #[error("the lane is stopped")]
+    Canceled,
+}
+
+impl Blocker {
+    /// Returns the reason why the destination of an output cannot accept it now, if that is known
+    /// before the commit. For the reasons that only a commit finds, see
+    /// [`is_permanent`](crate::rules::wait::is_permanent).
+    pub fn for_output(
+        output: &RecordWrite,
+        catalog: &Catalog,
+        is_delay_full: bool,
+    ) -> Option<Self> {
+        if is_delay_full && output.deliver_at.is_some() {
+            return Some(Self::DelayFull);
+        }
+        let is_missing = !output.is_request() && catalog.topic(&output.topic).is_none();
+        is_missing.then(|| Self::NoTopic(output.topic.clone()))
+    }
+}
+
+impl Run {
+    /// Returns the reason an outcome cannot be written now, if any.
+    pub(super) fn find_blocker(
+        &self,
+        at: InputOffset,
+        outcome: &CallOutcome,
+        result: AttemptResult,
+    ) -> Option<Blocker> {
+        let has_room = self.disk_level.admits(CommitClass::Produce);
+        if has_room && self.missing_topics.is_empty() && !self.is_delay_full {
+            return None;
+        }
+        let is_missing = |topic: &&TopicName| self.missing_topics.contains(topic);
+        let (is_written, blocker) = match outcome {
+            CallOutcome::Done(outputs) => {
+                let blocker = outputs.iter().find_map(|output| {
+                    Blocker::for_output(output, &self.catalog, self.is_delay_full)
+                });
+                let is_written = !outputs.is_empty() || self.store.has_changed_state();
+                (is_written, blocker)
+            }
+            _ if self.deliveries[at.input].is_last(at.offset, result) => {
+                let missing = Some(&self.context.spec().dlq).filter(is_missing);
+                (true, missing.cloned().map(Blocker::NoDeadLetterTopic))
+            }
+            _ => (false, None),
+        };
+        if is_written && !has_room { Some(Blocker::DiskFull) } else { blocker }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::{Record, Timestamp};
+
+    use super::*;
+
+    #[test]
+    fn an_output_waits_for_its_topic_and_for_the_delayed_record_limit() {
+        let blocker = |deliver_at, is_delay_full| {
+            let topic = "out".parse().unwrap();
+            let output =
+                RecordWrite { deliver_at, ..RecordWrite::new(topic, Record::default(), 1) };
+            Blocker::for_output(&output, &Catalog::default(), is_delay_full)
+        };
+        assert!(matches!(blocker(None, true), Some(Blocker::NoTopic(_))));
+        assert!(matches!(blocker(Some(Timestamp(1)), false), Some(Blocker::NoTopic(_))));
+        assert!(matches!(blocker(Some(Timestamp(1)), true), Some(Blocker::DelayFull)));
+    }
+}

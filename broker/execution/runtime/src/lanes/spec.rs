@@ -1,0 +1,86 @@
+//! The identity and delivery settings of a lane, whatever handles its records.
+
+use std::sync::Arc;
+
+use logmill_model::{
+    DeploymentName, LogLevel, ModuleDigest, Offset, PartitionId, Timestamp, TopicName,
+};
+use logmill_state::delivery::{DeadLetterOrigin, DeliveryPolicy};
+use logmill_state::internal::{RecordPosition, VersionRecord};
+use logmill_state::seed::seed;
+
+use crate::modules::log::ModuleLog;
+use crate::spans::Tracer;
+
+/// A deployment version on one partition.
+#[derive(Clone)]
+pub struct LaneSpec {
+    pub deployment: DeploymentName,
+    pub version: u32,
+    /// The module that dead letters name.
+    pub digest: Option<ModuleDigest>,
+    pub topic: TopicName,
+    /// The identity of the topic, if it is in the catalog.
+    pub(crate) topic_id: Option<u64>,
+    pub source: PartitionId,
+    pub policy: DeliveryPolicy,
+    pub dlq: TopicName,
+    pub log: Arc<ModuleLog>,
+    /// Receives a span for each attempt.
+    pub tracer: Option<Arc<dyn Tracer>>,
+}
+
+impl LaneSpec {
+    /// Creates a spec without a tracer. Returns `None` for a kind of deployment without lanes.
+    pub fn new(
+        name: &DeploymentName,
+        number: u32,
+        version: &VersionRecord,
+        topic: &TopicName,
+        topic_id: Option<u64>,
+        source: PartitionId,
+        log: &Arc<ModuleLog>,
+    ) -> Option<Self> {
+        let delivery = version.settings.delivery()?;
+        Some(Self {
+            deployment: name.clone(),
+            version: number,
+            digest: version.digest,
+            topic: topic.clone(),
+            topic_id,
+            source,
+            policy: DeliveryPolicy::new(delivery, seed(name, topic, source.index)),
+            dlq: version.settings.dlq().cloned().unwrap_or_else(|| name.dead_letter_topic()),
+            log: Arc::clone(log),
+            tracer: None,
+        })
+    }
+
+    pub fn position(&self, offset: Offset) -> RecordPosition {
+        RecordPosition { partition: self.source, offset }
+    }
+
+    pub(crate) fn dead_letter_origin(&self, reset_ts: Option<Timestamp>) -> DeadLetterOrigin<'_> {
+        DeadLetterOrigin {
+            deployment: &self.deployment,
+            version: self.version,
+            digest: self.digest,
+            topic: &self.topic,
+            topic_id: self.topic_id,
+            reset_ts,
+            partition: self.source.index,
+            dlq: &self.dlq,
+        }
+    }
+
+    /// Logs that a redriven record was lost because its dead letter was deleted.
+    pub(crate) fn report_lost(&self, offset: Offset, position: RecordPosition, now: Timestamp) {
+        let dead_letter = position.offset;
+        let text = format!(
+            "offset {offset} was redriven and is lost: its dead letter, offset {dead_letter}, was removed before it was handled"
+        );
+        self.log.write(now, LogLevel::Error, None, &text);
+        let Self { deployment, topic, source, .. } = self;
+        tracing::error!(%deployment, %topic, partition = source.index, %offset, %dead_letter, "redriven record lost: its dead letter was removed before it was handled");
+    }
+}

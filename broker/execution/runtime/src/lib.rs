@@ -1,0 +1,23 @@
+//! Runs the deployments of one shard.
+//!
+//! The [`supervisor`] starts a lane for each deployment and partition. A lane calls a module ([`lanes`]), leases
+//! records to workers ([`queues`]) or sends them over HTTP ([`outbox`]). [`rules`] adds the copies of bindings to every
+//! commit. **This crate reads the catalog, and never changes it.**
+
+#![forbid(unsafe_code)]
+
+mod error;
+pub mod lanes;
+pub mod limits;
+pub mod modules;
+pub mod notifications;
+pub mod outbox;
+pub mod queues;
+pub mod request_origin;
+pub mod rules;
+pub mod spans;
+pub mod supervisor;
+
+pub use error::Error;
+pub use logmill_catalog::Error as CatalogError;
+pub use logmill_state::Error as StateError;

@@ -1,0 +1,199 @@
+//! The limits of lanes, queues, modules and outgoing requests.
+
+use std::time::Duration;
+
+use logmill_model::limits::{COMMIT_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
+
+/// Instances that lanes cache between runs, and their memory in MiB. Each uses about four of the
+/// process's 65,530 memory mappings.
+pub(crate) const INSTANCES_MAX: usize = 4096;
+/// Cached instances use at most 1/N of the machine's memory.
+pub(crate) const INSTANCES_MEMORY_PART: u64 = 4;
+/// A queue with records but no workers is reported after this time, in milliseconds.
+pub(crate) const QUEUE_ABANDONED_AFTER_MS: u64 = 60_000;
+/// Records and acks that a queue's lane handles for one commit: their changes must fit one batch.
+pub(crate) const QUEUE_STEP_MAX: usize = 2000;
+/// New records that a queue scans per receive. Those whose key is leased elsewhere are parked.
+pub(crate) const QUEUE_SCAN_MAX: usize = 2000;
+/// To complete a key run, a queue parks records of other keys only while fewer are parked or leased.
+pub(crate) const QUEUE_PASSED_OVER_MAX: u64 = 1000;
+/// Minimum and maximum time between two checks of a backlog for expired and removed records, in
+/// milliseconds.
+pub(crate) const QUEUE_SWEEP_MS: (u64, u64) = (50, 1000);
+/// Records that one such check reads to learn when they expire, in bytes. One batch may exceed it.
+pub const QUEUE_SWEEP_BYTES: usize = 4 << 20;
+/// How long dispatch waits for the next request of a session that has received records and has credit left.
+pub(crate) const QUEUE_DISPATCH_WAIT: Duration = Duration::from_millis(50);
+/// Requests that wait for a queue's lane.
+pub(crate) const QUEUE_REQUESTS_MAX: usize = 256;
+/// How long a failed record that its route cannot take stays in its queue until it is due again, in milliseconds.
+pub(crate) const QUEUE_UNROUTABLE_MS: u64 = 60_000;
+/// Dead letters and replies of a queue that may wait for its next commit, in bytes.
+pub(crate) const QUEUE_WRITES_BYTES: usize = 2 << 20;
+
+/// Concurrent requests to one host, across all deployments.
+pub(crate) const HOST_REQUESTS_MAX: usize = 64;
+/// Records of one lane that a sender holds at once.
+pub(crate) const SENDS_MAX: usize = 2 * HOST_REQUESTS_MAX;
+/// Bytes of records that a sender takes at once; a single one may have more.
+pub(crate) const SENDING_BYTES_MAX: usize = 1 << 20;
+/// The size of all records that are being sent, in KiB.
+pub(crate) const SENDING_KIB_MAX: u32 = 64 << 10;
+/// One sender's quota of that total, so that a slow receiver cannot starve others.
+pub(crate) const SENDER_KIB_MAX: u32 = SENDING_KIB_MAX / 8;
+/// Timeout of a request, including its response.
+pub(crate) const SEND_TIME_MAX: Duration = Duration::from_secs(30);
+/// Bytes of a response that are read to explain a failure.
+pub(crate) const RESPONSE_QUOTED_BYTES_MAX: usize = 1024;
+/// Bytes of a response that are kept as a record.
+pub const RESPONSE_BYTES_MAX: usize = 256 << 10;
+/// Failed attempts until a request of a module is dead-lettered: after five hours.
+pub(crate) const REQUEST_ATTEMPTS_MAX: u32 = 16;
+/// Initial and maximum backoff for a module's failed request, in milliseconds.
+pub(crate) const REQUEST_BACKOFF_MS: (u64, u64) = (1_000, 3_600_000);
+/// A sender's lease duration, in milliseconds. Exceeds a request's time, including queueing.
+pub(crate) const SEND_LEASE_MS: u64 = 600_000;
+/// Consecutive failures that open a host's circuit breaker.
+pub(crate) const BREAKER_FAILURES: u32 = 5;
+/// Initial and maximum time that the circuit breaker stays open, in milliseconds.
+pub(crate) const BREAKER_MS: std::ops::RangeInclusive<u64> = 1_000..=60_000;
+/// Initial wait of an untried record after a probe that its own record may have failed, in milliseconds.
+pub(crate) const BREAKER_UNTRIED_MS: u64 = 250;
+/// That wait doubles each time that this many untried records have failed as probes.
+pub(crate) const BREAKER_UNTRIED_PROBES: u32 = 16;
+
+/// Records that a lane handles before it commits: its decisions have to fit a batch.
+pub const RUN_RECORDS_MAX: usize = 16_384;
+/// Results of claims and positions of redriven dead letters that a lane records before it commits, for
+/// the same reason.
+pub(crate) const RUN_DETAILS_MAX: usize = 8192;
+/// Results of claims that are recorded for one call. Replays and rebuilds recompute further ones.
+pub(crate) const CLAIMS_RECORDED_MAX: usize = 1024;
+/// Records of a lane that are marked in flight at once. After a crash, they are retried one by one.
+pub(crate) const IN_FLIGHT_RECORDS_MAX: usize = 256;
+/// Commits of a lane that are in flight at once.
+pub(crate) const COMMITS_AHEAD_MAX: usize = 4;
+/// Parked records that a lane fetches in one run.
+pub(crate) const DUE_RECORDS_MAX: usize = 1024;
+/// Batches that a lane reads for them. Each is a read of its own, which the next run may have to repeat.
+pub(crate) const DUE_BATCHES_MAX: usize = 64;
+/// Redrive requests that wait for a lane.
+pub(crate) const REDRIVES_MAX: usize = 4;
+/// How long a lane handles records before it commits.
+pub(crate) const RUN_TIME_MAX: Duration = Duration::from_millis(20);
+/// The same limit while workers are contended. Long enough to amortize the commit.
+pub(crate) const SHARED_RUN_TIME_MAX: Duration = Duration::from_millis(2);
+/// Bytes of outputs, dead letters, module state and claims that a lane collects before it commits.
+pub const RUN_BYTES_MAX: usize = 2 << 20;
+/// Batches of outputs and dead letters that a lane collects before it commits.
+pub(crate) const RUN_BATCHES_MAX: usize = 1000;
+/// Consecutive records that a deployment's module may fail on before the deployment is paused.
+pub(crate) const BROKEN_RECORDS_MAX: u32 = 20;
+/// Bytes that a lane reads at once.
+pub const READ_BYTES_MAX: usize = 1 << 20;
+
+/// Bytes of module state that one call may change: keys, values, and 128 for each.
+pub(crate) const STATE_CALL_BYTES_MAX: usize = 2 << 20;
+/// Reads of the state's disk cache per call. Their time does not count towards the call's deadline.
+pub(crate) const STATE_CALL_DISK_READS_MAX: u64 = 20_000;
+/// Bytes of entries after which a module's scan ends.
+pub(crate) const SCAN_PAGE_BYTES: usize = 1 << 20;
+/// Bytes of the index by due time that a lane keeps in memory for each clock.
+pub(crate) const DUE_WINDOW_BYTES: usize = 1 << 20;
+/// Bytes of the index that a lane keeps for due entries whose keys are parked. Then new records wait.
+pub(crate) const DUE_HELD_BYTES: usize = 4 << 20;
+/// Timers in a row that may each set the next to a time that has already passed.
+pub(crate) const TIMER_DEPTH_MAX: u32 = 65_536;
+/// Such timers are not counted if, at their interval, they would reach the clock within this many steps.
+pub(crate) const TIMER_CATCH_UP_MAX: u64 = 1 << 24;
+/// An event time that is further ahead of its append time moves no watermark, in milliseconds.
+pub(crate) const EVENT_TIME_AHEAD_MS: u64 = 60_000;
+/// How often a lane checks for idle partitions and upstream watermarks, and for new table records.
+pub const WATERMARK_CHECK: Duration = Duration::from_millis(100);
+pub const TABLE_CHECK: Duration = Duration::from_secs(1);
+/// While all partitions are idle, the steps in which a watermark is committed for downstream lanes, in
+/// milliseconds.
+pub(crate) const IDLE_WATERMARK_STEP_MS: u64 = 1000;
+/// Upstream watermarks that a lane keeps for each partition until it has read up to them.
+pub(crate) const UPSTREAM_MARKS_MAX: usize = 256;
+/// Records, and their approximate bytes, that one batch call passes to a module.
+pub(crate) const BATCH_CALL_RECORDS_MAX: usize = 64;
+pub(crate) const BATCH_CALL_BYTES: usize = 32 << 10;
+/// Keys that a deployment may have claimed within its window, with those of records in flight: 236 MB.
+pub(crate) const CLAIMS_MAX: usize = 10_800_000;
+/// Keys that one call may claim, in bytes, with 64 for each.
+pub const CLAIMS_CALL_BYTES_MAX: usize = 1 << 20;
+/// Claims read from disk per record, to report the holder of a key to the module.
+pub(crate) const CLAIMS_READ_MAX: usize = 16 << 10;
+/// Claims that expire at once.
+pub const EXPIRE_MAX: usize = 4096;
+/// How often an idle lane removes expired claims.
+pub(crate) const EXPIRE_EVERY: Duration = Duration::from_secs(60);
+/// Requests that may wait for one deployment to process a record.
+pub(crate) const STATE_WAITERS_MAX: usize = 1024;
+
+/// Bytes of outputs of all routers and copies of all bindings for one batch.
+pub const ROUTE_BYTES_MAX: usize = 4 << 20;
+/// Bytes of a record that is alone in its commit, with its copies. The rest of the commit is left for its
+/// table, the headers of its batches, and cursors.
+pub(crate) const LONE_RECORD_BYTES_MAX: usize = COMMIT_BYTES_MAX - (1 << 20);
+/// Copies of one record. Each may be an append, and the rest are left for cursors, module state and decisions.
+pub(crate) const RECORD_COPIES_MAX: usize = logmill_model::limits::APPENDS_MAX - 96;
+/// Time that all routers together may take for one batch.
+pub const ROUTE_TIME_MAX: Duration = Duration::from_secs(10);
+/// Idle instances that a router keeps.
+pub(crate) const ROUTER_INSTANCES_MAX: usize = 8;
+
+/// Worker threads of a pool, beyond one per core: guests that are paused within a call.
+pub(crate) const WORKERS_MAX: usize = 1024;
+/// A job that has computed for longer continues with a lower priority.
+pub(crate) const SLOW_JOB: Duration = Duration::from_millis(50);
+/// The niceness of consumers, which are less latency-sensitive than acks.
+pub(crate) const CONSUMER_NICENESS: i32 = 5;
+
+/// Bytes of log lines kept for each deployment.
+pub(crate) const MODULE_LOG_BYTES_MAX: usize = 1 << 20;
+/// Bytes of the texts of failed attempts kept for each deployment.
+pub(crate) const RECENT_FAILURES_BYTES_MAX: usize = 256 << 10;
+
+/// Concurrent runs of one deployment, over all its lanes.
+pub(crate) const RUNS_MAX: usize = 8;
+/// How long a shutdown waits for lanes to settle the records in flight.
+pub(crate) const LANES_SETTLE_MAX: Duration = Duration::from_secs(4);
+/// How long a filter may occupy a worker before it yields.
+pub const FILTER_TIME_MAX: Duration = Duration::from_millis(20);
+/// Modules whose `init` is tried at once.
+pub(crate) const INITS_MAX: usize = 32;
+/// How long an uploaded module is kept without being deployed.
+pub(crate) const UPLOAD_KEPT: Duration = Duration::from_secs(3600);
+/// The same for a module found at the start, whose client the restart may have interrupted.
+pub(crate) const FOUND_KEPT: Duration = Duration::from_secs(60);
+/// Unused compiled modules that stay in memory, and how long.
+pub(crate) const COMPILED_MODULES_MAX: usize = 8;
+pub(crate) const COMPILED_KEPT: Duration = Duration::from_secs(30);
+
+/// Maximum interval between clock checks, since the clock may be adjusted.
+pub const SCHEDULE_CHECK: Duration = Duration::from_millis(500);
+
+/// How often the shards of a stream module exchange the activity of their lanes.
+pub(crate) const LANE_REPORT_EVERY: Duration = Duration::from_millis(500);
+
+/// How long a lane waits before it retries after an error outside of its module.
+pub const LANE_RETRY_WAIT: Duration = Duration::from_millis(500);
+
+const _: () = assert!(RUNS_MAX < WORKERS_MAX);
+const _: () = assert!(RUN_BYTES_MAX * 2 < COMMIT_BYTES_MAX);
+// A run of one record can hold all that its call may write and change.
+const _: () = assert!(
+    logmill_wasm::Limits::OUTPUT_BYTES as usize + STATE_CALL_BYTES_MAX + CLAIMS_CALL_BYTES_MAX
+        < COMMIT_BYTES_MAX
+);
+const _: () = assert!(STATE_VALUE_BYTES_MAX + STATE_KEY_BYTES_MAX + 128 < STATE_CALL_BYTES_MAX);
+
+/// Largest batch, in records, that is inspected inline instead of on another thread.
+pub(crate) const INLINE_RECORDS_MAX: u32 = 512;
+
+/// Keys that are compared, staged or swapped at once.
+pub const SWAP_PAGE_KEYS: usize = 1024;
+/// The size at which such a page ends.
+pub const SWAP_PAGE_BYTES: usize = 512 << 10;

@@ -1,0 +1,149 @@
+//! Uploaded modules: objects named by the SHA-256 of their bytes, and their compiled code.
+//!
+//! A module is stored durably before any commit refers to it. It is removed when no version uses it
+//! anymore (`modules/unused.rs`).
+
+pub mod active_version;
+pub mod crash_reports;
+pub mod failures;
+pub mod filter;
+pub mod handler;
+pub mod in_flight;
+pub(crate) mod log;
+pub mod outputs;
+pub mod pool;
+pub mod seed;
+pub(crate) mod unused;
+pub mod workers;
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use logmill_log::Objects;
+use logmill_model::ModuleDigest;
+use logmill_state::module_objects::{DIRECTORY, digest_of, path};
+use logmill_wasm::{Module, Runtime};
+use parking_lot::{Mutex, MutexGuard};
+use sha2::{Digest, Sha256};
+
+use crate::limits::{COMPILED_MODULES_MAX, FOUND_KEPT, UPLOAD_KEPT};
+use crate::{CatalogError, Error, StateError};
+
+/// The modules stored alongside a log.
+pub struct Modules {
+    objects: Arc<dyn Objects>,
+    runtime: Runtime,
+    /// Compiled modules, the newest last: those in use, and others for a while. Locked only for a
+    /// lookup or a change.
+    compiled: Mutex<VecDeque<Compiled>>,
+    /// Modules that no version uses yet, and until when they are kept. Locked while modules are
+    /// stored or removed.
+    undeployed: tokio::sync::Mutex<HashMap<ModuleDigest, Instant>>,
+}
+
+struct Compiled {
+    module: Module,
+    /// When it was last requested.
+    used: Instant,
+}
+
+impl Modules {
+    /// Opens the module store. `named` lists the modules that versions reference.
+    pub async fn open(
+        objects: Arc<dyn Objects>,
+        runtime: Runtime,
+        named: &HashSet<ModuleDigest>,
+    ) -> Result<Self, Error> {
+        let until = Instant::now() + FOUND_KEPT;
+        let unnamed = list(&*objects).await?.into_iter().filter(|digest| !named.contains(digest));
+        let undeployed = unnamed.map(|digest| (digest, until)).collect();
+        let compiled = Mutex::default();
+        let undeployed = tokio::sync::Mutex::new(undeployed);
+        Ok(Self { objects, runtime, compiled, undeployed })
+    }
+
+    /// Returns an uploaded module, compiled.
+    ///
+    /// # Errors
+    /// [`CatalogError::UnknownModule`]; [`Error::ModuleRejected`] if it is damaged.
+    pub async fn get(self: &Arc<Self>, digest: ModuleDigest) -> Result<Module, Error> {
+        if let Some(module) = self.compiled(digest) {
+            return Ok(module);
+        }
+        let bytes = self.read(digest).await?;
+        let modules = Arc::clone(self);
+        let compile = move || match digest_of_bytes(&bytes) == digest {
+            true => modules.compile(&bytes),
+            false => Err(StateError::DamagedModule(path(digest)).into()),
+        };
+        tokio::task::spawn_blocking(compile).await.map_err(|_| StateError::ShuttingDown)?
+    }
+
+    /// Returns the stored bytes of a module, without verifying them.
+    pub async fn read(&self, digest: ModuleDigest) -> Result<Bytes, Error> {
+        self.objects
+            .get(&path(digest))
+            .await?
+            .ok_or(Error::Catalog(CatalogError::UnknownModule(digest)))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Compiled>> {
+        self.compiled.lock()
+    }
+
+    fn compiled(&self, digest: ModuleDigest) -> Option<Module> {
+        let mut compiled = self.lock();
+        let found =
+            compiled.iter_mut().find(|entry| entry.module.description().digest == digest)?;
+        found.used = Instant::now();
+        Some(found.module.clone())
+    }
+
+    pub fn compile(&self, bytes: &[u8]) -> Result<Module, Error> {
+        if let Some(module) = self.compiled(digest_of_bytes(bytes)) {
+            return Ok(module);
+        }
+        let module = self
+            .runtime
+            .compile(bytes)
+            .map_err(|error| Error::ModuleRejected(error.to_string()))?;
+        let mut compiled = self.lock();
+        compiled.push_back(Compiled { module: module.clone(), used: Instant::now() });
+        let unused = |entry: &Compiled| !entry.module.is_shared();
+        if compiled.iter().filter(|entry| unused(entry)).count() > COMPILED_MODULES_MAX {
+            let oldest = compiled.iter().position(unused);
+            oldest.and_then(|at| compiled.remove(at));
+        }
+        Ok(module)
+    }
+
+    /// Stores a module durably, with a grace period during which no version needs to use it.
+    pub async fn keep(&self, digest: ModuleDigest, bytes: Bytes) -> Result<(), Error> {
+        let mut undeployed = self.undeployed.lock().await;
+        undeployed.insert(digest, Instant::now() + UPLOAD_KEPT);
+        let stored = self.objects.put(&path(digest), bytes).await;
+        stored.map_err(|error| {
+            if error.is_disk_full() { Error::State(StateError::DiskFull) } else { error.into() }
+        })
+    }
+}
+
+/// The stored modules.
+pub async fn list(objects: &dyn Objects) -> Result<Vec<ModuleDigest>, Error> {
+    let names = objects.list(DIRECTORY).await?;
+    Ok(names.iter().filter_map(|name| digest_of(name)).collect())
+}
+
+fn digest_of_bytes(bytes: &[u8]) -> ModuleDigest {
+    ModuleDigest(Sha256::digest(bytes).into())
+}
+
+/// Whether these are the bytes of the module with this name.
+pub fn is_intact(name: &str, bytes: &[u8]) -> bool {
+    digest_of(name) == Some(digest_of_bytes(bytes))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,116 @@
+//! The interface between lanes and modules: a Wasm instance in production, and in tests a fake that
+//! can block and fail.
+
+use std::sync::Arc;
+
+use logmill_model::{FailureReason, LogLevel, Message, ModuleLimits, Timer, Timestamp, World};
+use logmill_wasm::{
+    CallContext, Called, CancelFlag, Failure, Instance, InstanceOptions, Limits, Module,
+};
+
+use crate::modules::log::ModuleLog;
+use crate::modules::seed::SeedKey;
+
+/// One instance of a consumer.
+pub trait Handler: Send {
+    /// Handles one record.
+    fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure>;
+
+    /// Handles one timer of a stream module.
+    fn on_timer(
+        &mut self,
+        _: &Timer,
+        _attempt: u32,
+        _: CallContext<'_>,
+    ) -> Result<Called, Failure> {
+        let detail = "the module has no timers".to_owned();
+        Err(Failure { reason: FailureReason::Trap, detail, instance_lost: false })
+    }
+
+    /// The instance, if it can handle several records in one call.
+    fn as_batched(&mut self) -> Option<&mut Instance> {
+        None
+    }
+
+    /// Whether the next call should go to a new instance.
+    fn needs_replacement(&self) -> bool {
+        false
+    }
+
+    /// The memory that it uses, in bytes.
+    fn memory_bytes(&self) -> u64 {
+        0
+    }
+}
+
+/// Creates instances of a consumer.
+pub(crate) trait HandlerFactory: Send + Sync {
+    /// Creates and initializes an instance.
+    fn instantiate(&self, call: CallContext<'_>) -> Result<Box<dyn Handler>, Failure>;
+}
+
+impl Handler for Instance {
+    fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
+        Self::handle(self, message, call)
+    }
+
+    fn on_timer(
+        &mut self,
+        timer: &Timer,
+        attempt: u32,
+        call: CallContext<'_>,
+    ) -> Result<Called, Failure> {
+        Self::on_timer(self, timer, attempt, call)
+    }
+
+    fn as_batched(&mut self) -> Option<&mut Instance> {
+        self.supports_batches().then_some(self)
+    }
+
+    fn needs_replacement(&self) -> bool {
+        Self::needs_replacement(self)
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        Self::memory_bytes(self)
+    }
+}
+
+/// A module as one version of a deployment uses it.
+#[derive(Clone)]
+pub struct Guest {
+    pub module: Module,
+    pub world: World,
+    pub limits: ModuleLimits,
+    pub seed_key: SeedKey,
+    pub config: Arc<[(String, String)]>,
+    pub log: Arc<ModuleLog>,
+    /// Cancels the calls of its instances.
+    pub cancel: CancelFlag,
+}
+
+impl Guest {
+    /// Creates and initializes an instance.
+    pub(crate) fn instance(&self, call: CallContext<'_>) -> Result<Instance, Failure> {
+        let Self { world, ref config, ref cancel, .. } = *self;
+        let options = InstanceOptions { world, limits: Limits::from(self.limits), config, cancel };
+        self.module.instantiate(options, call)
+    }
+
+    /// Like [`instance`](Self::instance), but logs initialization output to the deployment's log.
+    pub fn logged_instance(&self, now: Timestamp) -> Result<Instance, Failure> {
+        let mut log = |level: LogLevel, text: &str| self.log.write(now, level, None, text);
+        self.instance(CallContext {
+            now,
+            seed: self.seed_key.for_init(now),
+            log: &mut log,
+            state: None,
+        })
+    }
+}
+
+impl HandlerFactory for Guest {
+    fn instantiate(&self, call: CallContext<'_>) -> Result<Box<dyn Handler>, Failure> {
+        Ok(Box::new(self.instance(call)?))
+    }
+}

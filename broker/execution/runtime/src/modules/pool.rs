@@ -1,0 +1,397 @@
+//! The thread pool that runs modules. Calls are synchronous, so they stay off the async runtime.
+//!
+//! One job runs per core. Each is charged to a deployment, and the one that has used the least CPU
+//! time runs first (`pool/fair_queue.rs`). Long-running guests are preempted: [`yield_if_preempted`] is
+//! called about once per millisecond on the guest's thread, and parks it if another job is due. An
+//! idle deployment's job starts without waiting for that. A busy deployment thus takes only its
+//! fair share.
+
+mod fair_queue;
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use logmill_model::DeploymentName;
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use tokio::sync::oneshot;
+
+use crate::limits::{SLOW_JOB, WORKERS_MAX};
+use crate::{Error, StateError};
+use fair_queue::FairQueue;
+
+/// How often a paused guest checks for cancellation.
+const CANCEL_CHECK: Duration = Duration::from_millis(20);
+
+/// Niceness added for a slow job. Any more would delay others that wait for its locks.
+const SLOW_NICENESS: i32 = 5;
+
+/// The deployment charged for a job's CPU time. Trials of undeployed modules share one account.
+pub(crate) type Payer = Option<DeploymentName>;
+
+type Job = Box<dyn FnOnce() + Send>;
+
+/// A handle to the workers.
+#[derive(Clone)]
+pub struct Pool(Arc<Shared>);
+
+struct Shared {
+    state: Mutex<State>,
+    /// Signaled when a job may run, or the pool is closed.
+    work: Condvar,
+    /// Number of jobs that wait for a core, plus those running in excess of the cores.
+    waiting: AtomicUsize,
+    cores: usize,
+    niceness: i32,
+}
+
+struct State {
+    queue: FairQueue<Payer, Waiting>,
+    /// Jobs that were granted a core but have no worker yet.
+    granted: VecDeque<(Payer, Job)>,
+    /// Number of running jobs. May briefly reach twice the number of cores.
+    running: usize,
+    workers: usize,
+    /// Workers without a job, including those that are starting.
+    idle: usize,
+    closed: bool,
+}
+
+/// Work that is waiting for a core.
+enum Waiting {
+    Job(Job),
+    Paused(Arc<Paused>),
+}
+
+/// A guest in the middle of a call.
+struct Paused {
+    thread: Thread,
+    may_run: AtomicBool,
+}
+
+/// The job that a worker is running.
+struct RunningJob {
+    pool: Arc<Shared>,
+    payer: Payer,
+    /// When it last got a core.
+    since: Instant,
+    /// CPU time used before `since`.
+    before: Duration,
+    is_slow: bool,
+}
+
+thread_local! {
+    static RUNNING_JOB: Cell<Option<RunningJob>> = const { Cell::new(None) };
+}
+
+/// Pauses this thread's job if another one is due to run. Returns early on cancellation.
+pub fn yield_if_preempted(is_canceled: &dyn Fn() -> bool) {
+    if let Some(mut job) = RUNNING_JOB.take() {
+        job.yield_if_preempted(is_canceled);
+        RUNNING_JOB.set(Some(job));
+    }
+}
+
+impl Pool {
+    /// Starts a worker for each core. Their niceness is added to that of the process.
+    pub(crate) fn start(cores: usize, niceness: i32) -> std::io::Result<Self> {
+        let cores = cores.max(1);
+        let queue = FairQueue::new();
+        let granted = VecDeque::new();
+        let state = State { queue, granted, running: 0, workers: 0, idle: 0, closed: false };
+        let work = Condvar::new();
+        let waiting = AtomicUsize::new(0);
+        let shared = Arc::new(Shared { state: state.into(), work, waiting, cores, niceness });
+        for _ in 0..cores {
+            Shared::start_worker(&shared, &mut shared.lock())?;
+        }
+        Ok(Self(shared))
+    }
+
+    /// The maximum number of workers.
+    pub fn workers_max(&self) -> usize {
+        self.0.cores + WORKERS_MAX
+    }
+
+    /// Whether any job is waiting for a core.
+    pub(crate) fn has_waiting(&self) -> bool {
+        self.0.waiting.load(Ordering::Relaxed) > 0
+    }
+
+    /// Runs a job on a worker, and returns its result.
+    ///
+    /// # Errors
+    /// [`StateError::ShuttingDown`] if the pool is closed; [`StateError::Panicked`] if the job panicked.
+    pub async fn run<T, F>(&self, payer: Payer, job: F) -> Result<T, Error>
+    where
+        T: Send + 'static,
+        F: FnOnce() -> T + Send + 'static,
+    {
+        self.begin(payer, job)?.await
+    }
+
+    /// Queues a job for a worker, and returns a future of its result. Callers limit how many jobs wait.
+    ///
+    /// # Errors
+    /// [`StateError::ShuttingDown`] if the pool is closed. The future returns [`StateError::Panicked`] if the
+    /// job panicked.
+    pub(crate) fn begin<T, F>(
+        &self,
+        payer: Payer,
+        job: F,
+    ) -> Result<impl Future<Output = Result<T, Error>> + use<T, F>, Error>
+    where
+        T: Send + 'static,
+        F: FnOnce() -> T + Send + 'static,
+    {
+        let (reply, result) = oneshot::channel();
+        let job = move || {
+            // Skip the job if the caller has stopped waiting.
+            if !reply.is_closed() {
+                let _ = reply.send(job());
+            }
+        };
+        let mut state = self.0.lock();
+        if state.closed {
+            return Err(StateError::ShuttingDown.into());
+        }
+        state.queue.push(&payer, Waiting::Job(Box::new(job)));
+        drop(self.0.grant(state, 0));
+        let panicked = |_| Error::State(StateError::Panicked("a module call did not finish"));
+        Ok(async move { result.await.map_err(panicked) })
+    }
+
+    /// Closes the pool. Workers exit once the queue is empty.
+    pub(crate) fn close(&self) {
+        self.0.lock().closed = true;
+        self.0.work.notify_all();
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
+    }
+
+    /// Grants free cores to the next jobs. The caller runs `taken` of them itself.
+    fn grant<'a>(
+        self: &'a Arc<Self>,
+        mut state: MutexGuard<'a, State>,
+        taken: usize,
+    ) -> MutexGuard<'a, State> {
+        let first = state.granted.len().max(taken);
+        while state.running < self.cores
+            || state.running < 2 * self.cores && state.queue.is_first_new()
+        {
+            let Some((payer, waiting)) = state.queue.next() else { break };
+            state.running += 1;
+            match waiting {
+                Waiting::Job(job) => {
+                    state.queue.begin(&payer);
+                    state.granted.push_back((payer, job));
+                }
+                Waiting::Paused(guest) => guest.resume(),
+            }
+        }
+        let excess = state.running.saturating_sub(self.cores);
+        self.waiting.store(state.queue.waiting() + excess, Ordering::Relaxed);
+        for number in first..state.granted.len() {
+            if number >= state.idle
+                && let Err(error) = Self::start_worker(self, &mut state)
+            {
+                // The next free worker takes the job.
+                tracing::warn!(%error, "failed to spawn a module worker thread");
+                break;
+            }
+            self.work.notify_one();
+        }
+        state
+    }
+
+    fn start_worker(shared: &Arc<Self>, state: &mut State) -> std::io::Result<()> {
+        let worker = Arc::clone(shared);
+        thread::Builder::new().name("guest".into()).spawn(move || worker.work())?;
+        state.workers += 1;
+        state.idle += 1;
+        Ok(())
+    }
+
+    fn work(self: &Arc<Self>) {
+        // On failure, guests merely compete with the broker for CPU.
+        let _ = logmill_platform::current().lower_thread_priority(self.niceness);
+        let mut state = self.lock();
+        loop {
+            if let Some((payer, job)) = state.granted.pop_front() {
+                state.idle -= 1;
+                drop(state);
+                RUNNING_JOB.set(Some(RunningJob::new(self, payer)));
+                // A panic aborts only the job, and its caller gets an error.
+                let _ = catch_unwind(AssertUnwindSafe(job));
+                let finished = RUNNING_JOB.take();
+                state = self.lock();
+                state.running -= 1;
+                state.idle += 1;
+                let mut is_slow = false;
+                if let Some(finished) = finished {
+                    state.queue.charge(&finished.payer, finished.since.elapsed());
+                    state.queue.end(&finished.payer);
+                    is_slow = finished.is_slow;
+                }
+                if is_slow {
+                    // Exit, because a thread cannot raise its priority again.
+                    (state.workers, state.idle) = (state.workers - 1, state.idle - 1);
+                    return drop(self.grant(state, 0));
+                }
+                state = self.grant(state, 1);
+            } else if state.closed && state.queue.waiting() == 0 || state.idle > self.cores {
+                (state.workers, state.idle) = (state.workers - 1, state.idle - 1);
+                if state.closed {
+                    self.work.notify_all();
+                }
+                return;
+            } else {
+                self.work.wait(&mut state);
+            }
+        }
+    }
+}
+
+impl Paused {
+    fn resume(&self) {
+        self.may_run.store(true, Ordering::Release);
+        self.thread.unpark();
+    }
+}
+
+impl RunningJob {
+    fn new(pool: &Arc<Shared>, payer: Payer) -> Self {
+        let since = Instant::now();
+        let before = Duration::ZERO;
+        Self { pool: Arc::clone(pool), payer, since, before, is_slow: false }
+    }
+
+    fn yield_if_preempted(&mut self, is_canceled: &dyn Fn() -> bool) {
+        let ran = self.since.elapsed();
+        if !self.is_slow && self.before + ran >= SLOW_JOB {
+            self.is_slow = true;
+            // On failure, the job merely keeps its priority.
+            let _ = logmill_platform::current().lower_thread_priority(SLOW_NICENESS);
+        }
+        if self.pool.waiting.load(Ordering::Relaxed) == 0 {
+            return;
+        }
+        let mut state = self.pool.lock();
+        let is_full = state.workers >= WORKERS_MAX && state.idle == 0;
+        let is_crowded = state.running > self.pool.cores;
+        if is_full || !(is_crowded || state.queue.should_yield(&self.payer, ran)) {
+            return;
+        }
+        let guest = Arc::new(Paused { thread: thread::current(), may_run: AtomicBool::new(false) });
+        state.queue.charge(&self.payer, ran);
+        state.queue.push(&self.payer, Waiting::Paused(Arc::clone(&guest)));
+        state.running -= 1;
+        drop(self.pool.grant(state, 0));
+        while !guest.may_run.load(Ordering::Acquire) {
+            thread::park_timeout(CANCEL_CHECK);
+            if is_canceled() && self.take_back(&guest) {
+                break;
+            }
+        }
+        (self.since, self.before) = (Instant::now(), self.before + ran);
+    }
+
+    /// Resumes a canceled guest ahead of the queue. Returns `false` if it was already scheduled.
+    fn take_back(&self, guest: &Arc<Paused>) -> bool {
+        let mut state = self.pool.lock();
+        let is_guest = |waiting: &Waiting| matches!(waiting, Waiting::Paused(paused) if Arc::ptr_eq(paused, guest));
+        let taken = state.queue.remove(&self.payer, is_guest);
+        state.running += usize::from(taken);
+        taken
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    fn payer(name: &str) -> Payer {
+        Some(name.parse().unwrap())
+    }
+
+    /// Spins until `end` is set.
+    fn spin(end: Arc<AtomicBool>) -> impl FnOnce() {
+        move || {
+            while !end.load(Ordering::Relaxed) {
+                yield_if_preempted(&|| false);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn endless_jobs_starve_neither_others_nor_each_other() {
+        let pool = Pool::start(2, 0).unwrap();
+        let end = Arc::new(AtomicBool::new(false));
+        let mut loops = Vec::new();
+        for name in ["a", "b", "c"] {
+            for _ in 0..8 {
+                loops.push(pool.begin(payer(name), spin(Arc::clone(&end))).unwrap());
+            }
+        }
+        for _ in 0..20 {
+            pool.run(payer("d"), || ()).await.unwrap();
+        }
+        // Another job of a busy payer is scheduled too.
+        pool.run(payer("a"), || ()).await.unwrap();
+        end.store(true, Ordering::Relaxed);
+        for job in loops {
+            job.await.unwrap();
+        }
+        pool.close();
+        assert!(pool.run(None, || ()).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_canceled_job_exits_without_being_scheduled() {
+        let pool = Pool::start(1, 0).unwrap();
+        let end = Arc::new(AtomicBool::new(false));
+        let canceled = Arc::new(AtomicBool::new(false));
+        let seen = Arc::clone(&canceled);
+        let (begun, has_begun) = mpsc::sync_channel(1);
+        let first = move || {
+            let _ = begun.send(());
+            while !seen.load(Ordering::Relaxed) {
+                yield_if_preempted(&|| seen.load(Ordering::Relaxed));
+            }
+        };
+        let first = pool.begin(payer("a"), first).unwrap();
+        has_begun.recv().unwrap();
+        // This one never yields.
+        let other = Arc::clone(&end);
+        let (begun, has_begun) = mpsc::sync_channel(1);
+        let other = pool.begin(payer("b"), move || {
+            let _ = begun.send(());
+            while !other.load(Ordering::Relaxed) {
+                thread::yield_now();
+            }
+        });
+        has_begun.recv().unwrap();
+        canceled.store(true, Ordering::Relaxed);
+        first.await.unwrap();
+        end.store(true, Ordering::Relaxed);
+        other.unwrap().await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_panic_is_reported_to_the_caller_and_the_pool_keeps_working() {
+        let pool = Pool::start(1, 0).unwrap();
+        let panicked = pool.run(None, || assert!(std::hint::black_box(false), "on purpose")).await;
+        assert!(matches!(panicked, Err(Error::State(StateError::Panicked(_)))));
+        assert_eq!(pool.run(None, || 7).await.unwrap(), 7);
+    }
+}

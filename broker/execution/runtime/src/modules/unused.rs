@@ -1,0 +1,42 @@
+//! Removes modules that no version uses, and evicts idle compiled code.
+
+use std::collections::HashSet;
+use std::time::Instant;
+
+use logmill_model::ModuleDigest;
+
+use super::{Modules, list, path};
+use crate::limits::COMPILED_KEPT;
+use crate::{Error, StateError};
+
+impl Modules {
+    /// Removes all modules and their cached code, except those that versions use and those that wait
+    /// to be deployed.
+    pub async fn remove_unused(
+        &self,
+        named: &HashSet<ModuleDigest>,
+        now: Instant,
+    ) -> Result<(), Error> {
+        let mut undeployed = self.undeployed.lock().await;
+        undeployed.retain(|_, until| *until > now);
+        let kept: HashSet<_> = named.iter().chain(undeployed.keys()).copied().collect();
+        let stored = list(&*self.objects).await?;
+        for digest in stored.into_iter().filter(|digest| !kept.contains(digest)) {
+            self.objects.delete(&path(digest)).await?;
+        }
+        let runtime = self.runtime.clone();
+        let cleaned = tokio::task::spawn_blocking(move || runtime.keep_only(&kept)).await;
+        cleaned.map_err(|_| Error::State(StateError::ShuttingDown))
+    }
+
+    /// Marks a module as used by a version: it is removed with the last version that uses it.
+    pub async fn mark_deployed(&self, digest: ModuleDigest) {
+        self.undeployed.lock().await.remove(&digest);
+    }
+
+    /// Drops compiled modules that were not used for a while.
+    pub fn forget_unused(&self, now: Instant) {
+        let is_used = |used: Instant| now.saturating_duration_since(used) < COMPILED_KEPT;
+        self.lock().retain(|entry| entry.module.is_shared() || is_used(entry.used));
+    }
+}

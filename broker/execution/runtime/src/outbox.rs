@@ -1,0 +1,157 @@
+//! Sends outbound HTTP requests.
+//!
+//! A [sender](sender) is the only worker of a [leased lane](crate::queues), so attempts, backoff,
+//! ordering, dead letters and redrives work as in queues. A record is sent **only once it is
+//! durable**, and resent until the receiver responds: at least once, always with the same
+//! idempotency key.
+
+mod breaker;
+mod cloud_events;
+mod gate;
+mod masking;
+pub mod module_requests;
+pub mod outcome;
+mod rate;
+pub(crate) mod request_key;
+pub(crate) mod sender;
+pub(crate) mod signature;
+mod sns;
+pub mod webhook;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderMap, Method};
+use logmill_catalog::egress::access::InvalidGrants;
+use logmill_catalog::egress::url::{self, InvalidUrl};
+use logmill_catalog::egress::webhook_headers::InvalidHeader;
+use logmill_log::TaskFuture;
+use logmill_matching::InvalidExpression;
+use logmill_model::{DeploymentName, Secret};
+use logmill_state::secrets_key::{Secrets, SecretsKeyError};
+use tokio::sync::Semaphore;
+
+use crate::limits::SENDING_KIB_MAX;
+use crate::notifications::Notifications;
+use gate::Hosts;
+
+/// An error that the implementation of an [`HttpClient`] defines.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The engine's interface for outbound HTTP.
+pub trait HttpClient: Send + Sync {
+    /// Sends a request and reads its response within a timeout. Does not follow redirects.
+    fn send(&self, request: HttpRequest) -> TaskFuture<'_, Result<HttpResponse, HttpError>>;
+
+    /// Checks whether requests to this URL are allowed, judging by the URL alone.
+    ///
+    /// # Errors
+    /// The reason the URL is denied, and how to fix it.
+    fn check(&self, url: &::url::Url, allow_private: bool) -> Result<(), BoxError>;
+
+    /// Reads a local secret: `env:VARIABLE` or `file:PATH`.
+    ///
+    /// # Errors
+    /// The reason the secret cannot be read, and how to fix it.
+    fn read_secret(&self, source: &str) -> Result<Secret, BoxError>;
+}
+
+/// A request to send.
+#[derive(Debug, Clone)]
+pub struct HttpRequest {
+    /// The method.
+    pub method: Method,
+    /// The URL, without a user name or password.
+    pub url: ::url::Url,
+    /// The headers, excluding hop-by-hop headers.
+    pub headers: HeaderMap,
+    /// The body.
+    pub body: Bytes,
+    /// Whether it may go to a private, loopback or link-local address.
+    pub allow_private: bool,
+    /// Timeout for the request and its response.
+    pub time_max: Duration,
+    /// Maximum number of response body bytes to read.
+    pub response_bytes_max: usize,
+}
+
+/// An HTTP response.
+#[derive(Debug, Clone, Default)]
+pub struct HttpResponse {
+    /// The status code.
+    pub status: u16,
+    /// The headers.
+    pub headers: HeaderMap,
+    /// The body, possibly truncated.
+    pub body: Bytes,
+    /// Whether the body was truncated or incomplete.
+    pub is_truncated: bool,
+}
+
+/// The reason a request got no response.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum HttpError {
+    /// No connection was established: name resolution, connecting or the TLS handshake failed or
+    /// timed out, or the address is denied. The request's content cannot be the cause.
+    Unreachable(String),
+    /// The receiver accepted the connection, but did not respond in time.
+    TimedOut,
+    /// Any other failure, such as a connection that was closed before the response.
+    Failed(String),
+}
+
+/// Why the sender of a webhook or a module cannot run.
+#[derive(Debug, thiserror::Error)]
+pub enum SetupError {
+    #[error("outbound HTTP is disabled on this broker")]
+    Disabled,
+    #[error(transparent)]
+    Url(#[from] InvalidUrl),
+    #[error(transparent)]
+    Grants(#[from] InvalidGrants),
+    #[error(transparent)]
+    Expression(#[from] InvalidExpression),
+    #[error(transparent)]
+    Denied(BoxError),
+    #[error("secret {0} not readable: {1}")]
+    UnreadableSecret(String, BoxError),
+    #[error(transparent)]
+    Header(#[from] InvalidHeader),
+    #[error("{1}; `logmill webhook rotate {0}` replaces the secrets of this webhook")]
+    Decrypt(DeploymentName, SecretsKeyError),
+    #[error("bad secret; run `logmill webhook rotate {0}`")]
+    BadSecret(DeploymentName),
+    #[error("only the SNS API can create a webhook that sends SNS messages")]
+    NotASubscription,
+    #[error("its key is missing; deploy it again")]
+    NoKey,
+}
+
+/// State shared by all senders.
+pub struct Outbox {
+    client: Option<Arc<dyn HttpClient>>,
+    secrets: Secrets,
+    pub notifications: Notifications,
+    hosts: Hosts,
+    /// A permit for each KiB of records that are being sent.
+    memory: Arc<Semaphore>,
+}
+
+impl Outbox {
+    pub fn new(client: Option<Arc<dyn HttpClient>>, secrets: Secrets) -> Self {
+        let memory = Arc::new(Semaphore::new(SENDING_KIB_MAX as usize));
+        let notifications = Notifications::new(secrets.clone());
+        Self { client, secrets, notifications, hosts: Hosts::default(), memory }
+    }
+
+    fn client(&self) -> Result<Arc<dyn HttpClient>, SetupError> {
+        self.client.clone().ok_or(SetupError::Disabled)
+    }
+
+    /// Rejects a URL that the client would never connect to.
+    pub fn check_url(&self, text: &str, allow_private: bool) -> Result<(), SetupError> {
+        let url = url::parse(text)?;
+        self.client()?.check(&url, allow_private).map_err(SetupError::Denied)
+    }
+}

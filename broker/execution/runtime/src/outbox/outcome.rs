@@ -1,0 +1,181 @@
+//! Classifies an HTTP response for its record and its host.
+//!
+//! | response | record | host |
+//! |---|---|---|
+//! | 2xx | done | up |
+//! | 429 or 503 with `retry-after` | retried after that time | busy |
+//! | other 429, no connection | retried | down |
+//! | other 4xx | dead-lettered, but retried on 408 and 425 | up |
+//! | other 5xx, 3xx, none on an established connection | retried | inconclusive |
+//!
+//! A gateway responds with 502, 503 or 504 both in an outage and if one record crashes or stalls the
+//! service behind it, so these statuses do not show that the host is down.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use http::HeaderMap;
+use http::header::RETRY_AFTER;
+use logmill_model::{Backoff, FailureReason, Timestamp, as_ms};
+use logmill_state::delivery::AttemptResult;
+
+use super::breaker::Health;
+use super::{HttpError, HttpResponse};
+
+/// Maximum characters of a response body quoted in a dead letter or the log.
+const QUOTED_MAX: usize = 200;
+
+/// The result of a request.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Outcome {
+    pub result: AttemptResult,
+    pub detail: String,
+    pub(super) health: Health,
+}
+
+impl Outcome {
+    pub fn from_response(response: &Result<HttpResponse, HttpError>, now: Timestamp) -> Self {
+        let failed = |reason, after_ms| AttemptResult::Failed { reason, at: now, after_ms };
+        let retry = |after_ms| failed(FailureReason::Retry, after_ms);
+        let response = match response {
+            Ok(response) => response,
+            Err(HttpError::TimedOut) => {
+                let result = failed(FailureReason::Deadline, None);
+                let detail = "request timed out";
+                return Self { result, detail: detail.to_owned(), health: Health::Inconclusive };
+            }
+            Err(HttpError::Failed(why)) => {
+                let health = Health::Inconclusive;
+                return Self { result: retry(None), detail: why.clone(), health };
+            }
+            Err(HttpError::Unreachable(why)) => {
+                return Self { result: retry(None), detail: why.clone(), health: Health::Down };
+            }
+        };
+        let status = response.status;
+        let (result, health) = match status {
+            200..=299 => (AttemptResult::Done { outputs: 0 }, Health::Up),
+            429 | 503 => match retry_after_ms(&response.headers, now) {
+                Some(ms) => (retry(Some(ms)), Health::Busy(ms)),
+                None if status == 429 => (retry(None), Health::Down),
+                None => (retry(None), Health::Inconclusive),
+            },
+            408 | 425 => (retry(None), Health::Up),
+            400..=499 => (failed(FailureReason::Rejected, None), Health::Up),
+            _ => (retry(None), Health::Inconclusive),
+        };
+        Self { result, detail: describe(response), health }
+    }
+}
+
+fn describe(HttpResponse { status, headers, body, .. }: &HttpResponse) -> String {
+    if let 300..=399 = status {
+        let to = headers.get(http::header::LOCATION).and_then(|location| location.to_str().ok());
+        let to = to.unwrap_or("another URL").chars().take(QUOTED_MAX).collect::<String>();
+        return format!(
+            "the receiver responded with {status}, a redirect to {to}; redirects are not followed"
+        );
+    }
+    let body = String::from_utf8_lossy(&body[..body.len().min(4 * QUOTED_MAX)]);
+    let words = body.split(|c: char| c.is_whitespace() || c.is_control());
+    let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
+    let quoted: String = words.join(" ").chars().take(QUOTED_MAX).collect();
+    let colon = if quoted.is_empty() { "" } else { ": " };
+    format!("the receiver responded with {status}{colon}{quoted}")
+}
+
+/// Parses `retry-after`, given in seconds or as a date.
+fn retry_after_ms(headers: &HeaderMap, now: Timestamp) -> Option<u64> {
+    let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
+    let ms = match text.parse::<u64>() {
+        Ok(seconds) => seconds.saturating_mul(1000),
+        Err(_) => {
+            let at = httpdate::parse_http_date(text).ok()?;
+            let now = UNIX_EPOCH + Duration::from_millis(now.0);
+            let wait = at.duration_since(now).unwrap_or_default();
+            as_ms(wait)
+        }
+    };
+    Some(ms.min(Backoff::MS_MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: Timestamp = Timestamp(1_700_000_000_000);
+
+    fn outcome(status: u16, retry_after: Option<&str>) -> Outcome {
+        let mut headers = HeaderMap::new();
+        retry_after.map(|text| headers.insert(RETRY_AFTER, text.parse().unwrap()));
+        Outcome::from_response(
+            &Ok(HttpResponse { status, headers, body: "why\r\n  so".into(), is_truncated: false }),
+            NOW,
+        )
+    }
+
+    #[test]
+    fn the_status_decides_whether_a_record_is_done_retried_or_dead_lettered() {
+        let failed = |reason, after_ms| AttemptResult::Failed { reason, at: NOW, after_ms };
+        let retry = failed(FailureReason::Retry, None);
+        let rejected = failed(FailureReason::Rejected, None);
+        for (status, result, health) in [
+            (200, AttemptResult::Done { outputs: 0 }, Health::Up),
+            (204, AttemptResult::Done { outputs: 0 }, Health::Up),
+            (302, retry, Health::Inconclusive),
+            (400, rejected, Health::Up),
+            (404, rejected, Health::Up),
+            (408, retry, Health::Up),
+            (410, rejected, Health::Up),
+            (425, retry, Health::Up),
+            (429, retry, Health::Down),
+            (500, retry, Health::Inconclusive),
+            (502, retry, Health::Inconclusive),
+            (503, retry, Health::Inconclusive),
+            (504, retry, Health::Inconclusive),
+            (0, retry, Health::Inconclusive),
+        ] {
+            let outcome = outcome(status, None);
+            assert_eq!((outcome.result, outcome.health), (result, health), "{status}");
+        }
+        assert_eq!(outcome(410, None).detail, "the receiver responded with 410: why so");
+        let timed_out = Outcome::from_response(&Err(HttpError::TimedOut), NOW);
+        assert_eq!(timed_out.result, failed(FailureReason::Deadline, None));
+    }
+
+    #[test]
+    fn a_request_without_a_response_shows_an_outage_only_if_it_had_no_connection() {
+        for (error, health) in [
+            (HttpError::Unreachable("connection refused".to_owned()), Health::Down),
+            (HttpError::Failed("connection reset".to_owned()), Health::Inconclusive),
+            (HttpError::TimedOut, Health::Inconclusive),
+        ] {
+            let outcome = Outcome::from_response(&Err(error), NOW);
+            assert_eq!(outcome.health, health, "{}", outcome.detail);
+        }
+    }
+
+    #[test]
+    fn retry_after_is_honored_on_429_and_503() {
+        for (text, ms) in [
+            ("7", Some(7000)),
+            ("Tue, 14 Nov 2023 22:13:30 GMT", Some(10_000)),
+            ("Tue, 14 Nov 2000 22:13:30 GMT", Some(0)),
+            ("18446744073709551615", Some(Backoff::MS_MAX)),
+            ("soon", None),
+            ("-1", None),
+        ] {
+            for status in [429, 503] {
+                let outcome = outcome(status, Some(text));
+                let AttemptResult::Failed { after_ms, .. } = outcome.result else {
+                    panic!("{outcome:?}")
+                };
+                assert_eq!(after_ms, ms, "{text}");
+                assert!(ms.is_none_or(|ms| outcome.health == Health::Busy(ms)), "{text}");
+            }
+            let AttemptResult::Failed { after_ms, .. } = outcome(500, Some(text)).result else {
+                panic!("a 500 is a failure")
+            };
+            assert_eq!(after_ms, None);
+        }
+    }
+}

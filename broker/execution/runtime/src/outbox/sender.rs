@@ -1,0 +1,351 @@
+//! Sends the records of one lane, as its only worker.
+//!
+//! It leases as many records as it may send concurrently, and reports each result to the lane.
+//! Records in flight at exit are resent after a restart, without counting an attempt.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::HeaderValue;
+use http::header::HeaderName;
+use logmill_catalog::egress::access::Rejected;
+use logmill_model::FailureReason;
+use logmill_state::clock::Clock;
+use logmill_state::database::Database;
+use logmill_state::delivery::AttemptResult;
+use ring::hmac;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use super::breaker::Waits;
+use super::gate::Gate;
+use super::masking::mask;
+use super::module_requests::{ModuleRequests, reply};
+use super::outcome::Outcome;
+use super::webhook::Webhook;
+use super::{HttpClient, HttpRequest, Outbox, SetupError};
+use crate::lanes::status::SharedStatus;
+use crate::limits::{LANE_RETRY_WAIT, SENDER_KIB_MAX, SENDING_BYTES_MAX, SENDS_MAX};
+use crate::outbox::request_key::KeyScope;
+use crate::queues::{
+    Leased, QueueRequest, QueuedRecord, Receive, ReceiveMode, SettleOutcome, SettledRecord,
+};
+
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+/// Maximum sleep before rechecking the clock, which may have been adjusted.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+/// Retry delay when a slow host has no free slot, in milliseconds.
+const NO_SLOT_MS: u64 = 100;
+/// Minimum delay for a record whose host is down, in milliseconds. Each delay costs a commit.
+const NOT_ADMITTED_MS_MIN: u64 = 500;
+/// Retry delay for a record that the broker has failed to sign, in milliseconds.
+const NOT_RENDERED_MS: u64 = 10_000;
+
+/// Sends the records of a deployment.
+pub(crate) struct Sender {
+    outbox: Arc<Outbox>,
+    client: Arc<dyn HttpClient>,
+    db: Arc<Database>,
+    clock: Clock,
+    /// Key for deriving request IDs.
+    key: hmac::Key,
+    requests: Requests,
+}
+
+/// How a sender converts records to requests.
+pub(crate) enum Requests {
+    Webhook(Box<Webhook>),
+    Module(ModuleRequests),
+}
+
+/// A sender's connection to its lane.
+pub(crate) struct SenderLane {
+    pub(crate) keys: KeyScope,
+    pub(crate) requests: mpsc::Sender<QueueRequest>,
+    /// Notified when a drained lane has records again.
+    pub(crate) available: watch::Sender<()>,
+    pub(crate) status: SharedStatus,
+}
+
+/// The permits held by an in-flight record.
+struct Slot {
+    _number: OwnedSemaphorePermit,
+    _memory: OwnedSemaphorePermit,
+    /// Counts against this sender's memory quota.
+    _quota: OwnedSemaphorePermit,
+}
+
+/// Shows in a lane's status that its host is down, until it is dropped.
+struct HostDown<'a> {
+    status: &'a SharedStatus,
+    /// The breaker's number of probes when the lane began to wait.
+    probes: u64,
+}
+
+impl Drop for HostDown<'_> {
+    fn drop(&mut self) {
+        self.status.set_waiting(None);
+    }
+}
+
+impl Sender {
+    /// # Errors
+    /// If this broker cannot send HTTP requests.
+    pub(crate) fn new(
+        outbox: Arc<Outbox>,
+        db: Arc<Database>,
+        key: [u64; 2],
+        requests: Requests,
+    ) -> Result<Self, SetupError> {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &key.map(u64::to_be_bytes).concat());
+        let clock = db.clock.clone();
+        Ok(Self { client: outbox.client()?, outbox, db, clock, key, requests })
+    }
+
+    /// Sends the lane's records until the deployment is stopped.
+    pub(crate) async fn run(self: Arc<Self>, lane: SenderLane, stop: CancellationToken) {
+        let (report, reports) = mpsc::channel(SENDS_MAX);
+        tokio::select! {
+            () = self.take(&lane, report) => {}
+            () = settle(&lane.requests, reports) => {}
+            () = stop.cancelled() => {}
+        }
+    }
+
+    /// Leases records and sends them.
+    async fn take(
+        self: &Arc<Self>,
+        lane: &SenderLane,
+        report: mpsc::Sender<(SettledRecord, Slot)>,
+    ) {
+        let slots = Arc::new(Semaphore::new(SENDS_MAX));
+        let quota = Arc::new(Semaphore::new(SENDER_KIB_MAX as usize));
+        let mut available = lane.available.subscribe();
+        // Dropping the set cancels the sends.
+        let mut sends = JoinSet::new();
+        let mut probe = JoinSet::new();
+        let mut still_down = None;
+        loop {
+            let Ok(mut numbers) = Arc::clone(&slots).acquire_owned().await else { return };
+            let (mode, host_down) = self.wait_for_host(lane, still_down.take()).await;
+            let is_probe = host_down.is_some();
+            if !is_probe {
+                let free = u32::try_from(slots.available_permits()).unwrap_or(0);
+                let more = Arc::clone(&slots).try_acquire_many_owned(free);
+                more.into_iter().for_each(|more| numbers.merge(more));
+            }
+            let kib = u32::try_from(SENDING_BYTES_MAX / 1024).unwrap_or(u32::MAX);
+            let Ok(mut own) = Arc::clone(&quota).acquire_many_owned(kib).await else { return };
+            let memory = Arc::clone(&self.outbox.memory).acquire_many_owned(kib).await;
+            let Ok(mut memory) = memory else { return };
+            available.mark_unchanged();
+            let received = receive(&lane.requests, numbers.num_permits(), mode).await;
+            let Some(mut leased) = received else { return };
+            if leased.records.is_empty() {
+                // Due retries would signal `available` at once, although they must wait.
+                if mode == ReceiveMode::UntriedProbe {
+                    still_down = host_down;
+                    continue;
+                }
+                drop((numbers, memory, own, host_down));
+                if available.changed().await.is_err() {
+                    return;
+                }
+                continue;
+            }
+            // Untried records start first, before failing retries can open the breaker.
+            leased.records.sort_by_key(|record| record.tried_ts.is_some());
+            for record in leased.records {
+                let kib = record.record.value.as_ref().map_or(0, |value| value.len() / 1024);
+                let kib = kib.min(memory.num_permits());
+                let slot = numbers.split(1).zip(memory.split(kib)).zip(own.split(kib));
+                let Some(((_number, _memory), _quota)) = slot else { return };
+                let slot = Slot { _number, _memory, _quota };
+                let lease = leased.id;
+                let work = Arc::clone(self).handle(lane.keys, lease, record);
+                let report = report.clone();
+                let tasks = if is_probe { &mut probe } else { &mut sends };
+                let db = Arc::clone(&self.db);
+                tasks.spawn(async move {
+                    // After a panic, the lease expires and the record is sent again.
+                    if let Ok(settled) = db.catch_panic("HTTP request", None, work).await {
+                        // Fails only if the sender has exited.
+                        drop(report.send((settled, slot)).await);
+                    }
+                });
+            }
+            while sends.try_join_next().is_some() {}
+            drop((numbers, memory, own));
+            // Otherwise the next best record would race with it.
+            probe.join_next().await;
+        }
+    }
+
+    /// Waits while a webhook's breaker is open, and returns which records the lane may offer. Unless the
+    /// breaker is closed, that is a single probe. `host_down` continues a wait that found no untried record.
+    async fn wait_for_host<'a>(
+        &self,
+        lane: &'a SenderLane,
+        mut host_down: Option<HostDown<'a>>,
+    ) -> (ReceiveMode, Option<HostDown<'a>>) {
+        let Requests::Webhook(webhook) = &self.requests else {
+            return (ReceiveMode::Default, None);
+        };
+        let mut may_have_untried = host_down.is_none();
+        loop {
+            let (Waits { untried_ms, retry_ms }, is_closed, probes) = {
+                let breaker = webhook.gate.breaker();
+                (breaker.waits(self.clock.now()), breaker.is_closed(), breaker.probes())
+            };
+            if is_closed {
+                return (ReceiveMode::Default, None);
+            }
+            lane.status.set_waiting(Some(webhook.gate.describe().into()));
+            let probes_before =
+                host_down.get_or_insert_with(|| HostDown { status: &lane.status, probes }).probes;
+            // If another lane was faster, this one still offers its record, for the next probe.
+            if retry_ms == 0 || probes != probes_before {
+                return (ReceiveMode::Probe, host_down);
+            }
+            if untried_ms == 0 && may_have_untried {
+                return (ReceiveMode::UntriedProbe, host_down);
+            }
+            let wait_ms = if untried_ms == 0 { retry_ms } else { untried_ms };
+            tokio::time::sleep(Duration::from_millis(wait_ms).min(WAIT_MAX)).await;
+            may_have_untried = true;
+        }
+    }
+
+    /// Sends a record, and returns the result for its lane.
+    async fn handle(
+        self: Arc<Self>,
+        keys: KeyScope,
+        lease: u64,
+        record: QueuedRecord,
+    ) -> SettledRecord {
+        let offset = record.offset;
+        let id = keys.key(&self.key, &record);
+        let mut settled = self.send(&id, &record).await.unwrap_or_else(|(reason, detail)| {
+            // A retry would fail the same way.
+            let detail = format!("{reason}: {detail}");
+            let reason = FailureReason::Rejected;
+            let result = AttemptResult::Failed { reason, at: self.clock.now(), after_ms: None };
+            SettledRecord::new(result, detail)
+        });
+        (settled.lease, settled.offset) = (lease, offset);
+        settled
+    }
+
+    async fn send(&self, id: &str, record: &QueuedRecord) -> Result<SettledRecord, Rejected> {
+        let postponed = |after_ms| {
+            let result = AttemptResult::Postponed { at: self.clock.now(), after_ms };
+            Ok(SettledRecord::new(result, String::new()))
+        };
+        let gate: &Gate = match &self.requests {
+            Requests::Webhook(webhook) => &webhook.gate,
+            Requests::Module(requests) => requests.request(&record.record)?.1,
+        };
+        let _slot = match &self.requests {
+            Requests::Webhook(_) => None,
+            Requests::Module(_) => match gate.slots.try_acquire() {
+                Ok(slot) => Some(slot),
+                Err(_) => return postponed(NO_SLOT_MS),
+            },
+        };
+        let _permit = gate.permits.acquire().await;
+        let mut rendered = None;
+        if let Requests::Webhook(webhook) = &self.requests {
+            if let Err(after_ms) = webhook.admit(self.clock.now()) {
+                return postponed(after_ms);
+            }
+            match webhook.sns_request(id, &record.record).await {
+                Ok(request) => rendered = request,
+                Err(error) => {
+                    tracing::warn!(%error, "failed to render a request; it will be retried");
+                    return postponed(NOT_RENDERED_MS);
+                }
+            }
+        }
+        let now = self.clock.now();
+        let admitted = gate.breaker().admit(now, record.tried_ts);
+        if let Err(after_ms) = admitted {
+            return postponed(after_ms.max(NOT_ADMITTED_MS_MIN));
+        }
+        let mut request: HttpRequest = match &self.requests {
+            Requests::Webhook(webhook) => {
+                rendered.unwrap_or_else(|| webhook.request(id, &record.record, now))
+            }
+            Requests::Module(requests) => requests.request(&record.record)?.0,
+        };
+        let key = HeaderValue::from_str(id).expect("an id is plain text");
+        request.headers.insert(IDEMPOTENCY_KEY, key);
+        let mut result = self.client.send(request).await;
+        if let Ok(response) = &mut result {
+            match &self.requests {
+                Requests::Webhook(hook) => hook.secrets().for_each(|text| mask(response, text)),
+                Requests::Module(module) => module.secrets().for_each(|text| mask(response, text)),
+            }
+        }
+        let now = self.clock.now();
+        let outcome = Outcome::from_response(&result, now);
+        gate.report(&outcome, now);
+        let is_done = matches!(outcome.result, AttemptResult::Done { .. });
+        let reply = match (&self.requests, &result) {
+            (Requests::Module(_), Ok(response)) if is_done => {
+                let topic_name = |topic| self.db.views.catalog().topic_name(topic).cloned();
+                reply(&record.record, record.hops, id, response, now, topic_name)
+            }
+            _ => None,
+        };
+        Ok(SettledRecord { reply, ..SettledRecord::new(outcome.result, outcome.detail) })
+    }
+}
+
+/// Leases the available records, possibly none. Returns `None` if the lane has stopped.
+async fn receive(
+    requests: &mpsc::Sender<QueueRequest>,
+    records_max: usize,
+    mode: ReceiveMode,
+) -> Option<Leased> {
+    let (reply, replied) = oneshot::channel();
+    let receive = Receive {
+        session: None,
+        records_max,
+        bytes_max: SENDING_BYTES_MAX,
+        lease_ms: None,
+        worker: None,
+        mode,
+        reply,
+    };
+    requests.send(QueueRequest::Receive(receive)).await.ok()?;
+    replied.await.ok()
+}
+
+/// Reports results to the lane, retrying until they are stored.
+async fn settle(
+    requests: &mpsc::Sender<QueueRequest>,
+    mut reports: mpsc::Receiver<(SettledRecord, Slot)>,
+) {
+    let mut pending = Vec::new();
+    loop {
+        if pending.is_empty() {
+            if reports.recv_many(&mut pending, SENDS_MAX).await == 0 {
+                return;
+            }
+        } else {
+            tokio::time::sleep(LANE_RETRY_WAIT).await;
+            while let Ok(more) = reports.try_recv() {
+                pending.push(more);
+            }
+        }
+        let (reply, replied) = oneshot::channel();
+        let settled = pending.iter().map(|(settled, _)| settled.clone()).collect();
+        if requests.send(QueueRequest::Settle(settled, reply)).await.is_err() {
+            return;
+        }
+        let Ok(outcomes) = replied.await else { return };
+        let mut outcomes = outcomes.into_iter();
+        pending.retain(|_| matches!(outcomes.next(), Some(SettleOutcome::Failed(_))));
+    }
+}

@@ -1,0 +1,193 @@
+//! Webhooks: each record is the body of a signed request to one URL.
+
+use bytes::Bytes;
+use http::header::{CONTENT_TYPE, HeaderName};
+use http::{HeaderMap, HeaderValue, Method};
+use logmill_catalog::egress::url;
+use logmill_catalog::egress::webhook_headers::{
+    ID, SIGNATURE, TIMESTAMP, header_purpose, parse_name, parse_value, purpose,
+};
+use logmill_model::{
+    DeploymentName, DeploymentSpec, Record, Secret, SecretHeader, Timestamp, WebhookSettings,
+};
+use logmill_state::secrets_key::{Secrets, SecretsKeyError};
+use parking_lot::Mutex;
+use ring::hmac;
+use serde::de::IgnoredAny;
+
+use super::gate::Gate;
+use super::rate::RateLimit;
+use super::sns::SnsFormat;
+use super::{HttpRequest, Outbox, SetupError, cloud_events, signature};
+use crate::Error;
+use crate::limits::{RESPONSE_QUOTED_BYTES_MAX, SEND_TIME_MAX};
+use crate::spans::trace_headers;
+
+/// A running webhook.
+pub struct Webhook {
+    url: ::url::Url,
+    /// Signing keys, each with its expiry time.
+    keys: Vec<(hmac::Key, Option<Timestamp>)>,
+    allow_private: bool,
+    /// The configured headers. Secret values are marked as sensitive.
+    headers: HeaderMap,
+    /// Replaces the format of Standard Webhooks.
+    sns: Option<SnsFormat>,
+    rate: Option<Mutex<RateLimit>>,
+    pub(super) gate: Gate,
+}
+
+/// Decrypts the value of a secret header.
+pub fn unseal_header(
+    secrets: &Secrets,
+    name: &DeploymentName,
+    url: &::url::Url,
+    header: &SecretHeader,
+) -> Result<Secret, SecretsKeyError> {
+    let value = header.value.as_ref().ok_or(SecretsKeyError::Damaged)?;
+    secrets.unseal(&header_purpose(name, url, &header.name), value)
+}
+
+impl Webhook {
+    /// # Errors
+    /// The reason the webhook cannot run, and how to fix it.
+    pub fn new(
+        name: &DeploymentName,
+        spec: &DeploymentSpec,
+        settings: &WebhookSettings,
+        outbox: &Outbox,
+    ) -> Result<Self, SetupError> {
+        let WebhookSettings { url, keys, allow_private, .. } = settings;
+        let url = url::parse(url)?;
+        let unreadable = |why| SetupError::Decrypt(name.clone(), why);
+        let keys = keys.iter().map(|key| {
+            let secret = outbox.secrets.unseal(&purpose(name), &key.secret).map_err(unreadable)?;
+            let bad = || SetupError::BadSecret(name.clone());
+            Ok((signature::key_of(&secret).ok_or_else(bad)?, key.until))
+        });
+        let keys = keys.collect::<Result<_, SetupError>>()?;
+        let mut headers = HeaderMap::new();
+        for (header, value) in &settings.headers {
+            let header = parse_name(header)?;
+            let value = parse_value(&header, value.as_bytes())?;
+            headers.insert(header, value);
+        }
+        for sealed in &settings.secret_headers {
+            let secret = unseal_header(&outbox.secrets, name, &url, sealed).map_err(unreadable)?;
+            let header = parse_name(&sealed.name)?;
+            let mut value = parse_value(&header, secret.expose())?;
+            value.set_sensitive(true);
+            headers.insert(header, value);
+        }
+        let gate = outbox.hosts.gate(&url::host_of(&url));
+        let sns = SnsFormat::new(name, spec, &outbox.notifications)?;
+        let rate = settings.requests_per_second.map(|max| Mutex::new(RateLimit::new(max)));
+        Ok(Self { url, keys, allow_private: *allow_private, headers, sns, rate, gate })
+    }
+
+    /// Counts a request toward its rate limit, or returns how long it must wait, in milliseconds.
+    pub(super) fn admit(&self, now: Timestamp) -> Result<(), u64> {
+        self.rate.as_ref().map_or(Ok(()), |rate| rate.lock().admit(now))
+    }
+
+    /// The request for a record if the webhook sends SNS messages, which take time to sign.
+    pub(super) async fn sns_request(
+        &self,
+        id: &str,
+        record: &Record,
+    ) -> Result<Option<HttpRequest>, Error> {
+        let Some(format) = &self.sns else { return Ok(None) };
+        let message = format.render(id, record).await?;
+        let mut headers = self.headers.clone();
+        format.add_headers(&message, &mut headers);
+        Ok(Some(self.post(headers, message.body)))
+    }
+
+    /// The secrets that no response may reveal: each secret value, with and without its first word,
+    /// such as `Bearer`.
+    pub(super) fn secrets(&self) -> impl Iterator<Item = &[u8]> {
+        let values = self.headers.values().filter(|value| value.is_sensitive());
+        values.map(HeaderValue::as_bytes).flat_map(|value| {
+            let credentials = value.splitn(2, |byte| *byte == b' ').nth(1);
+            std::iter::once(value).chain(credentials)
+        })
+    }
+
+    pub(super) fn request(&self, id: &str, record: &Record, now: Timestamp) -> HttpRequest {
+        let body = record.value.clone().unwrap_or_default();
+        let seconds = now.0 / 1000;
+        let mut headers = cloud_events::headers(record);
+        if let Some(content_type) = content_type(record) {
+            headers.entry(CONTENT_TYPE).or_insert(content_type);
+        }
+        for header in trace_headers(record) {
+            let name = HeaderName::try_from(header.name).expect("it is a constant");
+            headers.insert(name, HeaderValue::from_bytes(&header.value).expect("it is plain text"));
+        }
+        // Replaces the headers with the same names.
+        headers.extend(self.headers.clone());
+        let valid = self.keys.iter().filter(|(_, until)| until.is_none_or(|until| now < until));
+        let signature = signature::sign(valid.map(|(key, _)| key), id, seconds, &body);
+        for (name, value) in [(ID, id), (TIMESTAMP, &seconds.to_string()), (SIGNATURE, &signature)]
+        {
+            headers.insert(name, HeaderValue::from_str(value).expect("it is plain text"));
+        }
+        self.post(headers, body)
+    }
+
+    fn post(&self, headers: HeaderMap, body: Bytes) -> HttpRequest {
+        let url = self.url.clone();
+        let allow_private = self.allow_private;
+        HttpRequest {
+            method: Method::POST,
+            url,
+            headers,
+            body,
+            allow_private,
+            time_max: SEND_TIME_MAX,
+            response_bytes_max: RESPONSE_QUOTED_BYTES_MAX,
+        }
+    }
+}
+
+/// A record's content type: its `content-type` header, or else sniffed from its value.
+fn content_type(Record { value, headers, .. }: &Record) -> Option<HeaderValue> {
+    let declared =
+        headers.iter().rev().find(|header| header.name.eq_ignore_ascii_case("content-type"));
+    let declared = declared.and_then(|header| HeaderValue::from_bytes(&header.value).ok());
+    let guessed = |value: &Bytes| match serde_json::from_slice::<IgnoredAny>(value) {
+        Ok(_) => "application/json",
+        Err(_) if std::str::from_utf8(value).is_ok() => "text/plain; charset=utf-8",
+        Err(_) => "application/octet-stream",
+    };
+    declared.or_else(|| value.as_ref().map(guessed).map(HeaderValue::from_static))
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::Header;
+
+    use super::*;
+
+    #[test]
+    fn the_content_type_is_declared_or_sniffed() {
+        let header = |value: &'static [u8]| Header {
+            role: logmill_model::HeaderRole::Native,
+            name: "Content-Type".to_owned(),
+            value: Bytes::from_static(value),
+        };
+        for (value, declared, expected) in [
+            (&b"{\"a\": 1}"[..], None, "application/json"),
+            (b"hello", None, "text/plain; charset=utf-8"),
+            (b"\xff\x00", None, "application/octet-stream"),
+            (b"<a/>", Some(&b"application/xml"[..]), "application/xml"),
+            (b"{}", Some(b"a\r\nhost: other"), "application/json"),
+            (b"{}", Some(b"application/cloudevents+json"), "application/cloudevents+json"),
+        ] {
+            let headers = declared.map(header).into_iter().collect();
+            let record = Record { value: Some(value.into()), headers, ..Record::default() };
+            assert_eq!(content_type(&record).unwrap(), expected);
+        }
+        assert_eq!(content_type(&Record::default()), None, "a tombstone has no value");
+    }
+}

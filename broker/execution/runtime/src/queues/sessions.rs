@@ -1,0 +1,278 @@
+//! The open sessions of a queue. They exist only in memory, and outlive its lanes.
+//!
+//! A lease stores the ID of its session, and a lane ends each lease whose session is not open. That one
+//! rule covers a closed session, a start and a failover, and leaves a redeploy without effect.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use logmill_model::{DeploymentName, Offset, PartitionId, Timestamp};
+use tokio::sync::watch;
+
+use super::credit::{FreeCredit, PartitionEnds};
+use crate::{CatalogError, Error};
+
+/// How a session takes part in its queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SessionRole {
+    /// One of its consumers.
+    Consumer,
+    /// Its only consumer: the queue admits no other, and no polls.
+    Exclusive,
+    /// It holds leases, but is no consumer: it conflicts with none, and does not affect auto-delete.
+    Passive,
+}
+
+/// The sessions of one queue. All clones share them.
+#[derive(Clone)]
+pub struct Sessions {
+    state: watch::Sender<SessionsState>,
+    /// Becomes true when the queue is deleted. Every consumer waits for that, so it is a channel of its own:
+    /// otherwise closing one session would wake all others.
+    deletion: watch::Sender<bool>,
+}
+
+/// Its watchers are notified when a session ends, and when the queue is deleted.
+#[derive(Default)]
+pub(crate) struct SessionsState {
+    open: BTreeSet<u64>,
+    /// The open sessions that are not passive.
+    consumers: BTreeMap<u64, FreeCredit>,
+    /// Whether the one consumer is exclusive.
+    is_exclusive: bool,
+    /// Whether it has had a consumer since the shard was opened, while it was auto-delete.
+    had_consumer: bool,
+    /// Until when it is known to be in use, apart from consumers.
+    used_ts: Timestamp,
+    /// Whether its lifetime has ended, so that it admits no worker.
+    is_ending: bool,
+    is_deleted: bool,
+}
+
+impl SessionsState {
+    pub(super) fn is_open(&self, id: u64) -> bool {
+        self.open.contains(&id)
+    }
+
+    pub(super) fn is_consumer(&self, id: u64) -> bool {
+        self.consumers.contains_key(&id)
+    }
+
+    /// The free credit that the consumers already had when a record became readable, in records.
+    pub(super) fn credit_on_arrival(&self, partition: PartitionId, offset: Offset) -> usize {
+        self.consumers.values().map(|credit| credit.on_arrival(partition, offset)).sum()
+    }
+
+    fn idle_since(&self) -> Option<Timestamp> {
+        self.consumers.is_empty().then_some(self.used_ts)
+    }
+
+    fn check_exists(&self, name: &DeploymentName) -> Result<(), Error> {
+        if self.is_deleted || self.is_ending {
+            return Err(CatalogError::UnknownDeployment(name.clone()).into());
+        }
+        Ok(())
+    }
+
+    fn check_access(&self, name: &DeploymentName) -> Result<(), Error> {
+        self.check_exists(name)?;
+        if self.is_exclusive {
+            return Err(Error::ConsumerConflict(format!(
+                "queue {name} has an exclusive session; try again after it has ended"
+            )));
+        }
+        Ok(())
+    }
+
+    fn add(
+        &mut self,
+        name: &DeploymentName,
+        id: u64,
+        role: SessionRole,
+        ends: PartitionEnds,
+    ) -> Result<(), Error> {
+        if role == SessionRole::Passive {
+            self.check_exists(name)?;
+            self.open.insert(id);
+            return Ok(());
+        }
+        self.check_access(name)?;
+        let is_exclusive = role == SessionRole::Exclusive;
+        if is_exclusive && !self.consumers.is_empty() {
+            return Err(Error::ConsumerConflict(format!(
+                "cannot open an exclusive session on queue {name}, which has other sessions ({})",
+                self.consumers.len()
+            )));
+        }
+        self.open.insert(id);
+        self.consumers.insert(id, FreeCredit::new(ends));
+        self.is_exclusive = is_exclusive;
+        Ok(())
+    }
+
+    fn remove_consumer(&mut self, id: u64) {
+        if self.consumers.remove(&id).is_some() {
+            self.is_exclusive = false;
+        }
+    }
+}
+
+impl Sessions {
+    pub fn new() -> Self {
+        Self { state: watch::Sender::default(), deletion: watch::Sender::default() }
+    }
+
+    /// Adds a session, unless it conflicts with another one or the queue was deleted.
+    pub fn open(
+        &self,
+        name: &DeploymentName,
+        id: u64,
+        role: SessionRole,
+        ends: PartitionEnds,
+    ) -> Result<(), Error> {
+        let mut result = Ok(());
+        self.update(|state| result = state.add(name, id, role, ends));
+        result
+    }
+
+    /// Changes the state without notifying its watchers.
+    fn update(&self, change: impl FnOnce(&mut SessionsState)) {
+        self.state.send_if_modified(|state| {
+            change(state);
+            false
+        });
+    }
+
+    /// Notes how many more records a session can take, now that the partitions have these `ends`.
+    pub fn set_free_credit(&self, id: u64, records: u32, ends: PartitionEnds) {
+        self.update(|state| {
+            if let Some(credit) = state.consumers.get_mut(&id) {
+                credit.set(records, ends);
+            }
+        });
+    }
+
+    /// Notes that the queue is in use until this time.
+    pub fn touch(&self, until: Timestamp) {
+        self.update(|state| state.used_ts = state.used_ts.max(until));
+    }
+
+    /// Notes that an auto-delete queue has a consumer.
+    pub fn note_consumer(&self) {
+        self.update(|state| state.had_consumer = true);
+    }
+
+    /// Whether a consumer was [noted](Self::note_consumer) since the shard was opened.
+    pub fn had_consumer(&self) -> bool {
+        self.state.borrow().had_consumer
+    }
+
+    /// Since when the queue is unused; `None` while it has a consumer.
+    pub fn idle_since(&self) -> Option<Timestamp> {
+        self.state.borrow().idle_since()
+    }
+
+    /// Stops admitting workers if `decide` finds a reason, given [`idle_since`](Self::idle_since). No
+    /// session can open in between.
+    pub fn end_if<T>(&self, decide: impl FnOnce(Option<Timestamp>) -> Option<T>) -> Option<T> {
+        let mut reason = None;
+        self.update(|state| {
+            reason = decide(state.idle_since());
+            state.is_ending = reason.is_some();
+        });
+        reason
+    }
+
+    /// Whether the deletion of the queue has been [decided](Self::end_if).
+    pub fn is_ending(&self) -> bool {
+        self.state.borrow().is_ending
+    }
+
+    /// Admits workers again, because the queue could not be deleted.
+    pub fn cancel_end(&self) {
+        self.update(|state| state.is_ending = false);
+    }
+
+    pub fn close(&self, id: u64) {
+        self.state.send_modify(|state| {
+            state.open.remove(&id);
+            state.remove_consumer(id);
+        });
+    }
+
+    pub fn make_passive(&self, id: u64) {
+        self.update(|state| state.remove_consumer(id));
+    }
+
+    pub fn is_open(&self, id: u64) -> bool {
+        self.state.borrow().is_open(id)
+    }
+
+    pub fn consumer_count(&self) -> u64 {
+        self.state.borrow().consumers.len() as u64
+    }
+
+    /// Admits a worker that has no session, unless the queue is in exclusive use.
+    pub fn admit_poll(&self, name: &DeploymentName) -> Result<(), Error> {
+        self.state.borrow().check_access(name)
+    }
+
+    pub fn count(&self) -> u64 {
+        self.state.borrow().open.len() as u64
+    }
+
+    pub(crate) fn mark_deleted(&self) {
+        self.state.send_modify(|state| state.is_deleted = true);
+        self.deletion.send_replace(true);
+    }
+
+    pub fn is_deleted(&self) -> bool {
+        self.state.borrow().is_deleted
+    }
+
+    /// Waits until the queue is deleted.
+    pub async fn deleted(&self) {
+        // This handle keeps the channel open.
+        let _ = self.deletion.subscribe().wait_for(|is_deleted| *is_deleted).await;
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<SessionsState> {
+        self.state.subscribe()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::task::{Context, Wake, Waker};
+
+    use super::*;
+
+    #[derive(Default)]
+    struct Woken(AtomicBool);
+
+    impl Wake for Woken {
+        fn wake(self: Arc<Self>) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+
+    #[test]
+    fn closing_a_session_does_not_wake_the_other_consumers() {
+        let sessions = Sessions::new();
+        let name = "q".parse().unwrap();
+        sessions.open(&name, 1, SessionRole::Consumer, PartitionEnds::new()).unwrap();
+        let woken = Arc::new(Woken::default());
+        let waker = Waker::from(Arc::clone(&woken));
+        let mut context = Context::from_waker(&waker);
+        let mut deleted = pin!(sessions.deleted());
+        assert!(deleted.as_mut().poll(&mut context).is_pending());
+
+        sessions.close(1);
+        assert!(!woken.0.load(Ordering::Relaxed));
+        sessions.mark_deleted();
+        assert!(woken.0.load(Ordering::Relaxed));
+        assert!(deleted.poll(&mut context).is_ready());
+    }
+}

@@ -1,0 +1,237 @@
+//! Applies the rules of topics to every write: their bindings, dedupe windows and route-only policies.
+//!
+//! Each commit that appends to a user's topic passes [`Rules::apply_in_order`]: those of producers, delayed records,
+//! cron entries, lanes, replays and edits of dead letters. It adds the copies to the same commit, and gives
+//! the sequencer the idempotency keys. Only a lane's append to its own timers topic, which
+//! all others are denied, does not pass it.
+//! A [direct](crate::topics::produce::Produce::is_direct) batch was routed on receipt, and gets only its keys.
+//! A TTL needs no step here: it counts from the append, and readers check it.
+
+mod copies;
+mod fan_out;
+pub mod order;
+pub(crate) mod queue_policies;
+pub mod route_only;
+pub mod table;
+pub mod wait;
+
+use std::sync::Arc;
+
+use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::{DuplicateRecord, PlainBatch, RecordBatch, RecordIndex};
+use logmill_state::commit::fingerprints;
+use logmill_state::database::Database;
+use logmill_state::delivery::RecordWrite;
+use logmill_state::{Append, Rejection};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::limits::INLINE_RECORDS_MAX;
+use crate::modules::pool::Pool;
+use crate::{Error, StateError};
+use copies::Copier;
+pub(crate) use copies::{Fit, report_undelivered};
+pub use fan_out::FanOut;
+use order::InputOrder;
+use route_only::{Copied, Reach};
+use table::RoutingTable;
+
+/// The rules of the topics of a shard.
+pub struct Rules {
+    db: Arc<Database>,
+    /// Evaluates conditions.
+    pool: Pool,
+    table: RwLock<Arc<RoutingTable>>,
+    /// Held while a table is built, so that each is built once.
+    building: Mutex<()>,
+}
+
+/// What happens to a record that a binding fails on, or that an unrouted policy rejects. A dead letter is
+/// always stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OnFailure {
+    /// The commit fails with [`Error::RouterRejected`].
+    Reject,
+    /// The record is stored with the copies that are possible, because its writer cannot take it back.
+    Store,
+}
+
+impl Rules {
+    pub fn new(db: &Arc<Database>, pool: Pool) -> Arc<Self> {
+        let empty = RoutingTable::new(db.quarantine.everything());
+        let table = RwLock::new(Arc::new(empty.updated(db.views.catalog())));
+        Arc::new(Self { db: Arc::clone(db), pool, table, building: Mutex::default() })
+    }
+
+    /// The table of the durable catalog. The first call after a change of the catalog updates it,
+    /// so a binding is in effect from its commit on, and has no state in which it is not ready.
+    pub fn table(&self) -> Arc<RoutingTable> {
+        let end = self.db.views.catalog().end();
+        let is_current = |table: &RoutingTable| table.catalog.end() >= end;
+        let table = Arc::clone(&self.table.read());
+        if is_current(&table) {
+            return table;
+        }
+        let _building = self.building.lock();
+        let table = Arc::clone(&self.table.read());
+        if is_current(&table) {
+            return table;
+        }
+        let built = Arc::new(table.updated(self.db.views.catalog()));
+        *self.table.write() = Arc::clone(&built);
+        built
+    }
+
+    /// Whether a topic stores its records, and is known to have no binding or router.
+    pub fn only_stores(&self, topic: &logmill_model::TopicName) -> bool {
+        let table = self.table();
+        !table.has_routes(topic)
+            && !table.catalog.is_route_only(topic)
+            && self.db.peers.is_current()
+            && table.catalog.topic(topic).is_none_or(|topic| !topic.is_routed_on_arrival())
+    }
+
+    /// Adds the copies of a commit's records after its appends, and the idempotency keys of all of them.
+    /// Removes the records of route-only topics.
+    ///
+    /// Returns the permit that limits how many batches of copies are in memory, if there are bindings, and
+    /// the [`Reach`], with which the caller counts the unrouted records once they are committed.
+    ///
+    /// # Errors
+    /// [`Error::RouterNotReady`] while a binding on the way cannot copy; [`Error::RouterRejected`];
+    /// [`CatalogError::TimersTopic`]; [`StateError::ShuttingDown`]. The appends must not be committed then.
+    pub async fn apply(
+        &self,
+        table: &Arc<RoutingTable>,
+        appends: &mut Vec<Append>,
+        on_failure: OnFailure,
+    ) -> Result<(Option<OwnedSemaphorePermit>, Reach), Error> {
+        self.apply_in_order(table, appends, on_failure, InputOrder::default(), Vec::new()).await
+    }
+
+    /// Like [`apply`](Self::apply), for produced batches that the outputs of routers follow. Only the produced
+    /// batches keep their indices. `delayed` are the records for which a router has delayed an output.
+    pub async fn apply_in_order(
+        &self,
+        table: &Arc<RoutingTable>,
+        appends: &mut Vec<Append>,
+        on_failure: OnFailure,
+        order: InputOrder,
+        delayed: Vec<RecordIndex>,
+    ) -> Result<(Option<OwnedSemaphorePermit>, Reach), Error> {
+        for append in &*appends {
+            if let Some(topic) = table.catalog.topic_name(append.partition.topic) {
+                table.catalog.require_ordinary(topic)?;
+                self.db.peers.require_current()?;
+            }
+        }
+        add_keys(table, appends).await?;
+        let (permit, count, copied) = self.add_copies(table, appends, on_failure, order).await?;
+        let reach = Reach::new(&table.catalog, &appends[..count], delayed, copied);
+        route_only::omit_records(&table.catalog, appends);
+        for append in appends {
+            append.awaits_routing = table.catalog.is_routed_on_arrival(append.partition.topic);
+        }
+        Ok((permit, reach))
+    }
+
+    /// Which commits have room for all copies of one record. A failed record is stored without them otherwise.
+    ///
+    /// # Errors
+    /// [`StateError::ShuttingDown`].
+    pub(crate) async fn fits_copies(&self, write: &RecordWrite) -> Result<Fit, Error> {
+        let table = self.table();
+        let Some(binding) = table.first_of(&write.topic).map(|(name, _)| name.clone()) else {
+            return Ok(Fit::Shared);
+        };
+        let write = write.clone();
+        self.pool.run(Some(binding), move || copies::fit(&table, &write)).await?
+    }
+
+    /// Adds the copies and their keys. Also returns the number of appends that precede them, and where those that a
+    /// [`Reach`] needs are.
+    async fn add_copies(
+        &self,
+        table: &Arc<RoutingTable>,
+        appends: &mut Vec<Append>,
+        on_failure: OnFailure,
+        order: InputOrder,
+    ) -> Result<(Option<OwnedSemaphorePermit>, usize, Vec<Copied>), Error> {
+        let Some((name, permits)) = table.first_binding(appends)? else {
+            return Ok((None, appends.len(), Vec::new()));
+        };
+        let permit = Arc::clone(permits).acquire_owned().await;
+        let permit = permit.map_err(|_| StateError::ShuttingDown)?;
+        let count = copies::move_merged_last(table, appends, &order);
+        let mut all = std::mem::take(appends);
+        let db = Arc::clone(&self.db);
+        let shared = Arc::clone(table);
+        let copy = move || -> Result<(Vec<Append>, Vec<Copied>), Error> {
+            let (copies, copied) = Copier::copy_all(&shared, &all, count, &order, on_failure)?;
+            // The table may still have a binding that the sequencer has deleted with its destination.
+            let copies = copies.into_appends(&db.schedule_ids);
+            let mut copies: Vec<Append> =
+                copies.map(|copy| Append { ends_with_topic: true, ..copy }).collect();
+            shared.tie_to_queues(&all, &mut copies);
+            let merged = all.split_off(count);
+            for copy in &mut copies {
+                // The outputs of routers do not end with a queue.
+                if merged.iter().any(|outputs| outputs.partition == copy.partition) {
+                    copy.ends_with_queue = None;
+                }
+            }
+            all.extend(copies);
+            Ok((all, copied))
+        };
+        let (all, copied) = self.pool.run(Some(name.clone()), copy).await??;
+        *appends = all;
+        add_keys(table, &mut appends[count..]).await?;
+        Ok((Some(permit), count, copied))
+    }
+}
+
+/// Converts an error of [`Rules::apply`] to the rejection of a deployment's commit.
+pub fn to_rejection(error: Error) -> Rejection {
+    match error {
+        Error::RouterRejected { reason, .. } => Rejection::Unroutable(reason),
+        Error::RouterNotReady { deployment, state } => {
+            Rejection::BindingNotReady { binding: deployment, state }
+        }
+        error => Rejection::Blocked(error.to_string()),
+    }
+}
+
+/// Adds the idempotency keys to the appends for topics with a dedupe window that lack them.
+async fn add_keys(table: &RoutingTable, appends: &mut [Append]) -> Result<(), Error> {
+    for append in appends {
+        if append.keys.is_none() && table.catalog.dedupe_window_ms(append.partition.topic).is_some()
+        {
+            let keys = |records| Ok(fingerprints::from_batch(records));
+            append.keys = Some(with_records(append.batch.clone(), keys).await?);
+        }
+    }
+    Ok(())
+}
+
+/// Runs `inspect` on the records of a batch, on a blocking thread if there are many.
+pub async fn with_records<T: Send + 'static>(
+    batch: RecordBatch,
+    inspect: impl FnOnce(PlainBatch) -> Result<T, logmill_model::Error> + Send + 'static,
+) -> Result<T, Error> {
+    let is_small = batch.record_count() <= INLINE_RECORDS_MAX;
+    let inspect = move || batch.decompressed(BATCH_BYTES_MAX).and_then(inspect);
+    let result = match is_small {
+        true => inspect(),
+        false => {
+            tokio::task::spawn_blocking(inspect).await.map_err(|_| StateError::ShuttingDown)?
+        }
+    };
+    Ok(result?)
+}
+
+/// Counts the records of a commit that dedupe windows have dropped.
+pub fn count_duplicates(duplicates: &[(usize, DuplicateRecord)]) {
+    if !duplicates.is_empty() {
+        metrics::counter!("logmill_duplicate_records_total").increment(duplicates.len() as u64);
+    }
+}

@@ -1,0 +1,297 @@
+//! The routing table: the compiled bindings and queue policies of one version of the catalog.
+//!
+//! **An entry depends only on the records of its own resource**, so a change replaces only those of the
+//! resources that it touches. Everything else is looked up in the catalog when a record needs it.
+
+mod paths;
+
+use std::sync::Arc;
+
+use logmill_catalog::cascade::owns;
+use logmill_catalog::{Catalog, Role};
+use logmill_matching::bindings::{
+    Alternate, Binding, Destinations, NoExchange, NoQueue, Restriction, Routes, TopicBindings,
+    destinations,
+};
+use logmill_matching::limits::BATCHES_MAX;
+use logmill_matching::shared_map::{NestedMap, SharedMap};
+use logmill_matching::{FailureCounter, InvalidBinding, MatchInput};
+use logmill_model::{
+    DedupeScope, DeploymentKind, DeploymentName, DesiredState, Timestamp, TopicName,
+};
+use logmill_state::Append;
+use logmill_state::internal::{ResourceName, VersionRecord};
+use logmill_state::views::catalog::CatalogCopy;
+use logmill_wire::ExpressionFailures;
+use tokio::sync::Semaphore;
+
+use super::queue_policies::QueuePolicies;
+use crate::Error;
+use crate::modules::active_version::NotReady;
+
+/// The bindings of each topic. Immutable, and shares its unchanged entries with earlier tables.
+#[derive(Default)]
+pub struct RoutingTable {
+    pub catalog: Arc<CatalogCopy>,
+    /// Why no binding may run, if the catalog has lost records.
+    quarantine: Option<String>,
+    compiled: SharedMap<DeploymentName, Compiled>,
+    /// Each topic with bindings or an alternate exchange, and the bindings that are valid, whatever their state.
+    by_source: SharedMap<TopicName, TopicBindings>,
+    /// The bindings of each topic that would miss its records, with their states.
+    blocked: NestedMap<TopicName, DeploymentName, String>,
+    /// The exchanges with an alternate. Each routes to it like a binding of its own name, with these permits.
+    alternating: SharedMap<TopicName, (DeploymentName, Arc<Semaphore>)>,
+    pub policies: QueuePolicies,
+    paths: paths::Cache,
+}
+
+/// The name of the binding that a batch is charged to, and its permits.
+type FirstBinding<'a> = (&'a DeploymentName, &'a Arc<Semaphore>);
+
+/// A version of a binding.
+#[derive(Clone)]
+struct Compiled {
+    version: Arc<VersionRecord>,
+    /// The binding, or why it is invalid.
+    binding: Result<Arc<Binding>, Arc<InvalidBinding>>,
+    failures: Arc<FailureCounter>,
+}
+
+impl Compiled {
+    /// None unless the version is that of a binding.
+    fn new(catalog: &Catalog, name: &DeploymentName, version: &Arc<VersionRecord>) -> Option<Self> {
+        let DeploymentKind::Binding { conditions, .. } = &version.settings.kind else {
+            return None;
+        };
+        let failures = Arc::new(FailureCounter::new(name));
+        if version.settings.outputs().all(|topic| is_temporary(catalog, topic)) {
+            failures.follow(FailureCounter::TEMPORARY.to_owned(), None);
+        }
+        let binding = Binding::new(conditions, &version.settings)
+            .map(|binding| Arc::new(binding.with_failure_counter(&failures)))
+            .map_err(Arc::new);
+        Some(Self { version: Arc::clone(version), binding, failures })
+    }
+}
+
+/// Whether a topic is deleted with a temporary queue.
+fn is_temporary(catalog: &Catalog, name: &TopicName) -> bool {
+    catalog.users_in(name, &[Role::Reader, Role::DeadLetters]).any(|(queue, settings)| {
+        settings.queue_lifetime().is_temporary() && owns(catalog, queue, name)
+    })
+}
+
+impl RoutingTable {
+    /// The table of an empty catalog.
+    pub(super) fn new(quarantine: Option<&str>) -> Self {
+        Self { quarantine: quarantine.map(str::to_owned), ..Self::default() }
+    }
+
+    /// The table of a later version of its catalog.
+    pub(super) fn updated(&self, catalog: Arc<CatalogCopy>) -> Self {
+        let changed = catalog.changed_since(&self.catalog);
+        let mut table = Self {
+            catalog,
+            quarantine: self.quarantine.clone(),
+            compiled: self.compiled.clone(),
+            by_source: self.by_source.clone(),
+            blocked: self.blocked.clone(),
+            alternating: self.alternating.clone(),
+            policies: self.policies.clone(),
+            paths: paths::Cache::default(),
+        };
+        for name in &changed {
+            let name = match name {
+                ResourceName::Deployment(name) => name,
+                ResourceName::Topic(topic) => {
+                    table.set_alternate(topic);
+                    continue;
+                }
+            };
+            if let Some(old) = self.catalog.active_version(name) {
+                table.policies.set(name, &old.settings, false);
+            }
+            let known = self.compiled.get(name);
+            if let Some(known) = known {
+                table.set_binding(name, known, false);
+            }
+            let Some(version) = table.catalog.active_version(name) else { continue };
+            table.policies.set(name, &version.settings, true);
+            // A pause keeps the failures of the version.
+            let known = known.filter(|known| Arc::ptr_eq(&known.version, version)).cloned();
+            if let Some(compiled) = known.or_else(|| Compiled::new(&table.catalog, name, version)) {
+                table.set_binding(name, &compiled, true);
+            }
+        }
+        table
+    }
+
+    /// Updates the entries for the alternate exchange of a topic.
+    fn set_alternate(&mut self, topic: &TopicName) {
+        let has_one = self.catalog.topic(topic).is_some_and(|topic| topic.alternate().is_some());
+        if has_one == self.alternating.contains_key(topic) {
+            return;
+        }
+        let name = topic.as_str().parse().ok().filter(|_| has_one);
+        self.alternating.set(topic, name.map(|name| (name, Arc::new(Semaphore::new(BATCHES_MAX)))));
+        self.by_source.update(topic, |bindings| {
+            has_one || !bindings.is_empty() || self.blocked.contains_key(topic)
+        });
+    }
+
+    /// Adds or removes the entries of a binding.
+    fn set_binding(&mut self, name: &DeploymentName, compiled: &Compiled, is_added: bool) {
+        let record = self.catalog.deployment(name).filter(|_| is_added);
+        let obstacle = record.and_then(|record| match (&self.quarantine, &record.state) {
+            (Some(why), _) => Some(NotReady::Quarantined(why.clone())),
+            (None, DesiredState::Paused { .. }) => Some(NotReady::Paused),
+            (None, DesiredState::Running) => {
+                compiled.binding.clone().err().map(NotReady::InvalidBinding)
+            }
+        });
+        for topic in &compiled.version.settings.on {
+            self.blocked.set_in(topic, name, obstacle.as_ref().map(ToString::to_string));
+            self.by_source.update(topic, |bindings| {
+                if let Ok(binding) = &compiled.binding {
+                    bindings.set(name, binding, is_added);
+                }
+                !bindings.is_empty()
+                    || self.blocked.contains_key(topic)
+                    || self.alternating.contains_key(topic)
+            });
+        }
+        self.compiled.set(name, is_added.then(|| compiled.clone()));
+    }
+
+    /// The topics that receive a copy of a record that is written to `source`.
+    pub fn destinations<'a>(
+        &'a self,
+        source: &'a TopicName,
+        input: &MatchInput<'_>,
+    ) -> Destinations<'a> {
+        destinations(self, source, input)
+    }
+
+    /// The first binding of a topic.
+    pub(super) fn first_of(&self, topic: &TopicName) -> Option<FirstBinding<'_>> {
+        let first = self.bindings(topic)?.iter().next();
+        first.map(|(name, binding)| (name, &binding.permits)).or_else(|| {
+            let (name, permits) = self.alternating.get(topic)?;
+            self.alternate_exchange(topic).map(|_| (name, permits))
+        })
+    }
+
+    /// Whether a topic has a router or a binding, even one that only rejects records.
+    pub(super) fn has_routes(&self, topic: &TopicName) -> bool {
+        self.first_of(topic).is_some()
+            || self.check_ready(topic).is_err()
+            || self.catalog.has_user(topic, Role::Router)
+    }
+
+    /// The failures of a binding's expression since its version became active.
+    pub fn expression_failures(&self, name: &DeploymentName) -> Option<ExpressionFailures> {
+        self.compiled.get(name)?.failures.get()
+    }
+
+    /// Adds a record that a binding could not deliver to the failures of that binding.
+    pub(super) fn record_undelivered(&self, name: &DeploymentName, detail: &str) {
+        if let Some(compiled) = self.compiled.get(name) {
+            compiled.failures.record(detail);
+        }
+    }
+
+    /// Checks that all bindings that the records of a topic may pass are running.
+    ///
+    /// # Errors
+    /// [`Error::RouterNotReady`].
+    pub fn check_ready(&self, topic: &TopicName) -> Result<(), Error> {
+        if self.blocked.is_empty() {
+            return Ok(());
+        }
+        let passed = self.passed(topic);
+        let mut blocked = passed.iter().flat_map(|topic| self.blocked.iter_in(topic));
+        match blocked.next() {
+            Some((name, state)) => {
+                Err(Error::RouterNotReady { deployment: name.clone(), state: state.clone() })
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// The first binding that applies to any of these appends.
+    ///
+    /// # Errors
+    /// As [`check_ready`](Self::check_ready).
+    pub(super) fn first_binding(
+        &self,
+        appends: &[Append],
+    ) -> Result<Option<FirstBinding<'_>>, Error> {
+        if self.by_source.is_empty() {
+            return Ok(None);
+        }
+        let mut first = None;
+        for append in appends {
+            let Some(topic) = self.catalog.topic_name(append.partition.topic) else { continue };
+            self.check_ready(topic)?;
+            first = first.or_else(|| self.first_of(topic));
+        }
+        Ok(first)
+    }
+}
+
+impl Routes for RoutingTable {
+    fn bindings(&self, topic: &TopicName) -> Option<&TopicBindings> {
+        let bindings = self.by_source.get(topic)?;
+        (!self.catalog.topic(topic)?.is_routed_on_arrival()).then_some(bindings)
+    }
+
+    fn is_route_only(&self, topic: &TopicName) -> bool {
+        self.catalog.is_route_only(topic)
+    }
+
+    fn alternate_exchange(&self, topic: &TopicName) -> Option<Alternate<'_>> {
+        let catalog = &self.catalog;
+        let (name, _) = self.alternating.get(topic)?;
+        let exchange = catalog.topic(topic)?.alternate()?;
+        let to = catalog.topic_name(catalog.topic(&catalog.exchange(exchange)?)?.id)?;
+        let found = if !exchange.allows(to) || catalog.timers_owner(to).is_some() {
+            Err(NoExchange::Denied)
+        } else if catalog.has_user(to, Role::Router) {
+            Err(NoExchange::Routed)
+        } else {
+            Ok(to)
+        };
+        (to != topic).then_some((name, found))
+    }
+
+    fn knows_queues(&self) -> bool {
+        true
+    }
+
+    fn restriction(
+        &self,
+        topic: &TopicName,
+        queue: Option<&DeploymentName>,
+        sns_topic: Option<&str>,
+    ) -> Option<Restriction> {
+        if self.catalog.queues_on(topic).next().is_none() {
+            return Some(Restriction::All(NoQueue::Missing));
+        }
+        self.policies.restriction(topic, queue, sns_topic?)
+    }
+
+    fn queue_deleted_ts(&self, topic: &TopicName) -> Option<Timestamp> {
+        let topic = self.catalog.topic(topic)?;
+        topic.policy.dedupe_window_ms.and(topic.queue_deleted_ts)
+    }
+
+    fn deduplicates_per_group(&self, topic: &TopicName) -> bool {
+        self.catalog.queues_on(topic).any(|(_, queue)| {
+            queue.queue().is_some_and(|queue| queue.dedupe_scope == DedupeScope::Key)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

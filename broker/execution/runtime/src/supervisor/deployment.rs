@@ -1,0 +1,175 @@
+//! One running deployment: its module, its lanes and its log.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use logmill_matching::FailureCounter;
+use logmill_model::{DeploymentId, DeploymentName, LaneId, Timestamp};
+use logmill_state::database::panics::Panicked;
+use logmill_wasm::CancelFlag;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinHandle;
+use tokio_util::sync::DropGuard;
+
+use crate::lanes::deployment_store::DeploymentStore;
+use crate::lanes::redrive::Redrive;
+use crate::lanes::status::{LaneStatus, SharedStatus};
+use crate::lanes::stream::shared::SharedByLanes;
+use crate::limits::{RUNS_MAX, STATE_WAITERS_MAX};
+use crate::modules::active_version::ActiveVersion;
+use crate::modules::log::ModuleLog;
+use crate::queues::Queue;
+use crate::queues::sessions::Sessions;
+
+/// The status of a deployment's module.
+#[derive(Clone)]
+pub enum ModuleStatus {
+    Compiling,
+    Ready(Arc<ActiveVersion>),
+    /// The deployment has no module, or runs only in other shards.
+    NotNeeded,
+    Failed(String),
+}
+
+/// One running deployment.
+pub struct Deployment {
+    pub name: DeploymentName,
+    pub log: Arc<ModuleLog>,
+    pub expression_failures: Arc<FailureCounter>,
+    /// Only a queue has any.
+    pub sessions: Sessions,
+    module_status: Mutex<ModuleStatus>,
+    lanes: Mutex<Lanes>,
+    /// The state of its lanes; None before its first use.
+    deployment_store: Mutex<Option<Arc<DeploymentStore>>>,
+    /// Limits the deployment's workers, so that a slow deployment cannot starve others.
+    pub(super) slots: Arc<Semaphore>,
+    /// Limits the requests that wait for it to process a record.
+    pub waiters: Semaphore,
+    /// Held by the task that recovers its state for queries, so that there is only one.
+    pub state_recovery: Arc<Semaphore>,
+}
+
+/// The task of a lane, or of its sender.
+pub(super) type LaneTask = JoinHandle<Result<(), Panicked>>;
+
+/// The lanes of a running deployment.
+#[derive(Default)]
+pub(super) struct Lanes {
+    /// Stops the lanes when it is dropped.
+    pub(super) stop: Option<DropGuard>,
+    /// Cancels the calls of their instances.
+    pub(super) cancel: CancelFlag,
+    pub(super) tasks: Vec<LaneTask>,
+    pub(super) statuses: BTreeMap<LaneId, SharedStatus>,
+    /// Sends redrive requests to the running lanes.
+    pub(super) redrives: BTreeMap<LaneId, mpsc::Sender<Redrive>>,
+    /// Set if the deployment is a queue.
+    pub(super) queue: Option<Arc<Queue>>,
+    /// Set if the deployment is a consumer.
+    pub(super) shared: Option<SharedByLanes>,
+}
+
+impl Deployment {
+    pub(super) fn new(name: DeploymentName, now: Timestamp) -> Self {
+        Self {
+            expression_failures: Arc::new(FailureCounter::new(&name)),
+            name,
+            log: Arc::new(ModuleLog::starting_at(now)),
+            module_status: Mutex::new(ModuleStatus::Compiling),
+            sessions: Sessions::new(),
+            lanes: Mutex::default(),
+            deployment_store: Mutex::default(),
+            slots: Arc::new(Semaphore::new(RUNS_MAX)),
+            waiters: Semaphore::new(STATE_WAITERS_MAX),
+            state_recovery: Arc::new(Semaphore::new(1)),
+        }
+    }
+
+    pub fn module_status(&self) -> ModuleStatus {
+        self.module_status.lock().clone()
+    }
+
+    pub(super) fn set_module_status(&self, module_status: ModuleStatus) {
+        *self.module_status.lock() = module_status;
+    }
+
+    pub(super) fn set_lanes(&self, lanes: Lanes) {
+        *self.lanes.lock() = lanes;
+    }
+
+    pub fn lane_status(&self, lane: LaneId) -> Option<LaneStatus> {
+        self.lanes.lock().statuses.get(&lane).map(SharedStatus::get)
+    }
+
+    /// The state of its lanes. A later deployment of the same name has another id, and gets a new store.
+    pub fn deployment_store(&self, id: DeploymentId) -> Arc<DeploymentStore> {
+        let mut deployment_store = self.deployment_store.lock();
+        match &*deployment_store {
+            Some(store) if store.deployment() == id => Arc::clone(store),
+            _ => Arc::clone(deployment_store.insert(Arc::new(DeploymentStore::new(id)))),
+        }
+    }
+
+    /// The state of its lanes, if that is loaded and intact.
+    pub fn ready_store(&self, id: DeploymentId) -> Option<Arc<DeploymentStore>> {
+        let store = self.deployment_store.lock().clone();
+        store.filter(|store| store.deployment() == id && store.is_ready())
+    }
+
+    /// Returns a lane's redrive sender, or `None` if the lane is not running. Stable while the
+    /// caller holds the deployment's lock.
+    pub fn redrives(&self, lane: LaneId) -> Option<mpsc::Sender<Redrive>> {
+        self.lanes.lock().redrives.get(&lane).cloned()
+    }
+
+    /// Returns the queue, if the deployment is a running queue.
+    pub fn queue(&self) -> Option<Arc<Queue>> {
+        self.lanes.lock().queue.clone()
+    }
+
+    /// Returns what its lanes share, if the deployment is a running consumer.
+    pub fn shared(&self) -> Option<SharedByLanes> {
+        self.lanes.lock().shared.clone()
+    }
+
+    /// Whether this is a queue that no worker has polled recently.
+    pub fn is_abandoned(&self, now: Timestamp) -> bool {
+        self.queue().is_some_and(|queue| queue.is_abandoned(now))
+    }
+
+    /// Makes the lanes reload their claims on restart, after the durable claims have changed.
+    pub fn forget_claims(&self) {
+        let deployment_store = self.deployment_store.lock();
+        if let Some(deployment_store) = &*deployment_store {
+            deployment_store.forget_claims();
+        }
+    }
+
+    /// Stops the lanes after each commits the records it has handled. A running call is canceled;
+    /// it does not count as an attempt, and its record is reprocessed.
+    pub async fn stop_lanes(&self) {
+        let mut is_clean = true;
+        for task in self.begin_stop() {
+            is_clean &= matches!(task.await, Ok(Ok(())));
+        }
+        if !is_clean {
+            // They lack the last commits of a lane that panicked, and its keys are still held.
+            self.forget_claims();
+        }
+    }
+
+    /// Signals the lanes to stop, and returns their tasks.
+    pub(super) fn begin_stop(&self) -> Vec<LaneTask> {
+        let stopped = std::mem::take(&mut *self.lanes.lock());
+        drop(stopped.stop);
+        if let Some(queue) = &stopped.queue {
+            // Wake waiting workers so that they notice the stop.
+            queue.available.send_replace(());
+        }
+        // Cancel last: a lane that has not been stopped would repeat the call.
+        stopped.cancel.cancel();
+        stopped.tasks
+    }
+}

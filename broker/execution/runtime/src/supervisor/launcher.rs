@@ -1,0 +1,419 @@
+//! Starts the lanes of a deployment: those of a module, a queue or a webhook.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use logmill_model::limits::PARKED_RECORDS_MAX;
+use logmill_model::{
+    Backoff, ConsumerSpec, DeploymentKind, DesiredState, LaneId, MisplacedKeys, Order, StreamSpec,
+    TopicName, WebhookSettings,
+};
+use logmill_state::delivery::{DeliveryPolicy, ParkedLimits};
+use logmill_state::internal::{DeploymentRecord, VersionRecord};
+use logmill_state::limits::PARKED_BYTES_MAX;
+use logmill_state::store::LaneState;
+use logmill_state::views::cursors::LaneCursor;
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, Span};
+
+use super::Supervisor;
+use super::deployment::{Deployment, Lanes};
+use crate::lanes::Lane;
+use crate::lanes::breaker::CircuitBreaker;
+use crate::lanes::call::{Consumer, LaneContext};
+use crate::lanes::deployment_store::DeploymentStore;
+use crate::lanes::driver::{LaneChannels, LaneDriver};
+use crate::lanes::spec::LaneSpec;
+use crate::lanes::status::SharedStatus;
+use crate::lanes::stream::StreamContext;
+use crate::lanes::stream::partitioners::Partitioners;
+use crate::lanes::stream::shared::SharedByLanes;
+use crate::lanes::stream::watermarks::LaneActivities;
+use crate::limits::{
+    QUEUE_REQUESTS_MAX, REDRIVES_MAX, REQUEST_ATTEMPTS_MAX, REQUEST_BACKOFF_MS, RUN_RECORDS_MAX,
+    SEND_LEASE_MS,
+};
+use crate::modules::handler::Guest;
+use crate::outbox::SetupError;
+use crate::outbox::module_requests::ModuleRequests;
+use crate::outbox::request_key::KeyScope;
+use crate::outbox::sender::{Requests, Sender, SenderLane};
+use crate::outbox::webhook::Webhook;
+use crate::queues::lane::QueueLane;
+use crate::queues::selection::{FilterHost, Selection};
+use crate::queues::{LeaseHolder, Leasing, Queue, QueueRequest};
+use crate::{Error, StateError};
+
+/// Starts the lanes of one deployment version. If it is dropped early, they stop.
+pub(super) struct Launcher<'a> {
+    supervisor: &'a Supervisor,
+    deployment: &'a Deployment,
+    record: &'a DeploymentRecord,
+    version: &'a VersionRecord,
+    stop: CancellationToken,
+    lanes: Lanes,
+}
+
+/// A lane to start.
+struct PlannedLane {
+    id: LaneId,
+    cursor: LaneCursor,
+    spec: LaneSpec,
+    status: SharedStatus,
+    span: Span,
+}
+
+impl<'a> Launcher<'a> {
+    pub(super) fn new(
+        supervisor: &'a Supervisor,
+        deployment: &'a Deployment,
+        record: &'a DeploymentRecord,
+        version: &'a VersionRecord,
+    ) -> Self {
+        let stop = CancellationToken::new();
+        let lanes = Lanes { stop: Some(stop.clone().drop_guard()), ..Lanes::default() };
+        Self { supervisor, deployment, record, version, stop, lanes }
+    }
+
+    /// Starts the lanes of a consumer module.
+    pub(super) fn start_consumer(mut self, consumer: &ConsumerSpec, guest: &Guest) {
+        let Supervisor { db, workers, lane_services, rules, .. } = self.supervisor;
+        let name = self.deployment.name.to_string();
+        let pauses = lane_services.pauses.clone();
+        let breaker = Arc::new(CircuitBreaker::new(name, self.record.active_version, pauses));
+        let planned = self.plan_sources();
+        let stream = consumer.stream.as_deref();
+        let stream_context = stream.map(|stream| self.stream_context(stream, &planned));
+        let activities = stream.filter(|stream| stream.idle_ms > 0);
+        let activities = activities.map(|stream| Arc::new(LaneActivities::new(stream.lanes)));
+        let partitioners = stream_context.as_ref().and_then(|context| context.partitioners.clone());
+        self.share(SharedByLanes { activities: activities.clone(), partitioners });
+        for inputs in group_inputs(planned, stream) {
+            // Created for all inputs, so that each reports why it is halted.
+            let drivers: Vec<_> = inputs.iter().map(|input| self.driver(input)).collect();
+            let Some(drivers) = drivers.into_iter().collect::<Option<Vec<_>>>() else { continue };
+            let specs = inputs.iter().map(|input| input.spec.clone()).collect();
+            let context = LaneContext {
+                consumer: Consumer {
+                    before_call: lane_services.before_call.clone(),
+                    ..Consumer::new(specs, stream_context.clone(), self.version, consumer, guest)
+                },
+                run_records: RUN_RECORDS_MAX,
+                workers: Arc::clone(workers),
+                clock: db.clock.clone(),
+                in_flight: Arc::clone(&lane_services.in_flight),
+                breaker: Arc::clone(&breaker),
+                slots: Arc::clone(&self.deployment.slots),
+                deployment_store: self.deployment.deployment_store(self.record.id),
+                activities: activities.clone(),
+            };
+            let store = Some(Arc::clone(&context.deployment_store));
+            self.spawn(&inputs[0], store, Lane::new(drivers, Arc::clone(rules), context).run());
+        }
+        self.start_requests();
+        self.deployment.set_lanes(Lanes { cancel: guest.cancel.clone(), ..self.lanes });
+    }
+
+    /// Connects the lanes of a stream module to those in its other shards.
+    fn share(&mut self, shared: SharedByLanes) {
+        let db = &self.supervisor.db;
+        let name = &self.deployment.name;
+        let shards = self.record.shards.clone();
+        if shards[0] != db.shard() && (shared.activities.is_some() || shared.partitioners.is_some())
+        {
+            let following = shared.clone().follow(Arc::clone(db), name.clone(), shards);
+            logmill_log::spawn_logged(
+                "exchange of lane activity",
+                self.stop.clone().run_until_cancelled_owned(following).map(drop),
+            );
+        }
+        self.lanes.shared = Some(shared);
+    }
+
+    /// Creates the context of a stream module, with what its lanes have learned about its producers.
+    fn stream_context(&self, spec: &StreamSpec, inputs: &[PlannedLane]) -> StreamContext {
+        let progress = inputs.iter().filter_map(|input| input.cursor.record.stream.as_deref());
+        let partitioners = Partitioners::new(spec.lanes, 0);
+        progress.for_each(|progress| partitioners.merge(progress.excluded_partitioners, false));
+        let checks_keys = spec.lanes > 1 && spec.misplaced_keys != MisplacedKeys::Allow;
+        StreamContext {
+            partitioners: checks_keys.then(|| Arc::new(partitioners)),
+            ..StreamContext::new(spec, &self.supervisor.db.views.catalog())
+        }
+    }
+
+    /// Starts a deployment that has no module.
+    ///
+    /// # Errors
+    /// The reason it cannot run.
+    pub(super) fn start_built_in(mut self) -> Result<(), SetupError> {
+        match &self.version.settings.kind {
+            DeploymentKind::Queue(queue) => self.start_queue(queue.lease_ms)?,
+            DeploymentKind::Webhook { target, .. } => self.start_webhook(target)?,
+            DeploymentKind::Consumer(_)
+            | DeploymentKind::Router { .. }
+            | DeploymentKind::Filter
+            | DeploymentKind::Binding { .. } => {}
+        }
+        self.deployment.set_lanes(self.lanes);
+        Ok(())
+    }
+
+    /// Starts a queue's lanes, even if it is paused, so that workers can still settle records.
+    fn start_queue(&mut self, lease_ms: u64) -> Result<(), SetupError> {
+        let Some(key) = self.record.lease_key else { return Ok(()) };
+        let leasing = self.leasing(LeaseHolder::Clients, lease_ms);
+        let mut queue = Queue::new(key, &leasing, self.supervisor.db.clock.now());
+        for lane in self.plan_sources() {
+            let selection = self.selection(&lane)?;
+            let requests = self.start_leased(&lane, leasing.clone(), selection);
+            queue.lanes.extend(requests.map(|requests| (lane.id, requests)));
+        }
+        self.lanes.queue = Some(Arc::new(queue));
+        Ok(())
+    }
+
+    fn start_webhook(&mut self, settings: &WebhookSettings) -> Result<(), SetupError> {
+        let outbox = &self.supervisor.lane_services.outbox;
+        let webhook =
+            Webhook::new(&self.deployment.name, &self.version.settings, settings, outbox)?;
+        let sender = self.sender(Requests::Webhook(Box::new(webhook)))?;
+        for lane in self.plan_sources() {
+            let selection = self.selection(&lane)?;
+            self.start_sending(&lane, &sender, selection);
+        }
+        Ok(())
+    }
+
+    /// Starts the lane that sends the HTTP requests of a consumer's module.
+    fn start_requests(&mut self) {
+        let Supervisor { db, lane_services, .. } = self.supervisor;
+        let Some((id, cursor)) = db.views.requests_lane(self.record.id) else { return };
+        let Some(mut lane) = self.plan(id, cursor, &TopicName::requests()) else { return };
+        let (first_ms, max_ms) = REQUEST_BACKOFF_MS;
+        lane.spec.digest = None;
+        lane.spec.policy = DeliveryPolicy {
+            max_attempts: REQUEST_ATTEMPTS_MAX,
+            on_failure: lane.spec.policy.on_failure,
+            backoff: Backoff::Exponential { first_ms, max_ms },
+            seed: lane.spec.policy.seed,
+            order: Order::Key,
+            limits: ParkedLimits { records: PARKED_RECORDS_MAX as u64, bytes: PARKED_BYTES_MAX },
+        };
+        let requests = ModuleRequests::new(self.version.settings.http(), &lane_services.outbox);
+        match requests.and_then(|requests| self.sender(Requests::Module(requests))) {
+            Ok(sender) => self.start_sending(&lane, &sender, None),
+            Err(error) => {
+                let why = error.to_string();
+                tracing::error!(deployment = %self.deployment.name, why, "cannot send the deployment's HTTP requests");
+                lane.status.set_waiting(Some(why.into()));
+            }
+        }
+    }
+
+    /// Starts a lane and its sender.
+    fn start_sending(
+        &mut self,
+        lane: &PlannedLane,
+        sender: &Arc<Sender>,
+        selection: Option<Selection>,
+    ) {
+        let leasing = self.leasing(LeaseHolder::Sender, SEND_LEASE_MS);
+        let available = leasing.available.clone();
+        let Some(requests) = self.start_leased(lane, leasing, selection) else { return };
+        let keys = KeyScope { lane: lane.id, reset_ts: lane.cursor.record.reset_ts };
+        let status = lane.status.clone();
+        let connection = SenderLane { keys, requests, available, status };
+        self.spawn(lane, None, Arc::clone(sender).run(connection, self.stop.child_token()));
+    }
+
+    /// Starts a lane that leases records. Returns `None` if it is halted.
+    fn start_leased(
+        &mut self,
+        lane: &PlannedLane,
+        leasing: Leasing,
+        selection: Option<Selection>,
+    ) -> Option<mpsc::Sender<QueueRequest>> {
+        let driver = self.driver(lane)?;
+        let (request, requests) = mpsc::channel(QUEUE_REQUESTS_MAX);
+        let rules = Arc::clone(&self.supervisor.rules);
+        self.spawn(lane, None, QueueLane::new(driver, rules, leasing, selection, requests).run());
+        Some(request)
+    }
+
+    /// Plans a lane for each partition of the deployment's sources.
+    fn plan_sources(&mut self) -> Vec<PlannedLane> {
+        let views = &self.supervisor.db.views;
+        let catalog = views.catalog();
+        let lanes = views.lanes_of(self.record.id).into_iter();
+        lanes
+            .filter_map(|(id, cursor)| self.plan(id, cursor, catalog.topic_name(id.source.topic)?))
+            .collect()
+    }
+
+    /// Plans a lane and registers its status.
+    fn plan(&mut self, id: LaneId, cursor: LaneCursor, topic: &TopicName) -> Option<PlannedLane> {
+        let Deployment { name, log, .. } = self.deployment;
+        let partition = id.source.index;
+        let catalog = self.supervisor.db.views.catalog();
+        let topic_id = catalog.topic(topic).map(|record| record.identity());
+        let spec = LaneSpec {
+            tracer: self.supervisor.lane_services.tracer.clone(),
+            ..LaneSpec::new(
+                name,
+                self.record.active_version,
+                self.version,
+                topic,
+                topic_id,
+                id.source,
+                log,
+            )?
+        };
+        let status = self.lanes.statuses.entry(id).or_default().clone();
+        let span = tracing::info_span!("lane", deployment = %name, %topic, partition);
+        Some(PlannedLane { id, cursor, spec, status, span })
+    }
+
+    /// Creates a lane's driver. Returns `None` if the lane must stay halted because internal
+    /// records are lost.
+    fn driver(&mut self, lane: &PlannedLane) -> Option<LaneDriver> {
+        let PlannedLane { id, cursor, spec, status, span } = lane;
+        let db = &self.supervisor.db;
+        let suspect = db.quarantine.lane(*id).map(str::to_owned);
+        let is_stream = self.version.settings.stream().is_some();
+        if let Some(why) =
+            suspect.or_else(|| cursor.is_unknown().then(|| lost_cursor_message(spec, is_stream)))
+        {
+            span.in_scope(|| status.report_corrupt(why, None));
+            return None;
+        }
+        let (redrive, redrives) = mpsc::channel(REDRIVES_MAX);
+        self.lanes.redrives.insert(*id, redrive);
+        let stop = self.stop.child_token();
+        let channels = LaneChannels { redrives, status: status.clone(), stop };
+        Some(LaneDriver::new(Arc::clone(db), *id, spec.clone(), cursor, channels))
+    }
+
+    /// Spawns a task of a lane. If it panics, the state in `store` is discarded and the deployment restarts.
+    fn spawn(
+        &mut self,
+        lane: &PlannedLane,
+        store: Option<Arc<DeploymentStore>>,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let supervisor = self.supervisor.this.clone();
+        let db = Arc::clone(&self.supervisor.db);
+        let name = self.deployment.name.clone();
+        let source = lane.id.source;
+        let stop = self.stop.clone();
+        let before_poll = self.supervisor.lane_services.before_lane_poll.clone();
+        let task = Box::pin(task);
+        let task = async move {
+            // A local, so that a panic of the fail point drops it while unwinding, as its own would.
+            let mut task = task;
+            let polled = poll_fn(|context| {
+                if let Some(before_poll) = &before_poll {
+                    before_poll();
+                }
+                task.as_mut().poll(context)
+            });
+            polled.await;
+        };
+        let supervised = async move {
+            let Err(panicked) = db.catch_panic("lane", Some(&name), task).await else {
+                return Ok(());
+            };
+            if let Some(supervisor) = supervisor.upgrade() {
+                supervisor.restart_lanes(name, stop, panicked);
+            }
+            if let Some(store) = store {
+                store.discard().await;
+                store.lane(source).set_revision(LaneState::AT_REST);
+            }
+            Err(panicked)
+        };
+        self.lanes.tasks.push(tokio::spawn(supervised.instrument(lane.span.clone())));
+    }
+
+    fn leasing(&self, holder: LeaseHolder, lease_ms: u64) -> Leasing {
+        let is_paused = self.record.state != DesiredState::Running;
+        let queue = self.version.settings.queue();
+        let sessions = self.deployment.sessions.clone();
+        Leasing {
+            holder,
+            lease_ms,
+            delay_ms: queue.map_or(0, |queue| queue.delay_ms),
+            default_delay_ms: queue.map_or(0, |queue| queue.default_delay_ms),
+            ttl_ms: self.version.settings.queue_ttl_ms(),
+            route: self.version.settings.dead_letter_route().cloned().map(Arc::new),
+            is_paused,
+            available: watch::Sender::new(()),
+            sessions,
+        }
+    }
+
+    fn sender(&self, requests: Requests) -> Result<Arc<Sender>, SetupError> {
+        let key = self.record.lease_key.ok_or(SetupError::NoKey)?;
+        let outbox = Arc::clone(&self.supervisor.lane_services.outbox);
+        Sender::new(outbox, Arc::clone(&self.supervisor.db), key, requests).map(Arc::new)
+    }
+
+    fn selection(&self, lane: &PlannedLane) -> Result<Option<Selection>, SetupError> {
+        let settings = self.version.settings.selection();
+        let failures = &self.deployment.expression_failures;
+        let deleted_ts =
+            self.version.settings.queue().and_then(|queue| queue.predecessor_deleted_ts);
+        Ok(Selection::new(self.filter_host(), &settings, deleted_ts, &lane.spec, failures)?)
+    }
+
+    fn filter_host(&self) -> FilterHost {
+        let supervisor = self.supervisor.this.clone();
+        FilterHost {
+            clock: self.supervisor.db.clock.clone(),
+            pool: self.supervisor.workers.front_pool.clone(),
+            find_filter: Box::new(move |name, topic| {
+                supervisor.upgrade().ok_or(StateError::ShuttingDown)?.filter_of(name, topic)
+            }),
+        }
+    }
+}
+
+/// Groups partitions into lanes. A stream module's lane has its timers partition, and then its share of
+/// the sources. Any other lane has one partition.
+fn group_inputs(planned: Vec<PlannedLane>, stream: Option<&StreamSpec>) -> Vec<Vec<PlannedLane>> {
+    let Some(stream) = stream else {
+        return planned.into_iter().map(|input| vec![input]).collect();
+    };
+    let (timers, sources): (Vec<_>, Vec<_>) =
+        planned.into_iter().partition(|input| input.spec.topic == stream.timers);
+    let mut lanes: BTreeMap<_, _> =
+        timers.into_iter().map(|home| (home.id.source.index, vec![home])).collect();
+    for input in sources {
+        match lanes.get_mut(&stream.lane_of(input.id.source.index)) {
+            Some(inputs) => inputs.push(input),
+            None => input.status.report_corrupt(
+                format!("corrupt: its lane has no cursor in {}", stream.timers),
+                None,
+            ),
+        }
+    }
+    lanes.into_values().collect()
+}
+
+/// The halt reason for a lane whose cursor was lost, after the loss was accepted.
+fn lost_cursor_message(
+    LaneSpec { deployment, topic, source, .. }: &LaneSpec,
+    is_stream: bool,
+) -> String {
+    let partition = source.index;
+    let reset = match is_stream {
+        true => format!("`logmill module reset {deployment} --forget-state --to POSITION`"),
+        false => format!(
+            "`logmill module reset {deployment} --topic {topic} --partition {partition} --to POSITION`"
+        ),
+    };
+    format!("corrupt: its cursor is lost, and no older one is known; set a position with {reset}")
+}

@@ -1,0 +1,85 @@
+//! Restarts a deployment after a panic.
+//!
+//! Its lanes share their state and their claims, so all are stopped, and start again from the log.
+
+use logmill_model::{DeploymentName, as_ms, format_duration};
+use logmill_state::database::panics::Panicked;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::Supervisor;
+use super::deployment::{Lanes, ModuleStatus};
+use crate::{Error, StateError};
+
+impl Supervisor {
+    /// Runs a change that locks a deployment. After a panic it may have left the lanes stopped, or running with
+    /// replaced settings, so the deployment restarts from the catalog.
+    ///
+    /// # Errors
+    /// [`StateError::Panicked`]; the change may then be partly committed.
+    pub async fn catch_panic<T>(
+        &self,
+        task: &'static str,
+        name: &DeploymentName,
+        change: impl Future<Output = T>,
+    ) -> Result<T, Error> {
+        if let Ok(result) = self.db.catch_panic(task, Some(name), change).await {
+            return Ok(result);
+        }
+        let _control = self.control.lock(name).await;
+        if let Some(deployment) = self.get(name) {
+            deployment.stop_lanes().await;
+            deployment.forget_claims();
+        }
+        if self.db.views.catalog().deployment(name).is_none() {
+            self.remove(name);
+        } else if !self.stopping.is_canceled() {
+            self.activate(name).await;
+        }
+        Err(StateError::Panicked("a change of a deployment panicked").into())
+    }
+
+    /// Stops the lanes in the background and [restarts them later](Self::restart_later), unless a change of
+    /// the deployment cancels their token `stop` first.
+    pub(super) fn restart_lanes(
+        &self,
+        name: DeploymentName,
+        stop: CancellationToken,
+        panicked: Panicked,
+    ) {
+        let Some(this) = self.this.upgrade() else { return };
+        tokio::spawn(async move {
+            let Some(_control) = stop.run_until_cancelled(this.control.lock(&name)).await else {
+                return;
+            };
+            if !stop.is_cancelled() {
+                this.stop_lanes(&name).await;
+                this.restart_later(name, panicked);
+            }
+        });
+    }
+
+    /// Marks a deployment as failed, and activates it after the backoff, unless it is changed first. The caller
+    /// holds its lock, and its lanes are stopped.
+    pub(super) fn restart_later(&self, name: DeploymentName, Panicked { backoff }: Panicked) {
+        let Some(deployment) = self.get(&name) else { return };
+        deployment.set_module_status(ModuleStatus::Failed(format!(
+            "one of its tasks panicked, which is a bug in Logmill; it restarts from its last commit within {}",
+            format_duration(as_ms(backoff))
+        )));
+        // Whatever stops the lanes of a deployment also cancels their restart.
+        let stop = CancellationToken::new();
+        deployment.set_lanes(Lanes { stop: Some(stop.clone().drop_guard()), ..Lanes::default() });
+        let supervisor = self.this.clone();
+        tokio::spawn(async move {
+            stop.run_until_cancelled(sleep(backoff)).await;
+            let Some(this) = supervisor.upgrade() else { return };
+            let Some(_control) = stop.run_until_cancelled(this.control.lock(&name)).await else {
+                return;
+            };
+            if !stop.is_cancelled() && !this.stopping.is_canceled() {
+                this.activate(&name).await;
+            }
+        });
+    }
+}
