@@ -377,7 +377,7 @@ impl Lane {
         if let Some((input, lost)) = self.accepted_loss(&due) {
             self.drivers[input].delivery.skip_lost(lost);
             // A skipped record may have held entries.
-            self.store.due.release(|holder| self.drivers.blocks(holder));
+            self.store.due.release(|key_hash| self.drivers.blocks(key_hash));
             return self.commit(RunResult::default()).await;
         }
         self.wait_for_flush().await?;

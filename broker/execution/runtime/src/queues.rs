@@ -185,7 +185,7 @@ pub fn takes_default_delay(record: &Record) -> bool {
 /// How a lane leases its records.
 #[derive(Clone)]
 pub struct Leasing {
-    pub(crate) holder: LeaseHolder,
+    pub(crate) lessee: LesseeKind,
     /// The default duration of a lease.
     pub(crate) lease_ms: u64,
     /// How long after its append a record is first delivered.
@@ -205,7 +205,7 @@ pub struct Leasing {
 
 /// The kind of worker that holds a lane's leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LeaseHolder {
+pub(crate) enum LesseeKind {
     /// Clients. They outlive the broker, so they get a record only once its lease is durable.
     Clients,
     /// This broker's HTTP sender. It gets records without waiting for a commit, because a restart

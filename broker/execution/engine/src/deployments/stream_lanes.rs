@@ -21,7 +21,7 @@ use crate::deployments::lost::describe_loss;
 
 /// What holds a watermark.
 #[derive(Clone)]
-struct Holder {
+struct Straggler {
     /// A noun phrase, followed by the remedy.
     cause: String,
     /// Whether it needs an operator's attention.
@@ -68,21 +68,21 @@ impl Reports {
             .iter()
             .filter(|(id, cursor)| cursor.record.next < self.db.log.end_offset(id.source));
         let behind = BTreeSet::from_iter(unread.map(|(id, _)| stream.lane_of(id.source.index)));
-        let mut writers = BTreeMap::<TopicId, Holder>::new();
-        let mut holder = |source: PartitionId| {
+        let mut writers = BTreeMap::<TopicId, Straggler>::new();
+        let mut straggler = |source: PartitionId| {
             let cursor = cursors.get(&LaneId { deployment: record.id, source })?;
             let topic = catalog.topic_name(source.topic)?;
             let partition = format!("{topic}/{}", source.index);
             Some(if cursor.record.next < self.db.log.end_offset(source) {
                 let is_readable = cursor.record.next < self.db.views.stable_end(source);
                 let what = if is_readable { "unread records" } else { "an open transaction" };
-                Holder { cause: format!("{partition}, which has {what}"), is_stalled: false }
+                Straggler { cause: format!("{partition}, which has {what}"), is_stalled: false }
             } else if stream.event_time == EventTime::Upstream {
-                let find = || self.upstream_holder(catalog, topic, format);
+                let find = || self.upstream_straggler(catalog, topic, format);
                 writers.entry(source.topic).or_insert_with(find).clone()
             } else {
                 let others_have_time = timed_lanes.contains(&stream.lane_of(source.index));
-                quiet_holder(&partition, cursor, stream, others_have_time)
+                quiet_straggler(&partition, cursor, stream, others_have_time)
             })
         };
         let mut lanes = Vec::new();
@@ -104,7 +104,7 @@ impl Reports {
             let timer_lags = TimeDomain::ALL.into_iter().filter_map(|domain| {
                 Some(status.next_due[domain as usize]?.ms_until(clocks.get(domain)))
             });
-            let held = status.watermark_holder.and_then(&mut holder);
+            let held = status.watermark_straggler.and_then(&mut straggler);
             let lost = cursors.get(&home).and_then(|cursor| {
                 self.db.lost_tables(catalog, &stream.tables, home, &cursor.record).first().copied()
             });
@@ -114,8 +114,8 @@ impl Reports {
                 watermark: moved(watermark).filter(|_| !stream.event_time.is_none()),
                 processing_time: moved(processing),
                 state_bytes: store.as_ref().map(|store| store.lane(home.source).bytes()),
-                is_stalled: held.as_ref().is_some_and(|holder| holder.is_stalled),
-                watermark_held_by: held.map(|holder| holder.cause),
+                is_stalled: held.as_ref().is_some_and(|straggler| straggler.is_stalled),
+                watermark_held_by: held.map(|straggler| straggler.cause),
                 next_event_timer: status.next_due[TimeDomain::Event as usize],
                 next_processing_timer: status.next_due[TimeDomain::Processing as usize],
                 timer_lag_ms: timer_lags.max().unwrap_or(0),
@@ -128,12 +128,12 @@ impl Reports {
     }
 
     /// The writer of a source that holds the watermark of a module that takes it from upstream.
-    fn upstream_holder(
+    fn upstream_straggler(
         &self,
         catalog: &Catalog,
         topic: &TopicName,
         format: FormatReason<'_>,
-    ) -> Holder {
+    ) -> Straggler {
         let is_paused = |writer: &DeploymentName| {
             catalog.deployment(writer).is_some_and(|record| record.state != DesiredState::Running)
         };
@@ -149,21 +149,21 @@ impl Reports {
                 let cause = format!(
                     "topic {topic}, which no stream module writes; deploy one, or use another --event-time"
                 );
-                return Holder { cause, is_stalled: true };
+                return Straggler { cause, is_stalled: true };
             }
         };
         let text = format!("{writer}, which writes topic {topic} and {remedy}");
-        Holder { cause: format(&WaitReason::for_writer(writer, text)), is_stalled }
+        Straggler { cause: format(&WaitReason::for_writer(writer, text)), is_stalled }
     }
 }
 
 /// A partition that is read to its end. It stalls its lane if it has had no record, unlike others.
-fn quiet_holder(
+fn quiet_straggler(
     partition: &str,
     cursor: &LaneCursor,
     stream: &StreamSpec,
     others_have_time: bool,
-) -> Holder {
+) -> Straggler {
     let is_empty = cursor.record.event_ts.is_none();
     let state = if is_empty { "has had no records" } else { "has no newer records" };
     let remedy = match stream.idle_ms {
@@ -171,5 +171,5 @@ fn quiet_holder(
         ms => format!("it is ignored after {} without any", format_duration(ms)),
     };
     let is_stalled = is_empty && others_have_time && stream.idle_ms == 0;
-    Holder { cause: format!("{partition}, which {state}; {remedy}"), is_stalled }
+    Straggler { cause: format!("{partition}, which {state}; {remedy}"), is_stalled }
 }

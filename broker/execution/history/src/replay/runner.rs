@@ -7,7 +7,7 @@ use logmill_model::{Clocks, Order, PartitionId, TimeDomain, Timer, Timestamp};
 use logmill_runtime::lanes::call::{Call, CallOutcome, Consumer};
 use logmill_runtime::lanes::run::Blocker;
 use logmill_runtime::lanes::store::DueEntry;
-use logmill_runtime::lanes::stream::holder_of;
+use logmill_runtime::lanes::stream::key_hash_of;
 use logmill_runtime::modules::handler::Handler;
 use logmill_state::delivery::{AttemptResult, RecordWrite};
 use logmill_state::internal::{ParkedRecord, StateKey};
@@ -45,7 +45,7 @@ pub(crate) struct Handled {
 #[derive(Clone, Copy)]
 pub(crate) enum Keys<'a> {
     All,
-    /// All but those whose [`holder`] awaits a retry.
+    /// All but those whose [`key_hash`] awaits a retry.
     Except(&'a dyn Fn(u64) -> bool),
     Only(&'a [u8]),
 }
@@ -175,14 +175,16 @@ impl Runner {
         keys: Keys<'_>,
         clocks: Clocks,
     ) -> Result<Option<Timer>, Error> {
-        let is_held = |holder: u64| matches!(keys, Keys::Except(is_held) if is_held(holder));
-        let held = |key: &[u8]| Some(holder(key)).filter(|holder| is_held(*holder));
+        let is_held = |key_hash: u64| matches!(keys, Keys::Except(is_held) if is_held(key_hash));
+        let held = |key: &[u8]| Some(key_hash(key)).filter(|key_hash| is_held(*key_hash));
         if !matches!(keys, Keys::Only(_)) {
             self.store.lock().state.due.release(is_held);
         }
         loop {
             let entry = match keys {
-                Keys::Only(key) => self.store.lock().state.next_due_of(holder(key), clocks, holder),
+                Keys::Only(key) => {
+                    self.store.lock().state.next_due_of(key_hash(key), clocks, key_hash)
+                }
                 Keys::All | Keys::Except(_) => self.store.lock().state.next_due(clocks, held),
             };
             match entry.map_err(stopped)? {
@@ -245,6 +247,6 @@ pub(crate) fn stopped(blocker: impl Into<Blocker>) -> Error {
 }
 
 /// Identifies a record key among those whose entries are held.
-pub(crate) fn holder(key: &[u8]) -> u64 {
-    holder_of(Order::Key, key)
+pub(crate) fn key_hash(key: &[u8]) -> u64 {
+    key_hash_of(Order::Key, key)
 }

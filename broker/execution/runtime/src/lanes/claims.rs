@@ -2,7 +2,7 @@
 //! its window, and keys held by records in flight.
 //!
 //! **No lane waits while it holds keys.** A lane that requests a key held by another lane gets
-//! [`ClaimLookup::Held`], releases its own keys, and retries once the holder is settled, so lanes
+//! [`ClaimLookup::Held`], releases its own keys, and retries once the claimant is settled, so lanes
 //! cannot deadlock.
 //!
 //! **Claims are committed only through the current table.** Lanes are stopped while it is
@@ -50,15 +50,15 @@ pub struct Claims {
 #[derive(Debug)]
 struct ClaimIndex {
     durable: Table,
-    held: HashTable<(Fingerprint, Holder)>,
+    held: HashTable<(Fingerprint, Claimant)>,
 }
 
 impl ClaimIndex {
-    fn holder(&self, key: Fingerprint) -> Option<Holder> {
+    fn claimant(&self, key: Fingerprint) -> Option<Claimant> {
         self.held.find(key.hash(), |entry| entry.0 == key).map(|entry| entry.1)
     }
 
-    fn hold(&mut self, key: Fingerprint, by: Holder) {
+    fn hold(&mut self, key: Fingerprint, by: Claimant) {
         self.held.insert_unique(key.hash(), (key, by), |entry| entry.0.hash());
     }
 
@@ -75,7 +75,7 @@ impl ClaimIndex {
 
 /// A record in flight that has claimed a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Holder {
+pub struct Claimant {
     /// The first input of its lane.
     pub(crate) lane: PartitionId,
     pub(crate) record: RecordPosition,
@@ -83,7 +83,7 @@ pub struct Holder {
     pub(crate) is_replayed: bool,
 }
 
-impl Holder {
+impl Claimant {
     fn is_same_run(&self, other: &Self) -> bool {
         (self.lane, self.is_replayed) == (other.lane, other.is_replayed)
     }
@@ -172,12 +172,12 @@ impl Claims {
     }
 
     /// Claims a key for a record, if the key is free.
-    pub fn try_claim(&self, key: Fingerprint, by: Holder, now: Timestamp) -> ClaimLookup {
+    pub fn try_claim(&self, key: Fingerprint, by: Claimant, now: Timestamp) -> ClaimLookup {
         let mut known = self.known.lock();
-        match known.holder(key) {
-            Some(holder) if holder == by => return ClaimLookup::Own,
-            Some(holder) if holder.is_same_run(&by) => {
-                return ClaimLookup::Earlier(holder.record);
+        match known.claimant(key) {
+            Some(claimant) if claimant == by => return ClaimLookup::Own,
+            Some(claimant) if claimant.is_same_run(&by) => {
+                return ClaimLookup::Earlier(claimant.record);
             }
             Some(_) => return ClaimLookup::Held,
             None => {}
@@ -205,8 +205,8 @@ impl Claims {
         let is_free = |_: &()| {
             self.known
                 .lock()
-                .holder(key)
-                .is_none_or(|holder| holder.lane == lane && !holder.is_replayed)
+                .claimant(key)
+                .is_none_or(|claimant| claimant.lane == lane && !claimant.is_replayed)
         };
         let mut settled = self.settled.subscribe();
         // Cannot fail: `self` owns the sender.
@@ -282,7 +282,7 @@ impl HeldKeys {
         now: Timestamp,
     ) -> (Fingerprint, ClaimLookup) {
         let fingerprint = Fingerprint::from_key(&key);
-        let by = Holder { lane: self.lane, record, is_replayed: self.is_replayed };
+        let by = Claimant { lane: self.lane, record, is_replayed: self.is_replayed };
         let lookup = self.claims.try_claim(fingerprint, by, now);
         if lookup == ClaimLookup::First {
             self.call_bytes += HELD_OVERHEAD_BYTES + key.len();

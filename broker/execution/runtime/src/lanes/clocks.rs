@@ -61,8 +61,8 @@ impl Lane {
             if accepts_new && let Some(Followed::Clock(by_clock)) = watermarks.followed {
                 status.idle_watermark = Some(by_clock);
             }
-            let holder = watermarks.lowest(&self.drivers);
-            status.watermark_holder = holder.map(|(_, input)| self.drivers[input].id.source);
+            let straggler = watermarks.lowest(&self.drivers);
+            status.watermark_straggler = straggler.map(|(_, input)| self.drivers[input].id.source);
         }
         self.home().status.set_stream(status);
     }

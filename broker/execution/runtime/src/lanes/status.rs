@@ -31,7 +31,7 @@ pub struct LaneStatus {
 #[derive(Debug, Clone, Default)]
 pub struct StreamStatus {
     /// The source partition that holds the watermark; `None` if all are idle or there is no event time.
-    pub watermark_holder: Option<PartitionId>,
+    pub watermark_straggler: Option<PartitionId>,
     /// The watermark that advances with the clock while all lanes are idle. Only work commits it.
     pub idle_watermark: Option<Timestamp>,
     /// The earliest due time, by `TimeDomain as usize`. If it is before its clock, timers have a backlog.

@@ -137,8 +137,8 @@ pub(crate) fn fingerprint(timer: &Timer) -> u64 {
     key_hash(Some(&StateKey::index(timer.due(), &entry)), Offset::ZERO)
 }
 
-/// The holder of a key's due entries while records are parked: the key's hash, or one holder for all keys
+/// The hash under which a key's due entries are held while records are parked. It is the same for all keys
 /// if a parked record blocks the whole lane.
-pub fn holder_of(order: Order, key: &[u8]) -> u64 {
+pub fn key_hash_of(order: Order, key: &[u8]) -> u64 {
     ordering_key(order, key_hash(Some(key), Offset::ZERO))
 }

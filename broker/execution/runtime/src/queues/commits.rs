@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::lane::QueueLane;
-use super::{LeaseHolder, Leased, SettleOutcome};
+use super::{Leased, LesseeKind, SettleOutcome};
 use crate::lanes::pipeline::{Completion, LaneCommit};
 use crate::limits::LANE_RETRY_WAIT;
 use crate::rules::wait::WaitReason;
@@ -67,7 +67,7 @@ impl QueueLane {
     pub(super) async fn commit(&mut self) -> ControlFlow<()> {
         // A sender's leases need no commit until one is settled: a restart redelivers them anyway.
         if !std::mem::take(&mut self.must_commit)
-            && self.leasing.holder == LeaseHolder::Sender
+            && self.leasing.lessee == LesseeKind::Sender
             && self.next_commit.answered.is_empty()
             && self.writes.batches() == 0
             && self.decisions.is_none()

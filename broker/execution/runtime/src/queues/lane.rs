@@ -25,7 +25,7 @@ use super::selected::Selector;
 use super::selection::Selection;
 use super::sessions::SessionsState;
 use super::{
-    LeaseHolder, Leased, Leasing, QueueRequest, QueuedRecord, Receive, ReceiveMode, SettledRecord,
+    Leased, Leasing, LesseeKind, QueueRequest, QueuedRecord, Receive, ReceiveMode, SettledRecord,
     takes_default_delay,
 };
 use crate::Error;
@@ -97,7 +97,7 @@ impl QueueLane {
         selection: Option<Selection>,
         requests: mpsc::Receiver<QueueRequest>,
     ) -> Self {
-        if leasing.holder == LeaseHolder::Sender {
+        if leasing.lessee == LesseeKind::Sender {
             driver.delivery.release_all();
         }
         let sessions = leasing.sessions.subscribe();
@@ -218,11 +218,9 @@ impl QueueLane {
                     let leased = self.without_unselected(leased).await;
                     self.is_awaited |= leased.records.is_empty();
                     done += 1 + leased.records.len();
-                    match self.leasing.holder {
-                        LeaseHolder::Clients => {
-                            self.next_commit.leased.push((wanted.reply, leased))
-                        }
-                        LeaseHolder::Sender => {
+                    match self.leasing.lessee {
+                        LesseeKind::Clients => self.next_commit.leased.push((wanted.reply, leased)),
+                        LesseeKind::Sender => {
                             if let Err(unsent) = wanted.reply.send(leased) {
                                 self.release(unsent);
                             }
@@ -497,7 +495,7 @@ impl QueueLane {
         let span =
             TracedAttempt::begin(spec, &db.clock, &record.record, record.offset, record.attempt);
         if let Some(span) = span {
-            if self.leasing.holder == LeaseHolder::Sender {
+            if self.leasing.lessee == LesseeKind::Sender {
                 span.propagate(&mut record.record.headers);
             }
             self.spans.insert(record.offset, span);

@@ -44,7 +44,7 @@ use crate::outbox::sender::{Requests, Sender, SenderLane};
 use crate::outbox::webhook::Webhook;
 use crate::queues::lane::QueueLane;
 use crate::queues::selection::{FilterHost, Selection};
-use crate::queues::{LeaseHolder, Leasing, Queue, QueueRequest};
+use crate::queues::{Leasing, LesseeKind, Queue, QueueRequest};
 use crate::{Error, StateError};
 
 /// Starts the lanes of one deployment version. If it is dropped early, they stop.
@@ -165,7 +165,7 @@ impl<'a> Launcher<'a> {
     /// Starts a queue's lanes, even if it is paused, so that workers can still settle records.
     fn start_queue(&mut self, lease_ms: u64) -> Result<(), SetupError> {
         let Some(key) = self.record.lease_key else { return Ok(()) };
-        let leasing = self.leasing(LeaseHolder::Clients, lease_ms);
+        let leasing = self.leasing(LesseeKind::Clients, lease_ms);
         let mut queue = Queue::new(key, &leasing, self.supervisor.db.clock.now());
         for lane in self.plan_sources() {
             let selection = self.selection(&lane)?;
@@ -221,7 +221,7 @@ impl<'a> Launcher<'a> {
         sender: &Arc<Sender>,
         selection: Option<Selection>,
     ) {
-        let leasing = self.leasing(LeaseHolder::Sender, SEND_LEASE_MS);
+        let leasing = self.leasing(LesseeKind::Sender, SEND_LEASE_MS);
         let available = leasing.available.clone();
         let Some(requests) = self.start_leased(lane, leasing, selection) else { return };
         let keys = KeyScope { lane: lane.id, reset_ts: lane.cursor.record.reset_ts };
@@ -338,12 +338,12 @@ impl<'a> Launcher<'a> {
         self.lanes.tasks.push(tokio::spawn(supervised.instrument(lane.span.clone())));
     }
 
-    fn leasing(&self, holder: LeaseHolder, lease_ms: u64) -> Leasing {
+    fn leasing(&self, lessee: LesseeKind, lease_ms: u64) -> Leasing {
         let is_paused = self.record.state != DesiredState::Running;
         let queue = self.version.settings.queue();
         let sessions = self.deployment.sessions.clone();
         Leasing {
-            holder,
+            lessee,
             lease_ms,
             delay_ms: queue.map_or(0, |queue| queue.delay_ms),
             default_delay_ms: queue.map_or(0, |queue| queue.default_delay_ms),

@@ -24,11 +24,11 @@ use crate::replay::compare::{Outcome, compare};
 use crate::replay::history::{
     Parking, RecordedCommit, StoredRecord, incomplete, is_handled, resume,
 };
-use crate::replay::runner::{Keys, Runner, holder, stopped};
+use crate::replay::runner::{Keys, Runner, key_hash, stopped};
 use crate::replay::store::RepeatedClaims;
 use crate::{Error, StateError};
 
-/// The records and timers that await a retry, by the holder of their key. A timer's position maps to its
+/// The records and timers that await a retry, by the hash of their key. A timer's position maps to its
 /// counterpart, which was taken from the rebuilt state.
 #[derive(Default)]
 pub(super) struct ParkedKeys(HashMap<u64, HashMap<RecordPosition, (Parking, Option<Timer>)>>);
@@ -42,8 +42,8 @@ pub(super) struct RepeatedCommit<'a> {
 }
 
 impl ParkedKeys {
-    fn holds(&self, holder: u64) -> bool {
-        self.0.contains_key(&holder)
+    fn holds(&self, key_hash: u64) -> bool {
+        self.0.contains_key(&key_hash)
     }
 
     /// Holds or releases the key of a record or redriven timer after an attempt.
@@ -52,7 +52,7 @@ impl ParkedKeys {
             self.remove(key, attempt.position);
         } else {
             // The record was first among those of its key, so compaction has removed any others.
-            self.0.remove(&holder(key));
+            self.0.remove(&key_hash(key));
         }
         if let Decision::Retried(_) = attempt.decision {
             self.insert(key, attempt.position, commit.parking(attempt), None);
@@ -66,14 +66,14 @@ impl ParkedKeys {
         parking: Parking,
         timer: Option<Timer>,
     ) {
-        self.0.entry(holder(key)).or_default().insert(position, (parking, timer));
+        self.0.entry(key_hash(key)).or_default().insert(position, (parking, timer));
     }
 
     fn remove(&mut self, key: &[u8], position: RecordPosition) -> Option<Option<Timer>> {
-        let parked = self.0.get_mut(&holder(key))?;
+        let parked = self.0.get_mut(&key_hash(key))?;
         let removed = parked.remove(&position);
         if parked.is_empty() {
-            self.0.remove(&holder(key));
+            self.0.remove(&key_hash(key));
         }
         removed.map(|(_, timer)| timer)
     }
@@ -138,7 +138,7 @@ impl<'a> RepeatedCommit<'a> {
                 self.runner.expire_before(&timer)?;
             }
             if let Some(swept) = stream.swept {
-                let is_held = |holder: u64| lane.parked.holds(holder);
+                let is_held = |key_hash: u64| lane.parked.holds(key_hash);
                 self.fire_due(Keys::Except(&is_held), None, swept)?;
             }
         }
@@ -238,7 +238,7 @@ impl<'a> RepeatedCommit<'a> {
         if attempt.is_redriven {
             if let Some(key) = stored.as_ref().and_then(|stored| stored.record.key.as_deref()) {
                 // The lane has removed the entries that expired by the clocks of a redriven timer.
-                if !lane.parked.holds(holder(key)) {
+                if !lane.parked.holds(key_hash(key)) {
                     self.runner.next_timer_of(Keys::Only(key), clocks)?;
                 }
                 lane.parked.follow(key, self.commit, attempt);

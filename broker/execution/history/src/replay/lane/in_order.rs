@@ -35,7 +35,7 @@ use crate::replay::Job;
 use crate::replay::clocks::LaneClocks;
 use crate::replay::history::{History, Parking, RecordedCommit, StoredRecord, is_handled, resume};
 use crate::replay::recorded::RecordedOutcome;
-use crate::replay::runner::{Handled, Keys, Runner, holder, stopped};
+use crate::replay::runner::{Handled, Keys, Runner, key_hash, stopped};
 use crate::replay::store::RepeatedClaims;
 use swap::Ahead;
 use unrecorded::Input;
@@ -71,8 +71,8 @@ pub(super) struct InOrder<'a> {
 /// The attempts at a record or timer.
 #[derive(Default)]
 struct Attempts {
-    /// The [`holder`] of its key, in a stream module.
-    holder: Option<u64>,
+    /// The [`key_hash`] of its key, in a stream module.
+    key_hash: Option<u64>,
     /// Set while the lane keeps it parked.
     parking: Option<Parking>,
     first_ts: Option<Timestamp>,
@@ -342,7 +342,7 @@ impl<'a> InOrder<'a> {
         self.lane.job.pace()?;
         let key = stored.record.key.as_deref();
         let mut attempts = Attempts {
-            holder: key.filter(|_| self.clocks.is_some()).map(holder),
+            key_hash: key.filter(|_| self.clocks.is_some()).map(key_hash),
             first_ts: Some(commit.now()),
             ..Attempts::default()
         };

@@ -14,7 +14,7 @@ use crate::lanes::call::Call;
 use crate::lanes::read::TableBatches;
 use crate::lanes::store::DueEntry;
 use crate::lanes::stream::watermarks::Watermarks;
-use crate::lanes::stream::{StreamContext, TIMERS, holder_of};
+use crate::lanes::stream::{StreamContext, TIMERS, key_hash_of};
 
 /// The rows of a removed table that are deleted between two checks of the run's budget.
 const ROWS_DELETED_MAX: usize = 256;
@@ -173,12 +173,12 @@ impl Run {
     /// parked records, since no new record may overtake them.
     pub(super) fn next_entry(&mut self, clocks: Clocks) -> Result<Option<DueEntry>, Blocker> {
         let order = self.context.spec().policy.order;
-        let holder = |key: &[u8]| {
-            let holder = self.order.has_parked.then(|| holder_of(order, key));
-            holder.filter(|holder| self.deliveries.blocks(*holder))
+        let key_hash = |key: &[u8]| {
+            let key_hash = self.order.has_parked.then(|| key_hash_of(order, key));
+            key_hash.filter(|key_hash| self.deliveries.blocks(*key_hash))
         };
         let state = &mut self.store.lock().state;
-        let entry = state.next_due(clocks, holder)?;
+        let entry = state.next_due(clocks, key_hash)?;
         // A timer that fails needs room among the parked records.
         if state.due.is_held_full() || (entry.is_some() && !self.deliveries.has_room()) {
             self.order.is_over = true;
@@ -202,16 +202,16 @@ impl Run {
         let Some(stream) = &mut self.stream else { return Ok(None) };
         stream.firing_before = Some(parked.arrival.as_ref().map_or(0, |arrival| arrival.sequence));
         let order = self.context.spec().policy.order;
-        let holder = ordering_key(order, parked.key);
+        let key_hash = ordering_key(order, parked.key);
         let state = &mut self.store.lock().state;
-        Ok(state.next_due_of(holder, clocks, |key| holder_of(order, key))?)
+        Ok(state.next_due_of(key_hash, clocks, |key| key_hash_of(order, key))?)
     }
 
     /// Stops holding the entries of keys that no longer have parked records.
     pub(super) fn release_entries(&mut self) {
         if let Some(stream) = &mut self.stream {
             stream.firing_before = None;
-            self.store.lock().state.due.release(|holder| self.deliveries.blocks(holder));
+            self.store.lock().state.due.release(|key_hash| self.deliveries.blocks(key_hash));
         }
     }
 

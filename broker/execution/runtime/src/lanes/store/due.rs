@@ -25,7 +25,7 @@ const KEY_OVERHEAD_BYTES: usize = 64;
 pub struct DueEntries {
     /// By [`TimeDomain`].
     windows: [Window; 2],
-    /// The index keys of held entries by holder, the hash of a parked key. Some may be obsolete.
+    /// The index keys of held entries by the hash of their parked key. Some may be obsolete.
     held: HashMap<u64, BTreeSet<Bytes>>,
     held_bytes: usize,
 }
@@ -98,19 +98,19 @@ impl DueEntries {
         self.held_bytes >= DUE_HELD_BYTES
     }
 
-    /// Returns the entries of the holders that are not `is_parked` to the other due entries.
+    /// Returns the entries of the key hashes that are not `is_parked` to the other due entries.
     pub fn release(&mut self, is_parked: impl Fn(u64) -> bool) {
-        let released: Vec<_> = self.held.extract_if(|holder, _| !is_parked(*holder)).collect();
+        let released: Vec<_> = self.held.extract_if(|key_hash, _| !is_parked(*key_hash)).collect();
         for key in released.into_iter().flat_map(|(_, keys)| keys) {
             self.held_bytes -= size(&key);
             self.update(&key, true);
         }
     }
 
-    fn hold(&mut self, holder: u64, key: Bytes) {
+    fn hold(&mut self, key_hash: u64, key: Bytes) {
         self.update(&key, false);
         let bytes = size(&key);
-        if self.held.entry(holder).or_default().insert(key) {
+        if self.held.entry(key_hash).or_default().insert(key) {
             self.held_bytes += bytes;
         }
     }
@@ -144,18 +144,18 @@ impl Window {
 
 /// These methods are used between calls, so they see only settled changes.
 impl StateBuffer {
-    /// The first entry that is due by these clocks. Entries for whose record key `holder` returns a value
+    /// The first entry that is due by these clocks. Entries for whose record key `key_hash` returns a value
     /// are held instead. `None` also if [too many](DueEntries::is_held_full) are held.
     pub fn next_due(
         &mut self,
         clocks: Clocks,
-        holder: impl Fn(&[u8]) -> Option<u64>,
+        key_hash: impl Fn(&[u8]) -> Option<u64>,
     ) -> Result<Option<DueEntry>, ReadError> {
         while !self.due.is_held_full()
             && let Some(index) = self.first_due(clocks)?
         {
-            if let Some(holder) = holder(&record_key(&index)) {
-                self.due.hold(holder, index);
+            if let Some(key_hash) = key_hash(&record_key(&index)) {
+                self.due.hold(key_hash, index);
             } else if let Some(entry) = self.load(&index)? {
                 return Ok(Some(entry));
             } else {
@@ -165,29 +165,29 @@ impl StateBuffer {
         Ok(None)
     }
 
-    /// The first entry of one holder that is due by its clocks. The due entries before it are held too, under
-    /// the `holder_of` their record key, until they are [released](DueEntries::release).
+    /// The first entry of one key hash that is due by its clocks. The due entries before it are held too, under
+    /// the `key_hash_of` their record key, until they are [released](DueEntries::release).
     pub fn next_due_of(
         &mut self,
-        holder: u64,
+        key_hash: u64,
         clocks: Clocks,
-        holder_of: impl Fn(&[u8]) -> u64,
+        key_hash_of: impl Fn(&[u8]) -> u64,
     ) -> Result<Option<DueEntry>, ReadError> {
         while let Some(index) = self.first_due(clocks)? {
-            let owner = holder_of(&record_key(&index));
-            let is_found = owner == holder && self.load(&index)?.is_some();
+            let owner = key_hash_of(&record_key(&index));
+            let is_found = owner == key_hash && self.load(&index)?.is_some();
             self.due.hold(owner, index);
             if is_found {
                 break;
             }
         }
         // An entry that was already held may precede it.
-        while let Some(keys) = self.due.held.get(&holder) {
+        while let Some(keys) = self.due.held.get(&key_hash) {
             let Some(index) = earliest_due(first_of_each(keys), clocks).cloned() else { break };
             if let Some(entry) = self.load(&index)? {
                 return Ok(Some(entry));
             }
-            self.due.held.entry(holder).or_default().remove(&index);
+            self.due.held.entry(key_hash).or_default().remove(&index);
             self.due.held_bytes -= size(&index);
         }
         Ok(None)

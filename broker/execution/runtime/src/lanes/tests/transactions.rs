@@ -70,8 +70,8 @@ async fn a_partition_with_an_open_transaction_is_not_idle() {
     lane.observe();
     clock.advance(1000);
     lane.observe();
-    let holder = lane.watermarks.as_ref().unwrap().lowest(&lane.drivers);
-    assert_eq!(holder, Some((Timestamp::ZERO, 1)));
+    let straggler = lane.watermarks.as_ref().unwrap().lowest(&lane.drivers);
+    assert_eq!(straggler, Some((Timestamp::ZERO, 1)));
     drop(lane);
     bench.close().await;
 }

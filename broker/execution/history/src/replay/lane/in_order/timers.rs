@@ -85,13 +85,13 @@ impl InOrder<'_> {
             .map(drop)
     }
 
-    /// Returns whether the entries of a key, by its holder, wait for a retry.
+    /// Returns whether the entries of a key, by its hash, wait for a retry.
     pub(super) fn held_keys(&self) -> impl Fn(u64) -> bool + use<> {
         let order = self.lane.runner.consumer.spec().policy.order;
         let parked = || self.open.values().filter(|open| open.parking.is_some());
         let holds_all = order == Order::Partition && parked().next().is_some();
-        let held: HashSet<u64> = parked().filter_map(|open| open.holder).collect();
-        move |holder| holds_all || held.contains(&holder)
+        let held: HashSet<u64> = parked().filter_map(|open| open.key_hash).collect();
+        move |key_hash| holds_all || held.contains(&key_hash)
     }
 
     /// Fires the first of the versions' next timers, in each version that has it. Returns `false` if there

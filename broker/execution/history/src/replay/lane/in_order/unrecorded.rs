@@ -16,7 +16,7 @@ use crate::replay::clocks::LaneClocks;
 use crate::replay::history::{History, StoredRecord};
 use crate::replay::lane::LaneReplay;
 use crate::replay::lane::differences::{Before, Subject};
-use crate::replay::runner::{Keys, holder};
+use crate::replay::runner::{Keys, key_hash};
 
 /// The range of a source.
 pub(super) struct Input {
@@ -186,7 +186,7 @@ impl InOrder<'_> {
             (Some(clocks), _) if !is_between => {
                 self.fire_due(Keys::All, clocks, now, Before::Unknown)?
             }
-            (Some(clocks), Some(key)) if !self.held_keys()(holder(key)) => {
+            (Some(clocks), Some(key)) if !self.held_keys()(key_hash(key)) => {
                 self.fire_due(Keys::Only(key), clocks, now, Before::NotFired)?;
             }
             _ => {}
