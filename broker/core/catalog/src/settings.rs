@@ -29,9 +29,6 @@ use previous::Previous;
 
 /// The pause reason of a deployment that was deployed paused, or paused by an operator.
 pub const MANUAL_PAUSE_REASON: &str = "by hand";
-/// The pause reason of a stream module while it is reset. Only a complete reset ends this pause.
-pub const RESET_PAUSE_REASON: &str =
-    "its reset is incomplete; run `logmill module reset` again, then resume it";
 const SOURCES_MAX: usize = 64;
 const OUTPUTS_MAX: usize = 64;
 const CONFIG_BYTES_MAX: usize = 64 * 1024;
@@ -60,7 +57,7 @@ pub fn rejected(why: impl Display) -> Error {
 /// Rejects a change that could start a stream module of which a part was reset.
 pub fn require_complete_reset(catalog: &Catalog, name: &DeploymentName) -> Result<(), Error> {
     match catalog.deployment(name).map(|record| &record.state) {
-        Some(DesiredState::Paused { reason }) if reason == RESET_PAUSE_REASON => {
+        Some(state @ DesiredState::Resetting) if let Some(reason) = state.pause_reason() => {
             Err(rejected(format!("{name} stays paused, because {reason}")))
         }
         _ => Ok(()),

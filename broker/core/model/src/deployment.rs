@@ -159,6 +159,22 @@ pub enum DesiredState {
         /// The reason.
         reason: String,
     },
+    /// Halted until the reset of a stream module, which takes several commits, is complete.
+    Resetting,
+}
+
+impl DesiredState {
+    /// Why it does not run; None if it does.
+    #[must_use]
+    pub fn pause_reason(&self) -> Option<&str> {
+        match self {
+            Self::Running => None,
+            Self::Paused { reason } => Some(reason),
+            Self::Resetting => {
+                Some("its reset is incomplete; run `logmill module reset` again, then resume it")
+            }
+        }
+    }
 }
 
 /// How long a failed record waits for its next attempt.

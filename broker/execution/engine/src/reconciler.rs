@@ -152,7 +152,9 @@ impl Reconciler {
             .change_catalog(|catalog| {
                 let record = catalog.existing(name)?;
                 let class = match state {
-                    DesiredState::Paused { .. } => CommitClass::Housekeeping,
+                    DesiredState::Paused { .. } | DesiredState::Resetting => {
+                        CommitClass::Housekeeping
+                    }
                     DesiredState::Running => CommitClass::Progress,
                 };
                 let mut change = CatalogChange { class, ..CatalogChange::default() };

@@ -296,7 +296,7 @@ impl Supervisor {
             return Err(NotReady::Quarantined(why.to_owned()));
         }
         if let Some(record) = catalog.deployment(name)
-            && let DesiredState::Paused { .. } = record.state
+            && record.state != DesiredState::Running
         {
             return Err(NotReady::Paused);
         }

@@ -100,7 +100,7 @@ impl Planner<'_> {
         let record = self.catalog.existing(&filter)?;
         let state = match record.state {
             _ if self.before.deployment(&filter) != Some(record) => None,
-            DesiredState::Paused { .. } => Some("paused".to_owned()),
+            DesiredState::Paused { .. } | DesiredState::Resetting => Some("paused".to_owned()),
             DesiredState::Running => {
                 self.facts.failure(&filter).map(|why| format!("failed: {why}"))
             }

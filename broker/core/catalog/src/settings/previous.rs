@@ -57,7 +57,7 @@ impl Previous {
 fn state_name(state: &DesiredState) -> &'static str {
     match state {
         DesiredState::Running => "running",
-        DesiredState::Paused { .. } => "paused",
+        DesiredState::Paused { .. } | DesiredState::Resetting => "paused",
     }
 }
 

@@ -195,19 +195,17 @@ impl Reports {
     ) -> (DeploymentStatus, Option<String>) {
         let condition = running.map_or(ModuleStatus::Compiling, Deployment::module_status);
         let halted = self.db.quarantine.everything();
-        match (&record.state, condition) {
+        match (record.state.pause_reason(), condition) {
             _ if let Some(why) = halted => (DeploymentStatus::Paused, Some(why.to_owned())),
             (_, ModuleStatus::Failed(reason)) => (DeploymentStatus::Failed, Some(reason)),
-            (DesiredState::Paused { reason }, _) => {
-                (DeploymentStatus::Paused, Some(reason.clone()))
-            }
-            (DesiredState::Running, ModuleStatus::Compiling) => {
+            (Some(reason), _) => (DeploymentStatus::Paused, Some(reason.to_owned())),
+            (None, ModuleStatus::Compiling) => {
                 let waits = !self.db.peers.is_current();
                 let reason =
                     || format!("shard {} waits for its definition from shard 0", self.db.shard());
                 (DeploymentStatus::Compiling, waits.then(reason))
             }
-            (DesiredState::Running, _) => (DeploymentStatus::Running, None),
+            (None, _) => (DeploymentStatus::Running, None),
         }
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use logmill_catalog::planner::declarations::require_queue;
 use logmill_catalog::planner::processed_losses;
-use logmill_catalog::settings::{MANUAL_PAUSE_REASON, RESET_PAUSE_REASON};
+use logmill_catalog::settings::MANUAL_PAUSE_REASON;
 use logmill_model::limits::PARKED_RECORDS_MAX;
 use logmill_model::{
     CommitClass, DeploymentName, DesiredState, LaneId, OnExpired, PartitionId, StartPosition, World,
@@ -100,8 +100,7 @@ impl Cursors {
         }
         let moves = self.plan_moves(request).await?;
         // A lane that is reset would adopt the clocks of lanes that are not reset yet.
-        let is_paused =
-            matches!(self.db.views.catalog().existing(name)?.state, DesiredState::Paused { .. });
+        let is_paused = self.db.views.catalog().existing(name)?.state != DesiredState::Running;
         if !is_paused && moves.iter().any(|planned| planned.is_home) {
             return Err(rejected(
                 name,
@@ -225,17 +224,16 @@ impl Cursors {
         }
         // The reset takes several commits, and no lane may run on a part of the old state or clocks.
         let name = &request.name;
-        let resetting = DesiredState::Paused { reason: RESET_PAUSE_REASON.to_owned() };
         let mut state = self.db.views.catalog().existing(name)?.state.clone();
-        if state == resetting {
+        if state == DesiredState::Resetting {
             state = DesiredState::Paused { reason: MANUAL_PAUSE_REASON.to_owned() };
         }
-        self.reconciler.commit_state(name, resetting.clone()).await?;
+        self.reconciler.commit_state(name, DesiredState::Resetting).await?;
         let moved = self.apply_moves(request, moves).await?;
         if !self.db.is_controller() {
             // The controller may have paused or resumed it meanwhile.
             let defined = self.db.with_definitions(|all| Some(all.deployment(name)?.state.clone()));
-            state = defined.filter(|defined| *defined != resetting).unwrap_or(state);
+            state = defined.filter(|defined| *defined != DesiredState::Resetting).unwrap_or(state);
         }
         self.reconciler.commit_state(name, state).await?;
         Ok(moved)

@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use logmill_catalog::Catalog;
-use logmill_catalog::settings::RESET_PAUSE_REASON;
 use logmill_model::internal::{ResourceName, TopicRecord};
 use logmill_model::{
     CommitClass, DeploymentName, DeploymentSpec, DesiredState, LaneId, PartitionId, TopicName,
@@ -108,10 +107,9 @@ impl Transition<'_> {
         };
         let mut replica = self.reconciler.deployment_replica(wanted, records_before);
         // Each shard resets its own lanes.
-        let resetting = DesiredState::Paused { reason: RESET_PAUSE_REASON.to_owned() };
-        if let Some(own) =
-            own.as_ref().filter(|own| own.state == resetting || wanted.state == resetting)
-        {
+        if let Some(own) = own.as_ref().filter(|own| {
+            own.state == DesiredState::Resetting || wanted.state == DesiredState::Resetting
+        }) {
             replica.state = own.state.clone();
         }
         let known = own.map(|_| self.own.version_numbers(name)).unwrap_or_default();

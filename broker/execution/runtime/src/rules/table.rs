@@ -145,7 +145,7 @@ impl RoutingTable {
         let record = self.catalog.deployment(name).filter(|_| is_added);
         let obstacle = record.and_then(|record| match (&self.quarantine, &record.state) {
             (Some(why), _) => Some(NotReady::Quarantined(why.clone())),
-            (None, DesiredState::Paused { .. }) => Some(NotReady::Paused),
+            (None, DesiredState::Paused { .. } | DesiredState::Resetting) => Some(NotReady::Paused),
             (None, DesiredState::Running) => {
                 compiled.binding.clone().err().map(NotReady::InvalidBinding)
             }
