@@ -90,7 +90,7 @@ impl Admin {
     /// [`Error::Rejected`]: bad request if the directory is neither empty nor a backup of this
     /// broker; internal if it cannot be written, or a log file is corrupt.
     pub async fn backup(&self, to: String) -> Result<BackupReport, Error> {
-        self.call(ops::Backup { to, all_shards: true }).await
+        self.call(ops::Backup { to }).await
     }
 
     /// Uploads a module: a WebAssembly component. Uploading the same bytes again has no effect.

@@ -88,9 +88,7 @@ impl Driver {
     pub(super) async fn back_up(&mut self) -> Checked {
         assert!(!self.model.layout.is_cluster(), "the backup of a cluster is not simulated");
         let directory = tempfile::tempdir().unwrap();
-        self.broker
-            .call(ops::Backup { to: directory.path().display().to_string(), all_shards: false })
-            .await?;
+        self.broker.call(ops::Backup { to: directory.path().display().to_string() }).await?;
         self.backup = Some((directory, self.model.clone()));
         Ok(())
     }

@@ -120,13 +120,10 @@ operations! {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub confirmed: bool,
     } -> (), Admin;
-    /// Copies all durable data to a directory on the broker's machine.
+    /// Copies all durable data to a directory on the broker's machine. Of several shards, each has a subdirectory.
     "backup" Backup {
         /// The absolute path of the directory.
         pub to: String,
-        /// Whether to copy all shards of the cluster; if there are several, each to a subdirectory.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        pub all_shards: bool,
     } -> BackupReport, Admin;
     /// Deploys a module, or a new version.
     "module.deploy" ModuleDeploy(pub Box<DeployRequest>) -> Deployed, Admin;
@@ -749,13 +746,6 @@ impl Sharded for ReplayLs {
             }
         }
         all.sort_by_key(|replay| replay.created_ts);
-    }
-}
-
-impl Sharded for CronLs {
-    fn merge(&self, all: &mut Self::Response, more: Self::Response) {
-        all.extend(more);
-        all.sort_by(|a, b| a.entry.name.cmp(&b.entry.name));
     }
 }
 

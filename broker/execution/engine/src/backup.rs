@@ -48,17 +48,25 @@ impl Backups {
     /// earlier backup in the same directory are not copied again.
     ///
     /// # Errors
-    /// [`StateError::Backup`] if the directory holds other files, another backup is running, or the shard shares
-    /// topics with others. [`StateError::Log`] if
+    /// [`StateError::Backup`] if the directory holds other files, or another backup is running.
+    /// [`StateError::OtherShard`] outside the controller shard, which copies all shards. [`StateError::Log`] if
     /// a file of the log is damaged, or the directory cannot be written: the backup is then marked as
     /// incomplete, and the next one continues it.
     pub async fn create(self: &Arc<Self>, to: PathBuf) -> Result<BackupReport, Error> {
-        if self.db.directory.shard_count() > 1 {
-            let why = "this shard shares topics with others, and cannot be restored alone; back up the whole cluster with `logmill backup DIR`";
-            return Err(StateError::Backup(why.to_owned()).into());
-        }
+        self.db.require_controller()?;
         // The guard lives until the copy finishes, even if the caller is canceled.
         let running = Running::begin(Arc::clone(self))?;
+        if let Some(cluster) =
+            self.db.directory.cluster.clone().filter(|cluster| cluster.shard_count() > 1)
+        {
+            let backups = Arc::clone(self);
+            // Spawned, so that gates and checkpoints are released even if the caller is canceled.
+            let backup =
+                tokio::spawn(
+                    async move { backups.coordinate(cluster, to, Arc::new(running)).await },
+                );
+            return backup.await.map_err(cluster::panicked)?;
+        }
         let request = self.request(to, move |done, total| running.report_progress(done, total));
         Ok(self.db.log.back_up(request).await?)
     }

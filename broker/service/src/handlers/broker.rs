@@ -78,11 +78,7 @@ impl Handler for ops::Backup {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let backups = cx.engine().backups();
-        match self.all_shards {
-            true => backups.create_for_cluster(self.to.into()).await,
-            false => backups.create(self.to.into()).await,
-        }
+        cx.engine().backups().create(self.to.into()).await
     }
 }
 

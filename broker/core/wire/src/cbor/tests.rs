@@ -226,7 +226,7 @@ fn every_other_request_round_trips() {
         Request::TopicDelete(ops::TopicDelete { topic: name("t"), owner: None }),
         Request::Status(ops::Status),
         Request::ClockAccept(ops::ClockAccept { confirmed: false }),
-        Request::Backup(ops::Backup { to: "/var/backups/logmill".into(), all_shards: false }),
+        Request::Backup(ops::Backup { to: "/var/backups/logmill".into() }),
         Request::ModuleDeploy(ops::ModuleDeploy(deploy_request().into())),
         Request::ModuleLs(ops::ModuleLs),
         Request::QueueLs(ops::QueueLs),
@@ -727,8 +727,7 @@ fn state_requests_and_pages_round_trip() {
 
 #[test]
 fn only_an_apply_may_exceed_the_size_of_a_request() {
-    let backup =
-        Request::from(ops::Backup { to: "x".repeat(limits::REQUEST_BYTES_MAX), all_shards: true });
+    let backup = Request::from(ops::Backup { to: "x".repeat(limits::REQUEST_BYTES_MAX) });
     assert!(matches!(backup.to_bytes(), Err(Error::MessageTooLong { .. })));
     assert!(matches!(
         Request::from_bytes(&encode(&backup).unwrap()),

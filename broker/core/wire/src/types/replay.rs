@@ -24,21 +24,6 @@ pub use output::ReplayOutput;
 #[serde(transparent)]
 pub struct ReplayId(pub u64);
 
-impl ReplayId {
-    /// Number of ids reserved for each shard.
-    const IDS_PER_SHARD: u64 = 1_000_000;
-
-    /// The first id of a shard.
-    pub fn first_in(shard: ShardId) -> Self {
-        Self(u64::from(shard.0) * Self::IDS_PER_SHARD + 1)
-    }
-
-    /// The shard that runs the replay, or its first part.
-    pub fn shard(self) -> ShardId {
-        ShardId(u16::try_from(self.0 / Self::IDS_PER_SHARD).unwrap_or(u16::MAX))
-    }
-}
-
 impl FromStr for ReplayId {
     type Err = std::num::ParseIntError;
 
@@ -267,7 +252,7 @@ impl ReplayDescription {
     /// replay that the shard of its first part no longer keeps. Any other missing part was never started.
     #[must_use]
     pub fn finish_merge(mut self) -> Option<Self> {
-        if self.state.has_ended() && self.missing_shards.contains(&self.replay.shard()) {
+        if self.state.has_ended() && self.missing_shards.contains(&ShardId::CONTROLLER) {
             return None;
         }
         if self.state == ReplayState::Done

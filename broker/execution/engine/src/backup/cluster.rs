@@ -67,31 +67,12 @@ fn lease_lost() -> Error {
     ))
 }
 
-fn panicked(_: tokio::task::JoinError) -> Error {
+pub(super) fn panicked(_: tokio::task::JoinError) -> Error {
     Error::State(StateError::Panicked("the backup panicked"))
 }
 
 impl Backups {
-    /// Copies all shards of the cluster, in a consistent state, to an empty directory of this machine. If
-    /// there is no other shard, this is [`create`](Self::create).
-    ///
-    /// # Errors
-    /// [`StateError::OtherShard`] unless this is the controller shard; [`StateError::Backup`];
-    /// [`StateError::Log`]. The directory then has no manifest, and cannot be restored.
-    pub async fn create_for_cluster(self: &Arc<Self>, to: PathBuf) -> Result<BackupReport, Error> {
-        let Some(cluster) = self.db.directory.cluster.clone() else { return self.create(to).await };
-        self.db.require_controller()?;
-        if cluster.shard_count() == 1 {
-            return self.create(to).await;
-        }
-        let running = Arc::new(Running::begin(Arc::clone(self))?);
-        let backups = Arc::clone(self);
-        // Spawned, so that gates and checkpoints are released even if the caller is canceled.
-        let backup = tokio::spawn(async move { backups.coordinate(cluster, to, running).await });
-        backup.await.map_err(panicked)?
-    }
-
-    async fn coordinate(
+    pub(super) async fn coordinate(
         &self,
         cluster: Arc<dyn Cluster>,
         to: PathBuf,

@@ -383,11 +383,9 @@ impl Replays {
     }
 
     fn unknown_replay(&self, id: ReplayId) -> Error {
-        match id.shard() {
-            shard if shard != self.db.shard() && self.db.directory.cluster.is_some() => {
-                Error::State(StateError::OtherShard { name: format!("replay {id}"), shard })
-            }
-            _ => rejected(format!("there is no replay {id}; `logmill replay ls` lists them")),
+        match self.db.require_controller() {
+            Ok(()) => rejected(format!("there is no replay {id}; `logmill replay ls` lists them")),
+            Err(redirect) => redirect.into(),
         }
     }
 

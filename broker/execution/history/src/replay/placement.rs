@@ -70,7 +70,7 @@ pub(super) async fn evict_parts(
 pub(super) fn id_of(db: &Database, request: &ReplayRequest) -> Result<ReplayId, Error> {
     let replays = db.views.replays();
     match (request.part_of, !db.is_controller()) {
-        (None, false) => Ok(replays.next_id(db.shard())),
+        (None, false) => Ok(replays.next_id()),
         (Some(id), true) if replays.get(id).is_none() => Ok(id),
         _ => Err(Error::ReplayRejected(format!(
             "the shards of {} have changed while the replay was started; try again",

@@ -52,11 +52,9 @@ impl Replay {
 }
 
 impl Replays {
-    /// The id of the next replay in this shard. The highest one is never forgotten. Parts of spread replays
-    /// have ids of the controller shard, which precede those of all others.
-    pub fn next_id(&self, shard: ShardId) -> ReplayId {
-        let last = self.by_id.last_key_value();
-        ReplayId(last.map_or(0, |(last, _)| last.0 + 1)).max(ReplayId::first_in(shard))
+    /// The id of the next replay, in the controller shard. The highest one is never forgotten.
+    pub fn next_id(&self) -> ReplayId {
+        ReplayId(self.by_id.last_key_value().map_or(0, |(last, _)| last.0) + 1)
     }
 
     pub fn get(&self, id: ReplayId) -> Option<(&Arc<ReplayRecord>, &Replay)> {
@@ -259,17 +257,6 @@ mod tests {
     }
 
     #[test]
-    fn the_part_of_a_spread_replay_does_not_affect_the_ids_of_its_shard() {
-        let mut replays = Replays::default();
-        with(&mut replays, 7, ReplayState::Done, ReplayMode::DryRun);
-        let first = ReplayId::first_in(ShardId(1));
-        assert_eq!(replays.next_id(ShardId(1)), first);
-        with(&mut replays, first.0, ReplayState::Done, ReplayMode::DryRun);
-        replays.forget(0).into_iter().for_each(|record| fold(&mut replays, record));
-        assert_eq!(replays.next_id(ShardId(1)), ReplayId(first.0 + 1));
-    }
-
-    #[test]
     fn a_spread_replay_is_deleted_once_all_parts_have_ended_and_in_the_first_shard_first() {
         use ReplayState::{Done, Running};
         let shards = [ShardId::CONTROLLER, ShardId(1)];
@@ -302,12 +289,12 @@ mod tests {
     #[test]
     fn only_the_oldest_finished_replays_are_deleted_and_ids_never_repeat() {
         let mut replays = Replays::default();
-        assert_eq!(replays.next_id(ShardId(0)), ReplayId(1));
+        assert_eq!(replays.next_id(), ReplayId(1));
         with(&mut replays, 1, ReplayState::Running, ReplayMode::DryRun);
         (2..=5).for_each(|id| with(&mut replays, id, ReplayState::Done, ReplayMode::DryRun));
         replays.forget(2).into_iter().for_each(|record| fold(&mut replays, record));
         let left: Vec<u64> = replays.all().map(|(id, ..)| id.0).collect();
-        assert_eq!((left, replays.next_id(ShardId(0))), (vec![1, 4, 5], ReplayId(6)));
+        assert_eq!((left, replays.next_id()), (vec![1, 4, 5], ReplayId(6)));
     }
 
     #[test]
