@@ -5,9 +5,7 @@
 //!
 //! Only administrators see the paths of files and the URLs of buckets; see [`Error::redacted`].
 
-use logmill_engine::{
-    BlockedBy, CatalogError, Error, HistoryError, RuntimeError, StateError, WaitReason,
-};
+use logmill_engine::{BlockedBy, CatalogError, Error, RuntimeError, StateError, WaitReason};
 use logmill_model::{
     DeadLetterRoute, DeploymentKind, DeploymentName, DeploymentSpec, FailureReason, HttpGrants,
     OnFailure, RecordConditions, Right, WebhookSettings,

@@ -81,7 +81,7 @@ pub(crate) fn plan(
         Deletion::Topic(name, unbind) => cascade.add_topic(name, unbind)?,
         Deletion::Abandoned(name) => {
             if catalog.topic(name).is_some_and(|topic| topic.lifetime == TopicLifetime::Vacant) {
-                cascade.clean_up(name, Cleanup::IfEmpty)?;
+                cascade.clean_up(name, DeleteIf::Empty)?;
             }
         }
     }
@@ -127,13 +127,13 @@ pub fn own_topics(catalog: &Catalog, name: &DeploymentName) -> Vec<TopicName> {
 
 /// The condition for deleting a topic whose lifetime has ended, from the strictest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Cleanup {
+enum DeleteIf {
     /// Nothing uses it, and it is empty.
-    IfEmpty,
+    Empty,
     /// Nothing uses it.
-    IfUnused,
+    Unused,
     /// Only the bindings to it use it.
-    IfUnread,
+    Unread,
 }
 
 struct Cascade<'a> {
@@ -236,47 +236,47 @@ impl<'a> Cascade<'a> {
         settings: &DeploymentSpec,
         topic: &TopicName,
         record: &TopicRecord,
-    ) -> Option<Cleanup> {
+    ) -> Option<DeleteIf> {
         let is_source = settings.on.contains(topic);
         let is_queue = settings.world() == World::Queue;
         let is_owner = owns(self.catalog, name, topic);
         let discards = self.ending != Ending::Deleted;
         match record.lifetime {
             _ if record.is_auto_delete() => {
-                (is_source && settings.world() == World::Binding).then_some(Cleanup::IfUnread)
+                (is_source && settings.world() == World::Binding).then_some(DeleteIf::Unread)
             }
             TopicLifetime::Independent => None,
             TopicLifetime::WhileReferenced => {
-                settings.topics().any(|used| used == topic).then_some(Cleanup::IfEmpty)
+                settings.topics().any(|used| used == topic).then_some(DeleteIf::Empty)
             }
             TopicLifetime::OwnedBy(_) if is_queue => {
                 let is_used = settings.topics().any(|used| used == topic);
                 (is_owner && is_used && discards && settings.queue_lifetime().is_limited())
-                    .then_some(Cleanup::IfUnread)
+                    .then_some(DeleteIf::Unread)
             }
-            TopicLifetime::OwnedBy(_) => is_owner.then_some(Cleanup::IfUnused),
-            TopicLifetime::Vacant if settings.needs_queue() => Some(Cleanup::IfUnused),
-            TopicLifetime::Vacant if settings.dlq() == Some(topic) => Some(Cleanup::IfEmpty),
+            TopicLifetime::OwnedBy(_) => is_owner.then_some(DeleteIf::Unused),
+            TopicLifetime::Vacant if settings.needs_queue() => Some(DeleteIf::Unused),
+            TopicLifetime::Vacant if settings.dlq() == Some(topic) => Some(DeleteIf::Empty),
             TopicLifetime::Queue | TopicLifetime::Vacant
                 if !is_queue || name.as_str() != topic.as_str() =>
             {
                 None
             }
             _ if record.policy.remove_processed => {
-                (is_source && (is_owner || discards)).then_some(Cleanup::IfUnread)
+                (is_source && (is_owner || discards)).then_some(DeleteIf::Unread)
             }
             _ => (is_owner && self.ending == Ending::Discarded { is_admin: true })
-                .then_some(Cleanup::IfUnused),
+                .then_some(DeleteIf::Unused),
         }
     }
 
     /// Adds a topic whose lifetime has ended, if it meets the condition.
-    fn clean_up(&mut self, topic: &TopicName, cleanup: Cleanup) -> Result<(), Error> {
-        let must_be_empty = cleanup == Cleanup::IfEmpty;
+    fn clean_up(&mut self, topic: &TopicName, cleanup: DeleteIf) -> Result<(), Error> {
+        let must_be_empty = cleanup == DeleteIf::Empty;
         if self.facts.is_held(topic) || (must_be_empty && !self.facts.is_empty(topic)) {
             return Ok(());
         }
-        let unbind = if cleanup == Cleanup::IfUnread { Unbind::Incoming } else { Unbind::None };
+        let unbind = if cleanup == DeleteIf::Unread { Unbind::Incoming } else { Unbind::None };
         match self.add_topic(topic, unbind) {
             Err(Error::TopicInUse { .. }) => Ok(()),
             added => {

@@ -13,8 +13,8 @@ use logmill_model::internal::{
     CatalogRecord, DeploymentRecord, FormerInputs, ResourceName, TopicRecord, VersionRecord,
 };
 use logmill_model::{
-    CATALOG_LOSS, CATALOG_REPAIR_EFFECT, DeploymentId, DeploymentName, DeploymentSpec, ExchangeRef,
-    LaneId, ModuleDigest, PartitionId, Record, RecordRef, ShardId, TopicId, TopicName,
+    DeploymentId, DeploymentName, DeploymentSpec, ExchangeRef, LaneId, ModuleDigest, PartitionId,
+    ShardId, TopicId, TopicName,
 };
 
 use crate::Error;

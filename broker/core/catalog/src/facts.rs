@@ -10,7 +10,7 @@ use logmill_model::{
 };
 use logmill_wire::CronEntry;
 
-use crate::{DeploymentMeasure, Error, Measure, TopicMeasure};
+use crate::{Error, Measure};
 
 /// The broker's settings and time.
 #[derive(Debug, Clone, Copy)]

@@ -1,10 +1,6 @@
 //! The limits of definitions.
 
-use std::time::Duration;
-
-use logmill_model::limits::{COMMIT_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
-
-/// Maximum number of deployments per shard that a token may manage, unless it is an administrator or has a
+/// Maximum number of deployments that a token may manage, unless it is an administrator or has a
 /// quota of its own.
 pub(crate) const TOKEN_DEPLOYMENTS_DEFAULT: u64 = if cfg!(test) { 100 } else { 20_000 };
 /// Maximum number of tokens.

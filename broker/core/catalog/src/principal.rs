@@ -259,7 +259,7 @@ impl Principal {
         managed.map(CronEntry::bytes_per_minute).sum()
     }
 
-    /// The number of deployments that it may manage in a shard; None for an administrator.
+    /// The number of deployments that it may manage; None for an administrator.
     fn deployment_quota(&self) -> Option<u64> {
         let default = (!self.is_administrator()).then_some(TOKEN_DEPLOYMENTS_DEFAULT);
         self.quotas.deployments.or(default)

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use logmill_model::limits::{COMMIT_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
-
 /// Bindings in a row that a record may pass in one commit. Celery's delayed delivery chains 28 exchanges.
 pub const ROUTE_DEPTH_MAX: u8 = 32;
 

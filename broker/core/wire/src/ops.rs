@@ -506,7 +506,7 @@ operations! {
 
 responses! {
     /// A topic.
-    Topic(TopicDescription),
+    Topic(TopicDescription) in Box,
     /// All topics, by name.
     Topics(Vec<TopicDescription>),
     /// The producer's identity.

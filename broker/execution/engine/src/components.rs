@@ -13,6 +13,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::limits::UNUSED_MODULES_EVERY;
 use crate::{Backups, Error, StateError};
+#[cfg(doc)]
+use crate::{CatalogError, RuntimeError};
 
 /// The stored WebAssembly components.
 #[derive(Clone)]

@@ -22,6 +22,8 @@ use logmill_state::secrets_key::Secrets;
 use logmill_wire::Deployed;
 
 use crate::dead_letters::DeadLetters;
+#[cfg(doc)]
+use crate::{CatalogError, StateError};
 use crate::{Error, OwnerConnection, Principal};
 
 pub use lag::Lag;

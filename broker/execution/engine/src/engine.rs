@@ -17,7 +17,7 @@ use logmill_runtime::modules::workers::Workers;
 use logmill_runtime::modules::{Modules, crash_reports};
 use logmill_runtime::notifications::Notifications;
 use logmill_runtime::rules::wait::{FormatReason, WaitReason};
-use logmill_runtime::supervisor::{LaneServices, Supervisor};
+use logmill_runtime::supervisor::Supervisor;
 use logmill_state::Outcome;
 use logmill_state::database::{Database, Started};
 use logmill_state::maintenance::snapshots::SnapshotTask;

@@ -31,6 +31,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{RwLock, watch};
 use tokio::time::timeout_at;
 
+#[cfg(doc)]
+use crate::CatalogError;
 use crate::limits::GROUPS_MAX;
 use crate::{Error, MemberError, StateError, TransactionError};
 use classic::Classic;

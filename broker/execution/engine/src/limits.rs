@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use logmill_model::limits::{COMMIT_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
-
 /// How long a response may wait for confirmation that no other broker owns the log.
 pub(crate) const CONFIRM_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of groups with members.

@@ -165,7 +165,6 @@ impl Reconciler {
                 Ok((change, ()))
             })
             .await
-            .into()
     }
 }
 

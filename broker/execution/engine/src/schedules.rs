@@ -141,10 +141,9 @@ impl Deliverer {
             }
             match result {
                 Ok(()) => self.on_delivered(&group),
-                Err(
-                    error @ (Error::State(StateError::ShuttingDown)
-                    | Error::State(StateError::Unknown)),
-                ) => return Err(error),
+                Err(error @ Error::State(StateError::ShuttingDown | StateError::Unknown)) => {
+                    return Err(error);
+                }
                 Err(error) => self.on_failed(&group, &error, now),
             }
         }

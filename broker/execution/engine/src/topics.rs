@@ -16,6 +16,8 @@ use logmill_state::secrets_key::Secrets;
 use logmill_wire::ops::TopicCreate;
 use logmill_wire::{Mode, TopicDescription};
 
+#[cfg(doc)]
+use crate::StateError;
 use crate::executor::Executor;
 use crate::{CatalogError, Error, Principal};
 

@@ -33,6 +33,8 @@ use logmill_state::{Append, Commit, TransactionError};
 use logmill_wire::{ErrorCode, TopicPartition};
 use tokio::time::timeout;
 
+#[cfg(doc)]
+use crate::CatalogError;
 use crate::groups::{CommittedOffset, Groups};
 use crate::limits::{TRANSACTION_BYTES_MAX, TRANSACTIONAL_PRODUCER, TRANSACTIONS_BYTES_MAX};
 use crate::topics::Topics;

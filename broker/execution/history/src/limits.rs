@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use logmill_model::limits::{COMMIT_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
-
 /// Bytes of keys, values and headers that a search scans for one page.
 pub const SEARCH_BYTES_MAX: u64 = 64 << 20;
 

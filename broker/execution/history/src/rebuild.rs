@@ -23,6 +23,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
+#[cfg(doc)]
+use crate::CatalogError;
 use crate::limits::{REBUILDS_KEPT, REBUILDS_MAX};
 use crate::{Error, StateError};
 

@@ -26,6 +26,8 @@ use logmill_state::{Append, Rejection};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::OwnedSemaphorePermit;
 
+#[cfg(doc)]
+use crate::CatalogError;
 use crate::limits::INLINE_RECORDS_MAX;
 use crate::modules::pool::Pool;
 use crate::{Error, StateError};

@@ -19,7 +19,6 @@ use logmill_catalog::{Catalog, Role};
 use logmill_model::internal::DeploymentRecord;
 use logmill_model::{DeploymentName, DesiredState, TopicName};
 use logmill_state::database::Database;
-use logmill_state::secrets_key::Secrets;
 use logmill_wasm::CancelFlag;
 use parking_lot::RwLock;
 use tokio::sync::{Semaphore, mpsc};

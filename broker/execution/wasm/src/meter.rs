@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use logmill_model::FailureReason;
 use logmill_platform::thread_cpu_time;
-use rustix::time::{ClockId, clock_gettime};
 
 use crate::{Failure, failure};
 

@@ -27,7 +27,7 @@ async fn topics_are_created_listed_described_and_deleted() {
     }
     let described =
         client.call(Request::TopicDescribe(ops::TopicDescribe { topic: topic("a") })).await;
-    assert_eq!(described, Ok(Response::Topic(created)));
+    assert_eq!(described, Ok(Response::from(created)));
     let deleted = client
         .call(Request::TopicDelete(ops::TopicDelete { topic: topic("a"), owner: None }))
         .await;

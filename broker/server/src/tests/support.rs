@@ -211,7 +211,7 @@ impl Client {
             exchange: None,
         });
         match self.call(request).await {
-            Ok(Response::Topic(topic)) => topic,
+            Ok(Response::Topic(topic)) => *topic,
             other => panic!("{other:?}"),
         }
     }

@@ -39,7 +39,7 @@ fn bytes(limit: u64, on_full: OnFull) -> PolicyChange {
 
 async fn call(client: &Client, request: Request) -> TopicDescription {
     match client.call(request).await {
-        Ok(Response::Topic(topic)) => topic,
+        Ok(Response::Topic(topic)) => *topic,
         other => panic!("{other:?}"),
     }
 }

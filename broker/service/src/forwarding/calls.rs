@@ -98,7 +98,6 @@ macro_rules! calls {
         }
 
         #[derive(Serialize, Deserialize)]
-        #[expect(clippy::large_enum_variant, reason = "most replies are control responses")]
         enum Reply {
             Control(#[serde(with = "embedded")] Response),
             $($Name(Box<$Result>),)*

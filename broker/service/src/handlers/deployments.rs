@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use logmill_engine::{Error, StateError, WaitReason};
+use logmill_engine::{StateError, WaitReason};
 use logmill_model::internal::ResourceName;
 use logmill_model::{DeploymentPatch, ModuleDescription, RecordConditions, RecordSelection, Right};
 use logmill_wire::limits::{LOG_LINES_MAX, LOG_WAIT_MS_MAX};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logmill_engine::{Error, Polled, StateError};
+use logmill_engine::{Polled, StateError};
 use logmill_model::{DeploymentName, Right};
 use logmill_wire::limits::LOG_LINES_MAX;
 use logmill_wire::{ModuleLogLine, QueuePoll, ResetRequest, ops};

@@ -1,6 +1,6 @@
 //! Traces and replays. Their results reach beyond the requested topic, so they are redacted.
 
-use logmill_engine::{Error, HistoryError};
+use logmill_engine::HistoryError;
 use logmill_model::{HttpOutput, Right, TopicName};
 use logmill_wire::{Mode, ReplayBaseline, ReplayDescription, ReplayState, TracedVerdict, ops};
 use serde_json::json;

@@ -1,6 +1,6 @@
 //! Queries of module state.
 
-use logmill_engine::{Error, StateError};
+use logmill_engine::StateError;
 use logmill_model::DeploymentName;
 use logmill_wire::ops;
 

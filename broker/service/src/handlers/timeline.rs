@@ -1,6 +1,6 @@
 //! The timeline of a key. Each of its parts needs the right of the operation that shows it by itself.
 
-use logmill_engine::{Error, StateError, TimelinePart};
+use logmill_engine::{StateError, TimelinePart};
 use logmill_model::Right;
 use logmill_wire::{TimelineKind, TimelinePage, ops};
 

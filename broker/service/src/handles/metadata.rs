@@ -106,8 +106,9 @@ impl Caller {
                 let settings = cx.engine().queues().settings(&name);
                 !matches!(
                     settings,
-                    Err(Error::Catalog(CatalogError::UnknownDeployment(_))
-                        | Error::Catalog(CatalogError::NotAQueue { .. }))
+                    Err(Error::Catalog(
+                        CatalogError::UnknownDeployment(_) | CatalogError::NotAQueue { .. }
+                    ))
                 )
             })
         };

@@ -1,7 +1,7 @@
 //! The state, cursors and log of a spread deployment.
 
 use futures_util::future::{select_all, try_join_all};
-use logmill_engine::{CatalogError, Error};
+use logmill_engine::CatalogError;
 use logmill_model::StartPosition;
 use logmill_wire::limits::{LOG_LINES_MAX, STATE_ENTRIES_MAX};
 use logmill_wire::{

@@ -81,7 +81,7 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
     let name = || "t".parse().unwrap();
 
     let created = admin.create_topic(name(), 3);
-    let responded = respond(&peer, Ok(Response::Topic(topic())));
+    let responded = respond(&peer, Ok(Response::from(topic())));
     let (created, request) = soon(async { tokio::join!(created, responded) }).await;
     assert_eq!(created, Ok(topic()));
     let policy = TopicPolicy::default();
@@ -103,7 +103,7 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
         PolicyChange { retention_bytes: Some(RetentionLimit::Unlimited), ..Default::default() };
     let altered =
         admin.alter_topic(name(), crate::TopicChange { policy: change, ..Default::default() });
-    let responded = respond(&peer, Ok(Response::Topic(topic())));
+    let responded = respond(&peer, Ok(Response::from(topic())));
     let (altered, request) = soon(async { tokio::join!(altered, responded) }).await;
     assert_eq!(
         (altered, request),
@@ -248,7 +248,7 @@ async fn an_interrupted_query_is_retried_on_a_new_connection() {
         peer.close(0, "");
         let peer = broker.accept_client().await;
         respond(&peer, Err(Fault::new(ErrorCode::ShuttingDown, "SIGTERM"))).await;
-        (respond(&peer, Ok(Response::Topic(topic()))).await, peer)
+        (respond(&peer, Ok(Response::from(topic()))).await, peer)
     };
     let (asked, (request, _peer)) =
         soon(async { tokio::join!(admin.topic("t".parse().unwrap()), serve) }).await;
@@ -359,7 +359,7 @@ async fn a_request_follows_its_topic_to_another_shard() {
         let hello: Hello = stream.message();
         stream.reply(&Welcome { shard: hello.shard, ..welcome() }).await;
         stream.writer.finish();
-        respond(&peer, Ok(Response::Topic(topic()))).await;
+        respond(&peer, Ok(Response::from(topic()))).await;
         (hello.shard, peer)
     };
     let (described, (shard, _peer)) = soon(async { tokio::join!(described, served) }).await;

@@ -284,7 +284,7 @@ async fn describe_with(peer: &Peer, partitions: u32, stable_end: Option<Offset>)
         labels: Default::default(),
         exchange: None,
     };
-    stream.reply(&Response::Topic(topic)).await;
+    stream.reply(&Response::from(topic)).await;
     stream.writer.finish();
 }
 

@@ -4,7 +4,6 @@ use logmill_model::internal::TopicRecord;
 use logmill_model::{
     DeploymentId, DeploymentName, DeploymentSpec, ShardId, SnsSubscription, TopicName,
 };
-use logmill_wire::{ErrorCode, Fault};
 use serde::{Deserialize, Serialize};
 
 use crate::{Catalog, Error, Role};

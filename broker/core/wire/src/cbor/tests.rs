@@ -382,7 +382,7 @@ fn every_response_round_trips() {
     let skipped = crate::SkippedLane { topic: name("t"), partition: 1, lost };
     for response in [
         Response::Done,
-        Response::Topic(topic()),
+        Response::from(topic()),
         Response::Topics(vec![topic(), topic()]),
         Response::Status(status.into()),
         Response::Deployed(deployed()),

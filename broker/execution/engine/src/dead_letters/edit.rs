@@ -11,6 +11,8 @@ use logmill_wire::{DeadLetterEdit, DeadLetterStatus};
 
 use super::find::{Dlq, Lookup};
 use super::purge::NOT_A_DEAD_LETTER;
+#[cfg(doc)]
+use crate::CatalogError;
 use crate::dead_letters::DeadLetters;
 use crate::{Error, StateError};
 

@@ -8,6 +8,8 @@ use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
 use logmill_wire::{DeadLetterStatus, DeadLettersMarked, SkippedDeadLetters};
 
 use super::find::{Dlq, Lookup, requested_offsets};
+#[cfg(doc)]
+use crate::CatalogError;
 use crate::dead_letters::DeadLetters;
 use crate::{Error, StateError};
 

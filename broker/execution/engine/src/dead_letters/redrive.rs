@@ -18,6 +18,8 @@ use logmill_wire::{DeadLetterStatus, DeadLettersMarked, SkippedDeadLetters};
 
 use super::find::{DeadLetterEntry, Dlq, Lookup, requested_offsets};
 use super::purge::NOT_A_DEAD_LETTER;
+#[cfg(doc)]
+use crate::CatalogError;
 use crate::dead_letters::DeadLetters;
 use crate::{Error, StateError};
 

@@ -14,6 +14,8 @@ use logmill_state::internal::RecordPosition;
 use logmill_wire::{DeadLetterSummary, DeadLettersPage};
 
 use super::find::{DeadLetterEntry, Dlq, Lookup};
+#[cfg(doc)]
+use crate::CatalogError;
 use crate::dead_letters::DeadLetters;
 use crate::limits::SCAN_BYTES_MAX;
 use crate::{Error, StateError};

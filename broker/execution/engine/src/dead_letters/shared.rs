@@ -13,9 +13,9 @@ use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{DeadLetter, DeploymentName, Offset, PartitionId, RecordBatch, TopicName};
 use logmill_runtime::limits::READ_BYTES_MAX;
 
+use crate::StateError;
 use crate::dead_letters::DeadLetters;
 use crate::limits::{SCAN_BYTES_MAX, SHARED_DLQ_RANGES_MAX};
-use crate::{Error, StateError};
 
 /// The deployments of the dead letters in shared topics.
 #[derive(Debug, Default)]

@@ -8,6 +8,8 @@ use logmill_model::{DeploymentName, Secret, SecretHeader};
 use logmill_runtime::outbox::webhook::unseal_header;
 use sha2::{Digest as _, Sha256};
 
+#[cfg(doc)]
+use crate::CatalogError;
 use crate::Error;
 use crate::deployments::Reports;
 

@@ -2,9 +2,7 @@
 
 use logmill_catalog::Catalog;
 use logmill_catalog::cascade::own_topics;
-use logmill_model::{
-    Counts, DeploymentId, DeploymentName, DesiredState, Offset, Order, Timestamp, TopicName,
-};
+use logmill_model::{Counts, DeploymentId, DeploymentName, Offset, Order, Timestamp, TopicName};
 use logmill_runtime::rules::wait::{FormatReason, WaitReason};
 use logmill_runtime::supervisor::deployment::{Deployment, ModuleStatus};
 use logmill_state::internal::{DeploymentRecord, FailedAttempts};
@@ -13,6 +11,8 @@ use logmill_wire::{
     ModuleLogLine, RequestsDescription, SkippedLane,
 };
 
+#[cfg(doc)]
+use crate::CatalogError;
 use crate::Error;
 use crate::deployments::Reports;
 use crate::deployments::stream_lanes::partition_status;

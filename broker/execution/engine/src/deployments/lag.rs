@@ -104,8 +104,7 @@ impl Reports {
         // Records may be removed after the cursor was read.
         if matches!(
             error,
-            Error::State(StateError::OffsetOutOfRange { .. })
-                | Error::State(StateError::ShuttingDown)
+            Error::State(StateError::OffsetOutOfRange { .. } | StateError::ShuttingDown)
         ) {
             return;
         }

@@ -4,6 +4,8 @@ use logmill_catalog::planner::difference;
 use logmill_model::DeploymentName;
 use logmill_wire::{SettingChange, VersionDescription};
 
+#[cfg(doc)]
+use crate::CatalogError;
 use crate::Error;
 use crate::deployments::Reports;
 use crate::reconciler::transition::settled_by_version;

@@ -23,7 +23,7 @@ pub(crate) async fn run(groups: Arc<Groups>, interval: Duration, stop: Cancellat
         policies.mark_unchanged();
         match groups.record_all_readers().await {
             Ok(()) => {}
-            Err(Error::State(StateError::ShuttingDown) | Error::State(StateError::Unknown)) => {
+            Err(Error::State(StateError::ShuttingDown | StateError::Unknown)) => {
                 return;
             }
             Err(error) => tracing::warn!(%error, "failed to record a group's topics; will retry"),

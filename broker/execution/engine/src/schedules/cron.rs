@@ -57,10 +57,9 @@ impl Deliverer {
             };
             match result {
                 Ok(()) => {}
-                Err(
-                    error @ (Error::State(StateError::ShuttingDown)
-                    | Error::State(StateError::Unknown)),
-                ) => return Err(error),
+                Err(error @ Error::State(StateError::ShuttingDown | StateError::Unknown)) => {
+                    return Err(error);
+                }
                 Err(error) => {
                     tracing::warn!(%name, %error, "failed to produce a cron entry's record; will retry");
                     let ms = if logmill_wire::Fault::from(error).retryable {

@@ -14,6 +14,8 @@ use logmill_state::limits::SCHEDULES_MAX;
 use logmill_state::{Append, Commit, Precondition};
 use logmill_wire::{DelayedRecord, ScheduleDescription, ScheduleRequest, SchedulesPage};
 
+#[cfg(doc)]
+use crate::CatalogError;
 use crate::limits::SCHEDULES_PAGE_MAX;
 use crate::schedules::Schedules;
 use crate::{Error, StateError};

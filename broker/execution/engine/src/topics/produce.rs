@@ -26,6 +26,8 @@ use logmill_state::{
 };
 use tokio::sync::OwnedSemaphorePermit;
 
+#[cfg(doc)]
+use crate::RuntimeError;
 use crate::limits::{ABORTED_RANGES_MAX, TRANSACTIONAL_PRODUCER};
 use crate::topics::Topics;
 use crate::{CatalogError, Error, StateError};

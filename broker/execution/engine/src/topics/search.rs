@@ -14,6 +14,8 @@ use logmill_history::limits::SEARCH_BYTES_MAX;
 use logmill_matching::Expression;
 use logmill_model::{Search, SearchPage, StartPosition, TopicName};
 
+#[cfg(doc)]
+use crate::StateError;
 use crate::limits::SEARCH_TIME_MAX;
 use crate::topics::Topics;
 use crate::{CatalogError, Error};

@@ -22,6 +22,8 @@ use logmill_wire::Unevaluated;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+#[cfg(doc)]
+use crate::RuntimeError;
 use crate::limits::FILTER_BYTES_MAX;
 use crate::topics::Topics;
 use crate::{CatalogError, Error, StateError};

@@ -4,6 +4,8 @@ use logmill_catalog::planner::topics::topic_secret_purpose;
 use logmill_model::{Secret, TopicName, WebhookScheme};
 use logmill_state::internal::WebhookRecord;
 
+#[cfg(doc)]
+use crate::CatalogError;
 use crate::Error;
 use crate::topics::Topics;
 

@@ -7,6 +7,8 @@ use logmill_wire::{AbortedRangeUsage, OpenTransaction};
 
 use super::Transactions;
 use crate::limits::ABORTED_RANGES_MAX;
+#[cfg(doc)]
+use crate::{CatalogError, StateError};
 use crate::{Error, Principal};
 
 impl Transactions {

@@ -21,6 +21,8 @@ use logmill_wire::{Decision, DeployRequest, StateValue, TracedVerdict};
 
 use super::clocks::LaneClocks;
 use super::runner::Handled;
+#[cfg(doc)]
+use crate::CatalogError;
 use crate::{Error, StateError};
 use lane::TestLane;
 

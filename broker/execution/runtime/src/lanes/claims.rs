@@ -25,6 +25,8 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, RwLock, RwLockReadGuard, watch};
 
 use crate::Error;
+#[cfg(doc)]
+use crate::StateError;
 use crate::limits::{CLAIMS_MAX, EXPIRE_MAX};
 
 pub use read::{Claimants, ReadClaims, claim_at};

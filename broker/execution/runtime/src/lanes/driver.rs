@@ -133,9 +133,7 @@ impl LaneDriver {
         let outcomes = redrive(&self.db, self.id, &mut self.delivery, &candidates).await;
         let flow = match &outcomes {
             Ok(_) => Continue(Redriven::Committed),
-            Err(Error::State(StateError::Unknown) | Error::State(StateError::ShuttingDown)) => {
-                Break(())
-            }
+            Err(Error::State(StateError::Unknown | StateError::ShuttingDown)) => Break(()),
             Err(_) => {
                 self.reload();
                 Continue(Redriven::Reloaded)

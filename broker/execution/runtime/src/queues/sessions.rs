@@ -117,7 +117,7 @@ impl SessionsState {
 }
 
 impl Sessions {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { state: watch::Sender::default(), deletion: watch::Sender::default() }
     }
 

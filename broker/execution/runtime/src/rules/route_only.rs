@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use logmill_catalog::Catalog;
-use logmill_model::{DeploymentSpec, RecordBatch, RecordIndex, TopicName};
+use logmill_model::{RecordBatch, RecordIndex};
 use logmill_state::{Append, Committed};
 
 fn is_stored(catalog: &Catalog, append: &Append) -> bool {

@@ -21,6 +21,7 @@ use tracing::{Instrument, Span};
 
 use super::Supervisor;
 use super::deployment::{Deployment, Lanes};
+use crate::StateError;
 use crate::lanes::Lane;
 use crate::lanes::breaker::CircuitBreaker;
 use crate::lanes::call::{Consumer, LaneContext};
@@ -45,7 +46,6 @@ use crate::outbox::webhook::Webhook;
 use crate::queues::lane::QueueLane;
 use crate::queues::selection::{FilterHost, Selection};
 use crate::queues::{Leasing, LesseeKind, Queue, QueueRequest};
-use crate::{Error, StateError};
 
 /// Starts the lanes of one deployment version. If it is dropped early, they stop.
 pub(super) struct Launcher<'a> {

@@ -19,7 +19,6 @@ use crate::limits::DELETED_TOPICS_MAX;
 use crate::views::producers::{Producers, SequenceCheck};
 use crate::views::table::{InternalAppend, InternalRecords};
 use crate::views::transactions::Participants;
-use crate::views::view::LogChange;
 use crate::{Append, Commit, Precondition, Rejection, Revision, RevisionKey};
 
 /// The ends of all partitions, the revisions of all cursors, and the catalog, as sequenced.

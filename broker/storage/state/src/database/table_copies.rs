@@ -8,6 +8,8 @@ use tokio::time::Instant;
 
 use super::Database;
 use super::peers::{TableChunk, TransactionRef, TransactionRequest};
+#[cfg(doc)]
+use crate::CatalogError;
 use crate::Error;
 use crate::internal::TransactionResult;
 use crate::{Append, Commit};

@@ -16,6 +16,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Polled, Queues, check};
+#[cfg(doc)]
+use crate::RuntimeError;
 use crate::limits::QUEUE_FREE_CREDIT_MAX;
 use crate::{CatalogError, Error, OwnerConnection, Principal, StateError};
 

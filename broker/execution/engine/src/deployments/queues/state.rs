@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use logmill_catalog::Catalog;
 use logmill_catalog::planner::declarations::{QueueState, require_declarable};
-use logmill_model::internal::TopicRecord;
-use logmill_model::{DeploymentId, DeploymentName, DeploymentSpec, TopicName};
+use logmill_model::DeploymentName;
 
 use crate::deployments::queues::Queues;
 use crate::{CatalogError, Error, OwnerConnection};

@@ -339,8 +339,10 @@ fn is_unreadable(error: &Error) -> bool {
     matches!(error, Error::State(error) if error.corrupt().is_some())
         || matches!(
             error,
-            Error::State(StateError::Invalid(_))
-                | Error::State(StateError::OffsetOutOfRange { .. })
-                | Error::State(StateError::Unreadable { .. })
+            Error::State(
+                StateError::Invalid(_)
+                    | StateError::OffsetOutOfRange { .. }
+                    | StateError::Unreadable { .. }
+            )
         )
 }

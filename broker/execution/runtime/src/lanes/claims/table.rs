@@ -93,6 +93,10 @@ impl Table {
         self.claims.len()
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
     /// The offset of a key's claim, if it is within the window.
     pub fn get(&self, key: Fingerprint, now: Timestamp) -> Option<Offset> {
         let matches_key = |low: &u32| Fingerprint::from_claim(self.claims.at_low(*low)) == key;

@@ -1,5 +1,6 @@
 //! Tests the routing table against changes of the catalog.
 
+use logmill_matching::limits::ROUTE_DEPTH_MAX;
 use logmill_model::{
     DeadLetterRoute, DeploymentId, DeploymentSpec, Exchange, ExchangeKind, ExchangeRef, OnFailure,
     OutputGrant, QueueSpec, Record, RecordBatch, RecordConditions, SnsSubscriber, SnsSubscription,
