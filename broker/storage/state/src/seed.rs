@@ -1,6 +1,6 @@
 //! Deterministic seeds and hashes of names, offsets and keys, and random secrets.
 
-use logmill_model::{DeploymentName, Offset, Secret, TopicName};
+use logmill_model::{DeploymentName, Offset, TopicName};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use sha2::{Digest, Sha256};
 
@@ -14,11 +14,6 @@ pub fn random_bytes<const N: usize>() -> Result<[u8; N], Error> {
         source: std::io::Error::last_os_error(),
     })?;
     Ok(bytes)
-}
-
-/// A secret for a deployment.
-pub fn new_secret() -> Result<Secret, Error> {
-    Ok(Secret::new(random_bytes::<32>()?.to_vec()))
 }
 
 /// The seed of a deployment on a partition.

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use logmill_log::{Cluster, Contents};
-use logmill_model::{Epoch, Placement, ShardId};
+use logmill_model::{Epoch, ShardId};
 
 use super::Database;
-use crate::internal::{ResourceName, TopicLayout};
+use crate::internal::ResourceName;
 use crate::{CatalogError, Error};
 
 /// This shard's view of the cluster, if there is one.
@@ -20,11 +20,6 @@ impl Directory {
     /// The number of shards.
     pub fn shard_count(&self) -> u16 {
         self.cluster.as_ref().map_or(1, |cluster| cluster.shard_count())
-    }
-
-    /// The layout of a new topic.
-    pub fn layout(&self, placement: Placement) -> TopicLayout {
-        TopicLayout { placement, shard_count: self.shard_count(), here: self.shard }
     }
 
     /// The contents that all shards have published, a second or two ago; none for a standalone broker.

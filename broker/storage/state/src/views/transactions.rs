@@ -117,15 +117,6 @@ impl Participants {
         let own = from.take_while(move |((id, _), _)| *id == producer);
         own.map(|((_, partition), first)| (*partition, *first))
     }
-
-    /// An open transaction that has, or may still get, records in a topic.
-    pub fn writer_of(&self, topic: TopicId) -> Option<&TransactionalId> {
-        let writes = |(producer, record): &(&u64, &ParticipantRecord)| {
-            let ranges = self.ranges(**producer).map(|(partition, _)| partition);
-            record.partitions.iter().copied().chain(ranges).any(|id| id.topic == topic)
-        };
-        self.by_producer.iter().find(writes).map(|(_, record)| &record.id)
-    }
 }
 
 fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) -> Option<V> {
