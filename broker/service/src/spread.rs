@@ -65,10 +65,11 @@ impl Caller {
 
     /// The parts of a deployment's dead-letter topic, which may be more than its own.
     pub(crate) fn dead_letter_parts(&self, name: &DeploymentName) -> Option<Parts> {
-        let topic =
-            self.home().engine.shards().with_definitions(|catalog| {
-                catalog.active_version(name)?.settings.dlq().cloned()
-            })?;
+        let topic = self
+            .home()
+            .engine
+            .shards()
+            .with_definitions(|catalog| catalog.settings(name)?.dlq().cloned())?;
         self.parts(&ResourceName::Topic(topic))
     }
 

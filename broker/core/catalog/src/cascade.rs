@@ -145,10 +145,7 @@ struct Cascade<'a> {
 
 impl<'a> Cascade<'a> {
     fn settings(&self, name: &DeploymentName) -> Result<&'a DeploymentSpec, Error> {
-        let version = self.catalog.active_version(name);
-        version
-            .map(|version| &version.settings)
-            .ok_or_else(|| Error::UnknownDeployment(name.clone()))
+        self.catalog.settings(name).ok_or_else(|| Error::UnknownDeployment(name.clone()))
     }
 
     /// The deployments that need a topic, and are not deleted.
@@ -158,7 +155,7 @@ impl<'a> Cascade<'a> {
     ) -> impl Iterator<Item = (&'b DeploymentName, &'b DeploymentSpec)> {
         let remaining =
             self.catalog.users_of(topic).filter(|user| !self.removal.deployments.contains(*user));
-        remaining.filter_map(|user| Some((user, &self.catalog.active_version(user)?.settings)))
+        remaining.filter_map(|user| Some((user, self.catalog.settings(user)?)))
     }
 
     /// Adds a deployment with those that it owns, unless they belong to a project.

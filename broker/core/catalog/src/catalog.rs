@@ -299,9 +299,7 @@ impl Catalog {
 
     /// All deployments by name, with the settings of their active versions.
     pub fn active_settings(&self) -> impl Iterator<Item = (&DeploymentName, &DeploymentSpec)> {
-        self.deployments
-            .keys()
-            .filter_map(|name| Some((name, &self.active_version(name)?.settings)))
+        self.deployments.keys().filter_map(|name| Some((name, self.settings(name)?)))
     }
 
     /// The topic that is now the exchange of this name, if there is one.
@@ -312,7 +310,7 @@ impl Catalog {
     /// The stream module whose timers topic this is.
     pub fn timers_owner(&self, topic: &TopicName) -> Option<DeploymentName> {
         let name = DeploymentName::from_timers_topic(topic)?;
-        self.active_version(&name)?.settings.stream().map(|_| name)
+        self.settings(&name)?.stream().map(|_| name)
     }
 
     /// Checks that clients and deployments may write to a topic and change it.

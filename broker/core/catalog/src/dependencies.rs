@@ -57,9 +57,8 @@ pub fn is_deleted_with_queue(
     binding: &DeploymentName,
     queue: &DeploymentName,
 ) -> bool {
-    let settings = |name| catalog.active_version(name).map(|version| &version.settings);
     catalog.deployment(binding).is_some_and(|record| record.owner.is_none())
-        && settings(binding).zip(settings(queue)).is_some_and(|(binding, owner)| {
+        && catalog.settings(binding).zip(catalog.settings(queue)).is_some_and(|(binding, owner)| {
             binding.owner().as_ref() == Some(queue)
                 && owner.queue().is_some()
                 && binding.outputs().all(|topic| owner.on.contains(topic))

@@ -25,3 +25,6 @@ pub(crate) const STREAM_PARTITIONS_MAX: u32 = 10_000;
 
 /// The most recent changes of deployments that a catalog can list. A reader that is further behind compares all.
 pub(crate) const CATALOG_CHANGES_KEPT: u64 = if cfg!(test) { 8 } else { 4096 };
+
+/// The size at which a commit of definitions takes no further command or resource, in bytes.
+pub const COMMIT_BYTES: usize = 1 << 20;

@@ -31,6 +31,7 @@ use logmill_model::{
 use logmill_wire::{ChangeReport, CronEntry, Impact, Mode};
 
 use crate::cascade::Removal;
+use crate::limits::COMMIT_BYTES;
 use crate::planner::declarations::{QueueState, RemoveIf};
 use crate::{
     Catalog, DeploymentMeasure, Environment, Error, Facts, Measure, Principal, TopicMeasure,
@@ -44,8 +45,6 @@ pub use shards::{choose_spread, in_cluster};
 
 /// How often a command is tried, which bounds the length of a chain of dependencies in reverse order.
 const PASSES_MAX: usize = 16;
-/// The bytes of definitions and cursors at which a commit takes no further command.
-const COMMIT_BYTES: usize = 1 << 20;
 /// An estimate for a cursor.
 const CURSOR_BYTES: usize = 256;
 

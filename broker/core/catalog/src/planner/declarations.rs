@@ -150,7 +150,7 @@ impl Binding {
 
     /// None unless the deployment is a binding with one source and one destination.
     pub fn find(catalog: &Catalog, name: &DeploymentName) -> Option<Self> {
-        let settings = &catalog.active_version(name)?.settings;
+        let settings = catalog.settings(name)?;
         let DeploymentKind::Binding { conditions, queue, subscription, .. } = &settings.kind else {
             return None;
         };

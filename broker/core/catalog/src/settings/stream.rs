@@ -122,7 +122,7 @@ pub(crate) fn check_deploy(
         return Err(rejected(format!("{name} {why}")));
     }
     let others = catalog.deployments_in(DeploymentSet::Modules).filter(|(other, _)| *other != name);
-    let others = others.filter_map(|(other, _)| Some(&catalog.active_version(other)?.settings));
+    let others = others.filter_map(|(other, _)| catalog.settings(other));
     upstream_cycle(settings, others).map_or(Ok(()), |topic| Err(watermark_cycle(name, topic)))
 }
 

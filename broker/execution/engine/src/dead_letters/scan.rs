@@ -83,7 +83,7 @@ impl DeadLetters {
     #[must_use]
     pub fn count_open(&self) -> u64 {
         let catalog = self.db.views.catalog();
-        let dlq = |name| catalog.active_version(name)?.settings.dlq();
+        let dlq = |name| catalog.settings(name)?.dlq();
         let topics: BTreeSet<_> = catalog.deployments().filter_map(|(name, _)| dlq(name)).collect();
         topics.into_iter().map(|topic| self.count_open_in(&catalog, topic)).sum()
     }

@@ -98,7 +98,7 @@ impl DeadLetters {
     /// Makes the index cover exactly the partitions of shared topics, and returns them.
     fn track_shared(&self) -> BTreeSet<PartitionId> {
         let catalog = self.db.views.catalog();
-        let dlq = |name| catalog.active_version(name)?.settings.dlq();
+        let dlq = |name| catalog.settings(name)?.dlq();
         let mut seen = BTreeSet::new();
         let topics = catalog.deployments().filter_map(|(name, _)| dlq(name));
         let topics: BTreeSet<_> = topics.filter(|topic| !seen.insert(*topic)).collect();

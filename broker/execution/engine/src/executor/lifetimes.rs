@@ -107,7 +107,7 @@ impl Executor {
     /// None if the queue has no lifetime, or the supervisor does not know it yet. Restarts the idle time of
     /// a queue that is paused or has leases.
     fn conditions(&self, catalog: &Catalog, name: &DeploymentName) -> Option<Conditions> {
-        let settings = &catalog.active_version(name)?.settings;
+        let settings = catalog.settings(name)?;
         let lifetime = settings.queue_lifetime();
         if !lifetime.is_limited() {
             return None;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_catalog::Catalog;
+use logmill_catalog::limits::COMMIT_BYTES;
 use logmill_model::internal::{DeploymentRecord, ResourceName};
 use logmill_model::{BatchBuilder, DeploymentName, StartPosition, Timestamp, TopicName, as_ms};
 use logmill_state::views::catalog::CatalogCopy;
@@ -12,8 +13,7 @@ use crate::Error;
 use crate::limits::REPLICATION_WAIT;
 use crate::reconciler::{Reconciler, Starts};
 
-/// The bytes of definitions, and the cursors, at which a commit takes no further resource.
-const COMMIT_BYTES: usize = 1 << 20;
+/// The number of cursors at which a commit takes no further resource.
 const COMMIT_CURSORS: usize = 4096;
 
 /// Where the lanes of the replicas began that were created since the shard was opened.

@@ -42,7 +42,7 @@ impl Shards {
     /// # Errors
     /// [`Error::NotReplicated`] after 20 seconds.
     pub async fn wait_for_replicas(&self, shards: &[ShardId]) -> Result<(), Error> {
-        if self.db.shard() != ShardId::CONTROLLER {
+        if !self.db.is_controller() {
             return Ok(());
         }
         let revision = Some(self.db.views.catalog().end());

@@ -66,7 +66,7 @@ impl Database {
     /// The offsets that the controller shard needs for the lag of groups.
     fn published_offsets(&self) -> Offsets {
         let mut offsets = Offsets::new();
-        if self.directory.shard != ShardId::CONTROLLER {
+        if !self.is_controller() {
             let catalog = self.views.catalog();
             for (id, range) in self.log.partitions() {
                 if let Some(topic) = catalog.topic_name(id.topic)

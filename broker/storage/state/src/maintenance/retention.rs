@@ -196,7 +196,7 @@ impl Retention {
         let inputs = versions.flat_map(|(_, version)| version.settings.inputs());
         let inputs = inputs.chain(&deployment.former_inputs.topics).collect::<HashSet<_>>();
         let on = inputs.into_iter().filter_map(|topic| catalog.topic(topic));
-        let stream = catalog.active_version(name)?.settings.stream();
+        let stream = catalog.settings(name)?.stream();
         let since = stream.map(|_| db.state_since_of(deployment.id));
         let sources: Vec<PartitionId> = on.flat_map(|topic| topic.local_partitions()).collect();
         Some(RetentionRule {

@@ -325,7 +325,7 @@ impl View for Cursors {
 /// The lanes of all consumers, with their order.
 fn lanes_in(catalog: &Catalog) -> impl Iterator<Item = (LaneId, Order)> + '_ {
     catalog.deployments().flat_map(|(name, deployment)| {
-        let spec = catalog.active_version(name).map(|version| &version.settings);
+        let spec = catalog.settings(name);
         spec.zip(spec.and_then(|spec| spec.delivery())).into_iter().flat_map(|(spec, delivery)| {
             catalog
                 .lanes(deployment.id, spec.inputs())
