@@ -37,7 +37,7 @@ impl Executor {
         self.pause_version(name, request.version, reason).await
     }
 
-    /// Pauses a deployment that this shard defines, if this version is still running.
+    /// In the controller shard: pauses a deployment, if this version is still running.
     pub(crate) async fn pause_version(
         &self,
         name: DeploymentName,

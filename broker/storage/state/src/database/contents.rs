@@ -98,14 +98,14 @@ impl Database {
 
     /// Replicates the controller shard's tokens.
     async fn copy_tokens(&self, known: &Contents) -> Result<(), Error> {
-        let Some(first) = known.get(&ShardId::CONTROLLER) else { return Ok(()) };
+        let Some(controller) = known.get(&ShardId::CONTROLLER) else { return Ok(()) };
         let own = self.views.tokens();
         let is_new = |(name, token): &(&_, &_)| {
             own.by_name.get(name).is_none_or(|current| **current != **token)
         };
-        let new = first.tokens.iter().filter(is_new);
+        let new = controller.tokens.iter().filter(is_new);
         let new = new.map(|(name, token)| TokensRecord(name.clone(), Some(token.clone())));
-        let revoked = own.by_name.keys().filter(|name| !first.tokens.contains_key(name));
+        let revoked = own.by_name.keys().filter(|name| !controller.tokens.contains_key(name));
         let revoked = revoked.map(|name| TokensRecord(name.clone(), None));
         let records: Vec<_> = new.chain(revoked).map(|record| record.encode()).collect();
         if records.is_empty() {

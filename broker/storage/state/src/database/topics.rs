@@ -1,4 +1,4 @@
-//! Looks up and creates topics.
+//! Looks up and describes topics.
 
 use std::sync::Arc;
 

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spread_replay_is_deleted_once_all_parts_have_ended_and_in_the_first_shard_first() {
+    fn a_spread_replay_is_deleted_once_all_parts_have_ended_and_in_the_controller_first() {
         use ReplayState::{Done, Running};
         let shards = [ShardId::CONTROLLER, ShardId(1)];
         let with_parts = |states: [ReplayState; 4]| {
