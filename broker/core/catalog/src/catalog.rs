@@ -309,8 +309,7 @@ impl Catalog {
 
     /// The stream module whose timers topic this is.
     pub fn timers_owner(&self, topic: &TopicName) -> Option<DeploymentName> {
-        let name = DeploymentName::from_timers_topic(topic)?;
-        self.settings(&name)?.stream().map(|_| name)
+        self.users(topic, Role::Timers).next().map(|(name, _)| name.clone())
     }
 
     /// Checks that clients and deployments may write to a topic and change it.

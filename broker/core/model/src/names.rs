@@ -159,11 +159,6 @@ impl DeploymentName {
     pub fn timers_topic(&self) -> TopicName {
         TopicName(format!("{}.timers", self.0).into())
     }
-
-    /// The name whose [timers topic](Self::timers_topic) would have this name.
-    pub fn from_timers_topic(topic: &TopicName) -> Option<Self> {
-        topic.as_str().strip_suffix(".timers")?.parse().ok()
-    }
 }
 
 #[cfg(test)]
