@@ -12,6 +12,7 @@ mod deployments;
 mod exchanges;
 mod impacts;
 mod observed;
+pub mod private;
 mod shards;
 pub mod tokens;
 pub mod topics;

@@ -6,13 +6,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use logmill_catalog::planner::declarations::Binding;
-use logmill_catalog::planner::{Command, Maintenance};
-use logmill_catalog::{Catalog, DeploymentSet, TopicSet};
-use logmill_model::{
-    DeploymentSpec, Offset, OnFailure, PrivateName, Right, RouteTarget, Timestamp, TokenName,
-    Unrouted, World,
-};
+use logmill_catalog::planner::Command;
+use logmill_catalog::planner::private::{Creator, find_orphans};
+use logmill_model::{Offset, PrivateName, Timestamp, TokenName};
 use logmill_state::views::tokens::Tokens;
 use logmill_wire::Mode;
 
@@ -22,84 +18,11 @@ use crate::{CatalogError, Error, Principal, Token};
 /// The tokens of the private names that the previous check has found. Finding one takes a hash per token.
 pub(super) type KnownCreators = HashMap<String, TokenName>;
 
-/// The creator of a private name.
-enum Creator {
-    /// Its queues, bindings and topics are not checked.
-    Exempt,
-    /// Its token was revoked, or has expired.
-    Gone,
-    Valid(Principal),
-}
-
-impl Creator {
-    fn from_token(tokens: &Tokens, name: &TokenName, now: Timestamp) -> Self {
-        let valid = tokens.by_name.get(name).filter(|token| token.is_valid_at(now));
-        valid.map_or(Self::Gone, |token| {
-            Self::Valid(Principal::Token(Token { name: name.clone(), token: Arc::clone(token) }))
-        })
-    }
-}
-
-/// The deletions of the resources that the creators of private names may no longer have. The bindings come first, so that
-/// no more records arrive even if a topic cannot be deleted.
-fn find_orphans(
-    catalog: &Catalog,
-    mut find_creator: impl FnMut(&str, PrivateName<'_>) -> Creator,
-) -> Vec<Command> {
-    let mut is_orphan = |name: &str, is_allowed: &dyn Fn(&Principal) -> bool| {
-        PrivateName::parse(name).is_some_and(|private| match find_creator(name, private) {
-            Creator::Exempt => false,
-            Creator::Gone => true,
-            Creator::Valid(principal) => !(principal.owns(name) && is_allowed(&principal)),
-        })
-    };
-    let mut orphans = Vec::new();
-    let mut named = Vec::new();
-    for (name, record) in catalog.deployments_in(DeploymentSet::Private) {
-        let Some(version) = catalog.active_version(name) else { continue };
-        let settings = &version.settings;
-        let may_declare = |principal: &Principal| {
-            let narrowed = with_narrowed_route(catalog, settings, principal);
-            let settings = narrowed.as_ref().unwrap_or(settings);
-            (settings.unrouted().and_then(Unrouted::alternate).is_none()
-                && Binding::find(catalog, name)
-                    .is_some_and(|binding| binding.subscribes_for(principal)))
-                || principal.authorize_version(settings, Some(settings)).is_ok()
-        };
-        if record.world == World::Binding
-            && !settings.out.is_empty()
-            && settings.outputs().all(|output| is_orphan(output.as_str(), &may_declare))
-        {
-            orphans.push(Command::Maintain(name.clone(), Maintenance::Discard));
-        } else if is_orphan(name.as_str(), &may_declare) {
-            named.push(Command::Maintain(name.clone(), Maintenance::Discard));
-        }
-    }
-    orphans.extend(named);
-    for (name, _) in catalog.topics_in(TopicSet::Private) {
-        if is_orphan(name.as_str(), &|_: &Principal| true) {
-            orphans.push(Command::RemoveTopic { topic: name.clone(), if_unused: false });
-        }
-    }
-    orphans
-}
-
-/// The settings of a queue whose route has both topics of an exchange, with only the one that a declaration
-/// requires a right on: the current exchange, or either one if there is none. None if there is nothing to narrow.
-fn with_narrowed_route(
-    catalog: &Catalog,
-    settings: &DeploymentSpec,
-    principal: &Principal,
-) -> Option<DeploymentSpec> {
-    settings.dead_letter_route()?.exchange().filter(|exchange| exchange.only.is_none())?;
-    let mut narrowed = settings.clone();
-    if let OnFailure::Route { route } = &mut narrowed.queue_mut()?.delivery.on_failure
-        && let RouteTarget::Exchange(exchange) = &mut route.target
-    {
-        let allowed = || exchange.candidates().find(|topic| principal.allows(Right::Deploy, topic));
-        exchange.only = catalog.exchange(exchange).or_else(allowed);
-    }
-    Some(narrowed)
+fn creator(tokens: &Tokens, name: &TokenName, now: Timestamp) -> Creator {
+    let valid = tokens.by_name.get(name).filter(|token| token.is_valid_at(now));
+    valid.map_or(Creator::Gone, |token| {
+        Creator::Valid(Principal::Token(Token { name: name.clone(), token: Arc::clone(token) }))
+    })
 }
 
 impl Executor {
@@ -110,11 +33,7 @@ impl Executor {
         now: Timestamp,
     ) -> Result<(), Error> {
         let (tokens_end, orphans) = self.find_private_orphans(|tokens, _, private| {
-            if private.belongs_to(token) {
-                Creator::from_token(tokens, token, now)
-            } else {
-                Creator::Exempt
-            }
+            if private.belongs_to(token) { creator(tokens, token, now) } else { Creator::Exempt }
         });
         self.delete_orphans(tokens_end, orphans).await
     }
@@ -137,12 +56,12 @@ impl Executor {
             let stored = || tokens.by_name.keys().find(|token| private.belongs_to(token));
             if let Some(token) = previous.get(name) {
                 known.insert(name.to_owned(), token.clone());
-                Creator::from_token(tokens, token, now)
+                creator(tokens, token, now)
             } else if private.belongs_to_operator() {
                 Creator::Exempt
             } else if let Some(token) = stored() {
                 known.insert(name.to_owned(), token.clone());
-                Creator::from_token(tokens, token, now)
+                creator(tokens, token, now)
             } else if allow_anonymous && private.belongs_to(&anonymous) {
                 // A single-user broker stores no token for its clients.
                 Creator::Exempt
