@@ -1,6 +1,6 @@
 //! Carries out what the [planner](logmill_catalog::planner) decides: gathers its facts, commits its plan, and has the lanes follow.
 //!
-//! It has no rules of its own. A request is planned once without locks, so that slow facts delay no other request and
+//! It validates no definition. A request is planned once without locks, so that slow facts delay no other request and
 //! a rejection interrupts no lane, and again under the lock of the catalog. **Only that plan is committed**, so
 //! concurrent requests equal some serial order.
 
@@ -19,7 +19,6 @@ use futures_util::future::BoxFuture;
 use itertools::Itertools as _;
 use logmill_catalog::Catalog;
 use logmill_catalog::planner::{self, Command, Condition, Maintenance, Outcome, Plan};
-use logmill_catalog::settings::rejected;
 use logmill_model::{DeploymentName, PartitionId, World};
 use logmill_runtime::supervisor::Supervisor;
 use logmill_state::Precondition;
@@ -259,7 +258,7 @@ impl Executor {
                 _ => {}
             }
         }
-        Err(rejected("its resources are being modified concurrently; try again").into())
+        Err(CatalogError::Conflict.into())
     }
 
     /// Stops the lanes, plans again and commits. Returns None, and changes nothing, if the new plan needs anything that

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, LazyLock};
 
 use logmill_catalog::planner::{self, Command, Plan, Step, Trial};
-use logmill_catalog::settings::rejected;
 use logmill_catalog::{Catalog, Environment, Facts, Measure};
 use logmill_model::{
     CronName, DeploymentName, DeploymentSpec, GroupName, ModuleDescription, ModuleDigest, Offset,
@@ -129,7 +128,7 @@ impl Executor {
             CatalogError::unless_accepted(&request.mode, plan.impacts())?;
             return Ok(plan);
         }
-        Err(rejected("its resources are being modified concurrently; try again").into())
+        Err(CatalogError::Conflict.into())
     }
 
     /// Repeats the measures of deployments that have been stopped, and may have made progress until then.
