@@ -70,7 +70,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         row("GetQueueUrl", json!({"QueueName": "acme.jobs"}), "queue.open"),
         row("ListQueues", json!({}), "queue.ls").access(Authenticated).shows("acme.jobs"),
         row("CreateQueue", json!({"QueueName": "acme.sqs"}), "module.deploy")
-            .audited_as(&["topic.create", "module.deploy"]),
+            .audited_as(&["module.deploy"]),
         new(
             "SetQueueAttributes",
             json!({"Attributes": {"VisibilityTimeout": "7"}}),
@@ -80,11 +80,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         new("UntagQueue", json!({"TagKeys": ["team"]}), "module.deploy"),
         new("PurgeQueue", json!({}), "queue.purge"),
         row("StartMessageMoveTask", moved, "queue.open"),
-        new("DeleteQueue", json!({}), "module.delete").audited_as(&[
-            "module.delete",
-            "topic.delete",
-            "topic.delete",
-        ]),
+        new("DeleteQueue", json!({}), "module.delete").audited_as(&["module.delete"]),
         unsupported("AddPermission"),
         unsupported("RemovePermission"),
     ];

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use logmill_engine::clock::Clock;
-use logmill_engine::{Ack, Engine, Error, Options, Produce, StateError, Subscribe};
+use logmill_engine::{Ack, CatalogError, Engine, Error, Options, Produce, StateError, Subscribe};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
     Compression, DeploymentPatch, DuplicateRecord, Header, Offset, OutputGrant, ProducerIdentity,
@@ -233,6 +233,6 @@ async fn a_topic_without_a_dedupe_window_stores_duplicates() {
     let compact =
         TopicPolicy { dedupe_window_ms: Some(5), compact: true, ..TopicPolicy::default() };
     let rejected = engine.topics().create(&"u".parse().unwrap(), 1, compact).await;
-    assert!(matches!(rejected, Err(Error::State(StateError::Invalid(_)))), "{rejected:?}");
+    assert!(matches!(rejected, Err(Error::Catalog(CatalogError::Invalid(_)))), "{rejected:?}");
     engine.shutdown().await.unwrap();
 }
