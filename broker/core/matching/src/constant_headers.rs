@@ -83,6 +83,14 @@ impl ConstantHeaders {
         self.followed_by(&Self::from_record(Record { headers, ..Record::default() }))
     }
 
+    /// These headers, but leaving the idempotency key of a record as it is.
+    #[must_use]
+    pub fn without_idempotency_key(&self) -> Self {
+        let mut headers = self.headers.clone();
+        headers.retain(|header| !header.is_control(Idempotency::HEADER));
+        Self::from_record(Record { headers, ..Record::default() })
+    }
+
     fn from_record(record: Record) -> Self {
         let bytes = BatchBuilder::encoded_bytes(&record) - RECORD_OVERHEAD_BYTES;
         Self { headers: record.headers, bytes }

@@ -196,14 +196,7 @@ impl<'a> LinkSearch<'a> {
         for step in steps {
             let Some(hops) = self.hops.checked_sub(step.hops) else { continue };
             // The headers that the binding replaced are unknown, so a source that had any is not found.
-            let mut original = step.headers.removed_from(self.record.clone());
-            // A subscription only rewrites the idempotency key, which `is_equal` allows for.
-            if self.record.control(Header::MARK).is_some() && published_key(&original).is_none() {
-                let key = self.record.control(Idempotency::HEADER);
-                original
-                    .headers
-                    .extend(key.map(|key| Header::new(Idempotency::HEADER, key.clone())));
-            }
+            let original = step.headers.removed_from(self.record.clone());
             let pairs = self.pairs(&step, &original, hops).await?;
             if let Some(((partition, offset), _)) =
                 pairs.into_iter().find(|pair| pair.1 == position)
@@ -283,7 +276,8 @@ impl<'a> LinkSearch<'a> {
                 from: topic.clone(),
                 to: to.topic.clone(),
                 hops: to.hops,
-                headers: to.headers.clone(),
+                // `is_equal` allows for a rewritten key.
+                headers: to.headers.without_idempotency_key(),
             }));
         }
         Ok(steps)
