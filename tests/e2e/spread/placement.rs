@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use logmill_client::{
-    Disposition, Producer, QueuePoll, ReplayMode, ReplayRequest, SettleOutcome, StartPosition,
-    World,
+    DeployRequest, DeploymentPatch, Disposition, Mode, Producer, QueuePoll, ReplayMode,
+    ReplayRequest, SettleOutcome, StartPosition, World,
 };
 use logmill_tests::kafka::{self, Connection};
-use logmill_tests::{Broker, Cluster, ObjectStore, guest, http, record, sqs, until, within};
+use logmill_tests::{
+    Broker, Cluster, DataDir, ObjectStore, guest, http, record, sqs, until, within,
+};
 use serde_json::{Value, json};
 
 use super::pipeline::{deploy, describe, expect_values, send_to_each, wait_for_values};
@@ -55,6 +57,44 @@ async fn a_pipeline_works_without_a_partition_in_the_controller_shard() {
     assert!(!broker.has_topic("jobs").await);
     broker.create_topic("jobs", 3).await;
     assert!(broker.values("jobs").await.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shard_can_follow_every_catalog_that_the_controller_accepts() {
+    let mut cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 2, 2).await;
+    let broker = &cluster.brokers[&0];
+    let admin = broker.admin().await;
+    let topic = |name: &str, partitions: u32| json!({"topic_define": {"topic": name, "partitions": partitions, "placement": {"shard_offset": 1, "spread": false}}});
+    let queue = |name: &str, on: &[&str], note: usize| {
+        let on = Some(on.iter().map(|topic| topic.parse().unwrap()).collect());
+        let patch = DeploymentPatch { on, ..DeploymentPatch::default() }
+            .annotated([("note".to_owned(), "x".repeat(note))].into());
+        json!({"module_deploy": DeployRequest::queue(name.parse().unwrap(), None, patch)})
+    };
+    let apply = async |changes: Value| {
+        admin.apply(serde_json::from_value(changes).unwrap(), Mode::Force).await
+    };
+    let (a, b, wide) = (topic("a", 4096), topic("b", 4096), queue("wide", &["a", "b", "c"], 1));
+    for changes in [
+        json!([a, b, topic("c", 4096), wide]),
+        json!([a, b, topic("c", 1), wide, topic("c", 4096)]),
+    ] {
+        let error = apply(changes).await.unwrap_err().to_string();
+        assert!(error.contains("would read 12288"), "{error}");
+    }
+
+    // 9 MB of definitions take three pages.
+    apply(json!([topic("far", 1)])).await.unwrap();
+    for part in 0..3 {
+        apply((0..50).map(|index| queue(&format!("q{part}-{index}"), &["near"], 60_000)).collect())
+            .await
+            .unwrap();
+    }
+    let (controller, follower) = (cluster.owner_of(0).await, cluster.owner_of(1).await);
+    cluster.add(2, &DataDir::new(), &[]).await;
+    cluster.brokers.remove(&follower).unwrap().terminate().await;
+    assert_eq!(cluster.owner_of(1).await, 2);
+    cluster.brokers[&controller].produce("far", &["v"]).await;
 }
 
 /// The shard of each partition.

@@ -20,8 +20,8 @@ pub(crate) const VERSIONS_MAX: usize = 20;
 pub(crate) const CRONS_MAX: usize = 1000;
 pub(crate) const CRON_RECORD_BYTES_MAX: usize = 16 << 10;
 
-/// Partitions of the sources, tables and timers topic of a stream module. Their cursors are created in one batch.
-pub(crate) const STREAM_PARTITIONS_MAX: u32 = 10_000;
+/// Partitions of the sources, tables and timers topic of a deployment with lanes. A shard creates their cursors in one commit.
+pub(crate) const INPUT_PARTITIONS_MAX: u32 = 10_000;
 
 /// The most recent changes of deployments that a catalog can list. A reader that is further behind compares all.
 pub(crate) const CATALOG_CHANGES_KEPT: u64 = if cfg!(test) { 8 } else { 4096 };

@@ -188,6 +188,10 @@ impl PeerHandler for Shards {
         self.next_definitions(since, report).await
     }
 
+    async fn snapshot(&self, revision: Offset, skip: usize) -> Result<Option<Definitions>, Error> {
+        Ok(self.db.snapshot_page(revision, skip))
+    }
+
     async fn starts(&self, name: DeploymentName, is_new: bool) -> Result<Vec<StartOffset>, Error> {
         let first = self.first_starts.lock().get(&name).cloned().filter(|_| is_new);
         Ok(first.unwrap_or_else(|| self.topics.executor.reconciler.lane_starts(&name)))

@@ -79,6 +79,7 @@ pub struct Database {
     pub peers: peers::Peers,
     /// The catalog of the controller shard, in any other.
     followed: parking_lot::Mutex<Followed>,
+    snapshots: parking_lot::Mutex<definitions::Snapshots>,
     pub schedule_ids: ScheduleIds,
     panics: parking_lot::Mutex<RecentPanics>,
 }
@@ -148,6 +149,7 @@ impl Database {
             holds: holds::StartHolds::default(),
             peers: peers::Peers::new(recovered.shard),
             followed: parking_lot::Mutex::default(),
+            snapshots: parking_lot::Mutex::default(),
             directory: Directory { shard: recovered.shard, epoch, cluster },
             schedule_ids: ScheduleIds::new(recovered.shard, epoch),
             panics: parking_lot::Mutex::default(),

@@ -5,8 +5,9 @@ use logmill_model::{DeploymentName, DeploymentSpec, DesiredState, RecordSelectio
 
 use crate::cascade::filter_in_use;
 use crate::dependencies::check_filter;
+use crate::limits::INPUT_PARTITIONS_MAX;
 use crate::planner::{Planner, Step};
-use crate::settings::{placement, route_only, routers, stream};
+use crate::settings::{placement, rejected, route_only, routers, stream};
 use crate::{DeploymentMeasure, Error, Role};
 
 impl Planner<'_> {
@@ -42,6 +43,13 @@ impl Planner<'_> {
         else {
             return Ok(());
         };
+        let inputs = version.settings.inputs().chain(version.settings.tables());
+        let total: u32 = inputs.filter_map(|topic| Some(catalog.topic(topic)?.partitions)).sum();
+        if record.world.has_lanes() && total > INPUT_PARTITIONS_MAX {
+            return Err(rejected(format!(
+                "a deployment may read at most {INPUT_PARTITIONS_MAX} partitions, but one would read {total}; divide its sources among several"
+            )));
+        }
         let before = self.before.deployment(name).filter(|before| before.id == record.id);
         let is_new_version =
             before.is_none_or(|before| before.active_version != record.active_version);

@@ -6,7 +6,6 @@ use logmill_wire::DeployRequest;
 
 use super::{first_duplicate, rejected};
 use crate::dependencies::{upstream_cycle, written_topics};
-use crate::limits::STREAM_PARTITIONS_MAX;
 use crate::{Catalog, DeploymentSet, Error};
 
 const TABLES_MAX: usize = 64;
@@ -166,14 +165,7 @@ fn misfit(settings: &DeploymentSpec, count: impl Fn(&TopicName) -> Option<u32>) 
             ));
         }
     }
-    let inputs = settings.inputs().map(|topic| count(topic).unwrap_or(lanes));
-    let tables = settings.tables().iter().map(|topic| count(topic).unwrap_or(1));
-    let total: u32 = inputs.chain(tables).sum();
-    (total > STREAM_PARTITIONS_MAX).then(|| {
-        format!(
-            "may have at most {STREAM_PARTITIONS_MAX} partitions in its sources, tables and timers topic, but would have {total}"
-        )
-    })
+    None
 }
 
 #[cfg(test)]
@@ -258,7 +250,7 @@ mod tests {
 
     #[test]
     fn invalid_settings_are_rejected() {
-        let mut catalog = catalog(&[("a", 2), ("x", 4096), ("y", 4096)]);
+        let mut catalog = catalog(&[("a", 2)]);
         deploy(&mut catalog, "stream", true, json!({"on": ["a"], "out": [{"topic": "a"}]}))
             .unwrap();
         deploy(&mut catalog, "plain", false, json!({"on": ["stream.timers"]})).unwrap();
@@ -272,7 +264,6 @@ mod tests {
             ("s", true, json!({"on": ["a"], "idle_ms": 1, "event_time": "upstream"}), "--idle has"),
             ("s", true, json!({"on": ["a"], "tables": ["t", "t"]}), "specified twice"),
             ("s", true, json!({"on": ["a"], "tables": ["s.timers"]}), "is its timers topic"),
-            ("s", true, json!({"on": ["x", "y"]}), "would have 12288"),
         ] {
             assert_rejected(deploy(&mut catalog, name, is_stream, patch), expected);
         }

@@ -1,20 +1,28 @@
 //! Copies the controller shard's catalog into the memory of the other shards.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use logmill_catalog::Catalog;
-use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{Offset, PartitionId, Record, ShardId};
+use logmill_model::limits::{BATCH_BYTES_MAX, SHARDS_MAX};
+use logmill_model::{BatchBuilder, Offset, PartitionId, Record, ShardId};
+use tokio::time::Instant;
 
 use super::Database;
 use super::peers::{Definitions, Replication};
 use crate::Error;
 use crate::internal::{CatalogRecord, ResourceName};
-use crate::views::view::View as _;
 
 /// A shard that is behind by more records gets a snapshot.
 const CHANGES_MAX: u64 = 1000;
+/// The size at which a response takes no further record. Larger changes are sent as a snapshot.
+const PAGE_BYTES: usize = 4 << 20;
+/// How long a snapshot is kept for the request of its next page.
+const SNAPSHOT_KEPT: Duration = Duration::from_secs(60);
+
+/// The revisions that other shards are copying, each with the time of its last use.
+pub(super) type Snapshots = BTreeMap<Offset, (Catalog, Instant)>;
 
 /// What a shard has received of the controller shard's catalog.
 #[derive(Default)]
@@ -69,13 +77,20 @@ impl Database {
     /// Brings the [definitions](Self::with_definitions) up to date. With a `report`, waits a few seconds for a change.
     ///
     /// # Errors
-    /// [`Error::ShardUnavailable`].
+    /// [`Error::ShardUnavailable`]; [`Error::NoController`] if a snapshot was interrupted.
     pub async fn fetch_definitions(&self, report: Option<Replication>) -> Result<(), Error> {
         if self.is_controller() {
             return Ok(());
         }
         let since = self.followed.lock().revision;
-        let response = self.peers.definitions(ShardId::CONTROLLER, since, report).await?;
+        let mut response = self.peers.definitions(ShardId::CONTROLLER, since, report).await?;
+        while response.has_more {
+            let next =
+                self.peers.snapshot(ShardId::CONTROLLER, response.revision, response.records.len());
+            let page = next.await?.ok_or(Error::NoController)?;
+            response.records.extend(page.records);
+            response.has_more = page.has_more;
+        }
         self.followed.lock().update(&response)
     }
 
@@ -89,16 +104,32 @@ impl Database {
         }
     }
 
-    /// In the controller shard: the changes since a revision, or else a snapshot.
+    /// In the controller shard: the changes since a revision, or else the first page of a snapshot.
     pub async fn definitions_since(&self, since: Option<Offset>) -> Definitions {
         let catalog = self.views.catalog();
         let revision = catalog.end();
-        let changes = self.read_changes(since, revision).await;
-        Definitions {
-            revision,
-            is_snapshot: changes.is_none(),
-            records: changes.unwrap_or_else(|| catalog.newest()),
+        self.snapshots.lock().retain(|_, (_, used)| used.elapsed() < SNAPSHOT_KEPT);
+        if let Some(records) = self.read_changes(since, revision).await {
+            return Definitions { revision, is_snapshot: false, records, has_more: false };
         }
+        let first = page(&catalog, revision, 0);
+        if first.has_more {
+            let mut snapshots = self.snapshots.lock();
+            snapshots.insert(revision, (Catalog::clone(&catalog), Instant::now()));
+            if snapshots.len() > usize::from(SHARDS_MAX) {
+                snapshots.pop_first();
+            }
+        }
+        first
+    }
+
+    /// In the controller shard: the page of a snapshot that follows `skip` records.
+    pub fn snapshot_page(&self, revision: Offset, skip: usize) -> Option<Definitions> {
+        let catalog = self.snapshots.lock().get_mut(&revision).map(|(catalog, used)| {
+            *used = Instant::now();
+            catalog.clone()
+        })?;
+        Some(page(&catalog, revision, skip))
     }
 
     /// None if they are too many, or if any cannot be read, as after a compaction.
@@ -116,8 +147,45 @@ impl Database {
                     .filter(|(delta, _)| (next.0..end.0).contains(&(base + u64::from(*delta))));
                 records.extend(wanted.map(|(_, record)| record));
             }
+            if records.iter().map(BatchBuilder::encoded_bytes).sum::<usize>() > PAGE_BYTES {
+                return None;
+            }
             next = batches.last()?.envelope.end_offset();
         }
         (records.len() as u64 == count).then_some(records)
+    }
+}
+
+fn page(catalog: &Catalog, revision: Offset, skip: usize) -> Definitions {
+    let mut rest = catalog.records().skip(skip).map(|record| record.encode());
+    let (mut records, mut bytes) = (Vec::new(), 0);
+    while bytes < PAGE_BYTES
+        && let Some(record) = rest.next()
+    {
+        bytes += BatchBuilder::encoded_bytes(&record);
+        records.push(record);
+    }
+    Definitions { revision, is_snapshot: true, records, has_more: rest.next().is_some() }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::{Timestamp, TopicId};
+
+    use super::*;
+    use crate::internal::TopicRecord;
+    use crate::views::view::View as _;
+
+    #[test]
+    fn a_large_catalog_is_divided_into_pages() {
+        let mut catalog = Catalog::default();
+        for id in 100..106 {
+            let mut topic = TopicRecord::new(TopicId(id), 1, Timestamp::ZERO);
+            topic.labels.0.insert("large".to_owned(), "x".repeat(PAGE_BYTES / 4));
+            catalog.apply(&CatalogRecord::Topic(format!("t{id}").parse().unwrap(), Some(topic)));
+        }
+        let pages = [0, 4].map(|skip| page(&catalog, Offset(6), skip));
+        assert!(pages[0].has_more && !pages[1].has_more);
+        assert!(pages.map(|page| page.records).concat() == catalog.newest());
     }
 }

@@ -101,6 +101,8 @@ requests! {
     Table: table(topic: TopicName, from: Vec<(u32, Offset)>) -> Vec<TableChunk>;
     /// Returns the changes of the controller's catalog since a revision. With a `report`, waits a few seconds for one.
     Definitions: definitions(since: Option<Offset>, report: Option<Replication>) -> Definitions;
+    /// Continues a snapshot of the catalog after this many records. None if that revision is no longer kept.
+    Snapshot: snapshot(revision: Offset, skip: usize) -> Option<Definitions>;
     /// Where the shard's lanes of a deployment are, or where they began if it `is_new`.
     Starts: starts(name: DeploymentName, is_new: bool) -> Vec<StartOffset>;
     /// The shard's part of each quantity.
@@ -336,10 +338,12 @@ pub struct Replication {
 pub struct Definitions {
     /// The end of that catalog.
     pub revision: Offset,
-    /// Whether the records are the whole catalog. Otherwise they are those at the last offsets before its end.
+    /// Whether the records belong to a copy of the whole catalog. Otherwise they are those at the last offsets before its end.
     pub is_snapshot: bool,
     /// The encoded records.
     pub records: Vec<Record>,
+    /// Whether the snapshot [continues](PeerRequest::Snapshot).
+    pub has_more: bool,
 }
 
 /// What the lanes of a stream module share.
