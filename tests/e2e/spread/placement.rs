@@ -26,6 +26,7 @@ async fn three_shards_accept_the_commands_of_a_standalone_broker() {
     tokio::join!(
         Box::pin(check_join_with_dead_letters(broker)),
         Box::pin(check_chain(broker)),
+        Box::pin(check_grown_dead_letter_topic(broker)),
         Box::pin(check_redrive_policy(broker)),
         Box::pin(check_growth(broker, "tiny", 1, 12)),
         Box::pin(check_growth(broker, "uneven", 6, 8)),
@@ -357,4 +358,17 @@ async fn check_producers(broker: &Broker) {
     wait_for_values(broker, "ticks", 1).await;
     assert_eq!(broker.admin().await.crons().await.unwrap().len(), 1);
     broker.run("cron delete tick --yes").await.ok();
+}
+
+async fn check_grown_dead_letter_topic(broker: &Broker) {
+    broker.create_topic("triple", 3).await;
+    broker.create_topic("single", 1).await;
+    broker.produce("single", &["v"]).await;
+    let create = "queue create grower --on triple --dlq single";
+    broker.run(create).await.rejected(2, "remap the keys of topic single");
+    broker.run(&format!("{create} --yes")).await.ok();
+    broker.run("queue delete grower --yes").await.ok();
+    // The count in a project file stays valid.
+    broker.run("topic alter single --partitions 1").await.ok();
+    assert_eq!(shards(broker, "single").await, [0, 1, 2]);
 }

@@ -277,11 +277,15 @@ impl Planner<'_> {
             }
         }
         self.assess_version(name, replaced.as_ref(), &settings);
+        let dlq = settings.dlq().and_then(|dlq| Some((dlq.clone(), self.topic(dlq).ok()?)));
         self.step.start = record.world.has_lanes().then(|| (name.clone(), settings.on, from));
         self.step.class = Some(CommitClass::Produce);
         self.put_deployment(name, record);
         self.restart(name);
         self.place(name, &rejected)?;
+        if let Some((dlq, before)) = dlq {
+            self.assess_topic(&dlq, &before, &self.topic(&dlq)?);
+        }
         for topic in replaced.iter().flat_map(DeploymentSpec::topics) {
             if self.principal.allows(Right::Deploy, topic) {
                 self.delete(Deletion::Abandoned(topic))?;

@@ -13,7 +13,6 @@ use logmill_model::{
 use logmill_wire::{ChangeReport, ImpactKind, SettingChange, TopicSpec, ops};
 
 use crate::planner::Planner;
-use crate::settings::placement::partitions_for;
 use crate::settings::previous::{changes, present};
 use crate::settings::{check_owner, route_only, stream};
 use crate::{Error, Role};
@@ -117,8 +116,12 @@ impl Planner<'_> {
         if is_claimed {
             after.lifetime = TopicLifetime::Independent;
         }
-        if let Some(partitions) = request.partitions {
-            after.partitions = partitions_for(&self.catalog, name, partitions);
+        let is_met = |count: &u32| {
+            (before.requested_partitions.unwrap_or(before.partitions)..=before.partitions)
+                .contains(count)
+        };
+        if let Some(partitions) = request.partitions.filter(|count| !is_met(count)) {
+            (after.partitions, after.requested_partitions) = (partitions, None);
             if after.partitions < before.partitions {
                 return Err(Error::InvalidChange(format!(
                     "cannot remove partitions from topic {name}; partition count must be at least {}",

@@ -111,7 +111,8 @@ pub(crate) fn place_one(
         active.settings.dlq().and_then(|dlq| Some((dlq, catalog.topic(dlq)?)))
     {
         let partitions = topic.partitions.max(count(&shards));
-        let grown = TopicRecord { partitions, ..TopicRecord::clone(topic) };
+        let requested_partitions = topic.requested_partitions.or(Some(topic.partitions));
+        let grown = TopicRecord { partitions, requested_partitions, ..TopicRecord::clone(topic) };
         let may_grow = || {
             topic.policy.dedupe_window_ms.is_none()
                 && !topic.policy.remove_processed
@@ -134,14 +135,6 @@ pub(crate) fn place_one(
 /// The number of partitions that gives each of these shards one.
 pub fn count(shards: &[ShardId]) -> u32 {
     u32::try_from(shards.len()).expect("at most SHARDS_MAX")
-}
-
-/// The partition count that a request results in: a dead-letter topic keeps what its deployments have added.
-pub(crate) fn partitions_for(catalog: &Catalog, topic: &TopicName, requested: u32) -> u32 {
-    let users = catalog.targeting(topic).filter(|(_, settings)| settings.dlq() == Some(topic));
-    let spread =
-        users.filter_map(|(name, _)| catalog.deployment(name)).filter(|user| user.shards.len() > 1);
-    spread.map(|user| count(&user.shards)).fold(requested, u32::max)
 }
 
 /// Checks the bindings of a topic with a dedupe window. If other shards write to it, its bindings run in a later

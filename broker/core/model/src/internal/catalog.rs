@@ -25,6 +25,8 @@ pub struct TopicRecord {
     pub id: TopicId,
     /// How many partitions it has.
     pub partitions: u32,
+    /// The count that was last requested, if the broker has added partitions since for the dead letters of other shards.
+    pub requested_partitions: Option<u32>,
     /// When it was created.
     pub created_ts: Timestamp,
     /// How long its records are kept.
@@ -75,6 +77,7 @@ impl TopicRecord {
             created_ts,
             policy: TopicPolicy::default(),
             webhook: None,
+            requested_partitions: None,
             queue_deleted_ts: None,
             lifetime: TopicLifetime::default(),
             exchange: None,
