@@ -1254,3 +1254,17 @@ async fn a_standalone_broker_checks_a_project_for_a_cluster() {
     project.run(&broker, "plan --shards 3").await.rejected(1, "module once: ");
     project.run(&broker, "plan --shards 0").await.rejected(1, "between 1 and");
 }
+
+#[tokio::test]
+async fn a_route_does_not_lose_its_topic_unnoticed() {
+    let broker = Broker::start(PROGRAM).await;
+    let queue = "[[queue]]\nname = 'q'\non = ['q']\nroute_to = 'late'\n";
+    let project = Project::new(&format!("{queue}[[topic]]\nname = 'late'")).await;
+    project.run(&broker, "apply").await.ok();
+    project.declare(queue);
+    project.run(&broker, "apply --prune --yes").await.rejected(1, "in use by deployment q");
+    broker.run("topic delete late").await.rejected(2, "records that are routed to it");
+    broker.run("topic delete late --yes").await.ok();
+    let plan = project.run(&broker, "plan").await.ok();
+    assert!(plan.stderr.contains("while topic late does not exist"), "{plan}");
+}

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use anyhow::bail;
 use logmill_client::{Error, ErrorCode};
-use logmill_model::{Owner, Timestamp};
+use logmill_model::{Owner, RouteTarget, Timestamp, Update};
 use logmill_wire::{
     Change, ChangeReport, DeploymentDescription, DeploymentStatus, Impact, ReplayDescription, ops,
 };
@@ -127,6 +127,12 @@ pub(super) fn propose<'a>(
         .iter()
         .map(|found| ((Kind::from(found.world), found.name.as_str()), found))
         .collect();
+    let new = desired
+        .resources
+        .iter()
+        .filter(|resource| resource.kind == Kind::Topic)
+        .map(|topic| topic.name.as_str());
+    let topics = live.topics.iter().map(|topic| topic.name.as_str()).chain(new).collect();
     let mut declared = HashSet::new();
     let mut steps = Vec::new();
     for resource in &desired.resources {
@@ -151,7 +157,7 @@ pub(super) fn propose<'a>(
             has_new_component: resource.deploy().and_then(|request| request.digest)
                 != deployed.and_then(|found| found.digest),
             resume,
-            note: note(resource, deployed, live, now),
+            note: missing_route(resource, &topics).or_else(|| note(resource, deployed, live, now)),
             ..Step::new(resource.kind, &resource.name, change)
         });
     }
@@ -273,4 +279,11 @@ fn note(
     let reason = deployment.reason.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
     (deployment.state == DeploymentStatus::Paused && resource.paused.is_none())
         .then(|| format!("{kind} {name} stays paused{reason}; `paused = false` resumes it"))
+}
+
+/// Points out a route to a topic that is not among these.
+fn missing_route(queue: &Resource, topics: &HashSet<&str>) -> Option<String> {
+    let Update::Set(route) = queue.deploy()?.patch.route.as_ref()? else { return None };
+    let RouteTarget::Topic(topic) = &route.target else { return None };
+    (!topics.contains(topic.as_str())).then(|| format!("queue {} drops its failed records while topic {topic} does not exist; declare it in a [[topic]] table", queue.name))
 }

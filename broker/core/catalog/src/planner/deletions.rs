@@ -4,13 +4,13 @@ use std::fmt::Display;
 
 use itertools::Itertools as _;
 use logmill_model::internal::{CatalogRecord, ResourceName};
-use logmill_model::{DeploymentName, ResourceKind, Right, TopicName, World};
+use logmill_model::{DeadLetterRoute, DeploymentName, ResourceKind, Right, TopicName, World};
 use logmill_wire::{Impact, ImpactKind, ops};
 
 use crate::cascade::{self, Deletion, Ending, Removal, Unbind, own_topics};
 use crate::planner::{Condition, Planner};
 use crate::settings::require_owner;
-use crate::{Catalog, DeploymentMeasure, Error, Principal, TopicMeasure};
+use crate::{Catalog, DeploymentMeasure, Error, Principal, Role, TopicMeasure};
 
 impl Planner<'_> {
     /// Whether an earlier command has deleted a resource as one of its dependents.
@@ -32,6 +32,10 @@ impl Planner<'_> {
             return Err(Error::InvalidChange(format!(
                 "a cron entry still produces to topic {name}; delete that first"
             )));
+        }
+        // A project gives up no records by omitting a topic.
+        if let Some(queue) = self.queue_routing_to(name).filter(|_| owner.is_some()) {
+            return Err(Error::TopicInUse { topic: name.clone(), deployment: queue.clone() });
         }
         self.delete(Deletion::Topic(name, Unbind::None))
     }
@@ -118,6 +122,18 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// A queue whose failed records go to a topic, although it does not keep that from being deleted.
+    fn queue_routing_to(&self, topic: &TopicName) -> Option<&DeploymentName> {
+        let is_routed = |route: &DeadLetterRoute| match route.exchange() {
+            Some(exchange) => self.catalog.exchange(exchange).as_ref() == Some(topic),
+            None => true,
+        };
+        let mut queues = self.catalog.users(topic, Role::Route);
+        queues
+            .find(|(_, queue)| queue.dead_letter_route().is_some_and(is_routed))
+            .map(|(name, _)| name)
+    }
+
     fn assess_topic_deletion(&mut self, name: &TopicName) {
         let records = counted(self.of_topic(name, TopicMeasure::Records), "record");
         let mut text = format!("delete topic {name} and its {records}");
@@ -138,6 +154,11 @@ impl Planner<'_> {
         for entry in self.crons().values().filter(|entry| entry.topic == *name) {
             let cron = if is_visible { entry.name.as_str() } else { "(hidden)" };
             text += &format!(", and make cron entry {cron} fail until the topic exists again");
+        }
+        if self.queue_routing_to(name).is_some()
+            || self.catalog.alternating_to(name).next().is_some()
+        {
+            text += ", and drop the failed or unroutable records that are routed to it from now on";
         }
         self.impact(ImpactKind::DeletesTopic, name, text);
     }
