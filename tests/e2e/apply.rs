@@ -1268,3 +1268,20 @@ async fn a_route_does_not_lose_its_topic_unnoticed() {
     let plan = project.run(&broker, "plan").await.ok();
     assert!(plan.stderr.contains("while topic late does not exist"), "{plan}");
 }
+
+#[tokio::test]
+async fn an_exchange_keeps_its_type_while_it_has_bindings() {
+    let broker = Broker::start(PROGRAM).await;
+    let exchange = |kind: &str| {
+        format!(
+            "[[topic]]\nname = 'exchange..x'\nroute_only = true\nexchange = {{ type = '{kind}' }}"
+        )
+    };
+    let project = Project::new(&exchange("topic")).await;
+    project.run(&broker, "apply").await.ok();
+    broker.run("binding create b --on exchange..x --to t --pattern a.*").await.ok();
+    project.declare(&exchange("fanout"));
+    project.run(&broker, "apply --yes").await.rejected(1, "previous type");
+    broker.run("binding delete b --yes").await.ok();
+    project.run(&broker, "apply --yes").await.ok();
+}

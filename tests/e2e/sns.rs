@@ -1412,8 +1412,12 @@ async fn an_export_reproduces_the_subscriptions_of_queues() {
     assert!(plan.stdout.contains("No changes"), "{plan}");
 
     let fresh = Broker::start(PROGRAM).await;
-    fresh.logmill(&["apply", path]).await.ok();
     let copy = Aws::new(&fresh);
+    let earlier = copy.subscribe_new_queue("q").await;
+    fresh.logmill(&["apply", path, "--yes"]).await.rejected(1, "already subscribed");
+    copy.sns("Unsubscribe", &[("SubscriptionArn", earlier.as_str())]).await;
+    copy.sqs("DeleteQueue", json!({"QueueUrl": "q"})).await;
+    fresh.logmill(&["apply", path]).await.ok();
     let attributes = async |aws: &Aws| {
         aws.sns("GetSubscriptionAttributes", &[("SubscriptionArn", arn.as_str())])
             .await

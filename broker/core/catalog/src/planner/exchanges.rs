@@ -6,7 +6,7 @@ use logmill_model::{
 
 use crate::planner::Planner;
 use crate::settings::check_exchange_ref;
-use crate::{Catalog, Error, Principal};
+use crate::{Catalog, Error, Principal, Role};
 
 /// Checks and authorizes a new or changed topic as an exchange. Pure.
 pub(super) fn check(
@@ -25,6 +25,13 @@ pub(super) fn check(
     let invalid = |why: &str| Error::InvalidChange(format!("invalid exchange {name}: {why}"));
     if ForeignName::is_predeclared(name) {
         return Err(invalid("its settings are predefined"));
+    }
+    if before.is_some_and(|before| before.kind != exchange.kind)
+        && catalog.has_user(name, Role::Binding)
+    {
+        return Err(invalid(
+            "its bindings would keep matching as for the previous type; delete them first",
+        ));
     }
     // Its alternate runs as a binding of this name.
     name.as_str().parse::<DeploymentName>()?;

@@ -91,9 +91,32 @@ impl Planner<'_> {
                 return Err(filter_in_use(name, user.world(), topic));
             }
         }
+        if record.owner.is_some() {
+            self.check_sole_subscription(name, settings)?;
+        }
         routers::check_deploy(catalog, name, settings, |topic| self.facts.is_replayed_to(topic))?;
         stream::check_deploy(catalog, name, settings)?;
         route_only::check_deploy(catalog, settings)
+    }
+
+    /// Checks that a project does not subscribe a queue again. SNS itself returns the existing subscription.
+    fn check_sole_subscription(
+        &self,
+        name: &DeploymentName,
+        settings: &DeploymentSpec,
+    ) -> Result<(), Error> {
+        let queue_of = |binding: &DeploymentSpec| binding.subscription()?.queues.first().cloned();
+        let Some(queue) = queue_of(settings) else { return Ok(()) };
+        let mut others =
+            settings.outputs().take(1).flat_map(|topic| self.catalog.users(topic, Role::Output));
+        if others.any(|(other, binding)| {
+            other != name && binding.on == settings.on && queue_of(binding).as_ref() == Some(&queue)
+        }) {
+            return Err(rejected(format!(
+                "queue {queue} is already subscribed to this topic, and would get each message twice; unsubscribe it, or remove this binding"
+            )));
+        }
+        Ok(())
     }
 
     /// Checks the expression and the filter of a queue or webhook.
