@@ -1253,6 +1253,13 @@ async fn a_standalone_broker_checks_a_project_for_a_cluster() {
     project.assert_applied(&broker, "--shards 1").await;
     project.run(&broker, "plan --shards 3").await.rejected(1, "module once: ");
     project.run(&broker, "plan --shards 0").await.rejected(1, "between 1 and");
+
+    // The topics that its deployments have created here are not those of the cluster.
+    let queue = "[[topic]]\nname = 'in'\n[[queue]]\nname = 'q'\non = ['in']";
+    project.declare(&format!("shard_offset = 1\n{queue}"));
+    broker.run("queue create q --on other").await.ok();
+    let plan = project.run(&broker, "plan --shards 3").await;
+    assert_eq!(plan.code, Some(3), "{plan}");
 }
 
 #[tokio::test]

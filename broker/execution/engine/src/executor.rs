@@ -164,7 +164,7 @@ impl Executor {
         mode: Mode,
         shards: Option<u16>,
     ) -> BoxFuture<'static, Result<Vec<Outcome>, ApplyError>> {
-        let catalog = Self::catalog_for(&self.db.views.catalog(), &commands, shards);
+        let catalog = self.catalog_for(&self.db.views.catalog(), &commands, shards);
         planner::choose_spread(&catalog, &mut commands);
         let outcomes = vec![Outcome::default(); commands.len()];
         let mut request = Request {

@@ -6,6 +6,7 @@ use logmill_model::internal::{CatalogRecord, ResourceName, TopicRecord, needs_co
 use logmill_model::{CommitClass, DeploymentName, Idempotency, Order, TopicName, World};
 use logmill_wire::{Change, TopicSpec};
 
+use crate::dependencies::written_topics;
 use crate::planner::{Command, Planner};
 use crate::settings::{placement, rejected};
 use crate::{Catalog, DeploymentMeasure, Error};
@@ -141,9 +142,24 @@ pub fn choose_spread(catalog: &Catalog, commands: &mut [Command]) {
 }
 
 /// What a project may rely on in a cluster of this many shards: the topics and filters of a catalog, without the
-/// topics that its commands define.
-pub fn in_cluster(catalog: &Catalog, commands: &[Command], shard_count: u16) -> Catalog {
-    let defined = BTreeSet::from_iter(commands.iter().filter_map(Command::defined_topic));
+/// topics that its commands define, or that its deployments would create for their own records.
+pub fn in_cluster(
+    catalog: &Catalog,
+    commands: &[Command],
+    shard_count: u16,
+    create_topics: bool,
+) -> Catalog {
+    let mut defined = BTreeSet::from_iter(commands.iter().filter_map(Command::defined_topic));
+    let deployed = commands.iter().filter_map(|command| match command {
+        Command::Change(Change::ModuleDeploy(deploy)) => catalog.settings(&deploy.0.name),
+        Command::Change(Change::WebhookDefine(webhook)) => catalog.settings(&webhook.name),
+        _ => None,
+    });
+    for settings in deployed {
+        let implicit =
+            written_topics(settings).filter(|topic| create_topics && !catalog.is_route_only(topic));
+        defined.extend(implicit.chain(settings.timers()).cloned());
+    }
     let mut result = Catalog::default();
     for mut record in catalog.records() {
         let is_kept = match &mut record {

@@ -58,13 +58,14 @@ impl Missing {
 impl Executor {
     /// The catalog that a request is planned against.
     pub(super) fn catalog_for(
+        &self,
         catalog: &Catalog,
         commands: &[Command],
         shards: Option<u16>,
     ) -> Catalog {
         shards.map_or_else(
             || catalog.clone(),
-            |shards| planner::in_cluster(catalog, commands, shards),
+            |shards| planner::in_cluster(catalog, commands, shards, self.options.create_topics),
         )
     }
 
@@ -86,7 +87,7 @@ impl Executor {
                 .topics_on_demand
                 .then_some(self.options.default_partitions),
         };
-        let catalog = Self::catalog_for(catalog, &request.commands, request.shards);
+        let catalog = self.catalog_for(catalog, &request.commands, request.shards);
         let facts = Observer { executor: self, request, missing: RefCell::default() };
         let commands = Vec::from_iter(part.iter().map(|index| &request.commands[*index]));
         let mut plan = planner::plan(
