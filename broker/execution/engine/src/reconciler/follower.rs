@@ -51,7 +51,7 @@ impl Activation {
 
     /// Where lanes without a cursor begin, so that they skip no record that was produced after the activation.
     fn start(self, from: StartPosition, created: Timestamp, now: Timestamp) -> StartPosition {
-        // While the deploy waits for this shard, no record that is produced after it has arrived.
+        // While the deploy waits for this shard, its client has produced nothing since. Bindings of the same request may have.
         let is_awaited = created.ms_until(now) < as_ms(REPLICATION_WAIT) / 2;
         match (self, from) {
             (Self::Rollback { cut_off }, _) => {
@@ -59,7 +59,7 @@ impl Activation {
             }
             (Self::First, StartPosition::Offset(_)) => StartPosition::Earliest,
             (_, StartPosition::Latest | StartPosition::Offset(_)) if is_awaited => {
-                StartPosition::Latest
+                StartPosition::after(created)
             }
             (_, StartPosition::Latest | StartPosition::Offset(_)) => StartPosition::Time(created),
             (_, StartPosition::Ago(ms)) => StartPosition::Time(created.minus_ms(ms)),
@@ -220,7 +220,7 @@ mod tests {
         use StartPosition::{Earliest, Latest, Time};
         let (created, cut_off, late) = (Timestamp(1000), Timestamp(5000), Timestamp(90_000));
         for (activation, from, now, expected) in [
-            (Activation::Deploy, Latest, created, Latest),
+            (Activation::Deploy, Latest, Timestamp(3000), Time(Timestamp(1001))),
             (Activation::Deploy, Latest, late, Time(created)),
             (Activation::First, Earliest, late, Earliest),
             (Activation::Rollback { cut_off: None }, Earliest, late, Latest),
