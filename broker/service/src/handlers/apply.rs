@@ -160,7 +160,11 @@ impl Context {
             }
         })?;
         if !is_dry_run {
-            self.wait_for_replicas(&before | &affected()).await?;
+            self.wait_for_replicas(&before | &affected()).await.map_err(|error| {
+let fault = Fault::from(error);
+if secrets.is_empty() && outcomes.iter().all(|outcome| outcome.report.secret.is_none()) { return fault; }
+after_change(fault, "the new secrets are lost, so revoke and recreate the new tokens, and rotate the new webhooks")
+})?;
             for (index, secret) in secrets {
                 outcomes[index].report.token = Some(secret);
             }
