@@ -771,6 +771,7 @@ impl Sharded for Status {
         all.unreadable_access_keys.extend(more.unreadable_access_keys);
         all.unreadable_access_keys.sort();
         all.unreadable_access_keys.dedup();
+        all.stalled_shards.extend(more.stalled_shards);
         all.waiting_replays.extend(more.waiting_replays);
         all.waiting_replays.sort_by_key(|waiting| waiting.replay);
         all.waiting_replays.dedup_by_key(|waiting| waiting.replay);

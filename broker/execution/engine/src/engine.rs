@@ -565,6 +565,7 @@ impl Engine {
             corrupt: self.corrupt(),
             unreadable_webhook_secrets: self.topics().unreadable_webhook_secrets(),
             unreadable_access_keys: self.tokens().unreadable_access_keys(),
+            stalled_shards: Vec::from_iter(self.shards().stall()),
             waiting_replays: self.replays().waiting(format),
             panics: self.0.db.recent_panics(),
             backup: self.backups().progress(),

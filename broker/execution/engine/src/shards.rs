@@ -49,6 +49,8 @@ pub struct Shards {
     progress: watch::Sender<()>,
     /// In the controller shard: what the others have reported since it was opened.
     replication: watch::Sender<BTreeMap<ShardId, Replication>>,
+    /// In any other shard: the error that keeps it from being current.
+    stall: Arc<parking_lot::Mutex<Option<String>>>,
     first_starts: Arc<FirstStarts>,
     room_locks: Arc<room::Locks>,
 }
@@ -64,6 +66,7 @@ impl Shards {
             progress: watch::Sender::new(()),
             replication,
             first_starts,
+            stall: Arc::default(),
             room_locks: Arc::default(),
         }
     }

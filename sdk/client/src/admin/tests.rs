@@ -157,6 +157,7 @@ fn status() -> BrokerStatus {
         unreadable_access_keys: Vec::new(),
         panics: Vec::new(),
         waiting_replays: Vec::new(),
+        stalled_shards: Vec::new(),
         open_transactions: Vec::new(),
         aborted_ranges: Vec::new(),
         backup: None,

@@ -91,6 +91,12 @@ async fn check_stopped(driver: &Driver) -> Checked {
     let is_stopped = async || {
         let described = engine.reports().describe(&deployment("count"))?;
         ensure!(described.state != DeploymentStatus::Running, rule, "{described:?}");
+        let problems = engine.status().await.problems();
+        ensure!(
+            problems.iter().any(|problem| problem.text.starts_with("shard 1 accepts no records")),
+            rule,
+            "{problems:?}"
+        );
         Ok(())
     };
     driver.eventually(is_stopped).await?;

@@ -345,6 +345,7 @@ fn every_response_round_trips() {
         unreadable_webhook_secrets: Vec::new(),
         unreadable_access_keys: Vec::new(),
         waiting_replays: Vec::new(),
+        stalled_shards: Vec::new(),
         open_transactions: Vec::new(),
         aborted_ranges: Vec::new(),
         panics: vec![crate::TaskPanics {

@@ -559,6 +559,9 @@ pub struct BrokerStatus {
     /// The running replays that are waiting.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting_replays: Vec<WaitingReplay>,
+    /// The shards that accept no records because they fail to fetch or apply the catalog, each with the error.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stalled_shards: Vec<(ShardId, String)>,
     /// The tasks that have panicked within the last hour.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub panics: Vec<TaskPanics>,

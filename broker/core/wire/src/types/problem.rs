@@ -26,7 +26,7 @@ named_enum! {
         Corrupt = "corrupt",
         /// The webhook secret of a topic or the access key of a token cannot be decrypted.
         Secret = "secret",
-        /// A deployment cannot run.
+        /// A deployment or a shard cannot run.
         Failed = "failed",
         /// A task of the broker has panicked within the last hour.
         Panicked = "panicked",
@@ -138,6 +138,12 @@ impl BrokerStatus {
         }
         problems.extend(self.open_transactions.iter().filter_map(OpenTransaction::problem));
         problems.extend(self.aborted_ranges.iter().map(AbortedRangeUsage::problem));
+        problems.extend(self.stalled_shards.iter().map(|(shard, reason)| {
+            let text = format!(
+                "shard {shard} accepts no records until it has applied the catalog: {reason}"
+            );
+            Problem::for_broker(ProblemKind::Failed, text)
+        }));
         problems.extend(self.secret_problems());
         problems.extend(self.dead_letter_problems());
         problems.sort_by_key(|problem| problem.kind);

@@ -65,6 +65,12 @@ impl Shards {
         }
     }
 
+    /// Why this shard accepts no records, if it fails to fetch or apply the catalog.
+    pub(crate) fn stall(&self) -> Option<(ShardId, String)> {
+        let reason = self.stall.lock().clone().filter(|_| !self.db.peers.is_current())?;
+        Some((self.db.shard(), reason))
+    }
+
     /// In any other shard: follows the controller.
     pub(crate) async fn replicate(self) {
         let db = &self.db;
@@ -82,6 +88,7 @@ impl Shards {
             if let Err(error) = db.fetch_definitions(Some(progress.clone())).await {
                 cut_off.get_or_insert(asked);
                 tracing::debug!(%error, "failed to fetch the catalog");
+                *self.stall.lock() = Some(error.redacted());
                 let published =
                     db.directory.contents().get(&ShardId::CONTROLLER).map(|its| its.revision);
                 if published > progress.applied {
@@ -90,6 +97,7 @@ impl Shards {
                 sleep(FORWARD_RETRY_WAIT).await;
                 continue;
             }
+            self.stall.lock().clone_from(&progress.failure);
             let followed = db.take_followed();
             changed.extend(followed.changed);
             let applying = self.topics.executor.reconciler.replicate(
