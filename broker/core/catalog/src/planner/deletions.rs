@@ -137,6 +137,9 @@ impl Planner<'_> {
     fn assess_topic_deletion(&mut self, name: &TopicName) {
         let records = counted(self.of_topic(name, TopicMeasure::Records), "record");
         let mut text = format!("delete topic {name} and its {records}");
+        if self.of_topic(name, TopicMeasure::InTransit) > 0 {
+            text += ", and those that other shards are still forwarding to it";
+        }
         if let delayed @ 1.. = self.of_topic(name, TopicMeasure::Delayed) {
             text += &format!(", and cancel {}", counted(delayed, "delayed record"));
         }
