@@ -157,7 +157,7 @@ async fn check_join_with_dead_letters(broker: &Broker) {
     broker.described("join", |found| found.open_dead_letters == 1).await;
 
     // A wider source takes the module and its dead letters to all shards.
-    deploy(broker, "join", "--on a --on b --on four").await;
+    deploy(broker, "join", "--on a --on b --on four --yes").await;
     assert_eq!(shards(broker, "dead").await, [0, 1, 2]);
     send_to_each(broker, "four", 4, "reject").await;
     broker.described("join", |found| found.open_dead_letters == 5).await;
