@@ -30,6 +30,7 @@ async fn scenario(driver: &mut Driver, seed: u64) -> Checked {
     }
     let count = consumer("count", "out", driver.upload(Kind::Consumer).await?, 0);
     driver.deploy(count.clone()).await?;
+    check_start_is_kept(driver, count.clone()).await?;
     create_pair(driver, PLACES[0]).await?;
     driver.wait_for_replicas().await?;
     driver.store(CUT_OFF, "source", 0, &[scripted("forwarded", "pass")]).await?;
@@ -77,6 +78,20 @@ async fn scenario(driver: &mut Driver, seed: u64) -> Checked {
         .await?;
     let outputs = ["before", "before", "after"].map(str::to_owned);
     driver.expect("a deployment has no cursor of a deleted namesake", &["out"], &outputs).await
+}
+
+async fn check_start_is_kept(driver: &Driver, mut request: logmill_wire::DeployRequest) -> Checked {
+    let engine = driver.engine(ShardId::CONTROLLER).unwrap();
+    let name = request.name.clone();
+    let starts =
+        || engine.shards().with_definitions(|all| all.deployment(&name).unwrap().starts.clone());
+    let before = starts();
+    driver.clock.advance(1000).await;
+    request.patch.max_attempts = Some(17);
+    driver.deploy(request).await?;
+    let rule = "a shard that misses a version starts its sources at the same time";
+    ensure!(before.len() == 1 && starts() == before, rule, "{before:?}, then {:?}", starts());
+    Ok(())
 }
 
 async fn create_pair(driver: &Driver, (source, target): (Place, Place)) -> Checked {

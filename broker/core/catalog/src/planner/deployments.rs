@@ -277,6 +277,12 @@ impl Planner<'_> {
             }
         }
         self.assess_version(name, replaced.as_ref(), &settings);
+        if self.environment.shard_count > 1 && record.world.has_lanes() {
+            record.starts.retain(|source, _| settings.on.contains(source));
+            for source in &settings.on {
+                record.starts.entry(source.clone()).or_insert((from, self.environment.now));
+            }
+        }
         let dlq = settings.dlq().and_then(|dlq| Some((dlq.clone(), self.topic(dlq).ok()?)));
         self.step.start = record.world.has_lanes().then(|| (name.clone(), settings.on, from));
         self.step.class = Some(CommitClass::Produce);

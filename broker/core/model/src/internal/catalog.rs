@@ -1,6 +1,6 @@
 //! `_catalog`: which topics and deployments exist.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -9,8 +9,8 @@ use super::{Kind, TopicLayout, key_parts};
 use crate::{
     DeploymentId, DeploymentName, DeploymentSpec, DesiredState, Error, Exchange, ExchangeRef,
     KafkaCodec, KafkaSettings, ModuleDigest, ModuleLimits, Owner, PartitionId, Record,
-    SealedSecret, Secret, ShardId, Timestamp, TopicId, TopicLifetime, TopicName, TopicPolicy,
-    WebhookScheme, World,
+    SealedSecret, Secret, ShardId, StartPosition, Timestamp, TopicId, TopicLifetime, TopicName,
+    TopicPolicy, WebhookScheme, World,
 };
 
 const TOPIC: Kind = Kind(1, "topic");
@@ -176,6 +176,9 @@ pub struct DeploymentRecord {
     /// while a stored version has it.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub former_inputs: FormerInputs,
+    /// In a cluster of several shards: where the lanes of each source begin, and when it became a source.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub starts: BTreeMap<TopicName, (StartPosition, Timestamp)>,
 }
 
 /// A bounded set of topics that have contributed to a module's state.
@@ -220,6 +223,7 @@ impl DeploymentRecord {
             owner: None,
             had_session: false,
             former_inputs: FormerInputs::default(),
+            starts: BTreeMap::new(),
         }
     }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_catalog::Catalog;
 use logmill_catalog::limits::COMMIT_BYTES;
-use logmill_model::internal::{DeploymentRecord, ResourceName};
+use logmill_model::internal::ResourceName;
 use logmill_model::{BatchBuilder, DeploymentName, StartPosition, Timestamp, TopicName, as_ms};
 use logmill_state::views::catalog::CatalogCopy;
 use logmill_wire::StartOffset;
@@ -19,64 +19,28 @@ const COMMIT_CURSORS: usize = 4096;
 /// Where the lanes of the replicas began that were created since the shard was opened.
 pub(crate) type FirstStarts = parking_lot::Mutex<BTreeMap<DeploymentName, Vec<StartOffset>>>;
 
-/// How a replica's version has become active.
-#[derive(Debug, Clone, Copy)]
-enum Activation {
-    /// The replica is new.
-    First,
-    Deploy,
-    /// Its time is unknown, but not before `cut_off`, since when this shard could not fetch definitions.
-    Rollback {
-        cut_off: Option<Timestamp>,
-    },
-}
-
-impl Activation {
-    fn find(
-        own: &Catalog,
-        all: &Catalog,
-        name: &DeploymentName,
-        wanted: &DeploymentRecord,
-        cut_off: Option<Timestamp>,
-    ) -> Self {
-        // A deploy activates a version that is new, and the last.
-        let number = wanted.active_version;
-        let is_old = own.version(name, number).is_some() || all.version(name, number + 1).is_some();
-        match own.deployment(name).filter(|record| record.id == wanted.id) {
-            None => Self::First,
-            Some(record) if record.active_version != number && is_old => Self::Rollback { cut_off },
-            Some(_) => Self::Deploy,
-        }
-    }
-
-    /// Where lanes without a cursor begin, so that they skip no record that was produced after the activation.
-    fn start(self, from: StartPosition, created: Timestamp, now: Timestamp) -> StartPosition {
-        // While the deploy waits for this shard, its client has produced nothing since. Bindings of the same request may have.
-        let is_awaited = created.ms_until(now) < as_ms(REPLICATION_WAIT) / 2;
-        match (self, from) {
-            (Self::Rollback { cut_off }, _) => {
-                cut_off.map_or(StartPosition::Latest, StartPosition::Time)
-            }
-            (Self::First, StartPosition::Offset(_)) => StartPosition::Earliest,
-            (_, StartPosition::Latest | StartPosition::Offset(_)) if is_awaited => {
-                StartPosition::after(created)
-            }
-            (_, StartPosition::Latest | StartPosition::Offset(_)) => StartPosition::Time(created),
-            (_, StartPosition::Ago(ms)) => StartPosition::Time(created.minus_ms(ms)),
-            (_, from) => from,
-        }
+/// Where the lanes of a source begin, so that they skip no record that has arrived since it was `added`.
+fn start(from: StartPosition, added: Timestamp, now: Timestamp) -> StartPosition {
+    // While the request waits for this shard, its client has produced nothing since. Its bindings may have.
+    let is_awaited = added.ms_until(now) < as_ms(REPLICATION_WAIT) / 2;
+    match from {
+        StartPosition::Latest if is_awaited => StartPosition::after(added),
+        StartPosition::Latest => StartPosition::Time(added),
+        StartPosition::Ago(ms) => StartPosition::Time(added.minus_ms(ms)),
+        // Only offset 0 is allowed outside the controller shard.
+        StartPosition::Offset(_) => StartPosition::Earliest,
+        from => from,
     }
 }
 
 impl Reconciler {
     /// Applies the `changed` resources of the controller's catalog, `all`. When it returns, the lanes run the active
-    /// versions. `cut_off` is the time since when this shard has missed changes, if it has.
+    /// versions.
     pub(crate) async fn replicate(
         &self,
         all: &Catalog,
         changed: &BTreeSet<ResourceName>,
         first: &FirstStarts,
-        cut_off: Option<Timestamp>,
     ) -> Result<(), Error> {
         let own = self.db.views.catalog();
         let mut names = Vec::from_iter(all.needed_in(self.db.shard(), &own, changed));
@@ -91,13 +55,10 @@ impl Reconciler {
             let Some((record, active)) = all.deployment(name).zip(all.active_version(name)) else {
                 continue;
             };
-            if let Some(delivery) = active.settings.delivery() {
-                let from = Activation::find(&own, all, name, record, cut_off).start(
-                    delivery.from,
-                    active.created_ts,
-                    self.db.now(),
-                );
-                self.find_starts(all, name, &active.settings.on, from, &mut starts).await?;
+            for (source, (from, added)) in &record.starts {
+                let from = start(*from, *added, self.db.now());
+                self.find_starts(all, name, std::slice::from_ref(source), from, &mut starts)
+                    .await?;
             }
             if let Some(digest) = active
                 .digest
@@ -218,15 +179,9 @@ mod tests {
     #[test]
     fn a_shard_that_learns_of_an_activation_late_skips_no_record() {
         use StartPosition::{Earliest, Latest, Time};
-        let (created, cut_off, late) = (Timestamp(1000), Timestamp(5000), Timestamp(90_000));
-        for (activation, from, now, expected) in [
-            (Activation::Deploy, Latest, Timestamp(3000), Time(Timestamp(1001))),
-            (Activation::Deploy, Latest, late, Time(created)),
-            (Activation::First, Earliest, late, Earliest),
-            (Activation::Rollback { cut_off: None }, Earliest, late, Latest),
-            (Activation::Rollback { cut_off: Some(cut_off) }, Earliest, late, Time(cut_off)),
-        ] {
-            assert_eq!(activation.start(from, created, now), expected, "{activation:?}");
-        }
+        let (added, late) = (Timestamp(1000), Timestamp(90_000));
+        assert_eq!(start(Latest, added, Timestamp(3000)), Time(Timestamp(1001)));
+        assert_eq!(start(Latest, added, late), Time(added));
+        assert_eq!(start(Earliest, added, late), Earliest);
     }
 }

@@ -78,15 +78,12 @@ impl Shards {
             return;
         }
         let mut progress = Replication { shard: db.shard(), applied: None, failure: None };
-        let mut cut_off = Some(db.now());
         // After a panic, any name may have been taken without being applied.
         let mut changed: BTreeSet<_> =
             db.views.catalog().records().map(|record| record.resource()).collect();
         db.with_definitions(|all| changed.extend(all.records().map(|record| record.resource())));
         loop {
-            let asked = db.now();
             if let Err(error) = db.fetch_definitions(Some(progress.clone())).await {
-                cut_off.get_or_insert(asked);
                 tracing::debug!(%error, "failed to fetch the catalog");
                 *self.stall.lock() = Some(error.redacted());
                 let published =
@@ -104,7 +101,6 @@ impl Shards {
                 &followed.catalog,
                 &changed,
                 &self.first_starts,
-                cut_off,
             );
             let applied = Box::pin(applying).await;
             self.topics.executor.reconciler.set_current(applied.is_ok()).await;
@@ -112,12 +108,10 @@ impl Shards {
                 Err(Error::State(StateError::ShuttingDown)) => return,
                 Ok(()) => {
                     changed.clear();
-                    cut_off = None;
                     progress =
                         Replication { applied: followed.revision, failure: None, ..progress };
                 }
                 Err(error) => {
-                    cut_off.get_or_insert(asked);
                     if progress.failure.replace(error.redacted()).is_none() {
                         tracing::warn!(%error, "failed to apply changes of the catalog; retrying");
                     }
