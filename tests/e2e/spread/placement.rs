@@ -161,6 +161,13 @@ async fn check_join_with_dead_letters(broker: &Broker) {
     assert_eq!(shards(broker, "dead").await, [0, 1, 2]);
     send_to_each(broker, "four", 4, "reject").await;
     broker.described("join", |found| found.open_dead_letters == 5).await;
+
+    // Two of its shards have no lane on this source.
+    broker.run("module reset join --topic b --to latest --yes").await.ok();
+    broker
+        .run("module reset join --topic dead --to latest --yes")
+        .await
+        .rejected(1, "no such lane");
 }
 
 async fn check_chain(broker: &Broker) {

@@ -207,6 +207,9 @@ impl Cursors {
         let sources = catalog.active_version(&request.name).map(|version| &version.settings.on);
         let _hold = self.db.hold_starts(sources.cloned().unwrap_or_default()).await;
         let moves = self.plan_moves(request).await?;
+        if moves.is_empty() {
+            return Ok(Vec::new());
+        }
         // The lanes have advanced since the impacts were accepted.
         CatalogError::unless_accepted(
             &request.mode,
@@ -389,8 +392,12 @@ impl Cursors {
             });
             moves.push(Move { lane, cursor, changes, moved, is_home });
         }
+        let is_source =
+            |topic| catalog.settings(name).is_some_and(|settings| settings.on.contains(topic));
+        let has_remote_lanes =
+            record.shards.len() > 1 && partition.is_none() && topic.as_ref().is_none_or(is_source);
         match (moves.iter().filter(|planned| !planned.is_home).count(), to) {
-            (0, _) => {
+            (0, _) if !has_remote_lanes => {
                 Err(rejected(name, "it has no such lane; `logmill module describe` shows them"))
             }
             (2.., StartPosition::Offset(_)) if timers.is_some() => {
