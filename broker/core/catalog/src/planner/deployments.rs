@@ -30,14 +30,14 @@ impl Planner<'_> {
         let active = version(&self.catalog, name, record.active_version)?.clone();
         self.principal
             .require(Right::Deploy, active.settings.sources_and_outputs())
-            .map_err(|_| self.foreign(name))?;
+            .map_err(|_| self.foreign(Right::Deploy, name))?;
         self.report().exists = true;
         Ok((record, active))
     }
 
     /// The denial for topics that the principal may not know.
-    fn foreign(&self, name: &DeploymentName) -> Error {
-        self.principal.denial(Right::Deploy, &format!("a topic of deployment {name}"))
+    fn foreign(&self, right: Right, name: &DeploymentName) -> Error {
+        self.principal.denial(right, &format!("a topic of deployment {name}"))
     }
 
     /// Deploys with the settings that a client has chosen.
@@ -339,7 +339,9 @@ impl Planner<'_> {
         self.principal.authorize_definition(name)?;
         let authorized = self.principal.authorize_version(settings, Some(&active.settings));
         match authorized.and_then(|()| self.principal.authorize_reads(&self.catalog, settings)) {
-            Err(Error::Forbidden { right: Right::Deploy, .. }) => return Err(self.foreign(name)),
+            Err(Error::Forbidden { right, .. }) if right != Right::Admin => {
+                return Err(self.foreign(right, name));
+            }
             authorized => authorized?,
         }
         if let Some(digest) = target.digest {
