@@ -56,7 +56,7 @@ impl Tokens {
     /// The token and secret for an access key id. None as for [`grant`](Self::grant).
     ///
     /// # Errors
-    /// [`Error::Secret`].
+    /// [`Secret`](crate::StateError::Secret).
     pub fn access_key(&self, id: &str) -> Result<Option<(Token, Secret)>, Error> {
         let tokens = self.db.views.tokens();
         let keys =

@@ -1,6 +1,6 @@
 //! Recomputes the state of a deployment from its recorded history, with the active version.
 //!
-//! A rebuild [recomputes](recompute) private copies while the lanes run, and [compares](difference) them
+//! A rebuild recomputes private copies while the lanes run, and compares them
 //! with the real state. Once it is confirmed, it stops the lanes, catches up, and
 //! [swaps](logmill_runtime::lanes::swap) the keys that differ. Until then it writes nothing to the log, so a restart
 //! forgets it.

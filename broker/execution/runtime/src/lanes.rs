@@ -1,8 +1,8 @@
 //! A lane is one deployment on one partition, or for a [stream module](stream) on several: its *inputs*.
 //! While it runs, it is the only writer of their cursors.
 //!
-//! A lane [reads](read) records, [runs](run) the module on them, settles each with its
-//! [`Delivery`](logmill_state::delivery::Delivery), and [commits](commits) outputs, dead letters, state, claims and the cursor
+//! A lane reads records, [runs](run) the module on them, settles each with its
+//! [`Delivery`](logmill_state::delivery::Delivery), and commits outputs, dead letters, state, claims and the cursor
 //! atomically, so a crash cannot separate them. It shares its [driver] with the lanes of queues and
 //! webhooks.
 

@@ -1,6 +1,6 @@
 //! Sends outbound HTTP requests.
 //!
-//! A [sender](sender) is the only worker of a [leased lane](crate::queues), so attempts, backoff,
+//! A sender is the only worker of a [leased lane](crate::queues), so attempts, backoff,
 //! ordering, dead letters and redrives work as in queues. A record is sent **only once it is
 //! durable**, and resent until the receiver responds: at least once, always with the same
 //! idempotency key.

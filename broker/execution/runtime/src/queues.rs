@@ -1,7 +1,7 @@
 //! Queues: deployments whose records are handled by workers outside the broker.
 //!
-//! A [lane](lane) leases the records of one partition and settles them as the workers direct. It
-//! uses the same [driver](crate::lanes::driver) as a module's lane, so attempts, ordering,
+//! A lane leases the records of one partition and settles them as the workers direct. It
+//! uses the same driver as a module's lane, so attempts, ordering,
 //! dead letters and redrives behave alike. **A worker gets a record only once its lease is
 //! durable**, so a restart cannot give it to a second worker.
 

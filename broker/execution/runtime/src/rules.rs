@@ -4,7 +4,7 @@
 //! cron entries, lanes, replays and edits of dead letters. It adds the copies to the same commit, and gives
 //! the sequencer the idempotency keys. Only a lane's append to its own timers topic, which
 //! all others are denied, does not pass it.
-//! A [direct](crate::topics::produce::Produce::is_direct) batch was routed on receipt, and gets only its keys.
+//! A direct batch was routed on receipt, and gets only its keys.
 //! A TTL needs no step here: it counts from the append, and readers check it.
 
 mod copies;

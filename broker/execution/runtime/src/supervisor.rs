@@ -1,6 +1,6 @@
 //! The running deployments: their compiled modules, their lanes and their instances.
 //!
-//! The catalog records what is deployed; this module runs it. A per-deployment lock ([`Control`])
+//! The catalog records what is deployed; this module runs it. A per-deployment lock (`Control`)
 //! serializes deploys, pauses and resumes, so only one of them starts or stops lanes at a time.
 //! They cancel running module calls instead of waiting for them.
 

@@ -10,8 +10,6 @@ use bytes::Bytes;
 use logmill_model::{Clocks, Due, Entry, FailureReason, RecordSource, Timestamp};
 use parking_lot::Mutex;
 
-#[cfg(doc)]
-use crate::StateError;
 use crate::{Failure, failure};
 
 /// The state, claims, entries, tables and clocks that one attempt sees. Reads include the changes of

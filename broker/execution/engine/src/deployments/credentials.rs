@@ -17,7 +17,7 @@ impl Reports {
     /// Encrypts the `authorization` header for a webhook with this name and URL, which need not exist yet.
     ///
     /// # Errors
-    /// [`CatalogError::DeploymentRejected`] if the URL or the value is invalid; [`Error::Secret`].
+    /// [`CatalogError::DeploymentRejected`] if the URL or the value is invalid; [`Secret`](crate::StateError::Secret).
     pub fn seal_authorization(
         &self,
         name: &DeploymentName,

@@ -34,7 +34,7 @@ impl Schedules {
     /// Like [`create`](Self::create), for a record that is addressed to a queue of this shard.
     ///
     /// # Errors
-    /// As [`create`](Self::create); [`Rejection::NoSuchDeployment`] if the queue is deleted before the record is
+    /// As [`create`](Self::create); `Rejection::NoSuchDeployment` if the queue is deleted before the record is
     /// sequenced, also if the topic has outlived it.
     pub async fn create_for_queue(
         &self,

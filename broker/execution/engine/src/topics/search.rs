@@ -26,7 +26,7 @@ impl Topics {
     /// lowers the limit on bytes. Every page advances the cursor.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`Error::BadExpression`];
+    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`CatalogError::BadExpression`];
     /// [`Error::InvalidParameter`] if the cursor is not one of this topic; [`StateError::Log`].
     pub async fn search(
         &self,

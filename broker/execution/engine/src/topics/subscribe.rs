@@ -79,7 +79,7 @@ impl Topics {
     ///
     /// # Errors
     /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`StateError::OffsetOutOfRange`],
-    /// [`CatalogError::UnknownDeployment`], [`CatalogError::FilterUnusable`], [`Error::BadExpression`].
+    /// [`CatalogError::UnknownDeployment`], [`CatalogError::FilterUnusable`], [`CatalogError::BadExpression`].
     pub async fn subscribe(&self, request: Subscribe) -> Result<Subscription, Error> {
         let Subscribe { topic, partition, from, filter } = request;
         let db = Arc::clone(&self.db);

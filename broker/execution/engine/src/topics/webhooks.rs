@@ -13,7 +13,7 @@ impl Topics {
     /// The signature scheme and key of a topic's incoming webhooks, if configured.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownTopic`], [`Error::Secret`].
+    /// [`CatalogError::UnknownTopic`], [`Secret`](crate::StateError::Secret).
     pub fn webhook(&self, name: &TopicName) -> Result<Option<(WebhookScheme, Secret)>, Error> {
         let topic = self.db.topic(name)?;
         let Some(WebhookRecord { scheme, secret }) = &topic.webhook else { return Ok(None) };

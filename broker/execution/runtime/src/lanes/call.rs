@@ -264,8 +264,8 @@ impl Consumer {
         }
     }
 
-    /// Makes one attempt: [`prepare`](Self::prepare), [`invoke`](Self::invoke) and
-    /// [`conclude`](Self::conclude). An error does not count as an attempt.
+    /// Makes one attempt: [`prepare`](Self::prepare), `invoke` and
+    /// `conclude`. An error does not count as an attempt.
     pub fn call(
         &self,
         handler: &mut Option<Box<dyn Handler>>,

@@ -6,7 +6,7 @@
 //! cannot deadlock.
 //!
 //! **Claims are committed only through the current table.** Lanes are stopped while it is
-//! [replaced](Claims::successor). Live replays are not, so they [pin](Claims::pin) it for each commit.
+//! replaced. Live replays are not, so they [pin](Claims::pin) it for each commit.
 
 mod read;
 mod ring;

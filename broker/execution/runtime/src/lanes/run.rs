@@ -1,6 +1,6 @@
 //! A run: records and timers of one lane, handled sequentially on a worker thread.
 //!
-//! [`order`] decides which call is next, and this module makes it and settles it. A run ends when it
+//! `order` decides which call is next, and this module makes it and settles it. A run ends when it
 //! exhausts its input or its budget, or at a record that blocks the rest. Its result becomes one commit.
 //! Its only IO is reading the state's cache.
 

@@ -21,9 +21,9 @@ pub struct LaneStatus {
     pub is_halted: bool,
     /// The unreadable offsets.
     pub lost: Option<LostOffsets>,
-    /// Only [`SharedStatus::set_limit`] changes it, so retries do not reset it.
+    /// Only `SharedStatus::set_limit` changes it, so retries do not reset it.
     pub limit: Option<ReachedLimit>,
-    /// In the timers partition of a stream module's lane. Only [`SharedStatus::set_stream`] changes it.
+    /// In the timers partition of a stream module's lane. Only `SharedStatus::set_stream` changes it.
     pub stream: Option<StreamStatus>,
 }
 

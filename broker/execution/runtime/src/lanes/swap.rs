@@ -1,7 +1,7 @@
 //! Replaces the state of a deployment's stopped lanes atomically, although that takes many commits.
 //!
 //! The changes are first logged as *staged* keys, which no module or query reads. One more key, the
-//! *mark*, commits them. [Settling](Swaps::settle) moves staged keys to their places if there is a mark,
+//! *mark*, commits them. Settling moves staged keys to their places if there is a mark,
 //! deletes them otherwise, and deletes the mark last. It is part of every recovery, so a swap continues
 //! after a crash.
 //!

@@ -97,7 +97,7 @@ impl Guest {
         self.module.instantiate(options, call)
     }
 
-    /// Like [`instance`](Self::instance), but logs initialization output to the deployment's log.
+    /// Like `instance`, but logs initialization output to the deployment's log.
     pub fn logged_instance(&self, now: Timestamp) -> Result<Instance, Failure> {
         let mut log = |level: LogLevel, text: &str| self.log.write(now, level, None, text);
         self.instance(CallContext {

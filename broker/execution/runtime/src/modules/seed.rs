@@ -20,7 +20,7 @@ impl SeedKey {
     /// For calls whose results are never stored: module tests, and the trial `init` of a deploy.
     pub const FIXED: Self = Self([0; 32]);
 
-    /// The seed of an attempt, from 1, at a record. `lane` is the [`seed`] of its partition.
+    /// The seed of an attempt, from 1, at a record. `lane` is the `seed` of its partition.
     pub fn for_call(self, lane: u64, offset: u64, appended: Timestamp, attempt: u32) -> Seed {
         Seed { key: self.0, nonce: [lane, offset, appended.0, attempt.into()] }
     }

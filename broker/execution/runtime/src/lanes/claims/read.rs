@@ -49,7 +49,7 @@ impl View for Table {
 /// `_claims`.
 ///
 /// **A module never waits for the disk.** If a claim is not in memory, the call is aborted; the
-/// lane [reads](ReadClaims::read) the claim and repeats the call.
+/// lane reads the claim and repeats the call.
 pub struct Claimants {
     pub(crate) db: Arc<Database>,
     partition: Option<PartitionId>,

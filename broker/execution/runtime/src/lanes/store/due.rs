@@ -145,7 +145,7 @@ impl Window {
 /// These methods are used between calls, so they see only settled changes.
 impl StateBuffer {
     /// The first entry that is due by these clocks. Entries for whose record key `key_hash` returns a value
-    /// are held instead. `None` also if [too many](DueEntries::is_held_full) are held.
+    /// are held instead. `None` also if too many are held.
     pub fn next_due(
         &mut self,
         clocks: Clocks,

@@ -160,7 +160,7 @@ impl RoutingTable {
         active.map_or(FanOut::NONE, |version| self.fan_out_of(&version.settings))
     }
 
-    /// Like [`fan_out`](Self::fan_out), for a version that may not be active.
+    /// Like `fan_out`, for a version that may not be active.
     pub fn fan_out_of(&self, settings: &DeploymentSpec) -> FanOut {
         let written = self.largest_fan_out(written_topics(settings));
         let Some(route) = settings.dead_letter_route() else { return written };
