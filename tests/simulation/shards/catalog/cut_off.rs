@@ -87,6 +87,7 @@ async fn check_start_is_kept(driver: &Driver, mut request: logmill_wire::DeployR
         || engine.shards().with_definitions(|all| all.deployment(&name).unwrap().starts.clone());
     let before = starts();
     driver.clock.advance(1000).await;
+    request.patch.from = None;
     request.patch.max_attempts = Some(17);
     driver.deploy(request).await?;
     let rule = "a shard that misses a version starts its sources at the same time";
