@@ -3,7 +3,7 @@
 //!
 //! A lane reads records, [runs](run) the module on them, settles each with its
 //! [`Delivery`](logmill_state::delivery::Delivery), and commits outputs, dead letters, state, claims and the cursor
-//! atomically, so a crash cannot separate them. It shares its [driver] with the lanes of queues and
+//! atomically, so a crash cannot separate them. It shares its driver with the lanes of queues and
 //! webhooks.
 
 pub mod breaker;
