@@ -68,7 +68,7 @@ pub use logmill_state::recovery::expected::expected_state;
 pub use logmill_state::secrets_key::{SecretsKey, SecretsKeyError};
 pub use logmill_state::store::StateBudget;
 pub use logmill_state::views::producers::ActiveProducer;
-pub use logmill_state::{Error as StateError, TransactionError, clock};
+pub use logmill_state::{Error as StateError, TransactionError, clock, split};
 
 pub use crate::audit::AuditLog;
 pub use crate::backup::Backups;
@@ -91,7 +91,7 @@ pub use crate::schedules::Schedules;
 pub use crate::shards::{RoomPermit, Shards};
 pub use crate::tokens::Tokens;
 pub use crate::topics::Topics;
-pub use crate::topics::produce::{Ack, Produce, Producing};
+pub use crate::topics::produce::{Ack, Produce, Producing, Queued};
 pub use crate::topics::read::PartitionChunk;
 pub use crate::topics::subscribe::{Chunk, Subscribe, Subscription};
 pub use crate::transactions::Transactions;

@@ -5,6 +5,7 @@
 //! queue, so it arrives exactly once and in order. The controller shard commits all definitions, and the others [replicate](replication) them.
 
 mod forwarder;
+mod merge;
 mod receive;
 mod replication;
 mod room;
@@ -17,7 +18,8 @@ use logmill_history::trace::Traces;
 use logmill_log::backup::Checkpoint;
 use logmill_model::internal::ResourceName;
 use logmill_model::{
-    DeploymentName, DesiredState, Offset, ShardId, StartPosition, TopicId, TopicName,
+    DeploymentName, DesiredState, ModuleDigest, Offset, PartitionId, ShardId, StartPosition,
+    TopicId, TopicName,
 };
 use logmill_runtime::limits::TABLE_CHECK;
 use logmill_state::database::Database;
@@ -45,8 +47,7 @@ pub struct Shards {
 
     transactions: Transactions,
     forwarders: Arc<forwarder::Forwarders>,
-    /// Changes when another shard has acknowledged records.
-    progress: watch::Sender<()>,
+    acknowledged: forwarder::Acknowledged,
     /// In the controller shard: what the others have reported since it was opened.
     replication: watch::Sender<BTreeMap<ShardId, Replication>>,
     /// In any other shard: the error that keeps it from being current.
@@ -63,7 +64,7 @@ impl Shards {
             topics,
             transactions,
             forwarders,
-            progress: watch::Sender::new(()),
+            acknowledged: watch::Sender::default(),
             replication,
             first_starts,
             stall: Arc::default(),
@@ -142,11 +143,15 @@ impl Shards {
 impl PeerHandler for Shards {
     type Error = Error;
 
-    async fn forward(&self, records: Forward) -> Result<Vec<(u32, Offset)>, Error> {
+    async fn forward(&self, records: Forward) -> Result<Vec<(PartitionId, Offset)>, Error> {
         // Spawned, so that a lost link leaves no commit in flight without the gate.
         let rules = Arc::clone(&self.topics.supervisor.rules);
         let marks = tokio::spawn(receive::receive(Arc::clone(&self.db), rules, records)).await;
         marks.map_err(|_| StateError::Panicked("appending forwarded records panicked"))?
+    }
+
+    async fn in_transit(&self, to: ShardId, topics: Vec<TopicId>) -> Result<u64, Error> {
+        self.backlog_age_ms(to, &topics).await
     }
 
     async fn measure(&self, measures: Vec<Measure>) -> Result<Vec<u64>, Error> {
@@ -198,6 +203,10 @@ impl PeerHandler for Shards {
     async fn starts(&self, name: DeploymentName, is_new: bool) -> Result<Vec<StartOffset>, Error> {
         let first = self.first_starts.lock().get(&name).cloned().filter(|_| is_new);
         Ok(first.unwrap_or_else(|| self.topics.executor.reconciler.lane_starts(&name)))
+    }
+
+    async fn compile(&self, digest: ModuleDigest) -> Result<bool, Error> {
+        Ok(self.topics.executor.components.poll_compiled(digest).await)
     }
 
     async fn pause(&self, name: DeploymentName, version: u32, reason: String) -> Result<(), Error> {

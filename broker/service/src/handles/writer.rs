@@ -10,7 +10,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
-use logmill_engine::{Ack, Error, Isolation, Produce, RoomPermit, StateError, TransactionError};
+use logmill_engine::{
+    Ack, Error, Isolation, Produce, Producing, RoomPermit, StateError, TransactionError,
+};
 use logmill_model::internal::{ResourceName, TopicRecord};
 use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
@@ -65,7 +67,7 @@ pub struct Published {
 pub enum Stored {
     /// They are in one shard, at these positions, in the order of the input.
     At(Vec<Published>),
-    /// They pass forwarding queues, so their offsets are not known. None of them is a duplicate.
+    /// They pass forwarding queues, so neither their offsets nor their duplicates are known.
     Forwarded {
         /// Their number.
         records: usize,
@@ -123,6 +125,28 @@ impl Context {
             Some(throttle) => Box::pin(self.interruptible(throttle.produce.ready())).await,
             None => self.verify(),
         }
+    }
+
+    /// Waits until records are durable. Then waits for a limited time until other shards have received them, and their
+    /// copies for stream modules, which the producer's next record could otherwise overtake. Returns whether they have.
+    async fn acknowledge(
+        &self,
+        mut durable: Producing,
+        received: Instant,
+    ) -> Result<(Vec<Ack>, bool), Error> {
+        let acks = (&mut durable).await?;
+        if durable.queued().is_empty() {
+            return Ok((acks, true));
+        }
+        let shards = self.engine().shards();
+        let awaited = durable.queued().iter().filter(|queued| {
+            !queued.is_derived || shards.is_worth_awaiting(queued.queue, limits::FORWARDED_WAIT)
+        });
+        let ends: Vec<_> = awaited.map(|queued| (queued.queue, queued.end)).collect();
+        let forwarded = Box::pin(self.shard.unless_stopping(shards.wait_until_forwarded(&ends)));
+        let waited =
+            timeout(limits::FORWARDED_WAIT.saturating_sub(received.elapsed()), forwarded).await;
+        Ok((acks, matches!(waited, Ok(Ok(())))))
     }
 
     /// Logs why a transaction cannot have a batch, because librdkafka does not show the error's text.
@@ -232,7 +256,8 @@ impl TopicWriter {
             .map_err(|error| cx.fault(error))?;
         let is_sequenced = durable.is_sequenced();
         let acked = async move {
-            let acks = durable
+            let (acks, _) = cx
+                .acknowledge(durable, received)
                 .await
                 .inspect_err(|error| cx.log_rejected_transaction(&topic, error))
                 .map_err(|error| cx.fault(error))?;
@@ -408,8 +433,8 @@ impl TopicWriter {
         let Self { cx, topic, .. } = self;
         let sizes = sizes_of(&batches);
         let durable = cx.engine().topics().produce_all(topic, self.address(batches)).await;
-        let acks = durable.map_err(|error| cx.fault(error))?.await;
-        let acks = acks.map_err(|error| cx.fault(error))?;
+        let acks = cx.acknowledge(durable.map_err(|error| cx.fault(error))?, Instant::now()).await;
+        let (acks, _) = acks.map_err(|error| cx.fault(error))?;
         Ok(positions(&acks, &sizes))
     }
 
@@ -461,17 +486,8 @@ impl TopicWriter {
         let durable = durable.map_err(|error| cx.fault(error))?;
         let is_sequenced = durable.is_sequenced();
         let storing: Storing = Box::pin(async move {
-            let acks = durable.await.map_err(|error| cx.fault(error))?;
-            // A spread topic has no dedupe window, so all records were appended.
-            let mut ends = Vec::new();
-            for (ack, &(partition, records)) in acks.iter().zip(&sizes) {
-                if cx.remote_shard(&topic, partition).is_some() {
-                    ends.push((partition, Offset(ack.base_offset.0 + u64::from(records))));
-                }
-            }
-            let forwarded = cx.engine().shards().wait_until_forwarded(&topic, &ends);
-            let waited = timeout(limits::FORWARDED_WAIT, cx.shard.unless_stopping(forwarded)).await;
-            let has_arrived = matches!(waited, Ok(Ok(())));
+            let (acks, has_arrived) =
+                cx.acknowledge(durable, received).await.map_err(|error| cx.fault(error))?;
             metrics::acked(cx.caller.peer().protocol, acks.len(), received.elapsed());
             let (_, queued) = in_input_order(indexes, positions(&acks, &sizes));
             let unrouted = (0..queued.len()).filter(|index| queued[*index].is_unrouted).collect();
@@ -493,7 +509,9 @@ impl TopicWriter {
             .read_partition(&self.topic, partition, offset, 1, Isolation::Committed)
             .await
         {
-            Err(Error::State(StateError::OffsetOutOfRange { .. })) => return Ok(None),
+            Err(Error::State(
+                StateError::OffsetOutOfRange { .. } | StateError::OtherShard { .. },
+            )) => return Ok(None),
             chunk => chunk?,
         };
         let Some(stored) = chunk.batches.first() else { return Ok(None) };
@@ -515,7 +533,9 @@ impl TopicWriter {
             .read_partition(&self.topic, record.partition, record.offset, 1, Isolation::Committed)
             .await
         {
-            Err(Error::State(StateError::OffsetOutOfRange { .. })) => Ok(None),
+            Err(Error::State(
+                StateError::OffsetOutOfRange { .. } | StateError::OtherShard { .. },
+            )) => Ok(None),
             chunk => Ok(chunk?.batches.first().map(|stored| stored.envelope.append_ts)),
         }
     }

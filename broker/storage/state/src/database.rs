@@ -32,7 +32,7 @@ use tokio::sync::{Semaphore, watch};
 use crate::cache::Cache;
 use crate::cache::deployment::DeploymentState;
 use crate::clock::Clock;
-use crate::commit::Sequencer;
+use crate::commit::{CommitHandle, Sequencer};
 use crate::database::directory::Directory;
 use crate::database::panics::RecentPanics;
 use crate::internal::{CatalogRecord, CursorsRecord, SegmentsRecord};
@@ -130,6 +130,7 @@ impl Database {
             level.send_replace(now);
         }));
         let epoch = recovered.epoch;
+        let schedule_ids = ScheduleIds::new(recovered.shard, epoch).after(views.schedules().ids());
         let shared_views = Arc::clone(&views);
         let validator = validator.in_shard(recovered.shard);
         let sequencer = Sequencer::new(validator, writer, shared_views, epoch, clock.clone());
@@ -151,7 +152,7 @@ impl Database {
             followed: parking_lot::Mutex::default(),
             snapshots: parking_lot::Mutex::default(),
             directory: Directory { shard: recovered.shard, epoch, cluster },
-            schedule_ids: ScheduleIds::new(recovered.shard, epoch),
+            schedule_ids,
             panics: parking_lot::Mutex::default(),
         });
         Started { db, recovered, maintenance }
@@ -205,7 +206,12 @@ impl Database {
 
     /// Commits, and returns a rejection or an unknown outcome as an error.
     pub async fn commit(&self, commit: Commit) -> Result<Committed, Error> {
-        match self.sequencer.commit(commit).await? {
+        self.outcome(self.sequencer.propose(commit).await?).await
+    }
+
+    /// Like [`commit`](Self::commit), for one that is already proposed.
+    pub async fn outcome(&self, proposed: CommitHandle) -> Result<Committed, Error> {
+        match proposed.await {
             Outcome::Committed(committed) => Ok(committed),
             Outcome::Rejected(rejection) => Err(self.views.to_error(rejection)),
             Outcome::Unknown => Err(Error::Unknown),

@@ -9,6 +9,7 @@ use logmill_model::internal::ResourceName;
 use logmill_model::{DeploymentName, ShardId, TopicName, World};
 
 use super::Catalog;
+use crate::{DeploymentSet, Role};
 
 impl Catalog {
     /// The shards that must apply a change of a resource before it is in effect.
@@ -35,6 +36,50 @@ impl Catalog {
             }
         }
         shards
+    }
+
+    /// Whether a topic's records are copied only on their arrival, and may thus be forwarded twice: it has a dedupe
+    /// window, and bindings.
+    pub fn is_relay(&self, name: &TopicName) -> bool {
+        self.topic(name).is_some_and(|topic| {
+            topic.policy.dedupe_window_ms.is_some()
+                && (self.has_user(name, Role::Binding) || topic.alternate().is_some())
+        })
+    }
+
+    /// The topics in which forwarded records for these `sources` arrive: the sources, and each
+    /// [relay](Self::is_relay) that leads to one.
+    pub fn entrances(&self, sources: &[TopicName]) -> BTreeSet<TopicName> {
+        let mut upstream = BTreeSet::new();
+        let mut pending = Vec::from_iter(sources);
+        while let Some(name) = pending.pop() {
+            if upstream.insert(name) {
+                let writers = self.targeting(name).map(|(_, settings)| settings);
+                let bindings = writers.filter(|settings| settings.world() == World::Binding);
+                pending.extend(bindings.flat_map(|binding| &binding.on));
+                pending.extend(self.alternating_to(name));
+            }
+        }
+        upstream
+            .into_iter()
+            .filter(|name| sources.contains(name) || self.is_relay(name))
+            .cloned()
+            .collect()
+    }
+
+    /// The disjoint sets of topics whose records must be forwarded in one order, because they are
+    /// [entrances](Self::entrances) of a common stream module.
+    pub fn ordered_sets(&self) -> Vec<BTreeSet<TopicName>> {
+        let modules =
+            self.deployments_in(DeploymentSet::Modules).filter_map(|(name, _)| self.settings(name));
+        let mut sets = Vec::<BTreeSet<_>>::new();
+        for settings in modules.filter(|settings| settings.stream().is_some()) {
+            let own = self.entrances(&settings.on);
+            let mut set = own.clone();
+            set.extend(sets.extract_if(.., |other| !other.is_disjoint(&own)).flatten());
+            sets.push(set);
+        }
+        sets
     }
 
     /// The resources that `shard` must copy from this catalog to its `own`, or delete there, after a change of

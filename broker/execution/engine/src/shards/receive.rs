@@ -3,175 +3,267 @@
 //! The *mark* of a forwarding queue is the first offset that is not appended here yet. It is a cursor, and moves
 //! in the commit that appends the records, on the condition that it has not moved since it was read. So a
 //! repeated request, or one from a former owner of the other shard, appends nothing twice.
+//!
+//! Lanes order the batches of different partitions by commit. So in an ordered request, the records of two commits of
+//! the sender never share one here. The commits are proposed together up to the first rejection, and a crash leaves a prefix.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use logmill_model::internal::TopicRecord;
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
-    BatchBuilder, BatchOrigin, CommitClass, DeploymentId, LaneId, Offset, PartitionId, RecordBatch,
+    BatchBuilder, BatchOrigin, CommitClass, DeploymentId, Envelope, LaneId, Offset, PartitionId,
+    RecordBatch, Timestamp, TopicName,
 };
 use logmill_runtime::limits::ROUTE_BYTES_MAX;
-use logmill_runtime::rules::{FanOut, OnFailure, Rules, count_duplicates, route_only};
+use logmill_runtime::rules::route_only::{Reach, omit_records};
+use logmill_runtime::rules::table::RoutingTable;
+use logmill_runtime::rules::{FanOut, OnFailure, Rules, count_duplicates};
+use logmill_state::commit::CommitHandle;
 use logmill_state::database::Database;
 use logmill_state::database::peers::Forward;
-use logmill_state::internal::{CursorRecord, CursorsRecord};
+use logmill_state::internal::{CursorRecord, CursorsRecord, Delay};
 use logmill_state::views::cursors::{LaneCursor, revision_precondition};
-use logmill_state::{Append, Commit, Rejection};
+use logmill_state::{Append, Commit, Precondition, Rejection};
 
 use crate::{CatalogError, Error, StateError};
 
-/// A commit that appends the first records of a request.
+/// How long after it is built a commit may be sequenced, in milliseconds, plus one for each of its marks. These state
+/// when it has arrived.
+const SEQUENCING_MS: u64 = 20;
+
+/// A request whose records are being appended.
+struct Receiving<'a> {
+    db: &'a Database,
+    rules: &'a Rules,
+    table: Arc<RoutingTable>,
+    forward: &'a Forward,
+    /// The marks of its queues, including those in `proposed`.
+    marks: BTreeMap<PartitionId, CursorRecord>,
+    proposed: Vec<(CommitHandle, Reach)>,
+    /// The number of its batches that are before the marks.
+    done: usize,
+    /// Whether any of its records are.
+    has_progress: bool,
+}
+
+/// The records of one commit.
 #[derive(Default)]
-struct Prefix {
-    commit: Commit,
-    cursors: Vec<CursorsRecord>,
-    marks: Vec<(u32, Offset)>,
+struct Part {
+    appends: Vec<Append>,
+    /// For each of their queues: when the sender committed the first, and the new mark.
+    queues: BTreeMap<PartitionId, (Timestamp, Offset)>,
+    /// Their size with their copies.
+    bytes: usize,
     records: u64,
-    /// Whether later records of the request are left for the next one.
-    is_partial: bool,
-    /// Whether the bindings of the topic are yet to be applied to the records.
+    /// Whether the bindings of their topics are yet to be applied to them.
     awaits_routing: bool,
 }
 
-/// Appends as many of the records as fit one commit, and returns the marks of their queues.
+/// Appends the first records of a request, and returns the marks of its queues.
 ///
 /// # Errors
-/// Nothing is appended while the topic is missing or full, or one of its bindings is paused.
+/// The first record cannot be appended, because its topic is missing or full, or one of its bindings is paused.
 pub(super) async fn receive(
     db: Arc<Database>,
     rules: Arc<Rules>,
     forward: Forward,
-) -> Result<Vec<(u32, Offset)>, Error> {
+) -> Result<Vec<(PartitionId, Offset)>, Error> {
     db.peers.wait_until_current().await?;
     let _gate = db.peers.gate.read().await;
-    let topic = db.topic(&forward.topic)?;
-    if topic.id != forward.id {
-        return Err(CatalogError::UnknownTopic(forward.topic).into());
-    }
-    let table = rules.table();
-    let fan_out = table.topic_fan_out(&forward.topic);
-    let mut bytes_max = ROUTE_BYTES_MAX;
-    let (marks, is_partial) = loop {
-        let Prefix { mut commit, cursors, marks, records, is_partial, awaits_routing } =
-            plan(&db, &topic, &forward, fan_out, bytes_max)?;
-        if records == 0 {
-            break (marks, is_partial);
-        }
-        // Their writer has committed them, so a binding that fails on one cannot reject it.
-        let (_copying, reach) = match awaits_routing {
-            false => {
-                route_only::omit_records(&table.catalog, &mut commit.appends);
-                (None, route_only::Reach::default())
-            }
-            true => rules.apply(&table, &mut commit.appends, OnFailure::Store).await?,
-        };
-        let cursors = RecordBatch::pack(cursors.iter().map(CursorsRecord::encode))?;
-        commit
-            .appends
-            .extend(cursors.into_iter().map(|batch| Append::new(PartitionId::CURSORS, batch)));
-        match db.commit(commit).await {
-            Ok(committed) => {
-                count_duplicates(&committed.duplicates);
-                reach.count_unrouted(&committed);
-                break (marks, is_partial);
-            }
-            Err(StateError::Rejected(
-                Rejection::TooLarge { .. } | Rejection::TooManyAppends { .. },
-            )) if records > 1 => {
-                bytes_max /= 2;
-            }
-            Err(error) => return Err(error.into()),
-        }
+    let (marks, proposed, done, has_progress) = Default::default();
+    let mut receiving = Receiving {
+        db: &db,
+        rules: &rules,
+        table: rules.table(),
+        forward: &forward,
+        marks,
+        proposed,
+        done,
+        has_progress,
     };
-    if let Some(upstream) = forward.upstream.filter(|_| !is_partial) {
-        let mut reported = db.peers.upstream.lock();
-        reported.retain(|(id, _), _| table.catalog.topic_name(*id).is_some());
-        reported.insert((topic.id, forward.shard), upstream);
+    let result = receiving.propose_all().await;
+    let Receiving { table, marks, proposed, done, has_progress, .. } = receiving;
+    for (handle, reach) in proposed {
+        let committed = db.outcome(handle).await?;
+        count_duplicates(&committed.duplicates);
+        reach.count_unrouted(&committed);
     }
-    Ok(marks)
+    // Otherwise the sender needs the marks, and its next request gets the error.
+    if !has_progress {
+        result?;
+    }
+    if done == forward.batches.len() {
+        let mut reported = db.peers.upstream.lock();
+        reported.extend(
+            forward.upstream.into_iter().map(|(id, upstream)| ((id, forward.shard), upstream)),
+        );
+        reported.retain(|(id, _), _| table.catalog.topic_name(*id).is_some());
+    }
+    Ok(marks.into_iter().map(|(queue, mark)| (queue, mark.next)).collect())
 }
 
-/// Plans the commit for the records after the marks: at least one, and otherwise at most `bytes_max` bytes
-/// with their copies.
-fn plan(
-    db: &Database,
-    topic: &TopicRecord,
-    forward: &Forward,
-    fan_out: FanOut,
-    bytes_max: usize,
-) -> Result<Prefix, Error> {
-    let mut prefix = Prefix::default();
-    // Not limited by the backlog of the queues that their copies go to.
-    prefix.commit.class = CommitClass::Progress;
-    let mut bytes = 0;
-    for (index, batches) in &forward.partitions {
-        // The sender may learn of an added partition first, and then retries.
-        let partition = db.partition(&forward.topic, *index)?;
-        let deployment = DeploymentId::forwarder(forward.shard, forward.id);
-        let lane = LaneId { deployment, source: PartitionId::new(topic.id, *index) };
-        if let Some(why) = db.quarantine.lane(lane) {
-            return Err(StateError::Quarantined(why.to_owned()).into());
+impl Receiving<'_> {
+    fn lane(&self, queue: PartitionId) -> LaneId {
+        LaneId {
+            deployment: DeploymentId::forwarder(self.forward.shard, queue.topic),
+            source: queue,
         }
-        let cursor = db.views.cursor(lane).map(|cursor| cursor.record);
-        let mut mark = cursor.as_ref().map(|cursor| cursor.next);
-        for sent in batches {
+    }
+
+    /// The topic of a queue, if its records can be appended. The sender may learn of a change first, and then retries.
+    fn topic_of(&self, queue: PartitionId) -> Result<&TopicName, Error> {
+        let topic = self.forward.topics.iter().find(|(id, _)| *id == queue.topic);
+        let (_, name) = topic.ok_or(Rejection::NoSuchPartition(queue))?;
+        if self.db.partition(name, queue.index)? != queue {
+            return Err(CatalogError::UnknownTopic(name.clone()).into());
+        }
+        match self.db.quarantine.lane(self.lane(queue)) {
+            Some(why) => Err(StateError::Quarantined(why.to_owned()).into()),
+            None => Ok(name),
+        }
+    }
+
+    /// Proposes commits until the records are done, or have reached [`ROUTE_BYTES_MAX`] with their copies.
+    async fn propose_all(&mut self) -> Result<(), Error> {
+        let mut batches = Vec::new();
+        for (queue, sent) in &self.forward.batches {
             let (envelope, batch) = sent.check()?;
-            let next = *mark.get_or_insert(envelope.base_offset);
-            if next < envelope.base_offset {
-                let (topic, shard) = (&forward.topic, forward.shard.0);
-                tracing::error!(%topic, shard, from = %next, to = %envelope.base_offset, "forwarded records are lost: their queue no longer has them");
+            if let Some(mark) = self.db.views.cursor(self.lane(*queue)) {
+                self.has_progress |= mark.record.next >= envelope.end_offset();
+                self.marks.insert(*queue, mark.record);
             }
-            let next = next.max(envelope.base_offset);
+            batches.push((*queue, envelope, batch));
+        }
+        let mut room = ROUTE_BYTES_MAX;
+        loop {
+            let is_done = |(queue, envelope, _): &&(_, Envelope, _)| {
+                self.marks.get(queue).is_some_and(|mark| mark.next >= envelope.end_offset())
+            };
+            self.done += batches[self.done..].iter().take_while(is_done).count();
+            if self.done == batches.len() || (room == 0 && self.has_progress) {
+                return Ok(());
+            }
+            let part = self.plan(&batches[self.done..], room)?;
+            let Part { bytes, records, .. } = part;
+            match self.propose(part).await {
+                Ok(()) => room = room.saturating_sub(bytes),
+                Err(Error::State(StateError::Rejected(
+                    Rejection::TooLarge { .. } | Rejection::TooManyAppends { .. },
+                ))) if records > 1 => room /= 2,
+                // The sender repeats the rest at once.
+                Err(Error::State(StateError::Rejected(Rejection::Late))) => return Ok(()),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Selects the records of the next commit: at least one, and otherwise at most `room` bytes with their copies.
+    fn plan(
+        &self,
+        batches: &[(PartitionId, Envelope, RecordBatch)],
+        room: usize,
+    ) -> Result<Part, Error> {
+        let Forward { shard, is_ordered, .. } = *self.forward;
+        let Envelope { csn, awaits_routing, .. } = batches[0].1;
+        let mut part = Part { awaits_routing, ..Part::default() };
+        for (queue, envelope, batch) in batches {
+            if envelope.awaits_routing != awaits_routing || (is_ordered && envelope.csn != csn) {
+                break;
+            }
+            let topic = self.topic_of(*queue)?;
+            let planned = part.queues.get(queue).map(|(_, mark)| *mark);
+            let next = planned
+                .or_else(|| Some(self.marks.get(queue)?.next))
+                .unwrap_or(envelope.base_offset);
             if next >= envelope.end_offset() {
                 continue;
             }
-            if prefix.records == 0 {
-                prefix.awaits_routing = envelope.awaits_routing;
+            if next < envelope.base_offset {
+                tracing::error!(%topic, shard = shard.0, from = %next, to = %envelope.base_offset, "forwarded records are lost: their queue no longer has them");
             }
-            prefix.is_partial |= prefix.awaits_routing != envelope.awaits_routing;
-            let fan_out = if envelope.awaits_routing { fan_out } else { FanOut::NONE };
+            let next = next.max(envelope.base_offset);
+            let fan_out =
+                if awaits_routing { self.table.topic_fan_out(topic) } else { FanOut::NONE };
             let skipped = envelope.base_offset.distance_to(next);
-            let room = bytes_max.saturating_sub(bytes);
-            let part = if prefix.is_partial {
-                None
-            } else {
-                take(batch, skipped, fan_out, room, prefix.records == 0)?
-            };
-            let Some(part) = part else {
-                prefix.is_partial = true;
+            let room = room.saturating_sub(part.bytes);
+            let Some(batch) = take(batch.clone(), skipped, fan_out, room, part.records == 0)?
+            else {
                 break;
             };
-            let end = Offset(next.0 + part.span());
-            bytes += bytes_with_copies(&part, fan_out);
-            prefix.records += part.span();
-            prefix.is_partial = end < envelope.end_offset();
-            mark = Some(end);
+            let end = Offset(next.0 + batch.span());
+            part.bytes += bytes_with_copies(&batch, fan_out);
+            part.records += batch.span();
+            // Otherwise the shards of one relay would inflate each other's delays without end.
+            let earlier =
+                if self.table.catalog.is_relay(topic) { &[][..] } else { &self.forward.delays };
+            part.queues
+                .entry(*queue)
+                .or_insert_with(|| (Delay::earliest_commit(earlier, envelope.append_ts), end))
+                .1 = end;
             #[expect(clippy::cast_possible_truncation, reason = "the low bits are stored")]
-            let origin = BatchOrigin {
-                shard: forward.shard,
-                csn: envelope.csn,
-                queue_offset: next.0 as u32,
-            };
-            prefix.commit.appends.push(Append {
+            let origin = BatchOrigin { shard, csn: envelope.csn, queue_offset: next.0 as u32 };
+            part.appends.push(Append {
                 hops: envelope.hops,
                 origin: Some(origin),
-                ..Append::new(partition, part)
+                ..Append::new(*queue, batch)
             });
-            if prefix.is_partial {
+            if end < envelope.end_offset() {
                 break;
             }
         }
-        let Some(mark) = mark else { continue };
-        prefix.marks.push((*index, mark));
-        if cursor.as_ref().is_none_or(|cursor| cursor.next != mark) {
-            let revision = cursor.as_ref().map_or(1, |cursor| cursor.revision + 1);
-            let moved = CursorRecord { revision, ..LaneCursor::new(1, mark).record };
-            prefix.commit.preconditions.push(revision_precondition(lane, cursor.as_ref()));
-            prefix.cursors.push(CursorsRecord::Cursor(lane, Some(moved)));
-        }
+        Ok(part)
     }
-    Ok(prefix)
+
+    /// Proposes records together with their copies and marks. Waits only for a rejection.
+    async fn propose(
+        &mut self,
+        Part { mut appends, queues, awaits_routing, .. }: Part,
+    ) -> Result<(), Error> {
+        let (_copying, reach) = if awaits_routing {
+            // Their writer has committed them, so a binding that fails on one cannot reject it.
+            self.rules.apply(&self.table, &mut appends, OnFailure::Store).await?
+        } else {
+            omit_records(&self.table.catalog, &mut appends);
+            (None, Reach::default())
+        };
+        // Not limited by the backlog of the queues that their copies go to.
+        let mut commit = Commit { appends, class: CommitClass::Progress, ..Commit::default() };
+        let permit = self.db.sequencer.reserve(commit.batch_bytes()).await?;
+        let now = self.db.entry_time();
+        let deadline = now.plus_ms(SEQUENCING_MS + queues.len() as u64);
+        commit.preconditions.push(Precondition::Deadline(deadline));
+        let mut moved = Vec::new();
+        for (queue, (committed, next)) in queues {
+            let mark = self.marks.get(&queue);
+            commit.preconditions.push(revision_precondition(self.lane(queue), mark));
+            // The sender's clock may be ahead of this one.
+            let committed = committed.minus_ms(now.ms_until(self.forward.sent_ts));
+            let known = mark.and_then(|mark| mark.delays.as_deref()).unwrap_or_default();
+            let delays = Some(Delay::add(known, committed, deadline));
+            let revision = mark.map_or(1, |mark| mark.revision + 1);
+            moved.push((
+                queue,
+                CursorRecord { revision, delays, ..LaneCursor::new(1, next).record },
+            ));
+        }
+        let cursors = moved.iter().map(|(queue, mark)| {
+            CursorsRecord::Cursor(self.lane(*queue), Some(mark.clone())).encode()
+        });
+        commit.appends.extend(
+            RecordBatch::pack(cursors)?
+                .into_iter()
+                .map(|batch| Append::new(PartitionId::CURSORS, batch)),
+        );
+        let handle = self.db.sequencer.propose_in(permit, commit)?;
+        if handle.is_rejected() {
+            return Ok(self.db.outcome(handle).await.map(drop)?);
+        }
+        self.proposed.push((handle, reach));
+        self.marks.extend(moved);
+        self.has_progress = true;
+        Ok(())
+    }
 }
 
 fn bytes_with_copies(batch: &RecordBatch, fan_out: FanOut) -> usize {
@@ -187,7 +279,7 @@ fn take(
     room: usize,
     is_needed: bool,
 ) -> Result<Option<RecordBatch>, Error> {
-    if skipped == 0 && bytes_with_copies(&batch, fan_out) <= room {
+    if skipped == 0 && (batch.record_count() == 0 || bytes_with_copies(&batch, fan_out) <= room) {
         return Ok(Some(batch));
     }
     let mut part = BatchBuilder::default();

@@ -90,9 +90,11 @@ impl Shards {
         }
         // The queues also have records that have arrived. Once all have, the shard's response is exact.
         db.sequencer.wait_for_proposed().await;
-        let ends: Vec<_> =
-            partitions.iter().map(|&index| (index, db.log.end_offset(queue(index)))).collect();
-        while timeout(FORWARD_RETRY_WAIT, self.wait_until_forwarded(name, &ends)).await.is_err() {
+        let ends: Vec<_> = partitions
+            .iter()
+            .map(|&index| (queue(index), db.log.end_offset(queue(index))))
+            .collect();
+        while timeout(FORWARD_RETRY_WAIT, self.wait_until_forwarded(&ends)).await.is_err() {
             db.topic(name)?;
             if let Some((_, code, cause)) = self.forwarding_failure(name, &BTreeSet::from([shard]))
             {

@@ -13,8 +13,9 @@ use logmill_catalog::Measure;
 use logmill_log::backup::Checkpoint;
 use logmill_log::{StoredBatch, TaskFuture};
 use logmill_model::{
-    Csn, DeploymentName, ENVELOPE_BYTES, Envelope, Offset, PartitionId, ProducerIdentity, Record,
-    RecordBatch, ShardId, StartPosition, Timestamp, TopicId, TopicName, TransactionalId,
+    Csn, DeploymentName, ENVELOPE_BYTES, Envelope, ModuleDigest, Offset, PartitionId,
+    ProducerIdentity, Record, RecordBatch, ShardId, StartPosition, Timestamp, TopicId, TopicName,
+    TransactionalId,
 };
 use logmill_wire::{ErrorCode, Fault, StartOffset, TopicPartition, TracedCopy, TracedSource};
 use parking_lot::Mutex;
@@ -23,7 +24,7 @@ use tokio::sync::{RwLock, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::Error;
-use crate::internal::TransactionResult;
+use crate::internal::{Delay, TransactionResult};
 use crate::views::replays::ReplayParts;
 
 /// The time for a request, including the wait for a shard's next owner.
@@ -92,7 +93,10 @@ macro_rules! requests {
 requests! {
     /// Appends the records of forwarding queues. Returns for each partition the first offset of its queue that is
     /// not appended yet.
-    Forward: forward(records: Forward) -> Vec<(u32, Offset)>;
+    Forward: forward(records: Forward) -> Vec<(PartitionId, Offset)>;
+    /// The age of the oldest record of these topics that the shard has yet to forward `to` another or to a relay,
+    /// in milliseconds; 0 if there is none.
+    InTransit: in_transit(to: ShardId, topics: Vec<TopicId>) -> u64;
     /// The bytes by which these partitions are below their limit; `u64::MAX` without one. Fails if one is full.
     Room: room(topic: TopicName, id: TopicId, partitions: Vec<u32>) -> Vec<u64>;
     /// Resolves a position in these partitions.
@@ -107,6 +111,8 @@ requests! {
     Starts: starts(name: DeploymentName, is_new: bool) -> Vec<StartOffset>;
     /// The shard's part of each quantity.
     Measure: measure(measures: Vec<Measure>) -> Vec<u64>;
+    /// Compiles an uploaded module. Returns false if that is still in progress after a second.
+    Compile: compile(digest: ModuleDigest) -> bool;
     /// Pauses this version of a deployment in all shards.
     Pause: pause(name: DeploymentName, version: u32, reason: String) -> ();
     /// Reports lanes of a stream module to the shard of lane 0, and returns those of all shards.
@@ -256,19 +262,23 @@ pub struct Source {
     pub partition: Option<PartitionId>,
 }
 
-/// Records from the forwarding queues of one topic.
+/// Records from forwarding queues.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Forward {
     /// The sender.
     pub shard: ShardId,
-    /// The topic.
-    pub topic: TopicName,
-    /// Its ID. Either shard may not know yet that the topic was created again.
-    pub id: TopicId,
-    /// Consecutive batches of each partition, with their offsets in its queue.
-    pub partitions: Vec<(u32, Vec<SentBatch>)>,
-    /// The sender's output watermark, which holds once all of these records are appended.
-    pub upstream: Option<Upstream>,
+    /// Its time.
+    pub sent_ts: Timestamp,
+    /// The topics. Either shard may not know yet that one was created again, and has another ID.
+    pub topics: Vec<(TopicId, TopicName)>,
+    /// Whether a stream module depends on the order between their partitions.
+    pub is_ordered: bool,
+    /// How long the originals of copies took to reach the [relays](logmill_catalog::Catalog::is_relay) of the sender.
+    pub delays: Vec<Delay>,
+    /// Consecutive batches of each queue, with their offsets there, sorted by commit and then by queue.
+    pub batches: Vec<(PartitionId, SentBatch)>,
+    /// The sender's output watermarks, which hold once all of these records are appended.
+    pub upstream: Vec<(TopicId, Upstream)>,
 }
 
 /// A stored batch in a request or response.
