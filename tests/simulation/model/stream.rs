@@ -289,14 +289,14 @@ impl Stream {
         let [left, right] = SIDES.map(|side| self.history.watermarks(side).max().unwrap_or(0));
         let follows_records = self.spec.event_time && !self.spec.idle;
         let watermark = if follows_records { left.min(right) } else { now_ms };
-        Clocks { processing: Timestamp(now_ms), watermark: Timestamp(watermark) }
+        Clocks::new(Timestamp(now_ms), Timestamp(watermark))
     }
 
     /// The clocks that every lane reaches once it has handled all records.
     fn earliest_clocks(&self, now_ms: u64) -> Clocks {
         let [left, right] = SIDES.map(|side| self.history.watermarks(side).min().unwrap_or(0));
         let watermark = if self.spec.event_time { left.min(right) } else { now_ms };
-        Clocks { processing: Timestamp(now_ms), watermark: Timestamp(watermark) }
+        Clocks::new(Timestamp(now_ms), Timestamp(watermark))
     }
 
     /// Describes a record or timer without an outcome, or else an entry whose due time matches.

@@ -74,37 +74,63 @@ named_enum! {
 pub struct Clocks {
     /// See [`TimeDomain::Processing`].
     pub processing: Timestamp,
-    /// Records with an earlier event time are late. Equal to the processing time in a deployment
-    /// without [`EventTime`].
+    /// Records with an earlier event time are late. In a deployment without [`EventTime`], it is
+    /// the processing time minus `held_ms`.
     pub watermark: Timestamp,
+    /// How far due times stay behind the processing time, in milliseconds: the age of the oldest record that
+    /// another shard may have committed for the lane, and that the lane has not read. 0 on a standalone broker.
+    pub held_ms: u64,
 }
 
-serialize_as_array!(Clocks [processing, watermark]);
+serialize_as_array!(Clocks [processing, watermark, held_ms]);
 
 impl Clocks {
-    /// The clock of a domain.
+    /// Clocks that no record in transit holds.
+    pub fn new(processing: Timestamp, watermark: Timestamp) -> Self {
+        Self { processing, watermark, held_ms: 0 }
+    }
+
+    /// The time before which the entries of a domain are due.
     pub fn get(self, domain: TimeDomain) -> Timestamp {
         match domain {
-            TimeDomain::Processing => self.processing,
+            TimeDomain::Processing => self.processing.minus_ms(self.held_ms),
             TimeDomain::Event => self.watermark,
         }
     }
 
     /// These clocks, with that of `domain` no later than `limit`.
     #[must_use]
-    pub fn held_at(mut self, domain: TimeDomain, limit: Timestamp) -> Self {
-        match domain {
-            TimeDomain::Processing => self.processing = self.processing.min(limit),
-            TimeDomain::Event => self.watermark = self.watermark.min(limit),
-        }
-        self
+    pub fn held_at(self, domain: TimeDomain, limit: Timestamp) -> Self {
+        self.earliest(match domain {
+            TimeDomain::Processing => Self::new(limit, self.watermark),
+            TimeDomain::Event => Self { watermark: limit, ..self },
+        })
+    }
+
+    /// These clocks at the processing time `now`, once the lane has read all records that any shard
+    /// committed before `complete`.
+    #[must_use]
+    pub fn advanced(self, now: Timestamp, complete: Timestamp) -> Self {
+        self.latest(Self { processing: now, held_ms: complete.ms_until(now), ..self })
     }
 
     /// The earlier value of each clock.
     #[must_use]
     pub fn earliest(self, other: Self) -> Self {
-        self.held_at(TimeDomain::Processing, other.processing)
-            .held_at(TimeDomain::Event, other.watermark)
+        self.combine(other, Timestamp::min)
+    }
+
+    /// The later value of each clock.
+    #[must_use]
+    pub fn latest(self, other: Self) -> Self {
+        self.combine(other, Timestamp::max)
+    }
+
+    fn combine(self, other: Self, pick: impl Fn(Timestamp, Timestamp) -> Timestamp) -> Self {
+        let processing = pick(self.processing, other.processing);
+        let [due, watermark] =
+            TimeDomain::ALL.map(|domain| pick(self.get(domain), other.get(domain)));
+        Self { processing, watermark, held_ms: due.ms_until(processing) }
     }
 }
 

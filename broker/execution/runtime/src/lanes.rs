@@ -46,6 +46,7 @@ use logmill_wire::LostOffsets;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 
+use crate::lanes::stream::transit::Arrived;
 use crate::limits::DUE_RECORDS_MAX;
 use crate::modules::handler::Handler;
 use crate::modules::outputs::OutputsHash;
@@ -72,6 +73,8 @@ pub(crate) struct Lane {
     watermarks: Option<Watermarks>,
     /// The wall clock before the lane last looked for new records.
     observed_ts: Timestamp,
+    /// What had arrived from other shards by then.
+    arrived: Arrived,
     context: Arc<LaneContext>,
     store: LaneStore,
     /// The instance cached between runs, and its memory permit.
@@ -126,6 +129,7 @@ impl Lane {
             commits: CommitPipeline::new(db, rules, *id, &spec.deployment),
             watermarks,
             observed_ts: Timestamp::ZERO,
+            arrived: if context.transit.is_some() { Arrived::default() } else { Arrived::ALL },
             store: LaneStore::new(db, &context.deployment_store, *id, context.window_ms),
             handler: Mutex::default(),
             read_ahead: HashMap::new(),
@@ -196,6 +200,7 @@ impl Lane {
                 Redriven::Reloaded => self.reload(),
             }
         } else {
+            self.commits.set_backlog(false);
             self.collect_candidates();
             self.wait_for_records().await;
         }
@@ -324,8 +329,14 @@ impl Lane {
         let db = Arc::clone(&self.db);
         let claims = Arc::clone(&self.store.claims);
         let timer = self.next_due().into_iter().chain(self.next_check()).min();
-        self.wait_for_event(self.accepts_new(), timer, claim_wait::expire_later(&claims, &db))
-            .await;
+        let arrivals = self.wait_for_arrivals();
+        let own = async {
+            tokio::select! {
+                () = claim_wait::expire_later(&claims, &db) => {}
+                () = arrivals => {}
+            }
+        };
+        self.wait_for_event(self.accepts_new(), timer, own).await;
     }
 
     /// Waits for `own`, for the timer, for a redrive request or a stop, and perhaps for new records.
@@ -381,6 +392,7 @@ impl Lane {
             return self.commit(RunResult::default()).await;
         }
         self.wait_for_flush().await?;
+        self.ask_for_arrivals().await;
         // Acquired before the read: a lane that waits for a worker holds no records in memory.
         let _slot = self.slot().await?;
         self.collect_candidates();
@@ -466,7 +478,7 @@ impl Lane {
             store: self.store.run(),
             stream: self.context.stream.clone().zip(self.watermarks.clone()).map(
                 |(context, watermarks)| {
-                    StreamRun::new(context, progress, watermarks, self.observed_ts)
+                    StreamRun::new(context, progress, watermarks, self.observation())
                 },
             ),
             failed: self.failed.take(),

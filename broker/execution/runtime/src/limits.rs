@@ -197,3 +197,11 @@ pub(crate) const INLINE_RECORDS_MAX: u32 = 512;
 pub const SWAP_PAGE_KEYS: usize = 1024;
 /// The size at which such a page ends.
 pub const SWAP_PAGE_BYTES: usize = 512 << 10;
+
+/// How often at most a stream module asks other shards for their records in transit.
+pub(crate) const TRANSIT_CHECK: Duration = Duration::from_millis(50);
+/// How long its records wait for their responses, and when a request is repeated.
+pub(crate) const TRANSIT_WAIT: Duration = Duration::from_secs(1);
+pub(crate) const TRANSIT_DEADLINE: Duration = Duration::from_secs(3);
+/// A timer that has waited this long for another shard is reported, in milliseconds.
+pub(crate) const TRANSIT_REPORTED_MS: u64 = 3000;

@@ -94,6 +94,8 @@ pub enum Precondition {
     },
     /// A deployment of this name exists. This keeps a message for a queue from following that queue's deletion.
     Deployment(DeploymentName),
+    /// The time of the commit is not after this one.
+    Deadline(Timestamp),
     /// A record of an internal topic has this revision. This keeps a later commit of its owner from
     /// overtaking an earlier one that was rejected.
     Revision {
@@ -141,6 +143,9 @@ pub enum Rejection {
     /// An append is to a partition that does not exist.
     #[error("partition {0} does not exist")]
     NoSuchPartition(PartitionId),
+    /// Its [deadline](Precondition::Deadline) has passed.
+    #[error("the commit was sequenced after its deadline")]
+    Late,
     /// The deployment of a [precondition](Precondition::Deployment) does not exist.
     #[error("deployment {0} does not exist")]
     NoSuchDeployment(DeploymentName),

@@ -346,7 +346,9 @@ fn rejection_code(rejection: &Rejection) -> ErrorCode {
         Rejection::EndMoved { partition, .. } if !partition.topic.is_internal() => {
             ErrorCode::EndMoved
         }
-        Rejection::EndMoved { .. } | Rejection::StaleRevision(_) => ErrorCode::Overloaded,
+        Rejection::EndMoved { .. } | Rejection::StaleRevision(_) | Rejection::Late => {
+            ErrorCode::Overloaded
+        }
         Rejection::TooLarge { .. } | Rejection::TooManyAppends { .. } => ErrorCode::BatchTooLarge,
         Rejection::DiskFull => ErrorCode::DiskFull,
         Rejection::Invalid { .. } => ErrorCode::BadRequest,

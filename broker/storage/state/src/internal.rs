@@ -19,6 +19,7 @@
 //! | 11 | [`CheckpointRecord`] | `_producers` | `checkpoint` |
 //! | 12 | [`ParkedRecord`] | `_cursors` | as of a cursor, and the offset u64 |
 //! | 13 | [`TimeRecord`] | `_segments` | `time/CSN` |
+//! | 14 | [`SplitRecord`] | `_segments` | `split` |
 //! | 20 | [`ClaimRecord`] | `_claims` | the claimed key |
 //! | 21 | [`StateRecord`] | `_state` | topic u64, partition u32, big-endian, and a [`StateKey`] |
 //! | 22 | [`DeadLettersRecord`] | `_letters` | topic u64, partition u32, block u64, big-endian |
@@ -30,6 +31,8 @@
 //! | 28 | [`TokenRecord`] | `_tokens` | `token/NAME` |
 //! | 32 | [`Lease`] | `_cursors` | as of a cursor, the lease's id u64, and a zero |
 //! | 33 | [`ReaderRecord`] | `_groups` | `reader/TOPIC ID/GROUP` |
+//! | 34 | [`GenerationRecord`] | `_groups` | `generation/GROUP` |
+//! | 35 | [`MemberRecord`] | `_groups` | `member/LENGTH OF ID/ID/GROUP` |
 //! | 40 | [`ScheduleRecord`] | `_schedules` | `schedule/`, and the id as 16 bytes |
 //! | 41 | [`SchedulesRecord::Delivered`] | `_schedules` | the same |
 //! | 42 | [`SchedulesRecord::Places`] | `_schedules` | `placement/`, in snapshots only |
@@ -50,6 +53,7 @@ mod claims;
 mod cursor;
 mod dead_letters;
 mod decisions;
+mod delay;
 mod groups;
 mod producers;
 mod replays;
@@ -73,7 +77,11 @@ pub use decisions::{
     AttemptOutcome, DecisionRange, DecisionsRecord, DuplicateOutput, RecordedAttempt,
     RecordedClaim, RecordedDeadLetter, StoredOutput, StreamDecisions,
 };
-pub use groups::{CommittedRecord, GroupsRecord, ReaderRecord};
+pub use delay::Delay;
+pub use groups::{
+    ClassicMemberRecord, CommittedRecord, GenerationRecord, GroupsRecord, MemberRecord,
+    NativeMemberRecord, ReaderRecord,
+};
 pub use producers::{CheckpointRecord, ProducerRecord, ProducersRecord, SequencesRecord};
 pub use replays::{
     InputPosition, RecordedOrder, ReplayInput, ReplayLane, ReplayPosition, ReplayProgressRecord,

@@ -96,7 +96,8 @@ impl Simulated {
             "flaky" if attempt == 1 => return Err(Error::new("scripted")),
             _ => {}
         }
-        let clocks = [keyed::processing_time_ms(), keyed::watermark_ms()];
+        // As the broker encodes clocks that nothing holds.
+        let clocks = [keyed::processing_time_ms(), keyed::watermark_ms(), 0];
         let changes = changes.join(",");
         let report = format!(
             r#"{{"id":{id:?},"clocks":{clocks:?},"row":{row},"seen":{seen:?},"partners":{partners:?},"changes":[{changes}]}}"#

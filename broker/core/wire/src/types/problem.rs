@@ -249,6 +249,10 @@ impl DeploymentDescription {
             let text = format!("the watermark of lane {} is held by {cause}", lane.lane);
             problems.push(new(ProblemKind::Stalled, text));
         }
+        if let Some(shard) = self.stream_lanes.iter().find_map(|lane| lane.timers_held_by) {
+            let text = format!("timers wait for records from shard {shard}");
+            problems.push(new(ProblemKind::Waiting, text));
+        }
         let timer_lag_ms = self.stream_lanes.iter().map(|lane| lane.timer_lag_ms).max();
         if let Some(ms) = timer_lag_ms.filter(|ms| *ms >= TIMER_LAG_REPORTED_MS) {
             let text = format!("timers are {} behind", format_duration(ms - ms % 60_000));

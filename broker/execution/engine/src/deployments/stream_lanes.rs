@@ -101,6 +101,10 @@ impl Reports {
             let status = status.stream.unwrap_or_default();
             let idle_watermark = status.idle_watermark.filter(|_| is_current);
             let watermark = clocks.watermark.max(idle_watermark.unwrap_or_default());
+            let clocks = match status.timers_held_by {
+                Some(_) => clocks.advanced(processing, processing),
+                None => clocks,
+            };
             let timer_lags = TimeDomain::ALL.into_iter().filter_map(|domain| {
                 Some(status.next_due[domain as usize]?.ms_until(clocks.get(domain)))
             });
@@ -119,6 +123,7 @@ impl Reports {
                 next_event_timer: status.next_due[TimeDomain::Event as usize],
                 next_processing_timer: status.next_due[TimeDomain::Processing as usize],
                 timer_lag_ms: timer_lags.max().unwrap_or(0),
+                timers_held_by: status.timers_held_by,
                 table_lag: status.table_lag,
                 lost_table: lost.and_then(|lost| describe_loss(catalog, lost)),
                 future_records: progress.map_or(0, |progress| progress.future_records),

@@ -63,20 +63,19 @@ impl LaneClocks {
 
     /// Follows clocks that were recorded, or that a test sets.
     pub(super) fn raise(&mut self, recorded: Clocks) {
-        self.clocks.processing = self.clocks.processing.max(recorded.processing);
-        self.clocks.watermark = self.clocks.watermark.max(recorded.watermark);
+        self.clocks = self.clocks.latest(recorded);
     }
 
     /// Advances the processing time, which is also the watermark of a deployment without event time.
     pub(super) fn advance_processing_time(&mut self, now: Timestamp) -> Clocks {
         let watermark = if self.has_event_time() { Timestamp::ZERO } else { now };
-        self.raise(Clocks { processing: now, watermark });
+        self.raise(Clocks::new(now, watermark));
         self.clocks
     }
 
     /// Advances both clocks to a time before which no further record was appended.
     pub(super) fn advance(&mut self, now: Timestamp) -> Clocks {
-        let Clocks { processing: now, watermark } = self.advance_processing_time(now);
+        let Clocks { processing: now, watermark, .. } = self.advance_processing_time(now);
         if !self.context.reads_event_time() {
             return self.clocks;
         }

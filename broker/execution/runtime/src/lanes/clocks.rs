@@ -4,16 +4,20 @@ use std::ops::Range;
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use logmill_model::{Clocks, EventTime, Offset, PartitionId, Timestamp};
+use logmill_model::{EventTime, Offset, PartitionId, Timestamp};
 use logmill_state::delivery::LaneDelivery as _;
 use logmill_state::internal::StreamProgress;
 
 use super::Lane;
+use super::run::Observation;
 use super::status::StreamStatus;
 use super::stream::TIMERS;
 use super::stream::upstream::{Upstream, has_downstream, slowest_writer};
 use super::stream::watermarks::Followed;
-use crate::limits::{IDLE_WATERMARK_STEP_MS, SCHEDULE_CHECK, TABLE_CHECK, WATERMARK_CHECK};
+use crate::limits::{
+    IDLE_WATERMARK_STEP_MS, SCHEDULE_CHECK, TABLE_CHECK, TRANSIT_CHECK, TRANSIT_REPORTED_MS,
+    WATERMARK_CHECK,
+};
 
 impl Lane {
     /// The progress of a stream module's lane, durable or not. `None` before its first run.
@@ -34,10 +38,23 @@ impl Lane {
         let next_due = self.store.due.next_times().map(|at| at.filter(|at| *at > Timestamp::ZERO));
         let mut status = StreamStatus { next_due, table_lag, ..StreamStatus::default() };
         let accepts_new = self.accepts_new();
+        let now = self.db.clock.now();
+        if let Some(transit) = &self.context.transit {
+            self.arrived = transit.arrived();
+            let held = self.next_timer().filter(|at| (self.arrived.before..now).contains(at));
+            if held.is_some() || context.spec.idle_ms > 0 {
+                transit.request();
+            }
+            let is_reported = held
+                .is_some_and(|at| at > Timestamp::ZERO && at.ms_until(now) >= TRANSIT_REPORTED_MS);
+            status.timers_held_by = self.arrived.slowest.filter(|_| is_reported);
+        }
         if let Some(watermarks) =
             self.watermarks.as_mut().filter(|_| !context.spec.event_time.is_none())
         {
-            let now = self.db.clock.now();
+            // A partition is not idle while a shard may have records for it.
+            let now =
+                if self.arrived.is_stale { Timestamp::ZERO } else { now.min(self.arrived.before) };
             let sources = self.drivers.iter().enumerate().skip(TIMERS + 1);
             for (topic, inputs) in &sources.chunk_by(|(_, driver)| &driver.spec.topic) {
                 let writer = (context.spec.event_time == EventTime::Upstream)
@@ -109,8 +126,8 @@ impl Lane {
         if !self.accepts_new() {
             return false;
         }
-        let processing = progress.clocks.processing.max(self.db.clock.now());
-        let clocks = watermarks.advance(&self.drivers, Clocks { processing, ..progress.clocks });
+        let clocks = progress.clocks.advanced(self.db.clock.now(), self.arrived.before);
+        let clocks = watermarks.advance(&self.drivers, clocks);
         let advance_ms = progress.clocks.watermark.ms_until(clocks.watermark);
         if self.store.due.has_due(clocks) {
             return true;
@@ -130,13 +147,54 @@ impl Lane {
         self.drivers.has_room() && !self.store.due.is_held_full()
     }
 
+    /// The earliest due time that the wall clock reaches.
+    fn next_timer(&self) -> Option<Timestamp> {
+        let spec = &self.context.stream.as_ref()?.spec;
+        let [processing, event] = self.store.due.next_times();
+        processing.into_iter().chain(event.filter(|_| spec.event_time.is_none())).min()
+    }
+
+    /// Asks the other shards before a run, so that its records do not overtake due timers. A lane that is busy has
+    /// asked before its last run, and does not wait.
+    pub(super) async fn ask_for_arrivals(&self) {
+        let Some(transit) = &self.context.transit else { return };
+        transit.request();
+        if self.read_ahead.is_empty() {
+            self.home().stop.run_until_cancelled(transit.wait_for_round()).await;
+        }
+    }
+
+    /// Waits until a timer that is due by the wall clock may no longer be held.
+    pub(super) fn wait_for_arrivals(&self) -> impl Future<Output = ()> + use<> {
+        let is_due = self.next_timer().is_some_and(|at| at < self.db.clock.now());
+        let (transit, known) = (self.context.transit.clone().filter(|_| is_due), self.arrived);
+        async move {
+            match transit {
+                Some(transit) => transit.wait_for_more(known).await,
+                None => std::future::pending().await,
+            }
+        }
+    }
+
+    /// The times that bound the clocks of the next run.
+    pub(super) fn observation(&self) -> Observation {
+        let transit = self.context.transit.as_ref();
+        let delays = transit.map(|transit| transit.delays(self.home().id.source.index));
+        Observation {
+            now: self.observed_ts,
+            arrived: self.arrived.before,
+            delays: delays.unwrap_or_default(),
+        }
+    }
+
     /// The time until the lane has to look for [work](Self::has_stream_work) again.
     pub(super) fn next_check(&self) -> Option<Duration> {
         let spec = &self.context.stream.as_ref()?.spec;
-        let [processing, event] = self.store.due.next_times();
-        let by_clock = processing.into_iter().chain(event.filter(|_| spec.event_time.is_none()));
-        let timer = by_clock.min().filter(|_| self.accepts_new()).map(|at: Timestamp| {
+        let timer = self.next_timer().filter(|_| self.accepts_new()).map(|at| {
             let wait_ms = self.db.clock.now().ms_until(at.plus_ms(1));
+            if wait_ms == 0 && at >= self.arrived.before {
+                return TRANSIT_CHECK;
+            }
             // The wall clock may be adjusted meanwhile.
             Duration::from_millis(wait_ms).min(SCHEDULE_CHECK)
         });

@@ -42,7 +42,7 @@ pub use blocker::Blocker;
 pub(super) use budget::RunBudget;
 pub(super) use order::RunOrder;
 pub use records::OpenBatch;
-pub(super) use stream::StreamRun;
+pub(super) use stream::{Observation, StreamRun};
 
 pub(super) struct Run {
     pub(super) context: Arc<LaneContext>,

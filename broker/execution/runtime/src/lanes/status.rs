@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use logmill_model::{PartitionId, Timestamp};
+use logmill_model::{PartitionId, ShardId, Timestamp};
 use logmill_wire::LostOffsets;
 use parking_lot::Mutex;
 
@@ -36,6 +36,8 @@ pub struct StreamStatus {
     pub idle_watermark: Option<Timestamp>,
     /// The earliest due time, by `TimeDomain as usize`. If it is before its clock, timers have a backlog.
     pub next_due: [Option<Timestamp>; 2],
+    /// The shard for whose records due timers have been waiting.
+    pub timers_held_by: Option<ShardId>,
     /// The number of table records that are not copied yet.
     pub table_lag: u64,
 }

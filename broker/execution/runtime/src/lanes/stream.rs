@@ -7,6 +7,7 @@
 
 pub mod partitioners;
 pub(crate) mod shared;
+pub(crate) mod transit;
 pub mod upstream;
 pub mod watermarks;
 
@@ -44,6 +45,7 @@ pub struct StreamCall {
     pub(crate) hops: u8,
     pub clocks: Clocks,
     pub event_ts: Timestamp,
+    pub(super) has_event_time: bool,
     /// Whether `event_ts` was read from a record of a source, rather than from a clock or a timer.
     pub(crate) has_own_time: bool,
     pub(crate) timer: Option<Arc<Timer>>,
@@ -90,7 +92,11 @@ impl StreamContext {
     /// Describes a call on a timer.
     pub(crate) fn timer_call(&self, timer: Timer, clocks: Clocks) -> StreamCall {
         let call = self.call(Some(timer.key.clone()), timer.hops, clocks);
-        let event_ts = if timer.domain == TimeDomain::Event { timer.at } else { clocks.watermark };
+        let event_ts = if timer.domain == TimeDomain::Event {
+            timer.at
+        } else {
+            call.visible_clocks().watermark
+        };
         StreamCall { event_ts, timer: Some(Arc::new(timer)), ..call }
     }
 
@@ -108,6 +114,7 @@ impl StreamContext {
             hops,
             clocks,
             event_ts: clocks.watermark,
+            has_event_time: !self.spec.event_time.is_none(),
             has_own_time: false,
             timer: None,
             is_firing: false,
@@ -118,6 +125,15 @@ impl StreamContext {
 }
 
 impl StreamCall {
+    /// The clocks that the module sees. Records in transit hold neither.
+    pub(crate) fn visible_clocks(&self) -> Clocks {
+        let Clocks { processing, watermark, .. } = self.clocks;
+        Clocks::new(
+            processing,
+            if self.has_event_time { watermark } else { watermark.max(processing) },
+        )
+    }
+
     /// The timer, if this is its first attempt.
     pub(crate) fn firing(&self) -> Option<&Timer> {
         self.timer.as_deref().filter(|_| self.is_firing)

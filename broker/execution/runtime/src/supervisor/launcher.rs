@@ -32,6 +32,7 @@ use crate::lanes::status::SharedStatus;
 use crate::lanes::stream::StreamContext;
 use crate::lanes::stream::partitioners::Partitioners;
 use crate::lanes::stream::shared::SharedByLanes;
+use crate::lanes::stream::transit::Transit;
 use crate::lanes::stream::watermarks::LaneActivities;
 use crate::limits::{
     QUEUE_REQUESTS_MAX, REDRIVES_MAX, REQUEST_ATTEMPTS_MAX, REQUEST_BACKOFF_MS, RUN_RECORDS_MAX,
@@ -91,6 +92,7 @@ impl<'a> Launcher<'a> {
         let activities = activities.map(|stream| Arc::new(LaneActivities::new(stream.lanes)));
         let partitioners = stream_context.as_ref().and_then(|context| context.partitioners.clone());
         self.share(SharedByLanes { activities: activities.clone(), partitioners });
+        let transit = stream.and_then(|stream| self.start_transit(stream));
         for inputs in group_inputs(planned, stream) {
             // Created for all inputs, so that each reports why it is halted.
             let drivers: Vec<_> = inputs.iter().map(|input| self.driver(input)).collect();
@@ -109,6 +111,7 @@ impl<'a> Launcher<'a> {
                 slots: Arc::clone(&self.deployment.slots),
                 deployment_store: self.deployment.deployment_store(self.record.id),
                 activities: activities.clone(),
+                transit: transit.clone(),
             };
             let store = Some(Arc::clone(&context.deployment_store));
             self.spawn(&inputs[0], store, Lane::new(drivers, Arc::clone(rules), context).run());
@@ -131,6 +134,17 @@ impl<'a> Launcher<'a> {
             );
         }
         self.lanes.shared = Some(shared);
+    }
+
+    /// Lets the lanes of a stream module ask other shards for their records in transit, if there are any shards.
+    fn start_transit(&self, stream: &StreamSpec) -> Option<Arc<Transit>> {
+        let db = &self.supervisor.db;
+        (db.directory.shard_count() > 1).then(|| {
+            let transit = Arc::new(Transit::new(db, &self.version.settings.on, stream.lanes));
+            let asking = self.stop.clone().run_until_cancelled_owned(Arc::clone(&transit).run());
+            logmill_log::spawn_logged("requests for records in transit", asking.map(drop));
+            transit
+        })
     }
 
     /// Creates the context of a stream module, with what its lanes have learned about its producers.

@@ -112,7 +112,7 @@ impl StateBackend for Fake {
     }
 
     fn clocks(&self) -> Clocks {
-        Clocks { processing: Timestamp(33), watermark: Timestamp(22) }
+        Clocks::new(Timestamp(33), Timestamp(22))
     }
 
     fn disk_time(&self) -> Duration {

@@ -144,7 +144,7 @@ impl CommitValidator {
         self.check_size(&commit)?;
         // First, because a duplicate remains one, whatever has changed since.
         self.check_producers(&commit, now)?;
-        commit.preconditions.iter().try_for_each(|precondition| self.check(precondition))?;
+        commit.preconditions.iter().try_for_each(|precondition| self.check(precondition, now))?;
         self.check_appends(&commit)?;
         self.check_starts(&internal)?;
         let proposed = commit.appends.len();
@@ -220,7 +220,7 @@ impl CommitValidator {
         Ok(())
     }
 
-    fn check(&self, precondition: &Precondition) -> Result<(), Rejection> {
+    fn check(&self, precondition: &Precondition, now: Timestamp) -> Result<(), Rejection> {
         match precondition {
             Precondition::EndOffset { partition, end } => {
                 let actual = *self.end(*partition)?;
@@ -234,6 +234,13 @@ impl CommitValidator {
                 Some(_) => Ok(()),
                 None => Err(Rejection::NoSuchDeployment(name.clone())),
             },
+            Precondition::Deadline(deadline) => {
+                if self.time(now) <= *deadline {
+                    Ok(())
+                } else {
+                    Err(Rejection::Late)
+                }
+            }
             Precondition::Revision { key, revision } => {
                 let actual = self.revisions.get(key).copied().unwrap_or_default();
                 if actual == *revision {

@@ -19,7 +19,7 @@ use logmill_model::{
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
-use super::{Kind, PARTITION_BYTES, get_partition, put_partition};
+use super::{Delay, Kind, PARTITION_BYTES, get_partition, put_partition};
 use crate::RevisionKey;
 
 const CURSOR: Kind = Kind(4, "cursor");
@@ -59,6 +59,8 @@ pub struct CursorRecord {
     pub last_lost: Option<Box<Range<Offset>>>,
     /// Its passes since backward resets, oldest first. The last one is the current one.
     pub passes: Option<Box<[Pass]>>,
+    /// In the mark of another shard's forwarding queue: how long its records were in transit.
+    pub delays: Option<Box<[Delay]>>,
 }
 
 /// A lane's repeated pass over records, from one backward reset to the next.
@@ -423,6 +425,7 @@ mod tests {
             history_start: None,
             last_lost: None,
             passes: None,
+            delays: None,
             generation: 1,
             revision: 2,
             next,

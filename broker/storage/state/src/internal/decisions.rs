@@ -120,10 +120,11 @@ struct Step {
     /// Milliseconds after [`StreamDecisions::start`]; negative for a parked record.
     processing: i64,
     watermark: i64,
+    held_ms: u64,
     is_redriven: bool,
 }
 
-serialize_as_array!(Step [range, source, processing, watermark, is_redriven]);
+serialize_as_array!(Step [range, source, processing, watermark, held_ms, is_redriven]);
 
 impl StreamDecisions {
     /// Creates the value for a commit without attempts.
@@ -149,6 +150,7 @@ impl StreamDecisions {
         Clocks {
             processing: after(self.start.processing, step.processing),
             watermark: after(self.start.watermark, step.watermark),
+            held_ms: step.held_ms,
         }
     }
 }
@@ -273,6 +275,7 @@ impl DecisionsRecord {
             source,
             processing: since(stream.start.processing, clocks.processing),
             watermark: since(stream.start.watermark, clocks.watermark),
+            held_ms: clocks.held_ms,
             is_redriven,
         };
         if stream.steps.last().is_none_or(|last| Step { range: step.range, ..*last } != step) {
@@ -447,6 +450,11 @@ impl DecisionsRecord {
         all
     }
 
+    /// The number of outputs that the commit appended to a partition.
+    pub fn stored_in(&self, partition: PartitionId) -> u64 {
+        self.outputs_to(partition).saturating_sub(self.duplicates_in(partition).count() as u64)
+    }
+
     /// The record that produced the `position`th record that the commit appended to a partition.
     pub fn source_of(&self, partition: PartitionId, mut position: u64) -> Option<RecordPosition> {
         for duplicate in self.duplicates_in(partition) {
@@ -516,6 +524,7 @@ mod tests {
         let clocks = |processing, watermark| Clocks {
             processing: Timestamp(processing),
             watermark: Timestamp(watermark),
+            held_ms: watermark / 10,
         };
         let other = |offset| RecordPosition { partition: B, ..at(offset) };
         let attempts = [

@@ -62,6 +62,7 @@ fn cursor(lane: LaneId, revision: u64) -> Record {
         history_start: None,
         last_lost: None,
         passes: None,
+        delays: None,
         generation: 1,
         revision,
         next: Offset(revision),

@@ -47,6 +47,7 @@ impl LaneCursor {
             history_start: None,
             last_lost: None,
             passes: None,
+            delays: None,
         };
         Self { record, parked_records: ParkedRecords::default(), leases: Leases::default() }
     }
@@ -66,6 +67,7 @@ impl LaneCursor {
             history_start: None,
             last_lost: None,
             passes: None,
+            delays: None,
         };
         Self { record, parked_records, leases }
     }

@@ -340,7 +340,7 @@ impl<'a> RepeatedCommit<'a> {
         if !timer.due().has_passed(clocks) {
             let passed = timer.at.plus_ms(1);
             match timer.domain {
-                TimeDomain::Processing => (clocks.processing, now) = (passed, passed),
+                TimeDomain::Processing => (clocks, now) = (clocks.advanced(passed, passed), passed),
                 TimeDomain::Event => clocks.watermark = passed,
             }
         }

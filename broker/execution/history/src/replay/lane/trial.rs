@@ -281,8 +281,8 @@ fn timer_kind(timer: &Timer) -> u64 {
 fn due_clocks(timer: &Timer, clocks: Clocks, has_event_time: bool) -> Clocks {
     let passed = clocks.get(timer.domain).max(timer.at.plus_ms(1));
     match timer.domain {
-        _ if !has_event_time => Clocks { processing: passed, watermark: passed },
-        TimeDomain::Processing => Clocks { processing: passed, ..clocks },
+        _ if !has_event_time => clocks.latest(Clocks::new(passed, passed)),
+        TimeDomain::Processing => clocks.advanced(passed, passed),
         TimeDomain::Event => Clocks { watermark: passed, ..clocks },
     }
 }

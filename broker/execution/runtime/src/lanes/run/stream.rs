@@ -7,7 +7,9 @@ use logmill_model::{
     BatchBuilder, Clocks, EventTime, LogLevel, Offset, PartitionId, Timer, Timestamp,
 };
 use logmill_state::delivery::{Delivery, LaneDelivery as _, Settlement, ordering_key};
-use logmill_state::internal::{Arrival, ParkedRecord, StateKey, StreamDecisions, StreamProgress};
+use logmill_state::internal::{
+    Arrival, Delay, ParkedRecord, StateKey, StreamDecisions, StreamProgress,
+};
 
 use super::{Blocker, Run};
 use crate::lanes::call::Call;
@@ -25,10 +27,19 @@ pub(in crate::lanes) struct StreamRun {
     /// Includes the changes of the run.
     pub(super) progress: StreamProgress,
     pub(in crate::lanes) watermarks: Watermarks,
-    /// The wall clock before the lane looked for new records.
-    observed_ts: Timestamp,
+    observed: Observation,
     /// The sequence number of the parked record before which timers are firing.
     firing_before: Option<u64>,
+}
+
+/// What a lane knew before it looked for new records.
+pub(in crate::lanes) struct Observation {
+    /// The wall clock.
+    pub(in crate::lanes) now: Timestamp,
+    /// The time before which the records of other shards had arrived.
+    pub(in crate::lanes) arrived: Timestamp,
+    /// How long they had taken.
+    pub(in crate::lanes) delays: Vec<Delay>,
 }
 
 impl StreamRun {
@@ -36,9 +47,9 @@ impl StreamRun {
         context: StreamContext,
         progress: StreamProgress,
         watermarks: Watermarks,
-        observed_ts: Timestamp,
+        observed: Observation,
     ) -> Self {
-        Self { context, progress, watermarks, observed_ts, firing_before: None }
+        Self { context, progress, watermarks, observed, firing_before: None }
     }
 }
 
@@ -150,9 +161,11 @@ impl Run {
     /// Advances the processing time to the append time of the oldest unread record, if there is one.
     pub(super) fn advance_processing_time(&mut self, oldest_unread: Option<Timestamp>) {
         let Some(stream) = &mut self.stream else { return };
-        let time = oldest_unread.unwrap_or(stream.observed_ts);
-        let clocks = &mut stream.progress.clocks;
-        clocks.processing = clocks.processing.max(time);
+        let Observation { now, arrived, delays } = &stream.observed;
+        let complete =
+            oldest_unread.map_or(*now, |time| Delay::earliest_commit(delays, time)).min(*arrived);
+        stream.progress.clocks =
+            stream.progress.clocks.advanced(oldest_unread.unwrap_or(*now), complete);
     }
 
     /// Advances the watermark to that of the inputs.

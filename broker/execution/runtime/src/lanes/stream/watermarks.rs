@@ -4,10 +4,10 @@
 //! lane's is the lowest among the partitions that are not idle. A lane whose partitions are all idle
 //! follows the slowest busy lane. If all lanes are idle, the highest watermark advances with the clock.
 
-use logmill_state::database::peers::Activity;
 use std::collections::VecDeque;
 
-use logmill_model::{Clocks, Offset, StreamSpec, Timestamp};
+use logmill_model::{Clocks, Offset, StreamSpec, TimeDomain, Timestamp};
+use logmill_state::database::peers::Activity;
 use logmill_state::delivery::Delivery;
 use parking_lot::Mutex;
 
@@ -148,7 +148,11 @@ impl Watermarks {
 
     /// The `clocks` with the watermark advanced. Without event time, it is the processing time.
     pub fn advance(&self, inputs: &[impl AsRef<Delivery>], clocks: Clocks) -> Clocks {
-        let target = if self.has_event_time { self.target(inputs) } else { clocks.processing };
+        let target = if self.has_event_time {
+            self.target(inputs)
+        } else {
+            clocks.get(TimeDomain::Processing)
+        };
         Clocks { watermark: clocks.watermark.max(target), ..clocks }
     }
 

@@ -52,6 +52,7 @@ fn cursor(revision: u64, condition: u64) -> Commit {
         history_start: None,
         last_lost: None,
         passes: None,
+        delays: None,
         generation: 1,
         revision,
         next: Offset(revision),

@@ -115,7 +115,7 @@ fn the_state_of_a_lane_is_limited_and_can_always_shrink() {
 #[test]
 fn more_timers_than_a_window_holds_are_found_in_order() {
     let mut buffer = run_of(&lane(&[]));
-    let clocks = Clocks { processing: Timestamp(u64::MAX), watermark: Timestamp::ZERO };
+    let clocks = Clocks::new(Timestamp(u64::MAX), Timestamp::ZERO);
     assert_eq!(buffer.next_due(clocks, |_| None).unwrap(), None);
     let name = "n".repeat(1000);
     let key = |time: u64| Bytes::from(StateKey::entry(&time.to_le_bytes(), &name));

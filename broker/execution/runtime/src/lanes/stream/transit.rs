@@ -1,0 +1,168 @@
+//! Holds the timers of a stream module while older records are in transit from other shards.
+//!
+//! **A timer fires only after its lane has read each record that any shard committed for it before the due time.**
+//! Such a record is either still in a forwarding queue, about which its shard is asked, or it has arrived together
+//! with its [`Delay`]. Only the firing is held: records continue, and so does the clock by which they set timers.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures_util::future::try_join_all;
+use logmill_model::internal::ResourceName;
+use logmill_model::{ShardId, Timestamp, TopicId, TopicName};
+use logmill_state::database::Database;
+use logmill_state::internal::Delay;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::limits::{TRANSIT_CHECK, TRANSIT_DEADLINE, TRANSIT_WAIT};
+
+/// Asks the other shards, for all local lanes of a deployment.
+pub(crate) struct Transit {
+    db: Arc<Database>,
+    sources: Vec<TopicName>,
+    lanes: u32,
+    state: watch::Sender<State>,
+}
+
+#[derive(Default)]
+struct State {
+    arrived: Arrived,
+    /// When the last round was requested.
+    requested: Option<Instant>,
+    /// Whether a shard has yet to respond to it.
+    is_pending: bool,
+    /// The topics of the last round.
+    entrances: Vec<TopicId>,
+}
+
+/// The result of asking all shards.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Arrived {
+    /// All records that they committed before this local time are in their partitions.
+    pub(crate) before: Timestamp,
+    /// The shard that has the oldest record in transit, or that does not respond.
+    pub(crate) slowest: Option<ShardId>,
+    /// Whether it does not respond.
+    pub(crate) is_stale: bool,
+}
+
+impl Arrived {
+    /// That of a standalone broker.
+    pub(crate) const ALL: Self =
+        Self { before: Timestamp(u64::MAX), slowest: None, is_stale: false };
+}
+
+impl Transit {
+    pub(crate) fn new(db: &Arc<Database>, sources: &[TopicName], lanes: u32) -> Self {
+        Self {
+            db: Arc::clone(db),
+            sources: sources.to_vec(),
+            lanes,
+            state: watch::Sender::default(),
+        }
+    }
+
+    pub(crate) fn arrived(&self) -> Arrived {
+        self.state.borrow().arrived
+    }
+
+    /// Starts a round, unless one is pending or recent.
+    pub(crate) fn request(&self) {
+        self.state.send_if_modified(|state| {
+            let is_due =
+                !state.is_pending && state.requested.is_none_or(|at| at.elapsed() >= TRANSIT_CHECK);
+            if is_due {
+                (state.is_pending, state.requested) = (true, Some(Instant::now()));
+            }
+            is_due
+        });
+    }
+
+    /// Waits for the pending round. A shard that is down thus delays records once, for [`TRANSIT_WAIT`].
+    pub(crate) async fn wait_for_round(&self) {
+        let mut state = self.state.subscribe();
+        let Some(requested) = state.borrow().requested else { return };
+        let done = state.wait_for(|state| !state.is_pending || state.requested != Some(requested));
+        // After the timeout, timers stay held.
+        let _ = timeout_at(requested + TRANSIT_WAIT, done).await;
+    }
+
+    /// Waits until more has arrived than is `known`.
+    pub(crate) async fn wait_for_more(&self, known: Arrived) {
+        // This cannot fail, since `self` has the sender.
+        let _ = self.state.subscribe().wait_for(|state| state.arrived.before > known.before).await;
+    }
+
+    /// The delays of the records that have arrived for a lane.
+    pub(crate) fn delays(&self, lane: u32) -> Vec<Delay> {
+        let catalog = self.db.views.catalog();
+        let mut partitions = Vec::new();
+        for name in self.state.borrow().entrances.iter().filter_map(|id| catalog.topic_name(*id)) {
+            let is_relay = catalog.is_relay(name);
+            let local = catalog.topic(name).into_iter().flat_map(|topic| topic.local_partitions());
+            partitions.extend(local.filter(|id| is_relay || id.index % self.lanes == lane));
+        }
+        self.db.delays(partitions)
+    }
+
+    /// Runs the requested rounds, forever.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut requests = self.state.subscribe();
+        while requests.wait_for(|state| state.is_pending).await.is_ok() {
+            match self.round().await {
+                Ok((arrived, entrances)) => self.state.send_modify(|state| {
+                    *state = State { arrived, is_pending: false, entrances, ..*state }
+                }),
+                Err(shard) => {
+                    self.state.send_modify(|state| {
+                        state.arrived =
+                            Arrived { slowest: Some(shard), is_stale: true, ..state.arrived }
+                    });
+                    sleep(TRANSIT_CHECK).await;
+                }
+            }
+        }
+    }
+
+    /// Asks the shards that can commit records for the deployment. Also returns the topics in which those arrive.
+    async fn round(&self) -> Result<(Arrived, Vec<TopicId>), ShardId> {
+        let (topics, mut shards, has_relay) = self.db.with_definitions(|all| {
+            let entrances = all.entrances(&self.sources);
+            let topics = entrances.iter().filter_map(|name| Some(all.topic(name)?.id));
+            let sources = self.sources.iter().cloned().map(ResourceName::Topic);
+            let shards = sources.flat_map(|source| all.shards_affected_by(&source));
+            (
+                Vec::from_iter(topics),
+                BTreeSet::from_iter(shards),
+                entrances.iter().any(|name| all.is_relay(name)),
+            )
+        });
+        // It has all topics, and the cron entries.
+        shards.insert(ShardId::CONTROLLER);
+        // Through a relay, a record may return to this shard, or move on to one that has already responded.
+        shards.retain(|shard| has_relay || *shard != self.db.shard());
+        let asked = self.db.now();
+        let mut ages = Vec::new();
+        for _ in 0..=u8::from(has_relay) {
+            ages.extend(try_join_all(shards.iter().map(|shard| self.ask(*shard, &topics))).await?);
+        }
+        let (age_ms, slowest) = ages.into_iter().filter(|(ms, _)| *ms > 0).max().unzip();
+        Ok((
+            Arrived { before: asked.minus_ms(age_ms.unwrap_or(0)), slowest, is_stale: false },
+            topics,
+        ))
+    }
+
+    /// The age of a shard's oldest record for this one. As a duration, it needs no common clock.
+    async fn ask(&self, shard: ShardId, topics: &[TopicId]) -> Result<(u64, ShardId), ShardId> {
+        let request = self.db.peers.in_transit(shard, self.db.shard(), topics.to_vec());
+        match timeout(TRANSIT_DEADLINE, request).await {
+            Ok(Ok(age_ms)) => Ok((age_ms, shard)),
+            failure => {
+                tracing::debug!(%shard, ?failure, "failed to ask for the records in transit");
+                Err(shard)
+            }
+        }
+    }
+}
