@@ -833,7 +833,7 @@ async fn a_project_derives_and_exports_the_placement_of_its_topics() {
     text.extend(single.map(|name| format!("[[topic]]\nname = '{name}'\npartitions = 2\n")));
     text.push_str(&queue("second", "'indirect', 'joined'"));
     text.push_str(&queue("first", "'joined', 'a.pinned'"));
-    text.push_str(&module("once", "consumer", "on = ['claimed'], idempotency = 'key'"));
+    text.push_str(&module("once", "consumer", "on = ['claimed'], idempotency = 'header:id'"));
     project.declare(&text);
     project.run(broker, "apply").await.ok();
     project.assert_applied(broker, "").await;
@@ -1033,6 +1033,7 @@ async fn the_broker_checks_the_owner_with_each_change_and_deletion() {
         owner: owner(),
         kafka_settings: Default::default(),
         labels: Default::default(),
+        webhook_key: None,
     };
     let webhook =
         ops::TopicWebhook { topic: events(), webhook: None, confirmed: true, owner: owner() };
@@ -1242,11 +1243,18 @@ async fn a_standalone_broker_checks_a_project_for_a_cluster() {
     let broker = Broker::start(PROGRAM).await;
     let topic = |keys: &str| {
         format!("[[topic]]\nname = 't'\npartitions = 4\n{keys}\n")
-            + &module("once", "consumer", "on = ['t'], idempotency = 'key'")
+            + &module("once", "consumer", "on = ['t'], idempotency = 'header:id'")
     };
     let project = Project::new(&topic("")).await;
-    project.differences(&broker, "--shards 3").await;
+    let plan = project.run(&broker, "plan --shards 3").await;
+    assert_eq!(plan.code, Some(3), "{plan}");
     assert!(!broker.has_topic("t").await);
+
+    project.declare(&topic("dedupe_window = '1h'"));
+    for (line, notes) in [("plan", 0), ("plan --shards 3", 2)] {
+        let plan = project.run(&broker, line).await;
+        assert_eq!(plan.stderr.matches("confines it to one broker").count(), notes, "{plan}");
+    }
 
     project.declare(&topic("spread = true"));
     project.run(&broker, "apply").await.ok();

@@ -2,7 +2,11 @@
 
 mod backup;
 mod client;
+mod failover;
+mod growth;
+mod keys;
 mod outputs;
+mod pacing;
 mod pipeline;
 mod placement;
 mod protocols;

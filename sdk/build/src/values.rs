@@ -7,7 +7,8 @@ use std::str::FromStr;
 
 use derive_more::Display;
 use logmill_model::{
-    DedupeWindow, DeliverySpec, Order, RetentionLimit, UnknownName, Unrouted, WebhookScheme,
+    DedupeWindow, DeliverySpec, Order, Pointer, RetentionLimit, UnknownName, Unrouted, Update,
+    WebhookScheme,
 };
 
 use crate::{InvalidQuantity, parse_bytes, parse_ms};
@@ -61,6 +62,14 @@ pub fn parse_window(text: &str) -> Result<DedupeWindow, InvalidValue> {
         "off" => Ok(DedupeWindow::Off),
         _ => parse_ms(text).map(DedupeWindow::Of).map_err(|why| InvalidValue::Limit(why, "off")),
     }
+}
+
+/// Parses the source of a webhook's record key: a JSON pointer, or `off`.
+///
+/// # Errors
+/// If it is neither.
+pub fn parse_webhook_key(text: &str) -> Result<Update<Pointer>, logmill_model::Error> {
+    if text == "off" { Ok(Update::Clear) } else { text.parse().map(Update::Set) }
 }
 
 /// Parses a positive duration to milliseconds, or `never` to 0.

@@ -106,7 +106,7 @@ async fn check_rejected_deployments(broker: &Broker) {
         ("scripted", "--on zero --out far.timers", "only the broker"),
         (
             "scripted",
-            "--on even --idempotency key",
+            "--on even --idempotency header:id",
             "idempotency needs sources that are not spread",
         ),
         ("scripted", "--on even --from 1", "starting at an offset needs"),

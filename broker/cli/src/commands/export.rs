@@ -255,7 +255,7 @@ impl Export {
             (scheme, self.variable(name.as_str(), format!("the webhook secret of topic {name}")))
         });
         let shard_offset = Some(placement.shard_offset).filter(|offset| *offset > 0);
-        let is_derived = policy.dedupe_window_ms.is_some() || needs_controller(name, policy);
+        let is_derived = policy.dedupes_topic_wide() || needs_controller(name, policy);
         let spread = (!placement.spread && !is_derived).then_some(false);
         let declared = Topic::new(name.clone(), topic.partitions.len() as u32, policy);
         self.declarations.topics.push(
@@ -266,6 +266,7 @@ impl Export {
                 shard_offset,
                 spread,
                 webhook_secret,
+                webhook_key: topic.webhook_key.clone(),
                 ..declared
             }
             .into(),

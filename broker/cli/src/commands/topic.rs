@@ -7,7 +7,9 @@ mod webhook;
 
 use clap::Subcommand;
 use itertools::Itertools as _;
-use logmill_model::{LabelChange, PlacementRequest, PolicyChange, TopicName, TopicPolicy};
+use logmill_model::{
+    LabelChange, PlacementRequest, Pointer, PolicyChange, TopicName, TopicPolicy, Update,
+};
 use logmill_wire::{PartitionDescription, TopicDescription, ops};
 
 use crate::confirm::ConfirmFlag;
@@ -83,6 +85,10 @@ pub(crate) enum Commands {
         /// `standard:`, `stripe:` or `svix:`, then `env:NAME` or `file:PATH`; or `off`
         #[arg(long, value_name = "SCHEME:SOURCE|off")]
         webhook_secret: Option<WebhookFlag>,
+        /// Take the record key of a signed webhook from this JSON pointer into its body, e.g. /customer;
+        /// or `off`
+        #[arg(long, value_name = "POINTER|off", value_parser = logmill_build::values::parse_webhook_key)]
+        webhook_key: Option<Update<Pointer>>,
     },
     /// List topics
     #[command(after_help = "Example:\n  logmill topic ls")]
@@ -136,19 +142,21 @@ impl Commands {
                 partitions,
                 yes,
                 webhook_secret,
+                webhook_key,
             } => {
                 let change = policy.change();
                 let kafka_settings = kafka.change(reset_kafka_setting)?;
                 let labels = labels.change(remove_label)?;
                 let has_settings = change != PolicyChange::default()
+                    || webhook_key.is_some()
                     || !kafka_settings.is_empty()
                     || labels != LabelChange::default();
                 if !has_settings && partitions.is_none() && webhook_secret.is_none() {
                     return Err(usage(
                         "nothing to change; give --partitions, --retention-time, --retention-bytes, \
-                         --compact, --on-full, --remove-processed, --dedupe-window, --ttl, --on-expired, \
-                         --kafka-setting, --reset-kafka-setting, --route-only, --label, --remove-label \
-                         or --webhook-secret",
+                         --compact, --on-full, --remove-processed, --dedupe-window, --dedupe-scope, --ttl, --on-expired, \
+                         --kafka-setting, --reset-kafka-setting, --route-only, --label, --remove-label, \
+                         --webhook-key or --webhook-secret",
                     ));
                 }
                 let webhook = webhook_secret.map(WebhookFlag::read).transpose()?;
@@ -158,6 +166,7 @@ impl Commands {
                     kafka_settings,
                     labels,
                     partitions,
+                    webhook_key,
                     ..ops::TopicAlter::new(topic.clone())
                 };
                 let sets_secret = webhook.is_some();
@@ -224,6 +233,9 @@ fn show_settings(output: &mut Output, topic: &TopicDescription) -> Result<()> {
     }
     if let Some(scheme) = topic.webhook {
         output.text(format_args!("  webhook-secret   {scheme}"))?;
+    }
+    if let Some(pointer) = &topic.webhook_key {
+        output.text(format_args!("  webhook-key      {pointer}"))?;
     }
     for (name, value) in &topic.kafka_settings.0 {
         output.text(format_args!("  kafka-setting    {name}={value}"))?;

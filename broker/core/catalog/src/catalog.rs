@@ -36,8 +36,8 @@ pub struct Catalog {
     names: SharedMap<TopicId, TopicName>,
     /// Topics that reject records, with the size of a partition at which they do, in bytes.
     full_at_bytes: SharedMap<TopicId, u64>,
-    /// Topics with a dedupe window, in ms.
-    dedupe_windows_ms: SharedMap<TopicId, u64>,
+    /// Topics with a dedupe window.
+    deduplicated: SharedMap<TopicId, Arc<TopicRecord>>,
     deployments: SharedMap<DeploymentName, Arc<DeploymentRecord>>,
     versions: SharedMap<(DeploymentName, u32), Arc<VersionRecord>>,
     index: index::Index,
@@ -64,18 +64,18 @@ impl Catalog {
                     Some(bytes) => self.full_at_bytes.insert(topic.id, bytes),
                     None => self.full_at_bytes.remove(&topic.id),
                 };
-                match topic.policy.dedupe_window_ms {
-                    Some(window) => self.dedupe_windows_ms.insert(topic.id, window),
-                    None => self.dedupe_windows_ms.remove(&topic.id),
-                };
                 let topic = Arc::new(topic.clone());
+                match topic.policy.dedupe_window_ms {
+                    Some(_) => self.deduplicated.insert(topic.id, Arc::clone(&topic)),
+                    None => self.deduplicated.remove(&topic.id),
+                };
                 let old = self.topics.insert(name.clone(), Arc::clone(&topic));
                 self.add_partitions(old.as_deref(), topic)
             }
             CatalogRecord::Topic(name, None) => {
                 let topic = self.topics.remove(name)?;
                 self.full_at_bytes.remove(&topic.id);
-                self.dedupe_windows_ms.remove(&topic.id);
+                self.deduplicated.remove(&topic.id);
                 Some(self.remove_partitions(&topic))
             }
             CatalogRecord::Deployment(name, deployment) => {
@@ -131,8 +131,10 @@ impl Catalog {
     }
 
     /// See [`TopicRecord::is_routed_on_arrival`].
-    pub fn is_routed_on_arrival(&self, id: TopicId) -> bool {
-        self.distributed.get(&id).is_some_and(|topic| topic.is_routed_on_arrival())
+    pub fn is_routed_on_arrival(&self, partition: PartitionId) -> bool {
+        self.distributed
+            .get(&partition.topic)
+            .is_some_and(|topic| topic.is_routed_on_arrival(partition.index))
     }
 
     /// The shard that a log partition is the forwarding queue for, if it is one.
@@ -209,15 +211,23 @@ impl Catalog {
         self.full_at_bytes.get(&id).copied()
     }
 
-    /// How long the topic stores only one record per idempotency key, in ms; `None` if it ignores keys, or
+    /// How long a partition stores only one record per idempotency key, in ms; `None` if it ignores keys, or
     /// another shard checks them.
-    pub fn dedupe_window_ms(&self, id: TopicId) -> Option<u64> {
-        self.dedupe_windows_ms.get(&id).copied().filter(|_| !self.distributed.contains_key(&id))
+    pub fn dedupe_window_ms(&self, partition: PartitionId) -> Option<u64> {
+        self.deduplicated(partition.topic)
+            .filter(|topic| topic.remote_shard(partition.index).is_none())?
+            .policy
+            .dedupe_window_ms
+    }
+
+    /// The topic with this ID, if it has a dedupe window in any shard.
+    pub fn deduplicated(&self, id: TopicId) -> Option<&Arc<TopicRecord>> {
+        self.deduplicated.get(&id)
     }
 
     /// The topics that have a dedupe window, in no order.
     pub fn deduplicated_topics(&self) -> impl Iterator<Item = &TopicName> {
-        self.dedupe_windows_ms.keys().filter_map(|id| self.topic_name(*id))
+        self.deduplicated.keys().filter_map(|id| self.topic_name(*id))
     }
 
     /// Whether the active version of a deployment in this shard sends its dead letters to a topic.

@@ -359,6 +359,16 @@ pub fn destinations<'a>(
     source: &'a TopicName,
     input: &MatchInput<'_>,
 ) -> Destinations<'a> {
+    destinations_until(routes, source, input, &|_| false)
+}
+
+/// Like [`destinations`], but does not apply the bindings of a destination that `is_last`.
+pub fn destinations_until<'a>(
+    routes: &'a dyn Routes,
+    source: &'a TopicName,
+    input: &MatchInput<'_>,
+    is_last: &dyn Fn(&TopicName) -> bool,
+) -> Destinations<'a> {
     // By topic and marked binding.
     let mut known: HashMap<(&TopicName, Option<&DeploymentName>), usize> =
         HashMap::from([((source, None), 0)]);
@@ -374,6 +384,10 @@ pub fn destinations<'a>(
     let mut failures = RouteFailures::default();
     let mut next = 0_usize;
     while let Some(&Destination { topic, depth, hops, .. }) = found.get(next) {
+        if next > 0 && routes.bindings(topic).is_some() && is_last(topic) {
+            next += 1;
+            continue;
+        }
         let before = &found[next].headers;
         let is_changed = !before.is_empty() && routes.bindings(topic).is_some();
         let copy = if is_changed { before.encode_copy(input.record) } else { None };

@@ -152,6 +152,23 @@ pub enum Error {
         /// The validation failure.
         problem: &'static str,
     },
+    /// A record has an idempotency key but no record key, and its topic deduplicates per record key.
+    #[error("record {index} has no key, but the topic deduplicates per key; produce it with one")]
+    MissingRecordKey {
+        /// Index of the record in the batch.
+        index: u32,
+    },
+    /// A record with an idempotency key is not in the partition of its record key, and its topic deduplicates per
+    /// record key.
+    #[error(
+        "record {index} belongs in partition {expected}, because the topic deduplicates per key; partition by the murmur2 hash of the key (in librdkafka: partitioner=murmur2_random), and reconnect if partitions were added"
+    )]
+    MisplacedRecord {
+        /// Index of the record in the batch.
+        index: u32,
+        /// The partition of its key.
+        expected: u32,
+    },
     /// A record has an empty idempotency key, and its topic has a dedupe window.
     #[error(
         "record {index} has an empty idempotency-key header; set a unique key, or omit the header"

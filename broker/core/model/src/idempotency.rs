@@ -7,7 +7,7 @@ use derive_more::Display;
 use serde_with::{DeserializeFromStr, SerializeDisplay};
 
 use crate::limits::CLAIM_KEY_BYTES_MAX;
-use crate::{Error, Pointer, Record, RecordRef};
+use crate::{Error, Pointer, Record, RecordRef, named_enum};
 
 /// The source of a record's idempotency key. A record is skipped if its key is already claimed.
 ///
@@ -27,6 +27,18 @@ pub enum Idempotency {
     /// The value at this JSON pointer: the text of a string, otherwise the exact source bytes.
     #[display("json:{_0}")]
     Json(Pointer),
+}
+
+named_enum! {
+    /// Which records are duplicates if their idempotency keys are equal.
+    #[derive(Default)]
+    IdempotencyScope as "scope" {
+        /// All records of a topic, or of a deployment's sources. In a cluster, one shard must have them all.
+        #[default]
+        Topic = "topic",
+        /// Those with the same record key.
+        Key = "key",
+    }
 }
 
 /// Why a record has no usable key.

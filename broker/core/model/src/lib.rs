@@ -85,7 +85,7 @@ pub use forms::{UnknownName, find_by_name, is_default};
 pub use header::{Header, HeaderRole};
 pub use http_grants::HttpGrants;
 pub use http_output::{HttpHeaderValue, HttpOutput};
-pub use idempotency::{Idempotency, NoIdempotencyKey};
+pub use idempotency::{Idempotency, IdempotencyScope, NoIdempotencyKey};
 pub use ids::{
     ClusterId, Csn, DeploymentId, Epoch, LaneId, ModuleDigest, Offset, PartitionId, ShardId,
     Timestamp, TopicId,

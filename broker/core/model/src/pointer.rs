@@ -8,11 +8,12 @@ use std::str::FromStr;
 use bytes::Bytes;
 use serde::de::{Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
+use serde_with::{DeserializeFromStr, SerializeDisplay};
 
 use crate::Error;
 
 /// A JSON pointer such as `/payload/repository/full_name`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, SerializeDisplay, DeserializeFromStr)]
 pub struct Pointer(Vec<String>);
 
 impl FromStr for Pointer {

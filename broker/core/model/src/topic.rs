@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
-use crate::{DeploymentId, Error, named_enum};
+use crate::{DeploymentId, Error, IdempotencyScope, named_enum};
 
 /// How long a route-only topic keeps the empty batches that stand for its records, in ms.
 const ROUTE_ONLY_RETENTION_MS: u64 = 60_000;
@@ -32,6 +32,9 @@ pub struct TopicPolicy {
     /// long ago, in ms. None: no deduplication.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dedupe_window_ms: Option<u64>,
+    /// Which records the dedupe window compares.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub dedupe_scope: IdempotencyScope,
     /// How long after their append records can be handled, in ms. None: no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
@@ -127,6 +130,16 @@ impl TopicPolicy {
         if self.route_only { Some(ROUTE_ONLY_RETENTION_MS) } else { self.retention_time_ms }
     }
 
+    /// Whether it has a dedupe window for the whole topic, which one shard must then store.
+    pub fn dedupes_topic_wide(&self) -> bool {
+        self.dedupe_window_ms.is_some() && self.dedupe_scope == IdempotencyScope::Topic
+    }
+
+    /// Whether it has a dedupe window for each record key.
+    pub fn dedupes_per_key(&self) -> bool {
+        self.dedupe_window_ms.is_some() && self.dedupe_scope == IdempotencyScope::Key
+    }
+
     /// The size at which a partition rejects new records; None if it never does.
     pub fn full_at_bytes(&self) -> Option<u64> {
         self.retention_bytes.filter(|_| self.on_full == OnFull::Reject)
@@ -210,6 +223,7 @@ impl TopicPolicy {
             dedupe_window_ms: change
                 .dedupe_window_ms
                 .map_or(self.dedupe_window_ms, DedupeWindow::value),
+            dedupe_scope: change.dedupe_scope.unwrap_or(self.dedupe_scope),
             ttl_ms: limit(change.ttl_ms, self.ttl_ms),
             on_expired: change.on_expired.unwrap_or(self.on_expired),
             kafka_cleanup: change
@@ -233,6 +247,7 @@ impl TopicPolicy {
             dedupe_window_ms: Some(
                 self.dedupe_window_ms.map_or(DedupeWindow::Off, DedupeWindow::Of),
             ),
+            dedupe_scope: Some(self.dedupe_scope),
             ttl_ms: Some(limit(self.ttl_ms)),
             on_expired: Some(self.on_expired),
             kafka_cleanup: self.kafka_cleanup,
@@ -263,6 +278,8 @@ pub struct PolicyChange {
     pub remove_processed: Option<bool>,
     /// See [`TopicPolicy::dedupe_window_ms`].
     pub dedupe_window_ms: Option<DedupeWindow>,
+    /// See [`TopicPolicy::dedupe_scope`].
+    pub dedupe_scope: Option<IdempotencyScope>,
     /// See [`TopicPolicy::ttl_ms`].
     pub ttl_ms: Option<RetentionLimit>,
     /// See [`TopicPolicy::on_expired`].
@@ -332,6 +349,7 @@ mod tests {
         dedupe_window_ms: None,
         ttl_ms: None,
         on_expired: OnExpired::Drop,
+        dedupe_scope: IdempotencyScope::Topic,
     };
 
     #[test]

@@ -74,9 +74,10 @@ impl From<ModelError> for Fault {
             ModelError::RecordTooLarge { index, .. } => (ErrorCode::RecordTooLarge, Some(*index)),
             ModelError::TooManyHeaders { index, .. } => (ErrorCode::MalformedBatch, Some(*index)),
             ModelError::ReservedHeader { index, .. } => (ErrorCode::ReservedHeader, Some(*index)),
-            ModelError::EmptyIdempotencyKey { index } | ModelError::ControlHeader { index, .. } => {
-                (ErrorCode::BadRequest, Some(*index))
-            }
+            ModelError::EmptyIdempotencyKey { index }
+            | ModelError::MissingRecordKey { index }
+            | ModelError::MisplacedRecord { index, .. }
+            | ModelError::ControlHeader { index, .. } => (ErrorCode::BadRequest, Some(*index)),
             ModelError::ClusterId(_)
             | ModelError::ModuleDigest(_)
             | ModelError::Position(_)

@@ -75,6 +75,8 @@ operations! {
         pub exchange: Option<Exchange>,
         /// The new number of partitions; it can only grow.
         pub partitions: Option<u32>,
+        /// Where the body of an incoming webhook has its record key; absent keeps the setting.
+        pub webhook_key: Option<logmill_model::Update<logmill_model::Pointer>>,
         /// Accepts all impacts of the change.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub confirmed: bool,
@@ -679,6 +681,7 @@ impl TopicAlter {
             labels,
             exchange,
             partitions,
+            webhook_key: None,
             confirmed: false,
             owner,
         }

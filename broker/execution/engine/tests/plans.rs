@@ -207,6 +207,7 @@ async fn a_topic_is_compared_with_its_specification() {
         labels: Default::default(),
         placement: Default::default(),
         webhook: secret("first"),
+        webhook_key: None,
         owner: Some(owner("prod")),
         exchange: None,
     };
@@ -299,6 +300,7 @@ async fn labels_are_stored_planned_and_changed() {
         labels,
         placement: Default::default(),
         webhook: None,
+        webhook_key: None,
         owner: None,
         exchange: None,
     };

@@ -90,7 +90,7 @@ impl Rules {
         !table.has_routes(topic)
             && !table.catalog.is_route_only(topic)
             && self.db.peers.is_current()
-            && table.catalog.topic(topic).is_none_or(|topic| !topic.is_routed_on_arrival())
+            && table.catalog.topic(topic).is_none_or(|topic| !topic.is_routed_elsewhere())
     }
 
     /// Adds the copies of a commit's records after its appends, and the idempotency keys of all of them.
@@ -132,7 +132,7 @@ impl Rules {
         let reach = Reach::new(&table.catalog, &appends[..count], delayed, copied);
         route_only::omit_records(&table.catalog, appends);
         for append in appends {
-            append.awaits_routing = table.catalog.is_routed_on_arrival(append.partition.topic);
+            append.awaits_routing = table.catalog.is_routed_on_arrival(append.partition);
         }
         Ok((permit, reach))
     }
@@ -206,9 +206,12 @@ pub fn to_rejection(error: Error) -> Rejection {
 /// Adds the idempotency keys to the appends for topics with a dedupe window that lack them.
 async fn add_keys(table: &RoutingTable, appends: &mut [Append]) -> Result<(), Error> {
     for append in appends {
-        if append.keys.is_none() && table.catalog.dedupe_window_ms(append.partition.topic).is_some()
+        if append.keys.is_none()
+            && let Some(topic) = table.catalog.deduplicated(append.partition.topic)
+            && !topic.is_routed_on_arrival(append.partition.index)
         {
-            let keys = |records| Ok(fingerprints::from_batch(records));
+            let scope = topic.policy.dedupe_scope;
+            let keys = move |records| Ok(fingerprints::from_batch(records, scope));
             append.keys = Some(with_records(append.batch.clone(), keys).await?);
         }
     }

@@ -6,7 +6,9 @@ use askama::Template;
 use axum::extract::Path;
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
-use logmill_model::{DeliverySpec, DeploymentKind, DeploymentName, OnFailure, QueueSpec, World};
+use logmill_model::{
+    DeliverySpec, DeploymentKind, DeploymentName, IdempotencyScope, OnFailure, QueueSpec, World,
+};
 use logmill_wire::{
     DeploymentDescription, DeploymentStatus, LaneState, ModuleLogLine, VersionDescription, ops,
 };
@@ -173,6 +175,12 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     }
     if let Some(consumer) = settings.consumer().filter(|consumer| !consumer.idempotency.is_none()) {
         all.push(("idempotency", consumer.idempotency.to_string()));
+    }
+    if settings
+        .consumer()
+        .is_some_and(|consumer| consumer.idempotency_scope == IdempotencyScope::Key)
+    {
+        all.push(("claims", "per record key".to_owned()));
     }
     let history_ms = settings.consumer().and_then(|consumer| consumer.state_history_ms);
     all.extend(history_ms.map(|ms| ("state history", text::duration(&ms))));

@@ -65,6 +65,7 @@ fn altered(name: &str, change: PolicyChange) -> Request {
         kafka_settings: Default::default(),
         labels: Default::default(),
         exchange: None,
+        webhook_key: None,
     })
 }
 

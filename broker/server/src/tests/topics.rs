@@ -26,6 +26,7 @@ fn altered(change: PolicyChange) -> Request {
         kafka_settings: Default::default(),
         labels: Default::default(),
         exchange: None,
+        webhook_key: None,
     })
 }
 

@@ -268,6 +268,7 @@ after_change(fault, "the new secrets are lost, so revoke and recreate the new to
                 let webhook = spec.webhook.as_ref().map(|(scheme, _)| scheme.as_str());
                 let detail = parameters([
                     json!({"partitions": spec.partitions, "owner": spec.owner, "webhook": webhook}),
+                    json!({"webhook_key": spec.webhook_key}),
                     json!(spec.placement),
                     json!(spec.policy),
                     json!(spec.kafka_settings),

@@ -49,6 +49,7 @@ impl Handler for ops::TopicAlter {
         let confirmed = self.confirmed.then_some(true);
         parameters([
             json!({"partitions": self.partitions, "confirmed": confirmed}),
+            json!({"webhook_key": self.webhook_key}),
             json!(self.change),
             json!(self.kafka_settings),
             json!(self.exchange),

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use logmill_catalog::Catalog;
 use logmill_log::{ExpectedState, Log, LogStore, OnFatal, OpenLog, Recovered, StoredBatch};
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{Offset, PartitionId, RecordBatch, Timestamp};
+use logmill_model::{IdempotencyScope, Offset, PartitionId, RecordBatch, Timestamp};
 
 use crate::Error;
 use crate::commit::{CommitValidator, Keys, fingerprints};
@@ -142,13 +142,17 @@ async fn recover_keys(
     known: &mut Keys,
 ) -> Result<(), Error> {
     for (_, topic) in catalog.topics() {
-        let Some(window_ms) = catalog.dedupe_window_ms(topic.id) else { continue };
+        let Some(window_ms) = topic.policy.dedupe_window_ms else { continue };
         let mut keys: Vec<(Timestamp, PartitionId, u128, Offset)> = Vec::new();
-        for partition in topic.partition_ids() {
+        for partition in topic.local_partitions() {
             let from = log.offset_at(partition, now.minus_ms(window_ms)).await?;
             let mut reader = PartitionReader::new(log, partition, from);
             while let Some(batches) = reader.next().await? {
-                keys.extend(batches.iter().flat_map(|stored| keys_of(stored, window_ms, now)));
+                keys.extend(
+                    batches.iter().flat_map(|stored| {
+                        keys_of(stored, topic.policy.dedupe_scope, window_ms, now)
+                    }),
+                );
             }
         }
         keys.sort_unstable_by_key(|(time, ..)| *time);
@@ -163,6 +167,7 @@ async fn recover_keys(
 /// cannot be read are unknown.
 fn keys_of(
     stored: &StoredBatch,
+    scope: IdempotencyScope,
     window_ms: u64,
     now: Timestamp,
 ) -> Vec<(Timestamp, PartitionId, u128, Offset)> {
@@ -173,7 +178,7 @@ fn keys_of(
     if time.ms_until(now) >= window_ms || stored.envelope.transaction.is_some() {
         return Vec::new();
     }
-    let keys = fingerprints::from_batch(records).keys.into_iter();
+    let keys = fingerprints::from_batch(records, scope).keys.into_iter();
     keys.map(|(delta, key)| (time, stored.partition, key, RecordBatch::offset_at(base, delta)))
         .collect()
 }

@@ -76,6 +76,7 @@ impl Topic {
             on_full: policy.on_full,
             remove_processed: policy.remove_processed,
             dedupe_window_ms: policy.dedupe_window_ms,
+            dedupe_scope: policy.dedupe_scope,
             ttl_ms: policy.ttl_ms,
             on_expired: policy.on_expired,
             kafka_settings: None,
@@ -84,6 +85,7 @@ impl Topic {
             shard_offset: None,
             spread: None,
             webhook_secret: None,
+            webhook_key: None,
         }
     }
 
@@ -97,6 +99,7 @@ impl Topic {
             on_full: self.on_full,
             remove_processed: self.remove_processed,
             dedupe_window_ms: self.dedupe_window_ms,
+            dedupe_scope: self.dedupe_scope,
             ttl_ms: self.ttl_ms,
             on_expired: self.on_expired,
             kafka_cleanup: None,
@@ -291,6 +294,7 @@ impl Deploy {
             dlq: deploy.dlq,
             idempotency: deploy.idempotency,
             idempotency_window_ms: deploy.idempotency_window_ms,
+            idempotency_scope: deploy.idempotency_scope,
             state_history_ms: deploy.state_history_ms,
             lanes: deploy.lanes,
             event_time: deploy.event_time,
@@ -329,6 +333,7 @@ impl Deploy {
             dlq: changed(specs, |spec| spec.dlq().cloned()).flatten(),
             idempotency: changed(consumer, |consumer| consumer.idempotency.clone()),
             idempotency_window_ms: changed(consumer, |consumer| consumer.idempotency_window_ms),
+            idempotency_scope: changed(consumer, |consumer| consumer.idempotency_scope),
             state_history_ms: spec.consumer().and_then(|consumer| consumer.state_history_ms),
             // Its default depends on the partitions that the sources had at first.
             lanes: spec.stream().map(|stream| stream.lanes),

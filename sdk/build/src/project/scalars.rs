@@ -9,10 +9,10 @@ use std::str::FromStr;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use logmill_model::{
     Backoff, CronName, DedupeScope, DedupeWindow, DeliverySpec, DeploymentName, EventTime,
-    ExchangeKind, FailureAction, FilterPolicyScope, Grant, Idempotency, KafkaChange, KafkaSettings,
-    MisplacedKeys, OnExpired, OnFull, Order, OutputGrant, Pointer, ProjectName, RetentionLimit,
-    SnsSubscriber, StartPosition, TokenName, TopicName, Unrouted, WebhookScheme, World,
-    format_duration, limits,
+    ExchangeKind, FailureAction, FilterPolicyScope, Grant, Idempotency, IdempotencyScope,
+    KafkaChange, KafkaSettings, MisplacedKeys, OnExpired, OnFull, Order, OutputGrant, Pointer,
+    ProjectName, RetentionLimit, SnsSubscriber, StartPosition, TokenName, TopicName, Unrouted,
+    WebhookScheme, World, format_duration, limits,
 };
 use serde_json::{Value as Json, json};
 use toml_edit::Item;
@@ -83,6 +83,7 @@ scalars! {
     Backoff, TEXT, "a backoff such as fixed:1s", str::parse, |backoff| format!("{backoff:#}");
     Grant, TEXT, "RIGHT:KIND:PATTERN";
     Idempotency, TEXT, "header:NAME, key, json:/pointer or none";
+    IdempotencyScope, TEXT, "topic or key";
     EventTime, TEXT, "create-time, header:NAME, json:/pointer, upstream or none";
     MisplacedKeys, TEXT, "halt, dead-letter or allow";
     StartPosition, INTEGER, "earliest, latest, an offset, @TIME or -DURATION";
@@ -109,6 +110,9 @@ scalars! {
         |ms| ms.map_or_else(|| "off".to_owned(), format_duration);
     Idle => u64, TEXT, "a duration such as 1m, or never", values::parse_idle,
         |ms| if *ms == 0 { "never".to_owned() } else { format_duration(*ms) };
+    WebhookKey => Option<Pointer>, TEXT, "a JSON pointer such as /id, or off",
+        |text| values::parse_webhook_key(text).map(Option::<Pointer>::from),
+        |pointer| pointer.as_ref().map_or_else(|| "off".to_owned(), Pointer::to_string);
     WebhookOrder => Order, TEXT, "partition or key", values::parse_webhook_order;
 }
 

@@ -6,16 +6,16 @@ use std::path::PathBuf;
 
 use logmill_model::{
     Backoff, CronName, DedupeScope, DeploymentName, EventTime, ExchangeKind, FailureAction,
-    FilterPolicyScope, Grant, Idempotency, KafkaSettings, MisplacedKeys, OnExpired, OnFull, Order,
-    OutputGrant, SnsSubscriber, StartPosition, TokenName, TopicName, Unrouted, WebhookScheme,
-    World,
+    FilterPolicyScope, Grant, Idempotency, IdempotencyScope, KafkaSettings, MisplacedKeys,
+    OnExpired, OnFull, Order, OutputGrant, Pointer, SnsSubscriber, StartPosition, TokenName,
+    TopicName, Unrouted, WebhookScheme, World,
 };
 
 use super::form::{self, Form, Located, or, table};
 use super::scalars::{
     Attempts, Binary, ByteRate, Command, ConfigValue, Idle, Millis, ModuleSecret, Partitions,
-    PointerText, ProjectText, Size, SizeLimit, SubscriptionArn, TimeLimit, TopicText, WebhookOrder,
-    WebhookSecret, Window,
+    PointerText, ProjectText, Size, SizeLimit, SubscriptionArn, TimeLimit, TopicText, WebhookKey,
+    WebhookOrder, WebhookSecret, Window,
 };
 use super::tree::{Invalid, Node};
 use super::variables::Variables;
@@ -104,6 +104,9 @@ table! {
         /// Stores records with the same `idempotency-key` header only once within this duration, such as
         /// `"5m"`. Default: `"off"`.
         "dedupe_window" dedupe_window_ms: Option<u64> as Window = None;
+        /// Which records the dedupe window compares: all of the `"topic"`, or those with the same record `"key"`.
+        /// Only `"key"` lets a cluster spread the topic. Default: `"topic"`.
+        "dedupe_scope" dedupe_scope: IdempotencyScope = IdempotencyScope::Topic;
         /// Does not deliver records that are older than this duration, such as `"10m"`. Default: `"unlimited"`.
         "ttl" ttl_ms: Option<u64> as TimeLimit = None;
         /// The action for an expired record: `"drop"` or `"dead-letter"`. Default: `"drop"`.
@@ -123,6 +126,9 @@ table! {
         /// scheme (`github`, `gitlab`, `shopify`, `slack`, `standard`, `stripe` or `svix`), then `env:VARIABLE` or
         /// `file:PATH` on the machine that applies the file. Default: `"off"`.
         "webhook_secret" webhook_secret: Option<(WebhookScheme, SecretSource)> as WebhookSecret = None;
+        /// Takes the record key of a signed webhook from this JSON pointer into its body, such as `"/customer"`.
+        /// Required with `dedupe_scope = "key"`. Default: `"off"`, so the URL chooses the key.
+        "webhook_key" webhook_key: Option<Pointer> as WebhookKey = None;
         /// Makes the topic `exchange..NAME` an AMQP exchange, such as `{ type = "fanout" }`. Default: the topic keeps
         /// these settings.
         "exchange" exchange: Option<ExchangeSettings> = None;
@@ -426,6 +432,9 @@ table! {
         "idempotency" idempotency: Option<Idempotency> = None;
         /// How long idempotency keys are kept, at most `"365d"`. Consumers only. Default: `"24h"`.
         "idempotency_window" idempotency_window_ms: Option<u64> as Option<Millis> = None;
+        /// Which records share their idempotency keys: all (`"topic"`), or those with the same record `"key"`. Only
+        /// `"key"` lets a cluster spread the module. Consumers only. Default: `"topic"`.
+        "idempotency_scope" idempotency_scope: Option<IdempotencyScope> = None;
         /// How long superseded values of the module's state are kept for replays, such as `"1d"`. Consumers only.
         /// Default: the broker's state history.
         "state_history" state_history_ms: Option<u64> as Option<Millis> = None;

@@ -42,6 +42,7 @@ fn topic() -> TopicDescription {
         placement: Default::default(),
         shard: None,
         webhook: None,
+        webhook_key: None,
         owner: None,
         shards: Vec::new(),
         kafka_settings: Default::default(),
@@ -117,7 +118,8 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
                 owner: None,
                 kafka_settings: Default::default(),
                 labels: Default::default(),
-                exchange: None
+                exchange: None,
+                webhook_key: None,
             })
         )
     );

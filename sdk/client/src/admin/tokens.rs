@@ -91,6 +91,12 @@ impl Admin {
         self.client.welcome().token_name.as_ref()
     }
 
+    /// Whether the broker belongs to a cluster of several shards.
+    #[must_use]
+    pub fn has_several_shards(&self) -> bool {
+        !self.client.welcome().shards.is_empty()
+    }
+
     /// Revokes a token immediately.
     ///
     /// # Errors

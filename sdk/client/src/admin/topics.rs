@@ -63,6 +63,7 @@ impl Admin {
             kafka_settings: Default::default(),
             labels: Default::default(),
             exchange: None,
+            webhook_key: None,
         };
         self.call(request).await
     }

@@ -278,6 +278,7 @@ async fn describe_with(peer: &Peer, partitions: u32, stable_end: Option<Offset>)
         partitions: (0..partitions).map(describe).collect(),
         shard: None,
         webhook: None,
+        webhook_key: None,
         owner: None,
         shards: Vec::new(),
         kafka_settings: Default::default(),

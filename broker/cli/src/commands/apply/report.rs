@@ -170,7 +170,8 @@ fn to_key(kind: Kind, change: &SettingChange) -> SettingChange {
     };
     let unset = match key {
         "retention_time" | "retention_bytes" | "ttl" => Some("unlimited"),
-        "dedupe_window" | "webhook_secret" => Some("off"),
+        "dedupe_window" | "webhook_secret" | "webhook_key" => Some("off"),
+        "idempotency_scope" => Some("topic"),
         "any" | "allow_private" => Some("false"),
         "filter_policy_scope" => Some("MessageAttributes"),
         "event_time" => Some("none"),

@@ -209,6 +209,7 @@ fn topic(dir: &Path, topic: &file::Topic) -> Result<Converted> {
         labels: topic.labels.clone().map(|all| TopicLabels(all).into_change()).unwrap_or_default(),
         placement: PlacementRequest { shard_offset: topic.shard_offset, spread: topic.spread },
         webhook,
+        webhook_key: topic.webhook_key.clone(),
         owner: None,
     };
     Ok((Change::TopicDefine(Box::new(request)), None, None))
@@ -310,6 +311,7 @@ pub(crate) struct Live {
     pub(crate) deployments: Vec<DeploymentDescription>,
     pub(crate) crons: Vec<CronEntry>,
     pub(crate) tokens: Vec<TokenDescription>,
+    pub(super) has_several_shards: bool,
 }
 
 impl Live {
@@ -320,6 +322,7 @@ impl Live {
             deployments: Box::pin(admin.deployments()).await?,
             crons: Box::pin(admin.crons()).await?.into_iter().map(|cron| cron.entry).collect(),
             tokens: admin.tokens().await?,
+            has_several_shards: admin.has_several_shards(),
         })
     }
 

@@ -157,7 +157,9 @@ pub(super) fn propose<'a>(
             has_new_component: resource.deploy().and_then(|request| request.digest)
                 != deployed.and_then(|found| found.digest),
             resume,
-            note: missing_route(resource, &topics).or_else(|| note(resource, deployed, live, now)),
+            note: missing_route(resource, &topics)
+                .or_else(|| note(resource, deployed, live, now))
+                .or_else(|| confinement(resource, desired, deployed, live, options)),
             ..Step::new(resource.kind, &resource.name, change)
         });
     }
@@ -279,6 +281,45 @@ fn note(
     let reason = deployment.reason.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
     (deployment.state == DeploymentStatus::Paused && resource.paused.is_none())
         .then(|| format!("{kind} {name} stays paused{reason}; `paused = false` resumes it"))
+}
+
+/// Points out a new topic or module that a cluster cannot spread, because it deduplicates across record keys.
+fn confinement(
+    resource: &Resource,
+    desired: &Desired,
+    deployed: Option<&DeploymentDescription>,
+    live: &Live,
+    options: Options,
+) -> Option<String> {
+    let Resource { kind, name, .. } = resource;
+    let exists = || {
+        deployed.is_some()
+            || (*kind == Kind::Topic && live.topics.iter().any(|topic| topic.name.as_str() == name))
+    };
+    let is_unspread = |source: &logmill_model::TopicName| {
+        let mut named = desired.resources.iter().filter(|other| other.name == source.as_str());
+        named.any(|other| match other.change(None) {
+            Change::TopicDefine(spec) => spec.placement.spread == Some(false),
+            _ => false,
+        })
+    };
+    let key = match resource.change(None) {
+        Change::TopicDefine(spec)
+            if spec.policy.dedupes_topic_wide() && spec.placement.spread.is_none() =>
+        {
+            "dedupe_scope"
+        }
+        Change::ModuleDeploy(deploy)
+            if deploy.0.patch.claims_topic_wide(&deploy.0.name)
+                && !deploy.0.patch.on.iter().flatten().any(is_unspread) =>
+        {
+            "idempotency_scope"
+        }
+        _ => return None,
+    };
+    let applies =
+        options.shards.map_or_else(|| live.has_several_shards && !exists(), |count| count > 1);
+    applies.then(|| format!("{kind} {name} deduplicates across all keys, which confines it to one broker; if duplicates have the same record key, set `{key} = \"key\"`"))
 }
 
 /// Points out a route to a topic that is not among these.

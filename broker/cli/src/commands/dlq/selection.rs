@@ -171,6 +171,7 @@ mod tests {
             placement: Default::default(),
             shard: None,
             webhook: None,
+            webhook_key: None,
             owner: None,
             shards: Vec::new(),
             kafka_settings: Default::default(),

@@ -4,8 +4,8 @@ use std::fmt::Display;
 
 use itertools::Itertools as _;
 use logmill_model::{
-    Counts, DeliverySpec, DeploymentKind, OnFailure, Order, OutputGrant, StreamSpec, Timestamp,
-    World, format_duration,
+    Counts, DeliverySpec, DeploymentKind, IdempotencyScope, OnFailure, Order, OutputGrant,
+    StreamSpec, Timestamp, World, format_duration,
 };
 use logmill_wire::{
     DeploymentDescription, LaneDescription, RequestsDescription, StreamLaneDescription,
@@ -97,6 +97,7 @@ fn stream_lane(lane: &StreamLaneDescription) -> Vec<String> {
     let notes = [
         some(lane.timer_lag_ms)
             .map(|ms| format!("timers are {} behind", quantity::format_duration(ms))),
+        lane.timers_held_by.map(|shard| format!("timers wait for records from shard {shard}")),
         some(lane.table_lag).map(|lag| format!("tables are {} behind", counted(lag, "record"))),
         some(lane.future_records)
             .map(|count| format!("{} from the future", counted(count, "record"))),
@@ -165,6 +166,9 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
             if !consumer.idempotency.is_none() {
                 let window = format_duration(consumer.idempotency_window_ms);
                 all.push(("idempotency", format!("{} within {window}", consumer.idempotency)));
+            }
+            if consumer.idempotency_scope == IdempotencyScope::Key {
+                all.push(("claims", "per record key".to_owned()));
             }
         }
         DeploymentKind::Queue(queue) => all.extend(queue.summary()),

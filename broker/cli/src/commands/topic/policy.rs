@@ -1,7 +1,9 @@
 //! The flags of a topic's policy, and its text form.
 
 use logmill_build::values::{parse_size_limit, parse_time_limit, parse_window};
-use logmill_model::{DedupeWindow, OnExpired, OnFull, PolicyChange, RetentionLimit, TopicPolicy};
+use logmill_model::{
+    DedupeWindow, IdempotencyScope, OnExpired, OnFull, PolicyChange, RetentionLimit, TopicPolicy,
+};
 
 use crate::quantity::{format_bytes, format_duration};
 use crate::{Output, Result};
@@ -51,6 +53,10 @@ pub(crate) struct Flags {
     /// `off`
     #[arg(long, value_name = "D", value_parser = parse_window, allow_hyphen_values = true)]
     dedupe_window: Option<DedupeWindow>,
+    /// Which records the dedupe window compares: all, or those with the same record key, which lets a
+    /// cluster spread the topic
+    #[arg(long, value_name = "topic|key")]
+    dedupe_scope: Option<IdempotencyScope>,
     /// Do not deliver records older than this to modules, e.g. 10m; or `unlimited`
     #[arg(long, value_name = "D", value_parser = parse_time_limit, allow_hyphen_values = true)]
     ttl: Option<RetentionLimit>,
@@ -71,6 +77,7 @@ impl Flags {
             on_full,
             remove_processed: self.remove_processed,
             dedupe_window_ms: dedupe_window,
+            dedupe_scope: self.dedupe_scope,
             ttl_ms: self.ttl,
             on_expired: self.on_expired,
             kafka_cleanup: None,
@@ -98,6 +105,9 @@ pub(super) fn show_policy(output: &mut Output, policy: &TopicPolicy) -> Result<(
     ]
     .iter()
     .try_for_each(|(name, value)| output.text(format_args!("  {name:<17}{value}")))?;
+    if policy.dedupe_scope != IdempotencyScope::Topic {
+        output.text(format_args!("  dedupe-scope     {}", policy.dedupe_scope))?;
+    }
     if policy.remove_processed {
         output.text(format_args!(
             "  remove-processed yes (an unprocessed record retains all later ones; processed ones cannot be replayed)"

@@ -52,6 +52,7 @@ impl Planner<'_> {
             return;
         }
         self.assess_policy(name, &before.policy, &after.policy);
+        self.assess_duplicates(name, before, after);
         if after.partitions > before.partitions {
             let keyed = self.keyed_readers(name);
             let shown = |reader: &DeploymentName| match self
@@ -87,6 +88,35 @@ impl Planner<'_> {
                 name,
                 format!("replace the settings of exchange {name}, which its clients must declare"),
             );
+        }
+    }
+
+    /// The changes after which a duplicate no longer meets its original.
+    fn assess_duplicates(&mut self, name: &TopicName, before: &TopicRecord, after: &TopicRecord) {
+        let was_per_key = before.policy.dedupes_per_key();
+        let has_window =
+            before.policy.dedupe_window_ms.and(after.policy.dedupe_window_ms).is_some();
+        let moves_keys = !before.keeps_shards_with(after.partitions)
+            && (was_per_key
+                || self.catalog.readers_of(name).any(|(_, reader)| reader.claims_per_key()));
+        for (applies, change) in [
+            (
+                has_window && before.policy.dedupe_scope != after.policy.dedupe_scope,
+                "change the dedupe scope",
+            ),
+            (
+                was_per_key && before.webhook.is_some() && before.webhook_key != after.webhook_key,
+                "change the webhook key",
+            ),
+            (moves_keys, "move keys between the shards"),
+        ] {
+            if applies {
+                self.impact(
+                    DisablesIdempotency,
+                    name,
+                    format!("{change} of topic {name}, and miss duplicates of its earlier records"),
+                );
+            }
         }
     }
 
@@ -295,6 +325,14 @@ impl Planner<'_> {
         {
             self.impact(ChangesTime, name, format!("change the event time of {name} from {from} to {to}, although its watermark never goes back and its timers keep their due times, so that records may be late and timers may fire at once"));
         }
+        let widest = |settings| crate::settings::placement::widest_source(&self.catalog, settings);
+        if before.claims_per_key()
+            && widest(before)
+                .zip(widest(after))
+                .is_some_and(|(from, to)| !from.keeps_shards_with(to.partitions))
+        {
+            self.impact(DisablesIdempotency, name, format!("move keys between the shards of {name}, and miss duplicates of its earlier records"));
+        }
         let Some((before, after)) = before.consumer().zip(after.consumer()) else { return };
         let history = after.state_history_ms;
         if history != before.state_history_ms
@@ -312,6 +350,11 @@ impl Planner<'_> {
                     before.idempotency
                 ),
             );
+        }
+        if after.idempotency_scope != before.idempotency_scope
+            && (deduplicates || self.of_deployment(name, DeploymentMeasure::WithClaims) > 0)
+        {
+            self.impact(DisablesIdempotency, name, format!("change the idempotency scope of {name}, and risk duplicates of its earlier records"));
         }
         if after.idempotency_window_ms < before.idempotency_window_ms
             && (deduplicates || self.of_deployment(name, DeploymentMeasure::WithClaims) > 0)

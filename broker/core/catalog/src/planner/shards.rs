@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::internal::{CatalogRecord, ResourceName, TopicRecord, needs_controller};
-use logmill_model::{CommitClass, DeploymentName, Idempotency, Order, TopicName, World};
+use logmill_model::{CommitClass, DeploymentName, Order, TopicName, World};
 use logmill_wire::{Change, TopicSpec};
 
 use crate::dependencies::written_topics;
@@ -11,18 +11,21 @@ use crate::planner::{Command, Planner};
 use crate::settings::{placement, rejected};
 use crate::{Catalog, DeploymentMeasure, Error};
 
+pub(super) const KEYED_DEAD_LETTERS: &str = "a dead-letter topic needs a partition for each shard of the sources, but its readers rely on keyed state or per-key order; add the partitions with `logmill topic alter`";
+
 impl Planner<'_> {
     /// Stores a changed topic. Its readers get lanes on added partitions, in whichever shards those are.
     pub(super) fn replace_topic(
         &mut self,
         name: &TopicName,
-        topic: TopicRecord,
+        mut topic: TopicRecord,
     ) -> Result<(), Error> {
         let before = self.topic(name)?;
         if before == topic {
             return Ok(());
         }
         if before.partitions < topic.partitions {
+            topic.earlier_partitions.push(before.partitions);
             self.step.class = Some(CommitClass::Produce);
             for reader in consumers_of(&self.catalog, name) {
                 self.restart(&reader);
@@ -55,31 +58,38 @@ impl Planner<'_> {
                 continue;
             };
             if !self.keyed_readers(&topic).is_empty() {
-                return Err(rejected(
-                    "a dead-letter topic needs a partition for each shard of the sources, but its readers rely on keyed state or per-key order; add the partitions with `logmill topic alter`",
-                ));
+                return Err(rejected(KEYED_DEAD_LETTERS));
             }
             self.replace_topic(&topic, grown)?;
         }
         Ok(())
     }
 
-    /// The readers of a topic that have state, or keep the order of keys. The keys of a stream module's source stay in
-    /// their lane, but the values of a table's key would have no order across two partitions.
     pub(super) fn keyed_readers(&self, topic: &TopicName) -> Vec<DeploymentName> {
-        let mut readers = consumers_of(&self.catalog, topic);
-        readers.retain(|name| {
-            self.catalog.settings(name).is_some_and(|settings| match settings.stream() {
-                Some(stream) => stream.tables.contains(topic),
-                None => {
-                    settings.delivery().is_some_and(|delivery| delivery.order == Order::Key)
-                        || (settings.consumer().is_some()
-                            && self.of_deployment(name, DeploymentMeasure::WithState) > 0)
-                }
-            })
-        });
-        readers
+        keyed_readers(&self.catalog, topic, |name| {
+            self.of_deployment(name, DeploymentMeasure::WithState) > 0
+        })
     }
+}
+
+/// The readers of a topic that have state, or keep the order of keys. The keys of a stream module's source stay in
+/// their lane, but the values of a table's key would have no order across two partitions.
+pub(super) fn keyed_readers(
+    catalog: &Catalog,
+    topic: &TopicName,
+    has_state: impl Fn(&DeploymentName) -> bool,
+) -> Vec<DeploymentName> {
+    let mut readers = consumers_of(catalog, topic);
+    readers.retain(|name| {
+        catalog.settings(name).is_some_and(|settings| match settings.stream() {
+            Some(stream) => stream.tables.contains(topic),
+            None => {
+                settings.delivery().is_some_and(|delivery| delivery.order == Order::Key)
+                    || (settings.consumer().is_some() && has_state(name))
+            }
+        })
+    });
+    readers
 }
 
 /// The deployments with lanes that read a topic, as a source or as a table.
@@ -93,7 +103,7 @@ fn consumers_of(catalog: &Catalog, topic: &TopicName) -> Vec<DeploymentName> {
 }
 
 /// Keeps the new topics of a project in one shard if they leave that open, and a deployment reads them with
-/// idempotency or together with a topic that is not spread.
+/// topic-wide idempotency or together with a topic that is not spread.
 pub fn choose_spread(catalog: &Catalog, commands: &mut [Command]) {
     let mut open = BTreeMap::new();
     let mut readers = BTreeMap::<&TopicName, Vec<&[TopicName]>>::new();
@@ -103,7 +113,7 @@ pub fn choose_spread(catalog: &Catalog, commands: &mut [Command]) {
             Command::Change(Change::TopicDefine(spec)) if catalog.topic(&spec.topic).is_none() => {
                 let TopicSpec { topic, policy, placement, .. } = &mut **spec;
                 let needs_one_shard =
-                    policy.dedupe_window_ms.is_some() || needs_controller(topic, policy);
+                    policy.dedupes_topic_wide() || needs_controller(topic, policy);
                 unspread.extend(
                     (needs_one_shard || placement.spread == Some(false)).then_some(&*topic),
                 );
@@ -113,9 +123,7 @@ pub fn choose_spread(catalog: &Catalog, commands: &mut [Command]) {
             Command::Change(Change::ModuleDeploy(deploy)) => {
                 let patch = &deploy.0.patch;
                 let sources = patch.on.as_deref().unwrap_or_default();
-                if patch.idempotency.as_ref().is_some_and(|source| *source != Idempotency::None)
-                    || patch.idempotency_window_ms.is_some_and(|ms| ms != Idempotency::WINDOW_MS)
-                {
+                if patch.claims_topic_wide(&deploy.0.name) {
                     unspread.extend(sources);
                 }
                 sources

@@ -1,6 +1,6 @@
 //! Creates and changes topics.
 
-mod placement;
+pub(super) mod placement;
 
 use std::collections::BTreeMap;
 
@@ -47,7 +47,8 @@ impl Planner<'_> {
         let name = &request.topic;
         let policy = request.policy.check()?;
         check_count(request.partitions)?;
-        let placement = placement::choose(name, &policy, request.placement)?;
+        let placement =
+            placement::choose(name, &policy, request.placement, self.environment.shard_count)?;
         let topic = TopicRecord {
             owner: request.owner.clone(),
             kafka_settings: KafkaSettings::default().changed(&request.kafka_settings)?,
@@ -91,6 +92,10 @@ impl Planner<'_> {
             kafka_settings: before.kafka_settings.changed(&request.kafka_settings)?,
             labels: before.labels.changed(&request.labels)?,
             exchange: request.exchange.clone().or_else(|| before.exchange.clone()),
+            webhook_key: request
+                .webhook_key
+                .clone()
+                .map_or_else(|| before.webhook_key.clone(), Option::from),
             ..before.clone()
         };
         super::exchanges::check(
@@ -183,6 +188,7 @@ impl Planner<'_> {
             exchange,
             placement,
             webhook,
+            webhook_key,
             owner,
         } = spec.clone();
         let Some(before) = self.catalog.topic(&topic) else {
@@ -196,6 +202,10 @@ impl Planner<'_> {
                 placement,
                 owner,
             })?;
+            self.replace_topic(
+                &spec.topic,
+                TopicRecord { webhook_key, ..self.topic(&spec.topic)? },
+            )?;
             self.set_topic_secret(&spec.topic, webhook.as_ref(), None)?;
             *self.report() = ChangeReport::default();
             return Ok(());
@@ -224,6 +234,7 @@ impl Planner<'_> {
             labels,
             exchange,
             partitions,
+            webhook_key: Some(webhook_key.into()),
             confirmed: false,
             owner,
         })?;
@@ -285,6 +296,7 @@ fn by_name(topic: &TopicRecord) -> BTreeMap<String, String> {
         on_full,
         remove_processed,
         dedupe_window_ms,
+        dedupe_scope,
         ttl_ms,
         on_expired,
         kafka_cleanup: _,
@@ -300,6 +312,8 @@ fn by_name(topic: &TopicRecord) -> BTreeMap<String, String> {
         ("on_full", Some(on_full.as_str().to_owned())),
         ("remove_processed", Some(remove_processed.to_string())),
         ("dedupe_window_ms", text(dedupe_window_ms)),
+        ("dedupe_scope", Some(dedupe_scope.to_string())),
+        ("webhook_key", topic.webhook_key.as_ref().map(ToString::to_string)),
         ("ttl_ms", text(ttl_ms)),
         ("on_expired", Some(on_expired.as_str().to_owned())),
     ]);

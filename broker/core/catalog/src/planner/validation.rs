@@ -22,8 +22,11 @@ impl Planner<'_> {
                 checked.map_err(|error| (step.index, error))?;
             }
             for name in &step.changed {
-                let ResourceName::Deployment(name) = name else { continue };
-                self.validate_deployment(name).map_err(|error| (step.index, error))?;
+                let checked = match name {
+                    ResourceName::Topic(name) => self.validate_topic(name),
+                    ResourceName::Deployment(name) => self.validate_deployment(name),
+                };
+                checked.map_err(|error| (step.index, error))?;
             }
         }
         let last =
@@ -33,6 +36,18 @@ impl Planner<'_> {
                 placement::check_chains(&self.catalog, topic)
                     .map_err(|error| (last.index, error))?;
             }
+        }
+        Ok(())
+    }
+
+    /// A signature does not cover the URL, so a delivery could be replayed under each key that a URL can name.
+    fn validate_topic(&self, name: &logmill_model::TopicName) -> Result<(), Error> {
+        if self.catalog.topic(name).is_some_and(|topic| {
+            topic.policy.dedupes_per_key() && topic.webhook.is_some() && topic.webhook_key.is_none()
+        }) {
+            return Err(Error::InvalidChange(format!(
+                "topic {name} deduplicates per key, so its webhooks must take the key from the signed body; set --webhook-key POINTER, or `webhook_key` in the project file"
+            )));
         }
         Ok(())
     }
@@ -58,13 +73,10 @@ impl Planner<'_> {
             && record.shards.len() > 1
             && (is_new_version || was_unspread)
         {
-            let calls = self
-                .facts
-                .module(digest)
-                .is_some_and(|module| placement::calls_claim_key(&module.imports));
-            if calls
-                || (was_unspread && self.of_deployment(name, DeploymentMeasure::WithClaims) > 0)
-            {
+            let imports = self.facts.module(digest).map_or(&[][..], |module| &module.imports);
+            let has_claims =
+                || was_unspread && self.of_deployment(name, DeploymentMeasure::WithClaims) > 0;
+            if placement::code_claims_topic_wide(&version.settings, imports, has_claims) {
                 return Err(placement::spread_claims());
             }
         }

@@ -9,12 +9,14 @@ use logmill_model::internal::{
     CatalogRecord, DeploymentRecord, ResourceName, TopicRecord, shard_of_partition,
 };
 use logmill_model::{
-    DeploymentName, DeploymentSpec, Offset, ShardId, StartPosition, TopicName, Unrouted, World,
+    DeploymentName, DeploymentSpec, IdempotencyScope, Offset, ShardId, StartPosition, TopicName,
+    Unrouted, World,
 };
 
 use super::{rejected, stream};
 use crate::{Catalog, Error, Role};
 
+const PER_KEY: &str = "add --idempotency-scope key if duplicates have the same record key";
 const UNSPREAD: &str = "use topics from `logmill topic create NAME --no-spread`";
 
 /// The source whose layout the other sources of a deployment must have.
@@ -58,8 +60,17 @@ pub fn shards_for(
             }
         }
     }
-    if shards.len() > 1 && settings.uses_claims() {
-        return Err(format!("idempotency needs sources that are not spread; {UNSPREAD}"));
+    if shards.len() > 1 && settings.claims_topic_wide() {
+        return Err(format!(
+            "idempotency needs sources that are not spread; {PER_KEY}, or {UNSPREAD}"
+        ));
+    }
+    if settings.claims_per_key()
+        && !sources().all(|topic| topic.keeps_shards_with(widest.partitions))
+    {
+        return Err(format!(
+            "the sources of a module with idempotency must be co-partitioned; give each the same number of partitions, or {UNSPREAD}"
+        ));
     }
     match controller_setting(catalog, settings, is_new).filter(|_| shards != [ShardId::CONTROLLER])
     {
@@ -137,9 +148,17 @@ pub fn count(shards: &[ShardId]) -> u32 {
     u32::try_from(shards.len()).expect("at most SHARDS_MAX")
 }
 
-/// Checks the bindings of a topic with a dedupe window. If other shards write to it, its bindings run in a later
-/// commit, which can neither reject a record nor know which topics already have a copy.
+/// Checks the routers and bindings of a topic with a dedupe window. If other shards write to it, its routers run
+/// before a duplicate is detected. Its bindings run in a later commit, which can neither reject a record nor know
+/// which topics already have a copy.
 pub(crate) fn check_chains(catalog: &Catalog, window: &TopicName) -> Result<(), Error> {
+    if catalog.has_user(window, Role::Router)
+        && catalog.topic(window).is_some_and(|topic| topic.is_spread())
+    {
+        return Err(rejected(format!(
+            "a spread topic cannot have both a dedupe window and a router; route with bindings or a consumer, or {UNSPREAD}"
+        )));
+    }
     if !(catalog.has_user(window, Role::Binding) || catalog.alternates_of(window).next().is_some())
         || catalog.shards_affected_by(&ResourceName::Topic(window.clone()))
             == [ShardId::CONTROLLER].into()
@@ -178,7 +197,7 @@ pub(crate) fn check_chains(catalog: &Catalog, window: &TopicName) -> Result<(), 
         return Ok(());
     }
     Err(rejected(format!(
-        "a topic with a dedupe window has a shard offset, or would get records from other shards, so the bindings behind it can neither reject unrouted records nor lead to a topic that those records also reach on another path; remove that binding, or {UNSPREAD}"
+        "a topic with a dedupe window is spread, has a shard offset, or would get records from other shards, so the bindings behind it can neither reject unrouted records nor lead to a topic that those records also reach on another path; remove that binding, or {UNSPREAD}"
     )))
 }
 
@@ -186,7 +205,7 @@ pub(crate) fn check_chains(catalog: &Catalog, window: &TopicName) -> Result<(), 
 ///
 /// A compiler imports only the interfaces that the code calls. Toolchains that embed an interpreter, as for Python
 /// and JavaScript, import all of them, which proves nothing. On spread sources, such a module halts at its first claim.
-pub(crate) fn calls_claim_key(imports: &[String]) -> bool {
+fn calls_claim_key(imports: &[String]) -> bool {
     let has = |interface: &str| {
         let mut paths = imports.iter().filter_map(|import| import.split('@').next());
         paths.any(|path| path.strip_prefix("logmill:module/") == Some(interface))
@@ -194,9 +213,23 @@ pub(crate) fn calls_claim_key(imports: &[String]) -> bool {
     has("idempotency") && !["log", "clock", "random", "state"].into_iter().all(has)
 }
 
+/// Whether the code of a module claims keys topic-wide, judging by its imports and by whether it `has_claims`.
+pub(crate) fn code_claims_topic_wide(
+    settings: &DeploymentSpec,
+    imports: &[String],
+    has_claims: impl FnOnce() -> bool,
+) -> bool {
+    settings
+        .consumer()
+        .is_some_and(|consumer| consumer.idempotency_scope == IdempotencyScope::Topic)
+        && (calls_claim_key(imports) || (!settings.claims_per_key() && has_claims()))
+}
+
 /// The error for a module that claims keys on spread sources.
 pub(crate) fn spread_claims() -> Error {
-    rejected(format!("a module that calls claim-key needs sources that are not spread; {UNSPREAD}"))
+    rejected(format!(
+        "a module that calls claim-key needs sources that are not spread; {PER_KEY}, or {UNSPREAD}"
+    ))
 }
 
 #[cfg(test)]

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Annotations, Backoff, DeadLetterRoute, DedupeScope, DeploymentKind, DeploymentName,
-    DeploymentSpec, EventTime, FailureAction, Idempotency, MisplacedKeys, ModuleLimits, OnFailure,
-    Order, OutputGrant, RecordConditions, RecordSelection, SnsSubscription, StartPosition,
-    TopicName, Unrouted, WebhookSettings, World,
+    DeploymentSpec, EventTime, FailureAction, Idempotency, IdempotencyScope, MisplacedKeys,
+    ModuleLimits, OnFailure, Order, OutputGrant, RecordConditions, RecordSelection,
+    SnsSubscription, StartPosition, TopicName, Unrouted, WebhookSettings, World,
 };
 
 /// A setting that a kind of deployment does not have.
@@ -209,6 +209,9 @@ settings! {
     /// How long an idempotency key stays claimed, in milliseconds.
     idempotency_window_ms: u64, "--idempotency-window"
         => self.spec.consumer_mut()?.idempotency_window_ms;
+    /// Which records share their claims.
+    idempotency_scope: IdempotencyScope, "--idempotency-scope"
+        => self.spec.consumer_mut()?.idempotency_scope;
     /// How long superseded values of the module's state are kept, in milliseconds.
     state_history_ms: u64, "--state-history" in Option<u64>
         => self.spec.consumer_mut()?.state_history_ms;
@@ -345,6 +348,13 @@ impl DeploymentPatch {
         for setting in names {
             places.take(setting, &mut defaults);
         }
+    }
+
+    /// Whether a new consumer with these settings [claims topic-wide](DeploymentSpec::claims_topic_wide).
+    pub fn claims_topic_wide(&self, name: &DeploymentName) -> bool {
+        let mut spec = self.assumed_defaults(name, World::Consumer);
+        self.apply(name, &mut spec, &mut ModuleLimits::default()).is_ok()
+            && spec.claims_topic_wide()
     }
 
     /// The topics that it names.

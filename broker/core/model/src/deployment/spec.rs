@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Backoff, DeadLetterRoute, DeploymentName, EventTime, ExchangeRef, HttpGrants, Idempotency,
-    MisplacedKeys, OnFailure, Order, OutputGrant, QueueLifetime, QueueSpec, RecordConditions,
-    RecordSelection, SnsSubscriber, SnsSubscription, StartPosition, StreamSpec, TopicName,
-    Unrouted, WebhookSettings, World,
+    IdempotencyScope, MisplacedKeys, OnFailure, Order, OutputGrant, QueueLifetime, QueueSpec,
+    RecordConditions, RecordSelection, SnsSubscriber, SnsSubscription, StartPosition, StreamSpec,
+    TopicName, Unrouted, WebhookSettings, World,
 };
 
 /// Texts by name that a gateway stores with a deployment, such as the tags of an SQS queue. The engine never reads them.
@@ -81,6 +81,9 @@ pub struct ConsumerSpec {
     pub idempotency: Idempotency,
     /// How long an idempotency key stays claimed, in milliseconds.
     pub idempotency_window_ms: u64,
+    /// Which records share their claims, both those of the broker and those of the module.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub idempotency_scope: IdempotencyScope,
     /// Where its module may send HTTP requests.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub http: HttpGrants,
@@ -150,6 +153,7 @@ impl DeploymentSpec {
                 delivery,
                 idempotency: Idempotency::None,
                 idempotency_window_ms: Idempotency::WINDOW_MS,
+                idempotency_scope: IdempotencyScope::Topic,
                 http: HttpGrants::default(),
                 state_history_ms: None,
                 stream: None,
@@ -424,11 +428,21 @@ impl DeploymentSpec {
         targets
     }
 
-    /// Whether the settings show that idempotency keys are claimed, by the broker or by the module.
-    pub fn uses_claims(&self) -> bool {
+    /// Whether the settings show that keys are claimed across all records, by the broker or by the module. One
+    /// shard must then run the deployment.
+    pub fn claims_topic_wide(&self) -> bool {
+        !self.claims_per_key()
+            && self.consumer().is_some_and(|consumer| {
+                consumer.idempotency != Idempotency::None
+                    || consumer.idempotency_window_ms != Idempotency::WINDOW_MS
+            })
+    }
+
+    /// Whether the settings show that only records with the same record key can be duplicates.
+    pub fn claims_per_key(&self) -> bool {
         self.consumer().is_some_and(|consumer| {
-            consumer.idempotency != Idempotency::None
-                || consumer.idempotency_window_ms != Idempotency::WINDOW_MS
+            consumer.idempotency_scope == IdempotencyScope::Key
+                || consumer.idempotency == Idempotency::Key
         })
     }
 

@@ -34,6 +34,12 @@ pub struct TopicRecord {
     pub policy: TopicPolicy,
     /// Allows producing with signed webhook requests over HTTP.
     pub webhook: Option<WebhookRecord>,
+    /// Where the body of a signed webhook delivery has its record key; None if the URL chooses the key.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub webhook_key: Option<crate::Pointer>,
+    /// The partition counts that it had before, ascending.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub earlier_partitions: Vec<u32>,
     /// When a queue of its name was last deleted with its messages. A new one skips the records up to this
     /// time, which are exactly those that were committed before the deletion.
     pub queue_deleted_ts: Option<Timestamp>,
@@ -77,6 +83,8 @@ impl TopicRecord {
             created_ts,
             policy: TopicPolicy::default(),
             webhook: None,
+            webhook_key: None,
+            earlier_partitions: Vec::new(),
             requested_partitions: None,
             queue_deleted_ts: None,
             lifetime: TopicLifetime::default(),
@@ -355,6 +363,7 @@ mod tests {
             on_full: OnFull::Reject,
             remove_processed: false,
             dedupe_window_ms: None,
+            dedupe_scope: crate::IdempotencyScope::Topic,
             ttl_ms: None,
             on_expired: crate::OnExpired::Drop,
             kafka_cleanup: None,

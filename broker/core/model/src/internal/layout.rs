@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 
 use super::TopicRecord;
 use crate::limits::PARTITIONS_MAX;
-use crate::{PartitionId, Placement, ShardId};
+use crate::{PartitionId, Placement, ShardId, partition_of_key};
 
 /// The placement of a topic in one cluster, as one shard sees it. The default is that of a standalone broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicLayout {
     /// Its placement.
     pub placement: Placement,
-    /// The number of shards when the topic was created, at least 1.
+    /// The number of shards, at least 1.
     pub shard_count: u16,
     /// The shard whose catalog has this record.
     pub here: ShardId,
@@ -62,10 +62,35 @@ impl TopicRecord {
         !self.is_spread() && self.remote_shard(0).is_none()
     }
 
-    /// Whether another shard applies its bindings to the records that this one writes. Only that shard detects
-    /// duplicates, whose copies must be dropped with them.
-    pub fn is_routed_on_arrival(&self) -> bool {
-        self.policy.dedupe_window_ms.is_some() && !self.is_local()
+    /// Whether another shard applies the topic's bindings to the records that this one writes to a partition. Only
+    /// that shard detects duplicates, whose copies must be dropped with them.
+    pub fn is_routed_on_arrival(&self, partition: u32) -> bool {
+        self.policy.dedupe_window_ms.is_some() && self.remote_shard(partition).is_some()
+    }
+
+    /// Whether all of its partitions are [routed on arrival](Self::is_routed_on_arrival).
+    pub fn is_routed_elsewhere(&self) -> bool {
+        self.policy.dedupe_window_ms.is_some() && self.local_partitions().next().is_none()
+    }
+
+    /// The partition in which the broker places a record with this key; None if any will do. A topic that
+    /// deduplicates per key treats a missing key as the empty one, so that its duplicates meet too.
+    pub fn partition_for(&self, key: Option<&[u8]>) -> Option<u32> {
+        (key.is_some() || self.policy.dedupes_per_key())
+            .then(|| partition_of_key(key.unwrap_or_default(), self.partitions))
+    }
+
+    /// Whether a key belongs in a partition, or did before partitions were added.
+    pub fn has_placed(&self, key: &[u8], partition: u32) -> bool {
+        let mut counts = std::iter::once(&self.partitions).chain(&self.earlier_partitions);
+        counts.any(|count| partition_of_key(key, *count) == partition)
+    }
+
+    /// Whether each key would be in the same shard if the topic had this many partitions.
+    pub fn keeps_shards_with(&self, partitions: u32) -> bool {
+        let period = self.layout.period();
+        partitions == self.partitions
+            || (partitions.is_multiple_of(period) && self.partitions.is_multiple_of(period))
     }
 
     /// The shard of a partition, unless it is stored here.

@@ -72,6 +72,7 @@ fn policy() -> TopicPolicy {
         kafka_cleanup: None,
         retention_time_ms: Some(u64::MAX),
         dedupe_window_ms: None,
+        dedupe_scope: logmill_model::IdempotencyScope::Topic,
         retention_bytes: None,
         compact: true,
         route_only: false,
@@ -99,6 +100,7 @@ fn topic() -> TopicDescription {
         placement: Placement { shard_offset: 2, spread: false },
         shard: Some(ShardId(2)),
         webhook: None,
+        webhook_key: None,
         owner: None,
         shards: Vec::new(),
         kafka_settings: Default::default(),
@@ -159,6 +161,7 @@ fn alter(change: PolicyChange) -> Request {
         kafka_settings: Default::default(),
         labels: Default::default(),
         exchange: None,
+        webhook_key: None,
     })
 }
 
@@ -207,6 +210,7 @@ fn requests_that_define_topics_round_trip() {
             on_full: Some(OnFull::DropOldest),
             remove_processed: None,
             dedupe_window_ms: Some(DedupeWindow::Of(5)),
+            dedupe_scope: Some(logmill_model::IdempotencyScope::Key),
             ttl_ms: Some(RetentionLimit::Unlimited),
             on_expired: Some(OnExpired::Drop),
         }),

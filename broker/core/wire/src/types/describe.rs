@@ -44,6 +44,8 @@ pub struct TopicDescription {
     pub shards: Vec<ShardId>,
     /// The signature scheme of incoming webhooks, if the topic has a webhook secret.
     pub webhook: Option<WebhookScheme>,
+    /// Where the body of an incoming webhook has its record key; absent if the URL chooses the key.
+    pub webhook_key: Option<logmill_model::Pointer>,
     /// The project and environment that created it, if any.
     pub owner: Option<Owner>,
 }
@@ -365,6 +367,10 @@ pub struct StreamLaneDescription {
     pub next_processing_timer: Option<Timestamp>,
     /// How far its clocks have passed the earliest timer that has not fired yet, in milliseconds.
     pub timer_lag_ms: u64,
+    /// The shard for which due timers have waited for seconds, because it does not respond or has older records
+    /// for the lane.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timers_held_by: Option<ShardId>,
     /// Records of its tables that it has not copied yet.
     pub table_lag: u64,
     /// The first partition of its tables from which retention removed records that it had not copied. The

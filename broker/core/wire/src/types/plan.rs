@@ -70,6 +70,8 @@ pub struct TopicSpec {
     pub placement: PlacementRequest,
     /// The scheme and the secret of incoming webhooks; absent if it has none.
     pub webhook: Option<(WebhookScheme, Secret)>,
+    /// Where the body of an incoming webhook has its record key; absent if the URL chooses the key.
+    pub webhook_key: Option<logmill_model::Pointer>,
     /// The project and environment of the request; another owner is an error.
     pub owner: Option<Owner>,
 }

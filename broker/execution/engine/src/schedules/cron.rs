@@ -16,6 +16,7 @@ use super::Deliverer;
 use crate::limits::{SCHEDULE_RETRY_MS, SCHEDULE_SKIP_MS};
 use crate::topics::Topics;
 use crate::topics::produce::Produce;
+use crate::topics::produce::Source;
 use crate::{Error, StateError};
 
 /// A cron entry that is due, locked.
@@ -94,11 +95,8 @@ impl DueEntry {
         let change = Append::new(PartitionId::SCHEDULES, RecordBatch::from_records([&change])?);
         let record = Record { create_ts: time, ..entry.record.clone() };
         let topic = topics.db.topic(&entry.topic)?;
-        let partition = match &record.key {
-            Some(key) => logmill_model::partition_of_key(key, topic.partitions),
-            None => 0,
-        };
+        let partition = topic.partition_for(record.key.as_deref()).unwrap_or(0);
         let produced = vec![Produce::new(partition, RecordBatch::from_records([&record])?)];
-        topics.produce_with(&entry.topic, produced, vec![change]).await
+        topics.produce_with(&entry.topic, produced, Source::Schedule(vec![change])).await
     }
 }

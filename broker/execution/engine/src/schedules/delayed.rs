@@ -57,20 +57,25 @@ impl Schedules {
         db.views.catalog().require_ordinary(&topic)?;
         let id = db.partition_or_queue(&topic, partition.unwrap_or(0))?;
         let batch = RecordBatch::from_records([&record])?;
-        batch.decompressed(RECORD_BYTES_MAX * 2)?.check_produced(RECORD_BYTES_MAX)?;
+        let records = batch.decompressed(RECORD_BYTES_MAX * 2)?;
+        records.check_produced(RECORD_BYTES_MAX)?;
+        let definition = db.topic(&topic)?;
+        let placed = partition.or_else(|| definition.partition_for(record.key.as_deref()));
+        fingerprints::check(&records, &definition, placed.unwrap_or(0))?;
         let now = db.clock.now();
         let due = deliver.time(now)?;
         if record.create_ts == Timestamp::ZERO {
             record.create_ts = now;
         }
         let key = record.control(Idempotency::HEADER);
-        if key.is_some_and(|key| !Idempotency::is_key(key)) {
-            return Err(logmill_model::Error::EmptyIdempotencyKey { index: 0 }.into());
-        }
         let ids = &db.schedule_ids;
         let of_key = |key: &[u8]| {
-            let scope = id.topic.0.to_be_bytes();
-            ids.for_key(fingerprints::from_key(&[&scope, key].concat()))
+            let key = [&id.topic.0.to_be_bytes(), key].concat();
+            ids.for_key(fingerprints::in_scope(
+                definition.policy.dedupe_scope,
+                record.key.as_deref(),
+                &key,
+            ))
         };
         let schedule = ScheduleRecord { due, topic: id.topic, partition, hops: 0 };
         let id = key.map_or_else(|| ids.next(), |key| of_key(key));

@@ -6,8 +6,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use logmill_model::{
-    CommitClass, Offset, PartitionId, Record, RecordBatch, ScheduleId, Timestamp, TopicId,
-    TopicName, partition_of_key,
+    CommitClass, Idempotency, Offset, PartitionId, Record, RecordBatch, ScheduleId, Timestamp,
+    TopicId, TopicName,
 };
 use logmill_state::database::Database;
 use logmill_state::internal::{ScheduleLocation, ScheduleRecord, SchedulesRecord};
@@ -17,6 +17,7 @@ use logmill_state::{Append, Commit};
 use crate::limits::{SCHEDULE_GROUP_BYTES, SCHEDULE_READ_BYTES};
 use crate::topics::Topics;
 use crate::topics::produce::Produce;
+use crate::topics::produce::Source;
 use crate::{Error, StateError};
 
 /// Records this close to each other are read at once.
@@ -74,7 +75,8 @@ impl Group {
             db.commit(Commit { appends, class, ..Commit::default() }).await?;
             return Ok(Box::pin(async { Ok(()) }));
         };
-        let partitions = db.topic(&name)?.partitions;
+        let topic = db.topic(&name)?;
+        let partitions = topic.partitions;
         let mut found = self.read(db).await?;
         self.places.retain(|place| found.contains_key(&place.id));
         if self.places.is_empty() {
@@ -83,11 +85,14 @@ impl Group {
         let mut parts = BTreeMap::<(u8, u32), Vec<Record>>::new();
         for ScheduleLocation { id, .. } in &self.places {
             let Some((schedule, record)) = found.remove(id) else { continue };
-            let given = schedule.partition.filter(|partition| *partition < partitions);
-            let partition = given.unwrap_or_else(|| match &record.key {
-                Some(key) => partition_of_key(key, partitions),
-                None => u32::try_from(id.number() % u64::from(partitions)).unwrap_or(0),
-            });
+            // The topic may have changed since the partition was chosen.
+            let follows_key =
+                topic.policy.dedupes_per_key() && record.control(Idempotency::HEADER).is_some();
+            let given =
+                schedule.partition.filter(|partition| *partition < partitions && !follows_key);
+            let partition = given
+                .or_else(|| topic.partition_for(record.key.as_deref()))
+                .unwrap_or_else(|| u32::try_from(id.number() % u64::from(partitions)).unwrap_or(0));
             parts.entry((schedule.hops, partition)).or_default().push(record);
         }
         let mut produced = Vec::new();
@@ -108,7 +113,7 @@ impl Group {
             false => SchedulesRecord::Deleted(place.id).encode(),
         });
         others.push(deletion(marks)?);
-        let durable = topics.produce_with(&name, produced, others).await?;
+        let durable = topics.produce_with(&name, produced, Source::Schedule(others)).await?;
         Ok(Box::pin(async move { durable.await.map(drop) }))
     }
 

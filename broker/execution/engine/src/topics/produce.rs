@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use futures_util::future::BoxFuture;
+use logmill_model::internal::TopicRecord;
 use logmill_model::{
-    BatchKeys, Compression, Csn, DeploymentName, DuplicateRecord, Epoch, Offset, ProducerIdentity,
-    ProducerName, ProducerStamp, RecordBatch, RecordIndex, SequencedBatch, Timestamp, TopicId,
-    TopicName, TransactionRole, TransactionalId,
+    BatchKeys, Compression, Csn, DeploymentName, DuplicateRecord, Epoch, Offset, PartitionId,
+    ProducerIdentity, ProducerName, ProducerStamp, RecordBatch, RecordIndex, SequencedBatch,
+    Timestamp, TopicId, TopicName, TransactionRole, TransactionalId,
 };
 use logmill_runtime::modules::active_version::Router;
 use logmill_runtime::rules::order::InputOrder;
@@ -110,12 +111,32 @@ pub struct Producing {
     /// Their topic, and its ID unless there are none.
     topic: (TopicName, Option<TopicId>),
     reach: Reach,
+    /// The index, queue and number of offsets of each append for another shard.
+    remote: Vec<(usize, PartitionId, u64)>,
+    queued: Vec<Queued>,
     traced: Option<TracedProduce>,
     views: Arc<Views>,
     epoch: Epoch,
 }
 
+/// Durable records in a forwarding queue.
+#[derive(Debug, Clone, Copy)]
+pub struct Queued {
+    /// The queue.
+    pub queue: PartitionId,
+    /// An offset after them.
+    pub end: Offset,
+    /// Whether they are copies or outputs of routers, rather than the producer's own.
+    pub is_derived: bool,
+}
+
 impl Producing {
+    /// Once it has resolved: the records of its commit that are bound for other shards.
+    #[must_use]
+    pub fn queued(&self) -> &[Queued] {
+        &self.queued
+    }
+
     /// Whether the batches have their place in the log, so that only [`StateError::Unknown`] can follow. Otherwise they
     /// are rejected or duplicates, and later batches overtake another attempt.
     #[must_use]
@@ -129,6 +150,14 @@ impl Future for Producing {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let outcome = ready!(Pin::new(&mut self.handle).poll(context));
+        if let Outcome::Committed(Committed { base_offsets, .. }) = &outcome {
+            let queued = |&(at, queue, span): &(usize, _, u64)| Queued {
+                queue,
+                end: Offset(base_offsets[at].0 + span),
+                is_derived: at >= self.count,
+            };
+            self.queued = self.remote.iter().map(queued).collect();
+        }
         let (name, id) = &self.topic;
         let unrouted = match &outcome {
             Outcome::Committed(committed) => self.reach.unrouted(&committed.omitted),
@@ -151,6 +180,13 @@ impl Future for Producing {
         }
         Poll::Ready(result)
     }
+}
+
+/// Where produced batches come from.
+pub(crate) enum Source {
+    Client,
+    /// They are due, and were checked when they were scheduled. Their commit also has these appends.
+    Schedule(Vec<Append>),
 }
 
 /// A commit on its way from a producer to the sequencer.
@@ -218,8 +254,8 @@ impl Topics {
     ///
     /// # Errors
     /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`RuntimeError::RouterNotReady`],
-    /// [`RuntimeError::RouterRejected`], [`StateError::Invalid`] for an empty idempotency key if the topic has a dedupe
-    /// window; from the future [`StateError::Rejected`], [`StateError::Unknown`], [`CatalogError::UnknownTopic`] if the topic
+    /// [`RuntimeError::RouterRejected`], [`StateError::Invalid`] for a record that the topic's dedupe window cannot
+    /// check; from the future [`StateError::Rejected`], [`StateError::Unknown`], [`CatalogError::UnknownTopic`] if the topic
     /// was deleted meanwhile, and [`CatalogError::UnknownDeployment`] if the [queue](Produce::queue) was.
     pub async fn produce_all(
         &self,
@@ -229,7 +265,7 @@ impl Topics {
         for Produce { partition, .. } in &batches {
             self.db.partition(topic, *partition)?;
         }
-        self.produce_with(topic, batches, Vec::new()).await
+        self.produce_with(topic, batches, Source::Client).await
     }
 
     /// Like [`produce_all`](Self::produce_all), for partitions of any shards. Batches for other shards go to
@@ -242,7 +278,7 @@ impl Topics {
         topic: &TopicName,
         batches: Vec<Produce>,
     ) -> Result<Producing, Error> {
-        self.produce_with(topic, batches, Vec::new()).await
+        self.produce_with(topic, batches, Source::Client).await
     }
 
     /// Whether a topic of this shard stores its records, and is known to have no binding or router.
@@ -251,13 +287,13 @@ impl Topics {
         self.supervisor.rules.only_stores(topic)
     }
 
-    /// Like [`produce_all`](Self::produce_all), with other appends in the same commit. Batches for partitions of
+    /// Like [`produce_all`](Self::produce_all), for any source. Batches for partitions of
     /// other shards go to their forwarding queues.
     pub(crate) fn produce_with<'a>(
         &'a self,
         topic: &'a TopicName,
         batches: Vec<Produce>,
-        others: Vec<Append>,
+        source: Source,
     ) -> BoxFuture<'a, Result<Producing, Error>> {
         Box::pin(async move {
             let db = &self.db;
@@ -266,7 +302,7 @@ impl Topics {
                 Box::pin(db.peers.wait_until_current()).await?;
             }
             let table = self.supervisor.rules.table();
-            let mut draft = self.admit(&table, topic, &batches).await?;
+            let mut draft = self.admit(&table, topic, &batches, &source).await?;
             // The permits are held until the sequencer has reserved memory for the outputs and copies.
             let router = draft.routers.first().map(|first| Arc::clone(&first.active));
             let _routing = match &router {
@@ -276,7 +312,9 @@ impl Topics {
                 None => None,
             };
             self.route(&mut draft, topic, batches).await?;
-            draft.commit.appends.extend(others);
+            if let Source::Schedule(others) = source {
+                draft.commit.appends.extend(others);
+            }
             let (_copying, reach) = self.copy(&mut draft, &table, topic).await?;
             self.sequence(draft, topic, reach, traced).await
         })
@@ -288,6 +326,7 @@ impl Topics {
         table: &RoutingTable,
         topic: &TopicName,
         batches: &[Produce],
+        source: &Source,
     ) -> Result<Draft, Error> {
         let catalog = &table.catalog;
         let is_direct =
@@ -308,9 +347,9 @@ impl Topics {
                 transaction,
                 ..Append::new(partition, batch.clone())
             };
-            if catalog.dedupe_window_ms(partition.topic).is_some() {
+            if let Some(record) = catalog.deduplicated(partition.topic).cloned() {
                 draft.decompressed_bytes += decompressed_bytes(batch);
-                append.keys = Some(keys_of(batch.clone()).await?);
+                append.keys = keys_of(batch.clone(), record, partition.index, source).await?;
             }
             commit.appends.push(append);
             commit
@@ -388,12 +427,22 @@ impl Topics {
         }
         let permit = db.sequencer.reserve(commit.batch_bytes() + decompressed_bytes).await?;
         let id = commit.appends[..count].first().map(|append| append.partition.topic);
+        let catalog = db.views.catalog();
+        let remote = commit
+            .appends
+            .iter()
+            .enumerate()
+            .filter(|(_, append)| catalog.forwarded_to(append.partition).is_some());
+        let remote =
+            remote.map(|(at, append)| (at, append.partition, append.batch.span())).collect();
         let handle = db.sequencer.propose_in(permit, commit)?;
         Ok(Producing {
             handle,
             count,
             topic: (topic.clone(), id),
             reach,
+            remote,
+            queued: Vec::new(),
             traced,
             views: Arc::clone(&db.views),
             epoch: db.epoch(),
@@ -483,11 +532,20 @@ fn with_unrouted(mut acks: Vec<Ack>, unrouted: &[RecordIndex]) -> Vec<Ack> {
     acks
 }
 
-/// The idempotency keys of a client's batch, which must not be empty.
-async fn keys_of(batch: RecordBatch) -> Result<BatchKeys, Error> {
-    let keys = |records| {
-        fingerprints::check(&records)?;
-        Ok(fingerprints::from_batch(records))
+/// Checks a batch for a topic with a dedupe window. Returns its idempotency keys, unless another shard compares them.
+async fn keys_of(
+    batch: RecordBatch,
+    topic: Arc<TopicRecord>,
+    partition: u32,
+    source: &Source,
+) -> Result<Option<BatchKeys>, Error> {
+    let needs_check = matches!(source, Source::Client);
+    let keys = move |records| {
+        if needs_check {
+            fingerprints::check(&records, &topic, partition)?;
+        }
+        let is_local = !topic.is_routed_on_arrival(partition);
+        Ok(is_local.then(|| fingerprints::from_batch(records, topic.policy.dedupe_scope)))
     };
     Ok(with_records(batch, keys).await?)
 }

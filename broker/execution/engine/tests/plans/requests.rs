@@ -41,6 +41,7 @@ fn topic(name: &str, partitions: u32, policy: TopicPolicy) -> Command {
     let (kafka_settings, labels, exchange, placement, webhook, owner) = Default::default();
     let topic = name.parse().unwrap();
     Change::TopicDefine(Box::new(TopicSpec {
+        webhook_key: None,
         topic,
         partitions,
         policy,

@@ -207,7 +207,7 @@ impl ReplayStore {
     /// the sources are spread there.
     pub(crate) fn with_topics_of(self, db: &Arc<Database>) -> Self {
         let source = self.lock().claims.topics.sources[0].partition;
-        self.deny_claims_if_spread(db, source);
+        self.set_layout(db, source);
         self.lock().claims.topics.db = Some(Arc::clone(db));
         self
     }
@@ -365,8 +365,8 @@ impl CallClaims for ReplayClaims {
         }
     }
 
-    fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded> {
-        match self.try_claim(Bytes::copy_from_slice(key.as_bytes())) {
+    fn claim(&mut self, key: Bytes) -> Result<Claim, StateLimitExceeded> {
+        match self.try_claim(key) {
             Claim::First if self.call_bytes() > CLAIMS_CALL_BYTES_MAX => Err(CALL_FULL),
             claim => Ok(claim),
         }

@@ -77,9 +77,8 @@ impl Traces {
                 continue;
             }
             // The copy may be in another shard, or in another commit than the forwarded original.
-            let is_spread =
-                |name: &TopicName| catalog.topic(name).is_some_and(|topic| !topic.is_local());
-            if is_spread(destination.topic) || (is_forwarded && window_of(topic).is_none()) {
+            let partition = to.partition_for(record.key.as_deref()).unwrap_or(0);
+            if to.is_routed_on_arrival(partition) || (is_forwarded && window_of(topic).is_none()) {
                 continue;
             }
             search.record = destination.headers.set_on(record.clone());
@@ -119,8 +118,9 @@ impl KeySearch<'_> {
         let key = self.record.control(Idempotency::HEADER).map(|key| &key[..]);
         let csn = self.envelope.csn;
         let mut found = Found::Nothing;
-        for index in 0..topic.partitions {
-            let partition = PartitionId::new(topic.id, index);
+        let record_key =
+            topic.policy.dedupes_per_key().then(|| self.record.key.as_deref().unwrap_or_default());
+        for partition in topic.local_partitions() {
             let mut next = self.db.log.offset_at(partition, since).await?;
             let end = self.db.log.end_offset(partition);
             while next < end {
@@ -135,7 +135,9 @@ impl KeySearch<'_> {
                     self.quota.charge(batch_bytes(stored));
                     let records = stored.batch.decompressed(BATCH_BYTES_MAX)?;
                     for record in &records {
-                        if record.control(Idempotency::HEADER) != key {
+                        if record.control(Idempotency::HEADER) != key
+                            || record_key.is_some_and(|own| own != record.key.unwrap_or_default())
+                        {
                             continue;
                         }
                         if stored.envelope.csn == csn
@@ -144,8 +146,10 @@ impl KeySearch<'_> {
                             return Ok(Found::Stored);
                         }
                         let base = stored.envelope.base_offset;
-                        found =
-                            Found::Other(index, RecordBatch::offset_at(base, record.offset_delta));
+                        found = Found::Other(
+                            partition.index,
+                            RecordBatch::offset_at(base, record.offset_delta),
+                        );
                     }
                 }
             }

@@ -73,6 +73,15 @@ impl<'a> Lineage<'a> {
         if let Some(copy) = routed.filter(|_| links.source.is_none()) {
             links.source = Box::pin(self.failed_source(&envelope, &copy)).await?;
         }
+        for sibling in traces.db.siblings_at(envelope.csn) {
+            if links.source.is_none() {
+                let found = self
+                    .ask((sibling, envelope.csn), (partition, offset), &envelope, Direction::Source)
+                    .await?;
+                links.is_cut = found.source.is_none() && (links.is_cut || found.is_cut);
+                links.source = found.source;
+            }
+        }
         Ok(links)
     }
 
@@ -106,7 +115,7 @@ impl<'a> Lineage<'a> {
         // The writer's shard has made the copies, unless the topic has a dedupe window.
         if let Some(envelope) = envelope_at(db, partition, offset).await?
             && envelope.origin().is_some()
-            && catalog.dedupe_window_ms(partition.topic).is_none()
+            && catalog.dedupe_window_ms(partition).is_none()
             && search.is_copied_from(topic)?
         {
             return self.ask_origin((partition, offset), &envelope, Direction::Copies).await;
@@ -142,7 +151,7 @@ impl<'a> Lineage<'a> {
         let Some((to, topic)) = target else { return unknown };
         // Before the request: a record that has left the queue by then has arrived.
         let is_waiting = is_queued(db, queue, (csn, ts)).await?;
-        let max = decisions.outputs_to(queue);
+        let max = decisions.stored_in(queue);
         let query = CommitQuery {
             topic: topic.clone(),
             partition: Some(queue.index),
@@ -168,26 +177,41 @@ impl<'a> Lineage<'a> {
     /// Asks the shard that has forwarded a record for its links.
     async fn ask_origin(
         &self,
+        position: (PartitionId, Offset),
+        envelope: &Envelope,
+        direction: Direction,
+    ) -> Result<Links, Error> {
+        // A restored batch no longer has the number of its commit.
+        match envelope.origin().filter(|origin| origin.csn != Csn::ZERO) {
+            Some(origin) => {
+                self.ask((origin.shard, origin.csn), position, envelope, direction).await
+            }
+            None => Ok(Links::cut()),
+        }
+    }
+
+    /// Asks a shard for the links of a record in one of its commits.
+    async fn ask(
+        &self,
+        (shard, csn): (ShardId, Csn),
         (partition, offset): (PartitionId, Offset),
         envelope: &Envelope,
         direction: Direction,
     ) -> Result<Links, Error> {
         let db = &self.traces.db;
         let topic = db.views.catalog().topic_name(partition.topic).cloned();
-        // A restored batch no longer has the number of its commit.
-        let origin = envelope.origin().filter(|origin| origin.csn != Csn::ZERO);
-        let Some((topic, origin)) = topic.zip(origin) else { return Ok(Links::cut()) };
+        let Some(topic) = topic else { return Ok(Links::cut()) };
         let stored = read_record(db, partition, offset, self.quota).await?;
         let record = ForwardedRecord {
             topic,
             partition: partition.index,
             offset,
-            csn: origin.csn,
+            csn,
             arrived_ts: envelope.append_ts,
             hops: envelope.hops,
             record: stored.map(|(_, record)| record),
         };
-        Ok(self.links(origin.shard, TraceRequest::Links(record, direction)).await)
+        Ok(self.links(shard, TraceRequest::Links(record, direction)).await)
     }
 
     /// The links of a record that this shard has forwarded.
@@ -316,7 +340,10 @@ impl Traces {
         received: &mut Received,
     ) -> Result<bool, Error> {
         let db = &self.db;
-        let mut next = db.log.offset_at(partition, query.ts.minus_ms(TRACE_CLOCK_SKEW_MS)).await?;
+        // Before a split, the records were appended by that commit itself.
+        let is_shared = db.siblings_at(query.csn).contains(&query.shard);
+        let skew_ms = if is_shared { 0 } else { TRACE_CLOCK_SKEW_MS };
+        let mut next = db.log.offset_at(partition, query.ts.minus_ms(skew_ms)).await?;
         let end = db.log.end_offset(partition);
         let mut bytes = 0;
         while next < end && received.count() < query.max {
@@ -332,10 +359,10 @@ impl Traces {
                 let origin = envelope.origin().filter(|origin| origin.shard == query.shard);
                 // A restored batch may be of any commit.
                 received.is_partial |= origin.is_some_and(|origin| origin.csn == Csn::ZERO);
-                let Some(origin) = origin.filter(|origin| origin.csn >= query.csn) else {
-                    continue;
-                };
-                if origin.csn > query.csn {
+                let csn =
+                    if is_shared { Some(envelope.csn) } else { origin.map(|origin| origin.csn) };
+                let Some(csn) = csn.filter(|csn| *csn >= query.csn) else { continue };
+                if csn > query.csn {
                     return Ok(true);
                 }
                 let base = envelope.base_offset;

@@ -3,14 +3,16 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use logmill_catalog::Catalog;
 use logmill_model::limits::{DETAIL_BYTES_MAX, HOPS_MAX};
 use logmill_model::{
-    Backoff, Clocks, ConsumerSpec, DeadLetter, Envelope, FailureReason, Idempotency, LogLevel,
-    Message, MisplacedKeys, NoIdempotencyKey, Offset, Record, RetryRequest, Timer, Timestamp,
-    TopicName, Verdict,
+    Backoff, Clocks, ConsumerSpec, DeadLetter, Envelope, FailureReason, Idempotency,
+    IdempotencyScope, LogLevel, Message, MisplacedKeys, NoIdempotencyKey, Offset, Record,
+    RetryRequest, Timer, Timestamp, TopicName, Verdict,
 };
 use logmill_state::clock::Clock;
+use logmill_state::commit::fingerprints;
 use logmill_state::delivery::{AttemptResult, FailedRecord, InputOffset, RecordWrite};
 use logmill_state::internal::{FailedAttempts, RecordPosition, VersionRecord};
 use logmill_wasm::{CallContext, Called, Failure, Seed};
@@ -20,6 +22,7 @@ use super::breaker::CircuitBreaker;
 use super::run::Blocker;
 use super::spec::LaneSpec;
 use super::store::{CallClaims, CallStore, ClaimCheck};
+use super::stream::transit::Transit;
 use super::stream::watermarks::{LaneActivities, is_in_future};
 use super::stream::{StreamCall, StreamContext, TIMERS, fingerprint};
 use crate::lanes::deployment_store::DeploymentStore;
@@ -47,6 +50,7 @@ pub struct Consumer {
     pub(crate) before_call: Option<BeforeCall>,
     /// The source of a record's idempotency key.
     pub(crate) idempotency: Idempotency,
+    pub(crate) scope: IdempotencyScope,
     /// How long a claimed key is kept.
     pub window_ms: u64,
     pub max_state_bytes: u64,
@@ -68,6 +72,8 @@ pub(crate) struct LaneContext {
     pub(crate) deployment_store: Arc<DeploymentStore>,
     /// Shared by the lanes of a stream module whose partitions can become idle.
     pub(crate) activities: Option<Arc<LaneActivities>>,
+    /// Shared by the lanes of a stream module in a cluster of several shards.
+    pub(crate) transit: Option<Arc<Transit>>,
 }
 
 impl Deref for LaneContext {
@@ -185,6 +191,7 @@ impl Consumer {
             handlers: Arc::new(guest.clone()),
             before_call: None,
             idempotency: settings.idempotency.clone(),
+            scope: settings.idempotency_scope,
             window_ms: settings.idempotency_window_ms,
             max_state_bytes: guest.limits.max_state_bytes,
             seed_key: guest.seed_key,
@@ -302,10 +309,7 @@ impl Consumer {
         }
         let key = match self.find_invalid(call)? {
             Some(failure) => Err(failure),
-            None if call.timer().is_some() => Ok(None),
-            None => {
-                self.idempotency.key_of(&call.message.record).map_err(|no_key| key_failure(&no_key))
-            }
+            None => self.prepare_claims(store, call),
         };
         let result = match key.map(|key| key.map_or(ClaimCheck::First, |key| store.claim(key))) {
             Ok(ClaimCheck::First) => {
@@ -316,6 +320,73 @@ impl Consumer {
             Err(failure) => Some(Err(failure)),
         };
         result.map(|result| self.conclude(store, call, result)).transpose()
+    }
+
+    /// Sets the scope of a call's claims, and returns the key that the broker claims for its record.
+    fn prepare_claims(
+        &self,
+        store: &CallStore<impl CallClaims>,
+        call: &Call,
+    ) -> Result<Option<Bytes>, Failure> {
+        let scope = (self.scope == IdempotencyScope::Key)
+            .then(|| self.placed_key(store, call).map(fingerprints::from_key));
+        if let Some(scope) = &scope {
+            store.set_scope(scope.clone());
+        }
+        if call.timer().is_some() {
+            return Ok(None);
+        }
+        let key =
+            self.idempotency.key_of(&call.message.record).map_err(|no_key| key_failure(&no_key))?;
+        let Some(key) = key else { return Ok(None) };
+        match scope.transpose()? {
+            Some(record_key) if self.scopes_declared_keys() => {
+                Ok(Some(fingerprints::scoped(record_key, &key).into()))
+            }
+            None if self.idempotency == Idempotency::Key && store.is_spread() => {
+                self.placed_key(store, call).map(|_| Some(key))
+            }
+            _ => Ok(Some(key)),
+        }
+    }
+
+    /// Whether the broker claims an idempotency key together with the record key. Not if they are the same.
+    pub(crate) fn scopes_declared_keys(&self) -> bool {
+        self.scope == IdempotencyScope::Key && self.idempotency != Idempotency::Key
+    }
+
+    /// The key of a call's record, if it is where the other records with this key are.
+    fn placed_key<'c>(
+        &self,
+        store: &CallStore<impl CallClaims>,
+        call: &'c Call,
+    ) -> Result<&'c [u8], Failure> {
+        let failure = |reason, detail: &str| Failure {
+            reason,
+            detail: format!("idempotency is per record key, but {detail}"),
+            instance_lost: false,
+        };
+        let Message { topic, partition, record, .. } = &call.message;
+        let key = record.key.as_deref().ok_or_else(|| {
+            failure(FailureReason::MissingKey, "the record has no key; produce it with one")
+        })?;
+        // A stream module has its own check. A dead letter stays in its shard, and a redrive overrules this one.
+        let is_exempt = || {
+            call.timer().is_some()
+                || self
+                    .stream
+                    .as_ref()
+                    .is_some_and(|stream| stream.spec.misplaced_keys != MisplacedKeys::Allow)
+                || call.dead_letter.is_some()
+                || record.control(DeadLetter::MARKER).is_some()
+        };
+        if store.is_misplaced(topic, *partition, key) && !is_exempt() {
+            return Err(failure(
+                FailureReason::InvalidRecord,
+                "the record is not in the partition of its key; let its producer partition by murmur2 (in librdkafka: partitioner=murmur2_random)",
+            ));
+        }
+        Ok(key)
     }
 
     /// Returns why a stream module cannot get a record: it has no event time, or is in the wrong lane.

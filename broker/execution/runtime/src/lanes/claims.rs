@@ -163,8 +163,8 @@ impl Claims {
     /// Prefetches keys that will be claimed soon. With millions of claims, each lookup waits for
     /// main memory. Here the lookups of a run overlap, and the claims that follow hit the CPU's
     /// caches.
-    pub(super) fn look_ahead<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, now: Timestamp) {
-        let keys: Vec<Fingerprint> = keys.map(Fingerprint::from_key).collect();
+    pub(super) fn look_ahead(&self, keys: impl Iterator<Item = impl AsRef<[u8]>>, now: Timestamp) {
+        let keys: Vec<Fingerprint> = keys.map(|key| Fingerprint::from_key(key.as_ref())).collect();
         for chunk in keys.chunks(LOOK_AHEAD_MAX) {
             let known = self.known.lock();
             for key in chunk {

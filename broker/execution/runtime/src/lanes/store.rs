@@ -12,11 +12,12 @@ mod state;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::{LaneId, Offset, PartitionId, Timestamp};
+use logmill_model::{LaneId, Offset, PartitionId, Timestamp, TopicName};
 use logmill_state::database::Database;
 use logmill_state::internal::{DecisionsRecord, RecordPosition, StateKey};
 use logmill_state::store::{LaneState, StateChanges};
-use logmill_wasm::{Claim, SharedStateBackend, StateLimitExceeded};
+use logmill_state::views::catalog::CatalogCopy;
+use logmill_wasm::{Claim, Failure, SharedStateBackend, StateLimitExceeded};
 use logmill_wire::Decision;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -40,7 +41,7 @@ pub trait CallClaims: Send + 'static {
     fn claim_declared(&mut self, key: Bytes) -> ClaimCheck;
 
     /// Claims a key for the module.
-    fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded>;
+    fn claim(&mut self, key: Bytes) -> Result<Claim, StateLimitExceeded>;
 
     /// Returns the wait condition after a call was aborted at a claim.
     fn take_wait(&mut self) -> ClaimWait;
@@ -86,6 +87,10 @@ pub struct Buffered<C> {
     read_error: Option<ReadError>,
     /// Whether the deployment also runs in other shards.
     is_spread: bool,
+    /// For the layout of the sources; None in a module test.
+    catalog: Option<Arc<CatalogCopy>>,
+    /// Under the key scope: the fingerprint of the current record's key, or why the record cannot claim.
+    scope: Option<Result<u128, Failure>>,
 }
 
 /// Which changes of a record are kept.
@@ -116,7 +121,7 @@ impl LaneStore {
         let due = std::mem::take(&mut self.due);
         let state = StateBuffer::new(Arc::clone(&self.state), self.ahead.clone(), due);
         let store = RunStore::from_parts(state, claims);
-        store.deny_claims_if_spread(&self.db, self.id.source);
+        store.set_layout(&self.db, self.id.source);
         store
     }
 
@@ -139,7 +144,7 @@ impl LaneStore {
 
 impl<C: CallClaims> CallStore<C> {
     pub fn from_parts(state: StateBuffer, claims: C) -> Self {
-        let (stream, removal, read_error, is_spread) = Default::default();
+        let (stream, removal, read_error, is_spread, catalog, scope) = Default::default();
         Self(Arc::new(Mutex::new(Buffered {
             state,
             claims,
@@ -147,14 +152,34 @@ impl<C: CallClaims> CallStore<C> {
             removal,
             read_error,
             is_spread,
+            catalog,
+            scope,
         })))
     }
 
-    /// Aborts the calls that claim a key if this source of the deployment is spread over shards.
-    pub fn deny_claims_if_spread(&self, db: &Database, source: PartitionId) {
+    /// Restricts the claims to those that this shard can decide, for a lane with this source.
+    pub fn set_layout(&self, db: &Database, source: PartitionId) {
         let catalog = db.views.catalog();
         let topic = catalog.topic_name(source.topic).and_then(|name| catalog.topic(name));
-        self.lock().is_spread = topic.is_some_and(|topic| topic.is_spread());
+        let mut buffered = self.lock();
+        buffered.is_spread = topic.is_some_and(|topic| topic.is_spread());
+        buffered.catalog = Some(catalog);
+    }
+
+    pub(crate) fn is_spread(&self) -> bool {
+        self.lock().is_spread
+    }
+
+    /// Whether a record key is in a partition that its hash has never led to.
+    pub(crate) fn is_misplaced(&self, topic: &TopicName, partition: u32, key: &[u8]) -> bool {
+        let buffered = self.lock();
+        let topic = buffered.catalog.as_ref().and_then(|catalog| catalog.topic(topic));
+        topic.is_some_and(|topic| !topic.has_placed(key, partition))
+    }
+
+    /// Scopes the module's claims for the current record to the fingerprint of its key, or makes them fail.
+    pub(crate) fn set_scope(&self, scope: Result<u128, Failure>) {
+        self.lock().scope = Some(scope);
     }
 
     /// Starts a record, discarding any changes of the previous one that were not kept. A timer that is
@@ -170,6 +195,7 @@ impl<C: CallClaims> CallStore<C> {
         buffered.claims.begin(record, now);
         buffered.stream = stream.cloned();
         buffered.removal = None;
+        buffered.scope = None;
         if let Some(timer) = stream.and_then(StreamCall::firing) {
             buffered.state.change(StateKey::entry(&timer.key, &timer.entry.name).into(), None)?;
             buffered.removal = Some(buffered.state.save_call());
@@ -210,7 +236,7 @@ impl<C: CallClaims> CallStore<C> {
 
 impl RunStore {
     /// Prefetches the idempotency keys of the next records.
-    pub(super) fn look_ahead<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, now: Timestamp) {
+    pub(super) fn look_ahead(&self, keys: impl Iterator<Item = impl AsRef<[u8]>>, now: Timestamp) {
         let claims = Arc::clone(self.lock().claims.deployment_claims());
         claims.look_ahead(keys, now);
     }

@@ -250,12 +250,14 @@ impl Bench {
             grants: Grants::new(&[OutputGrant { alias: None, topic: name("out") }]),
             handlers,
             before_call: None,
+            scope: logmill_model::IdempotencyScope::Topic,
             idempotency: self.idempotency.clone(),
             window_ms: self.window_ms,
             max_state_bytes: ModuleLimits::default().max_state_bytes,
             seed_key: crate::modules::seed::SeedKey::FIXED,
         };
         let context = LaneContext {
+            transit: None,
             consumer,
             run_records: self.run_records,
             workers: Arc::clone(&self.workers),

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use logmill_catalog::Catalog;
 use logmill_catalog::egress::access::HttpAccess;
 use logmill_catalog::egress::url::host_of;
+use logmill_model::internal::TopicRecord;
 use logmill_model::{
     BatchBuilder, DeliverAt, DeploymentId, DeploymentSpec, FailureReason, Header, HeaderRole,
     HttpOutput, Idempotency, Output, OutputGrant, OutputSources, PartitionId, Record, RecordBatch,
-    RecordIndex, Timestamp, TopicName, limits, partition_of_key,
+    RecordIndex, Timestamp, TopicName, limits,
 };
 use logmill_state::Append;
 use logmill_state::delivery::RecordWrite;
@@ -305,16 +306,8 @@ impl BatchAccumulator {
         keyless: u64,
     ) -> Result<PartitionId, TopicMissing> {
         let topic = catalog.topic(&write.topic).ok_or_else(|| TopicMissing(write.topic.clone()))?;
-        let index = match &write.record.key {
-            Some(key) => partition_of_key(key, topic.partitions),
-            None => u32::try_from(keyless % u64::from(topic.partitions.max(1)))
-                .expect("less than a u32"),
-        };
-        // A dead letter stays in its lane's shard, which lists and redrives it.
-        let is_dead_letter =
-            topic.is_spread() && write.record.control(logmill_model::DeadLetter::MARKER).is_some();
-        let is_local = is_dead_letter || (self.is_transactional && write.record.key.is_none());
-        let index = if is_local { topic.local_index(index) } else { index };
+        let is_dead_letter = || write.record.control(logmill_model::DeadLetter::MARKER).is_some();
+        let index = self.place(topic, write.record.key.as_deref(), is_dead_letter, keyless);
         let partition = PartitionId::new(topic.id, index);
         if let Some(due) = write.deliver_at {
             self.records += 1;
@@ -328,6 +321,23 @@ impl BatchAccumulator {
         }
         self.add_to(partition, write);
         Ok(partition)
+    }
+
+    /// The index of the partition that [`add`](Self::add) chooses.
+    pub(crate) fn place(
+        &self,
+        topic: &TopicRecord,
+        key: Option<&[u8]>,
+        is_dead_letter: impl FnOnce() -> bool,
+        keyless: u64,
+    ) -> u32 {
+        let index = topic.partition_for(key).unwrap_or_else(|| {
+            u32::try_from(keyless % u64::from(topic.partitions.max(1))).expect("less than a u32")
+        });
+        // A dead letter stays in its lane's shard, which lists and redrives it.
+        let is_local =
+            (topic.is_spread() && is_dead_letter()) || (self.is_transactional && key.is_none());
+        if is_local { topic.local_index(index) } else { index }
     }
 
     /// Adds an output of a deployment, which may be an HTTP request.

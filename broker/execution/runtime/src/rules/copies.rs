@@ -4,7 +4,9 @@ use std::collections::HashSet;
 use std::time::Instant;
 
 use logmill_matching::MatchInput;
-use logmill_matching::bindings::{Destinations, NoQueue, NoRoute, RouteFailures};
+use logmill_matching::bindings::{
+    Destinations, NoQueue, NoRoute, RouteFailures, destinations_until,
+};
 use logmill_model::limits::{BATCH_BYTES_MAX, HOPS_MAX};
 use logmill_model::{
     DeadLetter, DeathHistory, DeploymentName, Idempotency, PlainBatch, RecordBatch, RecordIndex,
@@ -132,7 +134,10 @@ impl<'a> Copier<'a> {
         };
         let sources = appends.iter().enumerate().filter_map(|(number, append)| {
             let topic = table.catalog.topic_name(append.partition.topic)?;
-            let binding = table.first_of(topic).map(|(name, _)| name);
+            let binding = table
+                .first_of(topic)
+                .filter(|_| !table.catalog.is_routed_on_arrival(append.partition))
+                .map(|(name, _)| name);
             let is_merged = number >= kept;
             if binding.is_none() && !is_merged {
                 return None;
@@ -171,7 +176,19 @@ impl<'a> Copier<'a> {
             return Ok(());
         }
         let table = self.table;
-        let mut destinations = table.destinations(source.topic, &MatchInput::new(record));
+        let is_routed_on_arrival = |name: &TopicName| {
+            let topic = table.catalog.topic(name).filter(|topic| topic.policy.dedupes_per_key());
+            let is_dead_letter = || record.control(DeadLetter::MARKER).is_some();
+            topic.is_some_and(|topic| {
+                topic.is_routed_on_arrival(self.copies.place(topic, record.key, is_dead_letter, 0))
+            })
+        };
+        let mut destinations = destinations_until(
+            table,
+            source.topic,
+            &MatchInput::new(record),
+            &is_routed_on_arrival,
+        );
         if let Some(skipped) = &destinations.failures.subscriber {
             self.report_skipped(source.topic, skipped);
         }
@@ -288,7 +305,7 @@ impl<'a> Copier<'a> {
             if needs_copy {
                 self.copied.extend(self.copies.newest(partition).map(|copy| (own, copy.append)));
             }
-            let is_checked = has_key && catalog.dedupe_window_ms(partition.topic).is_some();
+            let is_checked = has_key && catalog.dedupe_window_ms(partition).is_some();
             conditions[at] = Some(match is_checked {
                 true => self.copies.newest(partition).into_iter().collect(),
                 false => std::mem::take(&mut self.copies.sources),

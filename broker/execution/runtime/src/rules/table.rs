@@ -243,7 +243,7 @@ impl RoutingTable {
 impl Routes for RoutingTable {
     fn bindings(&self, topic: &TopicName) -> Option<&TopicBindings> {
         let bindings = self.by_source.get(topic)?;
-        (!self.catalog.topic(topic)?.is_routed_on_arrival()).then_some(bindings)
+        (!self.catalog.topic(topic)?.is_routed_elsewhere()).then_some(bindings)
     }
 
     fn is_route_only(&self, topic: &TopicName) -> bool {

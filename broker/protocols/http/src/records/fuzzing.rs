@@ -10,7 +10,7 @@ use super::produce::Decoded;
 /// request is invalid.
 #[must_use]
 pub fn decode_records(head: &Parts, body: &Bytes) -> Option<Vec<RecordBatch>> {
-    match Decoded::parse(head, body, Vec::new(), 3, Timestamp(1)).ok()?.0 {
+    match Decoded::parse(head, body, Vec::new(), None, 3, Timestamp(1)).ok()?.0 {
         Decoded::Records { batches, .. } => Some(batches.iter().cloned().collect()),
         Decoded::Delayed { record, .. } => Some(vec![RecordBatch::from_records([&record]).ok()?]),
         Decoded::Handshake(_) => None,

@@ -162,11 +162,12 @@ pub(super) fn options(headers: &HeaderMap, query: Option<&str>) -> Result<Parame
     Ok(found)
 }
 
-/// Parses a request.
+/// Parses a request. For a webhook delivery, `signed_key` may be the only source of its key.
 pub(super) fn read(
     headers: &HeaderMap,
     query: Option<&str>,
     body: &Bytes,
+    signed_key: Option<&Pointer>,
     now: Timestamp,
 ) -> Result<Posted, Failure> {
     let form = Form::from_headers(headers);
@@ -192,7 +193,16 @@ pub(super) fn read(
     }
     let idempotency_key =
         headers.get(IDEMPOTENCY_KEY).map(|value| Bytes::copy_from_slice(value.as_bytes()));
-    let key = match &parameters.key_from {
+    if let Some(pointer) = signed_key
+        && (parameters.partition.is_some()
+            || parameters.key.is_some()
+            || parameters.key_from.as_ref().is_some_and(|own| own != pointer))
+    {
+        return Err(Failure::bad(format!(
+            "this topic takes the key of a webhook delivery from {pointer} in its body; remove key, key-from and partition from the URL"
+        )));
+    }
+    let key = match signed_key.or(parameters.key_from.as_ref()) {
         Some(pointer) => extract_key(pointer, body)?,
         None => parameters.key.clone(),
     };
@@ -220,7 +230,7 @@ pub(super) fn read(
         ));
     }
     for record in &mut records {
-        record.key = key.clone().or_else(|| record.key.take());
+        record.key = key.clone().or_else(|| record.key.take().filter(|_| signed_key.is_none()));
         record.headers.extend(parameters.headers.iter().cloned());
         if let Some(key) = &idempotency_key {
             record.headers.retain(|header| header.name != IDEMPOTENCY_KEY);
@@ -285,7 +295,7 @@ mod tests {
         query: &str,
         body: &'static str,
     ) -> Result<Posted, String> {
-        read(&headers(all), Some(query), &Bytes::from_static(body.as_bytes()), NOW)
+        read(&headers(all), Some(query), &Bytes::from_static(body.as_bytes()), None, NOW)
             .map_err(|failure| format!("{failure:?}"))
     }
 

@@ -7,7 +7,7 @@ use axum::http::request::Parts;
 use axum::response::{AppendHeaders, IntoResponse as _, Response};
 use axum::{Extension, Json};
 use bytes::Bytes;
-use logmill_model::{DeliverAt, Header, Offset, Record, Right, Timestamp};
+use logmill_model::{DeliverAt, Header, Offset, Pointer, Record, Right, Timestamp};
 use logmill_service::{Batches, Permission, Published, Stored, ops};
 use logmill_wire::{Fault, ScheduleRequest};
 use serde::Serialize;
@@ -63,10 +63,15 @@ pub(super) async fn produce(
     let now = shard.now();
     let writer = caller.writer(&topic)?;
     let partitions = writer.partitions(None).await?;
+    let definition = writer.record();
+    let key_from = definition.as_ref().and_then(|topic| topic.webhook_key.clone());
+    let has_window = definition.is_none_or(|topic| topic.policy.dedupe_window_ms.is_some());
     let is_small = body.len() <= INLINE_BYTES_MAX;
     let decode = move || match provider {
-        Some(provider) => Decoded::from_webhook(provider, head, &body, partitions, now),
-        None => Decoded::parse(&head, &body, Vec::new(), partitions, now),
+        Some(provider) => {
+            Decoded::from_webhook(provider, key_from.as_ref(), head, &body, partitions, now)
+        }
+        None => Decoded::parse(&head, &body, Vec::new(), None, partitions, now),
     };
     let (decoded, warning) = if is_small {
         decode()?
@@ -92,15 +97,19 @@ pub(super) async fn produce(
     let bytes = batches.iter().map(|batch| batch.bytes().len()).sum();
     memory.shrink(bytes);
     memory.grow(bytes, 0).await;
-    Ok(ack(respond(topic.as_str(), writer.store(batches).await?, is_list)))
+    Ok(ack(respond(topic.as_str(), writer.store(batches).await?, is_list, has_window)))
 }
 
-fn respond(topic: &str, stored: Stored, is_list: bool) -> Response {
+fn respond(topic: &str, stored: Stored, is_list: bool, has_window: bool) -> Response {
     let published = match stored {
         Stored::At(published) => published,
         Stored::Forwarded { records, has_arrived, .. } => {
             let status = if has_arrived { StatusCode::OK } else { StatusCode::ACCEPTED };
-            return (status, Json(Produced { topic, records, duplicates: 0 })).into_response();
+            return (
+                status,
+                Json(Produced { topic, records, duplicates: (!has_window).then_some(0) }),
+            )
+                .into_response();
         }
     };
     let duplicates = published.iter().filter(|record| record.append_ts.is_none()).count();
@@ -109,7 +118,8 @@ fn respond(topic: &str, stored: Stored, is_list: bool) -> Response {
             Json(ProducedRecord { topic, partition, offset, duplicate: duplicates > 0 })
                 .into_response()
         }
-        _ => Json(Produced { topic, records: published.len(), duplicates }).into_response(),
+        _ => Json(Produced { topic, records: published.len(), duplicates: Some(duplicates) })
+            .into_response(),
     }
 }
 
@@ -136,8 +146,11 @@ pub(super) struct Produced<'a> {
     topic: &'a str,
     /// The number of records in the request.
     records: usize,
-    /// How many of them were dropped as duplicates.
-    duplicates: usize,
+    /// How many of them were dropped as duplicates. Absent if the topic has a dedupe window, and the records
+    /// are for several shards of a cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    duplicates: Option<usize>,
 }
 
 /// The records of a request.
@@ -160,6 +173,7 @@ impl Decoded {
     /// Decodes an authenticated webhook delivery.
     fn from_webhook(
         provider: &Provider,
+        key_from: Option<&Pointer>,
         mut head: Parts,
         body: &Bytes,
         partitions: u32,
@@ -173,7 +187,7 @@ impl Decoded {
         }
         // Also for a handshake, so that an invalid URL fails when it is configured.
         let (decoded, warning) =
-            Self::parse(&head, &delivery.value, delivery.headers, partitions, now)?;
+            Self::parse(&head, &delivery.value, delivery.headers, key_from, partitions, now)?;
         Ok((delivery.handshake.map_or(decoded, Self::Handshake), warning))
     }
 
@@ -182,10 +196,11 @@ impl Decoded {
         head: &Parts,
         body: &Bytes,
         signed: Vec<Header>,
+        signed_key: Option<&Pointer>,
         partitions: u32,
         now: Timestamp,
     ) -> Result<(Self, Option<String>), Failure> {
-        let mut posted = posted::read(&head.headers, head.uri.query(), body, now)?;
+        let mut posted = posted::read(&head.headers, head.uri.query(), body, signed_key, now)?;
         posted
             .records
             .iter_mut()

@@ -90,9 +90,9 @@ pub(crate) async fn create(client: Client, request: Named) -> Result<Address, Er
     };
     let mut commands = vec![ops::ModuleDeploy(request.into()).into()];
     if let Some(found) = unless_missing(client.caller.topic(&topic))? {
-        if policy.dedupe_window_ms.is_some() && found.policy.dedupe_window_ms.is_none() {
+        if policy.dedupe_window_ms.is_some() && !found.policy.dedupes_topic_wide() {
             let text = format!(
-                "topic {topic} exists and does not deduplicate; run `logmill topic alter {topic} --dedupe-window 5m`"
+                "topic {topic} exists and does not deduplicate across keys; run `logmill topic alter {topic} --dedupe-window 5m --dedupe-scope topic`"
             );
             return Err(Error::new(Kind::BadParameter, text));
         }

@@ -28,7 +28,7 @@ impl CommitValidator {
             let partition = append.partition;
             let end = *self.end(partition)?;
             ends.push(end);
-            let window = self.catalog().dedupe_window_ms(partition.topic);
+            let window = self.catalog().dedupe_window_ms(partition);
             if let Some(keys) = append.keys.as_ref().filter(|_| window.is_some()) {
                 self.keys.expire(partition.topic, window, time);
                 all_keys += keys.keys.len();
@@ -76,8 +76,7 @@ impl CommitValidator {
         time: Timestamp,
     ) -> Classified {
         let partition = append.partition;
-        let window =
-            self.catalog().dedupe_window_ms(partition.topic).filter(|_| !self.omits(append));
+        let window = self.catalog().dedupe_window_ms(partition).filter(|_| !self.omits(append));
         let Some((BatchKeys { keys, .. }, window)) = append.keys.as_ref().zip(window) else {
             return Classified::default();
         };

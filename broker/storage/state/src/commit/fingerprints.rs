@@ -1,33 +1,64 @@
 //! Fingerprints of the idempotency keys of records.
 
-use logmill_model::{BatchKeys, DeadLetter, DeathHistory, Error, Idempotency, PlainBatch};
-use sha2::{Digest as _, Sha256};
+use logmill_model::internal::TopicRecord;
+use logmill_model::{
+    BatchKeys, DeadLetter, DeathHistory, Error, Idempotency, IdempotencyScope, PlainBatch,
+    RecordRef, partition_of_key,
+};
+use sha2::{Digest, Sha256};
 
 /// Adds the fingerprints of its records' idempotency keys to a batch.
 ///
 /// It depends only on the stored bytes, so recovery finds the keys that the sequencer was given. An empty
 /// key is none, and dead letters, routed or not, have none, because each must be stored.
-pub fn from_batch(records: PlainBatch) -> BatchKeys {
+pub fn from_batch(records: PlainBatch, scope: IdempotencyScope) -> BatchKeys {
     let keys = keys(&records).filter(|(_, key)| Idempotency::is_key(key));
-    let keys = keys.map(|(index, key)| (index, from_key(key))).collect();
+    let keys =
+        keys.map(|(record, key)| (record.offset_delta, in_scope(scope, record.key, key))).collect();
     BatchKeys { records, keys }
 }
 
-/// Rejects a batch that has an empty idempotency key.
-pub fn check(records: &PlainBatch) -> Result<(), Error> {
-    match keys(records).find(|(_, key)| !Idempotency::is_key(key)) {
-        Some((index, _)) => Err(Error::EmptyIdempotencyKey { index }),
-        None => Ok(()),
+/// Rejects a client's batch for a partition if the topic could not detect the duplicates of one of its records.
+pub fn check(records: &PlainBatch, topic: &TopicRecord, partition: u32) -> Result<(), Error> {
+    for (record, key) in keys(records) {
+        let index = record.offset_delta;
+        if !Idempotency::is_key(key) {
+            return Err(Error::EmptyIdempotencyKey { index });
+        }
+        if topic.policy.dedupes_per_key() {
+            let record_key = record.key.ok_or(Error::MissingRecordKey { index })?;
+            let expected = partition_of_key(record_key, topic.partitions);
+            // A producer may not know yet that partitions were added.
+            if !topic.has_placed(record_key, partition)
+                || topic.layout.shard_of(partition) != topic.layout.shard_of(expected)
+            {
+                return Err(Error::MisplacedRecord { index, expected });
+            }
+        }
     }
+    Ok(())
 }
 
-fn keys(records: &PlainBatch) -> impl Iterator<Item = (u32, &[u8])> {
+fn keys(records: &PlainBatch) -> impl Iterator<Item = (RecordRef<'_>, &[u8])> {
     records.iter().filter_map(|record| {
         let key = record.control(Idempotency::HEADER)?;
         let has_failed = record.control(DeadLetter::MARKER).is_some()
             || record.control(DeathHistory::HEADER).is_some();
-        (!has_failed).then_some((record.offset_delta, key))
+        (!has_failed).then_some((record, key))
     })
+}
+
+/// The fingerprint of the idempotency key of a record. A missing record key counts as the empty one.
+pub fn in_scope(scope: IdempotencyScope, record_key: Option<&[u8]>, key: &[u8]) -> u128 {
+    match scope {
+        IdempotencyScope::Topic => from_key(key),
+        IdempotencyScope::Key => from_key(&scoped(from_key(record_key.unwrap_or_default()), key)),
+    }
+}
+
+/// Joins the fingerprint of a record key and an idempotency key. The result is 16 bytes longer than `key`.
+pub fn scoped(record_key: u128, key: &[u8]) -> Vec<u8> {
+    [&record_key.to_le_bytes(), key].concat()
 }
 
 /// The first 128 bits of the key's SHA-256, which identify the key.

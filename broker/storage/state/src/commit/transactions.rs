@@ -98,7 +98,7 @@ impl CommitValidator {
             TransactionError::Unsupported(
                 "be copied to another shard (between co-located topics, that happens only if the producer does not partition keys with murmur2)",
             )
-        } else if catalog.dedupe_window_ms(partition.topic).is_some() {
+        } else if catalog.dedupe_window_ms(partition).is_some() {
             TransactionError::Unsupported("reach a topic with a dedupe window")
         } else if catalog.is_dead_letter_topic(partition.topic) {
             TransactionError::Unsupported("reach a dead-letter topic")

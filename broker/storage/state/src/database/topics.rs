@@ -93,6 +93,7 @@ impl Database {
             shard: self.directory.cluster.as_ref().map(|_| topic.layout.shard_of(0)),
             shards: if topic.is_spread() { topic.shards() } else { Vec::new() },
             webhook: topic.webhook.as_ref().map(|webhook| webhook.scheme),
+            webhook_key: topic.webhook_key.clone(),
             owner: topic.owner.clone(),
         }
     }

@@ -91,6 +91,7 @@ fn the_settings_of_a_broker_are_declared_as_they_were_applied() {
                 shard_offset: None,
                 spread: None,
                 webhook_secret: None,
+                webhook_key: None,
                 exchange: None,
                 ..topic.declaration.clone()
             }

@@ -14,6 +14,7 @@ fn a_topic_has_a_whole_policy() {
         retention_bytes: Some(10 << 30),
         on_full: OnFull::Reject,
         dedupe_window_ms: Some(300_000),
+        dedupe_scope: logmill_model::IdempotencyScope::Key,
         ttl_ms: Some(90_000),
         on_expired: OnExpired::DeadLetter,
         ..TopicPolicy::default()

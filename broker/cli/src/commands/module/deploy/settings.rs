@@ -3,9 +3,9 @@
 use logmill_build::project::Module;
 use logmill_build::values::{parse_idle, parse_unrouted};
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentPatch, EventTime, Idempotency, InapplicableSetting,
-    MisplacedKeys, ModuleDigest, ModuleLimits, Order, OutputGrant, StartPosition, TopicName,
-    Unrouted, World,
+    Backoff, DeploymentName, DeploymentPatch, EventTime, Idempotency, IdempotencyScope,
+    InapplicableSetting, MisplacedKeys, ModuleDigest, ModuleLimits, Order, OutputGrant,
+    StartPosition, TopicName, Unrouted, World,
 };
 use logmill_wire::DeployRequest;
 
@@ -59,6 +59,10 @@ pub(crate) struct Flags {
     /// How long idempotency keys are kept, e.g. 24h; at most 365d. Consumers only
     #[arg(long, value_name = "D", value_parser = parse_ms)]
     idempotency_window: Option<u64>,
+    /// Which records share their idempotency keys: all, or those with the same record key, which
+    /// lets a cluster spread the module. Consumers only [default: topic]
+    #[arg(long, value_name = "topic|key")]
+    idempotency_scope: Option<IdempotencyScope>,
     /// How long superseded values of module state are kept for replays, e.g. 1d [default: the
     /// broker's]. Consumers only
     #[arg(long, value_name = "D", value_parser = parse_ms)]
@@ -179,6 +183,7 @@ impl Flags {
             dlq: flags.dlq,
             idempotency: flags.idempotency,
             idempotency_window_ms: flags.idempotency_window,
+            idempotency_scope: flags.idempotency_scope,
             state_history_ms: flags.state_history,
             lanes: flags.lanes,
             event_time: flags.event_time,

@@ -114,8 +114,10 @@ impl Planner<'_> {
         spec: &DeploymentSpec,
         shard_offset: Option<u16>,
     ) -> Result<Vec<TopicName>, Error> {
-        let new =
-            Placement { shard_offset: shard_offset.unwrap_or(0), spread: !spec.uses_claims() };
+        let new = Placement {
+            shard_offset: shard_offset.unwrap_or(0),
+            spread: self.environment.shard_count == 1 || !spec.claims_topic_wide(),
+        };
         let input = placement::widest_source(&self.catalog, spec)
             .map_or(new, |source| source.layout.placement);
         let lanes = spec.stream().map_or(1, |stream| stream.lanes);

@@ -4,11 +4,13 @@
 //! is next, unless another one is entirely earlier in event time. In a stream module's lane,
 //! the entries that are due by a record's clocks precede it.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 
 use itertools::Itertools as _;
 use logmill_log::StoredBatch;
 use logmill_model::{Clocks, LaneId, Offset, Timestamp};
+use logmill_state::commit::fingerprints;
 use logmill_state::delivery::{
     Admission, AttemptResult, InputOffset, LaneDelivery as _, Settlement,
 };
@@ -296,7 +298,15 @@ impl Run {
         let idempotency = &self.context.idempotency;
         if let Some((_, open)) = self.order.open.as_ref().filter(|_| !idempotency.is_none()) {
             let records = open.last_and_rest().take(IN_FLIGHT_RECORDS_MAX);
-            let keys = records.filter_map(|(_, record)| idempotency.plain_key_of(&record));
+            let keys = records.filter_map(|(_, record)| {
+                let key = idempotency.plain_key_of(&record)?;
+                Some(match self.context.scopes_declared_keys() {
+                    true => {
+                        Cow::Owned(fingerprints::scoped(fingerprints::from_key(record.key?), key))
+                    }
+                    false => Cow::Borrowed(key),
+                })
+            });
             self.store.look_ahead(keys, self.order.now);
         }
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use logmill_model::limits::ENTRY_KEY_BYTES_MAX;
 use logmill_model::{Clocks, Due, Entry, Failure, FailureReason, Timestamp};
+use logmill_state::commit::fingerprints;
 use logmill_state::internal::{StateKey, StoredEntry};
 use logmill_wasm::{Claim, StateBackend, StateError, StateLimitExceeded};
 
@@ -118,11 +119,18 @@ impl<C: CallClaims> StateBackend for Buffered<C> {
     }
 
     fn check_claims(&mut self) -> Result<(), StateError> {
-        if self.is_spread { self.checked(Err(ReadError::SpreadClaims)) } else { Ok(()) }
+        match &self.scope {
+            Some(Err(why)) => Err(fail(why.reason, &why.detail)),
+            None if self.is_spread => self.checked(Err(ReadError::SpreadClaims)),
+            Some(Ok(_)) | None => Ok(()),
+        }
     }
 
     fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded> {
-        self.claims.claim(key)
+        self.claims.claim(match self.scope {
+            Some(Ok(record_key)) => fingerprints::scoped(record_key, key.as_bytes()).into(),
+            Some(Err(_)) | None => Bytes::copy_from_slice(key.as_bytes()),
+        })
     }
 
     fn get_entry(&mut self, name: &str) -> Result<Option<Bytes>, StateError> {
@@ -178,7 +186,7 @@ impl<C: CallClaims> StateBackend for Buffered<C> {
     }
 
     fn clocks(&self) -> Clocks {
-        self.stream.as_ref().map(|call| call.clocks).unwrap_or_default()
+        self.stream.as_ref().map(StreamCall::visible_clocks).unwrap_or_default()
     }
 
     fn disk_time(&self) -> Duration {
@@ -204,6 +212,8 @@ mod tests {
             removal: None,
             read_error: None,
             is_spread: false,
+            catalog: None,
+            scope: None,
         };
         let half = Some(Bytes::from(vec![0; STATE_CALL_BYTES_MAX / 2]));
         buffered.write("a".into(), half.clone()).unwrap();

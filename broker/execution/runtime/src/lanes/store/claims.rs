@@ -123,8 +123,8 @@ impl CallClaims for ClaimBuffer {
         }
     }
 
-    fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded> {
-        let (fingerprint, lookup) = self.try_claim(Bytes::copy_from_slice(key.as_bytes()));
+    fn claim(&mut self, key: Bytes) -> Result<Claim, StateLimitExceeded> {
+        let (fingerprint, lookup) = self.try_claim(key);
         let claimant = match lookup {
             ClaimLookup::First if self.held.call_bytes() > CLAIMS_CALL_BYTES_MAX => {
                 return Err(CALL_FULL);

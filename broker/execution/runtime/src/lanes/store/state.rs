@@ -23,7 +23,7 @@ pub enum ReadError {
     #[error("the lane's state cannot be decoded: {0}")]
     Layout(#[from] logmill_model::Error),
     #[error(
-        "the module calls claim-key, but its sources are spread over shards, which cannot see each other's claims; deploy a version without claims, or use sources that are in one shard, from `logmill topic create NAME --no-spread`"
+        "the module calls claim-key, but its sources are spread over shards, which cannot see each other's claims; deploy it with --idempotency-scope key if duplicates have the same record key, or use sources that are in one shard, from `logmill topic create NAME --no-spread`"
     )]
     SpreadClaims,
 }
