@@ -25,7 +25,7 @@ def send_webhook(customer: str, order: str, cents: int) -> None:
     now = int(time.time())
     signature = hmac.new(SECRET, f"{now}.{body}".encode(), "sha256").hexdigest()
     headers = {"content-type": "application/json", "stripe-signature": f"t={now},v1={signature}"}
-    url = f"{BROKER_URL}/topics/payments/records?key-from=/customer"
+    url = f"{BROKER_URL}/topics/payments/records"
     for _ in range(2):
         with urlopen(Request(url, body.encode(), headers), timeout=30) as response:
             print("webhook", order, response.read().decode().strip(), flush=True)

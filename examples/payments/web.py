@@ -22,7 +22,7 @@ TOKEN = os.environ["WEB_TOKEN"]
 # ANCHOR: broker
 def place_order(customer: str, order: dict[str, Any]) -> str:
     """Appends an order, once per ID, and returns the position of its record."""
-    query = {"key": customer, "header": f"idempotency-key={customer}/{order['id']}"}
+    query = {"key": customer, "header": f"idempotency-key={order['id']}"}
     record = json.loads(call("/topics/orders/records", query, json.dumps(order).encode()))
     return f"{record['topic']}/{record['partition']}@{record['offset']}"
 

@@ -3,6 +3,8 @@
 //! The broker is `logmill dev`, which shares compiled code with `module test`, so the component is
 //! built and compiled once. That is also why the tutorial's bug is not deployed.
 
+mod cluster;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
@@ -23,11 +25,7 @@ const SECRET: &str = "whsec_tutorial";
 #[tokio::test]
 #[ignore = "needs npm, python3 and curl"]
 async fn the_typescript_service_bills_its_customers() {
-    require("npm");
-    let project =
-        Project { dir: example("payments/typescript"), scratch: tempfile::tempdir().unwrap() };
-    // This installs the toolchain that the unit tests need.
-    CommandResult::run(&mut project.logmill(&["module", "test", "."]), b"").await.ok();
+    let project = Project::build().await;
     let mut shell = Command::new("sh");
     shell
         .args(["-c", "npm test && npm run typecheck"])
@@ -130,6 +128,20 @@ struct Project {
 }
 
 impl Project {
+    /// Installs the toolchain, and builds and compiles the module, once for all tests.
+    async fn build() -> Self {
+        static BUILT: tokio::sync::OnceCell<()> = tokio::sync::OnceCell::const_new();
+        require("npm");
+        let project =
+            Self { dir: example("payments/typescript"), scratch: tempfile::tempdir().unwrap() };
+        BUILT
+            .get_or_init(|| async {
+                CommandResult::run(&mut project.logmill(&["module", "test", "."]), b"").await.ok();
+            })
+            .await;
+        project
+    }
+
     fn logmill(&self, args: &[&str]) -> Command {
         let mut command = PROGRAM.command();
         command.args(args).current_dir(&self.dir);

@@ -101,7 +101,7 @@ class Billing(StreamModule):
 
     # ANCHOR: payment
     def on_payment(self, customer_id: str, payment: Payment) -> Verdict:
-        if payment.customer != customer_id:  # The provider signs the body, but not the key.
+        if payment.customer != customer_id:  # A producer with a token can choose any key.
             return DeadLetter("the key is not the paying customer")
         price = UNPAID.get(payment.order)
         add_to_balance(payment.cents)

@@ -76,7 +76,7 @@ export default class Billing extends StreamModule {
   // ANCHOR: payment
   onPayment(customerId: string, payment: Payment): Verdict {
     if (payment.customer !== customerId) {
-      // The provider signs the body, but not the key.
+      // A producer with a token can choose any key.
       return Verdict.deadLetter("the key is not the paying customer");
     }
     const price = unpaid.get(payment.order);
