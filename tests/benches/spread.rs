@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! cargo bench -p logmill-benches --bench spread -- throughput
+//! cargo bench -p logmill-benches --bench spread -- deduplicated
 //! cargo bench -p logmill-benches --bench spread -- overhead
 //! ```
 //!
@@ -11,6 +12,9 @@
 //! `LOGMILL_BENCH_CPU_PERCENT` of one core (35), so that all fit on one machine. The time runs from the first record
 //! until the last output is durable in its own partition. Outputs either keep their key and so their shard, or are
 //! re-keyed, so that two thirds are forwarded. `LOGMILL_BENCH_RECORDS` (200,000) are produced per broker.
+//!
+//! `deduplicated` does the same with a dedupe window on the topic and claims in the module, both per key. Every
+//! tenth record is sent twice, and counts once.
 //!
 //! `overhead` measures what a broker spends on coordination in clusters of 2, 4, … `LOGMILL_BENCH_BROKERS` (16)
 //! brokers with one shard each: while idle, and while each shard re-keys 200 records per second.
@@ -25,7 +29,7 @@ use std::time::{Duration, Instant};
 
 use logmill_benches::measure;
 use logmill_client::{Client, Producer};
-use logmill_model::{Record, World};
+use logmill_model::{Header, Idempotency, Record, World};
 use logmill_tests::{Broker, Cluster, ObjectStore, Program, guest, record, scrape};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{interval, sleep};
@@ -107,25 +111,36 @@ async fn start(brokers: u16) -> Cluster {
     cluster
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Workload {
+    SameKey,
+    Rekeyed,
+    Deduplicated,
+}
+
 /// The topics and the module, with a producer.
 struct Pipeline {
     client: Client,
     producer: Producer,
-    is_rekeyed: bool,
+    workload: Workload,
     sent: u64,
 }
 
 impl Pipeline {
-    async fn deploy(broker: &Broker, partitions: u32, is_rekeyed: bool) -> Self {
+    async fn deploy(broker: &Broker, partitions: u32, workload: Workload) -> Self {
         for topic in ["in", "out"] {
             broker.create_topic(topic, partitions).await;
         }
-        let flags = "--on in --out out --from earliest";
-        broker.deploy("count", World::Consumer, &guest("stateful").await, flags).await;
+        let mut flags = "--on in --out out --from earliest".to_owned();
+        if workload == Workload::Deduplicated {
+            broker.run("topic alter in --dedupe-window 1h --dedupe-scope key").await.ok();
+            flags += " --idempotency header:idempotency-key --idempotency-scope key";
+        }
+        broker.deploy("count", World::Consumer, &guest("stateful").await, &flags).await;
         broker.running("count").await;
         let client = broker.client().await;
         let producer = client.producer("in".parse().unwrap()).await.unwrap();
-        let mut pipeline = Self { client, producer, is_rekeyed, sent: 0 };
+        let mut pipeline = Self { client, producer, workload, sent: 0 };
         // Opens all connections, and creates the state of each lane.
         pipeline.produce(KEYS).await;
         pipeline.finish().await;
@@ -134,7 +149,8 @@ impl Pipeline {
 
     fn record(&self) -> Record {
         let key = format!("key-{}", self.sent % KEYS);
-        let output_key = if self.is_rekeyed { format!("other-{key}") } else { key.clone() };
+        let output_key =
+            if self.workload == Workload::Rekeyed { format!("other-{key}") } else { key.clone() };
         let command = format!(" count {output_key}");
         record(
             &key,
@@ -144,8 +160,15 @@ impl Pipeline {
 
     async fn produce(&mut self, records: u64) {
         for _ in 0..records {
-            // The flush returns the outcome.
-            let _ticket = self.producer.send(self.record()).await.unwrap();
+            let mut record = self.record();
+            // The flush returns the outcomes.
+            if self.workload == Workload::Deduplicated {
+                record.headers.push(Header::new(Idempotency::HEADER, self.sent.to_string()));
+                if self.sent.is_multiple_of(10) {
+                    let _ticket = self.producer.send(record.clone()).await.unwrap();
+                }
+            }
+            let _ticket = self.producer.send(record).await.unwrap();
             self.sent += 1;
         }
     }
@@ -167,11 +190,11 @@ impl Pipeline {
 }
 
 /// Returns the records per second, and prints what they cost.
-async fn records_per_second(brokers: u16, is_rekeyed: bool) -> f64 {
+async fn records_per_second(brokers: u16, workload: Workload) -> f64 {
     let records = measure::setting("LOGMILL_BENCH_RECORDS", 200_000) * u64::from(brokers);
     let share = measure::setting("LOGMILL_BENCH_CPU_PERCENT", 35) as f64 / 100.0;
     let cluster = start(brokers).await;
-    let mut pipeline = Pipeline::deploy(&cluster.brokers[&0], 6, is_rekeyed).await;
+    let mut pipeline = Pipeline::deploy(&cluster.brokers[&0], 6, workload).await;
     let limits: Vec<_> =
         cluster.brokers.values().map(|broker| CpuLimit::impose(broker.id(), share)).collect();
     let (begin, cpu) = (Instant::now(), cpu_time_of_all(&cluster));
@@ -188,16 +211,15 @@ async fn records_per_second(brokers: u16, is_rekeyed: bool) -> f64 {
     rate
 }
 
-async fn throughput() {
-    for (is_rekeyed, outputs) in [(false, "with the same key"), (true, "re-keyed")] {
+async fn throughput(workloads: &[Workload]) {
+    for &workload in workloads {
         let mut ratios = Vec::new();
         for _ in 0..measure::setting("LOGMILL_BENCH_RUNS", 3) {
-            let one = records_per_second(1, is_rekeyed).await;
-            ratios.push(records_per_second(3, is_rekeyed).await / one);
+            let one = records_per_second(1, workload).await;
+            ratios.push(records_per_second(3, workload).await / one);
         }
         let [median, min, max] = measure::median_and_range(&ratios);
-        let line =
-            format!("outputs {outputs}: {median:.2} ({min:.2} to {max:.2}) times one broker");
+        let line = format!("{workload:?}: {median:.2} ({min:.2} to {max:.2}) times one broker");
         eprintln!("{line}; the target is {TARGET_RATIO}");
     }
 }
@@ -240,7 +262,8 @@ async fn overhead() {
     {
         let cluster = start(brokers).await;
         observe(&cluster, "idle", sleep(WINDOW)).await;
-        let mut pipeline = Pipeline::deploy(&cluster.brokers[&0], brokers.into(), true).await;
+        let mut pipeline =
+            Pipeline::deploy(&cluster.brokers[&0], brokers.into(), Workload::Rekeyed).await;
         let load = async {
             let mut ticks = interval(Duration::from_millis(100));
             for _ in 0..WINDOW.as_secs() * 10 {
@@ -256,11 +279,14 @@ async fn overhead() {
 #[tokio::main]
 async fn main() {
     let named: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
-    let all = ["throughput", "overhead"];
+    let all = ["throughput", "deduplicated", "overhead"];
     assert!(named.iter().all(|name| all.contains(&name.as_str())), "the benchmarks are {all:?}");
     let is_named = |name: &str| named.is_empty() || named.iter().any(|named| named == name);
     if is_named("throughput") {
-        Box::pin(throughput()).await;
+        Box::pin(throughput(&[Workload::SameKey, Workload::Rekeyed])).await;
+    }
+    if is_named("deduplicated") {
+        Box::pin(throughput(&[Workload::Deduplicated])).await;
     }
     if is_named("overhead") {
         Box::pin(overhead()).await;

@@ -3,7 +3,9 @@
 //! Every list is valid, so that any part of a failing one can be left out: an operation on something
 //! that does not exist does nothing.
 
-use logmill_model::{ForeignName, PlacementRequest, ShardId, TopicLabels, TopicName, is_default};
+use logmill_model::{
+    ForeignName, IdempotencyScope, PlacementRequest, ShardId, TopicLabels, TopicName, is_default,
+};
 use serde::{Deserialize, Serialize};
 
 /// The number of topics, `t0` and so on. Records only move to topics with higher numbers.
@@ -228,6 +230,9 @@ pub(crate) struct Layout {
     /// The topics that store no records. They never have another policy, nor a group.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) route_only: [bool; TOPICS],
+    /// The scope of all dedupe windows and claims.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) scope: IdempotencyScope,
 }
 
 /// Where the partitions of a topic are, and so the lanes of the deployments on it.
@@ -275,11 +280,16 @@ impl Default for Layout {
             link_faults: None,
             foreign_names: false,
             route_only: [false; TOPICS],
+            scope: IdempotencyScope::Topic,
         }
     }
 }
 
 impl Layout {
+    pub(crate) fn is_per_key(self) -> bool {
+        self.scope == IdempotencyScope::Key
+    }
+
     pub(crate) fn topic_name(self, topic: usize) -> TopicName {
         match self.foreign_names {
             true => FOREIGN_TOPICS[topic].topic(NAMESPACE),

@@ -157,6 +157,7 @@ impl Driver {
                 patch.deadline_ms = Some(60_000);
                 patch.memory_bytes = Some(4 << 20);
                 patch.idempotency_window_ms = spec.claims.then_some(CLAIM_MS);
+                patch.idempotency_scope = spec.claims.then_some(self.model.layout.scope);
                 patch.allow_http = spec.http.then(|| vec![host(name)]);
                 let world =
                     Some(if spec.kind == Kind::Router { World::Router } else { World::Consumer });

@@ -55,9 +55,10 @@ fn record(input: &Input) -> Record {
     }
 }
 
-fn settings(policy: Policy, route_only: bool) -> TopicPolicy {
+fn settings(policy: Policy, layout: Layout, topic: usize) -> TopicPolicy {
     TopicPolicy {
-        route_only,
+        route_only: layout.route_only[topic],
+        dedupe_scope: layout.scope,
         retention_time_ms: policy.retention.then_some(RETENTION_MS),
         retention_bytes: policy.full.then_some(1),
         on_full: if policy.full { OnFull::Reject } else { OnFull::DropOldest },
@@ -133,7 +134,7 @@ impl Driver {
         let creation = self.creation(self.model.layout.topic_name(topic), self.place(topic));
         let partitions = vec![Partition::default(); creation.partitions as usize];
         let labels = self.model.layout.labels(topic);
-        let policy = settings(Policy::default(), self.model.layout.route_only[topic]);
+        let policy = settings(Policy::default(), self.model.layout, topic);
         self.broker
             .call(ops::TopicCreate { owner: owner(is_owned), labels, policy, ..creation })
             .await?;
@@ -150,7 +151,9 @@ impl Driver {
         self.arm_crash();
         let records: Vec<_> = inputs.iter().map(record).collect();
         // By key, an output for another spread topic would never leave the shard of its input.
-        let is_unkeyed = self.model.layout.is_spread(topic) && records.len() % 2 == 1;
+        let is_unkeyed = self.model.layout.is_spread(topic)
+            && records.len() % 2 == 1
+            && !self.model.layout.is_per_key();
         let count = self.model.topics[topic].partitions.len();
         let partition = is_unkeyed.then_some((records.len() / 2 % count) as u32);
         let result =
@@ -307,13 +310,25 @@ impl Driver {
         }
         match via {
             _ if policy.dedupe && self.model.would_bypass_window(None, Some(topic)) => {
-                match self.change_topic(topic, settings(policy, false).as_change(), None).await {
+                match self
+                    .change_topic(
+                        topic,
+                        settings(policy, self.model.layout, topic).as_change(),
+                        None,
+                    )
+                    .await
+                {
                     Err(fault) if fault.code == ErrorCode::DeploymentRejected => return Ok(()),
                     changed => changed?,
                 }
             }
             Via::Command => {
-                self.change_topic(topic, settings(policy, false).as_change(), None).await?
+                self.change_topic(
+                    topic,
+                    settings(policy, self.model.layout, topic).as_change(),
+                    None,
+                )
+                .await?
             }
             Via::Apply => {
                 self.apply_topic(topic, policy, self.model.topics[topic].partitions.len()).await?;
@@ -326,7 +341,7 @@ impl Driver {
     async fn apply_topic(&mut self, topic: usize, policy: Policy, count: usize) -> Checked {
         let partitions = count as u32;
         let layout = self.model.layout;
-        let specified = settings(policy, layout.route_only[topic]);
+        let specified = settings(policy, layout, topic);
         let request = |owner| {
             Change::TopicDefine(Box::new(TopicSpec {
                 topic: layout.topic_name(topic),
@@ -337,6 +352,7 @@ impl Driver {
                 exchange: None,
                 placement: Default::default(),
                 webhook: None,
+                webhook_key: None,
                 owner,
             }))
         };

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use logmill_model::IdempotencyScope;
 use logmill_tests::Rng;
 
 use crate::feature::Feature;
@@ -36,7 +37,9 @@ pub(crate) fn adapt(seed: u64, operations: Vec<Operation>) -> Vec<Operation> {
     let (shards, topics) = LAYOUTS[(seed % LAYOUTS.len() as u64) as usize];
     let streams = if rng.once_in(2) { Spread((seed % 2) as u16) } else { In(shards - 1) };
     let link_faults = (!rng.once_in(4)).then(|| rng.number());
-    let layout = Layout { shards, topics, streams, link_faults, ..Layout::default() };
+    let scope =
+        if seed.is_multiple_of(2) { IdempotencyScope::Key } else { IdempotencyScope::Topic };
+    let layout = Layout { shards, topics, streams, link_faults, scope, ..Layout::default() };
     let mut adapter = Adapter { rng, layout, routes: BTreeSet::new() };
     let mut adapted = vec![Operation::Shards(layout)];
     for mut operation in operations {
@@ -56,7 +59,13 @@ impl Adapter {
     fn adapt(&mut self, operation: &mut Operation) -> bool {
         let layout = self.layout;
         match operation {
-            Operation::Alter { topic, policy } => policy.dedupe &= !layout.is_spread(*topic),
+            Operation::Alter { topic, policy } => {
+                policy.dedupe &= layout.is_per_key() || !layout.is_spread(*topic)
+            }
+            // It would move keys between shards, which forgets them.
+            Operation::AddPartition { topic } => {
+                return !(layout.is_per_key() && layout.is_spread(*topic));
+            }
             Operation::Create { spec, .. } if spec.kind.has_lanes() => self.adapt_lanes(spec),
             Operation::Create { name, .. } => _ = self.routes.insert(name.clone()),
             // It would block forwarding queues, like a full topic.
@@ -78,11 +87,15 @@ impl Adapter {
         let is_spread = self.layout.is_spread(spec.on);
         // The model numbers the requests of a module, but each shard has numbers of its own.
         spec.http &= !is_spread;
+        // A dead letter from another place may not be in the shard of its key.
+        let is_per_key = self.layout.is_per_key();
+        spec.claims &=
+            !(is_per_key && is_spread) || self.layout.topics == [self.layout.topics[0]; TOPICS];
         // A few keep the settings that the broker must reject.
         if self.rng.once_in(10) {
             return;
         }
-        spec.claims &= !is_spread;
+        spec.claims &= is_per_key || !is_spread;
         let mut candidates = [spec.dlq].into_iter().chain(spec.on + 1..TOPICS);
         spec.dlq = candidates
             .find(|dlq| self.layout.takes_dead_letters(*dlq, spec.on))

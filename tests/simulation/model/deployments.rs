@@ -224,15 +224,19 @@ impl Model {
         };
         let mut others = self.deployments.values().map(|other| other.spec);
         (new.kind.has_lanes() && !layout.takes_dead_letters(new.dlq, new.on))
-            || (new.claims && layout.is_spread(new.on))
+            || (new.claims && layout.is_spread(new.on) && !layout.is_per_key())
             || others.any(|other| bypasses(new, other) || bypasses(other, new))
     }
 
     /// Whether bindings lead to a topic both through a dedupe window and past it, with a `new` deployment or a new
-    /// `window`. A cluster may reject that.
+    /// `window`, or a router may see a duplicate before its shard does. A cluster may reject that.
     pub(crate) fn would_bypass_window(&self, new: Option<Spec>, window: Option<usize>) -> bool {
         let specs = self.deployments.values().map(|other| other.spec).chain(new);
-        let bindings = specs.filter(|spec| spec.kind == Kind::Binding);
+        let is_routed_first = |topic| {
+            self.layout.is_spread(topic)
+                && specs.clone().any(|spec| spec.kind == Kind::Router && spec.on == topic)
+        };
+        let bindings = specs.clone().filter(|spec| spec.kind == Kind::Binding);
         let edges: BTreeSet<_> = bindings.map(|spec| (spec.on, spec.to)).collect();
         // One pass is enough, since each binding leads to a later topic.
         let reach = |from: usize, end: Option<usize>| {
@@ -252,7 +256,8 @@ impl Model {
         };
         let mut windows =
             (0..self.topics.len()).filter(|at| self.topics[*at].policy.dedupe).chain(window);
-        self.layout.is_cluster() && windows.any(is_bypassed)
+        self.layout.is_cluster()
+            && windows.any(|topic| is_bypassed(topic) || is_routed_first(topic))
     }
 
     pub(super) fn check_deployments(&self, status: &BrokerStatus) -> Checked {

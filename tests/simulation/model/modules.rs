@@ -34,14 +34,15 @@ impl Model {
             "{}",
             attempt.describe()
         );
-        let claim = entry.content.idempotency_key.as_ref().filter(|_| spec.claims);
+        let claim = entry.content.identity(self.layout).filter(|_| spec.claims);
         // An attempt that fails claims nothing, so another lane may claim its key before it is stored.
         let has_failed =
             matches!(decision.verdict, TracedVerdict::Retry | TracedVerdict::DeadLetter);
-        let is_seen = claim.and_then(|key| deployment.claims.get(key)).is_some_and(|(ms, by)| {
-            let is_concurrent = *ms == self.now_ms && by != lane;
-            ms + CLAIM_MS > self.now_ms && !(has_failed && is_concurrent)
-        });
+        let is_seen =
+            claim.as_ref().and_then(|key| deployment.claims.get(key)).is_some_and(|(ms, by)| {
+                let is_concurrent = *ms == self.now_ms && by != lane;
+                ms + CLAIM_MS > self.now_ms && !(has_failed && is_concurrent)
+            });
         if is_seen {
             self.exercised.mark(spec.on, Feature::Claims);
             return Ok(Outcome::Dropped);
@@ -54,7 +55,7 @@ impl Model {
             Some("flaky") if entry.failures == 0 => return Ok(Outcome::Failed),
             _ => Outcome::Done,
         };
-        deployment.claims.extend(claim.map(|key| (key.clone(), (self.now_ms, *lane))));
+        deployment.claims.extend(claim.map(|key| (key, (self.now_ms, *lane))));
         if outcome == Outcome::Done {
             let mut count = 0;
             if spec.state {
@@ -170,7 +171,7 @@ impl Model {
             deployment.lane(lane).failed.remove(&offset);
             deployment.letters.retain(|(_, letter)| (letter.lane, letter.offset) != (lane, offset));
             if decision.verdict == TracedVerdict::Done {
-                let claim = content.idempotency_key.clone().filter(|_| deployment.spec.claims);
+                let claim = content.identity(self.layout).filter(|_| deployment.spec.claims);
                 deployment.claims.extend(claim.map(|key| (key, (self.now_ms, lane))));
                 // Like a redrive, it handles a dead letter.
                 let source = Entry { is_repeated: true, ..Entry::new(content, self.now_ms) };

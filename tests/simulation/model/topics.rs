@@ -46,6 +46,12 @@ impl From<&Input> for Content {
 }
 
 impl Content {
+    /// What it has in common with its duplicates.
+    pub(super) fn identity(&self, layout: crate::operation::Layout) -> Option<String> {
+        let scope = if layout.is_per_key() { self.key.as_str() } else { "" };
+        Some(format!("{scope}/{}", self.idempotency_key.as_ref()?))
+    }
+
     /// Whether it matches the [`FILTER_POLICY`](crate::operation::FILTER_POLICY).
     pub(crate) fn meets_filter_policy(&self) -> bool {
         let value: serde_json::Value = serde_json::from_str(&self.value).unwrap_or_default();

@@ -110,7 +110,7 @@ impl Model {
     fn check_duplicates(&mut self, accounts: &mut Accounts) -> Checked {
         accounts.checked.sort_by_key(|(_, stored, _)| stored.commit);
         for (position, stored, what) in &accounts.checked {
-            let Some(key) = stored.content.idempotency_key.clone() else { continue };
+            let Some(key) = stored.content.identity(self.layout) else { continue };
             let topic = &mut self.topics[position.topic];
             let before = topic.keys.insert(key, (stored.append_ms, topic.policy.dedupe));
             ensure!(
@@ -123,7 +123,7 @@ impl Model {
         }
         for (write, what) in &accounts.missing {
             let topic = &self.topics[write.topic];
-            let first = write.content.idempotency_key.as_ref().and_then(|key| topic.keys.get(key));
+            let first = write.content.identity(self.layout).and_then(|key| topic.keys.get(&key));
             let is_duplicate =
                 first.is_some_and(|(first_ms, _)| first_ms + DEDUPE_MS > self.now_ms);
             ensure!(
