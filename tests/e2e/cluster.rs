@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use bytes::Buf as _;
 use logmill_client::{Client, ConsumedRecord, World};
+use logmill_tests::kafka::{Api, Connection, Fields, fields, string};
 use logmill_tests::{
     Broker, Cluster, DataDir, HttpResponse, ObjectStore, guest, http, metric, read_all, record,
     text, until, within,
@@ -71,14 +73,33 @@ async fn check_late_acks(owner: &Broker, [idle, ordered, unordered]: [String; 3]
     }
 }
 
+/// Forms a group of one Kafka member with a long session, and returns its heartbeat request.
+async fn form_group(broker: &Broker) -> Fields {
+    let mut kafka = Connection::authenticated(broker, "").await;
+    let join = fields().string("g").i32(600_000).string("").string("consumer");
+    let join = join.i32(1).string("range").bytes(b"");
+    let mut joined = kafka.call(Api::JoinGroup, 0, &join).await.slice(6..);
+    let [_protocol, leader] = std::array::from_fn(|_| string(&mut joined));
+    let member = fields().string("g").i32(1).string(&leader);
+    assert_eq!(kafka.call(Api::SyncGroup, 0, &member.clone().i32(0)).await.get_i16(), 0);
+    member
+}
+
+/// Returns the error code.
+async fn heartbeat(cluster: &Cluster, member: &Fields) -> i16 {
+    let mut kafka = Connection::authenticated(&cluster.brokers[&cluster.owner().await], "").await;
+    kafka.call(Api::Heartbeat, 0, member).await.get_i16()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn producers_modules_and_leases_fail_over_when_the_owner_is_killed() {
+async fn producers_modules_groups_and_leases_fail_over_when_the_owner_is_killed() {
     let component = guest("stateful").await;
     let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 3).await;
     let first = cluster.owner().await;
     let elsewhere = cluster.other(first);
     elsewhere.create_topic("t", 2).await;
     elsewhere.deploy("count", World::Consumer, &component, "--on t --out counts").await;
+    let member = form_group(&cluster.brokers[&first]).await;
     let leases = lease_briefly(&cluster.brokers[&first]).await;
     let client = elsewhere.client().await;
     let producer = client.producer("t".parse().unwrap()).await.unwrap();
@@ -112,6 +133,7 @@ async fn producers_modules_and_leases_fail_over_when_the_owner_is_killed() {
         assert_eq!((read.len(), keys.len()), (602, 602), "{topic}: lost or duplicated records");
     }
     check_late_acks(&cluster.brokers[&cluster.owner().await], leases).await;
+    assert_eq!(heartbeat(&cluster, &member).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -172,6 +194,7 @@ async fn backups_migrate_a_standalone_broker_to_a_cluster_and_back() {
     .await;
     let backup = DataDir::new();
     let backup = backup.path().join("backup").display().to_string();
+    let member = form_group(&standalone).await;
     standalone.logmill(&["backup", &backup]).await.ok();
 
     let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 0).await;
@@ -191,6 +214,8 @@ async fn backups_migrate_a_standalone_broker_to_a_cluster_and_back() {
     produce(&client, (0..100).map(|key| key.to_string())).await;
     let counted = async |client: &Client| read_all(client, "counts").await.len();
     until("the module continues", async || (counted(&client).await == 200).then_some(())).await;
+
+    assert_eq!(heartbeat(&cluster, &member).await, 25, "a restore makes members unknown");
 
     let back = DataDir::new();
     let to = back.path().display().to_string();

@@ -9,6 +9,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use logmill_client::{Error, ErrorCode, World};
+use logmill_tests::kafka::Connection;
 use logmill_tests::{Broker, DataDir, Setup, get, guest, read_all, record, text, until};
 use serde_json::Value;
 
@@ -163,6 +164,10 @@ async fn a_broker_killed_on_a_full_disk_starts_and_can_free_space() {
     .await;
     broker.run("produce t v").await.rejected(1, "disk full; ");
     broker.run("module resume c").await.rejected(1, "disk full; ");
+    // Only a small member of a group may use the reserve.
+    let mut kafka = Connection::authenticated(&broker, "").await;
+    kafka.join("small", "t", b"").await.unwrap();
+    kafka.join("large", "t", &vec![0; 20_000]).await.unwrap_err();
     broker.run("topic delete unused --yes").await.ok();
     assert_eq!(read_all(&broker.client().await, "t").await.len(), acked);
     let data = broker.kill().await;

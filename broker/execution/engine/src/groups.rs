@@ -1,8 +1,7 @@
 //! Consumer groups: partition assignment and committed offsets.
-//!
-//! Committed offsets are durable (`_groups`). Membership is not: members rejoin after a broker
-//! restart. A group's members are either Logmill clients (`groups/native.rs`) or Kafka clients
-//! (`groups/classic.rs`).
+//! Both are durable (`_groups`), so members keep their partitions over a restart of the broker
+//! (`groups/stored.rs`). A group's members are either Logmill clients (`groups/native.rs`) or Kafka
+//! clients (`groups/classic.rs`).
 //!
 //! A member's ownership is checked when its commit is sequenced, and offsets are read only when no
 //! commit is in flight. A member that has lost a partition therefore cannot move the offset after
@@ -16,6 +15,7 @@ pub(crate) mod member;
 mod memory;
 mod native;
 pub(crate) mod readers;
+pub(crate) mod stored;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ use tokio::time::timeout_at;
 
 #[cfg(doc)]
 use crate::CatalogError;
-use crate::limits::GROUPS_MAX;
+use crate::limits::{GROUPS_MAX, MEMBER_NAME_BYTES_MAX, MEMBER_PARTITIONS_MAX};
 use crate::{Error, MemberError, StateError, TransactionError};
 use classic::Classic;
 use memory::MemberMemory;
@@ -60,6 +60,8 @@ pub(crate) struct Group {
     changed: watch::Sender<()>,
     /// Read-locked while a commit is in flight.
     commits: RwLock<()>,
+    /// Locked while the members are saved.
+    saved: tokio::sync::Mutex<stored::Saved>,
 }
 
 #[derive(Default)]
@@ -138,13 +140,21 @@ pub struct CommittedOffset {
 impl Groups {
     pub(crate) fn new(db: Arc<Database>) -> Self {
         let (last_member, by_name, memory) = Default::default();
-        Self { db, last_member, by_name, memory }
+        let mut groups = Self { db, last_member, by_name, memory };
+        groups.load();
+        groups
+    }
+
+    /// The session timeout of polling members.
+    fn session(&self) -> Duration {
+        if self.db.directory.cluster.is_some() { CLUSTER_SESSION } else { SESSION }
     }
 
     /// A member id that no other member has had.
     fn new_member_id(&self) -> String {
         let number = self.last_member.fetch_add(1, Ordering::Relaxed) + 1;
-        format!("{}-{number}", self.db.epoch())
+        // Epochs repeat after a restore, while the earlier members may still be running.
+        format!("{}-{number}-{:x}", self.db.epoch(), self.db.clock.now().0)
     }
 
     /// Returns a group, creating it if necessary.
@@ -154,10 +164,9 @@ impl Groups {
             return Ok(Arc::clone(group));
         }
         if groups.len() >= GROUPS_MAX {
-            let now = Instant::now();
-            groups.retain(|_, group| {
-                group.members().expire(now);
-                Arc::strong_count(group) > 1 || !group.members().is_empty()
+            groups.retain(|name, group| {
+                let is_used = Arc::strong_count(group) > 1 || !group.members().is_empty();
+                is_used || self.db.views.groups().members.contains_key(name)
             });
         }
         if groups.len() >= GROUPS_MAX {
@@ -183,15 +192,20 @@ impl Groups {
     /// change. A member that does not poll again within the session timeout is removed.
     ///
     /// # Errors
-    /// [`Error::Member`], [`CatalogError::UnknownTopic`], [`StateError::Quarantined`].
+    /// [`Error::Member`], [`Error::InvalidParameter`], [`CatalogError::UnknownTopic`], [`StateError::Quarantined`].
     pub async fn poll(&self, poll: &GroupPoll) -> Result<GroupAssignment, Error> {
+        if poll.member.len().max(poll.client.len()) > MEMBER_NAME_BYTES_MAX {
+            return Err(Error::InvalidParameter(format!(
+                "a member's ID and client name must each have at most {MEMBER_NAME_BYTES_MAX} bytes"
+            )));
+        }
         let group = self.get(&poll.group)?;
         let wait = Duration::from_millis(poll.wait_ms).min(POLL_WAIT_MAX);
         let until = Instant::now() + wait;
         let mut changes = group.changed.subscribe();
         let owned: BTreeSet<PartitionId> =
             poll.owned.iter().filter_map(|partition| self.find_partition(partition)).collect();
-        let session = if self.db.directory.cluster.is_some() { CLUSTER_SESSION } else { SESSION };
+        let session = self.session();
         let (assigned, is_settling) = loop {
             changes.mark_unchanged();
             let readable = self.readable(poll)?;
@@ -214,6 +228,7 @@ impl Groups {
             let next = next.map_or(until, |next| next.min(until));
             let _ = timeout_at(next.into(), changes.changed()).await;
         };
+        self.save(&poll.group, &group).await?;
         // Wait for the in-flight commits of previous owners.
         drop(group.commits.write().await);
         self.record_reader(&poll.group, &group, &poll.topics).await?;
@@ -244,22 +259,28 @@ impl Groups {
     /// A member's topics.
     fn readable(&self, poll: &GroupPoll) -> Result<Topics, Error> {
         let record = |topic| self.db.topic(topic).map(|topic| (topic.id, topic.partitions));
-        Ok(poll.topics.iter().map(record).collect::<Result<_, _>>()?)
+        let topics: Topics = poll.topics.iter().map(record).collect::<Result<_, _>>()?;
+        if topics.values().copied().map(u64::from).sum::<u64>() > MEMBER_PARTITIONS_MAX {
+            return Err(Error::InvalidParameter(format!(
+                "a member's topics must have at most {MEMBER_PARTITIONS_MAX} partitions in total"
+            )));
+        }
+        Ok(topics)
     }
 
     fn find_partition(&self, partition: &TopicPartition) -> Option<PartitionId> {
         self.db.group_partition(partition).ok()
     }
 
-    /// Removes a polling member.
+    /// Durably removes a polling member.
     ///
     /// # Errors
     /// [`Error::Member`].
-    pub fn leave(&self, group: &GroupName, member: &str) -> Result<(), Error> {
-        let group = self.get(group)?;
+    pub async fn leave(&self, name: &GroupName, member: &str) -> Result<(), Error> {
+        let group = self.get(name)?;
         group.members().native()?.leave(Instant::now(), member)?;
         group.changed.send_replace(());
-        Ok(())
+        self.save(name, &group).await
     }
 
     /// Durably commits a group's offsets. Offsets of polling members never decrease.
@@ -379,7 +400,7 @@ pub(crate) async fn commit_records(
         .iter()
         .filter_map(|record| match record {
             GroupsRecord::Offset(_, partition, _) => Some(*partition),
-            GroupsRecord::Reader(..) => None,
+            _ => None,
         })
         .collect();
     let records: Vec<_> = records.iter().map(GroupsRecord::encode).collect();

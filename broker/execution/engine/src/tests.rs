@@ -17,6 +17,7 @@ use crate::{Ack, Engine, Options};
 #[expect(dead_code, reason = "other tests use the other helpers")]
 #[path = "../tests/harness/changes.rs"]
 pub(crate) mod changes;
+mod groups;
 mod processed;
 
 const MINUTE: u64 = 60_000;

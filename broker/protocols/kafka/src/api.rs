@@ -13,6 +13,7 @@ use crate::session::{Frame, ResponseFuture, Session};
 const API_VERSIONS: i16 = 18;
 const PRODUCE: i16 = 0;
 const METADATA: i16 = 3;
+const SYNC_GROUP: i16 = 14;
 const SASL_HANDSHAKE: i16 = 17;
 const DESCRIBE_CONFIGS: i16 = 32;
 const SASL_AUTHENTICATE: i16 = 36;
@@ -89,7 +90,7 @@ apis! {
     8 offset_commit 0..=8, flexible 8;
     9 offset_fetch 0..=7, flexible 6;
     10 find_coordinator 0..=3, flexible 3;
-    11 join_group 0..=7, flexible 6;
+    11 join_group 0..=9, flexible 6;
     12 heartbeat 0..=4, flexible 4;
     13 leave_group 0..=4, flexible 4;
     14 sync_group 0..=5, flexible 4;
@@ -127,7 +128,7 @@ apis! {
 const PRODUCE_VERSIONS: ApiVersion = ApiVersion { key: PRODUCE, min: 0, max: 11 };
 const PRODUCE_FLEXIBLE: i16 = 9;
 
-/// The maximum size of requests without records.
+/// The maximum size of requests without records or the assignments of a group.
 const REQUEST_BYTES_MAX: usize = 1024 * 1024;
 
 pub(crate) async fn handle(
@@ -152,7 +153,7 @@ pub(crate) async fn handle(
     }
     let versions = std::iter::once(&PRODUCE_VERSIONS).chain(APIS).find(|api| api.key == key);
     let versions = versions.ok_or_else(|| header.unsupported())?;
-    if size > REQUEST_BYTES_MAX && key != PRODUCE {
+    if size > REQUEST_BYTES_MAX && ![PRODUCE, SYNC_GROUP].contains(&key) {
         return Err(Malformed("too large").into());
     }
     if !(versions.min..=versions.max).contains(&version) || key == PRODUCE && version < 3 {

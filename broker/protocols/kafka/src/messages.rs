@@ -71,12 +71,12 @@ messages! {
 
     JoinGroupRequest {
         group: String, session_ms: i32, rebalance_ms [1..]: i32, member: String, instance [5..]: Option<String>,
-        protocol_type: String, protocols: Vec<JoinProtocol>,
+        protocol_type: String, protocols: Vec<JoinProtocol>, reason [8..]: Option<String>,
     }
     JoinProtocol { name: String, metadata: Bytes, }
     JoinGroupResponse {
         throttle_ms [2..]: i32, error: i16, generation: i32, protocol_type [7..]: Option<String>, protocol: String,
-        leader: String, member: String, members: Vec<JoinedMember>,
+        leader: String, skip_assignment [9..]: bool, member: String, members: Vec<JoinedMember>,
     }
     JoinedMember { id: String, instance [5..]: Option<String>, metadata: Bytes, }
 

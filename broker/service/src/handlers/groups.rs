@@ -56,7 +56,7 @@ impl Handler for ops::GroupLeave {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().groups().leave(&self.group, &self.member)
+        cx.engine().groups().leave(&self.group, &self.member).await
     }
 }
 

@@ -86,9 +86,22 @@ fn empty() -> ClassicGroup {
 }
 
 impl Group {
-    /// Joins, and waits until the next generation has formed.
+    /// Joins, and waits until the next generation has formed. What a member stores counts against the quota for consuming.
     pub async fn join(&self, join: Join) -> Result<Joined, GroupError> {
-        self.confirmed(self.cx.engine().groups().join(&self.name, join).await).await
+        if let Some(throttle) = self.cx.caller.throttle() {
+            Box::pin(self.cx.interruptible(throttle.consume.ready()))
+                .await
+                .map_err(GroupError::Fault)?;
+        }
+        let joined = self.confirmed(self.cx.engine().groups().join(&self.name, join).await).await?;
+        self.charge(joined.stored_bytes);
+        Ok(joined)
+    }
+
+    fn charge(&self, bytes: usize) {
+        if let Some(throttle) = self.cx.caller.throttle() {
+            throttle.consume.charge(bytes);
+        }
     }
 
     /// Returns a member's assignment. The leader passes those of all members.
@@ -98,6 +111,7 @@ impl Group {
         generation: i32,
         assignments: Vec<(String, Bytes)>,
     ) -> Result<Bytes, GroupError> {
+        self.charge(assignments.iter().map(|(_, assignment)| assignment.len()).sum());
         let assignment = self.cx.engine().groups().sync(
             self.cx.principal(),
             &self.name,
@@ -112,9 +126,12 @@ impl Group {
         self.confirmed(self.cx.engine().groups().heartbeat(&self.name, member, generation)).await
     }
 
-    /// Removes a member, by its ID or its instance ID.
-    pub async fn leave(&self, member: &str, instance: Option<&str>) -> Result<(), GroupError> {
-        self.confirmed(self.cx.engine().groups().leave_classic(&self.name, member, instance)).await
+    /// Removes members, each by its ID, its instance ID or both. Returns a result for each.
+    pub async fn leave(
+        &self,
+        members: &[(&str, Option<&str>)],
+    ) -> Result<Vec<Result<(), MemberError>>, GroupError> {
+        self.confirmed(self.cx.engine().groups().leave_classic(&self.name, members).await).await
     }
 
     /// Whether a static member has this instance ID.

@@ -120,11 +120,12 @@ fn count(events: &mut Events, at: usize, only: Reader) {
     }
 }
 
-/// Adds a member, and ends it right after the response. Returns the event for a restart that has ended it.
+/// Adds a member and ends it. Returns the event for a restart right after its first response.
 async fn subscribe(driver: &mut Driver, at: usize) -> Checked<Option<&'static str>> {
     let ending = driver.pick(&[None, Some(EVENTS[2]), Some(EVENTS[3])]);
     let engine = engine(driver);
     let (groups, name) = (engine.groups(), group(at));
+    let mut kafka_member = None;
     if EVENTS[at] == "native" {
         let poll = GroupPoll {
             group: name.clone(),
@@ -137,7 +138,7 @@ async fn subscribe(driver: &mut Driver, at: usize) -> Checked<Option<&'static st
         };
         driver.response(Box::pin(groups.poll(&poll))).await??;
         if ending.is_none() {
-            groups.leave(&name, &poll.member)?;
+            driver.response(Box::pin(groups.leave(&name, &poll.member))).await??;
         }
     } else {
         let join = Join {
@@ -153,9 +154,7 @@ async fn subscribe(driver: &mut Driver, at: usize) -> Checked<Option<&'static st
             requires_member_id: false,
         };
         let joined = driver.response(Box::pin(groups.join(&name, join))).await??;
-        if ending.is_none() {
-            groups.leave_classic(&name, &joined.member, None)?;
-        }
+        kafka_member = Some(joined.member);
     }
     drop(engine);
     if ending == Some(EVENTS[2]) {
@@ -165,6 +164,12 @@ async fn subscribe(driver: &mut Driver, at: usize) -> Checked<Option<&'static st
         Box::pin(driver.runs[0].take().unwrap().shut_down()).await?;
         driver.machines[0].storage.restart();
         driver.start_all().await?;
+    }
+    if let Some(member) = kafka_member {
+        let (engine, members) = (self::engine(driver), [(member.as_str(), None)]);
+        let left =
+            driver.response(Box::pin(engine.groups().leave_classic(&name, &members))).await??;
+        ensure!(left == [Ok(())], "a member of a generation survives a restart", "{left:?}");
     }
     Ok(ending)
 }

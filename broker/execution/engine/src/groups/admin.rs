@@ -348,7 +348,20 @@ impl Groups {
             &self.stored_topics(name),
             "the records that the remaining readers have processed",
         ));
-        self.commit_if_accepted(name, records, mode, impacts).await
+        self.commit_if_accepted(name, records, mode, impacts).await?;
+        if *mode == Mode::DryRun { Ok(()) } else { self.delete_generation(name).await }
+    }
+
+    /// Deletes the generation of a group, unless it has members or offsets.
+    pub(super) async fn delete_generation(&self, name: &GroupName) -> Result<(), Error> {
+        let group = self.get(name)?;
+        {
+            let mut members = group.members();
+            if matches!(&*members, Members::Classic(classic) if classic.is_empty()) {
+                *members = Members::None;
+            }
+        }
+        self.save(name, &group).await
     }
 
     /// Commits records unless this is a dry run, the group has members, or the impacts are not accepted.
@@ -467,6 +480,8 @@ impl Groups {
         has_other_use: impl Fn() -> bool,
     ) -> Result<(), Error> {
         let group = self.get(name)?;
+        // A member whose session has expired must not return after a restart, and undo this.
+        self.save(name, &group).await?;
         let mut is_in_use = false;
         let check = |members: &mut Members| {
             members.expire(Instant::now());

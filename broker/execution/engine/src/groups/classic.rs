@@ -3,6 +3,8 @@
 //!
 //! Pure: a function of requests and the time. Pending requests poll again after each change.
 
+mod snapshot;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -33,6 +35,12 @@ pub(crate) struct Classic {
     members: BTreeMap<String, Member>,
     /// IDs issued to new members that have yet to join with them, and their expiry.
     offered: BTreeMap<String, Instant>,
+    /// The previous ID of a static leader that has restarted in this generation.
+    replaced_leader: Option<String>,
+    /// Set by a change that must be stored.
+    pub(super) is_changed: bool,
+    /// Set by a change that may end a pending request.
+    pub(super) needs_wake: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -69,6 +77,25 @@ struct Member {
     _memory: Option<Reservation>,
 }
 
+impl Member {
+    fn new(now: Instant, join: Join, memory: Option<Reservation>) -> Self {
+        Self {
+            topics: join.topics(),
+            principal: join.principal,
+            instance: join.instance,
+            client: join.client,
+            host: join.host,
+            protocols: join.protocols,
+            session: join.session,
+            rebalance: join.rebalance,
+            last_seen: now,
+            is_joining: true,
+            assignment: Bytes::new(),
+            _memory: memory,
+        }
+    }
+}
+
 impl Classic {
     pub(crate) fn is_empty(&self) -> bool {
         self.members.is_empty()
@@ -83,15 +110,14 @@ impl Classic {
         new_id: impl FnOnce(&str) -> String,
     ) -> Result<String, MemberError> {
         self.advance(now);
-        let is_restart = join.member.is_empty();
         if !SESSIONS.contains(&join.session) {
             return Err(MemberError::Session);
         }
-        let topics = join.topics();
-        self.evict_unauthorized(now, &topics);
-        let id = self.identify(now, &join, new_id)?;
-        let others =
-            || self.members.iter().filter(|(other, _)| **other != id).map(|(_, member)| member);
+        self.evict_unauthorized(now, &join.topics());
+        let (id, previous) = self.identify(now, &join, new_id)?;
+        let others = || {
+            self.members.iter().filter(|(other, _)| **other != previous).map(|(_, member)| member)
+        };
         let is_known = |name: &str| {
             others().all(|member| member.protocols.iter().any(|(protocol, _)| protocol == name))
         };
@@ -100,28 +126,24 @@ impl Classic {
         {
             return Err(MemberError::OtherProtocol);
         }
-        if self.members.len() >= GROUP_MEMBERS_MAX && !self.members.contains_key(&id) {
+        if self.members.len() >= GROUP_MEMBERS_MAX && !self.members.contains_key(&previous) {
             return Err(MemberError::Full);
         }
-        self.protocol_type = join.protocol_type;
-        let before = self.members.remove(&id);
-        let is_unchanged = before.as_ref().is_some_and(|member| member.protocols == join.protocols);
-        let member = Member {
-            principal: join.principal,
-            topics,
-            instance: join.instance,
-            client: join.client,
-            host: join.host,
-            protocols: join.protocols,
-            session: join.session,
-            rebalance: join.rebalance,
-            last_seen: now,
-            is_joining: true,
-            _memory: memory,
-            assignment: before.map(|member| member.assignment).unwrap_or_default(),
-        };
-        let is_static = member.instance.is_some();
+        self.protocol_type.clone_from(&join.protocol_type);
+        let mut member = Member::new(now, join, memory);
+        let mut is_unchanged = false;
+        if let Some(before) = self.members.remove(&previous) {
+            is_unchanged = before.protocols == member.protocols;
+            (member.instance, member.assignment) = (before.instance, before.assignment);
+        }
         self.members.insert(id.clone(), member);
+        let is_restart = id != previous;
+        if is_restart {
+            self.mark_changed();
+            if self.leader == previous {
+                self.replaced_leader = Some(std::mem::replace(&mut self.leader, id.clone()));
+            }
+        }
         match self.phase {
             Phase::Empty => {
                 let until = now + FIRST_JOIN_WAIT;
@@ -130,10 +152,12 @@ impl Classic {
             Phase::Joining { .. } => {}
             // The leader assigns partitions to the previous ID of a restarted static member.
             Phase::Syncing if is_restart => self.rebalance(now),
-            // The member missed the response, or is a restarted static member.
-            Phase::Syncing | Phase::Stable
-                if is_unchanged && (is_static && is_restart || self.leader != id) =>
-            {
+            // As in Kafka, its metadata may differ: it no longer lists the partitions that it owned.
+            Phase::Stable if is_restart && self.choose_protocol() == self.protocol => {
+                self.member(&id)?.is_joining = false;
+            }
+            // The member missed the response.
+            Phase::Syncing | Phase::Stable if is_unchanged && self.leader != id => {
                 self.member(&id)?.is_joining = false;
             }
             Phase::Syncing | Phase::Stable => self.rebalance(now),
@@ -162,29 +186,20 @@ impl Classic {
         self.is_empty() || self.members.values().any(|member| principal.covers(&member.principal))
     }
 
-    /// The id of a member that wants to join.
+    /// The ID of a member that wants to join, and its ID so far. They differ if a static member has restarted.
     fn identify(
         &mut self,
         now: Instant,
         join: &Join,
         new_id: impl FnOnce(&str) -> String,
-    ) -> Result<String, MemberError> {
+    ) -> Result<(String, String), MemberError> {
         let has_instance = |(_, member): &(&String, &Member)| member.instance == join.instance;
         let before = join.instance.as_ref().and_then(|_| self.members.iter().find(has_instance));
-        let before = before.map(|(id, _)| id.clone());
-        match before {
-            Some(before) if join.member.is_empty() => {
-                let id = new_id(&join.client);
-                if let Some(member) = self.members.remove(&before) {
-                    self.members.insert(id.clone(), member);
-                }
-                if self.leader == before {
-                    self.leader.clone_from(&id);
-                }
-                Ok(id)
-            }
-            Some(before) if join.member != before => Err(MemberError::Fenced),
-            _ if join.member.is_empty() => {
+        let id = match before.map(|(id, _)| id.clone()) {
+            Some(before) if join.member.is_empty() => return Ok((new_id(&join.client), before)),
+            Some(before) if join.member == before => before,
+            Some(_) => return Err(MemberError::Fenced),
+            None if join.member.is_empty() => {
                 let id = new_id(&join.client);
                 if join.requires_member_id && join.instance.is_none() {
                     if self.offered.len() >= GROUP_MEMBERS_MAX {
@@ -193,30 +208,37 @@ impl Classic {
                     self.offered.insert(id.clone(), now + join.session);
                     return Err(MemberError::IdRequired(id));
                 }
-                Ok(id)
+                id
             }
-            _ if self.offered.remove(&join.member).is_some()
+            None if join.instance.is_some() => return Err(MemberError::Unknown),
+            None if self.offered.remove(&join.member).is_some()
                 || self.members.contains_key(&join.member) =>
             {
-                Ok(join.member.clone())
+                join.member.clone()
             }
-            _ => Err(MemberError::Unknown),
-        }
+            None => return Err(MemberError::Unknown),
+        };
+        Ok((id.clone(), id))
     }
 
     /// The generation that a member has joined; `None` while it is still forming.
     pub(crate) fn joined(&mut self, now: Instant, id: &str) -> Result<Option<Joined>, MemberError> {
         self.touch(now, id)?;
-        if self.member(id)?.is_joining {
+        let own = self.member(id)?;
+        if own.is_joining {
             return Ok(None);
         }
+        let metadata = own.protocols.iter().map(|(name, metadata)| name.len() + metadata.len());
+        let stored_bytes = metadata.sum::<usize>() + own.assignment.len();
         let members = self.members.iter().filter(|_| self.leader == id);
         Ok(Some(Joined {
+            stored_bytes,
             member: id.to_owned(),
             generation: self.generation,
             protocol_type: self.protocol_type.clone(),
             protocol: self.protocol.clone(),
             leader: self.leader.clone(),
+            replaced_leader: self.replaced_leader.clone().filter(|_| self.leader == id),
             members: members
                 .map(|(id, member)| (id.clone(), member.instance.clone(), self.metadata(member)))
                 .collect(),
@@ -239,6 +261,7 @@ impl Classic {
                 }
             }
             self.phase = Phase::Stable;
+            self.mark_changed();
         }
         Ok(())
     }
@@ -280,6 +303,9 @@ impl Classic {
         instance: Option<&str>,
     ) -> Result<(), MemberError> {
         self.advance(now);
+        if instance.is_none() && self.offered.remove(id).is_some() {
+            return Ok(());
+        }
         let is_target = |(known, member): &(&String, &Member)| match instance {
             Some(_) => member.instance.as_deref() == instance,
             None => *known == id,
@@ -320,13 +346,17 @@ impl Classic {
         Ok(())
     }
 
-    /// The next deadline at which the group changes without a request.
-    pub(crate) fn next_change(&self) -> Option<Instant> {
-        let expiry = self.members.values().map(|member| member.last_seen + member.session).min();
-        match self.phase {
-            Phase::Joining { until, .. } => Some(expiry.map_or(until, |expiry| expiry.min(until))),
-            _ => expiry,
-        }
+    /// When a member's pending request must poll again: when the group changes without a request, and in time to
+    /// renew its session.
+    pub(crate) fn next_poll(&mut self, now: Instant, id: &str) -> Result<Instant, MemberError> {
+        let renewal = now + self.member(id)?.session / 2;
+        let expiries = self.members.values().map(|member| member.last_seen + member.session);
+        let next = expiries.fold(renewal, Instant::min);
+        Ok(if let Phase::Joining { until, .. } = self.phase { next.min(until) } else { next })
+    }
+
+    fn mark_changed(&mut self) {
+        (self.is_changed, self.needs_wake) = (true, true);
     }
 
     fn member(&mut self, id: &str) -> Result<&mut Member, MemberError> {
@@ -359,6 +389,7 @@ impl Classic {
             return;
         }
         ids.iter().for_each(|id| drop(self.members.remove(id)));
+        self.mark_changed();
         match self.phase {
             _ if self.members.is_empty() => {
                 self.phase = Phase::Empty;
@@ -373,9 +404,12 @@ impl Classic {
     fn rebalance(&mut self, now: Instant) {
         let wait = self.members.values().map(|member| member.rebalance).max().unwrap_or_default();
         self.phase = Phase::Joining { until: now + wait, is_first: false };
+        self.needs_wake = true;
     }
 
     fn form_generation(&mut self, now: Instant) {
+        self.mark_changed();
+        self.replaced_leader = None;
         // Static members remain until their session expires.
         self.members.retain(|_, member| member.is_joining || member.instance.is_some());
         // Only a member that has joined can lead, so wait for one.

@@ -25,5 +25,18 @@ pub(crate) async fn run(groups: Arc<Groups>, stop: CancellationToken) {
                 Err(error) => tracing::warn!(%group, %error, "failed to delete an idle group"),
             }
         }
+        // The last offsets of a group may also have been deleted with their topic.
+        let unused: Vec<GroupName> = {
+            let stored = db.views.groups();
+            let is_unused = |name: &&GroupName| {
+                !stored.by_name.contains_key(*name) && !stored.members.contains_key(*name)
+            };
+            stored.generations.keys().filter(is_unused).take(GROUPS_EXPIRED_MAX).cloned().collect()
+        };
+        for group in unused {
+            if let Err(error) = groups.delete_generation(&group).await {
+                tracing::warn!(%group, %error, "failed to delete an idle group");
+            }
+        }
     }
 }

@@ -61,6 +61,10 @@ pub struct Joined {
     pub protocol: String,
     /// The member that assigns partitions.
     pub leader: String,
+    /// For a static leader that has restarted without a rebalance: its previous ID. It must not assign partitions.
+    pub replaced_leader: Option<String>,
+    /// The size of the member's metadata and assignment, which joining may have stored.
+    pub stored_bytes: usize,
     /// For the leader: all members, with the instance ids of static ones and the metadata for the protocol.
     pub members: Vec<(String, Option<String>, Bytes)>,
 }

@@ -8,8 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use logmill_model::{PartitionId, TopicId};
+use logmill_state::internal::{MemberRecord, NativeMemberRecord};
 use logmill_wire::GroupState;
 
+use super::stored::Snapshot;
 use crate::MemberError;
 use crate::limits::GROUP_MEMBERS_MAX;
 
@@ -21,7 +23,7 @@ pub(crate) const CLUSTER_SESSION: Duration = Duration::from_secs(12);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(2500);
 /// How long a new group waits for more members, to avoid an immediate rebalance.
 const FORMING_WAIT: Duration = Duration::from_millis(200);
-/// How long members have to reclaim their partitions after a broker restart.
+/// How long members have to reclaim their partitions after the group has lost all of them.
 const CLAIMS_WAIT: Duration = Duration::from_secs(1);
 /// Maximum number of balancing passes.
 const PASSES_MAX: usize = 16;
@@ -35,8 +37,10 @@ pub(crate) struct Native {
     owners: BTreeMap<PartitionId, String>,
     /// Members that have left, and when: their requests may still be in flight.
     left: BTreeMap<String, Instant>,
-    /// Until then, members only keep what they had before a restart of the broker.
+    /// Until then, members only keep the partitions that they still read.
     claims_until: Option<Instant>,
+    /// Set when its snapshot may have changed.
+    pub(super) is_changed: bool,
 }
 
 /// Topics with their number of partitions.
@@ -59,11 +63,58 @@ struct Member {
 impl Default for Native {
     fn default() -> Self {
         let (members, owners, left) = Default::default();
-        Self { session: SESSION, members, owners, left, claims_until: None }
+        Self { session: SESSION, members, owners, left, claims_until: None, is_changed: false }
     }
 }
 
 impl Native {
+    /// Restores the members of a snapshot, whose sessions start now.
+    pub(super) fn load(
+        now: Instant,
+        session: Duration,
+        records: &BTreeMap<String, MemberRecord>,
+    ) -> Self {
+        let mut group = Self { session, ..Self::default() };
+        for (id, record) in records {
+            let MemberRecord::Native(record) = record else { continue };
+            let NativeMemberRecord { client, topics, owned } = record.clone();
+            // After an incomplete save, two members may have a partition. Then neither reads it: one has
+            // released it, and the other was not told.
+            for (topic, indexes) in owned {
+                group.owners.extend(
+                    indexes.into_iter().map(|index| (PartitionId::new(topic, index), id.clone())),
+                );
+            }
+            let member =
+                Member { client, readable: topics, target: BTreeSet::new(), last_seen: now };
+            group.members.insert(id.clone(), member);
+        }
+        group.assign();
+        group
+    }
+
+    /// The members that own partitions. The others lose nothing by joining again with their next poll.
+    pub(super) fn snapshot(&self) -> Snapshot {
+        let mut owned = BTreeMap::<&String, BTreeMap<TopicId, Vec<u32>>>::new();
+        for (partition, owner) in &self.owners {
+            owned
+                .entry(owner)
+                .or_default()
+                .entry(partition.topic)
+                .or_default()
+                .push(partition.index);
+        }
+        let members = self.members.iter().filter_map(|(id, member)| {
+            let record = NativeMemberRecord {
+                owned: owned.remove(id)?,
+                client: member.client.clone(),
+                topics: member.readable.clone(),
+            };
+            Some((id.clone(), MemberRecord::Native(record)))
+        });
+        Snapshot { generation: None, members: members.collect() }
+    }
+
     /// Sets the session timeout.
     pub(crate) fn set_session(&mut self, session: Duration) {
         self.session = session;
@@ -114,6 +165,7 @@ impl Native {
             owner != id || owned.contains(partition) || target.contains(partition)
         });
         has_changed |= before != self.owners.len();
+        self.is_changed |= has_changed;
         if has_changed && (self.claims_until.is_none() || !owned.is_empty()) {
             self.assign();
         }
@@ -173,6 +225,7 @@ impl Native {
 
     /// Computes a balanced, sticky assignment.
     fn assign(&mut self) {
+        self.is_changed = true;
         let Self { members, owners, .. } = self;
         owners.retain(|_, owner| members.contains_key(owner));
         let ids: Vec<String> = members.keys().cloned().collect();
@@ -350,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_member_loses_its_partitions_and_a_restarted_broker_takes_none_away() {
+    fn an_expired_member_loses_its_partitions_and_an_empty_group_takes_none_away() {
         let mut group = Native::default();
         let now = settle(&mut group, Instant::now(), &["a", "b"], 4);
         let owned = group.owned("b");
@@ -365,6 +418,30 @@ mod tests {
         group.poll(later, "b", "c", topics(4), &owned).unwrap();
         assert_eq!(group.owned("b"), partitions(4));
         assert_eq!(group.check_commit(Some("a"), []), Err(MemberError::Unknown));
+    }
+
+    #[test]
+    fn a_loaded_member_keeps_its_partitions_for_one_session() {
+        let mut group = Native::default();
+        let now = settle(&mut group, Instant::now(), &["a", "b"], 4) + 10 * SESSION;
+        let mut loaded = Native::load(now, SESSION, &group.snapshot().members);
+        let now = settle(&mut loaded, now, &["b"], 4);
+        assert_eq!(loaded.owned("b"), group.owned("b"));
+        assert_eq!(loaded.check_commit(Some("a"), group.owned("a")), Ok(()));
+        settle(&mut loaded, now + SESSION / 2, &["b"], 4);
+        assert_eq!(loaded.owned("b"), partitions(4));
+    }
+
+    #[test]
+    fn a_partition_that_is_being_revoked_is_stored_with_its_owner() {
+        let mut group = Native::default();
+        let now = settle(&mut group, Instant::now(), &["a"], 4);
+        let now = settle(&mut group, now, &["b"], 4);
+        let mut loaded = Native::load(now, SESSION, &group.snapshot().members);
+        let now = settle(&mut loaded, now, &["b"], 4);
+        assert!(loaded.owned("b").is_empty());
+        settle(&mut loaded, now, &["a", "b"], 4);
+        assert_eq!(loaded.owned("b").len(), 2);
     }
 
     proptest! {

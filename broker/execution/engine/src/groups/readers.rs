@@ -1,6 +1,6 @@
 //! Makes a group a durable reader of the topics with `remove_processed` that its members subscribe to.
 //!
-//! Membership does not survive a restart, and a group may not have committed an offset yet. A reader record then
+//! The members of a group may all leave before any of them has committed an offset. A reader record then
 //! retains the topic's records. It is not an offset, so members still start as their settings say. It is deleted
 //! and expires with the group's offsets.
 

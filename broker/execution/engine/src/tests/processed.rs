@@ -166,7 +166,7 @@ async fn a_member_without_an_offset_holds_the_start() {
     let now = engine.topics().db.clock.now();
     let is_idle = |name: &GroupName| *name == join.group;
     assert!(!engine.topics().db.views.groups().idle(now, GROUP_READER_RENEWAL_MS).any(is_idle));
-    engine.groups().leave(&join.group, "m").unwrap();
+    engine.groups().leave(&join.group, "m").await.unwrap();
     assert_eq!(pass(&engine).await, 0, "a member that has left may return");
     engine.shutdown().await.unwrap();
     drop(engine);
@@ -180,7 +180,7 @@ async fn a_member_without_an_offset_holds_the_start() {
     engine.shutdown().await.unwrap();
 }
 
-async fn start_on_disk(directory: &Path) -> Engine {
+pub(super) async fn start_on_disk(directory: &Path) -> Engine {
     let storage = Arc::new(DiskStorage::open(directory).unwrap());
     let settings = Settings { journal_file_bytes: 64 << 10, ..Settings::default() };
     let log = Arc::new(JournalStore::new(storage, settings));
@@ -220,7 +220,7 @@ async fn a_restored_backup_retains_the_records_of_a_group_without_an_offset() {
     let ends: Vec<u64> =
         chunk.batches.iter().map(|stored| stored.envelope.end_offset().0).collect();
     assert_eq!(ends, [1, 2, 3]);
-    engine.groups().leave(&join.group, "m").unwrap();
+    engine.groups().leave(&join.group, "m").await.unwrap();
     Box::pin(engine.groups().delete(&join.group, &Mode::Force)).await.unwrap();
     assert_eq!(pass(&engine).await, 3, "only that group has retained them");
     engine.shutdown().await.unwrap();
@@ -232,7 +232,7 @@ async fn a_route_only_topic_has_no_group_as_a_reader() {
     let engine = start_with(&machine, policy()).await;
     let join = first_poll();
     engine.groups().poll(&join).await.unwrap();
-    engine.groups().leave(&join.group, "m").unwrap();
+    engine.groups().leave(&join.group, "m").await.unwrap();
     engine.groups().require_stored(&topic()).unwrap();
     let change = TopicPolicy { route_only: true, ..TopicPolicy::default() }.as_change();
     let error = engine.alter_topic(&topic(), &change).await.unwrap_err().to_string();
@@ -278,6 +278,8 @@ async fn a_kafka_group_without_an_offset_holds_the_start_after_a_restart() {
     drop(engine);
 
     let engine = Box::pin(machine.start()).await;
+    let member = engine.groups().describe_classic(&name).unwrap().members.remove(0).id;
+    engine.groups().leave_classic(&name, &[(&member, None)]).await.unwrap();
     assert_eq!(pass(&engine).await, 0);
     assert!(engine.groups().committed_offsets(&name, None).await.unwrap().is_empty());
     let partitions = vec![TopicPartition { topic: topic(), partition: 0 }];

@@ -55,11 +55,14 @@ pub(crate) async fn join_group(
     version: i16,
     request: JoinGroupRequest,
 ) -> JoinGroupResponse {
+    if let Some(reason) = &request.reason {
+        tracing::debug!(group = ?request.group, ?reason, "a member is joining");
+    }
     let session_time = duration(request.session_ms);
     let join = Join {
         principal: session.caller().principal().clone(),
         member: request.member.clone(),
-        instance: request.instance,
+        instance: request.instance.clone(),
         client: session.client.clone(),
         host: session.peer.address.ip().to_canonical(),
         protocol_type: request.protocol_type,
@@ -78,12 +81,27 @@ pub(crate) async fn join_group(
                 GroupError::Member(MemberError::IdRequired(id)) => id.clone(),
                 _ => request.member,
             };
-            (member_error(&group, None, error), member)
+            (member_error(&group, request.instance.as_deref(), error), member)
         }),
         Err(error) => Err((error, request.member)),
     };
     match joined {
-        Ok(Joined { member, generation, protocol_type, protocol, leader, members }) => {
+        Ok(Joined {
+            member,
+            generation,
+            protocol_type,
+            protocol,
+            leader,
+            replaced_leader,
+            members,
+            ..
+        }) => {
+            let skip_assignment = replaced_leader.is_some();
+            // Before KIP-814, a leader skips the assignment only if it takes itself for a follower.
+            let (leader, members) = match replaced_leader {
+                Some(replaced) if version < 9 => (replaced, Vec::new()),
+                _ => (leader, members),
+            };
             let joined = |(id, instance, metadata)| JoinedMember { id, instance, metadata };
             JoinGroupResponse {
                 throttle_ms: 0,
@@ -92,6 +110,7 @@ pub(crate) async fn join_group(
                 protocol_type: Some(protocol_type),
                 protocol,
                 leader,
+                skip_assignment,
                 member,
                 members: members.into_iter().map(joined).collect(),
             }
@@ -149,17 +168,29 @@ pub(crate) async fn leave_group(
         Ok(group) => group,
         Err(error) => return LeaveGroupResponse { error, ..LeaveGroupResponse::default() },
     };
-    let code =
-        |left: Result<(), _>| left.err().map_or(NONE, |error| member_error(&group, None, error));
+    let leaving: Vec<_> = match version {
+        ..3 => vec![(request.member.as_str(), None)],
+        _ => request
+            .members
+            .iter()
+            .map(|leaving| (leaving.member.as_str(), leaving.instance.as_deref()))
+            .collect(),
+    };
+    let results = match group.leave(&leaving).await {
+        Ok(results) => results,
+        Err(error) => {
+            let error = member_error(&group, None, error);
+            return LeaveGroupResponse { error, ..LeaveGroupResponse::default() };
+        }
+    };
+    let mut errors =
+        results.iter().map(|left| left.as_ref().err().map_or(NONE, error::member_code));
     if version < 3 {
-        let error = code(group.leave(&request.member, None).await);
+        let error = errors.next().unwrap_or(NONE);
         return LeaveGroupResponse { error, ..LeaveGroupResponse::default() };
     }
-    let mut members = Vec::new();
-    for LeavingMember { member, instance } in request.members {
-        let error = code(group.leave(&member, instance.as_deref()).await);
-        members.push(LeftMember { member, instance, error });
-    }
+    let left = |(LeavingMember { member, instance }, error)| LeftMember { member, instance, error };
+    let members = request.members.into_iter().zip(errors).map(left).collect();
     LeaveGroupResponse { throttle_ms: 0, error: NONE, members }
 }
 

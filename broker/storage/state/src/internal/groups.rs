@@ -1,12 +1,20 @@
-//! `_groups`: the committed offsets of consumer groups, and the topics that retain records for them.
+//! `_groups`: the members and committed offsets of consumer groups, and the topics that retain records for them.
 
-use logmill_model::{Error, GroupName, Offset, PartitionId, Record, Timestamp, TopicId};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use logmill_model::{
+    Error, GroupName, Offset, PartitionId, Record, Rights, Timestamp, TokenName, TopicId,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{Kind, key_parts};
 
 const COMMITTED: Kind = Kind(27, "group offset");
 const READER: Kind = Kind(33, "group reader");
+const GENERATION: Kind = Kind(34, "group generation");
+const MEMBER: Kind = Kind(35, "group member");
 
 /// The offset that a group has committed in a partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +38,63 @@ pub struct ReaderRecord {
     pub joined_ts: Timestamp,
 }
 
+/// The latest generation of a group of Kafka clients.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GenerationRecord {
+    /// Its number.
+    pub generation: i32,
+    /// The protocol type, such as `consumer`.
+    pub protocol_type: String,
+    /// The protocol that its members use.
+    pub protocol: String,
+    /// The ID of the member that assigns partitions.
+    pub leader: String,
+    /// Whether the stored members have their assignments. Otherwise they must rejoin.
+    pub is_stable: bool,
+}
+
+/// A member of a group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MemberRecord {
+    /// A Logmill client.
+    Native(NativeMemberRecord),
+    /// A Kafka client.
+    Classic(Box<ClassicMemberRecord>),
+}
+
+/// A Logmill client that owns partitions.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NativeMemberRecord {
+    /// The client's name.
+    pub client: String,
+    /// The topics that it subscribes to, with their numbers of partitions.
+    pub topics: BTreeMap<TopicId, u32>,
+    /// The partitions that it owns in each topic, including those that it has yet to release.
+    pub owned: BTreeMap<TopicId, Vec<u32>>,
+}
+
+/// A Kafka client: its latest request to join, and its assignment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClassicMemberRecord {
+    /// Its token, with the rights that it had then; None for the operator. They authorize no request.
+    pub token: Option<(TokenName, Rights)>,
+    /// The instance ID of a static member.
+    pub instance: Option<String>,
+    /// The client's name.
+    pub client: String,
+    /// The client's address.
+    pub host: IpAddr,
+    /// The supported protocols with their metadata, in order of preference.
+    pub protocols: Vec<(String, Bytes)>,
+    /// The session timeout.
+    pub session_ms: u64,
+    /// The rebalance timeout.
+    pub rebalance_ms: u64,
+    /// The assignment from the leader.
+    pub assignment: Bytes,
+}
+
 /// A record of `_groups`. Its value is None if it was deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupsRecord {
@@ -37,6 +102,10 @@ pub enum GroupsRecord {
     Offset(GroupName, PartitionId, Option<CommittedRecord>),
     /// A topic that retains records for a group, also without members and offsets.
     Reader(GroupName, TopicId, Option<ReaderRecord>),
+    /// The generation of a group.
+    Generation(GroupName, Option<GenerationRecord>),
+    /// A member of a group, by its ID.
+    Member(GroupName, String, Option<MemberRecord>),
 }
 
 impl GroupsRecord {
@@ -50,6 +119,13 @@ impl GroupsRecord {
             Self::Reader(group, topic, reader) => {
                 READER.record(format!("reader/{}/{group}", topic.0), reader.as_ref())
             }
+            Self::Generation(group, generation) => {
+                GENERATION.record(format!("generation/{group}"), generation.as_ref())
+            }
+            // So may member IDs, which therefore follow their length.
+            Self::Member(group, id, member) => {
+                MEMBER.record(format!("member/{}/{id}/{group}", id.len()), member.as_ref())
+            }
         }
     }
 
@@ -58,6 +134,17 @@ impl GroupsRecord {
     /// # Errors
     /// [`Error::Layout`].
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
+        if let ["generation", group] = key_parts(key, 2)[..] {
+            return Ok(Self::Generation(group.parse()?, GENERATION.decode(value)?));
+        }
+        if let ["member", length, rest] = key_parts(key, 3)[..] {
+            let length = length.parse().map_err(|error| MEMBER.bad(error))?;
+            let (id, group) = rest
+                .split_at_checked(length)
+                .and_then(|(id, rest)| Some((id, rest.strip_prefix('/')?)))
+                .ok_or_else(|| MEMBER.bad("unknown key"))?;
+            return Ok(Self::Member(group.parse()?, id.to_owned(), MEMBER.decode(value)?));
+        }
         if let ["reader", topic, group] = key_parts(key, 3)[..] {
             let topic = TopicId(topic.parse().map_err(|error| READER.bad(error))?);
             return Ok(Self::Reader(group.parse()?, topic, READER.decode(value)?));
@@ -74,6 +161,17 @@ impl GroupsRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_member_id_may_contain_slashes() {
+        let record = GroupsRecord::Member("a/b".parse().unwrap(), "é/1".to_owned(), None);
+        let key = record.encode().key;
+        assert_eq!(key.as_deref(), Some("member/4/é/1/a/b".as_bytes()));
+        assert_eq!(GroupsRecord::decode(key.as_deref(), None), Ok(record));
+        for key in ["member/1/é/g", "member/9/m/g", "member/1/mm/g", "member/x/m/g"] {
+            assert!(GroupsRecord::decode(Some(key.as_bytes()), None).is_err(), "{key}");
+        }
+    }
 
     #[test]
     fn a_reader_has_golden_bytes() {

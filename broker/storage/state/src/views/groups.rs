@@ -1,11 +1,14 @@
-//! The view of `_groups`: the committed offsets of consumer groups, and the topics that retain records for them.
+//! The view of `_groups`: the members and committed offsets of consumer groups, and the topics that retain records
+//! for them.
 
 use std::collections::BTreeMap;
 
 use logmill_model::{Error, GroupName, Offset, PartitionId, Record, RecordRef, Timestamp, TopicId};
 
 use super::view::{AppendPoint, LogChange, View};
-use crate::internal::{CommittedRecord, GroupsRecord, ReaderRecord};
+use crate::internal::{
+    CommittedRecord, GenerationRecord, GroupsRecord, MemberRecord, ReaderRecord,
+};
 use crate::limits::EXPIRED_MAX;
 
 /// The committed offsets of each group.
@@ -14,6 +17,10 @@ pub struct Groups {
     pub by_name: BTreeMap<GroupName, BTreeMap<PartitionId, CommittedRecord>>,
     /// The topics that retain records for each group, even if it has no offset in them.
     pub readers: BTreeMap<GroupName, BTreeMap<TopicId, ReaderRecord>>,
+    /// The generation of each group of Kafka clients that has members or offsets.
+    pub generations: BTreeMap<GroupName, GenerationRecord>,
+    /// The members of each group by ID, some of whose sessions may have expired.
+    pub members: BTreeMap<GroupName, BTreeMap<String, MemberRecord>>,
 }
 
 impl Groups {
@@ -78,6 +85,13 @@ impl View for Groups {
             }
             GroupsRecord::Reader(group, topic, reader) => {
                 set_entry(&mut self.readers, group, topic, reader);
+            }
+            GroupsRecord::Generation(group, Some(generation)) => {
+                self.generations.insert(group, generation);
+            }
+            GroupsRecord::Generation(group, None) => drop(self.generations.remove(&group)),
+            GroupsRecord::Member(group, id, member) => {
+                set_entry(&mut self.members, group, id, member);
             }
         }
         None

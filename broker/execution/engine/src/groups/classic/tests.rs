@@ -1,8 +1,11 @@
 //! Tests rebalances, session expiry, static members, and random operations.
 
+use logmill_state::internal::GroupsRecord;
 use proptest::prelude::*;
 
 use super::super::member::assigned_partitions;
+use super::super::memory::MemberMemory;
+use super::super::stored::Snapshot;
 use super::*;
 
 const MS: Duration = Duration::from_millis(1);
@@ -179,6 +182,90 @@ fn truncated_assignment_yields_only_complete_partitions() {
         assert!(assigned_partitions(assignment.slice(..end)).len() < 2);
     }
     assert!(assigned_partitions(Bytes::from_static(&[0xff; 20])).is_empty());
+}
+
+/// A stable group in generation 2: the leader `a`, and `b` of the instance `i`.
+fn with_static_member() -> (Classic, Instant) {
+    let (mut group, now) = stable(Instant::now(), &["a"]);
+    group.join(now, static_request("", "i"), None, |_| "b".to_owned()).unwrap();
+    join(&mut group, now, "a").unwrap();
+    group.sync(now, "a", 2, vec![("b".to_owned(), "x".into())]).unwrap();
+    (group, now)
+}
+
+fn load(now: Instant, stored: &Snapshot) -> Classic {
+    Classic::load(
+        now,
+        stored.generation.as_ref().unwrap(),
+        &stored.members,
+        &MemberMemory::default(),
+    )
+}
+
+#[test]
+fn a_static_member_may_restart_with_other_metadata_and_a_rejected_one_fences_nobody() {
+    let (mut group, now) = with_static_member();
+    let using = |name: &str| Join {
+        protocols: vec![(name.to_owned(), "other".into())],
+        ..static_request("", "i")
+    };
+    assert_eq!(
+        group.join(now, using("sticky"), None, |_| "c".to_owned()),
+        Err(MemberError::OtherProtocol)
+    );
+    assert_eq!(group.heartbeat(now, "b", 2), Ok(()));
+    group.join(now, using("range"), None, |_| "c".to_owned()).unwrap();
+    assert_eq!(group.synced(now, "c", 2), Ok(Some("x".into())));
+    assert_eq!(
+        group.join(now, static_request("a", "j"), None, |_| unreachable!()),
+        Err(MemberError::Unknown)
+    );
+}
+
+#[test]
+fn sessions_start_again_when_a_group_is_loaded() {
+    let (group, now) = with_static_member();
+    let now = now + 10 * SESSION;
+    let mut group = load(now, &group.snapshot());
+    assert_eq!(group.heartbeat(now + SESSION, "a", 2), Ok(()));
+    assert_eq!((group.check_commit("b", 2), group.check_member("b", 2)), (Ok(()), Ok(())));
+    assert_eq!(group.heartbeat(now + SESSION + MS, "a", 2), Err(MemberError::Rebalancing));
+    assert_eq!(group.check_commit("b", 2), Err(MemberError::Unknown));
+}
+
+#[test]
+fn a_partly_saved_group_rebalances_and_has_each_instance_once() {
+    let (mut group, now) = with_static_member();
+    let mut stored = group.snapshot();
+    group.join(now, static_request("", "i"), None, |_| "c".to_owned()).unwrap();
+    let records = stored.changes_to(group.snapshot(), &"g".parse().unwrap());
+    assert_eq!(records.len(), 4, "an unchanged member is not written");
+    for (index, record) in records.into_iter().enumerate() {
+        match record {
+            GroupsRecord::Generation(_, generation) => stored.generation = generation,
+            GroupsRecord::Member(_, id, Some(member)) => drop(stored.members.insert(id, member)),
+            GroupsRecord::Member(_, id, None) => drop(stored.members.remove(&id)),
+            _ => unreachable!(),
+        }
+        let loaded = load(now, &stored);
+        assert_eq!(loaded.state() == GroupState::Stable, index == 3);
+        assert!(loaded.members().filter(|member| member.instance.is_some()).count() <= 1);
+    }
+}
+
+#[test]
+fn members_that_wait_for_a_slow_one_do_not_expire_each_other() {
+    let (mut group, mut now) = stable(Instant::now(), &["a", "b", "slow"]);
+    for id in ["a", "b"] {
+        group
+            .join(now, Join { rebalance: 10 * SESSION, ..request(id) }, None, |_| unreachable!())
+            .unwrap();
+    }
+    for _ in 0..4 {
+        assert_eq!(group.heartbeat(now + SESSION / 3, "slow", 1), Err(MemberError::Rebalancing));
+        now = group.next_poll(now, "a").unwrap() + MS;
+        assert_eq!((group.joined(now, "a"), group.joined(now, "b")), (Ok(None), Ok(None)));
+    }
 }
 
 proptest! {

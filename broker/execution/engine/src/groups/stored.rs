@@ -1,0 +1,182 @@
+//! Stores the members of groups, and loads them at startup.
+//!
+//! A request changes the members in memory. Its response reveals a generation, an assignment or a departure only
+//! once that is durable, so a restart contradicts nothing that a member relies on. Heartbeats write nothing: each
+//! session starts again when its member is loaded.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt, stream};
+use logmill_model::{CommitClass, GroupName, PartitionId, RecordBatch};
+use logmill_runtime::supervisor::Supervisor;
+use logmill_state::database::Database;
+use logmill_state::internal::{GenerationRecord, GroupsRecord, MemberRecord};
+use logmill_state::{Append, Commit};
+
+use super::{Classic, Group, Groups, Members, Native};
+use crate::Error;
+
+/// How often the sessions of groups without requests are checked.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How many groups are saved at once.
+const SAVES_MAX: usize = 64;
+/// The largest change that may use the last reserve of the disk.
+const RESERVE_BYTES_MAX: usize = 16 << 10;
+
+/// The durable part of a group's membership.
+#[derive(Debug, Default)]
+pub(super) struct Snapshot {
+    /// None unless Kafka clients have joined.
+    pub(super) generation: Option<GenerationRecord>,
+    pub(super) members: BTreeMap<String, MemberRecord>,
+}
+
+/// The progress of saving a group.
+#[derive(Default)]
+pub(super) struct Saved {
+    /// All changes before this time are durable.
+    until: Option<Instant>,
+    /// Whether the last attempt has failed or was canceled. Its commit may still be in flight.
+    is_interrupted: bool,
+}
+
+/// Removes the members whose sessions have expired, so that a restart does not revive them. Ends when a shutdown
+/// begins, during which members cannot renew their sessions.
+pub(crate) async fn expire_sessions(groups: Arc<Groups>, supervisor: Arc<Supervisor>) {
+    while !supervisor.stopping.is_canceled() {
+        groups.change_all(|members| members.expire(Instant::now())).await;
+        tokio::time::sleep(EXPIRY_INTERVAL).await;
+    }
+}
+
+impl Members {
+    /// Whether the snapshot may have changed since the last call.
+    fn take_changed(&mut self) -> bool {
+        match self {
+            Self::None => false,
+            Self::Native(native) => std::mem::take(&mut native.is_changed),
+            Self::Classic(classic) => std::mem::take(&mut classic.is_changed),
+        }
+    }
+
+    fn snapshot(&self) -> Snapshot {
+        match self {
+            Self::None => Snapshot::default(),
+            Self::Native(native) => native.snapshot(),
+            Self::Classic(classic) => classic.snapshot(),
+        }
+    }
+}
+
+impl Groups {
+    /// Loads the stored members, and starts their sessions.
+    pub(super) fn load(&mut self) {
+        let now = Instant::now();
+        let stored = self.db.views.groups();
+        for (name, records) in &stored.members {
+            let members = match (records.values().next(), stored.generations.get(name)) {
+                (Some(MemberRecord::Classic(_)), Some(generation)) => {
+                    Members::Classic(Classic::load(now, generation, records, &self.memory))
+                }
+                _ => Members::Native(Native::load(now, self.session(), records)),
+            };
+            let group = Group { members: members.into(), ..Group::default() };
+            self.by_name.get_mut().insert(name.clone(), Arc::new(group));
+        }
+    }
+
+    /// Removes the members of a restored backup. Their positions may be beyond its records, so they must rejoin and
+    /// read the committed offsets.
+    pub(crate) async fn remove_restored_members(&self) {
+        self.change_all(|members| *members = Members::None).await;
+    }
+
+    /// Changes and saves each group. The next call repeats a save that has failed.
+    async fn change_all(&self, change: fn(&mut Members)) {
+        let all = self.by_name.lock().clone();
+        let save = |(name, group): (GroupName, Arc<Group>)| async move {
+            change(&mut group.members());
+            if let Err(error) = self.save(&name, &group).await {
+                tracing::warn!(group = %name, %error, "failed to store a group's members");
+            }
+        };
+        stream::iter(all).for_each_concurrent(SAVES_MAX, save).await;
+    }
+
+    /// Waits until all changes of a group's members so far are durable. Concurrent calls share a write.
+    pub(super) async fn save(&self, name: &GroupName, group: &Group) -> Result<(), Error> {
+        let called = Instant::now();
+        let mut saved = group.saved.lock().await;
+        if saved.until > Some(called) || self.db.quarantine.groups().is_some() {
+            return Ok(());
+        }
+        if saved.is_interrupted {
+            self.db.sequencer.wait_for_proposed().await;
+        }
+        let until = Some(Instant::now());
+        let snapshot = {
+            let mut members = group.members();
+            // What an empty group stores also depends on its offsets.
+            if !(members.take_changed() || members.is_empty() || saved.is_interrupted) {
+                return Ok(());
+            }
+            members.snapshot()
+        };
+        saved.is_interrupted = true;
+        for batch in
+            RecordBatch::pack(changes(&self.db, name, snapshot).iter().map(GroupsRecord::encode))?
+        {
+            // Groups must go on while the disk is full, since processing records may free it.
+            let is_small = batch.bytes().len() <= RESERVE_BYTES_MAX;
+            let class = if is_small { CommitClass::Housekeeping } else { CommitClass::Progress };
+            let appends = vec![Append::new(PartitionId::GROUPS, batch)];
+            let commit = Commit { appends, class, ..Commit::default() };
+            Box::pin(self.db.commit(commit)).await?;
+        }
+        *saved = Saved { until, is_interrupted: false };
+        Ok(())
+    }
+}
+
+/// The records that turn a group's stored membership into `next`.
+fn changes(db: &Database, name: &GroupName, mut next: Snapshot) -> Vec<GroupsRecord> {
+    let groups = db.views.groups();
+    let stored = Snapshot {
+        generation: groups.generations.get(name).cloned(),
+        members: groups.members.get(name).cloned().unwrap_or_default(),
+    };
+    let exists = !next.members.is_empty() || groups.by_name.contains_key(name);
+    drop(groups);
+    next.generation = next.generation.or_else(|| stored.generation.clone()).filter(|_| exists);
+    stored.changes_to(next, name)
+}
+
+impl Snapshot {
+    /// A large group needs several commits, so each prefix of these records leaves a valid group: no instance has
+    /// two members, and the generation is stable only with all its assignments.
+    pub(super) fn changes_to(&self, next: Self, name: &GroupName) -> Vec<GroupsRecord> {
+        if self.generation == next.generation && self.members == next.members {
+            return Vec::new();
+        }
+        let mut records = Vec::new();
+        if let Some(generation) = next.generation.as_ref().or(self.generation.as_ref()) {
+            let unstable = GenerationRecord { is_stable: false, ..generation.clone() };
+            records.push(GroupsRecord::Generation(name.clone(), Some(unstable)));
+        }
+        let has_generation = !records.is_empty();
+        for id in self.members.keys().filter(|id| !next.members.contains_key(*id)) {
+            records.push(GroupsRecord::Member(name.clone(), id.clone(), None));
+        }
+        for (id, member) in next.members {
+            if self.members.get(&id) != Some(&member) {
+                records.push(GroupsRecord::Member(name.clone(), id, Some(member)));
+            }
+        }
+        if has_generation {
+            records.push(GroupsRecord::Generation(name.clone(), next.generation));
+        }
+        records
+    }
+}
