@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use logmill_client::{Client, GroupDescription, GroupState, SubscribeOptions, Subscriber};
-use logmill_tests::{Broker, metric, pause, text, until, within};
+use logmill_tests::{Broker, Setup, metric, pause, text, until, within};
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
@@ -238,4 +238,24 @@ async fn the_lag_of_an_empty_group_includes_partitions_without_an_offset() {
     assert_eq!(lags.collect::<Vec<_>>(), [(false, 3), (true, 0)]);
     let series = r#"logmill_group_lag_records{group="mailers",topic="orders"}"#;
     assert_eq!(metric(&broker, series).await, 3);
+}
+
+#[tokio::test]
+async fn an_outage_that_outlasts_the_session_causes_no_duplicates() {
+    let setup = Setup::at_one_address();
+    let broker = Broker::start_with(PROGRAM, setup.clone()).await;
+    broker.create_topic("orders", 1).await;
+    produce(&broker, 0..1).await;
+    let client = broker.client().await;
+    let mut member = join(&client).await;
+    within("a record", member.next()).await.unwrap().unwrap();
+    let data = broker.kill().await;
+    // The record counts as processed only now. The session timeout is 6 seconds.
+    assert!(tokio::time::timeout(Duration::from_secs(7), member.next()).await.is_err());
+
+    let broker = Broker::start_with(PROGRAM, Setup { data, ..setup }).await;
+    produce(&broker, 1..2).await;
+    let next = within("a record", member.next()).await.unwrap().unwrap();
+    assert_eq!(text(&next.record), "1");
+    member.close().await;
 }

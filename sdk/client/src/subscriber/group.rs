@@ -17,7 +17,7 @@ use logmill_wire::{ErrorCode, GroupAssignment, GroupPoll, TopicPartition, ops};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SetOnce, mpsc};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::SubscribeOptions;
 use super::partition_reader::{Event, ReturnedCredit};
@@ -257,9 +257,9 @@ impl GroupReader {
         let slots = Arc::new(Semaphore::new(STREAMS_MAX / 2));
         let mut retry = Retry::new(self.member.client.clone(), self.options.retry_for);
         let mut session = SESSION_MAX;
+        let mut expiry = Instant::now() + session;
         loop {
-            let owned = self.progress.partitions();
-            let assignment = match timeout(session, self.poll(&owned)).await {
+            let assignment = match timeout_at(expiry, self.poll(!readers.is_empty())).await {
                 Ok(Ok(assignment)) => assignment,
                 Ok(Err(error)) if is_transient(&error) => {
                     retry.wait(error).await?;
@@ -267,9 +267,9 @@ impl GroupReader {
                 }
                 Ok(Err(error)) => return Err(error),
                 Err(_) => {
-                    // The session expired, so the partitions have been reassigned.
-                    readers.clear();
-                    self.progress.tracks.lock().by_partition.clear();
+                    // The session may have expired, so other members may get the partitions.
+                    self.stop_reading(&self.progress.partitions(), &mut readers).await;
+                    expiry = Instant::now() + session;
                     continue;
                 }
             };
@@ -277,8 +277,11 @@ impl GroupReader {
             session = Duration::from_millis(assignment.session_ms);
             let is_settling = assignment.is_settling;
             let is_unchanged = self.apply(assignment, &mut readers, &slots).await?;
-            if self.options.commits {
-                self.progress.commit(&self.member).await.or_else(ignore_lost)?;
+            expiry = Instant::now() + session;
+            if self.options.commits
+                && let Ok(committed) = timeout_at(expiry, self.progress.commit(&self.member)).await
+            {
+                committed.or_else(ignore_lost)?;
             }
             let is_done =
                 |tasks: &mut JoinSet<()>| tasks.try_join_next().is_some() || tasks.is_empty();
@@ -292,7 +295,26 @@ impl GroupReader {
         }
     }
 
-    async fn poll(&self, owned: &[u32]) -> Result<GroupAssignment, Error> {
+    /// Stops the readers of these partitions, and lets the application finish its record.
+    async fn stop_reading(&self, partitions: &[u32], readers: &mut Readers) {
+        readers.retain(|partition, _| !partitions.contains(partition));
+        self.progress.stop(partitions);
+        // If it takes longer, another member processes the record as well.
+        let _ = timeout(FINISH_MAX, self.progress.wait_until_finished(partitions)).await;
+    }
+
+    async fn poll(&self, is_reading: bool) -> Result<GroupAssignment, Error> {
+        if !is_reading {
+            // A broker that was down for longer than a session has kept the member, and accepts its progress.
+            if self.options.commits
+                && let Err(error) = self.progress.commit(&self.member).await
+                && error.code() != Some(ErrorCode::NotMember)
+            {
+                return Err(error);
+            }
+            self.progress.forget(&self.progress.partitions());
+        }
+        let owned = self.progress.partitions();
         let wait = if self.options.until_end { LAST_POLL_WAIT } else { POLL_WAIT };
         let Member { client, group, id, topic } = &self.member;
         let poll = GroupPoll {
@@ -320,10 +342,7 @@ impl GroupReader {
         let moved: Vec<u32> =
             owned.iter().copied().filter(|partition| !assigned.contains_key(partition)).collect();
         if !moved.is_empty() {
-            readers.retain(|partition, _| !moved.contains(partition));
-            self.progress.stop(&moved);
-            // If it takes longer, another member processes the record as well.
-            let _ = timeout(FINISH_MAX, self.progress.wait_until_finished(&moved)).await;
+            self.stop_reading(&moved, readers).await;
             if self.options.commits {
                 self.progress.commit(&self.member).await.or_else(ignore_lost)?;
             }
