@@ -24,6 +24,16 @@ impl ScheduleIds {
         Self { shard, epoch, last: AtomicU64::new(0), locks: Arc::default() }
     }
 
+    /// Skips the IDs of pending records: the epochs of a restored log begin again.
+    #[must_use]
+    pub(crate) fn after(self, pending: impl Iterator<Item = ScheduleId>) -> Self {
+        let last = pending
+            .filter(|id| *id == ScheduleId::new(self.shard, self.epoch, id.number()))
+            .map(ScheduleId::number)
+            .max();
+        Self { last: AtomicU64::new(last.unwrap_or(0)), ..self }
+    }
+
     pub fn next(&self) -> ScheduleId {
         let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
         ScheduleId::new(self.shard, self.epoch, number)

@@ -28,6 +28,11 @@ pub struct Schedules {
 }
 
 impl Schedules {
+    /// The IDs of the pending records, in no order.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = ScheduleId> + '_ {
+        self.by_id.keys().copied()
+    }
+
     /// The number of pending records.
     pub fn len(&self) -> usize {
         self.by_id.len()
