@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_catalog::Catalog;
 use logmill_catalog::limits::COMMIT_BYTES;
-use logmill_model::internal::ResourceName;
+use logmill_model::internal::{DeploymentRecord, ResourceName};
 use logmill_model::{BatchBuilder, DeploymentName, StartPosition, Timestamp, TopicName, as_ms};
 use logmill_state::views::catalog::CatalogCopy;
 use logmill_wire::StartOffset;
@@ -34,8 +34,8 @@ fn start(from: StartPosition, added: Timestamp, now: Timestamp) -> StartPosition
 }
 
 impl Reconciler {
-    /// Applies the `changed` resources of the controller's catalog, `all`. When it returns, the lanes run the active
-    /// versions.
+    /// Applies the `changed` resources of the controller's catalog, `all`. When it returns, the lanes run the
+    /// active versions, or are stopped until their module is compiled.
     pub(crate) async fn replicate(
         &self,
         all: &Catalog,
@@ -52,7 +52,7 @@ impl Reconciler {
         let _change = self.supervisor.control.begin().await;
         let mut starts = Starts::new();
         for name in &deployments {
-            let Some((record, active)) = all.deployment(name).zip(all.active_version(name)) else {
+            let Some(record) = all.deployment(name) else {
                 continue;
             };
             for (source, (from, added)) in &record.starts {
@@ -60,11 +60,11 @@ impl Reconciler {
                 self.find_starts(all, name, std::slice::from_ref(source), from, &mut starts)
                     .await?;
             }
-            if let Some(digest) = active
-                .digest
-                .filter(|_| self.db.peers.is_current() && record.shards.contains(&self.db.shard()))
+            if let Some(digest) = self.supervisor.module_of(all, name)
+                && self.db.peers.is_current()
+                && self.supervisor.modules.is_compiled(digest)
             {
-                // Compiled while the lanes still run. The activation reports an error.
+                // Loaded while the lanes still run. The activation reports an error.
                 let _ = self.supervisor.modules.get(digest).await;
             }
         }
@@ -105,7 +105,11 @@ impl Reconciler {
                     .iter()
                     .any(|lane| self.db.views.cursor(*lane).is_none())
         };
-        **record != self.deployment_replica(wanted, record.records_before)
+        **record
+            != DeploymentRecord {
+                records_before: record.records_before,
+                ..DeploymentRecord::clone(wanted)
+            }
             || own.version_numbers(name) != all.version_numbers(name)
             || (self.supervisor.has_lanes_of(record) && lacks_lanes())
     }

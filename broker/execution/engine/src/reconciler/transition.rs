@@ -51,17 +51,6 @@ impl Reconciler {
         topic.layout.here = self.db.shard();
         Some(topic)
     }
-
-    pub(super) fn deployment_replica(
-        &self,
-        wanted: &DeploymentRecord,
-        records_before: u64,
-    ) -> DeploymentRecord {
-        // The IDs of HTTP requests derive from this key and from offsets that only this shard knows.
-        let lease_key =
-            wanted.lease_key.map(|[high, low]| [high ^ u64::from(self.db.shard().0), low]);
-        DeploymentRecord { records_before, lease_key, ..wanted.clone() }
-    }
 }
 
 impl Transition<'_> {
@@ -105,7 +94,7 @@ impl Transition<'_> {
             Some(own) => self.end_version(name, own, settings),
             None => 0,
         };
-        let mut replica = self.reconciler.deployment_replica(wanted, records_before);
+        let mut replica = DeploymentRecord { records_before, ..DeploymentRecord::clone(wanted) };
         // Each shard resets its own lanes.
         if let Some(own) = own.as_ref().filter(|own| {
             own.state == DesiredState::Resetting || wanted.state == DesiredState::Resetting
