@@ -49,7 +49,7 @@ const EDGES: [(&str, &[&str]); 26] = [
     ("logmill-platform", &[]),
     ("logmill-headers", &["logmill-model"]),
     ("logmill-log", &["logmill-model", "logmill-platform"]),
-    ("logmill-cluster", &["logmill-model", "logmill-platform", "logmill-log"]),
+    ("logmill-cluster", &["logmill-model", "logmill-platform", "logmill-log", "logmill-state"]),
     ("logmill-wasm", &["logmill-model", "logmill-platform"]),
     ("logmill-matching", &["logmill-model", "logmill-platform", "logmill-wire"]),
     ("logmill-catalog", &["logmill-model", "logmill-wire", "logmill-matching"]),

@@ -71,6 +71,7 @@ pub(crate) async fn start(settings: Settings, mode: Mode, hooks: &Hooks) -> Resu
             false,
             interval,
             settings.shards,
+            logmill_wasm::list_imports,
         ))
         .await?;
         let options = |settings: &Settings, log| options(settings, log, mode, hooks);
@@ -123,6 +124,7 @@ fn options(settings: &Settings, log: Arc<dyn LogStore>, mode: Mode, hooks: &Hook
             settings.state_checkpoint_bytes.as_u64(),
         ),
         cluster: None,
+        runtime: None,
         // Loaded by the server.
         secrets_key: None,
         http_client: None,

@@ -22,6 +22,7 @@ pub(crate) async fn join(
     _is_backup: bool,
     _write_interval: Option<std::time::Duration>,
     _shard_count: Option<u16>,
+    _list_imports: logmill_engine::split::ListImports,
 ) -> Result<std::sync::Arc<dyn logmill_log::Cluster>> {
     anyhow::bail!(UNSUPPORTED)
 }

@@ -381,6 +381,31 @@ async fn a_transaction_that_is_open_in_the_backup_of_a_cluster_is_restored_as_ab
 }
 
 #[tokio::test]
+async fn a_producer_continues_its_sequence_after_a_growth() {
+    let (broker, mut producer, _) = start().await;
+    broker.run("topic create far --shard-offset 1").await.ok();
+    producer.write("far", "aborted").await;
+    assert_eq!(producer.abort().await, 0);
+    producer.write("far", "before").await;
+    assert_eq!(producer.commit().await, 0);
+    let data = broker.kill().await;
+
+    let mut grown = Cluster::start(PROGRAM, ObjectStore::directory(), 0).await;
+    grown
+        .add(0, &DataDir::new(), &["--shards=2", "--restore-from", data.path().to_str().unwrap()])
+        .await;
+    for shard in 0..2 {
+        grown.owner_of(shard).await;
+    }
+    assert_eq!(grown.brokers[&0].values("far").await, ["before"]);
+    producer.kafka = Connection::authenticated(&grown.brokers[&0], "").await;
+    producer.write("far", "after").await;
+    assert_eq!(producer.commit().await, 0);
+    wait_until_stable(&mut producer.kafka, "far").await;
+    assert_eq!(fetched(&mut producer.kafka, "far", COMMITTED).await, ["before", "after"]);
+}
+
+#[tokio::test]
 async fn the_grants_of_a_token_cover_transactional_ids() {
     const DENIED: i16 = TRANSACTIONAL_ID_AUTHORIZATION_FAILED;
     let (broker, mut root, _) = start().await;

@@ -46,7 +46,16 @@ impl Args {
             );
         }
         std::fs::create_dir(&data)?;
-        Box::pin(cluster::join(&store, &data, Some(&copy), true, None, None)).await?;
+        Box::pin(cluster::join(
+            &store,
+            &data,
+            Some(&copy),
+            true,
+            None,
+            None,
+            logmill_wasm::list_imports,
+        ))
+        .await?;
         let report = serde_json::json!({"store": store});
         session.output.show(&report, format_args!("uploaded the backup to {store}"))
     }

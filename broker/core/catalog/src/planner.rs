@@ -14,6 +14,7 @@ mod impacts;
 mod observed;
 pub mod private;
 mod shards;
+pub mod split;
 pub mod tokens;
 pub mod topics;
 mod validation;

@@ -20,7 +20,7 @@ pub use contents::ShardContents;
 pub use layout::{TopicLayout, needs_controller, shard_of_partition};
 pub use segments::{
     AcceptedRange, AcceptedRecord, CsnRange, RemovedRecord, SegmentRecord, SegmentsRecord,
-    StartRecord, TimeRecord,
+    SplitRecord, StartRecord, TimeRecord,
 };
 pub use tokens::{AccessKeyRecord, ScramVerifier, ScramVerifiers, TokenRecord, TokensRecord};
 

@@ -165,7 +165,9 @@ impl Executor {
         shards: Option<u16>,
     ) -> BoxFuture<'static, Result<Vec<Outcome>, ApplyError>> {
         let catalog = self.catalog_for(&self.db.views.catalog(), &commands, shards);
-        planner::choose_spread(&catalog, &mut commands);
+        if shards.unwrap_or_else(|| self.db.directory.shard_count()) > 1 {
+            planner::choose_spread(&catalog, &mut commands);
+        }
         let outcomes = vec![Outcome::default(); commands.len()];
         let mut request = Request {
             principal: principal.clone(),

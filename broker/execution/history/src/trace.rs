@@ -333,7 +333,10 @@ impl Search<'_> {
             let mut forwarding = None;
             let (partition, offset) = match place {
                 StoredOutput::DuplicateOf(queue, _)
-                    if self.catalog.forwarded_to(queue).is_some() =>
+                    if self
+                        .catalog
+                        .forwarded_to(queue)
+                        .is_some_and(|to| !self.db.siblings_at(csn).contains(&to)) =>
                 {
                     forwarding = Some(TracedForwarding::Unknown);
                     (queue, None)

@@ -23,6 +23,13 @@ pub(crate) struct Extensions {
     pub batch: bool,
 }
 
+/// The interfaces that a component imports, as `package:name/interface@version`; none if the broker cannot run it.
+/// It compiles nothing.
+#[must_use]
+pub fn list_imports(component: &[u8]) -> Vec<String> {
+    check(component).map(|exports| exports.imports).unwrap_or_default()
+}
+
 /// Checks everything but the code and the types of the exports, which the compiler checks.
 ///
 /// # Errors

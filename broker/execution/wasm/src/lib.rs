@@ -43,6 +43,7 @@ mod to_guest;
 
 pub use batch::{BatchCall, BatchDriver, BatchInput};
 pub use cancel::CancelFlag;
+pub use check::list_imports;
 pub use compiler_process::run_if_compiler_process;
 pub use error::Error;
 pub use fatal_signals::record_fatal_signals;

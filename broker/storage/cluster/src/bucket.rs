@@ -7,10 +7,9 @@
 //! | `brokers/ID.drained` | present while a broker is drained |
 //! | `retired/ID-HASH` | names the token hash of a broker whose heartbeat object was removed |
 //! | `contents/SHARD-EPOCH.json` | what a shard publishes to the others, such as tokens and end offsets |
-//! | `restoring` | names the backup of a cluster until all of its shards are restored |
+//! | `restoring` | names a backup until all shards are restored |
 //! | `shards/N/log/…` | the database of a shard's log |
 //! | `shards/N/objects/…` | its modules |
-//! | `shards/N/restoring` | present while a single log is restored |
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +29,7 @@ use crate::log::{Caches, cache_on_disk};
 use crate::metered::MeteredStore;
 use crate::self_test;
 
-/// The marker that keeps all shards closed while the backup of a cluster is restored.
+/// The marker that keeps all shards closed while a backup is restored.
 pub(crate) const RESTORING: &str = "restoring";
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// Prefixes of the environment variables for credentials and endpoints, as read by the vendors' own
@@ -71,6 +70,13 @@ impl Bucket {
         let (store, prefix) = connect(url)?;
         let is_local = url.starts_with("file:");
         Self::open_in(store, prefix, url, is_local, shard_count).await
+    }
+
+    /// Whether there is a cluster at `url`. It writes no object.
+    pub(crate) async fn exists(url: &str) -> Result<bool, Error> {
+        let (store, prefix) = connect(url)?;
+        let found = read(&*store, &prefix.join(CLUSTER_FILE)).await;
+        Ok(found.map_err(|error| Error::store(url, error))?.is_some())
     }
 
     /// Opens or creates the cluster in an already connected store.

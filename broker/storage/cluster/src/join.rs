@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use logmill_log::storage::{DiskStorage, Storage as _};
 use logmill_log::{CLUSTER_FILE, Cluster, FORMAT_VERSION, has_journal};
+use logmill_state::split::ListImports;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::restore::{read_manifest, require_whole, restore};
+use crate::restore::{Restore, require_whole};
 use crate::{Bucket, Error, Members};
 
 /// The directory of the disk cache, in the data directory.
@@ -30,11 +31,13 @@ struct Identity {
     broker: u32,
 }
 
-/// Opens a bucket, retrying while the store is unreachable.
-async fn open_with_retry(url: &str, shard_count: Option<u16>) -> Result<Bucket, Error> {
+/// Repeats a request while the store is unreachable.
+async fn with_retry<T, F: Future<Output = Result<T, Error>>>(
+    request: impl Fn() -> F,
+) -> Result<T, Error> {
     let mut attempts = 0_u32;
     loop {
-        match Bucket::open(url, shard_count).await {
+        match request().await {
             Err(error) if error.is_temporary() => {
                 if attempts.is_multiple_of(WARN_EVERY) {
                     tracing::warn!(%error, "waiting for the store");
@@ -42,7 +45,7 @@ async fn open_with_retry(url: &str, shard_count: Option<u16>) -> Result<Bucket, 
                 attempts += 1;
                 sleep(RETRY_DELAY).await;
             }
-            opened => return opened,
+            result => return result,
         }
     }
 }
@@ -50,6 +53,7 @@ async fn open_with_retry(url: &str, shard_count: Option<u16>) -> Result<Bucket, 
 /// Joins the cluster at `url`. If it has no log yet, restores `restore_from` (a backup or a stopped
 /// broker's directory); with `is_backup`, it must have none. Locks `data` until the process exits.
 /// For `write_interval`, see [`Bucket::with_write_interval`]; for `shard_count`, [`Bucket::open`].
+/// A backup with fewer shards is split, which needs `list_imports`.
 /// `data` must have passed [`logmill_log::require_format`].
 ///
 /// # Errors
@@ -61,6 +65,7 @@ pub async fn join(
     is_backup: bool,
     write_interval: Option<Duration>,
     shard_count: Option<u16>,
+    list_imports: ListImports,
 ) -> Result<Arc<dyn Cluster>, Error> {
     let failed = |cause: io::Error| Error::Data { path: data.display().to_string(), cause };
     let storage = DiskStorage::open(data).map_err(failed)?;
@@ -72,9 +77,17 @@ pub async fn join(
     if has_journal(&storage) {
         return Err(Error::OwnLog { path: data.display().to_string() });
     }
-    let manifest = restore_from.map(|from| read_manifest(from, shard_count)).transpose()?.flatten();
-    let shard_count = manifest.as_ref().map(|backup| backup.shard_count).or(shard_count);
-    let mut bucket = open_with_retry(url, shard_count).await?;
+    let mut restore =
+        restore_from.map(|from| Restore::new(from, data, list_imports)).transpose()?;
+    let mut shard_count = shard_count;
+    if let Some(restore) = &mut restore
+        && !with_retry(|| Bucket::exists(url)).await?
+    {
+        // First, so that a rejection leaves the store empty.
+        let count = *shard_count.get_or_insert_with(|| restore.shard_count());
+        Box::pin(restore.prepare(count)).await?;
+    }
+    let mut bucket = with_retry(|| Bucket::open(url, shard_count)).await?;
     if let Some(interval) = write_interval {
         bucket = bucket.with_write_interval(interval);
     }
@@ -97,8 +110,8 @@ pub async fn join(
         return Err(Error::OtherCluster { path, url, known: known.cluster, found: cluster });
     }
     let bucket = Arc::new(bucket.with_disk_cache(&data.join(CACHE)).await.map_err(failed)?);
-    if let Some(from) = restore_from {
-        let is_restored = restore(&bucket, from, manifest.as_ref(), data).await?;
+    if let Some(restore) = restore {
+        let is_restored = Box::pin(restore.run(&bucket)).await?;
         if is_backup && !is_restored {
             return Err(Error::HasLog { url: url.to_owned() });
         }

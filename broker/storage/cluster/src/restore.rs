@@ -1,14 +1,17 @@
-//! Restores a standalone broker's log, or the backup of a cluster, into a bucket.
+//! Restores a standalone broker's log, or the backup of a cluster, into a bucket with as many shards or a multiple.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::TryStreamExt as _;
 use logmill_log::backup::ClusterBackup;
 use logmill_log::storage::{DiskStorage, Storage as _, StorageLock, is_volume_entry};
-use logmill_log::{JournalStore, Settings, has_journal, require_format};
-use logmill_model::ShardId;
+use logmill_log::{JournalStore, Recovered, Settings, has_journal, require_format};
+use logmill_model::internal::CatalogRecord;
+use logmill_model::{Offset, PartitionId, ShardId};
+use logmill_state::split::{self, ListImports, Source, Split};
 use object_store::{ObjectStoreExt as _, PutMode, PutOptions, PutPayload};
 
 use crate::bucket::RESTORING;
@@ -18,53 +21,178 @@ fn rejected(from: &Path, cause: &dyn std::fmt::Display) -> Error {
     Error::Restore { path: from.display().to_string(), cause: cause.to_string() }
 }
 
-/// The manifest, if `from` is the backup of a cluster. It must be complete, and have the shard
-/// count that is `asked` for. Rejects any backup of another format.
-pub(crate) fn read_manifest(
-    from: &Path,
-    asked: Option<u16>,
-) -> Result<Option<ClusterBackup>, Error> {
-    let check_format = |dir: &Path| {
-        let storage = DiskStorage::read_only(dir).map_err(|error| rejected(dir, &error))?;
-        require_format(&storage).map_err(|error| rejected(dir, &error))
-    };
-    check_format(from)?;
-    if !ClusterBackup::is_in(from) {
-        return Ok(None);
-    }
-    let backup = ClusterBackup::read(from).map_err(|cause| rejected(from, &cause))?;
-    for shard in backup.shards.keys() {
-        check_format(&ClusterBackup::shard_directory(from, *shard))?;
-    }
-    let found = backup.shard_count;
-    if let Some(asked) = asked.filter(|asked| *asked != found) {
-        let cause = format!("it has a shard count of {found}, which cannot be changed to {asked}");
-        return Err(rejected(from, &cause));
-    }
-    Ok(Some(backup))
+/// The restore of a backup, or of a stopped broker's data directory. It reads temporary copies, so the original is unchanged.
+pub(crate) struct Restore<'a> {
+    from: &'a Path,
+    /// None if it is a single log.
+    manifest: Option<ClusterBackup>,
+    /// The directory for the copies.
+    scratch: &'a Path,
+    list_imports: ListImports,
+    locks: Vec<Box<dyn StorageLock>>,
+    /// Tells this backup from any other, so that only it can continue its restore. Set by `prepare`.
+    name: String,
+    logs: Logs,
+    copies: Vec<TemporaryCopy>,
 }
 
-/// Copies a backup or a stopped broker's data directory into the bucket, through a temporary copy
-/// in `scratch` that leaves the source unchanged. Returns false if a log already exists.
-pub(crate) async fn restore(
-    bucket: &Arc<Bucket>,
-    from: &Path,
-    manifest: Option<&ClusterBackup>,
-    scratch: &Path,
-) -> Result<bool, Error> {
-    let is_restored = if let Some(backup) = manifest {
-        Box::pin(restore_cluster(bucket, from, backup, scratch)).await?
-    } else {
-        require_whole(bucket).await?;
-        let _lock = lock(from)?;
-        Box::pin(restore_shard(bucket, ShardId::CONTROLLER, from, scratch, true)).await?
-    };
-    let from = from.display().to_string();
-    match is_restored {
-        true => tracing::info!(from, "restored the log"),
-        false => tracing::info!(from, "the cluster already has a log; nothing was restored"),
+/// What is open of a backup.
+enum Logs {
+    /// Unless they are split, the shards of a cluster are opened one at a time, which needs less space.
+    Closed,
+    Single(Source),
+    Split(Box<Split>),
+}
+
+impl<'a> Restore<'a> {
+    /// Checks that `from` is complete, and has this broker's format.
+    pub(crate) fn new(
+        from: &'a Path,
+        scratch: &'a Path,
+        list_imports: ListImports,
+    ) -> Result<Self, Error> {
+        let check_format = |dir: &Path| {
+            let storage = DiskStorage::read_only(dir).map_err(|error| rejected(dir, &error))?;
+            require_format(&storage).map_err(|error| rejected(dir, &error))
+        };
+        check_format(from)?;
+        let manifest = ClusterBackup::is_in(from).then(|| ClusterBackup::read(from));
+        let manifest = manifest.transpose().map_err(|cause| rejected(from, &cause))?;
+        let (locks, name, copies) = Default::default();
+        let mut restore =
+            Self { from, manifest, scratch, list_imports, locks, name, logs: Logs::Closed, copies };
+        for shard in (0..restore.shard_count()).map(ShardId) {
+            let dir = restore.directory(shard);
+            check_format(&dir)?;
+            restore.locks.push(lock(&dir)?);
+        }
+        Ok(restore)
     }
-    Ok(is_restored)
+
+    /// The number of shards in the backup.
+    pub(crate) fn shard_count(&self) -> u16 {
+        self.manifest.as_ref().map_or(1, |manifest| manifest.shard_count)
+    }
+
+    fn directory(&self, shard: ShardId) -> PathBuf {
+        match self.manifest {
+            Some(_) => ClusterBackup::shard_directory(self.from, shard),
+            None => self.from.to_owned(),
+        }
+    }
+
+    /// Checks that the backup can become this many shards, and plans its split if it has fewer.
+    pub(crate) async fn prepare(&mut self, shard_count: u16) -> Result<(), Error> {
+        let (from, found) = (self.from, self.shard_count());
+        if shard_count < found || !shard_count.is_multiple_of(found) {
+            let cause = format!(
+                "it has a shard count of {found}, which cannot be changed to {shard_count}; choose a multiple of {found}"
+            );
+            return Err(rejected(from, &cause));
+        }
+        if let Some(manifest) = &self.manifest {
+            self.name = manifest.created.to_string();
+        }
+        if !matches!(self.logs, Logs::Closed) || (self.manifest.is_some() && shard_count == found) {
+            return Ok(());
+        }
+        tracing::info!(from = found, to = shard_count, "checking the backup's shards");
+        let mut sources = Vec::new();
+        for shard in (0..found).map(ShardId) {
+            let (copy, source) =
+                TemporaryCopy::open(&self.directory(shard), self.scratch, shard).await?;
+            self.copies.push(copy);
+            sources.push(source);
+        }
+        if self.manifest.is_none() {
+            if needs_other_shards(&sources[0]).await.map_err(|error| rejected(from, &error))? {
+                let cause = "the log is one shard of a cluster, and shares topics with the others; restore the backup of the whole cluster";
+                return Err(rejected(from, &cause));
+            }
+            let Recovered { cluster, last_csn, last_time, .. } = sources[0].recovered;
+            self.name = format!("{cluster}/{last_csn}/{last_time}");
+        }
+        if shard_count == found {
+            self.logs = Logs::Single(sources.remove(0));
+            return Ok(());
+        }
+        let split = Split::plan(sources, shard_count, self.list_imports).await;
+        let split = split.map_err(|error| rejected(from, &error))?;
+        for (topic, reason) in split.confined() {
+            tracing::warn!(%topic, reason, "the topic stays in one shard");
+        }
+        self.logs = Logs::Split(Box::new(split));
+        Ok(())
+    }
+
+    /// Fills the bucket. Returns false if a log already exists.
+    pub(crate) async fn run(mut self, bucket: &Arc<Bucket>) -> Result<bool, Error> {
+        let is_restored = Box::pin(self.restore_all(bucket)).await?;
+        let from = self.from.display().to_string();
+        match is_restored {
+            true => tracing::info!(from, "restored the log"),
+            false => tracing::info!(from, "the cluster already has a log; nothing was restored"),
+        }
+        Ok(is_restored)
+    }
+
+    /// Restores all shards. None can be opened until the last one is complete.
+    async fn restore_all(&mut self, bucket: &Arc<Bucket>) -> Result<bool, Error> {
+        let failed = |error: object_store::Error| Error::store(bucket.url(), error);
+        let (store, mark) = (bucket.store(), bucket.path(RESTORING));
+        let partly_restored = || Error::PartlyRestored { url: bucket.url().to_owned() };
+        let begun = bucket.restoring().await.map_err(failed)?;
+        let shards = bucket.path("shards");
+        let has_log = async || {
+            Ok::<_, Error>(store.list(Some(&shards)).try_next().await.map_err(failed)?.is_some())
+        };
+        if begun.is_none() && has_log().await? {
+            return Ok(false);
+        }
+        self.prepare(bucket.shard_count()).await?;
+        let name = self.name.clone();
+        match begun {
+            Some(begun) if begun[..] == *name.as_bytes() => {}
+            Some(_) => return Err(partly_restored()),
+            // The preparation may have taken long.
+            None if has_log().await? => return Ok(false),
+            None => {
+                // Of concurrent restores, only one begins, so that no shards of two backups are mixed.
+                let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
+                let marked =
+                    store.put_opts(&mark, PutPayload::from(name.into_bytes()), options).await;
+                marked.map_err(|error| match error {
+                    object_store::Error::AlreadyExists { .. } => partly_restored(),
+                    error => failed(error),
+                })?;
+            }
+        }
+        for shard in (0..bucket.shard_count()).map(ShardId) {
+            // The marker stays, because the cluster lacks this shard of the backup.
+            if !Box::pin(self.restore_shard(bucket, shard)).await? {
+                return Err(Error::HasLog { url: bucket.url().to_owned() });
+            }
+            tracing::info!(shard = shard.0, "restored a shard");
+        }
+        store.delete(&mark).await.map_err(failed)?;
+        Ok(true)
+    }
+
+    /// See [`SlateStore::fill`].
+    async fn restore_shard(&self, bucket: &Arc<Bucket>, shard: ShardId) -> Result<bool, Error> {
+        let ownership = Arc::new(Ownership::alone(&bucket.shard_location(shard)));
+        let store = SlateStore::new(Arc::clone(bucket), shard, ownership);
+        let filled = match &self.logs {
+            Logs::Single(source) => store.fill(source, None).await,
+            Logs::Split(split) => store.fill(split.source_of(shard), Some(split)).await,
+            Logs::Closed => {
+                let (_copy, source) =
+                    TemporaryCopy::open(&self.directory(shard), self.scratch, shard).await?;
+                store.fill(&source, None).await
+            }
+        };
+        filled.map_err(|error| rejected(self.from, &error))
+    }
 }
 
 /// Fails if the bucket has only a part of a cluster's backup.
@@ -75,49 +203,20 @@ pub(crate) async fn require_whole(bucket: &Bucket) -> Result<(), Error> {
     }
 }
 
-/// Restores all shards. None can be opened until the last one is complete.
-async fn restore_cluster(
-    bucket: &Arc<Bucket>,
-    from: &Path,
-    backup: &ClusterBackup,
-    scratch: &Path,
-) -> Result<bool, Error> {
-    let directory = |shard: ShardId| ClusterBackup::shard_directory(from, shard);
-    let mut locks = Vec::new();
-    for shard in backup.shards.keys() {
-        locks.push(lock(&directory(*shard))?);
-    }
-    let failed = |error: object_store::Error| Error::store(bucket.url(), error);
-    let (store, mark) = (bucket.store(), bucket.path(RESTORING));
-    let name = backup.created.0.to_string();
-    let partly_restored = || Error::PartlyRestored { url: bucket.url().to_owned() };
-    if let Some(begun) = bucket.restoring().await.map_err(failed)? {
-        if begun[..] != *name.as_bytes() {
-            return Err(partly_restored());
-        }
-    } else {
-        let shards = bucket.path("shards");
-        if store.list(Some(&shards)).try_next().await.map_err(failed)?.is_some() {
-            return Ok(false);
-        }
-        // Of concurrent restores, only one begins, so that no shards of two backups are mixed.
-        let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
-        let marked = store.put_opts(&mark, PutPayload::from(name.into_bytes()), options).await;
-        marked.map_err(|error| match error {
-            object_store::Error::AlreadyExists { .. } => partly_restored(),
-            error => failed(error),
-        })?;
-    }
-    for shard in backup.shards.keys() {
-        let dir = directory(*shard);
-        // The marker stays, because the cluster lacks this shard of the backup.
-        if !Box::pin(restore_shard(bucket, *shard, &dir, scratch, false)).await? {
-            return Err(Error::HasLog { url: bucket.url().to_owned() });
-        }
-    }
-    store.delete(&mark).await.map_err(failed)?;
-    drop(locks);
-    Ok(true)
+/// Whether a log has topics that are laid out for several shards.
+async fn needs_other_shards(source: &Source) -> Result<bool, split::Error> {
+    let mut is_shared = BTreeMap::new();
+    source
+        .scan(PartitionId::CATALOG, Offset::ZERO, |_, record| {
+            if let CatalogRecord::Topic(name, topic) =
+                CatalogRecord::decode(record.key.as_deref(), record.value.as_deref())?
+            {
+                is_shared.insert(name, topic.is_some_and(|topic| topic.layout.shard_count > 1));
+            }
+            Ok(())
+        })
+        .await?;
+    Ok(is_shared.into_values().any(|is_shared| is_shared))
 }
 
 /// Locks a directory that has a log.
@@ -134,36 +233,32 @@ fn lock(from: &Path) -> Result<Box<dyn StorageLock>, Error> {
     })
 }
 
-/// Restores one shard from a locked directory. See [`SlateStore::restore`].
-async fn restore_shard(
-    bucket: &Arc<Bucket>,
-    shard: ShardId,
-    from: &Path,
-    scratch: &Path,
-    is_alone: bool,
-) -> Result<bool, Error> {
-    let failed = |cause: io::Error| rejected(from, &cause);
-    let ownership = Arc::new(Ownership::alone(&bucket.shard_location(shard)));
-    let store = SlateStore::new(Arc::clone(bucket), shard, ownership);
-    let copy = scratch.join(format!("restoring-{}", shard.0));
-    let copied = async {
-        let source = from.to_owned();
-        let target = copy.clone();
+/// The copy of one log of a backup. Dropping it removes it.
+struct TemporaryCopy(PathBuf);
+
+impl TemporaryCopy {
+    async fn open(from: &Path, scratch: &Path, shard: ShardId) -> Result<(Self, Source), Error> {
+        let failed = |cause: io::Error| rejected(from, &cause);
+        let copy = Self(scratch.join(format!("restoring-{}", shard.0)));
+        let (source, target) = (from.to_owned(), copy.0.clone());
         let copying = tokio::task::spawn_blocking(move || {
             remove_directory(&target)?;
             copy_directory(&source, &target)
         });
         copying.await.map_err(|error| failed(error.into()))?.map_err(failed)?;
-        let copied = DiskStorage::open(&copy).map_err(failed)?;
-        let journal = JournalStore::new(Arc::new(copied), Settings::default());
-        store.restore(&journal, is_alone).await.map_err(|error| rejected(from, &error))
-    };
-    let copied = copied.await;
-    // The next restore removes leftovers.
-    if let Err(error) = remove_directory(&copy) {
-        tracing::warn!(path = %copy.display(), %error, "failed to remove the copy of the backup");
+        let storage = DiskStorage::open(&copy.0).map_err(failed)?;
+        let journal = JournalStore::new(Arc::new(storage), Settings::default());
+        Ok((copy, Source::open(&journal).await.map_err(|error| rejected(from, &error))?))
     }
-    copied
+}
+
+impl Drop for TemporaryCopy {
+    fn drop(&mut self) {
+        // The next restore removes leftovers.
+        if let Err(error) = remove_directory(&self.0) {
+            tracing::warn!(path = %self.0.display(), %error, "failed to remove the copy of the backup");
+        }
+    }
 }
 
 fn remove_directory(dir: &Path) -> io::Result<()> {

@@ -22,6 +22,7 @@ pub mod recovery;
 pub mod schedule_ids;
 pub mod secrets_key;
 pub mod seed;
+pub mod split;
 pub mod store;
 pub mod testing;
 

@@ -257,6 +257,11 @@ impl Views {
         self.views.segments.read().last_removed_ts.get(&partition).copied()
     }
 
+    /// The split that created this shard, unless a backup has renumbered its entries since.
+    pub(crate) fn split(&self) -> Option<crate::internal::SplitRecord> {
+        self.views.segments.read().split
+    }
+
     /// The offsets from the [removed end](Self::removed_end) to the start of a partition.
     pub(crate) fn removed_empty(&self, partition: PartitionId) -> Range<Offset> {
         // In this order, since the view gets a new start before the log does.

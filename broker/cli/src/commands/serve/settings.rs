@@ -67,8 +67,8 @@ pub(super) struct Flags {
     /// latency and costs more requests [default: 100, or 0 for file://]
     #[arg(long, value_name = "N")]
     store_write_interval_ms: Option<u64>,
-    /// Number of shards that a new cluster in --store spreads its topics over, from 1 to 64; it
-    /// cannot be changed later [default: 1, or that of the existing cluster]
+    /// Number of shards that a new cluster in --store spreads its topics over, from 1 to 64; with
+    /// --restore-from, a multiple of the backup's [default: that of the cluster or backup, or 1]
     #[arg(long, value_name = "N")]
     shards: Option<u16>,
     /// Backup, or data directory of a stopped broker, to restore into an empty --store

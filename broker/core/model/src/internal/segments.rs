@@ -15,6 +15,7 @@ const SEGMENT: Kind = Kind(6, "segment");
 const REMOVED: Kind = Kind(7, "removed");
 const ACCEPTED: Kind = Kind(8, "accepted");
 const TIME: Kind = Kind(13, "time");
+const SPLIT: Kind = Kind(14, "split");
 
 /// Where a partition starts after retention. It also proves that the end is not lower, so offsets
 /// are not reused after all records have expired.
@@ -88,6 +89,15 @@ pub struct TimeRecord {
     pub time: Timestamp,
 }
 
+/// The split that created a shard. Its *siblings*, which have the same parent, have the other parts of its first entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SplitRecord {
+    /// The last entry of the parent.
+    pub csn: Csn,
+    /// The number of shards before the split, at least 1.
+    pub parents: u16,
+}
+
 /// Consecutive entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CsnRange {
@@ -159,6 +169,8 @@ pub enum SegmentsRecord {
     Accepted(String, u64, Option<AcceptedRecord>),
     /// A correction of the time, by its entry; None if no earlier entries are left.
     Time(Csn, Option<TimeRecord>),
+    /// The split that created the shard.
+    Split(Option<SplitRecord>),
 }
 
 impl SegmentsRecord {
@@ -172,6 +184,7 @@ impl SegmentsRecord {
             Self::Removed(_) => "removed".to_owned(),
             Self::Accepted(path, position, _) => format!("accepted/{position}/{path}"),
             Self::Time(Csn(csn), _) => format!("time/{csn}"),
+            Self::Split(_) => "split".to_owned(),
         }
     }
 
@@ -184,6 +197,7 @@ impl SegmentsRecord {
             Self::Removed(removed) => REMOVED.record(key, removed.as_ref()),
             Self::Accepted(_, _, accepted) => ACCEPTED.record(key, accepted.as_ref()),
             Self::Time(_, time) => TIME.record(key, time.as_ref()),
+            Self::Split(split) => SPLIT.record(key, split.as_ref()),
         }
     }
 
@@ -219,6 +233,7 @@ impl SegmentsRecord {
                 Ok(Self::Accepted(path.to_owned(), number(position)?, ACCEPTED.decode(value)?))
             }
             ["time", csn] => Ok(Self::Time(Csn(number(csn)?), TIME.decode(value)?)),
+            ["split"] => Ok(Self::Split(SPLIT.decode(value)?)),
             _ => Err(bad_key()),
         }
     }
@@ -285,8 +300,14 @@ mod tests {
         assert_eq!(&key[..], b"time/9");
         assert_eq!(&value.unwrap()[..], b"\x0d\x01\xa1\x64time\x19\x01\x2c");
 
+        let split = SplitRecord { csn: Csn(9), parents: 2 };
+        let (key, value) = round_trip(&SegmentsRecord::Split(Some(split)));
+        assert_eq!(&key[..], b"split");
+        assert_eq!(&value.unwrap()[..], b"\x0e\x01\xa2\x63csn\x09\x67parents\x02");
+
         for gone in [
             SegmentsRecord::Time(Csn(9), None),
+            SegmentsRecord::Split(None),
             SegmentsRecord::Accepted("journal/a.journal".into(), 4096, None),
             SegmentsRecord::Start(partition, None),
             SegmentsRecord::Segment("b.segment".into(), None),

@@ -194,7 +194,13 @@ impl History {
         &mut self,
         attempt: &RecordedAttempt<'_>,
     ) -> Result<Option<StoredRecord>, Error> {
-        let position = attempt.dead_letter.unwrap_or(attempt.position);
+        let mut position = attempt.dead_letter.unwrap_or(attempt.position);
+        // A split may have separated the lane from its dead letters.
+        if attempt.dead_letter.is_some()
+            && self.log.db.views.catalog().forwarded_to(position.partition).is_some()
+        {
+            position.partition = position.partition.table_copy();
+        }
         let found = self.first_from(position)?;
         Ok(found.filter(|(offset, _)| *offset == position.offset).map(|(_, stored)| stored))
     }

@@ -3,87 +3,58 @@
 //! Partitions are copied sequentially, preserving offsets, timestamps and CSNs. An interrupted copy
 //! is resumed.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use logmill_log::{Error, Log, StoredBatch};
-use logmill_model::internal::CatalogRecord;
-use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{Csn, PartitionId, Timestamp};
+use logmill_log::{Error, Log, LogFuture, StoredBatch};
+use logmill_model::{Csn, Offset, PartitionId, ShardId};
+use logmill_state::split::{self, Sink, Source, Split};
 use slatedb::WriteBatch;
 
 use super::rows;
 use super::writer::{Chunks, CurrentSlice};
-use super::{Shared, failed, io_error};
+use super::{Shared, failed};
 
-/// Bytes copied per step.
-const READ_BYTES: usize = 8 << 20;
 /// A producer idle for more than this many entries must register again, unless it is checkpointed.
 const PRODUCERS_ENTRIES: u64 = 1_000_000;
 
-/// Whether a log has topics that are laid out for several shards.
-pub(super) async fn needs_other_shards(log: &dyn Log) -> Result<bool, Error> {
-    let bad = |error: logmill_model::Error| io_error("read", "the catalog", &error);
-    let id = PartitionId::CATALOG;
-    let mut is_shared = BTreeMap::new();
-    let mut next = log.start_offset(id);
-    while next < log.end_offset(id) {
-        let batches = match log.read(id, next, READ_BYTES).await {
-            Err(Error::CorruptRange { to, .. }) if log.after_accepted(id, next) >= to => {
-                next = to;
-                continue;
-            }
-            batches => batches?,
-        };
-        let Some(last) = batches.last() else { break };
-        next = last.envelope.end_offset();
-        for stored in &batches {
-            let records = stored.batch.decompressed(BATCH_BYTES_MAX).map_err(bad)?;
-            for record in records.iter() {
-                if let CatalogRecord::Topic(name, topic) =
-                    CatalogRecord::decode(record.key, record.value).map_err(bad)?
-                {
-                    is_shared.insert(name, topic.is_some_and(|topic| topic.layout.shard_count > 1));
-                }
-            }
-        }
-    }
-    Ok(is_shared.into_values().any(|is_shared| is_shared))
-}
-
-/// Copies all of `log`, whose latest entry is `last_csn`.
+/// Copies all of `source`, or with a split, the part of one of its new shards.
 pub(super) async fn import(
     shared: &Arc<Shared>,
-    mut slice: CurrentSlice,
-    log: &dyn Log,
-    last_csn: Csn,
-    last_time: Timestamp,
-) -> Result<(), Error> {
-    let db = &shared.db;
-    let write = |error| failed("write to", &shared.place, &error);
-    for (partition, ends) in log.partitions() {
-        // Skip the batches that an interrupted copy already wrote.
-        let mut next = ends.start.max(shared.partitions.ends(partition).end);
-        while next < ends.end {
-            let batches = match log.read(partition, next, READ_BYTES).await {
-                Err(Error::CorruptRange { to, .. })
-                    if log.after_accepted(partition, next) >= to =>
-                {
-                    next = to;
-                    continue;
-                }
-                batches => batches?,
-            };
-            let Some(last) = batches.last() else { break };
-            next = last.envelope.end_offset();
-            append(shared, &mut slice, batches).await?;
+    slice: CurrentSlice,
+    source: &Source,
+    part: Option<(&Split, ShardId)>,
+) -> Result<(), split::Error> {
+    let mut sink = Import { shared, slice };
+    let mut last_csn = source.recovered.last_csn;
+    import_producers(shared, &*source.log, last_csn).await?;
+    if let Some((split, shard)) = part {
+        split.write(shard, &mut sink).await?;
+        last_csn = last_csn.next();
+    } else {
+        for (partition, _) in source.log.partitions() {
+            source.copy(partition, &mut sink).await?;
         }
     }
-    import_producers(shared, log, last_csn).await?;
+    let write = |error| failed("write to", &shared.place, &error);
     let mut batch = WriteBatch::new();
-    batch.put(rows::NEWEST, rows::encode_newest(last_csn, last_time));
-    db.write(batch).await.map_err(write)?;
-    db.flush().await.map_err(write)
+    batch.put(rows::NEWEST, rows::encode_newest(last_csn, source.recovered.last_time));
+    shared.db.write(batch).await.map_err(write)?;
+    Ok(shared.db.flush().await.map_err(write)?)
+}
+
+struct Import<'a> {
+    shared: &'a Arc<Shared>,
+    slice: CurrentSlice,
+}
+
+impl Sink for Import<'_> {
+    fn end(&self, partition: PartitionId) -> Offset {
+        self.shared.partitions.ends(partition).end
+    }
+
+    fn append(&mut self, batches: Vec<StoredBatch>) -> LogFuture<'_, ()> {
+        Box::pin(append(self.shared, &mut self.slice, batches))
+    }
 }
 
 async fn append(

@@ -4,15 +4,13 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use futures_util::TryStreamExt as _;
 use logmill_log::backup::{BackupRequest, Checkpoint};
 use logmill_log::{
     Error, ExpectedState, LogFuture, LogStore, Objects, OnFatal, OnPanic, OpenLog, Recovered,
     Stats, TimeCorrections, spawn_logged,
 };
 use logmill_model::{BackupReport, Csn, DiskUsage, Epoch, ShardId, Timestamp};
-use object_store::path::Path;
-use object_store::{ObjectStoreExt as _, PutPayload};
+use logmill_state::split::{self, Split};
 use parking_lot::Mutex;
 use slatedb::admin::Admin;
 use slatedb::config::{
@@ -34,7 +32,7 @@ use super::reader::{SlateLog, scan};
 use super::rows::{self, Slice};
 use super::writer::{CurrentSlice, WriteTask};
 use super::{Shared, Sizes, failed, import, io_error};
-use crate::bucket::{Bucket, read};
+use crate::bucket::Bucket;
 use crate::members::last_published_csn;
 use crate::objects::BucketObjects;
 use crate::ownership::Ownership;
@@ -218,13 +216,11 @@ impl SlateStore {
         Ok((shared, compactions, slice, newest))
     }
 
-    /// Fails while this shard, or the whole cluster, is being restored.
+    /// Fails while the cluster is being restored.
     async fn require_whole(&self) -> Result<(), Error> {
-        let (store, mark) = (self.bucket.store(), self.restoring());
-        let marks = tokio::try_join!(read(&*store, &mark), self.bucket.restoring());
+        let mark = self.bucket.restoring().await;
         let place = self.bucket.shard_location(self.shard);
-        let (own, all) = marks.map_err(|error| io_error("read", &place, &error))?;
-        if own.is_some() || all.is_some() {
+        if mark.map_err(|error| io_error("read", &place, &error))?.is_some() {
             let what = "restore was interrupted; start a broker with --restore-from again";
             return Err(io_error("open", &place, &what));
         }
@@ -298,43 +294,20 @@ impl SlateStore {
         }
     }
 
-    /// Copies another log and its objects into this store. Returns false if a log already exists.
-    /// With `is_alone`, no other shard is restored, so the log must not depend on any. Otherwise the
-    /// caller has closed all shards with the bucket's marker, and only a log that a broker has opened
-    /// counts as existing: any other one is completed.
-    ///
-    /// # Errors
-    /// If either log fails. The call can be retried.
-    pub async fn restore(&self, from: &dyn LogStore, is_alone: bool) -> Result<bool, Error> {
-        let store = self.bucket.store();
-        let mark = self.restoring();
-        let place = self.bucket.shard_location(self.shard);
-        let failed_at = |error| io_error("use", &place, &error);
-        if is_alone {
-            // Check without opening the log, which would fence its owner.
-            let is_continued = read(&*store, &mark).await.map_err(failed_at)?.is_some();
-            let log = self.bucket.shard_path(self.shard);
-            let has_log = store.list(Some(&log)).try_next().await.map_err(failed_at)?.is_some();
-            if has_log && !is_continued {
-                return Ok(false);
-            }
-        }
-        let opened = from.open(ExpectedState::default(), Arc::new(|_| {})).await?;
-        let OpenLog { log, recovered, writer: _writer, .. } = opened;
-        if is_alone {
-            if import::needs_other_shards(&*log).await? {
-                let what = "the log is one shard of a cluster, and shares topics with the others; restore the backup of the whole cluster";
-                return Err(io_error("restore", &place, &what));
-            }
-            store.put(&mark, PutPayload::from_static(b"")).await.map_err(failed_at)?;
-        }
+    /// Copies a log with its modules, or with a `split`, this shard's part of it. The caller has closed all
+    /// shards with the bucket's marker. Returns false if a broker has opened this one; any other log is completed.
+    pub(crate) async fn fill(
+        &self,
+        source: &split::Source,
+        split: Option<&Split>,
+    ) -> Result<bool, split::Error> {
         let (shared, _, slice, _) = self.take_over().await?;
         // A broker may have opened the log before the marker was written.
         let epoch = shared.db.get(rows::OPENED).await;
-        let is_unused = epoch.map_err(|error| failed("read", &place, &error))?.is_none();
+        let is_unused = epoch.map_err(|error| failed("read", &shared.place, &error))?.is_none();
         if is_unused {
-            import::import(&shared, slice, &*log, recovered.last_csn, recovered.last_time).await?;
-            let objects = from.objects();
+            import::import(&shared, slice, source, split.map(|split| (split, self.shard))).await?;
+            let objects = &source.objects;
             let copies = self.objects();
             for name in objects.list(MODULES).await? {
                 let name = format!("{MODULES}/{name}");
@@ -345,15 +318,7 @@ impl SlateStore {
         }
         let closed = shared.db.close().await;
         closed.map_err(|error| failed("close", &shared.place, &error))?;
-        if is_alone {
-            store.delete(&mark).await.map_err(failed_at)?;
-        }
         Ok(is_unused)
-    }
-
-    /// Path of the marker that exists while a restore of this shard alone is incomplete.
-    fn restoring(&self) -> Path {
-        self.bucket.path(&format!("shards/{}/restoring", self.shard.0))
     }
 }
 
@@ -453,6 +418,8 @@ impl LogStore for SlateStore {
 mod tests {
     use logmill_log::MemoryStore;
     use object_store::memory::InMemory;
+    use object_store::path::Path;
+    use object_store::{ObjectStoreExt as _, PutPayload};
     use tokio::sync::mpsc;
     use tokio::time::timeout;
 
@@ -502,7 +469,8 @@ mod tests {
         let backup = MemoryStore::default();
         let module = "modules/a.wasm";
         backup.objects().put(module, bytes::Bytes::from_static(b"a")).await.unwrap();
-        assert!(Box::pin(store.restore(&backup, false)).await.unwrap());
+        let source = split::Source::open(&backup).await.unwrap();
+        assert!(Box::pin(store.fill(&source, None)).await.unwrap());
         assert!(store.objects().get(module).await.unwrap().is_some());
     }
 
@@ -511,10 +479,8 @@ mod tests {
         let bucket = empty_bucket().await;
         let store = first_shard(&bucket);
         let _opened = open(&bucket, Arc::new(|_: &Error| ())).await;
-        bucket.store().put(&store.restoring(), PutPayload::from_static(b"")).await.unwrap();
-        for is_alone in [false, true] {
-            assert!(!Box::pin(store.restore(&MemoryStore::default(), is_alone)).await.unwrap());
-        }
+        let source = split::Source::open(&MemoryStore::default()).await.unwrap();
+        assert!(!Box::pin(store.fill(&source, None)).await.unwrap());
         store.require_whole().await.unwrap();
     }
 }

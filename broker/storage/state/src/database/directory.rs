@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use logmill_log::{Cluster, Contents};
-use logmill_model::{Epoch, ShardId};
+use logmill_model::{Csn, DeploymentId, Epoch, LaneId, PartitionId, ShardId};
 
 use super::Database;
-use crate::internal::ResourceName;
+use crate::internal::{Delay, ResourceName};
 use crate::{CatalogError, Error};
 
 /// This shard's view of the cluster, if there is one.
@@ -33,6 +33,30 @@ impl Database {
     /// Whether this shard commits the definitions, and stores the groups and tokens.
     pub fn is_controller(&self) -> bool {
         self.shard() == ShardId::CONTROLLER
+    }
+
+    /// The other shards that may have parts of a commit, because it precedes the [split](crate::split) that created them.
+    pub fn siblings_at(&self, csn: Csn) -> Vec<ShardId> {
+        let Some(split) = self.views.split().filter(|split| csn <= split.csn) else {
+            return Vec::new();
+        };
+        let all = (0..self.directory.shard_count()).map(ShardId);
+        all.filter(|other| {
+            *other != self.shard() && other.0.abs_diff(self.shard().0).is_multiple_of(split.parents)
+        })
+        .collect()
+    }
+
+    /// How long the records of all other shards took to arrive in these partitions.
+    pub fn delays(&self, partitions: impl IntoIterator<Item = PartitionId>) -> Vec<Delay> {
+        let marks = partitions.into_iter().flat_map(|source| {
+            let shards = (0..self.directory.shard_count()).map(ShardId);
+            shards.map(move |shard| LaneId {
+                deployment: DeploymentId::forwarder(shard, source.topic),
+                source,
+            })
+        });
+        marks.filter_map(|mark| self.views.cursor(mark)?.record.delays).flatten().collect()
     }
 
     /// Converts an unknown-name error into a redirect, since only the controller shard has all names.

@@ -288,7 +288,12 @@ async fn starts(
     let mut starts = Vec::new();
     for rule in rules {
         for index in rule.partitions.clone() {
-            let partition = PartitionId::new(rule.topic, index);
+            let mut partition = PartitionId::new(rule.topic, index);
+            // A split leaves copies of dead letters for replays.
+            if catalog.forwarded_to(partition).is_some() && catalog.is_dead_letter_topic(rule.topic)
+            {
+                partition = partition.table_copy();
+            }
             // A forwarding queue is trimmed only once its records have arrived.
             if catalog.forwarded_to(partition).is_none()
                 && let Some(start) = rule.start(log, partition).await

@@ -8,7 +8,7 @@ use logmill_catalog::Catalog;
 use logmill_model::{Error, Offset, PartitionId, RecordRef, Timestamp};
 
 use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
-use crate::internal::SegmentsRecord;
+use crate::internal::{SegmentsRecord, SplitRecord};
 
 /// What the log does not know about the starts that it keeps.
 #[derive(Debug, Clone, Default)]
@@ -17,6 +17,7 @@ pub struct Segments {
     pub(super) empty: HashMap<PartitionId, Range<Offset>>,
     /// The append time of the last record that was removed from a partition.
     pub(super) last_removed_ts: HashMap<PartitionId, Timestamp>,
+    pub(super) split: Option<SplitRecord>,
 }
 
 impl View for Segments {
@@ -41,6 +42,10 @@ impl View for Segments {
             }
             SegmentsRecord::Time(csn, Some(corrected)) => {
                 Some(LogChange::TimeCorrected(csn, corrected.time))
+            }
+            SegmentsRecord::Split(split) => {
+                self.split = split;
+                None
             }
             _ => None,
         }

@@ -1,0 +1,178 @@
+//! Lays a catalog out for a multiple of its shards. Pure.
+//!
+//! Everything in a new shard comes from one old shard: the one with its number modulo their count.
+
+use std::collections::BTreeMap;
+
+use logmill_model::internal::{CatalogRecord, DeploymentRecord, TopicRecord};
+use logmill_model::{DeploymentName, DeploymentSpec, ShardId, TopicName};
+
+use super::{shards, topics};
+use crate::Catalog;
+use crate::settings::placement;
+
+/// What the catalog does not show of a deployment's module.
+#[derive(Debug, Default)]
+pub struct ModuleFacts {
+    /// The interfaces that its active version imports.
+    pub imports: Vec<String>,
+    /// Whether it runs in one shard, and has claimed keys there.
+    pub has_claims: bool,
+    pub has_state: bool,
+}
+
+/// The definitions after a split.
+#[derive(Debug)]
+pub struct Layout {
+    /// That of the controller shard.
+    pub catalog: Catalog,
+    /// The topics that are no longer allowed to spread, each with the reason.
+    pub confined: BTreeMap<TopicName, String>,
+}
+
+/// A rule that a layout breaks.
+struct Obstacle {
+    reason: String,
+    /// The topics to keep in one shard because of it.
+    topics: Vec<TopicName>,
+}
+
+/// Spreads all topics over `shard_count` shards, except those that need to be in one.
+///
+/// # Errors
+/// The rules that remain broken, each with its resource.
+pub fn plan(
+    before: &Catalog,
+    shard_count: u16,
+    modules: &BTreeMap<DeploymentName, ModuleFacts>,
+) -> Result<Layout, Vec<String>> {
+    let mut confined = BTreeMap::new();
+    loop {
+        let mut catalog = lay_out(before, shard_count, &confined);
+        let mut obstacles = place_all(&mut catalog, modules);
+        obstacles.splice(0..0, check_topics(&catalog));
+        if obstacles.is_empty() {
+            return Ok(Layout { catalog, confined });
+        }
+        let known = confined.len();
+        for Obstacle { reason, topics } in &obstacles {
+            for name in topics {
+                if before
+                    .topic(name)
+                    .is_some_and(|topic| topic.layout.placement.spread && !topic.is_spread())
+                {
+                    confined.entry(name.clone()).or_insert_with(|| reason.clone());
+                }
+            }
+        }
+        if confined.len() == known {
+            return Err(obstacles.into_iter().map(|obstacle| obstacle.reason).collect());
+        }
+    }
+}
+
+/// Changes the shard count of all topics. Each deployment gets one successor of each of its shards.
+fn lay_out(before: &Catalog, shard_count: u16, confined: &BTreeMap<TopicName, String>) -> Catalog {
+    let mut catalog = Catalog::default();
+    // Topics come first.
+    for mut record in before.records() {
+        match &mut record {
+            CatalogRecord::Topic(name, Some(TopicRecord { layout, .. })) => {
+                layout.shard_count = shard_count;
+                layout.placement.spread &= !confined.contains_key(name);
+            }
+            CatalogRecord::Deployment(name, Some(DeploymentRecord { shards, .. })) => {
+                let source = before
+                    .settings(name)
+                    .and_then(|settings| placement::widest_source(&catalog, settings));
+                let first = source.map_or(shards[0], |source| source.layout.shard_of(0));
+                *shards = (first.0..)
+                    .take(shards.len())
+                    .map(|shard| ShardId(shard % shard_count))
+                    .collect();
+            }
+            _ => {}
+        }
+        catalog.apply(&record);
+    }
+    catalog
+}
+
+fn check_topics(catalog: &Catalog) -> Vec<Obstacle> {
+    let settings = catalog.topics().filter_map(|(name, topic)| {
+        let reason = topics::placement::check(name, topic).err()?.to_string();
+        Some(Obstacle { reason, topics: vec![name.clone()] })
+    });
+    let chains = catalog.deduplicated_topics().filter_map(|name| {
+        let error = placement::check_chains(catalog, name).err()?;
+        Some(Obstacle { reason: format!("topic {name}: {error}"), topics: vec![name.clone()] })
+    });
+    settings.chain(chains).collect()
+}
+
+/// Places all deployments, and again those whose source has grown as a dead-letter topic.
+fn place_all(
+    catalog: &mut Catalog,
+    modules: &BTreeMap<DeploymentName, ModuleFacts>,
+) -> Vec<Obstacle> {
+    let definitions = catalog.clone();
+    loop {
+        let mut obstacles = Vec::new();
+        let mut has_changed = false;
+        for (name, settings) in definitions.active_settings() {
+            match place(catalog, name, settings, modules) {
+                Ok(records) => {
+                    for record in records {
+                        catalog.apply(&record);
+                        has_changed = true;
+                    }
+                }
+                Err(obstacle) => obstacles.push(obstacle),
+            }
+        }
+        if !has_changed {
+            return obstacles;
+        }
+    }
+}
+
+fn place(
+    catalog: &Catalog,
+    name: &DeploymentName,
+    settings: &DeploymentSpec,
+    modules: &BTreeMap<DeploymentName, ModuleFacts>,
+) -> Result<Vec<CatalogRecord>, Obstacle> {
+    let confine = |why: &str| Obstacle {
+        reason: format!("deployment {name}: {why}"),
+        topics: settings.inputs().cloned().collect(),
+    };
+    let sources = || settings.inputs().filter_map(|source| catalog.topic(source));
+    let code_claims = modules.get(name).is_some_and(|module| {
+        placement::code_claims_topic_wide(settings, &module.imports, || module.has_claims)
+    });
+    if (settings.claims_topic_wide() || code_claims) && sources().any(|source| source.is_spread()) {
+        return Err(confine(
+            "its idempotency scope is the topic, which needs sources that are not spread",
+        ));
+    }
+    // Another shard count is a better remedy than keeping several lanes in one shard for good.
+    if let Some(lanes) = settings.stream().map(|stream| stream.lanes).filter(|lanes| *lanes > 1)
+        && sources().all(|source| source.layout.placement.spread)
+        && sources().any(|source| {
+            source.partitions > lanes && source.layout.shard_of(lanes) != source.layout.shard_of(0)
+        })
+    {
+        let why = format!(
+            "a source has more partitions than its {lanes} lanes; choose a number of shards that divides {lanes}"
+        );
+        return Err(Obstacle { topics: Vec::new(), ..confine(&why) });
+    }
+    let records = placement::place_one(catalog, name).map_err(|why| confine(&why))?;
+    let has_state =
+        |reader: &DeploymentName| modules.get(reader).is_some_and(|module| module.has_state);
+    let moves_keys = |record: &CatalogRecord| matches!(record, CatalogRecord::Topic(grown, _) if !shards::keyed_readers(catalog, grown, has_state).is_empty());
+    if records.iter().any(moves_keys) {
+        return Err(confine(shards::KEYED_DEAD_LETTERS));
+    }
+    Ok(records)
+}
