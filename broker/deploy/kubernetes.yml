@@ -91,6 +91,8 @@ spec:
           args:
             - serve
             - --store=s3://my-bucket/logmill
+            # At least one for each broker. Changing it later needs a restore: broker/docs/operations/growth.md.
+            - --shards=3
             - --data=/var/lib/logmill
             - --listen=0.0.0.0:7460
             - --http=0.0.0.0:7461

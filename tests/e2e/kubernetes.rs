@@ -75,6 +75,7 @@ fn settings() -> Settings {
     let mut flags = BTreeMap::new();
     for arg in &args[1..] {
         let (flag, value) = arg.trim_start_matches('-').split_once('=').unwrap();
+        let value = value.parse::<u64>().map_or_else(|_| Value::from(value), Value::from);
         flags.insert(flag.replace('-', "_"), value);
     }
     Settings::load(None, environment, &flags).unwrap()
@@ -110,6 +111,11 @@ fn the_services_lead_to_the_listeners_of_the_broker() {
             assert_eq!(named(&service["ports"], name), &expected);
         }
     }
+}
+
+#[test]
+fn each_broker_has_a_shard() {
+    assert_eq!(json!(settings().shards), spec("StatefulSet", "logmill")["replicas"]);
 }
 
 #[test]
