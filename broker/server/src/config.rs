@@ -75,12 +75,12 @@ pub struct Config {
     /// `file:///DIRECTORY`. If unset, the log is in the data directory.
     pub store: Option<String>,
     /// How often a busy shard writes small commits to `store`, in milliseconds; at most 1000. A
-    /// shorter interval lowers the latency of commits, but the store bills more requests. With 0,
+    /// longer interval lowers the bill for requests, and adds latency to each step of a pipeline. With 0,
     /// each write starts when the previous one ends. If unset, it is 100, or 0 for a `file://` store.
     pub store_write_interval_ms: Option<u64>,
-    /// The number of shards that a new cluster in `store` spreads its topics over, from 1 to 64. It
-    /// cannot be changed later. If unset, a new cluster has 1, and an existing one keeps its
-    /// number.
+    /// The number of shards that a new cluster in `store` spreads its topics over, from 1 to 64. With
+    /// `restore_from`, it must be a multiple of the backup's, which is the only way to change it. If
+    /// unset, it is that of the existing cluster or the backup, or else 1.
     pub shards: Option<u16>,
     /// A backup, or a stopped broker's data directory, that seeds `store` if it has no log yet.
     pub restore_from: Option<PathBuf>,

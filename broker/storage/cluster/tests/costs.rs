@@ -229,6 +229,56 @@ async fn a_client_that_waits_for_each_ack_is_rarely_delayed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn lanes_and_forwarders_are_paced_with_the_clients_of_their_shard() {
+    let client = partition(0);
+    for commits in
+        [vec![PartitionId::CURSORS], [vec![PartitionId::SEGMENTS], vec![client; 9]].concat()]
+    {
+        let store = CountedStore::new();
+        let _recorder = set_default_local_recorder(&store);
+        let mut shard = store.open(false).await;
+        // At first, the client is alone.
+        for _ in 0..30 {
+            shard.commit(client, batch(&[vec![1]])).await;
+        }
+        store.report("before");
+        let begin = Instant::now();
+        for id in commits.iter().cycle().take(300) {
+            shard.commit(*id, batch(&[vec![1]])).await;
+        }
+        let requests = store.count("requests put") + store.count("requests list");
+        let rate = requests as f64 / begin.elapsed().as_secs_f64();
+        assert!(rate <= 12.0, "{rate} requests per second");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn administrative_changes_large_writes_and_lasting_backlogs_do_not_wait() {
+    let interval = Duration::from_secs(1);
+    let bucket = CountedStore::new().connect(false).await.with_write_interval(interval);
+    let mut shard = Shard::open(&Arc::new(bucket), ShardId(0), Sizes::default()).await;
+    for _ in 0..20 {
+        shard.commit(PartitionId::CURSORS, batch(&[vec![1]])).await;
+    }
+    for (id, batches, bytes, backlog_intervals, waits) in [
+        (PartitionId::CATALOG, 1, 1, 0, false),
+        (PartitionId::AUDIT, 1, 1, 0, false),
+        (partition(0), 1000, 1, 0, false),
+        (partition(0), 999, 1, 0, true),
+        (partition(0), 2, 512 << 10, 0, false),
+        (PartitionId::CURSORS, 1, 1, 2, false),
+        (PartitionId::CURSORS, 1, 1, 1, true),
+    ] {
+        let begin = Instant::now();
+        let mut acks =
+            Vec::from_iter((0..batches).map(|_| shard.append(id, batch(&[vec![1; bytes]]))));
+        shard.writer.report_backlog(interval * backlog_intervals);
+        assert_eq!(acks.pop().unwrap().await.unwrap(), Durability::Durable);
+        assert_eq!(begin.elapsed() > interval / 2, waits, "{batches} batches for {id}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_disk_cache_survives_restarts_and_may_be_deleted() {
     let store = CountedStore::new();
     let _recorder = set_default_local_recorder(&store);

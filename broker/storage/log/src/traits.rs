@@ -7,6 +7,7 @@
 use std::fmt;
 use std::ops::Range;
 use std::pin::Pin;
+use std::time::Duration;
 
 use logmill_model::{BackupReport, Csn, DiskLevel, Envelope, Offset, PartitionId, Timestamp};
 
@@ -216,6 +217,10 @@ pub trait LogWriter: fmt::Debug + Send {
     /// When the entry's number is not one above the last one's, or the entry exceeds the limits of
     /// `logmill_model::limits`.
     fn append(&mut self, entry: NewEntry, done: Completion) -> Result<(), Stopped>;
+
+    /// Reports that a proposer waits for the pending entries, and has had more work for this long. A
+    /// log that delays writes to combine them can then avoid limiting its throughput.
+    fn report_backlog(&self, _lasted: Duration) {}
 
     /// The disk level. An entry appended to a full disk waits for space, so reject it beforehand.
     fn disk_level(&self) -> DiskLevel;

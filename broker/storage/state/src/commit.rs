@@ -22,6 +22,7 @@ mod validator;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use logmill_log::{Durability, LogWriter, StoredBatch};
 use logmill_model::{
@@ -116,6 +117,12 @@ impl Sequencer {
         self.propose_in(reserve(&self.module_bytes, commit.batch_bytes()).await?, commit)
     }
 
+    /// See [`LogWriter::report_backlog`].
+    pub fn report_backlog(&self, lasted: Duration) {
+        // A closed journal has no pending entries.
+        let _ = self.with_order(|order| order.journal.report_backlog(lasted));
+    }
+
     /// Registers a producer, and waits until that is durable.
     pub async fn register(
         &self,
@@ -189,11 +196,6 @@ impl Sequencer {
         let Some(CommitOrder { journal, .. }) = order else { return Ok(()) };
         let closed = tokio::task::spawn_blocking(|| journal.close()).await;
         closed.map_err(|_| Error::ShuttingDown)?.map_err(Error::Log)
-    }
-
-    /// Proposes a commit and waits for its outcome.
-    pub async fn commit(&self, commit: Commit) -> Result<Outcome, Error> {
-        Ok(self.propose(commit).await?.await)
     }
 }
 

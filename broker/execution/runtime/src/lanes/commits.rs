@@ -57,6 +57,7 @@ impl Lane {
             changed.filter(|(input, driver)| *input == 0 || driver.delivery.has_changes());
         let cursors = changed.map(|(_, driver)| (driver.id, driver.delivery.commit())).collect();
         self.unsent = Some((result, cursors));
+        self.commits.set_backlog(self.has_available());
         if !may_run_ahead {
             self.finish_commits().await?;
         } else if !(self.has_next_run() && self.commits.has_room()) {
@@ -90,6 +91,7 @@ impl Lane {
     pub(super) async fn send_commit(&mut self) -> Flow {
         let Some((mut result, cursors)) = self.unsent.take() else { return Continue(()) };
         while !self.commits.has_room() {
+            self.commits.report_backlog();
             self.next_outcome().await?;
         }
         let revision = cursors[0].1.after.revision;
@@ -148,6 +150,7 @@ impl Lane {
     /// Sends the unsent result and waits for all outcomes.
     pub(super) async fn finish_commits(&mut self) -> Flow {
         self.send_commit().await?;
+        self.commits.report_backlog();
         self.outcomes().await
     }
 

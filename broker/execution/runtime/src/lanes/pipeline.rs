@@ -31,6 +31,8 @@ pub(crate) struct CommitPipeline<T> {
     /// The deployment in metrics. Temporary queues share one label, since their names do not recur.
     label: String,
     in_flight: VecDeque<InFlight<T>>,
+    /// Since when each commit has left work undone.
+    backlog_since: Option<Instant>,
 }
 
 struct InFlight<T> {
@@ -86,6 +88,7 @@ impl<T> CommitPipeline<T> {
             deployment: deployment.clone(),
             label: metric_label(db, deployment),
             in_flight: VecDeque::new(),
+            backlog_since: None,
         }
     }
 
@@ -95,6 +98,18 @@ impl<T> CommitPipeline<T> {
 
     pub(crate) fn has_room(&self) -> bool {
         self.in_flight.len() < COMMITS_AHEAD_MAX
+    }
+
+    /// Notes whether the lane has more work than its commits so far cover.
+    pub(crate) fn set_backlog(&mut self, has_backlog: bool) {
+        self.backlog_since = has_backlog.then(|| self.backlog_since.unwrap_or_else(Instant::now));
+    }
+
+    /// Tells the log that the backlog, if there is one, waits for the commits in flight.
+    pub(crate) fn report_backlog(&self) {
+        if let Some(since) = self.backlog_since.filter(|_| !self.is_empty()) {
+            self.db.sequencer.report_backlog(since.elapsed());
+        }
     }
 
     /// The payload of the newest commit in flight.

@@ -90,12 +90,22 @@ impl QueueLane {
         let appends = dead_letters.into_appends(&self.driver.db.schedule_ids);
         let appends = appends.map(|append| self.tie_to_destination(append)).collect();
         let commit = Commit { appends, class, ..Commit::default() };
+        let settles = !next.answered.is_empty();
+        let is_awaited = settles || !next.leased.is_empty();
+        // Not after a lease, which hides the records that are ordered behind it.
+        if settles {
+            self.commits.set_backlog(self.has_available());
+        }
         let replies = Replies { has_dead_letters, ..next };
         let decisions = self.decisions.take();
         let cursors = vec![(self.driver.id, changes)];
         let unrouted = std::mem::take(&mut self.unrouted);
         let contents = LaneCommit { commit, cursors, decisions, unrouted, ..LaneCommit::default() };
-        self.commits.propose(contents, replies).await.map_or(Break(()), Continue)
+        self.commits.propose(contents, replies).await.map_or(Break(()), Continue)?;
+        if is_awaited {
+            self.commits.report_backlog();
+        }
+        Continue(())
     }
 
     /// Handles the outcome of the first commit in flight. Breaks at shutdown.

@@ -1,59 +1,72 @@
 //! Limits the rate of small writes, because the store bills each request.
 //!
-//! Without a limit, a fast store receives one PUT per commit.
+//! Without a limit, a fast store receives one PUT per commit. With it, a log makes one write per
+//! interval, unless its queue is [urgent](Queue::wait_until_urgent) or it has a *lone client*: one
+//! that waits for each ack, and would be slowed down without sharing any write.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-use super::queue::Queue;
+use super::queue::{Queue, Waiting};
 
 /// Writes that may follow each other at once, such as the steps of a pipeline for one record.
 const BURST: u32 = 10;
-/// A write of this size is worth its request, and never waits.
-const LARGE_BYTES: usize = 1 << 20;
-/// Writes that do not wait after two waits in a row gathered nothing. A single client that waits for each
-/// ack would be slowed down without sharing any write.
+/// Writes that do not wait after two waits in a row found a lone client.
 const EXEMPT_WRITES: u32 = 200;
+/// How long after a commit of a lane or a forwarder no client counts as alone.
+const SHARED_FOR: Duration = Duration::from_secs(5);
 
 /// A token bucket for writes.
 #[derive(Debug)]
 pub(super) struct Pacer {
-    interval: Duration,
+    pub(super) interval: Duration,
     /// When the bucket is full again.
     full_at: Instant,
-    /// Whether the latest wait gathered no further entry.
-    was_futile: bool,
+    /// Until when no client counts as alone.
+    shared_until: Instant,
+    /// Whether the latest wait found a lone client.
+    was_alone: bool,
     /// The remaining writes that do not wait.
     exempt: u32,
 }
 
 impl Pacer {
     pub(super) fn new(interval: Duration) -> Self {
-        Self { interval, full_at: Instant::now(), was_futile: false, exempt: 0 }
+        let now = Instant::now();
+        Self { interval, full_at: now, shared_until: now, was_alone: false, exempt: 0 }
     }
 
-    /// Waits until the queue has entries and a write is due.
-    pub(super) async fn wait(&mut self, queue: &Queue) {
-        queue.wait_for_bytes(1).await;
-        if self.exempt > 0 {
-            self.exempt -= 1;
-            return;
-        }
+    /// Waits until a write is due, and takes its entries; none once the queue is closed and empty.
+    pub(super) async fn next_group(&mut self, queue: &Queue) -> Vec<Waiting> {
+        queue.wait_for_entry().await;
+        let has_waited = self.exempt == 0 && self.take_token(queue).await;
+        self.exempt = self.exempt.saturating_sub(1);
+        let group = queue.take_group();
         let now = Instant::now();
-        let burst = self.interval * (BURST - 1);
-        let debt = self.full_at.saturating_duration_since(now);
-        let delay = debt.saturating_sub(burst);
-        if !delay.is_zero() {
-            if timeout_at(now + delay, queue.wait_for_bytes(LARGE_BYTES)).await.is_ok() {
-                return;
-            }
-            let is_futile = queue.len() == 1;
-            if is_futile && self.was_futile {
+        if group.iter().any(Waiting::is_background) {
+            self.shared_until = now + SHARED_FOR;
+            self.exempt = 0;
+        }
+        if has_waited {
+            let is_alone = group.len() == 1 && now >= self.shared_until;
+            if is_alone && self.was_alone {
                 self.exempt = EXEMPT_WRITES;
             }
-            self.was_futile = is_futile;
+            self.was_alone = is_alone;
+        }
+        group
+    }
+
+    /// Takes a token, unless the queue becomes urgent first. Returns whether it waited for one.
+    async fn take_token(&mut self, queue: &Queue) -> bool {
+        let now = Instant::now();
+        let debt = self.full_at.saturating_duration_since(now);
+        let delay = debt.saturating_sub(self.interval * (BURST - 1));
+        if !delay.is_zero() && timeout_at(now + delay, queue.wait_until_urgent()).await.is_ok() {
+            return false;
         }
         self.full_at = now + debt + self.interval;
+        !delay.is_zero()
     }
 }

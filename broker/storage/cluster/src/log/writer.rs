@@ -26,6 +26,8 @@ use super::{Shared, failed, memory_bytes};
 
 /// Number of writes between memtable flushes.
 const FLUSH_AFTER: u64 = 500;
+/// The write intervals after which a proposer with a backlog no longer waits for the pacer.
+const BACKLOG_INTERVALS: u32 = 2;
 /// Writes slower than this log a warning.
 const SLOW: Duration = Duration::from_secs(10);
 /// Maximum time span of a chunk. Retention removes whole chunks.
@@ -142,10 +144,11 @@ impl WriteTask {
     /// Starts the task, after the entry `last`.
     pub(super) fn start(self, last: Csn) -> Box<dyn LogWriter> {
         let db = self.shared.db.clone();
+        let backlog_max = self.pacer.interval * BACKLOG_INTERVALS;
         let runtime = Handle::current();
         let queue = Arc::new(Queue::default());
         let task = Some(runtime.spawn(self.run(Arc::clone(&queue))));
-        Box::new(SlateWriter { queue, task, runtime, db, last })
+        Box::new(SlateWriter { queue, task, runtime, db, last, backlog_max })
     }
 
     async fn run(mut self, queue: Arc<Queue>) -> Result<(), Error> {
@@ -156,8 +159,7 @@ impl WriteTask {
         };
         let _guard = OnPanic(|| fail(&Error::Panicked { task: "writer" }));
         loop {
-            self.pacer.wait(&queue).await;
-            let group = queue.take_group();
+            let group = self.pacer.next_group(&queue).await;
             if group.is_empty() {
                 return Ok(());
             }
@@ -260,6 +262,8 @@ struct SlateWriter {
     runtime: Handle,
     db: Db,
     last: Csn,
+    /// See [`BACKLOG_INTERVALS`].
+    backlog_max: Duration,
 }
 
 impl LogWriter for SlateWriter {
@@ -267,6 +271,12 @@ impl LogWriter for SlateWriter {
         assert_eq!(entry.csn, self.last.next(), "entries are numbered without gaps");
         self.last = entry.csn;
         if self.queue.push(Waiting::new(entry, done)) { Ok(()) } else { Err(Stopped) }
+    }
+
+    fn report_backlog(&self, lasted: Duration) {
+        if lasted >= self.backlog_max {
+            self.queue.hurry();
+        }
     }
 
     fn disk_level(&self) -> DiskLevel {

@@ -164,7 +164,7 @@ impl LogHost for Host {
 pub(crate) struct Shard {
     pub(crate) log: Arc<dyn Log>,
     pub(crate) host: Arc<Host>,
-    writer: Box<dyn LogWriter>,
+    pub(crate) writer: Box<dyn LogWriter>,
     csn: Csn,
     ends: Ends,
     _maintenance: DropGuard,
