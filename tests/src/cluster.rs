@@ -16,6 +16,8 @@ pub struct Cluster {
     flags: &'static [&'static str],
     /// The store that holds the log.
     pub store: ObjectStore,
+    /// See [`Setup::has_own_code_cache`]. Applies to the brokers that are added from now on.
+    pub has_own_code_caches: bool,
     /// The running brokers.
     pub brokers: BTreeMap<usize, Broker>,
 }
@@ -37,7 +39,8 @@ impl Cluster {
         count: usize,
         flags: &'static [&'static str],
     ) -> Self {
-        let mut cluster = Self { program, flags, store, brokers: BTreeMap::new() };
+        let mut cluster =
+            Self { program, flags, store, has_own_code_caches: false, brokers: BTreeMap::new() };
         for number in 0..count {
             cluster.add(number, &DataDir::new(), &[]).await;
         }
@@ -91,7 +94,12 @@ impl Cluster {
         let url = self.store.url();
         let flags = ["--store", &url].into_iter().chain(self.flags.iter().chain(flags).copied());
         let flags = flags.map(str::to_owned).collect();
-        let setup = Setup { flags, variables: self.store.variables(), ..Setup::on(data) };
+        let setup = Setup {
+            flags,
+            variables: self.store.variables(),
+            has_own_code_cache: self.has_own_code_caches,
+            ..Setup::on(data)
+        };
         self.brokers.insert(number, Broker::start_with(self.program, setup).await);
     }
 

@@ -129,7 +129,7 @@ async fn serve_shards(
     cluster: Arc<dyn Cluster>,
 ) -> Result<Server, Error> {
     let bound = Bound::new(&settings).await?;
-    let options = bound.options(&settings, options);
+    let options = bound.options(&settings, options).in_cluster(Arc::clone(&cluster))?;
     let mut server = bound.start(settings, cluster.id(), Some(Arc::clone(&cluster))).await?;
     let service = Arc::clone(&server.reloader.service);
     let link = server.reloader.link.as_ref().map(LinkIdentity::credential);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_engine::{Cluster, Engine, Options, spawn_logged};
+use logmill_engine::{Cluster, Engine, Options, compile_ahead, spawn_logged};
 use logmill_model::ShardId;
 use logmill_model::limits::SHARDS_MAX;
 use logmill_service::{Phase, Service, Shard};
@@ -32,7 +32,7 @@ impl Shards {
     pub(crate) async fn run(self, stop: CancellationToken) {
         let shards = Arc::new(self);
         shards.report_crashes().await;
-        let ahead = spawn_logged("precompilation", Arc::clone(&shards).compile_ahead());
+        let ahead = spawn_logged("precompilation", compile_ahead(shards.options.clone()));
         let mut assigned = shards.cluster.assigned();
         let mut tasks = JoinSet::new();
         let mut open: BTreeMap<ShardId, CancellationToken> = BTreeMap::new();
@@ -73,36 +73,6 @@ impl Shards {
             }
             if let Err(error) = logmill_engine::report_crash(&data_dir, &*log.objects()).await {
                 warn!(%error, "failed to report the records in flight during the crash to other brokers");
-            }
-        }
-    }
-
-    /// Compiles the modules of shards that other brokers own.
-    async fn compile_ahead(self: Arc<Self>) {
-        let mut assigned = self.cluster.assigned();
-        let mut contents = self.cluster.contents();
-        let mut compiling: BTreeMap<ShardId, AbortOnDropHandle<()>> = BTreeMap::new();
-        loop {
-            let local = assigned.borrow_and_update().clone();
-            let all = contents.borrow_and_update().clone();
-            let others =
-                all.iter().filter(|(shard, content)| !local.contains(shard) && content.has_modules);
-            let others: BTreeSet<ShardId> = others.map(|(shard, _)| *shard).collect();
-            compiling.retain(|shard, _| others.contains(shard));
-            for shard in others {
-                compiling.entry(shard).or_insert_with(|| {
-                    let options = self.shard_options(shard);
-                    AbortOnDropHandle::new(spawn_logged("precompilation", async move {
-                        if let Err(error) = logmill_engine::compile_ahead(&options).await {
-                            warn!(%error, "failed to precompile modules");
-                        }
-                    }))
-                });
-            }
-            tokio::select! {
-                Ok(()) = assigned.changed() => {}
-                Ok(()) = contents.changed() => {}
-                else => return,
             }
         }
     }
@@ -171,6 +141,6 @@ impl Shards {
             ShardId::CONTROLLER => self.options.data_dir.clone(),
             ShardId(shard) => self.options.data_dir.join(format!("shards/{shard}")),
         };
-        Options { log, data_dir, cluster: Some(Arc::clone(&self.cluster)), ..self.options.clone() }
+        Options { log, data_dir, ..self.options.clone() }
     }
 }

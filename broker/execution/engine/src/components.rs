@@ -1,17 +1,23 @@
 //! Uploads and downloads modules, and removes those that no version uses.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
+use logmill_log::spawn_logged;
 use logmill_model::{CommitClass, DeploymentName, ModuleDescription, ModuleDigest};
 use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
 use logmill_wire::ComponentChunk;
 use logmill_wire::limits::COMPONENT_CHUNK_BYTES_MAX;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::limits::UNUSED_MODULES_EVERY;
+use crate::limits::{COMPILE_POLL, COMPILE_POLL_DEADLINE, COMPILE_WAIT_MAX, UNUSED_MODULES_EVERY};
 use crate::{Backups, Error, StateError};
 #[cfg(doc)]
 use crate::{CatalogError, RuntimeError};
@@ -22,11 +28,15 @@ pub struct Components {
     pub(crate) db: Arc<Database>,
     pub(crate) supervisor: Arc<Supervisor>,
     pub(crate) backups: Arc<Backups>,
+    /// The compilations that the controller shard has requested. Each channel closes when its
+    /// compilation ends.
+    pub(crate) requested: Arc<Mutex<HashMap<ModuleDigest, watch::Receiver<()>>>>,
 }
 
 impl Components {
     /// Uploads a module: checks it, compiles it, and stores it under its digest. Uploading the same
-    /// bytes again changes nothing.
+    /// bytes again changes nothing. In a cluster, it also waits while the owners of other shards compile
+    /// the module, so that a deploy interrupts none of their lanes for that.
     ///
     /// # Errors
     /// [`RuntimeError::ModuleRejected`]; [`StateError::DiskFull`]; [`StateError::Log`] if it cannot be stored.
@@ -39,7 +49,43 @@ impl Components {
         let module =
             tokio::task::spawn_blocking(compile).await.map_err(|_| StateError::ShuttingDown)??;
         modules.keep(module.description().digest, bytes).await?;
+        self.compile_on_other_brokers(module.description().digest).await;
         Ok(module.description().clone())
+    }
+
+    /// A broker that fails to respond compiles the module once it is deployed.
+    async fn compile_on_other_brokers(&self, digest: ModuleDigest) {
+        let Some(cluster) = &self.db.directory.cluster else { return };
+        let brokers = cluster.brokers().borrow().clone();
+        let others = brokers.iter().filter(|broker| !broker.is_self && !broker.is_suspect);
+        let shards = others.filter_map(|broker| broker.shards.first().copied());
+        let compiling = Vec::from_iter(shards.map(|shard| async move {
+            while let Ok(Ok(false)) =
+                timeout(COMPILE_POLL_DEADLINE, self.db.peers.compile(shard, digest)).await
+            {
+            }
+        }));
+        let _ = timeout(COMPILE_WAIT_MAX, join_all(compiling)).await;
+    }
+
+    /// Responds to [`crate::PeerRequest::Compile`].
+    pub(crate) async fn poll_compiled(&self, digest: ModuleDigest) -> bool {
+        if self.supervisor.modules.is_compiled(digest) {
+            return true;
+        }
+        let start = || {
+            let (running, ended) = watch::channel(());
+            let this = self.clone();
+            spawn_logged("compilation", async move {
+                // An activation reports the error.
+                let _ = this.supervisor.modules.get(digest).await;
+                this.requested.lock().remove(&digest);
+                drop(running);
+            });
+            ended
+        };
+        let mut ended = self.requested.lock().entry(digest).or_insert_with(start).clone();
+        timeout(COMPILE_POLL, ended.changed()).await.is_ok()
     }
 
     /// Reads the component of a deployment's active version, from byte `offset`. The caller verifies the digest.

@@ -38,7 +38,6 @@ use crate::deployments::reset::Cursors;
 use crate::executor::Executor;
 use crate::executor::breaker::handle_pause_requests;
 use crate::limits::{ALARMS_MAX, CONFIRM_MAX, CONTROL_WAIT_MAX, STATE_QUERIES_MAX};
-use crate::options::runtime_of;
 use crate::reconciler::Reconciler;
 use crate::shards::Shards;
 use crate::{
@@ -121,7 +120,7 @@ impl Engine {
         options.create_data_dir()?;
         let objects = options.log.objects();
         let used = state.views.catalog.snapshot().modules();
-        let modules = Modules::open(Arc::clone(&objects), runtime_of(&options)?, &used).await?;
+        let modules = Modules::open(Arc::clone(&objects), options.runtime()?, &used).await?;
         let crashed = match options.log.is_shared() {
             true => crash_reports::take(&*objects).await,
             false => BTreeMap::new(),
@@ -186,6 +185,10 @@ impl Engine {
         }));
         engine.spawn_background(maintenance, pauses, read_bytes);
 
+        // A log that was restored into a cluster counts its starts anew.
+        if engine.recovered().is_restored || engine.epoch() == Epoch(1) {
+            Box::pin(engine.groups().remove_restored_members()).await;
+        }
         if engine.recovered().is_restored {
             Box::pin(engine.transactions().abort_restored()).await?;
         }
@@ -231,6 +234,11 @@ impl Engine {
         self.supervise_cancelable("replication", move || shards.clone().replicate());
         let groups = Arc::clone(&self.0.groups);
         self.supervise("idle groups", move |_, stop| groups::idle::run(Arc::clone(&groups), stop));
+        let groups = Arc::clone(&self.0.groups);
+        let supervisor = Arc::clone(&self.0.supervisor);
+        self.supervise_cancelable("group sessions", move || {
+            groups::stored::expire_sessions(Arc::clone(&groups), Arc::clone(&supervisor))
+        });
         let groups = Arc::clone(&self.0.groups);
         self.supervise("group readers", move |_, stop| {
             groups::readers::run(Arc::clone(&groups), interval, stop)
@@ -661,7 +669,12 @@ fn topics_and_cursors(supervisor: &Arc<Supervisor>, options: &Arc<Options>) -> (
         db: db(),
         supervisor: supervisor(),
         reconciler: reconciler.clone(),
-        components: Components { db: db(), supervisor: supervisor(), backups },
+        components: Components {
+            db: db(),
+            supervisor: supervisor(),
+            backups,
+            requested: Arc::default(),
+        },
         dead_letters: dead_letters.clone(),
         groups: Arc::new(Groups::new(db())),
         secrets: secrets.clone(),

@@ -13,6 +13,12 @@ pub(crate) const MEMBERS_KIB_MAX: usize = 64 * 1024;
 pub(crate) const TOKEN_QUOTA_DIVISOR: usize = 8;
 /// Maximum number of members of a group.
 pub(crate) const GROUP_MEMBERS_MAX: usize = 2000;
+/// Maximum size of a Kafka member's metadata, and of its assignment. Its record, which has both, must fit a batch.
+pub(crate) const MEMBER_BYTES_MAX: usize = 1000 * 1024;
+/// Maximum length of a polling member's ID, and of its client's name, in bytes.
+pub(crate) const MEMBER_NAME_BYTES_MAX: usize = 1024;
+/// Maximum number of partitions in the topics of a polling member. Its record must fit a batch.
+pub(crate) const MEMBER_PARTITIONS_MAX: u64 = 65_536;
 /// Maximum number of reader records of a group in one commit.
 pub(crate) const GROUP_READERS_MAX: usize = 1000;
 /// How often the reader records of a group with members are renewed, so that it does not count as idle.
@@ -104,3 +110,9 @@ pub(crate) const IDLE_PARTICIPANTS_MAX: usize = if cfg!(test) { 8 } else { 32_76
 pub(crate) const ABORTED_RANGES_MAX: usize = if cfg!(test) { 8 } else { 1_000_000 };
 /// The bit that marks the producer ID of a transactional ID, which every shard can thus recognize.
 pub(crate) const TRANSACTIONAL_PRODUCER: u64 = 1 << 52;
+
+/// How long a shard holds a request to compile a module, and how long its sender waits.
+pub(crate) const COMPILE_POLL: Duration = Duration::from_secs(1);
+pub(crate) const COMPILE_POLL_DEADLINE: Duration = Duration::from_secs(3);
+/// How long an upload waits for other brokers to compile its module.
+pub(crate) const COMPILE_WAIT_MAX: Duration = Duration::from_secs(120);

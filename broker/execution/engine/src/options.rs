@@ -40,6 +40,9 @@ pub struct Options {
     pub compile_in_subprocess: bool,
     /// A cache of compiled modules that other processes of this user share. If `None`, it is in the data directory.
     pub shared_code_cache: Option<PathBuf>,
+    /// The compiler that the shards of a broker share, set by [`in_cluster`](Self::in_cluster). If
+    /// `None`, the engine has its own.
+    pub runtime: Option<Runtime>,
     /// The clock.
     pub clock: Clock,
     /// How often retention runs.
@@ -76,6 +79,7 @@ impl Options {
             default_partitions: 1,
             compile_in_subprocess: false,
             shared_code_cache: None,
+            runtime: None,
             clock: Clock::machine(),
             retention_interval: Duration::from_secs(1),
             state_history: Duration::from_secs(3600),
@@ -90,6 +94,33 @@ impl Options {
             before_call: None,
             before_lane_poll: None,
         }
+    }
+
+    /// The options that all shards of a broker have in common: they share one compiler, and one cache
+    /// of compiled modules in this data directory.
+    ///
+    /// # Errors
+    /// [`Error::Wasm`] if this machine cannot run modules, or the cache cannot be created.
+    pub fn in_cluster(mut self, cluster: Arc<dyn Cluster>) -> Result<Self, Error> {
+        self.cluster = Some(cluster);
+        self.runtime = Some(self.runtime()?);
+        Ok(self)
+    }
+
+    /// Returns the shared Wasm runtime, or creates one with its compilation cache.
+    pub(crate) fn runtime(&self) -> Result<Runtime, Error> {
+        if let Some(runtime) = &self.runtime {
+            return Ok(runtime.clone());
+        }
+        let shared = self.shared_code_cache.clone();
+        Runtime::new(logmill_wasm::Settings {
+            is_cache_shared: shared.is_some() || self.cluster.is_some(),
+            cache: Some(shared.unwrap_or_else(|| self.data_dir.join("cache"))),
+            compile_in_subprocess: self.compile_in_subprocess,
+            between_ticks: Some(pool::yield_if_preempted),
+            ..logmill_wasm::Settings::default()
+        })
+        .map_err(|error| Error::Wasm(error.into()))
     }
 
     pub(crate) fn lane_services(
@@ -116,17 +147,4 @@ impl Options {
         let what = format!("failed to create {}", self.data_dir.display());
         created.map_err(|source| Error::State(StateError::Io { what, source }))
     }
-}
-
-/// Creates the Wasm runtime, with its compilation cache.
-pub(crate) fn runtime_of(options: &Options) -> Result<Runtime, Error> {
-    let shared = options.shared_code_cache.clone();
-    Runtime::new(logmill_wasm::Settings {
-        is_cache_shared: shared.is_some(),
-        cache: Some(shared.unwrap_or_else(|| options.data_dir.join("cache"))),
-        compile_in_subprocess: options.compile_in_subprocess,
-        between_ticks: Some(pool::yield_if_preempted),
-        ..logmill_wasm::Settings::default()
-    })
-    .map_err(|error| Error::Wasm(error.into()))
 }

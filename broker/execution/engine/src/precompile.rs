@@ -1,33 +1,45 @@
-//! Precompiles the modules of a log that another broker owns, to speed up failover.
+//! Compiles the active modules of a cluster on every broker, so that a failover compiles nothing.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_runtime::modules::{Modules, list};
+use logmill_log::Contents;
+use logmill_model::{ModuleDigest, ShardId};
+use logmill_runtime::modules::precompile;
+use tokio::time::sleep;
 
-use crate::options::runtime_of;
-use crate::{Error, Options};
+use crate::{Options, RuntimeError};
 
-/// How often to poll for new modules.
-const POLL_INTERVAL: Duration = Duration::from_secs(15);
+/// How long to wait after a module could not be read.
+const RETRY_DELAY: Duration = Duration::from_secs(15);
 
-/// Compiles modules into the cache of the data directory, for as long as it is polled.
-///
-/// # Errors
-/// [`Error::Wasm`] if this machine cannot run modules.
-pub async fn compile_ahead(options: &Options) -> Result<(), Error> {
-    let objects = options.log.objects();
-    let runtime = runtime_of(options)?;
-    let modules = Arc::new(Modules::open(Arc::clone(&objects), runtime, &HashSet::new()).await?);
-    let mut seen = HashSet::new();
+fn active(contents: &Contents) -> BTreeSet<ModuleDigest> {
+    contents.get(&ShardId::CONTROLLER).map(|its| its.modules.clone()).unwrap_or_default()
+}
+
+/// Keeps the modules of all active versions in the broker's cache, for as long as it is polled.
+/// Returns at once unless the options are those of [`Options::in_cluster`].
+pub async fn compile_ahead(options: Options) {
+    let Some((cluster, runtime)) = options.cluster.zip(options.runtime) else { return };
+    let objects = cluster.store(ShardId::CONTROLLER).objects();
+    let mut contents = cluster.contents();
     loop {
-        // A failed listing is retried. The log's owner reports modules that fail.
-        for digest in list(&*objects).await.unwrap_or_default() {
-            if seen.insert(digest) && modules.get(digest).await.is_ok() {
-                tracing::debug!(%digest, "precompiled module");
+        let modules = active(&contents.borrow_and_update());
+        // This also marks the cached ones as used, so that new code evicts inactive versions.
+        let missing = Vec::from_iter(modules.iter().filter(|digest| !runtime.is_cached(**digest)));
+        let mut must_retry = false;
+        for digest in missing {
+            if let Err(error) = precompile(Arc::clone(&objects), runtime.clone(), *digest).await {
+                tracing::warn!(%digest, %error, "failed to compile a module ahead of a failover");
+                must_retry |= !matches!(error, RuntimeError::ModuleRejected(_));
             }
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        let changed = async { contents.wait_for(|all| active(all) != modules).await.is_ok() };
+        tokio::select! {
+            true = changed => {}
+            () = sleep(RETRY_DELAY), if must_retry => {}
+            else => return,
+        }
     }
 }

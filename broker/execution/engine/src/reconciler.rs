@@ -121,7 +121,11 @@ impl Reconciler {
         if self.db.views.catalog().deployment(name).is_none() {
             self.supervisor.remove(name);
         } else if !self.supervisor.stopping.is_canceled() {
-            Box::pin(self.supervisor.activate(name)).await;
+            match self.db.is_controller() {
+                true => Box::pin(self.supervisor.activate(name)).await,
+                // All later changes would wait for the compiler too.
+                false => Box::pin(self.supervisor.activate_when_compiled(name)).await,
+            }
         }
     }
 

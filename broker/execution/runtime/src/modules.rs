@@ -81,6 +81,11 @@ impl Modules {
         tokio::task::spawn_blocking(compile).await.map_err(|_| StateError::ShuttingDown)?
     }
 
+    /// Whether [`get`](Self::get) finds a module's code in memory or on disk, and is therefore quick.
+    pub fn is_compiled(&self, digest: ModuleDigest) -> bool {
+        self.compiled(digest).is_some() || self.runtime.is_cached(digest)
+    }
+
     /// Returns the stored bytes of a module, without verifying them.
     pub async fn read(&self, digest: ModuleDigest) -> Result<Bytes, Error> {
         self.objects
@@ -130,8 +135,21 @@ impl Modules {
     }
 }
 
+/// Compiles a stored module into the cache of `runtime`, unless it is there.
+///
+/// # Errors
+/// As [`Modules::get`].
+pub async fn precompile(
+    objects: Arc<dyn Objects>,
+    runtime: Runtime,
+    digest: ModuleDigest,
+) -> Result<(), Error> {
+    let (compiled, undeployed) = Default::default();
+    Arc::new(Modules { objects, runtime, compiled, undeployed }).get(digest).await.map(drop)
+}
+
 /// The stored modules.
-pub async fn list(objects: &dyn Objects) -> Result<Vec<ModuleDigest>, Error> {
+async fn list(objects: &dyn Objects) -> Result<Vec<ModuleDigest>, Error> {
     let names = objects.list(DIRECTORY).await?;
     Ok(names.iter().filter_map(|name| digest_of(name)).collect())
 }

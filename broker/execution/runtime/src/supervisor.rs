@@ -17,7 +17,7 @@ use std::sync::{Arc, Weak};
 use logmill_catalog::dependencies::check_filter;
 use logmill_catalog::{Catalog, Role};
 use logmill_model::internal::DeploymentRecord;
-use logmill_model::{DeploymentName, DesiredState, TopicName};
+use logmill_model::{DeploymentName, DesiredState, ModuleDigest, TopicName};
 use logmill_state::database::Database;
 use logmill_wasm::CancelFlag;
 use parking_lot::RwLock;
@@ -127,7 +127,8 @@ impl Supervisor {
     }
 
     /// Compiles and starts all deployments in the background, so that producers do not wait for a
-    /// slow compilation. For the same reason, those without a module start first.
+    /// slow compilation. For the same reason, those without a module start first, and those
+    /// whose module is not compiled yet start last.
     pub fn start_all(self: &Arc<Self>) {
         let catalog = self.db.views.catalog();
         for (name, _) in catalog.deployments() {
@@ -135,33 +136,56 @@ impl Supervisor {
         }
         let this = Arc::clone(self);
         tokio::spawn(async move {
-            let digest = |name: &DeploymentName| {
-                let runs_here = catalog.deployment(name)?.shards.contains(&this.db.shard());
-                catalog.active_version(name)?.digest.filter(|_| runs_here)
-            };
-            let mut names: Vec<_> = catalog.deployments().map(|(name, _)| name).collect();
-            names.sort_by_key(|name| digest(name).is_some());
-            for name in names {
-                if let Some(digest) = digest(name) {
-                    // Compile before taking the lock; `activate` reports errors.
-                    let compiled = this.modules.get(digest);
-                    let _ = this.db.catch_panic("activation", Some(name), compiled).await;
-                }
-                let _control = this.control.lock(name).await;
+            let names = catalog.deployments().map(|(name, _)| name);
+            let mut all: Vec<_> =
+                names.map(|name| (name, this.module_of(&catalog, name))).collect();
+            all.sort_by_cached_key(|(_, digest)| {
+                digest.map(|digest| !this.modules.is_compiled(digest))
+            });
+            for (name, digest) in all {
                 if this.stopping.is_canceled() {
                     return;
                 }
-                this.start(name).await;
+                this.start(name, digest).await;
             }
         });
     }
 
-    /// Starts a deployment at broker startup, unless it has since been redeployed or deleted.
-    async fn start(&self, name: &DeploymentName) {
-        let module_status = self.get(name).map(|deployment| deployment.module_status());
-        if let Some(ModuleStatus::Compiling) = module_status {
+    /// The module of a deployment's active version, if it runs in this shard.
+    pub fn module_of(&self, catalog: &Catalog, name: &DeploymentName) -> Option<ModuleDigest> {
+        let record = catalog.deployment(name)?;
+        let runs_here = !record.world.has_lanes() || self.has_lanes_of(record);
+        catalog.active_version(name)?.digest.filter(|_| runs_here)
+    }
+
+    /// Compiles a deployment's module and starts it, unless it has since been redeployed or deleted.
+    async fn start(&self, name: &DeploymentName, digest: Option<ModuleDigest>) {
+        if let Some(digest) = digest {
+            // Compile before taking the lock; `activate` reports errors.
+            let _ = self.db.catch_panic("activation", Some(name), self.modules.get(digest)).await;
+        }
+        let _control = self.control.lock(name).await;
+        if let Some(ModuleStatus::Compiling) =
+            self.get(name).map(|deployment| deployment.module_status())
+            && self.module_of(&self.db.views.catalog(), name) == digest
+            && !self.stopping.is_canceled()
+        {
             self.activate(name).await;
         }
+    }
+
+    /// Like [`activate`](Self::activate), but returns without waiting for the compiler. The deployment
+    /// is then stopped until its module is compiled.
+    pub async fn activate_when_compiled(self: &Arc<Self>, name: &DeploymentName) {
+        let digest = self.module_of(&self.db.views.catalog(), name);
+        if digest.is_none_or(|digest| self.modules.is_compiled(digest)) {
+            return self.activate(name).await;
+        }
+        let deployment = self.get_or_insert(name);
+        deployment.stop_lanes().await;
+        deployment.set_module_status(ModuleStatus::Compiling);
+        let (this, name) = (Arc::clone(self), name.clone());
+        logmill_log::spawn_logged("activation", async move { this.start(&name, digest).await });
     }
 
     /// Stops a deployment's lanes until it is activated. The caller holds its lock.

@@ -74,6 +74,11 @@ impl Cache {
         }
     }
 
+    /// Whether a module has a file, which then counts as used. The file is not verified.
+    pub(crate) fn contains(&self, digest: ModuleDigest) -> bool {
+        File::open(self.path(digest)).and_then(|file| mark_used(&file)).is_ok()
+    }
+
     /// Stores the code of a module, and removes the least recently used files if the cache is too
     /// large.
     pub(crate) fn store(&self, digest: ModuleDigest, code: &[u8]) {
@@ -136,11 +141,15 @@ fn read_verified(path: &Path) -> io::Result<Option<Serialized>> {
     if !is_intact {
         return Ok(None);
     }
-    // The modification time records the last use.
+    mark_used(&file)?;
+    Ok(Some(Serialized::from_cache(bytes, HEADER_BYTES)))
+}
+
+/// The modification time records the last use.
+fn mark_used(file: &File) -> io::Result<()> {
     let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
     let omit = Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT };
-    futimens(&file, &Timestamps { last_access: omit, last_modification: now })?;
-    Ok(Some(Serialized::from_cache(bytes, HEADER_BYTES)))
+    Ok(futimens(file, &Timestamps { last_access: omit, last_modification: now })?)
 }
 
 /// Writes the file atomically.

@@ -55,8 +55,15 @@ impl Compiler {
         let (component, compile_ms) = match self.cached(&shared.engine, digest) {
             Some(component) => (component, 0),
             None => {
-                let component = self.compile_uncached(&shared.engine, digest, bytes)?;
-                (component, logmill_model::as_ms(began.elapsed()).max(1))
+                let _one_at_a_time = self.busy.lock();
+                // The previous holder of the lock may have compiled the same module.
+                match self.cached(&shared.engine, digest) {
+                    Some(component) => (component, 0),
+                    None => {
+                        let component = self.compile_uncached(&shared.engine, digest, bytes)?;
+                        (component, logmill_model::as_ms(began.elapsed()).max(1))
+                    }
+                }
             }
         };
         let pre = link(shared, &component, &exports)?;
@@ -66,6 +73,10 @@ impl Compiler {
         let description =
             ModuleDescription { digest, bytes, worlds, is_stream, imports, compile_ms };
         Ok(Code { description, extensions, pre })
+    }
+
+    pub(crate) fn is_cached(&self, digest: ModuleDigest) -> bool {
+        self.cache.as_ref().is_some_and(|cache| cache.contains(digest))
     }
 
     /// Removes all other modules from the cache.
@@ -88,7 +99,6 @@ impl Compiler {
         digest: ModuleDigest,
         bytes: &[u8],
     ) -> Result<Component, Error> {
-        let _one_at_a_time = self.busy.lock();
         let code = if self.use_subprocess {
             compile_in_subprocess(bytes)?
         } else {

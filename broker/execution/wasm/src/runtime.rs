@@ -24,7 +24,7 @@ pub struct Settings {
     /// The directory for compiled code, which must be private to this user; None compiles each
     /// time.
     pub cache: Option<PathBuf>,
-    /// Whether other processes keep their modules in the directory too, so that [`Runtime::keep_only`]
+    /// Whether other logs keep their modules in the directory too, so that [`Runtime::keep_only`]
     /// removes nothing.
     pub is_cache_shared: bool,
     /// Maximum size of the directory, in bytes; the least recently used files are removed first.
@@ -105,6 +105,12 @@ impl Runtime {
     pub fn compile(&self, bytes: &[u8]) -> Result<Module, Error> {
         let code = self.shared.compiler.compile(&self.shared, bytes)?;
         Ok(Module::new(code, Arc::clone(&self.shared)))
+    }
+
+    /// Whether the cache has a module's code. If so, that becomes the last to be evicted.
+    #[must_use]
+    pub fn is_cached(&self, digest: ModuleDigest) -> bool {
+        self.shared.compiler.is_cached(digest)
     }
 
     /// Removes all other modules from the cache, unless it is shared.

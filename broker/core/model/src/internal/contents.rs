@@ -1,12 +1,12 @@
 //! What the shards of a cluster tell each other through the store.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
 use super::TokenRecord;
-use crate::{Offset, TokenName, TopicName};
+use crate::{ModuleDigest, Offset, TokenName, TopicName};
 
 /// The metadata that a shard publishes. It reaches the others even while no link between their brokers works.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +17,7 @@ pub struct ShardContents {
     pub revision: Offset,
     /// The recent offsets of its partitions, from which the controller shard computes the lag of groups.
     pub offsets: BTreeMap<TopicName, BTreeMap<u32, Range<Offset>>>,
-    /// Whether it has modules, which other brokers compile ahead of a failover.
-    pub has_modules: bool,
+    /// The modules of all active versions, which every broker compiles ahead of a failover.
+    /// Controller shard only.
+    pub modules: BTreeSet<ModuleDigest>,
 }

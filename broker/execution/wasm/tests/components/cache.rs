@@ -117,3 +117,19 @@ fn a_directory_that_cannot_be_created_is_named() {
     let error = Runtime::new(settings).unwrap_err();
     assert!(error.to_string().contains("file/code"), "{error}");
 }
+
+#[test]
+fn concurrent_requests_for_a_module_compile_it_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let (runtime, bytes) = (runtime(dir.path(), 1 << 30), consumer("(i32.const 0)"));
+    let start = std::sync::Barrier::new(4);
+    let compile = || {
+        start.wait();
+        runtime.compile(&bytes).unwrap().description().clone()
+    };
+    let modules = std::thread::scope(|scope| {
+        [(); 4].map(|()| scope.spawn(compile)).map(|thread| thread.join().unwrap())
+    });
+    assert_eq!(modules.iter().filter(|module| module.compile_ms > 0).count(), 1);
+    assert!(runtime.is_cached(modules[0].digest));
+}

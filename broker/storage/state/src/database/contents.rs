@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use logmill_catalog::DeploymentSet;
 use logmill_log::Contents;
 use logmill_model::{CommitClass, Offset, PartitionId, RecordBatch, ShardId, TopicName};
 use tokio::time::{MissedTickBehavior, interval, sleep};
@@ -82,9 +83,12 @@ impl Database {
 
     fn contents(&self, offsets: Offsets) -> ShardContents {
         let catalog = self.views.catalog();
-        let has_modules = !catalog.modules().is_empty();
-        let mut contents = ShardContents { offsets, has_modules, ..ShardContents::default() };
+        let mut contents = ShardContents { offsets, ..ShardContents::default() };
         if self.is_controller() {
+            let modules = catalog.deployments_in(DeploymentSet::Modules);
+            contents
+                .modules
+                .extend(modules.filter_map(|(name, _)| catalog.active_version(name)?.digest));
             let tokens = self.views.tokens();
             contents.tokens.extend(
                 tokens.by_name.iter().map(|(name, token)| (name.clone(), (**token).clone())),
