@@ -82,6 +82,18 @@ fn temporary_queues_involve_no_unrelated_shard() {
 }
 
 #[test]
+fn splits_keep_dedupe_windows_and_forward_nothing_twice() {
+    let report = shards::split::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
+fn a_cluster_gives_the_results_of_one_broker() {
+    let report = shards::equivalence::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
 fn growing_topics_lose_and_repeat_nothing() {
     let report = shards::growth::run().err().unwrap_or_default();
     assert!(report.is_empty(), "{report}");

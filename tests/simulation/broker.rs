@@ -7,6 +7,7 @@ pub(crate) mod network;
 pub(crate) mod receiver;
 pub(crate) mod shard;
 pub(crate) mod snapshot;
+pub(crate) mod split;
 mod stream;
 
 use std::path::Path;
@@ -120,10 +121,14 @@ pub(crate) struct Broker {
 }
 
 /// Creates a service for these shards. Their engines keep the links of the network.
-async fn serve(shards: &[ShardRun], network: Option<&Network>) -> Checked<Caller> {
+pub(crate) async fn serve<'a>(
+    shards: impl IntoIterator<Item = &'a ShardRun>,
+    network: Option<&Network>,
+) -> Checked<Caller> {
+    let shards = Vec::from_iter(shards);
     let (phases, cluster) = (shards[0].phase.subscribe(), network.map(Network::cluster));
     let service = Arc::new(Service::new(16, 64 << 20, phases, cluster));
-    for run in shards {
+    for run in &shards {
         service.set_shard(run.served.id(), Some(Arc::clone(&run.served)));
     }
     service.set_operator_tokens(vec![hash_token(TOKEN)]);

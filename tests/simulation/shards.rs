@@ -15,6 +15,7 @@ pub(crate) mod catalog;
 pub(crate) mod churn;
 pub(crate) mod declared;
 pub(crate) mod dropping;
+pub(crate) mod equivalence;
 mod events;
 pub(crate) mod growth;
 mod model;
@@ -22,6 +23,7 @@ pub(crate) mod processed;
 mod requests;
 pub(crate) mod route_only;
 pub(crate) mod routed;
+pub(crate) mod split;
 pub(crate) mod subscribed;
 pub(crate) mod transactions;
 
@@ -42,7 +44,7 @@ use logmill_tests::{DEADLINE, Rng, pause, rounds, soaks};
 use logmill_wire::{DeployRequest, DeploymentStatus, LeaseId, ops};
 
 use crate::broker::Machine;
-use crate::broker::clock::MockClock;
+use crate::broker::clock::{MockClock, skip};
 use crate::broker::network::Network;
 use crate::broker::shard::ShardRun;
 use crate::changes::Changes;
@@ -211,6 +213,8 @@ fn binding(name: &str, on: &str, to: &str) -> DeployRequest {
 struct Driver {
     rng: Rng,
     clock: MockClock,
+    /// Whether a tick only fires the timers of the runtime.
+    is_clock_stopped: bool,
     machines: Vec<Machine>,
     runs: Vec<Option<ShardRun>>,
     network: Arc<Network>,
@@ -229,6 +233,7 @@ impl Driver {
             clock,
             runs: (0..shards).map(|_| None).collect(),
             network: Arc::new(Network::new(shards)),
+            is_clock_stopped: false,
             model: Model::default(),
             history: Vec::new(),
         }
@@ -284,7 +289,10 @@ impl Driver {
 
     async fn tick(&self) {
         pause(Duration::from_millis(3)).await;
-        self.clock.advance(TICK_MS).await;
+        match self.is_clock_stopped {
+            true => skip(Duration::from_millis(TICK_MS)).await,
+            false => self.clock.advance(TICK_MS).await,
+        }
     }
 
     /// Lets more time pass than any request between shards waits.

@@ -14,6 +14,7 @@ struct Modules {
     consumer: Bytes,
     router: Bytes,
     stream: Bytes,
+    scripted_stream: Bytes,
 }
 
 static MODULES: LazyLock<Modules> = LazyLock::new(|| {
@@ -29,8 +30,9 @@ static MODULES: LazyLock<Modules> = LazyLock::new(|| {
         let consumer = compile("simulated").await;
         let router = compile("simulated-router").await;
         let stream = compile("simulated-stream").await;
+        let scripted_stream = compile("stream").await;
         broker.shard(ShardId::CONTROLLER).shut_down().await.unwrap();
-        Modules { consumer, router, stream }
+        Modules { consumer, router, stream, scripted_stream }
     }))
 });
 
@@ -46,4 +48,9 @@ pub(crate) fn upload(kind: Kind) -> ops::ModuleUpload {
 
 pub(super) fn upload_stream() -> ops::ModuleUpload {
     ops::ModuleUpload { component: MODULES.stream.clone() }
+}
+
+/// `tests/guests/stream`.
+pub(crate) fn scripted_stream() -> Bytes {
+    MODULES.scripted_stream.clone()
 }

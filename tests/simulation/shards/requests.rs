@@ -49,13 +49,16 @@ impl Driver {
         Ok(self.controller().delete_topic(&topic(name)).await?)
     }
 
-    /// In a real cluster, the shards share their modules.
     pub(super) async fn upload(&self, kind: Kind) -> Checked<ModuleDigest> {
+        self.upload_component(module::upload(kind).component).await
+    }
+
+    /// In a real cluster, the shards share their modules.
+    pub(super) async fn upload_component(&self, component: bytes::Bytes) -> Checked<ModuleDigest> {
         let mut digest = None;
         for shard in self.shards() {
             let engine = self.engine(shard).unwrap();
-            let component = module::upload(kind).component;
-            digest = Some(Box::pin(engine.components().upload(component)).await?.digest);
+            digest = Some(Box::pin(engine.components().upload(component.clone())).await?.digest);
         }
         Ok(digest.unwrap())
     }
