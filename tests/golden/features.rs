@@ -83,6 +83,8 @@ pub(crate) async fn write(program: Program, store: Store, to: &Path) {
     let (receipt_handle, sqs_attributes) = add_sqs_queue(&broker, &credentials).await;
     add_deleted_sqs_queue(&broker, &credentials).await;
     add_dead_letter_chain(&broker, &credentials).await;
+    // Late, so that its session lasts until the broker stops.
+    Connection::authenticated(&broker, "").await.join("members", "kafka", b"").await.unwrap();
     // Last, so that most of their timeout is left for the test.
     let open_transactions = add_transactions(&broker, store).await;
     if store == Store::Directory {
@@ -274,6 +276,7 @@ async fn add_topics(broker: &Broker) {
         "topic create hooks --dedupe-window 1h",
         &format!("topic alter hooks --webhook-secret github:file:{}", secret.display()),
         "topic create hooks.gitlab",
+        "topic alter hooks.gitlab --dedupe-scope key --webhook-key /project",
         &format!("topic alter hooks.gitlab --webhook-secret gitlab:file:{}", secret.display()),
         "topic create jobs --ttl 30d --on-expired dead-letter",
         "produce jobs delayed --delay 1h --header idempotency-key=1",
