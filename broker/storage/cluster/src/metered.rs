@@ -102,8 +102,12 @@ impl ObjectStore for MeteredStore {
         payload: PutPayload,
         options: PutOptions,
     ) -> Result<PutResult> {
-        self.kind(path).count_put(&payload);
-        self.inner.put_opts(path, payload, options).await
+        let result = self.inner.put_opts(path, payload.clone(), options).await;
+        // That was no request: a directory rejects the attributes with which SlateDB tries each write first.
+        if !matches!(result, Err(object_store::Error::NotImplemented { .. })) {
+            self.kind(path).count_put(&payload);
+        }
+        result
     }
 
     async fn put_multipart_opts(
