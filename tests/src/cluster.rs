@@ -83,7 +83,10 @@ impl Cluster {
             let is_even = owned.iter().all(|owned| (share..=share + 1).contains(owned));
             let is_complete =
                 owned.len() == count && owned.iter().sum::<usize>() == usize::from(shards);
-            (is_even && is_complete).then_some(())
+            // A broker closes the connections that it has relayed once it serves a shard itself.
+            let opened =
+                self.brokers.values().map(|broker| broker.stderr().matches("shard opened").count());
+            (is_even && is_complete && opened.sum::<usize>() >= usize::from(shards)).then_some(())
         })
         .await;
         self
