@@ -27,7 +27,7 @@ import threading
 import time
 import urllib.request
 
-from streams import DEADLINE_S, ENVIRONMENT, run, setting
+from harness import ENVIRONMENT, row, run, setting, until
 
 SHARDS = 3
 RATE = 10
@@ -38,19 +38,6 @@ WARM_UP_S = 15
 # The prices of S3 in us-east-1, in dollars per request.
 PRICES = {"put": 5e-6, "list": 5e-6, "get": 0.4e-6, "head": 0.4e-6}
 MONTH_S = 30 * 86400
-
-
-def until(what, check):
-    deadline = time.monotonic() + DEADLINE_S
-    while not (result := check()):
-        if time.monotonic() > deadline:
-            sys.exit(f"timed out waiting for {what}")
-        time.sleep(0.2)
-    return result
-
-
-def row(*cells):
-    print(f"| {' | '.join(cells)} |", flush=True)
 
 
 def line(index):

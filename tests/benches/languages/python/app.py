@@ -1,4 +1,4 @@
-"""Counts the orders of each key. `tests/benches/languages.py` copies this into a new project."""
+"""Counts the orders of each key. `tests/benches/speed.py` copies this into a new project."""
 
 from logmill import Done, Message, Output, StreamModule, ValueState, Verdict
 

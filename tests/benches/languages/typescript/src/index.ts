@@ -1,4 +1,4 @@
-// Counts the orders of each key. `tests/benches/languages.py` copies this file into a new project.
+// Counts the orders of each key. `tests/benches/speed.py` copies this file into a new project.
 
 import { type Message, StreamModule, ValueState, Verdict } from "@logmill/module";
 

@@ -1,68 +1,58 @@
 #!/usr/bin/env python3
 """Measures Redis, NATS and RabbitMQ next to Logmill: one connection, acknowledged records.
 
-    python3 tests/benches/peers/run.py target/release/logmill
+    python3 tests/benches/brokers.py target/release/logmill
 
 Needs redis-server, nats-server and rabbitmq-server (Debian's packages); those that are missing are left out.
 The peers get prepared requests through a plain socket, with a fixed number in flight; Logmill is measured by
 `logmill bench produce`. Prints a table.
 """
 
+import contextlib
 import json
 import os
 import shutil
+import signal
 import socket
 import statistics
 import struct
 import subprocess
 import sys
-import tempfile
 import time
 
-SIZES, IN_FLIGHT, ROUNDS = (100, 1024), (1, 200), int(os.environ.get("LOGMILL_BENCH_RUNS", 3))
+from harness import Process, free_port, require, run, scratch, setting
+
+SIZES, ROUNDS = (100, 1024), setting("RUNS", 3)
+# The records of a run, for each number of them in flight.
+IN_FLIGHT = {1: 5000, 200: 150_000}
 
 
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
-
-
-def connect(port, seconds=60):
-    end = time.monotonic() + seconds
-    while True:
-        try:
-            connection = socket.create_connection(("127.0.0.1", port))
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            return connection
-        except OSError:
-            if time.monotonic() > end:
-                raise
-            time.sleep(0.05)
-
-
-def load(connection, request, acks, in_flight):
-    """Sends requests for two seconds. `acks` counts the acknowledgements in what was received."""
+def load(connection, request, acks, in_flight, count):
+    """Returns the requests per second. `acks` counts the acknowledgements in what was received."""
     sent = acked = 0
+    # A timeout would add a system call to each operation.
+    connection.settimeout(None)
     started = time.monotonic()
-    while (elapsed := time.monotonic() - started) < 2:
-        connection.sendall(request * (in_flight - (sent - acked)))
-        sent = acked + in_flight
-        acked += acks(connection.recv(1 << 16))
-    while acked < sent:
-        acked += acks(connection.recv(1 << 16))
-    return acked / elapsed
+    while acked < count:
+        more = min(acked + in_flight, count) - sent
+        connection.sendall(request * more)
+        sent += more
+        if not (received := connection.recv(1 << 16)):
+            raise ConnectionError("the server closed the connection")
+        acked += acks(received)
+    return count / (time.monotonic() - started)
 
 
 class Redis:
     name, program = "Redis (XADD)", "redis-server"
+    can_sync = True
 
     def start(self, directory, port, is_durable):
         options = ["--appendonly", "yes", "--appendfsync", "always"] if is_durable else []
-        return [self.program, "--port", str(port), "--dir", directory, *options]
+        return [self.program, "--bind", "127.0.0.1", "--port", str(port), "--dir", directory, *options]
 
-    def open(self, port):
-        return connect(port)
+    def open(self, connection):
+        pass
 
     def request(self, size):
         parts = (b"XADD", b"bench", b"*", b"v", b"x" * size)
@@ -74,20 +64,19 @@ class Redis:
 
 class Nats:
     name, program = "NATS JetStream", "nats-server"
+    # Version 2.9 syncs every two minutes, and has no setting to sync before it acknowledges.
+    can_sync = False
 
     def start(self, directory, port, is_durable):
-        # Version 2.9 syncs every two minutes, and has no setting to sync before it acknowledges.
-        return None if is_durable else [self.program, "-a", "127.0.0.1", "-p", str(port), "-js", "-sd", directory]
+        return [self.program, "-a", "127.0.0.1", "-p", str(port), "-js", "-sd", directory]
 
-    def open(self, port):
-        connection = connect(port)
+    def open(self, connection):
         connection.recv(1 << 16)
         stream = json.dumps({"name": "bench", "subjects": ["bench"], "storage": "file", "retention": "limits"})
         create = b"$JS.API.STREAM.CREATE.bench"
         connection.sendall(b'CONNECT {"verbose":false}\r\nSUB acks 1\r\nPUB %s acks %d\r\n%s\r\n' % (create, len(stream), stream.encode()))
         while b"}\r\n" not in connection.recv(1 << 16):
             pass
-        return connection
 
     def request(self, size):
         return b"PUB bench acks %d\r\n%s\r\n" % (size, b"x" * size)
@@ -98,18 +87,19 @@ class Nats:
 
 class RabbitMq:
     name, program = "RabbitMQ", "rabbitmq-server"
+    can_sync = True
 
     def start(self, directory, port, is_durable):
         self.is_durable = is_durable
         os.environ.update(
             RABBITMQ_NODE_PORT=str(port), RABBITMQ_NODENAME=f"bench{port}@localhost", RABBITMQ_DIST_PORT=str(free_port()),
             RABBITMQ_MNESIA_BASE=directory, RABBITMQ_LOG_BASE=directory, RABBITMQ_ENABLED_PLUGINS_FILE=f"{directory}/none",
+            RABBITMQ_PID_FILE=f"{directory}/pid",
         )
         return [self.program]
 
-    def open(self, port):
-        connection = connect(port)
-        connection.settimeout(60)
+    def open(self, connection):
+        connection.settimeout(None)
 
         def method(channel, ids, arguments=b""):
             body = struct.pack(">HH", *ids) + arguments
@@ -134,7 +124,6 @@ class RabbitMq:
         answer()
         method(1, (85, 10), b"\0")
         answer()
-        return connection
 
     def request(self, size):
         publish = struct.pack(">HH", 60, 40) + b"\0\0\0\x05bench\0"
@@ -161,40 +150,44 @@ class RabbitMq:
         return count
 
 
-def measure_peer(peer, is_durable):
-    with tempfile.TemporaryDirectory(dir=os.environ.get("LOGMILL_BENCH_DIR")) as directory:
+@contextlib.contextmanager
+def serve(peer, is_durable):
+    """Yields the process and its port."""
+    require(peer.program)
+    with scratch() as directory:
         # Debian's RabbitMQ runs as a user of its own.
-        os.chmod(directory, 0o777)
+        directory.chmod(0o777)
         port = free_port()
-        command = peer.start(directory, port, is_durable)
-        if command is None:
-            return None
-        log = open(f"{directory}/output", "wb")
-        server = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
-        try:
-            rates = {}
-            for size in SIZES:
-                for in_flight in IN_FLIGHT:
-                    connection = peer.open(port)
-                    rates[size, in_flight] = load(connection, peer.request(size), peer.acks(), in_flight)
-                    connection.close()
-            return rates
-        finally:
-            os.killpg(server.pid, 9)
-            server.wait()
-            # Started by a script for its user, RabbitMQ leaves the group.
-            subprocess.run(["pkill", "-9", "-f", directory], check=False)
+        command = peer.start(str(directory), port, is_durable)
+        with Process(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server:
+            try:
+                yield server, port
+            finally:
+                # RabbitMQ outlives the script that starts it.
+                if (directory / "pid").exists():
+                    os.kill(int((directory / "pid").read_text()), signal.SIGKILL)
+
+
+def measure_peer(peer, is_durable):
+    if is_durable and not peer.can_sync:
+        return None
+    rates = {}
+    with serve(peer, is_durable) as (server, port):
+        for size in SIZES:
+            for in_flight, count in IN_FLIGHT.items():
+                with server.connect(port) as connection:
+                    peer.open(connection)
+                    rates[size, in_flight] = load(connection, peer.request(size), peer.acks(), in_flight, count)
+    return rates
 
 
 def measure_logmill(program):
     rates = {}
     for size in SIZES:
-        for in_flight in IN_FLIGHT:
-            options = f"--size {size} --batch 1 --in-flight {in_flight} --records {5000 if in_flight == 1 else 150000}"
-            with tempfile.TemporaryDirectory(dir=os.environ.get("LOGMILL_BENCH_DIR")) as directory:
-                command = [program, "bench", "produce", "-o", "json", "--data", directory, *options.split()]
-                done = subprocess.run(command, capture_output=True, check=True)
-            rates[size, in_flight] = json.loads(done.stdout)["records_per_s"]
+        for in_flight, count in IN_FLIGHT.items():
+            flags = ("--size", size, "--batch", 1, "--in-flight", in_flight, "--records", count)
+            with scratch() as data:
+                rates[size, in_flight] = run(program, "bench", "produce", "--data", data, *flags)[0]["records_per_s"]
     return rates
 
 
@@ -205,17 +198,18 @@ def main():
         if shutil.which(peer.program) is None:
             print(f"{peer.program} is not installed", file=sys.stderr)
             continue
-        for setting, is_durable in (("durable", True), ("default", False)):
-            works.append((peer.name, setting, lambda peer=peer, is_durable=is_durable: measure_peer(peer, is_durable)))
+        for mode, is_durable in (("durable", True), ("default", False)):
+            works.append((peer.name, mode, lambda peer=peer, is_durable=is_durable: measure_peer(peer, is_durable)))
     rounds = [[work() for _, _, work in works] for _ in range(ROUNDS)]
     columns = [(size, in_flight) for size in SIZES for in_flight in IN_FLIGHT]
     print("| | | " + " | ".join(f"{size} B, {in_flight} in flight" for size, in_flight in columns) + " |")
     print("|---|---|" + "---:|" * len(columns))
-    for at, (name, setting, _) in enumerate(works):
+    for at, (name, mode, _) in enumerate(works):
         results = [of_round[at] for of_round in rounds]
         if None not in results:
             rates = (statistics.median(rates[column] for rates in results) for column in columns)
-            print(f"| {name} | {setting} | " + " | ".join(f"{rate:,.0f}/s" for rate in rates) + " |")
+            print(f"| {name} | {mode} | " + " | ".join(f"{rate:,.0f}/s" for rate in rates) + " |")
 
 
-main()
+if __name__ == "__main__":
+    main()

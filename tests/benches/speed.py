@@ -1,0 +1,243 @@
+#!/usr/bin/env python3
+"""Measures the CPU time of producing and of modules, and prints it next to the targets.
+
+    python3 tests/benches/speed.py target/release/logmill [ROW]... [--baseline OTHER_BINARY]
+
+Needs Linux, Python 3.11, and the toolchains of the modules. README.md describes the rows and their peers. Exits with 1
+if a workload fails or has wrong results. LOGMILL_BENCH_DIR sets the place for data, which must be on a disk.
+"""
+
+import argparse
+import contextlib
+import dataclasses
+import os
+import pathlib
+import signal
+import statistics
+import sys
+import time
+import traceback
+from collections.abc import Callable
+from functools import partial
+
+from harness import Missing, Setup, note, row, verify
+from workloads import modules, produce
+
+# A workload is a generator that takes a `Setup`, and yields a verified `Sample` for each round.
+WORKLOADS = {
+    "produce": partial(produce.logmill, count=1_000_000, batch=500, in_flight=32),
+    "pass-through": modules.pass_through,
+    "one-by-one": modules.pass_through_singles,
+    "counter": modules.counter,
+    "sessions": modules.sessions,
+    "many-keys": modules.many_keys,
+    "rust": modules.rust,
+    "python": modules.python,
+    "typescript": modules.typescript,
+    "unbatched": partial(produce.logmill, count=150_000, batch=1, in_flight=200),
+    "in-flight": partial(produce.logmill, count=5000, batch=1, in_flight=1),
+    "idle": modules.idle,
+}
+# These don't depend on the binary.
+PEERS = {
+    "cpython": modules.cpython,
+    "node": modules.node,
+    "redis-unbatched": partial(produce.redis, count=150_000, in_flight=200),
+    "redis-in-flight": partial(produce.redis, count=5000, in_flight=1),
+}
+MEASURED, BASELINE, PEER = "measured", "baseline", "peer"
+
+
+def cost(sample):
+    """Microseconds of CPU time per record."""
+    return sample.cpu_s / sample.count * 1e6
+
+
+def efficiency(sample):
+    return sample.count / sample.cpu_s
+
+
+def rate(sample):
+    return sample.rate
+
+
+def megabytes(sample):
+    return sample.peak_bytes and sample.peak_bytes / 1e6
+
+
+@dataclasses.dataclass
+class Row:
+    """A metric of a workload, divided by that of another workload, of a peer, of the baseline, or by nothing."""
+
+    workload: str
+    title: str
+    metric: Callable
+    divisor: str | None
+    target: str = ""
+
+    def sides(self, binary):
+        if self.divisor is None:
+            return [(self.workload, binary)]
+        if self.divisor == BASELINE:
+            return [(self.workload, binary), (self.workload, BASELINE)]
+        return [(self.workload, binary), (self.divisor, PEER if self.divisor in PEERS else binary)]
+
+    def is_missed(self, value):
+        sign, _, bound = self.target.partition(" ")
+        return bool(bound) and (value > float(bound) if sign == "≤" else value < float(bound))
+
+
+# The rows of a group take turns in each round. Groups run one after another, so that their brokers don't disturb others.
+GROUPS = [
+    [
+        Row("produce", "Produce ÷ baseline", cost, BASELINE, "≤ 1"),
+        Row("pass-through", "Pass-through ÷ produce", cost, "produce", "≤ 1.5"),
+        Row("one-by-one", "The same, for records that were produced one by one", cost, "produce", "≤ 3"),
+        Row("counter", "Counter on 1,000 keys ÷ produce", cost, "produce", "≤ 2.5"),
+        Row("sessions", "Sessions ÷ produce", cost, "produce", "≤ 4"),
+    ],
+    [
+        Row("many-keys", "Random updates of 10 million keys: rate ÷ baseline", rate, BASELINE, "≥ 2"),
+        Row("many-keys", "The same, per CPU second", efficiency, BASELINE, "≥ 2"),
+        Row("many-keys", "Their peak memory ÷ baseline", megabytes, BASELINE),
+    ],
+    [
+        Row("python", "Python ÷ the same logic in CPython", cost, "cpython", "≤ 6"),
+        Row("typescript", "TypeScript ÷ the same logic in Node", cost, "node", "≤ 30"),
+        Row("rust", "The same module in Rust: µs per record", cost, None),
+    ],
+    [
+        Row("unbatched", "Unbatched produce ÷ Redis XADD with fsync", cost, "redis-unbatched", "≤ 1.5"),
+        Row("in-flight", "One record in flight: rate ÷ Redis with fsync", rate, "redis-in-flight", "≥ 0.85"),
+    ],
+    [Row("idle", "1,000 idle stream modules: % of a core", lambda sample: 100 / efficiency(sample), None, "≤ 1")],
+]
+
+
+def number(value):
+    return f"{value:,.0f}" if value >= 99.95 else f"{value:#.3g}"
+
+
+def summary(values):
+    """The median and the range."""
+    if None in values:
+        return ""
+    spread = f" ({number(min(values))} to {number(max(values))})" if len(values) > 1 else ""
+    return number(statistics.median(values)) + spread
+
+
+class Results:
+    """The samples of each *side*: a workload, and what it runs on."""
+
+    def __init__(self, setups, rounds, perf):
+        self.setups, self.rounds, self.perf = setups, rounds, perf
+        self.binaries = [binary for binary in (BASELINE, MEASURED) if binary in setups]
+        self.samples, self.problems = {}, {}
+
+    def generate(self, workload, system):
+        if system not in self.setups:
+            raise Missing("needs --baseline")
+        perf_file = self.perf and self.perf / f"{workload}.{system}.data"
+        yield from (WORKLOADS | PEERS)[workload](dataclasses.replace(self.setups[system], perf_file=perf_file))
+
+    @contextlib.contextmanager
+    def attempt(self, side):
+        """A problem ends only its own side."""
+        try:
+            yield
+        except Missing as missing:
+            self.problems[side] = f"not measured: {missing}"
+        except Exception:
+            traceback.print_exc()
+            self.problems[side] = "failed"
+
+    def measure(self, rows):
+        compared = [each.sides(binary) for each in rows for binary in self.binaries]
+        sides = list(dict.fromkeys(side for pair in compared for side in pair))
+        with contextlib.ExitStack() as stack:
+            generators = {side: stack.enter_context(contextlib.closing(self.generate(*side))) for side in sides}
+            for _ in range(self.rounds):
+                for side in (side for side in sides if side not in self.problems):
+                    with self.attempt(side):
+                        started = time.monotonic()
+                        sample = next(generators[side])
+                        self.samples.setdefault(side, []).append(sample)
+                        note(f"{', '.join(side)}: {number(cost(sample))} µs (took {time.monotonic() - started:.0f} s)")
+                sides.reverse()
+        for pair in compared:
+            samples = [sample for side in pair for sample in self.samples.get(side, [])]
+            with self.attempt(pair[0]):
+                for sample in samples:
+                    verify(f"results of {pair}", sample.results, samples[0].results)
+
+    def cell(self, of, binary):
+        sides = of.sides(binary)
+        if problems := [self.problems[side] for side in sides if side in self.problems]:
+            return problems[0]
+        if of.divisor == binary:
+            return "1"
+        values, *divisors = ([of.metric(sample) for sample in self.samples[side]] for side in sides)
+        if divisors:
+            values = [value / divisor for value, divisor in zip(values, *divisors)]
+        is_missed = binary == MEASURED and of.is_missed(statistics.median(values))
+        return f"**{summary(values)}**" if is_missed else summary(values)
+
+    def print(self, rows):
+        row("row", "", *self.binaries, "target")
+        print("|---|---|" + "---:|" * (len(self.binaries) + 1))
+        for each in rows:
+            row(f"`{each.workload}`", each.title, *(self.cell(each, binary) for binary in self.binaries), each.target)
+        print("\n| workload | | CPU µs per record | records per second | peak memory, MB |\n|---|---|---:|---:|---:|")
+        for side, samples in self.samples.items():
+            if side not in self.problems:
+                row(*side, *(summary([metric(sample) for sample in samples]) for metric in (cost, rate, megabytes)))
+
+
+def options():
+    def path(text):
+        return pathlib.Path(text).absolute()
+
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    add = parser.add_argument
+    add("binary", type=path)
+    add("rows", nargs="*", metavar="ROW", help=f"{', '.join(WORKLOADS)} (default: all)")
+    add("--skip", nargs="+", default=[], metavar="ROW", help="rows to leave out")
+    add("--rounds", type=int, default=3, help="default: 3")
+    add("--scale", type=float, default=1, help="factor for the numbers of records, keys and modules (default: 1)")
+    add("--checkout", type=path, help="build modules with the SDKs of this checkout, instead of those in the binary")
+    add("--baseline", type=path, help="another binary to measure in turn")
+    add("--baseline-checkout", type=path, help="like --checkout; Nexmark needs it for the baseline's queries")
+    add("--client", type=path, help="binary for the client commands (default: the broker's)")
+    add("--perf", type=path, metavar="DIR", help="profile the measured phases; LOGMILL_BENCH_PERF sets the flags of `perf record`")
+    parsed = parser.parse_intermixed_args()
+    if unknown := {*parsed.rows, *parsed.skip} - set(WORKLOADS):
+        parser.error(f"unknown rows: {', '.join(unknown)}")
+    if parsed.rounds < 1 or parsed.scale <= 0:
+        parser.error("--rounds and --scale must be positive")
+    if parsed.baseline_checkout and not parsed.baseline:
+        parser.error("--baseline-checkout needs --baseline")
+    return parsed
+
+
+def main():
+    given = options()
+    # Unwinding ends the brokers and removes their data.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    setups = dict.fromkeys((MEASURED, PEER), Setup(given.binary, given.client, given.checkout, given.scale))
+    if given.baseline:
+        setups[BASELINE] = Setup(given.baseline, given.client, given.baseline_checkout, given.scale)
+    if given.perf:
+        given.perf.mkdir(parents=True, exist_ok=True)
+    selected = set(given.rows or WORKLOADS) - set(given.skip)
+    groups = [[each for each in group if each.workload in selected] for group in GROUPS]
+    results = Results(setups, given.rounds, given.perf)
+    for group in groups:
+        results.measure(group)
+    print(f"Medians and ranges; rounds: {given.rounds}, scale: {given.scale:g}. Missed targets are bold.\n")
+    results.print([each for group in groups for each in group])
+    note(f"all processes together used {sum(os.times()[:4]) / 60:.1f} CPU minutes")
+    sys.exit("failed" in results.problems.values())
+
+
+if __name__ == "__main__":
+    main()
