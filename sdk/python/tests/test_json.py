@@ -50,6 +50,10 @@ def test_nesting_is_limited() -> None:
     assert json.decode(json.encode(['"[' * 200, *[[]] * 200]))
     with pytest.raises(DecodeError, match="more than 128 levels"):
         json.decode("[" * 129 + "]" * 129)
+    with pytest.raises(DecodeError, match="more than 128 levels"):
+        json.decode(r'["\\","\"]",' * 129 + "1" + "]" * 129)
+    with pytest.raises(TypeError, match="more than 128 levels"):
+        json.encode([json.decode("[" * 128 + "]" * 128)], list)
 
 
 def test_a_dataclass_survives_a_round_trip() -> None:
@@ -76,6 +80,9 @@ def test_a_dataclass_survives_a_round_trip() -> None:
         ('{"cents":1,"unknown":2}', Item, {"cents": 1}),
         ("1", int | float, 1),
         ("1", float | int, 1.0),
+        ("1", float | None, 1.0),
+        (" 1", int, 1),
+        ("1\r\n", int, 1),
     ],
 )
 def test_a_value_is_decoded(text: str, hint: Any, value: object) -> None:
@@ -87,6 +94,11 @@ def test_a_value_is_decoded(text: str, hint: Any, value: object) -> None:
     ("text", "hint", "error"),
     [
         ('[{"cents":"5"}]', list[Item], '[0].cents: expected an integer, got "5"'),
+        ("", Any, "invalid JSON: Expecting value"),
+        ("1 2", Any, "invalid JSON: Extra data"),
+        ("1\f", Any, "invalid JSON: Extra data"),
+        ("[1,null,true]", list[int | None], "[2]: expected an integer, got true"),
+        ('{"a":1,"b":1.5}', dict[str, int], "b: expected an integer, got 1.5"),
         ("{}", Item, "cents: is missing"),
         ("true", int, "expected an integer, got true"),
         ("1.0", int, "expected an integer, got 1.0"),
@@ -152,3 +164,18 @@ def test_a_value_that_would_be_read_as_another_is_rejected() -> None:
         json.encode(cart, Cart)
     with pytest.raises(ValueError, match="two keys"):
         json.encode({1: "a", "1": "b"})
+
+
+def test_the_check_of_a_value_reads_a_copy() -> None:
+    @dataclass
+    class Ranking:
+        scores: Any
+
+        def __post_init__(self) -> None:
+            self.scores.sort()
+
+    ranking = Ranking([2])
+    ranking.scores.append(1)
+    with pytest.raises(TypeError, match="2 would be read as 1"):
+        json.encode(ranking, Ranking)
+    assert ranking.scores == [2, 1]

@@ -25,7 +25,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
-from itertools import accumulate, count
+from functools import cache, lru_cache
+from itertools import accumulate
+from json.encoder import c_make_encoder, encode_basestring  # type: ignore[attr-defined]
 from types import NoneType, UnionType
 from typing import Any, NoReturn, TypeVar, overload
 from uuid import UUID
@@ -33,7 +35,11 @@ from uuid import UUID
 __all__ = ["DecodeError", "decode", "encode"]
 
 T = TypeVar("T")
+# A value is *plain* if it consists of the types that the parser returns. A reader converts from a
+# plain value, and a writer to one. Both are created once for each type, and those of containers
+# make no call for an item that needs no conversion.
 _Reader = Callable[[Any], Any]
+_Writer = Callable[[Any], Any]
 
 
 class DecodeError(ValueError):
@@ -59,14 +65,22 @@ def decode(data: str | bytes, type: Any = Any) -> Any:
     """Parses JSON as a `type`. Raises `DecodeError` if it is not one, has more than 128 levels
     of nesting or overflows a `float`, and `TypeError` if the type has no JSON form.
     """
-    parser = _UNTYPED if type is Any else _TYPED
+    parser: Any = _UNTYPED if type is Any or type is dict else _TYPED
     try:
         text = data if isinstance(data, str) else data.decode()
-        _check_depth(text)
-        plain = parser.decode(text)
+        if _is_too_deep(text):
+            raise ValueError(f"more than {_DEPTH_MAX} levels of nesting")
+        try:
+            plain, end = parser.scan_once(text, 0)
+            is_complete = end == len(text) or not text[end:].strip(" \t\n\r")
+        except StopIteration:
+            is_complete = False
+        if not is_complete:
+            # Unlike its scanner, the parser skips leading whitespace and describes each error.
+            plain = parser.decode(text)
     except ValueError as error:
         raise DecodeError(f"invalid JSON: {error}") from None
-    return _reader(type)(plain)
+    return plain if type is Any else _reader(type)(plain)
 
 
 def encode(value: object, type: object = ...) -> bytes:
@@ -75,10 +89,14 @@ def encode(value: object, type: object = ...) -> bytes:
     Raises `TypeError` or `ValueError` if the value has no JSON form. With a `type`, also raises
     `TypeError` unless `decode` would return an equal value for that type.
     """
-    text = _ENCODER.encode(_to_plain(value))
-    if type is not ...:
+    is_flat = _is_flat(value)
+    plain = value if is_flat else _to_plain(value)
+    text = "".join(_ENCODER(plain, 0))
+    if type is not ... and not (is_flat and (type is dict or type is Any)):
         try:
-            change = _find_change(value, decode(text, type))
+            # Parsing would return `plain` again, unless that is nested too deeply.
+            read = decode(text, type) if _is_too_deep(text) else _reader(type)(plain)
+            change = _find_change(value, read)
         except DecodeError as error:
             raise TypeError(f"the value is not a valid {_name(type)}: {error}") from None
         if change:
@@ -90,23 +108,26 @@ def encode(value: object, type: object = ...) -> bytes:
 
 def _find_change(written: Any, read: Any) -> str | None:
     """The path and description of the first difference. A dataclass's `==` may ignore fields."""
-    parts: Iterable[tuple[object, object, object]]
-    step = "[{!r}]"
-    if hasattr(type(written), "__dataclass_fields__") and type(read) is type(written):
-        names = (field.name for field in dataclasses.fields(written))
-        parts = ((name, getattr(written, name), getattr(read, name, ...)) for name in names)
-        step = ".{}"
-    elif isinstance(read, dict) and isinstance(written, Mapping) and written.keys() == read.keys():
-        parts = ((key, item, read[key]) for key, item in written.items())
+    kind: Any = type(written)
+    if kind in _SCALARS and written == read:
+        return None
+    if (names := _field_names(kind)) is not None and type(read) is kind:
+        for name in names:
+            old, new = getattr(written, name), getattr(read, name, ...)
+            if old is not new and (change := _find_change(old, new)):
+                return f".{name}{change}"
+        return None
+    if isinstance(read, dict) and isinstance(written, _MAPPINGS) and written.keys() == read.keys():
+        parts: Iterable[tuple[Any, object]] = written.items()
     elif _is_like_sequence(written, read):
-        parts = zip(count(), written, read)
+        parts = enumerate(written)
     elif written == read or _is_same_instant(written, read):
         return None
     else:
         return f": {_REPR.repr(written)} would be read as {_REPR.repr(read)}"
-    for key, old, new in parts:
-        if not (type(old) in _SCALARS and old == new) and (change := _find_change(old, new)):
-            return step.format(key) + change
+    for key, old in parts:
+        if old is not read[key] and (change := _find_change(old, read[key])):
+            return f"[{key!r}]{change}"
     return None
 
 
@@ -140,13 +161,14 @@ def _parse_number(text: str) -> _Number:
     return number
 
 
-def _check_depth(text: str) -> None:
+def _is_too_deep(text: str) -> bool:
     """The parser recurses in C, where a stack overflow is a trap instead of a `RecursionError`."""
-    if text.count("[") + text.count("{") <= _DEPTH_MAX:
-        return
-    steps = (1 if bracket in "[{" else -1 for bracket in _NOT_BRACKETS.sub("", text))
-    if max(accumulate(steps), default=0) > _DEPTH_MAX:
-        raise ValueError(f"more than {_DEPTH_MAX} levels of nesting")
+    if len(text) <= _DEPTH_MAX or text.count("[") + text.count("{") <= _DEPTH_MAX:
+        return False
+    unescaped = text.encode(errors="replace").replace(b"\\\\", b"").replace(b'\\"', b"")
+    # Every other part is the inside of a string.
+    brackets = b"".join(unescaped.translate(None, _NOT_STRUCTURE).split(b'"')[::2])
+    return max(accumulate(map(_DEPTH_STEPS.__getitem__, brackets)), default=0) > _DEPTH_MAX
 
 
 def _reject_constant(text: str) -> NoReturn:
@@ -155,41 +177,97 @@ def _reject_constant(text: str) -> NoReturn:
 
 _UNTYPED = json.JSONDecoder(parse_constant=_reject_constant, parse_float=_parse_finite)
 _TYPED = json.JSONDecoder(parse_constant=_reject_constant, parse_float=_parse_number)
-_ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+# `JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))` would create this anew
+# for each value. It looks for no cycles, which a plain value cannot have.
+_ENCODER = c_make_encoder(None, None, encode_basestring, None, ":", ",", False, False, False)
 _REPR = reprlib.Repr()
 _REPR.maxother = 80
 _DEPTH_MAX = 128
-_NOT_BRACKETS = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"?|[^][{}"]+', re.DOTALL)
+_DEPTH_STEPS = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
+_NOT_STRUCTURE = bytes(byte for byte in range(256) if byte not in b'[]{}"')
+# Bounds the caches, since a module may create classes in each call.
+_CLASSES_MAX = 1024
+# `isinstance` is slow for an abstract class.
+_MAPPINGS = (dict, Mapping)
 _SCALARS = frozenset((NoneType, bool, int, float, str))
+_INTEGER_KEY = re.compile(r"-?[0-9]{1,100}")
 _RFC_3339 = re.compile(r"(\d{4}-\d\d-\d\d)[Tt ](\d\d:\d\d:\d\d)(?:\.(\d+))?([Zz]|[+-]\d\d:\d\d)")
 
 
-def _to_plain(value: Any) -> Any:
-    if type(value) in _SCALARS:
-        return value
-    if hasattr(type(value), "__dataclass_fields__"):
-        names = (field.name for field in dataclasses.fields(value))
-        return {name: _to_plain(getattr(value, name)) for name in names}
-    if isinstance(value, (list, tuple)):
-        return [_to_plain(item) for item in value]
-    if isinstance(value, Mapping):
-        members = {_to_key(key): _to_plain(item) for key, item in value.items()}
-        if len(members) < len(value):
-            raise ValueError("two keys of a mapping have the same JSON form")
-        return members
-    if isinstance(value, Enum):
-        return _to_plain(value.value)
+def _is_flat(value: object) -> bool:
+    """Whether the value is a plain object of scalars, as most outputs and entries are."""
+    if type(value) is not dict:
+        return False
+    for key, item in value.items():
+        if type(key) is not str or type(item) not in _SCALARS:
+            return False
+    return True
+
+
+def _to_plain(value: object) -> Any:
+    """The result shares no container with the value."""
+    kind: Any = type(value)
+    return value if kind in _SCALARS else _writer(kind)(value)
+
+
+@lru_cache(_CLASSES_MAX)
+def _field_names(kind: type) -> tuple[str, ...] | None:
+    """None unless the class is a dataclass."""
+    if not dataclasses.is_dataclass(kind):
+        return None
+    return tuple(field.name for field in dataclasses.fields(kind))
+
+
+@lru_cache(_CLASSES_MAX)
+def _writer(kind: Any) -> _Writer:
+    if (names := _field_names(kind)) is not None:
+        return lambda value: {
+            name: item if type(item := getattr(value, name)) in _SCALARS else _to_plain(item)
+            for name in names
+        }
+    for bases, write in _WRITERS:
+        if issubclass(kind, bases):
+            return write
+    raise TypeError(f"{kind.__name__} has no JSON form")
+
+
+def _write_array(items: Iterable[object]) -> list[object]:
+    return [item if type(item) in _SCALARS else _to_plain(item) for item in items]
+
+
+def _write_mapping(value: Mapping[object, object]) -> object:
+    members = {}
+    for key, item in value.items():
+        name = key if type(key) is str else _to_key(key)
+        members[name] = item if type(item) in _SCALARS else _to_plain(item)
+    if len(members) < len(value):
+        raise ValueError("two keys of a mapping have the same JSON form")
+    return members
+
+
+def _sort_key(plain: object) -> str:
+    return "".join(_ENCODER(plain, 0))
+
+
+def _write_time(value: date) -> str:
     if isinstance(value, datetime) and value.utcoffset() is None:
         raise ValueError(f"a datetime must have a time zone, got {value}")
-    if isinstance(value, date):
-        return value.isoformat().replace("+00:00", "Z")
-    if isinstance(value, (Decimal, UUID)):
-        return str(value)
-    if isinstance(value, (set, frozenset)):
-        return sorted(map(_to_plain, value), key=_ENCODER.encode)
-    if isinstance(value, (str, int, float)):
-        return value
-    raise TypeError(f"{type(value).__name__} has no JSON form")
+    return value.isoformat().replace("+00:00", "Z")
+
+
+# The first that fits a class is its writer.
+_WRITERS: list[tuple[type | tuple[type, ...], _Writer]] = [
+    ((list, tuple), _write_array),
+    (Mapping, _write_mapping),
+    (Enum, lambda member: _to_plain(member.value)),
+    (date, _write_time),
+    ((Decimal, UUID), str),
+    ((set, frozenset), lambda items: sorted(_write_array(items), key=_sort_key)),
+    # These convert an instance of a subclass, whatever that overrides.
+    (str, str.__str__),
+    (int, int.__int__),
+    (float, float.__float__),
+]
 
 
 def _to_key(key: object) -> str:
@@ -204,11 +282,26 @@ _readers: dict[object, _Reader] = {}
 
 
 def _reader(hint: Any) -> _Reader:
-    # Unions are equal regardless of the order of their members, which matters here.
-    key = hint if hint is Any or isinstance(hint, type) else (hint, repr(hint))
-    if key not in _readers:
-        _readers[key] = _new_reader(hint)
-    return _readers[key]
+    read = _readers.get(hint) or _readers.get((hint, repr(hint)))
+    if read is None:
+        read = _readers[(hint, repr(hint)) if _is_ordered(hint) else hint] = _new_reader(hint)
+    return read
+
+
+def _is_ordered(hint: object) -> bool:
+    """Whether a type has alternatives. Their order matters here, but `==` ignores it."""
+    parts = [part for part in typing.get_args(hint) if part is not NoneType]
+    is_choice = typing.get_origin(hint) in (typing.Union, UnionType, typing.Literal)
+    return (is_choice and len(parts) > 1) or any(map(_is_ordered, parts))
+
+
+def _unconverted(hint: object) -> frozenset[object]:
+    """Classes whose plain values the reader of a type would return as they are."""
+    if hint is Any:
+        return _SCALARS | {_Number, list, dict}
+    if typing.get_origin(hint) in (typing.Union, UnionType) and not _is_ordered(hint):
+        return _SCALARS.intersection(typing.get_args(hint))
+    return _SCALARS & {hint}
 
 
 def _new_reader(hint: Any) -> _Reader:
@@ -223,7 +316,8 @@ def _new_reader(hint: Any) -> _Reader:
     if isinstance(hint, typing.NewType):
         return _reader(hint.__supertype__)
     if type(hint).__name__ == "TypeAliasType":
-        return lambda value: _reader(hint.__value__)(value)
+        resolve = cache(lambda: _reader(hint.__value__))
+        return lambda value: resolve()(value)
     if origin in (typing.Union, UnionType):
         return _union_reader(arguments)
     if origin is typing.Literal:
@@ -265,7 +359,7 @@ def _at(step: str | int, read: _Reader, value: object) -> Any:
 
 def _exact_reader(kind: type, what: str) -> _Reader:
     def read(value: object) -> object:
-        if type(value) is kind or (isinstance(value, kind) and not isinstance(value, bool)):
+        if type(value) is kind:
             return value
         raise _expected(what, value)
 
@@ -275,19 +369,13 @@ def _exact_reader(kind: type, what: str) -> _Reader:
 def _parsing_reader(kinds: tuple[type, ...], what: str, parse: _Reader) -> _Reader:
     def read(value: object) -> object:
         try:
-            if isinstance(value, kinds) and not isinstance(value, bool):
+            if isinstance(value, kinds) and type(value) is not bool:
                 return parse(value)
         except (ValueError, ArithmeticError):
             pass
         raise _expected(what, value)
 
     return read
-
-
-def _parse_float(value: float) -> float:
-    if not math.isfinite(value):
-        raise ValueError(value)
-    return float(value)
 
 
 def _parse_decimal(value: object) -> Decimal:
@@ -313,7 +401,7 @@ _SIMPLE: dict[object, _Reader] = {
     bool: _exact_reader(bool, "true or false"),
     int: _exact_reader(int, "an integer"),
     str: _exact_reader(str, "a string"),
-    float: _parsing_reader((int, float), "a number", _parse_float),
+    float: _parsing_reader((float, int), "a number", float),
     Decimal: _parsing_reader((str, int, float), "a decimal number", _parse_decimal),
     datetime: _parsing_reader((str,), "a time such as 2030-01-31T12:00:00Z", _parse_datetime),
     date: _parsing_reader((str,), "a date such as 2030-01-31", date.fromisoformat),
@@ -355,23 +443,27 @@ def _union_reader(members: tuple[object, ...]) -> _Reader:
 
 def _array_reader(item_hint: object, kind: Any) -> _Reader:
     read_item = _reader(item_hint)
+    kept = _unconverted(item_hint)
     collect = list if kind is Sequence else kind
 
     def read(value: object) -> object:
         if not isinstance(value, list):
             raise _expected("an array", value)
+        if kept and kept.issuperset(map(type, value)):
+            return collect(value)
         return collect([_at(index, read_item, item) for index, item in enumerate(value)])
 
     return read
 
 
 def _tuple_reader(hints: tuple[object, ...], create: Callable[..., object]) -> _Reader:
+    # Resolved at the first value, since a class may refer to itself.
+    readers = cache(lambda: list(enumerate(map(_reader, hints))))
+
     def read(value: object) -> object:
         if not isinstance(value, list) or len(value) != len(hints):
             raise _expected(f"an array of {len(hints)} items", value)
-        return create(
-            *[_at(index, _reader(hints[index]), item) for index, item in enumerate(value)]
-        )
+        return create(*[_at(index, read_item, value[index]) for index, read_item in readers()])
 
     return read
 
@@ -379,18 +471,23 @@ def _tuple_reader(hints: tuple[object, ...], create: Callable[..., object]) -> _
 def _dict_reader(key_hint: Any, item_hint: object) -> _Reader:
     read_text = _reader(key_hint)
     read_item = _reader(item_hint)
+    kept = _unconverted(item_hint)
 
     def read_key(key: str) -> object:
+        if key_hint is int and _INTEGER_KEY.fullmatch(key):
+            return int(key)
         try:
             return read_text(key)
         except DecodeError:
-            if not re.fullmatch(r"-?[0-9]{1,100}", key):
+            if not _INTEGER_KEY.fullmatch(key):
                 raise
             return read_text(int(key))
 
     def read(value: object) -> object:
         if not isinstance(value, dict):
             raise _expected("an object", value)
+        if key_hint is str and (item_hint is Any or kept.issuperset(map(type, value.values()))):
+            return value.copy()
         return {_at(key, read_key, key): _at(key, read_item, item) for key, item in value.items()}
 
     return read
@@ -398,17 +495,21 @@ def _dict_reader(key_hint: Any, item_hint: object) -> _Reader:
 
 def _object_reader(kind: Any) -> _Reader:
     # Resolved at the first value, since a class may refer to itself or to a later one.
-    members: list[tuple[str, _Reader, bool]] = []
+    members: list[tuple[str, frozenset[object], _Reader, bool]] = []
 
     def read(value: object) -> object:
         if not isinstance(value, dict):
             raise _expected("an object", value)
         if not members:
-            members.extend(_members(kind))
+            members[:] = [
+                (name, _unconverted(hint), _reader(hint), is_required)
+                for name, hint, is_required in _members(kind)
+            ]
         found = {}
-        for name, read_member, is_required in members:
+        for name, kept, read_member, is_required in members:
             if name in value:
-                found[name] = _at(name, read_member, value[name])
+                item = value[name]
+                found[name] = item if type(item) in kept else _at(name, read_member, item)
             elif is_required:
                 raise DecodeError("is missing", f".{name}")
         try:
@@ -419,8 +520,8 @@ def _object_reader(kind: Any) -> _Reader:
     return read
 
 
-def _members(kind: Any) -> list[tuple[str, _Reader, bool]]:
-    """The name and reader of each member of a class, and whether it is required."""
+def _members(kind: Any) -> list[tuple[str, object, bool]]:
+    """The name and type of each member of a class, and whether it is required."""
     scope = getattr(sys.modules.get(kind.__module__), "__dict__", {})
     own = None if scope.get(kind.__name__) is kind else {kind.__name__: kind}
     hints = typing.get_type_hints(kind, localns=own, include_extras=True)
@@ -429,7 +530,7 @@ def _members(kind: Any) -> list[tuple[str, _Reader, bool]]:
         return [
             (
                 field.name,
-                _reader(hints[field.name]),
+                hints[field.name],
                 field.default is missing and field.default_factory is missing,
             )
             for field in dataclasses.fields(kind)
@@ -438,10 +539,6 @@ def _members(kind: Any) -> list[tuple[str, _Reader, bool]]:
     # `__required_keys__` overlooks markers in annotations that are strings.
     markers = {"Required": True, "NotRequired": False}
     return [
-        (
-            name,
-            _reader(hint),
-            markers.get(_name(typing.get_origin(hint)), name in kind.__required_keys__),
-        )
+        (name, hint, markers.get(_name(typing.get_origin(hint)), name in kind.__required_keys__))
         for name, hint in hints.items()
     ]
