@@ -3,6 +3,7 @@
 import importlib
 import io
 import sys
+import uuid
 from unittest.mock import MagicMock
 
 import pytest
@@ -20,6 +21,13 @@ def test_bytes_on_standard_output_become_lines(monkeypatch: pytest.MonkeyPatch) 
             assert stdout.buffer.write(data) == len(data)
         stdlib.end_call()
     assert host.take_log() == [(Level.INFO, "café"), (Level.INFO, r"\xff\xc3")]
+
+
+def test_a_call_does_not_change_the_next_ones_uuids() -> None:
+    with TestHost():
+        first = uuid.uuid1(node=1, clock_seq=1)
+        stdlib.end_call()
+        assert uuid.uuid1(node=1, clock_seq=1) == first
 
 
 def test_an_oversized_key_or_value_logs_its_line(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -59,7 +59,7 @@ def test_entries_have_the_names_and_values_of_the_rust_sdk() -> None:
         "json": b'{"a":true}',
         "map/00000000000000000007/a/b": b"",
         "own": b"ff",
-        "visit/00000000000000006000": b"5500|6600|a|ba|b",
+        "visit/last": b"5500|6600|a|ba|b",
     }
 
 

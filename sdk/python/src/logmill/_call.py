@@ -17,7 +17,7 @@ _VERDICTS = (Done, Retry, DeadLetter, Drop)
 def decide(handler: Callable[[Any], object], argument: object) -> Verdict:
     """Calls `handle` or `on_timer`."""
     verdict = handler(argument)
-    if isinstance(verdict, _VERDICTS):
+    if type(verdict) is Done or isinstance(verdict, _VERDICTS):
         return verdict
     raise _wrong_result(handler, "Done, Retry, DeadLetter or Drop", verdict)
 

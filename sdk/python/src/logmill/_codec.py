@@ -2,7 +2,7 @@
 
 import re
 from types import NoneType
-from typing import Any, Generic, Protocol, TypeVar, cast
+from typing import Any, Protocol, TypeVar
 
 from . import json
 from ._convert import to_bytes, to_text, wrong_type
@@ -25,43 +25,77 @@ class Codec(Protocol[T]):
         """Reads a value from all of `data`. Raises `ValueError` if it is not one."""
 
 
-class _Default(Generic[T]):
-    def __init__(self, hint: Any) -> None:
-        self._hint = NoneType if hint is None else hint
+class _Json:
+    def __init__(self, hint: object) -> None:
+        self._hint = hint
 
-    def encode(self, value: T) -> bytes:
-        if self._hint is int and type(value) is int:
-            return str(value).encode()
-        if self._hint is str:
-            return to_text("the value", value).encode()
-        if self._hint is bytes:
-            if isinstance(value, str):
-                raise wrong_type("the value", "bytes", value)
-            return to_bytes("the value", value)
-        if self._hint is NoneType:
-            if value is not None:
-                raise wrong_type("the value", "None", value)
-            return b""
+    def encode(self, value: object) -> bytes:
         return json.encode(value, self._hint)
 
     def decode(self, data: bytes) -> Any:
-        if self._hint is int and data.isdigit():
-            return int(data)
-        if self._hint is str:
-            return data.decode()
-        if self._hint is bytes:
-            return data
-        if self._hint is NoneType:
-            if data:
-                raise DecodeError("expected no bytes")
-            return None
         return json.decode(data, self._hint)
+
+
+class _Integer:
+    def encode(self, value: int) -> bytes:
+        return b"%d" % value if type(value) is int else json.encode(value, int)
+
+    def decode(self, data: bytes) -> int:
+        return int(data) if data.isdigit() else json.decode(data, int)
+
+
+class _Text:
+    def encode(self, value: str) -> bytes:
+        return to_text("the value", value).encode()
+
+    def decode(self, data: bytes) -> str:
+        return data.decode()
+
+
+class _Bytes:
+    def encode(self, value: object) -> bytes:
+        if isinstance(value, str):
+            raise wrong_type("the value", "bytes", value)
+        return to_bytes("the value", value)
+
+    def decode(self, data: bytes) -> bytes:
+        return data
+
+
+class _Nothing:
+    def encode(self, value: object) -> bytes:
+        if value is not None:
+            raise wrong_type("the value", "None", value)
+        return b""
+
+    def decode(self, data: bytes) -> None:
+        if data:
+            raise DecodeError("expected no bytes")
+
+
+class _Custom:
+    def __init__(self, codec: Codec[Any]) -> None:
+        self._codec = codec
+        self.decode = codec.decode
+
+    def encode(self, value: object) -> bytes:
+        return to_bytes("an entry value", self._codec.encode(value))
+
+
+_CODECS: dict[object, Codec[Any]] = {
+    int: _Integer(),
+    str: _Text(),
+    bytes: _Bytes(),
+    None: _Nothing(),
+    NoneType: _Nothing(),
+}
 
 
 def codec_for(kind: type[T] | Codec[T]) -> Codec[T]:
     # A class such as `str` has these methods too, but for its instances.
-    is_codec = not isinstance(kind, type) and hasattr(type(kind), "decode")
-    return cast(Codec[T], kind) if is_codec else _Default(kind)
+    if not isinstance(kind, type) and hasattr(type(kind), "decode"):
+        return _Custom(kind)
+    return _CODECS.get(kind) or _Json(kind)
 
 
 def decode(codec: Codec[T], data: bytes, name: str, place: str = "entry") -> T:
@@ -72,12 +106,14 @@ def decode(codec: Codec[T], data: bytes, name: str, place: str = "entry") -> T:
         raise DecodeError(f"invalid value in {place} {name}: {error}") from None
 
 
-def join_fields(*fields: bytes) -> bytes:
+def join_fields(first: bytes, rest: bytes) -> bytes:
     """Separates fields by `|`, like a tuple in the Rust SDK. The last one is not escaped."""
-    return b"".join(_escape(field, b"|") for field in fields[:-1]) + fields[-1]
+    return _escape(first, b"|") + rest
 
 
 def split_fields(name: str, data: bytes, count: int) -> list[bytes]:
+    if _BACKSLASH not in data and len(fields := data.split(b"|", count - 1)) == count:
+        return fields
     fields = []
     start = 0
     for _ in range(count - 1):
@@ -88,10 +124,15 @@ def split_fields(name: str, data: bytes, count: int) -> list[bytes]:
 
 def join_items(items: list[bytes]) -> bytes:
     """Ends each item with `;`, like a list in the Rust SDK."""
-    return b"".join(_escape(item, b";") for item in items)
+    data = b";".join(items) + b";"
+    if _BACKSLASH not in data and data.count(b";") == len(items):
+        return data
+    return b"".join([_escape(item, b";") for item in items])
 
 
 def split_items(name: str, data: bytes) -> list[bytes]:
+    if _BACKSLASH not in data and data.endswith(b";"):
+        return data[:-1].split(b";")
     items = []
     start = 0
     while start < len(data):
@@ -100,6 +141,8 @@ def split_items(name: str, data: bytes) -> list[bytes]:
     return items
 
 
+# `in` finds a byte much faster than `bytes` of length 1.
+_BACKSLASH = ord("\\")
 _PARTS = {
     end: re.compile(rb"([^\\%b]*(?:\\.[^\\%b]*)*)[%b]" % (end, end, end), re.DOTALL)
     for end in (b"|", b";")

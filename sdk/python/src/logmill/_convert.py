@@ -35,6 +35,8 @@ def to_bytes(what: str, value: object) -> bytes:
 
 
 def to_text(what: str, value: object) -> str:
+    if type(value) is str and value.isascii():
+        return value
     if not isinstance(value, str):
         raise wrong_type(what, "str", value)
     data = value.encode()  # Rejects lone surrogates.
@@ -48,6 +50,8 @@ def printable(text: str) -> str:
 
 
 def to_unsigned(what: str, value: object, bits: int = 64) -> int:
+    if type(value) is int and not value >> bits:
+        return value
     if not isinstance(value, int) or isinstance(value, bool):
         raise wrong_type(what, "int", value)
     if not 0 <= value < 1 << bits:
@@ -68,11 +72,13 @@ def to_random_count(count: object) -> int:
 def to_headers(headers: Headers) -> tuple[tuple[str, bytes], ...]:
     if not headers:
         return ()
-    pairs = headers.items() if isinstance(headers, Mapping) else headers
-    return tuple(
-        (to_text("a header name", name), to_bytes(f"header {name!r}", value))
-        for name, value in pairs
-    )
+    pairs = []
+    for name, value in headers.items() if isinstance(headers, (dict, Mapping)) else headers:
+        text = to_text("a header name", name)
+        if type(value) is not bytes:
+            value = value.encode() if type(value) is str else to_bytes(f"header {name!r}", value)
+        pairs.append((text, value))
+    return tuple(pairs)
 
 
 def duration_ms(what: str, value: object) -> int:

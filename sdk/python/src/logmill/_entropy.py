@@ -2,13 +2,16 @@
 
 import os
 import random
-import sys
+import tempfile
 import uuid
 from collections.abc import Callable
 from contextlib import ExitStack
+from typing import Any
 
 _seed = random.Random.seed
-# `uuid` remembers these to keep its results ascending. Not all exist before Python 3.14.
+_tempfile: Any = tempfile
+_uuid: Any = uuid
+# `uuid` remembers these to keep its results ascending. Those of Python 3.14 are added if missing.
 _UUID_HISTORY = {
     "_node": None,
     "_last_timestamp": None,
@@ -16,6 +19,7 @@ _UUID_HISTORY = {
     "_last_timestamp_v7": None,
     "_last_counter_v7": 0,
 }
+vars(uuid).update(_UUID_HISTORY | vars(uuid))
 
 
 def redirect(urandom: Callable[[int], bytes]) -> ExitStack:
@@ -39,7 +43,13 @@ def redirect(urandom: Callable[[int], bytes]) -> ExitStack:
 
 def forget() -> None:
     """Call it before each call of the module."""
-    vars(uuid).update(_UUID_HISTORY)
+    if (
+        _uuid._node is not None
+        or _uuid._last_timestamp is not None
+        or _uuid._last_timestamp_v6 is not None
+        or _uuid._last_timestamp_v7 is not None
+    ):
+        vars(uuid).update(_UUID_HISTORY)
     # It has a generator of its own, which it creates at its first use.
-    if tempfile := sys.modules.get("tempfile"):
-        vars(tempfile)["_name_sequence"] = None
+    if _tempfile._name_sequence is not None:
+        _tempfile._name_sequence = None

@@ -14,12 +14,12 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Generic, TypeVar
 
-from . import keyed
+from . import _host, keyed
 from ._codec import Codec, codec_for, decode, join_fields, split_fields
 from ._convert import U64_MAX, duration_ms, to_datetime, wrong_type
 from ._message import Message, Output, size_of
-from ._owner import Owner
-from ._verdict import Done, Verdict
+from ._owner import Owner, key_format, padded
+from ._verdict import DONE, Done, Verdict
 from ._window import REJECTIONS, Late
 from .keyed import Due, TimeDomain, Timer
 
@@ -32,8 +32,7 @@ _STEP_BYTES_MAX = 1 << 20
 # How far in the past a scan's first timer is set. Each further one must be later, by 1 ms. While
 # they are in the past, they fire before any record is handled or expires.
 _RESUME_LEAD_MS = 10_000
-_ID = tuple[int, str]
-_UNPAIRED = "unpaired/"
+_IDS = key_format(tuple[int, str])
 
 
 @dataclass(frozen=True)
@@ -62,20 +61,23 @@ class Pair(Generic[L, R]):
 @dataclass(frozen=True)
 class _Side:
     section: str
+    prefix: str
+    """Of the names of its records."""
     codec: Codec[Any]
     reach_ms: int
     """How much later than its records their partners may be."""
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class _Scan:
     """A record that scans the other side."""
 
     own: _Side
     other: _Side
     key: bytes
-    id: tuple[int, str]
-    """Its event time and its position."""
+    time_ms: int
+    id: str
+    """The end of its names: its event time and its position."""
     data: bytes
     is_late: bool
     is_unpaired: bool
@@ -108,8 +110,10 @@ class IntervalJoin(Owner, Generic[L, R]):
         super().__init__(name)
         before_ms = U64_MAX if before is None else duration_ms("before", before)
         after_ms = U64_MAX if after is None else duration_ms("after", after)
-        self._left = _Side("left/", codec_for(left), after_ms)
-        self._right = _Side("right/", codec_for(right), before_ms)
+        self._left = _Side("left/", f"{self.name}/left/", codec_for(left), after_ms)
+        self._right = _Side("right/", f"{self.name}/right/", codec_for(right), before_ms)
+        self._resume_prefix = f"{self.name}/resume/"
+        self._unpaired_prefix = f"{self.name}/unpaired/"
         self._emit = emit
         self._rejection = REJECTIONS.get(Late(late))
 
@@ -127,13 +131,14 @@ class IntervalJoin(Owner, Generic[L, R]):
         """Continues with the pairs of a record, or returns the dead letter `late` for a late one
         that got no output. Raises `ValueError` for another owner's timer.
         """
-        if timer.name.startswith(f"{self.name}/{_UNPAIRED}"):
+        if timer.name.startswith(self._unpaired_prefix):
             return REJECTIONS[Late.DEAD_LETTER]
-        is_left = timer.name.startswith(f"{self.name}/resume/left/")
+        is_left = timer.name.startswith(self._resume_prefix + self._left.section)
         own, other = (self._left, self._right) if is_left else (self._right, self._left)
-        id = self._key(f"resume/{own.section}", _ID, timer.name)
+        id = self._key(self._resume_prefix + own.section, _IDS, timer.name)
         lateness, cursor, data = split_fields(timer.name, timer.value, 3)
-        scan = _Scan(own, other, timer.key, id, data, lateness != b"false", lateness == b"unpaired")
+        is_late, is_unpaired = lateness != b"false", lateness == b"unpaired"
+        scan = _Scan(own, other, timer.key, id[0], _IDS.format(id), data, is_late, is_unpaired)
         return self._step(scan, cursor.decode(), timer)
 
     def _begin(self, own: _Side, other: _Side, message: Message, value: object) -> Verdict:
@@ -143,24 +148,24 @@ class IntervalJoin(Owner, Generic[L, R]):
         is_late = other.reach_ms != U64_MAX and time_ms < keyed.watermark_ms()
         if is_late and self._rejection:
             return self._rejection
-        id = (time_ms, f"{message.topic}/{message.partition}/{message.offset}")
+        id = f"{padded(time_ms)}/{message.topic}/{message.partition}/{message.offset}"
+        data = own.codec.encode(value)
         # Without a key, the broker fails the attempt at the first access to an entry.
-        scan = _Scan(own, other, message.key or b"", id, own.codec.encode(value), is_late, is_late)
+        scan = _Scan(own, other, message.key or b"", time_ms, id, data, is_late, is_late)
         # A time alone sorts before all names with that time.
-        cursor = self._entry(other.section, int, max(time_ms - other.reach_ms, 0))
+        cursor = other.prefix + padded(max(time_ms - other.reach_ms, 0))
         return self._step(scan, cursor, None)
 
     def _step(self, scan: _Scan, cursor: str, timer: Timer | None) -> Verdict:
         """Pairs a record with as many of the other side as one call may, and stores it."""
         own, other = scan.own, scan.other
-        name = self._entry(own.section, _ID, scan.id)
-        last_ms = scan.id[0] + own.reach_ms
-        expiry = Due.expiry(last_ms, TimeDomain.EVENT) if last_ms < U64_MAX else None
+        name = own.prefix + scan.id
+        last_ms = scan.time_ms + own.reach_ms
+        expiry = Due(TimeDomain.EVENT, last_ms, False) if last_ms < U64_MAX else None
         outputs: list[Output] = []
         size = 0
-        entries = keyed.entries(f"{self.name}/{other.section}", after=cursor)
-        for count, entry in enumerate(entries):
-            other_ms, _ = self._key(other.section, _ID, entry.name)
+        for count, entry in enumerate(keyed.entries(other.prefix, after=cursor)):
+            other_ms, _ = self._key(other.prefix, _IDS, entry.name)
             if other_ms > last_ms:
                 break
             if count == _STEP_RECORDS_MAX or size >= _STEP_BYTES_MAX:
@@ -179,7 +184,7 @@ class IntervalJoin(Owner, Generic[L, R]):
                 if output := self._pair(scan, value, partner, other_ms):
                     size += size_of(output)
                     outputs.append(output)
-                    if passed.decode().startswith(f"{self.name}/{_UNPAIRED}"):
+                    if passed and passed.decode().startswith(self._unpaired_prefix):
                         keyed.delete(passed.decode())
             size += len(entry.value)
             cursor = entry.name
@@ -188,16 +193,16 @@ class IntervalJoin(Owner, Generic[L, R]):
             # A dead letter discards the call's changes, also those of `emit`.
             if size == 0 and last_ms < keyed.watermark_ms():
                 return REJECTIONS[Late.DEAD_LETTER]
-            cursor = self._entry(_UNPAIRED + own.section, _ID, scan.id)
-            keyed.set(cursor, b"", Due.timer(last_ms if expiry else scan.id[0], TimeDomain.EVENT))
-        keyed.set(name, join_fields(cursor.encode(), scan.data), expiry)
-        return Done(*outputs)
+            cursor = self._unpaired_prefix + own.section + scan.id
+            keyed.set(cursor, b"", Due.timer(last_ms if expiry else scan.time_ms, TimeDomain.EVENT))
+        _host.current.keyed_set(name, join_fields(cursor.encode(), scan.data), expiry)
+        return Done(*outputs) if outputs else DONE
 
     def _pair(self, scan: _Scan, value: Any, partner: Any, other_ms: int) -> Output | None:
         if scan.own is self._left:
-            pair = Pair(scan.key, value, partner, scan.id[0], other_ms, scan.is_late)
+            pair = Pair(scan.key, value, partner, scan.time_ms, other_ms, scan.is_late)
         else:
-            pair = Pair(scan.key, partner, value, other_ms, scan.id[0], scan.is_late)
+            pair = Pair(scan.key, partner, value, other_ms, scan.time_ms, scan.is_late)
         output = self._emit(pair)
         if output is not None and not isinstance(output, Output):
             raise wrong_type("the result of emit", "an Output or None", output)
@@ -205,5 +210,4 @@ class IntervalJoin(Owner, Generic[L, R]):
 
     def _set_timer(self, scan: _Scan, value: bytes, last: Timer | None) -> None:
         at_ms = last.at_ms + 1 if last else max(keyed.processing_time_ms() - _RESUME_LEAD_MS, 0)
-        name = self._entry(f"resume/{scan.own.section}", _ID, scan.id)
-        keyed.set(name, value, Due.timer(at_ms))
+        keyed.set(self._resume_prefix + scan.own.section + scan.id, value, Due.timer(at_ms))

@@ -5,14 +5,13 @@ from datetime import datetime
 from typing import Any, TypeVar, overload
 
 from ._convert import Data, Headers, time_ms, to_bytes, to_datetime, to_headers, to_text, wrong_type
+from ._frozen import private_slots
 from .json import DecodeError, decode, encode
 
 T = TypeVar("T")
 
 UNSET: Any = object()
 """The default of an argument for which None is a value."""
-
-_set = object.__setattr__
 
 
 class _Record:
@@ -54,7 +53,10 @@ class _Record:
 
     def header(self, name: str) -> bytes | None:
         """The value of the first header with this name."""
-        return next((value for found, value in self.headers if found == name), None)
+        for found, value in self.headers:
+            if found == name:
+                return value
+        return None
 
     def header_text(self, name: str) -> str | None:
         """The first header with this name as text; None if there is none, or it is not UTF-8."""
@@ -122,7 +124,8 @@ class Message(_Record):
         return None if ms is None else to_datetime(ms)
 
 
-@dataclass(init=False, frozen=True, slots=True)
+@private_slots
+@dataclass(init=False, frozen=True)
 class Output(_Record):
     """A record that a module produces, committed together with the outcome of its input.
 
@@ -131,6 +134,8 @@ class Output(_Record):
     names that begin with `dlq-` or `logmill-` are reserved. `deliver_at` delays the delivery by at
     most 365 days. `create_time` defaults to that time, or else to the time of the input.
     """
+
+    __slots__ = ("_headers", "_key", "_topic", "_value")
 
     topic: str | None
     key: bytes | None
@@ -148,22 +153,23 @@ class Output(_Record):
         deliver_at: datetime | int | None = None,
         create_time: datetime | int | None = None,
     ) -> None:
-        pairs = to_headers(headers)
+        pairs = to_headers(headers) if headers else ()
         if deliver_at is not None:
             pairs += (("deliver-at", b"%d" % time_ms("deliver_at", deliver_at)),)
         if create_time is not None:
             pairs += (("create-time", b"%d" % time_ms("create_time", create_time)),)
-        _set(self, "topic", None if topic is None else to_text("topic", topic))
-        _set(self, "key", None if key is None else to_bytes("key", key))
-        _set(self, "value", to_value(value, json))
-        _set(self, "headers", pairs)
+        self._topic = None if topic is None else to_text("topic", topic)
+        self._key = None if key is None else to_bytes("key", key)
+        self._value = to_value(value, json)
+        self._headers = pairs
 
 
 def size_of(output: Output) -> int:
     """The bytes of an output's topic, key, value and headers."""
-    headers = sum(len(name.encode()) + len(value) for name, value in output.headers)
-    topic = (output.topic or "").encode()
-    return len(topic) + len(output.key or b"") + len(output.value or b"") + headers
+    size = len((output._topic or "").encode()) + len(output._key or b"") + len(output._value or b"")
+    for name, value in output._headers:
+        size += len(name.encode()) + len(value)
+    return size
 
 
 def to_value(value: object, json: object) -> bytes | None:
@@ -171,8 +177,8 @@ def to_value(value: object, json: object) -> bytes | None:
         if value is not None:
             raise TypeError("pass either a value or json, not both")
         return encode(json)
-    if value is None:
-        return None
+    if value is None or type(value) is bytes:
+        return value
     if not isinstance(value, Data):
         raise wrong_type("value", "str or bytes (pass other values as json=...)", value)
     return to_bytes("value", value)

@@ -5,10 +5,10 @@ from datetime import timedelta
 from itertools import chain
 from typing import Any, Generic, TypeVar, overload
 
-from . import keyed
+from . import _host, keyed
 from ._codec import Codec, codec_for, decode
 from ._convert import U64_MAX, duration_ms, wrong_type
-from ._owner import Owner, check_key_type, clock_ms, current_ms
+from ._owner import Owner, clock_ms, key_format
 from .keyed import Due, Entry, TimeDomain, Timer
 
 T = TypeVar("T")
@@ -33,15 +33,20 @@ class _State(Owner, Generic[T]):
         self._domain = domain
 
     def _load(self, name: str, default: D) -> T | D:
-        data = keyed.get(name)
+        data = _host.current.keyed_get(name)
         return default if data is None else decode(self._codec, data, name)
 
     def _store(self, name: str, value: T, due: Due | None) -> T:
-        if due is None and self._ttl_ms is not None:
-            # An out-of-order record must not write an entry that has already expired.
-            from_ms = max(current_ms(self._domain), clock_ms(self._domain))
-            due = Due.expiry(min(from_ms + self._ttl_ms, U64_MAX), self._domain)
-        keyed.set(name, self._codec.encode(value), due)
+        if due is not None:
+            keyed.set(name, self._codec.encode(value), due)  # Checks `due`.
+            return value
+        if self._ttl_ms is not None:
+            from_ms = clock_ms(self._domain)
+            if self._domain is TimeDomain.EVENT:
+                # An out-of-order record must not write an entry that has already expired.
+                from_ms = max(keyed.event_time_ms(), from_ms)
+            due = Due(self._domain, min(from_ms + self._ttl_ms, U64_MAX), False)
+        _host.current.keyed_set(name, self._codec.encode(value), due)
         return value
 
 
@@ -97,8 +102,7 @@ class MapState(_State[T], Generic[K, T]):
         domain: TimeDomain = TimeDomain.PROCESSING,
     ) -> None:
         super().__init__(name, type, ttl=ttl, domain=domain)
-        check_key_type(key_type)
-        self._key_type = key_type
+        self._keys = key_format(key_type)
 
     @overload
     def get(self, key: K) -> T | None: ...
@@ -137,7 +141,7 @@ class MapState(_State[T], Generic[K, T]):
         first = []
         if after is not None and (data := keyed.get(after)) is not None:
             first.append(Entry(after, data))
-        for name, data in chain(first, keyed.entries(f"{self.name}/", after=after)):
+        for name, data in chain(first, keyed.entries(self._prefix, after=after)):
             if end is not None and name >= end:
                 return
             yield self._pair(name, data)
@@ -153,7 +157,7 @@ class MapState(_State[T], Generic[K, T]):
         return (key for key, _ in self.items())
 
     def _name(self, key: K) -> str:
-        return self._entry("", self._key_type, key)
+        return self._prefix + self._keys.format(key)
 
     def _pair(self, name: str, data: bytes) -> tuple[K, T]:
-        return self._key("", self._key_type, name), decode(self._codec, data, name)
+        return self._key(self._prefix, self._keys, name), decode(self._codec, data, name)

@@ -5,6 +5,7 @@ from datetime import timedelta
 from typing import final
 
 from ._convert import duration_ms, to_text, wrong_type
+from ._frozen import private_slots
 from ._message import Output
 
 
@@ -22,13 +23,18 @@ class Verdict:
             return NotImplemented
         if not isinstance(self, Done):
             return self
-        return Done(*self.outputs, *other.outputs) if isinstance(other, Done) else other
+        if self._outputs and isinstance(other, Done):
+            return Done(*self._outputs, *other._outputs)
+        return other
 
 
 @final
-@dataclass(init=False, frozen=True, slots=True)
+@private_slots
+@dataclass(init=False, frozen=True)
 class Done(Verdict):
     """Handled. The outputs and all changes of the state are committed together."""
+
+    __slots__ = ("_outputs",)
 
     outputs: tuple[Output, ...]
 
@@ -36,7 +42,10 @@ class Done(Verdict):
         for output in outputs:
             if not isinstance(output, Output):
                 raise wrong_type("an argument of Done", "an Output (unpack a list with *)", output)
-        object.__setattr__(self, "outputs", outputs)
+        self._outputs = outputs
+
+
+DONE = Done()
 
 
 @final

@@ -6,9 +6,12 @@ An open window is a timer at its last millisecond, whose value is its aggregate.
 |---|---|---|
 | tumbling | `NAME/END` | the aggregate |
 | hopping | `NAME/END` | a list of panes: the end of its last window, and its aggregate |
-| session | `NAME/SLOT` | the start, the end and the aggregate |
+| session | `NAME/SLOT` or `NAME/last` | the start, the end and the aggregate |
 
 A late record that is emitted is such a timer under `NAME/late/END`, which is due at once.
+
+No open session is later than `NAME/last`, so a record within it needs no scan. The
+converse does not hold: the latest session may be under its slot, where a scan finds it.
 """
 
 import functools
@@ -18,17 +21,19 @@ from datetime import datetime, timedelta
 from enum import Enum
 from typing import Generic, TypeVar
 
-from . import keyed
-from ._codec import Codec, codec_for, decode, join_fields, join_items, split_fields, split_items
+from . import _host, keyed
+from ._codec import Codec, codec_for, decode, join_items, split_fields, split_items
 from ._convert import U64_MAX, duration_ms, to_datetime, wrong_type
-from ._owner import Owner, clock_ms, current_ms
-from ._verdict import DeadLetter, Done, Drop, Verdict
+from ._owner import INTEGER_KEYS, Owner, clock_ms, current_ms, padded
+from ._verdict import DONE, DeadLetter, Drop, Verdict
+from .json import DecodeError
 from .keyed import Due, TimeDomain, Timer
 
 T = TypeVar("T")
 
-_OPEN = ""
-_LATE = "late/"
+# The largest value under `NAME/last`. Moving it to its slot counts toward the changes of a call.
+_LAST_BYTES_MAX = 4096
+_SESSION = b"%d|%d|%b"
 _INTEGER = codec_for(int)
 
 
@@ -88,19 +93,20 @@ class _Windows(Owner, Generic[T]):
         self._reduce = reduce
         self._rejection = REJECTIONS.get(Late(late))
         self._domain = domain
+        self._late_prefix = f"{self.name}/late/"
 
-    def _load(self, section: str, end_ms: int) -> tuple[str, bytes | None]:
-        name = self._entry(section, int, end_ms)
-        return name, keyed.get(name)
+    def _load(self, prefix: str, end_ms: int) -> tuple[str, bytes | None]:
+        name = prefix + padded(end_ms)
+        return name, _host.current.keyed_get(name)
 
     def _store(self, name: str, data: bytes, end_ms: int) -> Verdict:
-        keyed.set(name, data, Due(self._domain, end_ms - 1, True))
-        return Done()
+        _host.current.keyed_set(name, data, Due(self._domain, end_ms - 1, True))
+        return DONE
 
     def _is_late(self, timer: Timer) -> bool:
         """Raises `ValueError` if the timer is of another owner."""
-        is_late = timer.name.startswith(f"{self.name}/{_LATE}")
-        self._key(_LATE if is_late else _OPEN, int, timer.name)
+        is_late = timer.name.startswith(self._late_prefix)
+        self._key(self._late_prefix if is_late else self._prefix, INTEGER_KEYS, timer.name)
         return is_late
 
 
@@ -128,13 +134,13 @@ class Tumbling(_Windows[T]):
         """Adds a value to the window of the current record. Returns `Done()`, or the verdict of
         the `Late` policy if the window has closed.
         """
-        return self._update(lambda: value, lambda aggregate: self._reduce(aggregate, value))
+        return self._update(value, None)
 
     def aggregate(self, change: Callable[[T], T], default: T) -> Verdict:
         """Like `add`, but replaces the aggregate with the result of `change` for it, or for
         `default` in a new window.
         """
-        return self._update(lambda: change(default), change)
+        return self._update(default, change)
 
     def close(self, timer: Timer) -> Window[T]:
         """Returns the window that a timer closes. Raises `ValueError` for another owner's timer."""
@@ -143,14 +149,18 @@ class Tumbling(_Windows[T]):
         value = decode(self._codec, timer.value, timer.name)
         return Window(max(end_ms - self._size_ms, 0), end_ms, value, is_late)
 
-    def _update(self, first: Callable[[], T], change: Callable[[T], T]) -> Verdict:
+    def _update(self, value: T, change: Callable[[T], T] | None) -> Verdict:
+        """Adds `value`, or else applies `change` with `value` as its default."""
         end_ms = _last_end_ms(current_ms(self._domain), self._size_ms, self._size_ms)
-        name, data = self._load(_OPEN, end_ms)
+        name, data = self._load(self._prefix, end_ms)
         if data is None and end_ms <= clock_ms(self._domain):
             if self._rejection:
                 return self._rejection
-            name, data = self._load(_LATE, end_ms)
-        value = first() if data is None else change(decode(self._codec, data, name))
+            name, data = self._load(self._late_prefix, end_ms)
+        if change is not None:
+            value = change(value if data is None else decode(self._codec, data, name))
+        elif data is not None:
+            value = self._reduce(decode(self._codec, data, name), value)
         return self._store(name, self._codec.encode(value), end_ms)
 
 
@@ -186,21 +196,19 @@ class Hopping(_Windows[T]):
         time_ms = current_ms(self._domain)
         last_ms = _last_end_ms(time_ms, self._size_ms, self._slide_ms)
         data = self._codec.encode(value)
-
-        def first_end_after(ms: int) -> int:
-            return last_ms - (last_ms - ms - 1) // self._slide_ms * self._slide_ms
-
-        end_ms = first_end_after(time_ms)
-        entry = self._load(_OPEN, end_ms)
+        end_ms = self._first_end_ms(time_ms)
+        entry = self._load(self._prefix, end_ms)
         if entry[1] is None and end_ms <= (now_ms := clock_ms(self._domain)):
             if not self._rejection:
                 for closed_ms in range(end_ms, min(last_ms, now_ms) + 1, self._slide_ms):
-                    self._add_panes(self._load(_LATE, closed_ms), closed_ms, {closed_ms: data})
+                    self._add_panes(
+                        self._load(self._late_prefix, closed_ms), closed_ms, [(closed_ms, data)]
+                    )
             if last_ms <= now_ms:
-                return self._rejection or Done()
-            end_ms = first_end_after(now_ms)
-            entry = self._load(_OPEN, end_ms)
-        return self._add_panes(entry, end_ms, {last_ms: data})
+                return self._rejection or DONE
+            end_ms = self._first_end_ms(now_ms)
+            entry = self._load(self._prefix, end_ms)
+        return self._add_panes(entry, end_ms, [(last_ms, data)])
 
     def close(self, timer: Timer) -> Window[T]:
         """Returns the window that a timer closes, and passes its panes on.
@@ -210,27 +218,39 @@ class Hopping(_Windows[T]):
         """
         is_late = self._is_late(timer)
         end_ms = timer.at_ms + 1
-        panes = _split_panes(timer.name, timer.value)
+        panes = [_split_pane(timer.name, item) for item in split_items(timer.name, timer.value)]
         if not panes:
             raise self._foreign(timer.name)
-        if passed := {last_ms: data for last_ms, data in panes.items() if last_ms > end_ms}:
+        if passed := [pane for pane in panes if pane[0] > end_ms]:
             next_ms = end_ms + self._slide_ms
-            self._add_panes(self._load(_OPEN, next_ms), next_ms, passed)
-        values = (decode(self._codec, data, timer.name) for data in panes.values())
+            self._add_panes(self._load(self._prefix, next_ms), next_ms, passed)
+        values = [decode(self._codec, data, timer.name) for _, data in panes]
         value = functools.reduce(self._reduce, values)
         return Window(max(end_ms - self._size_ms, 0), end_ms, value, is_late)
 
+    def _first_end_ms(self, time_ms: int) -> int:
+        """The first end of a window that is later than a time."""
+        return time_ms + self._slide_ms - (time_ms - self._size_ms) % self._slide_ms
+
     def _add_panes(
-        self, entry: tuple[str, bytes | None], end_ms: int, added: dict[int, bytes]
+        self, entry: tuple[str, bytes | None], end_ms: int, added: list[tuple[int, bytes]]
     ) -> Verdict:
+        """Merges sorted panes into those of a window. It starts at the end, where a record's own
+        pane is, so that it need not parse the others.
+        """
         name, stored = entry
-        panes = _split_panes(name, stored or b"")
-        for last_ms, data in added.items():
-            if last_ms in panes:
-                earlier = decode(self._codec, panes[last_ms], name)
-                data = self._codec.encode(self._reduce(earlier, decode(self._codec, data, name)))
-            panes[last_ms] = data
-        items = [join_fields(b"%d" % last_ms, data) for last_ms, data in sorted(panes.items())]
+        items = split_items(name, stored) if stored else []
+        at = len(items)
+        for last_ms, data in reversed(added):
+            while at and (pane := _split_pane(name, items[at - 1]))[0] >= last_ms:
+                at -= 1
+                if pane[0] == last_ms:
+                    del items[at]
+                    earlier = decode(self._codec, pane[1], name)
+                    total = self._reduce(earlier, decode(self._codec, data, name))
+                    data = self._codec.encode(total)
+                    break
+            items.insert(at, b"%d|%b" % (last_ms, data))
         return self._store(name, join_items(items), end_ms)
 
 
@@ -254,60 +274,82 @@ class Sessions(_Windows[T]):
     ) -> None:
         super().__init__(name, type, reduce, late, domain)
         self._gap_ms = _length_ms("gap", gap)
+        # Sorts after all slots, and before the results of late records.
+        self._last = f"{self.name}/last"
 
     def add(self, value: T) -> Verdict:
         """Adds a value to the session of the current record. Returns `Done()`, or the verdict of
         the `Late` policy if that session would have closed.
         """
         time_ms = current_ms(self._domain)
-        own = Window(time_ms, _last_end_ms(time_ms, self._gap_ms, 1), value)
-        merged = self._overlapping(own)
-        sessions = [*merged.values(), own]
-        start_ms = min(session.start_ms for session in sessions)
-        end_ms = max(session.end_ms for session in sessions)
-        name = self._entry(_OPEN, int, self._slot(end_ms))
-        for old_name in merged:
-            if old_name != name:
-                keyed.delete(old_name)
-        if not merged and end_ms <= clock_ms(self._domain):
-            if self._rejection:
-                return self._rejection
-            name, data = self._load(_LATE, end_ms)
-            if data is not None:
-                sessions.insert(0, self._session(name, data))
-        total = functools.reduce(self._reduce, (session.value for session in sessions))
-        data = join_fields(b"%d" % start_ms, b"%d" % end_ms, self._codec.encode(total))
-        return self._store(name, data, end_ms)
+        own_end_ms = _last_end_ms(time_ms, self._gap_ms, 1)
+        last = self._last
+        if (data := _host.current.keyed_get(last)) is not None:
+            start_ms, end_ms, data = _split_session(last, data)
+            if start_ms <= time_ms < end_ms:
+                data = self._codec.encode(self._reduce(decode(self._codec, data, last), value))
+                return self._store_open([last], True, start_ms, max(end_ms, own_end_ms), data)
+        return self._merge(time_ms, own_end_ms, value)
 
     def close(self, timer: Timer) -> Window[T]:
         """Returns the session that a timer closes. Raises `ValueError` for another owner's."""
-        return self._session(timer.name, timer.value, self._is_late(timer))
+        is_late = timer.name != self._last and self._is_late(timer)
+        start_ms, end_ms, data = _split_session(timer.name, timer.value)
+        return Window(start_ms, end_ms, decode(self._codec, data, timer.name), is_late)
 
-    def _overlapping(self, own: Window[T]) -> dict[str, Window[T]]:
-        """The open sessions that overlap a record's own, by name; at most two."""
-        slot = self._slot(own.start_ms)
-        after = self._entry(_OPEN, int, slot - 1) if slot else None
-        found = {}
-        for name, data in keyed.entries(f"{self.name}/", after=after):
-            if name.startswith(f"{self.name}/{_LATE}"):
+    def _merge(self, time_ms: int, own_end_ms: int, value: T) -> Verdict:
+        """Merges a record's own session with the open ones that overlap it; at most two."""
+        start_ms, end_ms = time_ms, own_end_ms
+        merged = {}
+        is_last = True
+        slot = self._slot(time_ms)
+        after = self._prefix + padded(slot - 1) if slot else None
+        for name, data in keyed.entries(self._prefix, after=after):
+            if name > self._last:
                 break
-            session = self._session(name, data)
-            if session.start_ms >= own.end_ms:
+            other_start_ms, other_end_ms, data = _split_session(name, data)
+            if other_start_ms >= own_end_ms:
+                is_last = False
                 break
-            if session.end_ms > own.start_ms:
-                found[name] = session
-        return found
+            if other_end_ms > time_ms:
+                start_ms, end_ms = min(start_ms, other_start_ms), max(end_ms, other_end_ms)
+                merged[name] = decode(self._codec, data, name)
+            elif name == self._last:
+                self._store_open([name], False, other_start_ms, other_end_ms, data)
+        if merged or end_ms > clock_ms(self._domain):
+            data = self._codec.encode(functools.reduce(self._reduce, [*merged.values(), value]))
+            return self._store_open([*merged], is_last, start_ms, end_ms, data)
+        if self._rejection:
+            return self._rejection
+        name, stored = self._load(self._late_prefix, end_ms)
+        if stored is not None:
+            value = self._reduce(decode(self._codec, _split_session(name, stored)[2], name), value)
+        return self._store(name, _SESSION % (start_ms, end_ms, self._codec.encode(value)), end_ms)
+
+    def _store_open(
+        self, old_names: list[str], is_last: bool, start_ms: int, end_ms: int, aggregate: bytes
+    ) -> Verdict:
+        data = _SESSION % (start_ms, end_ms, aggregate)
+        name = self._last
+        if not is_last or len(data) > _LAST_BYTES_MAX:
+            name = self._prefix + padded(self._slot(end_ms))
+        for old_name in old_names:
+            if old_name != name:
+                keyed.delete(old_name)
+        return self._store(name, data, end_ms)
 
     def _slot(self, end_ms: int) -> int:
         # The ends of two sessions are at least a gap apart, so rounding keeps names unique and
         # sorted, and most records don't rename their session.
         return end_ms - end_ms % self._gap_ms
 
-    def _session(self, name: str, data: bytes, is_late: bool = False) -> Window[T]:
-        start, end, value = split_fields(name, data, 3)
-        start_ms = decode(_INTEGER, start, name)
-        end_ms = decode(_INTEGER, end, name)
-        return Window(start_ms, end_ms, decode(self._codec, value, name), is_late)
+
+def _split_session(name: str, data: bytes) -> tuple[int, int, bytes]:
+    try:
+        start, end, aggregate = data.split(b"|", 2)
+        return int(start), int(end), aggregate
+    except ValueError:
+        raise DecodeError(f"invalid value in entry {name}: expected a session") from None
 
 
 def _length_ms(what: str, length: timedelta) -> int:
@@ -324,6 +366,6 @@ def _last_end_ms(time_ms: int, size_ms: int, slide_ms: int) -> int:
     return end_ms
 
 
-def _split_panes(name: str, data: bytes) -> dict[int, bytes]:
-    panes = (split_fields(name, item, 2) for item in split_items(name, data))
-    return {decode(_INTEGER, last, name): aggregate for last, aggregate in panes}
+def _split_pane(name: str, item: bytes) -> tuple[int, bytes]:
+    last, aggregate = split_fields(name, item, 2)
+    return decode(_INTEGER, last, name), aggregate

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from . import _host
 from ._convert import Data, time_ms, to_bytes, to_datetime, to_text, to_unsigned, wrong_type
+from ._frozen import private_slots
 
 __all__ = [
     "SCAN_ENTRIES_MAX",
@@ -46,19 +47,24 @@ class TimeDomain(Enum):
     EVENT = "event"
 
 
-@dataclass(frozen=True, slots=True)
+@private_slots
+@dataclass(init=False, frozen=True)
 class Due:
     """When an entry is removed: once its clock is later than `at`, before the next record."""
+
+    __slots__ = ("_at_ms", "_domain", "_is_timer")
 
     domain: TimeDomain
     at_ms: int
     is_timer: bool
     """Whether `on_timer` gets the entry then."""
 
-    def __post_init__(self) -> None:
-        if not isinstance(self.domain, TimeDomain):
-            raise wrong_type("domain", "a TimeDomain", self.domain)
-        to_unsigned("a due time", self.at_ms)
+    def __init__(self, domain: TimeDomain, at_ms: int, is_timer: bool) -> None:
+        if not isinstance(domain, TimeDomain):
+            raise wrong_type("domain", "a TimeDomain", domain)
+        self._domain = domain
+        self._at_ms = to_unsigned("a due time", at_ms)
+        self._is_timer = is_timer
 
     @staticmethod
     def timer(at: datetime | int, domain: TimeDomain = TimeDomain.PROCESSING) -> "Due":
@@ -140,12 +146,18 @@ def entries(prefix: str = "", *, after: str | None = None) -> Iterator[Entry]:
     the iterator has not reached may or may not be seen.
     """
     limit = _FIRST_PAGE
-    while page := scan(prefix, after=after, limit=limit):
+    after = None if after is None else to_text("after", after)
+    prefix = to_text("prefix", prefix)
+    while page := _host.current.keyed_scan(prefix, after, limit):
         yield from page
         # A short page is the last if it is far from the limit in bytes. The margin covers the
         # record's key, which the broker may count for each entry.
-        if len(page) < limit and sum(len(value) + (17 << 10) for _, value in page) < 512 << 10:
-            return
+        if len(page) < limit:
+            size = len(page) * (17 << 10)
+            for entry in page:
+                size += len(entry.value)
+            if size < 512 << 10:
+                return
         after = page[-1].name
         limit = min(limit * 4, SCAN_ENTRIES_MAX)
 

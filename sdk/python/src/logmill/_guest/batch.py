@@ -1,59 +1,66 @@
-"""Decodes the records and encodes the verdicts of a batch, in the layouts of the WIT package."""
+"""Decodes the attempts and encodes the verdicts of a batch, in the layouts of the WIT package."""
 
-from collections.abc import Iterator
 from struct import Struct
 
 from .._convert import U64_MAX, duration_ms
-from .._message import Message
+from .._message import Message, Output
 from .._verdict import DeadLetter, Done, Drop, Retry, Verdict
+from ..keyed import TimeDomain, Timer
 
 _U32 = Struct("<I")
 _U64 = Struct("<Q")
-_BATCH = Struct("<IQ")
-_RECORD = Struct("<QQ")
-_NONE = 0xFFFFFFFF
-_NO_BYTES = _U32.pack(_NONE)
+# The end of an attempt. Optional fields are read as signed, so that none is negative. The clocks
+# are skipped: converting all three takes about as long as calling the broker for one.
+_FIELDS = Struct("<IiiIIIQQqq24x")
+_FIELDS_BYTES = _FIELDS.size
+_NO_BYTES = _U32.pack(0xFFFFFFFF)
+_NO_HEADERS = _U32.pack(0)
+_DOMAINS = {1: TimeDomain.PROCESSING, 2: TimeDomain.EVENT}
+_unpack_fields = _FIELDS.unpack_from
+_pack_u32 = _U32.pack
+_new = object.__new__
 
 
-def messages(records: bytes) -> Iterator[Message]:
-    """Decodes each record only once its attempt has begun, so that it is charged for that."""
-    name, at = _take(records, 0)
-    topic = (name or b"").decode()
-    partition, append_time_ms = _BATCH.unpack_from(records, at)
-    at += _BATCH.size
-    while at < len(records):
-        message = Message.__new__(Message)
-        message.topic = topic
-        message.partition = partition
-        message.append_time_ms = append_time_ms
-        message.attempt = 1
-        message.first_failed_time_ms = None
-        message.offset, message.create_time_ms = _RECORD.unpack_from(records, at)
-        message.key, at = _take(records, at + _RECORD.size)
-        message.value, at = _take(records, at)
-        (count,) = _U32.unpack_from(records, at)
-        at += _U32.size
-        headers = []
-        for _ in range(count):
-            name, at = _take(records, at)
-            value, at = _take(records, at)
-            headers.append(((name or b"").decode(), value or b""))
-        message.headers = tuple(headers)
-        yield message
+def decode_attempt(data: bytes) -> Message | Timer:
+    end = len(data) - _FIELDS_BYTES
+    (
+        kind,
+        value_size,
+        key_size,
+        name_size,
+        attempt,
+        partition,
+        offset,
+        time_ms,
+        append_ms,
+        failed_ms,
+    ) = _unpack_fields(data, end)
+    key_at = 0 if value_size < 0 else value_size
+    name_at = key_at if key_size < 0 else key_at + key_size
+    headers_at = name_at + name_size
+    value, key, name = data[:key_at], data[key_at:name_at], data[name_at:headers_at].decode()
+    if kind:
+        return Timer(key, name, value, _DOMAINS[kind], time_ms, attempt)
+    message = _new(Message)
+    message.topic = name
+    message.partition = partition
+    message.offset = offset
+    message.key = None if key_size < 0 else key
+    message.value = None if value_size < 0 else value
+    message.headers = _decode_headers(data, headers_at, end) if headers_at < end else ()
+    message.create_time_ms = time_ms
+    message.append_time_ms = None if append_ms < 0 else append_ms
+    message.attempt = attempt
+    message.first_failed_time_ms = None if failed_ms < 0 else failed_ms
+    return message
 
 
 def encode_verdict(verdict: Verdict) -> bytes:
     if isinstance(verdict, Done):
-        parts = [b"\0"]
-        for output in verdict.outputs:
-            topic = None if output.topic is None else output.topic.encode()
-            for data in (topic, output.key, output.value):
-                parts += (_NO_BYTES,) if data is None else (_U32.pack(len(data)), data)
-            parts.append(_U32.pack(len(output.headers)))
-            for name, value in output.headers:
-                for data in (name.encode(), value):
-                    parts += (_U32.pack(len(data)), data)
-        return b"".join(parts)
+        outputs = verdict._outputs
+        if len(outputs) == 1:
+            return b"\0" + _encode_output(outputs[0])
+        return b"\0" + b"".join([_encode_output(each) for each in outputs]) if outputs else b"\0"
     if isinstance(verdict, Retry):
         after_ms = U64_MAX if verdict.after is None else duration_ms("after", verdict.after)
         return b"\1" + _U64.pack(after_ms) + verdict.reason.encode()
@@ -65,7 +72,32 @@ def encode_error(text: str) -> bytes:
     return b"\4" + text.encode()
 
 
-def _take(records: bytes, at: int) -> tuple[bytes | None, int]:
-    (length,) = _U32.unpack_from(records, at)
-    at += 4
-    return (None, at) if length == _NONE else (records[at : at + length], at + length)
+def _encode_output(output: Output) -> bytes:
+    topic = None if output._topic is None else output._topic.encode()
+    key, value = output._key, output._value
+    parts = (
+        _NO_BYTES if topic is None else _pack_u32(len(topic)) + topic,
+        _NO_BYTES if key is None else _pack_u32(len(key)) + key,
+        _NO_BYTES if value is None else _pack_u32(len(value)),
+        b"" if value is None else value,
+        _encode_headers(output._headers) if output._headers else _NO_HEADERS,
+    )
+    return b"".join(parts)
+
+
+def _encode_headers(headers: tuple[tuple[str, bytes], ...]) -> bytes:
+    parts = [_pack_u32(len(headers))]
+    for name, value in headers:
+        data = name.encode()
+        parts += (_pack_u32(len(data)), data, _pack_u32(len(value)), value)
+    return b"".join(parts)
+
+
+def _decode_headers(data: bytes, at: int, end: int) -> tuple[tuple[str, bytes], ...]:
+    headers = []
+    while at < end:
+        value_at = at + 4 + _U32.unpack_from(data, at)[0]
+        name = data[at + 4 : value_at].decode()
+        at = value_at + 4 + _U32.unpack_from(data, value_at)[0]
+        headers.append((name, data[value_at + 4 : at]))
+    return tuple(headers)

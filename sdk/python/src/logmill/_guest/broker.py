@@ -1,7 +1,7 @@
 """The broker's functions, through the generated bindings."""
 
 import importlib
-from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, NoReturn
 
 from .. import _trace
@@ -39,7 +39,19 @@ _http = interface("http")
 _keyed = interface("keyed")
 _LEVELS = {level: _log.Level[level.name] for level in Level}
 _NAME_BYTES_MAX = 1 << 10
+# A name of this length is within the limit, since a character has at most 4 bytes.
+_SHORT_NAME_CHARACTERS = _NAME_BYTES_MAX // 4
 _VALUE_BYTES_MAX = 1 << 20
+
+
+@dataclass(slots=True)
+class _Case:
+    """A case of a WIT enum. The bindings only read `value`, which is a slow property in `Enum`."""
+
+    value: int
+
+
+_PROCESSING, _EVENT = _Case(0), _Case(1)
 
 
 class StateLimit(Exception):
@@ -57,27 +69,12 @@ def _log_excess(name: str, value: bytes = b"") -> None:
     _log.write(_LEVELS[Level.ERROR], _trace.here(StateLimit(text)))
 
 
-def _checked(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Wraps a function whose arguments are a key or name, and possibly a value."""
-
-    def call(*arguments: Any) -> Any:
-        _log_excess(*arguments)
-        return function(*arguments)
-
-    return call
-
-
 class Broker:
     """Implements `Host`."""
 
     def __init__(self) -> None:
         self.now_ms = interface("clock").now
         self.random_bytes = interface("random").bytes
-        self.state_get = _checked(_state.get)
-        self.state_set = _checked(_state.set)
-        self.state_delete = _checked(_state.delete)
-        self.keyed_get = _checked(_keyed.get)
-        self.keyed_delete = _checked(_keyed.delete)
         self.event_time_ms = _keyed.event_time
         self.watermark_ms = _keyed.watermark
         self.processing_time_ms = _keyed.processing_time
@@ -85,6 +82,21 @@ class Broker:
 
     def write_log(self, level: Level, text: str) -> None:
         _log.write(_LEVELS[level], text)
+
+    def state_get(self, key: str) -> Any:
+        if len(key) > _SHORT_NAME_CHARACTERS:
+            _log_excess(key)
+        return _state.get(key)
+
+    def state_set(self, key: str, value: bytes) -> None:
+        if len(key) > _SHORT_NAME_CHARACTERS or len(value) > _VALUE_BYTES_MAX:
+            _log_excess(key, value)
+        _state.set(key, value)
+
+    def state_delete(self, key: str) -> None:
+        if len(key) > _SHORT_NAME_CHARACTERS:
+            _log_excess(key)
+        _state.delete(key)
 
     def claim_key(self, key: str) -> Position | None:
         seen = getattr(_idempotency.claim_key(key), "value", None)
@@ -96,16 +108,29 @@ class Broker:
             _http.Request(request.method, request.url, headers, request.body, request.reply_to)
         )
 
+    def keyed_get(self, name: str) -> Any:
+        if len(name) > _SHORT_NAME_CHARACTERS:
+            _log_excess(name)
+        return _keyed.get(name)
+
     def keyed_set(self, name: str, value: bytes, due: Due | None) -> None:
         raw = None
         if due is not None:
-            time = _keyed.Time(0 if due.domain is TimeDomain.PROCESSING else 1)
-            raw = _keyed.Due(time, due.at_ms, bool(due.is_timer))
-        _log_excess(name, value)
+            time = _EVENT if due._domain is TimeDomain.EVENT else _PROCESSING
+            raw = _keyed.Due(time, due._at_ms, bool(due._is_timer))
+        if len(name) > _SHORT_NAME_CHARACTERS or len(value) > _VALUE_BYTES_MAX:
+            _log_excess(name, value)
         _keyed.set(name, value, raw)
 
+    def keyed_delete(self, name: str) -> None:
+        if len(name) > _SHORT_NAME_CHARACTERS:
+            _log_excess(name)
+        _keyed.delete(name)
+
     def keyed_scan(self, prefix: str, after: str | None, limit: int) -> list[Entry]:
-        return [Entry(entry.name, entry.value) for entry in _keyed.scan(prefix, after, limit)]
+        page = _keyed.scan(prefix, after, limit)
+        # Skips the constructor of the named tuple, which is written in Python.
+        return [tuple.__new__(Entry, (entry.name, entry.value)) for entry in page]
 
 
 def _header_value(value: str | Secret) -> object:

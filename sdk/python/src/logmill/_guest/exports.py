@@ -18,7 +18,7 @@ from .broker import Broker, interface
 T = TypeVar("T")
 
 _broker = Broker()
-_settle = interface("settlement").settle
+_settle = interface("batch_source").settle
 
 
 class Exports:
@@ -38,16 +38,17 @@ class Exports:
         handle = self.module.handle
         return _attempt(handle, lambda: _to_verdict(_call.decide(handle, _to_message(message))))
 
-    def handle_batch(self, records: bytes) -> None:
+    def handle_batch(self, attempt: bytes) -> None:
         handle = self.module.handle
-        for message in batch.messages(records):
+        while attempt:
+            input = batch.decode_attempt(attempt)
+            handler = handle if type(input) is Message else self.module.on_timer
             try:
-                verdict = batch.encode_verdict(_call.decide(handle, message))
+                verdict = batch.encode_verdict(_call.decide(handler, input))
             except BaseException as error:
-                verdict = batch.encode_error(_call.report(error, handle))
+                verdict = batch.encode_error(_call.report(error, handler))
             stdlib.end_call()
-            if not _settle(verdict):
-                return
+            attempt = _settle(verdict)
 
     def on_timer(self, raw: Any) -> object:
         domain = TimeDomain[raw.due.time.name]
@@ -92,7 +93,7 @@ def _to_message(raw: Any) -> Message:
 
 
 def _to_output(output: Output) -> object:
-    return types.Output(output.topic, output.key, output.value, list(output.headers))
+    return types.Output(output._topic, output._key, output._value, list(output._headers))
 
 
 def _to_verdict(verdict: Verdict) -> object:

@@ -12,7 +12,7 @@ from . import stdlib
 from .archive import Archive
 from .exports import Exports
 
-Consumer = Timers = Batch = Router = Filter = Exports
+Consumer = Timers = BatchHandler = Router = Filter = Exports
 
 _SITE_PACKAGES = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
 _STAGE = os.path.dirname(_SITE_PACKAGES)

@@ -93,6 +93,8 @@ class _Lines(io.TextIOBase):
         return True
 
     def write(self, text: str) -> int:
+        global _has_written
+        _has_written = True
         *lines, self.rest = (self.rest + text).split("\n")
         for line in lines:
             self._log(line)
@@ -114,6 +116,8 @@ _generator = _CallRandom(0)
 _streams = (_Lines(Level.INFO), _Lines(Level.WARN))
 _import_sources: list[random.Random] = []
 _is_running = False
+_has_written = False
+"""Whether the current call has used one of the streams."""
 
 
 def install() -> None:
@@ -151,13 +155,17 @@ def adopt_logging() -> None:
 
 def end_call() -> None:
     """Forgets what a call, or the import, has left behind."""
-    _generator.seed()
+    global _has_written
+    if not _generator.is_stale:
+        _generator.seed()
     _entropy.forget()
-    for stream in _streams:
-        if stream.buffer.rest:
-            stream.buffer.decode(b"", is_final=True)
-        if stream.rest:
-            stream.end_line()
+    if _has_written:
+        for stream in _streams:
+            if stream.buffer.rest:
+                stream.buffer.decode(b"", is_final=True)
+            if stream.rest:
+                stream.end_line()
+        _has_written = False
 
 
 @contextmanager

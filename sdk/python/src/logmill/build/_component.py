@@ -14,7 +14,7 @@ _ENTRY = """\
 import os, sys
 sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(__file__) + "/site-packages")
-from logmill._guest.main import Batch, Consumer, Filter, Router, Timers
+from logmill._guest.main import BatchHandler, Consumer, Filter, Router, Timers
 """
 
 

@@ -69,4 +69,5 @@ def _worlds(module: type[Module]) -> list[str]:
         raise BuildError(f"{module.__name__} must be of one kind, got {' and '.join(kinds)}")
     if not issubclass(module, Consumer):
         return [f"{kinds[0].lower()}-module"]
-    return ["stream-module" if issubclass(module, StreamModule) else "consumer-module", "batched"]
+    world = "stream-module" if issubclass(module, StreamModule) else "consumer-module"
+    return [world, "batch-calls"]

@@ -1,0 +1,20 @@
+"""Values that the SDK has checked cannot change afterward."""
+
+import copy
+import dataclasses
+from typing import Any
+
+import pytest
+from logmill import Done, Due, Output
+
+
+@pytest.mark.parametrize("value", [Output("v", key="k"), Done(Output("v")), Due.timer(1)])
+def test_a_value_is_a_frozen_dataclass(value: Any) -> None:
+    assert {value} == {copy.deepcopy(value)}
+    for field in dataclasses.fields(value):
+        with pytest.raises(dataclasses.FrozenInstanceError):
+            setattr(value, field.name, None)
+
+
+def test_a_field_is_replaced_in_a_copy() -> None:
+    assert dataclasses.replace(Output("v", key="k"), topic="t") == Output("v", key="k", topic="t")
