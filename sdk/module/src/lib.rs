@@ -59,11 +59,15 @@
 //! [`http`]. The [`stream`](mod@stream) module has state per key, timers, windows, joins and tables.
 //!
 //! The feature `json` adds `Message::json`, `Output::json` and `stream::Json`, for types that implement serde's traits.
+//! The default feature `allocator` sets a module's global allocator; disable it to set your own.
 //!
 //! Modules have no access to files, sockets, environment variables or threads. The broker aborts a
 //! call that exceeds its limits of time or memory, and a panic discards only the instance. All effects
 //! of a record are committed together, or not at all.
 
+#[cfg(any(test, all(feature = "allocator", target_arch = "wasm32")))]
+#[allow(unsafe_code, reason = "an allocator handles raw memory")]
+mod allocator;
 #[cfg(any(test, target_arch = "wasm32"))]
 mod batch;
 mod config;
