@@ -57,6 +57,7 @@
 //! names the entry. Changes are committed if the verdict is done, and discarded otherwise.
 
 mod codec;
+mod decimal;
 mod join;
 mod name;
 #[cfg(test)]
@@ -113,7 +114,7 @@ macro_rules! stream {
     ($module:ty) => {
         $crate::__export! {
             $module: $crate::stream::StreamModule, consumer, export_consumer,
-            handle -> $crate::guest::types::Verdict, Into::into, batch, timers
+            handle -> $crate::guest::types::Verdict, Into::into, timers
         }
     };
 }

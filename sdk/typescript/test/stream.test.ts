@@ -82,7 +82,7 @@ test("panes and sessions have the encoding of the Rust SDK", async () => {
   for (const value of ["a;", "|\\"]) await driver.send("in", { key: "k", value, createTimeMs: 7 });
   expect(driver.entries("k")).toEqual({
     "h/00000000000000000010": "15|a\\;|\\\\;",
-    "s/00000000000000000010": "7|17|a;|\\",
+    "s/last": "7|17|a;|\\",
   });
 });
 

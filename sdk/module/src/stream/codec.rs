@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::io::Write as _;
 
+use super::decimal;
 use crate::{Context, Result};
 
 const FIELD_END: u8 = b'|';
@@ -55,6 +56,18 @@ pub trait Codec: Sized {
         self.encode(&mut bytes)?;
         Ok(bytes)
     }
+
+    /// Appends the value as a field or an item, followed by `end`.
+    #[doc(hidden)]
+    fn encode_part(&self, out: &mut Vec<u8>, end: u8) -> Result<()> {
+        put_part(out, self, end)
+    }
+
+    /// Reads a field or an item, and advances past its `end`.
+    #[doc(hidden)]
+    fn decode_part(bytes: &mut &[u8], end: u8) -> Result<Self> {
+        take_part(bytes, end)
+    }
 }
 
 macro_rules! as_text {
@@ -71,7 +84,53 @@ macro_rules! as_text {
     )+};
 }
 
-as_text!(u16, u32, u64, u128, i16, i32, i64, i128, f32, f64, bool, String);
+as_text!(f32, f64, bool, String);
+
+/// Like `as_text`, but faster for unsigned digits, which also need no escapes.
+macro_rules! integer {
+    ($($type:ty),+) => {$(
+        impl Codec for $type {
+            #[inline]
+            fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
+                match u64::try_from(*self).ok() {
+                    Some(number) => decimal::put(out, number),
+                    None => write!(out, "{self}")?,
+                }
+                Ok(())
+            }
+
+            fn decode(bytes: &[u8]) -> Result<Self> {
+                match take_integer(bytes) {
+                    Some((number, [])) => Ok(number),
+                    _ => Ok(str::from_utf8(bytes)?.parse()?),
+                }
+            }
+
+            #[inline]
+            fn encode_part(&self, out: &mut Vec<u8>, end: u8) -> Result<()> {
+                self.encode(out).map(|()| out.push(end))
+            }
+
+            fn decode_part(bytes: &mut &[u8], end: u8) -> Result<Self> {
+                match take_integer(bytes) {
+                    Some((number, [next, rest @ ..])) if *next == end => {
+                        *bytes = rest;
+                        Ok(number)
+                    }
+                    _ => take_part(bytes, end),
+                }
+            }
+        }
+    )+};
+}
+
+integer!(u16, u32, u64, u128, i16, i32, i64, i128);
+
+#[inline]
+fn take_integer<T: TryFrom<u64>>(bytes: &[u8]) -> Option<(T, &[u8])> {
+    let (number, rest) = decimal::take(bytes)?;
+    Some((number.try_into().ok()?, rest))
+}
 
 impl Codec for Vec<u8> {
     fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
@@ -96,13 +155,13 @@ impl Codec for () {
 
 impl<T: Codec> Codec for Vec<T> {
     fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
-        self.iter().try_for_each(|item| put_part(out, item, ITEM_END))
+        self.iter().try_for_each(|item| item.encode_part(out, ITEM_END))
     }
 
     fn decode(mut bytes: &[u8]) -> Result<Self> {
         let mut items = Self::new();
         while !bytes.is_empty() {
-            items.push(take_part(&mut bytes, ITEM_END)?);
+            items.push(T::decode_part(&mut bytes, ITEM_END)?);
         }
         Ok(items)
     }
@@ -112,12 +171,12 @@ macro_rules! tuple {
     ($($field:ident $index:tt),+; $last:ident $last_index:tt) => {
         impl<$($field: Codec,)+ $last: Codec> Codec for ($($field,)+ $last) {
             fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
-                $(put_part(out, &self.$index, FIELD_END)?;)+
+                $(self.$index.encode_part(out, FIELD_END)?;)+
                 self.$last_index.encode(out)
             }
 
             fn decode(mut bytes: &[u8]) -> Result<Self> {
-                Ok(($(take_part::<$field>(&mut bytes, FIELD_END)?,)+ $last::decode(bytes)?))
+                Ok(($($field::decode_part(&mut bytes, FIELD_END)?,)+ $last::decode(bytes)?))
             }
         }
     };
@@ -169,10 +228,24 @@ fn take_part<T: Codec>(bytes: &mut &[u8], end: u8) -> Result<T> {
     }
 }
 
+/// The offset of the last item of an encoded list.
+pub(super) fn last_item_start(list: &[u8]) -> usize {
+    let escapes = |end: usize| list[..end].iter().rev().take_while(|byte| **byte == ESCAPE).count();
+    (1..list.len())
+        .rfind(|start| list[start - 1] == ITEM_END && escapes(start - 1) % 2 == 0)
+        .unwrap_or(0)
+}
+
 /// Decodes the value of the entry `name`.
 #[track_caller]
 pub(super) fn decode_entry<T: Codec>(name: &str, value: &[u8]) -> Result<T> {
     T::decode(value).context(format_args!("invalid value in entry {name}"))
+}
+
+/// Encodes the value of the entry `name`.
+#[track_caller]
+pub(super) fn encode_entry(name: &str, value: &impl Codec) -> Result<Vec<u8>> {
+    value.to_bytes().context(format_args!("cannot encode entry {name}"))
 }
 
 /// Reads an entry of the current key.
@@ -185,7 +258,6 @@ pub(super) fn load<T: Codec>(name: &str) -> Result<Option<T>> {
 /// Writes an entry of the current key.
 #[track_caller]
 pub(super) fn store(name: &str, value: &impl Codec, due: Option<super::Due>) -> Result<()> {
-    let value = value.to_bytes().context(format_args!("cannot encode entry {name}"))?;
-    super::keyed::set(name, value, due);
+    super::keyed::set(name, encode_entry(name, value)?, due);
     Ok(())
 }

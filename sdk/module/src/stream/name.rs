@@ -1,10 +1,10 @@
 //! The names of entries: that of their owner, a slash, and a key that sorts like its value.
 
-use super::Timer;
+use super::{Timer, decimal};
 use crate::{Context, Result};
 
-/// As many as the largest `u64` has digits.
-const ZEROS: &str = "00000000000000000000";
+/// Room for the key in a name, so that most names are allocated once.
+const KEY_BYTES: usize = 48;
 
 /// A type that can be a key of a [`MapState`](super::MapState), as a part of an entry's name.
 ///
@@ -19,13 +19,14 @@ pub trait MapKey: Sized {
 
 impl MapKey for u64 {
     fn push_to(&self, name: &mut String) {
-        // This runs for each record, and padding with `write!` is several times slower.
-        let digits = self.to_string();
-        name.extend([&ZEROS[digits.len()..], &digits]);
+        decimal::put_padded(name, *self);
     }
 
     fn parse(text: &str) -> Option<Self> {
-        text.parse().ok()
+        match decimal::take(text.strip_prefix('0').unwrap_or(text).as_bytes()) {
+            Some((number, [])) => Some(number),
+            _ => text.parse().ok(),
+        }
     }
 }
 
@@ -66,14 +67,18 @@ impl Owner {
         Self(name)
     }
 
-    /// `OWNER/` and `section`, which is empty or ends with a slash.
+    /// `OWNER/` and `section`.
+    #[inline]
     pub(super) fn prefix(self, section: &str) -> String {
-        let mut name = String::with_capacity(self.0.len() + section.len() + 2 * ZEROS.len());
-        name.extend([self.0, "/", section]);
+        let mut name = String::with_capacity(self.0.len() + section.len() + KEY_BYTES);
+        name.push_str(self.0);
+        name.push('/');
+        name.push_str(section);
         name
     }
 
     /// The name of the entry for `key`.
+    #[inline]
     pub(super) fn name(self, section: &str, key: &impl MapKey) -> String {
         let mut name = self.prefix(section);
         key.push_to(&mut name);

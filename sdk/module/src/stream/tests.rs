@@ -1,5 +1,7 @@
 //! Tests the stream library and the test driver; windows and joins against naive models.
 
+mod sessions;
+
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
@@ -178,6 +180,20 @@ fn sessions_equal_their_model() {
             is_late
         });
         assert_eq!(actual, sorted(expected), "seed {seed}");
+    }
+}
+
+#[test]
+fn panes_may_contain_separators() {
+    const HOPS: Hopping<String> = Hopping::new("h", ms(30), ms(10), |a, b| a + &b);
+    for text in [";1|", "\\", "\\;1|;"] {
+        let close = |timer| emit(&HOPS.close(&timer)?.value);
+        let mut driver = driver(&["in"], move |_| HOPS.add(text.to_owned()), close);
+        for time_ms in [5, 15, 25, 26, 6, 16] {
+            driver.send("in", record("k", time_ms, ""));
+        }
+        let panes = Vec::<(u64, String)>::decode(&driver.entries("k")["h/00000000000000000030"]);
+        assert_eq!(panes.unwrap(), [30, 40, 50].map(|last_ms| (last_ms, text.repeat(2))));
     }
 }
 

@@ -7,21 +7,28 @@
 //! |---|---|---|
 //! | tumbling | `NAME/END` | the aggregate |
 //! | hopping | `NAME/END` | a list of panes: the end of its last window, and its aggregate |
-//! | session | `NAME/SLOT` | the start, the end and the aggregate |
+//! | session | `NAME/SLOT` or `NAME/last` | the start, the end and the aggregate |
 //!
 //! A late record that is emitted is such a timer under `NAME/late/END`, which is due at once.
+//!
+//! **No open session is later than `NAME/last`**, so a record within it needs no scan. The
+//! converse does not hold: the latest session may be under its slot, where a scan finds it.
 //!
 //! A window that has an entry is open, so most records need no call to read the clock.
 
 use std::time::Duration;
 
-use super::codec::{decode_entry, load, store};
+use super::codec::{decode_entry, encode_entry, last_item_start, load};
 use super::name::Owner;
-use super::{Codec, Due, Late, TimeDomain, Timer, as_ms, keyed};
+use super::{Codec, Due, Late, TimeDomain, Timer, as_ms, decimal, keyed};
 use crate::{Context, Result, Verdict};
 
 const OPEN: &str = "";
 const LATE: &str = "late/";
+/// Names the latest session. It sorts after all slots, and before [`LATE`].
+const LAST: &str = "last";
+/// The largest value under [`LAST`]. Moving it to its slot counts toward the changes of a call.
+const LAST_BYTES_MAX: usize = 4096;
 
 /// A window that has closed. Times are milliseconds since the Unix epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,15 +74,27 @@ impl<T: Codec> Common<T> {
     /// Sets the timer of the window that ends at `end_ms`, and returns done.
     #[track_caller]
     fn store(&self, name: &str, value: &impl Codec, end_ms: u64) -> Result<Verdict> {
-        store(name, value, Some(Due::timer(self.domain, end_ms - 1)))?;
-        Ok(Verdict::done([]))
+        Ok(self.set(name, &encode_entry(name, value)?, end_ms))
+    }
+
+    /// [`store`](Self::store) for an encoded value.
+    fn set(&self, name: &str, value: &[u8], end_ms: u64) -> Verdict {
+        keyed::set(name, value, Some(Due::timer(self.domain, end_ms - 1)));
+        Verdict::done([])
+    }
+
+    /// Whether a timer, which must be of this owner, has the result of a late record.
+    #[track_caller]
+    fn is_late(&self, timer: &Timer) -> Result<bool> {
+        let is_late = self.owner.key::<u64>(LATE, &timer.name).is_some();
+        self.owner.require_key::<u64>(if is_late { LATE } else { OPEN }, &timer.name)?;
+        Ok(is_late)
     }
 
     /// The window of a timer of this owner, with the timer's value.
     #[track_caller]
     fn fired<V: Codec>(&self, timer: &Timer, size_ms: u64) -> Result<Window<V>> {
-        let is_late = self.owner.key::<u64>(LATE, &timer.name).is_some();
-        self.owner.require_key::<u64>(if is_late { LATE } else { OPEN }, &timer.name)?;
+        let is_late = self.is_late(timer)?;
         let end_ms = timer.at_ms.saturating_add(1);
         let value = decode_entry(&timer.name, &timer.value)?;
         Ok(Window { start_ms: end_ms.saturating_sub(size_ms), end_ms, value, is_late })
@@ -233,6 +252,20 @@ pub struct Hopping<T> {
 /// Aggregates of records, each under the end of the last window that contains them, in ascending order.
 type Panes<T> = Vec<(u64, T)>;
 
+/// Splits encoded panes into those before `from_ms`, and the rest.
+fn split_panes(panes: &[u8], from_ms: u64) -> (&[u8], &[u8]) {
+    let mut end = panes.len();
+    while end > 0 {
+        let start = last_item_start(&panes[..end]);
+        match decimal::take(&panes[start..]) {
+            Some((last_ms, [b'|', ..])) if last_ms < from_ms => break,
+            Some((last_ms, _)) if last_ms == from_ms => return panes.split_at(start),
+            _ => end = start,
+        }
+    }
+    panes.split_at(end)
+}
+
 impl<T: Codec + Clone> Hopping<T> {
     /// Declares windows in event time. `reduce` combines two aggregates; it must be associative and
     /// commutative.
@@ -264,7 +297,7 @@ impl<T: Codec + Clone> Hopping<T> {
         let last_ms = last_end_ms(time_ms, self.size_ms, self.slide_ms)?;
         let first_end_after = |ms| last_ms - (last_ms - ms - 1) / self.slide_ms * self.slide_ms;
         let mut end_ms = first_end_after(time_ms);
-        let mut entry = self.common.load(OPEN, end_ms)?;
+        let mut entry = self.entry(OPEN, end_ms);
         if entry.1.is_none()
             && let clock_ms = domain.clock_ms()
             && end_ms <= clock_ms
@@ -272,7 +305,7 @@ impl<T: Codec + Clone> Hopping<T> {
             if late == Late::Emit {
                 for step in 0..=(last_ms.min(clock_ms) - end_ms) / self.slide_ms {
                     let closed_ms = end_ms + step * self.slide_ms;
-                    let entry = self.common.load(LATE, closed_ms)?;
+                    let entry = self.entry(LATE, closed_ms);
                     self.add_panes(entry, closed_ms, [(closed_ms, value.clone())])?;
                 }
             }
@@ -280,26 +313,42 @@ impl<T: Codec + Clone> Hopping<T> {
                 return Ok(late.rejection().unwrap_or_else(|| Verdict::done([])));
             }
             end_ms = first_end_after(clock_ms);
-            entry = self.common.load(OPEN, end_ms)?;
+            entry = self.entry(OPEN, end_ms);
         }
         self.add_panes(entry, end_ms, [(last_ms, value)])
     }
 
+    /// The name of an entry, and its encoded panes.
+    #[inline]
+    fn entry(&self, section: &str, end_ms: u64) -> (String, Option<Vec<u8>>) {
+        let name = self.common.owner.name(section, &end_ms);
+        let panes = keyed::get(&name);
+        (name, panes)
+    }
+
+    /// Merges panes into an entry. A window may have many, so the earlier ones stay encoded.
     #[track_caller]
     fn add_panes(
         &self,
-        (name, panes): (String, Option<Panes<T>>),
+        (name, stored): (String, Option<Vec<u8>>),
         end_ms: u64,
         added: impl IntoIterator<Item = (u64, T)>,
     ) -> Result<Verdict> {
-        let mut panes = panes.unwrap_or_default();
+        let mut added = added.into_iter().peekable();
+        let stored = stored.unwrap_or_default();
+        let (kept, rest) = split_panes(&stored, added.peek().map_or(0, |pane| pane.0));
+        let mut panes: Panes<T> = decode_entry(&name, rest)?;
         for (last_ms, value) in added {
             let found = panes.binary_search_by_key(&last_ms, |pane| pane.0);
             let earlier = found.ok().map(|index| panes.remove(index).1);
             let (Ok(index) | Err(index)) = found;
             panes.insert(index, (last_ms, self.common.merge(earlier, value)));
         }
-        self.common.store(&name, &panes, end_ms)
+        let mut value = encode_entry(&name, &panes)?;
+        if !kept.is_empty() {
+            value = [kept, &value].concat();
+        }
+        Ok(self.common.set(&name, &value, end_ms))
     }
 
     /// Returns the window that a timer closes, and passes its panes on. Call it once for each timer and
@@ -314,7 +363,7 @@ impl<T: Codec + Clone> Hopping<T> {
         let passed = &panes[panes.partition_point(|pane| pane.0 <= end_ms)..];
         if !passed.is_empty() {
             let next_ms = end_ms + self.slide_ms;
-            self.add_panes(self.common.load(OPEN, next_ms)?, next_ms, passed.iter().cloned())?;
+            self.add_panes(self.entry(OPEN, next_ms), next_ms, passed.iter().cloned())?;
         }
         let value = panes.into_iter().map(|pane| pane.1).reduce(self.common.reduce);
         let value = self.common.owner.require(&timer.name, value)?;
@@ -354,19 +403,28 @@ impl<T: Codec> Sessions<T> {
     /// of the [`Late`] policy if that session would have closed.
     #[track_caller]
     pub fn add(&self, value: T) -> Result<Verdict> {
-        let Common { owner, domain, late, .. } = self.common;
+        let Common { owner, domain, late, reduce } = self.common;
         let time_ms = domain.time_ms();
         let own_end_ms = last_end_ms(time_ms, self.gap_ms, 1)?;
+        let last = owner.prefix(LAST);
+        if let Some((start_ms, end_ms, earlier)) = load::<Session<T>>(&last)?
+            && (start_ms..end_ms).contains(&time_ms)
+        {
+            let session = (start_ms, end_ms.max(own_end_ms), reduce(earlier, value));
+            return self.replace(Some(&last), &last, &session);
+        }
         let mut start_ms = time_ms;
         let mut end_ms = own_end_ms;
         let mut earlier = None;
         let mut old_name = None;
+        let mut is_last = true;
         // At most two open sessions overlap the record's own.
         let after = self.slot(time_ms).checked_sub(1).map(|slot| owner.name(OPEN, &slot));
-        let entries = keyed::paged(owner.prefix(OPEN), after);
-        for entry in entries.take_while(|entry| owner.key::<u64>(LATE, &entry.name).is_none()) {
+        for entry in keyed::paged(owner.prefix(OPEN), after).take_while(|entry| entry.name <= last)
+        {
             let session: Session<T> = decode_entry(&entry.name, &entry.value)?;
             if session.0 >= own_end_ms {
+                is_last = false;
                 break;
             }
             if session.1 > time_ms {
@@ -376,21 +434,37 @@ impl<T: Codec> Sessions<T> {
                 if let Some(merged) = old_name.replace(entry.name) {
                     keyed::delete(&merged);
                 }
+            } else if entry.name == last {
+                self.replace(Some(&last), &self.slot_name(session.1), &session)?;
             }
         }
-        let mut name = owner.name(OPEN, &self.slot(end_ms));
-        match old_name {
-            Some(old_name) if old_name != name => keyed::delete(&old_name),
-            None if end_ms <= domain.clock_ms() => {
-                if let Some(verdict) = late.rejection() {
-                    return Ok(verdict);
-                }
-                name = owner.name(LATE, &end_ms);
-                earlier = load::<Session<T>>(&name)?.map(|session| session.2);
+        if old_name.is_none() && end_ms <= domain.clock_ms() {
+            if let Some(verdict) = late.rejection() {
+                return Ok(verdict);
             }
-            _ => {}
+            let (name, session) = self.common.load::<Session<T>>(LATE, end_ms)?;
+            let value = self.common.merge(session.map(|session| session.2), value);
+            return self.common.store(&name, &(start_ms, end_ms, value), end_ms);
         }
-        self.common.store(&name, &(start_ms, end_ms, self.common.merge(earlier, value)), end_ms)
+        let name = if is_last { last } else { self.slot_name(end_ms) };
+        let session = (start_ms, end_ms, self.common.merge(earlier, value));
+        self.replace(old_name.as_deref(), &name, &session)
+    }
+
+    /// Stores an open session under `name`, or under its slot if it is large, and returns done.
+    #[track_caller]
+    fn replace(&self, old_name: Option<&str>, name: &str, session: &Session<T>) -> Result<Verdict> {
+        let value = encode_entry(name, session)?;
+        let slot = (value.len() > LAST_BYTES_MAX).then(|| self.slot_name(session.1));
+        let name = slot.as_deref().unwrap_or(name);
+        if let Some(old_name) = old_name.filter(|old_name| *old_name != name) {
+            keyed::delete(old_name);
+        }
+        Ok(self.common.set(name, &value, session.1))
+    }
+
+    fn slot_name(&self, end_ms: u64) -> String {
+        self.common.owner.name(OPEN, &self.slot(end_ms))
     }
 
     /// Names a session by its end. The ends of two sessions are at least a gap apart, so rounding keeps
@@ -405,8 +479,8 @@ impl<T: Codec> Sessions<T> {
     /// Also if it does not [own](Self::owns) the timer.
     #[track_caller]
     pub fn close(&self, timer: &Timer) -> Result<Window<T>> {
-        let Window::<Session<T>> { value: (start_ms, end_ms, value), is_late, .. } =
-            self.common.fired(timer, self.gap_ms)?;
+        let is_late = timer.name != self.common.owner.prefix(LAST) && self.common.is_late(timer)?;
+        let (start_ms, end_ms, value) = decode_entry(&timer.name, &timer.value)?;
         Ok(Window { start_ms, end_ms, value, is_late })
     }
 }
