@@ -137,7 +137,7 @@ class RabbitMq:
 
         def count(data):
             """Each ack names the last record, and whether it is for all up to it."""
-            data, before = state["rest"] + data, state["last"]
+            data = state["rest"] + data
             acked = 0
             while len(data) >= 21:
                 number, is_multiple = struct.unpack(">QB", data[11:20])

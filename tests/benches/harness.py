@@ -7,6 +7,7 @@ import hashlib
 import json
 import os
 import pathlib
+import re
 import shutil
 import signal
 import socket
@@ -28,6 +29,11 @@ TEMPLATES = {
     "python": ("python", "sdk/python", "app.py"),
     "typescript": ("ts", "sdk/typescript", "src/index.ts"),
 }
+RUST_DEPENDENCIES = """
+logmill-module = { path = "vendor/logmill/sdk/module", features = ["json"] }
+serde = { version = "1", features = ["derive"] }
+serde_json = "1"
+"""
 
 
 class Missing(Exception):
@@ -148,6 +154,11 @@ class Sample:
     # What every other system must also get for this workload.
     results: object = None
 
+    def subtract(self, startup):
+        self.cpu_s -= startup.cpu_s
+        if self.cpu_s <= 0:
+            raise RuntimeError("too few records to tell their cost from that of the startup; raise --scale")
+
 
 @contextlib.contextmanager
 def profile(process, file):
@@ -198,8 +209,11 @@ class Setup:
         sample.peak_bytes = sum(process.peak_bytes() for process in processes)
 
     @contextlib.contextmanager
-    def serve(self, *flags):
+    def serve(self, *flags, copy_of=None):
         with scratch() as data:
+            if copy_of:
+                shutil.copytree(copy_of, data, dirs_exist_ok=True)
+                os.sync()
             broker = Broker(self, data, flags)
             try:
                 broker.start()
@@ -208,21 +222,28 @@ class Setup:
                 broker.kill()
 
     def build(self, source):
-        """Builds a file of `languages` in a project from `logmill module new`. Returns the cached component."""
-        language = source.partition("/")[0]
+        """Returns the cached component of a file in `languages`, or of a directory of Rust sources.
+
+        The project comes from `logmill module new`, so it has the SDK of the binary.
+        """
+        path = BENCHES / "languages" / source
+        language = "rust" if path.is_dir() else source.partition("/")[0]
         lang, sdk, entry = TEMPLATES[language]
         with scratch() as directory:
             new = directory / "bench"
             environment = {**ENVIRONMENT, "LOGMILL_NO_INSTALL": "1"}
             run(self.program, "module", "new", new, "--world", "stream", "--lang", lang, environment=environment)
-            shutil.copy(BENCHES / "languages" / source, new / entry)
+            if path.is_dir():
+                shutil.copytree(path, new / "src", dirs_exist_ok=True)
+            else:
+                shutil.copy(path, new / entry)
             if self.checkout:
                 ignore = shutil.ignore_patterns(".*", "__pycache__", "node_modules", "target", "dist", "test", "tests", "*.md")
                 for part in ("wit", sdk):
                     shutil.copytree(self.checkout / part, new / "vendor/logmill" / part, ignore=ignore, dirs_exist_ok=True)
             if language == "rust":
                 manifest = new / "Cargo.toml"
-                manifest.write_text(manifest.read_text().replace("[dependencies]", '[dependencies]\nserde_json = "1"'))
+                manifest.write_text(re.sub("logmill-module = .*", RUST_DEPENDENCIES, manifest.read_text()))
             files = sorted(file for file in new.rglob("*") if file.is_file())
             digest = hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
             component = CACHE / f"{language}-{digest:.16}.wasm"
@@ -235,7 +256,8 @@ class Setup:
                 fcntl.flock(lock, fcntl.LOCK_EX)
                 if not component.exists():
                     note(f"building {source}")
-                    shutil.rmtree(project / "vendor", ignore_errors=True)
+                    for part in ("src", "vendor"):
+                        shutil.rmtree(project / part, ignore_errors=True)
                     shutil.copytree(new, project, copy_function=shutil.copy, dirs_exist_ok=True)
                     copy_once(run(self.client or self.program, "module", "build", project)[0]["path"], component)
         return component

@@ -21,11 +21,11 @@ from collections.abc import Callable
 from functools import partial
 
 from harness import Missing, Setup, note, row, verify
-from workloads import modules, produce
+from workloads import modules, nexmark, payments, produce
 
 # A workload is a generator that takes a `Setup`, and yields a verified `Sample` for each round.
 WORKLOADS = {
-    "produce": partial(produce.logmill, count=1_000_000, batch=500, in_flight=32),
+    "produce": produce.batched,
     "pass-through": modules.pass_through,
     "one-by-one": modules.pass_through_singles,
     "counter": modules.counter,
@@ -34,16 +34,22 @@ WORKLOADS = {
     "rust": modules.rust,
     "python": modules.python,
     "typescript": modules.typescript,
-    "unbatched": partial(produce.logmill, count=150_000, batch=1, in_flight=200),
-    "in-flight": partial(produce.logmill, count=5000, batch=1, in_flight=1),
+    "unbatched": partial(produce.unbatched, count=150_000, in_flight=200),
+    "in-flight": partial(produce.unbatched, count=5000, in_flight=1),
     "idle": modules.idle,
+    **{task: partial(payments.logmill, task=task) for task in payments.TASKS},
+    **{query: partial(nexmark.logmill, query=query) for query in nexmark.FLINK_QUERIES},
 }
-# These don't depend on the binary.
+# Flink needs more time for this than for all other queries together.
+ON_REQUEST = {"q7"}
+# Both binaries are compared with the same samples of these.
 PEERS = {
     "cpython": modules.cpython,
     "node": modules.node,
     "redis-unbatched": partial(produce.redis, count=150_000, in_flight=200),
     "redis-in-flight": partial(produce.redis, count=5000, in_flight=1),
+    **{f"quix-{task}": partial(payments.quix, task=task) for task in payments.TASKS},
+    **{f"flink-{query}": partial(nexmark.flink, query=query) for query in nexmark.FLINK_QUERIES},
 }
 MEASURED, BASELINE, PEER = "measured", "baseline", "peer"
 
@@ -105,6 +111,14 @@ GROUPS = [
         Row("python", "Python ÷ the same logic in CPython", cost, "cpython", "≤ 6"),
         Row("typescript", "TypeScript ÷ the same logic in Node", cost, "node", "≤ 30"),
         Row("rust", "The same module in Rust: µs per record", cost, None),
+    ],
+    [
+        Row("windows", "Python windows: events per CPU second ÷ Quix Streams on Logmill", efficiency, "quix-windows", "≥ 1"),
+        Row("join", "The same for a join", efficiency, "quix-join", "≥ 1"),
+    ],
+    [
+        Row(query, f"Nexmark {query}: events per CPU second ÷ Flink", efficiency, f"flink-{query}", "≥ 3")
+        for query in nexmark.FLINK_QUERIES
     ],
     [
         Row("unbatched", "Unbatched produce ÷ Redis XADD with fsync", cost, "redis-unbatched", "≤ 1.5"),
@@ -200,13 +214,13 @@ def options():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("binary", type=path)
-    add("rows", nargs="*", metavar="ROW", help=f"{', '.join(WORKLOADS)} (default: all)")
+    add("rows", nargs="*", metavar="ROW", help=f"{', '.join(WORKLOADS)} (default: all but {', '.join(ON_REQUEST)})")
     add("--skip", nargs="+", default=[], metavar="ROW", help="rows to leave out")
     add("--rounds", type=int, default=3, help="default: 3")
     add("--scale", type=float, default=1, help="factor for the numbers of records, keys and modules (default: 1)")
-    add("--checkout", type=path, help="build modules with the SDKs of this checkout, instead of those in the binary")
+    add("--checkout", type=path, help="source of the SDKs (default: the binary) and of Nexmark's queries (default: here)")
     add("--baseline", type=path, help="another binary to measure in turn")
-    add("--baseline-checkout", type=path, help="like --checkout; Nexmark needs it for the baseline's queries")
+    add("--baseline-checkout", type=path, help="like --checkout, for the baseline")
     add("--client", type=path, help="binary for the client commands (default: the broker's)")
     add("--perf", type=path, metavar="DIR", help="profile the measured phases; LOGMILL_BENCH_PERF sets the flags of `perf record`")
     parsed = parser.parse_intermixed_args()
@@ -228,7 +242,7 @@ def main():
         setups[BASELINE] = Setup(given.baseline, given.client, given.baseline_checkout, given.scale)
     if given.perf:
         given.perf.mkdir(parents=True, exist_ok=True)
-    selected = set(given.rows or WORKLOADS) - set(given.skip)
+    selected = set(given.rows or set(WORKLOADS) - ON_REQUEST) - set(given.skip)
     groups = [[each for each in group if each.workload in selected] for group in GROUPS]
     results = Results(setups, given.rounds, given.perf)
     for group in groups:

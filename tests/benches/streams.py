@@ -73,13 +73,13 @@ def serve(program):
 
 
 def load(broker, keys):
-    produce(broker, (index, "set n 0") for index in range(keys))
+    produce(broker, ((index, "set n 0") for index in range(keys)))
     broker.finish()
 
 
 def update(broker, keys, count):
     indexes = random.Random(broker.produced)
-    produce(broker, (indexes.randrange(keys), "count n") for _ in range(count))
+    produce(broker, ((indexes.randrange(keys), "count n") for _ in range(count)))
     broker.finish()
 
 
@@ -105,7 +105,7 @@ def timers(program):
     with serve(program) as broker:
         first_ms = now_ms() + LEAD_S * 1000
         dues = enumerate(first_ms + index * 1000 // RATE for index in range(count + TIMERS))
-        produce(broker, (index, f"timer t processing {due} say {due}") for index, due in dues)
+        produce(broker, ((index, f"timer t processing {due} say {due}") for index, due in dues))
         broker.finish()
         if now_ms() > first_ms - 1000:
             sys.exit("setting the timers took too long; raise LOGMILL_BENCH_LEAD")

@@ -2,13 +2,27 @@
 
 import brokers
 from harness import verify
+from workloads.modules import VALUES, in_batches
 
 SIZE = 100
 
 
-def logmill(setup, count, batch, in_flight):
+def batched(setup):
+    """The records that the modules read, in the batches of `logmill produce`."""
+    count = setup.scaled(1_000_000)
+    while True:
+        with setup.serve() as broker:
+            broker.run("topic", "create", "in", "--partitions", 1)
+            with setup.measure(count, broker.process) as sample:
+                in_batches(broker, VALUES, count // len(VALUES))
+            verify("number of records", broker.end("in"), count)
+            verify("records", [each["value"] for each in broker.read(count - len(VALUES), len(VALUES), "in")], VALUES)
+        yield sample
+
+
+def unbatched(setup, count, in_flight):
     count = setup.scaled(count)
-    flags = ("--size", SIZE, "--records", count, "--batch", batch, "--in-flight", in_flight)
+    flags = ("--size", SIZE, "--records", count, "--batch", 1, "--in-flight", in_flight)
     while True:
         with setup.serve() as broker, setup.measure(count, broker.process) as sample:
             # This fails unless each record is acknowledged.
