@@ -48,7 +48,7 @@ import Greeter from "./index.js";
 
 export class Probe extends Greeter {
   handle(message) {
-    if (message.text() === "forget") [1].forEach(async () => { throw new Error("lost"); });
+    if (message.text() === "forget") [1].forEach(async () => { await 0; throw new Error("lost"); });
     if (message.text() !== "probe") return super.handle(message);
     console.log("handled");
     return Verdict.done({ value: `${Date.now()} ${crypto.randomUUID()} ${Math.random()}` });

@@ -1,34 +1,49 @@
-/** Changes the bindings that componentize-js generates, for which it has no option. */
+/**
+ * Replaces the bindings that componentize-js generates, for which it has no option. They would take
+ * most of a module's time, and keep the arguments of each import until the export returns.
+ */
 
 import { join } from "node:path";
 import { pathToFileURL } from "node:url";
 
-/** The first line of a function that calls the host, its code up to that call, and the call. */
-const IMPORT = /^(function import_.*\n)([^]*?)(\$import_.*\n)/gm;
-
-const TRACK = `
-  const $copies = [];
-  const $allocate = (old, oldSize, align, size) =>
-    ($copies[$copies.length] = $realloc(old, oldSize, align, size));
-`;
-const FREE = "while ($copies.length > 0) $dealloc($copies.pop());\n";
+/**
+ * @typedef {object} Spliced The core functions that componentize-js has added to the engine.
+ * @property {[interfaceId: string, name: string][]} imports in the order of `$bindings`
+ * @property {[global: string][]} exports each ends with `$` and the function's name in camel case
+ */
 
 /**
- * Frees the copies of an import's arguments when it returns. The engine would keep them until the
- * export returns, so a handler that updates a large value repeatedly would run out of memory.
+ * The script that the engine runs before the bundle. It passes the `Core` of `src/runtime/core.ts` to
+ * the bundle's `connect`, which returns the exports.
  *
- * @param {string} bindings
+ * @param {Spliced} spliced
  */
-function freeArguments(bindings) {
-  return bindings.replace(IMPORT, (all, head, lowering, call) =>
-    lowering.includes("$realloc")
-      ? head + TRACK + lowering.replaceAll("$realloc", "$allocate") + call + FREE
-      : all,
+function createInitializer({ imports, exports }) {
+  const addImports = imports.map(([interfaceId, name], index) => {
+    const path = interfaceId.replace(/^.*\/|@.*$/g, "");
+    return `(core.${camelCase(path)} ??= {}).${camelCase(name)} = imports[${index}];`;
+  });
+  const defineExports = exports.map(
+    ([name]) => `async function ${name}(...args) { exports.${name.split("$")[1]}(...args); }`,
   );
+  return [
+    "const [memory, realloc, free, ...imports] = $bindings;",
+    // See `exposeEventLoop` in `engine.mjs`.
+    "const core = { memory, realloc, free, runEventLoop: contentGlobal.queueMicrotask };",
+    ...addImports,
+    "let exports;",
+    "function bindExports() { exports = $source_mod.connect(core); }",
+    ...defineExports,
+  ].join("\n");
+}
+
+/** @param {string} name */
+function camelCase(name) {
+  return name.replace(/-(.)/g, (_, letter) => letter.toUpperCase());
 }
 
 /**
- * Makes the pinned version of componentize-js use the changed bindings, in this process.
+ * Makes the pinned version of componentize-js use the SDK's bindings, in this process.
  *
  * @param {string} directory Its package.
  */
@@ -38,6 +53,6 @@ export async function patchBindings(directory) {
   const { spliceBindings } = splicer;
   splicer.spliceBindings = (/** @type {unknown[]} */ ...args) => {
     const spliced = spliceBindings(...args);
-    return { ...spliced, jsBindings: freeArguments(spliced.jsBindings) };
+    return { ...spliced, jsBindings: createInitializer(spliced) };
   };
 }

@@ -13,36 +13,24 @@ import { BuildError, TOOLS, WIT, findTool, importTool } from "./project.mjs";
 /** @import { Kind } from "./inspect.mjs" */
 
 const TOOL = "@bytecodealliance/componentize-js";
-const COMMON = ["log", "clock", "random"];
-const CONSUMER = [...COMMON, "state", "idempotency", "http"];
 
-/** The interfaces that each world imports and exports. */
-const WORLDS = {
-  consumer: { imports: CONSUMER, exports: ["consumer"] },
-  stream: { imports: [...CONSUMER, "keyed", "tables"], exports: ["consumer", "timers"] },
-  router: { imports: COMMON, exports: ["router"] },
-  filter: { imports: COMMON, exports: ["filter"] },
-};
+/** Connects a bundle to the bindings. It follows the bundle, whose lines must not move. */
+const CONNECT = `
+const $logmill_connect = (core) => $logmill.runtime.createExports($logmill.module, core);
+export { $logmill_connect as connect };
+`;
 
 /**
- * The code that connects a bundle to the bindings. It follows the bundle, whose lines must not move.
+ * The WIT package, with a world that adds the batch call to that of a consumer or stream module.
  *
  * @param {Kind} kind
  */
-async function connect(kind) {
-  const version = /^package logmill:module@(.+);/m.exec(
-    await readFile(join(WIT, "module.wit"), "utf8"),
-  )?.[1];
-  const { imports, exports } = WORLDS[kind];
-  return [
-    ...imports.map(
-      (name) => `import * as $logmill_${name} from "logmill:module/${name}@${version}";`,
-    ),
-    `const $logmill_exports = $logmill.runtime.createExports($logmill.module, {`,
-    ...imports.map((name) => `  ${name}: $logmill_${name},`),
-    `});`,
-    ...exports.map((name) => `export { $logmill_exports as ${name} };`),
-  ].join("\n");
+async function createWorld(kind) {
+  const wit = await readFile(join(WIT, "module.wit"), "utf8");
+  const base = `${kind}-module`;
+  if (kind === "router" || kind === "filter") return { name: base, wit };
+  const name = `batched-${base}`;
+  return { name, wit: `${wit}\nworld ${name} { include ${base}; include batch-calls; }\n` };
 }
 
 /**
@@ -86,14 +74,17 @@ export async function componentize({ code, map }, kind) {
   const directory = await realpath(await mkdtemp(join(tmpdir(), "logmill-")));
   try {
     const sourcePath = join(directory, BUNDLE);
-    await writeFile(sourcePath, `${code}\n${await connect(kind)}\n`);
+    await writeFile(sourcePath, code + CONNECT);
+    const world = await createWorld(kind);
+    const witPath = join(directory, "module.wit");
+    await writeFile(witPath, world.wit);
     const enginePath = join(directory, "engine.wasm");
     await writeFile(enginePath, engine);
     const { component } = await tool.componentize({
       sourcePath,
       engine: enginePath,
-      witPath: await realpath(WIT),
-      worldName: `${kind}-module`,
+      witPath,
+      worldName: world.name,
       disableFeatures: ["http", "fetch-event"],
     });
     return component;

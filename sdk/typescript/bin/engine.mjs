@@ -24,6 +24,15 @@ const MESSAGE = { offset: 9_455_757, address: 1_245_684n };
 /** The index of `JS_SetProperty(cx, object, name, value)`, the function that gets "$source_mod". */
 const SET_PROPERTY = 7880n;
 
+/** The body of `queueMicrotask(cx, argc, vp)`, the function that uses this name. */
+const QUEUE_MICROTASK = { offset: 2_420_398, bytes: 411 };
+/** The index of `run_event_loop(engine)`, which uses the text "cannot run event loop ...". */
+const RUN_EVENT_LOOP = 5216n;
+/** The address of `Runtime.engine`, which the export `call` passes to it. */
+const ENGINE = 2_384_820n;
+/** The field `status` of `JSContext`, and its least value with a pending exception. */
+const STATUS = { offset: 1096n, throwing: 2 };
+
 const OP = {
   nop: 0x01,
   end: 0x0b,
@@ -33,9 +42,11 @@ const OP = {
   localTee: 0x22,
   globalGet: 0x23,
   globalSet: 0x24,
+  i32Load: 0x28,
   f64Store: 0x39,
   i32Const: 0x41,
   i64Const: 0x42,
+  i32LessThan: 0x48,
   i32Add: 0x6a,
   i32Sub: 0x6b,
   f64FromI32: 0xb7,
@@ -72,7 +83,7 @@ function lowerGcThresholds(engine) {
 }
 
 /**
- * Makes the engine tell `src/runtime/rejections.ts` about rejected promises without a handler.
+ * Makes the engine tell `src/runtime/promises.ts` about rejected promises without a handler.
  *
  * The engine has no `unhandledrejection` event. Its tracker adds such promises to a set that no script
  * can read, and that only grows. This replaces the tracker with `promise.$logmillHandled = state`.
@@ -80,10 +91,9 @@ function lowerGcThresholds(engine) {
  * @param {Buffer} engine
  */
 function exposeRejections(engine) {
+  // `value` reuses the last parameter.
   const [cx, promise, state, value, stack] = [0, 2, 3, 4, 0];
   const code = [
-    // The number of locals; `value` reuses the last parameter.
-    [0],
     // Pushes the state as a JavaScript number.
     [OP.globalGet, stack, OP.i32Const, 16, OP.i32Sub, OP.localTee, value, OP.globalSet, stack],
     [OP.localGet, value, OP.localGet, state, OP.f64FromI32, OP.f64Store, 3, 0],
@@ -93,10 +103,41 @@ function exposeRejections(engine) {
     // Pops the number.
     [OP.localGet, value, OP.i32Const, 16, OP.i32Add, OP.globalSet, stack],
   ];
-  const body = engine.subarray(TRACKER.offset, TRACKER.offset + TRACKER.bytes);
-  body.fill(OP.nop).set(code.flat());
-  body[body.length - 1] = OP.end;
+  replaceBody(engine, TRACKER, code);
   engine.write("$logmillHandled\0", MESSAGE.offset);
+}
+
+/**
+ * Turns `queueMicrotask`, which the SDK replaces anyway, into a function that runs the event loop.
+ *
+ * The engine runs promises only after an export has returned, and no script can tell whether any are
+ * waiting. In a batch call, those of one record would continue in the attempt at another. While an
+ * export is in progress, the loop returns once it has nothing left to run.
+ *
+ * @param {Buffer} engine
+ */
+function exposeEventLoop(engine) {
+  const cx = 0;
+  replaceBody(engine, QUEUE_MICROTASK, [
+    [OP.i32Const, ...leb128(ENGINE), OP.i32Load, 2, 0],
+    [OP.call, ...leb128(RUN_EVENT_LOOP), OP.drop],
+    // Succeeds unless an exception is pending.
+    [OP.localGet, cx, OP.i32Load, 2, ...leb128(STATUS.offset)],
+    [OP.i32Const, STATUS.throwing, OP.i32LessThan],
+  ]);
+}
+
+/**
+ * Replaces a function with shorter code that has no locals.
+ *
+ * @param {Buffer} engine
+ * @param {{ offset: number, bytes: number }} place
+ * @param {number[][]} code
+ */
+function replaceBody(engine, { offset, bytes }, code) {
+  const body = engine.subarray(offset, offset + bytes);
+  body.fill(OP.nop).set([0, ...code.flat()]);
+  body[body.length - 1] = OP.end;
 }
 
 /**
@@ -109,5 +150,6 @@ export function patchEngine(engine) {
   const changed = Buffer.from(engine);
   lowerGcThresholds(changed);
   exposeRejections(changed);
+  exposeEventLoop(changed);
   return changed;
 }

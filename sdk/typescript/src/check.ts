@@ -1,5 +1,8 @@
 /** Checks arguments, since JavaScript callers and `any` bypass the types. */
 
+/** Node and the engine have this method, but a project's `lib` may not declare it. */
+export type ModernString = string & { isWellFormed(): boolean };
+
 /** Describes an unexpected value for an error message. */
 export function show(value: unknown): string {
   if (typeof value === "string") {
@@ -20,13 +23,12 @@ export function mismatch(what: string, expected: string, value: unknown): TypeEr
 /** Accepts only strings that UTF-8 can encode; it would replace a lone surrogate. */
 export function checkString(what: string, value: unknown): string {
   if (typeof value !== "string") throw mismatch(what, "a string", value);
-  if (!isWellFormed(value)) throw mismatch(what, "free of lone surrogates", value);
-  return value;
+  if ((value as ModernString).isWellFormed()) return value;
+  throw mismatch(what, "free of lone surrogates", value);
 }
 
 export function isWellFormed(text: string): boolean {
-  // Node and the engine have this method, but a project's `lib` may not declare it.
-  return (text as string & { isWellFormed(): boolean }).isWellFormed();
+  return (text as ModernString).isWellFormed();
 }
 
 export function checkInteger(what: string, value: unknown, min = 0): number {
@@ -41,10 +43,15 @@ export function checkChoice<T extends string>(what: string, value: T, choices: r
   return value;
 }
 
+const { toString } = Object.prototype;
+
 /** Rejects anything but an object with these fields, so that a misspelled one is not ignored. */
 export function checkFields(what: string, value: unknown, fields: readonly string[]): void {
   // A set, an iterator or a date has no fields, so it would pass as an empty object.
-  if (Object.prototype.toString.call(value) !== "[object Object]" || isPromise(value)) {
+  if (
+    toString.call(value) !== "[object Object]" ||
+    ("then" in (value as object) && isPromise(value))
+  ) {
     throw mismatch(what, "an object", value);
   }
   const names = Object.keys(value as object);

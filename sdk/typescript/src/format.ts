@@ -6,16 +6,17 @@ const DEPTH_MAX = 4;
 const ITEMS_MAX = 100;
 
 export function format(values: readonly unknown[]): string {
-  const [first, ...rest] = values;
+  const first = values[0];
   if (typeof first !== "string") return values.map(formatValue).join(" ");
-  if (rest.length === 0) return first;
+  if (values.length === 1) return first;
+  const rest = values.slice(1);
   const text = first.replace(/%[sdifjoOc%]/g, (specifier) => {
     if (specifier === "%%") return "%";
     if (rest.length === 0) return specifier;
     const value = rest.shift();
     return specifier === "%c" ? "" : formatValue(value);
   });
-  return [text, ...rest.map(formatValue)].join(" ");
+  return [text].concat(rest.map(formatValue)).join(" ");
 }
 
 function formatValue(value: unknown): string {

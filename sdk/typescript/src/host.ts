@@ -1,6 +1,6 @@
 /** The interface to the broker, implemented by the component's imports and by the test host. */
 
-import type { Bytes } from "./bytes.js";
+import type { Bytes, Data } from "./bytes.js";
 import type { HttpRequest } from "./http.js";
 import type { Claim, Level } from "./services.js";
 import type { Due, Entry } from "./stream/keyed.js";
@@ -20,7 +20,7 @@ export interface CallHost {
 
 export interface ConsumerHost {
   get(key: string): Bytes | undefined;
-  set(key: string, value: Bytes): void;
+  set(key: string, value: Data): void;
   delete(key: string): void;
   claimKey(key: string): Claim;
   send(request: HttpRequest): void;
@@ -28,42 +28,38 @@ export interface ConsumerHost {
 
 export interface StreamHost {
   get(name: string): Bytes | undefined;
-  set(name: string, value: Bytes, due: Due | undefined): void;
+  set(name: string, value: Data, due: Due | undefined): void;
   delete(name: string): void;
   scan(prefix: string, after: string | undefined, max: number): Entry[];
-  lookUp(topic: string, key: Bytes): Bytes | undefined;
+  lookUp(topic: string, key: Data): Bytes | undefined;
   eventTimeMs(): number;
   watermarkMs(): number;
   processingTimeMs(): number;
 }
 
-let current: Host = { log() {} };
-
-export function host(): Host {
-  return current;
-}
+export let currentHost: Host = { log() {} };
 
 /** Returns the previous host. */
 export function replaceHost(next: Host): Host {
-  const previous = current;
-  current = next;
+  const previous = currentHost;
+  currentHost = next;
   return previous;
 }
 
 export function callHost(what: string): CallHost {
-  return current.call ?? missing(what, "a handler");
+  return currentHost.call ?? missing(what, "a handler");
 }
 
 export function consumerHost(what: string): ConsumerHost {
-  return current.consumer ?? missing(what, "a Consumer or StreamModule");
+  return currentHost.consumer ?? missing(what, "a Consumer or StreamModule");
 }
 
 export function streamHost(what: string): StreamHost {
-  return current.stream ?? missing(what, "a StreamModule");
+  return currentHost.stream ?? missing(what, "a StreamModule");
 }
 
 function missing(what: string, user: string): never {
-  const text = current.call
+  const text = currentHost.call
     ? `only ${user} can use ${what}`
     : `cannot use ${what} outside a handler: at the top level, in a constructor, in a promise ` +
       "that the handler does not await, or in a test without a TestDriver or TestHost";

@@ -47,30 +47,88 @@ export function validate<T>(value: unknown, schema: Schema<T> | undefined): T {
 /** Like `JSON.parse`, but rejects a number that it would read as infinite, such as `1e999`. */
 export function parse(text: string): unknown {
   const value: unknown = JSON.parse(text);
-  // A reviver is several times slower, and a search of the text would match hexadecimal IDs.
-  const pending: unknown[][] = [[value]];
-  for (let items; (items = pending.pop());) {
-    for (let index = 0; index < items.length; index++) {
-      const item = items[index];
-      if (typeof item === "object") {
-        if (item) pending.push(Array.isArray(item) ? item : Object.values(item));
-      } else if (item === Infinity || item === -Infinity) {
-        throw new SyntaxError("invalid JSON: a number is out of range");
-      }
-    }
+  if (mayHaveInfinity(text, value) && !hasFiniteNumbers(value)) {
+    throw new SyntaxError("invalid JSON: a number is out of range");
   }
   return value;
 }
 
+/** A longer text is not worth the memory for a copy. */
+const COPIED_TEXT_MAX = 64 << 10;
+
+/** An infinite number is written as `null`, and native code writes a value faster than a script visits it. */
+function mayHaveInfinity(text: string, value: unknown): boolean {
+  try {
+    return (
+      text.length > COPIED_TEXT_MAX ||
+      text.includes("null") ||
+      JSON.stringify(value).includes("null")
+    );
+  } catch {
+    // The value is nested too deeply.
+    return true;
+  }
+}
+
+/** A reviver is several times slower, and a search of the text would match hexadecimal IDs. */
+function hasFiniteNumbers(value: unknown): boolean {
+  const pending: object[] = [[value]];
+  for (let count = 1; count > 0;) {
+    const items: unknown[] = Object.values(pending[--count]!);
+    for (let index = items.length; index-- > 0;) {
+      const item = items[index];
+      if (typeof item === "string") continue;
+      if (typeof item === "number") {
+        // This is NaN for an infinite number, and saves a call.
+        if (item - item !== 0) return false;
+      } else if (item && item !== true) {
+        pending[count++] = item;
+      }
+    }
+  }
+  return true;
+}
+
 /** Like `JSON.stringify`, but rejects the values that it would silently lose. */
 export function stringify(value: unknown): string {
+  if (typeof value === "number" && Number.isFinite(value)) return `${value}`;
   const text = JSON.stringify(value) as string | undefined;
   if (text === undefined) throw new TypeError(`${show(value)} has no JSON form`);
   // A replacer is slow, so it only runs if the text has what a lost value turns into.
-  if (text.includes("{}") || text.includes("null") || text.includes('{"0":')) {
-    JSON.stringify(value, rejectLossy);
-  }
+  const isSuspect = text.includes("{}") || text.includes("null") || text.includes('{"0":');
+  if (isSuspect && !isPlain(value)) JSON.stringify(value, rejectLossy);
   return text;
+}
+
+/** Like `stringify`, for a value that is about to be stored. See `checkRestored`. */
+export function stringifyStored(value: unknown, schema: Schema<unknown> | undefined): string {
+  if (schema === undefined && isPlain(value)) return JSON.stringify(value);
+  const text = stringify(value);
+  checkRestored(value, validate(JSON.parse(text), schema));
+  return text;
+}
+
+/** Also stops at a cycle. */
+const PLAIN_DEPTH_MAX = 32;
+
+/** Whether JSON is certain to restore a value, so that it needs none of the slower checks. */
+function isPlain(value: unknown, depth = 0): boolean {
+  if (typeof value === "number") return Number.isFinite(value);
+  if (typeof value !== "object") return typeof value === "string" || typeof value === "boolean";
+  if (value === null) return true;
+  if (depth === PLAIN_DEPTH_MAX || "toJSON" in value) return false;
+  const isArray = Array.isArray(value);
+  if (Object.getPrototypeOf(value) !== (isArray ? Array.prototype : Object.prototype)) return false;
+  const values: unknown[] = Object.values(value);
+  // JSON omits symbols, hidden fields, and the fields of an array.
+  if (values.length !== (isArray ? value : Reflect.ownKeys(value)).length) return false;
+  const items: unknown[] = isArray ? value : values;
+  for (let index = items.length; index-- > 0;) {
+    const item = items[index];
+    if (typeof item === "string") continue;
+    if (typeof item === "number" ? item - item !== 0 : !isPlain(item, depth + 1)) return false;
+  }
+  return true;
 }
 
 /** `value` is the result of `toJSON`, which is null for an invalid date. */

@@ -96,7 +96,8 @@ export class Message {
    * does not match the schema. Without a schema, nothing checks that it is a `T`.
    */
   json<T = unknown>(schema?: Schema<T>): T {
-    return validate(parse(this.text()), schema);
+    const value = parse(toText("the value", this.value ?? this.bytes()));
+    return schema === undefined ? (value as T) : validate(value, schema);
   }
 
   /** Returns the key as text; undefined if there is none, or it is not UTF-8. */
@@ -111,7 +112,11 @@ export class Message {
 
   /** Returns the value of the first header of this name. */
   header(name: string): Bytes | undefined {
-    return this.headers.find((header) => header[0] === name)?.[1];
+    const { headers } = this;
+    for (let index = 0; index < headers.length; index++) {
+      if (headers[index]![0] === name) return headers[index]![1];
+    }
+    return undefined;
   }
 }
 
@@ -120,8 +125,9 @@ export function headerPairs<V>(headers: HeadersInit<V> | undefined): (readonly [
   const expected = "an object, or pairs of a name and a value";
   if (typeof headers !== "object" || headers === null) throw mismatch("headers", expected, headers);
   if (!(Symbol.iterator in headers)) return Object.entries(headers);
-  const pairs = Array.from(headers);
-  for (const pair of pairs) {
+  const pairs = Array.isArray(headers) ? headers.slice() : Array.from(headers);
+  for (let index = 0; index < pairs.length; index++) {
+    const pair: unknown = pairs[index];
     if (!Array.isArray(pair) || typeof pair[0] !== "string")
       throw mismatch("headers", expected, pair);
   }

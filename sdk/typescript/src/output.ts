@@ -33,10 +33,10 @@ const FIELDS = ["topic", "key", "value", "json", "headers", "deliverAtMs", "crea
 
 export function checkOutput(output: Output): CheckedOutput {
   checkFields("an output", output, FIELDS);
-  checkJsonField("an output", output, "value");
-  const { topic, key, deliverAtMs, createTimeMs } = output;
-  const value = valueOrJson("value", output.value, output.json);
-  const headers = headerPairs(output.headers);
+  const { topic, key, json, deliverAtMs, createTimeMs } = output;
+  if (json === undefined) checkJsonField("an output", output, "value");
+  const value = json === undefined ? output.value : valueOrJson("value", output.value, json);
+  const headers = output.headers === undefined ? [] : headerPairs(output.headers);
   for (let index = 0; index < headers.length; index++) {
     checkData(`header ${headers[index]![0]}`, headers[index]![1]);
   }
@@ -49,7 +49,10 @@ export function checkOutput(output: Output): CheckedOutput {
   return {
     topic: topic === undefined ? topic : checkString("the topic of an output", topic),
     key: key === undefined ? key : checkData("the key of an output", key),
-    value: value === undefined ? value : checkData("the value of an output", value),
+    value:
+      value === undefined || json !== undefined
+        ? value
+        : checkData("the value of an output", value),
     headers,
   };
 }
@@ -58,10 +61,16 @@ export function checkOutput(output: Output): CheckedOutput {
 export function checkRoutes(outputs: unknown): CheckedOutput[] {
   if (!Array.isArray(outputs))
     throw mismatch("the result of route", "an array of outputs", outputs);
-  return Array.from(outputs, checkOutput);
+  const checked = [];
+  for (let index = 0; index < outputs.length; index++) checked[index] = checkOutput(outputs[index]);
+  return checked;
 }
 
 /** The bytes of an output's topic, key, value and headers. */
 export function outputBytes({ topic, key, value, headers }: CheckedOutput): number {
-  return [topic, key, value, ...headers.flat()].reduce((sum, data) => sum + byteLength(data), 0);
+  let bytes = byteLength(topic) + byteLength(key) + byteLength(value);
+  for (let index = 0; index < headers.length; index++) {
+    bytes += byteLength(headers[index]![0]) + byteLength(headers[index]![1]);
+  }
+  return bytes;
 }

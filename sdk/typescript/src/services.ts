@@ -1,16 +1,16 @@
 /** The log, the clock, random numbers, state and claims. */
 
-import { type Bytes, type Data, byteLength, toBytes, toText } from "./bytes.js";
+import { type Bytes, type Data, byteLength, checkData, toText } from "./bytes.js";
 import { checkInteger, checkString } from "./check.js";
 import { format } from "./format.js";
-import { callHost, consumerHost, host } from "./host.js";
-import { type Schema, checkRestored, parse, stringify, validate } from "./json.js";
+import { callHost, consumerHost, currentHost } from "./host.js";
+import { type Schema, parse, stringifyStored, validate } from "./json.js";
 
 /** The level of a line in the log. */
 export type Level = "trace" | "debug" | "info" | "warn" | "error";
 
 function writer(level: Level): (...values: unknown[]) => void {
-  return (...values) => host().log(level, format(values));
+  return (...values) => currentHost.log(level, format(values));
 }
 
 /** The module's log, shown by `logmill module logs`. `console` writes to it too. A call may write 64 KiB. */
@@ -31,6 +31,7 @@ export const clock = {
 };
 
 const RANDOM_BYTES_MAX = 1 << 20;
+const HEX = Array.from({ length: 256 }, (_, byte) => byte.toString(16).padStart(2, "0"));
 
 /** Random numbers, which are the same if the broker repeats an attempt. `Math.random` and `crypto` use them. */
 export const random = {
@@ -55,8 +56,12 @@ export const random = {
     const bytes = random.bytes(16);
     bytes[6] = (bytes[6]! & 0x0f) | 0x40;
     bytes[8] = (bytes[8]! & 0x3f) | 0x80;
-    const hex = Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
-    return hex.replace(/^(.{8})(.{4})(.{4})(.{4})/, "$1-$2-$3-$4-");
+    let text = "";
+    for (let index = 0; index < 16; index++) {
+      if (index === 4 || index === 6 || index === 8 || index === 10) text += "-";
+      text += HEX[bytes[index]!];
+    }
+    return text;
   },
 };
 
@@ -84,14 +89,12 @@ export const state = {
 
   /** Sets a key. */
   set(key: string, value: Data): void {
-    consumerHost("state").set(checkString("a state key", key), toBytes("a state value", value));
+    consumerHost("state").set(checkString("a state key", key), checkData("a state value", value));
   },
 
   /** Sets a key to the JSON form of a value. Throws unless `getJson` would return an equal one. */
   setJson<T>(key: string, value: T, schema?: Schema<T>): void {
-    const text = stringify(value);
-    checkRestored(value, validate(JSON.parse(text), schema));
-    state.set(key, text);
+    state.set(key, stringifyStored(value, schema));
   },
 
   /** Deletes a key. */

@@ -21,22 +21,42 @@ function create(decision: Decision): Verdict {
   return Object.assign(new Checked(), decision) as Verdict;
 }
 
+/** The verdict done, for outputs that have been checked. */
+export function done(outputs: readonly CheckedOutput[]): Verdict {
+  return { __proto__: Checked.prototype, kind: "done", outputs } as unknown as Verdict;
+}
+
 /** A reason is only shown, so it may have a lone surrogate, as from cutting a text short. */
 function checkReason(reason: unknown): string {
   if (typeof reason !== "string") throw mismatch("a reason", "a string", reason);
   return reason;
 }
 
-export function checkVerdict(what: string, value: unknown): Verdict {
-  if (value instanceof Checked) return value as Verdict;
-  throw mismatch(what, "a verdict, such as Verdict.done()", value);
+export function verdictChecker(what: string): (value: unknown) => Verdict {
+  return (value) => {
+    if (value instanceof Checked) return value as Verdict;
+    throw mismatch(what, "a verdict, such as Verdict.done()", value);
+  };
 }
+
+const checkArgument = verdictChecker("an argument of Verdict.all");
 
 /** Creates verdicts. */
 export const Verdict = {
   /** The record is handled. Its outputs, state changes and requests are committed together. */
   done(...outputs: (Output | readonly Output[])[]): Verdict {
-    return create({ kind: "done", outputs: outputs.flat().map(checkOutput) });
+    if (outputs.length === 1 && !Array.isArray(outputs[0]))
+      return done([checkOutput(outputs[0] as Output)]);
+    const checked = [];
+    for (let index = 0; index < outputs.length; index++) {
+      const item = outputs[index];
+      if (!Array.isArray(item)) checked.push(checkOutput(item as Output));
+      else
+        for (let at = 0; at < item.length; at++) {
+          if (at in item) checked.push(checkOutput(item[at]));
+        }
+    }
+    return done(checked);
   },
 
   /** Requests another attempt: after `afterMs`, at most 7 days, or else after the deployment's backoff. */
@@ -70,11 +90,11 @@ export const Verdict = {
    */
   all(...verdicts: Verdict[]): Verdict {
     let outputs: CheckedOutput[] = [];
-    for (const verdict of verdicts) {
-      checkVerdict("an argument of Verdict.all", verdict);
+    for (let index = 0; index < verdicts.length; index++) {
+      const verdict = checkArgument(verdicts[index]);
       if (verdict.kind !== "done") return verdict;
       outputs = outputs.concat(verdict.outputs);
     }
-    return create({ kind: "done", outputs });
+    return done(outputs);
   },
 };

@@ -68,7 +68,7 @@ test("a named export selects the world, and the inputs are the files that were r
     "node_modules/dep/index.js": "globalThis.dep = 1;",
   });
   const { component, inputs } = build(root, "index.ts:Ledger");
-  expect(component).toMatch(/^stream-module\n/);
+  expect(component).toMatch(/^batched-stream-module\n/);
   expect(component).not.toContain(root);
   const own = ["base.json", "index.ts", "ledger.ts", "package.json", "tsconfig.json"];
   const installed = [`${LINK}/package.json`, "node_modules/dep/index.js"];
@@ -269,7 +269,7 @@ test("a vendored SDK builds", () => {
     }
     link(join(root, "vendor"), join(root, LINK));
   });
-  expect(build(root).component).toMatch(/^consumer-module\n/);
+  expect(build(root).component).toMatch(/^batched-consumer-module\n/);
 });
 
 test("the tarball installs, builds, has types and runs in plain Node", () => {
@@ -285,7 +285,7 @@ test("the tarball installs, builds, has types and runs in plain Node", () => {
       { cwd: root },
     );
   });
-  expect(build(root, "index.js").component).toMatch(/^consumer-module\n/);
+  expect(build(root, "index.js").component).toMatch(/^batched-consumer-module\n/);
   expect(execFileSync(process.execPath, ["check.js"], { cwd: root, encoding: "utf8" })).toBe(
     "done\n",
   );

@@ -157,13 +157,16 @@ test("event time is read as the deployment specifies", async () => {
   expect(await driver.send("in", { json: {} })).toMatchObject({ reason: "invalid-record" });
 });
 
-test.each(["1e999", '{"a":[null,{"b":-1e999}]}', "NaN"])("%s is not read as JSON", (value) => {
-  const message = new Message({ value });
-  expect(() => message.json()).toThrow(SyntaxError);
-  expect(() => Codec.json().decode(message.bytes())).toThrow(SyntaxError);
-  const host = new TestHost({ state: { a: value } });
-  expect(() => host.run(() => state.getJson("a"))).toThrow(SyntaxError);
-});
+test.each(["1e999", '{"a":[null,{"b":-1e999}]}', "[[1e999]]", "NaN"])(
+  "%s is not read as JSON",
+  (value) => {
+    const message = new Message({ value });
+    expect(() => message.json()).toThrow(SyntaxError);
+    expect(() => Codec.json().decode(message.bytes())).toThrow(SyntaxError);
+    const host = new TestHost({ state: { a: value } });
+    expect(() => host.run(() => state.getJson("a"))).toThrow(SyntaxError);
+  },
+);
 
 test("a header is read as bytes or as text", () => {
   const message = new Message({ headers: { a: "1", raw: Uint8Array.of(0xff) } });
@@ -217,4 +220,11 @@ test("random.float is the source of Math.random", () => {
   const float = new TestHost().run(random.float);
   expect(Math.floor(float * 256)).toBe(0xaf);
   expect(new TestHost().run(() => Math.random())).toBe(float);
+});
+
+test("JSON is read and checked at any depth", () => {
+  const nest = (text: string) =>
+    new Message({ value: "[".repeat(30_000) + text + "]".repeat(30_000) });
+  expect(() => nest("1").json()).not.toThrow();
+  expect(() => nest("1e999").json()).toThrow("out of range");
 });

@@ -2,7 +2,9 @@ import { ValueState, Verdict, http, idempotency, keyed, state } from "@logmill/m
 import { expect, test } from "vitest";
 import { z } from "zod";
 
-import { type Imports, toHost } from "../src/runtime/bindings.js";
+import { toHost } from "../src/runtime/imports.js";
+import { enter } from "../src/runtime/memory.js";
+import { Engine } from "./component.js";
 import { drive, failure } from "./harness.js";
 
 const HERE = /\(exceptions\.test\.ts:\d+\)$/;
@@ -144,12 +146,13 @@ test.each<[string, () => unknown]>([
 });
 
 test("a component logs the line of a key or value that the broker will reject", () => {
-  const lines: string[] = [];
-  const log = { write: (_: string, text: string) => lines.push(text.split("\n")[0]!) };
-  const imports = { log, state: { set() {} }, idempotency: {}, http: {} };
-  const { set } = toHost(imports as unknown as Imports).consumer!;
+  const { core, log } = new Engine();
+  enter(core);
+  const { set } = toHost(core).consumer!;
   set("é".repeat(512), new Uint8Array(1 << 20));
   set("é".repeat(513), new Uint8Array());
   set("a", new Uint8Array((1 << 20) + 1));
-  expect(lines).toEqual([expect.stringMatching(HERE), expect.stringMatching(HERE)]);
+  set("a", "€".repeat(350_000));
+  const lines = log.map((text) => text.split("\n")[0]);
+  expect(lines).toEqual(Array(3).fill(expect.stringMatching(HERE)));
 });

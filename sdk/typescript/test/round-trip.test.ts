@@ -24,7 +24,21 @@ class Cart {
   items = 1;
 }
 
-const PLAIN = [null, true, 0.1, 2 ** 60, "", "42", " null", "1e999", "a\ud800", [], {}];
+const PLAIN = [
+  null,
+  true,
+  0.1,
+  2 ** 60,
+  "",
+  "42",
+  "0x1",
+  "Infinity",
+  " null",
+  "1e999",
+  "a\ud800",
+  [],
+  {},
+];
 const OTHER = [
   NaN,
   -Infinity,

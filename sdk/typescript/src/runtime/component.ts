@@ -1,111 +1,130 @@
-/** The exports of a component. No exception may reach the bindings, which would trap on it. */
+/** The exports of a component. No exception may reach the engine, which would trap on it. */
 
-import { isPromise } from "../check.js";
-import { Config } from "../config.js";
-import { type Host, replaceHost } from "../host.js";
+import type { Config } from "../config.js";
+import type { Host } from "../host.js";
+import type { Message } from "../message.js";
 import { type ModuleClass, kindOf } from "../module.js";
-import {
-  type Imports,
-  type RawMessage,
-  type RawTimer,
-  fromOutput,
-  fromVerdict,
-  toHost,
-  toMessage,
-  toTimer,
-} from "./bindings.js";
+import { Timer } from "../stream/keyed.js";
+import { putError, putVerdict, takeAttempt } from "./batch.js";
+import { storeBoolean, storeOutputs, storeVerdict, takeConfig, takeMessage } from "./bindings.js";
+import type { Address, Core } from "./core.js";
 import { type Handler, checkInstance, handle, matches, onTimer, route } from "./handlers.js";
-import { beginCall, endAsyncCall, logNotAwaited, tryEndCall } from "./rejections.js";
-import { settle } from "./settle.js";
+import { toHost } from "./imports.js";
+import {
+  buffer,
+  bufferBytes,
+  enter,
+  firstBytes,
+  free,
+  refresh,
+  storeData,
+  takeBytes,
+  takeText,
+  trimBuffer,
+  view,
+} from "./memory.js";
+import { createRunner } from "./promises.js";
 import { describe } from "./trace.js";
 
-/** The engine's clock only advances once nothing else can run, so any wait detects a stuck promise. */
-const WAIT_MS = 1;
+/** The offset of the value in a `result`. A verdict has a `u64`, and therefore a wider alignment. */
+const VALUE_OFFSET = 4;
+const VERDICT_OFFSET = 8;
 
-/** Returns the functions of all worlds. A thrown string is the `err` of a result. */
-export function createExports(moduleClass: ModuleClass, imports: Imports) {
+/** Returns the core functions of all worlds. */
+export function createExports(moduleClass: ModuleClass, core: Core) {
   const kind = kindOf("the module", moduleClass);
-  const handling = toHost(imports);
+  const handling = toHost(core);
   const idle: Host = { log: handling.log };
+  const run = createRunner(core.runEventLoop, idle);
   let module: object;
 
-  function fail(thrown: unknown): never {
-    const { complete, detail } = describe(thrown);
-    handling.log("error", complete);
-    throw detail;
-  }
-
-  /** Calls the module, and passes its result to `finish` unless an exception has escaped. */
-  function run<Raw>(
-    host: Host,
-    call: (raw: Raw) => unknown,
-    finish: (result: unknown) => unknown,
-    raw: Raw,
-  ): unknown {
-    replaceHost(host);
-    beginCall();
-    let result;
-    try {
-      result = call(raw);
-      if (isPromise(result)) return finishLater(settle(result, WAIT_MS), finish);
-    } catch (thrown) {
-      replaceHost(idle);
-      return finishLater(Promise.reject(thrown), finish);
-    }
-    replaceHost(idle);
-    if (!tryEndCall()) return finishLater(result, finish);
-    try {
-      return finish(result);
-    } catch (thrown) {
-      fail(thrown);
-    }
-  }
-
-  async function finishLater(pending: unknown, finish: (result: unknown) => unknown) {
-    const [outcome] = await Promise.allSettled([pending]);
-    replaceHost(idle);
-    try {
-      await endAsyncCall();
-    } catch (thrown) {
-      if (outcome.status === "fulfilled") fail(thrown);
-      // This may be why the method has failed, or its promise has not settled.
-      logNotAwaited(thrown);
-    }
-    try {
-      if (outcome.status === "rejected") throw outcome.reason;
-      return finish(outcome.value);
-    } catch (thrown) {
-      fail(thrown);
-    }
-  }
-
-  function construct(config: [string, string][]): void {
-    module = checkInstance(kind, new moduleClass(new Config(config)));
-  }
-
-  function init(config: [string, string][]): unknown {
-    return run(idle, construct, () => {}, config);
-  }
-
-  function toExport<Raw, Input, Result>(
-    handler: Handler<Input, Result>,
-    toInput: (raw: Raw) => Input,
-    fromResult: (result: Result) => unknown,
-  ): (raw: Raw) => unknown {
-    const call = (raw: Raw) => handler.call(module, toInput(raw));
-    const finish = (result: unknown) => fromResult(handler.check(result));
-    return (raw) => run(handling, call, finish, raw);
-  }
-
-  const exports: Record<"handle" | "route" | "matches", (raw: RawMessage) => unknown> & {
-    init: typeof init;
-    onTimer(raw: RawTimer): unknown;
-  } = {
-    init,
-    handle: toExport(handle, toMessage, fromVerdict),
-    onTimer: toExport(onTimer, toTimer, fromVerdict),
-    route: toExport(route, toMessage, (outputs) => outputs.map(fromOutput)),
-    matches: toExport(matches, toMessage, (isMatch) => isMatch),
+  const construct: Handler<Config, void> = {
+    call: (_, config) => void (module = checkInstance(kind, new moduleClass(config))),
+    check() {},
   };
-  return exports;
+
+  /** Logs an exception, and returns the text for the failed attempt. */
+  function report(thrown: unknown): string {
+    const { complete, detail } = describe(thrown);
+    idle.log("error", complete);
+    return detail;
+  }
+
+  /** Writes a `result`: the value that `store` writes, or its exception. */
+  function respond(result: Address, offset: number, store: (at: Address) => void): void {
+    enter(core);
+    storeBoolean(result, false);
+    try {
+      store(result + offset);
+    } catch (thrown) {
+      storeBoolean(result, true);
+      storeData(result + offset, report(thrown));
+    }
+  }
+
+  function toExport<Result>(
+    handler: Handler<Message, Result>,
+    offset: number,
+    store: (at: Address, value: Result) => void,
+  ) {
+    return (message: Address, result: Address): void =>
+      respond(result, offset, (at) =>
+        store(at, run(handling, handler, module, takeMessage(message))),
+      );
+  }
+
+  return {
+    init(config: Address, count: number, result: Address): void {
+      respond(result, VALUE_OFFSET, () => run(idle, construct, module, takeConfig(config, count)));
+    },
+
+    handle: toExport(handle, VERDICT_OFFSET, storeVerdict),
+    route: toExport(route, VALUE_OFFSET, storeOutputs),
+    matches: toExport(matches, VALUE_OFFSET, storeBoolean),
+
+    // prettier-ignore
+    onTimer(
+      key: Address, keyBytes: number,
+      name: Address, nameBytes: number,
+      value: Address, valueBytes: number,
+      time: number, atMs: bigint, _call: number,
+      attempt: number,
+      result: Address,
+    ): void {
+      respond(result, VERDICT_OFFSET, (at) => {
+        const timer = new Timer({
+          key: takeBytes(key, keyBytes),
+          name: takeText(name, nameBytes),
+          value: takeBytes(value, valueBytes),
+          domain: time === 0 ? "processing" : "event",
+          atMs: Number(atMs),
+          attempt: attempt >>> 0,
+        });
+        storeVerdict(at, run(handling, onTimer, module, timer));
+      });
+    },
+
+    handleBatch(address: Address, length: number): void {
+      enter(core);
+      const { settle } = core.batchSource!;
+      while (length > 0) {
+        try {
+          const input = takeAttempt(address, length);
+          putVerdict(
+            input instanceof Timer
+              ? run(handling, onTimer, module, input)
+              : run(handling, handle, module, input),
+          );
+        } catch (thrown) {
+          putError(report(thrown));
+        }
+        const next = settle(buffer + firstBytes, bufferBytes - firstBytes);
+        trimBuffer();
+        refresh();
+        address = view.getInt32(next, true);
+        length = view.getInt32(next + 4, true);
+        free(next);
+      }
+    },
+  };
 }

@@ -4,13 +4,13 @@
  */
 
 import { mismatch } from "../check.js";
-import { host } from "../host.js";
+import { currentHost } from "../host.js";
 import { log, random } from "../services.js";
 import { type Replacement, replaceLocaleMethods } from "./locale.js";
 
 /** Outside a handler, the time is 0: libraries read it while they load. */
 function nowMs(): number {
-  return host().call?.nowMs() ?? 0;
+  return currentHost.call?.nowMs() ?? 0;
 }
 
 function replaceDate(): Replacement[] {
@@ -37,7 +37,7 @@ function replaceDate(): Replacement[] {
 function createMathRandom(): () => number {
   let seed = 1;
   return () =>
-    host().call ? random.float() : (seed = (seed * 48_271) % 0x7fff_ffff) / 0x7fff_ffff;
+    currentHost.call ? random.float() : (seed = (seed * 48_271) % 0x7fff_ffff) / 0x7fff_ffff;
 }
 
 function getRandomValues<T>(array: T): T {

@@ -5,7 +5,7 @@ import type { Message } from "../message.js";
 import type { Consumer, Filter, Router, StreamModule } from "../module.js";
 import { type CheckedOutput, checkRoutes } from "../output.js";
 import type { Timer } from "../stream/keyed.js";
-import { type Verdict, checkVerdict } from "../verdict.js";
+import { type Verdict, verdictChecker } from "../verdict.js";
 
 export interface Handler<Input, Result> {
   call(module: object, input: Input): unknown;
@@ -15,12 +15,12 @@ export interface Handler<Input, Result> {
 
 export const handle: Handler<Message, Verdict> = {
   call: (module, message) => (module as Consumer).handle(message),
-  check: (result) => checkVerdict("the result of handle", result),
+  check: verdictChecker("the result of handle"),
 };
 
 export const onTimer: Handler<Timer, Verdict> = {
   call: (module, timer) => (module as StreamModule).onTimer(timer),
-  check: (result) => checkVerdict("the result of onTimer", result),
+  check: verdictChecker("the result of onTimer"),
 };
 
 export const route: Handler<Message, CheckedOutput[]> = {
@@ -35,6 +35,10 @@ export const matches: Handler<Message, boolean> = {
     return result;
   },
 };
+
+export function neverSettled(): Error {
+  return new Error("the handler's promise never settled");
+}
 
 const METHODS = { consumer: "handle", stream: "handle", router: "route", filter: "matches" };
 

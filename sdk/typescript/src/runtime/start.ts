@@ -7,7 +7,7 @@ import { kindOf } from "../module.js";
 import { createExports } from "./component.js";
 import { replaceGlobals } from "./globals.js";
 import { type LineMap, createLocator } from "./lines.js";
-import { trackRejections } from "./rejections.js";
+import { trackRejections } from "./promises.js";
 import { describe, parseStack, setLocator } from "./trace.js";
 
 /** Defined by the builder, on the first line of the bundle. */

@@ -1,9 +1,17 @@
 /** Converts typed values to the bytes of entries, and back. */
 
-import { type Bytes, type Data, toBytes, toText } from "../bytes.js";
+import { type Bytes, type Data, checkData, toBytes, toText } from "../bytes.js";
 import { checkString, isWellFormed, mismatch } from "../check.js";
-import { type Schema, checkRestored, parse, stringify, validate } from "../json.js";
-import { type Due, keyed } from "./keyed.js";
+import { currentHost, streamHost } from "../host.js";
+import {
+  type Schema,
+  checkRestored,
+  parse,
+  stringify,
+  stringifyStored,
+  validate,
+} from "../json.js";
+import { type Due, ENTRIES, checkDue } from "./keyed.js";
 
 /** Stores values of a type in entries, or reads them from a table. */
 export interface Codec<T> {
@@ -26,8 +34,18 @@ export interface CodecOptions<T> {
 
 const JSON_CODEC: Codec<unknown> = {
   encode: stringify,
-  decode: (bytes) => parse(toText("the value", bytes)),
+  decode: decoder(parse),
 };
+
+/** Decodes text, with a shortcut for counts, sums and times. */
+function decoder(parseText: (text: string) => unknown): Codec<unknown>["decode"] {
+  return (bytes) => {
+    const text = toText("the value", bytes);
+    const number = +text;
+    // The conversion accepts more than JSON does, such as `0x1` and `Infinity`.
+    return number - number === 0 && `${number}` === text ? number : parseText(text);
+  };
+}
 
 /** The provided codecs. */
 export const Codec = {
@@ -70,7 +88,8 @@ const JSON_START = /^\s*(?:[-\d"[{]|true|false|null)/;
 
 function parseOrKeep(text: string): unknown {
   try {
-    return JSON_START.test(text) ? parse(text) : text;
+    // An object needs no regular expression.
+    return text[0] === "{" || JSON_START.test(text) ? parse(text) : text;
   } catch {
     return text;
   }
@@ -81,7 +100,7 @@ const DEFAULT: Codec<unknown> = {
     typeof value === "string" && isWellFormed(value) && parseOrKeep(value) === value
       ? value
       : stringify(value),
-  decode: (bytes) => parseOrKeep(toText("the value", bytes)),
+  decode: decoder(parseOrKeep),
 };
 
 export const CODEC_FIELDS = ["schema", "codec"];
@@ -89,11 +108,20 @@ export const CODEC_FIELDS = ["schema", "codec"];
 export function chooseCodec<T>(options: CodecOptions<T>, fallback = DEFAULT as Codec<T>): Codec<T> {
   const { schema, codec = fallback } = options;
   const isJson = codec === DEFAULT || codec === JSON_CODEC;
-  if (schema === undefined && !isJson) return codec;
+  if (schema === undefined) {
+    if (!isJson) return codec;
+    return {
+      encode(value) {
+        if (typeof value === "number" && value - value === 0) return `${value}`;
+        return typeof value === "object" ? stringifyStored(value, schema) : codec.encode(value);
+      },
+      decode: codec.decode,
+    };
+  }
   return {
     encode(value) {
-      if (schema === undefined && typeof value !== "object") return codec.encode(value);
       // A value that cannot be read back would fail each later record of its key.
+      if (isJson && typeof value === "object") return stringifyStored(value, schema);
       const bytes = toBytes("an encoded value", codec.encode(value));
       const read = validate(codec.decode(bytes), schema);
       if (isJson) checkRestored(value, read);
@@ -112,22 +140,26 @@ export function decode<T>(codec: Codec<T>, name: string, bytes: Bytes, place = "
   }
 }
 
+/** The caller has checked the name. */
 export function load<T>(codec: Codec<T>, name: string): T | undefined {
-  const bytes = keyed.get(name);
+  const bytes = (currentHost.stream ?? streamHost(ENTRIES)).get(name);
   return bytes && decode(codec, name, bytes);
 }
 
 /** Encodes a value, and names its entry in an error. */
-export function encode<T>(codec: Codec<T>, name: string, value: T): Bytes {
+export function encode<T>(codec: Codec<T>, name: string, value: T): Data {
   try {
-    return toBytes("an encoded value", codec.encode(value));
+    return checkData("an encoded value", codec.encode(value));
   } catch (cause) {
     throw withContext(`cannot encode entry ${name}`, cause);
   }
 }
 
+/** The caller has checked the name. */
 export function store<T>(codec: Codec<T>, name: string, value: T, due: Due | undefined): void {
-  keyed.set(name, encode(codec, name, value), due);
+  const data = encode(codec, name, value);
+  const checked = due === undefined ? due : checkDue(due);
+  (currentHost.stream ?? streamHost(ENTRIES)).set(name, data, checked);
 }
 
 function withContext(context: string, cause: unknown): Error {

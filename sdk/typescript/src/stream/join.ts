@@ -10,11 +10,11 @@
  * letter, and notes that name, which sorts after those of all records. A later pair cancels the timer.
  */
 
-import type { Bytes } from "../bytes.js";
+import { type Bytes, type Data, toBytes } from "../bytes.js";
 import { checkFields, checkInteger, mismatch } from "../check.js";
 import type { Message } from "../message.js";
 import { type CheckedOutput, type Output, checkOutput, outputBytes } from "../output.js";
-import { Verdict } from "../verdict.js";
+import { type Verdict, done } from "../verdict.js";
 import {
   CODEC_FIELDS,
   Codec,
@@ -25,7 +25,7 @@ import {
   store,
 } from "./codec.js";
 import { tuple } from "./composite.js";
-import { Due, type Timer, keyed } from "./keyed.js";
+import { Cursor, Due, type Timer, keyed } from "./keyed.js";
 import { MapKey, Owner, requireKey } from "./name.js";
 import { type Late, checkLate, rejectLate } from "./window.js";
 
@@ -84,18 +84,24 @@ interface Side {
   readonly codec: Codec<unknown>;
 }
 
-/** The cursor of a record's scan, and its encoded value. Later, the cursor is empty or names a timer. */
-const RECORD = tuple(Codec.text, Codec.bytes) as Codec<[cursor: string, data: Bytes]>;
-const TIMER = tuple(Codec.text, Codec.text, Codec.bytes) as Codec<
-  [lateness: string, cursor: string, data: Bytes]
->;
+/** A value that the codec of its side has encoded. */
+const ENCODED: Codec<Data> = { encode: (data) => data, decode: (bytes) => bytes };
+/** The cursor of a record's scan, and its value. Later, the cursor is empty or names a timer. */
+const RECORD = tuple<[cursor: string, data: Data]>(Codec.text, ENCODED);
+const TIMER = tuple<[lateness: string, cursor: string, data: Data]>(
+  Codec.text,
+  Codec.text,
+  ENCODED,
+);
 
 /** A record that scans the other side. */
 interface Scan {
   readonly key: Bytes;
   readonly id: [timeMs: number, position: string];
+  /** The name of its entry. */
+  readonly name: string;
   /** Its encoded value, which `emit` cannot change. */
-  readonly data: Bytes;
+  readonly data: Data;
   readonly isLate: boolean;
   /** Whether it is late, and earlier steps of the scan had no output. */
   readonly isUnpaired: boolean;
@@ -186,6 +192,7 @@ export class IntervalJoin<L, R> extends Owner {
     return this.#step(own, {
       key: timer.key,
       id,
+      name: own.records + ID.format(id),
       data,
       isLate: lateness !== "false",
       isUnpaired: lateness === "unpaired",
@@ -204,11 +211,13 @@ export class IntervalJoin<L, R> extends Owner {
     const isLate = other.reachMs !== Infinity && timeMs < keyed.watermarkMs();
     if (isLate && this.#late !== "emit") return rejectLate(this.#late);
     const id: Scan["id"] = [timeMs, `${message.topic}/${message.partition}/${message.offset}`];
+    const name = own.records + ID.format(id);
     return this.#step(own, {
       // Without a key, the broker fails the attempt at the first access to an entry.
       key: message.key ?? new Uint8Array(),
       id,
-      data: encode(own.codec, own.records + ID.format(id), value),
+      name,
+      data: encode(own.codec, name, value),
       isLate,
       isUnpaired: isLate,
       // A time alone sorts before all names with that time.
@@ -219,14 +228,15 @@ export class IntervalJoin<L, R> extends Owner {
   /** Pairs a record with as many of the other side as one call may, and stores it. */
   #step(own: Side, scan: Scan): Verdict {
     const other = this.#opposite(own);
-    const name = own.records + ID.format(scan.id);
+    const { name } = scan;
     const lastMs = scan.id[0] + own.reachMs;
     const expiry = Number.isSafeInteger(lastMs) ? Due.expiry("event", lastMs) : undefined;
     const outputs: CheckedOutput[] = [];
     let { cursor } = scan;
     let count = 0;
     let bytes = 0;
-    for (const entry of keyed.entries(other.records, { after: cursor })) {
+    const entries = new Cursor(other.records, cursor);
+    for (let entry; (entry = entries.next());) {
       const [otherMs] = requireKey(ID, other.records, entry.name);
       if (otherMs > lastMs) break;
       if (count++ === STEP_RECORDS_MAX || bytes >= STEP_BYTES_MAX) {
@@ -245,10 +255,10 @@ export class IntervalJoin<L, R> extends Owner {
           ],
           Due.timer("processing", atMs),
         );
-        return Verdict.done(outputs);
+        return done(outputs);
       }
       const [passed, data] = decode(RECORD, entry.name, entry.value);
-      const partner = decode(other.codec, entry.name, data);
+      const partner = decode(other.codec, entry.name, data as Bytes);
       const output =
         passed === "" || passed >= name ? this.#pair(own, scan, partner, otherMs) : undefined;
       if (output) outputs.push(output);
@@ -264,16 +274,16 @@ export class IntervalJoin<L, R> extends Owner {
       keyed.set(cursor, "", Due.timer("event", expiry ? lastMs : scan.id[0]));
     }
     store(RECORD, name, [cursor, scan.data], expiry);
-    return Verdict.done(outputs);
+    return done(outputs);
   }
 
   #pair(
     own: Side,
-    { key, id, data, isLate }: Scan,
+    { key, id, name, data, isLate }: Scan,
     partner: unknown,
     partnerMs: number,
   ): CheckedOutput | undefined {
-    const value = decode(own.codec, own.records + ID.format(id), data);
+    const value = decode(own.codec, name, toBytes("an encoded value", data));
     const output = this.#emit(
       own === this.#left
         ? {

@@ -1,14 +1,16 @@
 /** The entries of the key of the record or timer being handled, and the clocks of its lane. */
 
-import { type Bytes, type Data, toBytes, toText, tryText } from "../bytes.js";
+import { type Bytes, type Data, checkData, toBytes, toText, tryText } from "../bytes.js";
 import { checkChoice, checkFields, checkInteger, checkString, mismatch } from "../check.js";
 import { streamHost } from "../host.js";
 
 /** The clock that a due time refers to: the processing time or the watermark. */
 export type TimeDomain = "processing" | "event";
 
+const DOMAINS = ["processing", "event"] as const;
+
 export function checkDomain(domain: TimeDomain): TimeDomain {
-  return checkChoice("a time domain", domain, ["processing", "event"]);
+  return checkChoice("a time domain", domain, DOMAINS);
 }
 
 /** When an entry is removed: once its clock is later than `atMs`, before the next record is handled. */
@@ -20,9 +22,10 @@ export interface Due {
   readonly isTimer: boolean;
 }
 
-function checkDue({ domain, atMs, isTimer }: Due): Due {
+export function checkDue({ domain, atMs, isTimer }: Due): Due {
   if (typeof isTimer !== "boolean") throw mismatch("isTimer of a due time", "a boolean", isTimer);
-  return { domain: checkDomain(domain), atMs: checkInteger("a due time", atMs), isTimer };
+  if (domain !== "event" && domain !== "processing") checkDomain(domain);
+  return { domain, atMs: checkInteger("a due time", atMs), isTimer };
 }
 
 /** Creates due times. */
@@ -92,7 +95,7 @@ export class Timer {
 export const SCAN_ENTRIES_MAX = 1000;
 /** Pages grow, so that a short range reads little past its end. */
 const FIRST_PAGE = 8;
-const ENTRIES = "the entries of a key";
+export const ENTRIES = "the entries of a key";
 
 /**
  * The entries of the current key, shared by all source topics. Changes are committed with the verdict
@@ -109,7 +112,7 @@ export const keyed = {
   /** Replaces an entry and its due time. */
   set(name: string, value: Data, due?: Due): void {
     const checked = due === undefined ? due : checkDue(due);
-    streamHost(ENTRIES).set(checkString("a name", name), toBytes("a value", value), checked);
+    streamHost(ENTRIES).set(checkString("a name", name), checkData("a value", value), checked);
   },
 
   /** Removes an entry, which cancels its timer. */
@@ -127,11 +130,7 @@ export const keyed = {
   ): Entry[] {
     checkFields("the options of a scan", options, ["after", "max"]);
     const { after, max = SCAN_ENTRIES_MAX } = options;
-    return streamHost(ENTRIES).scan(
-      checkString("a prefix", prefix),
-      after === undefined ? after : checkString("after", after),
-      Math.min(checkInteger("max", max, 1), SCAN_ENTRIES_MAX),
-    );
+    return scan(prefix, after, max);
   },
 
   /**
@@ -140,13 +139,8 @@ export const keyed = {
    */
   *entries(prefix = "", options: { after?: string | undefined } = {}): Generator<Entry, void> {
     checkFields("the options of entries", options, ["after"]);
-    let { after } = options;
-    for (let max = FIRST_PAGE; ; max = Math.min(max * 4, SCAN_ENTRIES_MAX)) {
-      const page = keyed.scan(prefix, { after, max });
-      yield* page;
-      if (isLastPage(page, max)) return;
-      after = page.at(-1)!.name;
-    }
+    const cursor = new Cursor(prefix, options.after);
+    for (let entry; (entry = cursor.next());) yield entry;
   },
 
   /**
@@ -171,16 +165,49 @@ export const keyed = {
   },
 };
 
+function scan(prefix: string, after: string | undefined, max: number): Entry[] {
+  return streamHost(ENTRIES).scan(
+    checkString("a prefix", prefix),
+    after === undefined ? after : checkString("after", after),
+    Math.min(checkInteger("max", max, 1), SCAN_ENTRIES_MAX),
+  );
+}
+
+/** Reads entries page by page, at a fraction of the cost of a generator. */
+export class Cursor {
+  readonly #prefix: string;
+  #page: Entry[];
+  #max = FIRST_PAGE;
+  #index = 0;
+
+  constructor(prefix: string, after: string | undefined) {
+    this.#prefix = prefix;
+    this.#page = scan(prefix, after, FIRST_PAGE);
+  }
+
+  /** Returns undefined at the end. */
+  next(): Entry | undefined {
+    const page = this.#page;
+    if (this.#index < page.length) return page[this.#index++];
+    if (isLastPage(page, this.#max)) return undefined;
+    this.#max = Math.min(this.#max * 4, SCAN_ENTRIES_MAX);
+    this.#page = scan(this.#prefix, page[page.length - 1]!.name, this.#max);
+    this.#index = 0;
+    return this.next();
+  }
+}
+
 /**
  * Whether a page is short and far from the limit in bytes, which saves the scan for an empty one. The
  * margin covers the record's key, which the broker may count for each entry.
  */
 function isLastPage(page: Entry[], max: number): boolean {
-  const bytes = page.reduce(
-    (sum, entry) => sum + entry.name.length + entry.value.length + (16 << 10),
-    0,
-  );
-  return page.length < max && bytes < 512 << 10;
+  if (page.length >= max) return false;
+  let bytes = 0;
+  for (let index = 0; index < page.length; index++) {
+    bytes += page[index]!.name.length + page[index]!.value.length + (16 << 10);
+  }
+  return bytes < 512 << 10;
 }
 
 /** The time of the current record or timer in a domain. */

@@ -16,9 +16,16 @@ const string: MapKey<string> = {
   parse: (text) => text,
 };
 
+/** The zeros before each number of digits. */
+const PADDING = Array.from({ length: 20 }, (_, digits) => "0".repeat(20 - digits));
+const DIGITS = /^\d+$/;
+
 const integer: MapKey<number> = {
-  format: (key) => String(checkInteger("a key", key)).padStart(20, "0"),
-  parse: (text) => (/^\d+$/.test(text) ? Number(text) : undefined),
+  format(key) {
+    const digits = `${checkInteger("a key", key)}`;
+    return PADDING[digits.length] + digits;
+  },
+  parse: (text) => (DIGITS.test(text) ? Number(text) : undefined),
 };
 
 /** The provided types of keys. */
@@ -60,7 +67,7 @@ export abstract class Owner {
 }
 
 /** The key in the name of an entry; undefined if the name has another prefix. */
-export function findKey<K>(type: MapKey<K>, prefix: string, name: string): K | undefined {
+function findKey<K>(type: MapKey<K>, prefix: string, name: string): K | undefined {
   return name.startsWith(prefix) ? type.parse(name.slice(prefix.length)) : undefined;
 }
 

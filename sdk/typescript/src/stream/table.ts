@@ -1,6 +1,6 @@
 /** Looks up the topics that the deployment lists in `tables`. */
 
-import { type Data, toBytes } from "../bytes.js";
+import { type Data, checkData } from "../bytes.js";
 import { checkFields, checkString } from "../check.js";
 import { streamHost } from "../host.js";
 import { CODEC_FIELDS, Codec, type CodecOptions, chooseCodec, decode } from "./codec.js";
@@ -21,7 +21,7 @@ export class Table<T = unknown> {
    * not one of the deployment's tables, the attempt fails as `not-granted`.
    */
   get(key: Data): T | undefined {
-    const bytes = streamHost("tables").lookUp(this.topic, toBytes("a key", key));
+    const bytes = streamHost("tables").lookUp(this.topic, checkData("a key", key));
     return bytes && decode(this.#codec, this.topic, bytes, "table");
   }
 }

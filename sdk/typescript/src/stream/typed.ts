@@ -1,7 +1,7 @@
 /** Typed state per key: a value, or a sorted map. */
 
 import { compareText } from "../bytes.js";
-import { checkFields, checkInteger } from "../check.js";
+import { checkFields, checkInteger, checkString } from "../check.js";
 import {
   CODEC_FIELDS,
   type Codec,
@@ -12,6 +12,7 @@ import {
   store,
 } from "./codec.js";
 import {
+  Cursor,
   Due,
   type Entry,
   type TimeDomain,
@@ -41,8 +42,7 @@ function checkTtl(ttl: Ttl): Ttl {
 }
 
 /** The due time of an entry that is written now. */
-function expiry(ttl: Ttl): Due | undefined {
-  if (ttl === undefined) return ttl;
+function expiry(ttl: NonNullable<Ttl>): Due {
   // An out-of-order record must not write an entry that has already expired.
   const fromMs = Math.max(timeMs(ttl.domain), clockMs(ttl.domain));
   return Due.expiry(ttl.domain, Math.min(fromMs + ttl.ms, Number.MAX_SAFE_INTEGER));
@@ -67,7 +67,7 @@ export class ValueState<T> extends Owner {
 
   /** Replaces the value and its due time, which defaults to the time to live. */
   set(value: T, due?: Due): void {
-    store(this.#codec, this.name, value, due ?? expiry(this.#ttl));
+    store(this.#codec, this.name, value, due ?? (this.#ttl && expiry(this.#ttl)));
   }
 
   /** Sets the value to the result of `change`, and returns that. */
@@ -127,7 +127,7 @@ export class MapState<K, V> extends Owner implements Iterable<[K, V]> {
 
   /** Replaces the value of a key and its due time, which defaults to the time to live. */
   set(key: K, value: V, due?: Due): void {
-    store(this.#codec, this.#nameOf(key), value, due ?? expiry(this.#ttl));
+    store(this.#codec, this.#nameOf(key), value, due ?? (this.#ttl && expiry(this.#ttl)));
   }
 
   /** Sets a key unless it has a value, and returns whether it did. */
@@ -152,15 +152,21 @@ export class MapState<K, V> extends Owner implements Iterable<[K, V]> {
   /** Iterates over a range of keys and their values, in ascending order. It reads pages as it goes. */
   *entries(range: KeyRange<K> = {}): Generator<[K, V], void> {
     checkFields("a range", range, ["gt", "gte", "lt", "lte"]);
-    const [gt, gte, lt, lte] = [range.gt, range.gte, range.lt, range.lte].map((key) =>
-      key === undefined ? undefined : this.#nameOf(key),
-    );
+    const gt = this.#bound(range.gt);
+    const gte = this.#bound(range.gte);
+    const lt = this.#bound(range.lt);
+    const lte = this.#bound(range.lte);
     if ((gt && gte) || (lt && lte))
       throw new TypeError("a range has at most one bound on each side");
-    for (const entry of this.#from(gte, gt ?? gte)) {
+    // A scan begins after a name, so an inclusive bound needs a read of its own.
+    const value = gte && keyed.get(gte);
+    let entry: Entry | undefined = gte && value ? { name: gte, value } : undefined;
+    let cursor: Cursor | undefined;
+    while ((entry ??= (cursor ??= new Cursor(this.#prefix, gt ?? gte)).next())) {
       if ((lt && compareText(entry.name, lt) >= 0) || (lte && compareText(entry.name, lte) > 0))
         return;
       yield this.#decode(entry);
+      entry = undefined;
     }
   }
 
@@ -173,14 +179,12 @@ export class MapState<K, V> extends Owner implements Iterable<[K, V]> {
     return this.#decode(timer);
   }
 
-  *#from(first: string | undefined, after: string | undefined): Generator<Entry, void> {
-    const value = first && keyed.get(first);
-    if (first && value) yield { name: first, value };
-    yield* keyed.entries(this.#prefix, { after });
+  #bound(key: K | undefined): string | undefined {
+    return key === undefined ? undefined : this.#nameOf(key);
   }
 
   #nameOf(key: K): string {
-    return this.#prefix + this.#key.format(key);
+    return checkString("a name", this.#prefix + this.#key.format(key));
   }
 
   #decode({ name, value }: Entry): [K, V] {

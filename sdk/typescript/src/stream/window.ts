@@ -10,22 +10,36 @@
  * | session  | `NAME/SLOT` | the start, the end and the aggregate                           |
  *
  * A late record that is emitted is such a timer under `NAME/late/END`, which is due at once.
+ *
+ * A small session is named `NAME/last` instead if no open one is later, so a record within it needs no
+ * scan. The latest session may also be under its slot, where a scan finds it.
  */
 
+import { concat, hasMoreBytes } from "../bytes.js";
 import { checkChoice, checkFields, checkInteger, mismatch } from "../check.js";
-import { Verdict } from "../verdict.js";
+import { Verdict, done } from "../verdict.js";
 import {
   CODEC_FIELDS,
   Codec,
   type CodecOptions,
   chooseCodec,
   decode,
+  encode,
   load,
   store,
 } from "./codec.js";
-import { list, tuple } from "./composite.js";
-import { Due, type TimeDomain, type Timer, checkDomain, clockMs, keyed, timeMs } from "./keyed.js";
-import { MapKey, Owner, findKey, foreignEntry, requireKey } from "./name.js";
+import { itemStart, list, tuple } from "./composite.js";
+import {
+  Cursor,
+  Due,
+  type TimeDomain,
+  type Timer,
+  checkDomain,
+  clockMs,
+  keyed,
+  timeMs,
+} from "./keyed.js";
+import { MapKey, Owner, foreignEntry, requireKey } from "./name.js";
 
 /**
  * The policy for a record that arrives after the watermark has closed its window, or has expired
@@ -105,7 +119,7 @@ abstract class Windows<T, Stored> extends Owner {
   /** Sets the timer of the window that ends at `endMs`, and returns done. */
   protected store(name: string, value: Stored, endMs: number): Verdict {
     store(this.codec, name, value, Due.timer(this.domain, endMs - 1));
-    return Verdict.done();
+    return done([]);
   }
 
   protected fired(timer: Timer, sizeMs: number): Window<Stored> {
@@ -202,7 +216,7 @@ export class Hopping<T> extends Windows<T, Panes<T>> {
           this.#addPanes(this.latePrefix, endMs, [[endMs, value]]);
         }
       }
-      if (lastMs <= nowMs) return this.late === "emit" ? Verdict.done() : rejectLate(this.late);
+      if (lastMs <= nowMs) return this.late === "emit" ? done([]) : rejectLate(this.late);
       endMs = this.#firstEndAfter(nowMs, lastMs);
     }
     return this.#addPanes(this.openPrefix, endMs, [[lastMs, value]]);
@@ -214,12 +228,15 @@ export class Hopping<T> extends Windows<T, Panes<T>> {
    * Throws if these windows did not set the timer.
    */
   close(timer: Timer): Window<T> {
-    const window = this.fired(timer, this.#sizeMs);
-    if (window.value.length === 0) throw foreignEntry(this.name, timer.name);
-    const passed = window.value.filter((pane) => pane[0] > window.endMs);
-    if (passed.length > 0) this.#addPanes(this.openPrefix, window.endMs + this.#slideMs, passed);
-    const values = window.value.map((pane) => pane[1]);
-    return { ...window, value: values.reduce((earlier, later) => this.reduce(earlier, later)) };
+    const { startMs, endMs, value: panes, isLate } = this.fired(timer, this.#sizeMs);
+    if (panes.length === 0) throw foreignEntry(this.name, timer.name);
+    let closed = 0;
+    while (closed < panes.length && panes[closed]![0] <= endMs) closed++;
+    if (closed < panes.length)
+      this.#addPanes(this.openPrefix, endMs + this.#slideMs, panes.slice(closed));
+    let value = panes[0]![1];
+    for (let index = 1; index < panes.length; index++) value = this.reduce(value, panes[index]![1]);
+    return { startMs, endMs, value, isLate };
   }
 
   #firstEndAfter(ms: number, lastMs: number): number {
@@ -228,15 +245,31 @@ export class Hopping<T> extends Windows<T, Panes<T>> {
 
   #addPanes(prefix: string, endMs: number, added: Panes<T>): Verdict {
     const name = nameAt(prefix, endMs);
-    const panes = new Map(load(this.codec, name));
-    for (const [lastMs, value] of added) panes.set(lastMs, this.merge(panes.get(lastMs), value));
-    return this.store(
-      name,
-      [...panes].sort((a, b) => a[0] - b[0]),
-      endMs,
-    );
+    const stored = keyed.get(name) ?? new Uint8Array();
+    // Most records belong to the last pane. The panes before those that change stay encoded.
+    const panes: Panes<T> = [];
+    let keptBytes = stored.length;
+    while (keptBytes > 0 && (panes.length === 0 || panes[0]![0] > added[0]![0])) {
+      const start = itemStart(stored, keptBytes);
+      panes.unshift(decode(this.codec, name, stored.slice(start, keptBytes))[0]!);
+      keptBytes = start;
+    }
+    for (let index = 0, at = 0; index < added.length; index++) {
+      const pane = added[index]!;
+      while (at < panes.length && panes[at]![0] < pane[0]) at++;
+      const earlier = panes[at];
+      if (earlier?.[0] === pane[0]) earlier[1] = this.merge(earlier[1], pane[1]);
+      else panes.splice(at, 0, pane);
+    }
+    const changed = encode(this.codec, name, panes);
+    const value = keptBytes > 0 ? concat([stored.slice(0, keptBytes), changed]) : changed;
+    keyed.set(name, value, Due.timer(this.domain, endMs - 1));
+    return done([]);
   }
 }
+
+/** The largest value under `NAME/last`. Moving it to its slot counts toward the changes of a call. */
+const LAST_BYTES_MAX = 4096;
 
 type Session<T> = [startMs: number, endMs: number, value: T];
 
@@ -247,6 +280,8 @@ type Session<T> = [startMs: number, endMs: number, value: T];
  */
 export class Sessions<T> extends Windows<T, Session<T>> {
   readonly #gapMs: number;
+  /** Sorts after all slots, and before the results of late records. */
+  readonly #last = `${this.name}/last`;
 
   constructor(name: string, options: WindowOptions<T> & { gapMs: number }) {
     super(name, options, ["gapMs"], (codec) => tuple(TIME, TIME, codec));
@@ -260,6 +295,13 @@ export class Sessions<T> extends Windows<T, Session<T>> {
   add(value: T): Verdict {
     const atMs = timeMs(this.domain);
     const ownEndMs = lastEndMs(atMs, this.#gapMs, 1);
+    const last = this.#last;
+    const latest = load(this.codec, last);
+    if (latest !== undefined && latest[0] <= atMs && atMs < latest[1]) {
+      const total = this.merge(latest[2], value);
+      return this.#replace(last, last, [latest[0], Math.max(latest[1], ownEndMs), total]);
+    }
+    let isLast = true;
     let startMs = atMs;
     let endMs = ownEndMs;
     let earlier: T | undefined;
@@ -267,32 +309,54 @@ export class Sessions<T> extends Windows<T, Session<T>> {
     // At most two open sessions overlap the record's own.
     const slot = this.#slot(atMs);
     const after = slot > 0 ? nameAt(this.openPrefix, slot - 1) : undefined;
-    for (const entry of keyed.entries(this.openPrefix, { after })) {
-      if (findKey(MapKey.integer, this.latePrefix, entry.name) !== undefined) break;
+    const entries = new Cursor(this.openPrefix, after);
+    for (let entry; (entry = entries.next());) {
+      if (entry.name > last) break;
       const session = decode(this.codec, entry.name, entry.value);
-      if (session[0] >= ownEndMs) break;
-      if (session[1] <= atMs) continue;
+      if (session[0] >= ownEndMs) {
+        isLast = false;
+        break;
+      }
+      if (session[1] <= atMs) {
+        if (entry.name === last) this.#replace(last, this.#slotName(session[1]), session);
+        continue;
+      }
       startMs = Math.min(startMs, session[0]);
       endMs = Math.max(endMs, session[1]);
       earlier = this.merge(earlier, session[2]);
       if (oldName !== undefined) keyed.delete(oldName);
       oldName = entry.name;
     }
-    let name = nameAt(this.openPrefix, this.#slot(endMs));
-    if (oldName !== undefined) {
-      if (oldName !== name) keyed.delete(oldName);
-    } else if (endMs <= clockMs(this.domain)) {
+    if (oldName === undefined && endMs <= clockMs(this.domain)) {
       if (this.late !== "emit") return rejectLate(this.late);
-      name = nameAt(this.latePrefix, endMs);
+      const name = nameAt(this.latePrefix, endMs);
       earlier = load(this.codec, name)?.[2];
+      return this.store(name, [startMs, endMs, this.merge(earlier, value)], endMs);
     }
-    return this.store(name, [startMs, endMs, this.merge(earlier, value)], endMs);
+    const name = isLast ? last : this.#slotName(endMs);
+    return this.#replace(oldName, name, [startMs, endMs, this.merge(earlier, value)]);
   }
 
   /** Returns the session that a timer closes. Throws if these sessions did not set it. */
   close(timer: Timer): Window<T> {
-    const { value: session, isLate } = this.fired(timer, this.#gapMs);
+    const { value: session, isLate } =
+      timer.name === this.#last
+        ? { value: decode(this.codec, timer.name, timer.value), isLate: false }
+        : this.fired(timer, this.#gapMs);
     return { startMs: session[0], endMs: session[1], value: session[2], isLate };
+  }
+
+  /** Stores an open session under `name`, or under its slot if it is large, and returns done. */
+  #replace(oldName: string | undefined, name: string, session: Session<T>): Verdict {
+    const value = encode(this.codec, name, session);
+    if (hasMoreBytes(value, LAST_BYTES_MAX)) name = this.#slotName(session[1]);
+    if (oldName !== undefined && oldName !== name) keyed.delete(oldName);
+    keyed.set(name, value, Due.timer(this.domain, session[1] - 1));
+    return done([]);
+  }
+
+  #slotName(endMs: number): string {
+    return nameAt(this.openPrefix, this.#slot(endMs));
   }
 
   /**

@@ -1,6 +1,6 @@
 /** One call of a module in a test: the broker's limits, and the changes to undo unless it is done. */
 
-import { type Bytes, byteLength, compareText } from "../bytes.js";
+import { type Bytes, byteLength, compareText, toBytes } from "../bytes.js";
 import type { ConsumerHost, StreamHost } from "../host.js";
 import type { Position } from "../services.js";
 import type { Due, Entry, Timer } from "../stream/keyed.js";
@@ -60,7 +60,7 @@ export class Attempt {
       this.#checkSize("a key", byteLength(key), NAME_BYTES_MAX);
       return this.#memory.get(key);
     },
-    set: (key, value) => this.#changeState(key, value),
+    set: (key, value) => this.#changeState(key, toBytes("a state value", value)),
     delete: (key) => this.#changeState(key, undefined),
     claimKey: (key) => this.#memory.claimKey(key),
     send: (request) => this.#memory.send(request),
@@ -71,11 +71,17 @@ export class Attempt {
     set: (name, value, due) => {
       const depth = due?.isTimer ? this.#depth(name, due) : 0;
       const id = this.#id(name);
-      this.#changeEntry(id, { ...id, value: new Uint8Array(value), due, depth });
+      this.#changeEntry(id, {
+        ...id,
+        value: new Uint8Array(toBytes("a value", value)),
+        due,
+        depth,
+      });
     },
     delete: (name) => this.#changeEntry(this.#id(name), undefined),
     scan: (prefix, after, max) => this.#scan(prefix, after, max),
-    lookUp: (topic, key) => {
+    lookUp: (topic, data) => {
+      const key = toBytes("a key", data);
       this.#checkSize("a key", key.length, KEY_BYTES_MAX);
       const table =
         this.#lane.tables.get(topic) ??

@@ -67,8 +67,8 @@ export class Memory implements CallHost, ConsumerHost {
     return this.state.get(key)?.slice();
   }
 
-  set(key: string, value: Bytes): void {
-    this.state.set(key, new Uint8Array(value));
+  set(key: string, value: Data): void {
+    this.state.set(key, new Uint8Array(toBytes("a state value", value)));
   }
 
   delete(key: string): void {

@@ -3,8 +3,8 @@
 import { isPromise } from "../check.js";
 import { type Host, replaceHost } from "../host.js";
 import { replaceGlobals } from "../runtime/globals.js";
-import { settle } from "../runtime/settle.js";
 import { type Location, parseStack, setLocator } from "../runtime/trace.js";
+import { settle } from "./settle.js";
 
 /** A promise that is pending for this long counts as stuck, so that it cannot block later tests. */
 const WAIT_MS = 3000;

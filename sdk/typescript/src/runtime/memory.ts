@@ -1,0 +1,183 @@
+/** Copies bytes and text to and from the component's memory. A module never gets a view of it. */
+
+import { type Bytes, type Data, checkData } from "../bytes.js";
+import type { Address, Core } from "./core.js";
+
+/** The length of absent bytes in the batch call, as a signed integer. */
+export const NONE = -1;
+
+const BUFFER_BYTES_MIN = 1 << 10;
+/** A larger buffer is freed after its attempt. */
+const KEPT_BYTES_MAX = 64 << 10;
+/** For a text up to this length, the buffer reserves the worst case of 3 bytes per code unit. */
+const SHORT_TEXT_MAX = 8 << 10;
+
+const encoder = new TextEncoder();
+const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
+
+let core: Core;
+export let memory: ArrayBuffer;
+export let heap: Bytes;
+export let view: DataView;
+export let free: Core["free"];
+
+/** The buffer for the arguments of an import. Appending may move it. */
+export let buffer: Address = 0;
+export let bufferBytes = 0;
+let capacity = 0;
+/** The text with which the buffer begins, and its length in bytes. */
+let firstText: string | undefined;
+export let firstBytes = 0;
+
+/** Begins the call of an export. The engine has freed the previous call's buffer. */
+export function enter(engine: Core): void {
+  core = engine;
+  free = engine.free;
+  forgetBuffer();
+  refresh();
+}
+
+/** Extends `heap` and `view` to the whole memory. Call it before reading the result of an import. */
+export function refresh(): void {
+  if (memory === core.memory.buffer) return;
+  memory = core.memory.buffer;
+  heap = new Uint8Array(memory);
+  view = new DataView(memory);
+}
+
+export function allocate(bytes: number): Address {
+  const address = core.realloc(0, 0, 4, bytes);
+  refresh();
+  return address;
+}
+
+export function readU64(at: Address): number {
+  return Number(view.getBigUint64(at, true));
+}
+
+export function readText(address: Address, length: number): string {
+  return decoder.decode(new Uint8Array(memory, address, length));
+}
+
+/** Copies and frees bytes from the broker. */
+export function takeBytes(address: Address, length: number): Bytes {
+  const bytes = heap.slice(address, address + length);
+  if (length > 0) free(address);
+  return bytes;
+}
+
+export function takeText(address: Address, length: number): string {
+  const text = readText(address, length);
+  if (length > 0) free(address);
+  return text;
+}
+
+/** Like `takeBytes`, for an address and a length in memory. */
+export function takeBytesAt(at: Address): Bytes {
+  return takeBytes(view.getInt32(at, true), view.getInt32(at + 4, true));
+}
+
+export function takeTextAt(at: Address): string {
+  return takeText(view.getInt32(at, true), view.getInt32(at + 4, true));
+}
+
+/** Converts and frees a list whose items are a name and a value. */
+export function takePairs<T>(address: Address, count: number, take: (at: Address) => T): T[] {
+  const items = [];
+  for (let index = 0; index < count; index++) items[index] = take(address + 16 * index);
+  if (count > 0) free(address);
+  return items;
+}
+
+/** Writes the address and the length of a list. */
+export function storeList(at: Address, address: Address, length: number): void {
+  view.setInt32(at, address, true);
+  view.setInt32(at + 4, length, true);
+}
+
+/** Stores data as a list with an allocation of its own, whose address it returns. */
+export function storeData(at: Address, data: Data): Address {
+  const bytes = encode(data);
+  const address = allocate(bytes.length);
+  heap.set(bytes, address);
+  storeList(at, address, bytes.length);
+  return address;
+}
+
+/** Replaces lone surrogates, which a reason or a line of the log may have. */
+function encode(data: Data): Uint8Array {
+  if (data instanceof Uint8Array) return data;
+  // JavaScript can change the outputs of a verdict after they were checked.
+  if (typeof data !== "string") checkData("an output", data);
+  return encoder.encode(data);
+}
+
+/** Replaces the content of the buffer, and returns the length of the text in bytes. */
+export function put(text: string): number {
+  // A write usually follows a read of the same name.
+  if (text === firstText) return (bufferBytes = firstBytes);
+  firstText = undefined;
+  bufferBytes = 0;
+  firstBytes = append(text);
+  firstText = text;
+  return firstBytes;
+}
+
+/** Begins a verdict at `firstBytes`. The text before it stays, since the next attempt may use it too. */
+export function beginVerdict(kind: number): void {
+  bufferBytes = firstBytes;
+  if (bufferBytes === capacity) grow(1);
+  heap[buffer + bufferBytes++] = kind;
+}
+
+/** Returns the length of the data in bytes. */
+export function append(data: Data): number {
+  if (typeof data !== "string" || data.length > SHORT_TEXT_MAX) return appendBytes(encode(data));
+  const room = 3 * data.length;
+  if (bufferBytes + room > capacity) grow(room);
+  const { written } = encoder.encodeInto(data, new Uint8Array(memory, buffer + bufferBytes, room));
+  bufferBytes += written;
+  return written;
+}
+
+function appendBytes(bytes: Uint8Array): number {
+  const { length } = bytes;
+  if (bufferBytes + length > capacity) grow(length);
+  heap.set(bytes, buffer + bufferBytes);
+  bufferBytes += length;
+  return length;
+}
+
+export function appendU32(value: number): void {
+  if (bufferBytes + 4 > capacity) grow(4);
+  view.setInt32(buffer + bufferBytes, value, true);
+  bufferBytes += 4;
+}
+
+/** Appends the length of the data or `NONE`, and then the data. */
+export function appendSized(data: Data | undefined): void {
+  if (bufferBytes + 4 > capacity) grow(4);
+  const offset = bufferBytes;
+  bufferBytes += 4;
+  const length = data === undefined ? NONE : append(data);
+  view.setInt32(buffer + offset, length, true);
+}
+
+function grow(addedBytes: number): void {
+  const bytes = bufferBytes + (bufferBytes >> 1) + addedBytes + BUFFER_BYTES_MIN;
+  buffer = core.realloc(buffer, capacity, 1, bytes);
+  capacity = bytes;
+  refresh();
+}
+
+function forgetBuffer(): void {
+  buffer = bufferBytes = firstBytes = capacity = 0;
+  firstText = undefined;
+}
+
+/** Frees a large buffer, so that it does not count against the memory of the next attempt. */
+export function trimBuffer(): void {
+  if (capacity <= KEPT_BYTES_MAX) return;
+  free(buffer);
+  forgetBuffer();
+}

@@ -1,0 +1,84 @@
+/**
+ * Runs a method and all its promises to their end, so that none continues in the next attempt, and
+ * finds the exceptions that nothing catches. In a test, Node reports those.
+ */
+
+import { isPromise, mismatch } from "../check.js";
+import { type Host, replaceHost } from "../host.js";
+import { type Handler, neverSettled } from "./handlers.js";
+import { completeTrace } from "./trace.js";
+
+let unhandled: Set<Promise<unknown>> | undefined;
+
+export function trackRejections(): void {
+  // The engine sets this when a promise is rejected without a handler, and when it gets one later.
+  // See `bin/engine.mjs`.
+  Object.defineProperty(Promise.prototype, "$logmillHandled", {
+    configurable: true,
+    set(this: Promise<unknown>, isHandled: number) {
+      if (isHandled) unhandled?.delete(this);
+      else (unhandled ??= new Set()).add(this);
+    },
+  });
+  // The engine's own function discards exceptions, and the builder gives it another use.
+  globalThis.queueMicrotask = (callback) => {
+    if (typeof callback !== "function") throw mismatch("a microtask", "a function", callback);
+    void Promise.resolve().then(() => void callback());
+  };
+}
+
+/**
+ * Returns a function that calls a method with a host, and returns its checked result or throws.
+ * Promises that outlast the method get the host `idle`.
+ */
+export function createRunner(runEventLoop: () => void, idle: Host) {
+  /** A synchronous `await`. */
+  function wait(promise: PromiseLike<unknown>): unknown {
+    let outcome: { value: unknown } | { reason: unknown } | undefined;
+    let isWaiting = true;
+    void Promise.resolve(promise)
+      .then(
+        (value) => void (outcome = { value }),
+        (reason: unknown) => void (outcome = { reason }),
+      )
+      // A later attempt may settle a promise that is stuck in this one.
+      .then(() => void (isWaiting && replaceHost(idle)));
+    runEventLoop();
+    isWaiting = false;
+    if (!outcome) throw neverSettled();
+    if ("reason" in outcome) throw outcome.reason;
+    return outcome.value;
+  }
+
+  /** Runs the remaining promises, and throws the first exception that none has handled. */
+  function finish(): void {
+    replaceHost(idle);
+    runEventLoop();
+    if (unhandled?.size) wait(unhandled.values().next().value!);
+  }
+
+  return function run<Input, Result>(
+    host: Host,
+    handler: Handler<Input, Result>,
+    module: object,
+    input: Input,
+  ): Result {
+    unhandled = undefined;
+    replaceHost(host);
+    let result;
+    try {
+      result = handler.call(module, input);
+      if (isPromise(result)) result = wait(result);
+    } catch (thrown) {
+      try {
+        finish();
+      } catch (lost) {
+        // This may be why the method has failed, or its promise has not settled.
+        idle.log("error", `Not awaited: ${completeTrace(lost)}`);
+      }
+      throw thrown;
+    }
+    finish();
+    return handler.check(result);
+  };
+}
