@@ -16,8 +16,11 @@ _VERDICTS = (Done, Retry, DeadLetter, Drop)
 
 def decide(handler: Callable[[Any], object], argument: object) -> Verdict:
     """Calls `handle` or `on_timer`."""
-    verdict = handler(argument)
-    if type(verdict) is Done or isinstance(verdict, _VERDICTS):
+    return check_verdict(handler, handler(argument))
+
+
+def check_verdict(handler: object, verdict: object) -> Verdict:
+    if isinstance(verdict, _VERDICTS):
         return verdict
     raise _wrong_result(handler, "Done, Retry, DeadLetter or Drop", verdict)
 

@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, NoReturn, Protocol, cast
 
 if TYPE_CHECKING:
     from .http import Request
     from .idempotency import Position
-    from .keyed import Due, Entry
+    from .keyed import Due
     from .log import Level
+
+
+class Scanned(Protocol):
+    """An entry, as an object of the host's own class."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def value(self) -> bytes: ...
 
 
 class Host(Protocol):
@@ -25,7 +35,7 @@ class Host(Protocol):
     def keyed_get(self, name: str, /) -> bytes | None: ...
     def keyed_set(self, name: str, value: bytes, due: Due | None, /) -> None: ...
     def keyed_delete(self, name: str, /) -> None: ...
-    def keyed_scan(self, prefix: str, after: str | None, limit: int, /) -> list[Entry]: ...
+    def keyed_scan(self, prefix: str, after: str | None, limit: int, /) -> Sequence[Scanned]: ...
     def event_time_ms(self) -> int: ...
     def watermark_ms(self) -> int: ...
     def processing_time_ms(self) -> int: ...

@@ -18,10 +18,10 @@ from . import _host, keyed
 from ._codec import Codec, codec_for, decode, join_fields, split_fields
 from ._convert import U64_MAX, duration_ms, to_datetime, wrong_type
 from ._message import Message, Output, size_of
-from ._owner import Owner, key_format, padded
+from ._owner import INTEGER_KEYS, Owner, key_format, padded
 from ._verdict import DONE, Done, Verdict
 from ._window import REJECTIONS, Late
-from .keyed import Due, TimeDomain, Timer
+from .keyed import _EVENT, Due, Timer
 
 L = TypeVar("L")
 R = TypeVar("R")
@@ -32,10 +32,12 @@ _STEP_BYTES_MAX = 1 << 20
 # How far in the past a scan's first timer is set. Each further one must be later, by 1 ms. While
 # they are in the past, they fire before any record is handled or expires.
 _RESUME_LEAD_MS = 10_000
+# How a stored record begins once its scan has passed all names.
+_FINISHED = join_fields(b"", b"")
 _IDS = key_format(tuple[int, str])
 
 
-@dataclass(frozen=True)
+@dataclass(init=False, frozen=True)
 class Pair(Generic[L, R]):
     """Two records with the same key that an `IntervalJoin` has matched."""
 
@@ -46,6 +48,15 @@ class Pair(Generic[L, R]):
     right_time_ms: int
     is_late: bool
     """Whether the record that caused the pair was late; see `Late.EMIT`."""
+
+    def __init__(
+        self, key: bytes, left: L, right: R, left_time_ms: int, right_time_ms: int, is_late: bool
+    ) -> None:
+        # The generated method would call `object.__setattr__` for each field, which is slow.
+        fields = self.__dict__
+        fields["key"], fields["left"], fields["right"] = key, left, right
+        fields["left_time_ms"], fields["right_time_ms"] = left_time_ms, right_time_ms
+        fields["is_late"] = is_late
 
     @property
     def left_time(self) -> datetime:
@@ -142,10 +153,10 @@ class IntervalJoin(Owner, Generic[L, R]):
         return self._step(scan, cursor.decode(), timer)
 
     def _begin(self, own: _Side, other: _Side, message: Message, value: object) -> Verdict:
-        time_ms = keyed.event_time_ms()
+        time_ms = _host.current.event_time_ms()
         if message.offset is None:
             raise ValueError("the record has no offset")
-        is_late = other.reach_ms != U64_MAX and time_ms < keyed.watermark_ms()
+        is_late = other.reach_ms != U64_MAX and time_ms < _host.current.watermark_ms()
         if is_late and self._rejection:
             return self._rejection
         id = f"{padded(time_ms)}/{message.topic}/{message.partition}/{message.offset}"
@@ -161,11 +172,13 @@ class IntervalJoin(Owner, Generic[L, R]):
         own, other = scan.own, scan.other
         name = own.prefix + scan.id
         last_ms = scan.time_ms + own.reach_ms
-        expiry = Due(TimeDomain.EVENT, last_ms, False) if last_ms < U64_MAX else None
+        expiry = Due(_EVENT, last_ms, False) if last_ms < U64_MAX else None
         outputs: list[Output] = []
         size = 0
-        for count, entry in enumerate(keyed.entries(other.prefix, after=cursor)):
-            other_ms, _ = self._key(other.prefix, _IDS, entry.name)
+        for count, entry in enumerate(keyed._read_entries(other.prefix, cursor)):
+            time, slash, _ = entry.name.removeprefix(other.prefix).partition("/")
+            if not slash or (other_ms := INTEGER_KEYS.parse(time)) is None:
+                raise self._foreign(entry.name)
             if other_ms > last_ms:
                 break
             if count == _STEP_RECORDS_MAX or size >= _STEP_BYTES_MAX:
@@ -181,21 +194,22 @@ class IntervalJoin(Owner, Generic[L, R]):
                 # Each pair gets its own copy, since `emit` may change it.
                 value = decode(own.codec, scan.data, name)
                 partner = decode(other.codec, data, entry.name)
-                if output := self._pair(scan, value, partner, other_ms):
+                if (output := self._pair(scan, value, partner, other_ms)) is not None:
                     size += size_of(output)
                     outputs.append(output)
                     if passed and passed.decode().startswith(self._unpaired_prefix):
                         keyed.delete(passed.decode())
             size += len(entry.value)
             cursor = entry.name
-        cursor = ""
         if scan.is_unpaired and not outputs:
             # A dead letter discards the call's changes, also those of `emit`.
             if size == 0 and last_ms < keyed.watermark_ms():
                 return REJECTIONS[Late.DEAD_LETTER]
             cursor = self._unpaired_prefix + own.section + scan.id
-            keyed.set(cursor, b"", Due.timer(last_ms if expiry else scan.time_ms, TimeDomain.EVENT))
-        _host.current.keyed_set(name, join_fields(cursor.encode(), scan.data), expiry)
+            keyed.set(cursor, b"", Due.timer(last_ms if expiry else scan.time_ms, _EVENT))
+            keyed.set(name, join_fields(cursor.encode(), scan.data), expiry)
+        else:
+            _host.current.keyed_set(name, _FINISHED + scan.data, expiry)
         return Done(*outputs) if outputs else DONE
 
     def _pair(self, scan: _Scan, value: Any, partner: Any, other_ms: int) -> Output | None:

@@ -44,7 +44,11 @@ class _Record:
     def json(self, type: type[T]) -> T: ...
     def json(self, type: Any = Any) -> Any:
         """The value as by `logmill.json.decode`. Raises `DecodeError` if it is not a `type`."""
-        return decode(self.text, type)
+        try:
+            text = self.text if self.value is None else self.value.decode()
+        except UnicodeDecodeError:
+            raise DecodeError("the value is not UTF-8") from None
+        return decode(text, type)
 
     @property
     def key_text(self) -> str | None:
@@ -160,7 +164,7 @@ class Output(_Record):
             pairs += (("create-time", b"%d" % time_ms("create_time", create_time)),)
         self._topic = None if topic is None else to_text("topic", topic)
         self._key = None if key is None else to_bytes("key", key)
-        self._value = to_value(value, json)
+        self._value = encode(json) if value is None and json is not UNSET else to_value(value, json)
         self._headers = pairs
 
 

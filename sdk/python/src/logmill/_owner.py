@@ -5,7 +5,7 @@ from typing import Any, Protocol, runtime_checkable
 
 from . import _host
 from ._convert import to_text, to_unsigned, wrong_type
-from .keyed import TimeDomain, Timer
+from .keyed import _EVENT, TimeDomain, Timer
 
 
 @runtime_checkable
@@ -132,10 +132,10 @@ def key_format(key_type: object) -> KeyFormat:
 def current_ms(domain: TimeDomain) -> int:
     """The time of the current record or timer."""
     host = _host.current
-    return host.event_time_ms() if domain is TimeDomain.EVENT else host.processing_time_ms()
+    return host.event_time_ms() if domain is _EVENT else host.processing_time_ms()
 
 
 def clock_ms(domain: TimeDomain) -> int:
     """The clock that makes entries due."""
     host = _host.current
-    return host.watermark_ms() if domain is TimeDomain.EVENT else host.processing_time_ms()
+    return host.watermark_ms() if domain is _EVENT else host.processing_time_ms()

@@ -141,10 +141,10 @@ class MapState(_State[T], Generic[K, T]):
         first = []
         if after is not None and (data := keyed.get(after)) is not None:
             first.append(Entry(after, data))
-        for name, data in chain(first, keyed.entries(self._prefix, after=after)):
-            if end is not None and name >= end:
+        for entry in chain(first, keyed._read_entries(self._prefix, after)):
+            if end is not None and entry.name >= end:
                 return
-            yield self._pair(name, data)
+            yield self._pair(entry.name, entry.value)
 
     def fired(self, timer: Timer) -> tuple[K, T]:
         """Returns the key and value of a timer. Raises `ValueError` if this map does not own it."""

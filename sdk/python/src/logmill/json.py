@@ -68,19 +68,19 @@ def decode(data: str | bytes, type: Any = Any) -> Any:
     parser: Any = _UNTYPED if type is Any or type is dict else _TYPED
     try:
         text = data if isinstance(data, str) else data.decode()
-        if _is_too_deep(text):
+        size = len(text)
+        if size > _SHALLOW_CHARACTERS and _is_too_deep(text):
             raise ValueError(f"more than {_DEPTH_MAX} levels of nesting")
         try:
             plain, end = parser.scan_once(text, 0)
-            is_complete = end == len(text) or not text[end:].strip(" \t\n\r")
         except StopIteration:
-            is_complete = False
-        if not is_complete:
             # Unlike its scanner, the parser skips leading whitespace and describes each error.
+            plain, end = parser.decode(text), size
+        if end != size and text[end:].strip(" \t\n\r"):
             plain = parser.decode(text)
     except ValueError as error:
         raise DecodeError(f"invalid JSON: {error}") from None
-    return plain if type is Any else _reader(type)(plain)
+    return plain if type is Any or type is plain.__class__ else _reader(type)(plain)
 
 
 def encode(value: object, type: object = ...) -> bytes:
@@ -89,10 +89,11 @@ def encode(value: object, type: object = ...) -> bytes:
     Raises `TypeError` or `ValueError` if the value has no JSON form. With a `type`, also raises
     `TypeError` unless `decode` would return an equal value for that type.
     """
-    is_flat = _is_flat(value)
-    plain = value if is_flat else _to_plain(value)
+    if (type is ... or type is dict or type is Any) and _is_flat(value):
+        return "".join(_ENCODER(value, 0)).encode()
+    plain = _to_plain(value)
     text = "".join(_ENCODER(plain, 0))
-    if type is not ... and not (is_flat and (type is dict or type is Any)):
+    if type is not ...:
         try:
             # Parsing would return `plain` again, unless that is nested too deeply.
             read = decode(text, type) if _is_too_deep(text) else _reader(type)(plain)
@@ -163,7 +164,7 @@ def _parse_number(text: str) -> _Number:
 
 def _is_too_deep(text: str) -> bool:
     """The parser recurses in C, where a stack overflow is a trap instead of a `RecursionError`."""
-    if len(text) <= _DEPTH_MAX or text.count("[") + text.count("{") <= _DEPTH_MAX:
+    if len(text) <= _SHALLOW_CHARACTERS or text.count("[") + text.count("{") <= _DEPTH_MAX:
         return False
     unescaped = text.encode(errors="replace").replace(b"\\\\", b"").replace(b'\\"', b"")
     # Every other part is the inside of a string.
@@ -183,6 +184,8 @@ _ENCODER = c_make_encoder(None, None, encode_basestring, None, ":", ",", False, 
 _REPR = reprlib.Repr()
 _REPR.maxother = 80
 _DEPTH_MAX = 128
+# Valid JSON of this length is not too deep, since a level takes two brackets.
+_SHALLOW_CHARACTERS = 2 * _DEPTH_MAX
 _DEPTH_STEPS = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
 _NOT_STRUCTURE = bytes(byte for byte in range(256) if byte not in b'[]{}"')
 # Bounds the caches, since a module may create classes in each call.

@@ -12,7 +12,16 @@ from enum import Enum
 from typing import NamedTuple
 
 from . import _host
-from ._convert import Data, time_ms, to_bytes, to_datetime, to_text, to_unsigned, wrong_type
+from ._convert import (
+    U64_MAX,
+    Data,
+    time_ms,
+    to_bytes,
+    to_datetime,
+    to_text,
+    to_unsigned,
+    wrong_type,
+)
 from ._frozen import private_slots
 
 __all__ = [
@@ -47,6 +56,10 @@ class TimeDomain(Enum):
     EVENT = "event"
 
 
+# The interpreter has no fast path for the attributes of an enum.
+_EVENT = TimeDomain.EVENT
+
+
 @private_slots
 @dataclass(init=False, frozen=True)
 class Due:
@@ -63,7 +76,8 @@ class Due:
         if not isinstance(domain, TimeDomain):
             raise wrong_type("domain", "a TimeDomain", domain)
         self._domain = domain
-        self._at_ms = to_unsigned("a due time", at_ms)
+        is_valid = type(at_ms) is int and 0 <= at_ms <= U64_MAX
+        self._at_ms = at_ms if is_valid else to_unsigned("a due time", at_ms)
         self._is_timer = is_timer
 
     @staticmethod
@@ -138,16 +152,22 @@ def scan(
     if to_unsigned("limit", limit, 32) == 0:
         raise ValueError("limit must be at least 1, got 0")
     after = None if after is None else to_text("after", after)
-    return _host.current.keyed_scan(to_text("prefix", prefix), after, limit)
+    page = _host.current.keyed_scan(to_text("prefix", prefix), after, limit)
+    return [Entry(entry.name, entry.value) for entry in page]
 
 
 def entries(prefix: str = "", *, after: str | None = None) -> Iterator[Entry]:
     """Iterates over all entries that `scan` would return, page by page. A change to an entry that
     the iterator has not reached may or may not be seen.
     """
-    limit = _FIRST_PAGE
     after = None if after is None else to_text("after", after)
-    prefix = to_text("prefix", prefix)
+    for entry in _read_entries(to_text("prefix", prefix), after):
+        yield Entry(entry.name, entry.value)
+
+
+def _read_entries(prefix: str, after: str | None) -> Iterator[_host.Scanned]:
+    """`entries` for the SDK: without checks or conversions."""
+    limit = _FIRST_PAGE
     while page := _host.current.keyed_scan(prefix, after, limit):
         yield from page
         # A short page is the last if it is far from the limit in bytes. The margin covers the

@@ -3,7 +3,7 @@
 from struct import Struct
 
 from .._convert import U64_MAX, duration_ms
-from .._message import Message, Output
+from .._message import Message
 from .._verdict import DeadLetter, Done, Drop, Retry, Verdict
 from ..keyed import TimeDomain, Timer
 
@@ -57,10 +57,20 @@ def decode_attempt(data: bytes) -> Message | Timer:
 
 def encode_verdict(verdict: Verdict) -> bytes:
     if isinstance(verdict, Done):
-        outputs = verdict._outputs
-        if len(outputs) == 1:
-            return b"\0" + _encode_output(outputs[0])
-        return b"\0" + b"".join([_encode_output(each) for each in outputs]) if outputs else b"\0"
+        if not verdict._outputs:
+            return b"\0"
+        parts = [b"\0"]
+        for output in verdict._outputs:
+            topic = None if output._topic is None else output._topic.encode()
+            key, value = output._key, output._value
+            parts += (
+                _NO_BYTES if topic is None else _pack_u32(len(topic)) + topic,
+                _NO_BYTES if key is None else _pack_u32(len(key)) + key,
+                _NO_BYTES if value is None else _pack_u32(len(value)),
+                b"" if value is None else value,
+                _encode_headers(output._headers) if output._headers else _NO_HEADERS,
+            )
+        return b"".join(parts)
     if isinstance(verdict, Retry):
         after_ms = U64_MAX if verdict.after is None else duration_ms("after", verdict.after)
         return b"\1" + _U64.pack(after_ms) + verdict.reason.encode()
@@ -70,19 +80,6 @@ def encode_verdict(verdict: Verdict) -> bytes:
 
 def encode_error(text: str) -> bytes:
     return b"\4" + text.encode()
-
-
-def _encode_output(output: Output) -> bytes:
-    topic = None if output._topic is None else output._topic.encode()
-    key, value = output._key, output._value
-    parts = (
-        _NO_BYTES if topic is None else _pack_u32(len(topic)) + topic,
-        _NO_BYTES if key is None else _pack_u32(len(key)) + key,
-        _NO_BYTES if value is None else _pack_u32(len(value)),
-        b"" if value is None else value,
-        _encode_headers(output._headers) if output._headers else _NO_HEADERS,
-    )
-    return b"".join(parts)
 
 
 def _encode_headers(headers: tuple[tuple[str, bytes], ...]) -> bytes:

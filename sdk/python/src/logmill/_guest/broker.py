@@ -8,7 +8,7 @@ from .. import _trace
 from .._host import unavailable
 from ..http import Request, Secret
 from ..idempotency import Position
-from ..keyed import Due, Entry, TimeDomain
+from ..keyed import _EVENT, Due
 from ..log import Level
 
 
@@ -51,7 +51,7 @@ class _Case:
     value: int
 
 
-_PROCESSING, _EVENT = _Case(0), _Case(1)
+_PROCESSING_CASE, _EVENT_CASE = _Case(0), _Case(1)
 
 
 class StateLimit(Exception):
@@ -75,6 +75,7 @@ class Broker:
     def __init__(self) -> None:
         self.now_ms = interface("clock").now
         self.random_bytes = interface("random").bytes
+        self.keyed_scan = _keyed.scan
         self.event_time_ms = _keyed.event_time
         self.watermark_ms = _keyed.watermark
         self.processing_time_ms = _keyed.processing_time
@@ -116,7 +117,7 @@ class Broker:
     def keyed_set(self, name: str, value: bytes, due: Due | None) -> None:
         raw = None
         if due is not None:
-            time = _EVENT if due._domain is TimeDomain.EVENT else _PROCESSING
+            time = _EVENT_CASE if due._domain is _EVENT else _PROCESSING_CASE
             raw = _keyed.Due(time, due._at_ms, bool(due._is_timer))
         if len(name) > _SHORT_NAME_CHARACTERS or len(value) > _VALUE_BYTES_MAX:
             _log_excess(name, value)
@@ -126,11 +127,6 @@ class Broker:
         if len(name) > _SHORT_NAME_CHARACTERS:
             _log_excess(name)
         _keyed.delete(name)
-
-    def keyed_scan(self, prefix: str, after: str | None, limit: int) -> list[Entry]:
-        page = _keyed.scan(prefix, after, limit)
-        # Skips the constructor of the named tuple, which is written in Python.
-        return [tuple.__new__(Entry, (entry.name, entry.value)) for entry in page]
 
 
 def _header_value(value: str | Secret) -> object:

@@ -44,7 +44,10 @@ class Exports:
             input = batch.decode_attempt(attempt)
             handler = handle if type(input) is Message else self.module.on_timer
             try:
-                verdict = batch.encode_verdict(_call.decide(handler, input))
+                result = handler(input)
+                if type(result) is not Done:
+                    _call.check_verdict(handler, result)
+                verdict = batch.encode_verdict(result)
             except BaseException as error:
                 verdict = batch.encode_error(_call.report(error, handler))
             stdlib.end_call()
