@@ -45,9 +45,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::{Compression, Error, KafkaCodec, Offset, Record, limits};
 
-pub use builder::BatchBuilder;
+pub use builder::{BatchBuilder, BatchPacker};
 pub(crate) use plain::split_header;
-pub use plain::{PlainBatch, Records};
+pub use plain::{EncodedRecord, PlainBatch, Records};
 
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 16;
@@ -61,10 +61,12 @@ fn malformed(what: &'static str) -> Error {
     Error::Batch { what }
 }
 
+#[inline]
 fn u16_at(bytes: &[u8], at: usize) -> u16 {
     u16::from_le_bytes([bytes[at], bytes[at + 1]])
 }
 
+#[inline]
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
 }
@@ -150,6 +152,7 @@ impl RecordBatch {
     /// # Errors
     /// [`Error::Batch`] when the bytes do not decompress to match the header;
     /// [`Error::BatchTooLarge`].
+    #[inline]
     pub fn decompressed(&self, bytes_max: usize) -> Result<PlainBatch, Error> {
         if let Some(plain) = self.plain() {
             return Ok(plain);
@@ -167,12 +170,20 @@ impl RecordBatch {
     }
 
     /// The records of a plain batch; None for a compressed one.
+    #[inline]
     pub fn plain(&self) -> Option<PlainBatch> {
         let is_plain = self.compression() == Compression::None;
         is_plain.then(|| self.with_plain(self.bytes.slice(HEADER_BYTES..)))
     }
 
+    /// Like [`plain`](Self::plain), but borrows them.
+    pub fn plain_records(&self) -> Option<Records<'_>> {
+        (self.compression() == Compression::None)
+            .then(|| Records { rest: &self.bytes[HEADER_BYTES..] })
+    }
+
     /// Wraps records that were already validated.
+    #[inline]
     fn with_plain(&self, records: Bytes) -> PlainBatch {
         PlainBatch { records, record_count: self.record_count(), last_delta: self.last_delta() }
     }
@@ -225,11 +236,13 @@ impl RecordBatch {
     }
 
     /// Number of records; 0 after compaction removed all of them.
+    #[inline]
     pub fn record_count(&self) -> u32 {
         u32_at(&self.bytes, 4)
     }
 
     /// The highest offset delta of the batch.
+    #[inline]
     pub fn last_delta(&self) -> u32 {
         u32_at(&self.bytes, 8)
     }
@@ -245,6 +258,7 @@ impl RecordBatch {
     }
 
     /// How its records are compressed.
+    #[inline]
     pub fn compression(&self) -> Compression {
         Compression::from_code(self.bytes[1]).expect("checked when the batch was created")
     }
@@ -273,19 +287,9 @@ impl RecordBatch {
     pub fn pack(
         records: impl IntoIterator<Item = impl Borrow<Record>>,
     ) -> Result<Vec<Self>, Error> {
-        let mut batches = Vec::new();
-        let mut builder = BatchBuilder::default();
-        for record in records {
-            let record = record.borrow();
-            if builder.push(record).is_err() {
-                batches.push(std::mem::take(&mut builder).seal());
-                builder.push(record)?;
-            }
-        }
-        if !builder.is_empty() {
-            batches.push(builder.seal());
-        }
-        Ok(batches)
+        let mut packer = BatchPacker::default();
+        records.into_iter().try_for_each(|record| packer.push(record.borrow()))?;
+        Ok(packer.finish())
     }
 
     /// The offset of the record with this delta in a batch at `base`.

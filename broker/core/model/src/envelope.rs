@@ -72,6 +72,7 @@ pub struct Envelope {
 
 impl Envelope {
     /// The offset after the batch.
+    #[inline]
     pub fn end_offset(&self) -> Offset {
         Offset(self.base_offset.0.saturating_add(u64::from(self.last_delta) + 1))
     }

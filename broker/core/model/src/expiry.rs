@@ -1,7 +1,7 @@
 //! Record expiration, by the TTL of the topic or of the record.
 
 use crate::duration::parse_duration;
-use crate::{DeadLetter, Record, Timestamp};
+use crate::{DeadLetter, RecordView, Timestamp};
 
 /// The header with a record's own TTL: milliseconds, or a duration such as `30s`. Clients cannot
 /// produce an invalid value, and a stored one has no effect.
@@ -10,13 +10,14 @@ pub const TTL_HEADER: &str = "ttl";
 /// When a record expires; None if it never does. `ttl_ms` is the topic's TTL, and the shorter TTL
 /// applies. Expired records are not delivered to consumers. The TTL header of a dead letter was that of
 /// the failed record, and has no effect.
-pub fn expiry(ttl_ms: Option<u64>, append_ts: Timestamp, record: &Record) -> Option<Timestamp> {
-    // Most records have neither.
-    if ttl_ms.is_none() && record.headers.is_empty() {
-        return None;
-    }
-    let own = record.control(TTL_HEADER).and_then(|value| parse(value));
-    let own = own.filter(|_| record.control(DeadLetter::MARKER).is_none());
+#[inline]
+pub fn expiry(
+    ttl_ms: Option<u64>,
+    append_ts: Timestamp,
+    record: &impl RecordView,
+) -> Option<Timestamp> {
+    let own = record.find_control(TTL_HEADER).and_then(parse);
+    let own = own.filter(|_| record.find_control(DeadLetter::MARKER).is_none());
     let ms = ttl_ms.into_iter().chain(own).min()?;
     Some(append_ts.plus_ms(ms))
 }
@@ -30,7 +31,7 @@ pub(crate) fn parse(value: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Header;
+    use crate::{Header, Record};
 
     #[test]
     fn the_shorter_ttl_counts_from_the_append() {

@@ -21,6 +21,17 @@ pub struct Header {
     pub role: HeaderRole,
 }
 
+/// A borrowed [`Header`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HeaderRef<'a> {
+    /// See [`Header::name`].
+    pub name: &'a str,
+    /// See [`Header::value`].
+    pub value: &'a [u8],
+    /// See [`Header::role`].
+    pub role: HeaderRole,
+}
+
 /// Whether the broker may interpret a header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HeaderRole {
@@ -96,6 +107,12 @@ impl Header {
         }
     }
 
+    /// Borrows the name and the value.
+    #[inline]
+    pub fn borrowed(&self) -> HeaderRef<'_> {
+        HeaderRef { name: &self.name, value: &self.value, role: self.role }
+    }
+
     /// Creates a data header whose value is null in Kafka.
     pub fn null(name: impl Into<String>) -> Self {
         Self { name: name.into(), value: Bytes::new(), role: HeaderRole::Null }
@@ -118,17 +135,12 @@ impl Header {
 
     /// Whether it has this name, and the broker may interpret it.
     pub fn is_control(&self, name: &str) -> bool {
-        self.role == HeaderRole::Native && self.name == name
-    }
-
-    /// Whether it is the `ttl` control with a value that is not a duration.
-    pub fn is_invalid_ttl(&self) -> bool {
-        self.is_control(TTL_HEADER) && expiry::parse(&self.value).is_none()
+        self.borrowed().is_control(name)
     }
 
     /// Whether only the broker may set it.
     pub fn is_reserved(&self) -> bool {
-        self.role == HeaderRole::Native && is_reserved(&self.name)
+        self.borrowed().is_reserved()
     }
 
     /// Whether it holds the metadata of an SQS or AMQP message, rather than an application's data.
@@ -156,6 +168,34 @@ impl Header {
 
     pub fn stored_name(&self) -> String {
         [self.role.prefix(), &self.name].concat()
+    }
+}
+
+impl<'a> HeaderRef<'a> {
+    /// See [`Header::new`].
+    pub fn new(name: &'a str, value: &'a [u8]) -> Self {
+        Self { name, value, role: HeaderRole::Native }
+    }
+
+    /// Copies the name and the value.
+    pub fn to_header(&self) -> Header {
+        Header { role: self.role, ..Header::new(self.name, Bytes::copy_from_slice(self.value)) }
+    }
+
+    /// See [`Header::is_control`].
+    #[inline]
+    pub fn is_control(&self, name: &str) -> bool {
+        self.role == HeaderRole::Native && self.name == name
+    }
+
+    /// See [`Header::is_reserved`].
+    pub fn is_reserved(&self) -> bool {
+        self.role == HeaderRole::Native && is_reserved(self.name)
+    }
+
+    /// Whether it is the `ttl` control with a value that is not a duration.
+    pub fn is_invalid_ttl(&self) -> bool {
+        self.is_control(TTL_HEADER) && expiry::parse(self.value).is_none()
     }
 
     /// The length of its name in storage, which may be at most 65,535.

@@ -7,7 +7,7 @@ use derive_more::Display;
 use serde_with::{DeserializeFromStr, SerializeDisplay};
 
 use crate::limits::CLAIM_KEY_BYTES_MAX;
-use crate::{Error, Pointer, Record, RecordRef, named_enum};
+use crate::{Error, Pointer, RecordRef, RecordView, named_enum};
 
 /// The source of a record's idempotency key. A record is skipped if its key is already claimed.
 ///
@@ -96,7 +96,7 @@ impl Idempotency {
 
     /// Whether no key is declared.
     pub fn is_none(&self) -> bool {
-        *self == Self::None
+        matches!(self, Self::None)
     }
 
     /// Returns the key of a record, unless that requires parsing JSON.
@@ -114,18 +114,20 @@ impl Idempotency {
     ///
     /// # Errors
     /// [`NoIdempotencyKey`].
-    pub fn key_of(&self, record: &Record) -> Result<Option<Bytes>, NoIdempotencyKey> {
+    pub fn key_of(&self, record: &impl RecordView) -> Result<Option<Bytes>, NoIdempotencyKey> {
         let missing = |what: String| NoIdempotencyKey::Missing(what);
         let key = match self {
             Self::None => return Ok(None),
             Self::Header(name) => {
-                let header = record.headers.iter().find(|header| header.name == *name);
-                let value = header.map(|header| header.value.clone());
+                let value = record.find_header(name).map(Bytes::copy_from_slice);
                 value.ok_or_else(|| missing(format!("header {name:?} is missing")))?
             }
-            Self::Key => record.key.clone().ok_or_else(|| missing("its key is missing".into()))?,
+            Self::Key => record
+                .key()
+                .map(Bytes::copy_from_slice)
+                .ok_or_else(|| missing("its key is missing".into()))?,
             Self::Json(pointer) => {
-                let Some(value) = &record.value else { return Ok(None) };
+                let Some(value) = record.value() else { return Ok(None) };
                 let found = serde_json::from_slice(value).and_then(|json| pointer.bytes(json));
                 let found =
                     found.map_err(|error| missing(format!("its value is not JSON: {error}")))?;
@@ -158,7 +160,7 @@ impl FromStr for Idempotency {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Header;
+    use crate::{Header, Record};
 
     #[test]
     fn a_declaration_round_trips_through_text() {

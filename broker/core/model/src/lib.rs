@@ -62,7 +62,10 @@ mod webhook;
 
 pub use access::{Grant, Quotas, ResourceKind, Right, Rights, TokenDescription};
 pub use access_policy::{QueuePolicy, UnsupportedPolicy, allows_only_accounts};
-pub use batch::{BatchBuilder, PlainBatch, RECORD_OVERHEAD_BYTES, RecordBatch, Records};
+pub use batch::{
+    BatchBuilder, BatchPacker, EncodedRecord, PlainBatch, RECORD_OVERHEAD_BYTES, RecordBatch,
+    Records,
+};
 pub use compression::Compression;
 pub use conditions::{FilterPolicyScope, RecordConditions, RecordFilter, RecordSelection};
 pub use corrupt::{CATALOG_LOSS, CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription};
@@ -82,7 +85,7 @@ pub use exchange::{Exchange, ExchangeKind, ExchangeRef};
 pub use expiry::{TTL_HEADER, expiry};
 pub use foreign_name::ForeignName;
 pub use forms::{UnknownName, find_by_name, is_default};
-pub use header::{Header, HeaderRole};
+pub use header::{Header, HeaderRef, HeaderRole};
 pub use http_grants::HttpGrants;
 pub use http_output::{HttpHeaderValue, HttpOutput};
 pub use idempotency::{Idempotency, IdempotencyScope, NoIdempotencyKey};
@@ -96,8 +99,8 @@ pub use labels::{LabelChange, TopicLabels};
 pub use later_failure::LaterFailure;
 pub use message::{MessageAttribute, as_uuid};
 pub use module::{
-    Failure, FailureReason, LogLevel, Message, ModuleDescription, Output, RetryRequest, Verdict,
-    World,
+    Failure, FailureReason, LogLevel, Message, ModuleDescription, Output, OutputRef, RetryRequest,
+    Verdict, VerdictRef, World,
 };
 pub use names::{
     CronName, DeploymentName, EnvironmentName, GroupName, ProducerName, ProjectName, TokenName,
@@ -114,7 +117,7 @@ pub use producer::{
     BatchKeys, DuplicateRecord, OutputSources, ProducerIdentity, RecordIndex, SequencedBatch,
 };
 pub use read::{ReadRecord, ReadRecords};
-pub use record::{Record, RecordRef};
+pub use record::{Record, RecordParts, RecordRef, RecordView};
 pub use schedule::{DeliverAt, ScheduleId};
 pub use search::{Search, SearchCursor, SearchFailure, SearchMatch, SearchPage};
 pub use secret::{SealedSecret, Secret};

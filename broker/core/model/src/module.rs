@@ -6,8 +6,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Header, ModuleDigest, Offset, Record, Timestamp, TopicName, UnknownName, find_by_name,
-    is_default, named_enum,
+    Header, ModuleDigest, Offset, Record, RecordParts, RecordView, Timestamp, TopicName,
+    UnknownName, find_by_name, is_default, named_enum,
 };
 
 named_enum! {
@@ -94,17 +94,62 @@ pub struct Output {
     pub headers: Vec<Header>,
 }
 
+/// A borrowed [`Output`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OutputRef<'a> {
+    /// See [`Output::topic`].
+    pub topic: Option<&'a str>,
+    /// Its create time is not set yet.
+    pub record: RecordParts<'a>,
+}
+
+impl Output {
+    /// Borrows its parts.
+    pub fn borrowed(&self) -> OutputRef<'_> {
+        let record = RecordParts {
+            key: self.key.as_deref(),
+            value: self.value.as_deref(),
+            headers: self.headers.iter().map(Header::borrowed).collect(),
+            create_ts: Timestamp::ZERO,
+        };
+        OutputRef { topic: self.topic.as_deref(), record }
+    }
+}
+
+impl OutputRef<'_> {
+    /// Copies its parts.
+    pub fn to_output(&self) -> Output {
+        let Record { key, value, headers, .. } = self.record.to_owned_record();
+        Output { topic: self.topic.map(str::to_owned), key, value, headers }
+    }
+}
+
 /// A consumer's decision on a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Verdict<O = Output> {
     /// Handled; produces these outputs.
-    Done(Vec<Output>),
+    Done(Vec<O>),
     /// Try again later.
     Retry(RetryRequest),
     /// Cannot be processed; the reason.
     DeadLetter(String),
     /// Dropped; the reason.
     Drop(String),
+}
+
+/// A verdict whose outputs are borrowed from the module.
+pub type VerdictRef<'a> = Verdict<OutputRef<'a>>;
+
+impl<O> Verdict<O> {
+    /// Borrows or copies the outputs.
+    pub fn map<'a, T>(&'a self, convert: impl FnMut(&'a O) -> T) -> Verdict<T> {
+        match self {
+            Self::Done(outputs) => Verdict::Done(outputs.iter().map(convert).collect()),
+            Self::Retry(request) => Verdict::Retry(request.clone()),
+            Self::DeadLetter(reason) => Verdict::DeadLetter(reason.clone()),
+            Self::Drop(reason) => Verdict::Drop(reason.clone()),
+        }
+    }
 }
 
 /// A module's request for another attempt.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{Header, HeaderRole, Timestamp};
+use crate::{Header, HeaderRef, HeaderRole, Timestamp};
 
 /// A record, as applications produce it and modules handle it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -28,6 +28,105 @@ impl Record {
     /// read the provenance of a dead letter, which no client can forge.
     pub fn control(&self, name: &str) -> Option<&Bytes> {
         self.headers.iter().find(|header| header.is_control(name)).map(|header| &header.value)
+    }
+}
+
+/// Read access to a record, whether it is owned, borrowed or still encoded.
+pub trait RecordView {
+    /// See [`Record::key`].
+    fn key(&self) -> Option<&[u8]>;
+
+    /// See [`Record::value`].
+    fn value(&self) -> Option<&[u8]>;
+
+    /// See [`Record::create_ts`].
+    fn create_ts(&self) -> Timestamp;
+
+    /// The headers in order.
+    fn header_refs(&self) -> impl Iterator<Item = HeaderRef<'_>> + Clone;
+
+    /// See [`Record::header`].
+    fn find_header(&self, name: &str) -> Option<&[u8]> {
+        self.header_refs().find(|header| header.name == name).map(|header| header.value)
+    }
+
+    /// See [`Record::control`].
+    fn find_control(&self, name: &str) -> Option<&[u8]> {
+        self.header_refs().find(|header| header.is_control(name)).map(|header| header.value)
+    }
+
+    /// Copies the record.
+    fn to_owned_record(&self) -> Record {
+        Record {
+            key: self.key().map(Bytes::copy_from_slice),
+            value: self.value().map(Bytes::copy_from_slice),
+            headers: self.header_refs().map(|header| header.to_header()).collect(),
+            create_ts: self.create_ts(),
+        }
+    }
+}
+
+impl RecordView for Record {
+    #[inline]
+    fn key(&self) -> Option<&[u8]> {
+        self.key.as_deref()
+    }
+
+    #[inline]
+    fn value(&self) -> Option<&[u8]> {
+        self.value.as_deref()
+    }
+
+    fn create_ts(&self) -> Timestamp {
+        self.create_ts
+    }
+
+    #[inline]
+    fn header_refs(&self) -> impl Iterator<Item = HeaderRef<'_>> + Clone {
+        self.headers.iter().map(Header::borrowed)
+    }
+}
+
+/// A record whose parts are borrowed from anywhere, such as from a module's verdict.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RecordParts<'a> {
+    /// See [`Record::key`].
+    pub key: Option<&'a [u8]>,
+    /// See [`Record::value`].
+    pub value: Option<&'a [u8]>,
+    /// See [`Record::headers`].
+    pub headers: Vec<HeaderRef<'a>>,
+    /// See [`Record::create_ts`].
+    pub create_ts: Timestamp,
+}
+
+impl<'a, R: RecordView> From<&'a R> for RecordParts<'a> {
+    fn from(record: &'a R) -> Self {
+        Self {
+            key: record.key(),
+            value: record.value(),
+            headers: record.header_refs().collect(),
+            create_ts: record.create_ts(),
+        }
+    }
+}
+
+impl RecordView for RecordParts<'_> {
+    fn key(&self) -> Option<&[u8]> {
+        self.key
+    }
+
+    fn value(&self) -> Option<&[u8]> {
+        self.value
+    }
+
+    fn create_ts(&self) -> Timestamp {
+        self.create_ts
+    }
+
+    #[inline]
+    fn header_refs(&self) -> impl Iterator<Item = HeaderRef<'_>> + Clone {
+        self.headers.iter().copied()
     }
 }
 
@@ -61,9 +160,10 @@ impl<'a> RecordRef<'a> {
     }
 
     /// The role, name and value of each header, in order.
+    #[inline]
     pub fn headers_with_roles(
         &self,
-    ) -> impl Iterator<Item = (HeaderRole, &'a str, &'a [u8])> + use<'a> {
+    ) -> impl Iterator<Item = (HeaderRole, &'a str, &'a [u8])> + Clone + use<'a> {
         let mut rest = self.header_bytes;
         (0..self.header_count).map_while(move |_| {
             let (name, value, tail) = crate::batch::split_header(rest).ok()?;

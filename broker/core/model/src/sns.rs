@@ -145,10 +145,13 @@ pub struct SnsEndpoint {
 impl SnsEndpoint {
     /// Whether it has failed to confirm its subscription in time, which then counts as deleted.
     pub fn has_expired(&self, now: Timestamp) -> bool {
-        self.state != SubscriptionState::Confirmed
-            && self
-                .confirmation_requested_ts
-                .is_some_and(|since| since.plus_ms(CONFIRMATION_TIMEOUT_MS) <= now)
+        self.expires_at().is_some_and(|at| at <= now)
+    }
+
+    /// When it [expires](Self::has_expired); `None` unless it awaits a confirmation.
+    pub fn expires_at(&self) -> Option<Timestamp> {
+        let since = self.confirmation_requested_ts?;
+        (self.state != SubscriptionState::Confirmed).then(|| since.plus_ms(CONFIRMATION_TIMEOUT_MS))
     }
 }
 

@@ -6,7 +6,7 @@ use super::{
     BatchBuilder, HAS_KEY, HAS_VALUE, HEADER_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, RecordBatch,
     malformed, u16_at, u32_at,
 };
-use crate::{Error, Record, RecordRef, Timestamp, header, limits};
+use crate::{Error, HeaderRef, Record, RecordRef, RecordView, Timestamp, header, limits};
 
 /// The decompressed and checked records of a batch, from [`RecordBatch::decompressed`]. Cheap to
 /// clone.
@@ -69,8 +69,18 @@ impl PlainBatch {
     ///
     /// # Panics
     /// May panic if no record begins there.
+    #[inline]
     pub fn iter_after(&self, bytes: usize) -> Records<'_> {
         Records { rest: &self.records[bytes..] }
+    }
+
+    /// Keeps one of its records without copying or decoding it.
+    ///
+    /// # Panics
+    /// If the record is of another batch.
+    #[inline]
+    pub fn share(&self, record: &RecordRef<'_>) -> EncodedRecord {
+        EncodedRecord(self.records.slice_ref(record.encoded))
     }
 
     /// Iterates over the records in order, as values that share the batch's bytes.
@@ -130,19 +140,83 @@ impl<'a> IntoIterator for &'a PlainBatch {
 /// The records of a batch, in order.
 #[derive(Debug, Clone)]
 pub struct Records<'a> {
-    rest: &'a [u8],
+    pub(super) rest: &'a [u8],
 }
 
 impl<'a> Iterator for Records<'a> {
     type Item = RecordRef<'a>;
 
+    #[inline]
     fn next(&mut self) -> Option<RecordRef<'a>> {
-        if self.rest.is_empty() {
-            return None;
-        }
-        let (record, rest) = split_record(self.rest).expect("checked when the batch was created");
-        self.rest = rest;
-        Some(record)
+        let length = u32::from_le_bytes(*self.rest.first_chunk()?);
+        self.rest.split_off(..4 + length as usize).map(parse)
+    }
+}
+
+/// A record in the layout of a batch, whose buffer it may share. It is read in place.
+#[derive(Debug, Clone)]
+pub struct EncodedRecord(Bytes);
+
+impl EncodedRecord {
+    /// Encodes a copy of a record.
+    ///
+    /// # Panics
+    /// If the number of its headers or the length of a name exceeds 65,535.
+    pub fn new(record: &impl RecordView) -> Self {
+        let length = BatchBuilder::encoded_bytes(record);
+        let mut encoded = Vec::with_capacity(length);
+        super::builder::encode(record, 0, length, &mut encoded);
+        Self(encoded.into())
+    }
+
+    /// Decodes the record. Its parts share this buffer.
+    pub fn to_record(&self) -> Record {
+        parse(&self.0).to_record(&self.0)
+    }
+}
+
+impl RecordView for EncodedRecord {
+    #[inline]
+    fn key(&self) -> Option<&[u8]> {
+        parse(&self.0).key
+    }
+
+    #[inline]
+    fn value(&self) -> Option<&[u8]> {
+        parse(&self.0).value
+    }
+
+    #[inline]
+    fn create_ts(&self) -> Timestamp {
+        parse(&self.0).create_ts
+    }
+
+    #[inline]
+    fn header_refs(&self) -> impl Iterator<Item = HeaderRef<'_>> + Clone {
+        parse(&self.0).headers_with_roles().map(|(role, name, value)| HeaderRef {
+            name,
+            value,
+            role,
+        })
+    }
+}
+
+/// Reads a record whose lengths were checked.
+#[inline]
+fn parse(encoded: &[u8]) -> RecordRef<'_> {
+    let (fixed, body) = encoded.split_at(RECORD_OVERHEAD_BYTES);
+    let (key, body) = body.split_at(u32_at(fixed, 20) as usize);
+    let (value, header_bytes) = body.split_at(u32_at(fixed, 24) as usize);
+    RecordRef {
+        offset_delta: u32_at(fixed, 4),
+        create_ts: Timestamp(u64::from_le_bytes(
+            fixed[8..16].try_into().expect("slice has 8 bytes"),
+        )),
+        key: (fixed[16] & HAS_KEY != 0).then_some(key),
+        value: (fixed[16] & HAS_VALUE != 0).then_some(value),
+        header_count: u16_at(fixed, 18),
+        header_bytes,
+        encoded,
     }
 }
 
@@ -154,11 +228,11 @@ pub(super) fn check_records(
 ) -> Result<(), Error> {
     let mut previous = None;
     for _ in 0..record_count {
-        let (record, rest) = split_record(bytes)?;
-        if previous.is_some_and(|previous| record.offset_delta <= previous) {
+        let (delta, rest) = check_record(bytes)?;
+        if previous.is_some_and(|previous| delta <= previous) {
             return Err(malformed("offset deltas must be ascending"));
         }
-        previous = Some(record.offset_delta);
+        previous = Some(delta);
         bytes = rest;
     }
     if !bytes.is_empty() {
@@ -170,7 +244,8 @@ pub(super) fn check_records(
     Ok(())
 }
 
-fn split_record(bytes: &[u8]) -> Result<(RecordRef<'_>, &[u8]), Error> {
+/// Checks the first record. Returns its offset delta and the bytes after it.
+fn check_record(bytes: &[u8]) -> Result<(u32, &[u8]), Error> {
     if bytes.len() < RECORD_OVERHEAD_BYTES {
         return Err(malformed("truncated record"));
     }
@@ -191,33 +266,19 @@ fn split_record(bytes: &[u8]) -> Result<(RecordRef<'_>, &[u8]), Error> {
         return Err(malformed("a record has a key or value that its attributes exclude"));
     }
     let body = &encoded[RECORD_OVERHEAD_BYTES..];
-    let (key, body) =
-        body.split_at_checked(key_bytes).ok_or_else(|| malformed("invalid key length"))?;
-    let (value, header_bytes) =
-        body.split_at_checked(value_bytes).ok_or_else(|| malformed("invalid value length"))?;
+    let body = body.get(key_bytes..).ok_or_else(|| malformed("invalid key length"))?;
+    let mut tail = body.get(value_bytes..).ok_or_else(|| malformed("invalid value length"))?;
     let header_count = u16_at(encoded, 18);
     if usize::from(header_count) > limits::HEADERS_MAX {
         return Err(malformed("a record has too many headers"));
     }
-    let mut tail = header_bytes;
     for _ in 0..header_count {
         (_, _, tail) = split_header(tail)?;
     }
     if !tail.is_empty() {
         return Err(malformed("trailing bytes in a record"));
     }
-    let record = RecordRef {
-        offset_delta: u32_at(encoded, 4),
-        create_ts: Timestamp(u64::from_le_bytes(
-            encoded[8..16].try_into().expect("slice has 8 bytes"),
-        )),
-        key: (attributes & HAS_KEY != 0).then_some(key),
-        value: (attributes & HAS_VALUE != 0).then_some(value),
-        header_count,
-        header_bytes,
-        encoded,
-    };
-    Ok((record, rest))
+    Ok((u32_at(encoded, 4), rest))
 }
 
 pub(crate) fn split_header(bytes: &[u8]) -> Result<(&str, &[u8], &[u8]), Error> {

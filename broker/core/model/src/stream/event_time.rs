@@ -5,7 +5,7 @@ use std::str::FromStr;
 use derive_more::Display;
 use serde_with::{DeserializeFromStr, SerializeDisplay};
 
-use crate::{Pointer, Record, Timestamp};
+use crate::{Pointer, RecordView, Timestamp};
 
 /// The longest part of an invalid time that an error quotes, in characters.
 const QUOTED_MAX: usize = 64;
@@ -56,7 +56,7 @@ pub enum NoEventTime {
 impl EventTime {
     /// Whether records have no event time of their own.
     pub fn is_none(&self) -> bool {
-        *self == Self::None
+        matches!(self, Self::None)
     }
 
     /// Returns the event time of a record. `None` for [`EventTime::None`], and for a tombstone if the time
@@ -64,12 +64,13 @@ impl EventTime {
     ///
     /// # Errors
     /// [`NoEventTime`].
-    pub fn extract(&self, record: &Record) -> Result<Option<Timestamp>, NoEventTime> {
+    #[inline]
+    pub fn extract(&self, record: &impl RecordView) -> Result<Option<Timestamp>, NoEventTime> {
         let found = match self {
             Self::None => return Ok(None),
-            Self::CreateTime | Self::Upstream => return Ok(Some(record.create_ts)),
-            Self::Header(name) => record.header(name).cloned(),
-            Self::Json(pointer) => match &record.value {
+            Self::CreateTime | Self::Upstream => return Ok(Some(record.create_ts())),
+            Self::Header(name) => record.find_header(name).map(bytes::Bytes::copy_from_slice),
+            Self::Json(pointer) => match record.value() {
                 Some(value) => serde_json::from_slice(value)
                     .and_then(|json| pointer.bytes(json))
                     .map_err(|error| NoEventTime::NotJson(error.to_string()))?,
@@ -104,7 +105,7 @@ impl FromStr for EventTime {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Header;
+    use crate::{Header, Record};
 
     #[test]
     fn an_event_time_is_read_from_its_source() {

@@ -14,7 +14,7 @@ use std::str::FromStr;
 use bytes::Bytes;
 
 use super::{Due, Entry, TimeDomain};
-use crate::{Header, Record, Timestamp};
+use crate::{EncodedRecord, HeaderRef, Record, RecordParts, Timestamp};
 
 const NAME: &str = "timer";
 const CLOCK: &str = "timer-clock";
@@ -50,18 +50,18 @@ impl Timer {
     }
 
     /// Encodes the timer, with its value.
-    pub fn to_record(&self) -> Record {
-        let mut headers = vec![
-            Header::new(NAME, self.entry.name.clone()),
-            Header::new(CLOCK, self.domain.as_str()),
-        ];
-        for (name, number) in [(HOPS, self.hops.into()), (DEPTH, self.depth)] {
-            if number > 0 {
-                headers.push(Header::new(name, number.to_string()));
-            }
-        }
-        let key = Some(self.key.clone());
-        Record { key, value: Some(self.entry.value.clone()), headers, create_ts: self.at }
+    pub fn encode(&self) -> EncodedRecord {
+        let numbers = [(HOPS, self.hops.into()), (DEPTH, self.depth)]
+            .map(|(name, number)| (number > 0).then(|| (name, number.to_string())));
+        let headers = [(NAME, self.entry.name.as_str()), (CLOCK, self.domain.as_str())]
+            .into_iter()
+            .chain(numbers.iter().flatten().map(|(name, number)| (*name, number.as_str())));
+        EncodedRecord::new(&RecordParts {
+            key: Some(&self.key),
+            value: Some(&self.entry.value),
+            headers: headers.map(|(name, text)| HeaderRef::new(name, text.as_bytes())).collect(),
+            create_ts: self.at,
+        })
     }
 }
 
@@ -99,9 +99,9 @@ mod tests {
         let entry = Entry { name: "timeout".into(), value: "7".into() };
         let domain = TimeDomain::Event;
         let timer = Timer { key: "k".into(), entry, domain, at: Timestamp(5), hops: 2, depth: 0 };
-        let mut record = timer.to_record();
+        let mut record = timer.encode().to_record();
         let headers = [("timer", "timeout"), ("timer-clock", "event"), ("timer-hops", "2")];
-        assert_eq!(record.headers, headers.map(|(name, value)| Header::new(name, value)));
+        assert_eq!(record.headers, headers.map(|(name, value)| crate::Header::new(name, value)));
         assert_eq!(Timer::try_from(&record), Ok(timer));
         record.headers.remove(1);
         assert_eq!(Timer::try_from(&record), Err(InvalidTimer("timer-clock")));

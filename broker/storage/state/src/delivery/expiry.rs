@@ -3,7 +3,7 @@
 //! The caller exempts redriven records, which are handled regardless of their age.
 
 use logmill_model::limits::HOPS_MAX;
-use logmill_model::{DeadLetter, Failure, FailureReason, OnExpired, Record, Timestamp, expiry};
+use logmill_model::{DeadLetter, Failure, FailureReason, OnExpired, RecordView, Timestamp, expiry};
 
 use crate::internal::TopicRecord;
 
@@ -34,9 +34,14 @@ impl ExpiryPolicy {
     /// A dead letter does not expire if that would drop it. So that cycles of expiries end, no record
     /// is dead-lettered by expiry if its last failure was an expiry, or if it is at the hop limit.
     #[inline]
-    pub fn expires_at(self, append_ts: Timestamp, hops: u8, record: &Record) -> Option<Timestamp> {
+    pub fn expires_at(
+        self,
+        append_ts: Timestamp,
+        hops: u8,
+        record: &impl RecordView,
+    ) -> Option<Timestamp> {
         let is_exempt = || match self.on_expired {
-            OnExpired::Drop => record.control(DeadLetter::MARKER).is_some(),
+            OnExpired::Drop => record.find_control(DeadLetter::MARKER).is_some(),
             OnExpired::DeadLetter => {
                 (hops >= HOPS_MAX && !self.is_routed) || is_expired_dead_letter(record)
             }
@@ -50,7 +55,7 @@ impl ExpiryPolicy {
         self,
         append_ts: Timestamp,
         hops: u8,
-        record: &Record,
+        record: &impl RecordView,
         now: Timestamp,
     ) -> Option<Failure> {
         let expires = self.expires_at(append_ts, hops, record).filter(|expires| now >= *expires)?;
@@ -65,14 +70,16 @@ impl ExpiryPolicy {
 }
 
 /// Whether the record is a dead letter, or a copy of one, whose last failure was an expiry.
-fn is_expired_dead_letter(record: &Record) -> bool {
-    DeadLetter::from_record(record)
+fn is_expired_dead_letter(record: &impl RecordView) -> bool {
+    record
+        .find_control(DeadLetter::MARKER)
+        .and_then(|_| DeadLetter::from_record(&record.to_owned_record()))
         .is_some_and(|letter| letter.latest().reason == FailureReason::Expired.as_str())
 }
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::{ModuleDigest, Offset, RecordSource};
+    use logmill_model::{ModuleDigest, Offset, Record, RecordSource};
 
     use super::*;
 
