@@ -32,7 +32,7 @@ const MODULES: [(&str, &str); 7] = [
     ("common", "common"),
     ("memory", "logmill:sdk/memory"),
     ("timers", "logmill:sdk/timers"),
-    ("batch", "batched"),
+    ("batch", "batch-calls"),
     ("consumer", "consumer-module"),
     ("router", "router-module"),
     ("filter", "filter-module"),

@@ -112,7 +112,7 @@ fn a_component_imports_only_what_it_calls() {
     let allowed = [
         "logmill:module/types@0.1.1",
         "logmill:module/log@0.1.1",
-        "logmill:module/settlement@0.1.1",
+        "logmill:module/batch-source@0.1.1",
     ];
     assert!(imports.iter().all(|import| allowed.contains(&import.as_str())), "{imports:?}");
 

@@ -1,6 +1,7 @@
-//! The batch call: decodes records and encodes verdicts, in the layouts that the WIT package defines.
+//! The batch call: decodes attempts and encodes verdicts, in the layouts that the WIT package defines.
 
-use crate::{Header, Message, Output, Retry, Verdict};
+use crate::stream::{TimeDomain, Timer};
+use crate::{Header, Message, Retry, Verdict};
 
 /// The length of absent bytes.
 const NONE: u32 = u32::MAX;
@@ -9,8 +10,12 @@ const BACKOFF: u64 = u64::MAX;
 /// The initial size of the buffer that all verdicts of a batch share.
 const VERDICT_BYTES: usize = 1024;
 
-/// The largest buffer of an output that is reused for the next record.
-const REUSED_BYTES_MAX: usize = 4096;
+/// The size of the fields that end an attempt.
+const FIXED_BYTES: usize = 80;
+const COMPLETE: &str = "the attempt is complete";
+
+const RECORD: u32 = 0;
+const EVENT_TIMER: u32 = 2;
 
 const DONE: u8 = 0;
 const RETRY: u8 = 1;
@@ -18,93 +23,120 @@ const DEAD_LETTER: u8 = 2;
 const DROP: u8 = 3;
 const ERROR: u8 = 4;
 
-/// Handles and settles one record after the other, until `settle` returns false. A record is only
-/// decoded once its attempt has begun, so that it is charged for its own time and memory.
+/// The event time, the watermark and the processing time of an attempt, in milliseconds.
+pub(crate) type Times = [u64; 3];
+
+/// What an attempt is at.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Subject {
+    Record(Message),
+    Timer(Timer),
+}
+
+/// Handles and settles one attempt after the other, until `settle` returns nothing.
 pub(crate) fn run(
-    records: &[u8],
-    mut handle: impl FnMut(Message) -> Result<Verdict, String>,
-    mut settle: impl FnMut(&[u8]) -> bool,
+    mut attempt: Vec<u8>,
+    mut handle: impl FnMut(Subject, Times) -> Result<Verdict, String>,
+    mut settle: impl FnMut(&[u8]) -> Vec<u8>,
 ) {
-    let mut reader = Reader(records);
-    let topic = reader.text();
-    let partition = reader.u32();
-    let append_time_ms = Some(reader.u64());
-    let mut verdict = Vec::with_capacity(VERDICT_BYTES);
-    let mut last = Output::new();
-    while !reader.0.is_empty() {
-        // The fields are read in this order.
-        let message = Message {
-            offset: Some(reader.u64()),
-            create_time_ms: reader.u64(),
-            key: reader.bytes().map(|key| copy(key, last.key.take())),
-            value: reader.bytes().map(|value| copy(value, last.value.take())),
-            headers: (0..reader.u32()).map(|_| reader.header()).collect(),
-            topic: topic.to_owned(),
-            partition,
-            append_time_ms,
-            attempt: 1,
-            first_failed_time_ms: None,
-        };
+    let mut verdict = Vec::new();
+    while !attempt.is_empty() {
+        // The memory of a large verdict is freed for the next attempt.
+        if verdict.capacity() != VERDICT_BYTES {
+            verdict = Vec::with_capacity(VERDICT_BYTES);
+        }
         verdict.clear();
-        let mut result = handle(message);
-        put_verdict(&mut verdict, &result);
-        if let Ok(Verdict::Done(outputs)) = &mut result
-            && let Some(output) = outputs.last_mut()
-        {
-            let is_small = |buffer: &Vec<u8>| buffer.capacity() <= REUSED_BYTES_MAX;
-            last.key = output.key.take().filter(is_small);
-            last.value = output.value.take().filter(is_small);
-        }
-        // Freed within the record's own attempt.
-        drop(result);
-        if !settle(&verdict) {
-            return;
-        }
+        let (subject, times) = decode(attempt);
+        put_verdict(&mut verdict, &handle(subject, times));
+        attempt = settle(&verdict);
     }
 }
 
-/// Copies bytes into a used buffer if they fit, since allocating takes much of a small module's time.
-fn copy(bytes: &[u8], used: Option<Vec<u8>>) -> Vec<u8> {
-    let Some(mut buffer) = used.filter(|buffer| buffer.capacity() >= bytes.len()) else {
-        return bytes.to_vec();
+/// Decodes an attempt, whose buffer becomes its value.
+#[inline]
+fn decode(mut attempt: Vec<u8>) -> (Subject, Times) {
+    let (body, fixed) = attempt.split_last_chunk::<FIXED_BYTES>().expect(COMPLETE);
+    let (mut body, mut fixed) = (Reader(body), Reader(fixed));
+    let kind = fixed.u32();
+    let value_bytes = body.take(fixed.u32()).map(<[u8]>::len);
+    let key = body.take(fixed.u32()).map(<[u8]>::to_vec);
+    let name = text(body.take(fixed.u32())).to_owned();
+    let (number, partition) = (fixed.u32(), fixed.u32());
+    let (offset, time_ms) = (fixed.u64(), fixed.u64());
+    let (append_time_ms, first_failed_time_ms) = (fixed.time(), fixed.time());
+    let times = [fixed.u64(), fixed.u64(), fixed.u64()];
+    let mut headers = Vec::new();
+    while !body.0.is_empty() {
+        headers.push(Header::new(text(body.bytes()), body.bytes().unwrap_or_default()));
+    }
+    attempt.truncate(value_bytes.unwrap_or(0));
+    let subject = match kind {
+        RECORD => Subject::Record(Message {
+            topic: name,
+            partition,
+            offset: Some(offset),
+            key,
+            value: value_bytes.map(|_| attempt),
+            headers,
+            create_time_ms: time_ms,
+            append_time_ms,
+            attempt: number,
+            first_failed_time_ms,
+        }),
+        _ => Subject::Timer(Timer {
+            key: key.unwrap_or_default(),
+            name,
+            value: attempt,
+            domain: if kind == EVENT_TIMER { TimeDomain::Event } else { TimeDomain::Processing },
+            at_ms: time_ms,
+            attempt: number,
+        }),
     };
-    buffer.clear();
-    buffer.extend_from_slice(bytes);
-    buffer
+    (subject, times)
 }
 
-/// The unread part of a batch. The broker wrote it, so a malformed one is a panic.
+/// The unread part of an attempt. The broker wrote it, so a malformed one is a panic.
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
+    #[inline]
     fn array<const N: usize>(&mut self) -> [u8; N] {
-        let (first, rest) = self.0.split_first_chunk().expect("the batch is complete");
+        let (first, rest) = self.0.split_first_chunk().expect(COMPLETE);
         self.0 = rest;
         *first
     }
 
+    #[inline]
     fn u32(&mut self) -> u32 {
         u32::from_le_bytes(self.array())
     }
 
+    #[inline]
     fn u64(&mut self) -> u64 {
         u64::from_le_bytes(self.array())
     }
 
+    #[inline]
+    fn time(&mut self) -> Option<u64> {
+        Some(self.u64()).filter(|time| *time != u64::MAX)
+    }
+
+    #[inline]
+    fn take(&mut self, length: u32) -> Option<&'a [u8]> {
+        (length != NONE).then(|| self.0.split_off(..length as usize).expect(COMPLETE))
+    }
+
     fn bytes(&mut self) -> Option<&'a [u8]> {
-        let length = Some(self.u32()).filter(|length| *length != NONE)?;
-        Some(self.0.split_off(..length as usize).expect("the batch is complete"))
-    }
-
-    fn text(&mut self) -> &'a str {
-        str::from_utf8(self.bytes().unwrap_or_default()).expect("names are UTF-8")
-    }
-
-    fn header(&mut self) -> Header {
-        Header::new(self.text(), self.bytes().unwrap_or_default())
+        let length = self.u32();
+        self.take(length)
     }
 }
 
+fn text(bytes: Option<&[u8]>) -> &str {
+    str::from_utf8(bytes.unwrap_or_default()).expect("names are UTF-8")
+}
+
+#[inline]
 fn put_verdict(out: &mut Vec<u8>, verdict: &Result<Verdict, String>) {
     let mut put_text = |kind, text: &str| {
         out.push(kind);
@@ -139,9 +171,12 @@ fn put_verdict(out: &mut Vec<u8>, verdict: &Result<Verdict, String>) {
 }
 
 /// Lengths fit 32 bits, since a guest's addresses do.
+#[inline]
 fn put_bytes(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
     out.extend_from_slice(&bytes.map_or(NONE, |bytes| bytes.len() as u32).to_le_bytes());
-    out.extend_from_slice(bytes.unwrap_or_default());
+    if let Some(bytes) = bytes {
+        out.extend_from_slice(bytes);
+    }
 }
 
 #[cfg(test)]
@@ -149,43 +184,73 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::Output;
 
-    const BATCH: &[u8] = b"\x02\0\0\0in\x03\0\0\0\x09\0\0\0\0\0\0\0\
-        \x05\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x01\0\0\0k\0\0\0\0\x01\0\0\0\x01\0\0\0h\x01\0\0\0v\
-        \x06\0\0\0\0\0\0\0\x08\0\0\0\0\0\0\0\xff\xff\xff\xff\xff\xff\xff\xff\0\0\0\0";
+    fn attempt(body: &[u8], short: [u32; 6], long: [u64; 7]) -> Vec<u8> {
+        [
+            body,
+            short.map(u32::to_le_bytes).as_flattened(),
+            long.map(u64::to_le_bytes).as_flattened(),
+        ]
+        .concat()
+    }
 
-    /// The records that are handled, and their encoded verdicts.
-    fn handled(result: &Result<Verdict, String>, goes_on: bool) -> (Vec<Message>, Vec<Vec<u8>>) {
-        let mut messages = Vec::new();
+    /// The attempts that are handled, and their encoded verdicts.
+    fn handled(result: &Result<Verdict, String>, goes_on: bool) -> (Vec<Subject>, Vec<Vec<u8>>) {
+        let first = attempt(
+            b"xkin\x01\0\0\0h\x01\0\0\0v",
+            [0, 1, 1, 2, 1, 3],
+            [5, 7, 9, u64::MAX, 1, 2, 3],
+        );
+        let mut rest = [
+            attempt(b"in", [0, NONE, NONE, 2, 2, 3], [6, 8, u64::MAX, 4, 1, 2, 3]),
+            attempt(b"xkname", [2, 1, 1, 4, 3, 0], [0, 8, 0, 0, 1, 2, 3]),
+        ]
+        .into_iter();
+        let mut subjects = Vec::new();
         let mut verdicts = Vec::new();
-        let handle = |message| {
-            messages.push(message);
+        let handle = |subject, times| {
+            assert_eq!(times, [1, 2, 3]);
+            subjects.push(subject);
             result.clone()
         };
-        run(BATCH, handle, |verdict| {
+        run(first, handle, |verdict| {
             verdicts.push(verdict.to_vec());
-            goes_on
+            rest.next().filter(|_| goes_on).unwrap_or_default()
         });
-        (messages, verdicts)
+        (subjects, verdicts)
     }
 
     #[test]
-    fn records_are_handled_until_the_broker_ends_the_batch() {
-        let base = Message {
-            topic: "in".into(),
-            partition: 3,
-            append_time_ms: Some(9),
-            ..Message::new("")
+    fn attempts_are_handled_until_the_broker_ends_the_batch() {
+        let base = Message { topic: "in".into(), partition: 3, ..Message::new("x") };
+        let first =
+            Message { offset: Some(5), create_time_ms: 7, append_time_ms: Some(9), ..base.clone() };
+        let retry = Message {
+            offset: Some(6),
+            create_time_ms: 8,
+            value: None,
+            append_time_ms: None,
+            attempt: 2,
+            first_failed_time_ms: Some(4),
+            ..base
         };
-        let first = Message { offset: Some(5), create_time_ms: 7, ..base.clone() };
-        let first = first.with_key("k").with_header("h", "v");
-        let second = Message { offset: Some(6), create_time_ms: 8, value: None, ..base };
+        let timer = Timer {
+            key: "k".into(),
+            name: "name".into(),
+            value: "x".into(),
+            domain: TimeDomain::Event,
+            at_ms: 8,
+            attempt: 3,
+        };
+        let expected = [
+            Subject::Record(first.with_key("k").with_header("h", "v")),
+            Subject::Record(retry),
+            Subject::Timer(timer),
+        ];
         let done = Ok(Verdict::done([]));
-        assert_eq!(handled(&done, true).0, [first.clone(), second.clone()]);
-        let with_output = Ok(Verdict::done([Output::new().key("long key").value("long value")]));
-        assert_eq!(handled(&with_output, true).0, [first.clone(), second]);
-        assert_eq!(copy(b"new", Some(b"used buffer".to_vec())), b"new");
-        assert_eq!(handled(&done, false).0, [first]);
+        assert_eq!(handled(&done, true).0, expected);
+        assert_eq!(handled(&done, false).0, expected[..1]);
     }
 
     #[test]
@@ -206,7 +271,7 @@ mod tests {
             (Err("no".to_owned()), b"\x04no"),
         ];
         for (result, expected) in cases {
-            assert_eq!(handled(&result, true).1, [expected; 2], "{result:?}");
+            assert_eq!(handled(&result, true).1, [expected; 3], "{result:?}");
         }
     }
 }

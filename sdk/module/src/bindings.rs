@@ -2066,39 +2066,60 @@ pub mod batch {
 #[allow(dead_code, clippy::all)]
 pub mod logmill {
     pub mod module {
-        /// The counterpart of `batch`.
+        /// The counterpart of `batch-handler`.
         #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
-        pub mod settlement {
+        pub mod batch_source {
             #[used]
             #[doc(hidden)]
             static __FORCE_SECTION_REF: fn() = super::super::super::__link_custom_section_describing_imports;
             use super::super::super::_rt;
             #[allow(unused_unsafe, clippy::all)]
-            /// Ends the attempt at the current record. On `true`, the attempt at the next record has begun, with
-            /// its own state changes, random bytes and limits. On `false`, `handle-batch` must return.
+            /// Ends the current attempt, and returns the next. That one has begun, with its own state changes, random
+            /// bytes and limits. If the result is empty, `handle-batch` must return.
             ///
             /// The first byte of `verdict` is its kind:
-            /// - 0, done: up to the end, the outputs: topic `bytes`, key `bytes`, value `bytes`, `headers`.
-            /// - 1, retry: `after-ms` as u64 (all ones for none), and up to the end the reason in UTF-8.
-            /// - 2, dead letter; 3, drop; 4, an error of `handle`: up to the end the text in UTF-8.
+            /// - 0, done: up to the end, the outputs. Each has its topic, key and value as `bytes`, a u32 count of
+            ///   headers, and the name and value of each as `bytes`.
+            /// - 1, retry: `after-ms` as u64, and up to the end the reason in UTF-8.
+            /// - 2, dead letter; 3, drop; 4, an error of the handler: up to the end the text in UTF-8.
             #[allow(async_fn_in_trait)]
-            pub fn settle(verdict: &[u8]) -> bool {
+            pub fn settle(verdict: &[u8]) -> _rt::Vec<u8> {
                 unsafe {
+                    #[cfg_attr(target_pointer_width = "64", repr(align(8)))]
+                    #[cfg_attr(target_pointer_width = "32", repr(align(4)))]
+                    struct RetArea(
+                        [::core::mem::MaybeUninit<
+                            u8,
+                        >; 2 * ::core::mem::size_of::<*const u8>()],
+                    );
+                    let mut ret_area = RetArea(
+                        [::core::mem::MaybeUninit::uninit(); 2
+                            * ::core::mem::size_of::<*const u8>()],
+                    );
                     let vec0 = verdict;
                     let ptr0 = vec0.as_ptr().cast::<u8>();
                     let len0 = vec0.len();
+                    let ptr1 = ret_area.0.as_mut_ptr().cast::<u8>();
                     #[cfg(target_arch = "wasm32")]
-                    #[link(wasm_import_module = "logmill:module/settlement@0.1.1")]
+                    #[link(wasm_import_module = "logmill:module/batch-source@0.1.1")]
                     unsafe extern "C" {
                         #[link_name = "settle"]
-                        fn wit_import1(_: *mut u8, _: usize) -> i32;
+                        fn wit_import2(_: *mut u8, _: usize, _: *mut u8);
                     }
                     #[cfg(not(target_arch = "wasm32"))]
-                    unsafe extern "C" fn wit_import1(_: *mut u8, _: usize) -> i32 {
+                    unsafe extern "C" fn wit_import2(_: *mut u8, _: usize, _: *mut u8) {
                         unreachable!()
                     }
-                    let ret = wit_import1(ptr0.cast_mut(), len0);
-                    _rt::bool_lift(ret as u8)
+                    wit_import2(ptr0.cast_mut(), len0, ptr1);
+                    let l3 = *ptr1.add(0).cast::<*mut u8>();
+                    let l4 = *ptr1
+                        .add(::core::mem::size_of::<*const u8>())
+                        .cast::<usize>();
+                    let len5 = l4;
+                    let result6 = <_ as From<
+                        _rt::Vec<_>,
+                    >>::from(_rt::Vec::from_raw_parts(l3.cast(), len5, len5));
+                    result6
                 }
             }
         }
@@ -2109,12 +2130,29 @@ pub mod logmill {
 pub mod exports {
     pub mod logmill {
         pub mod module {
-            /// An optional, faster way to call a consumer, for SDKs to implement. The broker may still call `handle`.
+            /// An optional, faster way to call a consumer, for SDKs to implement: one call handles many attempts, at
+            /// records and timers alike. The broker may still call `handle` and `on-timer`.
             ///
-            /// All integers are little-endian. `bytes` is a u32 length and the bytes; the length 0xFFFFFFFF is none.
-            /// `headers` is a u32 count, and the name and value of each as `bytes`.
+            /// All integers are little-endian, and all ones is none. `bytes` is a u32 length and the bytes.
+            ///
+            /// An *attempt* has the value, the key and the name, each without its length; then the name and value of each
+            /// header as `bytes`; and then 80 bytes:
+            ///
+            /// | at | type | record | timer |
+            /// |---:|---|---|---|
+            /// | 0 | u32 | 0 | 1 for processing time, 2 for event time |
+            /// | 4 | u32 | length of the value, or none | length of the entry's value |
+            /// | 8 | u32 | length of the key, or none | length of the key |
+            /// | 12 | u32 | length of the name, which is the topic | length of the entry's name |
+            /// | 16 | u32 | attempt | attempt |
+            /// | 20 | u32 | partition | unused |
+            /// | 24 | u64 | offset | unused |
+            /// | 32 | u64 | create time | due time |
+            /// | 40 | u64 | append time, or none | unused |
+            /// | 48 | u64 | first failed time, or none | unused |
+            /// | 56 | 3 u64 | `event-time`, `watermark` and `processing-time` of `keyed`; 0 without it | the same |
             #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
-            pub mod batch {
+            pub mod batch_handler {
                 #[used]
                 #[doc(hidden)]
                 static __FORCE_SECTION_REF: fn() = super::super::super::super::__link_custom_section_describing_imports;
@@ -2138,26 +2176,23 @@ pub mod exports {
                     }
                 }
                 pub trait Guest {
-                    /// Handles first attempts in order, and calls `settlement.settle` after each.
-                    ///
-                    /// `records` has the topic as `bytes`, the partition u32 and the append time u64, and then for each
-                    /// record: offset u64, create time u64, key `bytes`, value `bytes`, `headers`.
+                    /// Handles the first attempt, and then each that `batch-source.settle` returns.
                     #[allow(async_fn_in_trait)]
-                    fn handle_batch(records: _rt::Vec<u8>) -> ();
+                    fn handle_batch(first: _rt::Vec<u8>) -> ();
                 }
                 #[doc(hidden)]
                 #[macro_export]
-                macro_rules! __export_logmill_module_batch_0_1_1_cabi {
+                macro_rules! __export_logmill_module_batch_handler_0_1_1_cabi {
                     ($ty:ident with_types_in $($path_to_types:tt)*) => {
                         const _ : () = { #[unsafe (export_name =
-                        "logmill:module/batch@0.1.1#handle-batch")] unsafe extern "C" fn
-                        export_handle_batch(arg0 : * mut u8, arg1 : usize,) { unsafe {
-                        $($path_to_types)*:: _export_handle_batch_cabi::<$ty > (arg0,
-                        arg1) } } };
+                        "logmill:module/batch-handler@0.1.1#handle-batch")] unsafe extern
+                        "C" fn export_handle_batch(arg0 : * mut u8, arg1 : usize,) {
+                        unsafe { $($path_to_types)*:: _export_handle_batch_cabi::<$ty >
+                        (arg0, arg1) } } };
                     };
                 }
                 #[doc(hidden)]
-                pub use __export_logmill_module_batch_0_1_1_cabi;
+                pub use __export_logmill_module_batch_handler_0_1_1_cabi;
             }
         }
     }
@@ -2166,17 +2201,6 @@ pub mod exports {
 mod _rt {
     #![allow(dead_code, unused_imports, clippy::all)]
     pub use alloc_crate::vec::Vec;
-    pub unsafe fn bool_lift(val: u8) -> bool {
-        if cfg!(debug_assertions) {
-            match val {
-                0 => false,
-                1 => true,
-                _ => panic!("invalid bool discriminant"),
-            }
-        } else {
-            val != 0
-        }
-    }
     #[cfg(target_arch = "wasm32")]
     pub fn run_ctors_once() {
         wit_bindgen::rt::run_ctors_once();
@@ -2209,20 +2233,21 @@ macro_rules! __export_batched_impl {
     };
     ($ty:ident with_types_in $($path_to_types_root:tt)*) => {
         $($path_to_types_root)*::
-        exports::logmill::module::batch::__export_logmill_module_batch_0_1_1_cabi!($ty
-        with_types_in $($path_to_types_root)*:: exports::logmill::module::batch); const _
-        : () = { #[rustfmt::skip] #[cfg(target_arch = "wasm32")] #[unsafe (link_section =
+        exports::logmill::module::batch_handler::__export_logmill_module_batch_handler_0_1_1_cabi!($ty
+        with_types_in $($path_to_types_root)*:: exports::logmill::module::batch_handler);
+        const _ : () = { #[rustfmt::skip] #[cfg(target_arch = "wasm32")] #[unsafe
+        (link_section =
         "component-type:wit-bindgen:0.60.0:logmill:module@0.1.1:batched:imports and exports")]
         #[doc(hidden)] #[allow(clippy::octal_escapes)] pub static
-        __WIT_BINDGEN_COMPONENT_TYPE : [u8; 300] = *
+        __WIT_BINDGEN_COMPONENT_TYPE : [u8; 308] = *
         b"\
-\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xae\x01\x01A\x02\x01\
-A\x04\x01B\x03\x01p}\x01@\x01\x07verdict\0\0\x7f\x04\0\x06settle\x01\x01\x03\0\x1f\
-logmill:module/settlement@0.1.1\x05\0\x01B\x03\x01p}\x01@\x01\x07records\0\x01\0\
-\x04\0\x0chandle-batch\x01\x01\x04\0\x1alogmill:module/batch@0.1.1\x05\x01\x04\0\
-\x1clogmill:module/batched@0.1.1\x04\0\x0b\x0d\x01\0\x07batched\x03\0\0\0G\x09pr\
-oducers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10wit-bindgen-rust\x06\
-0.60.0";
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xb6\x01\x01A\x02\x01\
+A\x04\x01B\x03\x01p}\x01@\x01\x07verdict\0\0\0\x04\0\x06settle\x01\x01\x03\0!log\
+mill:module/batch-source@0.1.1\x05\0\x01B\x03\x01p}\x01@\x01\x05first\0\x01\0\x04\
+\0\x0chandle-batch\x01\x01\x04\0\"logmill:module/batch-handler@0.1.1\x05\x01\x04\
+\0\x1clogmill:module/batched@0.1.1\x04\0\x0b\x0d\x01\0\x07batched\x03\0\0\0G\x09\
+producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10wit-bindgen-rus\
+t\x060.60.0";
         };
     };
 }
@@ -2235,12 +2260,12 @@ pub use __export_batched_impl as export_batch;
 )]
 #[doc(hidden)]
 #[allow(clippy::octal_escapes)]
-pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 296] = *b"\
-\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\x8a\x01\x01A\x02\x01\
-A\x02\x01B\x03\x01p}\x01@\x01\x07verdict\0\0\x7f\x04\0\x06settle\x01\x01\x03\0\x1f\
-logmill:module/settlement@0.1.1\x05\0\x04\0<logmill:module/batched-with-all-of-i\
-ts-exports-removed@0.1.1\x04\0\x0b-\x01\0'batched-with-all-of-its-exports-remove\
-d\x03\0\0\0G\x09producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10\
+pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 298] = *b"\
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\x8c\x01\x01A\x02\x01\
+A\x02\x01B\x03\x01p}\x01@\x01\x07verdict\0\0\0\x04\0\x06settle\x01\x01\x03\0!log\
+mill:module/batch-source@0.1.1\x05\0\x04\0<logmill:module/batched-with-all-of-it\
+s-exports-removed@0.1.1\x04\0\x0b-\x01\0'batched-with-all-of-its-exports-removed\
+\x03\0\0\0G\x09producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10\
 wit-bindgen-rust\x060.60.0";
 #[inline(never)]
 #[doc(hidden)]

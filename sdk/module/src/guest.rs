@@ -1,9 +1,10 @@
 //! Converts between a component's exports and imports and the plain types. The only file that uses
 //! the raw bindings. Hidden from the docs, because only the exporting macros use it.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::panic;
 
+use crate::batch::{Subject, Times};
 use crate::bindings::common::logmill::module::log;
 use crate::bindings::memory::logmill::module::{http, idempotency};
 use crate::bindings::timers::logmill::module::keyed;
@@ -20,11 +21,27 @@ pub(crate) use crate::bindings::memory::logmill::module::state::{
 };
 pub use crate::bindings::timers::exports::logmill::module::timers::Timer as RawTimer;
 pub(crate) use crate::bindings::timers::logmill::module::keyed::{
-    delete as keyed_delete, event_time as event_time_ms, get as keyed_get,
-    processing_time as processing_time_ms, watermark as watermark_ms,
+    delete as keyed_delete, get as keyed_get,
 };
 pub(crate) use crate::bindings::timers::logmill::module::tables::get as table_get;
 pub use crate::bindings::{batch, consumer, filter, router, timers};
+
+thread_local! {
+    /// The times that came with the current attempt of a batch.
+    static TIMES: Cell<Option<Times>> = const { Cell::new(None) };
+}
+
+pub(crate) fn event_time_ms() -> u64 {
+    TIMES.get().map_or_else(keyed::event_time, |[time, _, _]| time)
+}
+
+pub(crate) fn watermark_ms() -> u64 {
+    TIMES.get().map_or_else(keyed::watermark, |[_, time, _]| time)
+}
+
+pub(crate) fn processing_time_ms() -> u64 {
+    TIMES.get().map_or_else(keyed::processing_time, |[_, _, time]| time)
+}
 
 /// A module, created by `init`. Guests have a single thread.
 pub struct Instance<T>(RefCell<Option<T>>);
@@ -56,13 +73,22 @@ impl<T> Instance<T> {
         work(module).map_err(Error::into_detail)
     }
 
-    /// Calls the module for each record of a batch, for as long as the broker allows.
-    pub fn call_batch(&self, records: &[u8], handle: impl Fn(&mut T, Message) -> Result<Verdict>) {
-        crate::batch::run(
-            records,
-            |message| self.call(|module| handle(module, message)),
-            batch::logmill::module::settlement::settle,
-        );
+    /// Calls the module for each attempt of a batch, for as long as the broker allows.
+    pub fn call_batch(
+        &self,
+        first: Vec<u8>,
+        handle: impl Fn(&mut T, Message) -> Result<Verdict>,
+        on_timer: impl Fn(&mut T, Timer) -> Result<Verdict>,
+    ) {
+        let call = |subject, times| {
+            TIMES.set(Some(times));
+            self.call(|module| match subject {
+                Subject::Record(message) => handle(module, message),
+                Subject::Timer(timer) => on_timer(module, timer),
+            })
+        };
+        crate::batch::run(first, call, batch::logmill::module::batch_source::settle);
+        TIMES.set(None);
     }
 }
 
@@ -101,15 +127,20 @@ macro_rules! __export {
         };
     };
     (@batch $module:ty: $trait:path) => {
-        impl $crate::guest::batch::exports::logmill::module::batch::Guest for Export {
-            fn handle_batch(records: Vec<u8>) {
-                INSTANCE.with(|instance| instance.call_batch(&records, <$module as $trait>::handle));
+        $crate::__export!(@batch $module: $trait, |_, _| unreachable!("a consumer has no timers"));
+    };
+    (@batch $module:ty: $trait:path, $on_timer:expr) => {
+        impl $crate::guest::batch::exports::logmill::module::batch_handler::Guest for Export {
+            fn handle_batch(first: Vec<u8>) {
+                INSTANCE.with(|instance| instance.call_batch(first, <$module as $trait>::handle, $on_timer));
             }
         }
 
         $crate::guest::batch::export_batch!(Export with_types_in $crate::guest::batch);
     };
     (@timers $module:ty: $trait:path) => {
+        $crate::__export!(@batch $module: $trait, <$module as $trait>::on_timer);
+
         impl $crate::guest::timers::exports::logmill::module::timers::Guest for Export {
             fn on_timer(
                 timer: $crate::guest::RawTimer,

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use logmill_model::{
-    Clocks, Due, Entry, Header, LogLevel, Message, ModuleLimits, Offset, Record, RecordBatch,
-    TimeDomain, Timer, Timestamp, Verdict, World,
+    Clocks, Due, EncodedRecord, Entry, Header, LogLevel, Message, ModuleLimits, Offset, Record,
+    TimeDomain, Timer, Timestamp, TopicName, Verdict, VerdictRef, World,
 };
 use logmill_tests::{caches, soaks};
 use logmill_wasm::{
-    BatchCall, BatchDriver, BatchInput, CallContext, Called, CancelFlag, Claim, Failure, Instance,
+    Attempt, BatchDriver, CallContext, Called, CancelFlag, Claim, Failure, Instance,
     InstanceOptions, Limits, Module, Runtime, Seed, Settings, SharedStateBackend, StateBackend,
     StateError, StateLimitExceeded,
 };
@@ -23,13 +23,15 @@ use serde_json::{Value, json};
 use super::component::Component;
 
 const VALUE_BYTES: usize = 900_000;
-const CALL: BatchCall = BatchCall { now: Timestamp::ZERO, seed: Seed::fixed(0) };
+const NOW: Timestamp = Timestamp::ZERO;
+const SEED: Seed = Seed::fixed(0);
 
 /// The export through which a command is run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Export {
     Handle,
-    HandleBatch,
+    /// With this many attempts.
+    HandleBatch(usize),
     OnTimer,
 }
 
@@ -61,30 +63,41 @@ pub(super) fn each_function_moves_more_than_the_memory_limit(component: &Compone
     let requests = json!(["repeat", 4, ["http", "POST", "https://example.com", value, null]]);
     run(&module, Export::Handle, values.div_ceil(4), &requests);
     run(&module, Export::Handle, values, &json!(["echo"]));
-    run(&module, Export::HandleBatch, values, &json!(["echo"]));
+    run(&module, Export::HandleBatch(1), values, &json!(["echo"]));
+    run(&module, Export::HandleBatch(values), 1, &json!(["echo"]));
     run(&module, Export::OnTimer, values, &json!(["emit", "out", value]));
 }
 
 /// Runs a command in so many calls of one instance. Each must be done.
 fn run(module: &Module, export: Export, calls: usize, command: &Value) {
     let mut instance = instantiate(module);
-    if export == Export::HandleBatch && !instance.supports_batches() {
-        return;
-    }
+    assert!(instance.supports_batches());
     let commands = format!("[{command}]");
     let value = Bytes::from(vec![b'v'; VALUE_BYTES]);
     let state: SharedStateBackend = Arc::new(Mutex::new(ConstantState(value.clone())));
     let message = message(&commands, value);
     let timer = timer(&commands);
     for index in 0..calls {
-        let BatchCall { now, seed } = CALL;
-        let call = CallContext { now, seed, log: &mut |_, _| {}, state: Some(Arc::clone(&state)) };
+        let call = CallContext {
+            now: NOW,
+            seed: SEED,
+            log: &mut |_, _| {},
+            state: Some(Arc::clone(&state)),
+        };
         let result = match export {
             Export::Handle => Some(instance.handle(&message, call)),
             Export::OnTimer => Some(instance.on_timer(&timer, 1, call)),
-            Export::HandleBatch => {
-                let driver = Box::new(OneRecord(message.record.clone()));
-                instance.handle_batch(&batch(&message), CALL, Arc::clone(&state), driver).1
+            Export::HandleBatch(left) => {
+                let record = EncodedRecord::new(&message.record);
+                let state = ConstantState(Bytes::new());
+                instance
+                    .handle_batch(Box::new(Repeated {
+                        topic: message.topic.clone(),
+                        record,
+                        state,
+                        left,
+                    }))
+                    .1
             }
         };
         let is_done = matches!(result, None | Some(Ok(Called::Verdict(Verdict::Done(_)))));
@@ -97,7 +110,7 @@ fn instantiate(module: &Module) -> Instance {
     let limits = Limits { deadline_ms: 60_000, ..ModuleLimits::default().into() };
     let cancel = &CancelFlag::default();
     let options = InstanceOptions { world: World::Consumer, limits, config: &[], cancel };
-    let call = CallContext { now: CALL.now, seed: CALL.seed, log: &mut |_, _| {}, state: None };
+    let call = CallContext { now: NOW, seed: SEED, log: &mut |_, _| {}, state: None };
     module.instantiate(options, call).unwrap()
 }
 
@@ -113,7 +126,7 @@ fn message(commands: &str, value: Bytes) -> Message {
             headers,
             ..Record::default()
         },
-        append_ts: Some(CALL.now),
+        append_ts: Some(NOW),
         attempt: 1,
         first_failed_ts: None,
     }
@@ -121,30 +134,36 @@ fn message(commands: &str, value: Bytes) -> Message {
 
 fn timer(commands: &str) -> Timer {
     let entry = Entry { name: "timer".to_owned(), value: commands.to_owned().into() };
-    Timer { key: "key".into(), entry, domain: TimeDomain::Event, at: CALL.now, hops: 0, depth: 0 }
+    Timer { key: "key".into(), entry, domain: TimeDomain::Event, at: NOW, hops: 0, depth: 0 }
 }
 
-fn batch(message: &Message) -> BatchInput {
-    let records = RecordBatch::from_records([&message.record]).unwrap().plain().unwrap();
-    let mut input = BatchInput::default();
-    input.begin(&message.topic, message.partition, CALL.now);
-    input.push(Offset::ZERO, &records.iter().next().unwrap());
-    input
+/// Repeats an attempt, which must be done.
+struct Repeated {
+    topic: TopicName,
+    record: EncodedRecord,
+    state: ConstantState,
+    left: usize,
 }
 
-/// Drives a batch of one record, which must be done.
-struct OneRecord(Record);
+impl BatchDriver for Repeated {
+    fn attempt(&self) -> Attempt<'_> {
+        Attempt::new(&self.topic, &self.record)
+    }
 
-impl BatchDriver for OneRecord {
-    fn record(&self) -> &Record {
-        &self.0
+    fn seed(&self) -> Seed {
+        SEED
+    }
+
+    fn state(&mut self) -> Option<&mut dyn StateBackend> {
+        Some(&mut self.state)
     }
 
     fn log(&mut self, _: LogLevel, _: &str) {}
 
-    fn settle(&mut self, result: Result<Verdict, Failure>, _: bool) -> Option<BatchCall> {
+    fn settle(&mut self, result: Result<VerdictRef<'_>, Failure>, must_end: bool) -> bool {
         assert!(matches!(result, Ok(Verdict::Done(_))), "{result:?}");
-        None
+        self.left -= 1;
+        !must_end && self.left > 0
     }
 }
 
@@ -154,11 +173,11 @@ struct ConstantState(Bytes);
 type StateResult<T> = Result<T, StateError>;
 
 impl StateBackend for ConstantState {
-    fn get(&mut self, _: &str) -> StateResult<Option<Bytes>> {
-        Ok(Some(self.0.clone()))
+    fn get(&mut self, _: &str) -> StateResult<Option<&[u8]>> {
+        Ok(Some(&self.0))
     }
 
-    fn set(&mut self, _: &str, _: Bytes) -> StateResult<()> {
+    fn set(&mut self, _: &str, _: &[u8]) -> StateResult<()> {
         Ok(())
     }
 
@@ -170,11 +189,11 @@ impl StateBackend for ConstantState {
         Ok(Claim::First)
     }
 
-    fn get_entry(&mut self, name: &str) -> StateResult<Option<Bytes>> {
+    fn get_entry(&mut self, name: &str) -> StateResult<Option<&[u8]>> {
         self.get(name)
     }
 
-    fn set_entry(&mut self, _: &str, _: Bytes, _: Option<Due>) -> StateResult<()> {
+    fn set_entry(&mut self, _: &str, _: &[u8], _: Option<Due>) -> StateResult<()> {
         Ok(())
     }
 
@@ -186,12 +205,12 @@ impl StateBackend for ConstantState {
         Ok(vec![Entry { name: "name".to_owned(), value: self.0.clone() }])
     }
 
-    fn table_row(&mut self, topic: &str, _: &[u8]) -> StateResult<Option<Bytes>> {
+    fn table_row(&mut self, topic: &str, _: &[u8]) -> StateResult<Option<&[u8]>> {
         self.get(topic)
     }
 
     fn event_time(&self) -> Timestamp {
-        CALL.now
+        NOW
     }
 
     fn clocks(&self) -> Clocks {

@@ -1,53 +1,111 @@
-//! The batch call: a consumer gets several records in one buffer, and settles each through the import
-//! `settlement`.
+//! The batch call: a consumer makes one attempt after the other, and a [`BatchDriver`] settles each and
+//! begins the next.
 //!
-//! Crossing the component boundary costs per field, hardly per byte, so this takes about a third of the
-//! time of `handle`. Each record is still an attempt of its own, with its own limits, random bytes, log
-//! and verdict.
+//! Crossing the component boundary costs per call and per field, hardly per byte. A guest that exports
+//! `batch-handler` crosses it once per attempt, with one buffer each way. Any other is called through
+//! `handle` and `on-timer`. Either way, each attempt has its own limits, random bytes, log and verdict.
 
 mod encoding;
 
 use std::any::Any;
 
-use logmill_model::{LogLevel, Record, Timestamp, Verdict};
+use logmill_model::{
+    Clocks, EncodedRecord, LogLevel, Message, Offset, Timer, Timestamp, TopicName, VerdictRef,
+};
+use wasmtime::Store;
 
-use crate::bindings::logmill::module::settlement;
+use crate::bindings::logmill::module::{batch_source, settlement};
+use crate::guest::Guest;
 use crate::host::Host;
-use crate::{Failure, Limits, Seed, failure};
+use crate::{Failure, Limits, Seed, StateBackend, failure, from_guest};
 
-pub use encoding::BatchInput;
-
-/// The context of the attempt at one record of a batch.
+/// An attempt at a record or timer. Most fields are those of a [`Message`].
 #[derive(Clone, Copy)]
-pub struct BatchCall {
+pub struct Attempt<'a> {
+    /// The record's topic.
+    pub topic: &'a TopicName,
+    /// Its partition.
+    pub partition: u32,
+    /// Its offset.
+    pub offset: Offset,
+    /// Outputs that copy its headers keep their roles.
+    pub record: &'a EncodedRecord,
+    /// If set, the guest gets it instead of the record.
+    pub timer: Option<&'a Timer>,
+    /// When the record was appended, if that is known.
+    pub append_ts: Option<Timestamp>,
+    /// 1 for the first attempt.
+    pub number: u32,
+    /// When the first attempt failed; None in the first.
+    pub first_failed_ts: Option<Timestamp>,
     /// The time of the attempt; it does not advance during the attempt.
     pub now: Timestamp,
-    /// The same seed gives the same random bytes.
-    pub seed: Seed,
+    /// As [`StateBackend::event_time`].
+    pub event_ts: Timestamp,
+    /// As [`StateBackend::clocks`].
+    pub clocks: Clocks,
 }
 
-/// Receives the results of a batch, and decides after each record whether the guest continues. It is
-/// called on the guest's thread, while the state of the call is not locked.
-pub trait BatchDriver: Any + Send {
-    /// The current record. Outputs that copy its headers keep their roles.
-    fn record(&self) -> &Record;
+impl<'a> Attempt<'a> {
+    /// The first attempt at the first record of a topic, with all times zero.
+    pub fn new(topic: &'a TopicName, record: &'a EncodedRecord) -> Self {
+        Self {
+            topic,
+            partition: 0,
+            offset: Offset::ZERO,
+            record,
+            timer: None,
+            append_ts: Some(Timestamp::ZERO),
+            number: 1,
+            first_failed_ts: None,
+            now: Timestamp::ZERO,
+            event_ts: Timestamp::ZERO,
+            clocks: Clocks::default(),
+        }
+    }
 
-    /// Receives a log line of the current record, before its result.
+    /// The argument of `handle`.
+    pub fn to_message(&self) -> Message {
+        Message {
+            topic: self.topic.clone(),
+            partition: self.partition,
+            offset: Some(self.offset),
+            record: self.record.to_record(),
+            append_ts: self.append_ts,
+            attempt: self.number,
+            first_failed_ts: self.first_failed_ts,
+        }
+    }
+}
+
+/// Supplies the attempts of a batch call, and receives their results. It is called on the guest's thread.
+pub trait BatchDriver: Any + Send {
+    /// The current attempt. Like `seed` and `log`, it is not called after the last one is settled.
+    fn attempt(&self) -> Attempt<'_>;
+
+    /// Its seed, which is only requested if the guest needs random bytes.
+    fn seed(&self) -> Seed;
+
+    /// Its state, as in [`CallContext::state`](crate::CallContext::state).
+    fn state(&mut self) -> Option<&mut dyn StateBackend>;
+
+    /// Receives a log line of the current attempt, before its result.
     fn log(&mut self, level: LogLevel, text: &str);
 
-    /// Ends the attempt at the current record. A failure here is one that keeps the instance: the
-    /// guest returned an error.
+    /// Called about every millisecond, so that the driver need not read a clock for each attempt.
+    fn tick(&mut self) {}
+
+    /// Ends the current attempt. A failure here is one that keeps the instance: the guest returned an error.
     ///
-    /// With Some, the attempt at the next record of the input has begun. None ends the batch, and is
-    /// required after its last record. It is also required with `must_end`: the instance
+    /// Returns whether another attempt has begun. With `must_end` none may: the instance
     /// [needs a replacement](crate::Instance::needs_replacement).
-    fn settle(&mut self, result: Result<Verdict, Failure>, must_end: bool) -> Option<BatchCall>;
+    fn settle(&mut self, result: Result<VerdictRef<'_>, Failure>, must_end: bool) -> bool;
 }
 
-/// A running `handle-batch`.
+/// A running batch call.
 pub(crate) struct Batch {
     pub driver: Box<dyn BatchDriver>,
-    /// Whether `settle` has returned false, so that there is no current record.
+    /// Whether the last attempt is settled.
     pub has_ended: bool,
     limits: Limits,
 }
@@ -57,45 +115,95 @@ impl Batch {
         Self { driver, has_ended: false, limits }
     }
 
-    /// Fails if there is no current record.
+    /// Fails if there is no current attempt.
+    #[inline]
     pub(crate) fn check_open(&self) -> Result<(), Failure> {
         if self.has_ended {
-            return Err(failure::misuse("continues after `settle` returned false"));
+            return Err(failure::misuse("continues after `settle` returned nothing"));
         }
         Ok(())
     }
 }
 
-impl settlement::Host for Host {
-    /// An error stops the guest and leaves the current record unsettled.
-    fn settle(&mut self, verdict: Vec<u8>) -> wasmtime::Result<bool> {
-        let Some(batch) = &mut self.batch else {
-            return Err(failure::misuse("calls `settle` outside `handle-batch`").into());
+/// Calls the guest until the batch of its store ends. An error leaves the current attempt unsettled.
+pub(crate) fn run(guest: &Guest, store: &mut Store<Host>) -> wasmtime::Result<()> {
+    if let Guest::Consumer { batch: Some(exports), .. } = guest {
+        let first = encoding::attempt(&store.data().open_batch()?.driver.attempt());
+        return exports.call_handle_batch(store, &first);
+    }
+    loop {
+        let attempt = store.data().open_batch()?.driver.attempt();
+        let number = attempt.number;
+        let returned = match attempt.timer.cloned() {
+            Some(timer) => guest.on_timer(&timer, number, store)?,
+            None => guest.handle(&attempt.to_message(), store)?,
         };
-        batch.check_open()?;
-        let bytes_max = self.requests.bytes_left();
-        let result = match encoding::verdict(&verdict.into(), bytes_max, batch.limits.fuel())? {
-            Ok(verdict) => Ok(self.requests.complete(verdict, &batch.driver.record().headers)),
-            Err(text) => match failure::returned(&text, &self.budget) {
-                failure if failure.instance_lost => return Err(failure.into()),
+        let returned =
+            returned.unwrap_or_else(|| Err("the module has no such function".to_owned()));
+        let host = store.data_mut();
+        let verdict = match &returned {
+            Ok(verdict) => Ok(from_guest::verdict(verdict, host.requests.bytes_left())?),
+            Err(text) => Err(text.as_str()),
+        };
+        if host.end_attempt(verdict, |_| ())?.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+impl Host {
+    #[inline]
+    fn open_batch(&self) -> Result<&Batch, Failure> {
+        let batch = self.batch.as_ref().ok_or_else(outside_batch)?;
+        batch.check_open().map(|()| batch)
+    }
+
+    /// Passes what the guest has returned to the driver. If another attempt begins, returns it converted.
+    #[inline]
+    fn end_attempt<T>(
+        &mut self,
+        returned: Result<VerdictRef<'_>, &str>,
+        convert: impl FnOnce(&Attempt<'_>) -> T,
+    ) -> Result<Option<T>, Failure> {
+        let Batch { driver, has_ended, limits } = self.batch.as_mut().ok_or_else(outside_batch)?;
+        let result = match returned {
+            Ok(verdict) => Ok(self.requests.complete(verdict, || driver.attempt().record)),
+            Err(text) => match failure::returned(text, &self.budget) {
+                failure if failure.instance_lost => return Err(failure),
                 failure => Err(failure),
             },
         };
-        let mut lines = self.lines.lock();
-        lines.finish();
-        lines.forward(&mut |level, text| batch.driver.log(level, text));
-        drop(lines);
-        let deadline_ms = batch.limits.deadline_ms;
+        self.lines.forward(&mut |level, text| driver.log(level, text));
         self.budget.end();
-        let must_end = self.budget.is_running_low();
-        let Some(BatchCall { now, seed }) = batch.driver.settle(result, must_end) else {
-            batch.has_ended = true;
-            self.state = None;
-            // The last record may have left no time in which to return.
-            self.meter.begin(deadline_ms);
-            return Ok(false);
-        };
-        self.begin(now, seed, deadline_ms);
-        Ok(true)
+        *has_ended = !driver.settle(result, self.budget.is_running_low());
+        let deadline_ms = limits.deadline_ms;
+        if *has_ended {
+            // The last attempt may have left no time in which to return.
+            self.begin(self.now, deadline_ms);
+            return Ok(None);
+        }
+        let attempt = driver.attempt();
+        let (now, next) = (attempt.now, convert(&attempt));
+        self.begin(now, deadline_ms);
+        Ok(Some(next))
     }
+}
+
+impl batch_source::Host for Host {
+    fn settle(&mut self, verdict: Vec<u8>) -> wasmtime::Result<Vec<u8>> {
+        let fuel = self.open_batch()?.limits.fuel();
+        let returned = encoding::verdict(&verdict, self.requests.bytes_left(), fuel)?;
+        Ok(self.end_attempt(returned, encoding::attempt)?.unwrap_or_default())
+    }
+}
+
+impl settlement::Host for Host {
+    fn settle(&mut self, _: Vec<u8>) -> wasmtime::Result<bool> {
+        Err(outside_batch().into())
+    }
+}
+
+#[cold]
+fn outside_batch() -> Failure {
+    failure::misuse("calls `settle` outside `handle-batch`")
 }

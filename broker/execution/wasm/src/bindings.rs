@@ -10,7 +10,8 @@ wasmtime::component::bindgen!({
 
         world worlds {
             include logmill:module/stream-module@0.1.1;
-            include logmill:module/batched@0.1.1;
+            include logmill:module/batch-calls@0.1.1;
+            import logmill:module/settlement@0.1.1;
             include logmill:module/router-module@0.1.1;
             include logmill:module/filter-module@0.1.1;
         }

@@ -1,6 +1,12 @@
 //! Limits the memory of one instance.
 
+use std::time::Duration;
+
+use logmill_platform::thread_cpu_time;
 use wasmtime::ResourceLimiter;
+
+use crate::CancelFlag;
+use crate::instance::Interrupt;
 
 /// Maximum core instances of one instance: CPython's shared libraries need a few dozen.
 const INSTANCES_MAX: usize = 1000;
@@ -8,6 +14,11 @@ const INSTANCES_MAX: usize = 1000;
 const MEMORIES_MAX: usize = 100;
 /// The size of a table entry, in bytes.
 const TABLE_ENTRY_BYTES: u64 = 16;
+/// The charge for each memory after the first, in bytes. Even an empty one takes mappings and 4 GiB of addresses.
+const EXTRA_MEMORY_BYTES: u64 = 32 << 20;
+
+/// See [`Settings::before_growth`](crate::Settings::before_growth).
+pub(crate) type BeforeGrowth = fn(u64, &dyn Fn() -> bool);
 
 /// Tracks an instance's memory use against its limit. Denied growth is recorded, because the guest
 /// only sees a failed allocation and usually traps soon after with an unrelated error.
@@ -18,11 +29,35 @@ pub(crate) struct Budget {
     /// The use at the end of the first attempt.
     baseline: Option<u64>,
     denied: Option<u64>,
+    memories: u32,
+    before_growth: Option<(BeforeGrowth, CancelFlag)>,
+    wait_time: Duration,
 }
 
 impl Budget {
     pub(crate) fn new(bytes_max: u64) -> Self {
-        Self { bytes_max, bytes: 0, baseline: None, denied: None }
+        Self {
+            bytes_max,
+            bytes: 0,
+            baseline: None,
+            denied: None,
+            memories: 0,
+            before_growth: None,
+            wait_time: Duration::ZERO,
+        }
+    }
+
+    pub(crate) fn ask_before_growth(&mut self, ask: Option<BeforeGrowth>, cancel: CancelFlag) {
+        self.before_growth = ask.zip(Some(cancel));
+    }
+
+    /// The CPU time that all waits for memory have taken, which is not the guest's.
+    pub(crate) fn wait_time(&self) -> Duration {
+        self.wait_time
+    }
+
+    pub(crate) fn footprint(&self) -> u64 {
+        self.bytes + u64::from(self.memories.saturating_sub(1)) * EXTRA_MEMORY_BYTES
     }
 
     pub(crate) fn begin(&mut self) {
@@ -54,15 +89,24 @@ impl Budget {
         ))
     }
 
-    fn grow(&mut self, current: u64, desired: u64) -> bool {
+    fn grow(&mut self, current: u64, desired: u64, is_new_memory: bool) -> wasmtime::Result<bool> {
         let bytes = self.bytes.saturating_add(desired.saturating_sub(current));
-        let fits = bytes <= self.bytes_max;
-        if fits {
-            self.bytes = bytes;
-        } else {
+        if bytes > self.bytes_max {
             self.denied = Some(bytes);
+            return Ok(false);
         }
-        fits
+        let before = self.footprint();
+        self.bytes = bytes;
+        self.memories += u32::from(is_new_memory);
+        if let Some((ask, cancel)) = &self.before_growth {
+            let began = thread_cpu_time();
+            ask(self.footprint() - before, &|| cancel.is_canceled());
+            self.wait_time += thread_cpu_time().saturating_sub(began);
+            if cancel.is_canceled() {
+                return Err(Interrupt::Canceled.into());
+            }
+        }
+        Ok(true)
     }
 }
 
@@ -73,7 +117,7 @@ impl ResourceLimiter for Budget {
         desired: usize,
         _maximum: Option<usize>,
     ) -> wasmtime::Result<bool> {
-        Ok(self.grow(current as u64, desired as u64))
+        self.grow(current as u64, desired as u64, current == 0)
     }
 
     fn table_growing(
@@ -83,7 +127,7 @@ impl ResourceLimiter for Budget {
         _maximum: Option<usize>,
     ) -> wasmtime::Result<bool> {
         let bytes = |entries: usize| (entries as u64).saturating_mul(TABLE_ENTRY_BYTES);
-        Ok(self.grow(bytes(current), bytes(desired)))
+        self.grow(bytes(current), bytes(desired), false)
     }
 
     fn instances(&self) -> usize {

@@ -58,20 +58,20 @@ pub(crate) fn check(bytes: &[u8]) -> Result<Exports, Error> {
 /// Finds the optional exports, and checks that no interface lacks one that it depends on.
 fn extensions(surface: &Surface, worlds: &[World]) -> Result<Extensions, Error> {
     let timers = has_export(surface, "timers")?;
-    let batch = has_export(surface, "batch")?;
+    let batch = has_export(surface, "batch-handler")?;
     let consumer = worlds.contains(&World::Consumer);
     let imports = |name: &str| {
         let mut all = surface.imports.iter().filter_map(|import| Interface::parse(&import.name));
         all.any(|interface| interface.is(name))
     };
-    let settlement = imports("settlement");
+    let source = imports("batch-source");
     let dependencies = [
         (timers && !consumer, "exports `timers`", "export `consumer`", "stream-module"),
-        (batch && !consumer, "exports `batch`", "export `consumer`", "consumer-module"),
+        (batch && !consumer, "exports `batch-handler`", "export `consumer`", "consumer-module"),
         (imports("keyed") && !timers, "imports `keyed`", "export `timers`", "stream-module"),
         (imports("tables") && !timers, "imports `tables`", "export `timers`", "stream-module"),
-        (batch && !settlement, "exports `batch`", "import `settlement`", "batched"),
-        (settlement && !batch, "imports `settlement`", "export `batch`", "batched"),
+        (batch && !source, "exports `batch-handler`", "import `batch-source`", "batch-calls"),
+        (source && !batch, "imports `batch-source`", "export `batch-handler`", "batch-calls"),
     ];
     match dependencies.into_iter().find(|(is_violated, ..)| *is_violated) {
         Some((_, present, missing, world)) => Err(Error::Incomplete { present, missing, world }),

@@ -4,8 +4,9 @@ use std::collections::HashMap;
 
 use logmill_model::limits::{BATCH_RECORDS_MAX, DETAIL_BYTES_MAX};
 use logmill_model::{
-    BatchBuilder, Due, FailureReason, Header, HeaderRole, HttpHeaderValue, HttpOutput, LogLevel,
-    Output, RECORD_OVERHEAD_BYTES, Record, RetryRequest, TimeDomain, Timestamp, Verdict,
+    BatchBuilder, Due, FailureReason, HeaderRef, HeaderRole, HttpHeaderValue, HttpOutput, LogLevel,
+    Output, OutputRef, RECORD_OVERHEAD_BYTES, RecordParts, RecordView, RetryRequest, TimeDomain,
+    Timestamp, Verdict, VerdictRef,
 };
 
 use crate::bindings::logmill::module::{http, keyed, log, types};
@@ -34,90 +35,83 @@ pub(crate) fn reason(text: &str) -> String {
     text[..text.floor_char_boundary(DETAIL_BYTES_MAX)].to_owned()
 }
 
-pub(crate) fn verdict(verdict: types::Verdict, bytes_max: u64) -> Result<Verdict, Failure> {
+pub(crate) fn verdict(verdict: &types::Verdict, bytes_max: u64) -> Result<VerdictRef<'_>, Failure> {
     Ok(match verdict {
         types::Verdict::Done(list) => Verdict::Done(outputs(list, bytes_max)?),
         types::Verdict::Retry(request) => Verdict::Retry(RetryRequest {
             after_ms: request.after_ms,
             reason: reason(&request.reason),
         }),
-        types::Verdict::DeadLetter(text) => Verdict::DeadLetter(reason(&text)),
-        types::Verdict::Drop(text) => Verdict::Drop(reason(&text)),
+        types::Verdict::DeadLetter(text) => Verdict::DeadLetter(reason(text)),
+        types::Verdict::Drop(text) => Verdict::Drop(reason(text)),
     })
 }
 
 /// Converts the outputs if they are within the limits of [`Outputs`].
-pub(crate) fn outputs(list: Vec<types::Output>, bytes_max: u64) -> Result<Vec<Output>, Failure> {
+pub(crate) fn outputs(
+    list: &[types::Output],
+    bytes_max: u64,
+) -> Result<Vec<OutputRef<'_>>, Failure> {
     let mut outputs = Outputs::new(list.len(), bytes_max);
     for types::Output { topic, key, value, headers } in list {
-        outputs.push(Output {
-            topic,
-            key: key.map(Into::into),
-            value: value.map(Into::into),
-            headers: headers.into_iter().map(|(name, value)| Header::new(name, value)).collect(),
-        })?;
+        let headers = headers.iter().map(|(name, value)| HeaderRef::new(name, value)).collect();
+        let record = RecordParts {
+            key: key.as_deref(),
+            value: value.as_deref(),
+            headers,
+            create_ts: Timestamp::ZERO,
+        };
+        outputs.push(OutputRef { topic: topic.as_deref(), record })?;
     }
     Ok(outputs.finish())
 }
 
 /// The outputs of one attempt: no more than fit a batch, whose records have at most `bytes_max` bytes
 /// together. Empty outputs count too.
-pub(crate) struct Outputs {
-    list: Vec<Output>,
+pub(crate) struct Outputs<'a> {
+    list: Vec<OutputRef<'a>>,
     /// How many the guest is known to return.
     announced: usize,
     bytes: u64,
     bytes_max: u64,
 }
 
-impl Outputs {
+impl<'a> Outputs<'a> {
     /// Prepares for at least `announced` outputs.
     pub(crate) fn new(announced: usize, bytes_max: u64) -> Self {
         let list = Vec::with_capacity(announced.min(BATCH_RECORDS_MAX));
         Self { list, announced, bytes: 0, bytes_max }
     }
 
-    pub(crate) fn push(&mut self, output: Output) -> Result<(), Failure> {
+    #[inline]
+    pub(crate) fn push(&mut self, output: OutputRef<'a>) -> Result<(), Failure> {
         let count = self.announced.max(self.list.len() + 1);
         if count > BATCH_RECORDS_MAX {
             return Err(too_large(format!("{count} outputs, its limit is {BATCH_RECORDS_MAX}")));
         }
-        let Output { topic, key, value, headers } = output;
-        let record = Record { key, value, headers, create_ts: Timestamp::ZERO };
-        let topic_bytes = topic.as_ref().map_or(0, String::len);
-        self.bytes += (BatchBuilder::encoded_bytes(&record) + topic_bytes) as u64;
+        let topic_bytes = output.topic.map_or(0, str::len);
+        self.bytes += (BatchBuilder::encoded_bytes(&output.record) + topic_bytes) as u64;
         let Self { bytes, bytes_max, .. } = *self;
         if bytes > bytes_max {
             let what = format!("{bytes} bytes of output or more, its limit is {bytes_max}");
             return Err(too_large(what));
         }
-        let Record { key, value, headers, .. } = record;
-        self.list.push(Output { topic, key, value, headers });
+        self.list.push(output);
         Ok(())
     }
 
-    pub(crate) fn finish(self) -> Vec<Output> {
+    pub(crate) fn finish(self) -> Vec<OutputRef<'a>> {
         self.list
     }
 }
 
 /// Gives copied headers the role that they have in the input, since a guest sees only names and values.
-pub(crate) fn restore_roles(outputs: &mut [Output], input: &[Header]) {
-    if input.is_empty() {
-        return;
-    }
-    let mut roles = HashMap::new();
-    for header in input {
-        if header.role != HeaderRole::Native {
-            roles.insert((header.name.as_str(), &header.value), header.role);
-        }
-    }
-    if roles.is_empty() {
-        return;
-    }
-    for header in outputs.iter_mut().flat_map(|output| &mut output.headers) {
-        header.role =
-            roles.get(&(header.name.as_str(), &header.value)).copied().unwrap_or(header.role);
+pub(crate) fn restore_roles(outputs: &mut [OutputRef<'_>], input: &impl RecordView) {
+    let marked = input.header_refs().filter(|header| header.role != HeaderRole::Native);
+    let roles: HashMap<_, _> =
+        marked.map(|header| ((header.name, header.value), header.role)).collect();
+    for header in outputs.iter_mut().flat_map(|output| &mut output.record.headers) {
+        header.role = roles.get(&(header.name, header.value)).copied().unwrap_or(header.role);
     }
 }
 

@@ -1,19 +1,24 @@
 //! The functions of a module in one of its worlds.
 
-use logmill_model::World;
+use logmill_model::{Message, Timer, World};
 use wasmtime::Store;
 use wasmtime::component::{Instance, InstancePre};
 
-use crate::bindings::exports::logmill::module::{batch, consumer, filter, router, timers};
+use crate::bindings::exports::logmill::module::{batch_handler, consumer, filter, router, timers};
+use crate::bindings::logmill::module::types;
 use crate::check::Extensions;
 use crate::host::Host;
+use crate::to_guest;
+
+/// The result of a function; None if the guest has no such function.
+pub(crate) type Returned<T> = wasmtime::Result<Option<Result<T, String>>>;
 
 /// The functions of a world in one instance.
 pub(crate) enum Guest {
     Consumer {
         consumer: consumer::Guest,
         timers: Option<timers::Guest>,
-        batch: Option<batch::Guest>,
+        batch: Option<batch_handler::Guest>,
     },
     Router(router::Guest),
     Filter(filter::Guest),
@@ -38,7 +43,7 @@ impl Guest {
                     .transpose()?;
                 let batch = extensions
                     .batch
-                    .then(|| batch::GuestIndices::new(pre)?.load(&mut *store, instance))
+                    .then(|| batch_handler::GuestIndices::new(pre)?.load(&mut *store, instance))
                     .transpose()?;
                 Self::Consumer { consumer, timers, batch }
             }
@@ -46,6 +51,43 @@ impl Guest {
             World::Filter => Self::Filter(filter::GuestIndices::new(pre)?.load(store, instance)?),
             _ => return Err(wasmtime::Error::msg(format!("no module exports a {world}"))),
         })
+    }
+
+    pub(crate) fn handle(
+        &self,
+        message: &Message,
+        store: &mut Store<Host>,
+    ) -> Returned<types::Verdict> {
+        let Self::Consumer { consumer, .. } = self else { return Ok(None) };
+        consumer
+            .call_handle(store, to_guest::message(message, &to_guest::headers(message)))
+            .map(Some)
+    }
+
+    pub(crate) fn on_timer(
+        &self,
+        timer: &Timer,
+        attempt: u32,
+        store: &mut Store<Host>,
+    ) -> Returned<types::Verdict> {
+        let Self::Consumer { timers: Some(timers), .. } = self else { return Ok(None) };
+        timers.call_on_timer(store, to_guest::timer(timer, attempt)).map(Some)
+    }
+
+    pub(crate) fn route(
+        &self,
+        message: &Message,
+        store: &mut Store<Host>,
+    ) -> Returned<Vec<types::Output>> {
+        let Self::Router(router) = self else { return Ok(None) };
+        router.call_route(store, to_guest::message(message, &to_guest::headers(message))).map(Some)
+    }
+
+    pub(crate) fn matches(&self, message: &Message, store: &mut Store<Host>) -> Returned<bool> {
+        let Self::Filter(filter) = self else { return Ok(None) };
+        filter
+            .call_matches(store, to_guest::message(message, &to_guest::headers(message)))
+            .map(Some)
     }
 
     pub(crate) fn init(

@@ -1,12 +1,12 @@
-//! Implements the imports of a guest, except WASI and `settlement`.
-
-use std::time::Duration;
+//! Implements the imports of a guest, except WASI and those of the batch call.
 
 use logmill_model::limits::{
     BATCH_RECORDS_MAX, CLAIM_KEY_BYTES_MAX, ENTRY_KEY_BYTES_MAX, SCAN_ENTRIES_MAX,
     STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX,
 };
-use logmill_model::{FailureReason, Header, Idempotency, Output, Timestamp, Verdict};
+use logmill_model::{
+    FailureReason, Idempotency, Output, RecordView, Timestamp, Verdict, VerdictRef,
+};
 
 use crate::batch::Batch;
 use crate::bindings::logmill::module::{
@@ -32,13 +32,16 @@ pub(crate) struct Host {
     pub cancel: CancelFlag,
     pub meter: Meter,
     pub lines: SharedLines,
-    pub random: Random,
+    /// The seed of the call, unless its batch has one for each attempt.
+    pub seed: Seed,
+    /// Most attempts never use it, so it is set up on first use.
+    random: Option<Random>,
     pub now: Timestamp,
-    /// The state of the call; None is empty and stores nothing.
+    /// The state of the call, unless its batch has it. None is empty and stores nothing.
     pub state: Option<SharedStateBackend>,
     /// The HTTP requests of the call.
     pub requests: Requests,
-    /// Set while `handle-batch` runs.
+    /// Set during a batch call.
     pub batch: Option<Batch>,
     /// Created when the guest first uses WASI, so that other guests don't pay for it.
     pub wasi: Option<Box<Wasi>>,
@@ -51,7 +54,8 @@ impl Host {
             cancel,
             meter: Meter::default(),
             lines: SharedLines::new(limits.log_bytes),
-            random: Random::Unused(Seed::fixed(0)),
+            seed: Seed::fixed(0),
+            random: None,
             now: Timestamp::ZERO,
             state: None,
             requests: Requests { bytes_max: limits.output_bytes, ..Requests::default() },
@@ -61,20 +65,32 @@ impl Host {
     }
 
     /// Prepares for the next call, or for the next record of a batch.
-    pub(crate) fn begin(&mut self, now: Timestamp, seed: Seed, deadline_ms: u64) {
+    #[inline]
+    pub(crate) fn begin(&mut self, now: Timestamp, deadline_ms: u64) {
         self.now = now;
-        self.random = Random::Unused(seed);
+        self.random = None;
         self.meter.begin(deadline_ms);
         self.budget.begin();
-        self.requests.begin();
+        self.requests.clear();
         if let Some(wasi) = &mut self.wasi {
             wasi.begin(now);
         }
     }
 
-    /// The time that the call has spent reading its state from disk.
-    pub(crate) fn disk_time(&self) -> Duration {
-        self.state.as_ref().map_or(Duration::ZERO, |state| state.lock().disk_time())
+    /// Checks the deadline, and tells the driver of a batch that time has passed.
+    pub(crate) fn tick(&mut self) -> Result<(), Failure> {
+        if let Some(batch) = &mut self.batch {
+            batch.driver.tick();
+        }
+        let disk_time = self.backend(|state| state.disk_time());
+        self.meter.tick(disk_time.unwrap_or_default() + self.budget.wait_time())
+    }
+
+    fn backend<T>(&mut self, operation: impl FnOnce(&mut dyn StateBackend) -> T) -> Option<T> {
+        match &mut self.batch {
+            Some(batch) => batch.driver.state().map(operation),
+            None => self.state.as_ref().map(|state| operation(&mut *state.lock())),
+        }
     }
 
     /// Stops a guest that attempts an effect after its batch has ended.
@@ -84,14 +100,12 @@ impl Host {
 
     /// Uses the state of the call; None if it has none.
     fn with_state<T>(
-        &self,
+        &mut self,
         operation: impl FnOnce(&mut dyn StateBackend) -> Result<T, StateError>,
     ) -> wasmtime::Result<Option<T>> {
         self.check_batch()?;
-        let Some(state) = &self.state else { return Ok(None) };
-        let result = operation(&mut *state.lock());
-        match result {
-            Ok(value) => Ok(Some(value)),
+        match self.backend(operation).transpose() {
+            Ok(value) => Ok(value),
             Err(StateError::Failed(failure)) => Err(failure.into()),
             Err(StateError::Unavailable) => Err(Interrupt::StateUnavailable.into()),
         }
@@ -99,7 +113,7 @@ impl Host {
 
     /// Uses the state for a function of `keyed` or `tables`, which has no meaning without it.
     fn with_stream<T>(
-        &self,
+        &mut self,
         function: &str,
         operation: impl FnOnce(&mut dyn StateBackend) -> Result<T, StateError>,
     ) -> wasmtime::Result<T> {
@@ -109,6 +123,17 @@ impl Host {
         })
     }
 
+    /// The generator of the current attempt.
+    pub(crate) fn random(&mut self) -> &mut Random {
+        let seed = || {
+            self.batch
+                .as_ref()
+                .filter(|batch| !batch.has_ended)
+                .map_or(self.seed, |batch| batch.driver.seed())
+        };
+        self.random.get_or_insert_with(|| Random::new(seed()))
+    }
+
     /// Random bytes, within the limit.
     pub(crate) fn random_bytes(&mut self, count: u64) -> wasmtime::Result<Vec<u8>> {
         if count > RANDOM_BYTES_MAX {
@@ -116,7 +141,7 @@ impl Host {
                 format!("requested {count} random bytes at once, the limit is {RANDOM_BYTES_MAX}");
             return Err(failure::lost(FailureReason::Trap, detail).into());
         }
-        Ok(self.random.bytes(count as usize))
+        Ok(self.random().bytes(count as usize))
     }
 }
 
@@ -144,13 +169,13 @@ impl random::Host for Host {
 impl state::Host for Host {
     fn get(&mut self, key: String) -> wasmtime::Result<Option<Vec<u8>>> {
         check_state_key(&key)?;
-        Ok(self.with_state(|state| state.get(&key))?.flatten().map(Into::into))
+        Ok(self.with_state(|state| Ok(state.get(&key)?.map(Vec::from)))?.flatten())
     }
 
     fn set(&mut self, key: String, value: Vec<u8>) -> wasmtime::Result<()> {
         check_state_key(&key)?;
         check_state_value(&value)?;
-        self.with_state(|state| state.set(&key, value.into())).map(drop)
+        self.with_state(|state| state.set(&key, &value)).map(drop)
     }
 
     fn delete(&mut self, key: String) -> wasmtime::Result<()> {
@@ -162,7 +187,7 @@ impl state::Host for Host {
 impl keyed::Host for Host {
     fn get(&mut self, name: String) -> wasmtime::Result<Option<Vec<u8>>> {
         check_entry_name(&name)?;
-        Ok(self.with_stream("keyed.get", |state| state.get_entry(&name))?.map(Into::into))
+        self.with_stream("keyed.get", |state| Ok(state.get_entry(&name)?.map(Vec::from)))
     }
 
     fn set(
@@ -174,7 +199,7 @@ impl keyed::Host for Host {
         check_entry_name(&name)?;
         check_state_value(&value)?;
         let due = due.map(from_guest::due);
-        self.with_stream("keyed.set", |state| state.set_entry(&name, value.into(), due))
+        self.with_stream("keyed.set", |state| state.set_entry(&name, &value, due))
     }
 
     fn delete(&mut self, name: String) -> wasmtime::Result<()> {
@@ -217,7 +242,7 @@ impl keyed::Host for Host {
 impl tables::Host for Host {
     fn get(&mut self, topic: String, key: Vec<u8>) -> wasmtime::Result<Option<Vec<u8>>> {
         check_size(FailureReason::StateLimit, "uses a table key", key.len(), ENTRY_KEY_BYTES_MAX)?;
-        Ok(self.with_stream("tables.get", |state| state.table_row(&topic, &key))?.map(Into::into))
+        self.with_stream("tables.get", |state| Ok(state.table_row(&topic, &key)?.map(Vec::from)))
     }
 }
 
@@ -250,8 +275,9 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    fn begin(&mut self) {
-        self.outputs.clear();
+    #[inline]
+    pub(crate) fn clear(&mut self) {
+        self.outputs = Vec::new();
         self.bytes = 0;
     }
 
@@ -260,14 +286,20 @@ impl Requests {
         self.bytes_max.saturating_sub(self.bytes)
     }
 
-    /// Completes the verdict on a record with the headers `input`: in a `done`, copied headers regain
-    /// their roles, and the requests follow the outputs.
-    pub(crate) fn complete(&mut self, mut verdict: Verdict, input: &[Header]) -> Verdict {
+    /// Completes the verdict on the record `input`: in a `done`, copied headers regain their roles, and the
+    /// requests follow the outputs.
+    #[inline]
+    pub(crate) fn complete<'a, 'r, R: RecordView + 'r>(
+        &'a self,
+        mut verdict: VerdictRef<'a>,
+        input: impl FnOnce() -> &'r R,
+    ) -> VerdictRef<'a> {
         if let Verdict::Done(outputs) = &mut verdict {
-            from_guest::restore_roles(outputs, input);
-            outputs.append(&mut self.outputs);
+            if outputs.iter().any(|output| !output.record.headers.is_empty()) {
+                from_guest::restore_roles(outputs, input());
+            }
+            outputs.extend(self.outputs.iter().map(Output::borrowed));
         }
-        self.outputs = Vec::new();
         verdict
     }
 }

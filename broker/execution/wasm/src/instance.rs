@@ -4,19 +4,19 @@ use std::mem;
 use std::sync::Arc;
 
 use logmill_model::{
-    FailureReason, Header, LogLevel, Message, Output, Timer, Timestamp, Verdict, World,
+    FailureReason, LogLevel, Message, Output, OutputRef, Record, Timer, Timestamp, Verdict, World,
 };
 use wasmtime::{Store, UpdateDeadline};
 
-use crate::batch::Batch;
+use crate::batch::{self, Batch};
 use crate::bindings::logmill::module::types;
-use crate::guest::Guest;
+use crate::guest::{Guest, Returned};
 use crate::host::Host;
 use crate::module::Code;
 use crate::runtime::Shared;
 use crate::{
-    BatchCall, BatchDriver, BatchInput, CancelFlag, Failure, Limits, Seed, SharedStateBackend,
-    failure, from_guest, to_guest,
+    BatchDriver, CancelFlag, Failure, Limits, Seed, SharedStateBackend, failure, from_guest,
+    to_guest,
 };
 
 /// Maximum resource handles of one instance.
@@ -165,16 +165,18 @@ impl Instance {
         self.running.as_ref().map_or(0, |running| running.store.data().budget.bytes())
     }
 
+    /// What it costs the process, in bytes: its memory, and 32 MiB for each linear memory after the first.
+    pub fn footprint(&self) -> u64 {
+        self.running.as_ref().map_or(0, |running| running.store.data().budget.footprint())
+    }
+
     /// Calls a consumer for its verdict on a record.
     ///
     /// # Errors
     /// See [`Failure`].
     pub fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
-        let returned = self.call_with(message, call, |guest, store, message| match guest {
-            Guest::Consumer { consumer, .. } => consumer.call_handle(store, message).map(Some),
-            _ => Ok(None),
-        });
-        self.conclude(returned, &message.record.headers)
+        let returned = self.call(call, |guest, store| guest.handle(message, store));
+        self.conclude(returned, &message.record)
     }
 
     /// Calls a stream module for its verdict on a timer. `attempt` is 1 for the first attempt.
@@ -187,20 +189,15 @@ impl Instance {
         attempt: u32,
         call: CallContext<'_>,
     ) -> Result<Called, Failure> {
-        let returned = self.call(call, |guest, store| match guest {
-            Guest::Consumer { timers: Some(timers), .. } => {
-                timers.call_on_timer(store, to_guest::timer(timer, attempt)).map(Some)
-            }
-            _ => Ok(None),
-        });
-        self.conclude(returned, &[])
+        let returned = self.call(call, |guest, store| guest.on_timer(timer, attempt, store));
+        self.conclude(returned, &Record::default())
     }
 
-    /// Checks and converts what a consumer returned for a record with the headers `input`.
+    /// Checks and converts what a consumer returned for the record `input`.
     fn conclude(
         &mut self,
         returned: Result<types::Verdict, Stopped>,
-        input: &[Header],
+        input: &Record,
     ) -> Result<Called, Failure> {
         let verdict = match returned {
             Ok(verdict) => verdict,
@@ -208,40 +205,40 @@ impl Instance {
         };
         let running = self.running.as_mut().expect("a call that returns keeps its instance");
         let requests = &mut running.store.data_mut().requests;
-        let called = from_guest::verdict(verdict, requests.bytes_left())
-            .map(|verdict| Called::Verdict(requests.complete(verdict, input)));
+        let called = from_guest::verdict(&verdict, requests.bytes_left()).map(|verdict| {
+            Called::Verdict(requests.complete(verdict, || input).map(OutputRef::to_output))
+        });
+        requests.clear();
         called.inspect_err(|_| self.running = None)
     }
 
-    /// Whether it is a consumer that exports `batch`, and is not lost.
+    /// Whether it is a consumer that exports `batch-handler`, and is not lost.
     pub fn supports_batches(&self) -> bool {
         matches!(self.running, Some(Running { guest: Guest::Consumer { batch: Some(_), .. }, .. }))
     }
 
-    /// Calls a consumer for its verdicts on the first attempts at several records, and passes each to
-    /// `driver`. The attempt at the first record has begun with `first`. Each record has the limits of
-    /// a call, but all of `records` must fit the guest's memory.
+    /// Calls a consumer for the current attempt of `driver`, and for each that follows.
     ///
-    /// Returns the driver, and the result of its current record if the guest stopped without settling
-    /// it; that is never a verdict. A guest that misbehaves after the driver has ended the batch affects
-    /// no record. [`is_lost`](Self::is_lost) reports whether the instance survived.
+    /// Returns the driver, and the result of its current attempt if the guest stopped without settling it; that
+    /// is never a verdict. A guest that misbehaves after the driver has ended the batch affects no record.
+    /// [`is_lost`](Self::is_lost) reports whether the instance survived.
     pub fn handle_batch(
         &mut self,
-        records: &BatchInput,
-        first: BatchCall,
-        state: SharedStateBackend,
         driver: Box<dyn BatchDriver>,
     ) -> (Box<dyn BatchDriver>, Option<Result<Called, Failure>>) {
         // The lines since the last `settle`.
         let mut lines = Vec::new();
         let mut log = |level: LogLevel, text: &str| lines.push((level, text.to_owned()));
-        let BatchCall { now, seed } = first;
-        let call = CallContext { now, seed, log: &mut log, state: Some(state) };
+        let call = CallContext {
+            now: driver.attempt().now,
+            seed: driver.seed(),
+            log: &mut log,
+            state: None,
+        };
         let mut batch = Some(Batch::new(driver, self.limits));
         let returned = self.call(call, |guest, store| {
-            let Guest::Consumer { batch: Some(exports), .. } = guest else { return Ok(None) };
             mem::swap(&mut store.data_mut().batch, &mut batch);
-            let returned = exports.call_handle_batch(&mut *store, records.encoded());
+            let returned = batch::run(guest, store);
             mem::swap(&mut store.data_mut().batch, &mut batch);
             returned.map(|()| Some(Ok(())))
         });
@@ -274,15 +271,12 @@ impl Instance {
         message: &Message,
         call: CallContext<'_>,
     ) -> Result<Vec<Output>, Failure> {
-        let outputs = self.call_with(message, call, |guest, store, message| match guest {
-            Guest::Router(guest) => guest.call_route(store, message).map(Some),
-            _ => Ok(None),
-        })?;
+        let outputs = self.call(call, |guest, store| guest.route(message, store))?;
         let bytes_max = self.limits.output_bytes;
         let mut outputs =
-            from_guest::outputs(outputs, bytes_max).inspect_err(|_| self.running = None)?;
-        from_guest::restore_roles(&mut outputs, &message.record.headers);
-        Ok(outputs)
+            from_guest::outputs(&outputs, bytes_max).inspect_err(|_| self.running = None)?;
+        from_guest::restore_roles(&mut outputs, &message.record);
+        Ok(outputs.iter().map(OutputRef::to_output).collect())
     }
 
     /// Calls a filter: whether its subscriber sees a record.
@@ -290,34 +284,14 @@ impl Instance {
     /// # Errors
     /// See [`Failure`].
     pub fn matches(&mut self, message: &Message, call: CallContext<'_>) -> Result<bool, Failure> {
-        let matches = self.call_with(message, call, |guest, store, message| match guest {
-            Guest::Filter(guest) => guest.call_matches(store, message).map(Some),
-            _ => Ok(None),
-        });
-        Ok(matches?)
+        Ok(self.call(call, |guest, store| guest.matches(message, store))?)
     }
 
-    /// Like [`call`](Self::call), for a function that takes a message.
-    fn call_with<R>(
-        &mut self,
-        message: &Message,
-        call: CallContext<'_>,
-        invoke: impl FnOnce(
-            &Guest,
-            &mut Store<Host>,
-            types::Message<'_>,
-        ) -> wasmtime::Result<Option<Result<R, String>>>,
-    ) -> Result<R, Stopped> {
-        let headers = to_guest::headers(message);
-        let message = to_guest::message(message, &headers);
-        self.call(call, |guest, store| invoke(guest, store, message))
-    }
-
-    /// Calls the guest through `invoke`, which returns None if the guest has no such function.
+    /// Calls the guest through `invoke`.
     fn call<R>(
         &mut self,
         call: CallContext<'_>,
-        invoke: impl FnOnce(&Guest, &mut Store<Host>) -> wasmtime::Result<Option<Result<R, String>>>,
+        invoke: impl FnOnce(&Guest, &mut Store<Host>) -> Returned<R>,
     ) -> Result<R, Stopped> {
         let Some(Running { store, guest }) = &mut self.running else {
             return Err(Stopped::Failed(failure::lost(
@@ -344,13 +318,13 @@ impl Instance {
 /// Creates a store with these limits. Each epoch tick, about once a millisecond, checks the
 /// deadline and cancellation, and may yield to other work.
 pub(crate) fn new_store(shared: &Shared, limits: &Limits, cancel: CancelFlag) -> Store<Host> {
-    let mut store = Store::new(&shared.engine, Host::new(limits, cancel));
+    let mut store = Store::new(&shared.engine, Host::new(limits, cancel.clone()));
+    store.data_mut().budget.ask_before_growth(shared.before_growth, cancel);
     store.limiter(|host| &mut host.budget);
     let between_ticks = shared.between_ticks;
     store.epoch_deadline_callback(move |mut store| {
         let host = store.data_mut();
-        let disk_time = host.disk_time();
-        host.meter.tick(disk_time)?;
+        host.tick()?;
         if let Some(pause) = between_ticks {
             pause(&|| host.cancel.is_canceled());
         }
@@ -373,7 +347,8 @@ pub(crate) fn run<R>(
     guest: impl FnOnce(&mut Store<Host>) -> wasmtime::Result<Result<R, String>>,
 ) -> Result<R, Stopped> {
     let host = store.data_mut();
-    host.begin(call.now, call.seed, deadline_ms);
+    host.begin(call.now, deadline_ms);
+    host.seed = call.seed;
     host.state = call.state;
     store.set_epoch_deadline(1);
     let result = {
@@ -382,9 +357,7 @@ pub(crate) fn run<R>(
     };
     let host = store.data_mut();
     host.state = None;
-    let mut lines = host.lines.lock();
-    lines.finish();
-    drop(lines);
+    host.lines.lock().finish();
     let outcome = match result {
         Ok(Ok(returned)) => Ok(returned),
         Ok(Err(text)) => Err(Stopped::Failed(failure::returned(&text, &host.budget))),
@@ -393,6 +366,6 @@ pub(crate) fn run<R>(
             None => Stopped::Failed(failure::stopped(&error, host)),
         }),
     };
-    host.lines.lock().forward(call.log);
+    host.lines.forward(call.log);
     outcome
 }

@@ -41,7 +41,7 @@ mod bindings;
 mod from_guest;
 mod to_guest;
 
-pub use batch::{BatchCall, BatchDriver, BatchInput};
+pub use batch::{Attempt, BatchDriver};
 pub use cancel::CancelFlag;
 pub use check::list_imports;
 pub use compiler_process::run_if_compiler_process;

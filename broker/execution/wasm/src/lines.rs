@@ -2,6 +2,7 @@
 
 use std::mem;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use logmill_model::LogLevel;
 use parking_lot::{Mutex, MutexGuard};
@@ -48,15 +49,31 @@ impl Printed {
 /// The lines of an instance, shared with its print streams. Only the instance's thread locks them,
 /// so the lock is uncontended.
 #[derive(Debug, Clone)]
-pub(crate) struct SharedLines(Arc<Mutex<Lines>>);
+pub(crate) struct SharedLines {
+    lines: Arc<Mutex<Lines>>,
+    /// Whether they were locked since they were last forwarded. Most attempts log nothing.
+    is_used: Arc<AtomicBool>,
+}
 
 impl SharedLines {
     pub(crate) fn new(bytes_max: u64) -> Self {
-        Self(Arc::new(Mutex::new(Lines::new(bytes_max))))
+        Self { lines: Arc::new(Mutex::new(Lines::new(bytes_max))), is_used: Arc::default() }
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Lines> {
-        self.0.lock()
+        self.is_used.store(true, Ordering::Relaxed);
+        self.lines.lock()
+    }
+
+    /// Ends an attempt: see [`Lines::finish`] and [`Lines::forward`].
+    #[inline]
+    pub(crate) fn forward(&self, log: &mut dyn FnMut(LogLevel, &str)) {
+        if self.is_used.load(Ordering::Relaxed) {
+            self.is_used.store(false, Ordering::Relaxed);
+            let mut lines = self.lines.lock();
+            lines.finish();
+            lines.forward(log);
+        }
     }
 }
 

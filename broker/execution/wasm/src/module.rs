@@ -16,6 +16,7 @@ use crate::{CallContext, Failure, Instance, InstanceOptions, failure};
 pub struct Module {
     code: Arc<Code>,
     shared: Arc<Shared>,
+    memories: u32,
 }
 
 /// The compiled code shared by clones of a module.
@@ -27,7 +28,20 @@ pub(crate) struct Code {
 
 impl Module {
     pub(crate) fn new(code: Code, shared: Arc<Shared>) -> Self {
-        Self { code: Arc::new(code), shared }
+        let required = code.pre.component().resources_required();
+        let memories = required.map_or(1, |required| required.num_memories);
+        Self { code: Arc::new(code), shared, memories }
+    }
+
+    /// The memory that its compiled code and data use, in bytes.
+    pub fn code_bytes(&self) -> u64 {
+        let image = self.code.pre.component().image_range();
+        (image.end.addr() - image.start.addr()) as u64
+    }
+
+    /// The number of its linear memories. The initial content of each may take a file descriptor.
+    pub fn memories(&self) -> u32 {
+        self.memories
     }
 
     /// Whether other clones of it exist.

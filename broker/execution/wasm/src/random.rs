@@ -22,27 +22,20 @@ impl Seed {
     }
 }
 
-/// A generator. Most calls never use it, so it is set up on first use.
-pub(crate) enum Random {
-    Unused(Seed),
-    ChaCha(Box<ChaCha20Rng>),
-}
+/// A generator.
+pub(crate) struct Random(Box<ChaCha20Rng>);
 
 impl Random {
+    pub(crate) fn new(Seed { key, nonce }: Seed) -> Self {
+        let hash =
+            Sha256::new_with_prefix(key).chain_update(nonce.map(u64::to_le_bytes).as_flattened());
+        Self(Box::new(ChaCha20Rng::from_seed(hash.finalize().into())))
+    }
+
     pub(crate) fn bytes(&mut self, count: usize) -> Vec<u8> {
-        *self = match self {
-            Self::ChaCha(generator) => {
-                let mut bytes = vec![0; count];
-                generator.fill_bytes(&mut bytes);
-                return bytes;
-            }
-            Self::Unused(Seed { key, nonce }) => {
-                let hash = Sha256::new_with_prefix(key)
-                    .chain_update(nonce.map(u64::to_le_bytes).as_flattened());
-                Self::ChaCha(Box::new(ChaCha20Rng::from_seed(hash.finalize().into())))
-            }
-        };
-        self.bytes(count)
+        let mut bytes = vec![0; count];
+        self.0.fill_bytes(&mut bytes);
+        bytes
     }
 
     pub(crate) fn next(&mut self) -> u64 {
@@ -57,7 +50,7 @@ mod tests {
     /// The expected value is from `openssl enc -chacha20`.
     #[test]
     fn a_keyed_seed_has_golden_numbers() {
-        let mut random = Random::Unused(Seed { key: [7; 32], nonce: [1, 2, 3, 4] });
+        let mut random = Random::new(Seed { key: [7; 32], nonce: [1, 2, 3, 4] });
         assert_eq!(random.next(), 0x10de_a89e_08b9_dd73);
     }
 }

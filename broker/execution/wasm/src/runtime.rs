@@ -9,6 +9,7 @@ use wasmtime::component::{HasSelf, Linker};
 use wasmtime::{Config, Engine};
 
 use crate::bindings::Worlds;
+use crate::budget::BeforeGrowth;
 use crate::cache::Cache;
 use crate::compile::Compiler;
 use crate::host::Host;
@@ -35,6 +36,9 @@ pub struct Settings {
     /// Called about every millisecond on a running guest's thread. It may pause the guest, without
     /// using up its deadline, until its argument reports that the call was canceled.
     pub between_ticks: Option<fn(&dyn Fn() -> bool)>,
+    /// Called on a guest's thread before the [footprint](crate::Instance::footprint) of its instance grows by this
+    /// many bytes, within its limit. It may pause the guest in the same way.
+    pub before_growth: Option<BeforeGrowth>,
 }
 
 impl Default for Settings {
@@ -46,6 +50,7 @@ impl Default for Settings {
             cache_bytes_max: 1 << 30,
             compile_in_subprocess: false,
             between_ticks: None,
+            before_growth: None,
         }
     }
 }
@@ -68,6 +73,7 @@ pub(crate) struct Shared {
     /// Linker with Logmill's imports and WASI.
     pub with_wasi: Linker<Host>,
     pub between_ticks: Option<fn(&dyn Fn() -> bool)>,
+    pub before_growth: Option<BeforeGrowth>,
 }
 
 impl Runtime {
@@ -91,8 +97,9 @@ impl Runtime {
             None => None,
         };
         let compiler = Compiler::new(cache, settings.compile_in_subprocess);
-        let between_ticks = settings.between_ticks;
-        let shared = Shared { engine, ticker, compiler, plain, with_wasi, between_ticks };
+        let Settings { between_ticks, before_growth, .. } = settings;
+        let shared =
+            Shared { engine, ticker, compiler, plain, with_wasi, between_ticks, before_growth };
         Ok(Self { shared: Arc::new(shared), is_cache_shared: settings.is_cache_shared })
     }
 

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use logmill_model::{Clocks, Due, Entry, FailureReason, RecordSource, Timestamp};
 use parking_lot::Mutex;
 
@@ -20,10 +19,10 @@ use crate::{Failure, failure};
 /// guest.
 pub trait StateBackend: Send {
     /// The value of a key of the lane.
-    fn get(&mut self, key: &str) -> Result<Option<Bytes>, StateError>;
+    fn get(&mut self, key: &str) -> Result<Option<&[u8]>, StateError>;
 
     /// Sets a key of the lane.
-    fn set(&mut self, key: &str, value: Bytes) -> Result<(), StateError>;
+    fn set(&mut self, key: &str, value: &[u8]) -> Result<(), StateError>;
 
     /// Deletes a key of the lane.
     fn delete(&mut self, key: &str) -> Result<(), StateError>;
@@ -43,10 +42,10 @@ pub trait StateBackend: Send {
     fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded>;
 
     /// The value of an entry of the current record's or timer's key.
-    fn get_entry(&mut self, name: &str) -> Result<Option<Bytes>, StateError>;
+    fn get_entry(&mut self, name: &str) -> Result<Option<&[u8]>, StateError>;
 
     /// Replaces an entry and its due time.
-    fn set_entry(&mut self, name: &str, value: Bytes, due: Option<Due>) -> Result<(), StateError>;
+    fn set_entry(&mut self, name: &str, value: &[u8], due: Option<Due>) -> Result<(), StateError>;
 
     /// Deletes an entry, which cancels its timer.
     fn delete_entry(&mut self, name: &str) -> Result<(), StateError>;
@@ -62,7 +61,7 @@ pub trait StateBackend: Send {
     ) -> Result<Vec<Entry>, StateError>;
 
     /// The latest value of a key in a table.
-    fn table_row(&mut self, topic: &str, key: &[u8]) -> Result<Option<Bytes>, StateError>;
+    fn table_row(&mut self, topic: &str, key: &[u8]) -> Result<Option<&[u8]>, StateError>;
 
     /// The event time of the current record or timer.
     fn event_time(&self) -> Timestamp;

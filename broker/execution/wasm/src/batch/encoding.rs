@@ -1,18 +1,18 @@
-//! The encoding of records and verdicts in a batch, which the WIT interfaces `batch` and `settlement`
-//! specify.
+//! The encoding of attempts and verdicts, which the WIT interfaces `batch-handler` and `batch-source` specify.
 
-use bytes::{BufMut as _, Bytes};
 use logmill_model::{
-    Header, Offset, Output, RecordRef, RetryRequest, Timestamp, TopicName, Verdict,
+    BatchBuilder, HeaderRef, OutputRef, RecordParts, RecordView, RetryRequest, TimeDomain, Timer,
+    Timestamp, Verdict, VerdictRef,
 };
 
+use super::Attempt;
 use crate::from_guest::{Outputs, reason};
 use crate::{Failure, failure};
 
 /// The length of absent bytes.
 const NONE: u32 = u32::MAX;
-/// The delay of a retry that uses the deployment's backoff.
-const NO_DELAY: u64 = u64::MAX;
+/// An absent time or delay.
+const NO_TIME: u64 = u64::MAX;
 /// The fuel that wasmtime charges for each header that `handle` returns.
 const HEADER_FUEL: usize = size_of::<(String, Vec<u8>)>();
 
@@ -22,65 +22,68 @@ const DEAD_LETTER: u8 = 2;
 const DROP: u8 = 3;
 const ERROR: u8 = 4;
 
-/// The records of one batch call, encoded for the guest. Its buffer is reused from batch to batch.
-#[derive(Debug, Default)]
-pub struct BatchInput {
-    encoded: Vec<u8>,
-}
-
-impl BatchInput {
-    /// Discards the previous batch, and begins one of records that were appended together.
-    pub fn begin(&mut self, topic: &TopicName, partition: u32, append_ts: Timestamp) {
-        self.encoded.clear();
-        self.put_bytes(Some(topic.as_str().as_bytes()));
-        self.encoded.put_u32_le(partition);
-        self.encoded.put_u64_le(append_ts.0);
-    }
-
-    /// Adds a record.
-    pub fn push(&mut self, offset: Offset, record: &RecordRef<'_>) {
-        self.encoded.put_u64_le(offset.0);
-        self.encoded.put_u64_le(record.create_ts.0);
-        self.put_bytes(record.key);
-        self.put_bytes(record.value);
-        let count_at = self.encoded.len();
-        let mut count = 0_u32;
-        self.encoded.put_u32_le(count);
-        for (name, value) in record.headers() {
-            self.put_bytes(Some(name.as_bytes()));
-            self.put_bytes(Some(value));
-            count += 1;
+/// Encodes an attempt for the guest.
+#[inline]
+pub(super) fn attempt(attempt: &Attempt<'_>) -> Vec<u8> {
+    let Attempt { record, timer, clocks, .. } = *attempt;
+    let (kind, value, key, name, time) = match timer {
+        None => (0, record.value(), record.key(), attempt.topic.as_str(), record.create_ts()),
+        Some(Timer { key, entry, domain, at, .. }) => {
+            let kind = match domain {
+                TimeDomain::Processing => 1,
+                TimeDomain::Event => 2,
+            };
+            (kind, Some(&entry.value[..]), Some(&key[..]), entry.name.as_str(), *at)
         }
-        self.encoded[count_at..][..4].copy_from_slice(&count.to_le_bytes());
-    }
+    };
+    let parts = [value, key, Some(name.as_bytes())];
+    // The parts of a record are far smaller than 4 GiB.
+    let [value, key, name] = parts.map(|part| part.map_or(NONE, |part| part.len() as u32));
+    let optional = |time: Option<Timestamp>| time.map_or(NO_TIME, |time| time.0);
+    let short = [kind, value, key, name, attempt.number, attempt.partition].map(u32::to_le_bytes);
+    let long = [
+        attempt.offset.0,
+        time.0,
+        optional(attempt.append_ts),
+        optional(attempt.first_failed_ts),
+        attempt.event_ts.0,
+        clocks.watermark.0,
+        clocks.processing.0,
+    ]
+    .map(u64::to_le_bytes);
 
-    /// The memory that the batch takes in the guest, in bytes.
-    pub fn bytes(&self) -> usize {
-        self.encoded.len()
+    let mut encoded = Vec::with_capacity(
+        BatchBuilder::encoded_bytes(record)
+            + name as usize
+            + size_of_val(&short)
+            + size_of_val(&long),
+    );
+    for part in parts {
+        encoded.extend_from_slice(part.unwrap_or_default());
     }
-
-    pub(crate) fn encoded(&self) -> &[u8] {
-        &self.encoded
+    for header in record.header_refs().take_while(|_| timer.is_none()) {
+        for part in [header.name.as_bytes(), header.value] {
+            encoded.extend_from_slice(&(part.len() as u32).to_le_bytes());
+            encoded.extend_from_slice(part);
+        }
     }
-
-    /// The parts of a record are far smaller than 4 GiB.
-    fn put_bytes(&mut self, bytes: Option<&[u8]>) {
-        self.encoded.put_u32_le(bytes.map_or(NONE, |bytes| bytes.len() as u32));
-        self.encoded.extend_from_slice(bytes.unwrap_or_default());
-    }
+    encoded.extend_from_slice(short.as_flattened());
+    encoded.extend_from_slice(long.as_flattened());
+    encoded
 }
 
 /// Decodes the argument of `settle` into what `handle` would have returned: a verdict, or the text of
-/// an error. Keys and values are slices of `encoded`.
+/// an error. Its outputs borrow `encoded`.
 ///
 /// # Errors
 /// If it is malformed, its outputs exceed the limits of [`Outputs`], or their headers exceed `fuel`.
+#[inline]
 pub(super) fn verdict(
-    encoded: &Bytes,
+    encoded: &[u8],
     bytes_max: u64,
     fuel: usize,
-) -> Result<Result<Verdict, String>, Failure> {
-    let mut reader = Reader { encoded, rest: encoded, fuel };
+) -> Result<Result<VerdictRef<'_>, &str>, Failure> {
+    let mut reader = Reader { rest: encoded, fuel };
     let [kind] = reader.array::<1>()?;
     Ok(Ok(match kind {
         DONE => {
@@ -92,40 +95,43 @@ pub(super) fn verdict(
         }
         RETRY => {
             let after_ms = u64::from_le_bytes(reader.array()?);
-            let after_ms = (after_ms != NO_DELAY).then_some(after_ms);
+            let after_ms = (after_ms != NO_TIME).then_some(after_ms);
             Verdict::Retry(RetryRequest { after_ms, reason: reason(text(reader.rest)?) })
         }
         DEAD_LETTER => Verdict::DeadLetter(reason(text(reader.rest)?)),
         DROP => Verdict::Drop(reason(text(reader.rest)?)),
-        ERROR => return Ok(Err(reason(text(reader.rest)?))),
+        ERROR => return Ok(Err(text(reader.rest)?)),
         _ => return Err(malformed(&format!("its kind must be at most {ERROR}, got {kind}"))),
     }))
 }
 
 /// Reads untrusted bytes. It allocates only for what it has read.
 struct Reader<'a> {
-    encoded: &'a Bytes,
     rest: &'a [u8],
     fuel: usize,
 }
 
 impl<'a> Reader<'a> {
-    fn output(&mut self) -> Result<Output, Failure> {
-        let encoded = self.encoded;
-        let topic = self.optional_bytes()?.map(text).transpose()?.map(str::to_owned);
-        let key = self.optional_bytes()?.map(|key| encoded.slice_ref(key));
-        let value = self.optional_bytes()?.map(|value| encoded.slice_ref(value));
+    #[inline]
+    fn output(&mut self) -> Result<OutputRef<'a>, Failure> {
+        let topic = self.optional_bytes()?.map(text).transpose()?;
+        let key = self.optional_bytes()?;
+        let value = self.optional_bytes()?;
         let mut headers = Vec::new();
         for _ in 0..u32::from_le_bytes(self.array()?) {
             self.fuel = self.fuel.checked_sub(HEADER_FUEL).ok_or_else(failure::out_of_fuel)?;
             let (Some(name), Some(value)) = (self.optional_bytes()?, self.optional_bytes()?) else {
                 return Err(malformed("a header lacks its name or value"));
             };
-            headers.push(Header::new(text(name)?, encoded.slice_ref(value)));
+            headers.push(HeaderRef::new(text(name)?, value));
         }
-        Ok(Output { topic, key, value, headers })
+        Ok(OutputRef {
+            topic,
+            record: RecordParts { key, value, headers, create_ts: Timestamp::ZERO },
+        })
     }
 
+    #[inline]
     fn optional_bytes(&mut self) -> Result<Option<&'a [u8]>, Failure> {
         let length = u32::from_le_bytes(self.array()?);
         if length == NONE {
@@ -147,6 +153,7 @@ fn text(bytes: &[u8]) -> Result<&str, Failure> {
     std::str::from_utf8(bytes).map_err(|_| malformed("a string is not UTF-8"))
 }
 
+#[cold]
 fn truncated() -> Failure {
     malformed("it is truncated")
 }

@@ -40,7 +40,7 @@ impl Fake {
         Arc::new(Mutex::new(self))
     }
 
-    fn read(&mut self, request: String) -> Result<Option<Bytes>, StateError> {
+    fn read(&mut self, request: String) -> Result<Option<&[u8]>, StateError> {
         self.requests.push(request);
         let began = thread_cpu_time();
         while thread_cpu_time() - began < self.read_time {
@@ -51,7 +51,7 @@ impl Fake {
         }
         match &self.error {
             Some(error) => Err(error.clone()),
-            None => Ok(self.value.map(Bytes::from)),
+            None => Ok(self.value.map(str::as_bytes)),
         }
     }
 
@@ -62,12 +62,12 @@ impl Fake {
 }
 
 impl StateBackend for Fake {
-    fn get(&mut self, key: &str) -> Result<Option<Bytes>, StateError> {
+    fn get(&mut self, key: &str) -> Result<Option<&[u8]>, StateError> {
         self.read(format!("get {key}"))
     }
 
-    fn set(&mut self, key: &str, value: Bytes) -> Result<(), StateError> {
-        Ok(self.write(format!("set {key} {}", String::from_utf8_lossy(&value)))?)
+    fn set(&mut self, key: &str, value: &[u8]) -> Result<(), StateError> {
+        Ok(self.write(format!("set {key} {}", String::from_utf8_lossy(value)))?)
     }
 
     fn delete(&mut self, key: &str) -> Result<(), StateError> {
@@ -79,12 +79,12 @@ impl StateBackend for Fake {
         Ok(self.claim.clone())
     }
 
-    fn get_entry(&mut self, name: &str) -> Result<Option<Bytes>, StateError> {
+    fn get_entry(&mut self, name: &str) -> Result<Option<&[u8]>, StateError> {
         self.read(format!("get-entry {name}"))
     }
 
-    fn set_entry(&mut self, name: &str, value: Bytes, due: Option<Due>) -> Result<(), StateError> {
-        let value = String::from_utf8_lossy(&value);
+    fn set_entry(&mut self, name: &str, value: &[u8], due: Option<Due>) -> Result<(), StateError> {
+        let value = String::from_utf8_lossy(value);
         let due = due.map(|due| (due.domain.as_str(), due.at.0, due.is_timer));
         Ok(self.write(format!("set-entry {name} {value} {due:?}"))?)
     }
@@ -99,11 +99,12 @@ impl StateBackend for Fake {
         after: Option<&str>,
         max: u32,
     ) -> Result<Vec<Entry>, StateError> {
-        let value = self.read(format!("scan {prefix} {after:?} {max}"))?;
+        let value =
+            self.read(format!("scan {prefix} {after:?} {max}"))?.map(Bytes::copy_from_slice);
         Ok(value.map(|value| Entry { name: "found".to_owned(), value }).into_iter().collect())
     }
 
-    fn table_row(&mut self, topic: &str, key: &[u8]) -> Result<Option<Bytes>, StateError> {
+    fn table_row(&mut self, topic: &str, key: &[u8]) -> Result<Option<&[u8]>, StateError> {
         self.read(format!("row {topic} {}", String::from_utf8_lossy(key)))
     }
 

@@ -1,28 +1,26 @@
 //! In a batch, verdicts, limits and blame apply to each record, whatever the guest does.
 
 use std::any::Any;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use logmill_model::{
-    FailureReason, Header, LogLevel, Offset, Output, Record, RecordBatch, RetryRequest, Timestamp,
-    Verdict, World,
+    Clocks, EncodedRecord, Entry, FailureReason, Header, LogLevel, Offset, Output, OutputRef,
+    Record, RetryRequest, TimeDomain, Timer, Timestamp, TopicName, Verdict, VerdictRef, World,
 };
 use logmill_wasm::{
-    BatchCall, BatchDriver, BatchInput, Called, CancelFlag, Claim, Failure, Limits, Module, Seed,
+    Attempt, BatchDriver, Called, CancelFlag, Claim, Failure, Limits, Module, Seed, StateBackend,
     StateError,
 };
-use parking_lot::Mutex;
 
 use crate::backend::Fake;
 use crate::compiled;
 use crate::support::{Guest, component_with, importing_text, limits, start, start_with, with_init};
 
 const WORLD: &str =
-    "include logmill:module/stream-module@0.1.1; include logmill:module/batched@0.1.1;";
+    "include logmill:module/stream-module@0.1.1; include logmill:module/batch-calls@0.1.1;";
 const IMPORTS: &str = r#"
-    (import "logmill:module/settlement@0.1.1" "settle" (func $settle (param i32 i32) (result i32)))
+    (import "logmill:module/batch-source@0.1.1" "settle" (func $next (param i32 i32 i32)))
     (import "logmill:module/state@0.1.1" "get" (func $get (param i32 i32 i32)))
     (import "logmill:module/state@0.1.1" "delete" (func $delete (param i32 i32)))
     (import "logmill:module/keyed@0.1.1" "delete" (func $delete_entry (param i32 i32)))
@@ -42,9 +40,12 @@ const LOOP: &str = "(loop $forever (br $forever))";
 const NONE: [u8; 4] = [0xff; 4];
 
 /// A module whose `handle-batch` has this body. Its `handle` and `on-timer` call `settle`.
+/// `$settle` returns the length of the next attempt, whose address it leaves at 128.
 fn text(body: &str) -> String {
     let items = format!(
-        r#"(func (export "logmill:module/batch@0.1.1#handle-batch")
+        r#"(func $settle (param i32 i32) (result i32)
+            (call $next (local.get 0) (local.get 1) (i32.const 128)) (i32.load (i32.const 132)))
+        (func (export "logmill:module/batch-handler@0.1.1#handle-batch")
             (param $records i32) (param $length i32)
             {body})
         (func (export "logmill:module/timers@0.1.1#on-timer")
@@ -105,16 +106,14 @@ fn record() -> Record {
     Record { key: None, value: Some("value".into()), headers, create_ts: Timestamp(900) }
 }
 
-/// The first two records of a batch have the same seed, and the next two another.
-fn attempt(index: usize) -> BatchCall {
-    BatchCall { now: Timestamp(2000 + index as u64), seed: Seed::fixed(index as u64 / 2) }
-}
-
 /// Keeps what the host reports about a batch.
 struct Recorder {
-    record: Record,
+    topic: TopicName,
+    record: EncodedRecord,
+    /// What the second attempt is at, instead of the record.
+    timer: Option<Timer>,
     records: usize,
-    state: Arc<Mutex<Fake>>,
+    state: Fake,
     results: Vec<Result<Verdict, Failure>>,
     /// Each line with the index of its record.
     log: Vec<(usize, String)>,
@@ -122,22 +121,58 @@ struct Recorder {
 }
 
 impl BatchDriver for Recorder {
-    fn record(&self) -> &Record {
-        &self.record
+    fn attempt(&self) -> Attempt<'_> {
+        let index = self.results.len() as u64;
+        Attempt {
+            partition: 3,
+            offset: Offset(7 + index),
+            timer: self.timer.as_ref().filter(|_| index == 1),
+            append_ts: Some(Timestamp(950 + index)),
+            now: Timestamp(2000 + index),
+            event_ts: Timestamp(11),
+            clocks: Clocks::new(Timestamp(13), Timestamp(12)),
+            ..Attempt::new(&self.topic, &self.record)
+        }
+    }
+
+    /// The first two records of a batch have the same seed, and the next two another.
+    fn seed(&self) -> Seed {
+        Seed::fixed(self.results.len() as u64 / 2)
+    }
+
+    fn state(&mut self) -> Option<&mut dyn StateBackend> {
+        Some(&mut self.state)
     }
 
     fn log(&mut self, _: LogLevel, text: &str) {
         self.log.push((self.results.len(), text.to_owned()));
     }
 
-    fn settle(&mut self, result: Result<Verdict, Failure>, must_end: bool) -> Option<BatchCall> {
-        assert!(!self.state.is_locked());
-        self.results.push(result);
-        (!must_end && self.results.len() < self.records).then(|| attempt(self.results.len()))
+    fn settle(&mut self, result: Result<VerdictRef<'_>, Failure>, must_end: bool) -> bool {
+        self.results.push(result.map(|verdict| verdict.map(OutputRef::to_output)));
+        !must_end && self.results.len() < self.records
     }
 }
 
 impl Recorder {
+    fn new(records: usize, state: Fake) -> Self {
+        Self {
+            topic: "events".parse().unwrap(),
+            record: EncodedRecord::new(&record()),
+            timer: None,
+            records,
+            state,
+            results: Vec::new(),
+            log: Vec::new(),
+            stopped: None,
+        }
+    }
+
+    fn run(self, guest: &mut Guest) -> Self {
+        let (driver, stopped) = guest.instance.handle_batch(Box::new(self));
+        Self { stopped, ..*(driver as Box<dyn Any>).downcast::<Self>().unwrap() }
+    }
+
     /// The outputs of each record. All must be done.
     fn outputs(&self) -> Vec<&[Output]> {
         assert_eq!((self.results.len(), &self.stopped), (self.records, &None));
@@ -155,30 +190,8 @@ impl Recorder {
 }
 
 fn run_with(guest: &mut Guest, records: usize, state: Fake) -> Recorder {
-    let batch = RecordBatch::from_records(&vec![record(); records]).unwrap().plain().unwrap();
-    let mut input = BatchInput::default();
-    // Nothing remains of an earlier batch.
-    input.begin(&"earlier".parse().unwrap(), 0, Timestamp(0));
-    input.begin(&"events".parse().unwrap(), 3, Timestamp(950));
-    for (record, offset) in batch.iter().zip(7..) {
-        input.push(Offset(offset), &record);
-    }
-    let state = state.shared();
-    let recorder = Recorder {
-        record: record(),
-        records,
-        state: Arc::clone(&state),
-        results: Vec::new(),
-        log: Vec::new(),
-        stopped: None,
-    };
     assert!(guest.instance.supports_batches());
-    let (driver, stopped) =
-        guest.instance.handle_batch(&input, attempt(0), state, Box::new(recorder));
-    let driver: Box<dyn Any> = driver;
-    let recorder = *driver.downcast::<Recorder>().unwrap();
-    assert_eq!(Arc::strong_count(&recorder.state), 1, "the host has released the state");
-    Recorder { stopped, ..recorder }
+    Recorder::new(records, state).run(guest)
 }
 
 fn run(guest: &mut Guest, records: usize) -> Recorder {
@@ -197,17 +210,32 @@ fn failure_of_second(code: &str, limits: Limits) -> Failure {
 }
 
 #[test]
-fn records_are_encoded_as_the_interface_specifies() {
-    let body = format!("{} {DONE}", settle_value("(local.get $records)", "(local.get $length)"));
-    let recorder = run(&mut guest(&body, limits()), 2);
-    let mut expected =
-        [&sized(b"events")[..], &3_u32.to_le_bytes(), &950_u64.to_le_bytes()].concat();
-    for offset in [7_u64, 8] {
-        expected.extend([offset.to_le_bytes(), 900_u64.to_le_bytes()].concat());
-        expected.extend([&NONE[..], &sized(b"value"), &1_u32.to_le_bytes()].concat());
-        expected.extend([sized(b"ttl"), sized(b"5")].concat());
-    }
-    assert_eq!(recorder.outputs()[0][0].value, Some(Bytes::from(expected)));
+fn attempts_are_encoded_as_the_interface_specifies() {
+    let first = settle_value("(local.get $records)", "(local.get $length)");
+    let next = settle_value("(i32.load (i32.const 128))", "(i32.load (i32.const 132))");
+    let next = format!("(memory.fill (i32.const 65536) (i32.const 0) (i32.const 999)) {next}");
+    let entry = Entry { name: "name".to_owned(), value: "v".into() };
+    let timer = Timer {
+        key: "k".into(),
+        entry,
+        domain: TimeDomain::Event,
+        at: Timestamp(5),
+        hops: 0,
+        depth: 0,
+    };
+    let recorder = Recorder { timer: Some(timer), ..Recorder::new(3, Fake::new()) };
+    let recorder = recorder.run(&mut guest(&format!("{first} {next} {next}"), limits()));
+    let encode = |body: &[u8], short: [u32; 6], [offset, created, appended]: [u64; 3]| {
+        let long = [offset, created, appended, u64::MAX, 11, 12, 13].map(u64::to_le_bytes);
+        [body, short.map(u32::to_le_bytes).as_flattened(), long.as_flattened()].concat()
+    };
+    let record = [b"valueevents".to_vec(), sized(b"ttl"), sized(b"5")].concat();
+    let expected = [
+        encode(&record, [0, 5, u32::MAX, 6, 1, 3], [7, 900, 950]),
+        encode(b"vkname", [2, 1, 1, 4, 1, 3], [8, 5, 951]),
+        encode(&record, [0, 5, u32::MAX, 6, 1, 3], [9, 900, 952]),
+    ];
+    assert_eq!(recorder.values(), expected);
 }
 
 #[test]
@@ -415,7 +443,7 @@ fn misbehavior_after_the_end_costs_only_the_instance() {
         let recorder = run(&mut guest, 1);
         assert_eq!(recorder.results, [Ok(Verdict::Done(vec![]))], "{code}");
         assert_eq!(recorder.stopped, None, "{code}");
-        assert!(recorder.log.is_empty() && recorder.state.lock().requests.is_empty(), "{code}");
+        assert!(recorder.log.is_empty() && recorder.state.requests.is_empty(), "{code}");
         assert!(guest.instance.is_lost(), "{code}");
     }
 }

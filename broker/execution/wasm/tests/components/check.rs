@@ -185,16 +185,22 @@ fn an_interface_without_its_counterpart_is_rejected() {
         (surface(&["tables"], &["consumer"]), "imports `tables`, but does not export `timers`"),
         (surface(&[], &["router", "timers"]), "exports `timers`, but does not export `consumer`"),
         (
-            surface(&["settlement"], &["filter", "batch"]),
-            "exports `batch`, but does not export `consumer`",
+            surface(&["batch-source"], &["filter", "batch-handler"]),
+            "exports `batch-handler`, but does not export `consumer`",
         ),
-        (surface(&[], &["consumer", "batch"]), "exports `batch`, but does not import `settlement`"),
         (
-            surface(&["settlement"], &["consumer"]),
-            "imports `settlement`, but does not export `batch`",
+            surface(&[], &["consumer", "batch-handler"]),
+            "exports `batch-handler`, but does not import `batch-source`",
+        ),
+        (
+            surface(&["batch-source"], &["consumer"]),
+            "imports `batch-source`, but does not export `batch-handler`",
         ),
         (surface(&[], &["timers"]), "timers@0.1.1, but none of logmill:module/consumer"),
-        (surface(&["settlement"], &["batch"]), "batch@0.1.1, but none of logmill:module/consumer"),
+        (
+            surface(&["batch-source"], &["batch-handler"]),
+            "batch@0.1.1, but none of logmill:module/consumer",
+        ),
     ] {
         let error = rejected(&bytes).to_string();
         assert!(error.contains(expected), "{error}");
@@ -203,7 +209,7 @@ fn an_interface_without_its_counterpart_is_rejected() {
 
 #[test]
 fn an_optional_export_of_another_version_is_not_ignored() {
-    for name in ["timers", "batch"] {
+    for name in ["timers", "batch-handler"] {
         let error = rejected(&text(&format!(
             r#"(component (instance $i)
                 (export "logmill:module/consumer@0.1.1" (instance $i))
@@ -216,11 +222,11 @@ fn an_optional_export_of_another_version_is_not_ignored() {
 /// The exports are built under other names of the same length, and then renamed.
 #[test]
 fn an_optional_export_of_other_types_is_a_mismatch() {
-    let settle = r#"(import "logmill:module/settlement@0.1.1" "settle"
-        (func (param i32 i32) (result i32)))"#;
+    let settle = r#"(import "logmill:module/batch-source@0.1.1" "settle"
+        (func (param i32 i32 i32)))"#;
     for (name, function, import, imports) in [
         ("timers", "on-timer", "", ""),
-        ("batch", "handle-batch", "import logmill:module/settlement@0.1.1;", settle),
+        ("batch-handler", "handle-batch", "import logmill:module/batch-source@0.1.1;", settle),
     ] {
         let real = format!("logmill:module/{name}@0.1.1");
         let alias = "x".repeat(real.len());

@@ -1,11 +1,12 @@
 //! Each limit stops only the guest that exceeds it, with its own reason.
 
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use crate::support::{component, consumer, consumer_text, limits, start, start_with};
 use crate::{RETURN_ERR, compiled, guest};
 use logmill_model::{FailureReason, LogLevel, Verdict, World};
-use logmill_wasm::{Called, CancelFlag, Limits};
+use logmill_wasm::{Called, CancelFlag, Limits, Runtime, Settings};
 
 const LOOP: &str = "(loop $again (br $again)) (unreachable)";
 
@@ -358,4 +359,22 @@ fn clock_and_random_come_from_the_call_context() {
     assert_ne!(returned[..8], returned[8..16]);
     assert_eq!(value(first.handle().unwrap()), returned, "the same seed");
     assert_eq!(value(guest(&body, limits()).handle().unwrap()), returned, "in another instance");
+}
+
+#[test]
+fn all_growth_within_the_limit_is_announced() {
+    thread_local!(static ANNOUNCED: Cell<u64> = const { Cell::new(0) });
+    let settings = Settings {
+        before_growth: Some(|bytes, _| ANNOUNCED.set(ANNOUNCED.get() + bytes)),
+        ..Settings::default()
+    };
+    let body =
+        "(drop (memory.grow (i32.const 5000))) (drop (memory.grow (i32.const 100))) (i32.const 0)";
+    let module = Runtime::new(settings).unwrap().compile(&consumer(body)).unwrap();
+    ANNOUNCED.set(0);
+    let mut guest = start(&module, World::Consumer, limits()).unwrap();
+    let initial = ANNOUNCED.get();
+    assert_eq!(initial, guest.instance.footprint());
+    assert_eq!(guest.handle(), Ok(Verdict::Done(vec![])));
+    assert_eq!(ANNOUNCED.get(), initial + (100 << 16));
 }

@@ -18,7 +18,7 @@ pub(crate) fn component(world: &str, text: &str) -> Vec<u8> {
     encode(&resolve, world, text)
 }
 
-/// A component of a world with these WIT items, such as `include logmill:module/batched@0.1.1;`.
+/// A component of a world with these WIT items, such as `include logmill:module/batch-calls@0.1.1;`.
 pub(crate) fn component_with(items: &str, text: &str) -> Vec<u8> {
     let (mut resolve, _) = wit();
     let source = format!("package test:guest; world guest {{ {items} }}");
