@@ -65,6 +65,6 @@ impl Origin {
 
 /// Builds a request's ordering key from its host and source key, so that requests for the same key
 /// are sent in order. `None` for a record without a key.
-pub(crate) fn key_of(host: Option<Bytes>, source: Option<&Bytes>) -> Option<Bytes> {
+pub(crate) fn key_of(host: Option<Bytes>, source: Option<&[u8]>) -> Option<Bytes> {
     Some([&host?[..], b" ", source?].concat().into())
 }

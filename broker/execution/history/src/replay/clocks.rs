@@ -56,7 +56,7 @@ impl LaneClocks {
     /// The time that the watermark follows, if that advances with the processing time.
     fn moving_watermark(&self) -> Option<Timestamp> {
         match self.watermarks.as_ref().and_then(|watermarks| watermarks.followed) {
-            Some(Followed::Clock(watermark)) => Some(watermark),
+            Some(Followed::Clock(watermark, _)) => Some(watermark),
             _ => (!self.has_event_time()).then_some(self.clocks.processing),
         }
     }

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use logmill_log::StoredBatch;
 use logmill_model::{
-    Csn, DeploymentId, DeploymentName, Envelope, LaneId, Offset, PartitionId, Record, Timestamp,
+    Csn, DeploymentId, DeploymentName, EncodedRecord, Envelope, LaneId, Offset, PartitionId,
+    Record, Timestamp,
 };
 use logmill_runtime::lanes::call::{Call, Consumer};
 use logmill_runtime::lanes::run::{Blocker, OpenBatch};
@@ -284,7 +285,7 @@ impl RecordedCommit {
     ) -> Call {
         let now = self.now();
         let at = InputOffset { input, offset: attempt.position.offset };
-        let mut call = consumer.first_attempt(at, &stored.envelope, stored.record, now);
+        let mut call = Call::new(at, &stored.envelope, EncodedRecord::new(&stored.record), now);
         resume(&mut call, attempt.attempt.saturating_sub(1), first_failed_ts);
         let call = if attempt.is_redriven { call.into_redriven() } else { call };
         consumer.with_clocks(call, attempt.clocks.unwrap_or_default())
@@ -320,6 +321,7 @@ impl Reader {
             {
                 let envelope = open.envelope;
                 if let Some((offset, record)) = open.take_from(from) {
+                    let record = record.to_record();
                     return Ok(Some((offset, StoredRecord { envelope, record })));
                 }
                 // Compaction has removed its last records.

@@ -312,8 +312,10 @@ impl ModuleTest {
                     *instance = None;
                 }
                 let written = result.and_then(|(is_kept, outputs)| {
-                    let input_ts = message.record.create_ts;
-                    Ok((is_kept, grants.writes(outputs, hops.saturating_add(1), input_ts, now)?))
+                    Ok((
+                        is_kept,
+                        grants.writes(&outputs, &message.record, hops.saturating_add(1), now)?,
+                    ))
                 });
                 Ok(Some(tested_record(written)))
             }

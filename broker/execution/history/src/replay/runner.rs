@@ -127,7 +127,7 @@ impl Runner {
     fn fail(&self, call: &mut Call, failure: Failure, after_ms: Option<u64>) -> Handled {
         let reason = failure.reason;
         let result = AttemptResult::Failed { reason, at: call.now, after_ms };
-        let failed = call.failed.take().map(Box::new);
+        let failed = call.failed.clone();
         let before = ParkedRecord { failed, ..ParkedRecord::new(0, 0) };
         let policy = &self.consumer.inputs[call.at.input].policy;
         let (failed, is_last) =

@@ -17,12 +17,11 @@ use logmill_runtime::lanes::claims::{
     ClaimLookup, Claims, Fingerprint, HELD_OVERHEAD_BYTES, HeldKeys, Table, claim_at,
 };
 use logmill_runtime::lanes::store::{
-    CALL_FULL, CallClaims, CallStore, ClaimCheck, ClaimWait, DueEntries, Kept, ReadError,
-    StateAhead, StateBuffer, kept,
+    CALL_FULL, CallClaims, CallStore, ClaimCheck, ClaimWait, Kept, ReadError, StateBuffer, kept,
 };
 use logmill_runtime::limits::{CLAIMS_CALL_BYTES_MAX, EXPIRE_MAX};
 use logmill_state::database::Database;
-use logmill_state::internal::{RecordPosition, RecordedAttempt, RecordedClaim, StateKey};
+use logmill_state::internal::{RecordPosition, RecordedAttempt, RecordedClaim};
 use logmill_state::store::{LaneState, StateUnavailable};
 use logmill_wasm::{Claim, StateLimitExceeded};
 use logmill_wire::Decision;
@@ -179,8 +178,7 @@ impl ReplayStore {
         deployment: Option<(Arc<Claims>, FindClaim)>,
         own: OwnClaims,
     ) -> Self {
-        let buffer =
-            StateBuffer::new(Arc::clone(&state), StateAhead::default(), DueEntries::default());
+        let buffer = StateBuffer::new(Arc::clone(&state));
         let claims = ReplayClaims {
             record: RecordPosition { partition: sources[0].partition, offset: Offset::ZERO },
             topics: Topics { sources, db: None },
@@ -207,7 +205,7 @@ impl ReplayStore {
     /// the sources are spread there.
     pub(crate) fn with_topics_of(self, db: &Arc<Database>) -> Self {
         let source = self.lock().claims.topics.sources[0].partition;
-        self.set_layout(db, source);
+        self.lock().set_layout(db, source);
         self.lock().claims.topics.db = Some(Arc::clone(db));
         self
     }
@@ -241,6 +239,7 @@ impl ReplayStore {
     pub(crate) fn settle(&self, decision: Decision) -> Result<(), ReadError> {
         let mut buffered = self.lock();
         let bytes = buffered.settle_state(decision);
+        buffered.state.file_postponed();
         let claims = &mut buffered.claims;
         let keeps_claims = !(claims.is_silent && claims.is_live());
         if kept(decision) != Kept::Nothing && keeps_claims {
@@ -254,7 +253,7 @@ impl ReplayStore {
 
     /// Sets or deletes a key of the state between calls.
     pub(crate) fn change(&self, key: Bytes, value: Option<Bytes>) -> Result<(), ReadError> {
-        let bytes = self.lock().state.change_now(key, value)?;
+        let bytes = self.lock().state.change_now(&key, value.as_deref())?;
         self.add_changes(bytes)
     }
 
@@ -274,8 +273,7 @@ impl ReplayStore {
     pub(crate) fn state(&self) -> Result<Arc<LaneState>, ReadError> {
         let mut buffered = self.lock();
         let (changes, _) = buffered.state.take();
-        let logged = changes.into_iter().filter(|(key, _)| !StateKey::is_derived(key));
-        let logged: Vec<Change> = logged.map(|(key, change)| (key, change.value)).collect();
+        let logged: Vec<Change> = changes.logged().map(|change| change.to_pair()).collect();
         if let Some(keys) = &buffered.claims.changed_keys {
             add_keys(keys, &logged)?;
         }
@@ -283,6 +281,7 @@ impl ReplayStore {
             keys.extend(logged.iter().map(|(key, _)| Bytes::copy_from_slice(key)));
         }
         buffered.claims.state.restore(logged)?;
+        buffered.state.mark_applied();
         buffered.claims.unapplied_bytes = 0;
         Ok(Arc::clone(&buffered.claims.state))
     }
@@ -308,8 +307,7 @@ impl ReplayStore {
     /// Continues with another private state, as after a reset. The claims stay.
     pub(crate) fn replace_state(&self, state: Arc<LaneState>) {
         let mut buffered = self.lock();
-        buffered.state =
-            StateBuffer::new(Arc::clone(&state), StateAhead::default(), DueEntries::default());
+        buffered.state = StateBuffer::new(Arc::clone(&state));
         (buffered.claims.state, buffered.claims.unapplied_bytes) = (state, 0);
     }
 
@@ -594,7 +592,7 @@ mod tests {
     }
 
     fn claim_key(store: &ReplayStore, offset: u64, key: &str) -> Claim {
-        store.begin(at(offset), Timestamp(offset), None).unwrap();
+        store.lock().begin(at(offset), Timestamp(offset), None, None).unwrap();
         let claim = store.shared().lock().claim(key).unwrap();
         store.settle(Decision::Done).unwrap();
         claim
@@ -653,7 +651,7 @@ mod tests {
             let shared = store.shared();
             let claim = |key: &str| shared.lock().claim(key);
             for offset in 0..2 {
-                store.begin(at(offset), Timestamp(1), None).unwrap();
+                store.lock().begin(at(offset), Timestamp(1), None, None).unwrap();
                 assert_eq!(claim(&format!("{offset}")), Ok(Claim::First));
                 let large = "k".repeat(CLAIMS_CALL_BYTES_MAX);
                 assert_eq!(claim(&large), Err(CALL_FULL));

@@ -4,34 +4,33 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_catalog::Catalog;
 use logmill_model::limits::{DETAIL_BYTES_MAX, HOPS_MAX};
 use logmill_model::{
-    Backoff, Clocks, ConsumerSpec, DeadLetter, Envelope, FailureReason, Idempotency,
-    IdempotencyScope, LogLevel, Message, MisplacedKeys, NoIdempotencyKey, Offset, Record,
-    RetryRequest, Timer, Timestamp, TopicName, Verdict,
+    Backoff, Clocks, ConsumerSpec, DeadLetter, EncodedRecord, Envelope, FailureReason, Idempotency,
+    IdempotencyScope, LogLevel, Message, MisplacedKeys, NoIdempotencyKey, Offset, Output, Record,
+    RecordView, RetryRequest, Timer, Timestamp, Verdict, VerdictRef,
 };
 use logmill_state::clock::Clock;
 use logmill_state::commit::fingerprints;
 use logmill_state::delivery::{AttemptResult, FailedRecord, InputOffset, RecordWrite};
 use logmill_state::internal::{FailedAttempts, RecordPosition, VersionRecord};
-use logmill_wasm::{CallContext, Called, Failure, Seed};
+use logmill_wasm::{Attempt, CallContext, Called, Failure, Seed};
 use tokio::sync::Semaphore;
 
 use super::breaker::CircuitBreaker;
 use super::run::Blocker;
 use super::spec::LaneSpec;
-use super::store::{CallClaims, CallStore, ClaimCheck};
+use super::store::{Buffered, CallClaims, CallStore, ClaimCheck};
 use super::stream::transit::Transit;
 use super::stream::watermarks::{LaneActivities, is_in_future};
 use super::stream::{StreamCall, StreamContext, TIMERS, fingerprint};
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::modules::handler::{Guest, Handler, HandlerFactory};
 use crate::modules::in_flight::InFlightFile;
-use crate::modules::outputs::{Grants, demote_inherited_keys};
+use crate::modules::outputs::{Grants, Writes};
 use crate::modules::seed::SeedKey;
 use crate::modules::workers::Workers;
-use crate::request_origin::{Origin, key_of};
+use crate::request_origin::Origin;
 
 /// A hook that runs on each record before its consumer. A returned verdict replaces the call.
 pub type BeforeCall = Arc<dyn Fn(&Message) -> Option<Verdict> + Send + Sync>;
@@ -89,23 +88,45 @@ pub struct Call {
     pub at: InputOffset,
     /// Number of modules the record has passed through, excluding the hop of dead-lettering.
     pub hops: u8,
-    /// The message passed to the module; for a timer, its record.
-    pub message: Message,
+    /// For a timer, its record in the timers topic.
+    pub record: EncodedRecord,
+    /// `None` if the record was redriven from a dead letter that lacks it.
+    pub append_ts: Option<Timestamp>,
     /// The dead letter that the record was read from, if it was redriven.
     pub dead_letter: Option<Box<Record>>,
     pub now: Timestamp,
     /// The failed attempts before this one.
-    pub failed: Option<FailedAttempts>,
+    pub failed: Option<Box<FailedAttempts>>,
     /// Set for a stream module, by [`Consumer::with_clocks`].
     pub stream: Option<StreamCall>,
 }
 
 impl Call {
+    /// The first attempt at a record of the batch with this envelope.
+    #[inline]
+    pub fn new(
+        at: InputOffset,
+        envelope: &Envelope,
+        record: EncodedRecord,
+        now: Timestamp,
+    ) -> Self {
+        Self {
+            at,
+            hops: envelope.hops,
+            record,
+            append_ts: Some(envelope.append_ts),
+            dead_letter: None,
+            now,
+            failed: None,
+            stream: None,
+        }
+    }
+
     /// Converts a call on a redriven dead letter so that the module gets the original record.
     pub fn into_redriven(mut self) -> Self {
-        let original = DeadLetter::original(&self.message.record);
-        let dead_letter = std::mem::replace(&mut self.message.record, original);
-        self.message.append_ts =
+        let dead_letter = self.record.to_record();
+        self.record = EncodedRecord::new(&DeadLetter::original(&dead_letter));
+        self.append_ts =
             DeadLetter::from_record(&dead_letter).and_then(|letter| letter.source_append_ts);
         Self { dead_letter: Some(Box::new(dead_letter)), hops: self.hops.saturating_sub(1), ..self }
     }
@@ -113,12 +134,15 @@ impl Call {
     /// Prepares the next attempt at the same record.
     pub fn retry(&mut self, now: Timestamp, failed: FailedAttempts) {
         self.now = now;
-        self.message.attempt = failed.attempts.saturating_add(1);
-        self.message.first_failed_ts = Some(failed.first_failed_ts);
-        self.failed = Some(failed);
+        self.failed = Some(Box::new(failed));
         if let Some(stream) = &mut self.stream {
             stream.is_firing = false;
         }
+    }
+
+    /// The number of the attempt, from 1.
+    pub fn attempt(&self) -> u32 {
+        self.failed.as_ref().map_or(1, |failed| failed.attempts.saturating_add(1))
     }
 
     pub fn timer(&self) -> Option<&Timer> {
@@ -129,19 +153,19 @@ impl Call {
     /// becoming idle.
     pub fn watermark_time(&self) -> Option<Timestamp> {
         let event_ts = self.stream.as_ref().filter(|stream| stream.has_own_time)?.event_ts;
-        (!is_in_future(event_ts, self.message.append_ts.unwrap_or_default())).then_some(event_ts)
+        (!is_in_future(event_ts, self.append_ts.unwrap_or_default())).then_some(event_ts)
     }
 
     /// A number that tells the record from another one at its offset, as after a restore.
     fn identity(&self) -> Option<Timestamp> {
-        self.timer().map(|timer| Timestamp(fingerprint(timer))).or(self.message.append_ts)
+        self.timer().map(|timer| Timestamp(fingerprint(timer))).or(self.append_ts)
     }
 }
 
 /// The outcome of a call, or the reason it was skipped.
-pub enum CallOutcome {
+pub enum CallOutcome<T> {
     /// Succeeded with these outputs.
-    Done(Vec<RecordWrite>),
+    Done(T),
     /// Dropped by the module, with an optional reason.
     Dropped(String),
     /// Skipped: an earlier record has the same idempotency key.
@@ -154,7 +178,18 @@ pub enum CallOutcome {
     Failed(Failure, Option<u64>),
 }
 
-impl CallOutcome {
+impl CallOutcome<Writes<'_>> {
+    fn into_owned(self) -> CallOutcome<Vec<RecordWrite>> {
+        match self {
+            Self::Done(writes) => CallOutcome::Done(writes.into_owned()),
+            Self::Dropped(why) => CallOutcome::Dropped(why),
+            Self::Duplicate => CallOutcome::Duplicate,
+            Self::TooManyHops => CallOutcome::TooManyHops,
+            Self::Expired => CallOutcome::Expired,
+            Self::Failed(failure, after_ms) => CallOutcome::Failed(failure, after_ms),
+        }
+    }
+
     pub(super) fn failure(&self) -> Option<&Failure> {
         if let Self::Failed(failure, _) = self { Some(failure) } else { None }
     }
@@ -162,7 +197,7 @@ impl CallOutcome {
     /// Converts to an [`AttemptResult`], timestamping a failure with `now`.
     pub(crate) fn result(&self, now: impl FnOnce() -> Timestamp) -> AttemptResult {
         match self {
-            Self::Done(outputs) => AttemptResult::Done { outputs: outputs.len() as u64 },
+            Self::Done(outputs) => AttemptResult::Done { outputs: outputs.count() as u64 },
             Self::Dropped(_) | Self::TooManyHops => AttemptResult::Dropped,
             Self::Duplicate => AttemptResult::Duplicate,
             Self::Expired => AttemptResult::Expired,
@@ -207,57 +242,69 @@ impl Consumer {
         self.inputs[at.input].position(at.offset)
     }
 
-    /// Builds the call for the first attempt at a record.
-    pub fn first_attempt(
-        &self,
-        at: InputOffset,
-        envelope: &Envelope,
-        record: Record,
-        now: Timestamp,
-    ) -> Call {
-        Call { hops: envelope.hops, ..self.new_call(at, record, envelope.append_ts, now) }
-    }
-
-    fn new_call(
-        &self,
-        at: InputOffset,
-        record: Record,
-        append_ts: Timestamp,
-        now: Timestamp,
-    ) -> Call {
-        let spec = &self.inputs[at.input];
-        let message = Message {
-            topic: spec.topic.clone(),
+    /// A call as its module sees it.
+    #[inline]
+    pub fn attempt<'a>(&'a self, call: &'a Call) -> Attempt<'a> {
+        let spec = &self.inputs[call.at.input];
+        let (event_ts, clocks) = call
+            .stream
+            .as_ref()
+            .map(|stream| (stream.event_ts, stream.visible_clocks()))
+            .unwrap_or_default();
+        Attempt {
+            topic: &spec.topic,
             partition: spec.source.index,
-            offset: Some(at.offset),
-            record,
-            append_ts: Some(append_ts),
-            attempt: 1,
-            first_failed_ts: None,
-        };
-        Call { at, hops: 0, message, dead_letter: None, now, failed: None, stream: None }
+            offset: call.at.offset,
+            record: &call.record,
+            timer: call.timer(),
+            append_ts: call.append_ts,
+            number: call.attempt(),
+            first_failed_ts: call.failed.as_ref().map(|failed| failed.first_failed_ts),
+            now: call.now,
+            event_ts,
+            clocks,
+        }
     }
 
     /// Completes a call of a stream module on a stored record or timer. Other calls stay as they are.
-    pub fn with_clocks(&self, call: Call, clocks: Clocks) -> Call {
-        let Some(context) = &self.stream else { return call };
-        let stream = match call.at.input {
-            TIMERS => context.stored_timer_call(&call.message.record, clocks),
-            _ => context.record_call(&call.message.record, call.hops, clocks),
-        };
-        Call { hops: stream.hops, stream: Some(stream), ..call }
+    #[inline]
+    pub fn set_clocks(&self, call: &mut Call, clocks: Clocks) {
+        let Some(context) = &self.stream else { return };
+        if call.at.input == TIMERS {
+            call.hops = call
+                .stream
+                .insert(context.stored_timer_call(&call.record.to_record(), clocks))
+                .hops;
+        } else {
+            call.stream = Some(context.record_call(&call.record, call.hops, clocks));
+        }
+    }
+
+    /// As [`set_clocks`](Self::set_clocks).
+    pub fn with_clocks(&self, mut call: Call, clocks: Clocks) -> Call {
+        self.set_clocks(&mut call, clocks);
+        call
     }
 
     /// Builds the call for the first attempt at a timer, whose record gets this offset.
     pub fn fire(&self, timer: Timer, offset: Offset, clocks: Clocks, now: Timestamp) -> Call {
-        let call =
-            self.new_call(InputOffset { input: TIMERS, offset }, timer.to_record(), now, now);
+        let at = InputOffset { input: TIMERS, offset };
+        let record = timer.encode();
         let hops = timer.hops;
         let stream = self
             .stream
             .as_ref()
             .map(|context| StreamCall { is_firing: true, ..context.timer_call(timer, clocks) });
-        Call { hops, stream, ..call }
+        Call {
+            at,
+            hops,
+            record,
+            append_ts: Some(now),
+            dead_letter: None,
+            now,
+            failed: None,
+            stream,
+        }
     }
 
     /// The origin of a call's HTTP requests.
@@ -271,31 +318,47 @@ impl Consumer {
         }
     }
 
-    /// Makes one attempt: [`prepare`](Self::prepare), `invoke` and
-    /// `conclude`. An error does not count as an attempt.
+    /// Makes one attempt on its own. An error does not count as an attempt.
     pub fn call(
         &self,
         handler: &mut Option<Box<dyn Handler>>,
         store: &CallStore<impl CallClaims>,
         call: &Call,
         failure: Option<Failure>,
-    ) -> Result<CallOutcome, Blocker> {
-        if let Some(outcome) = self.prepare(store, call, failure)? {
-            return Ok(outcome);
+    ) -> Result<CallOutcome<Vec<RecordWrite>>, Blocker> {
+        if let Some(outcome) = self.prepare(&mut store.lock(), call, failure)? {
+            return Ok(outcome.into_owned());
         }
-        let result = self.invoke(handler, store, call)?;
-        self.conclude(store, call, result)
+        let instance = self.instance(handler, call)?;
+        let mut log = |level: LogLevel, text: &str| self.log(call, level, text);
+        let state = Some(store.shared());
+        let context =
+            CallContext { now: call.now, seed: self.call_seed(call), log: &mut log, state };
+        let called = match call.timer() {
+            Some(timer) => instance.on_timer(timer, call.attempt(), context),
+            None => instance.handle(&self.attempt(call).to_message(), context),
+        };
+        handler.take_if(|instance| instance.needs_replacement());
+        let store = &mut store.lock();
+        let result = Self::returned(handler, store, called)?;
+        Ok(self.conclude(store, call, borrow(&result))?.into_owned())
     }
 
     /// Begins an attempt. Returns its outcome if the module is not to be called: the attempt has already
     /// failed, or the record is invalid, is a duplicate or exceeds the hop limit.
-    pub fn prepare(
+    #[inline]
+    pub(crate) fn prepare(
         &self,
-        store: &CallStore<impl CallClaims>,
+        store: &mut Buffered<impl CallClaims>,
         call: &Call,
         failure: Option<Failure>,
-    ) -> Result<Option<CallOutcome>, Blocker> {
-        store.begin(self.position(call.at), call.now, call.stream.as_ref())?;
+    ) -> Result<Option<CallOutcome<Writes<'static>>>, Blocker> {
+        store.begin(
+            self.position(call.at),
+            call.now,
+            call.record.key(),
+            self.stream.as_ref().zip(call.stream.as_ref()),
+        )?;
         if call.hops > HOPS_MAX {
             let text = format!(
                 "dropped: {}: record passed through more than {HOPS_MAX} modules; check for a loop",
@@ -311,21 +374,19 @@ impl Consumer {
             Some(failure) => Err(failure),
             None => self.prepare_claims(store, call),
         };
-        let result = match key.map(|key| key.map_or(ClaimCheck::First, |key| store.claim(key))) {
-            Ok(ClaimCheck::First) => {
-                self.before_call.as_ref().and_then(|before| before(&call.message)).map(Ok)
-            }
-            Ok(ClaimCheck::Duplicate) => return Ok(Some(CallOutcome::Duplicate)),
-            Ok(ClaimCheck::Waits(wait)) => return Err(Blocker::Claim(wait)),
-            Err(failure) => Some(Err(failure)),
-        };
-        result.map(|result| self.conclude(store, call, result)).transpose()
+        match key.map(|key| key.map_or(ClaimCheck::First, |key| store.claims.claim_declared(key))) {
+            Ok(ClaimCheck::First) => Ok(None),
+            Ok(ClaimCheck::Duplicate) => Ok(Some(CallOutcome::Duplicate)),
+            Ok(ClaimCheck::Waits(wait)) => Err(Blocker::Claim(wait)),
+            Err(failure) => Ok(Some(self.fail(call, failure))),
+        }
     }
 
     /// Sets the scope of a call's claims, and returns the key that the broker claims for its record.
+    #[inline]
     fn prepare_claims(
         &self,
-        store: &CallStore<impl CallClaims>,
+        store: &mut Buffered<impl CallClaims>,
         call: &Call,
     ) -> Result<Option<Bytes>, Failure> {
         let scope = (self.scope == IdempotencyScope::Key)
@@ -333,11 +394,10 @@ impl Consumer {
         if let Some(scope) = &scope {
             store.set_scope(scope.clone());
         }
-        if call.timer().is_some() {
+        if self.idempotency.is_none() || call.timer().is_some() {
             return Ok(None);
         }
-        let key =
-            self.idempotency.key_of(&call.message.record).map_err(|no_key| key_failure(&no_key))?;
+        let key = self.idempotency.key_of(&call.record).map_err(|no_key| key_failure(&no_key))?;
         let Some(key) = key else { return Ok(None) };
         match scope.transpose()? {
             Some(record_key) if self.scopes_declared_keys() => {
@@ -357,8 +417,8 @@ impl Consumer {
 
     /// The key of a call's record, if it is where the other records with this key are.
     fn placed_key<'c>(
-        &self,
-        store: &CallStore<impl CallClaims>,
+        &'c self,
+        store: &Buffered<impl CallClaims>,
         call: &'c Call,
     ) -> Result<&'c [u8], Failure> {
         let failure = |reason, detail: &str| Failure {
@@ -366,8 +426,8 @@ impl Consumer {
             detail: format!("idempotency is per record key, but {detail}"),
             instance_lost: false,
         };
-        let Message { topic, partition, record, .. } = &call.message;
-        let key = record.key.as_deref().ok_or_else(|| {
+        let Attempt { topic, partition, record, .. } = self.attempt(call);
+        let key = record.key().ok_or_else(|| {
             failure(FailureReason::MissingKey, "the record has no key; produce it with one")
         })?;
         // A stream module has its own check. A dead letter stays in its shard, and a redrive overrules this one.
@@ -378,9 +438,9 @@ impl Consumer {
                     .as_ref()
                     .is_some_and(|stream| stream.spec.misplaced_keys != MisplacedKeys::Allow)
                 || call.dead_letter.is_some()
-                || record.control(DeadLetter::MARKER).is_some()
+                || record.find_control(DeadLetter::MARKER).is_some()
         };
-        if store.is_misplaced(topic, *partition, key) && !is_exempt() {
+        if store.is_misplaced(topic, partition, key) && !is_exempt() {
             return Err(failure(
                 FailureReason::InvalidRecord,
                 "the record is not in the partition of its key; let its producer partition by murmur2 (in librdkafka: partitioner=murmur2_random)",
@@ -390,14 +450,16 @@ impl Consumer {
     }
 
     /// Returns why a stream module cannot get a record: it has no event time, or is in the wrong lane.
+    #[inline]
     fn find_invalid(&self, call: &Call) -> Result<Option<Failure>, Blocker> {
         let Some((context, stream)) = self.stream.as_ref().zip(call.stream.as_ref()) else {
             return Ok(None);
         };
-        let Message { topic, partition, .. } = &call.message;
-        if let Some((partitioners, key)) = context.partitioners.as_ref().zip(stream.key.as_ref())
+        let spec = &self.inputs[call.at.input];
+        let (topic, partition) = (&spec.topic, spec.source.index);
+        if let Some((partitioners, key)) = context.partitioners.as_ref().zip(call.record.key())
             && call.at.input != TIMERS
-            && let Err(why) = partitioners.check(key, *partition)
+            && let Err(why) = partitioners.check(key, partition)
         {
             if context.spec.misplaced_keys == MisplacedKeys::Halt {
                 let record = format!("{topic}/{partition} offset {}", call.at.offset);
@@ -410,7 +472,7 @@ impl Consumer {
     }
 
     pub(crate) fn log(&self, call: &Call, level: LogLevel, text: &str) {
-        self.spec().log.write(call.now, level, Some(&call.message), text);
+        self.spec().log.write(call.now, level, Some(&self.attempt(call).to_message()), text);
     }
 
     /// Returns the instance, creating it if there is none.
@@ -432,30 +494,10 @@ impl Consumer {
         }
     }
 
-    /// Calls the module for a prepared attempt.
-    pub(crate) fn invoke(
-        &self,
-        handler: &mut Option<Box<dyn Handler>>,
-        store: &CallStore<impl CallClaims>,
-        call: &Call,
-    ) -> Result<Result<Verdict, Failure>, Blocker> {
-        let instance = self.instance(handler, call)?;
-        let mut log = |level: LogLevel, text: &str| self.log(call, level, text);
-        let state = Some(store.shared());
-        let context =
-            CallContext { now: call.now, seed: self.call_seed(call), log: &mut log, state };
-        let called = match call.timer() {
-            Some(timer) => instance.on_timer(timer, call.message.attempt, context),
-            None => instance.handle(&call.message, context),
-        };
-        handler.take_if(|instance| instance.needs_replacement());
-        Self::returned(handler, store, called)
-    }
-
     /// Separates a module's result from an aborted call, and drops the instance if it is lost.
     pub(crate) fn returned(
         handler: &mut Option<Box<dyn Handler>>,
-        store: &CallStore<impl CallClaims>,
+        store: &mut Buffered<impl CallClaims>,
         called: Result<Called, Failure>,
     ) -> Result<Result<Verdict, Failure>, Blocker> {
         let result = match called {
@@ -471,31 +513,62 @@ impl Consumer {
     }
 
     /// Ends an attempt with the module's result: logs it, and checks its outputs and the state's size.
-    pub(crate) fn conclude(
-        &self,
-        store: &CallStore<impl CallClaims>,
+    #[inline]
+    pub(crate) fn conclude<'a>(
+        &'a self,
+        store: &Buffered<impl CallClaims>,
         call: &Call,
-        result: Result<Verdict, Failure>,
-    ) -> Result<CallOutcome, Blocker> {
-        match &result {
-            Ok(Verdict::Retry(retry)) => {
-                self.log(call, LogLevel::Warn, &format!("retry requested: {}", retry.reason));
+        result: Result<VerdictRef<'a>, Failure>,
+    ) -> Result<CallOutcome<Writes<'a>>, Blocker> {
+        let failure = |reason, detail| Failure { reason, detail, instance_lost: false };
+        Ok(match result {
+            Ok(Verdict::Done(outputs)) => {
+                let hops = call.hops.saturating_add(1);
+                match self.grants.check(
+                    outputs,
+                    &call.record,
+                    hops,
+                    self.input_time(call),
+                    call.now,
+                ) {
+                    Ok(_) if store.state.exceeds(self.max_state_bytes) => {
+                        return Err(self.state_full());
+                    }
+                    Ok(writes) => CallOutcome::Done(writes),
+                    Err(failure) => self.failed(call, failure, None),
+                }
             }
+            Ok(Verdict::Drop(why)) => CallOutcome::Dropped(why),
             Ok(Verdict::DeadLetter(reason)) => {
                 self.log(call, LogLevel::Warn, &format!("rejected: {reason}"));
+                self.failed(call, failure(FailureReason::Rejected, reason), None)
             }
-            Err(failure) => self.log(call, LogLevel::Error, &format!("attempt failed: {failure}")),
-            Ok(Verdict::Done(_) | Verdict::Drop(_)) => {}
-        }
-        let outcome = self.outcome(result, call);
-        if let CallOutcome::Failed(failure, _) = &outcome {
-            let position = self.position(call.at);
-            self.spec().log.failures.add(call.now, position, call.message.attempt, failure);
-        }
-        match outcome {
-            CallOutcome::Done(_) if store.exceeds(self.max_state_bytes) => Err(self.state_full()),
-            outcome => Ok(outcome),
-        }
+            Ok(Verdict::Retry(RetryRequest { after_ms, reason })) => {
+                self.log(call, LogLevel::Warn, &format!("retry requested: {reason}"));
+                match after_ms {
+                    Some(ms) if ms > Backoff::MS_MAX => {
+                        let detail = format!("retry delay must be at most 7 days, got {ms} ms");
+                        self.failed(call, failure(FailureReason::InvalidOutput, detail), None)
+                    }
+                    _ => self.failed(call, failure(FailureReason::Retry, reason), after_ms),
+                }
+            }
+            Err(failure) => self.fail(call, failure),
+        })
+    }
+
+    /// Ends an attempt that has no verdict.
+    #[cold]
+    fn fail<T>(&self, call: &Call, failure: Failure) -> CallOutcome<T> {
+        self.log(call, LogLevel::Error, &format!("attempt failed: {failure}"));
+        self.failed(call, failure, None)
+    }
+
+    /// Adds an attempt to the deployment's recent failures.
+    #[cold]
+    fn failed<T>(&self, call: &Call, failure: Failure, after_ms: Option<u64>) -> CallOutcome<T> {
+        self.spec().log.failures.add(call.now, self.position(call.at), call.attempt(), &failure);
+        CallOutcome::Failed(failure, after_ms)
     }
 
     pub(crate) fn state_full(&self) -> Blocker {
@@ -509,44 +582,10 @@ impl Consumer {
 
     pub(crate) fn call_seed(&self, call: &Call) -> Seed {
         let lane = self.inputs[call.at.input].policy.seed;
-        let attempt = call.message.attempt;
+        let attempt = call.attempt();
         // A replay of another version gives timers other offsets.
         let offset = if call.timer().is_some() { 0 } else { call.at.offset.0 };
         self.seed_key.for_call(lane, offset, call.identity().unwrap_or_default(), attempt)
-    }
-
-    /// Classifies a call's result. Invalid outputs or delays turn it into a failure.
-    fn outcome(&self, result: Result<Verdict, Failure>, call: &Call) -> CallOutcome {
-        let failed = |reason, detail, after_ms| {
-            CallOutcome::Failed(Failure { reason, detail, instance_lost: false }, after_ms)
-        };
-        match result {
-            Ok(Verdict::Done(outputs)) => {
-                let hops = call.hops.saturating_add(1);
-                match self.grants.writes(outputs, hops, self.input_time(call), call.now) {
-                    Ok(mut writes) => {
-                        demote_inherited_keys(&mut writes, &call.message.record);
-                        let key = call.message.record.key.as_ref();
-                        let requests = writes.iter_mut().filter(|write| write.is_request());
-                        requests.for_each(|write| {
-                            write.record.key = key_of(write.record.key.take(), key)
-                        });
-                        CallOutcome::Done(writes)
-                    }
-                    Err(failure) => CallOutcome::Failed(failure, None),
-                }
-            }
-            Ok(Verdict::Drop(why)) => CallOutcome::Dropped(why),
-            Ok(Verdict::DeadLetter(detail)) => failed(FailureReason::Rejected, detail, None),
-            Ok(Verdict::Retry(RetryRequest { after_ms: Some(ms), .. })) if ms > Backoff::MS_MAX => {
-                let detail = format!("retry delay must be at most 7 days, got {ms} ms");
-                failed(FailureReason::InvalidOutput, detail, None)
-            }
-            Ok(Verdict::Retry(RetryRequest { after_ms, reason })) => {
-                failed(FailureReason::Retry, reason, after_ms)
-            }
-            Err(failure) => CallOutcome::Failed(failure, None),
-        }
     }
 
     /// The time that a call's outputs inherit: its event time if the deployment has one, and otherwise the
@@ -554,7 +593,7 @@ impl Consumer {
     fn input_time(&self, call: &Call) -> Timestamp {
         match self.stream.as_ref().zip(call.stream.as_ref()) {
             Some((context, stream)) if !context.spec.event_time.is_none() => stream.event_ts,
-            _ => call.message.record.create_ts,
+            _ => call.record.create_ts(),
         }
     }
 
@@ -566,11 +605,12 @@ impl Consumer {
         failed: &FailedAttempts,
         reset_ts: Option<Timestamp>,
     ) -> RecordWrite {
+        let record = call.record.to_record();
         let failed_record = FailedRecord {
             offset: call.at.offset,
-            append_ts: call.message.append_ts,
+            append_ts: call.append_ts,
             hops: call.hops,
-            record: call.dead_letter.as_deref().unwrap_or(&call.message.record),
+            record: call.dead_letter.as_deref().unwrap_or(&record),
             is_redriven: call.dead_letter.is_some(),
         };
         self.inputs[call.at.input].dead_letter_origin(reset_ts).dead_letter(
@@ -581,12 +621,9 @@ impl Consumer {
     }
 }
 
-impl LaneContext {
-    /// Returns the module's output and dead-letter topics that do not exist.
-    pub(super) fn missing_topics(&self, catalog: &Catalog) -> Vec<TopicName> {
-        let topics = self.grants.topics().chain([&self.spec().dlq]);
-        topics.filter(|topic| catalog.topic(topic).is_none()).cloned().collect()
-    }
+/// Borrows the outputs of a module's result.
+pub(super) fn borrow(result: &Result<Verdict, Failure>) -> Result<VerdictRef<'_>, Failure> {
+    result.as_ref().map(|verdict| verdict.map(Output::borrowed)).map_err(Failure::clone)
 }
 
 /// Builds the failure for a missing or oversized idempotency key.

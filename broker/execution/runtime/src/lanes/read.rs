@@ -1,7 +1,7 @@
 //! Reads the records of a run: the parked ones that are due, new ones, and those of tables.
 
-use std::collections::VecDeque;
 use std::ops::ControlFlow::{Break, Continue};
+use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use logmill_log::StoredBatch;
@@ -59,25 +59,50 @@ impl NewBatches {
 
     /// The earliest append time among the next batches of the inputs.
     pub(super) fn oldest_append_ts(&self) -> Option<Timestamp> {
-        let fronts = self.inputs.iter().filter_map(|unread| unread.batches.front());
+        let fronts = self.inputs.iter().filter_map(|unread| unread.batches.first());
         fronts.map(|batch| batch.stored.envelope.append_ts).min()
     }
 }
 
 pub(super) struct Unread {
-    pub(super) batches: VecDeque<Arc<NewBatch>>,
+    pub(super) batches: SharedBatches,
     pub(super) end: Offset,
 }
 
-/// An unread batch, shared by the runs that it is [kept](ReadAhead) for.
+/// The rest of the batches of one read, shared by the runs that it is [kept](ReadAhead) for.
+#[derive(Clone, Default)]
+pub(super) struct SharedBatches {
+    all: Arc<[NewBatch]>,
+    taken: usize,
+}
+
+impl SharedBatches {
+    fn new(batches: Vec<StoredBatch>) -> Self {
+        Self { all: batches.into_iter().map(NewBatch::new).collect(), taken: 0 }
+    }
+
+    pub(super) fn pop_front(&mut self) -> Option<&NewBatch> {
+        self.all.get(self.taken).inspect(|_| self.taken += 1)
+    }
+}
+
+impl Deref for SharedBatches {
+    type Target = [NewBatch];
+
+    fn deref(&self) -> &[NewBatch] {
+        &self.all[self.taken..]
+    }
+}
+
+/// An unread batch.
 pub(super) struct NewBatch {
     pub(super) stored: StoredBatch,
     latest_event_ts: OnceLock<Option<Timestamp>>,
 }
 
 impl NewBatch {
-    fn new(stored: StoredBatch) -> Arc<Self> {
-        Arc::new(Self { stored, latest_event_ts: OnceLock::new() })
+    fn new(stored: StoredBatch) -> Self {
+        Self { stored, latest_event_ts: OnceLock::new() }
     }
 
     /// The highest event time of its records. Only the first call decompresses them. A time that is
@@ -89,7 +114,7 @@ impl NewBatch {
             let Ok(records) = self.stored.batch.decompressed(BATCH_BYTES_MAX) else {
                 return Some(Timestamp(u64::MAX));
             };
-            let records = records.iter().map(|record| record.to_record(records.bytes()));
+            let records = records.iter().map(|record| records.share(&record));
             let times: Vec<_> =
                 records.filter_map(|record| event_time.extract(&record).ok()).collect();
             if times.last() == Some(&None) {
@@ -110,16 +135,16 @@ impl NewBatch {
 pub(super) struct ReadAhead {
     /// The cursor before the last run.
     from: Offset,
-    batches: VecDeque<Arc<NewBatch>>,
+    batches: SharedBatches,
 }
 
 impl ReadAhead {
     /// Moves to the cursor `next`. Returns whether enough records remain for a run like the last one.
     fn advance(&mut self, next: Offset) -> bool {
         let from = std::mem::replace(&mut self.from, next);
-        let end = |batch: &Arc<NewBatch>| batch.stored.envelope.end_offset();
-        self.batches.retain(|batch| end(batch) > next);
-        let left = self.batches.back().map(|last| next.distance_to(end(last)));
+        let end = |batch: &NewBatch| batch.stored.envelope.end_offset();
+        self.batches.taken += self.batches.partition_point(|batch| end(batch) <= next);
+        let left = self.batches.last().map(|last| next.distance_to(end(last)));
         from <= next && left.is_some_and(|left| left >= from.distance_to(next))
     }
 }
@@ -143,7 +168,7 @@ impl Batches {
     /// Returns the number of an input's records, capped at `max`.
     pub(super) fn records(&self, input: usize, max: u64) -> u64 {
         let due = self.due.iter().filter(|record| record.at.input == input).count();
-        let new = self.new.iter().flat_map(|new| &new.inputs[input].batches);
+        let new = self.new.iter().flat_map(|new| new.inputs[input].batches.iter());
         let new: u64 = new.map(|batch| u64::from(batch.stored.envelope.records)).sum();
         (due as u64 + new).min(max)
     }
@@ -172,7 +197,7 @@ impl Lane {
             1 => Csn(u64::MAX),
             _ => self.db.log.durable_csn(),
         };
-        let unread = |end| Unread { batches: VecDeque::new(), end };
+        let unread = |end| Unread { batches: SharedBatches::default(), end };
         let mut inputs: Vec<_> = self.drivers.iter().map(|_| unread(Offset::ZERO)).collect();
         let mut behind = Vec::new();
         for (input, driver) in self.sources() {
@@ -186,7 +211,7 @@ impl Lane {
             let mut read = read_ahead.remove(&from.input).unwrap_or_default();
             if !read.advance(from.offset) {
                 let batches = self.read_at(*from, READ_BYTES_MAX / behind.len()).await?;
-                read.batches = batches.into_iter().map(NewBatch::new).collect();
+                read.batches = SharedBatches::new(batches);
             }
             inputs[from.input].batches = read.batches.clone();
             self.read_ahead.insert(from.input, read);
@@ -359,7 +384,7 @@ mod tests {
     fn batches_are_reused_while_they_fill_a_run_and_the_cursor_moves_forward() {
         let read = || ReadAhead {
             from: Offset(10),
-            batches: [batch(10), batch(20)].map(NewBatch::new).into(),
+            batches: SharedBatches::new(vec![batch(10), batch(20)]),
         };
         for (next, is_reused, kept) in [
             (10, true, 2),

@@ -16,12 +16,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use logmill_model::{
-    BatchBuilder, DiskLevel, FailureReason, Offset, PartitionId, Record, TopicName, Verdict,
+    BatchBuilder, BatchPacker, DiskLevel, FailureReason, Offset, PartitionId, RecordView,
+    VerdictRef,
 };
 use logmill_state::delivery::{
     Delivery, ExpiryPolicy, InputOffset, RecordInfo, RecordWrite, Settlement,
 };
-use logmill_state::internal::DecisionsRecord;
+use logmill_state::internal::{DecisionsRecord, TopicRecord};
 use logmill_state::seed::key_hash;
 use logmill_state::views::catalog::CatalogCopy;
 use logmill_wasm::Failure;
@@ -30,13 +31,14 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::breaker::FailureStreak;
-use super::call::{Call, CallOutcome, LaneContext};
+use super::call::{Call, CallOutcome, LaneContext, borrow};
 use super::read::Batches;
 use super::store::{RunStore, WriteSet};
 use super::traced::{TracedAttempt, continued_request};
 use crate::limits::BROKEN_RECORDS_MAX;
 use crate::modules::handler::Handler;
-use crate::modules::outputs::{BatchAccumulator, OutputsHash};
+use crate::modules::instances::InstanceSlot;
+use crate::modules::outputs::{BatchAccumulator, OutputsHash, Writes};
 
 pub use blocker::Blocker;
 pub(super) use budget::RunBudget;
@@ -47,8 +49,8 @@ pub(super) use stream::{Observation, StreamRun};
 pub(super) struct Run {
     pub(super) context: Arc<LaneContext>,
     pub(super) catalog: Arc<CatalogCopy>,
-    /// Writable topics that do not exist.
-    pub(super) missing_topics: Vec<TopicName>,
+    /// The definition of each [granted topic](crate::modules::outputs::Grants::topics), if it exists.
+    pub(super) topics: Vec<Option<Arc<TopicRecord>>>,
     /// None when there is no instance yet, or when the last one was lost.
     pub(super) handler: Option<Box<dyn Handler>>,
     /// By input, as is `expiry`.
@@ -68,7 +70,6 @@ pub(super) struct Run {
     pub(super) order: RunOrder,
     /// The partitions that the current record has written to.
     pub(super) written: Vec<PartitionId>,
-    pub(super) hash: OutputsHash,
     pub(super) result: RunResult,
 }
 
@@ -82,7 +83,9 @@ pub(super) struct RunResult {
     /// The outputs and dead letters.
     pub(super) outputs: BatchAccumulator,
     /// The records of the timers that have fired.
-    pub(super) timers: Vec<Record>,
+    pub(super) timers: BatchPacker,
+    /// Whether another attempt may need one of them.
+    pub(super) has_failed_timers: bool,
     /// The changes of the module's state, and the claims.
     pub(super) write_set: WriteSet,
     /// The outcome of each attempt; None if nothing was handled.
@@ -105,12 +108,19 @@ pub(super) struct Times {
     pub(super) run: Duration,
 }
 
-/// An attempt that has begun.
+/// The attempt that has begun, if any.
+#[derive(Default)]
 struct Attempt {
-    call: Call,
+    call: Option<Call>,
     /// Set if this call is timed.
     started: Option<Instant>,
     traced: Option<Box<TracedAttempt>>,
+}
+
+impl Attempt {
+    fn call(&self) -> &Call {
+        self.call.as_ref().expect("an attempt has begun")
+    }
 }
 
 impl QueuedRun {
@@ -123,9 +133,12 @@ impl QueuedRun {
     }
 
     /// Handles the records; None if the lane has taken the run back.
-    pub(super) fn execute(&self) -> Option<Run> {
-        let (run, batches) = self.take()?;
-        Some(run.execute(batches))
+    pub(super) fn execute(&self, instance: &InstanceSlot<Box<dyn Handler>>) -> Option<Run> {
+        let (mut run, batches) = self.take()?;
+        run.handler = instance.take();
+        let mut run = run.execute(batches);
+        instance.put(run.handler.take());
+        Some(run)
     }
 
     /// Waits until the lane is stopped, then takes the run back, unless it has started.
@@ -141,21 +154,14 @@ impl Run {
         self.budget.started = Instant::now();
         let now = self.context.clock.now();
         let spec = self.context.spec();
+        self.result.outputs = BatchAccumulator::for_run();
         self.result.decisions = Some(DecisionsRecord::new(spec.source, spec.version, now));
         if let Err(blocker) = self.start(batches, now) {
             self.end_before(blocker);
         }
-        let mut next = self.begin_next();
-        while let Some(attempt) = next {
-            if self.can_batch(&attempt.call) {
-                (self, next) = self.call_batch(attempt);
-                continue;
-            }
-            match self.context.invoke(&mut self.handler, &self.store, &attempt.call) {
-                Ok(result) => self.conclude(&attempt, result),
-                Err(blocker) => self.end_before(blocker),
-            }
-            next = self.begin_next();
+        let mut attempt = Attempt::default();
+        while self.begin_next(&mut attempt) {
+            self = self.call_batch(std::mem::take(&mut attempt));
         }
         self.finish_stream();
         // Frees the batches, and clears the notes of records in flight.
@@ -165,24 +171,36 @@ impl Run {
         self
     }
 
-    /// Begins the next attempt that needs the module, and settles those before it that do not.
-    fn begin_next(&mut self) -> Option<Attempt> {
+    /// Begins the next attempt that needs the module, and settles those before it that do not. Returns `false`
+    /// at the end of the run.
+    fn begin_next(&mut self, attempt: &mut Attempt) -> bool {
         loop {
-            let call = self.next_call().unwrap_or_else(|blocker| {
+            if let Err(blocker) = self.next_call(&mut attempt.call) {
                 self.end_before(blocker);
-                None
-            })?;
-            let failure = self.known_failure(&call);
-            let Call { at, message, .. } = &call;
-            let spec = &self.context.inputs[at.input];
-            let clock = &self.context.clock;
-            let traced =
-                TracedAttempt::begin(spec, clock, &message.record, at.offset, message.attempt);
-            let started = self.result.times.first_call.is_none().then(Instant::now);
-            let attempt = Attempt { call, started, traced: traced.map(Box::new) };
-            match self.context.prepare(&self.store, &attempt.call, failure) {
-                Ok(None) => return Some(attempt),
-                Ok(Some(outcome)) => self.settle(&attempt, outcome),
+            }
+            let Some(call) = &attempt.call else { return false };
+            let failure = self.known_failure(call);
+            let spec = &self.context.inputs[call.at.input];
+            attempt.traced = TracedAttempt::begin(
+                spec,
+                &self.context.clock,
+                &call.record,
+                call.at.offset,
+                call.attempt(),
+            )
+            .map(Box::new);
+            attempt.started = self.result.times.first_call.is_none().then(Instant::now);
+            match self.context.prepare(&mut self.store, call, failure) {
+                Ok(None) => {
+                    let hook = self.context.before_call.as_ref();
+                    let Some(verdict) =
+                        hook.and_then(|hook| hook(&self.context.attempt(call).to_message()))
+                    else {
+                        return true;
+                    };
+                    self.conclude(&Arc::clone(&self.context), attempt, borrow(&Ok(verdict)));
+                }
+                Ok(Some(mut outcome)) => self.settle(attempt, &mut outcome),
                 Err(blocker) => self.end_before(blocker),
             }
         }
@@ -194,35 +212,37 @@ impl Run {
             return Some(failure);
         }
         let may_expire = call.dead_letter.is_none() && call.timer().is_none();
-        let append_ts = call.message.append_ts.filter(|_| may_expire)?;
-        self.expiry[call.at.input].check(append_ts, call.hops, &call.message.record, call.now)
+        let append_ts = call.append_ts.filter(|_| may_expire)?;
+        self.expiry[call.at.input].check(append_ts, call.hops, &call.record, call.now)
     }
 
-    /// Ends an attempt with the result of the module.
-    fn conclude(&mut self, attempt: &Attempt, result: Result<Verdict, Failure>) {
-        match self.context.conclude(&self.store, &attempt.call, result) {
-            Ok(outcome) => self.settle(attempt, outcome),
+    /// Ends an attempt with the result of the module. `context` is the run's own, which the outputs borrow.
+    fn conclude(
+        &mut self,
+        context: &LaneContext,
+        attempt: &Attempt,
+        result: Result<VerdictRef<'_>, Failure>,
+    ) {
+        match context.conclude(&self.store, attempt.call(), result) {
+            Ok(ref mut outcome) => self.settle(attempt, outcome),
             Err(blocker) => self.end_before(blocker),
         }
     }
 
-    fn settle(&mut self, attempt: &Attempt, outcome: CallOutcome) {
-        let Attempt { call, started, traced } = attempt;
+    fn settle(&mut self, attempt: &Attempt, outcome: &mut CallOutcome<Writes<'_>>) {
+        let (call, Attempt { started, traced, .. }) = (attempt.call(), attempt);
         let InputOffset { input, offset } = call.at;
-        let outcome = match outcome {
-            CallOutcome::Failed(Failure { reason: FailureReason::Expired, .. }, _)
-                if self.expiry[input].drops() =>
-            {
-                CallOutcome::Expired
-            }
-            outcome => outcome,
-        };
+        if outcome.failure().is_some_and(|failure| failure.reason == FailureReason::Expired)
+            && self.expiry[input].drops()
+        {
+            *outcome = CallOutcome::Expired;
+        }
         let duration = started.map(|started| started.elapsed());
         if let Some(traced) = traced {
             traced.end(&self.context.inputs[input], outcome.failure());
         }
         let result = outcome.result(|| self.context.clock.now());
-        if let Some(blocker) = self.find_blocker(call.at, &outcome, result) {
+        if let Some(blocker) = self.find_blocker(call.at, outcome, result) {
             return self.end_before(blocker);
         }
         let delivery = &mut self.deliveries[input];
@@ -231,8 +251,7 @@ impl Run {
             .dead_letter
             .as_ref()
             .and_then(|_| delivery.parked_record(offset)?.place.as_deref().copied());
-        let settlement =
-            delivery.settle(offset, result, || record_info(offset, &call.message.record));
+        let settlement = delivery.settle(offset, result, || record_info(offset, &call.record));
         self.order.has_parked |= settlement == Settlement::Retry;
         if is_new {
             self.arrive(call, &settlement);
@@ -265,34 +284,30 @@ impl Run {
     fn add(
         &mut self,
         call: &Call,
-        outcome: CallOutcome,
+        outcome: &mut CallOutcome<Writes<'_>>,
         settlement: Settlement,
         traced: Option<&TracedAttempt>,
     ) -> Decision {
-        let mut attempt = call.message.attempt;
-        let (decision, writes) = match (outcome, settlement) {
-            (CallOutcome::Done(mut outputs), _) => {
-                if outputs.iter().any(RecordWrite::is_request) {
-                    let reset_ts = self.deliveries[call.at.input].cursor().reset_ts;
-                    self.context.origin(call, reset_ts).attach(&mut outputs);
-                }
-                (Decision::Done, outputs)
+        let mut attempt = call.attempt();
+        let mut hash = None;
+        self.written.clear();
+        let decision = match (outcome, settlement) {
+            (CallOutcome::Done(writes), _) => {
+                hash = self.write_outputs(call, writes, traced);
+                Decision::Done
             }
-            (CallOutcome::Dropped(_), _) => (Decision::Dropped, Vec::new()),
-            (CallOutcome::Duplicate, _) => (Decision::Duplicate, Vec::new()),
-            (CallOutcome::TooManyHops, _) => (Decision::TooManyHops, Vec::new()),
-            (CallOutcome::Expired, _) => (Decision::Expired, Vec::new()),
+            (CallOutcome::Dropped(_), _) => Decision::Dropped,
+            (CallOutcome::Duplicate, _) => Decision::Duplicate,
+            (CallOutcome::TooManyHops, _) => Decision::TooManyHops,
+            (CallOutcome::Expired, _) => Decision::Expired,
             (CallOutcome::Failed(failure, _), Settlement::DeadLetter(failed)) => {
                 attempt = failed.attempts.max(1);
                 let reset_ts = self.deliveries[call.at.input].cursor().reset_ts;
-                let dead_letter = self.context.dead_letter(call, &failure, &failed, reset_ts);
-                (Decision::DeadLettered(failure.reason), vec![dead_letter])
+                self.write(call, &self.context.dead_letter(call, failure, &failed, reset_ts));
+                Decision::DeadLettered(failure.reason)
             }
-            (CallOutcome::Failed(failure, _), _) => (Decision::Retried(failure.reason), Vec::new()),
+            (CallOutcome::Failed(failure, _), _) => Decision::Retried(failure.reason),
         };
-        // A dead letter has the headers of its record.
-        let traced = traced.filter(|_| decision == Decision::Done);
-        let hash = self.write(call, &writes, traced).filter(|_| decision == Decision::Done);
         if let Some(decisions) = &mut self.result.decisions {
             let clocks = call.stream.as_ref().map(|stream| stream.clocks);
             decisions.begin(self.context.position(call.at), clocks, call.dead_letter.is_some());
@@ -301,28 +316,45 @@ impl Run {
         decision
     }
 
-    /// Adds the outputs or the dead letter of a record, and returns their hash.
-    fn write(
+    /// Appends the outputs and HTTP requests of a call to their batches. Returns their hash, which omits the
+    /// trace headers that a replay lacks.
+    fn write_outputs(
         &mut self,
         call: &Call,
-        writes: &[RecordWrite],
+        writes: &mut Writes<'_>,
         traced: Option<&TracedAttempt>,
     ) -> Option<u32> {
-        self.written.clear();
-        for write in writes {
-            // Hash before adding the trace header, which a replay lacks.
-            self.hash.add(write);
-            let continued = match write.is_request() {
-                true => continued_request(write, &call.message.record, traced),
-                false => traced.and_then(|traced| traced.continued(write)),
-            };
+        let trace = traced.map(TracedAttempt::header);
+        let Writes { outputs, requests } = writes;
+        let mut hash = OutputsHash::default();
+        for (grant, write) in outputs {
+            hash.add_borrowed(write);
+            let continued = trace.as_ref().and_then(|trace| write.with_default_header(trace));
             let write = continued.as_ref().unwrap_or(write);
-            let deployment = self.context.deployment_store.deployment();
-            let outputs = &mut self.result.outputs;
-            let partition = outputs.add_output(deployment, &self.catalog, write, call.at.offset.0);
-            self.written.push(partition.expect("its topic exists, or it would block the run"));
+            let topic = self.topics[*grant].as_ref().expect("a missing topic blocks the run");
+            self.written.push(self.result.outputs.add_borrowed(topic, write, call.at.offset.0));
         }
-        self.hash.take()
+        if !requests.is_empty() {
+            let reset_ts = self.deliveries[call.at.input].cursor().reset_ts;
+            self.context.origin(call, reset_ts).attach(requests);
+            let source = call.record.to_record();
+            for request in requests {
+                hash.add(request);
+                self.write(
+                    call,
+                    continued_request(request, &source, traced).as_ref().unwrap_or(request),
+                );
+            }
+        }
+        hash.take()
+    }
+
+    /// Appends a dead letter or an HTTP request.
+    fn write(&mut self, call: &Call, write: &RecordWrite) {
+        let deployment = self.context.deployment_store.deployment();
+        let partition =
+            self.result.outputs.add_output(deployment, &self.catalog, write, call.at.offset.0);
+        self.written.push(partition.expect("a missing topic blocks the run"));
     }
 
     /// Ends the run before the current record, releasing its claims without counting an attempt.
@@ -348,7 +380,7 @@ impl Times {
     }
 }
 
-pub(crate) fn record_info(offset: Offset, record: &Record) -> RecordInfo {
+pub(crate) fn record_info(offset: Offset, record: &impl RecordView) -> RecordInfo {
     let bytes = u32::try_from(BatchBuilder::encoded_bytes(record)).unwrap_or(u32::MAX);
-    RecordInfo { key: key_hash(record.key.as_deref(), offset), bytes }
+    RecordInfo { key: key_hash(record.key(), offset), bytes }
 }

@@ -37,7 +37,7 @@ use logmill_state::internal::{
 use logmill_state::testing::{Disk, wait};
 use logmill_state::views::cursors::LaneCursor;
 use logmill_state::{Append, Commit};
-use logmill_wasm::{CallContext, Called, CancelFlag};
+use logmill_wasm::{BatchDriver, CallContext, Called, CancelFlag, StateBackend};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -51,7 +51,7 @@ use super::status::SharedStatus;
 use super::stream::StreamContext;
 use super::*;
 use crate::lanes::deployment_store::DeploymentStore;
-use crate::modules::handler::HandlerFactory;
+use crate::modules::handler::{Handler, HandlerFactory};
 use crate::modules::log::ModuleLog;
 use crate::modules::outputs::Grants;
 use crate::modules::workers::Workers;
@@ -74,10 +74,57 @@ struct Scripted {
     seen: Mutex<Vec<Message>>,
 }
 
+/// A module in native code.
+trait Fake: Send {
+    fn handle(
+        &mut self,
+        message: &Message,
+        state: &mut dyn StateBackend,
+    ) -> Result<Called, Failure>;
+
+    fn on_timer(
+        &mut self,
+        _: &logmill_model::Timer,
+        _attempt: u32,
+        _: &mut dyn StateBackend,
+    ) -> Result<Called, Failure> {
+        Err(trap())
+    }
+}
+
+impl<T: Fake> Handler for T {
+    fn handle(&mut self, _: &Message, _: CallContext<'_>) -> Result<Called, Failure> {
+        unreachable!("a lane makes only batch calls")
+    }
+
+    fn handle_batch(
+        &mut self,
+        mut driver: Box<dyn BatchDriver>,
+    ) -> (Box<dyn BatchDriver>, Option<Result<Called, Failure>>) {
+        loop {
+            let (message, timer) = (driver.attempt().to_message(), driver.attempt().timer.cloned());
+            let state = driver.state().expect("a consumer has state");
+            let called = match timer {
+                Some(timer) => Fake::on_timer(self, &timer, message.attempt, state),
+                None => Fake::handle(self, &message, state),
+            };
+            let result = match called {
+                Ok(Called::Verdict(verdict)) => Ok(verdict),
+                Err(failure) if !failure.instance_lost => Err(failure),
+                stopped => return (driver, Some(stopped)),
+            };
+            driver.tick();
+            if !driver.settle(call::borrow(&result), false) {
+                return (driver, None);
+            }
+        }
+    }
+}
+
 struct ScriptedInstance(Arc<Scripted>);
 
-impl Handler for ScriptedInstance {
-    fn handle(&mut self, message: &Message, _: CallContext<'_>) -> Result<Called, Failure> {
+impl Fake for ScriptedInstance {
+    fn handle(&mut self, message: &Message, _: &mut dyn StateBackend) -> Result<Called, Failure> {
         self.0.seen.lock().push(message.clone());
         let offset = message.offset.expect("a consumer sees offsets").0;
         (self.0.script)(offset, message.attempt).map(Called::Verdict)
@@ -513,11 +560,11 @@ async fn a_lane_keeps_its_instance_only_within_the_memory_limit() {
     for (are_too_many, instances) in [(false, 1), (true, 2)] {
         let bench = Bench::open(&MemoryStore::default());
         bench.prepare(3).await;
-        if are_too_many {
-            bench.workers.instances.close();
-        }
         let module = module(|_, _| Ok(Verdict::Done(vec![])));
         let mut lane = bench.lane(&module);
+        if are_too_many {
+            lane.instance = Arc::new(crate::modules::instances::InstanceCache::new(0).slot());
+        }
         lane.records_max = 1;
         bench.run_lane(lane, 3).await;
         assert_eq!(module.instances.load(Ordering::Relaxed), instances);

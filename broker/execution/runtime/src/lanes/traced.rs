@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use logmill_model::limits::PRODUCED_HEADERS_MAX;
-use logmill_model::{Header, Offset, Record, Timestamp};
+use logmill_model::{Header, Offset, Record, RecordView, Timestamp};
 use logmill_state::clock::Clock;
 use logmill_state::delivery::RecordWrite;
 use logmill_state::seed::mix;
@@ -29,12 +29,12 @@ impl TracedAttempt {
     pub(crate) fn begin(
         spec: &LaneSpec,
         clock: &Clock,
-        record: &Record,
+        record: &impl RecordView,
         offset: Offset,
         attempt: u32,
     ) -> Option<Self> {
         spec.tracer.as_ref()?;
-        let parent = TraceParent::parse(record.header(HEADER)?)?;
+        let parent = TraceParent::parse(record.find_header(HEADER)?)?;
         let id = mix(spec.policy.seed ^ u64::from(spec.version), offset.0, attempt).max(1);
         Some(Self { parent, id, offset, attempt, started_ts: clock.now(), started: Instant::now() })
     }
@@ -63,18 +63,13 @@ impl TracedAttempt {
     /// Makes this span the parent of what follows from a record with these headers.
     pub(crate) fn propagate(&self, headers: &mut [Header]) {
         if let Some(header) = headers.iter_mut().find(|header| header.name == HEADER) {
-            *header = TraceParent { span: self.id, ..self.parent }.header();
+            *header = self.header();
         }
     }
 
-    /// Returns the output with a trace header, or `None` if the module set one itself.
-    pub(super) fn continued(&self, write: &RecordWrite) -> Option<RecordWrite> {
-        if write.record.header(HEADER).is_some() {
-            return None;
-        }
-        let mut write = write.clone();
-        write.record.headers.push(TraceParent { span: self.id, ..self.parent }.header());
-        Some(write)
+    /// The header that makes this span the parent of an output.
+    pub(super) fn header(&self) -> Header {
+        TraceParent { span: self.id, ..self.parent }.header()
     }
 }
 

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use logmill_model::{FailureReason, LogLevel, Message, ModuleLimits, Timer, Timestamp, World};
 use logmill_wasm::{
-    CallContext, Called, CancelFlag, Failure, Instance, InstanceOptions, Limits, Module,
+    BatchDriver, CallContext, Called, CancelFlag, Failure, Instance, InstanceOptions, Limits,
+    Module,
 };
 
 use crate::modules::log::ModuleLog;
@@ -27,10 +28,11 @@ pub trait Handler: Send {
         Err(Failure { reason: FailureReason::Trap, detail, instance_lost: false })
     }
 
-    /// The instance, if it can handle several records in one call.
-    fn as_batched(&mut self) -> Option<&mut Instance> {
-        None
-    }
+    /// See [`Instance::handle_batch`].
+    fn handle_batch(
+        &mut self,
+        driver: Box<dyn BatchDriver>,
+    ) -> (Box<dyn BatchDriver>, Option<Result<Called, Failure>>);
 
     /// Whether the next call should go to a new instance.
     fn needs_replacement(&self) -> bool {
@@ -40,6 +42,11 @@ pub trait Handler: Send {
     /// The memory that it uses, in bytes.
     fn memory_bytes(&self) -> u64 {
         0
+    }
+
+    /// See [`Instance::footprint`].
+    fn footprint(&self) -> u64 {
+        self.memory_bytes()
     }
 }
 
@@ -63,8 +70,11 @@ impl Handler for Instance {
         Self::on_timer(self, timer, attempt, call)
     }
 
-    fn as_batched(&mut self) -> Option<&mut Instance> {
-        self.supports_batches().then_some(self)
+    fn handle_batch(
+        &mut self,
+        driver: Box<dyn BatchDriver>,
+    ) -> (Box<dyn BatchDriver>, Option<Result<Called, Failure>>) {
+        Self::handle_batch(self, driver)
     }
 
     fn needs_replacement(&self) -> bool {
@@ -73,6 +83,10 @@ impl Handler for Instance {
 
     fn memory_bytes(&self) -> u64 {
         Self::memory_bytes(self)
+    }
+
+    fn footprint(&self) -> u64 {
+        Self::footprint(self)
     }
 }
 

@@ -192,7 +192,7 @@ mod tests {
             ..HttpOutput::default()
         };
         let output = output.into_output();
-        let key = key_of(Some("a.com:443".into()), Some(&"k 1".into()));
+        let key = key_of(Some("a.com:443".into()), Some(b"k 1"));
         let value = output.value;
         let headers = output.headers;
         let record = Record { key, value, headers, ..Record::default() };

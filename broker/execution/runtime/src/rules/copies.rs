@@ -244,13 +244,8 @@ impl<'a> Copier<'a> {
     fn merge(&mut self, source: &Source<'_>, record: RecordRef<'_>) -> RecordIndex {
         let partition = source.append.partition;
         let produced = source.produced(record.offset_delta);
-        let write = RecordWrite::new(
-            source.topic.clone(),
-            record.to_record(source.records.bytes()),
-            source.append.hops,
-        );
         self.copies.sources = vec![produced];
-        self.copies.add_to(partition, &write);
+        self.copies.add_to(partition, &source.records.share(&record), source.append.hops);
         let place = self.copies.newest(partition).expect("it was just added");
         self.copied.push((produced, place.append));
         place

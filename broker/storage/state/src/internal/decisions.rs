@@ -222,6 +222,7 @@ serialize_as_array!(DecisionRange [from, count, attempt, decision, outputs]);
 
 impl DecisionRange {
     /// Whether each of its records has written to these partitions, in this order.
+    #[inline]
     fn has_written(&self, mut writes: &[PartitionId], written: &[PartitionId]) -> bool {
         for (at, count) in &self.outputs {
             let partition = written.get(*at as usize);
@@ -260,6 +261,7 @@ impl DecisionsRecord {
 
     /// Describes the record whose outcome is [pushed](Self::push) next. A stream module's lane calls
     /// this for every record; other lanes, which have no `clocks`, need it only for redriven ones.
+    #[inline]
     pub fn begin(&mut self, position: RecordPosition, clocks: Option<Clocks>, is_redriven: bool) {
         let Some((stream, clocks)) = self.stream.as_mut().zip(clocks) else {
             return self.redriven.extend(is_redriven.then_some(position.offset));
@@ -285,6 +287,7 @@ impl DecisionsRecord {
 
     /// Adds the outcome of the next record, and the partitions that its outputs went to. `hash` is
     /// the hash of its outputs, for a `done` record that has any.
+    #[inline]
     pub fn push(
         &mut self,
         offset: Offset,

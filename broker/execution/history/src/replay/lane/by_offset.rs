@@ -6,7 +6,10 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{Envelope, LaneId, Offset, PartitionId, Record, RecordBatch, Timestamp};
+use logmill_model::{
+    EncodedRecord, Envelope, LaneId, Offset, PartitionId, Record, RecordBatch, Timestamp,
+};
+use logmill_runtime::lanes::call::Call;
 use logmill_runtime::lanes::run::Blocker;
 use logmill_runtime::lanes::store::ClaimWait;
 use logmill_runtime::limits::READ_BYTES_MAX;
@@ -218,10 +221,10 @@ fn call(
     time: &dyn Fn(u32, Timestamp) -> Option<Timestamp>,
 ) -> Result<Handled, Blocker> {
     let at = InputOffset { input: 0, offset };
-    let mut call = runner.consumer.first_attempt(at, envelope, record.clone(), envelope.append_ts);
+    let mut call = Call::new(at, envelope, EncodedRecord::new(record), envelope.append_ts);
     let mut failures = Vec::new();
     loop {
-        call.now = time(call.message.attempt, call.now).ok_or(Blocker::Canceled)?;
+        call.now = time(call.attempt(), call.now).ok_or(Blocker::Canceled)?;
         let handled = runner.attempt(&mut call, None)?.after(failures);
         if handled.is_final() {
             return Ok(handled);

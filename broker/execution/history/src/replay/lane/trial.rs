@@ -11,8 +11,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
-    Clocks, Csn, FailureReason, LaneId, Offset, PartitionId, RecordBatch, TimeDomain, Timer,
-    TopicId,
+    Clocks, Csn, EncodedRecord, FailureReason, LaneId, Offset, PartitionId, RecordBatch,
+    TimeDomain, Timer, TopicId,
 };
 use logmill_runtime::lanes::call::Call;
 use logmill_runtime::lanes::run::Blocker;
@@ -192,7 +192,8 @@ impl LaneReplay<'_> {
                     self.try_call(|runner| {
                         let at = InputOffset { input: runner.input_of(source)?, offset };
                         let record = record.to_record(records.bytes());
-                        let call = runner.consumer.first_attempt(at, &stored.envelope, record, now);
+                        let call =
+                            Call::new(at, &stored.envelope, EncodedRecord::new(&record), now);
                         let mut call = runner.consumer.with_clocks(call, clocks);
                         if let Some(stream) = &mut call.stream {
                             stream.clocks.watermark = clocks.watermark.min(stream.event_ts);
@@ -249,9 +250,10 @@ impl LaneReplay<'_> {
         self.counts.state_failures += 1;
         self.counts.differences += 1;
         if self.admit_difference() {
+            let input = &self.runner.consumer.inputs[call.at.input];
             let difference = ReplayDifference {
-                topic: call.message.topic.clone(),
-                partition: call.message.partition,
+                topic: input.topic.clone(),
+                partition: input.source.index,
                 offset: call.timer().is_none().then_some(call.at.offset),
                 timer: call.timer().map(ReplayTimer::from),
                 on_current_state: true,

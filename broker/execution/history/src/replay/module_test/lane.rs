@@ -6,7 +6,8 @@ use std::sync::Arc;
 use logmill_catalog::settings::rejected;
 use logmill_model::limits::ENTRY_KEY_BYTES_MAX;
 use logmill_model::{
-    ConsumerSpec, DeploymentName, Envelope, Offset, PartitionId, Record, TopicId, TopicName,
+    ConsumerSpec, DeploymentName, EncodedRecord, Envelope, Offset, PartitionId, Record, TopicId,
+    TopicName,
 };
 use logmill_runtime::lanes::call::{Call, Consumer};
 use logmill_runtime::lanes::spec::LaneSpec;
@@ -106,7 +107,7 @@ impl TestLane {
         let at = InputOffset { input, offset: envelope.base_offset };
         let consumer = &mut self.runner.consumer;
         consumer.inputs[input].topic.clone_from(topic);
-        let call = consumer.first_attempt(at, envelope, record, envelope.append_ts);
+        let call = Call::new(at, envelope, EncodedRecord::new(&record), envelope.append_ts);
         let clocks = self.clocks.as_ref().map(LaneClocks::current);
         let mut call = consumer.with_clocks(call, clocks.unwrap_or_default());
         let result = self.finish(&mut call)?;

@@ -60,8 +60,8 @@ impl Requests {
                 line: request.expect("the outputs of a call are valid").line(),
                 write,
                 id: format!("{:016x}{:016x}", consumer.spec().policy.seed, self.count),
-                topic: call.message.topic.clone(),
-                key: call.message.record.key.clone(),
+                topic: consumer.inputs[call.at.input].topic.clone(),
+                key: call.record.to_record().key,
             });
             self.count += 1;
         }

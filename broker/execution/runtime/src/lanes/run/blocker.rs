@@ -9,6 +9,7 @@ use super::Run;
 use crate::lanes::call::CallOutcome;
 use crate::lanes::store::{ClaimWait, ReadError};
 use crate::lanes::stream::partitioners::MisplacedKey;
+use crate::modules::outputs::{WriteRef, Writes};
 
 /// The reason a lane cannot handle its next record.
 #[derive(Debug, thiserror::Error)]
@@ -50,42 +51,48 @@ impl Blocker {
         catalog: &Catalog,
         is_delay_full: bool,
     ) -> Option<Self> {
+        let exists = output.is_request() || catalog.topic(&output.topic).is_some();
+        Self::for_destination(&output.into(), exists, is_delay_full)
+    }
+
+    fn for_destination(output: &WriteRef<'_>, exists: bool, is_delay_full: bool) -> Option<Self> {
         if is_delay_full && output.deliver_at.is_some() {
             return Some(Self::DelayFull);
         }
-        let is_missing = !output.is_request() && catalog.topic(&output.topic).is_none();
-        is_missing.then(|| Self::NoTopic(output.topic.clone()))
+        (!exists).then(|| Self::NoTopic(output.topic.clone()))
     }
 }
 
 impl Run {
     /// Returns the reason an outcome cannot be written now, if any.
+    #[inline]
     pub(super) fn find_blocker(
         &self,
         at: InputOffset,
-        outcome: &CallOutcome,
+        outcome: &CallOutcome<Writes<'_>>,
         result: AttemptResult,
     ) -> Option<Blocker> {
-        let has_room = self.disk_level.admits(CommitClass::Produce);
-        if has_room && self.missing_topics.is_empty() && !self.is_delay_full {
-            return None;
+        let is_disk_full = !self.disk_level.admits(CommitClass::Produce);
+        match outcome {
+            CallOutcome::Done(writes) if is_disk_full => {
+                (writes.count() > 0 || self.store.state.is_changed()).then_some(Blocker::DiskFull)
+            }
+            CallOutcome::Done(writes) => writes.outputs.iter().find_map(|(grant, write)| {
+                Blocker::for_destination(write, self.topics[*grant].is_some(), self.is_delay_full)
+            }),
+            CallOutcome::Failed(..) if self.deliveries[at.input].is_last(at.offset, result) => {
+                let dlq = &self.context.spec().dlq;
+                match is_disk_full {
+                    true => Some(Blocker::DiskFull),
+                    false => self
+                        .catalog
+                        .topic(dlq)
+                        .is_none()
+                        .then(|| Blocker::NoDeadLetterTopic(dlq.clone())),
+                }
+            }
+            _ => None,
         }
-        let is_missing = |topic: &&TopicName| self.missing_topics.contains(topic);
-        let (is_written, blocker) = match outcome {
-            CallOutcome::Done(outputs) => {
-                let blocker = outputs.iter().find_map(|output| {
-                    Blocker::for_output(output, &self.catalog, self.is_delay_full)
-                });
-                let is_written = !outputs.is_empty() || self.store.has_changed_state();
-                (is_written, blocker)
-            }
-            _ if self.deliveries[at.input].is_last(at.offset, result) => {
-                let missing = Some(&self.context.spec().dlq).filter(is_missing);
-                (true, missing.cloned().map(Blocker::NoDeadLetterTopic))
-            }
-            _ => (false, None),
-        };
-        if is_written && !has_room { Some(Blocker::DiskFull) } else { blocker }
     }
 }
 

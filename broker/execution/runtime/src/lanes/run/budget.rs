@@ -12,11 +12,17 @@ use crate::limits::{RUN_BYTES_MAX, RUN_DETAILS_MAX, RUN_TIME_MAX, SHARED_RUN_TIM
 use crate::modules::pool::Pool;
 use crate::rules::FanOut;
 
+/// The steps between two readings of the clock, unless the module's epoch ticks. A reading would be a
+/// noticeable part of a fast attempt.
+const UNTIMED_STEPS: u32 = 32;
+
 /// A run's limits and its usage so far.
 pub(crate) struct RunBudget {
     pool: Pool,
     pub(super) started: Instant,
     records_max: usize,
+    /// The steps until the clock is read again.
+    untimed_steps: u32,
     /// The most that one output can become through bindings.
     fan_out: FanOut,
     /// Bytes of module state, claims and timer records.
@@ -27,7 +33,15 @@ pub(crate) struct RunBudget {
 
 impl RunBudget {
     pub(crate) fn new(records_max: usize, fan_out: FanOut, pool: Pool) -> Self {
-        Self { pool, started: Instant::now(), records_max, fan_out, bytes: 0, decompressed: 0 }
+        Self {
+            pool,
+            started: Instant::now(),
+            records_max,
+            untimed_steps: 0,
+            fan_out,
+            bytes: 0,
+            decompressed: 0,
+        }
     }
 
     /// Decompresses a batch, and counts its memory.
@@ -39,15 +53,31 @@ impl RunBudget {
         Ok(open)
     }
 
-    pub(super) fn is_exhausted(&self, result: &RunResult) -> bool {
+    /// Notes that a millisecond or more may have passed.
+    pub(super) fn tick(&mut self) {
+        self.untimed_steps = 0;
+    }
+
+    fn is_out_of_time(&mut self) -> bool {
+        if self.untimed_steps > 0 {
+            self.untimed_steps -= 1;
+            return false;
+        }
         let time = self.started.elapsed();
+        let is_out = time >= RUN_TIME_MAX || time >= SHARED_RUN_TIME_MAX && self.pool.has_waiting();
+        self.untimed_steps = if is_out { 0 } else { UNTIMED_STEPS };
+        is_out
+    }
+
+    /// Called after each step of the run.
+    #[inline]
+    pub(super) fn is_exhausted(&mut self, result: &RunResult) -> bool {
         result.records >= self.records_max
             || self.fan_out.fills(&result.outputs, RUN_BYTES_MAX.saturating_sub(self.bytes))
             || result
                 .decisions
                 .as_ref()
                 .is_some_and(|all| all.claims.len() + all.dead_letters.len() >= RUN_DETAILS_MAX)
-            || time >= RUN_TIME_MAX
-            || time >= SHARED_RUN_TIME_MAX && self.pool.has_waiting()
+            || self.is_out_of_time()
     }
 }

@@ -14,7 +14,6 @@ use logmill_state::commit::fingerprints;
 use logmill_state::delivery::{
     Admission, AttemptResult, InputOffset, LaneDelivery as _, Settlement,
 };
-use logmill_wasm::BatchInput;
 
 use super::records::OpenBatch;
 use super::{Blocker, Run, record_info};
@@ -47,14 +46,10 @@ pub(in crate::lanes) struct RunOrder {
     /// `None` if the run handles only due records.
     new: Option<NewBatches>,
     /// The batch of the next new record, and its input.
-    pub(super) open: Option<(usize, OpenBatch)>,
+    open: Option<(usize, OpenBatch)>,
     /// Whether the due records are done, and whether the new ones are.
     is_past_due: bool,
     is_past_new: bool,
-    /// The records that the last batch call has settled: a guess for the size of the next.
-    pub(super) batch_records: usize,
-    /// The buffer of the last batch call.
-    pub(super) batch_input: BatchInput,
     /// For records and for timers: the slot in the in-flight file, and the input and end of its note.
     notes: [Option<(Option<Slot>, InputOffset)>; RUN_SLOTS],
 }
@@ -69,25 +64,29 @@ impl Run {
             due: due.into(),
             due_batches,
             new,
-            batch_records: IN_FLIGHT_RECORDS_MAX,
             ..RunOrder::default()
         };
         missing.into_iter().for_each(|record| self.remove_missing(record));
         self.start_stream(tables)
     }
 
-    /// The next call; `None` at the end of the run.
-    pub(super) fn next_call(&mut self) -> Result<Option<Call>, Blocker> {
-        while !self.order.is_over {
-            let call = if self.order.is_past_due { self.step_new()? } else { self.step_due()? };
-            if call.is_some() {
-                return Ok(call);
+    /// Replaces `call` by the next one, in place: moving it would cost more than a small module does. `None`
+    /// at the end of the run.
+    #[inline]
+    pub(super) fn next_call(&mut self, call: &mut Option<Call>) -> Result<(), Blocker> {
+        *call = None;
+        while call.is_none() && !self.order.is_over {
+            if self.order.is_past_due {
+                self.step_new(call)?;
+            } else {
+                *call = self.step_due()?;
             }
         }
-        Ok(None)
+        Ok(())
     }
 
     /// Takes one step among the due records. Returns `None` if it has led to no call.
+    #[inline(never)]
     fn step_due(&mut self) -> Result<Option<Call>, Blocker> {
         let now = self.order.now;
         let Some(DueRecord { at, batch, stored_offset }) = self.order.due.front().copied() else {
@@ -127,7 +126,7 @@ impl Run {
             self.remove_missing(at);
             return Ok(None);
         };
-        let mut call = self.context.first_attempt(at, &open.envelope, record, now);
+        let mut call = Call::new(at, &open.envelope, record, now);
         if let Some(failed) = parked.failed {
             call.retry(now, *failed);
         }
@@ -160,8 +159,9 @@ impl Run {
         self.stream.as_ref().map(|stream| stream.progress.clocks)
     }
 
-    /// Takes one step among the new records and the due entries. Returns `None` if it has led to no call.
-    fn step_new(&mut self) -> Result<Option<Call>, Blocker> {
+    /// Takes one step among the new records and the due entries. Sets `next` if it leads to a call.
+    #[inline]
+    fn step_new(&mut self, next: &mut Option<Call>) -> Result<(), Blocker> {
         if self.order.open.is_none() && !self.order.is_past_new {
             self.open_next()?;
         }
@@ -169,11 +169,12 @@ impl Run {
         if let Some(clocks) = clocks
             && let Some(entry) = self.next_entry(clocks)?
         {
-            return self.take_entry(entry, clocks);
+            *next = self.take_entry(entry, clocks)?;
+            return Ok(());
         }
         let Some((input, open)) = self.order.open.as_mut().filter(|_| !self.order.is_over) else {
             self.order.is_over = true;
-            return Ok(None);
+            return Ok(());
         };
         let input = *input;
         let Some((offset, record)) = open.take_from(self.deliveries[input].cursor().next) else {
@@ -181,24 +182,27 @@ impl Run {
             self.deliveries[input].skip_to(open.envelope.end_offset());
             self.order.open = None;
             self.order.is_over = self.budget.decompressed >= RUN_BYTES_MAX;
-            return Ok(None);
+            return Ok(());
         };
         let at = InputOffset { input, offset };
-        let call = self.context.first_attempt(at, &open.envelope, record, self.order.now);
-        let call = self.context.with_clocks(call, clocks.unwrap_or_default());
+        let call = next.insert(Call::new(at, &open.envelope, record, self.order.now));
+        self.context.set_clocks(call, clocks.unwrap_or_default());
         let admission = match self.order.has_parked {
             _ if self.is_suspect(at) => Admission::Later,
             _ if self.order.has_isolated => Admission::Full,
-            true => self.deliveries.admission(record_info(offset, &call.message.record).key),
+            true => self.deliveries.admission(record_info(offset, &call.record).key),
             false => Admission::Now,
         };
         match admission {
-            Admission::Now if self.note(at, true) => self.prefetch_claims(),
+            Admission::Now if self.note(at, true) => self.prefetch(),
             Admission::Now => {}
-            Admission::Later if !self.order.has_backlog => self.park(&call),
+            Admission::Later if !self.order.has_backlog => self.park(call),
             Admission::Later | Admission::Full => self.order.is_over = true,
         }
-        Ok(Some(call).filter(|_| admission == Admission::Now))
+        if admission != Admission::Now {
+            *next = None;
+        }
+        Ok(())
     }
 
     /// Opens the next batch, if it is known to be next, and advances the clocks to it.
@@ -208,7 +212,7 @@ impl Run {
         let is_known = new.is_known(&self.deliveries);
         let oldest = new.oldest_append_ts();
         let fronts = inputs.iter().enumerate();
-        let fronts = fronts.filter_map(|(input, unread)| Some((input, &**unread.batches.front()?)));
+        let fronts = fronts.filter_map(|(input, unread)| Some((input, unread.batches.first()?)));
         // After the cut, a partition that was not read may have an earlier commit.
         let next =
             self.choose(fronts.filter(|(_, batch)| is_known && batch.stored.envelope.csn <= *cut));
@@ -256,7 +260,7 @@ impl Run {
     /// Parks a new record or timer without an attempt.
     pub(super) fn park(&mut self, call: &Call) {
         let InputOffset { input, offset } = call.at;
-        let info = || record_info(offset, &call.message.record);
+        let info = || record_info(offset, &call.record);
         self.deliveries[input].settle(offset, AttemptResult::Released, info);
         self.order.has_parked = true;
         self.order.has_isolated |= self.is_suspect(call.at);
@@ -293,12 +297,16 @@ impl Run {
         true
     }
 
-    /// Prefetches the idempotency keys of the next records.
-    fn prefetch_claims(&self) {
+    /// Prefetches the state and the idempotency keys of the next records of the current input.
+    fn prefetch(&mut self) {
+        let (Some((input, open)), Some(new)) = (&self.order.open, &self.order.new) else { return };
+        let later =
+            new.inputs[*input].batches.iter().map_while(|batch| batch.stored.batch.plain_records());
+        let records = open.last_and_rest().chain(later.flatten());
+        self.store.read_ahead(records.filter_map(|record| record.key));
         let idempotency = &self.context.idempotency;
-        if let Some((_, open)) = self.order.open.as_ref().filter(|_| !idempotency.is_none()) {
-            let records = open.last_and_rest().take(IN_FLIGHT_RECORDS_MAX);
-            let keys = records.filter_map(|(_, record)| {
+        if !idempotency.is_none() {
+            let keys = open.last_and_rest().take(IN_FLIGHT_RECORDS_MAX).filter_map(|record| {
                 let key = idempotency.plain_key_of(&record)?;
                 Some(match self.context.scopes_declared_keys() {
                     true => {

@@ -2,7 +2,7 @@
 
 use logmill_log::StoredBatch;
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{Envelope, Offset, PlainBatch, Record, RecordBatch, RecordRef};
+use logmill_model::{EncodedRecord, Envelope, Offset, PlainBatch, RecordBatch, RecordRef};
 
 use super::Blocker;
 
@@ -30,19 +30,13 @@ impl OpenBatch {
     }
 
     /// The last record that was taken, and those after it.
-    pub(super) fn last_and_rest(&self) -> impl Iterator<Item = (Offset, RecordRef<'_>)> {
-        let base = self.envelope.base_offset;
-        let records = self.records.iter_after(self.last);
-        records.map(move |record| (RecordBatch::offset_at(base, record.offset_delta), record))
-    }
-
-    /// Whether there are records after the position.
-    pub(super) fn has_rest(&self) -> bool {
-        self.position < self.bytes()
+    pub(super) fn last_and_rest(&self) -> impl Iterator<Item = RecordRef<'_>> {
+        self.records.iter_after(self.last)
     }
 
     /// Takes the first record at or after an offset, and moves the position past it.
-    pub fn take_from(&mut self, from: Offset) -> Option<(Offset, Record)> {
+    #[inline]
+    pub fn take_from(&mut self, from: Offset) -> Option<(Offset, EncodedRecord)> {
         let base = self.envelope.base_offset;
         if from < self.next {
             self.position = 0;
@@ -53,7 +47,7 @@ impl OpenBatch {
             self.position += record.encoded().len();
             self.next = offset.next();
             if offset >= from {
-                return Some((offset, record.to_record(self.records.bytes())));
+                return Some((offset, self.records.share(&record)));
             }
         }
         None

@@ -1,10 +1,10 @@
 //! The clocks, timers and tables of a stream module's run.
 
-use bytes::Bytes;
 use logmill_log::StoredBatch;
 use logmill_model::limits::ENTRY_KEY_BYTES_MAX;
 use logmill_model::{
-    BatchBuilder, Clocks, EventTime, LogLevel, Offset, PartitionId, Timer, Timestamp,
+    BatchBuilder, Clocks, EventTime, LogLevel, Offset, PartitionId, RecordParts, RecordView, Timer,
+    Timestamp,
 };
 use logmill_state::delivery::{Delivery, LaneDelivery as _, Settlement, ordering_key};
 use logmill_state::internal::{
@@ -94,7 +94,7 @@ impl Run {
                 stream.progress.set_table_position(partition, open.envelope.end_offset());
                 break;
             };
-            self.copy_row(partition, offset, record.key, record.value)?;
+            self.copy_row(partition, offset, record.key(), record.value())?;
             if let Some(stream) = &mut self.stream {
                 stream.progress.set_table_position(partition, offset.next());
             }
@@ -109,8 +109,8 @@ impl Run {
         &mut self,
         partition: PartitionId,
         offset: Offset,
-        key: Option<Bytes>,
-        value: Option<Bytes>,
+        key: Option<&[u8]>,
+        value: Option<&[u8]>,
     ) -> Result<(), Blocker> {
         let Some(key) = key.filter(|key| key.len() <= ENTRY_KEY_BYTES_MAX) else {
             let topic = self.catalog.display_topic(partition.topic);
@@ -121,11 +121,9 @@ impl Run {
             self.context.spec().log.write(self.order.now, LogLevel::Warn, None, &text);
             return Ok(());
         };
-        // A copy does not keep the whole batch in memory.
-        let value = value.as_deref().map(Bytes::copy_from_slice);
-        let state = &mut self.store.lock().state;
+        let state = &mut self.store.state;
         state.begin();
-        state.change(StateKey::row(partition.topic, &key).into(), value)?;
+        state.change(&StateKey::row(partition.topic, key), value)?;
         if state.exceeds(self.context.max_state_bytes) {
             return Err(self.context.state_full());
         }
@@ -145,14 +143,14 @@ impl Run {
             positions
                 .filter(|(partition, _)| partition.topic == table)
                 .for_each(|(_, next)| *next = Offset::ZERO);
-            let state = &mut self.store.lock().state;
+            let state = &mut self.store.state;
             let rows =
                 state.scan(&StateKey::row(table, &[]), None, ROWS_DELETED_MAX, usize::MAX)?;
             if rows.is_empty() {
                 stream.progress.tables.retain(|(partition, _)| partition.topic != table);
             }
             for (key, _) in rows {
-                self.budget.bytes += state.change_now(key, None)?;
+                self.budget.bytes += state.change_now(&key, None)?;
             }
         }
         Ok(())
@@ -190,7 +188,7 @@ impl Run {
             let key_hash = self.order.has_parked.then(|| key_hash_of(order, key));
             key_hash.filter(|key_hash| self.deliveries.blocks(*key_hash))
         };
-        let state = &mut self.store.lock().state;
+        let state = &mut self.store.state;
         let entry = state.next_due(clocks, key_hash)?;
         // A timer that fails needs room among the parked records.
         if state.due.is_held_full() || (entry.is_some() && !self.deliveries.has_room()) {
@@ -202,7 +200,7 @@ impl Run {
 
     /// Whether entries that are not held are due, and the run may go on to fire them.
     pub(super) fn has_entry_backlog(&self, clocks: Clocks) -> bool {
-        let due = &self.store.lock().state.due;
+        let due = &self.store.state.due;
         due.has_due(clocks) && !due.is_held_full() && self.deliveries.has_room()
     }
 
@@ -216,7 +214,7 @@ impl Run {
         stream.firing_before = Some(parked.arrival.as_ref().map_or(0, |arrival| arrival.sequence));
         let order = self.context.spec().policy.order;
         let key_hash = ordering_key(order, parked.key);
-        let state = &mut self.store.lock().state;
+        let state = &mut self.store.state;
         Ok(state.next_due_of(key_hash, clocks, |key| key_hash_of(order, key))?)
     }
 
@@ -224,7 +222,7 @@ impl Run {
     pub(super) fn release_entries(&mut self) {
         if let Some(stream) = &mut self.stream {
             stream.firing_before = None;
-            self.store.lock().state.due.release(|key_hash| self.deliveries.blocks(key_hash));
+            self.store.state.due.release(|key_hash| self.deliveries.blocks(key_hash));
         }
     }
 
@@ -237,7 +235,7 @@ impl Run {
         let timer = match entry {
             DueEntry::Timer(timer) => timer,
             DueEntry::Expired(key) => {
-                self.budget.bytes += self.store.lock().state.change_now(key, None)?;
+                self.budget.bytes += self.store.state.change_now(&key, None)?;
                 self.order.is_over |= self.budget.is_exhausted(&self.result);
                 return Ok(None);
             }
@@ -254,7 +252,7 @@ impl Run {
         }
         if let Some(timer) = call.timer() {
             let key = StateKey::entry(&timer.key, &timer.entry.name);
-            self.budget.bytes += self.store.lock().state.change_now(key.into(), None)?;
+            self.budget.bytes += self.store.state.change_now(&key, None)?;
         }
         self.park(&call);
         Ok(None)
@@ -272,11 +270,12 @@ impl Run {
             delivery.set_arrival(call.at.offset, Arrival { sequence, clocks: times.clocks, timer });
         }
         if timer.is_some() {
-            let mut record = call.message.record.clone();
+            let mut record = RecordParts::from(&call.record);
             // Only another attempt needs the value.
             record.value.take_if(|_| *settlement == Settlement::Final);
             self.budget.bytes += BatchBuilder::encoded_bytes(&record);
-            return self.result.timers.push(record);
+            self.result.has_failed_timers |= record.value.is_some();
+            return self.result.timers.push(&record).expect("an entry fits a batch");
         }
         if !stream.context.reads_event_time() || !times.has_own_time {
             return;
@@ -308,9 +307,10 @@ impl Run {
 
     /// Stores the progress in the lane's first cursor.
     pub(super) fn finish_stream(&mut self) {
+        self.store.state.file_postponed();
         self.release_entries();
         let Some(stream) = &mut self.stream else { return };
-        let state = &self.store.lock().state;
+        let state = &self.store.state;
         let has_changes =
             state.has_run_changes() || self.deliveries.iter().any(Delivery::has_changes);
         // A blocked lane waits, instead of committing only its clocks repeatedly.

@@ -4,7 +4,8 @@
 //! it. Those of a source that the lane does not read go between the recorded attempts. All others follow
 //! the last recorded attempt. Those of a former source are left out.
 
-use logmill_model::{Csn, Envelope, Offset};
+use logmill_model::{Csn, EncodedRecord, Envelope, Offset};
+use logmill_runtime::lanes::call::Call;
 use logmill_state::delivery::InputOffset;
 use logmill_state::internal::{InputPosition, RecordPosition, ReplayInput, ReplayRange};
 use logmill_state::store::state_before;
@@ -195,7 +196,7 @@ impl InOrder<'_> {
             let input = runner.input_of(position.partition).filter(|_| !run.is_over());
             let Some(input) = input else { continue };
             let at = InputOffset { input, offset };
-            let call = runner.consumer.first_attempt(at, &envelope, record.clone(), now);
+            let call = Call::new(at, &envelope, EncodedRecord::new(&record), now);
             let call = runner.consumer.with_clocks(call, clocks.unwrap_or_default());
             let mut call = run.resume(call, attempts.first_ts);
             runner.store.set_commit(None);
