@@ -74,17 +74,22 @@ async fn limits_apply_immediately_and_must_fit_the_machine() {
         .run("module limits m --memory 1KiB")
         .await
         .rejected(1, "memory must be between 64 KiB and 4 GiB");
+    // Only the limits of the routers of one topic add up.
     let component = guest("scripted").await;
-    for number in 0..=100 {
-        assert!(number < 100, "400 GiB fit this machine");
-        let flags = "--on in --out out --memory 4GiB --paused";
-        let result =
-            broker.try_deploy(&format!("m{number}"), World::Consumer, &component, flags).await;
-        if result.stderr.contains("but the machine has") {
-            break;
-        }
-        result.ok();
+    let machine = logmill_platform::current().memory_bytes();
+    let limit = (machine / 2).min(4 << 30);
+    let flags = format!("--on in --out out --memory {limit} --paused");
+    assert!(machine / limit < 100, "400 GiB fit this machine");
+    for number in 0..=machine / limit {
+        broker.deploy(&format!("m{number}"), World::Consumer, &component, &flags).await;
     }
+    for number in 0..machine / 2 / limit {
+        broker.deploy(&format!("r{number}"), World::Router, &component, &flags).await;
+    }
+    broker
+        .try_deploy("r", World::Router, &component, &flags)
+        .await
+        .rejected(1, "but the machine has");
 }
 
 #[tokio::test]

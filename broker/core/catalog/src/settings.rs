@@ -24,7 +24,7 @@ use logmill_wire::DeployRequest;
 use crate::egress::access::HttpAccess;
 use crate::egress::{url, webhook_headers};
 use crate::limits::LEASE_MS_RANGE;
-use crate::{Catalog, DeploymentSet, Error, Principal, Role};
+use crate::{Catalog, Error, Principal, Role};
 use previous::Previous;
 
 /// The pause reason of a deployment that was deployed paused, or paused by an operator.
@@ -183,7 +183,14 @@ impl ResolvedSettings {
     ) -> Result<Self, Error> {
         let resolved =
             Self::resolve(principal, request, Some(&module.worlds), module.is_stream, catalog)?;
-        check_limits(&resolved.limits, resolved.settings.world(), &request.name, catalog, machine)?;
+        check_limits(
+            &resolved.limits,
+            resolved.settings.world(),
+            &request.name,
+            &resolved.settings.on,
+            catalog,
+            machine,
+        )?;
         principal.check_quotas(catalog, &request.name, resolved.limits.memory_bytes)?;
         Ok(resolved)
     }
@@ -289,11 +296,15 @@ fn change_config(config: &mut Vec<(String, String)>, request: &DeployRequest) ->
     Ok(())
 }
 
-/// Checks the limits of a deployment, and that the machine has the memory for one instance of each.
+/// Checks the limits of a deployment with the sources `on`, and that the machine has the memory for its calls.
+///
+/// The limits of other deployments do not matter, since calls take turns when memory is scarce. Only the routers of
+/// one topic have to run together.
 pub(crate) fn check_limits(
     limits: &ModuleLimits,
     world: World,
     name: &DeploymentName,
+    on: &[TopicName],
     catalog: &Catalog,
     machine: u64,
 ) -> Result<(), Error> {
@@ -307,8 +318,6 @@ pub(crate) fn check_limits(
         let ms = limits.deadline_ms;
         return Err(rejected(format!("deadline must be between 1ms and 60s, got {ms}ms")));
     }
-    let others = catalog.deployments_in(DeploymentSet::Modules).filter(|(other, _)| *other != name);
-    let others: u64 = others.map(|(_, record)| record.limits.memory_bytes).sum();
     let state = limits.max_state_bytes;
     if world != World::Consumer && state != ModuleLimits::default().max_state_bytes {
         return Err(rejected(format!("--max-state applies only to consumers, not to a {world}")));
@@ -316,13 +325,18 @@ pub(crate) fn check_limits(
     if state == 0 {
         return Err(rejected("the state limit must be at least 1 byte"));
     }
-    if others + limits.memory_bytes > machine {
-        let mib = |bytes: u64| bytes >> 20;
+    let other_routers = |topic| {
+        let others = catalog.users(topic, Role::Router).filter(|(other, _)| *other != name);
+        others.filter_map(|(other, _)| Some(catalog.deployment(other)?.limits.memory_bytes)).sum()
+    };
+    let others: u64 =
+        on.iter().filter(|_| world == World::Router).map(other_routers).max().unwrap_or(0);
+    if others + limits.memory_bytes > machine / 2 {
+        let who = if others > 0 { "the routers of its topic" } else { "an instance" };
         return Err(rejected(format!(
-            "its instances may use {} MiB and those of other deployments {} MiB, but the machine has {} MiB; lower a limit with `logmill module limits NAME --memory`",
-            mib(limits.memory_bytes),
-            mib(others),
-            mib(machine)
+            "{who} may use {} MiB, but the machine has {} MiB and allows half of that; lower --memory",
+            (others + limits.memory_bytes) >> 20,
+            machine >> 20
         )));
     }
     Ok(())

@@ -84,7 +84,7 @@ impl Options {
             retention_interval: Duration::from_secs(1),
             state_history: Duration::from_secs(3600),
             state_budget: StateBudget::new(
-                StateBudget::MEMORY_BYTES,
+                StateBudget::default_memory_bytes(),
                 StateBudget::CHECKPOINT_BYTES,
             ),
             cluster: None,
@@ -118,6 +118,7 @@ impl Options {
             cache: Some(shared.unwrap_or_else(|| self.data_dir.join("cache"))),
             compile_in_subprocess: self.compile_in_subprocess,
             between_ticks: Some(pool::yield_if_preempted),
+            before_growth: Some(pool::wait_for_memory),
             ..logmill_wasm::Settings::default()
         })
         .map_err(|error| Error::Wasm(error.into()))

@@ -4,11 +4,19 @@ use std::time::Duration;
 
 use logmill_model::limits::{COMMIT_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
 
-/// Instances that lanes cache between runs, and their memory in MiB. Each uses about four of the
-/// process's 65,530 memory mappings.
-pub(crate) const INSTANCES_MAX: usize = 4096;
+/// Instances that are cached between calls. Each uses about four of the process's 65,530 memory mappings, and
+/// 4 GiB of its 128 TiB of addresses.
+pub(crate) const INSTANCES_MAX: u64 = 4096;
 /// Cached instances use at most 1/N of the machine's memory.
 pub(crate) const INSTANCES_MEMORY_PART: u64 = 4;
+/// Different modules that are loaded. Each uses a few memory mappings and a file descriptor.
+pub(crate) const LOADED_MODULES_MAX: u64 = 4096;
+/// Their code uses at most 1/N of the machine's memory.
+pub(crate) const CODE_MEMORY_PART: u64 = 4;
+/// The running jobs of one kind of pool share 1/N of the machine's memory for the growth of their instances.
+pub(crate) const GROWTH_MEMORY_PART: u64 = 16;
+/// The growth for which a job never waits, in bytes. The number of workers bounds the total.
+pub(crate) const GROWTH_FREE_BYTES: u64 = 4 << 20;
 /// A queue with records but no workers is reported after this time, in milliseconds.
 pub(crate) const QUEUE_ABANDONED_AFTER_MS: u64 = 60_000;
 /// Records and acks that a queue's lane handles for one commit: their changes must fit one batch.
@@ -85,6 +93,8 @@ pub(crate) const RUN_TIME_MAX: Duration = Duration::from_millis(20);
 pub(crate) const SHARED_RUN_TIME_MAX: Duration = Duration::from_millis(2);
 /// Bytes of outputs, dead letters, module state and claims that a lane collects before it commits.
 pub const RUN_BYTES_MAX: usize = 2 << 20;
+/// The usual size of a full batch of those outputs.
+pub(crate) const RUN_BATCH_BYTES: usize = 64 << 10;
 /// Batches of outputs and dead letters that a lane collects before it commits.
 pub(crate) const RUN_BATCHES_MAX: usize = 1000;
 /// Consecutive records that a deployment's module may fail on before the deployment is paused.
@@ -96,6 +106,10 @@ pub const READ_BYTES_MAX: usize = 1 << 20;
 pub(crate) const STATE_CALL_BYTES_MAX: usize = 2 << 20;
 /// Reads of the state's disk cache per call. Their time does not count towards the call's deadline.
 pub(crate) const STATE_CALL_DISK_READS_MAX: u64 = 20_000;
+/// Memory by which a lane's state table grows until the keys with durable values are evicted.
+pub(crate) const STATE_TABLE_BYTES: usize = 12 << 20;
+/// Memory of the largest state table that a lane keeps while it has no run and no commit in flight.
+pub(crate) const STATE_TABLE_IDLE_BYTES: usize = 256 << 10;
 /// Bytes of entries after which a module's scan ends.
 pub(crate) const SCAN_PAGE_BYTES: usize = 1 << 20;
 /// Bytes of the index by due time that a lane keeps in memory for each clock.
@@ -108,17 +122,14 @@ pub(crate) const TIMER_DEPTH_MAX: u32 = 65_536;
 pub(crate) const TIMER_CATCH_UP_MAX: u64 = 1 << 24;
 /// An event time that is further ahead of its append time moves no watermark, in milliseconds.
 pub(crate) const EVENT_TIME_AHEAD_MS: u64 = 60_000;
-/// How often a lane checks for idle partitions and upstream watermarks, and for new table records.
-pub const WATERMARK_CHECK: Duration = Duration::from_millis(100);
-pub const TABLE_CHECK: Duration = Duration::from_secs(1);
-/// While all partitions are idle, the steps in which a watermark is committed for downstream lanes, in
-/// milliseconds.
+/// The least time between two looks at the watermarks of other lanes, which may change with each of their commits.
+pub const WATERMARK_DELAY: Duration = Duration::from_millis(100);
+/// The least time between two copies of table records, unless a record needs them.
+pub const TABLE_DELAY: Duration = Duration::from_secs(1);
+/// The least step in which an idle lane commits its watermark for lanes that wait for it, in milliseconds.
 pub(crate) const IDLE_WATERMARK_STEP_MS: u64 = 1000;
 /// Upstream watermarks that a lane keeps for each partition until it has read up to them.
 pub(crate) const UPSTREAM_MARKS_MAX: usize = 256;
-/// Records, and their approximate bytes, that one batch call passes to a module.
-pub(crate) const BATCH_CALL_RECORDS_MAX: usize = 64;
-pub(crate) const BATCH_CALL_BYTES: usize = 32 << 10;
 /// Keys that a deployment may have claimed within its window, with those of records in flight: 236 MB.
 pub(crate) const CLAIMS_MAX: usize = 10_800_000;
 /// Keys that one call may claim, in bytes, with 64 for each.
@@ -172,8 +183,8 @@ pub(crate) const FOUND_KEPT: Duration = Duration::from_secs(60);
 pub(crate) const COMPILED_MODULES_MAX: usize = 8;
 pub(crate) const COMPILED_KEPT: Duration = Duration::from_secs(30);
 
-/// Maximum interval between clock checks, since the clock may be adjusted.
-pub const SCHEDULE_CHECK: Duration = Duration::from_millis(500);
+/// The longest timer of a lane. A due time may be too far away for one.
+pub(crate) const SLEEP_MAX: Duration = Duration::from_secs(86_400);
 
 /// How often the shards of a stream module exchange the activity of their lanes.
 pub(crate) const LANE_REPORT_EVERY: Duration = Duration::from_millis(500);

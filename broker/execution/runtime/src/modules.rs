@@ -9,6 +9,7 @@ pub mod failures;
 pub mod filter;
 pub mod handler;
 pub mod in_flight;
+pub(crate) mod instances;
 pub(crate) mod log;
 pub mod outputs;
 pub mod pool;
@@ -28,7 +29,9 @@ use logmill_wasm::{Module, Runtime};
 use parking_lot::{Mutex, MutexGuard};
 use sha2::{Digest, Sha256};
 
-use crate::limits::{COMPILED_MODULES_MAX, FOUND_KEPT, UPLOAD_KEPT};
+use crate::limits::{
+    CODE_MEMORY_PART, COMPILED_MODULES_MAX, FOUND_KEPT, LOADED_MODULES_MAX, UPLOAD_KEPT,
+};
 use crate::{CatalogError, Error, StateError};
 
 /// The modules stored alongside a log.
@@ -114,7 +117,10 @@ impl Modules {
             .runtime
             .compile(bytes)
             .map_err(|error| Error::ModuleRejected(error.to_string()))?;
+        let bytes_max = logmill_platform::current().memory_bytes() / CODE_MEMORY_PART;
         let mut compiled = self.lock();
+        let in_use = compiled.iter().map(|entry| &entry.module).filter(|other| other.is_shared());
+        check_room(in_use.chain([&module]), bytes_max)?;
         compiled.push_back(Compiled { module: module.clone(), used: Instant::now() });
         let unused = |entry: &Compiled| !entry.module.is_shared();
         if compiled.iter().filter(|entry| unused(entry)).count() > COMPILED_MODULES_MAX {
@@ -146,6 +152,19 @@ pub async fn precompile(
 ) -> Result<(), Error> {
     let (compiled, undeployed) = Default::default();
     Arc::new(Modules { objects, runtime, compiled, undeployed }).get(digest).await.map(drop)
+}
+
+/// Checks that these modules may be loaded together.
+fn check_room<'a>(modules: impl Iterator<Item = &'a Module>, bytes_max: u64) -> Result<(), Error> {
+    let least =
+        |module: &Module| bytes_max / LOADED_MODULES_MAX * u64::from(module.memories().max(1));
+    if modules.map(|module| module.code_bytes().max(least(module))).sum::<u64>() <= bytes_max {
+        return Ok(());
+    }
+    Err(Error::ModuleRejected(format!(
+        "no room for its code: this machine holds at most {} MiB of compiled code, in at most {LOADED_MODULES_MAX} different modules; delete a deployment, or add memory",
+        bytes_max >> 20
+    )))
 }
 
 /// The stored modules.

@@ -72,7 +72,7 @@ impl Planner<'_> {
         )?;
         let keeps_version = resolved.keeps_version();
         let ResolvedSettings { settings, limits, state, declared: in_file, previous } = resolved;
-        self.check_capacity(principal, name, settings.world(), limits)?;
+        self.check_capacity(principal, name, &settings, limits)?;
         self.check_requests(name, &settings)?;
         require_complete_reset(&self.catalog, name)?;
         let before = self.catalog.deployment(name).map(|record| DeploymentRecord::clone(record));
@@ -138,11 +138,19 @@ impl Planner<'_> {
         &self,
         principal: &Principal,
         name: &DeploymentName,
-        world: World,
+        settings: &DeploymentSpec,
         limits: ModuleLimits,
     ) -> Result<(), Error> {
+        let world = settings.world();
         if world.has_module() {
-            check_limits(&limits, world, name, &self.catalog, self.environment.memory_bytes)?;
+            check_limits(
+                &limits,
+                world,
+                name,
+                &settings.on,
+                &self.catalog,
+                self.environment.memory_bytes,
+            )?;
         }
         principal.check_quotas(&self.catalog, name, limits.memory_bytes)
     }
@@ -349,6 +357,9 @@ impl Planner<'_> {
         }
         require_complete_reset(&self.catalog, name)?;
         self.check_requests(name, settings)?;
+        if record.world == World::Router && settings.on != active.settings.on {
+            self.check_capacity(self.principal, name, settings, record.limits)?;
+        }
         for topic in settings.on.iter().chain(settings.tables()) {
             self.topic(topic)?;
         }
@@ -378,7 +389,7 @@ impl Planner<'_> {
         if limits == record.limits {
             return Ok(());
         }
-        self.check_capacity(self.principal, name, record.world, limits)?;
+        self.check_capacity(self.principal, name, &active.settings, limits)?;
         let [before, after] =
             [record.limits, limits].map(|limits| by_name((None, &active.settings, limits)));
         self.report().changed = changes(&before, &after);

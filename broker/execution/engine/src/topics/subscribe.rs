@@ -189,16 +189,14 @@ impl Subscription {
         let partition = self.partition.index;
         let from = self.next;
         let job = move || match selector {
-            Selector::Module(_, filter) => {
-                let mut filter = filter.lock();
-                active.into_iter().for_each(|version| filter.follow(version));
+            Selector::Module(_, filter) => filter.lock().run(active, |filter| {
                 filter_batches(&batches, from, |stored, records, record, offset| {
                     let record = record.to_record(records.bytes());
                     let message = message(&topic, partition, offset, stored, record);
                     Ok(filter.matches_for_subscriber(&message, offset)?)
                 })
                 .map(|(batches, after)| (batches, Vec::new(), after))
-            }
+            }),
             Selector::Expression(expression) => {
                 let mut unevaluated = Vec::new();
                 filter_batches(&batches, from, |stored, _, record, offset| {

@@ -11,6 +11,7 @@ use logmill_wasm::{Failure, Instance};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use super::instances::InstanceSlot;
 use crate::limits::ROUTER_INSTANCES_MAX;
 use crate::modules::handler::Guest;
 use crate::modules::outputs::Grants;
@@ -28,7 +29,13 @@ pub struct ActiveVersion {
     /// Counts the calls of a router.
     pub calls: AtomicU64,
     /// Idle instances of a router.
-    idle: Mutex<Vec<Instance>>,
+    idle: Mutex<Vec<InstanceSlot<Instance>>>,
+}
+
+/// An instance that a job uses.
+pub struct TakenInstance {
+    pub instance: Instance,
+    slot: InstanceSlot<Instance>,
 }
 
 impl ActiveVersion {
@@ -45,16 +52,18 @@ impl ActiveVersion {
     }
 
     /// Takes an idle instance, or creates one.
-    pub fn take_instance(&self, now: Timestamp) -> Result<Instance, Failure> {
-        let idle = self.idle.lock().pop();
-        idle.map_or_else(|| self.guest.logged_instance(now), Ok)
+    pub fn take_instance(&self, now: Timestamp) -> Result<TakenInstance, Failure> {
+        let slot = self.idle.lock().pop().unwrap_or_default();
+        let instance = slot.take().map_or_else(|| self.guest.logged_instance(now), Ok)?;
+        Ok(TakenInstance { instance, slot })
     }
 
     /// Returns an instance, for the next batch, unless it needs a replacement.
-    pub fn put_instance(&self, instance: Instance) {
+    pub fn put_instance(&self, TakenInstance { instance, slot }: TakenInstance) {
+        slot.put(Some(instance).filter(|instance| !instance.needs_replacement()));
         let mut idle = self.idle.lock();
-        if !instance.needs_replacement() && idle.len() < ROUTER_INSTANCES_MAX {
-            idle.push(instance);
+        if idle.len() < ROUTER_INSTANCES_MAX {
+            idle.push(slot);
         }
     }
 }

@@ -7,6 +7,7 @@ use logmill_state::clock::Clock;
 use logmill_state::seed::seed;
 use logmill_wasm::{CallContext, Instance};
 
+use super::instances::InstanceSlot;
 use crate::Error;
 use crate::modules::active_version::ActiveVersion;
 
@@ -14,20 +15,30 @@ use crate::modules::active_version::ActiveVersion;
 pub struct Filter {
     deployment: DeploymentName,
     active: Arc<ActiveVersion>,
+    /// Set only during a job.
     instance: Option<Instance>,
+    slot: InstanceSlot<Instance>,
     clock: Clock,
 }
 
 impl Filter {
     pub fn new(deployment: DeploymentName, active: Arc<ActiveVersion>, clock: Clock) -> Self {
-        Self { deployment, active, instance: None, clock }
+        Self { deployment, active, instance: None, slot: InstanceSlot::default(), clock }
     }
 
-    /// Switches to the version that is active now.
-    pub fn follow(&mut self, active: Arc<ActiveVersion>) {
-        if !Arc::ptr_eq(&self.active, &active) {
+    /// Makes the calls of one job, after switching to the version that is `active` now, if one is given.
+    pub fn run<T>(
+        &mut self,
+        active: Option<Arc<ActiveVersion>>,
+        job: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        self.instance = self.slot.take();
+        if let Some(active) = active.filter(|active| !Arc::ptr_eq(&self.active, active)) {
             (self.active, self.instance) = (active, None);
         }
+        let result = job(self);
+        self.slot.put(self.instance.take());
+        result
     }
 
     /// Like [`matches`](Self::matches), but an error has no stack trace.

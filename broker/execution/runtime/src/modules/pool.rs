@@ -7,6 +7,7 @@
 //! fair share.
 
 mod fair_queue;
+mod growth;
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -23,6 +24,8 @@ use tokio::sync::oneshot;
 use crate::limits::{SLOW_JOB, WORKERS_MAX};
 use crate::{Error, StateError};
 use fair_queue::FairQueue;
+use growth::Growth;
+pub(super) use growth::GrowthBudget;
 
 /// How often a paused guest checks for cancellation.
 const CANCEL_CHECK: Duration = Duration::from_millis(20);
@@ -47,6 +50,7 @@ struct Shared {
     waiting: AtomicUsize,
     cores: usize,
     niceness: i32,
+    memory: Arc<GrowthBudget>,
 }
 
 struct State {
@@ -82,6 +86,7 @@ struct RunningJob {
     /// CPU time used before `since`.
     before: Duration,
     is_slow: bool,
+    growth: Growth,
 }
 
 thread_local! {
@@ -96,16 +101,29 @@ pub fn yield_if_preempted(is_canceled: &dyn Fn() -> bool) {
     }
 }
 
+/// Pauses this thread's job until its instances may grow by `bytes`. Returns early on cancellation.
+pub fn wait_for_memory(bytes: u64, is_canceled: &dyn Fn() -> bool) {
+    if let Some(mut job) = RUNNING_JOB.take() {
+        job.wait_for_memory(bytes, is_canceled);
+        RUNNING_JOB.set(Some(job));
+    }
+}
+
 impl Pool {
     /// Starts a worker for each core. Their niceness is added to that of the process.
-    pub(crate) fn start(cores: usize, niceness: i32) -> std::io::Result<Self> {
+    pub(crate) fn start(
+        cores: usize,
+        niceness: i32,
+        memory: Arc<GrowthBudget>,
+    ) -> std::io::Result<Self> {
         let cores = cores.max(1);
         let queue = FairQueue::new();
         let granted = VecDeque::new();
         let state = State { queue, granted, running: 0, workers: 0, idle: 0, closed: false };
         let work = Condvar::new();
         let waiting = AtomicUsize::new(0);
-        let shared = Arc::new(Shared { state: state.into(), work, waiting, cores, niceness });
+        let shared =
+            Arc::new(Shared { state: state.into(), work, waiting, cores, niceness, memory });
         for _ in 0..cores {
             Shared::start_worker(&shared, &mut shared.lock())?;
         }
@@ -260,6 +278,13 @@ impl Shared {
     }
 }
 
+impl State {
+    /// Whether there is no thread for another job, so that none may give up its core.
+    fn is_full(&self) -> bool {
+        self.workers >= WORKERS_MAX && self.idle == 0
+    }
+}
+
 impl Paused {
     fn resume(&self) {
         self.may_run.store(true, Ordering::Release);
@@ -271,7 +296,14 @@ impl RunningJob {
     fn new(pool: &Arc<Shared>, payer: Payer) -> Self {
         let since = Instant::now();
         let before = Duration::ZERO;
-        Self { pool: Arc::clone(pool), payer, since, before, is_slow: false }
+        Self {
+            pool: Arc::clone(pool),
+            payer,
+            since,
+            before,
+            is_slow: false,
+            growth: Growth::new(&pool.memory),
+        }
     }
 
     fn yield_if_preempted(&mut self, is_canceled: &dyn Fn() -> bool) {
@@ -285,9 +317,8 @@ impl RunningJob {
             return;
         }
         let mut state = self.pool.lock();
-        let is_full = state.workers >= WORKERS_MAX && state.idle == 0;
         let is_crowded = state.running > self.pool.cores;
-        if is_full || !(is_crowded || state.queue.should_yield(&self.payer, ran)) {
+        if state.is_full() || !(is_crowded || state.queue.should_yield(&self.payer, ran)) {
             return;
         }
         let guest = Arc::new(Paused { thread: thread::current(), may_run: AtomicBool::new(false) });
@@ -297,14 +328,39 @@ impl RunningJob {
         drop(self.pool.grant(state, 0));
         while !guest.may_run.load(Ordering::Acquire) {
             thread::park_timeout(CANCEL_CHECK);
-            if is_canceled() && self.take_back(&guest) {
+            // Jobs that wait for this one may hold all cores.
+            let is_awaited = self.growth.has_turn && self.pool.lock().is_full();
+            if (is_awaited || is_canceled()) && self.take_back(&guest) {
                 break;
             }
         }
         (self.since, self.before) = (Instant::now(), self.before + ran);
     }
 
-    /// Resumes a canceled guest ahead of the queue. Returns `false` if it was already scheduled.
+    fn wait_for_memory(&mut self, bytes: u64, is_canceled: &dyn Fn() -> bool) {
+        // How long it ran before it gave up its core.
+        let mut ran = None;
+        while !self.growth.try_add(bytes) && !is_canceled() {
+            if ran.is_none()
+                && let mut state = self.pool.lock()
+                && !state.is_full()
+            {
+                state.queue.charge(&self.payer, *ran.insert(self.since.elapsed()));
+                state.running -= 1;
+                drop(self.pool.grant(state, 0));
+            }
+            thread::park_timeout(CANCEL_CHECK);
+        }
+        if let Some(ran) = ran {
+            // If that exceeds the cores, a job yields at its next tick.
+            let mut state = self.pool.lock();
+            state.running += 1;
+            drop(self.pool.grant(state, 0));
+            (self.since, self.before) = (Instant::now(), self.before + ran);
+        }
+    }
+
+    /// Resumes a guest ahead of the queue. Returns `false` if it was already scheduled.
     fn take_back(&self, guest: &Arc<Paused>) -> bool {
         let mut state = self.pool.lock();
         let is_guest = |waiting: &Waiting| matches!(waiting, Waiting::Paused(paused) if Arc::ptr_eq(paused, guest));
@@ -334,8 +390,39 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn jobs_that_need_much_memory_take_turns_and_delay_no_small_one() {
+        let pool = Pool::start(1, 0, GrowthBudget::new(100 << 20)).unwrap();
+        let end = Arc::new(AtomicBool::new(false));
+        let grown = Arc::new(AtomicUsize::new(0));
+        let mut large = Vec::new();
+        for name in ["a", "b", "c"] {
+            let (started, has_started) = oneshot::channel();
+            let (grown, spin) = (Arc::clone(&grown), spin(Arc::clone(&end)));
+            let job = move || {
+                started.send(()).unwrap();
+                (0..1000).for_each(|_| wait_for_memory(1 << 20, &|| false));
+                assert_eq!(grown.fetch_add(1, Ordering::SeqCst), 0);
+                spin();
+                grown.fetch_sub(1, Ordering::SeqCst);
+            };
+            large.push(pool.begin(payer(name), job).unwrap());
+            has_started.await.unwrap();
+        }
+        // Together they exceed the budget, unless each returns its memory.
+        for _ in 0..20 {
+            pool.run(payer("small"), || wait_for_memory(12 << 20, &|| false)).await.unwrap();
+        }
+        pool.run(payer("canceled"), || wait_for_memory(1 << 30, &|| true)).await.unwrap();
+        end.store(true, Ordering::Relaxed);
+        for job in large {
+            job.await.unwrap();
+        }
+        pool.close();
+    }
+
+    #[tokio::test]
     async fn endless_jobs_starve_neither_others_nor_each_other() {
-        let pool = Pool::start(2, 0).unwrap();
+        let pool = Pool::start(2, 0, GrowthBudget::new(0)).unwrap();
         let end = Arc::new(AtomicBool::new(false));
         let mut loops = Vec::new();
         for name in ["a", "b", "c"] {
@@ -358,7 +445,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_canceled_job_exits_without_being_scheduled() {
-        let pool = Pool::start(1, 0).unwrap();
+        let pool = Pool::start(1, 0, GrowthBudget::new(0)).unwrap();
         let end = Arc::new(AtomicBool::new(false));
         let canceled = Arc::new(AtomicBool::new(false));
         let seen = Arc::clone(&canceled);
@@ -389,7 +476,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_panic_is_reported_to_the_caller_and_the_pool_keeps_working() {
-        let pool = Pool::start(1, 0).unwrap();
+        let pool = Pool::start(1, 0, GrowthBudget::new(0)).unwrap();
         let panicked = pool.run(None, || assert!(std::hint::black_box(false), "on purpose")).await;
         assert!(matches!(panicked, Err(Error::State(StateError::Panicked(_)))));
         assert_eq!(pool.run(None, || 7).await.unwrap(), 7);

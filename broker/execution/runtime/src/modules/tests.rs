@@ -46,10 +46,13 @@ fn an_unused_module_is_removed_unless_it_was_just_uploaded() {
 }
 
 #[test]
-fn compiled_code_is_dropped_when_unused_for_a_while() {
+fn compiled_code_is_limited_and_dropped_when_unused_for_a_while() {
     let modules = wait(open(&MemoryObjects::default()));
     let deployed = modules.compile(COMPONENT).unwrap();
     let digest = deployed.description().digest;
+    let fits = |count, bytes_max| check_room((0..count).map(|_| &deployed), bytes_max).is_ok();
+    assert!(fits(2, 2 * deployed.code_bytes()) && !fits(3, 2 * deployed.code_bytes()));
+    assert!(fits(LOADED_MODULES_MAX, 1 << 40) && !fits(LOADED_MODULES_MAX + 1, 1 << 40));
     modules.forget_unused(Instant::now() + COMPILED_KEPT);
     assert!(modules.compiled(digest).is_some(), "a deployment uses it");
     drop(deployed);

@@ -1,12 +1,15 @@
 //! The threads and the memory that modules run with.
 
 use std::num::NonZero;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
-use tokio::sync::Semaphore;
+use super::pool::{GrowthBudget, Pool};
+use crate::limits::{CONSUMER_NICENESS, GROWTH_MEMORY_PART};
 
-use super::pool::Pool;
-use crate::limits::{CONSUMER_NICENESS, INSTANCES_MAX, INSTANCES_MEMORY_PART};
+/// One for each pool, so that no client waits for a consumer. Shared by all shards of the process.
+static GROWTH: LazyLock<[Arc<GrowthBudget>; 2]> = LazyLock::new(|| {
+    [logmill_platform::current().memory_bytes() / GROWTH_MEMORY_PART; 2].map(GrowthBudget::new)
+});
 
 /// Shared by all deployments of an engine.
 pub struct Workers {
@@ -14,17 +17,15 @@ pub struct Workers {
     pub pool: Pool,
     /// Runs routers and filters, for which a client waits.
     pub front_pool: Pool,
-    /// Permits for the instances that lanes cache between runs: one per MiB, at least one each.
-    pub(crate) instances: Arc<Semaphore>,
 }
 
 impl Workers {
     pub fn start() -> std::io::Result<Self> {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+        let [memory, front_memory] = GROWTH.clone();
         Ok(Self {
-            pool: Pool::start(cores, CONSUMER_NICENESS)?,
-            front_pool: Pool::start(cores, 0)?,
-            instances: Arc::new(Semaphore::new(instances_mib_max())),
+            pool: Pool::start(cores, CONSUMER_NICENESS, memory)?,
+            front_pool: Pool::start(cores, 0, front_memory)?,
         })
     }
 
@@ -40,12 +41,6 @@ impl Drop for Workers {
     fn drop(&mut self) {
         self.close();
     }
-}
-
-/// The memory budget for instances that lanes cache, in MiB.
-fn instances_mib_max() -> usize {
-    let mib = (logmill_platform::current().memory_bytes() / INSTANCES_MEMORY_PART) >> 20;
-    usize::try_from(mib).map_or(INSTANCES_MAX, |mib| mib.clamp(1, INSTANCES_MAX))
 }
 
 #[cfg(test)]

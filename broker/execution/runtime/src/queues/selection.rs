@@ -178,17 +178,18 @@ impl Selection {
             let mut filter = filter.lock();
             let filter =
                 filter.get_or_insert_with(|| Filter::new(name, Arc::clone(&active), clock));
-            filter.follow(active);
-            let started = Instant::now();
-            let mut done = Vec::new();
-            for record in records {
-                let skipped = decide(filter, &topic, partition, &record, now);
-                done.push((record, skipped));
-                if started.elapsed() > FILTER_TIME_MAX {
-                    break;
+            filter.run(Some(active), |filter| {
+                let started = Instant::now();
+                let mut done = Vec::new();
+                for record in records {
+                    let skipped = decide(filter, &topic, partition, &record, now);
+                    done.push((record, skipped));
+                    if started.elapsed() > FILTER_TIME_MAX {
+                        break;
+                    }
                 }
-            }
-            done
+                done
+            })
         };
         // Fails only during shutdown.
         self.host.pool.run(payer, job).await.unwrap_or_default()

@@ -12,7 +12,7 @@ use logmill_model::{
 use logmill_runtime::Error;
 use logmill_runtime::limits::{ROUTE_BYTES_MAX, ROUTE_TIME_MAX};
 use logmill_runtime::modules::active_version::Router;
-use logmill_runtime::modules::outputs::{BatchAccumulator, TopicMissing, demote_inherited_keys};
+use logmill_runtime::modules::outputs::{BatchAccumulator, TopicMissing};
 use logmill_runtime::rules::order::{InputBatch, InputOrder};
 use logmill_state::database::Database;
 use logmill_state::delivery::RecordWrite;
@@ -92,8 +92,8 @@ impl Route<'_> {
             })
         });
         let result = order.visit(routes, |route, record| {
-            for ((router, instance), seed) in routers.iter().zip(&mut instances).zip(&route.seeds) {
-                route.run_router(router, instance, *seed, record, &mut outputs)?;
+            for ((router, taken), seed) in routers.iter().zip(&mut instances).zip(&route.seeds) {
+                route.run_router(router, &mut taken.instance, *seed, record, &mut outputs)?;
             }
             Ok(())
         });
@@ -145,7 +145,7 @@ impl Route<'_> {
         let routed = instance.route(&message, call);
         let routed = routed.and_then(|returned| match returned.is_empty() {
             true => Ok(Vec::new()),
-            false => active.grants.writes(returned, 1, message.record.create_ts, now),
+            false => active.grants.writes(&returned, &message.record, 1, now),
         });
         let reject = |failure: Failure| failed(router, now, index, Some(&message), &failure);
         let mut writes = match (routed, &active.unrouted) {
@@ -157,9 +157,8 @@ impl Route<'_> {
             (routed, _) => routed.map_err(reject)?,
         };
         if instance.needs_replacement() {
-            *instance = active.take_instance(now).map_err(reject)?;
+            *instance = active.guest.logged_instance(now).map_err(reject)?;
         }
-        demote_inherited_keys(&mut writes, &message.record);
         match &active.unrouted {
             Unrouted::Refuse if writes.is_empty() => {
                 let detail = "the router returned no output".to_owned();

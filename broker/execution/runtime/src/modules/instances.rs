@@ -1,0 +1,184 @@
+//! Keeps the instances of lanes, routers and filters between their jobs, within a part of the machine's memory.
+//!
+//! An instance is charged the memory that it uses. Losing one costs only time, since the next job creates another.
+//! So the cache evicts by size times idle time: neither large nor unused instances keep a small, busy one out.
+
+use std::any::Any;
+use std::collections::HashMap;
+use std::marker::PhantomData;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
+
+use logmill_wasm::Instance;
+use parking_lot::Mutex;
+
+use super::handler::Handler;
+use crate::limits::{INSTANCES_MAX, INSTANCES_MEMORY_PART};
+
+/// Shared by all shards of the process.
+static CACHE: LazyLock<Arc<InstanceCache>> = LazyLock::new(|| {
+    InstanceCache::new(logmill_platform::current().memory_bytes() / INSTANCES_MEMORY_PART)
+});
+
+/// An instance that can be cached.
+pub(crate) trait Cached: Any + Send {
+    /// See [`Instance::footprint`].
+    fn footprint(&self) -> u64;
+}
+
+impl Cached for Instance {
+    fn footprint(&self) -> u64 {
+        Self::footprint(self)
+    }
+}
+
+impl Cached for Box<dyn Handler> {
+    fn footprint(&self) -> u64 {
+        Handler::footprint(&**self)
+    }
+}
+
+pub(crate) struct InstanceCache {
+    bytes_max: u64,
+    next_id: AtomicU64,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    entries: HashMap<u64, Entry>,
+    /// The charges of all entries, and of those whose instances are in use.
+    bytes: u64,
+    taken_bytes: u64,
+    /// Counts insertions, as a measure of time.
+    clock: u64,
+}
+
+struct Entry {
+    /// `None` while a job uses it.
+    instance: Option<Box<dyn Any + Send>>,
+    bytes: u64,
+    used: u64,
+}
+
+/// A place for one instance in the cache.
+pub(crate) struct InstanceSlot<T> {
+    cache: Arc<InstanceCache>,
+    id: u64,
+    instance: PhantomData<fn() -> T>,
+}
+
+impl InstanceCache {
+    pub(crate) fn new(bytes_max: u64) -> Arc<Self> {
+        Arc::new(Self { bytes_max, next_id: AtomicU64::new(0), state: Mutex::default() })
+    }
+
+    pub(crate) fn slot<T>(self: &Arc<Self>) -> InstanceSlot<T> {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        InstanceSlot { cache: Arc::clone(self), id, instance: PhantomData }
+    }
+}
+
+impl State {
+    fn remove(&mut self, id: u64) -> Option<Entry> {
+        let entry = self.entries.remove(&id)?;
+        self.bytes -= entry.bytes;
+        if entry.instance.is_none() {
+            self.taken_bytes -= entry.bytes;
+        }
+        Some(entry)
+    }
+
+    fn evict(&mut self) -> Option<Entry> {
+        let idle = self.entries.iter().filter(|(_, entry)| entry.instance.is_some());
+        let (id, _) = idle.max_by_key(|(_, entry)| {
+            u128::from(entry.bytes) * u128::from(self.clock - entry.used)
+        })?;
+        self.remove(*id)
+    }
+}
+
+impl<T> Default for InstanceSlot<T> {
+    fn default() -> Self {
+        CACHE.slot()
+    }
+}
+
+impl<T: Cached> InstanceSlot<T> {
+    /// Takes the instance, unless it was evicted. It stays charged until the next [`put`](Self::put).
+    pub(crate) fn take(&self) -> Option<T> {
+        let state = &mut *self.cache.state.lock();
+        let entry = state.entries.get_mut(&self.id)?;
+        let instance = entry.instance.take()?;
+        state.taken_bytes += entry.bytes;
+        instance.downcast().ok().map(|instance| *instance)
+    }
+
+    /// Replaces the instance. It is dropped if it would leave no room for smaller ones.
+    ///
+    /// Call this before the job ends, which releases the memory by which the instance has grown.
+    pub(crate) fn put(&self, instance: Option<T>) {
+        let bytes_max = self.cache.bytes_max;
+        // Dropped after the lock, since unmapping memory is slow.
+        let mut removed = Vec::new();
+        let mut state = self.cache.state.lock();
+        removed.extend(state.remove(self.id).and_then(|entry| entry.instance));
+        let Some(instance) = instance else { return };
+        let bytes = instance.footprint().max(bytes_max / INSTANCES_MAX).max(1);
+        let instance: Box<dyn Any + Send> = Box::new(instance);
+        if state.taken_bytes + bytes + bytes / 8 > bytes_max {
+            return removed.push(instance);
+        }
+        state.clock += 1;
+        state.bytes += bytes;
+        while state.bytes > bytes_max
+            && let Some(evicted) = state.evict()
+        {
+            removed.extend(evicted.instance);
+        }
+        let used = state.clock;
+        state.entries.insert(self.id, Entry { instance: Some(instance), bytes, used });
+    }
+}
+
+impl<T> Drop for InstanceSlot<T> {
+    fn drop(&mut self) {
+        // Dropped after the lock.
+        let _removed = self.cache.state.lock().remove(self.id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Cached for u64 {
+        fn footprint(&self) -> u64 {
+            *self
+        }
+    }
+
+    #[test]
+    fn large_instances_evict_each_other_before_a_small_one() {
+        let cache = InstanceCache::new(100);
+        let [small, first, second] = [(); 3].map(|()| cache.slot::<u64>());
+        small.put(Some(1));
+        first.put(Some(60));
+        second.put(Some(60));
+        assert_eq!([small.take(), first.take(), second.take()], [Some(1), None, Some(60)]);
+        first.put(Some(60));
+        assert_eq!(first.take(), None, "an instance that is in use stays charged");
+        drop(second);
+        first.put(Some(60));
+        assert_eq!(first.take(), Some(60));
+    }
+
+    #[test]
+    fn the_number_of_instances_is_limited_and_the_unused_one_goes() {
+        let cache = InstanceCache::new(1 << 40);
+        let slots = Vec::from_iter((0..=INSTANCES_MAX).map(|_| cache.slot::<u64>()));
+        slots.iter().for_each(|slot| slot.put(Some(1)));
+        assert_eq!(slots[0].take(), None);
+        assert!(slots[1..].iter().all(|slot| slot.take().is_some()));
+    }
+}
