@@ -52,6 +52,8 @@ pub struct Views {
     views: DurableViews,
     /// The time of the newest entry.
     time: AtomicU64,
+    /// See [`applied`](Self::applied).
+    applied: AtomicU64,
     /// The stable ends of watched partitions. Locked only for a lookup or an insert.
     ends: RwLock<HashMap<PartitionId, watch::Sender<Offset>>>,
     /// Changes when a forwarding queue gets records that nothing watches yet.
@@ -68,6 +70,7 @@ impl Views {
             log,
             views,
             time: AtomicU64::new(time.0),
+            applied: AtomicU64::new(0),
             ends: RwLock::default(),
             unwatched_queues: watch::Sender::new(()),
             opening: Mutex::default(),
@@ -101,6 +104,7 @@ impl Views {
                 self.opening.lock().remove(&start);
             }
         }
+        self.applied.fetch_add(1, Ordering::Release);
         let waiting = self.ends.read();
         for (partition, end) in ends {
             let sender = waiting.get(partition);
@@ -128,7 +132,12 @@ impl Views {
                     waiting.remove(&partition);
                 }
             }
-            LogChange::StartsAt(partition, start) => self.log.trim(partition, start),
+            LogChange::StartsAt(partition, start) => {
+                self.log.trim(partition, start);
+                if let Some(sender) = self.ends.read().get(&partition) {
+                    sender.send_modify(|_| ());
+                }
+            }
             LogChange::TimeCorrected(csn, time) => self.log.correct_time(csn, time),
         }
     }
@@ -162,6 +171,11 @@ impl Views {
     /// The time of the newest durable entry.
     pub fn time(&self) -> Timestamp {
         Timestamp(self.time.load(Ordering::Acquire))
+    }
+
+    /// The number of commits applied since the start. While it is the same, a scan of the views finds nothing new.
+    pub fn applied(&self) -> u64 {
+        self.applied.load(Ordering::Acquire)
     }
 
     /// The cursor of a lane.
@@ -296,7 +310,7 @@ impl Views {
         Some((lane, self.cursor(lane)?))
     }
 
-    /// Watches the [stable end](Self::stable_end) of a partition. Every append counts as a change. The
+    /// Watches the [stable end](Self::stable_end) of a partition. Every append or trim counts as a change. The
     /// channel closes when the partition is deleted.
     pub fn watch(&self, partition: PartitionId) -> watch::Receiver<Offset> {
         let mut waiting = self.ends.write();

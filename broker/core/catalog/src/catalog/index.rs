@@ -78,6 +78,8 @@ pub enum DeploymentSet {
 pub enum TopicSet {
     /// Those that remove records by age or size.
     Limited,
+    /// Those that remove processed records.
+    RemovingProcessed,
     /// Those with a [`PrivateName`].
     Private,
 }
@@ -141,6 +143,7 @@ impl Catalog {
             || (policy.retention_bytes.is_some() && policy.on_full == OnFull::DropOldest);
         let sets = [
             is_limited.then_some(TopicSet::Limited),
+            policy.remove_processed.then_some(TopicSet::RemovingProcessed),
             is_private(name.as_str()).then_some(TopicSet::Private),
         ];
         for set in sets.iter().flatten() {

@@ -6,9 +6,7 @@ use std::time::Duration;
 use logmill_catalog::planner::declarations::RemoveIf;
 use logmill_catalog::planner::{Condition, Maintenance, Plan};
 use logmill_catalog::{Catalog, DeploymentSet};
-use logmill_model::{
-    DeploymentId, DeploymentName, DeploymentSpec, DesiredState, QueueLifetime, Timestamp,
-};
+use logmill_model::{DeploymentId, DeploymentName, DesiredState, Offset, QueueLifetime, Timestamp};
 use logmill_runtime::supervisor::Supervisor;
 use logmill_runtime::supervisor::deployment::Deployment;
 use tokio::time::{sleep, timeout};
@@ -42,6 +40,34 @@ impl Conditions {
     }
 }
 
+/// The deployments that may expire, each with the earliest time for that, so that a check can skip most of them.
+#[derive(Default)]
+struct Agenda {
+    /// The end of the catalog that the entries are from.
+    revision: Offset,
+    entries: Vec<(Timestamp, DeploymentName)>,
+}
+
+impl Agenda {
+    /// The deployments that may have ended. `earliest_end` is `None` for one that time alone does not end.
+    fn due(
+        &mut self,
+        executor: &Executor,
+        earliest_end: impl Fn(&Catalog, &DeploymentName) -> Option<Timestamp>,
+    ) -> Vec<DeploymentName> {
+        let catalog = executor.db.views.catalog();
+        if std::mem::replace(&mut self.revision, catalog.end()) != catalog.end() {
+            let all = catalog.deployments_in(DeploymentSet::Expiring);
+            self.entries = all.map(|(name, _)| (Timestamp::ZERO, name.clone())).collect();
+        }
+        let now = executor.db.clock.confirmed_now();
+        self.entries.retain_mut(|(at, name)| {
+            *at > now || earliest_end(&catalog, name).inspect(|end| *at = *end).is_some()
+        });
+        self.entries.iter().filter(|(at, _)| *at <= now).map(|(_, name)| name.clone()).collect()
+    }
+}
+
 /// Deletes the queues whose lifetime has ended, the private queues that their tokens may no longer have,
 /// and expired SNS subscriptions, at least once per `interval`. Only the controller shard does.
 pub(crate) async fn run(executor: Executor, interval: Duration, allow_anonymous: bool) {
@@ -56,14 +82,12 @@ pub(crate) async fn run(executor: Executor, interval: Duration, allow_anonymous:
 }
 
 async fn end_subscriptions(executor: &Executor, interval: Duration) {
+    let mut agenda = Agenda::default();
     loop {
-        let now = executor.db.clock.confirmed_now();
-        let expired = executor.expiring(|catalog, name| {
-            catalog
-                .settings(name)
-                .and_then(DeploymentSpec::subscription)
-                .is_some_and(|found| found.endpoint.has_expired(now))
+        let expired = agenda.due(executor, |catalog, name| {
+            catalog.settings(name)?.subscription()?.endpoint.expires_at()
         });
+        let now = executor.db.clock.confirmed_now();
         for name in expired {
             match executor.maintain(&name, Maintenance::EndSubscription(now)).await {
                 Ok(_) | Err(Error::State(StateError::ShuttingDown)) => {}
@@ -77,18 +101,21 @@ async fn end_subscriptions(executor: &Executor, interval: Duration) {
 }
 
 async fn end_queues(executor: &Executor, interval: Duration, allow_anonymous: bool) {
-    let mut creators = KnownCreators::new();
+    let mut creators = KnownCreators::default();
+    let mut agenda = Agenda::default();
     loop {
         // Exposes the counter before the first deletion.
         metrics::counter!("logmill_queues_ended_total").increment(0);
-        for name in executor.expiring(|catalog, name| executor.has_ended(catalog, name)) {
+        for name in agenda.due(executor, |catalog, name| executor.earliest_end(catalog, name)) {
             if let Err(error) = executor.delete_if_ended(&name).await {
                 tracing::warn!(queue = %name, %error, "failed to delete a queue whose lifetime has ended; retrying");
             }
         }
         Box::pin(executor.delete_private_orphans(&mut creators, allow_anonymous)).await;
         let released = executor.supervisor.connections.released.notified();
-        let _ = timeout(interval, released).await;
+        if timeout(interval, released).await.is_ok() {
+            agenda = Agenda::default();
+        }
     }
 }
 
@@ -144,13 +171,15 @@ impl Executor {
         })
     }
 
-    fn expiring(
-        &self,
-        has_ended: impl Fn(&Catalog, &DeploymentName) -> bool,
-    ) -> Vec<DeploymentName> {
-        let catalog = self.db.views.catalog();
-        let names = catalog.deployments_in(DeploymentSet::Expiring).map(|(name, _)| name);
-        names.filter(|name| has_ended(&catalog, name)).cloned().collect()
+    /// When a queue may end, unless the catalog changes or a session or a connection closes.
+    fn earliest_end(&self, catalog: &Catalog, name: &DeploymentName) -> Option<Timestamp> {
+        let lifetime = catalog.settings(name)?.queue_lifetime();
+        match self.supervisor.get(name) {
+            Some(running) if !self.has_ended(catalog, name) => {
+                Some(running.sessions.idle_since()?.plus_ms(lifetime.expires_ms?))
+            }
+            _ => lifetime.is_limited().then_some(Timestamp::ZERO),
+        }
     }
 
     /// Deletes a queue whose lifetime has ended, or waits for a deletion that has begun.

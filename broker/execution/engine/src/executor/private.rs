@@ -15,8 +15,14 @@ use logmill_wire::Mode;
 use crate::executor::Executor;
 use crate::{CatalogError, Error, Principal, Token};
 
-/// The tokens of the private names that the previous check has found. Finding one takes a hash per token.
-pub(super) type KnownCreators = HashMap<String, TokenName>;
+/// What the previous check has found.
+#[derive(Default)]
+pub(super) struct KnownCreators {
+    /// The tokens of the private names. Finding one takes a hash per token.
+    by_name: HashMap<String, TokenName>,
+    /// If there were no orphans: the ends of the catalog and of `_tokens`, and the number of valid tokens.
+    clean_at: Option<(Offset, Offset, usize)>,
+}
 
 fn creator(tokens: &Tokens, name: &TokenName, now: Timestamp) -> Creator {
     let valid = tokens.by_name.get(name).filter(|token| token.is_valid_at(now));
@@ -50,17 +56,23 @@ impl Executor {
             return;
         }
         let now = self.db.clock.confirmed_now();
+        let tokens = self.db.views.tokens();
+        let valid = tokens.by_name.values().filter(|token| token.is_valid_at(now)).count();
+        let current = Some((self.db.views.catalog().end(), tokens.end(), valid));
+        if known.clean_at == current {
+            return;
+        }
         let anonymous = TokenName::anonymous();
-        let previous = std::mem::take(known);
+        let previous = std::mem::take(&mut known.by_name);
         let (tokens_end, orphans) = self.find_private_orphans(|tokens, name, private| {
             let stored = || tokens.by_name.keys().find(|token| private.belongs_to(token));
             if let Some(token) = previous.get(name) {
-                known.insert(name.to_owned(), token.clone());
+                known.by_name.insert(name.to_owned(), token.clone());
                 creator(tokens, token, now)
             } else if private.belongs_to_operator() {
                 Creator::Exempt
             } else if let Some(token) = stored() {
-                known.insert(name.to_owned(), token.clone());
+                known.by_name.insert(name.to_owned(), token.clone());
                 creator(tokens, token, now)
             } else if allow_anonymous && private.belongs_to(&anonymous) {
                 // A single-user broker stores no token for its clients.
@@ -69,6 +81,7 @@ impl Executor {
                 Creator::Gone
             }
         });
+        known.clean_at = current.filter(|_| orphans.is_empty());
         match self.delete_orphans(tokens_end, orphans).await {
             Ok(()) => {}
             // The topic remains for as long as another deployment uses it.

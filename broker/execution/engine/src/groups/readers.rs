@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use logmill_catalog::TopicSet;
 use logmill_model::{GroupName, TopicId, TopicName};
 use logmill_state::internal::{GroupsRecord, ReaderRecord};
 use tokio_util::sync::CancellationToken;
@@ -38,9 +39,7 @@ pub(crate) async fn run(groups: Arc<Groups>, interval: Duration, stop: Cancellat
 
 impl Groups {
     async fn record_all_readers(&self) -> Result<(), Error> {
-        let is_needed =
-            self.db.views.catalog().topics().any(|(_, topic)| topic.policy.remove_processed);
-        if !is_needed {
+        if self.db.views.catalog().topics_in(TopicSet::RemovingProcessed).next().is_none() {
             return Ok(());
         }
         for name in self.active_names() {

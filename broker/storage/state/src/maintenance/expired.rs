@@ -12,8 +12,13 @@ use crate::{Append, Commit, Error};
 
 /// Deletes expired records until the engine stops.
 pub async fn run(db: Arc<Database>, interval: Duration, stop: CancellationToken) {
+    // Only a commit makes a record expire.
+    let mut complete_at = None;
     loop {
-        let wait = match pass(&db).await {
+        let applied = Some(db.views.applied());
+        let deleted = if complete_at == applied { Ok(0) } else { pass(&db).await };
+        complete_at = applied.filter(|_| deleted.is_ok());
+        let wait = match deleted {
             Ok(deleted) if deleted >= EXPIRED_MAX => Duration::ZERO,
             Ok(_) => interval,
             Err(Error::ShuttingDown | Error::Unknown) => return,

@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use logmill_catalog::{Catalog, Role};
+use logmill_catalog::{Catalog, Role, TopicSet};
 use logmill_model::{GroupName, LaneId, Offset, PartitionId, ShardId, TopicId, TopicName};
 
 use super::retention::Pass;
@@ -36,7 +36,7 @@ pub async fn pass(db: &Database, subscriptions: &Subscriptions) -> Result<Pass, 
             && allowed.get(partition).is_some_and(|limit| start.offset <= *limit)
     });
     if records.is_empty() {
-        return Ok(Pass::Complete);
+        return Ok(Pass::Held);
     }
     db.commit(Database::starts_commit(records)?).await?;
     Ok(if is_partial { Pass::Partial } else { Pass::Complete })
@@ -161,8 +161,8 @@ fn starts(
     }
     let catalog = db.views.catalog();
     let mut candidates = Candidates(HashMap::new());
-    for (name, topic) in catalog.topics() {
-        if !topic.policy.remove_processed || held.contains(name) {
+    for (name, topic) in catalog.topics_in(TopicSet::RemovingProcessed) {
+        if held.contains(name) {
             continue;
         }
         for partition in topic.local_partitions().filter(|id| !db.log.ends(*id).is_empty()) {

@@ -28,9 +28,6 @@ use crate::{Error, Rejection};
 /// read from disk for each partition.
 const AGE_CHECKS: u64 = 20;
 
-/// Limits checks of timers and HTTP requests to once a minute.
-const HISTORY_CHECK_MS: u64 = AGE_CHECK_MS_MAX * AGE_CHECKS;
-
 /// Applies the policies until the engine stops. It also removes [processed] records, so that the starts of
 /// the two are committed in order.
 pub async fn run(
@@ -41,18 +38,26 @@ pub async fn run(
 ) {
     let mut retention = Retention::default();
     let mut policies = db.policies.subscribe();
+    // The commits for which the last passes were complete.
+    let mut complete_at = None;
     loop {
         policies.mark_unchanged();
         db.clock.save_boot_time();
-        let by_limits = retention.pass(&db).await;
-        let by_readers = Box::pin(processed::pass(&db, &*subscriptions)).await;
+        let applied = Some(db.views.applied());
         let mut wait = interval;
-        for pass in [by_limits, by_readers] {
-            match pass {
-                Ok(Pass::Complete) => {}
-                Ok(Pass::Partial) => wait = Duration::ZERO,
-                Err(Error::ShuttingDown | Error::Unknown) => return,
-                Err(error) => tracing::warn!(%error, "retention failed; will retry"),
+        if complete_at != applied || retention.is_age_due(db.clock.confirmed_now()) {
+            complete_at = applied;
+            let by_limits = retention.pass(&db).await;
+            let by_readers = Box::pin(processed::pass(&db, &*subscriptions)).await;
+            for pass in [by_limits, by_readers] {
+                match pass {
+                    Ok(Pass::Complete) => continue,
+                    Ok(Pass::Held) => {}
+                    Ok(Pass::Partial) => wait = Duration::ZERO,
+                    Err(Error::ShuttingDown | Error::Unknown) => return,
+                    Err(error) => tracing::warn!(%error, "retention failed; will retry"),
+                }
+                complete_at = None;
             }
         }
         tokio::select! {
@@ -69,6 +74,8 @@ pub async fn run(
 pub enum Pass {
     /// Every partition starts where its policy requires.
     Complete,
+    /// A start could move, but is held for now.
+    Held,
     /// There are more starts to move than fit one commit.
     Partial,
 }
@@ -81,6 +88,12 @@ pub struct Retention {
     last_checked: HashMap<PartitionId, (Timestamp, u64)>,
     /// When the decisions of all deployments were last checked, which takes one read per source.
     decisions_checked: Option<Timestamp>,
+    /// The end of the catalog from which the rules were last derived.
+    revision: Offset,
+    /// The time from then until the next check of an age.
+    quiet: Range<Timestamp>,
+    /// The size limits of topics, which are the only rules to check meanwhile.
+    by_size: Vec<RetentionRule>,
 }
 
 impl Retention {
@@ -88,11 +101,9 @@ impl Retention {
     pub async fn pass(&mut self, db: &Arc<Database>) -> Result<Pass, Error> {
         let catalog = db.views.catalog();
         let now = db.clock.confirmed_now();
-        let rules = self.rules(db, &catalog, now);
-        if rules.is_empty() {
-            return Ok(Pass::Complete);
-        }
-        let starts = starts(db, &catalog, &rules).await;
+        let is_changed = std::mem::replace(&mut self.revision, catalog.end()) != catalog.end();
+        let all = (is_changed || self.is_age_due(now)).then(|| self.rules(db, &catalog, now));
+        let starts = starts(db, &catalog, all.as_ref().unwrap_or(&self.by_size)).await;
         if starts.is_empty() {
             return Ok(Pass::Complete);
         }
@@ -109,8 +120,20 @@ impl Retention {
         }
     }
 
+    fn is_age_due(&self, now: Timestamp) -> bool {
+        !self.quiet.contains(&now)
+    }
+
     /// The rules to check in this pass.
     fn rules(&mut self, db: &Database, catalog: &Catalog, now: Timestamp) -> Vec<RetentionRule> {
+        let checked = self
+            .decisions_checked
+            .filter(|last| *last <= now && last.ms_until(now) < AGE_CHECK_MS_MAX);
+        self.quiet = now..checked.unwrap_or(now).plus_ms(AGE_CHECK_MS_MAX);
+        if checked.is_none() {
+            // Forgets deleted topics, and makes the checks of the others fall into the same passes.
+            self.last_checked.clear();
+        }
         let mut rules: Vec<RetentionRule> = catalog
             .topics_in(TopicSet::Limited)
             .map(|(_, topic)| self.topic_rule(topic, now))
@@ -125,10 +148,7 @@ impl Retention {
             }
             rules.extend(self.requests_rule(db, deployment, now));
         }
-        if self
-            .decisions_checked
-            .is_none_or(|last| last > now || last.ms_until(now) >= AGE_CHECK_MS_MAX)
-        {
+        if checked.is_none() {
             self.decisions_checked = Some(now);
             let with_lanes = catalog.deployments().filter(|(_, record)| record.world.has_lanes());
             rules
@@ -142,8 +162,8 @@ impl Retention {
             sources: None,
             before: None,
         });
-        let existing: HashSet<PartitionId> = rules.iter().map(RetentionRule::first).collect();
-        self.last_checked.retain(|first, _| existing.contains(first));
+        let by_size = rules.iter().filter(|rule| rule.bytes.is_some() && rule.before.is_none());
+        self.by_size = by_size.map(|rule| RetentionRule { cutoff: None, ..rule.clone() }).collect();
         rules
             .retain(|rule| rule.cutoff.is_some() || rule.bytes.is_some() || rule.sources.is_some());
         rules
@@ -163,10 +183,11 @@ impl Retention {
         timers: &TopicRecord,
         now: Timestamp,
     ) -> Vec<RetentionRule> {
-        if self.cutoff(PartitionId::new(timers.id, 0), Some(HISTORY_CHECK_MS), now).is_none() {
+        let keep_ms = db.state_since_of(deployment.id).ms_until(now);
+        let cutoff = self.cutoff(PartitionId::new(timers.id, 0), Some(keep_ms), now);
+        if cutoff.is_none() {
             return Vec::new();
         }
-        let cutoff = Some(db.state_since_of(deployment.id));
         let rule = |source: PartitionId| {
             let cursor = db.views.cursor(LaneId { deployment: deployment.id, source })?;
             Some(RetentionRule {
@@ -234,11 +255,11 @@ impl Retention {
         now: Timestamp,
     ) -> Option<RetentionRule> {
         let (lane, cursor) = db.views.requests_lane(deployment.id)?;
-        self.cutoff(lane.source, Some(HISTORY_CHECK_MS), now)?;
+        let cutoff = self.cutoff(lane.source, Some(db.state_since().ms_until(now)), now)?;
         Some(RetentionRule {
             topic: lane.source.topic,
             partitions: lane.source.index..lane.source.index.saturating_add(1),
-            cutoff: Some(db.state_since()),
+            cutoff: Some(cutoff),
             bytes: Some(SENT_REQUESTS_BYTES),
             sources: None,
             before: Some(cursor.low_watermark()),
@@ -252,19 +273,22 @@ impl Retention {
         keep_ms: Option<u64>,
         now: Timestamp,
     ) -> Option<Timestamp> {
-        let due_ms = |keep_ms: u64| (keep_ms / AGE_CHECKS).min(AGE_CHECK_MS_MAX);
-        let keep_ms = keep_ms.filter(|keep_ms| {
-            self.last_checked.get(&first).is_none_or(|(last, kept_ms)| {
-                kept_ms != keep_ms || *last > now || last.ms_until(now) >= due_ms(*keep_ms)
-            })
-        })?;
+        let keep_ms = keep_ms?;
+        let due_ms = (keep_ms / AGE_CHECKS).min(AGE_CHECK_MS_MAX);
+        let recent = self.last_checked.get(&first).filter(|(last, kept_ms)| {
+            *kept_ms == keep_ms && *last <= now && last.ms_until(now) < due_ms
+        });
+        self.quiet.end = self.quiet.end.min(recent.map_or(now, |(last, _)| *last).plus_ms(due_ms));
+        if recent.is_some() {
+            return None;
+        }
         self.last_checked.insert(first, (now, keep_ms));
         Some(now.minus_ms(keep_ms))
     }
 }
 
 /// The records to retain in a range of a topic's partitions.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct RetentionRule {
     topic: TopicId,
     partitions: Range<u32>,
@@ -337,10 +361,6 @@ impl RetentionRule {
             sources: None,
             before: None,
         }
-    }
-
-    fn first(&self) -> PartitionId {
-        PartitionId::new(self.topic, self.partitions.start)
     }
 
     /// The partition's new start, if it must move.

@@ -82,11 +82,12 @@ impl StateTask {
     }
 
     fn states(&self) -> Vec<(PartitionId, Arc<DeploymentState>)> {
-        self.db.states.lock().clone().into_iter().collect()
+        self.db.states.lock().iter().map(|(id, state)| (*id, Arc::clone(state))).collect()
     }
 
     pub(super) async fn flush_due(&self) {
         let mut states = self.states();
+        states.retain(|(_, state)| state.needs_flush());
         states.sort_by_cached_key(|(_, state)| Reverse(state.progress().memory));
         for (partition, state) in states {
             if state.needs_flush() {
@@ -98,6 +99,7 @@ impl StateTask {
 
     async fn maintain(&self) {
         let mut known = Consumers::new();
+        let mut revision = None;
         let mut sizes = Sizes::default();
         let mut sweep_at = Instant::now();
         let mut checkpoint_at = Instant::now();
@@ -107,18 +109,21 @@ impl StateTask {
             if self.db.quarantine.everything().is_some() {
                 continue;
             }
-            let consumers = self.consumers();
-            for (partition, (name, _)) in &known {
-                if !consumers.contains_key(partition) {
-                    sizes.set(name, 0);
+            let current = Some((self.db.views.catalog().end(), self.db.states.lock().len()));
+            if std::mem::replace(&mut revision, current) != current {
+                let consumers = self.consumers();
+                for (partition, (name, _)) in &known {
+                    if !consumers.contains_key(partition) {
+                        sizes.remove(name);
+                        sweep_at = Instant::now();
+                    }
+                }
+                // A deployment may have been created and deleted since the last round.
+                if self.states().iter().any(|(partition, _)| !self.is_deployed(*partition)) {
                     sweep_at = Instant::now();
                 }
+                known = consumers;
             }
-            // A deployment may have been created and deleted since the last round.
-            if self.states().iter().any(|(partition, _)| !self.is_deployed(*partition)) {
-                sweep_at = Instant::now();
-            }
-            known = consumers;
             self.record_metrics(&known, &mut sizes);
             if Instant::now() >= checkpoint_at && !self.write_checkpoints().await {
                 checkpoint_at = Instant::now() + RETRY_AFTER;
@@ -244,11 +249,16 @@ fn size(state: &Arc<DeploymentState>) -> u64 {
 struct Sizes(BTreeMap<DeploymentName, u64>);
 
 impl Sizes {
+    fn remove(&mut self, name: &DeploymentName) {
+        self.set(name, 0);
+        self.0.remove(name);
+    }
+
     fn set(&mut self, name: &DeploymentName, bytes: u64) {
-        let before = match bytes {
-            0 => self.0.remove(name),
-            _ => self.0.insert(name.clone(), bytes),
-        };
+        if self.0.get(name) == Some(&bytes) {
+            return;
+        }
+        let before = self.0.insert(name.clone(), bytes);
         gauge!("logmill_deployment_state_bytes", "deployment" => name.to_string())
             .increment(bytes as f64 - before.unwrap_or(0) as f64);
     }
@@ -257,7 +267,7 @@ impl Sizes {
 impl Drop for Sizes {
     fn drop(&mut self) {
         while let Some(name) = self.0.keys().next().cloned() {
-            self.set(&name, 0);
+            self.remove(&name);
         }
     }
 }
