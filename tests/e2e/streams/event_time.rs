@@ -275,3 +275,25 @@ async fn a_tombstone_without_a_time_overtakes_no_earlier_commit() {
     fixture.deploy_script("--on orders rows --event-time json:/ts --from earliest").await;
     assert_eq!(fixture.outputs(3).await, ["k 20", "k 30", "k 10"]);
 }
+
+#[tokio::test]
+async fn an_idle_pipeline_commits_its_watermarks_only_for_a_timer() {
+    let fixture = Fixture::start(&[("in", 2), ("first", 2), ("second", 1)]).await;
+    let component = guest("stream").await;
+    let flags = format!("--on in --out first {TIMED} --idle 50ms");
+    fixture.deploy("head", World::Consumer, &component, &flags).await;
+    let flags = "--on first --out second --event-time upstream";
+    fixture.deploy("middle", World::Consumer, &component, flags).await;
+    fixture.deploy_script("--on second --event-time upstream").await;
+    let script = "forward k forward k timer t event +500 say fired";
+    assert_eq!(fixture.ask("in", timed("k", MINUTE_MS, script)).await, "k fired");
+
+    // The reported watermark advances, but a record still sees the committed one.
+    let committed = async || {
+        fixture.ask("second", Record { create_ts: Timestamp(1), ..record("k", "times") }).await
+    };
+    let before = committed().await;
+    let reported = watermark(&fixture.describe("s").await);
+    fixture.described("s", |found| watermark(found) > reported + 1500).await;
+    assert_eq!(committed().await, before);
+}

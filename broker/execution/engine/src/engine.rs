@@ -216,6 +216,8 @@ impl Engine {
         let stop = || self.0.stop.token().clone();
         let interval = self.0.options.retention_interval;
         let tasks = &self.0.background;
+        let clock = self.0.db.clock.clone();
+        self.supervise_cancelable("clock", move || clock.clone().detect_gains());
         let snapshots = self.0.snapshot_task.clone();
         self.supervise("snapshots", move |_, stop| snapshots.clone().run(read_bytes, stop));
         let readers = Arc::clone(&self.0.groups);

@@ -116,3 +116,6 @@ pub(crate) const COMPILE_POLL: Duration = Duration::from_secs(1);
 pub(crate) const COMPILE_POLL_DEADLINE: Duration = Duration::from_secs(3);
 /// How long an upload waits for other brokers to compile its module.
 pub(crate) const COMPILE_WAIT_MAX: Duration = Duration::from_secs(120);
+
+/// Maximum interval between checks for due records and cron entries, since the clock may be adjusted.
+pub(crate) const SCHEDULE_CHECK: Duration = Duration::from_millis(500);

@@ -15,14 +15,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_model::{PartitionId, ScheduleId, Timestamp, TopicId};
-use logmill_runtime::limits::SCHEDULE_CHECK;
 use logmill_runtime::rules::wait::is_permanent;
 use logmill_state::database::Database;
 use logmill_state::internal::ScheduleLocation;
 use tokio_util::sync::CancellationToken;
 
 use crate::limits::{
-    SCHEDULE_GROUP_MAX, SCHEDULE_GROUPS_AHEAD, SCHEDULE_RETRY_MS, SCHEDULE_SKIP_MS,
+    SCHEDULE_CHECK, SCHEDULE_GROUP_MAX, SCHEDULE_GROUPS_AHEAD, SCHEDULE_RETRY_MS, SCHEDULE_SKIP_MS,
 };
 use crate::topics::Topics;
 use crate::{Error, RuntimeError, StateError};

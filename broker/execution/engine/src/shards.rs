@@ -21,7 +21,7 @@ use logmill_model::{
     DeploymentName, DesiredState, ModuleDigest, Offset, PartitionId, ShardId, StartPosition,
     TopicId, TopicName,
 };
-use logmill_runtime::limits::TABLE_CHECK;
+use logmill_runtime::limits::TABLE_DELAY;
 use logmill_state::database::Database;
 use logmill_state::database::peers::{
     CommitQuery, Definitions, Forward, LaneReport, Links, PeerHandler, PeerRequest, PeerResponse,
@@ -111,7 +111,7 @@ impl Shards {
     /// Copies the new rows of tables also for lanes that have no records, so that retention does not overtake them.
     pub(crate) async fn copy_tables(self) {
         while self.db.directory.shard_count() > 1 {
-            tokio::time::sleep(TABLE_CHECK).await;
+            tokio::time::sleep(TABLE_DELAY).await;
             let catalog = self.db.views.catalog();
             let running = catalog.deployments_in(DeploymentSet::Modules).filter(|(_, record)| {
                 record.state == DesiredState::Running && self.topics.supervisor.has_lanes_of(record)

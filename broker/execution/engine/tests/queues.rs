@@ -20,6 +20,7 @@ use crate::harness::{options, topic, until};
 
 mod chains;
 mod dropping;
+mod idle;
 mod key_runs;
 mod late;
 mod lifetimes;

@@ -43,13 +43,12 @@ use logmill_state::delivery::{DeliveryChanges, ExpiryPolicy, InputOffset, LaneDe
 use logmill_state::store::LaneState;
 use logmill_wasm::Failure;
 use logmill_wire::LostOffsets;
-use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::lanes::stream::transit::Arrived;
 use crate::limits::DUE_RECORDS_MAX;
 use crate::modules::handler::Handler;
-use crate::modules::outputs::OutputsHash;
+use crate::modules::instances::InstanceSlot;
 use crate::rules::Rules;
 use crate::rules::wait::WaitReason;
 use crate::{Error, StateError};
@@ -61,6 +60,7 @@ use poison::PoisonCheck;
 use read::{Batches, ReadAhead};
 use run::{Blocker, QueuedRun, Run, RunBudget, RunOrder, RunResult, StreamRun};
 use store::{ClaimWait, LaneStore, ReadError};
+use stream::links::{Changes, Links};
 use stream::watermarks::Watermarks;
 
 /// The lane of a consumer module.
@@ -71,15 +71,17 @@ pub(crate) struct Lane {
     commits: CommitPipeline<InFlightCommit>,
     /// Set for a stream module.
     watermarks: Option<Watermarks>,
+    links: Links,
+    /// Those since the last observation.
+    changes: Changes,
     /// The wall clock before the lane last looked for new records.
     observed_ts: Timestamp,
     /// What had arrived from other shards by then.
     arrived: Arrived,
     context: Arc<LaneContext>,
     store: LaneStore,
-    /// The instance cached between runs, and its memory permit.
-    /// The mutex is never locked: it only lets the lane be borrowed across an await.
-    handler: Mutex<Option<(Box<dyn Handler>, OwnedSemaphorePermit)>>,
+    /// Holds the instance between runs.
+    instance: Arc<InstanceSlot<Box<dyn Handler>>>,
     /// By input.
     read_ahead: HashMap<usize, ReadAhead>,
     /// The result of the last run, until its commit is proposed.
@@ -124,14 +126,17 @@ impl Lane {
             .stream
             .as_ref()
             .map(|stream| Watermarks::new(&stream.spec, drivers.len(), db.clock.now()));
+        let (links, changes) = Links::new(db, *id, &context);
         Self {
             db: Arc::clone(db),
             commits: CommitPipeline::new(db, rules, *id, &spec.deployment),
             watermarks,
+            links,
+            changes,
             observed_ts: Timestamp::ZERO,
             arrived: if context.transit.is_some() { Arrived::default() } else { Arrived::ALL },
             store: LaneStore::new(db, &context.deployment_store, *id, context.window_ms),
-            handler: Mutex::default(),
+            instance: Arc::default(),
             read_ahead: HashMap::new(),
             unsent: None,
             records_max: context.run_records,
@@ -182,6 +187,7 @@ impl Lane {
             let flow = self.finish_commit().await;
             return self.resume(flow).await;
         }
+        self.store.shrink();
         if self.home().stop.is_cancelled() {
             return Break(());
         }
@@ -258,6 +264,8 @@ impl Lane {
     /// Waits until the cause of an interrupt may have passed. Breaks if the lane must exit.
     async fn wait_for(&mut self, interrupt: Interrupt) -> ControlFlow<()> {
         self.read_ahead.clear();
+        self.links.set_idle(None);
+        self.store.shrink();
         match interrupt {
             Interrupt::Restart => {}
             Interrupt::Wait(why) => {
@@ -291,6 +299,7 @@ impl Lane {
 
     /// Rejects all redrives, and waits until the lane is stopped.
     async fn halt(&mut self) {
+        self.links.set_idle(None);
         self.store.state.set_revision(LaneState::AT_REST);
         self.drivers.iter_mut().for_each(|driver| driver.redrives.close());
         self.home().stop.cancelled().await;
@@ -318,7 +327,7 @@ impl Lane {
         self.halt().await;
     }
 
-    /// Waits for new records, if there is room for them, or until a parked record or a timer is due.
+    /// Waits for new records, if there is room for them, or until there may be other work.
     async fn wait_for_records(&mut self) {
         let held =
             "too many due timers wait for the parked records of their keys; new records wait";
@@ -330,13 +339,18 @@ impl Lane {
         let claims = Arc::clone(&self.store.claims);
         let timer = self.next_due().into_iter().chain(self.next_check()).min();
         let arrivals = self.wait_for_arrivals();
+        let tables = self.wait_for_tables();
+        let mut changes = std::mem::take(&mut self.changes);
         let own = async {
             tokio::select! {
                 () = claim_wait::expire_later(&claims, &db) => {}
                 () = arrivals => {}
+                () = tables => {}
+                () = changes.wait() => {}
             }
         };
         self.wait_for_event(self.accepts_new(), timer, own).await;
+        self.changes = changes;
     }
 
     /// Waits for `own`, for the timer, for a redrive request or a stop, and perhaps for new records.
@@ -425,6 +439,7 @@ impl Lane {
         }
         self.read_ahead.clear();
         self.finish_commits().await?;
+        self.store.shrink();
         let slot = Arc::clone(&self.context.slots).acquire_owned();
         match self.home().stop.run_until_cancelled(slot).await {
             Some(Ok(slot)) => Continue(slot),
@@ -457,7 +472,7 @@ impl Lane {
         }
     }
 
-    /// Builds the next run, lending it the lane's handler and `Delivery`s.
+    /// Builds the next run, lending it the lane's `Delivery`s.
     fn next_run(&mut self) -> Run {
         let catalog = self.db.views.catalog();
         let expiry = |driver: &LaneDriver| {
@@ -466,10 +481,15 @@ impl Lane {
         let progress = self.progress().cloned().unwrap_or_default();
         Run {
             context: Arc::clone(&self.context),
-            missing_topics: self.context.missing_topics(&catalog),
+            topics: self
+                .context
+                .grants
+                .topics()
+                .map(|topic| catalog.topic(topic).cloned())
+                .collect(),
             expiry: self.drivers.iter().map(|driver| expiry(driver).unwrap_or_default()).collect(),
             catalog,
-            handler: self.handler.get_mut().take().map(|(handler, _)| handler),
+            handler: None,
             deliveries: self
                 .drivers
                 .iter_mut()
@@ -492,7 +512,6 @@ impl Lane {
                 self.context.workers.pool.clone(),
             ),
             written: Vec::new(),
-            hash: OutputsHash::default(),
             result: RunResult::default(),
         }
     }
@@ -502,9 +521,9 @@ impl Lane {
     /// does not wait for a worker.
     async fn execute(&mut self, batches: Batches) -> Flow<RunResult> {
         let queued = QueuedRun::new(self.next_run(), batches);
-        let job = queued.clone();
+        let (job, instance) = (queued.clone(), Arc::clone(&self.instance));
         let payer = Some(self.home().spec.deployment.clone());
-        let started = self.context.workers.pool.begin(payer, move || job.execute());
+        let started = self.context.workers.pool.begin(payer, move || job.execute(&instance));
         let mut earlier = self.send_commit().await;
         let mut running =
             pin!(async { started?.await?.ok_or(Error::State(StateError::ShuttingDown)) });
@@ -522,14 +541,13 @@ impl Lane {
         };
         match run {
             Ok(run) => {
-                self.keep(run.handler);
                 // The run is void if it depended on a commit that was rejected.
                 earlier?;
                 for (driver, delivery) in self.drivers.iter_mut().zip(run.deliveries) {
                     driver.delivery = delivery;
                 }
                 self.watermarks = run.stream.map(|stream| stream.watermarks);
-                self.store.due = std::mem::take(&mut run.store.lock().state.due);
+                self.store.end_run(run.store);
                 Continue(run.result)
             }
             Err(Error::State(StateError::ShuttingDown)) => Break(Interrupt::Shutdown),
@@ -544,16 +562,6 @@ impl Lane {
                 Break(Interrupt::Wait(error.into()))
             }
         }
-    }
-
-    /// Caches an instance for the next run, unless cached instances use too much memory.
-    fn keep(&mut self, handler: Option<Box<dyn Handler>>) {
-        *self.handler.get_mut() = handler.and_then(|handler| {
-            let mib = u32::try_from(handler.memory_bytes() >> 20).unwrap_or(u32::MAX).max(1);
-            let permit =
-                Arc::clone(&self.context.workers.instances).try_acquire_many_owned(mib).ok()?;
-            Some((handler, permit))
-        });
     }
 }
 

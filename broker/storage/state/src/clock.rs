@@ -15,11 +15,13 @@ mod boot_time;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use logmill_model::{Timestamp, as_ms};
 use logmill_wire::{ClockJump, UnconfirmedClock};
 use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
 
 use boot_time::BootTime;
 
@@ -29,6 +31,11 @@ const JUMP_MS_MAX: u64 = 60 * 60 * 1000;
 const CONFIRM_MS: u64 = 10 * 60 * 1000;
 /// Slew rate: while the wall clock is behind, time runs slower by 1/N.
 const SLEW_DIVISOR: u64 = 16;
+
+/// How often the time is compared with that of timers.
+const GAIN_CHECK: Duration = Duration::from_millis(250);
+/// How far it may run ahead of timers before they are set again, in milliseconds.
+const GAIN_MS_MAX: u64 = 20;
 
 /// Identifies one boot of a machine.
 pub type BootId = [u8; 16];
@@ -89,6 +96,7 @@ struct Inner {
     guarded: Mutex<Guarded>,
     /// Locked during a small write. Reading the time doesn't wait for it.
     boot_time: Mutex<BootTime>,
+    gains: watch::Sender<()>,
 }
 
 impl Clock {
@@ -101,7 +109,12 @@ impl Clock {
     /// A clock that reads `source`.
     #[must_use]
     pub fn new(source: Box<dyn TimeSource>) -> Self {
-        Self(Arc::new(Inner { source, guarded: Mutex::default(), boot_time: Mutex::default() }))
+        Self(Arc::new(Inner {
+            source,
+            guarded: Mutex::default(),
+            boot_time: Mutex::default(),
+            gains: watch::Sender::default(),
+        }))
     }
 
     /// Resumes from the newest entry of a newly opened log, and from the time saved earlier in this
@@ -172,7 +185,30 @@ impl Clock {
     pub fn accept(&self) {
         let reading = self.reading();
         *self.0.guarded.lock() = Guarded { believed: Some(reading), ..Guarded::default() };
+        self.0.gains.send_replace(());
         self.save_boot_time();
+    }
+
+    /// Changes when the time has run ahead of timers, as after an adjustment of the wall clock or a suspend. A task
+    /// that sleeps until a time must then set its timer again.
+    pub fn gains(&self) -> watch::Receiver<()> {
+        self.0.gains.subscribe()
+    }
+
+    /// Detects [gains](Self::gains), forever, so that no other task has to poll the clock.
+    pub async fn detect_gains(self) {
+        let started = Instant::now();
+        // The least by which the time was ahead of `started` since the last gain.
+        let mut least = Timestamp::ZERO;
+        loop {
+            let ahead = self.now().minus_ms(as_ms(started.elapsed()));
+            least = least.min(ahead);
+            if least.ms_until(ahead) > GAIN_MS_MAX {
+                least = ahead;
+                self.0.gains.send_replace(());
+            }
+            sleep(GAIN_CHECK).await;
+        }
     }
 
     fn reading(&self) -> Reading {

@@ -17,6 +17,7 @@ mod table_copies;
 mod topics;
 pub mod transactions;
 mod trim;
+pub mod watermarks;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -77,6 +78,7 @@ pub struct Database {
     pub directory: Directory,
     /// The links to the other shards.
     pub peers: peers::Peers,
+    pub watermarks: watermarks::WatermarkSignals,
     /// The catalog of the controller shard, in any other.
     followed: parking_lot::Mutex<Followed>,
     snapshots: parking_lot::Mutex<definitions::Snapshots>,
@@ -149,6 +151,7 @@ impl Database {
             catalog_changes: tokio::sync::Mutex::default(),
             holds: holds::StartHolds::default(),
             peers: peers::Peers::new(recovered.shard),
+            watermarks: watermarks::WatermarkSignals::default(),
             followed: parking_lot::Mutex::default(),
             snapshots: parking_lot::Mutex::default(),
             directory: Directory { shard: recovered.shard, epoch, cluster },

@@ -100,7 +100,8 @@ impl Reports {
                 if is_current { clocks.processing.max(now) } else { clocks.processing };
             let status = status.stream.unwrap_or_default();
             let idle_watermark = status.idle_watermark.filter(|_| is_current);
-            let watermark = clocks.watermark.max(idle_watermark.unwrap_or_default());
+            let watermark =
+                clocks.watermark.max(idle_watermark.map_or(Timestamp::ZERO, |idle| idle.at(now)));
             let clocks = match status.timers_held_by {
                 Some(_) => clocks.advanced(processing, processing),
                 None => clocks,

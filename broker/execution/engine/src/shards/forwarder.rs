@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures_util::future::select_all;
 use logmill_model::{Offset, PartitionId, ShardId, TopicId, TopicName};
 use logmill_runtime::lanes::stream::upstream::{is_followed, slowest_local_writer};
-use logmill_runtime::limits::WATERMARK_CHECK;
+use logmill_runtime::limits::WATERMARK_DELAY;
 use logmill_state::database::Database;
 use logmill_state::database::backlog::Backlog;
 use logmill_state::database::peers::{Forward, SentBatch, Upstream};
@@ -286,7 +286,7 @@ impl Forwarder {
         let mut ends: Vec<_> = route.queues.iter().map(|queue| db.views.watch(*queue)).collect();
         let mut merge = Merge::default();
         let mut reported = (Watermarks::new(), Instant::now());
-        let wait = if route.followed.is_empty() { Duration::MAX } else { WATERMARK_CHECK };
+        let wait = if route.followed.is_empty() { Duration::MAX } else { WATERMARK_DELAY };
         loop {
             ends.iter_mut().for_each(watch::Receiver::mark_unchanged);
             let sent = self.send(&mut merge, &mut reported).await;

@@ -94,11 +94,14 @@ pub(super) async fn receive(
         result?;
     }
     if done == forward.batches.len() {
-        let mut reported = db.peers.upstream.lock();
-        reported.extend(
-            forward.upstream.into_iter().map(|(id, upstream)| ((id, forward.shard), upstream)),
-        );
-        reported.retain(|(id, _), _| table.catalog.topic_name(*id).is_some());
+        db.peers.upstream.lock().retain(|(id, _), _| table.catalog.topic_name(*id).is_some());
+        for (id, upstream) in forward.upstream {
+            let Some(topic) = table.catalog.topic_name(id) else { continue };
+            let before = db.peers.upstream.lock().insert((id, forward.shard), upstream.clone());
+            if before != Some(upstream) {
+                db.watermarks.of(topic).announce();
+            }
+        }
     }
     Ok(marks.into_iter().map(|(queue, mark)| (queue, mark.next)).collect())
 }

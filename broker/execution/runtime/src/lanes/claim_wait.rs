@@ -54,6 +54,10 @@ impl Lane {
 
 /// Expires an idle deployment's claims after a delay. Busy ones expire them while claiming.
 pub(super) async fn expire_later(claims: &Claims, db: &Database) {
+    // A lane that claims a key later expires it too.
+    if claims.is_empty() {
+        return std::future::pending().await;
+    }
     tokio::time::sleep(EXPIRE_EVERY).await;
     while claims.expire(db.entry_time()) {
         tokio::task::yield_now().await;

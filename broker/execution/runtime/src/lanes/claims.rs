@@ -220,6 +220,11 @@ impl Claims {
         self.known.lock().durable.expire(now, EXPIRE_MAX)
     }
 
+    /// Whether it has no durable claim.
+    pub(super) fn is_empty(&self) -> bool {
+        self.known.lock().durable.is_empty()
+    }
+
     fn release(&self, keys: &[Held]) {
         let mut known = self.known.lock();
         keys.iter().for_each(|held| known.release(held.fingerprint));

@@ -1,23 +1,26 @@
 //! Finds out when a stream module's lane has work without a new record: a timer, a watermark or a table.
+//!
+//! A lane without work sleeps until its next deadline, or until something that it depends on changes.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::select_all;
 use itertools::Itertools as _;
-use logmill_model::{EventTime, Offset, PartitionId, Timestamp};
+use logmill_model::{EventTime, Offset, PartitionId, TimeDomain, Timestamp};
 use logmill_state::delivery::LaneDelivery as _;
 use logmill_state::internal::StreamProgress;
 
 use super::Lane;
+use super::driver::LaneDriver;
 use super::run::Observation;
 use super::status::StreamStatus;
 use super::stream::TIMERS;
-use super::stream::upstream::{Upstream, has_downstream, slowest_writer};
+use super::stream::links::Outlook;
+use super::stream::upstream::{Upstream, slowest_writer};
 use super::stream::watermarks::Followed;
-use crate::limits::{
-    IDLE_WATERMARK_STEP_MS, SCHEDULE_CHECK, TABLE_CHECK, TRANSIT_CHECK, TRANSIT_REPORTED_MS,
-    WATERMARK_CHECK,
-};
+use crate::limits::{IDLE_WATERMARK_STEP_MS, TABLE_DELAY, TRANSIT_CHECK, TRANSIT_REPORTED_MS};
 
 impl Lane {
     /// The progress of a stream module's lane, durable or not. `None` before its first run.
@@ -28,6 +31,7 @@ impl Lane {
     /// Looks at the ends of the sources, at upstream watermarks and at the other lanes.
     pub(super) fn observe(&mut self) {
         let Some(context) = &self.context.stream else { return };
+        self.changes.clear();
         let watermark =
             self.progress().map(|progress| progress.clocks.watermark).unwrap_or_default();
         let table_lag = self
@@ -42,9 +46,6 @@ impl Lane {
         if let Some(transit) = &self.context.transit {
             self.arrived = transit.arrived();
             let held = self.next_timer().filter(|at| (self.arrived.before..now).contains(at));
-            if held.is_some() || context.spec.idle_ms > 0 {
-                transit.request();
-            }
             let is_reported = held
                 .is_some_and(|at| at > Timestamp::ZERO && at.ms_until(now) >= TRANSIT_REPORTED_MS);
             status.timers_held_by = self.arrived.slowest.filter(|_| is_reported);
@@ -75,11 +76,30 @@ impl Lane {
                 watermarks.followed =
                     activities.report(self.drivers[TIMERS].id.source.index, activity, now);
             }
-            if accepts_new && let Some(Followed::Clock(by_clock)) = watermarks.followed {
-                status.idle_watermark = Some(by_clock);
+            if accepts_new && let Some(Followed::Clock(_, idle)) = watermarks.followed {
+                status.idle_watermark = Some(idle);
             }
             let straggler = watermarks.lowest(&self.drivers);
             status.watermark_straggler = straggler.map(|(_, input)| self.drivers[input].id.source);
+        }
+        if context.spec.event_time == EventTime::Upstream {
+            let mut awaited = self.links.next_awaited(&self.db, watermark);
+            match self.links.outlook(&self.db) {
+                Outlook::Idle(idle) => status.idle_watermark = accepts_new.then_some(idle),
+                // Idle writers must keep up with busy ones.
+                Outlook::UpTo(busy) if busy > watermark => awaited = Some(watermark),
+                Outlook::UpTo(_) => {}
+            }
+            self.links.set_awaited(awaited.into_iter().chain(self.next_event_timer()).min());
+        }
+        let holds_output =
+            |driver: &LaneDriver| driver.delivery.open_records() > 0 || driver.has_unread();
+        self.links
+            .set_idle(status.idle_watermark.filter(|_| !self.drivers.iter().any(holds_output)));
+        if let Some(transit) = &self.context.transit
+            && self.is_held(now)
+        {
+            transit.request();
         }
         self.home().status.set_stream(status);
     }
@@ -94,9 +114,7 @@ impl Lane {
         let catalog = self.db.views.catalog();
         let topics = context.tables.iter().filter_map(|(name, _)| catalog.topic(name));
         let unread = topics.flat_map(|topic| topic.table_partitions()).map(|partition| {
-            let next =
-                self.progress().map_or(Offset::ZERO, |progress| progress.table_position(partition));
-            (partition, next..self.db.views.stable_end(partition))
+            (partition, self.table_position(partition)..self.db.views.stable_end(partition))
         });
         unread.filter(|(_, unread)| !unread.is_empty()).collect()
     }
@@ -128,17 +146,15 @@ impl Lane {
         }
         let clocks = progress.clocks.advanced(self.db.clock.now(), self.arrived.before);
         let clocks = watermarks.advance(&self.drivers, clocks);
-        let advance_ms = progress.clocks.watermark.ms_until(clocks.watermark);
         if self.store.due.has_due(clocks) {
             return true;
         }
         match watermarks.followed {
             // This watermark never rests, so it is committed only for those who wait for it.
-            Some(Followed::Clock(_)) => {
-                advance_ms >= IDLE_WATERMARK_STEP_MS
-                    && has_downstream(&self.db, &self.context.spec().deployment)
+            Some(Followed::Clock(..)) => {
+                self.next_idle_commit().is_some_and(|at| clocks.watermark >= at)
             }
-            _ => !context.spec.event_time.is_none() && advance_ms > 0,
+            _ => !context.spec.event_time.is_none() && clocks.watermark > progress.clocks.watermark,
         }
     }
 
@@ -164,9 +180,9 @@ impl Lane {
         }
     }
 
-    /// Waits until a timer that is due by the wall clock may no longer be held.
+    /// Waits until a deadline that the wall clock has reached may no longer be held.
     pub(super) fn wait_for_arrivals(&self) -> impl Future<Output = ()> + use<> {
-        let is_due = self.next_timer().is_some_and(|at| at < self.db.clock.now());
+        let is_due = self.context.transit.is_some() && self.is_held(self.db.clock.now());
         let (transit, known) = (self.context.transit.clone().filter(|_| is_due), self.arrived);
         async move {
             match transit {
@@ -187,20 +203,73 @@ impl Lane {
         }
     }
 
-    /// The time until the lane has to look for [work](Self::has_stream_work) again.
+    /// The earliest due time that the watermark reaches.
+    fn next_event_timer(&self) -> Option<Timestamp> {
+        self.store.due.next_times()[TimeDomain::Event as usize]
+    }
+
+    /// The next watermark that an idle lane has to commit for its readers.
+    fn next_idle_commit(&self) -> Option<Timestamp> {
+        let watermark = self.progress()?.clocks.watermark;
+        let awaited = self.links.next_awaited(&self.db, watermark)?;
+        Some(awaited.plus_ms(1).max(watermark.plus_ms(IDLE_WATERMARK_STEP_MS)))
+    }
+
+    /// When time alone gives the lane [work](Self::has_stream_work), or makes a partition idle.
+    fn next_deadline(&self) -> Option<Timestamp> {
+        let watermarks = self.watermarks.as_ref()?;
+        let mut work = [self.next_timer().map(|at| at.plus_ms(1)), None, None];
+        if let Some(Followed::Clock(_, idle)) = watermarks.followed {
+            work[1] = self.next_event_timer().map(|at| idle.reaches(at.plus_ms(1)));
+            work[2] = self.next_idle_commit().map(|at| idle.reaches(at));
+        }
+        let work = work.into_iter().flatten().filter(|_| self.accepts_new());
+        work.chain(watermarks.next_idle_time(&self.drivers)).min()
+    }
+
+    /// Whether the next deadline has passed, but other shards may still have records from before it.
+    fn is_held(&self, now: Timestamp) -> bool {
+        self.next_deadline()
+            .is_some_and(|at| at <= now && (at > self.arrived.before || self.arrived.is_stale))
+    }
+
+    /// The time until the lane has to look for work again, unless something changes.
     pub(super) fn next_check(&self) -> Option<Duration> {
-        let spec = &self.context.stream.as_ref()?.spec;
-        let timer = self.next_timer().filter(|_| self.accepts_new()).map(|at| {
-            let wait_ms = self.db.clock.now().ms_until(at.plus_ms(1));
-            if wait_ms == 0 && at >= self.arrived.before {
-                return TRANSIT_CHECK;
-            }
-            // The wall clock may be adjusted meanwhile.
-            Duration::from_millis(wait_ms).min(SCHEDULE_CHECK)
+        let deadline = self.next_deadline()?;
+        let now = self.db.clock.now();
+        Some(if self.is_held(now) {
+            TRANSIT_CHECK
+        } else {
+            Duration::from_millis(now.ms_until(deadline))
+        })
+    }
+
+    /// Waits until a table may have rows to copy, but at least for [`TABLE_DELAY`].
+    pub(super) fn wait_for_tables(&self) -> impl Future<Output = ()> + use<> {
+        let stream = self.context.stream.as_ref().filter(|stream| !stream.tables.is_empty());
+        let copied = stream.map(|stream| {
+            let catalog = self.db.views.catalog();
+            let topics = stream.tables.iter().filter_map(|(name, _)| catalog.topic(name));
+            let positions = topics
+                .flat_map(|topic| topic.table_partitions())
+                .map(|partition| (partition, self.table_position(partition)));
+            // A table may get more partitions.
+            Vec::from_iter(positions.chain([(PartitionId::CATALOG, catalog.end())]))
         });
-        let watermark =
-            (spec.idle_ms > 0 || spec.event_time == EventTime::Upstream).then_some(WATERMARK_CHECK);
-        let tables = (!spec.tables.is_empty()).then_some(TABLE_CHECK);
-        [timer, watermark, tables].into_iter().flatten().min()
+        let views = Arc::clone(&self.db.views);
+        async move {
+            let Some(copied) = copied else { return std::future::pending().await };
+            tokio::time::sleep(TABLE_DELAY).await;
+            let appends = copied.into_iter().map(|(partition, next)| {
+                let mut ends = views.watch(partition);
+                Box::pin(async move { drop(ends.wait_for(|end| *end > next).await) })
+            });
+            select_all(appends).await;
+        }
+    }
+
+    /// The first offset of a table's partition that the lane has not copied.
+    fn table_position(&self, partition: PartitionId) -> Offset {
+        self.progress().map_or(Offset::ZERO, |progress| progress.table_position(partition))
     }
 }

@@ -16,14 +16,14 @@ use logmill_state::delivery::Delivery;
 use logmill_state::internal::RecordPosition;
 use logmill_state::views::cursors::LaneCursor;
 use tokio::sync::{mpsc, watch};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::redrive::{Redrive, RedriveInbox, redrive};
 use super::source::SourceReader;
 use super::spec::LaneSpec;
 use super::status::SharedStatus;
-use crate::limits::LANE_RETRY_WAIT;
+use crate::limits::{LANE_RETRY_WAIT, SLEEP_MAX};
 use crate::{Error, StateError};
 
 pub(crate) struct LaneDriver {
@@ -37,6 +37,7 @@ pub(crate) struct LaneDriver {
     pub(crate) status: SharedStatus,
     pub(crate) stop: CancellationToken,
     ends: watch::Receiver<Offset>,
+    clock_gains: watch::Receiver<()>,
 }
 
 /// A lane's connections to its supervisor.
@@ -53,7 +54,7 @@ pub(crate) enum Event<E> {
     Redrive,
     Stop,
     SourceDeleted,
-    /// Records may be available, or the timer has fired.
+    /// Records may be available, or the timer has fired or must be set again.
     Due,
 }
 
@@ -81,6 +82,7 @@ impl LaneDriver {
     ) -> Self {
         Self {
             ends: db.views.watch(id.source),
+            clock_gains: db.clock.gains(),
             delivery: Delivery::load(spec.policy.clone(), cursor, db.clock.now()),
             source: SourceReader::new(&db, id.source),
             redrives: RedriveInbox::new(channels.redrives),
@@ -156,7 +158,7 @@ impl LaneDriver {
         let next = self.delivery.cursor().next;
         let timer = async {
             match timer {
-                Some(time) => sleep(time).await,
+                Some(time) => drop(timeout(time.min(SLEEP_MAX), self.clock_gains.changed()).await),
                 None => pending().await,
             }
         };

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use logmill_model::{PartitionId, ShardId, Timestamp};
+use logmill_state::database::watermarks::IdleWatermark;
 use logmill_wire::LostOffsets;
 use parking_lot::Mutex;
 
@@ -32,8 +33,8 @@ pub struct LaneStatus {
 pub struct StreamStatus {
     /// The source partition that holds the watermark; `None` if all are idle or there is no event time.
     pub watermark_straggler: Option<PartitionId>,
-    /// The watermark that advances with the clock while all lanes are idle. Only work commits it.
-    pub idle_watermark: Option<Timestamp>,
+    /// The watermark that advances with the clock while all lanes, or all upstream, are idle. Only work commits it.
+    pub idle_watermark: Option<IdleWatermark>,
     /// The earliest due time, by `TimeDomain as usize`. If it is before its clock, timers have a backlog.
     pub next_due: [Option<Timestamp>; 2],
     /// The shard for whose records due timers have been waiting.

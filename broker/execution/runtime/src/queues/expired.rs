@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{BatchBuilder, Failure, FailureReason, Offset, Timestamp, as_ms};
-use logmill_state::delivery::{AttemptResult, ExpiryPolicy};
+use logmill_state::delivery::{AttemptResult, Delivery, ExpiryPolicy};
 
 use super::lane::QueueLane;
 use super::{Leased, QueuedRecord, SettleOutcome};
@@ -20,6 +20,8 @@ pub(super) struct ExpiryIndex {
     times: BTreeMap<Offset, Timestamp>,
     /// The records before this offset are indexed.
     end: Offset,
+    /// Whether the last sweep has left records to index.
+    is_partial: bool,
 }
 
 impl ExpiryIndex {
@@ -28,6 +30,15 @@ impl ExpiryIndex {
         if let Some(time) = self.times.get_mut(&offset) {
             *time = until.max(*time);
         }
+    }
+
+    /// Whether it is complete, and has no record that a sweep should have settled by `now`.
+    pub(super) fn is_settled(&self, delivery: &Delivery, now: Timestamp) -> bool {
+        !self.is_partial
+            && !self
+                .times
+                .iter()
+                .any(|(offset, time)| *time <= now && can_expire(delivery, *offset))
     }
 
     /// The first expiry after `now`.
@@ -83,9 +94,7 @@ impl QueueLane {
         let mut expired = 0;
         for offset in due {
             let is_new = offset >= self.driver.delivery.cursor().next;
-            let parked = self.driver.delivery.parked_record(offset);
-            // It is leased, or was redriven.
-            if !is_new && parked.is_none_or(|parked| parked.place.is_some()) {
+            if !can_expire(&self.driver.delivery, offset) {
                 continue;
             }
             // The consumer is about to receive it. The later records arrived with at least as much credit.
@@ -152,6 +161,7 @@ impl QueueLane {
         for _ in 0..QUEUE_SCAN_MAX {
             let from = self.expiries.end.max(self.driver.source.start());
             let from = self.driver.delivery.first_unsettled(from);
+            self.expiries.is_partial = from < horizon;
             if from >= horizon || bytes >= QUEUE_SWEEP_BYTES {
                 return;
             }
@@ -227,4 +237,10 @@ impl QueueLane {
         let policy = ExpiryPolicy::new(catalog.topic(&self.driver.spec.topic)?);
         Some(policy.for_queue(self.leasing.ttl_ms, self.leasing.route.is_some()))
     }
+}
+
+/// Whether a record is new or parked, and thus not leased, and was not redriven.
+fn can_expire(delivery: &Delivery, offset: Offset) -> bool {
+    offset >= delivery.cursor().next
+        || delivery.parked_record(offset).is_some_and(|parked| parked.place.is_none())
 }

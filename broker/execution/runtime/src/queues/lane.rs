@@ -24,6 +24,7 @@ use super::records::DecodedBatch;
 use super::selected::Selector;
 use super::selection::Selection;
 use super::sessions::SessionsState;
+use super::sweep::Rest;
 use super::{
     Leased, Leasing, LesseeKind, QueueRequest, QueuedRecord, Receive, ReceiveMode, SettledRecord,
     takes_default_delay,
@@ -70,6 +71,7 @@ pub(crate) struct QueueLane {
     pub(super) last_failures: LastFailures,
     /// When to check for expired and removed records, if the lane has a backlog.
     pub(super) sweep_at: Instant,
+    pub(super) rest: Rest,
     /// The last cursor at which a sweep has found a batch with records.
     pub(super) records_at: Option<Offset>,
     /// No record is leased before this time, after a broker-side error.
@@ -104,6 +106,7 @@ impl QueueLane {
         Self {
             commits: CommitPipeline::new(&driver.db, rules, driver.id, &driver.spec.deployment),
             initial_end: driver.source.end(),
+            rest: Rest::new(&driver),
             driver,
             leasing,
             selector: selection.map(Selector::from),
@@ -142,6 +145,7 @@ impl QueueLane {
         self.spans.clear();
         self.expiries = ExpiryIndex::default();
         self.sweep_at = Instant::now() + LANE_RETRY_WAIT;
+        self.rest = Rest::new(&self.driver);
         self.start = Offset::ZERO;
         self.expire_sessions();
     }
@@ -169,6 +173,10 @@ impl QueueLane {
         let records = delivery.open_records();
         status.set_limit(delivery.describe_limit().map(|reason| ReachedLimit { records, reason }));
         let event = self.next_event().await;
+        if self.driver.delivery.next_lease_expiry().is_some() {
+            // The queue is in use until its last lease ends.
+            self.leasing.sessions.touch(self.driver.db.clock.now());
+        }
         self.expire().await?;
         let mut done = 0;
         match event {
@@ -552,7 +560,11 @@ impl QueueLane {
                 request = request => Some(request),
             }
         };
-        let event = self.driver.next_event(wants_records, timer, own).await;
+        let event = tokio::select! {
+            biased;
+            event = self.driver.next_event(wants_records, timer, own) => event,
+            () = self.rest.interrupted() => Event::Due,
+        };
         if has_session_ended {
             self.expire_sessions();
         }

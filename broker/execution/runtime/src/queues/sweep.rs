@@ -1,13 +1,40 @@
 //! The lane's timer: settles expired records, and skips removed ones and empty batches, whether or not a worker polls.
+//!
+//! After a sweep that leaves nothing to do, the lane *rests*: until an event, only an expiry needs another sweep.
 
 use std::ops::ControlFlow::{self, Continue};
 use std::time::Duration;
 
-use logmill_model::{CommitClass, LogLevel, Offset};
+use logmill_model::{CommitClass, LogLevel, Offset, Timestamp};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::lane::QueueLane;
+use crate::lanes::driver::LaneDriver;
 use crate::limits::{QUEUE_STEP_MAX, QUEUE_SWEEP_MS};
+
+/// Whether a lane rests, and the changes that only its sweeps have to notice.
+pub(super) struct Rest {
+    /// Set while it rests: the next expiry, or the maximum.
+    until: Option<Timestamp>,
+    source: watch::Receiver<Offset>,
+    policies: watch::Receiver<()>,
+}
+
+impl Rest {
+    pub(super) fn new(LaneDriver { db, id, .. }: &LaneDriver) -> Self {
+        Self { until: None, source: db.views.watch(id.source), policies: db.policies.subscribe() }
+    }
+
+    /// Waits until the lane rests, and its source or a policy has changed since the last sweep began.
+    pub(super) async fn interrupted(&mut self) {
+        tokio::select! {
+            Ok(()) = self.source.changed(), if self.until.is_some() => {}
+            Ok(()) = self.policies.changed(), if self.until.is_some() => {}
+            else => std::future::pending().await,
+        }
+    }
+}
 
 impl QueueLane {
     /// Whether any record has no outcome.
@@ -19,11 +46,13 @@ impl QueueLane {
     /// Time until the next sweep; `None` while no commit can be proposed.
     pub(super) fn next_sweep(&self) -> Option<Duration> {
         let remaining = self.sweep_at.saturating_duration_since(Instant::now());
-        self.commits.has_room().then_some(remaining)
+        let rest_ms = self.rest.until.map_or(0, |until| self.driver.db.clock.now().ms_until(until));
+        self.commits.has_room().then_some(remaining.max(Duration::from_millis(rest_ms)))
     }
 
     /// Sweeps and commits, if it is time. Breaks at shutdown.
     pub(super) async fn sweep(&mut self) -> ControlFlow<()> {
+        self.rest.until = None;
         let (min_ms, max_ms) = QUEUE_SWEEP_MS;
         if (self.leasing.ttl_ms.is_some() || self.leasing.route.is_some()) && !self.has_backlog() {
             // The next record may expire soon after it arrives.
@@ -32,6 +61,8 @@ impl QueueLane {
         if self.next_sweep() != Some(Duration::ZERO) || !self.has_backlog() {
             return Continue(());
         }
+        self.rest.source.mark_unchanged();
+        self.rest.policies.mark_unchanged();
         let mut wait_ms = max_ms;
         if self.driver.db.space_level().admits(CommitClass::Progress) {
             let removed = self.skip_removed();
@@ -42,12 +73,22 @@ impl QueueLane {
             if removed > 0 || expired > 0 || has_skipped {
                 // There may be more than fit one commit.
                 wait_ms = 0;
-            } else if let Some(next) = self.expiries.next_after(now) {
+            } else {
+                let next = self.expiries.next_after(now).unwrap_or(Timestamp(u64::MAX));
                 wait_ms = now.ms_until(next).clamp(min_ms, max_ms);
+                self.rest.until = self.is_swept(now).then_some(next);
             }
         }
         self.sweep_at = Instant::now() + Duration::from_millis(wait_ms);
         self.commit().await
+    }
+
+    /// Whether the sweep has left nothing to retry or to continue.
+    fn is_swept(&self, now: Timestamp) -> bool {
+        let delivery = &self.driver.delivery;
+        let is_at_record =
+            self.records_at == Some(delivery.cursor().next) || !self.driver.has_unread();
+        self.leasing.is_paused || (is_at_record && self.expiries.is_settled(delivery, now))
     }
 
     /// Moves the cursor past a bounded number of batches without records, such as markers and aborted

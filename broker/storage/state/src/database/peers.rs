@@ -366,7 +366,7 @@ pub struct LaneReport {
 }
 
 /// Whether a lane of a stream module has recent records.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Activity {
     /// With the lane's watermark.
     Busy(Timestamp),

@@ -15,7 +15,16 @@ pub use logmill_state::database::peers::Upstream;
 
 /// Finds the deployment that holds the upstream watermark of a topic, in any shard.
 pub fn slowest_writer(db: &Database, topic: &TopicName) -> Upstream {
-    let local = slowest_local_writer(db, topic);
+    slowest_writer_among(db, topic, &|_| true)
+}
+
+/// Like [`slowest_writer`], but only some of the local lanes count.
+pub(super) fn slowest_writer_among(
+    db: &Database,
+    topic: &TopicName,
+    counts: &dyn Fn(LaneId) -> bool,
+) -> Upstream {
+    let local = slowest_local_among(db, topic, counts);
     if db.directory.cluster.is_none() {
         return local;
     }
@@ -59,6 +68,14 @@ fn slower(one: Upstream, other: Upstream) -> Upstream {
 
 /// Like [`slowest_writer`], for the lanes of this shard.
 pub fn slowest_local_writer(db: &Database, topic: &TopicName) -> Upstream {
+    slowest_local_among(db, topic, &|_| true)
+}
+
+fn slowest_local_among(
+    db: &Database,
+    topic: &TopicName,
+    counts: &dyn Fn(LaneId) -> bool,
+) -> Upstream {
     let catalog = db.views.catalog();
     let mut slowest = None::<(Timestamp, &DeploymentName)>;
     for name in writers(&catalog, topic) {
@@ -73,21 +90,16 @@ pub fn slowest_local_writer(db: &Database, topic: &TopicName) -> Upstream {
         let Some(timers) = stream.and_then(|stream| catalog.topic(&stream.timers)) else {
             return Upstream::WithoutEventTime(name.clone());
         };
-        for source in timers.local_partitions() {
-            let cursor = db.views.cursor(LaneId { deployment: record.id, source });
+        let lanes =
+            timers.local_partitions().map(|source| LaneId { deployment: record.id, source });
+        for lane in lanes.filter(|lane| counts(*lane)) {
+            let cursor = db.views.cursor(lane);
             let progress = cursor.and_then(|cursor| cursor.record.stream);
             let watermark = progress.map_or(Timestamp::ZERO, |progress| progress.output_watermark);
             slowest = Some(slowest.map_or((watermark, name), |other| other.min((watermark, name))));
         }
     }
     slowest.map_or(Upstream::NoWriter, |(watermark, name)| Upstream::At(watermark, name.clone()))
-}
-
-/// Whether another deployment follows the output watermark of this one.
-pub(crate) fn has_downstream(db: &Database, name: &DeploymentName) -> bool {
-    let catalog = db.views.catalog();
-    let Some(writer) = catalog.active_version(name) else { return false };
-    writer.settings.outputs().any(|output| is_followed(db, output))
 }
 
 /// Whether a stream module of any shard takes its watermark from the writers of a topic.

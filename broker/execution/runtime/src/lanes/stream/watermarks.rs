@@ -8,8 +8,9 @@ use std::collections::VecDeque;
 
 use logmill_model::{Clocks, Offset, StreamSpec, TimeDomain, Timestamp};
 use logmill_state::database::peers::Activity;
+use logmill_state::database::watermarks::IdleWatermark;
 use logmill_state::delivery::Delivery;
-use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use super::TIMERS;
 use crate::limits::{EVENT_TIME_AHEAD_MS, UPSTREAM_MARKS_MAX};
@@ -49,12 +50,12 @@ pub enum Followed {
     /// That of the slowest busy lane.
     Busy(Timestamp),
     /// All lanes are idle, so it advances with the clock.
-    Clock(Timestamp),
+    Clock(Timestamp, IdleWatermark),
 }
 
 /// The activity of a deployment's lanes, by index.
 #[derive(Debug)]
-pub struct LaneActivities(Mutex<Vec<Activity>>);
+pub struct LaneActivities(watch::Sender<Vec<Activity>>);
 
 impl Watermarks {
     /// Starts to observe a lane's inputs at `now`, so that an outage makes no partition idle.
@@ -123,6 +124,16 @@ impl Watermarks {
         self.inputs[TIMERS + 1..].iter().map(|input| input.active_ts.plus_ms(self.idle_ms))
     }
 
+    /// When the next input becomes idle, if nothing is appended.
+    pub(crate) fn next_idle_time(&self, inputs: &[impl AsRef<Delivery>]) -> Option<Timestamp> {
+        let is_quiet = |input: usize| {
+            let delivery = inputs[input].as_ref();
+            delivery.cursor().next >= self.inputs[input].end && !self.is_idle(input, delivery)
+        };
+        let quiet = (TIMERS + 1..).zip(self.idle_times()).filter(|(input, _)| is_quiet(*input));
+        quiet.map(|(_, time)| time).min().filter(|_| self.has_event_time && self.idle_ms > 0)
+    }
+
     /// The watermark of one input; `None` before its first record.
     fn input_watermark(&self, input: usize, delivery: &Delivery) -> Option<Timestamp> {
         let highest = delivery.cursor().event_ts.max(self.reached(input, delivery));
@@ -141,7 +152,7 @@ impl Watermarks {
     fn target(&self, inputs: &[impl AsRef<Delivery>]) -> Timestamp {
         match (self.lowest(inputs), self.followed) {
             (Some((watermark, _)), _) => watermark,
-            (None, Some(Followed::Busy(watermark) | Followed::Clock(watermark))) => watermark,
+            (None, Some(Followed::Busy(watermark) | Followed::Clock(watermark, _))) => watermark,
             (None, None) => Timestamp::ZERO,
         }
     }
@@ -173,31 +184,38 @@ impl Watermarks {
 impl LaneActivities {
     /// A lane counts as busy until it reports otherwise.
     pub fn new(lanes: u32) -> Self {
-        Self(Mutex::new(vec![Activity::Busy(Timestamp::ZERO); lanes as usize]))
+        Self(watch::Sender::new(vec![Activity::Busy(Timestamp::ZERO); lanes as usize]))
     }
 
     /// The last activity of each lane.
     pub fn all(&self) -> Vec<(u32, Activity)> {
-        (0..).zip(self.0.lock().iter().copied()).collect()
+        (0..).zip(self.0.borrow().iter().copied()).collect()
     }
 
-    /// Records the activities of lanes that another shard runs.
+    /// Records the activities of lanes.
     pub fn update(&self, activities: impl Iterator<Item = (u32, Activity)>) {
-        let mut lanes = self.0.lock();
-        for (lane, activity) in activities {
-            if let Some(known) = lanes.get_mut(lane as usize) {
-                *known = activity;
+        self.0.send_if_modified(|lanes| {
+            let mut is_modified = false;
+            for (lane, activity) in activities {
+                if let Some(known) = lanes.get_mut(lane as usize) {
+                    is_modified |= std::mem::replace(known, activity) != activity;
+                }
             }
-        }
+            is_modified
+        });
+    }
+
+    /// Changes with the activity of any lane.
+    pub(super) fn subscribe(&self) -> watch::Receiver<Vec<Activity>> {
+        self.0.subscribe()
     }
 
     /// Records the activity of a lane. If it is idle, returns the watermark to follow.
     pub fn report(&self, lane: u32, activity: Activity, now: Timestamp) -> Option<Followed> {
-        let mut lanes = self.0.lock();
-        *lanes.get_mut(lane as usize)? = activity;
+        self.update([(lane, activity)].into_iter());
         let Activity::Idle { mut since, mut highest } = activity else { return None };
         let mut slowest = None::<Timestamp>;
-        for other in lanes.iter() {
+        for other in self.0.borrow().iter() {
             match *other {
                 Activity::Busy(watermark) => {
                     slowest = Some(slowest.map_or(watermark, |slowest| slowest.min(watermark)));
@@ -208,7 +226,12 @@ impl LaneActivities {
                 }
             }
         }
-        let by_clock = highest.map(|highest| Followed::Clock(highest.plus_ms(since.ms_until(now))));
+        let by_clock = highest.map(|highest| {
+            Followed::Clock(
+                highest.plus_ms(since.ms_until(now)),
+                IdleWatermark::new(highest, since),
+            )
+        });
         slowest.map(Followed::Busy).or(by_clock)
     }
 }

@@ -2,7 +2,6 @@
 
 use logmill_model::{Due, EventTime, MisplacedKeys, StreamSpec, TimeDomain, Timer};
 use logmill_state::seed::mix;
-use logmill_wasm::SharedStateBackend;
 
 use super::*;
 
@@ -20,8 +19,8 @@ struct Windows {
 }
 
 impl Windows {
-    fn verdict(self, state: &SharedStateBackend, key: &[u8], what: &str, attempt: u32) -> Called {
-        let entries = state.lock().scan_entries("", None, 1000).unwrap();
+    fn verdict(self, state: &mut dyn StateBackend, key: &[u8], what: &str, attempt: u32) -> Called {
+        let entries = state.scan_entries("", None, 1000).unwrap();
         let names: Vec<_> = entries.iter().map(|entry| entry.name.as_str()).collect();
         let id = logmill_state::seed::key_hash(Some(what.as_bytes()), Offset::ZERO);
         let fails = self.failures.is_some_and(|seed| mix(seed, id, attempt).is_multiple_of(3));
@@ -38,40 +37,37 @@ fn due(at: u64, is_timer: bool) -> Option<Due> {
     Some(Due { domain: TimeDomain::Event, at: Timestamp(at), is_timer })
 }
 
-impl Handler for Windows {
-    fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
-        let shared = call.state.unwrap();
-        let mut state = shared.lock();
+impl Fake for Windows {
+    fn handle(
+        &mut self,
+        message: &Message,
+        state: &mut dyn StateBackend,
+    ) -> Result<Called, Failure> {
         let time = state.event_time().0;
         let id = format!("{}@{}", message.topic, message.offset.unwrap());
         match time % 5 {
             _ if time == END_MS => {}
             0 => state.delete_entry("session").unwrap(),
-            1 => state.set_entry(&id, "".into(), due(time + 25, false)).unwrap(),
-            2 => state.set_entry(&id, "again".into(), due(time + 7, true)).unwrap(),
-            _ => state.set_entry("session", id.clone().into(), due(time + 15, true)).unwrap(),
+            1 => state.set_entry(&id, b"", due(time + 25, false)).unwrap(),
+            2 => state.set_entry(&id, b"again", due(time + 7, true)).unwrap(),
+            _ => state.set_entry("session", id.as_bytes(), due(time + 15, true)).unwrap(),
         }
         let what = format!("{id} at {time} under {}", state.clocks().watermark.0);
-        drop(state);
-        Ok(self.verdict(&shared, message.record.key.as_ref().unwrap(), &what, message.attempt))
+        Ok(self.verdict(state, message.record.key.as_ref().unwrap(), &what, message.attempt))
     }
 
     fn on_timer(
         &mut self,
         timer: &Timer,
         attempt: u32,
-        call: CallContext<'_>,
+        state: &mut dyn StateBackend,
     ) -> Result<Called, Failure> {
-        let shared = call.state.unwrap();
-        assert!(shared.lock().clocks().watermark > timer.at, "no timer is early");
+        assert!(state.clocks().watermark > timer.at, "no timer is early");
         if timer.entry.value == "again" {
-            shared
-                .lock()
-                .set_entry(&timer.entry.name, "".into(), due(timer.at.0 + 9, true))
-                .unwrap();
+            state.set_entry(&timer.entry.name, b"", due(timer.at.0 + 9, true)).unwrap();
         }
         let what = format!("timer {:?} at {}", timer.entry, timer.at.0);
-        Ok(self.verdict(&shared, &timer.key, &what, attempt))
+        Ok(self.verdict(state, &timer.key, &what, attempt))
     }
 }
 
@@ -184,4 +180,38 @@ async fn each_key_has_the_same_results_with_and_without_failures() {
         let found = outputs(bench, seed, Windows { failures: Some(seed) }, &[40, 150, 300]).await;
         assert_eq!(found, expected, "seed {seed}");
     }
+}
+
+#[tokio::test]
+async fn an_idle_lane_has_no_deadline_before_its_timer() {
+    let clock = logmill_state::testing::MockClock::new();
+    let bench = Bench::open_at(
+        &MemoryStore::default(),
+        logmill_state::clock::Clock::new(Box::new(clock.clone())),
+    );
+    prepare_inputs(&bench).await;
+    // Sets a timer for 1018.
+    let record = Record { key: Some("k".into()), create_ts: Timestamp(1003), ..Record::default() };
+    bench.append(SOURCE, &[record]).await;
+    let mut lane = stream_lane(&bench, Windows { failures: None });
+    let context = Arc::get_mut(&mut lane.context).unwrap();
+    context.activities = Some(Arc::new(stream::watermarks::LaneActivities::new(1)));
+    let spec = StreamSpec { idle_ms: 60_000, grace_ms: 0, ..context.stream.clone().unwrap().spec };
+    lane.watermarks = Some(Watermarks::new(&spec, lane.drivers.len(), clock.now()));
+    assert!(lane.recover().await.is_continue());
+    for (passed_ms, sleep_ms, outputs) in
+        [(0, Some(60_000), 1), (60_000, Some(16), 1), (16, None, 2)]
+    {
+        clock.advance(passed_ms);
+        soon(async {
+            while lane.has_next_run() || lane.has_pending_commits() {
+                assert!(Box::pin(lane.step()).await.is_continue());
+            }
+        })
+        .await;
+        assert_eq!(lane.next_check(), sleep_ms.map(Duration::from_millis));
+        assert_eq!(bench.read(OUT).len(), outputs);
+    }
+    drop(lane);
+    bench.close().await;
 }
