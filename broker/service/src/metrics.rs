@@ -3,9 +3,10 @@
 //! registry. [`catalog`] lists them all.
 
 pub mod catalog;
+mod totals;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use logmill_engine::{Engine, Lag, Transactions};
@@ -34,6 +35,7 @@ use catalog::{
     TASK_PANICS, TIMER_LAG, TRANSACTION_AGE, TRANSACTIONAL_ID_BYTES, TRANSACTIONS, UNOWNED_SHARDS,
     UNROUTED_RECORDS, WATERMARK_LAG,
 };
+use totals::Totals;
 
 /// The buckets of all histograms. From 10 µs to 10 s: from a module's call to a slow disk.
 pub const SECONDS_BUCKETS: [f64; 18] = [
@@ -45,6 +47,7 @@ static REGISTRY: LazyLock<Registry> = LazyLock::new(install);
 
 struct Registry {
     handle: PrometheusHandle,
+    totals: Arc<Totals>,
     batches: [BatchMetrics; Protocol::ALL.len()],
 }
 
@@ -60,7 +63,8 @@ fn install() -> Registry {
         .expect("the list of buckets is not empty")
         .build_recorder();
     let handle = recorder.handle();
-    if metrics::set_global_recorder(recorder).is_err() {
+    let totals = Arc::new(Totals::new(recorder));
+    if metrics::set_global_recorder(Arc::clone(&totals)).is_err() {
         tracing::warn!("another metrics recorder is installed; /metrics stays empty");
     }
     describe();
@@ -80,7 +84,7 @@ fn install() -> Registry {
     for outcome in ["committed", "aborted", "fenced", "expired"] {
         counter!(TRANSACTIONS, "outcome" => outcome).increment(0);
     }
-    Registry { handle, batches: Protocol::ALL.map(BatchMetrics::register) }
+    Registry { handle, totals, batches: Protocol::ALL.map(BatchMetrics::register) }
 }
 
 fn describe() {
@@ -148,9 +152,14 @@ fn set_stream_lags(lags: &[Lag]) {
 pub async fn run_maintenance() {
     let registry = registry();
     let mut ticks = tokio::time::interval(limits::METRICS_MAINTENANCE);
+    let mut aggregated = 0;
     loop {
         ticks.tick().await;
-        registry.run_upkeep();
+        let samples = REGISTRY.totals.samples();
+        if samples - aggregated >= limits::METRICS_SAMPLES_MAX {
+            aggregated = samples;
+            registry.run_upkeep();
+        }
     }
 }
 
@@ -159,16 +168,22 @@ pub fn ready(is_ready: bool) {
     gauge!(READY).set(f64::from(u8::from(is_ready)));
 }
 
+/// Renders only the metrics that the console charts, in the Prometheus text format. Values with the same name and
+/// labels must be added.
+pub fn charted(service: &Service) -> String {
+    let bytes: u64 = service.engines().iter().map(|engine| engine.log_stats().journal_bytes).sum();
+    let mut text = format!("{JOURNAL_BYTES} {bytes}\n");
+    REGISTRY.totals.render(&mut text).expect("writing to a string cannot fail");
+    text
+}
+
 /// Returns each local topic with the sum of its end offsets, from which the console derives its rate.
 pub fn topic_ends(service: &Service) -> Vec<(TopicName, u64)> {
-    let mut ends = BTreeMap::<TopicName, u64>::new();
-    for engine in service.engines() {
-        for topic in engine.topics().list() {
-            let end: u64 = topic.partitions.iter().map(|partition| partition.end.0).sum();
-            *ends.entry(topic.name).or_default() += end;
-        }
-    }
-    ends.into_iter().collect()
+    let mut ends =
+        Vec::from_iter(service.engines().iter().flat_map(|engine| engine.topics().ends()));
+    ends.sort();
+    let topics = ends.chunk_by(|one, other| one.0 == other.0);
+    topics.map(|parts| (parts[0].0.clone(), parts.iter().map(|(_, end)| end).sum())).collect()
 }
 
 /// Copies the logs' own counters, for all engines together, before the metrics are read.
@@ -303,7 +318,7 @@ pub(crate) fn received(protocol: Protocol, records: u32, bytes: usize) {
 pub(crate) fn acked(protocol: Protocol, batches: usize, latency: Duration) {
     let metrics = batch_metrics(protocol);
     metrics.acked_frames.increment(batches as u64);
-    metrics.ack_seconds.record(latency);
+    metrics.ack_seconds.record_many(latency, batches);
 }
 
 /// Counts records sent to a consumer.

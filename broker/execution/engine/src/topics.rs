@@ -86,6 +86,17 @@ impl Topics {
         topics.map(|(name, topic)| self.db.describe(name, topic)).collect()
     }
 
+    /// Each topic that has partitions in this shard, with the sum of their end offsets, in name order.
+    #[must_use]
+    pub fn ends(&self) -> Vec<(TopicName, u64)> {
+        let catalog = self.db.views.catalog();
+        let topics = catalog.topics().filter_map(|(name, topic)| {
+            let ends = topic.local_partitions().map(|id| self.db.log.end_offset(id).0);
+            Some((name.clone(), ends.reduce(u64::saturating_add)?))
+        });
+        topics.collect()
+    }
+
     /// The settings of the topics whose names have a prefix, by name, without reading their partitions.
     #[must_use]
     pub fn records_with_prefix(&self, prefix: &str) -> Vec<(TopicName, Arc<TopicRecord>)> {

@@ -100,14 +100,18 @@ impl History {
     }
 
     /// Adds a sample of all topics, each with the sum of its partitions' end offsets.
-    pub fn add_topics(&mut self, at: Timestamp, ends: Vec<(TopicName, u64)>) {
+    pub fn add_topics(&mut self, at: Timestamp, mut ends: Vec<(TopicName, u64)>) {
         let seconds = std::mem::replace(&mut self.topics_ts, at).ms_until(at) as f32 / 1000.0;
-        let before = std::mem::take(&mut self.topics);
-        for (name, end) in ends {
-            let added = before.get(&name).map_or(0, |(earlier, _)| end.saturating_sub(*earlier));
+        let mut before = std::mem::take(&mut self.topics).into_iter().peekable();
+        ends.sort();
+        let topics = ends.into_iter().map(|(name, end)| {
+            while before.next_if(|(deleted, _)| *deleted < name).is_some() {}
+            let known = before.next_if(|(known, _)| *known == name);
+            let added = known.map_or(0, |(_, (earlier, _))| end.saturating_sub(earlier));
             let rate = if seconds > 0.0 { added as f32 / seconds } else { 0.0 };
-            self.topics.insert(name, (end, rate));
-        }
+            (name, (end, rate))
+        });
+        self.topics = topics.collect();
     }
 
     /// What a page needs: the totals, the current rates, and all samples of one deployment.

@@ -118,8 +118,7 @@ impl Endpoint {
             let endpoint = Arc::clone(&self);
             let sample = move || {
                 let Some(started) = endpoint.started.get() else { return };
-                metrics::poll(&started.service);
-                let text = metrics::registry().render();
+                let text = metrics::charted(&started.service);
                 let ends = metrics::topic_ends(&started.service);
                 let now = clock::now();
                 let mut shared = endpoint.history.lock();
