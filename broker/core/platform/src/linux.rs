@@ -31,8 +31,8 @@ impl Platform for Linux {
 
     fn memory_bytes(&self) -> u64 {
         let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| total_memory(&text));
-        let limit = fs::read_to_string("/sys/fs/cgroup/memory.max").ok();
-        let limit = limit.and_then(|text| text.trim().parse().ok());
+        let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        let limit = memory_limit(&groups, |file| fs::read_to_string(file).ok());
         machine.unwrap_or(u64::MAX).min(limit.unwrap_or(u64::MAX))
     }
 
@@ -87,6 +87,20 @@ impl Platform for Linux {
 fn total_memory(meminfo: &str) -> Option<u64> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     Some(line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()? << 10)
+}
+
+/// The lowest memory limit of the cgroups in `/proc/self/cgroup` and their ancestors, in bytes.
+fn memory_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let versions = [
+        ("0::/", "/sys/fs/cgroup", "memory.max"),
+        (":memory:/", "/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
+    ];
+    let files = versions.into_iter().flat_map(|(marker, root, file)| {
+        let (_, group) =
+            groups.lines().find_map(|line| line.split_once(marker)).unwrap_or_default();
+        Path::new(group).ancestors().map(move |group| Path::new(root).join(group).join(file))
+    });
+    files.filter_map(|file| read(&file)?.trim().parse().ok()).min()
 }
 
 fn cgroup_oom_kills() -> Option<(u64, u64)> {
@@ -174,6 +188,25 @@ mod tests {
         let text = "processor\t: 0\nmodel name\t: A CPU @ 2 GHz\nflags\t: x\n";
         assert_eq!(cpu_model(text).as_deref(), Some("A CPU @ 2 GHz"));
         assert_eq!(cpu_model("processor: 0"), None);
+    }
+
+    #[test]
+    fn the_lowest_limit_of_a_cgroup_and_its_ancestors_applies() {
+        let read = |file: &Path| {
+            Some(
+                match file.to_str()?.strip_prefix("/sys/fs/cgroup/")? {
+                    "a/b/memory.max" => "max\n",
+                    "a/memory.max" => "5\n",
+                    "memory.max" => "7\n",
+                    "memory/c/memory.limit_in_bytes" => "3\n",
+                    _ => return None,
+                }
+                .to_owned(),
+            )
+        };
+        for (groups, limit) in [("0::/a/b", 5), ("0::/", 7), ("", 7), ("4:memory:/c\n0::/", 3)] {
+            assert_eq!(memory_limit(groups, read), Some(limit), "{groups}");
+        }
     }
 
     #[test]
