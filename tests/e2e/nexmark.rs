@@ -175,7 +175,8 @@ async fn every_query_equals_its_sql_despite_crashes_retries_and_a_deleted_cache(
     let run = Run::new("fail_one_in = 100, ").await;
     // Far less than the state, so that it spills and gets checkpoints.
     let bytes = (run.events * 100).min(32 << 20);
-    let config = format!("state_cache_bytes = {bytes}\nstate_checkpoint_bytes = {bytes}\n");
+    let memory = bytes / 2;
+    let config = format!("state_cache_bytes = {memory}\nstate_checkpoint_bytes = {bytes}\n");
     let setup = Setup { config: Some(config), ..Setup::default() };
     let cache = setup.data.path().join("cache/state");
     let mut broker = run.deploy(setup.clone()).await;

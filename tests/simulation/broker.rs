@@ -31,7 +31,7 @@ use shard::ShardRun;
 
 const TOKEN: &str = "operator";
 /// The memory for module state on a machine that spills, and its changes between checkpoints.
-const SPILL_MEMORY_BYTES: u64 = 4 << 10;
+const SPILL_MEMORY_BYTES: u64 = 2 << 10;
 const SPILL_CHECKPOINT_BYTES: u64 = 1 << 10;
 
 /// Everything that outlives the run of a shard. The machines of a cluster share the clock and the receiver.

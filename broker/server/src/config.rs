@@ -121,9 +121,10 @@ pub struct Config {
     /// that a module sets takes disk space; older values are compacted to the latest.
     pub state_history_days: u32,
     /// The memory for the state of all modules; at least 1 KiB. State beyond it is read from a cache
-    /// in the data directory. More memory makes modules with large state faster.
+    /// in the data directory. More memory makes modules with large state faster. If unset, it is 1/32
+    /// of the memory of the machine or container, from 128 MiB to 2 GiB.
     #[schemars(schema_with = "size_schema")]
-    pub state_cache_bytes: ByteSize,
+    pub state_cache_bytes: Option<ByteSize>,
     /// A checkpoint of a module's state is written when the changes since the last one exceed both
     /// this and the size of the state; at least 1 KiB. A smaller value shortens restarts and
     /// failovers, but causes more writes.
@@ -202,7 +203,7 @@ impl Config {
             network_memory: ByteSize::mib(512),
             retention_interval_ms: 1000,
             state_history_days: 7,
-            state_cache_bytes: ByteSize::b(StateBudget::MEMORY_BYTES),
+            state_cache_bytes: None,
             state_checkpoint_bytes: ByteSize::b(StateBudget::CHECKPOINT_BYTES),
             journal_file_bytes: ByteSize::mib(128),
             reserve_bytes: ByteSize::mib(128),
@@ -268,6 +269,11 @@ impl Config {
             _ => return Ok(()),
         };
         Err(Error::Config(text.to_owned()))
+    }
+
+    /// The memory for the state of all modules on this machine.
+    pub fn state_cache(&self) -> ByteSize {
+        self.state_cache_bytes.unwrap_or_else(|| ByteSize::b(StateBudget::default_memory_bytes()))
     }
 
     /// Half of the network memory: as much for waiting batches as for the transport's windows.
@@ -407,7 +413,7 @@ impl Settings {
         let scrubber = if scrubber.as_u64() == 0 { limits::SCRUBBER_PACE.0 } else { scrubber };
         for (key, value, (min, max)) in [
             ("network_memory", config.network_memory, (min, max)),
-            ("state_cache_bytes", config.state_cache_bytes, limits::STATE_BYTES),
+            ("state_cache_bytes", config.state_cache(), limits::STATE_BYTES),
             ("state_checkpoint_bytes", config.state_checkpoint_bytes, limits::STATE_BYTES),
             ("journal_file_bytes", config.journal_file_bytes, limits::JOURNAL_FILE_BYTES),
             ("reserve_bytes", config.reserve_bytes, limits::RESERVE_BYTES),

@@ -19,7 +19,7 @@ const CHECKPOINTS: &str = "logmill_state_checkpoints_total";
 const CHECKPOINT_FAILURES: &str = "logmill_state_checkpoint_failures_total";
 
 /// The flags of a broker with memory for a fraction of the state.
-const SPILLING: [&str; 4] = ["--state-cache-bytes", "64KiB", "--state-checkpoint-bytes", "16KiB"];
+const SPILLING: [&str; 4] = ["--state-cache-bytes", "16KiB", "--state-checkpoint-bytes", "16KiB"];
 
 fn spilling(setup: Setup) -> Setup {
     Setup { flags: SPILLING.map(str::to_owned).to_vec(), ..setup }

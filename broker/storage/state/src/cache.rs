@@ -11,10 +11,10 @@ pub(crate) mod deployment;
 pub(crate) mod disk;
 mod hot;
 pub(crate) mod lane;
+pub(crate) mod layer;
 mod layers;
 pub(crate) mod position;
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::{Bound, Range};
@@ -32,7 +32,7 @@ use tokio::task::JoinError;
 use crate::Error;
 use crate::internal::StateKey;
 use budget::StateBudget;
-use change::StateChange;
+use change::StateChanges;
 use position::Stamp;
 
 /// What each key counts towards the quota in addition to its length, in bytes.
@@ -43,6 +43,7 @@ pub(crate) const MISSES: &str = "logmill_state_cache_misses_total";
 pub(crate) const FLUSHES: &str = "logmill_state_cache_flushes_total";
 
 /// What a key and its value count towards the quota, in bytes; 0 for a key of the index.
+#[inline]
 pub fn cost(key: &[u8], value: &[u8]) -> u64 {
     if StateKey::is_derived(key) {
         0
@@ -50,9 +51,6 @@ pub fn cost(key: &[u8], value: &[u8]) -> u64 {
         (KEY_OVERHEAD_BYTES + key.len() + value.len()) as u64
     }
 }
-
-/// Changes by encoded [`StateKey`], including those of the index by due time.
-pub type StateChanges = BTreeMap<Bytes, StateChange>;
 
 /// A range of encoded [`StateKey`]s.
 pub type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);

@@ -88,7 +88,7 @@ pub use replays::{
     ReplayRange, ReplayRecord, ReplayedVersion, ReplaysRecord,
 };
 pub use schedules::{CronRecord, ScheduleLocation, ScheduleRecord, SchedulesRecord};
-pub use state::{StateKey, StateRecord, StoredEntry};
+pub use state::{DueTime, StateKey, StateRecord, StoredEntry};
 pub use transactions::{
     ParticipantRecord, PendingOffset, TransactionRecord, TransactionResult, TransactionState,
     TransactionsRecord,

@@ -22,12 +22,11 @@ use crate::{Append, Commit, Error};
 use recovery::Loader;
 
 pub use crate::cache::budget::StateBudget;
-pub use crate::cache::change::{StateChange, merge_layers};
+pub use crate::cache::change::{StateChange, StateChanges, StatePage, compare_keys, merge_layers};
 pub use crate::cache::deployment::DeploymentState;
 pub use crate::cache::lane::LaneState;
-pub use crate::cache::{
-    DiskReads, KEY_OVERHEAD_BYTES, KeyRange, StateChanges, StateUnavailable, cost,
-};
+pub use crate::cache::layer::InlineKey;
+pub use crate::cache::{DiskReads, KEY_OVERHEAD_BYTES, KeyRange, StateUnavailable, cost};
 pub use task::StateTask;
 
 /// The cost at which a commit of [`DeploymentState::write`] ends. With its last change, it fits a batch.

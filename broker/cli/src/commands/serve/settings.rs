@@ -117,7 +117,7 @@ pub(super) struct Flags {
     /// Days of module state history to keep for replays [default: 7]
     #[arg(long, value_name = "N")]
     state_history_days: Option<u32>,
-    /// Memory for the state of all modules; the rest is read from disk [default: 128MiB]
+    /// Memory for the state of all modules; the rest is read from disk [default: 1/32 of the memory, 128MiB to 2GiB]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     state_cache_bytes: Option<u64>,
     /// Minimum changes of a module's state between two checkpoints [default: 64MiB]

@@ -9,6 +9,9 @@ use tokio::sync::watch;
 
 use super::hot::Hot;
 
+/// The most memory that a state may use without ever being flushed.
+const SMALL_BYTES_MAX: u64 = 1 << 20;
+
 /// The limits of module state. All engines of a process share one.
 ///
 /// Five eighths of the memory are for changes, which are flushed from three eighths on. One eighth
@@ -30,13 +33,16 @@ pub struct StateBudget {
 }
 
 impl StateBudget {
-    /// The default of `memory_bytes`.
-    pub const MEMORY_BYTES: u64 = 128 << 20;
     /// The default of `checkpoint_bytes`.
     pub const CHECKPOINT_BYTES: u64 = 64 << 20;
 
+    /// The default of `memory_bytes`: 1/32 of the memory that the process may use, from 128 MiB to 2 GiB.
+    pub fn default_memory_bytes() -> u64 {
+        (logmill_platform::current().memory_bytes() / 32).clamp(128 << 20, 2 << 30)
+    }
+
     /// State beyond `memory_bytes` is written to disk. A deployment's checkpoint is written when its
-    /// changes exceed both its size and `checkpoint_bytes`; after half as many, its files are updated.
+    /// changes exceed both its size and `checkpoint_bytes`.
     #[must_use]
     pub fn new(memory_bytes: u64, checkpoint_bytes: u64) -> Arc<Self> {
         let blocks = fjall::Database::builder(Path::new("/")).cache_size(memory_bytes / 4);
@@ -49,6 +55,12 @@ impl StateBudget {
             wanted: watch::Sender::new(()),
             flushed: watch::Sender::new(()),
         })
+    }
+
+    /// The cost of the changes after which the files of a state of this size are updated. A restart
+    /// reads these changes, but each flush of a large state leads to a long compaction.
+    pub(super) fn tail_bytes(&self, state_bytes: u64) -> u64 {
+        (state_bytes / 8).clamp(self.checkpoint_bytes / 2, self.checkpoint_bytes.saturating_mul(2))
     }
 
     /// Records that the changes of one state use `after` bytes instead of `before`.
@@ -73,7 +85,7 @@ impl StateBudget {
 
     /// A small state is exempt: files and a thread would cost more than it frees.
     fn is_beyond(&self, eighths: u64, own: u64) -> bool {
-        own > self.memory_bytes / 128
+        own > (self.memory_bytes / 128).min(SMALL_BYTES_MAX)
             && self.changed.load(Relaxed) > self.memory_bytes / 8 * eighths
     }
 }

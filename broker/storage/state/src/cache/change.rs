@@ -1,81 +1,343 @@
 //! Changes of a lane's state, and how sorted layers of them combine. Pure.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
-use std::ops::Deref;
+use std::cmp::Ordering;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::ops::Range;
 
 use bytes::Bytes;
-use itertools::Itertools as _;
+use itertools::Itertools;
 
-use super::cost;
-use crate::internal::StateKey;
+use super::{KeyRange, cost};
+use crate::internal::{DueTime, StateKey};
+
+const HEAD_BYTES: usize = 4;
+const HAS_VALUE: u32 = 1;
+const EXISTED: u32 = 2;
+const FLAG_BITS: u32 = 2;
+const CACHE_LINE_BYTES: usize = 64;
+const PREFETCH_LINES_MAX: usize = 32;
 
 /// The change of one key.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StateChange {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StateChange<'a> {
+    /// An encoded [`StateKey`].
+    pub key: &'a [u8],
     /// The new value; `None` if the key is deleted.
-    pub value: Option<Bytes>,
+    pub value: Option<&'a [u8]>,
     /// Whether the key had a value before this set of changes.
     pub existed: bool,
 }
 
-impl StateChange {
-    /// The changes that replace the value `before` of a key by `after`: those of the index by due time,
-    /// and its own. Updates the size of the state, `state_bytes`.
-    pub fn derive(
-        key: Bytes,
-        before: Option<&[u8]>,
-        after: Option<Bytes>,
-        state_bytes: &mut u64,
-    ) -> impl Iterator<Item = (Bytes, Self)> + use<> {
-        let values = [before, after.as_deref()];
-        let [old_cost, new_cost] = values.map(|value| value.map_or(0, |value| cost(&key, value)));
-        *state_bytes = (*state_bytes + new_cost).saturating_sub(old_cost);
-        let dues = values.map(|value| StateKey::due(&key, value?));
-        let [old_time, new_time] = dues.map(|due| due.map(|due| (due.domain, due.at)));
-        let moved = dues.map(|due| due.filter(|_| old_time != new_time));
-        let [old, new] = moved.map(|due| due.map(|due| StateKey::index(due, &key)));
-        let removed = old.map(|index| (index.into(), Self { value: None, existed: true }));
-        let added =
-            new.map(|index| (index.into(), Self { value: Some(Bytes::new()), existed: false }));
-        let own = Self { value: after, existed: before.is_some() };
-        removed.into_iter().chain(added).chain([(key, own)])
+/// Changes of distinct keys in ascending order, packed into one buffer of less than 4 GiB.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub struct StateChanges {
+    /// For each change: a u32 with the length of its key and its flags, the key, and the value.
+    bytes: Vec<u8>,
+    /// Where each change begins.
+    starts: Vec<u32>,
+}
+
+impl StateChange<'_> {
+    /// The [`cost`] of the key and its new value.
+    #[inline]
+    pub fn cost(&self) -> u64 {
+        cost(self.key, self.value.unwrap_or_default())
     }
 
-    /// Adds the change of a key to a layer, and keeps `total` the sum of the `size` of its keys and
-    /// values. A key that was set and deleted within the layer leaves no trace.
-    pub fn add_to<K: Ord + Deref<Target = [u8]>>(
-        self,
-        layer: &mut BTreeMap<K, Self>,
-        key: K,
-        total: &mut u64,
-        size: impl Fn(&[u8], &[u8]) -> u64,
-    ) {
-        let size = |key: &K, change: &Self| size(key, change.value.as_deref().unwrap_or_default());
-        match layer.entry(key) {
-            Entry::Vacant(entry) if self.value.is_some() || self.existed => {
-                *total += size(entry.key(), &self);
-                entry.insert(self);
-            }
-            Entry::Vacant(_) => {}
-            Entry::Occupied(mut entry) => {
-                *total -= size(entry.key(), entry.get());
-                if self.value.is_some() || entry.get().existed {
-                    *total += size(entry.key(), &self);
-                    entry.get_mut().value = self.value;
-                } else {
-                    entry.remove();
-                }
-            }
-        }
+    /// The length of the key and its new value, in bytes.
+    #[inline]
+    pub fn bytes(&self) -> usize {
+        self.key.len() + self.value.map_or(0, <[u8]>::len)
+    }
+
+    /// Copies the key and its new value.
+    pub fn to_pair(self) -> (Bytes, Option<Bytes>) {
+        (Bytes::copy_from_slice(self.key), self.value.map(Bytes::copy_from_slice))
+    }
+
+    #[inline]
+    fn head(&self) -> [u8; HEAD_BYTES] {
+        let flags = u32::from(self.value.is_some()) * HAS_VALUE + u32::from(self.existed) * EXISTED;
+        (narrow(self.key.len() << FLAG_BITS) | flags).to_le_bytes()
     }
 }
 
-/// Merges two layers that are sorted by key. Of a key in both, the newer value remains.
-pub fn merge_layers<K: Ord, V>(
-    newer: impl Iterator<Item = (K, V)>,
-    older: impl Iterator<Item = (K, V)>,
-) -> impl Iterator<Item = (K, V)> {
-    let merged = newer.merge_join_by(older, |newer: &(K, V), older: &(K, V)| newer.0.cmp(&older.0));
+impl StateChanges {
+    /// Collects sorted changes, each with the due time that its key had before, and adds the changes
+    /// of the index by due time.
+    pub fn with_index<'a>(
+        changes: impl Iterator<Item = (StateChange<'a>, Option<DueTime>)>,
+    ) -> Self {
+        let mut own = Self::default();
+        let mut moves = Vec::new();
+        for (change, before) in changes {
+            let after = StateKey::due_time(change.key, change.value);
+            if before != after {
+                moves.extend(before.map(|due| (due, own.len(), true)));
+                moves.extend(after.map(|due| (due, own.len(), false)));
+            }
+            own.push(change);
+        }
+        if moves.is_empty() {
+            return own;
+        }
+        moves.sort_unstable();
+        let (mut index, mut key) = (Self::default(), Vec::new());
+        for (due, position, existed) in moves {
+            key.clear();
+            StateKey::put_index(&mut key, due, own.at(position).key);
+            index.push(StateChange { key: &key, value: (!existed).then_some(&[]), existed });
+        }
+        let later = own.split_off(own.search(index.at(0).key).unwrap_or_else(|next| next));
+        own.bytes.reserve_exact(index.bytes.len() + later.bytes.len());
+        merge_layers(later.iter(), index.iter()).for_each(|change| own.push(change));
+        own
+    }
+
+    /// The number of changes.
+    #[inline]
+    pub fn len(&self) -> usize {
+        self.starts.len()
+    }
+
+    /// Whether there are no changes.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.starts.is_empty()
+    }
+
+    /// All changes, in order.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = StateChange<'_>> {
+        (0..self.len()).map(|position| self.at(position))
+    }
+
+    /// The changes without those of the index, in order.
+    pub fn logged(&self) -> impl Iterator<Item = StateChange<'_>> {
+        self.iter().filter(|change| !StateKey::is_derived(change.key))
+    }
+
+    /// The changes in a range, in order.
+    pub fn range<'a>(
+        &'a self,
+        (start, end): KeyRange<'a>,
+    ) -> impl Iterator<Item = StateChange<'a>> {
+        let first = match start {
+            Included(key) => self.search(key).unwrap_or_else(|next| next),
+            Excluded(key) => self.search(key).map_or_else(|next| next, |found| found + 1),
+            Unbounded => 0,
+        };
+        (first..self.len()).map(|position| self.at(position)).take_while(move |change| match end {
+            Included(key) => compare_keys(change.key, key).is_le(),
+            Excluded(key) => compare_keys(change.key, key).is_lt(),
+            Unbounded => true,
+        })
+    }
+
+    /// Adds the change of a key that is above all others.
+    #[inline]
+    pub fn push(&mut self, change: StateChange<'_>) {
+        debug_assert!(self.iter().next_back().is_none_or(|last| last.key < change.key));
+        self.starts.push(narrow(self.bytes.len()));
+        self.bytes.reserve(HEAD_BYTES + change.bytes());
+        self.bytes.extend_from_slice(&change.head());
+        self.bytes.extend_from_slice(change.key);
+        self.bytes.extend_from_slice(change.value.unwrap_or_default());
+    }
+
+    #[inline]
+    pub(super) fn at(&self, position: usize) -> StateChange<'_> {
+        decode(&self.bytes[self.start(position)..self.start(position + 1)])
+    }
+
+    #[inline]
+    fn start(&self, position: usize) -> usize {
+        self.starts.get(position).map_or(self.bytes.len(), |start| *start as usize)
+    }
+
+    /// Loads the buffer into the processor's cache. These loads overlap, whereas each step of a
+    /// search would wait for memory.
+    pub(super) fn prefetch(&self) {
+        let bytes = self
+            .bytes
+            .iter()
+            .step_by(CACHE_LINE_BYTES)
+            .take(PREFETCH_LINES_MAX)
+            .fold(0, |all, byte| all | byte);
+        std::hint::black_box((bytes, self.starts.first().copied(), self.starts.last().copied()));
+    }
+
+    /// The position of a key, or else of the next one.
+    pub(super) fn search(&self, key: &[u8]) -> Result<usize, usize> {
+        self.starts
+            .binary_search_by(|start| compare_keys(decode(&self.bytes[*start as usize..]).key, key))
+    }
+
+    /// Adds a later change of any key. A key that was set and deleted here leaves no trace.
+    pub(super) fn put(&mut self, mut change: StateChange<'_>) {
+        let replaced = match self.search(change.key) {
+            Ok(found) => {
+                change.existed = self.at(found).existed;
+                found..found + 1
+            }
+            Err(next) => next..next,
+        };
+        let is_kept = change.value.is_some() || change.existed;
+        let start = self.start(replaced.start);
+        let length = if is_kept { HEAD_BYTES + change.bytes() } else { 0 };
+        self.resize(replaced.clone(), length);
+        match (replaced.is_empty(), is_kept) {
+            (true, true) => self.starts.insert(replaced.start, narrow(start)),
+            (false, false) => drop(self.starts.remove(replaced.start)),
+            _ => {}
+        }
+        if let Some((head, rest)) = self.bytes[start..start + length].split_first_chunk_mut() {
+            *head = change.head();
+            let (key, value) = rest.split_at_mut(change.key.len());
+            key.copy_from_slice(change.key);
+            value.copy_from_slice(change.value.unwrap_or_default());
+        }
+        if self.bytes.len() < self.bytes.capacity() / 2 {
+            self.shrink();
+        }
+    }
+
+    /// Moves the changes after `positions`, so that there are `length` bytes in place of these.
+    fn resize(&mut self, positions: Range<usize>, length: usize) {
+        let (from, to) = (self.start(positions.end), self.start(positions.start) + length);
+        if from == to {
+            return;
+        }
+        let before = self.bytes.len();
+        let after = before + to - from;
+        if after > self.bytes.capacity() {
+            // Doubling would leave a quarter of the cache unused.
+            self.bytes.reserve_exact((after - before).max(before / 4));
+        }
+        self.bytes.resize(before.max(after), 0);
+        self.bytes.copy_within(from..before, to);
+        self.bytes.truncate(after);
+        let shift = narrow(to).wrapping_sub(narrow(from));
+        self.starts[positions.end..]
+            .iter_mut()
+            .for_each(|start| *start = start.wrapping_add(shift));
+    }
+
+    /// Takes the changes from a position on.
+    pub(super) fn split_off(&mut self, position: usize) -> Self {
+        let start = self.start(position);
+        let starts = self.starts.drain(position..).map(|later| later - narrow(start)).collect();
+        Self { bytes: self.bytes.split_off(start), starts }
+    }
+
+    /// Frees the unused memory. An allocator may ignore `shrink_to_fit`.
+    pub(super) fn shrink(&mut self) {
+        *self = self.clone();
+    }
+
+    /// The length of the buffer, in bytes.
+    pub(super) fn packed_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// The allocated memory, in bytes.
+    pub(super) fn memory(&self) -> usize {
+        self.bytes.capacity() + self.starts.capacity() * size_of::<u32>()
+    }
+}
+
+impl<'a> FromIterator<StateChange<'a>> for StateChanges {
+    fn from_iter<I: IntoIterator<Item = StateChange<'a>>>(sorted: I) -> Self {
+        let mut changes = Self::default();
+        sorted.into_iter().for_each(|change| changes.push(change));
+        changes
+    }
+}
+
+/// The first changes of a range. It is full once enough of them have values.
+#[derive(Debug)]
+pub struct StatePage {
+    /// The changes so far.
+    pub changes: StateChanges,
+    values_left: usize,
+    bytes_left: usize,
+}
+
+impl StatePage {
+    /// A page that ends after `max` values, or with the key and value that reach `bytes_max`. It has
+    /// room for at least one.
+    pub fn new(max: usize, bytes_max: usize) -> Self {
+        Self {
+            changes: StateChanges::default(),
+            values_left: max.max(1),
+            bytes_left: bytes_max.max(1),
+        }
+    }
+
+    /// Whether it has reached a limit, so that the range may have more.
+    pub fn is_full(&self) -> bool {
+        self.values_left == 0 || self.bytes_left == 0
+    }
+
+    /// Adds the next changes until it is full.
+    pub fn fill<'a>(&mut self, changes: impl IntoIterator<Item = StateChange<'a>>) {
+        let mut changes = changes.into_iter();
+        while !self.is_full()
+            && let Some(change) = changes.next()
+        {
+            self.changes.push(change);
+            if change.value.is_some() {
+                self.values_left -= 1;
+                self.bytes_left = self.bytes_left.saturating_sub(change.bytes());
+            }
+        }
+    }
+
+    /// The keys that have values, and those.
+    pub fn entries(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.changes.iter().filter_map(|change| Some((change.key, change.value?)))
+    }
+
+    /// Copies the [entries](Self::entries).
+    pub fn to_pairs(&self) -> Vec<(Bytes, Bytes)> {
+        let copy = Bytes::copy_from_slice;
+        self.entries().map(|(key, value)| (copy(key), copy(value))).collect()
+    }
+}
+
+/// Merges two layers that are sorted by key. Of a key in both, the newer change remains.
+pub fn merge_layers<'a>(
+    newer: impl Iterator<Item = StateChange<'a>>,
+    older: impl Iterator<Item = StateChange<'a>>,
+) -> impl Iterator<Item = StateChange<'a>> {
+    let merged = newer.merge_join_by(older, |newer, older| compare_keys(newer.key, older.key));
     merged.map(|found| found.reduce(|newer, _| newer))
+}
+
+/// The order of byte slices. Most keys differ so early that a call of `memcmp` would cost more.
+#[inline]
+pub fn compare_keys(left: &[u8], right: &[u8]) -> Ordering {
+    match (left.first_chunk(), right.first_chunk()) {
+        (Some(left), Some(right)) if left != right => {
+            u64::from_be_bytes(*left).cmp(&u64::from_be_bytes(*right))
+        }
+        _ => left.cmp(right),
+    }
+}
+
+/// Decodes a change whose value extends to the end of `bytes`.
+#[inline]
+fn decode(bytes: &[u8]) -> StateChange<'_> {
+    let (head, rest) = bytes.split_first_chunk().expect("a change begins with its head");
+    let head = u32::from_le_bytes(*head);
+    let (key, value) = rest.split_at((head >> FLAG_BITS) as usize);
+    StateChange {
+        key,
+        value: (head & HAS_VALUE != 0).then_some(value),
+        existed: head & EXISTED != 0,
+    }
+}
+
+#[inline]
+fn narrow(length: usize) -> u32 {
+    u32::try_from(length).expect("commits and pages are smaller than 4 GiB")
 }

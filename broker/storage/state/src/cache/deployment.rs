@@ -15,9 +15,10 @@ use tokio::time::timeout;
 
 use super::disk::{self, Disk};
 use super::lane::{Lane, LaneState};
-use super::layers::{Layer, Layers};
+use super::layer::Layer;
+use super::layers::Layers;
 use super::position::{Applied, Stamp, seal, source_of, words_of};
-use super::{Cache, FLUSHES, StateChanges, StateUnavailable, blocking, cost};
+use super::{Cache, FLUSHES, StateChanges, StateUnavailable, blocking};
 use crate::Error;
 
 /// How long a flush waits for the log to identify its position.
@@ -67,6 +68,8 @@ struct Contents {
     memory: u64,
     /// The cost of the changes since the last flush.
     since_flush: u64,
+    /// The size of the state at the last flush.
+    flushed_bytes: u64,
     /// Whether a checkpoint was loaded since the last flush, so that the files have no position.
     lacks_position: bool,
     /// The cost of the changes since the last checkpoint.
@@ -249,9 +252,7 @@ impl DeploymentState {
         // Before the position moves, so that a panic leaves no copy that lacks a part of the commit.
         self.put_locked(contents, lane, changes, bytes);
         if !logged.is_empty() {
-            let costs = changes
-                .iter()
-                .map(|(key, change)| cost(key, change.value.as_deref().unwrap_or_default()));
+            let costs = changes.iter().map(|change| change.cost());
             contents.advance(logged, costs.sum());
         }
         if let Some(cache) = self.cache().filter(|_| self.is_due(contents)) {
@@ -267,16 +268,14 @@ impl DeploymentState {
     fn put_locked(&self, contents: &mut Contents, lane: &Lane, changes: &StateChanges, bytes: u64) {
         let mut layers = lane.layers.write();
         let hot = self.cache().filter(|_| layers.disk.is_some()).map(|cache| &cache.budget.hot);
-        let others = contents.memory - layers.memory;
-        for (key, change) in changes {
-            if let Some(hot) = hot {
-                hot.remove(layers.id, key);
-            }
-            layers.put(key, change.clone());
+        if let Some(hot) = hot {
+            changes.logged().for_each(|change| hot.remove(layers.id, change.key));
         }
+        let others = contents.memory - layers.changed.memory();
+        layers.apply(changes);
         layers.bytes = bytes;
         lane.is_listed.fetch_or(bytes > 0, Release);
-        self.set_memory(contents, others + layers.memory);
+        self.set_memory(contents, others + layers.changed.memory());
         if self.is_ready() {
             lane.set_bytes(bytes);
         }
@@ -322,7 +321,7 @@ impl DeploymentState {
 
     fn is_due(&self, contents: &Contents) -> bool {
         let Some(cache) = self.cache().filter(|_| self.partition.is_some()) else { return false };
-        let is_tail_long = contents.since_flush > cache.budget.checkpoint_bytes / 2;
+        let is_tail_long = contents.since_flush > cache.budget.tail_bytes(contents.flushed_bytes);
         let is_stale = contents.disk.is_some() && (is_tail_long || contents.lacks_position);
         is_stale || contents.stalled.is_some() || cache.budget.is_tight(contents.memory)
     }
@@ -404,6 +403,7 @@ impl DeploymentState {
             return flush;
         }
         contents.since_flush = 0;
+        contents.flushed_bytes = 0;
         contents.lacks_position = false;
         let mut flush = Flush {
             position: contents.applied.low..contents.applied.high,
@@ -416,7 +416,8 @@ impl DeploymentState {
             let changes = Arc::new(std::mem::take(&mut layers.changed));
             layers.flushing = Some(Arc::clone(&changes));
             layers.epoch += 1;
-            flush.memory += std::mem::take(&mut layers.memory);
+            flush.memory += changes.memory();
+            contents.flushed_bytes += layers.bytes;
             flush.lanes.push((*source, changes));
             if layers.bytes > 0 {
                 flush.header.extend(words_of(*source).into_iter().chain([layers.bytes]));

@@ -17,7 +17,7 @@ use std::{fs, io};
 
 use bytes::Bytes;
 use fjall::config::{
-    CompressionPolicy, HashRatioPolicy, PartitioningPolicy, RestartIntervalPolicy,
+    BlockSizePolicy, CompressionPolicy, HashRatioPolicy, PartitioningPolicy, RestartIntervalPolicy,
 };
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use logmill_model::PartitionId;
@@ -25,9 +25,9 @@ use parking_lot::RwLock;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::budget::StateBudget;
-use super::change::merge_layers;
-use super::layers::{Layer, page};
-use super::{Cache, Change, KeyRange, StateUnavailable, free_bytes, unique_name};
+use super::change::{StateChange, StateChanges, StatePage};
+use super::layer::Layer;
+use super::{Cache, KeyRange, StateUnavailable, free_bytes, unique_name};
 use crate::internal::StateKey;
 
 const KEYSPACE: &str = "state";
@@ -90,7 +90,8 @@ impl Files {
             KeyspaceCreateOptions::default()
                 .index_block_partitioning_policy(PartitioningPolicy::all(true))
                 .filter_block_partitioning_policy(PartitioningPolicy::all(true))
-                // Most reads are of single keys, which these two make about a tenth faster.
+                // Most reads are of single keys, which these three make about a quarter faster.
+                .data_block_size_policy(BlockSizePolicy::all(1024))
                 .data_block_hash_ratio_policy(HashRatioPolicy::all(1.0))
                 .data_block_restart_interval_policy(RestartIntervalPolicy::all(8))
                 .data_block_compression_policy(CompressionPolicy::disabled())
@@ -213,9 +214,9 @@ impl Disk {
         &self,
         source: PartitionId,
         range: KeyRange<'_>,
-        newer: Vec<Change>,
-        (max, bytes_max): (usize, usize),
-    ) -> Result<Vec<Change>, StateUnavailable> {
+        newer: &StateChanges,
+        mut page: StatePage,
+    ) -> Result<StatePage, StateUnavailable> {
         let prefix = key_of(source, &[]);
         let start = match range.0 {
             Bound::Unbounded => Bound::Included(prefix.clone()),
@@ -228,15 +229,19 @@ impl Disk {
             bound => bound.map(|key| key_of(source, key)),
         };
         self.access(|files| {
-            let stored = files.keyspace.range::<Vec<u8>, _>((start, end)).map(|entry| {
-                entry.into_inner().map(|(key, value)| {
-                    let key = Bytes::copy_from_slice(&key[prefix.len()..]);
-                    (key, Some(Bytes::copy_from_slice(&value)))
-                })
-            });
-            itertools::process_results(stored, |stored| {
-                page(merge_layers(newer.into_iter(), stored), max, bytes_max)
-            })
+            let mut newer = newer.iter().peekable();
+            for stored in files.keyspace.range::<Vec<u8>, _>((start, end)) {
+                let (key, value) = stored.into_inner()?;
+                let stored =
+                    StateChange { key: &key[prefix.len()..], value: Some(&value), existed: true };
+                page.fill(std::iter::from_fn(|| newer.next_if(|newer| newer.key < stored.key)));
+                page.fill([newer.next_if(|newer| newer.key == stored.key).unwrap_or(stored)]);
+                if page.is_full() {
+                    break;
+                }
+            }
+            page.fill(newer);
+            Ok(page)
         })
     }
 
@@ -251,12 +256,12 @@ impl Disk {
         self.write(|keyspace| {
             let mut ingestion = keyspace.start_ingestion()?;
             for (source, changes) in lanes {
-                for (key, change) in changes.iter() {
+                for StateChange { key, value, .. } in changes.iter() {
                     if key.len() >= KEY_BYTES_MAX {
                         return Err(io::Error::other("a key is too long").into());
                     }
-                    match &change.value {
-                        Some(value) => ingestion.write(key_of(*source, key), &value[..])?,
+                    match value {
+                        Some(value) => ingestion.write(key_of(*source, key), value)?,
                         None => ingestion.write_tombstone(key_of(*source, key))?,
                     }
                 }
@@ -365,15 +370,13 @@ mod tests {
 
     use super::*;
     use crate::cache::blocking;
-    use crate::cache::change::StateChange;
-    use crate::cache::layers::InlineKey;
 
     const SOURCE: PartitionId = PartitionId::CATALOG;
     const VALUE: Bytes = Bytes::from_static(&[7; 1000]);
 
     fn set(disk: &Disk, key: &[u8]) -> Result<(), StateUnavailable> {
-        let change = StateChange { value: Some(VALUE), existed: false };
-        let layer = Layer::from([(InlineKey::from_slice(key), change)]);
+        let mut layer = Layer::default();
+        layer.apply([StateChange { key, value: Some(&VALUE), existed: false }].into_iter());
         disk.ingest(&[(SOURCE, Arc::new(layer))], b"header")
     }
 

@@ -1,6 +1,5 @@
 //! The durable state of one lane, as the lane and its readers use it.
 
-use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included};
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,16 +14,27 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::change::StateChange;
+use super::change::{StateChange, StatePage, compare_keys};
 use super::deployment::DeploymentState;
 use super::disk::Disk;
 use super::layers::Layers;
-use super::{Change, DiskReads, HITS, KeyRange, MISSES, StateChanges, StateUnavailable};
+use super::{Change, DiskReads, HITS, KeyRange, MISSES, StateChanges, StateUnavailable, cost};
+use crate::internal::StateKey;
 
 /// How long a reader waits for a lane to apply a durable commit.
 const APPLY_WAIT_MAX: Duration = Duration::from_secs(3);
 /// The changes that a private state takes between two checks of its memory.
 const RESTORED_MAX: usize = 256;
+
+/// Why a key is read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Read,
+    /// The value is about to change, so it is not kept among the recently read entries.
+    Update,
+    /// An update of a state that is not ready.
+    Recovery,
+}
 
 /// What the handles of a lane share.
 pub(super) struct Lane {
@@ -82,38 +92,76 @@ impl LaneState {
         key: &[u8],
         reads: &mut DiskReads,
     ) -> Result<Option<Bytes>, StateUnavailable> {
-        self.lookup(key, reads, true)
+        self.read(key, reads, |value| value.map(Bytes::copy_from_slice))
     }
 
-    /// Recovery reads a state that is not ready.
-    fn lookup(
+    /// Lends the value of a key to `take`, which must not use this state.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub fn read<T>(
         &self,
         key: &[u8],
         reads: &mut DiskReads,
-        needs_ready: bool,
-    ) -> Result<Option<Bytes>, StateUnavailable> {
+        take: impl FnOnce(Option<&[u8]>) -> T,
+    ) -> Result<T, StateUnavailable> {
+        self.lookup(key, reads, Purpose::Read, take)
+    }
+
+    /// Like [`read`](Self::read), for a value that is likely to change, and so is not worth caching.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub fn read_for_update<T>(
+        &self,
+        key: &[u8],
+        reads: &mut DiskReads,
+        take: impl FnOnce(Option<&[u8]>) -> T,
+    ) -> Result<T, StateUnavailable> {
+        self.lookup(key, reads, Purpose::Update, take)
+    }
+
+    /// Whether the state is recovered and intact.
+    pub fn is_ready(&self) -> bool {
+        self.owner.is_ready()
+    }
+
+    /// Whether a read may use the disk.
+    pub fn has_files(&self) -> bool {
+        self.lane.layers.read().disk.is_some()
+    }
+
+    fn lookup<T>(
+        &self,
+        key: &[u8],
+        reads: &mut DiskReads,
+        purpose: Purpose,
+        take: impl FnOnce(Option<&[u8]>) -> T,
+    ) -> Result<T, StateUnavailable> {
         let layers = self.lane.layers.read();
-        if needs_ready && !self.owner.is_ready() {
+        if purpose != Purpose::Recovery && !self.owner.is_ready() {
             drop(layers);
             return Err(self.owner.unavailable());
         }
-        let changed = layers.get(key).map(|change| change.value.clone());
+        let changed = layers.get(key).map(|change| change.value);
         let (Some(disk), Some(cache)) = (&layers.disk, self.owner.cache()) else {
-            return Ok(changed.flatten());
+            return Ok(take(changed.flatten()));
         };
         let hot = &cache.budget.hot;
-        if let Some(value) = changed.or_else(|| hot.get(layers.id, key)) {
+        let recent = changed.is_none().then(|| hot.get(layers.id, key)).flatten();
+        if let Some(value) = changed.or_else(|| recent.as_ref().map(Option::as_deref)) {
             counter!(HITS).increment(1);
-            return Ok(value);
+            return Ok(take(value));
         }
         let (disk, version, writes) = (Arc::clone(disk), layers.version(), layers.writes);
         drop(layers);
         let value = self.read_disk(&disk, reads, || disk.get(self.lane.source, key))?;
+        let taken = take(value.as_deref());
         let layers = self.lane.layers.read();
-        if layers.version() == version && layers.writes == writes {
-            hot.insert(layers.id, key, value.clone());
+        if purpose == Purpose::Read && layers.version() == version && layers.writes == writes {
+            hot.insert(layers.id, key, value);
         }
-        Ok(value)
+        Ok(taken)
     }
 
     /// The first entries of a range, in order: at most `max`, and none after the one whose key and
@@ -128,32 +176,47 @@ impl LaneState {
         bytes_max: usize,
         reads: &mut DiskReads,
     ) -> Result<Vec<(Bytes, Bytes)>, StateUnavailable> {
+        Ok(self.page(range, max, bytes_max, reads)?.to_pairs())
+    }
+
+    /// Like [`scan`](Self::scan), without an allocation for each entry.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub fn page(
+        &self,
+        range: KeyRange<'_>,
+        max: usize,
+        bytes_max: usize,
+        reads: &mut DiskReads,
+    ) -> Result<StatePage, StateUnavailable> {
         let is_empty = match range {
             (Included(start), Included(end)) => start > end,
             (Included(start) | Excluded(start), Included(end) | Excluded(end)) => start >= end,
             _ => false,
         };
         if is_empty {
-            return Ok(Vec::new());
+            return Ok(StatePage::new(max, bytes_max));
         }
-        let page = loop {
+        loop {
             let layers = self.lane.layers.read();
             if !self.owner.is_ready() {
                 drop(layers);
                 return Err(self.owner.unavailable());
             }
             let newer = layers.page(range, max, bytes_max);
-            let Some(disk) = layers.disk.clone() else { break newer };
+            let Some(disk) = layers.disk.clone() else { return Ok(newer) };
             let version = layers.version();
             drop(layers);
-            let read = || disk.page(self.lane.source, range, newer, (max, bytes_max));
+            let read = || {
+                disk.page(self.lane.source, range, &newer.changes, StatePage::new(max, bytes_max))
+            };
             let page = self.read_disk(&disk, reads, read)?;
             // After a flush, the disk may have had later commits than the changes in memory.
             if self.lane.layers.read().version() == version {
-                break page;
+                return Ok(page);
             }
-        };
-        Ok(page.into_iter().filter_map(|(key, value)| Some((key, value?))).collect())
+        }
     }
 
     fn read_disk<T>(
@@ -236,20 +299,28 @@ impl LaneState {
     /// Adds the changes of the index to logged changes, and returns the size after them. Blocks.
     pub(crate) fn derive(
         &self,
-        logged: Vec<Change>,
+        mut logged: Vec<Change>,
         are_new: bool,
     ) -> Result<(StateChanges, u64), StateUnavailable> {
-        let mut latest = BTreeMap::<Bytes, Option<Bytes>>::new();
-        latest.extend(logged);
+        // The last change of each key remains.
+        logged.reverse();
+        logged.sort_by(|left, right| compare_keys(&left.0, &right.0));
+        logged.dedup_by(|left, right| left.0 == right.0);
         let mut bytes = self.lane.layers.read().bytes;
-        let mut changes = StateChanges::new();
-        for (key, value) in latest {
-            let old = match are_new {
-                true => None,
-                false => self.lookup(&key, &mut DiskReads::default(), false)?,
+        let changes = logged.iter().map(|(key, value)| {
+            let mut replace = |old: Option<&[u8]>| {
+                let size = |value: Option<&[u8]>| value.map_or(0, |value| cost(key, value));
+                let change = StateChange { key, value: value.as_deref(), existed: old.is_some() };
+                bytes = (bytes + size(change.value)).saturating_sub(size(old));
+                (change, StateKey::due_time(key, old))
             };
-            changes.extend(StateChange::derive(key, old.as_deref(), value, &mut bytes));
-        }
+            match are_new {
+                true => Ok(replace(None)),
+                false => self.lookup(key, &mut DiskReads::default(), Purpose::Recovery, replace),
+            }
+        });
+        let changes =
+            itertools::process_results(changes, |changes| StateChanges::with_index(changes))?;
         Ok((changes, bytes))
     }
 }

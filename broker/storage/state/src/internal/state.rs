@@ -15,7 +15,10 @@
 //! | 0xFD | empty: the swap of all lanes of the deployment is committed |
 
 use bytes::{Buf, BufMut, Bytes};
-use logmill_model::{Due, Error, PartitionId, Record, TimeDomain, Timestamp, TopicId};
+use logmill_model::{
+    BatchPacker, Due, Error, PartitionId, Record, RecordBatch, RecordParts, TimeDomain, Timestamp,
+    TopicId,
+};
 
 use super::{Kind, PARTITION_BYTES, get_partition, put_partition};
 
@@ -36,6 +39,9 @@ const HAS_DUE: u8 = 1;
 const IS_EVENT_TIME: u8 = 2;
 const IS_TIMER: u8 = 4;
 
+/// A clock and a time of it, in the order of the index.
+pub type DueTime = (TimeDomain, Timestamp);
+
 /// A key of a lane's state and its value; None if it was deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StateRecord {
@@ -55,6 +61,29 @@ impl StateRecord {
         key.extend_from_slice(&self.key);
         let value = self.value.as_ref().map(|value| STATE.value(value));
         Record { key: Some(key.into()), value, ..Record::default() }
+    }
+
+    /// Encodes keys and values of one lane as [`encode`](Self::encode) does, in as few batches as possible.
+    ///
+    /// # Errors
+    /// If a key and its value do not fit a batch.
+    pub fn pack<'a>(
+        source: PartitionId,
+        changes: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>,
+    ) -> Result<Vec<RecordBatch>, Error> {
+        let mut packer = BatchPacker::default();
+        let (mut key_bytes, mut value_bytes) = (Vec::new(), Vec::from(STATE.value(&[])));
+        put_partition(&mut key_bytes, source);
+        let value_at = value_bytes.len();
+        for (key, value) in changes {
+            key_bytes.truncate(PARTITION_BYTES);
+            key_bytes.extend_from_slice(key);
+            value_bytes.truncate(value_at);
+            value_bytes.extend_from_slice(value.unwrap_or_default());
+            let value = value.map(|_| &value_bytes[..]);
+            packer.push(&RecordParts { key: Some(&key_bytes), value, ..RecordParts::default() })?;
+        }
+        Ok(packer.finish())
     }
 
     /// Decodes a record of `_state`.
@@ -131,10 +160,16 @@ impl<'a> StateKey<'a> {
     /// The key of an entry. It is also the common prefix of the key's entries whose names begin with `name`.
     pub fn entry(key: &[u8], name: &str) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(1 + key.len() + KEY_END.len() + name.len());
-        put_escaped(&mut bytes, key);
+        Self::put_entry(&mut bytes, key, name);
+        bytes
+    }
+
+    /// Appends the key of an [entry](Self::entry).
+    #[inline]
+    pub fn put_entry(bytes: &mut Vec<u8>, key: &[u8], name: &str) {
+        put_escaped(bytes, key);
         bytes.extend(KEY_END);
         bytes.extend(name.as_bytes());
-        bytes
     }
 
     /// The common prefix of the entries of all record keys that begin with `key_prefix`.
@@ -151,7 +186,16 @@ impl<'a> StateKey<'a> {
 
     /// The key that indexes the entry with the encoded key `entry` under its due time.
     pub fn index(due: Due, entry: &[u8]) -> Vec<u8> {
-        [&Self::index_prefix(due.domain)[..], &due.at.0.to_be_bytes(), entry].concat()
+        let mut bytes = Vec::with_capacity(INDEX_HEAD_BYTES + entry.len());
+        Self::put_index(&mut bytes, (due.domain, due.at), entry);
+        bytes
+    }
+
+    /// Appends a key of the [index](Self::index).
+    pub fn put_index(bytes: &mut Vec<u8>, (domain, at): DueTime, entry: &[u8]) {
+        bytes.extend(Self::index_prefix(domain));
+        bytes.extend(at.0.to_be_bytes());
+        bytes.extend(entry);
     }
 
     /// The common prefix of the index of one clock.
@@ -160,12 +204,20 @@ impl<'a> StateKey<'a> {
     }
 
     /// The due time in the value of a key, if the key is that of an entry.
+    #[inline]
     pub(crate) fn due(key: &[u8], value: &[u8]) -> Option<Due> {
         let mut value = Some(value).filter(|_| key.first() == Some(&ENTRY))?;
         StoredEntry::get_due(&mut value).flatten().map(|(due, ..)| due)
     }
 
+    /// The time under which the index has a key with this value, if it does.
+    #[inline]
+    pub fn due_time(key: &[u8], value: Option<&[u8]>) -> Option<DueTime> {
+        Self::due(key, value?).map(|due| (due.domain, due.at))
+    }
+
     /// Whether a key belongs to the index, which is not logged and does not count towards the quota.
+    #[inline]
     pub fn is_derived(key: &[u8]) -> bool {
         key.first() == Some(&INDEX) && key.len() > INDEX_HEAD_BYTES
     }
@@ -228,20 +280,36 @@ impl StoredEntry {
     /// Encodes the value of the entry's key.
     pub fn encode(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(14 + self.value.len());
-        match self.due {
+        Self::put_head(&mut bytes, self.due, self.hops, self.depth);
+        bytes.extend(&self.value[..]);
+        bytes.into()
+    }
+
+    /// Appends what precedes the module's value.
+    #[inline]
+    pub fn put_head(bytes: &mut Vec<u8>, due: Option<Due>, hops: u8, depth: u32) {
+        match due {
             None => bytes.put_u8(0),
             Some(Due { domain, at, is_timer }) => {
                 let clock = if domain == TimeDomain::Event { IS_EVENT_TIME } else { 0 };
                 bytes.put_u8(HAS_DUE | clock | if is_timer { IS_TIMER } else { 0 });
                 bytes.put_u64(at.0);
                 if is_timer {
-                    bytes.put_u8(self.hops);
-                    bytes.put_u32(self.depth);
+                    bytes.put_u8(hops);
+                    bytes.put_u32(depth);
                 }
             }
         }
-        bytes.extend_from_slice(&self.value);
-        bytes.into()
+    }
+
+    /// The module's value in the value of an entry's key.
+    ///
+    /// # Errors
+    /// [`Error::Layout`].
+    #[inline]
+    pub fn value_of(mut bytes: &[u8]) -> Result<&[u8], Error> {
+        Self::get_due(&mut bytes).ok_or_else(|| STATE.bad("truncated entry"))?;
+        Ok(bytes)
     }
 
     /// Decodes the value of an entry's key, without copying.
@@ -257,6 +325,7 @@ impl StoredEntry {
     }
 
     /// Reads the due time, hops and depth before the module's value; `None` if they are truncated.
+    #[inline]
     fn get_due(bytes: &mut &[u8]) -> Option<Option<(Due, u8, u32)>> {
         let flags = bytes.try_get_u8().ok()?;
         if flags & HAS_DUE == 0 {

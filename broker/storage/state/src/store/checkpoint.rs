@@ -86,12 +86,12 @@ pub(super) async fn write(
                 let start = after.as_deref().map_or(first, Bound::Excluded);
                 let index = StateKey::index_prefix(TimeDomain::ALL[0]);
                 let end = if is_staged { Bound::Unbounded } else { Bound::Excluded(&index[..1]) };
-                lane.scan((start, end), PAGE_ENTRIES, CHUNK_BYTES / 4, &mut DiskReads::default())
+                lane.page((start, end), PAGE_ENTRIES, CHUNK_BYTES / 4, &mut DiskReads::default())
             });
             let page = page.await?;
-            let Some((last, _)) = page.last() else { break };
-            after = Some(last.clone());
-            page.iter().for_each(|(key, value)| encode(&mut chunk, source, key, value));
+            let Some((last, _)) = page.entries().last() else { break };
+            after = Some(Bytes::copy_from_slice(last));
+            page.entries().for_each(|(key, value)| encode(&mut chunk, source, key, value));
             lanes = Some((lanes.map_or(source, |(first, _)| first), source));
             if let Some(lanes) = lanes.take_if(|_| chunk.len() >= CHUNK_BYTES) {
                 cache.check_space()?;

@@ -135,12 +135,11 @@ impl Site {
             records.push(StateRecord { source: LANES[lane], key, value }.encode());
         }
         let after = with_index(model);
-        let mut changes = StateChanges::new();
-        for key in
-            before.keys().chain(after.keys()).filter(|key| before.get(*key) != after.get(*key))
-        {
-            let (value, existed) = (after.get(key).cloned(), before.contains_key(key));
-            changes.insert(key.clone(), StateChange { value, existed });
+        let mut changes = StateChanges::default();
+        let keys: std::collections::BTreeSet<_> = before.keys().chain(after.keys()).collect();
+        for key in keys.into_iter().filter(|key| before.get(*key) != after.get(*key)) {
+            let value = after.get(key).map(|value| &value[..]);
+            changes.push(StateChange { key, value, existed: before.contains_key(key) });
         }
         let (start, csn) = broker.append(STATE, &records).await;
         let logged = start..Offset(start.0 + records.len() as u64);
@@ -449,8 +448,9 @@ async fn a_flush_without_space_keeps_the_cache_and_is_repeated() {
     let lane = broker.state.lane(LANES[0]);
     let full = lane.wait_for_room().await.unwrap_err();
     assert!(full.to_string().starts_with("disk full"), "{full}");
-    // A commit that was in flight.
-    let pending = site.commit(&broker, 0, &[(3, None), (4, Some(4))]).await;
+    // A commit that was in flight, and is large enough for another flush.
+    let set: Vec<_> = (3..30).map(|number| (number, (number > 3).then_some(4))).collect();
+    let pending = site.commit(&broker, 0, &set).await;
     broker.apply(pending);
     site.check(&broker);
 
