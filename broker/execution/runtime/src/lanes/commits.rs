@@ -16,7 +16,7 @@ use logmill_model::{
     CommitClass, FailureReason, LaneId, PartitionId, Record, RecordBatch, TopicId,
 };
 use logmill_state::delivery::DeliveryChanges;
-use logmill_state::internal::{StateKey, StateRecord};
+use logmill_state::internal::StateRecord;
 use logmill_state::{Append, Commit, Committed, Precondition, Rejection};
 use logmill_wasm::Failure;
 use metrics::{counter, histogram};
@@ -81,7 +81,7 @@ impl Lane {
         (result.records > 0 || !result.write_set.state.is_empty())
             && result.blocker.is_none()
             // The retry of a timer reads its record.
-            && result.timers.iter().all(|timer| timer.value.is_none())
+            && !result.has_failed_timers
             && result.failures.after(self.context.breaker.length()) == 0
             && self.records_max == self.context.run_records
             && self.poison.is_empty()
@@ -98,7 +98,7 @@ impl Lane {
         let contents = self.build(&mut result, cursors);
         let Commit { appends, class, .. } = &contents.commit;
         let first = |topic| appends.iter().position(|append| append.partition.topic == topic);
-        let logged = result.write_set.state.keys().filter(|key| !StateKey::is_derived(key)).count();
+        let logged = result.write_set.state.logged().count();
         let payload = InFlightCommit {
             class: *class,
             claims_at: first(TopicId::CLAIMS),
@@ -120,7 +120,7 @@ impl Lane {
         commit.appends.extend(outputs.into_appends(&self.db.schedule_ids));
         commit.appends.extend(self.append_write_set(&result.write_set));
         let (home, changes) = &cursors[0];
-        let timers = appends(Some(home.source), std::mem::take(&mut result.timers).into_iter());
+        let timers = appends(Some(home.source), std::mem::take(&mut result.timers).finish());
         if !timers.is_empty() {
             // The run has given the timers their offsets.
             let end = changes.before.next;
@@ -131,11 +131,10 @@ impl Lane {
 
     fn append_write_set(&self, write_set: &WriteSet) -> Vec<Append> {
         let LaneId { deployment, source } = self.home().id;
-        let logged = write_set.state.iter().filter(|(key, _)| !StateKey::is_derived(key));
-        let state = logged.map(|(key, change)| {
-            StateRecord { source, key: key.clone(), value: change.value.clone() }.encode()
-        });
-        let claims = write_set.claims.iter().flat_map(HeldKeys::records);
+        let logged = write_set.state.logged().map(|change| (change.key, change.value));
+        let state = StateRecord::pack(source, logged).expect("a key and its value fit a batch");
+        let claims = RecordBatch::pack(write_set.claims.iter().flat_map(HeldKeys::records))
+            .expect("a claim fits a batch");
         let mut all = appends(PartitionId::state_of(deployment), state);
         all.extend(appends(PartitionId::claims_of(deployment), claims));
         all
@@ -203,6 +202,7 @@ impl Lane {
         self.records_max = self.records_max.saturating_mul(2).min(self.context.run_records);
         self.context.breaker.add(result.failures);
         self.claim_waits = 0;
+        self.links.announce();
         self.drivers.iter().for_each(|driver| driver.status.report_progress());
     }
 
@@ -229,8 +229,6 @@ impl Lane {
     }
 }
 
-fn appends(partition: Option<PartitionId>, records: impl Iterator<Item = Record>) -> Vec<Append> {
-    let Some(partition) = partition else { return Vec::new() };
-    let batches = RecordBatch::pack(records).expect("a key and its value fit a batch");
-    batches.into_iter().map(|batch| Append::new(partition, batch)).collect()
+fn appends(partition: Option<PartitionId>, batches: Vec<RecordBatch>) -> Vec<Append> {
+    batches.into_iter().filter_map(|batch| Some(Append::new(partition?, batch))).collect()
 }

@@ -7,26 +7,31 @@
 mod backend;
 mod claims;
 mod due;
+mod read_ahead;
 mod state;
+mod table;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_model::{LaneId, Offset, PartitionId, Timestamp, TopicName};
 use logmill_state::database::Database;
-use logmill_state::internal::{DecisionsRecord, RecordPosition, StateKey};
+use logmill_state::internal::{DecisionsRecord, RecordPosition};
 use logmill_state::store::{LaneState, StateChanges};
 use logmill_state::views::catalog::CatalogCopy;
 use logmill_wasm::{Claim, Failure, SharedStateBackend, StateLimitExceeded};
 use logmill_wire::Decision;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::stream::StreamCall;
+use super::stream::{StreamCall, StreamContext};
 use crate::Error;
 use crate::lanes::claims::{Claimants, Claims, HeldKeys, ReadClaims};
 use crate::lanes::deployment_store::DeploymentStore;
+use crate::limits::STATE_TABLE_IDLE_BYTES;
+use backend::StreamScope;
 use claims::ClaimBuffer;
-use state::Layer;
+use read_ahead::UsedNames;
+use table::Table;
 
 pub use claims::{CALL_FULL, ClaimCheck, ClaimWait};
 pub use due::{DueEntries, DueEntry, to_timer};
@@ -54,17 +59,19 @@ pub(crate) struct LaneStore {
     /// The durable state.
     pub(crate) state: Arc<LaneState>,
     pub(crate) ahead: StateAhead,
-    /// Includes all changes, durable or not. A run borrows it.
+    /// Includes all changes, durable or not. A run borrows it, as it does the next two.
+    table: Table,
+    used: UsedNames,
     pub(crate) due: DueEntries,
     pub(crate) claims: Arc<Claims>,
     read_claims: Arc<ReadClaims>,
 }
 
-/// The state and the claims that a module uses during a call.
+/// The store of a replay, which shares it with each call of its module.
 pub struct CallStore<C>(Arc<Mutex<Buffered<C>>>);
 
 /// The store of a run.
-pub(crate) type RunStore = CallStore<ClaimBuffer>;
+pub(crate) type RunStore = Buffered<ClaimBuffer>;
 
 /// The changes of a run.
 #[derive(Debug, Default)]
@@ -76,13 +83,16 @@ pub(crate) struct WriteSet {
     pub(crate) claims: Option<HeldKeys>,
 }
 
+/// The state and the claims that a module uses during a call.
 pub struct Buffered<C> {
     pub state: StateBuffer,
     pub claims: C,
-    /// The key and clocks of the current call, in a stream module.
-    stream: Option<StreamCall>,
-    /// The removal of the entry whose timer is firing. It is kept whatever the outcome.
-    removal: Option<Layer>,
+    /// Set in a stream module.
+    stream: Option<StreamScope>,
+    /// The buffers for the state key and the value of an entry.
+    entry_key: Vec<u8>,
+    entry_value: Vec<u8>,
+    used: UsedNames,
     /// Why the current call was aborted at a read.
     read_error: Option<ReadError>,
     /// Whether the deployment also runs in other shards.
@@ -110,8 +120,8 @@ impl LaneStore {
     ) -> Self {
         let state = deployment_store.lane(id.source);
         let claims = deployment_store.claims(window_ms);
-        let (ahead, due, read_claims) = Default::default();
-        Self { db: Arc::clone(db), id, state, ahead, due, claims, read_claims }
+        let (ahead, table, used, due, read_claims) = Default::default();
+        Self { db: Arc::clone(db), id, state, ahead, table, used, due, claims, read_claims }
     }
 
     pub(crate) fn run(&mut self) -> RunStore {
@@ -119,15 +129,30 @@ impl LaneStore {
         let claimants = Claimants::new(Arc::clone(&self.db), self.id.deployment, read_claims);
         let claims = ClaimBuffer::new(Arc::clone(&self.claims), claimants, self.id.source);
         let due = std::mem::take(&mut self.due);
-        let state = StateBuffer::new(Arc::clone(&self.state), self.ahead.clone(), due);
-        let store = RunStore::from_parts(state, claims);
+        let table = std::mem::take(&mut self.table);
+        let state = StateBuffer::resume(Arc::clone(&self.state), self.ahead.clone(), table, due);
+        let mut store = RunStore::new(state, claims);
+        store.used = std::mem::take(&mut self.used);
         store.set_layout(&self.db, self.id.source);
         store
+    }
+
+    /// Takes back what a run has borrowed. Its changes must be committed, or the store reloaded.
+    pub(crate) fn end_run(&mut self, store: RunStore) {
+        (self.table, self.due, self.used) = (store.state.table, store.state.due, store.used);
+    }
+
+    /// Frees a large table before the lane waits, if all changes are durable.
+    pub(crate) fn shrink(&mut self) {
+        if self.ahead.is_empty() && self.table.memory() > STATE_TABLE_IDLE_BYTES {
+            self.table = Table::default();
+        }
     }
 
     /// Discards the changes that are not durable.
     pub(crate) fn reload(&mut self) {
         self.ahead = StateAhead::default();
+        self.table = Table::default();
         self.due = DueEntries::default();
     }
 
@@ -144,83 +169,7 @@ impl LaneStore {
 
 impl<C: CallClaims> CallStore<C> {
     pub fn from_parts(state: StateBuffer, claims: C) -> Self {
-        let (stream, removal, read_error, is_spread, catalog, scope) = Default::default();
-        Self(Arc::new(Mutex::new(Buffered {
-            state,
-            claims,
-            stream,
-            removal,
-            read_error,
-            is_spread,
-            catalog,
-            scope,
-        })))
-    }
-
-    /// Restricts the claims to those that this shard can decide, for a lane with this source.
-    pub fn set_layout(&self, db: &Database, source: PartitionId) {
-        let catalog = db.views.catalog();
-        let topic = catalog.topic_name(source.topic).and_then(|name| catalog.topic(name));
-        let mut buffered = self.lock();
-        buffered.is_spread = topic.is_some_and(|topic| topic.is_spread());
-        buffered.catalog = Some(catalog);
-    }
-
-    pub(crate) fn is_spread(&self) -> bool {
-        self.lock().is_spread
-    }
-
-    /// Whether a record key is in a partition that its hash has never led to.
-    pub(crate) fn is_misplaced(&self, topic: &TopicName, partition: u32, key: &[u8]) -> bool {
-        let buffered = self.lock();
-        let topic = buffered.catalog.as_ref().and_then(|catalog| catalog.topic(topic));
-        topic.is_some_and(|topic| !topic.has_placed(key, partition))
-    }
-
-    /// Scopes the module's claims for the current record to the fingerprint of its key, or makes them fail.
-    pub(crate) fn set_scope(&self, scope: Result<u128, Failure>) {
-        self.lock().scope = Some(scope);
-    }
-
-    /// Starts a record, discarding any changes of the previous one that were not kept. A timer that is
-    /// firing no longer sees its entry.
-    pub fn begin(
-        &self,
-        record: RecordPosition,
-        now: Timestamp,
-        stream: Option<&StreamCall>,
-    ) -> Result<(), ReadError> {
-        let mut buffered = self.lock();
-        buffered.state.begin();
-        buffered.claims.begin(record, now);
-        buffered.stream = stream.cloned();
-        buffered.removal = None;
-        buffered.scope = None;
-        if let Some(timer) = stream.and_then(StreamCall::firing) {
-            buffered.state.change(StateKey::entry(&timer.key, &timer.entry.name).into(), None)?;
-            buffered.removal = Some(buffered.state.save_call());
-        }
-        Ok(())
-    }
-
-    /// Returns the cause after a call was aborted at a read of the state.
-    pub(crate) fn take_read_error(&self) -> ReadError {
-        self.lock().read_error.take().expect("only a failed read makes the state unavailable")
-    }
-
-    /// Claims the idempotency key of the record.
-    pub fn claim(&self, key: Bytes) -> ClaimCheck {
-        self.lock().claims.claim_declared(key)
-    }
-
-    /// Returns the wait condition after a call was aborted at a claim.
-    pub fn take_wait(&self) -> ClaimWait {
-        self.lock().claims.take_wait()
-    }
-
-    /// Whether the record has grown the lane's state beyond a limit.
-    pub(crate) fn exceeds(&self, state_bytes_max: u64) -> bool {
-        self.lock().state.exceeds(state_bytes_max)
+        Self(Arc::new(Mutex::new(Buffered::new(state, claims))))
     }
 
     /// The state and the claims, for the module.
@@ -234,49 +183,100 @@ impl<C: CallClaims> CallStore<C> {
     }
 }
 
+impl<C: CallClaims> Buffered<C> {
+    /// Restricts the claims to those that this shard can decide, for a lane with this source.
+    pub fn set_layout(&mut self, db: &Database, source: PartitionId) {
+        let catalog = db.views.catalog();
+        let topic = catalog.topic_name(source.topic).and_then(|name| catalog.topic(name));
+        self.is_spread = topic.is_some_and(|topic| topic.is_spread());
+        self.catalog = Some(catalog);
+    }
+
+    pub(crate) fn is_spread(&self) -> bool {
+        self.is_spread
+    }
+
+    /// Whether a record key is in a partition that its hash has never led to.
+    pub(crate) fn is_misplaced(&self, topic: &TopicName, partition: u32, key: &[u8]) -> bool {
+        let topic = self.catalog.as_ref().and_then(|catalog| catalog.topic(topic));
+        topic.is_some_and(|topic| !topic.has_placed(key, partition))
+    }
+
+    /// Scopes the module's claims for the current record to the fingerprint of its key, or makes them fail.
+    pub(crate) fn set_scope(&mut self, scope: Result<u128, Failure>) {
+        self.scope = Some(scope);
+    }
+
+    /// Starts a record, discarding any changes of the previous one that were not kept. A timer that is
+    /// firing no longer sees its entry.
+    pub fn begin(
+        &mut self,
+        record: RecordPosition,
+        now: Timestamp,
+        key: Option<&[u8]>,
+        stream: Option<(&StreamContext, &StreamCall)>,
+    ) -> Result<(), ReadError> {
+        self.state.begin();
+        self.claims.begin(record, now);
+        self.scope = None;
+        let Some((context, call)) = stream else {
+            self.stream = None;
+            return Ok(());
+        };
+        self.stream.get_or_insert_default().begin(context, call, key, &mut self.entry_key);
+        if call.timer.is_none() {
+            self.used.begin_record();
+        }
+        let Some(timer) = call.firing() else { return Ok(()) };
+        self.entry_key.extend_from_slice(timer.entry.name.as_bytes());
+        self.state.fire(&self.entry_key)
+    }
+
+    /// Returns the cause after a call was aborted at a read of the state.
+    pub(crate) fn take_read_error(&mut self) -> ReadError {
+        self.read_error.take().expect("only a failed read makes the state unavailable")
+    }
+}
+
 impl RunStore {
     /// Prefetches the idempotency keys of the next records.
     pub(super) fn look_ahead(&self, keys: impl Iterator<Item = impl AsRef<[u8]>>, now: Timestamp) {
-        let claims = Arc::clone(self.lock().claims.deployment_claims());
-        claims.look_ahead(keys, now);
+        self.claims.deployment_claims().look_ahead(keys, now);
+    }
+
+    /// Prefetches the entries of the next records, which have these keys.
+    pub(super) fn read_ahead<'a>(&mut self, keys: impl Iterator<Item = &'a [u8]>) {
+        self.state.read_ahead(&mut self.used, keys);
     }
 
     /// Drops the changes of the record.
-    pub(crate) fn forget(&self) {
-        let mut buffered = self.lock();
-        buffered.state.begin();
-        buffered.claims.release();
-    }
-
-    /// Whether the record has changed the state.
-    pub(super) fn has_changed_state(&self) -> bool {
-        self.lock().state.is_changed()
+    pub(crate) fn forget(&mut self) {
+        self.state.begin();
+        self.claims.release();
     }
 
     /// Keeps the changes that the record's outcome allows, and returns their size in bytes. Adds the results
     /// of its claims to the last of the `decisions`.
     pub(crate) fn settle(
-        &self,
+        &mut self,
         decision: Decision,
         decisions: Option<&mut DecisionsRecord>,
     ) -> usize {
-        let mut buffered = self.lock();
         if let Some(decisions) = decisions {
-            buffered.claims.record_results(decisions);
+            self.claims.record_results(decisions);
         }
-        let mut bytes = buffered.settle_state(decision);
+        let mut bytes = self.settle_state(decision);
         if kept(decision) != Kept::Nothing {
-            bytes += buffered.claims.keep();
+            bytes += self.claims.keep();
         }
-        buffered.claims.release();
+        self.claims.release();
         bytes
     }
 
     /// Takes the changes of the run.
-    pub(crate) fn take(&self) -> WriteSet {
-        let mut buffered = self.lock();
-        let (state, state_bytes) = buffered.state.take();
-        WriteSet { state: Arc::new(state), state_bytes, claims: buffered.claims.take() }
+    pub(crate) fn take(&mut self) -> WriteSet {
+        let (state, state_bytes) = self.state.take();
+        WriteSet { state: Arc::new(state), state_bytes, claims: self.claims.take() }
     }
 }
 
@@ -293,12 +293,27 @@ pub fn kept(decision: Decision) -> Kept {
 }
 
 impl<C> Buffered<C> {
+    fn new(state: StateBuffer, claims: C) -> Self {
+        let (stream, entry_key, entry_value, used) = Default::default();
+        let (read_error, is_spread, catalog, scope) = Default::default();
+        Self {
+            state,
+            claims,
+            stream,
+            entry_key,
+            entry_value,
+            used,
+            read_error,
+            is_spread,
+            catalog,
+            scope,
+        }
+    }
+
     /// Keeps the state changes that the record's outcome allows, and returns their size in bytes.
     pub fn settle_state(&mut self, decision: Decision) -> usize {
-        match (kept(decision), self.removal.take()) {
-            (Kept::All, _) => {}
-            (_, Some(removal)) => self.state.restore_call(removal),
-            (_, None) => self.state.begin(),
+        if kept(decision) != Kept::All {
+            self.state.discard();
         }
         self.state.keep()
     }

@@ -1,17 +1,21 @@
 //! Implements a module's access to its state, entries, tables and claims.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use logmill_model::limits::ENTRY_KEY_BYTES_MAX;
-use logmill_model::{Clocks, Due, Entry, Failure, FailureReason, Timestamp};
+use logmill_model::{
+    Clocks, Due, Entry, Failure, FailureReason, Timer, Timestamp, TopicId, TopicName,
+};
 use logmill_state::commit::fingerprints;
 use logmill_state::internal::{StateKey, StoredEntry};
 use logmill_wasm::{Claim, StateBackend, StateError, StateLimitExceeded};
 
 use super::state::ReadError;
+use super::table::SlotId;
 use super::{Buffered, CallClaims};
-use crate::lanes::stream::StreamCall;
+use crate::lanes::stream::{StreamCall, StreamContext};
 use crate::limits::{
     SCAN_PAGE_BYTES, STATE_CALL_BYTES_MAX, STATE_CALL_DISK_READS_MAX, TIMER_CATCH_UP_MAX,
     TIMER_DEPTH_MAX,
@@ -26,6 +30,45 @@ fn fail(reason: FailureReason, detail: impl Into<String>) -> StateError {
     StateError::Failed(Failure { reason, detail: detail.into(), instance_lost: true })
 }
 
+/// What the current call of a stream module may use. It is reused, so a record allocates nothing.
+#[derive(Default)]
+pub(super) struct StreamScope {
+    /// The length of the record key, if there is one.
+    key_bytes: Option<usize>,
+    /// Where the name begins in the state keys of its entries.
+    name_at: usize,
+    hops: u8,
+    clocks: Clocks,
+    visible_clocks: Clocks,
+    event_ts: Timestamp,
+    timer: Option<Arc<Timer>>,
+    tables: Arc<[(TopicName, TopicId)]>,
+}
+
+impl StreamScope {
+    /// Starts a call, and sets `entry_key` to the common prefix of its entries.
+    pub(super) fn begin(
+        &mut self,
+        context: &StreamContext,
+        call: &StreamCall,
+        key: Option<&[u8]>,
+        entry_key: &mut Vec<u8>,
+    ) {
+        let key = call.timer.as_ref().map(|timer| &timer.key[..]).or(key);
+        entry_key.clear();
+        if let Some(key) = key.filter(|key| key.len() <= ENTRY_KEY_BYTES_MAX) {
+            StateKey::put_entry(entry_key, key, "");
+        }
+        (self.key_bytes, self.name_at) = (key.map(<[u8]>::len), entry_key.len());
+        (self.hops, self.event_ts) = (call.hops, call.event_ts);
+        (self.clocks, self.visible_clocks) = (call.clocks, call.visible_clocks());
+        self.timer.clone_from(&call.timer);
+        if !Arc::ptr_eq(&self.tables, &context.tables) {
+            self.tables = Arc::clone(&context.tables);
+        }
+    }
+}
+
 impl<C> Buffered<C> {
     /// Checks the result of an access to the state, and the limits of the call.
     fn checked<T>(&mut self, result: Result<T, ReadError>) -> Result<T, StateError> {
@@ -34,7 +77,7 @@ impl<C> Buffered<C> {
                 self.read_error = Some(error);
                 Err(StateError::Unavailable)
             }
-            Ok(_) if self.state.call_bytes() > CALL_FULL.bytes_max => Err(CALL_FULL.into()),
+            Ok(_) if self.state.table.call_bytes > CALL_FULL.bytes_max => Err(CALL_FULL.into()),
             Ok(_) if self.state.reads.count > STATE_CALL_DISK_READS_MAX => Err(fail(
                 FailureReason::StateLimit,
                 format!(
@@ -45,42 +88,57 @@ impl<C> Buffered<C> {
         }
     }
 
-    fn read(&mut self, key: &[u8]) -> Result<Option<Bytes>, StateError> {
-        let result = self.state.get(key);
+    fn read(&mut self, key: &[u8]) -> Result<Option<&[u8]>, StateError> {
+        let result = self.state.slot(key);
+        let slot = self.checked(result)?;
+        Ok(self.state.table.value(slot))
+    }
+
+    fn write(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), StateError> {
+        let result = self.state.change(key, value);
         self.checked(result)
     }
 
-    fn write(&mut self, key: Vec<u8>, value: Option<Bytes>) -> Result<(), StateError> {
-        let result = self.state.change(key.into(), value);
-        self.checked(result)
-    }
-
-    fn stream(&self) -> Result<&StreamCall, StateError> {
+    fn stream(&self) -> Result<&StreamScope, StateError> {
         let detail = "uses entries or tables, which only a stream module has";
         self.stream.as_ref().ok_or_else(|| fail(FailureReason::NotGranted, detail))
     }
 
-    /// The state key of an entry of the current record's key.
-    fn entry_key(&self, name: &str) -> Result<Vec<u8>, StateError> {
-        match &self.stream()?.key {
+    /// Finds an entry of the current record's key.
+    fn entry(&mut self, name: &str) -> Result<SlotId, StateError> {
+        self.set_entry_key(name)?;
+        if self.stream()?.timer.is_none() {
+            self.used.add(name);
+        }
+        let result = self.state.slot(&self.entry_key);
+        self.checked(result)
+    }
+
+    /// Sets `entry_key` to the state key of an entry of the current record's key.
+    fn set_entry_key(&mut self, name: &str) -> Result<(), StateError> {
+        let StreamScope { key_bytes, name_at, .. } = *self.stream()?;
+        match key_bytes {
             None => Err(fail(
                 FailureReason::MissingKey,
                 "uses the entries of its key, but the record has no key; produce it with one",
             )),
-            Some(key) if key.len() > ENTRY_KEY_BYTES_MAX => Err(fail(
+            Some(bytes) if bytes > ENTRY_KEY_BYTES_MAX => Err(fail(
                 FailureReason::StateLimit,
                 format!(
-                    "uses the entries of a key of {} bytes, at most {ENTRY_KEY_BYTES_MAX} are allowed",
-                    key.len()
+                    "uses the entries of a key of {bytes} bytes, at most {ENTRY_KEY_BYTES_MAX} are allowed"
                 ),
             )),
-            Some(key) => Ok(StateKey::entry(key, name)),
+            Some(_) => {
+                self.entry_key.truncate(name_at);
+                self.entry_key.extend_from_slice(name.as_bytes());
+                Ok(())
+            }
         }
     }
 }
 
 /// The depth of a timer that a call sets. Rejects chains of timers that would never end.
-fn timer_depth(call: &StreamCall, name: &str, due: Due) -> Result<u32, StateError> {
+fn timer_depth(call: &StreamScope, name: &str, due: Due) -> Result<u32, StateError> {
     let Some(timer) = call.timer.as_deref() else { return Ok(0) };
     if timer.entry.name == name && timer.domain == due.domain && due.at <= timer.at {
         let detail = format!(
@@ -106,16 +164,16 @@ fn timer_depth(call: &StreamCall, name: &str, due: Due) -> Result<u32, StateErro
 }
 
 impl<C: CallClaims> StateBackend for Buffered<C> {
-    fn get(&mut self, key: &str) -> Result<Option<Bytes>, StateError> {
+    fn get(&mut self, key: &str) -> Result<Option<&[u8]>, StateError> {
         self.read(key.as_bytes())
     }
 
-    fn set(&mut self, key: &str, value: Bytes) -> Result<(), StateError> {
-        self.write(key.into(), Some(value))
+    fn set(&mut self, key: &str, value: &[u8]) -> Result<(), StateError> {
+        self.write(key.as_bytes(), Some(value))
     }
 
     fn delete(&mut self, key: &str) -> Result<(), StateError> {
-        self.write(key.into(), None)
+        self.write(key.as_bytes(), None)
     }
 
     fn check_claims(&mut self) -> Result<(), StateError> {
@@ -133,24 +191,32 @@ impl<C: CallClaims> StateBackend for Buffered<C> {
         })
     }
 
-    fn get_entry(&mut self, name: &str) -> Result<Option<Bytes>, StateError> {
-        let stored = self.read(&self.entry_key(name)?)?;
-        let entry = stored.as_ref().map(StoredEntry::decode).transpose();
-        Ok(self.checked(entry.map_err(ReadError::from))?.map(|entry| entry.value))
+    fn get_entry(&mut self, name: &str) -> Result<Option<&[u8]>, StateError> {
+        let slot = self.entry(name)?;
+        self.state.table.value(slot).map(StoredEntry::value_of).transpose().map_err(|error| {
+            self.read_error = Some(error.into());
+            StateError::Unavailable
+        })
     }
 
-    fn set_entry(&mut self, name: &str, value: Bytes, due: Option<Due>) -> Result<(), StateError> {
-        let key = self.entry_key(name)?;
+    fn set_entry(&mut self, name: &str, value: &[u8], due: Option<Due>) -> Result<(), StateError> {
+        let slot = self.entry(name)?;
         let call = self.stream()?;
         let (hops, depth) = match due.filter(|due| due.is_timer) {
             Some(due) => (call.hops, timer_depth(call, name, due)?),
             None => (0, 0),
         };
-        self.write(key, Some(StoredEntry { value, due, hops, depth }.encode()))
+        self.entry_value.clear();
+        StoredEntry::put_head(&mut self.entry_value, due, hops, depth);
+        self.entry_value.extend_from_slice(value);
+        self.state.table.set(slot, Some(&self.entry_value));
+        self.checked(Ok(()))
     }
 
     fn delete_entry(&mut self, name: &str) -> Result<(), StateError> {
-        self.write(self.entry_key(name)?, None)
+        let slot = self.entry(name)?;
+        self.state.table.set(slot, None);
+        self.checked(Ok(()))
     }
 
     fn scan_entries(
@@ -159,18 +225,19 @@ impl<C: CallClaims> StateBackend for Buffered<C> {
         after: Option<&str>,
         max: u32,
     ) -> Result<Vec<Entry>, StateError> {
-        let first = self.entry_key(prefix)?;
+        self.set_entry_key(prefix)?;
+        let first = &self.entry_key;
         let name_at = first.len() - prefix.len();
         let after = after.map(|name| [&first[..name_at], name.as_bytes()].concat());
-        let entry = |(key, value): (Bytes, Bytes)| {
+        let entry = |(key, value): (&[u8], &[u8])| {
             let name = String::from_utf8_lossy(&key[name_at..]).into_owned();
-            Ok(Entry { name, value: StoredEntry::decode(&value)?.value })
+            Ok(Entry { name, value: Bytes::copy_from_slice(StoredEntry::value_of(value)?) })
         };
-        let found = self.state.scan(&first, after.as_deref(), max as usize, SCAN_PAGE_BYTES);
-        self.checked(found.and_then(|found| found.into_iter().map(entry).collect()))
+        let found = self.state.page(first, after.as_deref(), max as usize, SCAN_PAGE_BYTES);
+        self.checked(found.and_then(|found| found.entries().map(entry).collect()))
     }
 
-    fn table_row(&mut self, topic: &str, key: &[u8]) -> Result<Option<Bytes>, StateError> {
+    fn table_row(&mut self, topic: &str, key: &[u8]) -> Result<Option<&[u8]>, StateError> {
         let mut tables = self.stream()?.tables.iter();
         let Some((_, table)) = tables.find(|(name, _)| name.as_str() == topic) else {
             let detail = format!(
@@ -186,7 +253,7 @@ impl<C: CallClaims> StateBackend for Buffered<C> {
     }
 
     fn clocks(&self) -> Clocks {
-        self.stream.as_ref().map(StreamCall::visible_clocks).unwrap_or_default()
+        self.stream.as_ref().map(|call| call.visible_clocks).unwrap_or_default()
     }
 
     fn disk_time(&self) -> Duration {
@@ -199,26 +266,15 @@ mod tests {
     use logmill_state::store::LaneState;
 
     use super::*;
-    use crate::lanes::store::{DueEntries, StateAhead, StateBuffer};
+    use crate::lanes::store::StateBuffer;
 
     #[test]
     fn a_call_changes_no_more_than_its_limit() {
-        let state =
-            StateBuffer::new(LaneState::in_memory(), StateAhead::default(), DueEntries::default());
-        let mut buffered = Buffered {
-            state,
-            claims: (),
-            stream: None,
-            removal: None,
-            read_error: None,
-            is_spread: false,
-            catalog: None,
-            scope: None,
-        };
-        let half = Some(Bytes::from(vec![0; STATE_CALL_BYTES_MAX / 2]));
-        buffered.write("a".into(), half.clone()).unwrap();
+        let mut buffered = Buffered::new(StateBuffer::new(LaneState::in_memory()), ());
+        let half = vec![0; STATE_CALL_BYTES_MAX / 2];
+        buffered.write(b"a", Some(&half)).unwrap();
         // Setting it again adds nothing.
-        buffered.write("a".into(), half.clone()).unwrap();
-        assert_eq!(buffered.write("b".into(), half), Err(CALL_FULL.into()));
+        buffered.write(b"a", Some(&half)).unwrap();
+        assert_eq!(buffered.write(b"b", Some(&half)), Err(CALL_FULL.into()));
     }
 }

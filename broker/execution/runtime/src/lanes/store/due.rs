@@ -4,21 +4,24 @@
 //! record costs no scan, and a scan never starts before entries that were already removed. A due entry
 //! whose key has a parked record is *held*: it is set aside until that record's clocks have passed it, or
 //! until the key is free.
+//!
+//! A timeout moves later with each record of its key. Such a *postponed* entry stays filed under its
+//! old time until a clock passes that time, or the run ends.
 
 use std::collections::{BTreeSet, HashMap};
-use std::ops::Bound;
 
 use bytes::Bytes;
 use logmill_model::{Clocks, Due, Entry, TimeDomain, Timer, Timestamp};
-use logmill_state::internal::{StateKey, StoredEntry};
+use logmill_state::internal::{DueTime, StateKey, StoredEntry};
+use logmill_state::store::InlineKey;
 
 use super::state::{ReadError, StateBuffer};
 use crate::limits::{DUE_HELD_BYTES, DUE_WINDOW_BYTES};
 
 /// The index keys that one scan adds to a window.
 const REFILL_MAX: usize = 1024;
-/// The memory of an index key besides its bytes.
-const KEY_OVERHEAD_BYTES: usize = 64;
+/// The memory of an index key besides the key of its entry.
+const KEY_OVERHEAD_BYTES: usize = 74;
 
 /// The beginning of a lane's index by due time. The default value has read nothing yet.
 #[derive(Default)]
@@ -26,23 +29,33 @@ pub struct DueEntries {
     /// By [`TimeDomain`].
     windows: [Window; 2],
     /// The index keys of held entries by the hash of their parked key. Some may be obsolete.
-    held: HashMap<u64, BTreeSet<Bytes>>,
+    held: HashMap<u64, BTreeSet<IndexKey>>,
     held_bytes: usize,
 }
 
 /// All index keys of one clock up to `end`, except those of held entries.
 #[derive(Default)]
 struct Window {
-    keys: BTreeSet<Bytes>,
+    keys: BTreeSet<IndexKey>,
     bytes: usize,
     end: WindowEnd,
+    /// The earliest time under which a postponed entry is filed.
+    postponed: Option<Timestamp>,
+}
+
+/// A decoded key of the index, in the same order.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct IndexKey {
+    domain: TimeDomain,
+    at: Timestamp,
+    entry: InlineKey,
 }
 
 #[derive(Default)]
 enum WindowEnd {
     #[default]
     Unread,
-    Including(Bytes),
+    Including(IndexKey),
     Complete,
 }
 
@@ -55,20 +68,48 @@ pub enum DueEntry {
 }
 
 impl DueEntries {
-    /// Follows a change of the lane's state.
-    pub(super) fn update(&mut self, key: &Bytes, is_present: bool) {
-        if !StateKey::is_derived(key) {
+    fn window(&mut self, domain: TimeDomain) -> &mut Window {
+        &mut self.windows[domain as usize]
+    }
+
+    fn needs_refill(&self) -> bool {
+        self.windows.iter().any(Window::needs_refill)
+    }
+
+    /// Follows a change of an entry's due time.
+    pub(super) fn refile(&mut self, entry: &[u8], from: Option<DueTime>, to: Option<DueTime>) {
+        if from == to {
             return;
         }
-        let Some((domain, ..)) = split(key) else { return };
-        let window = &mut self.windows[domain as usize];
-        if is_present { window.insert(key.clone()) } else { window.remove(key) }
+        if let Some(due @ (domain, at)) = from
+            && self.window(domain).may_cover(at)
+        {
+            self.window(domain).remove(&IndexKey::new(due, entry));
+        }
+        if let Some(due @ (domain, at)) = to
+            && self.window(domain).may_cover(at)
+        {
+            self.window(domain).insert(IndexKey::new(due, entry));
+        }
+    }
+
+    /// Lets an entry stay filed under an earlier time than its new one. Returns `false` if it must be
+    /// refiled now.
+    pub(super) fn postpone(&mut self, filed: Option<DueTime>, due: Option<DueTime>) -> bool {
+        let Some(((domain, filed), due)) = filed.zip(due) else { return false };
+        // A held entry is in no window, so nothing would lead back to it.
+        if due.0 != domain || due.1 <= filed || !self.held.is_empty() {
+            return false;
+        }
+        let earliest = self.window(domain).postponed.get_or_insert(filed);
+        *earliest = filed.min(*earliest);
+        true
     }
 
     /// The earliest due time of each clock, without held entries. `Timestamp::ZERO` if it is unknown.
     pub fn next_times(&self) -> [Option<Timestamp>; 2] {
         self.windows.each_ref().map(|window| match (window.keys.first(), &window.end) {
-            (Some(key), _) | (None, WindowEnd::Including(key)) => split(key).map(|(_, at, _)| at),
+            (Some(key), _) | (None, WindowEnd::Including(key)) => Some(key.at),
             (None, WindowEnd::Unread) => Some(Timestamp::ZERO),
             (None, WindowEnd::Complete) => None,
         })
@@ -88,9 +129,8 @@ impl DueEntries {
 
     /// The `clocks`, held back to the earliest due times.
     pub(crate) fn settled_clocks(&self, clocks: Clocks) -> Clocks {
-        let held =
-            self.held.values().flat_map(first_of_each).flatten().filter_map(|key| split(key));
-        held.fold(self.swept_clocks(clocks), |clocks, (domain, at, _)| clocks.held_at(domain, at))
+        let held = self.held.values().flat_map(first_of_each).flatten();
+        held.fold(self.swept_clocks(clocks), |clocks, key| clocks.held_at(key.domain, key.at))
     }
 
     /// Whether no more entries should be held.
@@ -103,12 +143,12 @@ impl DueEntries {
         let released: Vec<_> = self.held.extract_if(|key_hash, _| !is_parked(*key_hash)).collect();
         for key in released.into_iter().flat_map(|(_, keys)| keys) {
             self.held_bytes -= size(&key);
-            self.update(&key, true);
+            self.window(key.domain).insert(key);
         }
     }
 
-    fn hold(&mut self, key_hash: u64, key: Bytes) {
-        self.update(&key, false);
+    fn hold(&mut self, key_hash: u64, key: IndexKey) {
+        self.window(key.domain).remove(&key);
         let bytes = size(&key);
         if self.held.entry(key_hash).or_default().insert(key) {
             self.held_bytes += bytes;
@@ -117,10 +157,23 @@ impl DueEntries {
 }
 
 impl Window {
-    fn insert(&mut self, key: Bytes) {
+    fn needs_refill(&self) -> bool {
+        self.keys.is_empty() && !matches!(self.end, WindowEnd::Complete)
+    }
+
+    /// Whether keys with this time may be before its end.
+    fn may_cover(&self, at: Timestamp) -> bool {
+        match &self.end {
+            WindowEnd::Unread => false,
+            WindowEnd::Including(last) => at <= last.at,
+            WindowEnd::Complete => true,
+        }
+    }
+
+    fn insert(&mut self, key: IndexKey) {
         let is_covered = match &self.end {
             WindowEnd::Unread => false,
-            WindowEnd::Including(last) => key <= last,
+            WindowEnd::Including(last) => key <= *last,
             WindowEnd::Complete => true,
         };
         let bytes = size(&key);
@@ -135,7 +188,7 @@ impl Window {
         }
     }
 
-    fn remove(&mut self, key: &[u8]) {
+    fn remove(&mut self, key: &IndexKey) {
         if self.keys.remove(key) {
             self.bytes -= size(key);
         }
@@ -151,6 +204,9 @@ impl StateBuffer {
         clocks: Clocks,
         key_hash: impl Fn(&[u8]) -> Option<u64>,
     ) -> Result<Option<DueEntry>, ReadError> {
+        if !self.due.has_due(clocks) && !self.due.needs_refill() {
+            return Ok(None);
+        }
         while !self.due.is_held_full()
             && let Some(index) = self.first_due(clocks)?
         {
@@ -159,7 +215,7 @@ impl StateBuffer {
             } else if let Some(entry) = self.load(&index)? {
                 return Ok(Some(entry));
             } else {
-                self.due.update(&index, false);
+                self.due.window(index.domain).remove(&index);
             }
         }
         Ok(None)
@@ -194,43 +250,64 @@ impl StateBuffer {
     }
 
     /// The first index key that is due and not held.
-    fn first_due(&mut self, clocks: Clocks) -> Result<Option<Bytes>, ReadError> {
+    fn first_due(&mut self, clocks: Clocks) -> Result<Option<IndexKey>, ReadError> {
+        self.begin();
+        let has_passed = |domain: TimeDomain| {
+            self.due.windows[domain as usize].postponed.is_some_and(|at| clocks.get(domain) > at)
+        };
+        if self.due.needs_refill() || TimeDomain::ALL.into_iter().any(has_passed) {
+            self.file_postponed();
+        }
         for domain in TimeDomain::ALL {
-            self.refill(domain)?;
+            while self.due.window(domain).needs_refill() {
+                self.refill(domain)?;
+            }
         }
         Ok(earliest_due(self.due.windows.each_ref().map(|window| window.keys.first()), clocks)
             .cloned())
     }
 
-    /// Reads the next part of the index if a window is empty.
+    /// Discards the changes that were not kept, and makes the times of [`DueEntries`] exact. Until then,
+    /// they may be too early.
+    pub fn file_postponed(&mut self) {
+        self.begin();
+        self.table.file_postponed(&mut self.due);
+        self.due.windows.iter_mut().for_each(|window| window.postponed = None);
+    }
+
+    /// Reads the next part of the index into an empty window, and applies the run's changes to it.
     fn refill(&mut self, domain: TimeDomain) -> Result<(), ReadError> {
-        let window = &self.due.windows[domain as usize];
-        let after = match &window.end {
-            _ if !window.keys.is_empty() => return Ok(()),
-            WindowEnd::Complete => return Ok(()),
-            WindowEnd::Unread => None,
+        let after = match &self.due.window(domain).end {
             WindowEnd::Including(last) => Some(last.clone()),
+            WindowEnd::Unread | WindowEnd::Complete => None,
         };
-        let prefix = StateKey::index_prefix(domain);
-        let found = self.scan(&prefix, after.as_deref(), REFILL_MAX, DUE_WINDOW_BYTES / 4)?;
-        let window = &mut self.due.windows[domain as usize];
-        window.end = found
-            .last()
-            .map_or(WindowEnd::Complete, |(last, _)| WindowEnd::Including(last.clone()));
-        // A copy does not keep a block of the disk cache in memory.
-        found.into_iter().for_each(|(key, _)| window.insert(Bytes::copy_from_slice(&key)));
+        let (prefix, encoded) =
+            (StateKey::index_prefix(domain), after.as_ref().map(IndexKey::encode));
+        let page = self.page(&prefix, encoded.as_deref(), REFILL_MAX, DUE_WINDOW_BYTES / 4)?;
+        let window = self.due.window(domain);
+        window.keys = page.entries().filter_map(|(key, _)| IndexKey::decode(key)).collect();
+        window.bytes = window.keys.iter().map(size).sum();
+        window.end = window.keys.last().cloned().map_or(WindowEnd::Complete, WindowEnd::Including);
+        for (entry, from, to) in self.table.moved() {
+            // The entries before this part are removed or held.
+            let is_new = |due: &DueTime| {
+                due.0 == domain
+                    && after.as_ref().is_none_or(|last| (due.1, entry) > (last.at, &last.entry[..]))
+            };
+            self.due.refile(entry, from.filter(is_new), to.filter(is_new));
+        }
         Ok(())
     }
 
     /// Reads the entry of an index key; `None` if it no longer has that due time.
-    fn load(&mut self, index: &Bytes) -> Result<Option<DueEntry>, ReadError> {
-        let Some((domain, at, entry_key)) = split(index) else { return Ok(None) };
+    fn load(&mut self, index: &IndexKey) -> Result<Option<DueEntry>, ReadError> {
+        let (domain, at, entry_key) = (index.domain, index.at, &index.entry[..]);
         let Some(value) = self.get(entry_key)? else { return Ok(None) };
         let stored = StoredEntry::decode(&value)?;
         Ok(match stored.due {
             Some(due) if (due.domain, due.at) != (domain, at) => None,
             Some(Due { is_timer: false, .. }) => {
-                Some(DueEntry::Expired(index.slice_ref(entry_key)))
+                Some(DueEntry::Expired(Bytes::copy_from_slice(entry_key)))
             }
             _ => to_timer(entry_key, stored).map(DueEntry::Timer),
         })
@@ -244,7 +321,7 @@ impl StateBuffer {
     }
 
     /// Sets or deletes a key outside any call. Returns the size of the change in bytes.
-    pub fn change_now(&mut self, key: Bytes, value: Option<Bytes>) -> Result<usize, ReadError> {
+    pub fn change_now(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<usize, ReadError> {
         self.begin();
         self.change(key, value)?;
         Ok(self.keep())
@@ -261,35 +338,40 @@ pub fn to_timer(entry_key: &[u8], stored: StoredEntry) -> Option<Timer> {
 }
 
 /// The first index key of each clock, or of a later one if it has none.
-fn first_of_each(keys: &BTreeSet<Bytes>) -> [Option<&Bytes>; 2] {
-    TimeDomain::ALL.map(|domain| {
-        let prefix = StateKey::index_prefix(domain);
-        keys.range::<[u8], _>((Bound::Included(&prefix[..]), Bound::Unbounded)).next()
-    })
+fn first_of_each(keys: &BTreeSet<IndexKey>) -> [Option<&IndexKey>; 2] {
+    TimeDomain::ALL.map(|domain| keys.range(IndexKey::new((domain, Timestamp::ZERO), &[])..).next())
 }
 
 /// Of these index keys, the first by time, key and name among those that are due.
-fn earliest_due(keys: [Option<&Bytes>; 2], clocks: Clocks) -> Option<&Bytes> {
-    let due = keys.into_iter().flatten().filter_map(|key| {
-        let (domain, at, entry) = split(key)?;
-        (clocks.get(domain) > at).then_some((at, entry, key))
-    });
-    due.min().map(|(.., key)| key)
+fn earliest_due(keys: [Option<&IndexKey>; 2], clocks: Clocks) -> Option<&IndexKey> {
+    let due = keys.into_iter().flatten().filter(|key| clocks.get(key.domain) > key.at);
+    due.min_by_key(|key| (key.at, &key.entry, key.domain))
 }
 
-/// The clock, the due time and the entry's key of an index key.
-fn split(index: &[u8]) -> Option<(TimeDomain, Timestamp, &[u8])> {
-    let StateKey::Index { domain, at, entry } = StateKey::decode(index)? else { return None };
-    Some((domain, at, entry))
+impl IndexKey {
+    fn new((domain, at): DueTime, entry: &[u8]) -> Self {
+        Self { domain, at, entry: entry.into() }
+    }
+
+    fn decode(key: &[u8]) -> Option<Self> {
+        let StateKey::Index { domain, at, entry } = StateKey::decode(key)? else { return None };
+        Some(Self::new((domain, at), entry))
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut key = Vec::new();
+        StateKey::put_index(&mut key, (self.domain, self.at), &self.entry);
+        key
+    }
 }
 
-fn record_key(index: &[u8]) -> Vec<u8> {
-    match split(index).and_then(|(.., entry)| StateKey::decode(entry)) {
+fn record_key(index: &IndexKey) -> Vec<u8> {
+    match StateKey::decode(&index.entry) {
         Some(StateKey::Entry { key, .. }) => key,
         _ => Vec::new(),
     }
 }
 
-fn size(key: &[u8]) -> usize {
-    KEY_OVERHEAD_BYTES + key.len()
+fn size(key: &IndexKey) -> usize {
+    KEY_OVERHEAD_BYTES + key.entry.len()
 }

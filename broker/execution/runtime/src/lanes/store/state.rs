@@ -1,16 +1,19 @@
-//! A run's pending changes, layered over the state of its lane.
+//! The state that a run sees: the lane's table, which is filled from the durable state.
 
 use std::collections::VecDeque;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use logmill_model::TimeDomain;
 use logmill_state::internal::StateKey;
 use logmill_state::store::{
-    DiskReads, KeyRange, LaneState, StateChange, StateChanges, StateUnavailable, cost, merge_layers,
+    DiskReads, InlineKey, LaneState, StateChange, StateChanges, StatePage, StateUnavailable,
+    merge_layers,
 };
 
 use super::due::DueEntries;
+use super::table::{SlotId, Table};
 
 /// The entries that a scan fetches from the lane's state at once, at most.
 const SCAN_FETCH_MAX: usize = 1024;
@@ -33,30 +36,27 @@ pub enum ReadError {
 pub struct StateAhead(VecDeque<(Arc<StateChanges>, u64)>);
 
 pub struct StateBuffer {
-    lane: Arc<LaneState>,
+    pub(super) lane: Arc<LaneState>,
+    /// If not, the table must not hide that: only a failed read makes the lane recover its state.
+    is_ready: bool,
+    /// Only scans need them, for their order. The table has their keys too.
     ahead: StateAhead,
-    /// The changes of the settled records of the run.
-    run: Layer,
-    /// The changes of the call.
-    call: Layer,
-    /// The last key that was looked up below `call`, and its value: a write usually follows a read.
-    last_read: Option<(Vec<u8>, Option<Bytes>)>,
+    pub(super) table: Table,
+    /// The size of the whole state, as of the settled records.
+    state_bytes: u64,
+    /// The entry whose timer is firing. It is removed whatever the outcome.
+    firing: Option<SlotId>,
     /// The call's reads of the disk.
     pub(super) reads: DiskReads,
     /// The entries that are due next, as of the settled records.
     pub due: DueEntries,
 }
 
-#[derive(Default, Clone)]
-pub(super) struct Layer {
-    changes: StateChanges,
-    /// The size of the changes, without those of the index.
-    bytes: u64,
-    /// The size of the whole state after the changes.
-    state_bytes: u64,
-}
-
 impl StateAhead {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub fn push(&mut self, changes: &Arc<StateChanges>, state_bytes: u64) {
         if !changes.is_empty() {
             self.0.push_back((Arc::clone(changes), state_bytes));
@@ -72,78 +72,99 @@ impl StateAhead {
 }
 
 impl StateBuffer {
-    pub fn new(lane: Arc<LaneState>, ahead: StateAhead, due: DueEntries) -> Self {
+    /// Starts from the durable state.
+    pub fn new(lane: Arc<LaneState>) -> Self {
+        Self::resume(lane, StateAhead::default(), Table::default(), DueEntries::default())
+    }
+
+    /// Continues after the runs that have used `table`, of which those in `ahead` are not durable yet.
+    pub(super) fn resume(
+        lane: Arc<LaneState>,
+        ahead: StateAhead,
+        mut table: Table,
+        due: DueEntries,
+    ) -> Self {
+        table.set_pending(ahead.0.len());
         let state_bytes = ahead.0.back().map_or_else(|| lane.bytes(), |(_, bytes)| *bytes);
-        let run = Layer { state_bytes, ..Layer::default() };
+        let is_ready = lane.is_ready();
         Self {
             lane,
+            is_ready,
             ahead,
-            call: run.clone(),
-            run,
-            last_read: None,
+            table,
+            state_bytes,
+            firing: None,
             reads: DiskReads::default(),
             due,
         }
     }
 
     /// Starts a call, discarding any changes of the previous one that were not kept.
+    #[inline]
     pub fn begin(&mut self) {
         if self.is_changed() {
-            self.call = Layer::default();
+            self.table.undo();
         }
-        self.call.state_bytes = self.run.state_bytes;
+        self.firing = None;
         self.reads = DiskReads::default();
     }
 
     pub(crate) fn is_changed(&self) -> bool {
-        !self.call.changes.is_empty()
+        self.table.has_call_changes()
     }
 
     /// Whether settled records have changed anything.
     pub(crate) fn has_run_changes(&self) -> bool {
-        !self.run.changes.is_empty()
+        self.table.has_run_changes()
     }
 
-    /// The size of the call's changes, in bytes.
-    pub(super) fn call_bytes(&self) -> u64 {
-        self.call.bytes
+    /// Removes the entry of the call's timer, as its first change.
+    pub(super) fn fire(&mut self, key: &[u8]) -> Result<(), ReadError> {
+        let slot = self.slot(key)?;
+        self.table.set(slot, None);
+        self.firing = self.is_changed().then_some(slot);
+        Ok(())
     }
 
-    /// A copy of the call's changes so far.
-    pub(super) fn save_call(&self) -> Layer {
-        self.call.clone()
-    }
-
-    /// Undoes the changes of the call since they were [saved](Self::save_call).
-    pub(super) fn restore_call(&mut self, saved: Layer) {
-        self.call = saved;
+    /// Discards the changes of the call, except the removal of its timer.
+    pub(super) fn discard(&mut self) {
+        self.table.undo();
+        if let Some(slot) = self.firing {
+            self.table.set(slot, None);
+        }
     }
 
     /// Whether the call has grown the state beyond a limit. Shrinking is always possible.
     pub(crate) fn exceeds(&self, bytes_max: u64) -> bool {
-        self.call.state_bytes > self.run.state_bytes && self.call.state_bytes > bytes_max
+        self.table.call_growth > 0 && self.bytes_after_call() > bytes_max
     }
 
+    fn bytes_after_call(&self) -> u64 {
+        self.state_bytes.saturating_add_signed(self.table.call_growth)
+    }
+
+    /// Finds a key in the table, or reads it into it.
+    #[inline]
+    pub(super) fn slot(&mut self, key: &[u8]) -> Result<SlotId, ReadError> {
+        if !self.is_ready {
+            self.lane.read(key, &mut self.reads, |_| ())?;
+        }
+        self.table.find(key).or_else(|hash| self.read(hash, key))
+    }
+
+    fn read(&mut self, hash: u64, key: &[u8]) -> Result<SlotId, ReadError> {
+        self.table.make_room();
+        Ok(self.lane.read(key, &mut self.reads, |value| self.table.insert(hash, key, value))?)
+    }
+
+    /// A copy of the value of a key.
     pub fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
-        if let Some(change) = self.call.changes.get(key) {
-            return Ok(change.value.clone());
-        }
-        if let Some((_, value)) = self.last_read.as_ref().filter(|(last, _)| last == key) {
-            return Ok(value.clone());
-        }
-        let pending = self.below_call().find_map(|changes| changes.get(key));
-        let value = match pending {
-            Some(change) => change.value.clone(),
-            None => self.lane.get(key, &mut self.reads)?,
-        };
-        let (last, last_value) = self.last_read.get_or_insert_default();
-        key.clone_into(last);
-        last_value.clone_from(&value);
-        Ok(value)
+        let slot = self.slot(key)?;
+        Ok(self.table.value(slot).map(Bytes::copy_from_slice))
     }
 
     /// The keys that begin with `prefix` and are above `after`, in order, with their values. Ends after
-    /// `max` of them, or with the one that reaches `bytes_max`.
+    /// `max` of them, or with the one that reaches `bytes_max`. The index is as it was before the run.
     pub fn scan(
         &mut self,
         prefix: &[u8],
@@ -151,98 +172,86 @@ impl StateBuffer {
         max: usize,
         bytes_max: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, ReadError> {
+        Ok(self.page(prefix, after, max, bytes_max)?.to_pairs())
+    }
+
+    /// Like [`scan`](Self::scan), without an allocation for each entry.
+    pub(super) fn page(
+        &mut self,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+        max: usize,
+        bytes_max: usize,
+    ) -> Result<StatePage, ReadError> {
+        let mut found = StatePage::new(max, bytes_max);
         let end = StateKey::prefix_end(prefix);
         if after.zip(end.as_deref()).is_some_and(|(after, end)| after >= end) {
-            return Ok(Vec::new());
+            return Ok(found);
         }
         let end = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let mut after = after.filter(|after| *after >= prefix).map(Bytes::copy_from_slice);
-        let mut found = Vec::new();
-        let mut bytes = 0;
+        let mut after = after.filter(|after| *after >= prefix).map(InlineKey::from);
+        let is_index =
+            TimeDomain::ALL.iter().any(|domain| prefix == StateKey::index_prefix(*domain));
         // Doubles, since pending deletions may hide any number of durable entries.
         let mut fetch = max;
         loop {
             let from = after.as_deref().map_or(Bound::Included(prefix), Bound::Excluded);
-            let page = self.lane.scan((from, end), fetch, bytes_max, &mut self.reads)?;
-            let page_bytes: usize = page.iter().map(|(key, value)| key.len() + value.len()).sum();
-            let is_last = page.len() < fetch && page_bytes < bytes_max;
-            let last = page.last().filter(|_| !is_last).map(|(key, _)| key.clone());
-            let covered = (from, last.as_deref().map_or(end, Bound::Included));
-            for (key, value) in self.overlay(covered, &page) {
-                bytes += key.len() + value.len();
-                found.push((key.clone(), value.clone()));
-                if found.len() >= max || bytes >= bytes_max {
-                    return Ok(found);
-                }
+            let page = self.lane.page((from, end), fetch, bytes_max, &mut self.reads)?;
+            let last =
+                page.changes.iter().next_back().filter(|_| page.is_full()).map(|last| last.key);
+            let covered = (from, last.map_or(end, Bound::Included));
+            let mut merged: Merged<'_> = Box::new(page.changes.iter());
+            for (changes, _) in &self.ahead.0 {
+                merged = overlay(changes.range(covered), merged);
             }
-            if last.is_none() {
+            if !is_index {
+                merged = overlay(self.table.range(covered), merged);
+            }
+            found.fill(merged.filter(|change| change.value.is_some()));
+            if found.is_full() || last.is_none() {
                 return Ok(found);
             }
-            after = last;
-            fetch = fetch.max((2 * fetch).min(SCAN_FETCH_MAX));
+            after = last.map(InlineKey::from);
+            fetch = fetch.max(fetch.saturating_mul(2).min(SCAN_FETCH_MAX));
         }
     }
 
-    /// The entries of a range, from its `durable` entries and the pending changes.
-    fn overlay<'a>(
-        &'a self,
-        range: KeyRange<'_>,
-        durable: &'a [(Bytes, Bytes)],
-    ) -> impl Iterator<Item = (&'a Bytes, &'a Bytes)> + use<'a> {
-        let durable = durable.iter().map(|(key, value)| (key, Some(value)));
-        let mut merged: Box<dyn Iterator<Item = (&'a Bytes, Option<&'a Bytes>)>> =
-            Box::new(durable);
-        for changes in self.below_call().rev().chain([&self.call.changes]) {
-            let changes = changes.range::<[u8], _>(range);
-            if changes.clone().next().is_some() {
-                let newer = changes.map(|(key, change)| (key, change.value.as_ref()));
-                merged = Box::new(merge_layers(newer, merged));
-            }
-        }
-        merged.filter_map(|(key, value)| Some((key, value?)))
-    }
-
-    /// The pending changes before the call's, newest first.
-    fn below_call(&self) -> impl DoubleEndedIterator<Item = &StateChanges> {
-        let ahead = self.ahead.0.iter().rev().map(|(changes, _)| &**changes);
-        [&self.run.changes].into_iter().chain(ahead)
-    }
-
-    /// Sets or deletes a key, and updates the index by due time.
-    pub fn change(&mut self, key: Bytes, value: Option<Bytes>) -> Result<(), ReadError> {
-        let before = self.get(&key)?;
-        let bytes = &mut self.call.state_bytes;
-        for (key, change) in StateChange::derive(key, before.as_deref(), value, bytes) {
-            self.call.put(key, change);
-        }
+    /// Sets or deletes a key.
+    pub fn change(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), ReadError> {
+        let slot = self.slot(key)?;
+        self.table.set(slot, value);
         Ok(())
     }
 
     /// Adds the changes of the call to those of the run. Returns their size in bytes.
+    #[inline]
     pub fn keep(&mut self) -> usize {
         if !self.is_changed() {
             return 0;
         }
-        self.last_read = None;
-        while let Some((key, change)) = self.call.changes.pop_first() {
-            self.due.update(&key, change.value.is_some());
-            self.run.put(key, change);
-        }
-        self.run.state_bytes = self.call.state_bytes;
-        usize::try_from(std::mem::take(&mut self.call.bytes)).unwrap_or(usize::MAX)
+        let bytes = usize::try_from(self.table.call_bytes).unwrap_or(usize::MAX);
+        (self.state_bytes, self.firing) = (self.bytes_after_call(), None);
+        self.table.keep(&mut self.due);
+        bytes
     }
 
-    /// Takes the run's changes and the resulting state size.
+    /// Takes the changes that were kept, and the resulting state size.
     pub fn take(&mut self) -> (StateChanges, u64) {
-        self.run.bytes = 0;
-        (std::mem::take(&mut self.run.changes), self.run.state_bytes)
+        self.file_postponed();
+        (self.table.take(), self.state_bytes)
+    }
+
+    /// Declares that the changes that were taken are applied to the lane's state.
+    pub fn mark_applied(&mut self) {
+        self.table = Table::default();
     }
 }
 
-impl Layer {
-    fn put(&mut self, key: Bytes, change: StateChange) {
-        change.add_to(&mut self.changes, key, &mut self.bytes, cost);
-    }
+type Merged<'a> = Box<dyn Iterator<Item = StateChange<'a>> + 'a>;
+
+fn overlay<'a>(newer: impl Iterator<Item = StateChange<'a>> + 'a, older: Merged<'a>) -> Merged<'a> {
+    let mut newer = newer.peekable();
+    if newer.peek().is_some() { Box::new(merge_layers(newer, older)) } else { older }
 }
 
 #[cfg(test)]

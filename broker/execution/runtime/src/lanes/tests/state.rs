@@ -1,7 +1,6 @@
 //! A module's state stays consistent with its outputs across crashes.
 
 use logmill_state::internal::StateRecord;
-use logmill_wasm::SharedStateBackend;
 
 use super::*;
 
@@ -14,13 +13,16 @@ struct Counting {
     padding: usize,
 }
 
-impl Handler for Counting {
-    fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
+impl Fake for Counting {
+    fn handle(
+        &mut self,
+        message: &Message,
+        state: &mut dyn StateBackend,
+    ) -> Result<Called, Failure> {
         let offset = message.offset.expect("a consumer sees offsets").0;
         let key = key_of(offset);
-        let state = call.state.expect("a consumer has state");
-        let count = count(&state, &key) + 1;
-        state.lock().set(&key, count.to_string().into()).unwrap();
+        let count = count(state, &key) + 1;
+        state.set(&key, count.to_string().as_bytes()).unwrap();
         match (offset % 7, message.attempt) {
             (1, _) => Ok(Called::Verdict(Verdict::Drop("dull".into()))),
             (2, _) => Ok(Called::Verdict(Verdict::DeadLetter("bad".into()))),
@@ -35,8 +37,8 @@ impl Handler for Counting {
     }
 }
 
-fn count(state: &SharedStateBackend, key: &str) -> u64 {
-    let value = state.lock().get(key).unwrap();
+fn count(state: &mut dyn StateBackend, key: &str) -> u64 {
+    let value = state.get(key).unwrap().map(<[u8]>::to_vec);
     value.map_or(0, |value| String::from_utf8(value.to_vec()).unwrap().parse().unwrap())
 }
 

@@ -1,13 +1,15 @@
 //! Tests a call's view of the state, and which of its changes are kept.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{Clocks, Due, TimeDomain, Timestamp};
 use logmill_state::internal::StoredEntry;
+use logmill_state::store::cost;
 use proptest::prelude::*;
 
 use super::*;
 use crate::lanes::store::DueEntry;
+use crate::limits::STATE_TABLE_BYTES;
 
 fn lane(keys: &[(&str, &str)]) -> Arc<LaneState> {
     let lane = LaneState::in_memory();
@@ -16,11 +18,20 @@ fn lane(keys: &[(&str, &str)]) -> Arc<LaneState> {
 }
 
 fn run_of(lane: &Arc<LaneState>) -> StateBuffer {
-    StateBuffer::new(Arc::clone(lane), StateAhead::default(), DueEntries::default())
+    StateBuffer::new(Arc::clone(lane))
 }
 
 fn text(value: &str) -> Bytes {
     Bytes::copy_from_slice(value.as_bytes())
+}
+
+fn change(buffer: &mut StateBuffer, key: Bytes, value: Option<Bytes>) {
+    buffer.change(&key, value.as_deref()).unwrap();
+}
+
+/// The run after this one.
+fn next_run(buffer: StateBuffer, ahead: &StateAhead) -> StateBuffer {
+    StateBuffer::resume(buffer.lane, ahead.clone(), buffer.table, buffer.due)
 }
 
 fn durable_value(lane: &LaneState, key: &str) -> Option<Bytes> {
@@ -28,7 +39,7 @@ fn durable_value(lane: &LaneState, key: &str) -> Option<Bytes> {
 }
 
 fn kept(buffer: &mut StateBuffer) -> Vec<(Bytes, Option<Bytes>)> {
-    buffer.take().0.into_iter().map(|(key, change)| (key, change.value)).collect()
+    buffer.take().0.iter().map(StateChange::to_pair).collect()
 }
 
 #[test]
@@ -36,8 +47,8 @@ fn later_records_see_the_changes_that_were_kept_and_no_others() {
     let lane = lane(&[("a", "1"), ("b", "1")]);
     let mut buffer = run_of(&lane);
     buffer.begin();
-    buffer.change(text("a"), Some(text("x"))).unwrap();
-    buffer.change(text("b"), None).unwrap();
+    change(&mut buffer, text("a"), Some(text("x")));
+    change(&mut buffer, text("b"), None);
     assert_eq!((buffer.get(b"a").unwrap(), buffer.get(b"b").unwrap()), (Some(text("x")), None));
     buffer.begin();
     assert!(!buffer.is_changed());
@@ -45,7 +56,7 @@ fn later_records_see_the_changes_that_were_kept_and_no_others() {
         (buffer.get(b"a").unwrap(), buffer.get(b"b").unwrap()),
         (Some(text("1")), Some(text("1")))
     );
-    buffer.change(text("a"), Some(text("2"))).unwrap();
+    change(&mut buffer, text("a"), Some(text("2")));
     assert!(buffer.is_changed());
     assert!(buffer.keep() > 0);
     buffer.begin();
@@ -66,12 +77,12 @@ fn a_run_commits_the_last_value_of_each_key_and_none_that_it_set_and_deleted() {
         ("never", None),
     ] {
         buffer.begin();
-        buffer.change(text(key), value.map(text)).unwrap();
+        change(&mut buffer, text(key), value.map(text));
         buffer.keep();
     }
     buffer.begin();
-    buffer.change(text("within"), Some(text("1"))).unwrap();
-    buffer.change(text("within"), None).unwrap();
+    change(&mut buffer, text("within"), Some(text("1")));
+    change(&mut buffer, text("within"), None);
     buffer.keep();
     assert_eq!(kept(&mut buffer), [(text("new"), Some(text("2"))), (text("there"), None)]);
 }
@@ -88,27 +99,27 @@ fn the_state_of_a_lane_is_limited_and_can_always_shrink() {
     }
     let mut buffer = run_of(&lane);
     buffer.begin();
-    buffer.change(text("more"), Some(large.clone())).unwrap();
+    change(&mut buffer, text("more"), Some(large.clone()));
     assert!(is_full(&buffer));
     buffer.begin();
-    buffer.change(text("00"), Some(large.clone())).unwrap();
-    buffer.change(text("00"), Some(Bytes::new())).unwrap();
-    buffer.change(text("more"), Some(large.slice(1 << 10..))).unwrap();
+    change(&mut buffer, text("00"), Some(large.clone()));
+    change(&mut buffer, text("00"), Some(Bytes::new()));
+    change(&mut buffer, text("more"), Some(large.slice(1 << 10..)));
     assert!(!is_full(&buffer));
     buffer.keep();
     buffer.begin();
-    buffer.change(text("01"), Some([&large[..], &large[256..]].concat().into())).unwrap();
+    change(&mut buffer, text("01"), Some([&large[..], &large[256..]].concat().into()));
     assert!(is_full(&buffer));
     // As written by a broker with a higher limit.
     lane.restore([(text("over"), Some(vec![0; STATE_BYTES_MAX].into()))]).unwrap();
     let mut buffer = run_of(&lane);
     buffer.begin();
-    buffer.change(text("00"), None).unwrap();
-    buffer.change(text("01"), Some(text("small"))).unwrap();
+    change(&mut buffer, text("00"), None);
+    change(&mut buffer, text("01"), Some(text("small")));
     assert!(!is_full(&buffer));
     buffer.keep();
     buffer.begin();
-    buffer.change(text("new"), Some(text(""))).unwrap();
+    change(&mut buffer, text("new"), Some(text("")));
     assert!(is_full(&buffer));
 }
 
@@ -124,7 +135,7 @@ fn more_timers_than_a_window_holds_are_found_in_order() {
         let due =
             Some(Due { domain: TimeDomain::Processing, at: Timestamp(time), is_timer: false });
         let entry = StoredEntry { value: Bytes::new(), due, hops: 0, depth: 0 };
-        buffer.change_now(key(time), Some(entry.encode())).unwrap();
+        buffer.change_now(&key(time), Some(&entry.encode())).unwrap();
         if time % 500 == 0 {
             let (changes, state_bytes) = buffer.take();
             buffer.lane.apply(&changes, state_bytes, Default::default());
@@ -132,10 +143,30 @@ fn more_timers_than_a_window_holds_are_found_in_order() {
     }
     for time in 0..3000 {
         assert_eq!(buffer.next_due(clocks, |_| None).unwrap(), Some(DueEntry::Expired(key(time))));
-        buffer.change_now(key(time), None).unwrap();
+        buffer.change_now(&key(time), None).unwrap();
     }
     assert_eq!(buffer.next_due(clocks, |_| None).unwrap(), None);
+    let (changes, state_bytes) = buffer.take();
+    buffer.lane.apply(&changes, state_bytes, Default::default());
     assert_eq!(buffer.scan(&[], None, 10, usize::MAX).unwrap(), []);
+}
+
+#[test]
+fn a_call_that_reads_or_deletes_more_than_the_table_holds_is_bounded_and_can_be_undone() {
+    let (lane, large) = (lane(&[]), Some(Bytes::from(vec![7; 1 << 20])));
+    lane.restore((0..30).map(|key| (vec![key].into(), large.clone()))).unwrap();
+    let mut buffer = run_of(&lane);
+    buffer.change_now(b"kept", Some(b"1")).unwrap();
+    for key in 0..30 {
+        buffer.change(&[key], None).unwrap();
+    }
+    buffer.change(b"kept", None).unwrap();
+    buffer.begin();
+    for key in 0..30 {
+        assert!(buffer.get(&[key]).unwrap() == large);
+        assert!(buffer.table.memory() < STATE_TABLE_BYTES + (6 << 20));
+    }
+    assert_eq!(kept(&mut buffer), [(text("kept"), Some(text("1")))]);
 }
 
 #[derive(Debug, Clone)]
@@ -147,6 +178,8 @@ enum Step {
     End,
     /// The oldest commit in flight is durable.
     Complete,
+    /// The table is full.
+    Evict,
     /// All commits in flight are rejected, and the run with them.
     Reject,
 }
@@ -158,6 +191,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         1 => Just(Step::End),
         1 => Just(Step::Complete),
         1 => Just(Step::Reject),
+        2 => Just(Step::Evict),
     ];
     prop::collection::vec(step, 1..80)
 }
@@ -169,16 +203,20 @@ proptest! {
         let lane = lane(&[]);
         let mut ahead = StateAhead::default();
         let mut in_flight = VecDeque::new();
-        let next_run = |ahead: &StateAhead| StateBuffer::new(Arc::clone(&lane), ahead.clone(), DueEntries::default());
-        let mut buffer = next_run(&ahead);
+        let mut buffer = run_of(&lane);
         let (mut durable, mut run, mut call) = <[BTreeMap<String, Bytes>; 3]>::default().into();
         buffer.begin();
+        let mut touched = BTreeSet::new();
         for step in steps {
+            if matches!(step, Step::Settle(_) | Step::End | Step::Reject) {
+                touched.clear();
+            }
             match step {
                 Step::Change(key, value) => {
                     let key = key.to_string();
+                    touched.insert(key.clone());
                     let value = value.map(|len| Bytes::from(vec![0; len]));
-                    buffer.change(text(&key), value.clone()).unwrap();
+                    change(&mut buffer, text(&key), value.clone());
                     match value {
                         Some(value) => call.insert(key, value),
                         None => call.remove(&key),
@@ -197,7 +235,7 @@ proptest! {
                     ahead.push(&changes, state_bytes);
                     in_flight.push_back((changes, state_bytes, run.clone()));
                     call = run.clone();
-                    buffer = next_run(&ahead);
+                    buffer = next_run(buffer, &ahead);
                     buffer.begin();
                 }
                 Step::Complete => {
@@ -207,11 +245,12 @@ proptest! {
                         durable = state;
                     }
                 }
+                Step::Evict => buffer.table.evict(),
                 Step::Reject => {
                     in_flight.clear();
                     ahead = StateAhead::default();
                     (run, call) = (durable.clone(), durable.clone());
-                    buffer = next_run(&ahead);
+                    buffer = run_of(&lane);
                     buffer.begin();
                 }
             }
@@ -225,11 +264,55 @@ proptest! {
                 prop_assert_eq!(buffer.scan(&[], after.map(str::as_bytes), max, usize::MAX).unwrap(), expected);
             }
             let bytes = |state: &BTreeMap<String, Bytes>| state.iter().map(|(key, value)| cost(key.as_bytes(), value)).sum::<u64>();
-            let counted = &buffer;
             prop_assert_eq!(lane.bytes(), bytes(&durable));
-            prop_assert_eq!((counted.run.state_bytes, counted.call.state_bytes), (bytes(&run), bytes(&call)));
-            let changed = |layer: &Layer| layer.changes.iter().map(|(key, change)| cost(key, change.value.as_deref().unwrap_or_default())).sum::<u64>();
-            prop_assert_eq!((counted.run.bytes, counted.call.bytes), (changed(&counted.run), changed(&counted.call)));
+            prop_assert_eq!((buffer.state_bytes, buffer.bytes_after_call()), (bytes(&run), bytes(&call)));
+            let changed = touched.iter().filter(|key| run.contains_key(*key) || call.contains_key(*key));
+            let costs = changed.map(|key| cost(key.as_bytes(), call.get(key).map_or(&[], |value| value)));
+            prop_assert_eq!(buffer.table.call_bytes, costs.sum::<u64>());
+        }
+    }
+
+    /// Due times move in both directions and between the clocks, while runs end and windows are lost.
+    #[test]
+    fn entries_are_due_in_order_however_their_times_have_moved(
+        steps in prop::collection::vec((0..10_u8, 0..5_u8, prop::bool::weighted(0.8), 1..12_u64), 1..60),
+    ) {
+        let mut buffer = run_of(&lane(&[]));
+        let (mut ahead, mut model) = (StateAhead::default(), BTreeMap::new());
+        for (action, key, is_event, at) in steps {
+            let key = Bytes::from(StateKey::entry(&[key], "n"));
+            let due = Due { domain: TimeDomain::ALL[usize::from(is_event)], at: Timestamp(at), is_timer: false };
+            let entry = StoredEntry { value: Bytes::new(), due: Some(due), hops: 0, depth: 0 };
+            match action {
+                0..5 => {
+                    buffer.change_now(&key, Some(&entry.encode())).unwrap();
+                    model.insert(key, due);
+                }
+                // It is not kept.
+                5 => change(&mut buffer, key, Some(entry.encode())),
+                6..9 => {
+                    let clocks = Clocks::new(due.at, due.at);
+                    let passed = model.iter().filter(|(_, due)| due.has_passed(clocks));
+                    let first = passed.min_by_key(|(_, due)| due.at).map(|(key, _)| key.clone());
+                    let found = buffer.next_due(clocks, |_| None).unwrap();
+                    prop_assert_eq!(found, first.clone().map(DueEntry::Expired));
+                    if let Some(key) = first {
+                        buffer.change_now(&key, None).unwrap();
+                        model.remove(&key);
+                    }
+                }
+                _ => {
+                    let (changes, state_bytes) = buffer.take();
+                    ahead.push(&Arc::new(changes), state_bytes);
+                    buffer = next_run(buffer, &ahead);
+                    buffer.next_due(Clocks::default(), |_| None).unwrap();
+                    let first = |domain| model.values().filter(|due| due.domain == domain).map(|due| due.at).min();
+                    prop_assert_eq!(buffer.due.next_times(), TimeDomain::ALL.map(first));
+                    if at % 2 == 0 {
+                        buffer.due = DueEntries::default();
+                    }
+                }
+            }
         }
     }
 }
