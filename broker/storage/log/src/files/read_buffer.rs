@@ -36,6 +36,11 @@ impl ReadBuffer {
         Self { chunk_bytes: bytes, ..self }
     }
 
+    /// Like [`with_chunk_bytes`](Self::with_chunk_bytes), for the following reads.
+    pub(crate) fn set_chunk_bytes(&mut self, bytes: usize) {
+        self.chunk_bytes = bytes;
+    }
+
     /// Limits read-ahead to `end`.
     pub(crate) fn read_ahead_to(&mut self, end: u64) {
         self.end = Some(end);
@@ -43,12 +48,18 @@ impl ReadBuffer {
 
     /// The file's bytes from `position`: at least `length`, unless it ends earlier.
     pub(crate) fn at(&mut self, position: u64, length: usize) -> Result<Bytes, Error> {
+        let skip = self.fill(position, length)?;
+        Ok(self.chunk.slice(skip..))
+    }
+
+    /// Buffers `length` bytes from `position`, unless the file ends earlier. Returns where they begin in the chunk.
+    fn fill(&mut self, position: u64, length: usize) -> Result<usize, Error> {
         let skip = position
             .checked_sub(self.chunk_at)
             .and_then(|skip| usize::try_from(skip).ok())
             .filter(|skip| skip + length <= self.chunk.len());
         if let Some(skip) = skip {
-            return Ok(self.chunk.slice(skip..));
+            return Ok(skip);
         }
         let failed = |error| Error::io("read", &self.path, error);
         let ahead = match self.end {
@@ -59,7 +70,7 @@ impl ReadBuffer {
         let length = length.max(self.chunk_bytes).min(ahead);
         self.chunk = self.file.read_at(position, length).map_err(failed)?.into();
         self.chunk_at = position;
-        Ok(self.chunk.clone())
+        Ok(0)
     }
 
     /// The header and table of the entry at `position`, or why there is none.
@@ -70,8 +81,9 @@ impl ReadBuffer {
     ) -> Result<Result<Head, EntryError>, Error> {
         let mut needs = ENTRY_HEADER_BYTES;
         loop {
-            let bytes = self.at(position, needs)?;
-            match Head::decode(&bytes, salt) {
+            let skip = self.fill(position, needs)?;
+            let bytes = &self.chunk[skip..];
+            match Head::decode(bytes, salt) {
                 DecodedHead::Head(head) => return Ok(Ok(head)),
                 DecodedHead::Bad(what) => return Ok(Err(what)),
                 DecodedHead::Needs(_) if bytes.len() < needs => {

@@ -223,16 +223,21 @@ impl EntryHeader {
     }
 }
 
+// These two gather their input, since a call of the checksum costs more than copying a header.
 fn entry_crc(header: &[u8; ENTRY_HEADER_BYTES]) -> u32 {
-    let crc = crc32c::crc32c(&header[..8]);
-    let crc = crc32c::crc32c_append(crc, &header[12..48]);
-    crc32c::crc32c_append(crc, &header[56..])
+    let mut input = [0; 52];
+    input[..8].copy_from_slice(&header[..8]);
+    input[8..44].copy_from_slice(&header[12..48]);
+    input[44..].copy_from_slice(&header[56..]);
+    crc32c::crc32c(&input)
 }
 
 fn header_crc(salt: Salt, header: &[u8; ENTRY_HEADER_BYTES]) -> u32 {
-    let crc = crc32c::crc32c(&salt.0);
-    let crc = crc32c::crc32c_append(crc, &header[..8]);
-    crc32c::crc32c_append(crc, &header[12..])
+    let mut input = [0; 76];
+    input[..16].copy_from_slice(&salt.0);
+    input[16..24].copy_from_slice(&header[..8]);
+    input[24..].copy_from_slice(&header[12..]);
+    crc32c::crc32c(&input)
 }
 
 /// A row of the table of appends.
@@ -355,15 +360,13 @@ impl Head {
         if crc32c::crc32c(table) != header.table_crc {
             return DecodedHead::Bad(EntryError::TableChecksum);
         }
-        let table = table.chunks_exact(ROW_BYTES).map(|row| array_at(row, 0));
+        let mut table = table.as_chunks::<ROW_BYTES>().0.iter();
         let mut head = Self { header, entry_crc, rows: Vec::new(), coverage: Vec::new() };
         let read = if header.kind == Kind::Coverage {
-            table
-                .map(|row| Coverage::decode(&row))
-                .collect::<Option<_>>()
-                .map(|coverage| head.coverage = coverage)
+            table.try_for_each(|row| Coverage::decode(row).map(|row| head.coverage.push(row)))
         } else {
-            table.map(|row| Row::decode(&row)).collect::<Option<_>>().map(|rows| head.rows = rows)
+            head.rows = Vec::with_capacity(table.len());
+            table.try_for_each(|row| Row::decode(row).map(|row| head.rows.push(row)))
         };
         match read {
             Some(()) => DecodedHead::Head(head),

@@ -244,6 +244,10 @@ impl ByteLimit {
         Self { left: bytes, any: false }
     }
 
+    pub(crate) fn left(&self) -> usize {
+        self.left
+    }
+
     /// Whether a batch of this size still fits. The first one always does.
     pub fn admit(&mut self, bytes: usize) -> bool {
         if self.any && bytes > self.left {

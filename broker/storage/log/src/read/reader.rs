@@ -46,7 +46,7 @@ pub(crate) fn read(
     let mut read = Read::default();
     for range in ranges {
         let points = points(files, partition, range)?;
-        let mut walk = Walk::new(files, range, partition, bytes_max)?;
+        let mut walk = Walk::new(files, range, partition, from, limit.left())?;
         let flow = walk.visit(points_from(&points, from), |seen| {
             let batch_ref = match seen {
                 Seen::Batch(batch_ref) => batch_ref,
@@ -90,7 +90,7 @@ pub(crate) fn offset_at(
     let points = points(files, partition, range)?;
     let mut found = None;
     let mut lost_before = None;
-    let mut walk = Walk::new(files, range, partition, READ_BYTES_MIN)?;
+    let mut walk = Walk::new(files, range, partition, Offset::ZERO, 0)?;
     walk.visit(points_around(&points, time), |seen| {
         let envelope = match seen {
             Seen::Batch(batch_ref) => batch_ref.row.envelope,
@@ -118,7 +118,7 @@ pub(crate) fn entry_of(
 ) -> Result<Option<EntryId>, Error> {
     let points = points(files, partition, range)?;
     let mut found = None;
-    let mut walk = Walk::new(files, range, partition, READ_BYTES_MIN)?;
+    let mut walk = Walk::new(files, range, partition, Offset::ZERO, 0)?;
     walk.visit(points_from(&points, offset), |seen| {
         let Seen::Batch(batch_ref) = seen else { return Ok(Flow::Continue) };
         let envelope = batch_ref.row.envelope;
@@ -180,6 +180,9 @@ struct Walk<'a> {
     partition: PartitionId,
     /// The offset after the last batch in the file.
     end: Offset,
+    /// The visitor is expected to take `wanted_bytes` more of the batches from this offset on.
+    from: Offset,
+    wanted_bytes: usize,
     progress: Progress<'a>,
 }
 
@@ -217,14 +220,14 @@ impl<'a> Walk<'a> {
         files: &Files,
         range: &'a FileRange,
         partition: PartitionId,
-        bytes_max: usize,
+        from: Offset,
+        wanted_bytes: usize,
     ) -> Result<Self, Error> {
         let file = &range.file;
         let end = range.end;
-        let read_bytes = bytes_max.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
-        let buffer = file.buffer(files.open(file)?).with_chunk_bytes(read_bytes);
+        let buffer = file.buffer(files.open(file)?);
         let progress = Progress { file, expected: Offset::ZERO, bad: None };
-        Ok(Self { buffer, partition, end, progress })
+        Ok(Self { buffer, partition, end, from, wanted_bytes, progress })
     }
 
     /// Visits the batches of these points until `visit` is done.
@@ -236,7 +239,11 @@ impl<'a> Walk<'a> {
         let mut run_end = 0;
         for (n, point) in points.iter().enumerate() {
             if point.end() > run_end {
-                run_end = end_of_run(&points[n..]);
+                let bytes = self.wanted_bytes.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+                run_end = end_of_run(&points[n..], bytes as u64);
+                // Of a larger entry, the visitor may need only the table.
+                let fits = point.bytes as usize <= bytes;
+                self.buffer.set_chunk_bytes(if fits { bytes } else { READ_BYTES_MIN });
                 self.buffer.read_ahead_to(run_end);
             }
             if self.progress.reach(point.base, &mut visit)? == Flow::Done
@@ -274,6 +281,10 @@ impl<'a> Walk<'a> {
                     return Ok(Flow::Done);
                 }
                 self.progress.expected = row.envelope.end_offset();
+                if row.envelope.end_offset() > self.from {
+                    let bytes = ENVELOPE_BYTES + row.envelope.bytes as usize;
+                    self.wanted_bytes = self.wanted_bytes.saturating_sub(bytes);
+                }
                 let batch_at = entry_at + in_entry as u64;
                 let head = &head;
                 let buffer = &mut *entries.buffer;
@@ -307,11 +318,11 @@ impl Progress<'_> {
     }
 }
 
-/// Where the first of these points, and those next to it, end.
-fn end_of_run(points: &[IndexEntry]) -> u64 {
+/// Where the first of these points ends, with those next to it that fit in `bytes_max`.
+fn end_of_run(points: &[IndexEntry], bytes_max: u64) -> u64 {
     let (begin, mut end) = points.first().map_or((0, 0), |point| (point.begin(), point.end()));
     for point in &points[1..] {
-        if point.begin() > end + GAP_BYTES_MAX || end - begin > READ_BYTES_MAX as u64 {
+        if point.begin() > end + GAP_BYTES_MAX || point.end() > begin + bytes_max {
             break;
         }
         end = point.end();
@@ -324,8 +335,8 @@ impl BatchRef<'_> {
     fn read(self) -> Result<Result<RecordBatch, CorruptRead>, Error> {
         let envelope = self.row.envelope;
         let length = envelope.bytes as usize;
-        let bytes = self.buffer.at(self.batch_at, length)?;
-        let batch = bytes.slice(..length.min(bytes.len()));
+        let mut batch = self.buffer.at(self.batch_at, length)?;
+        batch.truncate(length);
         Ok(envelope.check_batch(batch).map_err(|error| {
             let from = envelope.base_offset;
             let to = envelope.end_offset();
