@@ -245,3 +245,34 @@ fn readers_follow_the_writer() {
         assert_eq!(reader.join().unwrap(), running.ends);
     }
 }
+
+/// Commits a record of this size, and returns how many disk operations that took.
+fn operations_of_commit(storage: &FaultyStorage, running: &mut Running, bytes: usize) -> u64 {
+    let before = storage.operations();
+    let csn = running.next;
+    let appends = vec![stored(partition(0), Offset(csn.0 - 1), csn, batch(&[vec![1; bytes]]))];
+    running.append_entry(NewEntry { csn, time: Timestamp(1000 + csn.0), appends });
+    assert_eq!(running.next_outcome(), (csn, Durability::Durable));
+    storage.operations() - before
+}
+
+#[test]
+fn only_a_series_of_small_writes_prewrites_the_file() {
+    let storage = FaultyStorage::new();
+    let settings = Settings { journal_file_bytes: 4 << 20, ..settings() };
+    let mut running = Running::open(&storage, settings.clone()).unwrap();
+    // The preallocator's operations must not count.
+    harness::wait_until(|| storage.paths().iter().any(|path| path.ends_with("ahead-2")));
+    let mut prewrites = |sizes: &[usize]| {
+        let commits = sizes.iter().cycle().take(120);
+        commits.filter(|bytes| operations_of_commit(&storage, &mut running, **bytes) > 32).count()
+    };
+    assert_eq!(prewrites(&[100, 100, 100, 40_000]), 0);
+    assert_eq!(prewrites(&[4000]), 2);
+
+    running.drop_journal();
+    storage.power_cut(1);
+    let again = Running::open(&storage, settings).unwrap();
+    assert_eq!(again.log.read(partition(0), Offset::ZERO, 4 << 20).unwrap().len(), 240);
+    assert!(again.log.corruptions().is_empty());
+}

@@ -22,6 +22,12 @@ use crate::{Error, Settings};
 const MARKS_BYTES: u64 = 2 * ENTRY_HEADER_BYTES as u64;
 /// Space is allocated in whole pages.
 const PAGE_BYTES: u64 = 4096;
+/// How far the file is [prewritten](ActiveFile::prewrite) at once, in bytes.
+const PREWRITE_BYTES: u64 = 256 * 1024;
+/// The largest write that prewriting is for, in bytes. Larger ones are limited by the disk's bandwidth, which it would halve.
+const SMALL_WRITE_BYTES: u64 = 32 * 1024;
+/// How many consecutive small writes suggest that more will follow.
+const SMALL_WRITES_MIN: u64 = 32;
 
 #[derive(Debug)]
 pub(crate) struct ActiveFile {
@@ -31,6 +37,10 @@ pub(crate) struct ActiveFile {
     position: u64,
     /// Where the allocated space ends.
     allocated: u64,
+    /// Where the prewritten space ends.
+    prewritten: u64,
+    /// The number of small writes since the last large one.
+    small_writes: u64,
     has_commits: bool,
 }
 
@@ -62,7 +72,16 @@ impl ActiveFile {
         let kind = FileKind::Journal;
         let header = FileHeader { kind, shard, cluster, salt, first, epoch, supersedes };
         let PreallocatedFile { path: old_path, file, bytes: allocated } = preallocated;
-        let mut active = Self { path, file, header, position: 0, allocated, has_commits: false };
+        let mut active = Self {
+            path,
+            file,
+            header,
+            position: 0,
+            allocated,
+            prewritten: 0,
+            small_writes: 0,
+            has_commits: false,
+        };
         active.write(&[IoSlice::new(&header.encode())], FILE_HEADER_BYTES as u64)?;
         active.sync(SyncSite::HEADER)?;
         storage.rename(&old_path, &active.path).context("rename", &old_path)?;
@@ -120,6 +139,26 @@ impl ActiveFile {
     pub(crate) fn write_commits(&mut self, parts: &[IoSlice<'_>], bytes: u64) -> Result<(), Error> {
         self.write(parts, bytes)?;
         self.has_commits = true;
+        self.small_writes = if bytes <= SMALL_WRITE_BYTES { self.small_writes + 1 } else { 0 };
+        Ok(())
+    }
+
+    /// Writes zeros after the entries while writes are small, which changes no content.
+    ///
+    /// The first sync of a block that is only allocated also writes the file system's metadata, and so takes about twice as long.
+    /// This way, one sync does that for many.
+    pub(crate) fn prewrite(&mut self) -> Result<(), Error> {
+        if self.position <= self.prewritten || self.small_writes < SMALL_WRITES_MIN {
+            return Ok(());
+        }
+        self.prewritten = self.position.next_multiple_of(PAGE_BYTES);
+        let end = self.allocated.min(self.prewritten + PREWRITE_BYTES);
+        // One large write would get a large unit of the page cache, all of which each small write would mark as dirty.
+        let page = [IoSlice::new(&[0; PAGE_BYTES as usize])];
+        while self.prewritten + PAGE_BYTES <= end {
+            self.file.write_at(&page, self.prewritten).context("write", &self.path)?;
+            self.prewritten += PAGE_BYTES;
+        }
         Ok(())
     }
 

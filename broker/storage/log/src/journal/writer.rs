@@ -10,7 +10,7 @@ mod group;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use logmill_model::Csn;
+use logmill_model::{Csn, DiskLevel};
 
 use super::active_file::{ActiveFile, Beginning};
 use super::preallocate::{FilePool, Preallocator};
@@ -217,6 +217,10 @@ impl Writer {
     fn write_group(&mut self) -> Result<(), Error> {
         let proven = self.visible.durable_csn();
         self.current.file.write_commits(&self.group.slices(), self.group.bytes())?;
+        // On a copy-on-write file system, prewriting uses up the allocation.
+        if self.preallocator.pool().level() == DiskLevel::Normal {
+            self.current.file.prewrite()?;
+        }
         self.current.file.sync(SyncSite::GROUP)?;
         self.proven = proven;
         Ok(())
