@@ -1,6 +1,6 @@
 //! `logmill bench` reports all its documented figures.
 
-use logmill_tests::Broker;
+use logmill_tests::{Broker, get};
 use serde_json::Value;
 
 use crate::PROGRAM;
@@ -73,7 +73,9 @@ async fn a_bench_of_a_running_broker_measures_its_disk_and_leaves_no_topic() {
     assert_eq!(report["connections"], 2);
     let status = broker.admin().await.status().await.unwrap();
     assert!(status.topics.is_empty(), "{status:?}");
-    assert!(status.durable_csn >= 40, "the benchmark must use this broker: {status:?}");
+    let (_, metrics) = get(&broker, "/metrics").await;
+    let received = "logmill_received_records_total{protocol=\"quic\"} 2000\n";
+    assert!(metrics.contains(received), "the benchmark must use this broker: {metrics}");
 }
 
 #[tokio::test]

@@ -10,6 +10,7 @@ mod http;
 mod lifecycle;
 mod produce;
 mod sequences;
+mod shared_commits;
 mod subscribe;
 mod support;
 mod topics;

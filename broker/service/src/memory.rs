@@ -210,6 +210,15 @@ impl MemoryPermit {
         true
     }
 
+    /// Adds `bytes` for optional work, only if they are free now. Returns whether they were.
+    pub fn try_add(&mut self, bytes: usize) -> bool {
+        let is_added = self.budget.memory.ledger().take(self.budget.client, bytes);
+        if is_added {
+            self.bytes += bytes;
+        }
+        is_added
+    }
+
     /// Shrinks the permit to at most `bytes`.
     pub fn shrink(&mut self, bytes: usize) {
         let less = self.bytes.saturating_sub(bytes);

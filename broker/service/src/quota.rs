@@ -59,8 +59,17 @@ impl RateLimit {
         }
     }
 
+    /// Whether a charge of `bytes` would leave no debt.
+    pub(crate) fn allows(&self, bytes: usize) -> bool {
+        self.full_at.lock().saturating_duration_since(Instant::now()) + self.cost(bytes) <= BURST
+    }
+
+    fn cost(&self, bytes: usize) -> Duration {
+        Duration::from_secs_f64(bytes as f64 / self.bytes_per_second.get() as f64)
+    }
+
     pub(crate) fn charge(&self, bytes: usize) {
-        let cost = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second.get() as f64);
+        let cost = self.cost(bytes);
         let mut full_at = self.full_at.lock();
         *full_at = Instant::now().max(*full_at) + cost;
     }

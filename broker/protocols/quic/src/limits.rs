@@ -42,6 +42,10 @@ pub(crate) const WINDOW_BYTES: [u32; 3] = [4 * 1024 * 1024, 1024 * 1024, 256 * 1
 
 /// Maximum unacknowledged frames on a produce stream.
 pub(crate) const PRODUCE_FRAMES_MAX: usize = 1024;
+/// Maximum frames of a produce stream that share a commit.
+pub(crate) const SHARED_FRAMES_MAX: usize = 256;
+/// Maximum bytes of the frames that share a commit. More would save little, and make the log's index coarser.
+pub(crate) const SHARED_BYTES_MAX: usize = 32 * 1024;
 /// Responses are buffered up to this many bytes.
 pub(crate) const RESPONSES_BYTES: usize = 16 * 1024;
 /// Maximum bytes of one read of a subscription, except a single larger batch.
@@ -70,6 +74,7 @@ pub(crate) const LINK_SEND_WINDOW_BYTES: u32 = 32 * 1024 * 1024;
 /// round trip of 1 ms.
 pub(crate) const LINK_CLIENT_WINDOW_BYTES: u32 = 128 * 1024;
 
+const _: () = assert!(SHARED_FRAMES_MAX <= PRODUCE_FRAMES_MAX);
 const _: () = assert!(HELLO_WINDOW_BYTES <= WINDOW_BYTES_MIN);
 const _: () = assert!(WINDOW_BYTES_MIN < WINDOW_BYTES[2]);
 const _: () = assert!(WINDOW_BYTES[2] < WINDOW_BYTES[1] && WINDOW_BYTES[1] < WINDOW_BYTES[0]);

@@ -1,6 +1,9 @@
 //! Reads and writes the frames of a stream: connects the network with [`logmill_wire`].
 
-use bytes::Bytes;
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
+
+use bytes::{Buf, Bytes};
 use logmill_service::{MemoryBudget, MemoryPermit, metrics};
 use logmill_wire::limits::REPLY_BYTES_MAX;
 use logmill_wire::{Accepts, Decoded, Decoder, ErrorCode, Fault, Frame, FrameBuffer, Message};
@@ -103,8 +106,34 @@ impl FrameReader {
         }
     }
 
+    /// The size of the next chunk that has arrived and is not decoded yet; 0 if there is none. Never waits.
+    pub(crate) fn waiting_bytes(&mut self) -> Result<usize, ReadEnd> {
+        if self.rest.is_empty()
+            && let Poll::Ready(Err(end)) =
+                pin!(self.fetch()).poll(&mut Context::from_waker(Waker::noop()))
+        {
+            return Err(end);
+        }
+        Ok(self.rest.len())
+    }
+
+    /// Decodes at most `bytes` of the [waiting bytes](Self::waiting_bytes), and subtracts those that it has used. None if they
+    /// complete no frame.
+    pub(crate) fn decode_within(&mut self, bytes: &mut usize) -> Result<Option<Frame>, ReadEnd> {
+        let mut part = self.rest.slice(..*bytes);
+        let decoded = self.decoder.feed(&mut part);
+        self.rest.advance(*bytes - part.len());
+        *bytes = part.len();
+        self.frame_of(decoded)
+    }
+
     fn decode(&mut self) -> Result<Option<Frame>, ReadEnd> {
-        match self.decoder.feed(&mut self.rest) {
+        let decoded = self.decoder.feed(&mut self.rest);
+        self.frame_of(decoded)
+    }
+
+    fn frame_of(&mut self, decoded: Decoded) -> Result<Option<Frame>, ReadEnd> {
+        match decoded {
             Decoded::Frame(frame) => {
                 self.deadline = None;
                 Ok(Some(frame))

@@ -131,6 +131,25 @@ async fn a_revoked_token_is_denied_on_its_open_handles() {
     let denied = Some(ErrorCode::Unauthenticated);
     assert_eq!(fixture.reads().await, [denied; 4]);
     assert_eq!(writer.append(Vec::new()).await.err().map(|fault| fault.code), denied);
+    assert!(writer.try_append_together(&[Produce::new(0, batch(&["a"]))]).await.is_none());
+}
+
+#[tokio::test]
+async fn requests_share_a_commit_only_within_the_quota() {
+    let fixture = Fixture::start().await;
+    let mut rights = Rights::new(vec![Right::Produce], "*".parse().unwrap());
+    rights.quotas.bytes_per_second = 1000.try_into().ok();
+    let name = "limited".parse().unwrap();
+    let token =
+        ops::TokenCreate { name, rights, ttl_ms: None, aws: false, replace: false, owner: None };
+    let operator = &fixture.operator;
+    let token = operator.call(token).await.unwrap().token;
+    let caller = operator.peer().authenticate(operator.home(), None, &token).await.unwrap();
+    let writer = caller.writer(&topic()).unwrap();
+    let batches = vec![Produce::new(0, batch(&["a"])); 30];
+    assert!(writer.try_append_together(&batches).await.is_none());
+    // That attempt was not charged.
+    assert!(writer.try_append_together(&batches[..20]).await.is_some());
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use logmill_wire::{
 use super::produce::ack;
 use super::support::{Client, Site, Stream, batch, soon};
 
-async fn register(client: &Client, name: Option<&str>) -> ProducerIdentity {
+pub(super) async fn register(client: &Client, name: Option<&str>) -> ProducerIdentity {
     let name = name.map(|name| name.parse().unwrap());
     match client.call(Request::ProducerRegister(ops::ProducerRegister { name })).await {
         Ok(Response::Producer(identity)) => identity,
@@ -26,7 +26,7 @@ async fn open(client: &Client, producer: Option<ProducerIdentity>) -> Stream {
     stream
 }
 
-fn sequenced(partition: u32, first_sequence: u64) -> AppendBatch {
+pub(super) fn sequenced(partition: u32, first_sequence: u64) -> AppendBatch {
     let first_sequence = Some(first_sequence);
     AppendBatch { first_sequence, ..AppendBatch::new(partition, &batch(&["a", "b"])) }
 }

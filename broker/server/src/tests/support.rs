@@ -197,8 +197,16 @@ impl Client {
     }
 
     pub(crate) async fn create(&self, topic: &str, partitions: u32) -> TopicDescription {
+        self.create_with(topic, partitions, TopicPolicy::default()).await
+    }
+
+    pub(crate) async fn create_with(
+        &self,
+        topic: &str,
+        partitions: u32,
+        policy: TopicPolicy,
+    ) -> TopicDescription {
         let topic = topic.parse().unwrap();
-        let policy = TopicPolicy::default();
         let request = Request::TopicCreate(ops::TopicCreate {
             topic,
             partitions,

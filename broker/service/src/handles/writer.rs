@@ -149,6 +149,22 @@ impl Context {
         Ok((acks, matches!(waited, Ok(Ok(())))))
     }
 
+    /// Waits for the acks of batches for this shard, and counts them.
+    async fn acks(
+        self,
+        topic: TopicName,
+        durable: Producing,
+        received: Instant,
+    ) -> Result<Vec<Ack>> {
+        let (acks, _) = self
+            .acknowledge(durable, received)
+            .await
+            .inspect_err(|error| self.log_rejected_transaction(&topic, error))
+            .map_err(|error| self.fault(error))?;
+        metrics::acked(self.caller.peer().protocol, acks.len(), received.elapsed());
+        Ok(acks)
+    }
+
     /// Logs why a transaction cannot have a batch, because librdkafka does not show the error's text.
     fn log_rejected_transaction(&self, topic: &TopicName, error: &Error) {
         let Some(reason @ (TransactionError::Unsupported(_) | TransactionError::TooLarge)) =
@@ -239,6 +255,30 @@ impl TopicWriter {
         Ok(self.propose(batches).await?.1)
     }
 
+    /// Like [`append`](Self::append), for the batches of several requests. The future fails only if their outcome is unknown.
+    ///
+    /// Returns None, without any effect, unless each request would have succeeded on its own, without waiting for the quota.
+    /// Append them one by one then.
+    pub async fn try_append_together(
+        &self,
+        batches: &[Produce],
+    ) -> Option<impl Future<Output = Result<Vec<Ack>>> + Send + use<>> {
+        self.cx.verify().ok()?;
+        let cx = self.cx.for_partition(&self.topic, batches.first()?.partition);
+        let bytes = batches.iter().map(|produce| produce.batch.bytes().len()).sum();
+        let is_throttled =
+            cx.caller.throttle().is_some_and(|throttle| !throttle.produce.allows(bytes));
+        if is_throttled || self.queue.is_some() {
+            return None;
+        }
+        let received = Instant::now();
+        let durable = cx.engine().topics().try_produce_together(&self.topic, batches).await?;
+        for Produce { batch, .. } in batches {
+            cx.caller.record_received(batch.record_count(), batch.bytes().len());
+        }
+        Some(cx.acks(self.topic.clone(), durable, received))
+    }
+
     /// Like [`append`](Self::append), and returns whether the batches are sequenced.
     async fn propose(
         &self,
@@ -254,17 +294,7 @@ impl TopicWriter {
             .produce_all(&topic, self.address(batches))
             .await
             .map_err(|error| cx.fault(error))?;
-        let is_sequenced = durable.is_sequenced();
-        let acked = async move {
-            let (acks, _) = cx
-                .acknowledge(durable, received)
-                .await
-                .inspect_err(|error| cx.log_rejected_transaction(&topic, error))
-                .map_err(|error| cx.fault(error))?;
-            metrics::acked(cx.caller.peer().protocol, acks.len(), received.elapsed());
-            Ok(acks)
-        };
-        Ok((is_sequenced, acked))
+        Ok((durable.is_sequenced(), cx.acks(topic, durable, received)))
     }
 
     /// Waits for the token's quota, and charges it. Returns when the batches count as received.

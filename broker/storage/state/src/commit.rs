@@ -333,7 +333,8 @@ impl CommitOrder {
         self.grown += entry.appends.iter().map(StoredBatch::bytes).sum::<usize>();
         let ends: Vec<(PartitionId, Offset)> = entry
             .appends
-            .iter()
+            .chunk_by(|a, b| a.partition == b.partition)
+            .filter_map(<[_]>::last)
             .map(|stored| (stored.partition, stored.envelope.end_offset()))
             .collect();
         self.views.announce(&internal);

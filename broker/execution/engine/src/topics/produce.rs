@@ -1,6 +1,7 @@
 //! Produces batches: commits the records of a client together with the outputs of the topic's routers and bindings.
 
 mod route;
+mod together;
 mod traced;
 
 use std::future::Future;
@@ -108,6 +109,8 @@ pub struct Producing {
     handle: CommitHandle,
     /// The number of batches.
     count: usize,
+    /// The batches as they were sent, if some may have been joined.
+    parts: Option<Vec<together::Part>>,
     /// Their topic, and its ID unless there are none.
     topic: (TopicName, Option<TopicId>),
     reach: Reach,
@@ -174,7 +177,10 @@ impl Future for Producing {
             }
             outcome => outcome_to_acks(outcome, self.count, &self.views, self.epoch),
         };
-        let result = result.map(|acks| with_unrouted(acks, &unrouted));
+        let mut result = result.map(|acks| with_unrouted(acks, &unrouted));
+        if let (Ok(acks), Some(parts)) = (&mut result, &self.parts) {
+            *acks = parts.iter().map(|part| part.ack(acks)).collect();
+        }
         if let Some(traced) = self.traced.take() {
             traced.end(&result);
         }
@@ -262,8 +268,8 @@ impl Topics {
         topic: &TopicName,
         batches: Vec<Produce>,
     ) -> Result<Producing, Error> {
-        for Produce { partition, .. } in &batches {
-            self.db.partition(topic, *partition)?;
+        for same in batches.chunk_by(|a, b| a.partition == b.partition) {
+            self.db.partition(topic, same[0].partition)?;
         }
         self.produce_with(topic, batches, Source::Client).await
     }
@@ -338,6 +344,7 @@ impl Topics {
             draft.transaction = self.transaction_of(produce)?;
         }
         let commit = &mut draft.commit;
+        commit.appends.reserve(batches.len());
         for Produce { partition, batch, producer, expected_end, queue, .. } in batches {
             let partition = self.db.partition_or_queue(topic, *partition)?;
             let transaction =
@@ -439,6 +446,7 @@ impl Topics {
         Ok(Producing {
             handle,
             count,
+            parts: None,
             topic: (topic.clone(), id),
             reach,
             remote,

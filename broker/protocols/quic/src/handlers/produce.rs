@@ -1,11 +1,11 @@
 //! Produce streams: receives pipelined batches and responds to each.
-//!
-//! One task reads a batch, reserving memory as it arrives, validates it and submits it to the
-//! engine, which fixes its order. A second task responds in stream order once each batch is
-//! durable. Reading stops when memory runs out, which applies backpressure to the client.
+//! One task reads a frame, reserving memory as it arrives, and the small frames that already wait behind
+//! it. It validates them and submits them to the engine, which fixes their order: in one commit if
+//! that changes no frame's result, or else one by one. A second task responds in stream order once each commit
+//! is durable. Reading stops when memory runs out, which applies backpressure to the client.
 
-use std::collections::HashSet;
 use std::pin::Pin;
+use std::sync::Arc;
 
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{ProducerStamp, ShardId};
@@ -13,7 +13,7 @@ use logmill_service::{MemoryPermit, Produce, TopicWriter, metrics};
 use logmill_wire::{
     Accepts, Ack, Append, AppendBatch, ErrorCode, Fault, Frame, Message, ProduceOpen, ProduceOpened,
 };
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 use tracing::debug;
 
@@ -22,8 +22,30 @@ use crate::error::StreamError;
 use crate::limits;
 use crate::stream::{FrameReader, FrameWriter};
 
-/// The pending response to a frame.
+/// The pending response to the frames of a commit.
 type PendingResponse = Pin<Box<dyn Future<Output = Vec<Frame>> + Send>>;
+
+/// The receiving half of a produce stream.
+struct Receiver<'a> {
+    client: &'a Client,
+    open: ProduceOpen,
+    topic: TopicWriter,
+    responses: mpsc::Sender<PendingResponse>,
+}
+
+/// What frames that were read together hold until all of them are durable.
+struct Permits {
+    _memory: MemoryPermit,
+    _frames: OwnedSemaphorePermit,
+}
+
+/// Consecutive frames with valid batches.
+#[derive(Default)]
+struct Checked {
+    /// The request and batch count of each frame.
+    frames: Vec<(u64, usize)>,
+    batches: Vec<Produce>,
+}
 
 pub(crate) async fn produce(
     client: &Client,
@@ -42,7 +64,7 @@ pub(crate) async fn produce(
     reader.accept(Accepts::PRODUCER);
     let (queue, responses) = mpsc::channel(limits::PRODUCE_FRAMES_MAX);
     let responder = tokio::spawn(send_responses(writer, responses));
-    let end = receive(client, &open, &topic, &mut reader, queue).await;
+    let end = Receiver { client, open, topic, responses: queue }.run(&mut reader).await;
     if let Err(StreamError::Fault(fault)) = &end {
         reader.stop(fault.code);
     }
@@ -64,93 +86,175 @@ async fn open(
     Ok((open, topic, ProduceOpened { partitions, shards }))
 }
 
-/// Reads batches until the client ends the stream. Fails if the stream cannot continue.
-async fn receive(
-    client: &Client,
-    open: &ProduceOpen,
-    topic: &TopicWriter,
-    reader: &mut FrameReader,
-    queue: mpsc::Sender<PendingResponse>,
-) -> Result<(), StreamError> {
-    loop {
-        let next = async {
-            // Fails if the responder task has exited.
-            let slot = queue.reserve().await.map_err(|_| StreamError::Disconnected)?;
-            Ok::<_, StreamError>((slot, next(client, reader).await?))
+impl Receiver<'_> {
+    /// Reads frames until the client ends the stream. Fails if the stream cannot continue.
+    async fn run(self, reader: &mut FrameReader) -> Result<(), StreamError> {
+        let shard = self.client.caller.home();
+        let unacknowledged = Arc::new(Semaphore::new(limits::PRODUCE_FRAMES_MAX));
+        while let Some((first, mut memory)) = shard.unless_stopping(self.next(reader)).await?? {
+            let mut frames = vec![first];
+            let more = add_waiting(reader, &mut frames, &mut memory);
+            let count = u32::try_from(frames.len()).expect("at most SHARED_FRAMES_MAX");
+            let slots = Arc::clone(&unacknowledged).acquire_many_owned(count).await;
+            let slots = slots.expect("this semaphore is never closed");
+            self.submit(frames, &Arc::new(Permits { _memory: memory, _frames: slots })).await?;
+            // The frames before an error count.
+            more?;
+        }
+        Ok(())
+    }
+
+    /// The next frame, and the memory for it; None at the end of the stream.
+    async fn next(
+        &self,
+        reader: &mut FrameReader,
+    ) -> Result<Option<(Append, MemoryPermit)>, StreamError> {
+        let Some((frame, mut memory)) =
+            reader.next_within(self.client.caller.requests(), 0).await?
+        else {
+            return Ok(None);
         };
-        let (slot, next) = client.caller.home().unless_stopping(next).await??;
-        let Some((frame, memory)) = next else { return Ok(()) };
-        slot.send(append(client, open, topic, frame, memory).await);
+        let append = into_append(frame)?;
+        let bytes = total_bytes(&append);
+        memory.shrink(bytes);
+        memory.grow(bytes, 0).await;
+        Ok(Some((append, memory)))
+    }
+
+    /// Rejects the invalid frames, and appends those between them.
+    async fn submit(&self, frames: Vec<Append>, permits: &Arc<Permits>) -> Result<(), StreamError> {
+        let mut valid = Checked::default();
+        valid.batches.reserve(frames.len());
+        for frame in frames {
+            let request = frame.request;
+            let before = valid.batches.len();
+            match check(&self.topic, &self.open, frame, &mut valid.batches).await {
+                Ok(()) => valid.frames.push((request, valid.batches.len() - before)),
+                Err(fault) => {
+                    valid.batches.truncate(before);
+                    self.append(std::mem::take(&mut valid), permits).await?;
+                    self.slot().await?.send(rejection(fault, request));
+                }
+            }
+        }
+        self.append(valid, permits).await
+    }
+
+    /// Appends frames to the log. When this returns, their order is fixed.
+    async fn append(
+        &self,
+        Checked { frames, batches }: Checked,
+        permits: &Arc<Permits>,
+    ) -> Result<(), StreamError> {
+        if frames.len() > 1 {
+            let slot = self.slot().await?;
+            if let Some(durable) = self.topic.try_append_together(&batches).await {
+                let partitions = batches.iter().map(|produce| produce.partition).collect();
+                slot.send(self.response(frames, partitions, durable, permits));
+                return Ok(());
+            }
+        }
+        let mut rest = batches.into_iter();
+        for (request, count) in frames {
+            let slot = self.slot().await?;
+            let batches: Vec<_> = rest.by_ref().take(count).collect();
+            let partitions = batches.iter().map(|produce| produce.partition).collect();
+            slot.send(match self.topic.append(batches).await {
+                Ok(durable) => self.response(vec![(request, count)], partitions, durable, permits),
+                Err(fault) => rejection(fault, request),
+            });
+        }
+        Ok(())
+    }
+
+    /// Waits for room for a response. Fails if the shard stops, or the responder task has exited.
+    async fn slot(&self) -> Result<mpsc::Permit<'_, PendingResponse>, StreamError> {
+        let slot = self.client.caller.home().unless_stopping(self.responses.reserve()).await?;
+        slot.map_err(|_| StreamError::Disconnected)
+    }
+
+    /// An ack for each batch of a commit, or a fault for each frame. Takes the request and batch count of each frame,
+    /// and the partition of each batch.
+    fn response(
+        &self,
+        frames: Vec<(u64, usize)>,
+        partitions: Vec<u32>,
+        durable: impl Future<Output = Result<Vec<logmill_service::Ack>, Fault>> + Send + 'static,
+        permits: &Arc<Permits>,
+    ) -> PendingResponse {
+        let shard = self.client.caller.home().id();
+        let permits = Arc::clone(permits);
+        Box::pin(async move {
+            let outcome = durable.await;
+            drop(permits);
+            let frames = frames.into_iter();
+            match outcome {
+                Ok(acks) => {
+                    let requests =
+                        frames.flat_map(|(request, count)| std::iter::repeat_n(request, count));
+                    let acks = acks.into_iter().zip(requests).zip(partitions);
+                    acks.map(|((ack, request), partition)| {
+                        ack_frame(ack, request, partition, shard)
+                    })
+                    .collect()
+                }
+                Err(fault) => {
+                    frames.map(|(request, _)| fault_frame(fault.clone(), request)).collect()
+                }
+            }
+        })
     }
 }
 
-/// The next batches, and the memory for them; None at the end of the stream.
-async fn next(
-    client: &Client,
+/// Adds the frames that have already arrived, as far as the limits of a shared commit and free memory allow.
+fn add_waiting(
     reader: &mut FrameReader,
-) -> Result<Option<(Append, MemoryPermit)>, StreamError> {
-    let Some((frame, mut memory)) = reader.next_within(client.caller.requests(), 0).await? else {
-        return Ok(None);
-    };
-    let Some(append) = into_append(frame) else {
-        let text = "only produce and append frames may follow the opening of a produce stream";
-        return Err(Fault::bad_request(text).into());
+    frames: &mut Vec<Append>,
+    memory: &mut MemoryPermit,
+) -> Result<(), StreamError> {
+    let mut room = limits::SHARED_BYTES_MAX.saturating_sub(frames.iter().map(total_bytes).sum());
+    while room > 0 && frames.len() < limits::SHARED_FRAMES_MAX {
+        let mut bytes = reader.waiting_bytes()?.min(room);
+        if bytes == 0 || !memory.try_add(bytes) {
+            break;
+        }
+        room -= bytes;
+        while frames.len() < limits::SHARED_FRAMES_MAX
+            && let Some(frame) = reader.decode_within(&mut bytes)?
+        {
+            frames.push(into_append(frame)?);
+        }
+    }
+    Ok(())
+}
+
+fn rejection(fault: Fault, request: u64) -> PendingResponse {
+    Box::pin(std::future::ready(vec![fault_frame(fault, request)]))
+}
+
+/// Converts a produce or append frame to an [`Append`]. An error ends the stream.
+fn into_append(frame: Frame) -> Result<Append, Fault> {
+    let append = match frame {
+        Frame::Append(append) => append,
+        Frame::Produce(logmill_wire::Produce { request, partition, crc, batch }) => {
+            let batch =
+                AppendBatch { partition, crc, first_sequence: None, expected_end: None, batch };
+            Append { request, batches: vec![batch] }
+        }
+        _ => {
+            let text = "only produce and append frames may follow the opening of a produce stream";
+            return Err(Fault::bad_request(text));
+        }
     };
     if append.request == 0 {
         let text = "the request ID of a produce frame must be at least 1, got request 0";
-        return Err(Fault::bad_request(text).into());
+        return Err(Fault::bad_request(text));
     }
-    let bytes = total_bytes(&append);
-    memory.shrink(bytes);
-    memory.grow(bytes, 0).await;
-    Ok(Some((append, memory)))
-}
-
-/// Converts a produce or append frame to an [`Append`]; None for other frames.
-fn into_append(frame: Frame) -> Option<Append> {
-    match frame {
-        Frame::Append(append) => Some(append),
-        Frame::Produce(produce) => {
-            let first_sequence = None;
-            let expected_end = None;
-            let logmill_wire::Produce { request, partition, crc, batch } = produce;
-            let batch = AppendBatch { partition, crc, first_sequence, expected_end, batch };
-            Some(Append { request, batches: vec![batch] })
-        }
-        _ => None,
-    }
+    Ok(append)
 }
 
 fn total_bytes(append: &Append) -> usize {
     append.batches.iter().map(|part| part.batch.len()).sum()
-}
-
-/// Submits batches to the log. When this returns, their order is fixed.
-async fn append(
-    client: &Client,
-    open: &ProduceOpen,
-    topic: &TopicWriter,
-    append: Append,
-    memory: MemoryPermit,
-) -> PendingResponse {
-    let request = append.request;
-    let partitions: Vec<u32> = append.batches.iter().map(|part| part.partition).collect();
-    let durable = match async { topic.append(check(topic, open, append).await?).await }.await {
-        Ok(durable) => durable,
-        Err(fault) => return Box::pin(std::future::ready(vec![fault_frame(fault, request)])),
-    };
-    let shard = client.caller.home().id();
-    Box::pin(async move {
-        let outcome = durable.await;
-        drop(memory);
-        match outcome {
-            Ok(acks) => {
-                let acks = acks.into_iter().zip(partitions);
-                acks.map(|(ack, partition)| ack_frame(ack, request, partition, shard)).collect()
-            }
-            Err(fault) => vec![fault_frame(fault, request)],
-        }
-    })
 }
 
 fn ack_frame(ack: logmill_service::Ack, request: u64, partition: u32, shard: ShardId) -> Frame {
@@ -170,11 +274,13 @@ fn ack_frame(ack: logmill_service::Ack, request: u64, partition: u32, shard: Sha
     })
 }
 
+/// Validates the batches of a frame, and adds them to `batches`.
 async fn check(
     topic: &TopicWriter,
     open: &ProduceOpen,
     append: Append,
-) -> Result<Vec<Produce>, Fault> {
+    batches: &mut Vec<Produce>,
+) -> Result<(), Fault> {
     let bad = |text: String| Fault::bad_request(text);
     if total_bytes(&append) > BATCH_BYTES_MAX {
         let text = format!(
@@ -182,15 +288,14 @@ async fn check(
         );
         return Err(Fault::new(ErrorCode::BatchTooLarge, text));
     }
-    let mut batches: Vec<Produce> = Vec::with_capacity(append.batches.len());
-    let mut partitions = HashSet::new();
+    let first = batches.len();
     for AppendBatch { partition, crc, first_sequence, expected_end, batch } in append.batches {
         if let Some(only) = open.partition.filter(|only| *only != partition) {
             return Err(bad(format!(
                 "the stream was opened for partition {only}, but the frame is for partition {partition}"
             )));
         }
-        if !partitions.insert(partition) {
+        if batches[first..].iter().any(|earlier| earlier.partition == partition) {
             return Err(bad(format!("a frame has two batches for partition {partition}")));
         }
         let producer = match (first_sequence, open.producer) {
@@ -206,7 +311,7 @@ async fn check(
         let batch = topic.validate(batch, crc).await?;
         batches.push(Produce { producer, expected_end, ..Produce::new(partition, batch) });
     }
-    Ok(batches)
+    Ok(())
 }
 
 fn fault_frame(fault: Fault, request: u64) -> Frame {

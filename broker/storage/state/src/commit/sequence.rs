@@ -42,6 +42,7 @@ impl CommitValidator {
         let csn = self.last_csn().next();
         let time = self.time(now);
         let mut placed = Placed::default();
+        placed.appends.reserve_exact(appends.len());
         if appends.iter().any(|append| append.keys.is_some()) {
             let counts =
                 appends.iter().map(|append| (append.partition, append.batch.record_count()));
@@ -141,7 +142,7 @@ impl CommitValidator {
             let duplicates: Vec<DuplicateRecord> = kept;
             let batch = SequencedBatch { first, count, base_offset, append_ts, csn, duplicates };
             self.producers.append(partition, stamp, batch);
-            if rewritten {
+            if rewritten && !placed.producers.contains(&(stamp.id, partition)) {
                 placed.producers.push((stamp.id, partition));
             }
         }
