@@ -37,6 +37,9 @@ VALUES = {
         "read in a call"
     ),
     "[each.name for each in use('pkgutil').iter_modules(use('plugins').__path__)]": "['noisy']",
+    # More blocks of each size than the allocator keeps, and sizes beyond those that it keeps.
+    "all(each.count(n) == size for size in range(600) "
+    "for n, each in enumerate([bytes([n]) * size for n in range(70)]))": "True",
     "sys.flags.hash_randomization": "0",
     "use('time').time_ns() // 10**6 == clock.now_ms()": "True",
     "use('random').seed(1) or use('random').random()": "0.13436424411240122",
