@@ -14,6 +14,9 @@ use super::{Storage, StorageFile, StorageLock, SyncSite};
 pub(super) const LOCK_FILE: &str = "lock";
 /// Maximum buffers per `pwritev` call (`IOV_MAX`).
 const PARTS_MAX: usize = 1024;
+/// The most bytes of one write. For a larger one, Linux takes larger blocks of free memory as page cache. A
+/// virtual machine may have returned those to its host, which makes them several times as slow to fill.
+const WRITE_BYTES_MAX: usize = 256 << 10;
 /// The unit of `st_blocks`, whatever the file system's own block size is.
 const BLOCK_BYTES: u64 = 512;
 
@@ -195,12 +198,16 @@ impl StorageFile for DiskFile {
     }
 
     fn write_at(&self, parts: &[io::IoSlice<'_>], mut position: u64) -> io::Result<()> {
-        let mut parts = parts.to_vec();
+        // This also omits empty parts, which would look like a full disk.
+        let parts = parts.iter().flat_map(|part| part.chunks(WRITE_BYTES_MAX));
+        let mut parts: Vec<_> = parts.map(io::IoSlice::new).collect();
         let mut rest = &mut parts[..];
-        // Empty parts at the front would look like a full disk.
-        io::IoSlice::advance_slices(&mut rest, 0);
         while !rest.is_empty() {
-            let some = &rest[..rest.len().min(PARTS_MAX)];
+            let ends = rest.iter().take(PARTS_MAX).scan(0, |end, part| {
+                *end += part.len();
+                Some(*end)
+            });
+            let some = &rest[..ends.take_while(|end| *end <= WRITE_BYTES_MAX).count()];
             match rustix::io::pwritev(&self.file, some, position) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(bytes) => {
