@@ -13,8 +13,11 @@ pub(crate) const INSTANCES_MEMORY_PART: u64 = 4;
 pub(crate) const LOADED_MODULES_MAX: u64 = 4096;
 /// Their code uses at most 1/N of the machine's memory.
 pub(crate) const CODE_MEMORY_PART: u64 = 4;
-/// The running jobs of one kind of pool share 1/N of the machine's memory for the growth of their instances.
-pub(crate) const GROWTH_MEMORY_PART: u64 = 16;
+/// Running jobs share 1/N of the machine's memory for the growth of their instances: those of consumers, and
+/// those of routers and filters.
+pub(crate) const GROWTH_MEMORY_PARTS: [u64; 2] = [4, 8];
+/// Half of that is reserved for jobs that grow by at most this many bytes, which is the default limit.
+pub(crate) const GROWTH_ORDINARY_BYTES: u64 = 64 << 20;
 /// The growth for which a job never waits, in bytes. The number of workers bounds the total.
 pub(crate) const GROWTH_FREE_BYTES: u64 = 4 << 20;
 /// A queue with records but no workers is reported after this time, in milliseconds.

@@ -4,11 +4,12 @@ use std::num::NonZero;
 use std::sync::{Arc, LazyLock};
 
 use super::pool::{GrowthBudget, Pool};
-use crate::limits::{CONSUMER_NICENESS, GROWTH_MEMORY_PART};
+use crate::limits::{CONSUMER_NICENESS, GROWTH_MEMORY_PARTS};
 
 /// One for each pool, so that no client waits for a consumer. Shared by all shards of the process.
 static GROWTH: LazyLock<[Arc<GrowthBudget>; 2]> = LazyLock::new(|| {
-    [logmill_platform::current().memory_bytes() / GROWTH_MEMORY_PART; 2].map(GrowthBudget::new)
+    GROWTH_MEMORY_PARTS
+        .map(|part| GrowthBudget::new(logmill_platform::current().memory_bytes() / part))
 });
 
 /// Shared by all deployments of an engine.

@@ -9,13 +9,15 @@ use std::thread::{self, Thread};
 
 use parking_lot::Mutex;
 
-use crate::limits::GROWTH_FREE_BYTES;
+use crate::limits::{GROWTH_FREE_BYTES, GROWTH_ORDINARY_BYTES};
 
 /// The memory that running jobs share.
 pub(crate) struct GrowthBudget(Mutex<State>);
 
 struct State {
     free: u64,
+    /// What jobs beyond [`GROWTH_ORDINARY_BYTES`] must leave free.
+    reserve: u64,
     line: VecDeque<Thread>,
 }
 
@@ -31,7 +33,7 @@ pub(super) struct Growth {
 
 impl GrowthBudget {
     pub(crate) fn new(bytes: u64) -> Arc<Self> {
-        Arc::new(Self(Mutex::new(State { free: bytes, line: VecDeque::new() })))
+        Arc::new(Self(Mutex::new(State { free: bytes, reserve: bytes / 2, line: VecDeque::new() })))
     }
 }
 
@@ -63,7 +65,8 @@ impl Growth {
             let mut state = self.budget.0.lock();
             let available = state.free + self.charged;
             // The rest is left for smaller jobs.
-            if charge <= available / 4 {
+            let reserve = if charge > GROWTH_ORDINARY_BYTES { state.reserve } else { 0 };
+            if charge <= available / 4 && available - charge >= reserve {
                 (state.free, self.charged) = (available - charge, charge);
                 if std::mem::take(&mut self.is_in_line) {
                     state.leave_line();
@@ -91,5 +94,24 @@ impl Drop for Growth {
             state.free += self.charged;
             state.leave_line();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_jobs_leave_room_for_one_with_the_default_limit() {
+        let budget = GrowthBudget::new(4 << 30);
+        let grow = |mib: usize| {
+            let mut growth = Growth::new(&budget);
+            thread::spawn(move || ((0..mib).all(|_| growth.try_add(1 << 20)), growth))
+                .join()
+                .unwrap()
+        };
+        let large = [450; 20].map(grow);
+        assert!(large.iter().any(|(has_grown, _)| !has_grown));
+        assert!(grow(64).0);
     }
 }
