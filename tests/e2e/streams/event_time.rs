@@ -296,4 +296,9 @@ async fn an_idle_pipeline_commits_its_watermarks_only_for_a_timer() {
     let reported = watermark(&fixture.describe("s").await);
     fixture.described("s", |found| watermark(found) > reported + 1500).await;
     assert_eq!(committed().await, before);
+
+    // So would a processing-time timer, unless the watermark were committed for it.
+    let timer = Record { create_ts: Timestamp(1), ..record("k", "timer t processing +4000 times") };
+    let seen = fixture.ask("second", timer).await;
+    assert_ne!(seen.rsplit('/').next(), before.rsplit('/').next());
 }

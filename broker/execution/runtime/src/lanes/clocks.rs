@@ -85,7 +85,14 @@ impl Lane {
         if context.spec.event_time == EventTime::Upstream {
             let mut awaited = self.links.next_awaited(&self.db, watermark);
             match self.links.outlook(&self.db) {
-                Outlook::Idle(idle) => status.idle_watermark = accepts_new.then_some(idle),
+                Outlook::Idle(idle) => {
+                    status.idle_watermark = accepts_new.then_some(idle);
+                    // A processing-time timer sees the watermark too, so that is committed one step before it.
+                    let seen =
+                        self.next_timer().map(|at| idle.at(at).minus_ms(IDLE_WATERMARK_STEP_MS));
+                    awaited =
+                        awaited.into_iter().chain(seen.filter(|seen| *seen >= watermark)).min();
+                }
                 // Idle writers must keep up with busy ones.
                 Outlook::UpTo(busy) if busy > watermark => awaited = Some(watermark),
                 Outlook::UpTo(_) => {}
