@@ -289,7 +289,7 @@ async fn an_instance_that_leaks_is_replaced_before_an_attempt_fails() {
     ] {
         broker.deploy(name, world, &hostile, &format!("--on in --memory 8MiB {flags}")).await;
     }
-    // The consumer gets these in batch calls, and the following in single ones.
+    // The consumer gets these in one run, and the following in one run each.
     broker.produce("in", &["0 leak"; 30]).await;
     for _ in 0..10 {
         broker.produce("in", &["0 leak"]).await;

@@ -97,7 +97,7 @@ pub struct Call {
     pub now: Timestamp,
     /// The failed attempts before this one.
     pub failed: Option<Box<FailedAttempts>>,
-    /// Set for a stream module, by [`Consumer::with_clocks`].
+    /// Set for a stream module, by [`Consumer::set_clocks`].
     pub stream: Option<StreamCall>,
 }
 
@@ -504,7 +504,7 @@ impl Consumer {
             Ok(Called::Verdict(verdict)) => return Ok(Ok(verdict)),
             Err(failure) if !failure.instance_lost => return Ok(Err(failure)),
             Err(failure) => Ok(Err(failure)),
-            Ok(Called::Busy) => Err(Blocker::Claim(store.take_wait())),
+            Ok(Called::Busy) => Err(Blocker::Claim(store.claims.take_wait())),
             Ok(Called::Canceled) => Err(Blocker::Canceled),
             Ok(Called::StateUnavailable) => Err(store.take_read_error().into()),
         };

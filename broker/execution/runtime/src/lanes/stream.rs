@@ -5,6 +5,7 @@
 //! lane appends each timer there in the commit of its first attempt, and settles it like any record. The
 //! cursor of that partition has the lane's clocks, and its ID names the lane's state.
 
+pub(super) mod links;
 pub mod partitioners;
 pub(crate) mod shared;
 pub(crate) mod transit;
@@ -13,11 +14,10 @@ pub mod watermarks;
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use logmill_catalog::Catalog;
 use logmill_model::{
-    Clocks, EventTime, Failure, FailureReason, Offset, Order, Record, StreamSpec, TimeDomain,
-    Timer, Timestamp, TopicId, TopicName,
+    Clocks, EncodedRecord, EventTime, Failure, FailureReason, Offset, Order, Record, StreamSpec,
+    TimeDomain, Timer, Timestamp, TopicId, TopicName,
 };
 use logmill_state::delivery::ordering_key;
 use logmill_state::internal::{StateKey, StreamProgress};
@@ -37,10 +37,9 @@ pub struct StreamContext {
     pub partitioners: Option<Arc<Partitioners>>,
 }
 
-/// The key and the times of one call of a stream module.
+/// The times of one call of a stream module.
 #[derive(Debug, Clone)]
 pub struct StreamCall {
-    pub(crate) key: Option<Bytes>,
     /// The hops that the timers which it sets inherit.
     pub(crate) hops: u8,
     pub clocks: Clocks,
@@ -51,7 +50,6 @@ pub struct StreamCall {
     pub(crate) timer: Option<Arc<Timer>>,
     /// Whether this is the timer's first attempt, which removes its entry.
     pub is_firing: bool,
-    pub(crate) tables: Arc<[(TopicName, TopicId)]>,
     /// Why the record cannot be passed to the module.
     pub(crate) invalid: Option<Arc<Failure>>,
 }
@@ -76,8 +74,14 @@ impl StreamContext {
     }
 
     /// Describes a call on a record of a source.
-    pub(crate) fn record_call(&self, record: &Record, hops: u8, clocks: Clocks) -> StreamCall {
-        let call = self.call(record.key.clone(), hops, clocks);
+    #[inline]
+    pub(crate) fn record_call(
+        &self,
+        record: &EncodedRecord,
+        hops: u8,
+        clocks: Clocks,
+    ) -> StreamCall {
+        let call = self.call(hops, clocks);
         match self.spec.event_time.extract(record) {
             Ok(Some(event_ts)) => StreamCall { event_ts, has_own_time: true, ..call },
             Ok(None) if self.spec.event_time.is_none() => {
@@ -91,7 +95,7 @@ impl StreamContext {
 
     /// Describes a call on a timer.
     pub(crate) fn timer_call(&self, timer: Timer, clocks: Clocks) -> StreamCall {
-        let call = self.call(Some(timer.key.clone()), timer.hops, clocks);
+        let call = self.call(timer.hops, clocks);
         let event_ts = if timer.domain == TimeDomain::Event {
             timer.at
         } else {
@@ -104,13 +108,12 @@ impl StreamContext {
     pub(crate) fn stored_timer_call(&self, record: &Record, clocks: Clocks) -> StreamCall {
         match Timer::try_from(record) {
             Ok(timer) => self.timer_call(timer, clocks),
-            Err(error) => self.call(None, 0, clocks).rejected(error),
+            Err(error) => self.call(0, clocks).rejected(error),
         }
     }
 
-    fn call(&self, key: Option<Bytes>, hops: u8, clocks: Clocks) -> StreamCall {
+    fn call(&self, hops: u8, clocks: Clocks) -> StreamCall {
         StreamCall {
-            key,
             hops,
             clocks,
             event_ts: clocks.watermark,
@@ -118,7 +121,6 @@ impl StreamContext {
             has_own_time: false,
             timer: None,
             is_firing: false,
-            tables: Arc::clone(&self.tables),
             invalid: None,
         }
     }

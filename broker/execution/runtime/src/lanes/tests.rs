@@ -92,8 +92,21 @@ trait Fake: Send {
     }
 }
 
+thread_local! {
+    static BATCH_CALLS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 impl<T: Fake> Handler for T {
     fn handle(&mut self, _: &Message, _: CallContext<'_>) -> Result<Called, Failure> {
+        unreachable!("a lane makes only batch calls")
+    }
+
+    fn on_timer(
+        &mut self,
+        _: &logmill_model::Timer,
+        _: u32,
+        _: CallContext<'_>,
+    ) -> Result<Called, Failure> {
         unreachable!("a lane makes only batch calls")
     }
 
@@ -101,6 +114,7 @@ impl<T: Fake> Handler for T {
         &mut self,
         mut driver: Box<dyn BatchDriver>,
     ) -> (Box<dyn BatchDriver>, Option<Result<Called, Failure>>) {
+        BATCH_CALLS.set(BATCH_CALLS.get() + 1);
         loop {
             let (message, timer) = (driver.attempt().to_message(), driver.attempt().timer.cloned());
             let state = driver.state().expect("a consumer has state");
@@ -570,6 +584,44 @@ async fn a_lane_keeps_its_instance_only_within_the_memory_limit() {
         assert_eq!(module.instances.load(Ordering::Relaxed), instances);
         bench.close().await;
     }
+}
+
+#[tokio::test]
+async fn a_run_is_one_batch_call_even_for_records_that_were_produced_one_by_one() {
+    let storage = MemoryStore::default();
+    let bench = Bench::open(&storage);
+    bench.prepare(1).await;
+    for _ in 1..RUN_RECORDS {
+        bench.append(SOURCE, &[Record::default()]).await;
+    }
+    let mut lane = bench.lane(&module(|_, _| Ok(Verdict::Done(vec![]))));
+    let Continue(batches) = lane.read(&[]).await else { panic!("the read was interrupted") };
+    BATCH_CALLS.set(0);
+    assert!(lane.next_run().execute(batches).result.blocker.is_none());
+    assert_eq!(BATCH_CALLS.get(), 1);
+    drop(lane);
+    bench.close().await;
+}
+
+#[tokio::test]
+async fn outputs_keep_their_order_across_the_batches_of_a_run() {
+    fn value(offset: u64, index: u64) -> Option<bytes::Bytes> {
+        Some(format!("{offset}.{index} ").repeat(if index == 50 { 20_000 } else { 300 }).into())
+    }
+    let storage = MemoryStore::default();
+    let bench = Bench::open(&storage);
+    bench.prepare(3).await;
+    let module = module(|offset, _| {
+        Ok(Verdict::Done(
+            (0..100)
+                .map(|index| Output { value: value(offset, index), ..Output::default() })
+                .collect(),
+        ))
+    });
+    bench.run(&module, 3).await;
+    let values = bench.read(OUT).into_iter().map(|record| record.value);
+    assert!(values.eq((0..300).map(|index| value(index / 100, index % 100))));
+    bench.close().await;
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use logmill_model::{FailureReason, LogLevel, Message, ModuleLimits, Timer, Timestamp, World};
+use logmill_model::{LogLevel, Message, ModuleLimits, Timer, Timestamp, World};
 use logmill_wasm::{
     BatchDriver, CallContext, Called, CancelFlag, Failure, Instance, InstanceOptions, Limits,
     Module,
@@ -20,13 +20,10 @@ pub trait Handler: Send {
     /// Handles one timer of a stream module.
     fn on_timer(
         &mut self,
-        _: &Timer,
-        _attempt: u32,
-        _: CallContext<'_>,
-    ) -> Result<Called, Failure> {
-        let detail = "the module has no timers".to_owned();
-        Err(Failure { reason: FailureReason::Trap, detail, instance_lost: false })
-    }
+        timer: &Timer,
+        attempt: u32,
+        call: CallContext<'_>,
+    ) -> Result<Called, Failure>;
 
     /// See [`Instance::handle_batch`].
     fn handle_batch(

@@ -199,7 +199,7 @@ fn an_interface_without_its_counterpart_is_rejected() {
         (surface(&[], &["timers"]), "timers@0.1.1, but none of logmill:module/consumer"),
         (
             surface(&["batch-source"], &["batch-handler"]),
-            "batch@0.1.1, but none of logmill:module/consumer",
+            "batch-handler@0.1.1, but none of logmill:module/consumer",
         ),
     ] {
         let error = rejected(&bytes).to_string();

@@ -174,9 +174,8 @@ async fn count_ahead(is_rejected: bool) -> Vec<String> {
     let calls = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&calls);
     let lane = bench.lane_of(claiming(move |state, _| {
-        let mut state = state.lock();
         let before = state.get("count").unwrap().map_or(0, |value| value[0]);
-        state.set("count", vec![before + 1].into()).unwrap();
+        state.set("count", &[before + 1]).unwrap();
         counted.fetch_add(1, Ordering::Relaxed);
         Ok(Called::Verdict(Verdict::Done(vec![output((before + 1).into(), 0)])))
     }));
@@ -206,7 +205,7 @@ async fn a_lane_that_waits_for_a_worker_holds_no_key_longer_than_its_commit_take
     let lane = bench.lane_of(claiming(move |state, message| {
         let offset = message.offset.unwrap().0;
         if let Some(gate) = gate.lock().take() {
-            state.lock().claim("key").unwrap();
+            state.claim("key").unwrap();
             entered.blocking_send(()).unwrap();
             gate.recv().unwrap();
         }
@@ -258,7 +257,7 @@ async fn a_lane_finishes_its_commits_before_it_halts_for_the_breaker() {
             let reason = "later".into();
             return Ok(Called::Verdict(Verdict::Retry(RetryRequest { after_ms, reason })));
         }
-        state.lock().claim(&offset.to_string()).unwrap();
+        state.claim(&offset.to_string()).unwrap();
         done(offset)
     }));
     let lane = tokio::spawn(lane.run());

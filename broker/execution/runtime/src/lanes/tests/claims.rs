@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use logmill_state::clock::Clock;
 use logmill_state::internal::ClaimRecord;
 use logmill_state::testing::MockClock;
-use logmill_wasm::{Claim, SharedStateBackend};
+use logmill_wasm::Claim;
 use tokio::task::JoinSet;
 
 use super::state::{damage, is_corrupt};
@@ -18,14 +18,19 @@ const INPUTS: u64 = 60;
 const WINDOW_MS: u64 = 60_000;
 
 /// A module's behavior for a record.
-type Behavior = Arc<dyn Fn(&SharedStateBackend, &Message) -> Result<Called, Failure> + Send + Sync>;
+type Behavior =
+    Arc<dyn Fn(&mut dyn StateBackend, &Message) -> Result<Called, Failure> + Send + Sync>;
 
 #[derive(Clone)]
 struct Claiming(Behavior);
 
-impl Handler for Claiming {
-    fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
-        (self.0)(&call.state.expect("a consumer has state"), message)
+impl Fake for Claiming {
+    fn handle(
+        &mut self,
+        message: &Message,
+        state: &mut dyn StateBackend,
+    ) -> Result<Called, Failure> {
+        (self.0)(state, message)
     }
 }
 
@@ -36,7 +41,10 @@ impl HandlerFactory for Claiming {
 }
 
 pub(super) fn claiming(
-    behavior: impl Fn(&SharedStateBackend, &Message) -> Result<Called, Failure> + Send + Sync + 'static,
+    behavior: impl Fn(&mut dyn StateBackend, &Message) -> Result<Called, Failure>
+    + Send
+    + Sync
+    + 'static,
 ) -> Arc<dyn HandlerFactory> {
     Arc::new(Claiming(Arc::new(behavior)))
 }
@@ -45,8 +53,8 @@ fn text(message: &Message) -> &str {
     std::str::from_utf8(message.record.value.as_ref().unwrap()).unwrap()
 }
 
-fn claim(state: &SharedStateBackend, key: &str) -> Claim {
-    state.lock().claim(key).unwrap()
+fn claim(state: &mut dyn StateBackend, key: &str) -> Claim {
+    state.claim(key).unwrap()
 }
 
 fn emit(text: &str) -> Called {
@@ -59,7 +67,7 @@ fn dropped(text: &str) -> Called {
 }
 
 /// Claims the keys that the record names and outputs them when all are its own.
-fn once(state: &SharedStateBackend, message: &Message) -> Result<Called, Failure> {
+fn once(state: &mut dyn StateBackend, message: &Message) -> Result<Called, Failure> {
     for key in text(message).split(' ') {
         match claim(state, key) {
             Claim::First => {}

@@ -114,8 +114,8 @@ impl HandlerFactory for Model {
     }
 }
 
-impl Handler for Model {
-    fn handle(&mut self, message: &Message, _: CallContext<'_>) -> Result<Called, Failure> {
+impl Fake for Model {
+    fn handle(&mut self, message: &Message, _: &mut dyn StateBackend) -> Result<Called, Failure> {
         let at = message.offset.expect("a consumer sees offsets").0;
         self.calls.lock().push((at as usize, message.attempt));
         let failed = |reason, instance_lost| {

@@ -488,9 +488,9 @@ struct ReportsTime {
     rejects: bool,
 }
 
-impl Handler for ReportsTime {
-    fn handle(&mut self, _: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
-        let now = call.state.unwrap().lock().clocks().processing;
+impl Fake for ReportsTime {
+    fn handle(&mut self, _: &Message, state: &mut dyn StateBackend) -> Result<Called, Failure> {
+        let now = state.clocks().processing;
         Ok(Called::Verdict(match self.rejects {
             true => Verdict::DeadLetter("bad".into()),
             false => Verdict::Done(vec![output(now.0, 0)]),

@@ -148,12 +148,15 @@ async fn outputs_are_written_once_when_the_broker_is_killed_while_the_disk_is_fu
 #[derive(Clone)]
 struct Silent;
 
-impl Handler for Silent {
-    fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
+impl Fake for Silent {
+    fn handle(
+        &mut self,
+        message: &Message,
+        state: &mut dyn StateBackend,
+    ) -> Result<Called, Failure> {
         let offset = message.offset.unwrap().0;
-        let state = call.state.unwrap();
         if offset >= 10 {
-            state.lock().set(&offset.to_string(), "1".into()).unwrap();
+            state.set(&offset.to_string(), b"1").unwrap();
         }
         Ok(Called::Verdict(Verdict::Done(vec![])))
     }
