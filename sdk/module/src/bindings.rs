@@ -2226,7 +2226,7 @@ mod _rt {
 #[allow(unused_macros)]
 #[doc(hidden)]
 #[macro_export]
-macro_rules! __export_batched_impl {
+macro_rules! __export_batch_calls_impl {
     ($ty:ident) => {
         ::logmill_module::guest::batch::export_batch!($ty
         with_types_in::logmill_module::guest::batch);
@@ -2237,36 +2237,36 @@ macro_rules! __export_batched_impl {
         with_types_in $($path_to_types_root)*:: exports::logmill::module::batch_handler);
         const _ : () = { #[rustfmt::skip] #[cfg(target_arch = "wasm32")] #[unsafe
         (link_section =
-        "component-type:wit-bindgen:0.60.0:logmill:module@0.1.1:batched:imports and exports")]
+        "component-type:wit-bindgen:0.60.0:logmill:module@0.1.1:batch-calls:imports and exports")]
         #[doc(hidden)] #[allow(clippy::octal_escapes)] pub static
-        __WIT_BINDGEN_COMPONENT_TYPE : [u8; 308] = *
+        __WIT_BINDGEN_COMPONENT_TYPE : [u8; 316] = *
         b"\
-\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xb6\x01\x01A\x02\x01\
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xba\x01\x01A\x02\x01\
 A\x04\x01B\x03\x01p}\x01@\x01\x07verdict\0\0\0\x04\0\x06settle\x01\x01\x03\0!log\
 mill:module/batch-source@0.1.1\x05\0\x01B\x03\x01p}\x01@\x01\x05first\0\x01\0\x04\
 \0\x0chandle-batch\x01\x01\x04\0\"logmill:module/batch-handler@0.1.1\x05\x01\x04\
-\0\x1clogmill:module/batched@0.1.1\x04\0\x0b\x0d\x01\0\x07batched\x03\0\0\0G\x09\
-producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10wit-bindgen-rus\
-t\x060.60.0";
+\0\x20logmill:module/batch-calls@0.1.1\x04\0\x0b\x11\x01\0\x0bbatch-calls\x03\0\0\
+\0G\x09producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10wit-bind\
+gen-rust\x060.60.0";
         };
     };
 }
 #[doc(inline)]
-pub use __export_batched_impl as export_batch;
+pub use __export_batch_calls_impl as export_batch;
 #[rustfmt::skip]
 #[cfg(target_arch = "wasm32")]
 #[unsafe(
-    link_section = "component-type:wit-bindgen:0.60.0:logmill:module@0.1.1:batched-with-all-of-its-exports-removed:encoded world"
+    link_section = "component-type:wit-bindgen:0.60.0:logmill:module@0.1.1:batch-calls-with-all-of-its-exports-removed:encoded world"
 )]
 #[doc(hidden)]
 #[allow(clippy::octal_escapes)]
-pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 298] = *b"\
-\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\x8c\x01\x01A\x02\x01\
+pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 306] = *b"\
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\x90\x01\x01A\x02\x01\
 A\x02\x01B\x03\x01p}\x01@\x01\x07verdict\0\0\0\x04\0\x06settle\x01\x01\x03\0!log\
-mill:module/batch-source@0.1.1\x05\0\x04\0<logmill:module/batched-with-all-of-it\
-s-exports-removed@0.1.1\x04\0\x0b-\x01\0'batched-with-all-of-its-exports-removed\
-\x03\0\0\0G\x09producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10\
-wit-bindgen-rust\x060.60.0";
+mill:module/batch-source@0.1.1\x05\0\x04\0@logmill:module/batch-calls-with-all-o\
+f-its-exports-removed@0.1.1\x04\0\x0b1\x01\0+batch-calls-with-all-of-its-exports\
+-removed\x03\0\0\0G\x09producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.2\
+54.2\x10wit-bindgen-rust\x060.60.0";
 #[inline(never)]
 #[doc(hidden)]
 pub fn __link_custom_section_describing_imports() {

@@ -12,9 +12,7 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use logmill_model::{
-    CommitClass, FailureReason, LaneId, PartitionId, Record, RecordBatch, TopicId,
-};
+use logmill_model::{CommitClass, FailureReason, LaneId, PartitionId, RecordBatch, TopicId};
 use logmill_state::delivery::DeliveryChanges;
 use logmill_state::internal::StateRecord;
 use logmill_state::{Append, Commit, Committed, Precondition, Rejection};
