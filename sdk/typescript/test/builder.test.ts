@@ -6,7 +6,7 @@ import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { fileURLToPath } from "node:url";
 
-import { expect, onTestFinished, test } from "vitest";
+import { afterEach, expect, onTestFinished, test } from "vitest";
 
 import { SECRET_NAME } from "../bin/bundle.mjs";
 import { patchEngine } from "../bin/engine.mjs";
@@ -56,6 +56,9 @@ function build(root: string, entry = "index.ts") {
     inputs: read("inputs").split("\n"),
   };
 }
+
+// Builds block the event loop, and Vitest fails if a worker reads none of its messages for a minute.
+afterEach(() => new Promise((resolve) => setTimeout(resolve, 1)));
 
 test("a named export selects the world, and the inputs are the files that were read", () => {
   const root = createProject({
