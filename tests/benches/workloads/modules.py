@@ -186,7 +186,7 @@ def sessions(setup):
 
 def many_keys(setup):
     """Loads the keys once. The state cache shrinks with the scale, so that it holds the same share of them."""
-    component, keys, count = setup.build("rust/tasks.rs.in"), setup.scaled(10_000_000), setup.scaled(300_000)
+    component, keys, count = setup.build("rust/tasks.rs.in"), setup.scaled(10_000_000), setup.scaled(3_200_000)
     generator, counts = random.Random(0), collections.Counter()
     with setup.serve("--state-cache-bytes", str(setup.scaled(STATE_CACHE_BYTES, 1024))) as broker:
         broker.deploy(component, "--config", "task=count")
