@@ -2,6 +2,7 @@
 //!
 //! One test has all checks of a language, because building and compiling its component takes most of the time.
 
+mod collecting;
 mod component;
 mod on_broker;
 mod scenario;

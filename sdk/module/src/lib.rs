@@ -59,6 +59,7 @@
 //! [`http`]. The [`stream`](mod@stream) module has state per key, timers, windows, joins and tables.
 //!
 //! The feature `json` adds `Message::json`, `Output::json` and `stream::Json`, for types that implement serde's traits.
+//! The feature `calendar` adds `stream::Calendar`, for windows in a time zone.
 //! The default feature `allocator` sets a module's global allocator; disable it to set your own.
 //!
 //! Modules have no access to files, sockets, environment variables or threads. The broker aborts a

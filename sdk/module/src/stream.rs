@@ -8,8 +8,12 @@
 //! |---|---|
 //! | [`ValueState`] | one value, optionally with a time to live or a timer |
 //! | [`MapState`] | a sorted map of such values |
+//! | [`ListState`] | a list, with an entry for each element |
 //! | [`Tumbling`], [`Hopping`], [`Sessions`] | an aggregate for each window |
+//! | `Calendar`, with the feature `calendar` | an aggregate for each day, week or month of a time zone |
+//! | [`Collecting`] | all values of each window |
 //! | [`IntervalJoin`] | the records of two sides, to pair those that are close in time |
+//! | [`AsOfJoin`] | the versions of a value, to pair each record with that of its time |
 //!
 //! ```
 //! use logmill_module::testing::{EventTime, TestDriver};
@@ -56,9 +60,14 @@
 //! Unless stated otherwise, a function here only returns an error if a [`Codec`] fails. The error then
 //! names the entry. Changes are committed if the verdict is done, and discarded otherwise.
 
+mod as_of;
+#[cfg(feature = "calendar")]
+mod calendar;
 mod codec;
+mod collecting;
 mod decimal;
 mod join;
+mod list;
 mod name;
 #[cfg(test)]
 mod tests;
@@ -74,9 +83,14 @@ pub use std::time::Duration;
 #[cfg(feature = "json")]
 pub use crate::json::Json;
 use crate::{Config, Error, Message, Result, Verdict};
+pub use as_of::AsOfJoin;
+#[cfg(feature = "calendar")]
+pub use calendar::{Calendar, Period};
 pub use codec::Codec;
-pub use join::{IntervalJoin, Pair};
+pub use collecting::{Collecting, Elements};
+pub use join::{IntervalJoin, Pair, Unmatched};
 pub use keyed::{Due, Entry, TimeDomain};
+pub use list::ListState;
 pub use name::MapKey;
 pub use tables::Table;
 pub use typed::{MapState, ValueState};

@@ -20,8 +20,11 @@ export {
   random,
   state,
 } from "./services.js";
+export { AsOfJoin } from "./stream/as-of.js";
+export { Calendar, type CalendarOptions, type Period, type TimeZones } from "./stream/calendar.js";
 export { Codec, type CodecOptions } from "./stream/codec.js";
-export { IntervalJoin, type JoinOptions, type Pair } from "./stream/join.js";
+export { Collecting, type CollectingOptions } from "./stream/collecting.js";
+export { IntervalJoin, type JoinOptions, type Pair, type Unmatched } from "./stream/join.js";
 export {
   Due,
   type Entry,
@@ -30,6 +33,7 @@ export {
   Timer,
   keyed,
 } from "./stream/keyed.js";
+export { ListState } from "./stream/list.js";
 export { MapKey } from "./stream/name.js";
 export { Table } from "./stream/table.js";
 export { type KeyRange, MapState, type StateOptions, ValueState } from "./stream/typed.js";

@@ -12,6 +12,7 @@ export default defineConfig({
     alias: {
       "@logmill/module/testing": path("../src/testing.ts"),
       "@logmill/module": path("../src/index.ts"),
+      "moment-timezone": path("node_modules/moment-timezone"),
     },
   },
   test: {

@@ -34,7 +34,7 @@ impl Component {
     }
 
     /// Creates a project with these settings of `[deploy]`.
-    fn project(&self, settings: &Value) -> TempDir {
+    pub(super) fn project(&self, settings: &Value) -> TempDir {
         let project = tempfile::tempdir().unwrap();
         let text = format!(
             "name = 'conformance'\ncomponent = {:?}\ndeploy = {}\ntest.file = 'test.ndjson'\nexpect.file = 'expected.ndjson'\n",

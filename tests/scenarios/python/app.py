@@ -6,9 +6,13 @@ import time
 import uuid
 from collections.abc import Iterable
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from logmill import (
+    AsOfJoin,
+    Calendar,
+    Collecting,
     Config,
     DeadLetter,
     Done,
@@ -17,10 +21,12 @@ from logmill import (
     Hopping,
     IntervalJoin,
     Late,
+    ListState,
     MapState,
     Message,
     Output,
     Pair,
+    Period,
     Retry,
     Sessions,
     StreamModule,
@@ -28,8 +34,10 @@ from logmill import (
     TimeDomain,
     Timer,
     Tumbling,
+    Unmatched,
     ValueState,
     Verdict,
+    Window,
     clock,
     http,
     idempotency,
@@ -46,6 +54,15 @@ NOTE = ValueState("note", str, ttl=10 * SECOND)
 ALARM = ValueState("alarm", str)
 SCORES = MapState("scores", int, int)
 SEEN = MapState("seen", str, str, ttl=10 * SECOND, domain=TimeDomain.EVENT)
+LISTS = {
+    "list": ListState("list", str),
+    "recent": ListState("recent", str, ttl=10 * SECOND, domain=TimeDomain.EVENT),
+}
+CALENDAR = ValueState("periods", str)
+DAYS = {
+    late: Collecting.calendar("all-day", str, period=Period.DAY, zone="Europe/Berlin", late=late)
+    for late in Late
+}
 
 
 class Conformance(StreamModule):
@@ -60,9 +77,20 @@ class Conformance(StreamModule):
             "hopping": Hopping("hopping", int, size=size, slide=5 * SECOND, reduce=add, late=late),
             "session": Sessions("session", int, gap=size, reduce=add, late=late),
         }
-        self.join = IntervalJoin(
-            "join", str, str, before=2 * SECOND, after=5 * SECOND, emit=emit, late=late
-        )
+        self.collecting = {
+            "all-tumbling": Collecting.tumbling("all-tumbling", str, size=size, late=late),
+            "all-hopping": Collecting.hopping(
+                "all-hopping", str, size=size, slide=4 * SECOND, late=late
+            ),
+            "all-session": Collecting.sessions("all-session", str, gap=size, late=late),
+            "all-day": DAYS[late],
+        }
+        join = partial(IntervalJoin, before=2 * SECOND, after=5 * SECOND, emit=emit, late=late)
+        self.joins: dict[str, IntervalJoin[str, str] | AsOfJoin[str, str]] = {
+            "join": join("join", str, str),
+            "outer": join("outer", str, str, unmatched=unmatched),
+            "as-of": AsOfJoin("as-of", str, str, emit=emit, unmatched=unmatched, late=late),
+        }
         self.calls = 0
 
     def handle(self, message: Message) -> Verdict:
@@ -73,15 +101,21 @@ class Conformance(StreamModule):
         return self.run(json.decode(message.text if header is None else header, list), message)
 
     def on_timer(self, timer: Timer) -> Verdict:
-        if self.join.owns(timer):
-            return self.join.resume(timer)
+        if keyed.get("broken") == b"":
+            return DeadLetter("broken")
+        if timer.owner in self.joins:
+            return self.joins[timer.owner].resume(timer)
+        if timer.owner in LISTS:
+            return LISTS[timer.owner].resume(timer)
+        if timer.owner in self.collecting:
+            return self.collecting[timer.owner].close(timer, partial(closed, timer))
+        if timer.owner == "calendar":
+            return closed(timer, calendar().close(timer))
         if ALARM.owns(timer):
             return report(timer.key, ALARM.fired(timer))
         if timer.owner not in self.windows:
             return self.run(json.decode(timer.value), timer)
-        window = self.windows[timer.owner].close(timer)
-        text = f"{window.start_ms}..{window.end_ms} {window.value}{mark(window.is_late)}"
-        return report(timer.key, text)
+        return closed(timer, self.windows[timer.owner].close(timer))
 
     def run(self, commands: list[Any], input: Message | Timer) -> Verdict:
         verdict: Verdict = Done()
@@ -124,7 +158,12 @@ class Conformance(StreamModule):
                 return Done(Output(topic="out", headers=[("h", "")] * size))
             case [name, number] if name in self.windows:
                 return self.windows[name].add(number)
-            case ["echo" | "describe" | "header" | "left" | "right", *_]:
+            case ["calendar", periods, number]:
+                CALENDAR.set(periods)
+                return calendar().add(number)
+            case ["collect", name, text]:
+                return self.collecting[name].add(text)
+            case [name, *_] if name.endswith(("echo", "describe", "header", "left", "right")):
                 if not isinstance(input, Message):
                     raise ValueError("the command needs a record")
                 return self.use_record(command, input)
@@ -140,10 +179,10 @@ class Conformance(StreamModule):
                 return Done(Output(message.value, topic="out", key=message.key, headers=headers))
             case ["header", name]:
                 return or_none(message.header_text(name))
-            case ["left", text]:
-                return self.join.left(message, text)
-            case ["right", text]:
-                return self.join.right(message, text)
+            case [name, text]:
+                owner, _, side = name.rpartition(".")
+                join = self.joins[owner or "join"]
+                return join.left(message, text) if side == "left" else join.right(message, text)
         times = (message.create_time_ms, message.append_time_ms, message.first_failed_time_ms)
         position = f"{message.topic}/{message.partition}/{message.offset}"
         return " ".join([position, str(message.attempt), *map(or_none, times)])
@@ -183,6 +222,10 @@ class Conformance(StreamModule):
                 return listed(f"{key}={value}" for key, value in SCORES.items(start, stop))
             case ["seen.add", key]:
                 return str(SEEN.set_if_absent(key, "yes")).lower()
+            case ["list.read", name]:
+                return summary(LISTS[name])
+            case ["list.length", name]:
+                return str(len(LISTS[name]))
             case ["random"]:
                 return f"{time.time_ns() // 1_000_000} {uuid.uuid4()} {random.random()}"
             case ["calls"]:
@@ -219,6 +262,12 @@ class Conformance(StreamModule):
                 SCORES.set(key, number)
             case ["scores.delete", key]:
                 SCORES.delete(key)
+            case ["list.push", name, text]:
+                LISTS[name].append(text)
+            case ["list.keep", name, count]:
+                LISTS[name].keep_last(count)
+            case ["list.clear", name]:
+                LISTS[name].clear()
             case ["http", method, path, body, reply_to, *more]:
                 url = self.config["url"] + path if path.startswith("/") else path
                 headers = {"x-test": "yes", **dict(*more)}
@@ -230,6 +279,26 @@ class Conformance(StreamModule):
 def emit(pair: Pair[str, str]) -> Output | None:
     text = f"{pair.left}@{pair.left_time_ms} {pair.right}@{pair.right_time_ms}{mark(pair.is_late)}"
     return None if pair.right == "skip" else Output(text, topic="out", key=pair.key)
+
+
+def unmatched(record: Unmatched[str]) -> Output:
+    text = f"{record.left}@{record.left_time_ms} none{mark(record.is_late)}"
+    return Output(text, topic="out", key=record.key)
+
+
+def calendar() -> Calendar[int]:
+    period, zone = CALENDAR.get("").split(" ")
+    return Calendar("calendar", int, period=Period(period), zone=zone, reduce=operator.add)
+
+
+def closed(timer: Timer, window: Window[int] | Window[Iterable[str]]) -> Verdict:
+    value = window.value if isinstance(window.value, int) else summary(window.value)
+    return report(timer.key, f"{window.start_ms}..{window.end_ms} {value}{mark(window.is_late)}")
+
+
+def summary(values: Iterable[str]) -> str:
+    items = list(values)
+    return str(len(items)) if len(items) > 100 else listed(items)
 
 
 def time_of(domain: str) -> int:

@@ -7,10 +7,13 @@
 //!
 //! A late record without an output sets the timer `NAME/unpaired/SIDE/…`, which reports it as a dead
 //! letter, and notes that name, which sorts after those of all records. A later pair cancels the timer.
+//!
+//! In a left join, a left record without an output sets the timer `NAME/unmatched/TIME/…` instead, late or
+//! not. That has its own copy of the value, for a redrive. Any pair of the record cancels it.
 
 use std::time::Duration;
 
-use super::codec::{decode_entry, store};
+use super::codec::{decode_entry, encode_entry, store};
 use super::name::Owner;
 use super::{Codec, Due, Late, TimeDomain, Timer, as_ms, keyed};
 use crate::{Context, Message, Output, Result, Verdict};
@@ -19,13 +22,12 @@ use crate::{Context, Message, Output, Result, Verdict};
 const STEP_RECORDS_MAX: usize = 1000;
 /// A call stops once it has read and produced this many bytes; the broker allows 4 MiB of outputs.
 const STEP_BYTES_MAX: usize = 1 << 20;
-/// How far in the past a scan's first timer is set. Each further one must be later, by 1 ms. While they
-/// are in the past, they fire before any record is handled or expires.
-const RESUME_LEAD_MS: u64 = 10_000;
 /// The section of the timers that report late records without an output.
 const UNPAIRED: &str = "unpaired/";
+/// The section of the timers that emit the left records of a left join that got no output.
+const UNMATCHED: &str = "unmatched/";
 
-/// Two records with the same key that an [`IntervalJoin`] has matched.
+/// Two records with the same key that a join has matched.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Pair<'a, L, R> {
@@ -43,9 +45,25 @@ pub struct Pair<'a, L, R> {
     pub is_late: bool,
 }
 
-/// An inner join of two sides by key: pairs each left record with the right records from `before`
+/// A left record for which a join has no output.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Unmatched<'a, L> {
+    /// Its key.
+    pub key: &'a [u8],
+    /// Its value.
+    pub left: &'a L,
+    /// Its event time, in milliseconds since the Unix epoch.
+    pub left_time_ms: u64,
+    /// Whether it was late, so that a partner may have expired; see [`Late::Emit`].
+    pub is_late: bool,
+}
+
+pub(super) type EmitUnmatched<L> = fn(Unmatched<'_, L>) -> Result<Option<Output>>;
+
+/// A join of two sides by key: pairs each left record with the right records from `before`
 /// earlier to `after` later in event time, inclusive. Records are stored until the watermark has passed
-/// the last time that they can match.
+/// the last time that they can match. It is an inner join, unless it has [`unmatched`](Self::unmatched).
 ///
 /// ```
 /// use logmill_module::{prelude::*, stream::*};
@@ -80,6 +98,7 @@ pub struct IntervalJoin<L, R> {
     right: Side,
     late: Late,
     emit: fn(Pair<'_, L, R>) -> Result<Option<Output>>,
+    unmatched: Option<EmitUnmatched<L>>,
 }
 
 #[derive(Debug)]
@@ -138,13 +157,26 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
     ) -> Self {
         let left = Side { records: "left/", timers: "resume/left/", reach_ms: as_ms(after) };
         let right = Side { records: "right/", timers: "resume/right/", reach_ms: as_ms(before) };
-        Self { owner: Owner::new(name), left, right, late: Late::DeadLetter, emit }
+        Self { owner: Owner::new(name), left, right, late: Late::DeadLetter, emit, unmatched: None }
+    }
+
+    /// Makes this a left join. `emit` is called once for each left record that has no pair with an output,
+    /// in a timer, when the watermark has passed the last time that it can match.
+    ///
+    /// # Panics
+    /// If `after` is no bound.
+    #[must_use]
+    pub const fn unmatched(mut self, emit: fn(Unmatched<'_, L>) -> Result<Option<Output>>) -> Self {
+        assert!(self.left.reach_ms != u64::MAX, "a left join needs a bound for `after`");
+        self.unmatched = Some(emit);
+        self
     }
 
     /// Sets the policy for late records; the default is [`Late::DeadLetter`]. A record is late if it is
     /// behind the watermark, unless the other side never expires. With [`Late::Emit`], it is paired with
     /// the records that are still stored, and with later ones. If that gives no output, it is reported as
-    /// the dead letter `late`: at once, or by a timer when no further partner can arrive.
+    /// the dead letter `late`: at once, or by a timer when no further partner can arrive. A left join
+    /// emits such a left record as unmatched instead.
     #[must_use]
     pub const fn late(mut self, late: Late) -> Self {
         self.late = late;
@@ -158,7 +190,19 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
     /// Also those of `emit`.
     #[track_caller]
     pub fn left(&self, message: &Message, value: L) -> Result<Verdict> {
-        self.step_left(&Scan::begin(message, &self.right)?, value)
+        let mut scan = Scan::begin(message, &self.right)?;
+        if self.unmatched.is_none() {
+            return self.step_left(&scan, value);
+        }
+        scan.is_unpaired = false;
+        let name = self.owner.name(UNMATCHED, &scan.id);
+        let copy = (scan.is_late, encode_entry(&name, &value)?);
+        let verdict = self.step_left(&scan, value)?;
+        if verdict == Verdict::done([]) {
+            let last_ms = scan.id.0.saturating_add(self.left.reach_ms);
+            store(&name, &copy, Some(Due::timer(TimeDomain::Event, last_ms)))?;
+        }
+        Ok(verdict)
     }
 
     /// Like [`left`](Self::left), for the right side.
@@ -176,7 +220,7 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
         self.owner.owns(timer)
     }
 
-    /// Continues with the pairs of a record, and returns done with their outputs. For the timer of a
+    /// Returns done with the outputs of a record's further pairs, or of an unmatched one. For the timer of a
     /// late record that got no output, returns the dead letter `late`.
     ///
     /// # Errors
@@ -186,6 +230,11 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
         let Timer { key, name, .. } = timer;
         if name.starts_with(&self.owner.prefix(UNPAIRED)) {
             return Ok(Verdict::dead_letter("late"));
+        }
+        if let Some((left_time_ms, _)) = self.owner.key::<(u64, String)>(UNMATCHED, name) {
+            let (is_late, left) = decode_entry(name, &timer.value)?;
+            let record = Unmatched { key, left: &left, left_time_ms, is_late };
+            return Ok(Verdict::done(self.unmatched.map_or(Ok(None), |emit| emit(record))?));
         }
         let is_left = name.starts_with(&self.owner.prefix(self.left.timers));
         let section = if is_left { self.left.timers } else { self.right.timers };
@@ -214,6 +263,18 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
         self.step(scan, [&self.right, &self.left], value, |right, left, left_time_ms| {
             (self.emit)(Pair { key, left, right, left_time_ms, right_time_ms, is_late })
         })
+    }
+
+    /// Cancels the timer of the left record with this name. Returns the size of that change.
+    #[track_caller]
+    fn cancel_unmatched(&self, key: &[u8], left: &str) -> Result<usize> {
+        let id: String = self.owner.require_key(self.left.records, left)?;
+        let timer = self.owner.name(UNMATCHED, &id);
+        if keyed::get(&timer).is_none() {
+            return Ok(0);
+        }
+        keyed::delete(&timer);
+        Ok(key.len() + timer.len())
     }
 
     /// Pairs a record with as many of the other side as one call may, and stores it.
@@ -251,11 +312,7 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
                 break;
             }
             if count == STEP_RECORDS_MAX || bytes >= STEP_BYTES_MAX {
-                let at_ms = match &scan.resumed {
-                    Some((_, at_ms)) => at_ms + 1,
-                    None => keyed::processing_time_ms().saturating_sub(RESUME_LEAD_MS),
-                };
-                let due = Due::timer(TimeDomain::Processing, at_ms);
+                let due = Due::next_step(scan.resumed.as_ref().map(|(_, at_ms)| *at_ms));
                 let lateness = match scan.is_unpaired && outputs.is_empty() {
                     true => "unpaired".to_owned(),
                     false => scan.is_late.to_string(),
@@ -273,6 +330,10 @@ impl<L: Codec, R: Codec> IntervalJoin<L, R> {
                 outputs.push(output);
                 if passed.starts_with(&unpaired) {
                     keyed::delete(&passed);
+                }
+                if self.unmatched.is_some() {
+                    let left = if own.records == self.left.records { &name } else { &entry.name };
+                    bytes += self.cancel_unmatched(scan.key, left)?;
                 }
             }
             bytes += entry.value.len();

@@ -28,6 +28,10 @@ pub const SCAN_ENTRIES_MAX: u32 = 1000;
 /// The size of the first page of [`entries`]. Pages grow, so that a short range reads little past its end.
 const FIRST_PAGE: u32 = 8;
 
+/// How far in the past the first timer of a long task is set. Each further one must be later, by 1 ms.
+/// While they are in the past, they fire before any record is handled or expires.
+const STEP_LEAD_MS: u64 = 10_000;
+
 /// The clock that a due time refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TimeDomain {
@@ -77,6 +81,13 @@ impl Due {
     #[must_use]
     pub const fn expiry(domain: TimeDomain, at_ms: u64) -> Self {
         Self { domain, at_ms, is_timer: false }
+    }
+
+    /// The timer that continues a task at once, given the due time of the task's current timer.
+    pub(super) fn next_step(timer_ms: Option<u64>) -> Self {
+        // Due entries of both clocks fire by time, and the watermark may advance between the steps.
+        let first_ms = || processing_time_ms().min(event_time_ms()).saturating_sub(STEP_LEAD_MS);
+        Self::timer(TimeDomain::Processing, timer_ms.map_or_else(first_ms, |at_ms| at_ms + 1))
     }
 }
 
@@ -129,6 +140,15 @@ pub(super) fn paged(prefix: String, after: Option<String>) -> impl Iterator<Item
         Some(page)
     };
     iter::from_fn(next_page).flatten()
+}
+
+/// The entries between two names, without those.
+pub(super) fn between(
+    prefix: String,
+    after: String,
+    before: String,
+) -> impl Iterator<Item = Entry> {
+    paged(prefix, Some(after)).take_while(move |entry| entry.name < before)
 }
 
 /// Whether a page is short and far from the limit in bytes, which saves the scan for an empty one.

@@ -1,5 +1,7 @@
 //! Tests the stream library and the test driver; windows and joins against naive models.
 
+mod collecting;
+mod left_joins;
 mod sessions;
 
 use std::collections::BTreeMap;

@@ -12,11 +12,11 @@ use crate::Result;
 
 /// A time to live in milliseconds, if any.
 #[derive(Debug, Clone, Copy)]
-struct Ttl(Option<(TimeDomain, u64)>);
+pub(super) struct Ttl(pub(super) Option<(TimeDomain, u64)>);
 
 impl Ttl {
     /// The due time of an entry that is written now.
-    fn due(self) -> Option<Due> {
+    pub(super) fn due(self) -> Option<Due> {
         let (domain, ms) = self.0?;
         // An out-of-order record must not write an entry that has already expired.
         let from_ms = domain.time_ms().max(domain.clock_ms());

@@ -23,8 +23,8 @@ use super::name::Owner;
 use super::{Codec, Due, Late, TimeDomain, Timer, as_ms, decimal, keyed};
 use crate::{Context, Result, Verdict};
 
-const OPEN: &str = "";
-const LATE: &str = "late/";
+pub(super) const OPEN: &str = "";
+pub(super) const LATE: &str = "late/";
 /// Names the latest session. It sorts after all slots, and before [`LATE`].
 const LAST: &str = "last";
 /// The largest value under [`LAST`]. Moving it to its slot counts toward the changes of a call.
@@ -37,7 +37,7 @@ pub struct Window<T> {
     pub start_ms: u64,
     /// The millisecond after its last.
     pub end_ms: u64,
-    /// The aggregate of its records.
+    /// The aggregate of its records, or the elements of a [`Collecting`](super::Collecting) window.
     pub value: T,
     /// Whether this is a separate result of a late record; see [`Late::Emit`].
     pub is_late: bool,
@@ -45,19 +45,19 @@ pub struct Window<T> {
 
 /// What all kinds of windows have.
 #[derive(Debug)]
-struct Common<T> {
-    owner: Owner,
-    domain: TimeDomain,
-    late: Late,
-    reduce: fn(T, T) -> T,
+pub(super) struct Common<T> {
+    pub(super) owner: Owner,
+    pub(super) domain: TimeDomain,
+    pub(super) late: Late,
+    pub(super) reduce: fn(T, T) -> T,
 }
 
 impl<T: Codec> Common<T> {
-    const fn new(name: &'static str, reduce: fn(T, T) -> T) -> Self {
+    pub(super) const fn new(name: &'static str, reduce: fn(T, T) -> T) -> Self {
         Self { owner: Owner::new(name), domain: TimeDomain::Event, late: Late::DeadLetter, reduce }
     }
 
-    fn merge(&self, earlier: Option<T>, value: T) -> T {
+    pub(super) fn merge(&self, earlier: Option<T>, value: T) -> T {
         match earlier {
             Some(earlier) => (self.reduce)(earlier, value),
             None => value,
@@ -83,6 +83,24 @@ impl<T: Codec> Common<T> {
         Verdict::done([])
     }
 
+    /// Changes the aggregate of the only window of the current record.
+    #[inline]
+    #[track_caller]
+    pub(super) fn update(
+        &self,
+        end_ms: u64,
+        change: impl FnOnce(Option<T>) -> T,
+    ) -> Result<Verdict> {
+        let (mut name, mut aggregate) = self.load(OPEN, end_ms)?;
+        if aggregate.is_none() && end_ms <= self.domain.clock_ms() {
+            if let Some(verdict) = self.late.rejection() {
+                return Ok(verdict);
+            }
+            (name, aggregate) = self.load(LATE, end_ms)?;
+        }
+        self.store(&name, &change(aggregate), end_ms)
+    }
+
     /// Whether a timer, which must be of this owner, has the result of a late record.
     #[track_caller]
     fn is_late(&self, timer: &Timer) -> Result<bool> {
@@ -93,7 +111,7 @@ impl<T: Codec> Common<T> {
 
     /// The window of a timer of this owner, with the timer's value.
     #[track_caller]
-    fn fired<V: Codec>(&self, timer: &Timer, size_ms: u64) -> Result<Window<V>> {
+    pub(super) fn fired<V: Codec>(&self, timer: &Timer, size_ms: u64) -> Result<Window<V>> {
         let is_late = self.is_late(timer)?;
         let end_ms = timer.at_ms.saturating_add(1);
         let value = decode_entry(&timer.name, &timer.value)?;
@@ -101,7 +119,7 @@ impl<T: Codec> Common<T> {
     }
 }
 
-const fn length_ms(length: Duration) -> u64 {
+pub(super) const fn length_ms(length: Duration) -> u64 {
     let ms = as_ms(length);
     assert!(ms > 0, "the size, slide or gap of a window must be at least 1 ms");
     ms
@@ -130,6 +148,8 @@ macro_rules! common_methods {
         }
     };
 }
+
+pub(super) use common_methods;
 
 /// Windows of a fixed size that don't overlap, aligned to the Unix epoch.
 ///
@@ -189,16 +209,8 @@ impl<T: Codec> Tumbling<T> {
 
     #[track_caller]
     fn update(&self, change: impl FnOnce(Option<T>) -> T) -> Result<Verdict> {
-        let Common { domain, late, .. } = self.common;
-        let end_ms = last_end_ms(domain.time_ms(), self.size_ms, self.size_ms)?;
-        let (mut name, mut aggregate) = self.common.load(OPEN, end_ms)?;
-        if aggregate.is_none() && end_ms <= domain.clock_ms() {
-            if let Some(verdict) = late.rejection() {
-                return Ok(verdict);
-            }
-            (name, aggregate) = self.common.load(LATE, end_ms)?;
-        }
-        self.common.store(&name, &change(aggregate), end_ms)
+        let end_ms = last_end_ms(self.common.domain.time_ms(), self.size_ms, self.size_ms)?;
+        self.common.update(end_ms, change)
     }
 
     /// Returns the window that a timer closes.
@@ -213,7 +225,7 @@ impl<T: Codec> Tumbling<T> {
 
 /// The end of the last window that contains a time, if one begins at each multiple of `slide_ms`.
 #[track_caller]
-fn last_end_ms(time_ms: u64, size_ms: u64, slide_ms: u64) -> Result<u64> {
+pub(super) fn last_end_ms(time_ms: u64, size_ms: u64, slide_ms: u64) -> Result<u64> {
     let end_ms = (time_ms - time_ms % slide_ms).checked_add(size_ms);
     end_ms.context(format_args!("time {time_ms} is too large for a window"))
 }
@@ -379,8 +391,8 @@ impl<T: Codec + Clone> Hopping<T> {
 /// begins a new one, or is late if that would have closed too.
 #[derive(Debug)]
 pub struct Sessions<T> {
-    common: Common<T>,
-    gap_ms: u64,
+    pub(super) common: Common<T>,
+    pub(super) gap_ms: u64,
 }
 
 /// The start, the end and the aggregate.

@@ -5,9 +5,13 @@ it in unit tests, and `logmill module deploy` builds it into a WebAssembly compo
 """
 
 from . import clock, http, idempotency, json, keyed, log, random, state
+from ._as_of import AsOfJoin
+from ._calendar import Calendar, Period
 from ._codec import Codec
+from ._collecting import Collecting
 from ._config import Config, ConfigError
-from ._join import IntervalJoin, Pair
+from ._join import IntervalJoin, Pair, Unmatched
+from ._list import ListState
 from ._message import Message, Output
 from ._module import Consumer, Filter, Router, StreamModule
 from ._owner import MapKey
@@ -20,8 +24,11 @@ from .json import DecodeError
 from .keyed import Due, Entry, TimeDomain, Timer
 
 __all__ = [
+    "AsOfJoin",
+    "Calendar",
     "Claim",
     "Codec",
+    "Collecting",
     "Config",
     "ConfigError",
     "Consumer",
@@ -35,11 +42,13 @@ __all__ = [
     "Hopping",
     "IntervalJoin",
     "Late",
+    "ListState",
     "MapKey",
     "MapState",
     "Message",
     "Output",
     "Pair",
+    "Period",
     "Position",
     "Retry",
     "Router",
@@ -49,6 +58,7 @@ __all__ = [
     "TimeDomain",
     "Timer",
     "Tumbling",
+    "Unmatched",
     "ValueState",
     "Verdict",
     "Window",

@@ -122,6 +122,22 @@ def split_fields(name: str, data: bytes, count: int) -> list[bytes]:
     return [*fields, data[start:]]
 
 
+class Integers:
+    """The codec of a fixed number of integers, as fields."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._format = b"|".join([b"%d"] * count)
+
+    def encode(self, value: tuple[int, ...]) -> bytes:
+        return self._format % value
+
+    def decode(self, data: bytes) -> tuple[int, ...]:
+        if len(fields := data.split(b"|")) != self._count:
+            raise DecodeError(f"expected {self._count} integers")
+        return tuple(map(int, fields))
+
+
 def join_items(items: list[bytes]) -> bytes:
     """Ends each item with `;`, like a list in the Rust SDK."""
     data = b";".join(items) + b";"

@@ -7,6 +7,9 @@ second emits their pair. So each pair is emitted once, even if records arrive du
 
 A late record without an output sets the timer `NAME/unpaired/SIDE/...`, which reports it as a dead
 letter, and notes that name, which sorts after those of all records. A later pair cancels the timer.
+
+In a left join, a left record without an output sets the timer `NAME/unmatched/TIME/...` instead,
+late or not. That has its own copy of the value, for a redrive. Any pair of the record cancels it.
 """
 
 from collections.abc import Callable
@@ -29,9 +32,6 @@ R = TypeVar("R")
 _STEP_RECORDS_MAX = 1000
 # A call stops once it has read and produced this much; the broker allows 4 MiB of outputs.
 _STEP_BYTES_MAX = 1 << 20
-# How far in the past a scan's first timer is set. Each further one must be later, by 1 ms. While
-# they are in the past, they fire before any record is handled or expires.
-_RESUME_LEAD_MS = 10_000
 # How a stored record begins once its scan has passed all names.
 _FINISHED = join_fields(b"", b"")
 _IDS = key_format(tuple[int, str])
@@ -39,7 +39,7 @@ _IDS = key_format(tuple[int, str])
 
 @dataclass(init=False, frozen=True)
 class Pair(Generic[L, R]):
-    """Two records with the same key that an `IntervalJoin` has matched."""
+    """Two records with the same key that a join has matched."""
 
     key: bytes
     left: L
@@ -70,6 +70,22 @@ class Pair(Generic[L, R]):
 
 
 @dataclass(frozen=True)
+class Unmatched(Generic[L]):
+    """A left record for which a join has no output."""
+
+    key: bytes
+    left: L
+    left_time_ms: int
+    is_late: bool
+    """Whether it was late, so that a partner may have expired; see `Late.EMIT`."""
+
+    @property
+    def left_time(self) -> datetime:
+        """Its event time."""
+        return to_datetime(self.left_time_ms)
+
+
+@dataclass(frozen=True)
 class _Side:
     section: str
     prefix: str
@@ -96,15 +112,18 @@ class _Scan:
 
 
 class IntervalJoin(Owner, Generic[L, R]):
-    """An inner join by key: pairs each left record with the right records from `before` earlier to
+    """A join by key: pairs each left record with the right records from `before` earlier to
     `after` later in event time, inclusive. A bound of None keeps that side's partners forever.
 
     `emit` returns the output for a pair, or None to skip it. One call pairs at most 1,000 records
     or about 1 MiB. The rest follows in timers, so pass the join's timers to `resume`.
 
+    `unmatched` makes it a left join, which needs a bound for `after`. It is called once for each
+    left record that has no pair with an output, when the watermark has passed that bound.
+
     With `Late.EMIT`, a late record is paired with the records that are still stored, and with later
     ones. If that gives no output, it is reported as the dead letter `late`: at once, or by a timer
-    when no further partner can arrive.
+    when no further partner can arrive. A left join emits such a left record as unmatched instead.
     """
 
     def __init__(
@@ -116,16 +135,21 @@ class IntervalJoin(Owner, Generic[L, R]):
         before: timedelta | None,
         after: timedelta | None,
         emit: Callable[[Pair[L, R]], Output | None],
+        unmatched: Callable[[Unmatched[L]], Output | None] | None = None,
         late: Late = Late.DEAD_LETTER,
     ) -> None:
         super().__init__(name)
+        if unmatched and after is None:
+            raise ValueError("a left join needs a bound for after, got None")
         before_ms = U64_MAX if before is None else duration_ms("before", before)
         after_ms = U64_MAX if after is None else duration_ms("after", after)
         self._left = _Side("left/", f"{self.name}/left/", codec_for(left), after_ms)
         self._right = _Side("right/", f"{self.name}/right/", codec_for(right), before_ms)
         self._resume_prefix = f"{self.name}/resume/"
         self._unpaired_prefix = f"{self.name}/unpaired/"
+        self._unmatched_prefix = f"{self.name}/unmatched/"
         self._emit = emit
+        self._unmatched = unmatched
         self._rejection = REJECTIONS.get(Late(late))
 
     def left(self, message: Message, value: L) -> Verdict:
@@ -139,11 +163,18 @@ class IntervalJoin(Owner, Generic[L, R]):
         return self._begin(self._right, self._left, message, value)
 
     def resume(self, timer: Timer) -> Verdict:
-        """Continues with the pairs of a record, or returns the dead letter `late` for a late one
-        that got no output. Raises `ValueError` for another owner's timer.
+        """Emits a record's further pairs or an unmatched record, or returns the dead letter `late`
+        for a late one that got no output. Raises `ValueError` for another owner's timer.
         """
         if timer.name.startswith(self._unpaired_prefix):
             return REJECTIONS[Late.DEAD_LETTER]
+        if timer.name.startswith(self._unmatched_prefix):
+            time_ms, _ = self._key(self._unmatched_prefix, _IDS, timer.name)
+            lateness, data = split_fields(timer.name, timer.value, 2)
+            left = decode(self._left.codec, data, timer.name)
+            record = Unmatched(timer.key, left, time_ms, lateness == b"true")
+            output = self._unmatched(record) if self._unmatched else None
+            return DONE if output is None else Done(output)
         is_left = timer.name.startswith(self._resume_prefix + self._left.section)
         own, other = (self._left, self._right) if is_left else (self._right, self._left)
         id = self._key(self._resume_prefix + own.section, _IDS, timer.name)
@@ -165,7 +196,14 @@ class IntervalJoin(Owner, Generic[L, R]):
         scan = _Scan(own, other, message.key or b"", time_ms, id, data, is_late, is_late)
         # A time alone sorts before all names with that time.
         cursor = other.prefix + padded(max(time_ms - other.reach_ms, 0))
-        return self._step(scan, cursor, None)
+        if self._unmatched is None or own is self._right:
+            return self._step(scan, cursor, None)
+        scan.is_unpaired = False
+        if (verdict := self._step(scan, cursor, None)) == DONE:
+            copy = join_fields(b"true" if is_late else b"false", data)
+            due = Due.timer(min(time_ms + own.reach_ms, U64_MAX), _EVENT)
+            keyed.set(self._unmatched_prefix + id, copy, due)
+        return verdict
 
     def _step(self, scan: _Scan, cursor: str, timer: Timer | None) -> Verdict:
         """Pairs a record with as many of the other side as one call may, and stores it."""
@@ -187,7 +225,8 @@ class IntervalJoin(Owner, Generic[L, R]):
                 lateness = b"true" if scan.is_late else b"false"
                 if scan.is_unpaired and not outputs:
                     lateness = b"unpaired"
-                self._set_timer(scan, join_fields(lateness, stored), timer)
+                resume = self._resume_prefix + own.section + scan.id
+                keyed.set(resume, join_fields(lateness, stored), keyed._next_step(timer))
                 return Done(*outputs)
             passed, data = split_fields(entry.name, entry.value, 2)
             if not passed or passed.decode() >= name:
@@ -199,6 +238,9 @@ class IntervalJoin(Owner, Generic[L, R]):
                     outputs.append(output)
                     if passed and passed.decode().startswith(self._unpaired_prefix):
                         keyed.delete(passed.decode())
+                    if self._unmatched:
+                        left = name if own is self._left else entry.name
+                        size += self._cancel_unmatched(scan.key, left)
             size += len(entry.value)
             cursor = entry.name
         if scan.is_unpaired and not outputs:
@@ -222,6 +264,10 @@ class IntervalJoin(Owner, Generic[L, R]):
             raise wrong_type("the result of emit", "an Output or None", output)
         return output
 
-    def _set_timer(self, scan: _Scan, value: bytes, last: Timer | None) -> None:
-        at_ms = last.at_ms + 1 if last else max(keyed.processing_time_ms() - _RESUME_LEAD_MS, 0)
-        keyed.set(self._resume_prefix + scan.own.section + scan.id, value, Due.timer(at_ms))
+    def _cancel_unmatched(self, key: bytes, left: str) -> int:
+        """Cancels the timer of the left record with this name. Returns the size of that change."""
+        name = self._unmatched_prefix + left.removeprefix(self._left.prefix)
+        if keyed.get(name) is None:
+            return 0
+        keyed.delete(name)
+        return len(key) + len(name)

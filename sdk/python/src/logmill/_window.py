@@ -62,7 +62,7 @@ class Window(Generic[T]):
     start_ms: int
     end_ms: int
     value: T
-    """The aggregate of its records."""
+    """The aggregate of its records, or the values of a `Collecting` window."""
     is_late: bool = False
     """Whether this is a separate result of a late record; see `Late.EMIT`."""
 
@@ -110,25 +110,14 @@ class _Windows(Owner, Generic[T]):
         return is_late
 
 
-class Tumbling(_Windows[T]):
-    """Windows of a fixed size that don't overlap, aligned to the Unix epoch.
+class DisjointWindows(_Windows[T]):
+    """Windows of which exactly one contains each time."""
 
-    `reduce` combines a window's aggregate with the next value. With `TimeDomain.PROCESSING`, the
-    windows ignore the deployment's `event_time`, and no record is late.
-    """
+    def _start_ms(self, end_ms: int) -> int:
+        raise NotImplementedError
 
-    def __init__(
-        self,
-        name: str,
-        type: type[T] | Codec[T],
-        *,
-        size: timedelta,
-        reduce: Callable[[T, T], T],
-        late: Late = Late.DEAD_LETTER,
-        domain: TimeDomain = TimeDomain.EVENT,
-    ) -> None:
-        super().__init__(name, type, reduce, late, domain)
-        self._size_ms = _length_ms("size", size)
+    def _end_ms(self, time_ms: int) -> int:
+        raise NotImplementedError
 
     def add(self, value: T) -> Verdict:
         """Adds a value to the window of the current record. Returns `Done()`, or the verdict of
@@ -147,11 +136,11 @@ class Tumbling(_Windows[T]):
         is_late = self._is_late(timer)
         end_ms = timer.at_ms + 1
         value = decode(self._codec, timer.value, timer.name)
-        return Window(max(end_ms - self._size_ms, 0), end_ms, value, is_late)
+        return Window(self._start_ms(end_ms), end_ms, value, is_late)
 
     def _update(self, value: T, change: Callable[[T], T] | None) -> Verdict:
         """Adds `value`, or else applies `change` with `value` as its default."""
-        end_ms = _last_end_ms(current_ms(self._domain), self._size_ms, self._size_ms)
+        end_ms = self._end_ms(current_ms(self._domain))
         name, data = self._load(self._prefix, end_ms)
         if data is None and end_ms <= clock_ms(self._domain):
             if self._rejection:
@@ -162,6 +151,35 @@ class Tumbling(_Windows[T]):
         elif data is not None:
             value = self._reduce(decode(self._codec, data, name), value)
         return self._store(name, self._codec.encode(value), end_ms)
+
+
+class Tumbling(DisjointWindows[T]):
+    """Windows of a fixed size that don't overlap, aligned to the Unix epoch.
+
+    `reduce` combines a window's aggregate with the next value. With `TimeDomain.PROCESSING`, the
+    windows ignore the deployment's `event_time`, and no record is late.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        type: type[T] | Codec[T],
+        *,
+        size: timedelta,
+        reduce: Callable[[T, T], T],
+        late: Late = Late.DEAD_LETTER,
+        domain: TimeDomain = TimeDomain.EVENT,
+    ) -> None:
+        super().__init__(name, type, reduce, late, domain)
+        self._size_ms = length_ms("size", size)
+
+    def _start_ms(self, end_ms: int) -> int:
+        return max(end_ms - self._size_ms, 0)
+
+    def _end_ms(self, time_ms: int) -> int:
+        if (end_ms := time_ms - time_ms % self._size_ms + self._size_ms) > U64_MAX:
+            raise too_large(time_ms)
+        return end_ms
 
 
 class Hopping(_Windows[T]):
@@ -184,8 +202,8 @@ class Hopping(_Windows[T]):
         domain: TimeDomain = TimeDomain.EVENT,
     ) -> None:
         super().__init__(name, type, reduce, late, domain)
-        self._size_ms = _length_ms("size", size)
-        self._slide_ms = _length_ms("slide", slide)
+        self._size_ms = length_ms("size", size)
+        self._slide_ms = length_ms("slide", slide)
         if self._slide_ms > self._size_ms:
             raise ValueError(f"slide must not exceed the size of {size}, got {slide}")
 
@@ -194,7 +212,7 @@ class Hopping(_Windows[T]):
         of the `Late` policy if all have closed.
         """
         time_ms = current_ms(self._domain)
-        last_ms = _last_end_ms(time_ms, self._size_ms, self._slide_ms)
+        last_ms = last_end_ms(time_ms, self._size_ms, self._slide_ms)
         data = self._codec.encode(value)
         end_ms = self._first_end_ms(time_ms)
         entry = self._load(self._prefix, end_ms)
@@ -273,7 +291,7 @@ class Sessions(_Windows[T]):
         domain: TimeDomain = TimeDomain.EVENT,
     ) -> None:
         super().__init__(name, type, reduce, late, domain)
-        self._gap_ms = _length_ms("gap", gap)
+        self._gap_ms = length_ms("gap", gap)
         # Sorts after all slots, and before the results of late records.
         self._last = f"{self.name}/last"
 
@@ -282,7 +300,7 @@ class Sessions(_Windows[T]):
         the `Late` policy if that session would have closed.
         """
         time_ms = current_ms(self._domain)
-        own_end_ms = _last_end_ms(time_ms, self._gap_ms, 1)
+        own_end_ms = last_end_ms(time_ms, self._gap_ms, 1)
         last = self._last
         if (data := _host.current.keyed_get(last)) is not None:
             start_ms, end_ms, data = _split_session(last, data)
@@ -352,18 +370,22 @@ def _split_session(name: str, data: bytes) -> tuple[int, int, bytes]:
         raise DecodeError(f"invalid value in entry {name}: expected a session") from None
 
 
-def _length_ms(what: str, length: timedelta) -> int:
+def length_ms(what: str, length: timedelta) -> int:
     if (ms := duration_ms(what, length)) == 0:
         raise ValueError(f"{what} must be at least 1 ms, got {length}")
     return ms
 
 
-def _last_end_ms(time_ms: int, size_ms: int, slide_ms: int) -> int:
+def last_end_ms(time_ms: int, size_ms: int, slide_ms: int) -> int:
     """The end of the last window that contains a time, if one begins at each `slide_ms`."""
     end_ms = time_ms - time_ms % slide_ms + size_ms
     if end_ms > U64_MAX:
-        raise ValueError(f"time {time_ms} is too large for a window")
+        raise too_large(time_ms)
     return end_ms
+
+
+def too_large(time_ms: int) -> ValueError:
+    return ValueError(f"time {time_ms} is too large for a window")
 
 
 def _split_pane(name: str, item: bytes) -> tuple[int, bytes]:

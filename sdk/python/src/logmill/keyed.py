@@ -47,6 +47,9 @@ SCAN_ENTRIES_MAX = 1000
 """The most entries that a `scan` returns."""
 # Pages grow, so that a short range reads little past its end.
 _FIRST_PAGE = 8
+# How far in the past the first timer of a long task is set. Each further one must be later, by
+# 1 ms. While they are in the past, they fire before any record is handled or expires.
+_STEP_LEAD_MS = 10_000
 
 
 class TimeDomain(Enum):
@@ -180,6 +183,22 @@ def _read_entries(prefix: str, after: str | None) -> Iterator[_host.Scanned]:
                 return
         after = page[-1].name
         limit = min(limit * 4, SCAN_ENTRIES_MAX)
+
+
+def _read_between(prefix: str, after: str, before: str) -> Iterator[_host.Scanned]:
+    """The entries between two names, without those."""
+    for entry in _read_entries(prefix, after):
+        if entry.name >= before:
+            return
+        yield entry
+
+
+def _next_step(timer: Timer | None) -> Due:
+    """The timer that continues a task at once, given the task's current timer."""
+    if timer:
+        return Due.timer(timer.at_ms + 1)
+    # Due entries of both clocks fire by time, and the watermark may advance between the steps.
+    return Due.timer(max(min(processing_time_ms(), event_time_ms()) - _STEP_LEAD_MS, 0))
 
 
 def event_time() -> datetime:

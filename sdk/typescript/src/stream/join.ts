@@ -8,6 +8,9 @@
  *
  * A late record without an output sets the timer `NAME/unpaired/SIDE/…`, which reports it as a dead
  * letter, and notes that name, which sorts after those of all records. A later pair cancels the timer.
+ *
+ * In a left join, a left record without an output sets the timer `NAME/unmatched/TIME/…` instead, late or
+ * not. That has its own copy of the value, for a redrive. Any pair of the record cancels it.
  */
 
 import { type Bytes, type Data, toBytes } from "../bytes.js";
@@ -25,7 +28,7 @@ import {
   store,
 } from "./codec.js";
 import { tuple } from "./composite.js";
-import { Cursor, Due, type Timer, keyed } from "./keyed.js";
+import { Cursor, Due, type Timer, keyed, nextStep } from "./keyed.js";
 import { MapKey, Owner, requireKey } from "./name.js";
 import { type Late, checkLate, rejectLate } from "./window.js";
 
@@ -33,16 +36,11 @@ import { type Late, checkLate, rejectLate } from "./window.js";
 const STEP_RECORDS_MAX = 1000;
 /** A call stops once it has read and produced this many bytes; the broker allows 4 MiB of outputs. */
 const STEP_BYTES_MAX = 1 << 20;
-/**
- * How far in the past a scan's first timer is set. Each further one must be later, by 1 ms. While they
- * are in the past, they fire before any record is handled or expires.
- */
-const RESUME_LEAD_MS = 10_000;
 
 /** The event time and the position of a record. */
 const ID = MapKey.pair(MapKey.string);
 
-/** Two records with the same key that an `IntervalJoin` has matched. */
+/** Two records with the same key that a join has matched. */
 export interface Pair<L, R> {
   readonly key: Bytes;
   readonly left: L;
@@ -54,6 +52,9 @@ export interface Pair<L, R> {
   readonly isLate: boolean;
 }
 
+/** A left record for which a join has no output. If it is late, a partner may have expired. */
+export type Unmatched<L> = Omit<Pair<L, unknown>, "right" | "rightTimeMs">;
+
 /** The options of an `IntervalJoin`. */
 export interface JoinOptions<L, R> {
   /** How much earlier than a left record its partners may be. With `Infinity`, right records never expire. */
@@ -63,10 +64,15 @@ export interface JoinOptions<L, R> {
   /** Returns the output for a pair, or undefined to skip it. */
   emit: (pair: Pair<L, R>) => Output | undefined;
   /**
+   * Makes it a left join. It is called once for each left record that has no pair with an output, when
+   * the watermark has passed the last time that it can match.
+   */
+  unmatched?: ((record: Unmatched<L>) => Output | undefined) | undefined;
+  /**
    * The default is `dead-letter`. A record is late if it is behind the watermark, unless the other side
    * never expires. With `emit`, it is paired with the records that are still stored, and with later
    * ones. If that gives no output, it is reported as the dead letter `late`: at once, or by a timer
-   * when no further partner can arrive.
+   * when no further partner can arrive. A left join emits such a left record as unmatched instead.
    */
   late?: Late | undefined;
   left?: CodecOptions<L> | undefined;
@@ -85,9 +91,10 @@ interface Side {
 }
 
 /** A value that the codec of its side has encoded. */
-const ENCODED: Codec<Data> = { encode: (data) => data, decode: (bytes) => bytes };
+export const ENCODED: Codec<Data> = { encode: (data) => data, decode: (bytes) => bytes };
 /** The cursor of a record's scan, and its value. Later, the cursor is empty or names a timer. */
 const RECORD = tuple<[cursor: string, data: Data]>(Codec.text, ENCODED);
+const UNMATCHED = tuple<[isLate: boolean, data: Data]>(Codec.json(), ENCODED);
 const TIMER = tuple<[lateness: string, cursor: string, data: Data]>(
   Codec.text,
   Codec.text,
@@ -117,7 +124,6 @@ function createSide(
   reachMs: number,
   options: CodecOptions<unknown> = {},
 ): Side {
-  checkFields(`the ${side} side of ${name}`, options, CODEC_FIELDS);
   return {
     records: `${name}/${side}/`,
     timers: `${name}/resume/${side}/`,
@@ -127,14 +133,30 @@ function createSide(
   };
 }
 
+/** Checks the options that all joins have, and allows these further fields. */
+export function checkJoin<L, R>(
+  name: string,
+  options: Omit<JoinOptions<L, R>, "beforeMs" | "afterMs">,
+  fields: string[],
+): void {
+  const common = ["emit", "unmatched", "late", "left", "right"];
+  checkFields(`the options of ${name}`, options, [...fields, ...common]);
+  const { emit, unmatched, left = {}, right = {} } = options;
+  if (typeof emit !== "function") throw mismatch("emit", "a function", emit);
+  if (unmatched !== undefined && typeof unmatched !== "function")
+    throw mismatch("unmatched", "a function", unmatched);
+  checkFields(`the left side of ${name}`, left, CODEC_FIELDS);
+  checkFields(`the right side of ${name}`, right, CODEC_FIELDS);
+}
+
 function checkReach(what: string, ms: number): number {
   return ms === Infinity ? ms : checkInteger(what, ms);
 }
 
 /**
- * An inner join of two sides by key: pairs each left record with the right records from `beforeMs`
+ * A join of two sides by key: pairs each left record with the right records from `beforeMs`
  * earlier to `afterMs` later in event time, inclusive. Records are stored until the watermark has
- * passed the last time that they can match.
+ * passed the last time that they can match. It is an inner join, unless it has the option `unmatched`.
  *
  * One call pairs at most 1,000 records or about 1 MiB. The rest follows in timers, before the next
  * record, so **pass the join's timers to `resume`**.
@@ -144,18 +166,13 @@ export class IntervalJoin<L, R> extends Owner {
   readonly #right: Side;
   readonly #late: Late;
   readonly #emit: JoinOptions<L, R>["emit"];
+  readonly #unmatched: JoinOptions<L, R>["unmatched"];
+  readonly #unmatchedPrefix = `${this.name}/unmatched/`;
 
   constructor(name: string, options: JoinOptions<L, R>) {
     super(name);
-    checkFields(`the options of ${name}`, options, [
-      "beforeMs",
-      "afterMs",
-      "emit",
-      "late",
-      "left",
-      "right",
-    ]);
-    if (typeof options.emit !== "function") throw mismatch("emit", "a function", options.emit);
+    checkJoin(name, options, ["beforeMs", "afterMs"]);
+    if (options.unmatched) checkInteger("afterMs of a left join", options.afterMs);
     this.#left = createSide(name, "left", checkReach("afterMs", options.afterMs), options.left);
     this.#right = createSide(
       name,
@@ -165,6 +182,7 @@ export class IntervalJoin<L, R> extends Owner {
     );
     this.#late = checkLate(options.late);
     this.#emit = options.emit;
+    this.#unmatched = options.unmatched;
   }
 
   /**
@@ -181,11 +199,12 @@ export class IntervalJoin<L, R> extends Owner {
   }
 
   /**
-   * Continues with the pairs of a record, and returns done with their outputs. For the timer of a late
-   * record that got no output, returns the dead letter `late`.
+   * Returns done with the outputs of a record's further pairs, or of an unmatched one. For the timer of a
+   * late record that got no output, returns the dead letter `late`.
    */
   resume(timer: Timer): Verdict {
     if (timer.name.startsWith(`${this.name}/unpaired/`)) return rejectLate("dead-letter");
+    if (timer.name.startsWith(this.#unmatchedPrefix)) return this.#emitUnmatched(timer);
     const own = timer.name.startsWith(this.#left.timers) ? this.#left : this.#right;
     const id = requireKey(ID, own.timers, timer.name);
     const [lateness, cursor, data] = decode(TIMER, timer.name, timer.value);
@@ -201,6 +220,22 @@ export class IntervalJoin<L, R> extends Owner {
     });
   }
 
+  #emitUnmatched({ key, name, value }: Timer): Verdict {
+    const [leftTimeMs] = requireKey(ID, this.#unmatchedPrefix, name);
+    const [isLate, data] = decode(UNMATCHED, name, value);
+    const left = decode(this.#left.codec, name, data as Bytes) as L;
+    const output = this.#unmatched?.({ key, left, leftTimeMs, isLate });
+    return done(output === undefined ? [] : [checkOutput(output)]);
+  }
+
+  /** Cancels the timer of the left record with this name. Returns the size of that change. */
+  #cancelUnmatched(key: Bytes, left: string): number {
+    const name = this.#unmatchedPrefix + left.slice(this.#left.records.length);
+    if (!keyed.get(name)) return 0;
+    keyed.delete(name);
+    return key.length + name.length;
+  }
+
   #opposite(side: Side): Side {
     return side === this.#left ? this.#right : this.#left;
   }
@@ -212,17 +247,24 @@ export class IntervalJoin<L, R> extends Owner {
     if (isLate && this.#late !== "emit") return rejectLate(this.#late);
     const id: Scan["id"] = [timeMs, `${message.topic}/${message.partition}/${message.offset}`];
     const name = own.records + ID.format(id);
-    return this.#step(own, {
+    const data = encode(own.codec, name, value);
+    const isOuter = this.#unmatched !== undefined && own === this.#left;
+    const verdict = this.#step(own, {
       // Without a key, the broker fails the attempt at the first access to an entry.
       key: message.key ?? new Uint8Array(),
       id,
       name,
-      data: encode(own.codec, name, value),
+      data,
       isLate,
-      isUnpaired: isLate,
+      isUnpaired: isLate && !isOuter,
       // A time alone sorts before all names with that time.
       cursor: other.records + MapKey.integer.format(Math.max(timeMs - other.reachMs, 0)),
     });
+    if (isOuter && verdict.kind === "done" && verdict.outputs.length === 0) {
+      const due = Due.timer("event", timeMs + own.reachMs);
+      store(UNMATCHED, this.#unmatchedPrefix + ID.format(id), [isLate, data], due);
+    }
+    return verdict;
   }
 
   /** Pairs a record with as many of the other side as one call may, and stores it. */
@@ -240,10 +282,6 @@ export class IntervalJoin<L, R> extends Owner {
       const [otherMs] = requireKey(ID, other.records, entry.name);
       if (otherMs > lastMs) break;
       if (count++ === STEP_RECORDS_MAX || bytes >= STEP_BYTES_MAX) {
-        const atMs =
-          scan.resumedAtMs === undefined
-            ? Math.max(keyed.processingTimeMs() - RESUME_LEAD_MS, 0)
-            : scan.resumedAtMs + 1;
         store(RECORD, name, [cursor, scan.data], expiry);
         store(
           TIMER,
@@ -253,7 +291,7 @@ export class IntervalJoin<L, R> extends Owner {
             cursor,
             scan.data,
           ],
-          Due.timer("processing", atMs),
+          nextStep(scan.resumedAtMs),
         );
         return done(outputs);
       }
@@ -263,6 +301,8 @@ export class IntervalJoin<L, R> extends Owner {
         passed === "" || passed >= name ? this.#pair(own, scan, partner, otherMs) : undefined;
       if (output) outputs.push(output);
       if (output && passed.startsWith(other.unpaired)) keyed.delete(passed);
+      if (output && this.#unmatched)
+        bytes += this.#cancelUnmatched(scan.key, own === this.#left ? name : entry.name);
       bytes += entry.value.length + (output ? outputBytes(output) : 0);
       cursor = entry.name;
     }

@@ -219,3 +219,17 @@ export function timeMs(domain: TimeDomain): number {
 export function clockMs(domain: TimeDomain): number {
   return domain === "event" ? keyed.watermarkMs() : keyed.processingTimeMs();
 }
+
+/**
+ * How far in the past the first timer of a long task is set. Each further one must be later, by 1 ms.
+ * While they are in the past, they fire before any record is handled or expires.
+ */
+const STEP_LEAD_MS = 10_000;
+
+/** The timer that continues a task at once, given the due time of the task's current timer. */
+export function nextStep(timerMs: number | undefined): Due {
+  if (timerMs !== undefined) return Due.timer("processing", timerMs + 1);
+  // Due entries of both clocks fire by time, and the watermark may advance between the steps.
+  const nowMs = Math.min(keyed.processingTimeMs(), keyed.eventTimeMs());
+  return Due.timer("processing", Math.max(nowMs - STEP_LEAD_MS, 0));
+}

@@ -24,7 +24,7 @@ import {
 } from "./keyed.js";
 import { MapKey, Owner, foreignEntry, requireKey } from "./name.js";
 
-/** The options of a `ValueState` or `MapState`. */
+/** The options of a `ValueState`, `MapState` or `ListState`. */
 export interface StateOptions<T> extends CodecOptions<T> {
   /**
    * Makes a value expire this long after it was last written. In event time, that counts from the
@@ -33,16 +33,16 @@ export interface StateOptions<T> extends CodecOptions<T> {
   ttl?: { domain: TimeDomain; ms: number } | undefined;
 }
 
-type Ttl = StateOptions<unknown>["ttl"];
+export type Ttl = StateOptions<unknown>["ttl"];
 
-function checkTtl(ttl: Ttl): Ttl {
+export function checkTtl(ttl: Ttl): Ttl {
   if (ttl === undefined) return ttl;
   checkFields("ttl", ttl, ["domain", "ms"]);
   return { domain: checkDomain(ttl.domain), ms: checkInteger("ttl.ms", ttl.ms) };
 }
 
 /** The due time of an entry that is written now. */
-function expiry(ttl: NonNullable<Ttl>): Due {
+export function expiry(ttl: NonNullable<Ttl>): Due {
   // An out-of-order record must not write an entry that has already expired.
   const fromMs = Math.max(timeMs(ttl.domain), clockMs(ttl.domain));
   return Due.expiry(ttl.domain, Math.min(fromMs + ttl.ms, Number.MAX_SAFE_INTEGER));

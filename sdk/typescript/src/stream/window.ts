@@ -63,7 +63,7 @@ export interface Window<T> {
   readonly startMs: number;
   /** The millisecond after its last. */
   readonly endMs: number;
-  /** The aggregate of its records. */
+  /** The aggregate of its records, or the values of a `Collecting` window. */
   readonly value: T;
   /** Whether this is a separate result of a late record. */
   readonly isLate: boolean;
@@ -131,25 +131,31 @@ abstract class Windows<T, Stored> extends Owner {
   }
 }
 
-function nameAt(prefix: string, ms: number): string {
+export function tooLarge(atMs: number): RangeError {
+  return new RangeError(`time ${atMs} is too large for a window`);
+}
+
+export function nameAt(prefix: string, ms: number): string {
   return prefix + MapKey.integer.format(ms);
 }
 
 /** The end of the last window that contains a time, if one begins at each multiple of `slideMs`. */
-function lastEndMs(atMs: number, sizeMs: number, slideMs: number): number {
+export function lastEndMs(atMs: number, sizeMs: number, slideMs: number): number {
   const endMs = atMs - (atMs % slideMs) + sizeMs;
-  if (!Number.isSafeInteger(endMs)) throw new RangeError(`time ${atMs} is too large for a window`);
+  if (!Number.isSafeInteger(endMs)) throw tooLarge(atMs);
   return endMs;
 }
 
-/** Windows of a fixed size that don't overlap, aligned to the Unix epoch. */
-export class Tumbling<T> extends Windows<T, T> {
-  readonly #sizeMs: number;
+/** Divides time into windows. */
+export interface Grid {
+  /** The end of the window that contains a time. */
+  endMs(atMs: number): number;
+  startMs(endMs: number): number;
+}
 
-  constructor(name: string, options: WindowOptions<T> & { sizeMs: number }) {
-    super(name, options, ["sizeMs"], (codec) => codec);
-    this.#sizeMs = checkInteger("sizeMs", options.sizeMs, 1);
-  }
+/** Windows of which exactly one contains each time. */
+export abstract class DisjointWindows<T> extends Windows<T, T> {
+  protected abstract readonly grid: Grid;
 
   /**
    * Adds a value to the window of the current record. Returns done without outputs, or the verdict of
@@ -161,7 +167,7 @@ export class Tumbling<T> extends Windows<T, T> {
 
   /** Like `add`, but replaces the aggregate with the result of `change`. */
   aggregate(change: (aggregate: T | undefined) => T): Verdict {
-    const endMs = lastEndMs(timeMs(this.domain), this.#sizeMs, this.#sizeMs);
+    const endMs = this.grid.endMs(timeMs(this.domain));
     let name = nameAt(this.openPrefix, endMs);
     let aggregate = load(this.codec, name);
     if (aggregate === undefined && endMs <= clockMs(this.domain)) {
@@ -174,7 +180,35 @@ export class Tumbling<T> extends Windows<T, T> {
 
   /** Returns the window that a timer closes. Throws if these windows did not set it. */
   close(timer: Timer): Window<T> {
-    return this.fired(timer, this.#sizeMs);
+    return this.fired(timer, timer.atMs + 1 - this.grid.startMs(timer.atMs + 1));
+  }
+}
+
+class FixedGrid implements Grid {
+  readonly sizeMs: number;
+
+  constructor(sizeMs: number) {
+    this.sizeMs = checkInteger("sizeMs", sizeMs, 1);
+  }
+
+  endMs(atMs: number): number {
+    const endMs = atMs - (atMs % this.sizeMs) + this.sizeMs;
+    if (!Number.isSafeInteger(endMs)) throw tooLarge(atMs);
+    return endMs;
+  }
+
+  startMs(endMs: number): number {
+    return endMs - this.sizeMs;
+  }
+}
+
+/** Windows of a fixed size that don't overlap, aligned to the Unix epoch. */
+export class Tumbling<T> extends DisjointWindows<T> {
+  protected readonly grid: Grid;
+
+  constructor(name: string, options: WindowOptions<T> & { sizeMs: number }) {
+    super(name, options, ["sizeMs"], (codec) => codec);
+    this.grid = new FixedGrid(options.sizeMs);
   }
 }
 

@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use logmill_module::prelude::*;
@@ -15,6 +16,9 @@ const NOTE: ValueState<String> = ValueState::new("note").ttl(TimeDomain::Process
 const ALARM: ValueState<String> = ValueState::new("alarm");
 const SCORES: MapState<u64, i64> = MapState::new("scores");
 const SEEN: MapState<String, String> = MapState::new("seen").ttl(TimeDomain::Event, TEN_SECONDS);
+const LIST: ListState<String> = ListState::new("list");
+const RECENT: ListState<String> = ListState::new("recent").ttl(TimeDomain::Event, TEN_SECONDS);
+const CALENDAR: ValueState<String> = ValueState::new("periods");
 
 struct Conformance {
     config: Config,
@@ -23,6 +27,9 @@ struct Conformance {
     hopping: Hopping<i64>,
     sessions: Sessions<i64>,
     join: IntervalJoin<String, String>,
+    outer: IntervalJoin<String, String>,
+    as_of: AsOfJoin<String, String>,
+    collecting: BTreeMap<&'static str, Collecting<String>>,
     calls: u64,
 }
 
@@ -42,18 +49,23 @@ impl StreamModule for Conformance {
         };
         let seconds = Duration::from_secs;
         let sum = |a, b| a + b;
-        let join = IntervalJoin::new("join", seconds(2), seconds(5), |pair| {
-            let Pair { key, left, right, left_time_ms, right_time_ms, is_late, .. } = pair;
-            let text = format!("{left}@{left_time_ms} {right}@{right_time_ms}{}", mark(is_late));
-            Ok((right != "skip").then(|| Output::to("out").key(key).value(text)))
-        });
+        let join = |name| IntervalJoin::new(name, seconds(2), seconds(5), paired).late(late);
+        let collecting = [
+            ("all-tumbling", Collecting::tumbling("all-tumbling", TEN_SECONDS)),
+            ("all-hopping", Collecting::hopping("all-hopping", TEN_SECONDS, seconds(4))),
+            ("all-session", Collecting::sessions("all-session", TEN_SECONDS)),
+            ("all-day", Collecting::calendar("all-day", Period::Day, "Europe/Berlin")?),
+        ];
         Ok(Self {
             config: config.clone(),
             tumbling: Tumbling::new("tumbling", TEN_SECONDS, sum).late(late),
             wall: Tumbling::new("wall", TEN_SECONDS, sum).in_processing_time(),
             hopping: Hopping::new("hopping", TEN_SECONDS, seconds(5), sum).late(late),
             sessions: Sessions::new("session", TEN_SECONDS, sum).late(late),
-            join: join.late(late),
+            join: join("join"),
+            outer: join("outer").unmatched(unmatched),
+            as_of: AsOfJoin::new("as-of", paired).unmatched(unmatched).late(late),
+            collecting: collecting.map(|(name, windows)| (name, windows.late(late))).into(),
             calls: 0,
         })
     }
@@ -72,12 +84,25 @@ impl StreamModule for Conformance {
 
     fn on_timer(&mut self, timer: Timer) -> Result<Verdict> {
         let key = Some(timer.key.clone());
+        if keyed::get("broken").is_some_and(|value| value.is_empty()) {
+            return Ok(Verdict::dead_letter("broken"));
+        }
+        if let Some(windows) = self.collecting.get(timer.owner()) {
+            return windows.close(&timer, |Window { start_ms, end_ms, value, is_late }| {
+                let values = summary(value.iter())?;
+                Ok(report(key, format!("{start_ms}..{end_ms} {values}{}", mark(is_late))))
+            });
+        }
         let Window { start_ms, end_ms, value, is_late } = match timer.owner() {
             "tumbling" => self.tumbling.close(&timer)?,
             "wall" => self.wall.close(&timer)?,
             "hopping" => self.hopping.close(&timer)?,
             "session" => self.sessions.close(&timer)?,
             "join" => return self.join.resume(&timer),
+            "calendar" => calendar()?.close(&timer)?,
+            "outer" => return self.outer.resume(&timer),
+            "as-of" => return self.as_of.resume(&timer),
+            "list" | "recent" => return list_state(timer.owner()).resume(&timer),
             "alarm" => return Ok(report(key, ALARM.fired(&timer)?)),
             _ => {
                 let commands: Vec<Value> = serde_json::from_slice(&timer.value)?;
@@ -148,6 +173,15 @@ impl Conformance {
             "session" => self.sessions.add(args.integer(1))?,
             "left" => self.join.left(record()?, args.text(1).to_owned())?,
             "right" => self.join.right(record()?, args.text(1).to_owned())?,
+            "outer.left" => self.outer.left(record()?, args.text(1).to_owned())?,
+            "outer.right" => self.outer.right(record()?, args.text(1).to_owned())?,
+            "as-of.left" => self.as_of.left(record()?, args.text(1).to_owned())?,
+            "as-of.right" => self.as_of.right(record()?, args.text(1).to_owned())?,
+            "calendar" => {
+                CALENDAR.set(&args.text(1).to_owned())?;
+                calendar()?.add(args.integer(2))?
+            }
+            "collect" => self.collecting[args.text(1)].add(args.text(2).to_owned())?,
             _ => match self.answer(args, message)? {
                 Some(text) => return Ok(Effect::Answer(text)),
                 None => return self.change(args).map(|()| Effect::None),
@@ -196,6 +230,8 @@ impl Conformance {
                 list(pairs.iter().map(|(key, value)| format!("{key}={value}")))
             }
             "seen.add" => SEEN.set_if_absent(&name.to_owned(), &"yes".to_owned())?.to_string(),
+            "list.read" => summary(list_state(name).iter())?,
+            "list.length" => list_state(name).len()?.to_string(),
             "random" => format!("{} {} {}", clock::now_ms(), random::uuid(), random::number()),
             "calls" => self.calls.to_string(),
             _ => return Ok(None),
@@ -222,6 +258,9 @@ impl Conformance {
             }
             "scores.set" => SCORES.set(&args.number(1), &args.integer(2))?,
             "scores.delete" => SCORES.delete(&args.number(1)),
+            "list.push" => list_state(name).push(&args.text(2).to_owned())?,
+            "list.keep" => list_state(name).keep_last(args.number(2))?,
+            "list.clear" => list_state(name).clear()?,
             "http" => {
                 let path = args.text(2);
                 let base = if path.starts_with('/') { self.config.require("url")? } else { "" };
@@ -267,6 +306,39 @@ impl<'a> Args<'a> {
             _ => new(TimeDomain::Processing, keyed::processing_time_ms() + self.number(4)),
         }
     }
+}
+
+fn paired(pair: Pair<'_, String, String>) -> Result<Option<Output>> {
+    let Pair { key, left, right, left_time_ms, right_time_ms, is_late, .. } = pair;
+    let text = format!("{left}@{left_time_ms} {right}@{right_time_ms}{}", mark(is_late));
+    Ok((right != "skip").then(|| Output::to("out").key(key).value(text)))
+}
+
+fn unmatched(record: Unmatched<'_, String>) -> Result<Option<Output>> {
+    let text = format!("{}@{} none{}", record.left, record.left_time_ms, mark(record.is_late));
+    Ok(Some(Output::to("out").key(record.key).value(text)))
+}
+
+fn calendar() -> Result<Calendar<i64>> {
+    let periods = CALENDAR.get()?.unwrap_or_default();
+    let (period, zone) = periods.split_once(' ').context("expected a period and a zone")?;
+    let period = match period {
+        "day" => Period::Day,
+        "week" => Period::Week,
+        "month" => Period::Month,
+        "quarter" => Period::Quarter,
+        _ => Period::Year,
+    };
+    Calendar::new("calendar", period, zone, |a, b| a + b)
+}
+
+fn list_state(name: &str) -> ListState<String> {
+    if name == "recent" { RECENT } else { LIST }
+}
+
+fn summary(values: impl Iterator<Item = Result<String>>) -> Result<String> {
+    let values = values.collect::<Result<Vec<_>>>()?;
+    Ok(if values.len() > 100 { values.len().to_string() } else { list(values.into_iter()) })
 }
 
 fn report(key: Option<Vec<u8>>, text: String) -> Verdict {

@@ -1,23 +1,31 @@
 /** The conformance module: runs the commands in each record. `../../README.md` specifies them. */
 
 import {
+  AsOfJoin,
+  Calendar,
   Codec,
+  Collecting,
   Due,
   Hopping,
   IntervalJoin,
   type Late,
+  ListState,
   MapKey,
   MapState,
   Message,
   type Output,
+  type Pair,
+  type Period,
   Sessions,
   StreamModule,
   Table,
   type TimeDomain,
   type Timer,
   Tumbling,
+  type Unmatched,
   ValueState,
   Verdict,
+  type Window,
   clock,
   http,
   idempotency,
@@ -26,12 +34,18 @@ import {
   random,
   state,
 } from "@logmill/module";
+import moment from "moment-timezone";
 
 const count = new ValueState<number>("count");
 const note = new ValueState<string>("note", { ttl: { domain: "processing", ms: 10_000 } });
 const alarm = new ValueState<string>("alarm");
 const scores = new MapState<number, number>("scores", { key: MapKey.integer });
 const seen = new MapState<string, string>("seen", { ttl: { domain: "event", ms: 10_000 } });
+const lists: Record<string, ListState<string>> = {
+  list: new ListState("list"),
+  recent: new ListState("recent", { ttl: { domain: "event", ms: 10_000 } }),
+};
+const periods = new ValueState<string>("periods");
 const decoder = new TextDecoder();
 
 /** A name and its arguments. */
@@ -49,15 +63,26 @@ export default class Conformance extends StreamModule {
     hopping: new Hopping("hopping", { sizeMs: 10_000, slideMs: 5000, reduce, late: this.late }),
     session: new Sessions("session", { gapMs: 10_000, reduce, late: this.late }),
   };
-  join = new IntervalJoin<string, string>("join", {
+  collecting: Collecting<string>[] = [
+    Collecting.tumbling("all-tumbling", { sizeMs: 10_000, late: this.late }),
+    Collecting.hopping("all-hopping", { sizeMs: 10_000, slideMs: 4000, late: this.late }),
+    Collecting.sessions("all-session", { gapMs: 10_000, late: this.late }),
+    Collecting.calendar("all-day", {
+      period: "day",
+      zone: "Europe/Berlin",
+      zones: moment.tz,
+      late: this.late,
+    }),
+  ];
+  join = new IntervalJoin("join", { beforeMs: 2000, afterMs: 5000, late: this.late, emit });
+  outer = new IntervalJoin("outer", {
     beforeMs: 2000,
     afterMs: 5000,
     late: this.late,
-    emit({ key, left, right, leftTimeMs, rightTimeMs, isLate }) {
-      const value = `${left}@${leftTimeMs} ${right}@${rightTimeMs}${mark(isLate)}`;
-      return right === "skip" ? undefined : { topic: "out", key, value };
-    },
+    emit,
+    unmatched,
   });
+  asOf = new AsOfJoin("as-of", { late: this.late, emit, unmatched });
 
   handle(message: Message): Verdict {
     this.calls++;
@@ -67,16 +92,19 @@ export default class Conformance extends StreamModule {
   }
 
   override onTimer(timer: Timer): Verdict {
-    if (this.join.owns(timer)) return this.join.resume(timer);
+    if (keyed.get("broken")?.length === 0) return Verdict.deadLetter("broken");
+    for (const owner of [this.join, this.outer, this.asOf, ...Object.values(lists)]) {
+      if (owner.owns(timer)) return owner.resume(timer);
+    }
+    const collecting = this.collecting.find((windows) => windows.owns(timer));
+    if (collecting) return collecting.close(timer, (window) => closed(timer, window));
+    if (timer.owner === "calendar") return closed(timer, calendar().close(timer));
     if (alarm.owns(timer)) return report(timer, alarm.fired(timer));
     const window = Object.values(this.windows)
       .find((windows) => windows.owns(timer))
       ?.close(timer);
     if (!window) return this.run(JSON.parse(timer.text()), timer);
-    return report(
-      timer,
-      `${window.startMs}..${window.endMs} ${window.value}${mark(window.isLate)}`,
-    );
+    return closed(timer, window);
   }
 
   run(commands: Command[], input: Message | Timer): Verdict {
@@ -147,6 +175,19 @@ export default class Conformance extends StreamModule {
       case "left":
       case "right":
         return this.join[name](record(input), a);
+      case "outer.left":
+        return this.outer.left(record(input), a);
+      case "outer.right":
+        return this.outer.right(record(input), a);
+      case "as-of.left":
+        return this.asOf.left(record(input), a);
+      case "as-of.right":
+        return this.asOf.right(record(input), a);
+      case "calendar":
+        periods.set(a);
+        return calendar().add(b);
+      case "collect":
+        return this.collecting.find((windows) => windows.name === a)!.add(b);
       case "random":
         return `${Date.now()} ${crypto.randomUUID()} ${Math.random()}`;
       case "calls":
@@ -200,11 +241,45 @@ function stateCommand([name, a, b, c, d]: Command): Effect {
       return scores.delete(a);
     case "scores.range":
       return list(scores.entries({ gte: a, lt: b }), (pair) => pair.join("="));
+    case "list.push":
+      return lists[a]!.push(b);
+    case "list.keep":
+      return lists[a]!.keepLast(b);
+    case "list.clear":
+      return lists[a]!.clear();
+    case "list.read":
+      return summary(lists[a]!);
+    case "list.length":
+      return String(lists[a]!.length);
     case "seen.add":
       return String(seen.setIfAbsent(a, "yes"));
     default:
       throw new Error(`unknown command "${name}"`);
   }
+}
+
+function emit({ key, left, right, leftTimeMs, rightTimeMs, isLate }: Pair<string, string>) {
+  const value = `${left}@${leftTimeMs} ${right}@${rightTimeMs}${mark(isLate)}`;
+  return right === "skip" ? undefined : { topic: "out", key, value };
+}
+
+function unmatched({ key, left, leftTimeMs, isLate }: Unmatched<string>): Output {
+  return { topic: "out", key, value: `${left}@${leftTimeMs} none${mark(isLate)}` };
+}
+
+function calendar(): Calendar<number> {
+  const [period, zone] = periods.get()!.split(" ") as [Period, string];
+  return new Calendar("calendar", { period, zone, zones: moment.tz, reduce });
+}
+
+function closed(timer: Timer, window: Window<number | Iterable<string>>): Verdict {
+  const value = typeof window.value === "number" ? window.value : summary(window.value);
+  return report(timer, `${window.startMs}..${window.endMs} ${value}${mark(window.isLate)}`);
+}
+
+function summary(values: Iterable<string>): string {
+  const items = [...values];
+  return items.length > 100 ? String(items.length) : list(items, String);
 }
 
 function record(input: Message | Timer): Message {

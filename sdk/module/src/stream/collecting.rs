@@ -1,0 +1,401 @@
+//! Windows that keep each of their values as an entry.
+//!
+//! | name | value | purpose |
+//! |---|---|---|
+//! | `NAME/values/TIME/NUMBER` | its delay, and the value | an element; the number separates equal times |
+//! | `NAME/END` | the start | the timer of a window; that of a session is one of [`Sessions`] |
+//! | `NAME/open/END` | | keeps the elements of a hopping window until its timer is done |
+//! | `NAME/late/END/NUMBER` | the start, and the value | the timer of a late result |
+//! | `NAME/sweep/END/TIME/NUMBER` | the rest of a [`Selection`] | a timer that deletes the elements after this |
+//!
+//! **Elements are deleted only when the timers of all their windows are done**, so a redriven timer finds
+//! them. Meanwhile, other windows may get elements in the same range of time. An element's *arrival*, its
+//! time plus its delay, tells them apart: it is before the end of each of its windows, and not before
+//! that of any window that it has missed.
+
+use std::marker::PhantomData;
+use std::panic::Location;
+use std::time::Duration;
+
+#[cfg(feature = "calendar")]
+use super::calendar::{Period, Periods};
+use super::codec::{decode_entry, encode_entry, store};
+use super::name::Owner;
+use super::window::{Common, LATE, OPEN, common_methods, last_end_ms, length_ms};
+use super::{Codec, Due, Entry, Late, Sessions, TimeDomain, Timer, Window, keyed};
+use crate::{Error, Result, Verdict};
+
+// These sections sort after the names that [`Sessions`] scans.
+const VALUES: &str = "values/";
+const SWEEP: &str = "sweep/";
+const HOLDS: &str = "open/";
+/// The most hopping windows that contain a time. One call may have to open them all.
+const OVERLAP_MAX: u64 = 2000;
+/// A call stops deleting after this many bytes of entries, which leaves most of its changes to the module.
+const STEP_BYTES_MAX: usize = 256 << 10;
+/// What the broker counts for a change besides its key, name and value.
+const OVERHEAD_BYTES: usize = 128;
+
+/// The first and the last arrival, inclusive.
+type Arrivals = (u64, u64);
+
+/// The elements after a name and before a time, with these arrivals.
+#[derive(Debug, Clone)]
+struct Selection {
+    owner: Owner,
+    after: String,
+    end_ms: u64,
+    arrivals: Arrivals,
+}
+
+impl Selection {
+    fn new(owner: Owner, (start_ms, end_ms): (u64, u64), arrivals: Arrivals) -> Self {
+        // A time alone sorts before all names with that time.
+        Self { owner, after: owner.name(VALUES, &start_ms), end_ms, arrivals }
+    }
+
+    /// The entries in its range of time.
+    fn entries(&self) -> impl Iterator<Item = Entry> + use<> {
+        keyed::between(
+            self.owner.prefix(VALUES),
+            self.after.clone(),
+            self.owner.name(VALUES, &self.end_ms),
+        )
+    }
+
+    /// The encoded value of one of those entries, if it is selected.
+    fn value<'a>(&self, entry: &'a Entry) -> Result<Option<&'a [u8]>> {
+        let (time_ms, _): (u64, u64) = self.owner.require_key(VALUES, &entry.name)?;
+        let mut value = &entry.value[..];
+        let delay_ms = self.owner.require(&entry.name, u64::decode_part(&mut value, b'|').ok())?;
+        Ok((self.arrivals.0..=self.arrivals.1).contains(&(time_ms + delay_ms)).then_some(value))
+    }
+
+    /// Deletes as many elements as one call may, and sets a timer for the rest.
+    #[track_caller]
+    fn delete(mut self, timer: &Timer) -> Result<()> {
+        let mut bytes = 0;
+        for entry in self.entries() {
+            if bytes >= STEP_BYTES_MAX {
+                let cursor: String = self.owner.require_key(VALUES, &self.after)?;
+                let name = self.owner.name(SWEEP, &(timer.at_ms + 1, cursor));
+                let due = Due::timer(timer.domain, timer.at_ms);
+                return store(&name, &(self.end_ms, self.arrivals), Some(due));
+            }
+            if self.value(&entry)?.is_some() {
+                keyed::delete(&entry.name);
+            }
+            bytes += timer.key.len() + entry.name.len() + entry.value.len() + OVERHEAD_BYTES;
+            self.after = entry.name;
+        }
+        Ok(())
+    }
+}
+
+/// The values of a [`Collecting`] window, by time, and for equal times in the order of their arrival.
+#[derive(Debug)]
+pub struct Elements<T> {
+    source: Source,
+    element: PhantomData<fn() -> T>,
+}
+
+#[derive(Debug)]
+enum Source {
+    Stored(Selection),
+    Late(Entry),
+}
+
+impl<T: Codec> Elements<T> {
+    /// Iterates over the values. It reads pages as it goes, so they need not fit in memory.
+    #[track_caller]
+    pub fn iter(&self) -> impl Iterator<Item = Result<T>> {
+        let caller = Location::caller();
+        let (selection, late) = match &self.source {
+            Source::Stored(selection) => (Some(selection), None),
+            Source::Late(entry) => (None, Some(decode_entry(&entry.name, &entry.value))),
+        };
+        let stored = selection.into_iter().flat_map(|selection| {
+            selection.entries().filter_map(|entry| {
+                let value = selection.value(&entry).transpose()?;
+                Some(value.and_then(|value| decode_entry(&entry.name, value)))
+            })
+        });
+        stored.chain(late).map(move |value| value.map_err(|error| error.or_at(caller)))
+    }
+
+    /// Reads all values into memory.
+    #[track_caller]
+    pub fn to_vec(&self) -> Result<Vec<T>> {
+        self.iter().collect()
+    }
+}
+
+#[derive(Debug)]
+enum Shape {
+    Fixed {
+        size_ms: u64,
+        slide_ms: u64,
+    },
+    Sessions {
+        gap_ms: u64,
+    },
+    #[cfg(feature = "calendar")]
+    Calendar(Periods),
+}
+
+/// Windows that keep all their values, for results such as a median. Each value is stored once, as an
+/// entry of its own, so the cost of adding one does not depend on the window's size.
+///
+/// ```
+/// use logmill_module::{prelude::*, stream::*};
+///
+/// const READINGS: Collecting<u64> = Collecting::tumbling("readings", Duration::from_secs(60));
+///
+/// fn handle(message: Message) -> Result<Verdict> {
+///     READINGS.add(message.value_text()?.parse()?)
+/// }
+///
+/// fn on_timer(timer: Timer) -> Result<Verdict> {
+///     READINGS.close(&timer, |window| {
+///         let mut readings = window.value.to_vec()?;
+///         readings.sort_unstable();
+///         let median = readings[readings.len() / 2];
+///         Ok(Verdict::done([Output::new().key(timer.key.clone()).value(median.to_string())]))
+///     })
+/// }
+/// ```
+///
+/// One call reads a window, within its deadline. If it fails, the values stay until a retry or a redrive
+/// is done, and other windows are not affected.
+#[derive(Debug)]
+pub struct Collecting<T> {
+    common: Common<Arrivals>,
+    shape: Shape,
+    element: PhantomData<fn(T) -> T>,
+}
+
+impl<T: Codec> Collecting<T> {
+    const fn new(name: &'static str, shape: Shape) -> Self {
+        let common = Common::<Arrivals>::new(name, |a, b| (a.0.min(b.0), a.1.max(b.1)));
+        Self { common, shape, element: PhantomData }
+    }
+
+    /// Declares windows like [`Tumbling`](super::Tumbling).
+    ///
+    /// # Panics
+    /// If the name contains `/`, or the size is less than 1 ms.
+    #[must_use]
+    pub const fn tumbling(name: &'static str, size: Duration) -> Self {
+        Self::hopping(name, size, size)
+    }
+
+    /// Declares windows like [`Hopping`](super::Hopping).
+    ///
+    /// # Panics
+    /// If the name contains `/`, the slide is less than 1 ms, or the size is not 1 to 2,000 slides.
+    #[must_use]
+    pub const fn hopping(name: &'static str, size: Duration, slide: Duration) -> Self {
+        let (size_ms, slide_ms) = (length_ms(size), length_ms(slide));
+        assert!(
+            slide_ms <= size_ms && size_ms.div_ceil(slide_ms) <= OVERLAP_MAX,
+            "the size of a collecting window must be 1 to 2000 times its slide"
+        );
+        Self::new(name, Shape::Fixed { size_ms, slide_ms })
+    }
+
+    /// Declares windows like [`Sessions`]. Merging two moves no values.
+    ///
+    /// # Panics
+    /// If the name contains `/`, or the gap is less than 1 ms.
+    #[must_use]
+    pub const fn sessions(name: &'static str, gap: Duration) -> Self {
+        Self::new(name, Shape::Sessions { gap_ms: length_ms(gap) })
+    }
+
+    /// Declares windows like [`Calendar`](super::Calendar). Needs the feature `calendar`.
+    ///
+    /// # Errors
+    /// If `zone` is not an IANA name, such as `Europe/Berlin`.
+    ///
+    /// # Panics
+    /// If the name contains `/`.
+    #[cfg(feature = "calendar")]
+    #[track_caller]
+    pub fn calendar(name: &'static str, period: Period, zone: &str) -> Result<Self> {
+        Ok(Self::new(name, Shape::Calendar(Periods::new(period, zone)?)))
+    }
+
+    common_methods!();
+
+    /// Adds a value to those windows of the current record that are open. Returns done without outputs,
+    /// or the verdict of the [`Late`] policy if all have closed. With [`Late::Emit`], each closed window
+    /// gets a separate result with only this value.
+    #[track_caller]
+    pub fn add(&self, value: T) -> Result<Verdict> {
+        let Common { owner, domain, late, .. } = self.common;
+        let time_ms = domain.time_ms();
+        let value = encode_entry(owner.0, &value)?;
+        let arrival_ms = match self.shape {
+            Shape::Fixed { size_ms, slide_ms } => {
+                self.open(last_end_ms(time_ms, size_ms, slide_ms)?, size_ms, slide_ms, &value)?
+            }
+            Shape::Sessions { gap_ms } => self.open_session(gap_ms, &value)?,
+            #[cfg(feature = "calendar")]
+            Shape::Calendar(ref periods) => {
+                let (start_ms, end_ms) = periods.bounds_ms(time_ms)?;
+                self.open(end_ms, end_ms - start_ms, end_ms - start_ms, &value)?
+            }
+        };
+        let Some(arrival_ms) = arrival_ms else {
+            return Ok(late.rejection().unwrap_or_else(|| Verdict::done([])));
+        };
+        store(&free_name(owner, VALUES, time_ms), &(arrival_ms - time_ms, value), None)?;
+        Ok(Verdict::done([]))
+    }
+
+    /// Sets the timers of the current record's windows, of which the last ends at `last_ms`. Returns its
+    /// arrival, or None if all have closed.
+    fn open(&self, last_ms: u64, size_ms: u64, slide_ms: u64, value: &[u8]) -> Result<Option<u64>> {
+        let Common { owner, domain, .. } = self.common;
+        let (mut arrival_ms, clock_ms) = (domain.time_ms(), domain.clock_ms());
+        let has_timer = |end_ms: &u64| keyed::get(&owner.name(OPEN, end_ms)).is_some();
+        let slides = (0..=(last_ms - arrival_ms - 1) / slide_ms).rev();
+        let mut ends = slides.map(|count| last_ms - count * slide_ms).peekable();
+        while let Some(end_ms) = ends.next_if(|end_ms| *end_ms <= clock_ms && !has_timer(end_ms)) {
+            self.add_late(end_ms.saturating_sub(size_ms), end_ms, value)?;
+            arrival_ms = end_ms;
+        }
+        let Some(&first_ms) = ends.peek() else { return Ok(None) };
+        // An element that is in both the first window and the last has opened them all.
+        if first_ms < last_ms {
+            let after = owner.name(VALUES, &(last_ms - size_ms));
+            let next = keyed::scan(&owner.prefix(VALUES), Some(&after), 1).pop();
+            if next.is_some_and(|entry| entry.name < owner.name(VALUES, &first_ms)) {
+                return Ok(Some(arrival_ms));
+            }
+        }
+        for end_ms in ends.filter(|end_ms| !has_timer(end_ms)) {
+            let due = Due::timer(domain, end_ms - 1);
+            store(&owner.name(OPEN, &end_ms), &end_ms.saturating_sub(size_ms), Some(due))?;
+            if slide_ms < size_ms {
+                keyed::set(&owner.name(HOLDS, &end_ms), "", None);
+            }
+        }
+        Ok(Some(arrival_ms))
+    }
+
+    /// Like [`open`](Self::open), for the current record's session.
+    #[track_caller]
+    fn open_session(&self, gap_ms: u64, value: &[u8]) -> Result<Option<u64>> {
+        let time_ms = self.common.domain.time_ms();
+        let arrival_ms = time_ms.max(self.common.domain.clock_ms());
+        match self.session_timers(gap_ms).add((arrival_ms, arrival_ms))? {
+            Verdict::Done(_) => Ok(Some(arrival_ms)),
+            _ => self.add_late(time_ms, time_ms + gap_ms, value).map(|()| None),
+        }
+    }
+
+    fn session_timers(&self, gap_ms: u64) -> Sessions<Arrivals> {
+        Sessions { common: Common { late: Late::Drop, ..self.common }, gap_ms }
+    }
+
+    fn add_late(&self, start_ms: u64, end_ms: u64, value: &[u8]) -> Result<()> {
+        let Common { owner, domain, late: Late::Emit, .. } = self.common else { return Ok(()) };
+        let due = Due::timer(domain, end_ms - 1);
+        store(&free_name(owner, LATE, end_ms), &(start_ms, value.to_vec()), Some(due))
+    }
+
+    /// Calls `emit` with the window that a timer closes, and returns its verdict, which the handler must
+    /// return. If that is done, it deletes the values. A large window takes further timers for that, for
+    /// which this returns done without calling `emit`.
+    ///
+    /// # Errors
+    /// Also those of `emit`, if it does not [own](Self::owns) the timer, and if `emit` returns a drop,
+    /// which would keep the values forever.
+    #[track_caller]
+    pub fn close(
+        &self,
+        timer: &Timer,
+        emit: impl FnOnce(Window<&Elements<T>>) -> Result<Verdict>,
+    ) -> Result<Verdict> {
+        let (owner, name) = (self.common.owner, &timer.name);
+        if let Some((_, cursor)) = owner.key::<(u64, String)>(SWEEP, name) {
+            let (end_ms, arrivals) = decode_entry(name, &timer.value)?;
+            Selection { owner, after: owner.name(VALUES, &cursor), end_ms, arrivals }
+                .delete(timer)?;
+            return Ok(Verdict::done([]));
+        }
+        let end_ms = timer.at_ms.saturating_add(1);
+        let is_late = owner.key::<(u64, u64)>(LATE, name).is_some();
+        let emit = |start_ms, source| {
+            emit(Window {
+                start_ms,
+                end_ms,
+                value: &Elements { source, element: PhantomData },
+                is_late,
+            })
+        };
+        if is_late {
+            let (start_ms, value) = decode_entry(name, &timer.value)?;
+            return emit(start_ms, Source::Late(Entry { name: name.clone(), value }));
+        }
+        let (start_ms, arrivals) = if let Shape::Sessions { gap_ms } = self.shape {
+            let session = self.session_timers(gap_ms).close(timer)?;
+            (session.start_ms, session.value)
+        } else {
+            (self.common.fired(timer, 0)?.value, (0, timer.at_ms))
+        };
+        let selection = Selection::new(owner, (start_ms, end_ms), arrivals);
+        let verdict = emit(start_ms, Source::Stored(selection.clone()))?;
+        match (&verdict, &self.shape) {
+            (Verdict::Done(_), &Shape::Fixed { size_ms, slide_ms }) if slide_ms < size_ms => {
+                self.release(end_ms, size_ms, slide_ms)?.delete(timer)?;
+            }
+            (Verdict::Done(_), _) => selection.delete(timer)?,
+            (Verdict::Drop(_), _) => {
+                return Err(Error::new(
+                    "a drop would keep the window's values; return done instead",
+                ));
+            }
+            _ => {}
+        }
+        Ok(verdict)
+    }
+
+    /// Ends the hold of a hopping window, and returns those of its elements that no other needs.
+    #[track_caller]
+    fn release(&self, end_ms: u64, size_ms: u64, slide_ms: u64) -> Result<Selection> {
+        let Common { owner, domain, .. } = self.common;
+        keyed::delete(&owner.name(HOLDS, &end_ms));
+        let clock_ms = domain.clock_ms().clamp(end_ms, end_ms.saturating_add(size_ms));
+        // The ends of the nearest windows that are held, or that can still be opened.
+        let mut previous_ms = end_ms.saturating_sub(size_ms);
+        let mut next_ms = (clock_ms - (clock_ms - end_ms) % slide_ms).saturating_add(slide_ms);
+        for hold in keyed::paged(owner.prefix(HOLDS), Some(owner.name(HOLDS, &previous_ms))) {
+            let held_ms = owner.require_key(HOLDS, &hold.name)?;
+            if held_ms > end_ms {
+                next_ms = next_ms.min(held_ms);
+                break;
+            }
+            previous_ms = held_ms;
+        }
+        let range = (previous_ms, next_ms.saturating_sub(size_ms).min(end_ms));
+        Ok(Selection::new(owner, range, (0, end_ms.saturating_add(size_ms))))
+    }
+}
+
+/// The name with the first unused number for a time. A search, unlike a counter, needs no write, and
+/// makes names independent of the order of records with different times.
+fn free_name(owner: Owner, section: &str, time_ms: u64) -> String {
+    let name = |number: u64| owner.name(section, &(time_ms, number));
+    let is_used = |number| keyed::get(&name(number)).is_some();
+    let (mut used, mut free) = (0, 1);
+    while is_used(free) {
+        (used, free) = (free, free * 2);
+    }
+    while free - used > 1 {
+        let middle = u64::midpoint(used, free);
+        (used, free) = if is_used(middle) { (middle, free) } else { (used, middle) };
+    }
+    name(free)
+}

@@ -1,0 +1,302 @@
+"""Windows that keep each of their values as an entry, with the entries of the Rust SDK.
+
+| name | value | purpose |
+|---|---|---|
+| `NAME/values/TIME/NUMBER` | its delay, and the value | an element |
+| `NAME/END` | the start | the timer of a window; that of a session is one of `Sessions` |
+| `NAME/open/END` | | keeps the elements of a hopping window until its timer is done |
+| `NAME/late/END/NUMBER` | the start, and the value | the timer of a late result |
+| `NAME/sweep/END/TIME/NUMBER` | the rest of a selection | a timer that deletes later elements |
+
+Elements are deleted only when the timers of all their windows are done, so a redriven timer finds
+them. Meanwhile, other windows may get elements in the same range of time. An element's *arrival*,
+its time plus its delay, tells them apart: it is before the end of each of its windows, and not
+before that of any window that it has missed.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from datetime import timedelta
+from typing import Generic, NamedTuple, TypeVar
+
+from . import _host, keyed
+from ._calendar import Period, Periods
+from ._codec import Codec, Integers, codec_for, decode, split_fields
+from ._convert import wrong_type
+from ._owner import INTEGER_KEYS, Owner, clock_ms, current_ms, padded
+from ._verdict import DONE, Done, Drop, Verdict
+from ._window import REJECTIONS, Late, Sessions, Window, last_end_ms, length_ms
+from .keyed import Due, TimeDomain, Timer
+
+T = TypeVar("T")
+V = TypeVar("V")
+
+# The most hopping windows that contain a time. One call may have to open them all.
+_OVERLAP_MAX = 2000
+# A call stops deleting after this much, which leaves most of its changes to the module.
+_STEP_BYTES_MAX = 256 << 10
+# What the broker counts for a change besides its key, name and value.
+_OVERHEAD_BYTES = 128
+_SWEEP = Integers(3)
+_START = codec_for(int)
+
+
+class _Fixed(NamedTuple):
+    size_ms: int
+    slide_ms: int
+
+
+class _Selection(NamedTuple):
+    """The elements after a name and before a time, with an inclusive range of arrivals."""
+
+    prefix: str
+    after: str
+    """Without the prefix. A time alone sorts before all names with that time."""
+    end_ms: int
+    first_ms: int
+    last_ms: int
+
+    def entries(self) -> Iterator[tuple[_host.Scanned, bytes | None]]:
+        """The entries in its range of time, each with its encoded value if it is selected."""
+        prefix, after, end_ms, first_ms, last_ms = self
+        time = slice(len(prefix), len(prefix + padded(0)))
+        for entry in keyed._read_between(prefix, prefix + after, prefix + padded(end_ms)):
+            delay, _, data = entry.value.partition(b"|")
+            yield entry, data if first_ms <= int(entry.name[time]) + int(delay) <= last_ms else None
+
+
+class _Elements(Generic[T]):
+    def __init__(self, selection: _Selection, codec: Codec[T]) -> None:
+        self._selection = selection
+        self._codec = codec
+        self.is_closed = False
+
+    def __iter__(self) -> Iterator[T]:
+        entries = self._selection.entries()
+        while not self.is_closed and (found := next(entries, None)):
+            entry, data = found
+            if data is not None:
+                yield decode(self._codec, data, entry.name)
+        if self.is_closed:
+            raise RuntimeError("the values of a window can only be read until emit returns")
+
+
+class Collecting(Owner, Generic[T]):
+    """Windows that keep all their values, for results such as a median. Declare them with
+    `tumbling`, `hopping`, `sessions` or `calendar`.
+
+    Each value is stored once, as an entry of its own. One call reads a window, within its deadline.
+    If it fails, the values stay until a retry or a redrive is done; other windows are not affected.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        type: type[T] | Codec[T],
+        shape: _Fixed | Periods | Sessions[tuple[int, ...]],
+        late: Late,
+        domain: TimeDomain,
+    ) -> None:
+        super().__init__(name)
+        if not isinstance(domain, TimeDomain):
+            raise wrong_type("domain", "a TimeDomain", domain)
+        self._codec = codec_for(type)
+        self._shape = shape
+        self._rejection = REJECTIONS.get(Late(late))
+        self._domain = domain
+        # These sort after the names that `Sessions` scans.
+        self._values = f"{self.name}/values/"
+        self._holds = f"{self.name}/open/"
+        self._late = f"{self.name}/late/"
+        self._sweeps = f"{self.name}/sweep/"
+
+    @staticmethod
+    def tumbling(
+        name: str,
+        type: type[V] | Codec[V],
+        *,
+        size: timedelta,
+        late: Late = Late.DEAD_LETTER,
+        domain: TimeDomain = TimeDomain.EVENT,
+    ) -> "Collecting[V]":
+        """Declares windows like `Tumbling`."""
+        return Collecting.hopping(name, type, size=size, slide=size, late=late, domain=domain)
+
+    @staticmethod
+    def hopping(
+        name: str,
+        type: type[V] | Codec[V],
+        *,
+        size: timedelta,
+        slide: timedelta,
+        late: Late = Late.DEAD_LETTER,
+        domain: TimeDomain = TimeDomain.EVENT,
+    ) -> "Collecting[V]":
+        """Declares windows like `Hopping`. The size must be 1 to 2,000 slides."""
+        shape = _Fixed(length_ms("size", size), length_ms("slide", slide))
+        if not shape.slide_ms <= shape.size_ms <= shape.slide_ms * _OVERLAP_MAX:
+            raise ValueError(f"size must be 1 to {_OVERLAP_MAX} slides of {slide}, got {size}")
+        return Collecting(name, type, shape, late, domain)
+
+    @staticmethod
+    def sessions(
+        name: str,
+        type: type[V] | Codec[V],
+        *,
+        gap: timedelta,
+        late: Late = Late.DEAD_LETTER,
+        domain: TimeDomain = TimeDomain.EVENT,
+    ) -> "Collecting[V]":
+        """Declares windows like `Sessions`. Merging two moves no values."""
+        timers = Sessions(name, Integers(2), gap=gap, reduce=_merge_arrivals, domain=domain)
+        return Collecting(name, type, timers, late, domain)
+
+    @staticmethod
+    def calendar(
+        name: str,
+        type: type[V] | Codec[V],
+        *,
+        period: Period,
+        zone: str,
+        late: Late = Late.DEAD_LETTER,
+        domain: TimeDomain = TimeDomain.EVENT,
+    ) -> "Collecting[V]":
+        """Declares windows like `Calendar`."""
+        return Collecting(name, type, Periods(period, zone), late, domain)
+
+    def add(self, value: T) -> Verdict:
+        """Adds a value to the open windows of the current record. Returns `Done()`, or the verdict
+        of the `Late` policy if all have closed. With `Late.EMIT`, each closed window gets a
+        separate result with only this value.
+        """
+        time_ms = current_ms(self._domain)
+        data = self._codec.encode(value)
+        shape = self._shape
+        if isinstance(shape, _Fixed):
+            arrival_ms = self._open(time_ms, last_end_ms(time_ms, *shape), *shape, data)
+        elif isinstance(shape, Periods):
+            start_ms, end_ms = shape.bounds_ms(time_ms)
+            arrival_ms = self._open(time_ms, end_ms, end_ms - start_ms, end_ms - start_ms, data)
+        else:
+            arrival_ms = max(time_ms, clock_ms(self._domain))
+            if not isinstance(shape.add((arrival_ms, arrival_ms)), Done):
+                self._add_late(time_ms, time_ms + shape._gap_ms, data)
+                arrival_ms = None
+        if arrival_ms is None:
+            return self._rejection or DONE
+        keyed.set(_free_name(self._values, time_ms), b"%d|%b" % (arrival_ms - time_ms, data))
+        return DONE
+
+    def close(self, timer: Timer, emit: Callable[[Window[Iterable[T]]], Verdict]) -> Verdict:
+        """Calls `emit` with the window that a timer closes, and returns its verdict, which the
+        handler must return. The values are ordered by time and then arrival, and read page by page.
+
+        After `Done`, it deletes them. A large window takes further timers for that, for which this
+        returns `Done()` without calling `emit`. Raises `ValueError` for another owner's timer, and
+        for a `Drop`, which would keep the values forever.
+        """
+        name, end_ms, shape = timer.name, timer.at_ms + 1, self._shape
+        if name.startswith(self._sweeps):
+            after = name.removeprefix(self._sweeps).partition("/")[2]
+            self._delete(_Selection(self._values, after, *decode(_SWEEP, timer.value, name)), timer)
+            return DONE
+        if name.startswith(self._late):
+            start, data = split_fields(name, timer.value, 2)
+            return emit(Window(int(start), end_ms, [decode(self._codec, data, name)], True))
+        if isinstance(shape, Sessions):
+            session = shape.close(timer)
+            start_ms, arrivals = session.start_ms, session.value
+        else:
+            self._key(self._prefix, INTEGER_KEYS, name)
+            start_ms, arrivals = decode(_START, timer.value, name), (0, timer.at_ms)
+        selection = _Selection(self._values, padded(start_ms), end_ms, *arrivals)
+        elements = _Elements(selection, self._codec)
+        verdict = emit(Window(start_ms, end_ms, elements))
+        elements.is_closed = True
+        if not isinstance(verdict, Verdict):
+            raise wrong_type("the result of emit", "a Verdict", verdict)
+        if isinstance(verdict, Drop):
+            raise ValueError("a drop would keep the window's values; return Done() instead")
+        if isinstance(verdict, Done):
+            if isinstance(shape, _Fixed) and shape.slide_ms < shape.size_ms:
+                selection = self._release(end_ms, *shape)
+            self._delete(selection, timer)
+        return verdict
+
+    def _open(
+        self, time_ms: int, last_ms: int, size_ms: int, slide_ms: int, data: bytes
+    ) -> int | None:
+        """Sets the timers of the current record's windows, of which the last ends at `last_ms`.
+        Returns its arrival, or None if all have closed.
+        """
+        arrival_ms, now_ms = time_ms, clock_ms(self._domain)
+        first_ms = last_ms - (last_ms - time_ms - 1) // slide_ms * slide_ms
+        while first_ms <= now_ms and keyed.get(self._prefix + padded(first_ms)) is None:
+            self._add_late(max(first_ms - size_ms, 0), first_ms, data)
+            if first_ms == last_ms:
+                return None
+            arrival_ms, first_ms = first_ms, first_ms + slide_ms
+        # An element that is in both the first window and the last has opened them all.
+        if first_ms < last_ms:
+            after = self._values + padded(last_ms - size_ms)
+            found = _host.current.keyed_scan(self._values, after, 1)
+            if found and found[0].name < self._values + padded(first_ms):
+                return arrival_ms
+        for end_ms in range(first_ms, last_ms + 1, slide_ms):
+            if _host.current.keyed_get(name := self._prefix + padded(end_ms)) is None:
+                due = Due.timer(end_ms - 1, self._domain)
+                keyed.set(name, _START.encode(max(end_ms - size_ms, 0)), due)
+                if slide_ms < size_ms:
+                    keyed.set(self._holds + padded(end_ms), b"")
+        return arrival_ms
+
+    def _add_late(self, start_ms: int, end_ms: int, data: bytes) -> None:
+        if not self._rejection:
+            due = Due.timer(end_ms - 1, self._domain)
+            keyed.set(_free_name(self._late, end_ms), b"%d|%b" % (start_ms, data), due)
+
+    def _release(self, end_ms: int, size_ms: int, slide_ms: int) -> _Selection:
+        """Ends the hold of a hopping window, and returns its elements that no other needs."""
+        keyed.delete(self._holds + padded(end_ms))
+        now_ms = max(clock_ms(self._domain), end_ms)
+        # The ends of the nearest windows that are held, or that can still be opened.
+        previous_ms = max(end_ms - size_ms, 0)
+        next_ms = now_ms - (now_ms - end_ms) % slide_ms + slide_ms
+        for hold in keyed._read_entries(self._holds, self._holds + padded(previous_ms)):
+            if (held_ms := self._key(self._holds, INTEGER_KEYS, hold.name)) > end_ms:
+                next_ms = min(next_ms, held_ms)
+                break
+            previous_ms = held_ms
+        to_ms = min(max(next_ms - size_ms, 0), end_ms)
+        return _Selection(self._values, padded(previous_ms), to_ms, 0, end_ms + size_ms)
+
+    def _delete(self, selection: _Selection, timer: Timer) -> None:
+        """Deletes as many elements as one call may, and sets a timer for the rest."""
+        size, after = 0, ""
+        for entry, data in selection.entries():
+            if size >= _STEP_BYTES_MAX:
+                name = f"{self._sweeps}{padded(timer.at_ms + 1)}/{after.removeprefix(self._values)}"
+                rest = (selection.end_ms, selection.first_ms, selection.last_ms)
+                keyed.set(name, _SWEEP.encode(rest), Due.timer(timer.at_ms, timer.domain))
+                return
+            after = entry.name
+            if data is not None:
+                _host.current.keyed_delete(after)
+            size += len(timer.key) + len(after) + len(entry.value) + _OVERHEAD_BYTES
+
+
+def _merge_arrivals(a: tuple[int, ...], b: tuple[int, ...]) -> tuple[int, ...]:
+    return min(a[0], b[0]), max(a[1], b[1])
+
+
+def _free_name(section: str, time_ms: int) -> str:
+    """The name with the first unused number for a time. A search, unlike a counter, needs no write,
+    and makes names independent of the order of records with different times.
+    """
+    prefix, get = f"{section}{padded(time_ms)}/", _host.current.keyed_get
+    used, free = 0, 1
+    while get(prefix + padded(free)) is not None:
+        used, free = free, free * 2
+    while free - used > 1:
+        middle = (used + free) // 2
+        used, free = (used, middle) if get(prefix + padded(middle)) is None else (middle, free)
+    return prefix + padded(free)

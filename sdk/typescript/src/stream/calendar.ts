@@ -1,0 +1,111 @@
+/** Windows that follow the calendar of a time zone. They are stored like tumbling windows. */
+
+import { checkChoice, checkString, mismatch, show } from "../check.js";
+import { DisjointWindows, type Grid, type WindowOptions, tooLarge } from "./window.js";
+
+const DAY_MS = 86_400_000;
+/** The start of the year 2400, up to which all SDKs have the rules of the time zones. */
+const TIME_END_MS = 13_569_465_600_000;
+const MONTHS = { month: 1, quarter: 3, year: 12 };
+
+/** The length of a calendar window. A week begins on Monday. */
+export type Period = "day" | "week" | "month" | "quarter" | "year";
+
+/** A time zone database, which the engine lacks: `moment.tz` of the package `moment-timezone`. */
+export interface TimeZones {
+  zone(name: string): Zone | null;
+}
+
+interface Zone {
+  readonly name: string;
+  /** The minutes by which the zone is behind UTC at a time. */
+  utcOffset(atMs: number): number;
+}
+
+/** The options of calendar windows. */
+export interface CalendarOptions {
+  period: Period;
+  /** An IANA name, such as `Europe/Berlin`. */
+  zone: string;
+  zones: TimeZones;
+}
+
+export const CALENDAR_FIELDS = ["period", "zone", "zones"];
+
+/** Divides time into the periods of a time zone. */
+export class Periods implements Grid {
+  readonly #period: Period;
+  readonly #zone: Zone;
+  /** The period that was used last. */
+  #startMs = 0;
+  #endMs = 0;
+
+  constructor({ period, zone, zones }: CalendarOptions) {
+    this.#period = checkChoice("period", period, ["day", "week", "month", "quarter", "year"]);
+    if (typeof zones?.zone !== "function")
+      throw mismatch("zones", "moment.tz of the package moment-timezone", zones);
+    const found = zones.zone(checkString("zone", zone));
+    // The lookup ignores case, which not all SDKs can.
+    if (found?.name !== zone) {
+      throw new RangeError(
+        `unknown time zone ${show(zone)}; expected an IANA name such as "Europe/Berlin"`,
+      );
+    }
+    this.#zone = found;
+  }
+
+  endMs(atMs: number): number {
+    if (atMs >= TIME_END_MS) throw tooLarge(atMs);
+    if (atMs < this.#startMs || atMs >= this.#endMs) {
+      const local = new Date(atMs + this.#offsetMs(atMs));
+      // It is in the next period if the clocks were set back across midnight.
+      const ahead = this.#boundMs(local, 1) <= atMs ? 1 : 0;
+      this.#startMs = this.#boundMs(local, ahead);
+      this.#endMs = this.#boundMs(local, ahead + 1);
+    }
+    return this.#endMs;
+  }
+
+  startMs(endMs: number): number {
+    this.endMs(endMs - 1);
+    return this.#startMs;
+  }
+
+  /** The start of the period that is `ahead` of that of a local date; at least 0. */
+  #boundMs(local: Date, ahead: number): number {
+    const midnight = firstDay(this.#period, local, ahead);
+    const before = this.#offsetMs(midnight - DAY_MS);
+    const after = this.#offsetMs(midnight + DAY_MS);
+    // A midnight that is skipped or repeated has the offset from before the change.
+    const hasChanged =
+      this.#offsetMs(midnight - before) !== before && this.#offsetMs(midnight - after) === after;
+    return Math.max(midnight - (hasChanged ? after : before), 0);
+  }
+
+  #offsetMs(atMs: number): number {
+    return Math.round(this.#zone.utcOffset(atMs) * -60_000);
+  }
+}
+
+/** The start, in UTC, of the period that is `ahead` of that of a date. */
+function firstDay(period: Period, date: Date, ahead: number): number {
+  const [year, month, day] = [date.getUTCFullYear(), date.getUTCMonth(), date.getUTCDate()];
+  if (period === "day") return Date.UTC(year, month, day + ahead);
+  if (period === "week")
+    return Date.UTC(year, month, day - ((date.getUTCDay() + 6) % 7) + 7 * ahead);
+  return Date.UTC(year, month - (month % MONTHS[period]) + ahead * MONTHS[period]);
+}
+
+/**
+ * Windows of a day, week, month, quarter or year in a time zone, used like `Tumbling`. A day begins when
+ * the local clocks first reach its date, so it may have 23 or 25 hours.
+ */
+export class Calendar<T> extends DisjointWindows<T> {
+  protected readonly grid: Grid;
+
+  /** Throws if the zone is unknown. */
+  constructor(name: string, options: WindowOptions<T> & CalendarOptions) {
+    super(name, options, CALENDAR_FIELDS, (codec) => codec);
+    this.grid = new Periods(options);
+  }
+}
