@@ -51,6 +51,7 @@ impl Commits {
             crc: batch.crc(),
             rewritten: false,
             awaits_routing: false,
+            watermark: None,
             compression: batch.compression(),
             hops: 0,
             transaction: None,

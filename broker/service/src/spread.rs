@@ -88,6 +88,7 @@ impl Caller {
         let subject = operation.permission().subject();
         let parts = match &request {
             R::ReplayShow(ops::ReplayShow { replay, .. })
+            | R::ReplayConfirm(ops::ReplayConfirm { replay, .. })
             | R::ReplaySet(ops::ReplaySet { replay, .. }) => self.replay_parts(*replay),
             R::DlqLs(ops::DlqLs { name, .. })
             | R::DlqRedrive(ops::DlqRedrive { name, .. })
@@ -214,6 +215,7 @@ impl Parts {
             R::Trace(ref op) => self.send(self.shard_of(op.partition), request).await?,
             R::TraceOf(op) => self.decisions(op.0).await?.into(),
 
+            R::ModuleAdvance(op) => self.advance_watermark(op).await?.into(),
             R::ModuleReset(op) => self.reset(op).await?.into(),
             R::QueueSeek(op) => self.seek(op).await?.into(),
             R::ModuleLogs(op) => self.logs(op).await?.into(),
@@ -224,10 +226,7 @@ impl Parts {
             R::QueueRelease(op) => self.release(op).await?.into(),
 
             R::ReplayStart(op) => Box::pin(self.start_replay(op.0)).await?.into(),
-            R::RebuildStart(op) => self.start_rebuild(op).await?.into(),
-            R::RebuildShow(op) => self.show_rebuild(op).await?.into(),
-            R::RebuildConfirm(op) => self.confirm_rebuild(op).await?.into(),
-            R::RebuildCancel(op) => self.cancel_rebuild(op).await?.into(),
+            R::ReplayConfirm(op) => self.confirm_repair(op).await?.into(),
 
             R::ReplayShow(op) => self.show_replay(op).await?.into(),
             R::ReplaySet(op) => self.set_replay(op).await?.into(),

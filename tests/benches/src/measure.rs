@@ -189,6 +189,7 @@ impl OpenLog {
             crc: batch.crc(),
             rewritten: false,
             awaits_routing: false,
+            watermark: None,
             compression: batch.compression(),
             hops: 0,
             transaction: None,

@@ -302,3 +302,62 @@ async fn an_idle_pipeline_commits_its_watermarks_only_for_a_timer() {
     let seen = fixture.ask("second", timer).await;
     assert_ne!(seen.rsplit('/').next(), before.rsplit('/').next());
 }
+
+#[tokio::test]
+async fn a_later_stage_follows_the_watermarks_of_its_backlog() {
+    let fixture = Fixture::start(&[("in", 1), ("old", 1), ("mid", 2)]).await;
+    let component = guest("stream").await;
+    let flags = |on: &str| format!("--on {on} --out mid {TIMED} --from earliest");
+    fixture.deploy("up", World::Consumer, &component, &flags("in")).await;
+    let [busy, quiet] = [0, 1].map(|index| find_key(|key| partition_of_key(key, 2) == index));
+    let script = format!("forward {busy} times");
+    for time_ms in [1000, 2000, 3000] {
+        fixture.send("in", timed("k", time_ms, &script)).await;
+        fixture.settled("up").await;
+    }
+    // The only batch of the other partition has no watermark.
+    let now = fixture.send("mid", record(&quiet, "")).await.append_ts;
+    let fixture = fixture.restart_at(now.plus_ms(MINUTE_MS)).await;
+    fixture.deploy_script("--on mid --lanes 1 --event-time upstream --from earliest").await;
+    assert_eq!(of_key(&fixture.outputs(3).await, &busy), ["1000/0", "2000/1000", "3000/2000"]);
+
+    // Those watermarks would make the outputs of a newer writer late.
+    fixture.run("module pause s").await.ok();
+    fixture.send_all("old", [timed("k", 500, &script), timed("k", 4000, "")]).await;
+    fixture.deploy("newer", World::Consumer, &component, &flags("old")).await;
+    fixture.settled("newer").await;
+    fixture.run("module reset s --to earliest --forget-state --yes").await.ok();
+    fixture.run("module resume s").await.ok();
+    assert_eq!(
+        of_key(&fixture.outputs(7).await, &busy)[3..],
+        ["1000/0", "2000/0", "3000/0", "500/0"]
+    );
+}
+
+#[tokio::test]
+async fn an_advanced_watermark_closes_the_last_windows_after_the_backlog() {
+    let fixture = Fixture::start(&[("in", 2)]).await;
+    let advance = |to_ms: u64| format!("module advance-watermark s --to {to_ms} --yes");
+    fixture.deploy_script("--on in").await;
+    fixture.run(&advance(2000)).await.rejected(1, "has no watermark");
+    fixture.run("module delete s --yes").await.ok();
+
+    fixture.deploy_script(&format!("--on in {TIMED}")).await;
+    fixture.run("module pause s").await.ok();
+    let acks = fixture.send_all("in", [1100, 1200].map(|ms| timed("k", ms, "window 1000"))).await;
+    fixture.run("module advance-watermark s --to 1970-01-02T00:00:00Z").await.rejected(2, "late");
+    // A lower time does not replace a pending one.
+    for to_ms in [2000, 1500] {
+        fixture.run(&advance(to_ms)).await.ok();
+    }
+    let fixture = fixture.restart_at(acks[0].append_ts.plus_ms(10 * MINUTE_MS)).await;
+    fixture.send("in", timed("k", 1300, "window 1000")).await;
+    fixture.send("in", timed("k", 2000, "window 1000")).await;
+    fixture.run("module resume s").await.ok();
+    assert_eq!(fixture.dead_letters(1).await.1, ["late"]);
+
+    fixture.run(&advance(3000)).await.ok();
+    assert_eq!(fixture.outputs(2).await, ["k 1000:2", "k 2000:1"]);
+    fixture.described("s", |found| watermark(found) == 3000).await;
+    fixture.run("replay s --from earliest").await.ok();
+}

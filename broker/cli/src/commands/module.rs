@@ -1,14 +1,14 @@
 //! `logmill module`: builds, deploys and manages modules.
 
+mod advance;
 mod check;
 pub(crate) mod deploy;
 pub(crate) mod describe;
 pub(crate) mod logs;
 pub(crate) mod new;
-mod rebuild;
 mod reset;
 mod resume;
-mod state;
+pub(crate) mod state;
 mod test;
 mod versions;
 
@@ -55,7 +55,7 @@ pub(crate) enum Commands {
     },
     Resume(resume::Args),
     Reset(reset::Args),
-    Rebuild(rebuild::Args),
+    AdvanceWatermark(advance::Args),
     /// List the versions of a deployment, newest first
     #[command(after_help = "Example:\n  logmill module versions triage")]
     Versions {
@@ -148,8 +148,8 @@ impl Commands {
                 session.output.show(&paused, format_args!("paused {name}"))
             }
             Self::Resume(args) => args.run(session).await,
+            Self::AdvanceWatermark(args) => args.run(session).await,
             Self::Reset(args) => args.run(session).await,
-            Self::Rebuild(args) => args.run(session).await,
             Self::Versions { name } => versions::list(session, name).await,
             Self::Diff { name, from, to } => versions::diff(session, name, from, to).await,
             Self::Rollback { name, to, confirm } => {

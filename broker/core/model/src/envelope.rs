@@ -7,14 +7,14 @@
 //! | 0 | 8 | base offset |
 //! | 8 | 8 | append time, ms since the Unix epoch |
 //! | 16 | 8 | commit sequence number |
-//! | 24 | 8 | producer id, 0 for none |
+//! | 24 | 8 | producer id, 0 for none. With a watermark, bits 16 to 62 hold that instead |
 //! | 32 | 8 | first sequence of the producer in this batch |
 //! | 40 | 4 | producer epoch |
 //! | 44 | 4 | last offset delta |
 //! | 48 | 4 | records |
 //! | 52 | 4 | bytes of the batch |
 //! | 56 | 4 | CRC-32C of the batch |
-//! | 60 | 1 | flags: bit 0 rewritten (not the bytes its producer sent), bit 1 awaits routing (never on the wire); others 0 |
+//! | 60 | 1 | flags: bit 0 rewritten (not the bytes its producer sent), bit 1 awaits routing, bit 2 has a watermark (both never on the wire); others 0 |
 //! | 61 | 1 | compression: 0 none, 1 lz4, 2 zstd |
 //! | 62 | 1 | hops: how many modules the records have passed through, as outputs or dead letters |
 //! | 63 | 1 | [`TransactionRole`]: 0 none, 1 records, 2 copies, 3 commit, 4 abort. Always 0 on the wire |
@@ -27,6 +27,11 @@ use crate::{Compression, Csn, Error, Offset, RecordBatch, Timestamp, Transaction
 pub const ENVELOPE_BYTES: usize = 64;
 const REWRITTEN: u8 = 1;
 const AWAITS_ROUTING: u8 = 2;
+const HAS_WATERMARK: u8 = 4;
+
+/// A watermark takes the bits of the producer ID that a [`BatchOrigin`] leaves free. They last until the year 6429.
+const WATERMARK_SHIFT: u32 = u16::BITS;
+const WATERMARK_MAX: u64 = (FORWARDED - 1) >> WATERMARK_SHIFT;
 
 /// The producer of a batch, and the sequence of its first record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,7 +45,7 @@ pub struct ProducerStamp {
 }
 
 /// The metadata of an appended batch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Envelope {
     /// The offset of delta 0.
     pub base_offset: Offset,
@@ -62,6 +67,9 @@ pub struct Envelope {
     pub rewritten: bool,
     /// Whether the batch is in a forwarding queue, and the shard that receives it must apply the topic's bindings.
     pub awaits_routing: bool,
+    /// The lowest output watermark of the stream modules that write to the topic, before this batch's commit. It is not
+    /// stored for a batch of a client's producer.
+    pub watermark: Option<Timestamp>,
     /// How its records are compressed.
     pub compression: Compression,
     /// How many modules the records have passed through.
@@ -117,10 +125,14 @@ impl Envelope {
     pub fn encode(&self, out: &mut impl BufMut) {
         let producer =
             self.producer.unwrap_or(ProducerStamp { id: 0, epoch: 0, first_sequence: 0 });
+        let watermark =
+            self.watermark.filter(|_| self.producer.is_none() || self.origin().is_some());
+        let watermark_bits =
+            watermark.map_or(0, |time| time.0.min(WATERMARK_MAX) << WATERMARK_SHIFT);
         out.put_u64_le(self.base_offset.0);
         out.put_u64_le(self.append_ts.0);
         out.put_u64_le(self.csn.0);
-        out.put_u64_le(producer.id);
+        out.put_u64_le(producer.id | watermark_bits);
         out.put_u64_le(producer.first_sequence);
         out.put_u32_le(producer.epoch);
         out.put_u32_le(self.last_delta);
@@ -128,7 +140,11 @@ impl Envelope {
         out.put_u32_le(self.bytes);
         out.put_u32_le(self.crc);
         let flag = |bit: u8, is_set: bool| if is_set { bit } else { 0 };
-        out.put_u8(flag(REWRITTEN, self.rewritten) | flag(AWAITS_ROUTING, self.awaits_routing));
+        out.put_u8(
+            flag(REWRITTEN, self.rewritten)
+                | flag(AWAITS_ROUTING, self.awaits_routing)
+                | flag(HAS_WATERMARK, watermark.is_some()),
+        );
         out.put_u8(self.compression.code());
         out.put_u8(self.hops);
         out.put_u8(self.transaction.map_or(0, |role| role as u8));
@@ -147,16 +163,20 @@ impl Envelope {
             u32::from_le_bytes(bytes[at..at + 4].try_into().expect("slice has 4 bytes"))
         };
         let transaction = TransactionRole::from_code(bytes[63]);
-        if bytes[60] & !(REWRITTEN | AWAITS_ROUTING) != 0 || bytes[63] != 0 && transaction.is_none()
+        if bytes[60] & !(REWRITTEN | AWAITS_ROUTING | HAS_WATERMARK) != 0
+            || bytes[63] != 0 && transaction.is_none()
         {
             return Err(layout("unknown flags"));
         }
+        let watermark = (bytes[60] & HAS_WATERMARK != 0)
+            .then(|| (u64_at(24) >> WATERMARK_SHIFT) & WATERMARK_MAX);
+        let id = u64_at(24) ^ (watermark.unwrap_or(0) << WATERMARK_SHIFT);
         Ok(Self {
             base_offset: Offset(u64_at(0)),
             append_ts: Timestamp(u64_at(8)),
             csn: Csn(u64_at(16)),
-            producer: (u64_at(24) != 0).then(|| ProducerStamp {
-                id: u64_at(24),
+            producer: (id != 0).then(|| ProducerStamp {
+                id,
                 epoch: u32_at(40),
                 first_sequence: u64_at(32),
             }),
@@ -166,6 +186,7 @@ impl Envelope {
             crc: u32_at(56),
             rewritten: bytes[60] & REWRITTEN != 0,
             awaits_routing: bytes[60] & AWAITS_ROUTING != 0,
+            watermark: watermark.map(Timestamp),
             compression: Compression::from_code(bytes[61])
                 .ok_or_else(|| layout("unknown compression"))?,
             hops: bytes[62],
@@ -225,6 +246,7 @@ mod tests {
             bytes: 0x99,
             crc: 0xaa,
             awaits_routing: false,
+            watermark: None,
             rewritten: true,
             compression: Compression::Zstd,
             hops: 3,
@@ -241,12 +263,31 @@ mod tests {
         assert_eq!(bytes, golden);
         assert_eq!(Envelope::decode(&golden), Ok(envelope));
         let mut unknown = golden;
-        unknown[60] = 4;
+        unknown[60] = 8;
         assert!(Envelope::decode(&unknown).is_err());
         let mut marker = golden;
         marker[63] = 4;
         assert_eq!(Envelope::decode(&marker).unwrap().transaction, Some(TransactionRole::Abort));
         marker[63] = 5;
         assert!(Envelope::decode(&marker).is_err());
+    }
+
+    #[test]
+    fn a_watermark_never_changes_the_producer() {
+        let origin = BatchOrigin { shard: crate::ShardId(u16::MAX), csn: Csn(7), queue_offset: 3 };
+        let client = ProducerStamp { id: 1 << 20, epoch: 1, first_sequence: 2 };
+        for (producer, time, stored) in [
+            (None, 5, Some(5)),
+            (Some(origin.into()), u64::MAX, Some(WATERMARK_MAX)),
+            (Some(client), 5, None),
+        ] {
+            let envelope = Envelope { producer, ..Envelope::decode(&[0; ENVELOPE_BYTES]).unwrap() };
+            let mut bytes = [0; ENVELOPE_BYTES];
+            Envelope { watermark: Some(Timestamp(time)), ..envelope }.encode(&mut &mut bytes[..]);
+            assert_eq!(
+                Envelope::decode(&bytes),
+                Ok(Envelope { watermark: stored.map(Timestamp), ..envelope })
+            );
+        }
     }
 }

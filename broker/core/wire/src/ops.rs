@@ -16,7 +16,7 @@ use crate::{
     CreateWebhook, CronDescription, CronEntry, DeadLettersMarked, DeadLettersPage, DecisionQuery,
     DecisionsPage, DelayedRecord, DeployRequest, Deployed, DeploymentDescription, GroupAssignment,
     GroupDescription, ModuleLogLine, MovedLane, MovedOffset, OpenTransaction, QueueReply,
-    RebuildDescription, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState,
+    RepairChoices, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState,
     ResetRequest, ScheduleDescription, ScheduleRequest, SchedulesPage, SettingChange, SkippedLane,
     TopicDescription, TopicPartition, VersionDescription, WebhookHeader, WebhookSecret,
 };
@@ -201,31 +201,16 @@ operations! {
         unless |op| op.memory_bytes.or(op.deadline_ms).or(op.max_state_bytes).is_none() => Read;
     /// Resets a deployment's cursors.
     "module.reset" ModuleReset(pub ResetRequest) -> Vec<MovedLane>, Admin, unless |op| op.0.mode == Mode::DryRun => Read;
-    /// Starts to recompute a deployment's state, or returns its unfinished rebuild.
-    "rebuild.start" RebuildStart {
-        /// The deployment name.
+    /// Advances the watermark of a stream module, in each lane once it has read the records that it has now.
+    "module.advance" ModuleAdvance {
+        /// The deployment.
         pub name: DeploymentName,
-        /// Whether the module's verdict dead-letter is counted, instead of failing the rebuild.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        pub allow_rejected: bool,
-    } -> RebuildDescription, Admin;
-    /// Describes the latest rebuild of a deployment.
-    "rebuild.show" RebuildShow {
-        /// The deployment name.
-        pub name: DeploymentName,
-    } -> RebuildDescription, Read;
-    /// Starts to replace a deployment's state with the result of its rebuild.
-    "rebuild.confirm" RebuildConfirm {
-        /// The deployment name.
-        pub name: DeploymentName,
-        /// The ID of the rebuild.
-        pub rebuild: u64,
-    } -> RebuildDescription, Admin;
-    /// Cancels a rebuild that is not confirmed.
-    "rebuild.cancel" RebuildCancel {
-        /// The deployment name.
-        pub name: DeploymentName,
-    } -> RebuildDescription, Admin;
+        /// The new watermark. A lane that has passed it keeps its own.
+        pub to: Timestamp,
+        /// Whether it takes effect, and with which impacts.
+        #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+        pub mode: Mode,
+    } -> (), Admin, unless |op| op.mode == Mode::DryRun => Read;
     /// Traces a record.
     "trace" Trace {
         /// The record's topic.
@@ -258,6 +243,14 @@ operations! {
         pub replay: ReplayId,
         /// Its new state: paused, running or canceled.
         pub state: ReplayState,
+    } -> ReplayDescription, Admin;
+    /// Confirms a repair that is ready. Does nothing if it is confirmed already.
+    "replay.confirm" ReplayConfirm {
+        /// The replay ID.
+        pub replay: ReplayId,
+        /// How to apply it.
+        #[serde(default)]
+        pub choices: RepairChoices,
     } -> ReplayDescription, Admin;
     /// Deletes a deployment with its cursors, and the bindings and topics that exist only for it.
     "module.delete" ModuleDelete {
@@ -537,8 +530,6 @@ responses! {
     Decisions(DecisionsPage),
     /// Some events of a key.
     Timeline(crate::TimelinePage),
-    /// A rebuild of module state.
-    Rebuild(RebuildDescription) in Box,
     /// A replay.
     Replay(ReplayDescription) in Box,
     /// All replays, oldest first.

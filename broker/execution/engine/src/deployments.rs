@@ -1,5 +1,6 @@
 //! Describes deployments, leases the records of queues, and moves cursors.
 
+mod advance;
 mod credentials;
 mod describe;
 mod lag;

@@ -21,7 +21,7 @@ pub enum Error {
     /// A deployment cannot run, or has rejected a record.
     #[error(transparent)]
     Runtime(RuntimeError),
-    /// A replay, rebuild or trace has failed.
+    /// A replay, repair or trace has failed.
     #[error(transparent)]
     History(HistoryError),
     /// A parameter is outside its range.
@@ -91,6 +91,9 @@ pub enum Error {
     /// The limit on requests that wait for a deployment is reached.
     #[error("too many requests are waiting for {0} to process a record; try again later")]
     TooManyWaiters(DeploymentName),
+    /// The deployment has no watermark to advance.
+    #[error("deployment {0} has no watermark: only a stream module with event time has one")]
+    NoWatermark(DeploymentName),
     /// The deployment's cursors cannot be moved as requested. Nothing was changed.
     #[error("cannot reset deployment {deployment}: {what}")]
     ResetRejected {
@@ -191,6 +194,7 @@ impl From<Error> for Fault {
             | Error::NoCluster
             | Error::Member(MemberError::OtherProtocol | MemberError::Full)
             | Error::AmbiguousOffset { .. }
+            | Error::NoWatermark(_)
             | Error::ResetRejected { .. }
             | Error::QueueRejected(_)
             | Error::LettersRejected(_) => ErrorCode::BadRequest,

@@ -75,7 +75,7 @@ pub(crate) const BREAKER_UNTRIED_PROBES: u32 = 16;
 
 /// Records that a lane handles before it commits: its decisions have to fit a batch.
 pub const RUN_RECORDS_MAX: usize = 16_384;
-/// Results of claims and positions of redriven dead letters that a lane records before it commits, for
+/// Results of claims, positions of dead letters and details of outputs that a lane records before it commits, for
 /// the same reason.
 pub(crate) const RUN_DETAILS_MAX: usize = 8192;
 /// Results of claims that are recorded for one call. Replays and rebuilds recompute further ones.
@@ -131,8 +131,6 @@ pub const WATERMARK_DELAY: Duration = Duration::from_millis(100);
 pub const TABLE_DELAY: Duration = Duration::from_secs(1);
 /// The least step in which an idle lane commits its watermark for lanes that wait for it, in milliseconds.
 pub(crate) const IDLE_WATERMARK_STEP_MS: u64 = 1000;
-/// Upstream watermarks that a lane keeps for each partition until it has read up to them.
-pub(crate) const UPSTREAM_MARKS_MAX: usize = 256;
 /// Keys that a deployment may have claimed within its window, with those of records in flight: 236 MB.
 pub(crate) const CLAIMS_MAX: usize = 10_800_000;
 /// Keys that one call may claim, in bytes, with 64 for each.
@@ -206,11 +204,6 @@ const _: () = assert!(STATE_VALUE_BYTES_MAX + STATE_KEY_BYTES_MAX + 128 < STATE_
 
 /// Largest batch, in records, that is inspected inline instead of on another thread.
 pub(crate) const INLINE_RECORDS_MAX: u32 = 512;
-
-/// Keys that are compared, staged or swapped at once.
-pub const SWAP_PAGE_KEYS: usize = 1024;
-/// The size at which such a page ends.
-pub const SWAP_PAGE_BYTES: usize = 512 << 10;
 
 /// How often at most a stream module asks other shards for their records in transit.
 pub(crate) const TRANSIT_CHECK: Duration = Duration::from_millis(50);

@@ -261,6 +261,20 @@ impl Handler for ops::ModuleReset {
     }
 }
 
+impl Handler for ops::ModuleAdvance {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.name)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!({"to": self.to.to_rfc3339()})])
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().cursors().advance_watermark(self).await
+    }
+}
+
 impl Handler for ops::ModuleDelete {
     const SCOPE: Scope = Scope::Controller;
 

@@ -62,6 +62,12 @@ impl Parts {
         self.all(reset).await.map(merge_moves)
     }
 
+    /// Changes no shard unless all are available.
+    pub(super) async fn advance_watermark(&self, advance: ops::ModuleAdvance) -> Result<()> {
+        self.all(ops::ModuleAdvance { mode: Mode::DryRun, ..advance.clone() }).await?;
+        self.all(advance).await.map(drop)
+    }
+
     pub(super) async fn seek(&self, seek: ops::QueueSeek) -> Result<Vec<MovedLane>> {
         if let Some(partition) = seek.partition {
             return self.one(self.shard_of(partition), seek).await;

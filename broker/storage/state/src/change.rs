@@ -49,6 +49,8 @@ pub struct Append {
     pub ends_with_queue: Option<Timestamp>,
     /// See [`Envelope::awaits_routing`](logmill_model::Envelope::awaits_routing).
     pub awaits_routing: bool,
+    /// See [`Envelope::watermark`](logmill_model::Envelope::watermark).
+    pub watermark: Option<Timestamp>,
     /// The batch's offset in another shard, if it goes to the copy of a table.
     pub copied_from: Option<Offset>,
     /// Where the batch was committed first, if another shard has forwarded it.
@@ -74,6 +76,7 @@ impl Append {
             ends_with_topic: false,
             ends_with_queue: None,
             awaits_routing: false,
+            watermark: None,
             copied_from,
             origin: None,
             transaction: None,

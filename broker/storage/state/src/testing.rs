@@ -10,11 +10,14 @@ use std::time::Duration;
 
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{JournalStore, LogStore, MemoryStore, OpenLog, Settings, StoredBatch};
-use logmill_model::{Csn, Envelope, Offset, PartitionId, RecordBatch, Timestamp, TopicId};
+use logmill_model::{
+    Csn, DeploymentId, Envelope, Offset, PartitionId, Record, RecordBatch, Timestamp, TopicId,
+};
 use tokio::runtime::Builder;
 
 use crate::Error;
 use crate::clock::{BootId, TimeSource};
+use crate::internal::{RepairPhase, RepairRecord, ReplaysRecord};
 use crate::recovery::{RecoveredState, recover};
 
 /// Waits for a future that needs no other task, with or without a runtime around it.
@@ -36,11 +39,27 @@ pub fn stored_batch(base_offset: Offset, batch: RecordBatch) -> StoredBatch {
         crc: batch.crc(),
         rewritten: false,
         awaits_routing: false,
+        watermark: None,
         compression: batch.compression(),
         hops: 0,
         transaction: None,
     };
     StoredBatch { partition: PartitionId::new(TopicId(16), 0), envelope, batch }
+}
+
+/// The record in `_replays` of a repair with two pages. The offset of the first is also its ID.
+pub fn repair(deployment: DeploymentId, first: Offset, phase: RepairPhase) -> Record {
+    let (amendments, swap) = (first..first.next(), first.next()..first.next().next());
+    let repair = RepairRecord {
+        deployment,
+        ranges: Vec::new(),
+        applied_ts: Timestamp(1),
+        swapped_ts: None,
+        amendments,
+        swap,
+        phase,
+    };
+    ReplaysRecord::Repair(logmill_wire::ReplayId(first.0), Some(repair)).encode()
 }
 
 /// Where a test keeps its log: in memory, or on a disk that fails.

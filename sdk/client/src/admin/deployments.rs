@@ -92,6 +92,20 @@ impl Admin {
             .map(Option::unwrap_or_default)
     }
 
+    /// Advances the watermark of a stream module, which closes the windows before `to`. Returns once the request is
+    /// durable. Each lane applies it after the records that it has by then.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: unknown deployment, one without event time, confirmation required.
+    pub async fn advance_watermark(
+        &self,
+        name: DeploymentName,
+        to: logmill_model::Timestamp,
+        mode: logmill_wire::Mode,
+    ) -> Result<(), Error> {
+        self.call(ops::ModuleAdvance { name, to, mode }).await
+    }
+
     /// Resets cursors of a deployment. Parked records are cleared.
     ///
     /// # Errors

@@ -65,7 +65,12 @@ impl Cursors {
                 if lost.is_empty() {
                     continue;
                 }
-                (Delivery::skip_lost_tables(&cursor, &lost), lost)
+                let changes = Delivery::change_progress(&cursor, |progress| {
+                    for (partition, offsets) in &lost {
+                        progress.set_table_position(*partition, offsets.to);
+                    }
+                });
+                (changes, lost)
             };
             positions += cursor.record.stream.as_ref().map_or(0, |progress| progress.tables.len());
             if change.cursors.len() + cursor.parked_records.len() + positions > PARKED_RECORDS_MAX

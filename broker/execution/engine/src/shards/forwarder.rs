@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use futures_util::future::select_all;
 use logmill_model::{Offset, PartitionId, ShardId, TopicId, TopicName};
-use logmill_runtime::lanes::stream::upstream::{is_followed, slowest_local_writer};
+use logmill_runtime::lanes::stream::upstream::{
+    is_followed, slower, slowest_local_writer, timed_outputs,
+};
 use logmill_runtime::limits::WATERMARK_DELAY;
 use logmill_state::database::Database;
 use logmill_state::database::backlog::Backlog;
@@ -21,7 +23,7 @@ use logmill_state::internal::Delay;
 use logmill_wire::{ErrorCode, ForwardingQueue};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -39,6 +41,15 @@ pub(super) type Acknowledged = watch::Sender<HashMap<PartitionId, Offset>>;
 /// The output watermarks of this shard, by topic.
 type Watermarks = Vec<(TopicId, Upstream)>;
 
+/// What a forwarder has reported about its watermarks.
+#[derive(Default)]
+struct Reports {
+    /// The last report, and when it was acknowledged.
+    last: Option<(Watermarks, Instant)>,
+    /// During a backlog: a report that holds once the queues are forwarded up to these offsets.
+    pending: Option<(Watermarks, Vec<Offset>)>,
+}
+
 /// Queues for one shard that are sent in one order. A forwarder is replaced when any of this changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Route {
@@ -47,8 +58,10 @@ struct Route {
     queues: Vec<PartitionId>,
     /// See [`Forward::is_ordered`].
     is_ordered: bool,
-    /// The topics from whose writers a stream module takes its watermark.
-    followed: BTreeSet<TopicId>,
+    /// The topics whose watermarks it reports. Even without a reader, the other shard stores them with the batches.
+    timed: BTreeSet<TopicId>,
+    /// Whether a stream module takes its watermark from one of them.
+    is_followed: bool,
     /// The local partitions of the relays whose copies it may carry.
     relays: Vec<PartitionId>,
 }
@@ -69,7 +82,7 @@ struct Failure {
     since: Instant,
 }
 
-/// The routes that lead to a stream module, or that have had a record. `known` has all of the latter, unless it is
+/// The routes that lead to a stream module, carry watermarks or have had a record. `known` has all of the latter, unless it is
 /// None; only its topics are then visited.
 fn routes(db: &Database, known: Option<&BTreeSet<Route>>) -> BTreeSet<Route> {
     let catalog = db.views.catalog();
@@ -77,6 +90,8 @@ fn routes(db: &Database, known: Option<&BTreeSet<Route>>) -> BTreeSet<Route> {
         None => catalog.distributed().map(|(name, _)| name).collect(),
         Some(known) => known.iter().flat_map(|route| route.topics.values()).collect(),
     };
+    let timed = BTreeSet::from_iter(timed_outputs(&catalog, db.shard()));
+    others.extend(&timed);
     let ordered = catalog.ordered_sets();
     for name in ordered.iter().flatten() {
         others.remove(name);
@@ -91,7 +106,7 @@ fn routes(db: &Database, known: Option<&BTreeSet<Route>>) -> BTreeSet<Route> {
         let relays = Vec::from_iter(relays.flat_map(|topic| topic.local_partitions()));
         let mut by_shard = BTreeMap::new();
         for (name, topic) in set.into_iter().filter_map(|name| Some((name, catalog.topic(name)?))) {
-            let followed = (is_ordered && is_followed(db, name)).then_some(topic.id);
+            let is_followed = is_ordered && is_followed(db, name);
             for (queue, to) in topic.queues() {
                 let route = by_shard.entry(to).or_insert_with(|| Route {
                     to,
@@ -101,15 +116,14 @@ fn routes(db: &Database, known: Option<&BTreeSet<Route>>) -> BTreeSet<Route> {
                 });
                 route.topics.insert(topic.id, name.clone());
                 route.queues.push(queue);
-                route.followed.extend(followed);
+                route.timed.extend((is_followed || timed.contains(name)).then_some(topic.id));
+                route.is_followed |= is_followed;
             }
         }
         let has_had_record = |queue: &PartitionId| db.log.end_offset(*queue) > Offset::ZERO;
-        routes.extend(
-            by_shard
-                .into_values()
-                .filter(|route| is_ordered || route.queues.iter().any(has_had_record)),
-        );
+        routes.extend(by_shard.into_values().filter(|route| {
+            is_ordered || !route.timed.is_empty() || route.queues.iter().any(has_had_record)
+        }));
     }
     routes
 }
@@ -285,18 +299,30 @@ impl Forwarder {
         let Self { db, route, .. } = self;
         let mut ends: Vec<_> = route.queues.iter().map(|queue| db.views.watch(*queue)).collect();
         let mut merge = Merge::default();
-        let mut reported = (Watermarks::new(), Instant::now());
-        let wait = if route.followed.is_empty() { Duration::MAX } else { WATERMARK_DELAY };
+        let mut reports = Reports::default();
+        let signals =
+            Vec::from_iter(route.timed.iter().map(|id| db.watermarks.of(&route.topics[id])));
+        let mut writers = Vec::from_iter(signals.iter().map(|topic| topic.writers.subscribe()));
         loop {
             ends.iter_mut().for_each(watch::Receiver::mark_unchanged);
-            let sent = self.send(&mut merge, &mut reported).await;
+            let sent = self.send(&mut merge, &mut reports).await;
             self.report(sent.as_ref().err());
             match sent {
                 Ok(true) => self.has_sent.notify_one(),
                 Ok(false) => {
                     let changes = ends.iter_mut().map(|end| Box::pin(end.changed()));
-                    if let Ok((Err(_), ..)) = timeout(wait, select_all(changes)).await {
-                        return;
+                    let next_report = async {
+                        sleep(WATERMARK_DELAY).await;
+                        if !route.is_followed {
+                            drop(
+                                select_all(writers.iter_mut().map(|all| Box::pin(all.changed())))
+                                    .await,
+                            );
+                        }
+                    };
+                    tokio::select! {
+                        (changed, ..) = select_all(changes) => if changed.is_err() { return },
+                        () = next_report, if !route.timed.is_empty() => {}
                     }
                 }
                 Err(_) => sleep(FORWARD_RETRY_WAIT).await,
@@ -340,26 +366,46 @@ impl Forwarder {
     }
 
     /// Sends one request if there are records, or watermarks to report. Returns whether there were records.
-    async fn send(
-        &self,
-        merge: &mut Merge,
-        reported: &mut (Watermarks, Instant),
-    ) -> Result<bool, Error> {
+    async fn send(&self, merge: &mut Merge, reports: &mut Reports) -> Result<bool, Error> {
         let Self { db, route, .. } = self;
         // Before the queues are read, so that they have all outputs before these watermarks.
-        let mut upstream = Watermarks::from_iter(
-            route.followed.iter().map(|id| (*id, slowest_local_writer(db, &route.topics[id]))),
+        let current = Watermarks::from_iter(
+            route.timed.iter().map(|id| (*id, slowest_local_writer(db, &route.topics[id]))),
         );
         let (batches, is_complete) = merge.read(db, self.positions()).await?;
-        upstream.retain(|(_, watermark)| is_complete && *watermark != Upstream::NoWriter);
+        let mut upstream = if is_complete {
+            reports.pending = None;
+            current
+        } else {
+            self.passed_watermarks(current, reports)
+        };
+        upstream.retain(|(_, watermark)| *watermark != Upstream::NoWriter);
         // They are repeated for the shard's next owner.
-        let is_reported = reported.0 == upstream && reported.1.elapsed() < FORWARD_UPDATE_EVERY;
+        let is_reported = reports
+            .last
+            .as_ref()
+            .is_some_and(|(last, at)| *last == upstream && at.elapsed() < FORWARD_UPDATE_EVERY);
         let has_records = !batches.is_empty();
         if has_records || !(upstream.is_empty() || is_reported) {
             self.request(batches, upstream.clone()).await?;
-            *reported = (upstream, Instant::now());
+            reports.last = Some((upstream, Instant::now()));
         }
         Ok(has_records)
+    }
+
+    /// The watermarks to report during a backlog: earlier ones whose outputs have arrived, if there are any.
+    fn passed_watermarks(&self, current: Watermarks, reports: &mut Reports) -> Watermarks {
+        let passed = reports.pending.take_if(|(_, ends)| {
+            self.positions().iter().zip(&*ends).all(|((_, next), end)| next >= end)
+        });
+        let ends = self.route.queues.iter().map(|queue| self.db.log.end_offset(*queue));
+        reports.pending.get_or_insert_with(|| (current.clone(), ends.collect()));
+        // A writer may have been added or reset since.
+        let passed = passed.into_iter().flat_map(|(watermarks, _)| watermarks).zip(current);
+        passed
+            .filter(|((_, then), _)| *then != Upstream::NoWriter)
+            .map(|((id, then), (_, now))| (id, slower(then, now)))
+            .collect()
     }
 
     /// Sends batches, and notes how far the shard has received each of their queues.

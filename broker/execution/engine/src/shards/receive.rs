@@ -15,6 +15,7 @@ use logmill_model::{
     BatchBuilder, BatchOrigin, CommitClass, DeploymentId, Envelope, LaneId, Offset, PartitionId,
     RecordBatch, Timestamp, TopicName,
 };
+use logmill_runtime::lanes::stream::upstream;
 use logmill_runtime::limits::ROUTE_BYTES_MAX;
 use logmill_runtime::rules::route_only::{Reach, omit_records};
 use logmill_runtime::rules::table::RoutingTable;
@@ -230,6 +231,7 @@ impl Receiving<'_> {
             omit_records(&self.table.catalog, &mut appends);
             (None, Reach::default())
         };
+        upstream::stamp(self.db, &mut appends, None);
         // Not limited by the backlog of the queues that their copies go to.
         let mut commit = Commit { appends, class: CommitClass::Progress, ..Commit::default() };
         let permit = self.db.sequencer.reserve(commit.batch_bytes()).await?;

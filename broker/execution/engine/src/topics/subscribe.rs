@@ -154,10 +154,14 @@ impl Subscription {
             .db
             .read_limited(reads, Isolation::Committed, self.partition, next, bytes_max)
             .await?;
-        // Native clients know no transactions.
+        // Native clients know neither transactions nor watermarks.
         for StoredBatch { envelope, .. } in &mut batches {
-            *envelope =
-                Envelope { producer: envelope.sequenced_by(), transaction: None, ..*envelope };
+            *envelope = Envelope {
+                producer: envelope.sequenced_by(),
+                transaction: None,
+                watermark: None,
+                ..*envelope
+            };
         }
         let after = self.db.log.after_accepted(self.partition, next);
         if batches.is_empty() && after > next {

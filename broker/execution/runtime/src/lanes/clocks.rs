@@ -153,7 +153,9 @@ impl Lane {
         }
         let clocks = progress.clocks.advanced(self.db.clock.now(), self.arrived.before);
         let clocks = watermarks.advance(&self.drivers, clocks);
-        if self.store.due.has_due(clocks) {
+        if self.store.due.has_due(clocks)
+            || progress.advance.is_some_and(|advance| advance.is_due(clocks))
+        {
             return true;
         }
         match watermarks.followed {
@@ -174,7 +176,12 @@ impl Lane {
     fn next_timer(&self) -> Option<Timestamp> {
         let spec = &self.context.stream.as_ref()?.spec;
         let [processing, event] = self.store.due.next_times();
-        processing.into_iter().chain(event.filter(|_| spec.event_time.is_none())).min()
+        let advance = self.progress().and_then(|progress| Some(progress.advance?.requested_ts));
+        processing
+            .into_iter()
+            .chain(advance)
+            .chain(event.filter(|_| spec.event_time.is_none()))
+            .min()
     }
 
     /// Asks the other shards before a run, so that its records do not overtake due timers. A lane that is busy has

@@ -17,6 +17,7 @@ use logmill_state::{Append, Commit, Committed, Outcome, Rejection};
 use logmill_wire::Decision;
 use metrics::{counter, histogram};
 
+use super::stream::upstream;
 use crate::limits::COMMITS_AHEAD_MAX;
 use crate::rules::route_only::{Reach, count_unrouted};
 use crate::rules::{FanOut, OnFailure, Rules, count_duplicates, to_rejection};
@@ -145,6 +146,15 @@ impl<T> CommitPipeline<T> {
     pub(crate) async fn propose(&mut self, contents: LaneCommit, payload: T) -> Result<(), Error> {
         let LaneCommit { mut commit, timers, cursors, decisions, unrouted } = contents;
         let applied = self.apply_rules(&mut commit).await?;
+        if let Some((lane, changes)) = cursors.first()
+            && let Some(progress) = &changes.before.stream
+        {
+            upstream::stamp(
+                &self.db,
+                &mut commit.appends,
+                Some((*lane, progress.output_watermark)),
+            );
+        }
         commit.appends.extend(timers);
         commit.appends.extend(append_cursors(&cursors));
         let mut counts = [Counts::default(), Counts::default()];

@@ -273,6 +273,7 @@ mod tests {
                 crc: 0,
                 rewritten: false,
                 awaits_routing: false,
+                watermark: None,
                 compression: Compression::Zstd,
                 hops: 1,
                 transaction: None,

@@ -93,6 +93,7 @@ mod tests {
                 crc: batch.crc(),
                 rewritten: false,
                 awaits_routing: false,
+                watermark: None,
                 compression: batch.compression(),
                 hops: 0,
                 transaction: None,

@@ -160,6 +160,7 @@ impl Broker {
                 crc: batch.crc(),
                 rewritten: false,
                 awaits_routing: false,
+                watermark: None,
                 compression: batch.compression(),
                 hops: 0,
                 transaction: None,

@@ -119,6 +119,7 @@ pub(crate) fn stored(
         crc: batch.crc(),
         rewritten: false,
         awaits_routing: false,
+        watermark: None,
         compression: batch.compression(),
         hops: 0,
         transaction: None,

@@ -101,8 +101,8 @@ requests! {
     Room: room(topic: TopicName, id: TopicId, partitions: Vec<u32>) -> Vec<u64>;
     /// Resolves a position in these partitions.
     Offsets: offsets(topic: TopicName, partitions: Vec<u32>, at: StartPosition) -> Vec<Offset>;
-    /// Reads partitions of a table from these offsets.
-    Table: table(topic: TopicName, from: Vec<(u32, Offset)>) -> Vec<TableChunk>;
+    /// Reads partitions of a topic from these offsets. One batch may exceed `bytes_max`.
+    Table: table(topic: TopicName, from: Vec<(u32, Offset)>, bytes_max: usize) -> Vec<TableChunk>;
     /// Returns the changes of the controller's catalog since a revision. With a `report`, waits a few seconds for one.
     Definitions: definitions(since: Option<Offset>, report: Option<Replication>) -> Definitions;
     /// Continues a snapshot of the catalog after this many records. None if that revision is no longer kept.
@@ -325,11 +325,20 @@ pub struct TableChunk {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Upstream {
     /// The lowest output watermark, and its deployment.
-    At(Timestamp, DeploymentName),
+    At(OutputWatermark, DeploymentName),
     /// This writer has no watermark.
     WithoutEventTime(DeploymentName),
     /// No deployment writes to it.
     NoWriter,
+}
+
+/// The lowest output watermark of some lanes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutputWatermark {
+    /// Its value.
+    pub at: Timestamp,
+    /// When the last of the lanes began. The watermarks of earlier batches do not account for that lane.
+    pub since: Timestamp,
 }
 
 /// How far a shard has applied the controller shard's definitions.

@@ -174,6 +174,7 @@ fn removed_batch(partition: PartitionId, base_offset: Offset) -> StoredBatch {
         crc: 0,
         rewritten: true,
         awaits_routing: false,
+        watermark: None,
         compression: Compression::None,
         hops: 0,
         transaction: None,

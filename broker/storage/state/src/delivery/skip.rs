@@ -1,12 +1,12 @@
 //! Moves the cursor past records that no longer exist, or to a position set by an operator.
 
-use logmill_model::{Offset, PartitionId, Timestamp};
+use logmill_model::{Offset, Timestamp};
 use logmill_wire::LostOffsets;
 
 use super::leases::Leases;
 use super::parked::ParkedQueue;
 use super::{Change, Delivery, DeliveryChanges, DeliveryPolicy};
-use crate::internal::{HistoryStart, RecordPosition};
+use crate::internal::{HistoryStart, RecordPosition, StreamProgress};
 use crate::views::cursors::LaneCursor;
 
 impl Delivery {
@@ -107,7 +107,8 @@ impl Delivery {
 
     /// Records that the lane's state was deleted.
     pub fn restart_history(&mut self, start: HistoryStart) {
-        self.cursor.history_start = Some(Box::new(start));
+        let time = start.time.max(self.cursor.history_ts().plus_ms(1));
+        self.cursor.history_start = Some(Box::new(HistoryStart { time, ..start }));
     }
 
     /// Removes a parked record that no longer exists. Compaction removes a record for a newer one of its
@@ -121,17 +122,14 @@ impl Delivery {
         Some(*dead_letter)
     }
 
-    /// Moves the table positions of a stopped lane past lost offsets. The cursor stays where it is and keeps
-    /// its generation: a replay takes a new generation of this cursor for a reset of the lane's state.
-    pub fn skip_lost_tables(
+    /// Changes the progress of a stopped lane of a stream module. The cursor stays where it is and keeps its generation:
+    /// a replay takes a new generation of this cursor for a reset of the lane's state.
+    pub fn change_progress(
         durable: &LaneCursor,
-        lost: &[(PartitionId, LostOffsets)],
+        update: impl FnOnce(&mut StreamProgress),
     ) -> DeliveryChanges {
         let mut delivery = Self::load(DeliveryPolicy::default(), durable, Timestamp(u64::MAX));
-        let progress = delivery.cursor.stream.get_or_insert_default();
-        for (partition, offsets) in lost {
-            progress.set_table_position(*partition, offsets.to);
-        }
+        update(delivery.cursor.stream.get_or_insert_default());
         delivery.commit()
     }
 

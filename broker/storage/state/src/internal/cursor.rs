@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
 use logmill_model::{
-    Clocks, Counts, DeploymentId, Due, Error, LaneId, Offset, PartitionId, Record, Timestamp,
-    TopicId, is_default, serialize_as_array,
+    Clocks, Counts, DeploymentId, Due, Error, LaneId, Offset, PartitionId, Record, TimeDomain,
+    Timestamp, TopicId, is_default, serialize_as_array,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -63,6 +63,13 @@ pub struct CursorRecord {
     pub delays: Option<Box<[Delay]>>,
 }
 
+impl CursorRecord {
+    /// The [time](HistoryStart::time) of the start of its history; zero for that of the deployment.
+    pub fn history_ts(&self) -> Timestamp {
+        self.history_start.as_ref().map_or(Timestamp::ZERO, |start| start.time)
+    }
+}
+
 /// A lane's repeated pass over records, from one backward reset to the next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pass {
@@ -83,10 +90,8 @@ serialize_as_array!(Pass [reset_ts, offsets, skipped_span, skipped]);
 pub struct HistoryStart {
     /// The end of the deployment's partition of `_decisions`.
     pub decisions: Offset,
-    /// The end of its partition of `_state`.
-    pub state: Offset,
-    /// The number of records that the cursor had counted as done or dropped.
-    pub handled: u64,
+    /// The time, which identifies it in the decisions that follow.
+    pub time: Timestamp,
 }
 
 /// The state of a stream module's lane besides its entries and cursors. Each commit of the lane has it.
@@ -96,6 +101,12 @@ pub struct StreamProgress {
     pub clocks: Clocks,
     /// No later output has an earlier event time, unless its cause was late.
     pub output_watermark: Timestamp,
+    /// The time of the lane's first run since its creation or reset.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub started_ts: Option<Timestamp>,
+    /// An operator's request that has yet to take effect.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advance: Option<WatermarkAdvance>,
     /// The number of records and timers that the lane has parked.
     #[serde(default, skip_serializing_if = "is_default")]
     pub arrivals: u64,
@@ -109,6 +120,22 @@ pub struct StreamProgress {
     /// The number of records whose event time was too far ahead of their append time to move a watermark.
     #[serde(default, skip_serializing_if = "is_default")]
     pub future_records: u64,
+}
+
+/// A request to advance a lane's watermark. It is due like a processing-time timer, so it overtakes no earlier record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WatermarkAdvance {
+    /// The new watermark.
+    pub to: Timestamp,
+    /// The time of the request.
+    pub requested_ts: Timestamp,
+}
+
+impl WatermarkAdvance {
+    /// Whether a lane with these clocks has read the records from before the request.
+    pub fn is_due(self, clocks: Clocks) -> bool {
+        clocks.get(TimeDomain::Processing) > self.requested_ts
+    }
 }
 
 impl StreamProgress {

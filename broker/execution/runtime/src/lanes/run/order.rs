@@ -208,6 +208,9 @@ impl Run {
     /// Opens the next batch, if it is known to be next, and advances the clocks to it.
     fn open_next(&mut self) -> Result<(), Blocker> {
         let Some(new) = &self.order.new else { return Ok(()) };
+        if let Some(stream) = &self.stream {
+            stream.follow_batches(new, &mut self.deliveries);
+        }
         let NewBatches { inputs, cut } = new;
         let is_known = new.is_known(&self.deliveries);
         let oldest = new.oldest_append_ts();
@@ -236,7 +239,8 @@ impl Run {
     /// batch is earlier than the event time that each of them has reached.
     fn choose<'a>(&self, fronts: impl Iterator<Item = (usize, &'a NewBatch)>) -> Option<usize> {
         let csn = |(_, batch): &(usize, &NewBatch)| batch.stored.envelope.csn;
-        let Some(stream) = self.context.stream.as_ref().filter(|stream| stream.reads_event_time())
+        let Some(stream) =
+            self.context.stream.as_ref().filter(|stream| !stream.spec.event_time.is_none())
         else {
             return fronts.min_by_key(csn).map(|(input, _)| input);
         };

@@ -1,5 +1,6 @@
 //! The clocks, timers and tables of a stream module's run.
 
+use itertools::Itertools;
 use logmill_log::StoredBatch;
 use logmill_model::limits::ENTRY_KEY_BYTES_MAX;
 use logmill_model::{
@@ -13,7 +14,7 @@ use logmill_state::internal::{
 
 use super::{Blocker, Run};
 use crate::lanes::call::Call;
-use crate::lanes::read::TableBatches;
+use crate::lanes::read::{NewBatches, TableBatches};
 use crate::lanes::store::DueEntry;
 use crate::lanes::stream::watermarks::Watermarks;
 use crate::lanes::stream::{StreamContext, TIMERS, key_hash_of};
@@ -51,6 +52,30 @@ impl StreamRun {
     ) -> Self {
         Self { context, progress, watermarks, observed, firing_before: None }
     }
+
+    /// Raises the upstream watermark of each input to that before its next batch. The watermark of a batch also holds for
+    /// later ones in the topic's other partitions, which may have none.
+    pub(super) fn follow_batches(&self, new: &NewBatches, deliveries: &mut [Delivery]) {
+        if self.context.spec.event_time != EventTime::Upstream {
+            return;
+        }
+        let fronts = new
+            .inputs
+            .iter()
+            .enumerate()
+            .filter_map(|(input, unread)| Some((input, &unread.batches.first()?.stored)));
+        let fronts =
+            fronts.sorted_by_key(|(_, stored)| (stored.partition.topic, stored.envelope.csn));
+        for (_, of_topic) in &fronts.chunk_by(|(_, stored)| stored.partition.topic) {
+            let mut reached = None;
+            for (input, stored) in of_topic {
+                reached = reached.max(self.watermarks.before_batch(input, &stored.envelope));
+                if let Some(watermark) = reached {
+                    deliveries[input].raise_event_time(watermark);
+                }
+            }
+        }
+    }
 }
 
 impl Run {
@@ -58,8 +83,7 @@ impl Run {
     pub(super) fn start_stream(&mut self, tables: TableBatches) -> Result<(), Blocker> {
         let Some(stream) = &mut self.stream else { return Ok(()) };
         if let Some(decisions) = &mut self.result.decisions {
-            let generation = self.deliveries[TIMERS].cursor().generation;
-            let recorded = StreamDecisions::new(generation, stream.progress.clocks);
+            let recorded = StreamDecisions::new(stream.progress.clocks);
             decisions.stream.insert(recorded).tables = stream.context.tables.to_vec();
         }
         self.order.is_over = !tables.is_complete;
@@ -166,7 +190,7 @@ impl Run {
             stream.progress.clocks.advanced(oldest_unread.unwrap_or(*now), complete);
     }
 
-    /// Advances the watermark to that of the inputs.
+    /// Advances the watermark to that of the inputs, or as an operator has requested.
     pub(super) fn advance_watermark(&mut self) {
         let Some(stream) = &mut self.stream else { return };
         if stream.context.spec.event_time == EventTime::Upstream {
@@ -176,8 +200,14 @@ impl Run {
                 }
             }
         }
-        stream.progress.clocks =
-            stream.watermarks.advance(&self.deliveries, stream.progress.clocks);
+        let StreamProgress { clocks, advance, .. } = &mut stream.progress;
+        *clocks = stream.watermarks.advance(&self.deliveries, *clocks);
+        // A new version may have no event time.
+        if let Some(advance) = advance.take_if(|advance| advance.is_due(*clocks))
+            && !stream.context.spec.event_time.is_none()
+        {
+            clocks.watermark = clocks.watermark.max(advance.to);
+        }
     }
 
     /// The next entry that is due by the lane's clocks. Ends the run if due entries have to wait for
@@ -318,6 +348,7 @@ impl Run {
             return;
         }
         let progress = &mut stream.progress;
+        progress.started_ts.get_or_insert(self.order.now);
         let settled = state.due.settled_clocks(self.deliveries.settled_clocks(progress.clocks));
         progress.output_watermark = progress.output_watermark.max(settled.watermark);
         if let Some(partitioners) = &stream.context.partitioners {

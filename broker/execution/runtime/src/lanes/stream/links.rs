@@ -107,9 +107,10 @@ impl Links {
         for (topic, source) in &self.sources {
             let idle = source.writers.borrow();
             slowest_idle = idle.values().copied().chain(slowest_idle).min();
-            let busy = match slowest_writer_among(db, topic, &|lane| !idle.contains_key(&lane)) {
+            let unless_idle = |lane, at| (!idle.contains_key(&lane)).then_some(at);
+            let busy = match slowest_writer_among(db, topic, &unless_idle) {
                 Upstream::NoWriter if !idle.is_empty() => None,
-                Upstream::At(watermark, _) => Some(watermark),
+                Upstream::At(watermark, _) => Some(watermark.at),
                 Upstream::NoWriter | Upstream::WithoutEventTime(_) => Some(Timestamp::ZERO),
             };
             slowest_busy = busy.into_iter().chain(slowest_busy).min();

@@ -3,28 +3,58 @@
 //! Each commit of a lane has its output watermark, in the same commit as the outputs before it. So a reader
 //! that notes the writers' lowest watermark, and then the end of its partition, has reached that watermark
 //! once it has read up to that end.
+//! A reader that is behind needs the watermarks of the past. So each output batch is [stamped](stamp) with the watermark
+//! of its topic, whether the topic has a reader or not, and a reader has reached that of its next batch.
 //!
 //! Another shard sends the watermark of its lanes after the outputs before it have arrived.
 
-use logmill_catalog::Catalog;
+use std::collections::HashMap;
+
 use logmill_catalog::dependencies::follows_upstream;
+use logmill_catalog::{Catalog, DeploymentSet};
 use logmill_model::internal::ResourceName;
-use logmill_model::{DeploymentName, LaneId, Timestamp, TopicName};
+use logmill_model::{DeploymentName, LaneId, ShardId, Timestamp, TopicName};
+use logmill_state::Append;
 use logmill_state::database::Database;
+use logmill_state::database::peers::OutputWatermark;
 pub use logmill_state::database::peers::Upstream;
+
+/// Maps the durable output watermark of a local lane to the one that counts, if any does.
+type Counted<'a> = &'a dyn Fn(LaneId, Timestamp) -> Option<Timestamp>;
+
+/// Sets the watermarks of a commit's appends to local partitions.
+///
+/// `own` is the proposing lane, with its output watermark as of its previous commit. That may not be durable yet, but
+/// this commit is conditional on it.
+pub fn stamp(db: &Database, appends: &mut [Append], own: Option<(LaneId, Timestamp)>) {
+    let catalog = db.views.catalog();
+    let counted =
+        |lane, durable| Some(own.filter(|(own, _)| *own == lane).map_or(durable, |(_, at)| at));
+    let find = |topic| match slowest_writer_among(db, catalog.topic_name(topic)?, &counted) {
+        Upstream::At(watermark, _) => Some(watermark.at),
+        Upstream::WithoutEventTime(_) | Upstream::NoWriter => None,
+    };
+    let mut by_topic = HashMap::new();
+    for append in appends {
+        let topic = append.partition.topic;
+        if !topic.is_internal() && catalog.forwarded_to(append.partition).is_none() {
+            append.watermark = *by_topic.entry(topic).or_insert_with(|| find(topic));
+        }
+    }
+}
 
 /// Finds the deployment that holds the upstream watermark of a topic, in any shard.
 pub fn slowest_writer(db: &Database, topic: &TopicName) -> Upstream {
-    slowest_writer_among(db, topic, &|_| true)
+    slowest_writer_among(db, topic, &|_, durable| Some(durable))
 }
 
 /// Like [`slowest_writer`], but only some of the local lanes count.
 pub(super) fn slowest_writer_among(
     db: &Database,
     topic: &TopicName,
-    counts: &dyn Fn(LaneId) -> bool,
+    counted: Counted<'_>,
 ) -> Upstream {
-    let local = slowest_local_among(db, topic, counts);
+    let local = slowest_local_among(db, topic, counted);
     if db.directory.cluster.is_none() {
         return local;
     }
@@ -32,19 +62,20 @@ pub(super) fn slowest_writer_among(
     let Some(id) = catalog.topic(topic).map(|topic| topic.id) else {
         return Upstream::NoWriter;
     };
-    let reported = db.peers.upstream.lock();
-    let mut slowest = local;
-    for name in writers(&catalog, topic) {
-        let shards = catalog.shards_of(&ResourceName::Deployment(name.clone()));
-        for shard in shards.iter().filter(|shard| **shard != db.shard()) {
-            let report =
-                reported.get(&(id, *shard)).filter(|report| **report != Upstream::NoWriter);
-            let report =
-                report.cloned().unwrap_or_else(|| Upstream::At(Timestamp::ZERO, name.clone()));
-            slowest = slower(slowest, report);
+    db.with_definitions(|all| {
+        let reported = db.peers.upstream.lock();
+        let mut slowest = local;
+        for name in writers(all, topic) {
+            let shards = all.shards_of(&ResourceName::Deployment(name.clone()));
+            for shard in shards.iter().filter(|shard| **shard != db.shard()) {
+                let report =
+                    reported.get(&(id, *shard)).filter(|report| **report != Upstream::NoWriter);
+                let unknown = || Upstream::At(OutputWatermark::default(), name.clone());
+                slowest = slower(slowest, report.cloned().unwrap_or_else(unknown));
+            }
         }
-    }
-    slowest
+        slowest
+    })
 }
 
 /// The deployments that have a topic as an output.
@@ -58,26 +89,28 @@ fn writers<'a>(
     writers.map(|(name, _)| name)
 }
 
-fn slower(one: Upstream, other: Upstream) -> Upstream {
-    match (&one, &other) {
-        (Upstream::At(first, _), Upstream::At(second, _)) if second < first => other,
-        (Upstream::NoWriter, _) | (Upstream::At(..), Upstream::WithoutEventTime(_)) => other,
-        _ => one,
+/// The watermark of two sets of writers together.
+pub fn slower(one: Upstream, other: Upstream) -> Upstream {
+    match (one, other) {
+        (Upstream::At(one, first), Upstream::At(other, second)) => {
+            let (at, name) = (one.at, first).min((other.at, second));
+            Upstream::At(OutputWatermark { at, since: one.since.max(other.since) }, name)
+        }
+        (Upstream::NoWriter, other) | (Upstream::At(..), other @ Upstream::WithoutEventTime(_)) => {
+            other
+        }
+        (one, _) => one,
     }
 }
 
 /// Like [`slowest_writer`], for the lanes of this shard.
 pub fn slowest_local_writer(db: &Database, topic: &TopicName) -> Upstream {
-    slowest_local_among(db, topic, &|_| true)
+    slowest_local_among(db, topic, &|_, durable| Some(durable))
 }
 
-fn slowest_local_among(
-    db: &Database,
-    topic: &TopicName,
-    counts: &dyn Fn(LaneId) -> bool,
-) -> Upstream {
+fn slowest_local_among(db: &Database, topic: &TopicName, counted: Counted<'_>) -> Upstream {
     let catalog = db.views.catalog();
-    let mut slowest = None::<(Timestamp, &DeploymentName)>;
+    let mut slowest = Upstream::NoWriter;
     for name in writers(&catalog, topic) {
         let Some((record, version)) = catalog.deployment(name).zip(catalog.active_version(name))
         else {
@@ -92,14 +125,27 @@ fn slowest_local_among(
         };
         let lanes =
             timers.local_partitions().map(|source| LaneId { deployment: record.id, source });
-        for lane in lanes.filter(|lane| counts(*lane)) {
-            let cursor = db.views.cursor(lane);
-            let progress = cursor.and_then(|cursor| cursor.record.stream);
-            let watermark = progress.map_or(Timestamp::ZERO, |progress| progress.output_watermark);
-            slowest = Some(slowest.map_or((watermark, name), |other| other.min((watermark, name))));
+        for lane in lanes {
+            let progress =
+                db.views.cursor(lane).and_then(|cursor| cursor.record.stream).unwrap_or_default();
+            if let Some(at) = counted(lane, progress.output_watermark) {
+                let watermark =
+                    OutputWatermark { at, since: progress.started_ts.unwrap_or_default() };
+                slowest = slower(slowest, Upstream::At(watermark, name.clone()));
+            }
         }
     }
-    slowest.map_or(Upstream::NoWriter, |(watermark, name)| Upstream::At(watermark, name.clone()))
+    slowest
+}
+
+/// The outputs of this shard's stream modules with event time.
+pub fn timed_outputs(catalog: &Catalog, shard: ShardId) -> impl Iterator<Item = &TopicName> {
+    catalog
+        .deployments_in(DeploymentSet::Modules)
+        .filter(move |(_, record)| record.shards.contains(&shard))
+        .filter_map(|(name, _)| catalog.settings(name))
+        .filter(|settings| settings.stream().is_some_and(|stream| !stream.event_time.is_none()))
+        .flat_map(|settings| settings.outputs())
 }
 
 /// Whether a stream module of any shard takes its watermark from the writers of a topic.

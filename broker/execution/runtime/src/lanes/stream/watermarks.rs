@@ -4,16 +4,14 @@
 //! lane's is the lowest among the partitions that are not idle. A lane whose partitions are all idle
 //! follows the slowest busy lane. If all lanes are idle, the highest watermark advances with the clock.
 
-use std::collections::VecDeque;
-
-use logmill_model::{Clocks, Offset, StreamSpec, TimeDomain, Timestamp};
-use logmill_state::database::peers::Activity;
+use logmill_model::{Clocks, Envelope, Offset, StreamSpec, TimeDomain, Timestamp};
+use logmill_state::database::peers::{Activity, OutputWatermark};
 use logmill_state::database::watermarks::IdleWatermark;
 use logmill_state::delivery::Delivery;
 use tokio::sync::watch;
 
 use super::TIMERS;
-use crate::limits::{EVENT_TIME_AHEAD_MS, UPSTREAM_MARKS_MAX};
+use crate::limits::EVENT_TIME_AHEAD_MS;
 
 /// Whether a record's event time is so far ahead of its append time that it moves no watermark.
 pub(crate) fn is_in_future(event_ts: Timestamp, append_ts: Timestamp) -> bool {
@@ -40,8 +38,10 @@ struct InputTime {
     observed_ts: Timestamp,
     /// When the lane last read a record that can advance the watermark, or when it started.
     active_ts: Timestamp,
-    /// Upstream watermarks, each with the offset up to which the lane must read first. Both ascend.
-    marks: VecDeque<(Offset, Timestamp)>,
+    /// The watermark of its writers at `observed_ts`.
+    upstream: Option<OutputWatermark>,
+    /// An upstream watermark, with the offset up to which the lane must read first.
+    mark: Option<(Offset, Timestamp)>,
 }
 
 /// The watermark of an idle lane.
@@ -64,7 +64,8 @@ impl Watermarks {
             end: Offset::ZERO,
             observed_ts: now,
             active_ts: now,
-            marks: VecDeque::new(),
+            upstream: None,
+            mark: None,
         };
         Self {
             has_event_time: !spec.event_time.is_none(),
@@ -80,23 +81,29 @@ impl Watermarks {
         &mut self,
         input: usize,
         delivery: &Delivery,
-        upstream: Option<Timestamp>,
+        upstream: Option<OutputWatermark>,
         end: Offset,
         now: Timestamp,
     ) {
-        let cursor = delivery.cursor();
         let time = &mut self.inputs[input];
         time.end = end;
         time.observed_ts = now;
-        time.marks.retain(|(_, watermark)| Some(*watermark) > cursor.event_ts);
-        let newest = time.marks.back().map(|(_, watermark)| *watermark).max(cursor.event_ts);
-        if let Some(watermark) = upstream.filter(|_| upstream > newest) {
-            time.marks.pop_back_if(|(offset, _)| *offset == end);
-            if time.marks.len() == UPSTREAM_MARKS_MAX {
-                time.marks = time.marks.iter().copied().step_by(2).collect();
+        time.upstream = upstream;
+        // A mark is kept until it is reached, since a busy lane may never be at the end.
+        let next = delivery.cursor().next;
+        time.mark = upstream.map(|upstream| match time.mark {
+            Some((offset, at)) if at == upstream.at || (next < offset && offset < end) => {
+                (offset, at.min(upstream.at))
             }
-            time.marks.push_back((end, watermark));
-        }
+            _ => (end, upstream.at),
+        });
+    }
+
+    /// The upstream watermark before a batch of an input, if that accounts for all present writers.
+    pub(crate) fn before_batch(&self, input: usize, envelope: &Envelope) -> Option<Timestamp> {
+        let upstream =
+            self.inputs[input].upstream.filter(|upstream| upstream.since <= envelope.append_ts)?;
+        Some(envelope.watermark?.min(upstream.at))
     }
 
     /// Notes that the lane has read a record of an input that can advance its watermark.
@@ -114,9 +121,8 @@ impl Watermarks {
 
     /// The upstream watermark that an input has reached, if it may be above its cursor's.
     pub(crate) fn reached(&self, input: usize, delivery: &Delivery) -> Option<Timestamp> {
-        let marks = &self.inputs[input].marks;
-        let reached = marks.partition_point(|(offset, _)| *offset <= delivery.cursor().next);
-        Some(marks[reached.checked_sub(1)?].1)
+        let (offset, watermark) = self.inputs[input].mark?;
+        (offset <= delivery.cursor().next).then_some(watermark)
     }
 
     /// When each source becomes idle, unless it is active before.

@@ -22,6 +22,7 @@ fn stored(partition: PartitionId, offset: u64, csn: Csn, value: &[u8]) -> Stored
         crc: batch.crc(),
         rewritten: false,
         awaits_routing: false,
+        watermark: None,
         compression: Compression::None,
         hops: 0,
         transaction: None,
