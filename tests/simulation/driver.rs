@@ -5,7 +5,7 @@ mod deployments;
 mod faults;
 pub(crate) mod module;
 pub(crate) mod panics;
-mod rebuild;
+pub(crate) mod repair;
 mod sessions;
 mod stream;
 mod topics;
@@ -161,8 +161,8 @@ impl Driver {
             Operation::Delete { name } => self.delete(name).await,
             Operation::Seek { name, to } => self.seek(name, *to).await,
             Operation::LimitState { name, tight } => self.limit_state(name, *tight).await,
-            Operation::Replay { name, live } => self.replay(name, *live).await,
-            Operation::Rebuild { name } => Box::pin(self.rebuild_consumer(name)).await,
+            Operation::Replay { name } => self.replay(name).await,
+            Operation::Repair { name } => Box::pin(self.repair_consumer(name)).await,
             Operation::Receive { name, max, worker, key_runs } => {
                 self.receive(name, *max, *worker, *key_runs).await
             }

@@ -20,7 +20,7 @@ macro_rules! features {
 features! {
     Dedupe Ttl Delay Cron Retention Compaction Full Bindings Routers Modules State Claims Http Queues
     LateSettle KeyRuns Release Selection Webhooks Breaker Groups Redrive Edit Replay Deploy Rollback
-    Pause Seek Partitions Recreate Restore Crash Apply Rebuild
+    Pause Seek Partitions Recreate Restore Crash Apply Repair
     Names RouteOnly Filters Alternates Headers Processed Sessions Lifetimes RoutedFailures
     Streams
 }
@@ -42,7 +42,7 @@ const ON_STREAMS: [Feature; 8] = [
     Feature::Partitions,
     Feature::Restore,
     Feature::Crash,
-    Feature::Rebuild,
+    Feature::Repair,
 ];
 
 impl Feature {

@@ -51,7 +51,7 @@ const TABLE: &[(u64, Option<Feature>, Step)] = &[
     (2, Some(Feature::Restore), Generator::restore),
     (3, Some(Feature::Crash), Generator::crash),
     (2, Some(Feature::Apply), Generator::apply),
-    (3, Some(Feature::Rebuild), Generator::rebuild),
+    (3, Some(Feature::Repair), Generator::repair),
     (3, Some(Feature::Processed), Generator::process),
     (6, Some(Feature::Sessions), Generator::work_in_session),
     (3, Some(Feature::Lifetimes), Generator::end_queue),
@@ -442,15 +442,17 @@ impl Generator {
 
     fn replay(&mut self) -> Option<Vec<Operation>> {
         let name = self.name(|kind| kind == Kind::Consumer)?;
-        let live = self.rng.once_in(2);
+        let is_repair = self.rng.once_in(2);
         // A dry run of another revision has differences.
-        let is_changed = self.has(Feature::Deploy) && (live || self.rng.once_in(2));
+        let is_changed = self.has(Feature::Deploy) && (is_repair || self.rng.once_in(2));
         let fix = is_changed.then(|| Operation::Deploy { name: name.clone() });
-        Some(fix.into_iter().chain([Operation::Replay { name, live }]).collect())
+        let replay =
+            if is_repair { Operation::Repair { name } } else { Operation::Replay { name } };
+        Some(fix.into_iter().chain([replay]).collect())
     }
 
-    /// Rebuilds a consumer. Another revision gives the swap keys to change, and a crash may interrupt it.
-    fn rebuild(&mut self) -> Option<Vec<Operation>> {
+    /// Repairs a consumer. Another revision gives the swap keys to change, and a crash may interrupt it.
+    fn repair(&mut self) -> Option<Vec<Operation>> {
         let name = self.name(|kind| kind == Kind::Consumer)?;
         let mut operations = Vec::new();
         if self.uses(Feature::Deploy, 2) {
@@ -463,7 +465,7 @@ impl Generator {
                 shard: 0,
             });
         }
-        operations.push(Operation::Rebuild { name });
+        operations.push(Operation::Repair { name });
         Some(operations)
     }
 

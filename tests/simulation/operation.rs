@@ -163,12 +163,12 @@ pub(crate) enum Operation {
         letter: usize,
         value: String,
     },
+    /// Replays all records of a consumer as a dry run.
     Replay {
         name: String,
-        live: bool,
     },
-    /// Rebuilds the state of a consumer, and confirms the swap.
-    Rebuild {
+    /// Repairs a consumer from its first record, without emitting.
+    Repair {
         name: String,
     },
     /// Sends an operation as `logmill apply` would, if it [has that form](Self::is_declarative). What it
@@ -361,8 +361,8 @@ pub(crate) enum StreamOperation {
     },
     /// Replays everything as a dry run.
     Replay,
-    /// Rebuilds the state, and confirms the swap.
-    Rebuild,
+    /// Previews a repair of everything.
+    Repair,
 }
 
 /// The settings of the stream module.

@@ -10,6 +10,7 @@
 //! `count` and `pin` are stateful consumers, and the other arrows are bindings. Records are produced to any
 //! partition of `in`, whatever their key, so most outputs go to another shard.
 
+mod backfill;
 pub(crate) mod bindings;
 pub(crate) mod catalog;
 pub(crate) mod churn;
@@ -20,6 +21,7 @@ mod events;
 pub(crate) mod growth;
 mod model;
 pub(crate) mod processed;
+mod repair;
 mod requests;
 pub(crate) mod route_only;
 pub(crate) mod routed;
@@ -595,7 +597,8 @@ fn check_replicas(first: &Engine, engine: &Engine) -> Checked {
     Ok(())
 }
 
-async fn read(engine: &Engine, name: &str, partition: u32) -> Checked<Found> {
+/// The end and the records of a partition.
+async fn read_records(engine: &Engine, name: &str, partition: u32) -> Checked<(u64, Vec<Record>)> {
     let (topics, name) = (engine.topics(), topic(name));
     let mut next = Box::pin(topics.offset_of(&name, partition, StartPosition::Earliest)).await?;
     let mut records = Vec::new();
@@ -609,12 +612,17 @@ async fn read(engine: &Engine, name: &str, partition: u32) -> Checked<Found> {
         ))
         .await?;
         let Some(last) = chunk.batches.last() else {
-            return Ok(Found { end: chunk.end.0, records });
+            return Ok((chunk.end.0, records));
         };
         next = last.envelope.end_offset();
         for stored in &chunk.batches {
             let batch = stored.batch.decompressed(1 << 20).unwrap();
-            records.extend(batch.to_records().map(|(_, record)| Content::from(&record)));
+            records.extend(batch.to_records().map(|(_, record)| record));
         }
     }
+}
+
+async fn read(engine: &Engine, name: &str, partition: u32) -> Checked<Found> {
+    let (end, records) = read_records(engine, name, partition).await?;
+    Ok(Found { end, records: records.iter().map(Content::from).collect() })
 }

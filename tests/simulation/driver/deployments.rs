@@ -7,7 +7,7 @@ use logmill_model::{
 };
 use logmill_service::{ErrorCode, Fault, ops};
 use logmill_wire::{
-    Change, CreateWebhook, DeployRequest, LaneState, Mode, ReplayMode, ReplayRequest, ResetRequest,
+    Change, CreateWebhook, DeployRequest, LaneState, Mode, ReplayRequest, ResetRequest,
 };
 
 use super::apply::{Comparison, Via};
@@ -500,10 +500,7 @@ impl Driver {
         Ok(())
     }
 
-    /// A live replay waits for retries and for its destinations, so it runs only where it needs neither.
-    /// No destination can be missing: it replays the active version, whose topics cannot be deleted, and
-    /// it ends before the next operation.
-    pub(super) async fn replay(&mut self, name: &str, live: bool) -> Checked {
+    pub(super) async fn replay(&mut self, name: &str) -> Checked {
         let Some(spec) = self.spec(name).filter(|spec| spec.kind == Kind::Consumer) else {
             return Ok(());
         };
@@ -511,18 +508,12 @@ impl Driver {
         if deployment.has_state_limit {
             return Ok(());
         }
-        let is_live = live
-            && deployment.is_odd()
-            && !self.model.may_block(spec.to)
-            && !deployment.letters.iter().any(|(_, letter)| letter.is_edited);
         let request = ReplayRequest {
             topic: Some(self.model.layout.topic_name(spec.on)),
-            mode: if is_live { ReplayMode::Live } else { ReplayMode::DryRun },
-            confirmation: if is_live { Mode::Force } else { Mode::default() },
             ..ReplayRequest::new(parsed(name), StartPosition::Earliest)
         };
         let id = self.broker.call(ops::ReplayStart(request)).await?.replay;
-        self.model.replay = Some(Replay { id, name: name.to_owned(), is_live });
+        self.model.replay = Some(Replay { id, name: name.to_owned() });
         Ok(())
     }
 }

@@ -48,13 +48,6 @@ impl Driver {
         }
     }
 
-    /// Like [`arm_crash`](Self::arm_crash), for a request that is atomic only within a shard.
-    pub(super) fn arm_crash_in(&mut self, place: Place) {
-        if self.crash.as_ref().is_some_and(|crash| place == Place::In(crash.shard.0)) {
-            self.arm_crash();
-        }
-    }
-
     /// Turns the error of a request into `None` if a disk has stopped: its outcome is unknown.
     pub(super) fn unless_crashed<T>(&self, result: Result<T, Fault>) -> Result<Option<T>, Fault> {
         match result {

@@ -1,18 +1,14 @@
 //! Operations on the stream module and its topics.
 
-use std::time::Instant;
-
 use logmill_model::{
     Backoff, DeploymentPatch, EventTime, Header, Offset, Order, OutputGrant, Record, StartPosition,
     TopicName, TopicPolicy, World,
 };
 use logmill_service::{Batches, ops};
-use logmill_tests::{DEADLINE, pause};
 use logmill_wire::{DeployRequest, ImpactKind, Mode, ReplayRequest, ReplayState};
 
 use super::deployments::parsed;
 use super::{Driver, module};
-use crate::broker::clock;
 use crate::feature::Feature;
 use crate::model::stream::{
     FOLLOWER, LATE, LETTERS, NAME, REPORTS, ROWS, SIDES, Stream, TIME_HEADER,
@@ -95,7 +91,7 @@ impl Driver {
             }
             StreamOperation::Redrive { letter } => self.redrive_stream(*letter).await?,
             StreamOperation::Replay => self.replay_stream().await?,
-            StreamOperation::Rebuild => self.rebuild_stream().await?,
+            StreamOperation::Repair => self.repair_stream().await?,
         }
         Ok(())
     }
@@ -213,15 +209,7 @@ impl Driver {
     async fn replay_stream(&mut self) -> Checked {
         let request = ReplayRequest::new(parsed(NAME), StartPosition::Earliest);
         let replay = self.broker.call(ops::ReplayStart(request)).await?.replay;
-        let began = Instant::now();
-        let described = loop {
-            let described = self.broker.call(ops::ReplayShow { replay, examples: true }).await?;
-            if described.state.has_ended() || began.elapsed() >= DEADLINE {
-                break described;
-            }
-            clock::skip(clock::TICK).await;
-            pause(began.elapsed() / 8).await;
-        };
+        let described = self.wait_for_replay(replay).await?;
         let rule = "a replay of a stream module completes";
         ensure!(described.state == ReplayState::Done, rule, "{described:?}");
         // Other revisions may have handled the records differently.

@@ -257,13 +257,15 @@ impl Driver {
         });
         let deployment = self.deployment(name);
         deployment.letters.remove(index);
+        // A replay uses the new value.
+        (deployment.has_edits, deployment.is_reproducible) = (true, false);
         let source = deployment.spec.on;
         self.mark(source, Feature::Edit);
         self.mark(position.topic, Feature::Edit);
         Ok(())
     }
 
-    /// Checks that no dead letter was closed, except by a redrive, an edit or a replay.
+    /// Checks that no dead letter was closed, except by a redrive, an edit or a repair.
     pub(super) async fn check_letters(&self) -> Checked {
         for (name, deployment) in &self.model.deployments {
             let kept = deployment

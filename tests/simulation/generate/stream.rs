@@ -57,7 +57,7 @@ impl StreamGenerator {
             }
             18 | 19 if has(Feature::Crash) => return self.crash(),
             20..=30 if std::mem::take(&mut self.is_paused) => StreamOperation::Resume,
-            31 | 32 if has(Feature::Rebuild) => StreamOperation::Rebuild,
+            31 | 32 if has(Feature::Repair) => StreamOperation::Repair,
             _ => return Vec::new(),
         };
         vec![Operation::Stream(operation)]

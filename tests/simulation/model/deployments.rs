@@ -27,8 +27,10 @@ pub(crate) struct Deployment {
     pub(crate) has_state_limit: bool,
     /// Whether the outcomes so far are those that the active version would reach from the start.
     pub(crate) is_reproducible: bool,
-    /// Whether a crash may have left a rebuild unfinished.
-    pub(crate) may_be_rebuilding: bool,
+    /// Whether any of its dead letters was edited.
+    pub(crate) has_edits: bool,
+    /// How many of its next decisions are the verdicts that a repair has changed.
+    pub(crate) repaired_verdicts: u64,
     pub(crate) lanes: BTreeMap<LaneId, Lane>,
     /// The open dead letters.
     pub(crate) letters: Vec<(Position, Letter)>,
@@ -69,7 +71,8 @@ impl Deployment {
             is_paused: false,
             has_state_limit: false,
             is_reproducible: true,
-            may_be_rebuilding: false,
+            has_edits: false,
+            repaired_verdicts: 0,
             lanes: BTreeMap::new(),
             letters: Vec::new(),
             claims: BTreeMap::new(),
@@ -148,6 +151,14 @@ impl Deployment {
         }
         for (offset, stored) in source.partitions[to.partition as usize].existing(to.offset) {
             self.enqueue(Position { offset, ..to }, stored, now_ms);
+        }
+    }
+
+    /// Closes an open dead letter whose record has taken effect in a repair.
+    pub(crate) fn repair(&mut self, position: Position, letter: &Letter) {
+        self.letters.retain(|(open, _)| *open != position);
+        if self.spec.state && letter.content.value.split(' ').nth(1) != Some("drop") {
+            *self.lane(letter.lane).state.entry(letter.content.key.clone()).or_default() += 1;
         }
     }
 

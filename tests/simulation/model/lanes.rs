@@ -1,6 +1,6 @@
 //! What consumers, queues and webhooks share: one outcome per record, order, attempts and expiry.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use logmill_model::{DeathReason, FailureReason, TopicName};
 use logmill_wire::{
@@ -32,8 +32,6 @@ pub(crate) enum LaneId {
 pub(crate) struct Lane {
     /// The records without an outcome, by offset.
     pub(crate) pending: BTreeMap<u64, Entry>,
-    /// The records whose last outcome, apart from being dropped as expired, is a dead letter.
-    pub(crate) failed: BTreeSet<u64>,
     /// The module's count for each key.
     pub(crate) state: BTreeMap<String, u64>,
     /// How often each value has entered the lane as a new record.
@@ -295,6 +293,10 @@ impl Model {
 
     fn observe_decision(&mut self, name: &str, decision: &TracedDecision) -> Checked {
         let deployment = self.deployments.get_mut(name).unwrap();
+        if deployment.repaired_verdicts > 0 {
+            deployment.repaired_verdicts -= 1;
+            return Ok(());
+        }
         let spec = deployment.spec;
         let lane = match decision.topic.as_str() {
             topic if topic == self.layout.topic_name(spec.on).as_str() => {
@@ -308,7 +310,10 @@ impl Model {
         };
         let offset = decision.offset.0;
         let Some(entry) = deployment.lane(lane).pending.get(&offset).cloned() else {
-            return self.observe_replayed(name, lane, decision);
+            return Err(Violation::new(
+                "a record has one outcome",
+                format!("{name}: {decision:?}"),
+            ));
         };
         let is_selected = deployment.selects(decision.version, &entry.content);
         let is_unleased_redrive =
@@ -363,7 +368,7 @@ impl Model {
             attempt.describe()
         );
         let deployment = self.deployments.get_mut(*name).unwrap();
-        let Lane { pending, failed, .. } = deployment.lane(*lane);
+        let pending = &mut deployment.lane(*lane).pending;
         if expected == TracedVerdict::Retry {
             let entry = pending.get_mut(offset).unwrap();
             let is_timeout = spec.kind == Kind::Queue && entry.answer.take().is_none();
@@ -376,12 +381,6 @@ impl Model {
         }
         pending.remove(offset);
         let is_expired = decision.reason == Some(FailureReason::Expired);
-        match expected {
-            TracedVerdict::DeadLetter => failed.insert(*offset),
-            // It was not handled, so a dead letter from before a seek stays open for a live replay.
-            _ if is_expired => false,
-            _ => failed.remove(offset),
-        };
         // Only a module drops a record that it has handled.
         let is_skipped = outcome == Outcome::Dropped && (is_expired || spec.kind != Kind::Consumer);
         if !is_skipped && entry.redriven.is_none() {

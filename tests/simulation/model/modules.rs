@@ -19,7 +19,6 @@ use crate::violation::{Checked, ensure};
 pub(crate) struct Replay {
     pub(crate) id: ReplayId,
     pub(crate) name: String,
-    pub(crate) is_live: bool,
 }
 
 impl Model {
@@ -72,13 +71,13 @@ impl Model {
                 *state += 1;
                 count = *state;
             }
-            self.emit(name, decision, entry, Some(count));
+            self.emit(name, decision, entry, count);
         }
         Ok(outcome)
     }
 
     /// Expects the outputs and requests of a record that is done.
-    fn emit(&mut self, name: &str, decision: &TracedDecision, source: &Entry, count: Option<u64>) {
+    fn emit(&mut self, name: &str, decision: &TracedDecision, source: &Entry, count: u64) {
         let input = &source.content;
         let deployment = self.deployments.get_mut(name).unwrap();
         let spec = deployment.spec;
@@ -94,7 +93,7 @@ impl Model {
                 value: format!("{id}/{name}.{revision}@{partition}.{offset}#{index}{rest}"),
                 idempotency_key: input.idempotency_key.clone(),
                 data: input.data,
-                count,
+                count: Some(count),
                 ..Content::default()
             };
             Write {
@@ -149,43 +148,11 @@ impl Model {
         Ok(())
     }
 
-    /// Only a live replay decides on a record that has an outcome, and only if that is a dead letter.
-    pub(super) fn observe_replayed(
-        &mut self,
-        name: &str,
-        lane: LaneId,
-        decision: &TracedDecision,
-    ) -> Checked {
-        let is_replaying =
-            self.replay.as_ref().is_some_and(|replay| replay.is_live && replay.name == name);
-        let deployment = self.deployments.get_mut(name).unwrap();
-        let offset = decision.offset.0;
-        ensure!(
-            is_replaying && deployment.lane(lane).failed.contains(&offset),
-            "a record has one outcome",
-            "{name}: {decision:?}"
-        );
-        if matches!(decision.verdict, TracedVerdict::Done | TracedVerdict::Drop) {
-            let source = &self.topics[deployment.spec.on].partitions[decision.partition as usize];
-            let content = source.records[&offset].content.clone();
-            deployment.lane(lane).failed.remove(&offset);
-            deployment.letters.retain(|(_, letter)| (letter.lane, letter.offset) != (lane, offset));
-            if decision.verdict == TracedVerdict::Done {
-                let claim = content.identity(self.layout).filter(|_| deployment.spec.claims);
-                deployment.claims.extend(claim.map(|key| (key, (self.now_ms, lane))));
-                // Like a redrive, it handles a dead letter.
-                let source = Entry { is_repeated: true, ..Entry::new(content, self.now_ms) };
-                self.emit(name, decision, &source, None);
-            }
-        }
-        Ok(())
-    }
-
     pub(super) fn observe_replay(&mut self, described: Option<&ReplayDescription>) -> Checked {
         let Some(described) = described.filter(|described| described.state.has_ended()) else {
             return Ok(());
         };
-        let Replay { name, is_live, .. } = self.replay.take().unwrap();
+        let Replay { name, .. } = self.replay.take().unwrap();
         let deployment = &self.deployments[&name];
         let source = &self.topics[deployment.spec.on];
         ensure!(
@@ -196,19 +163,8 @@ impl Model {
             "{described:?}"
         );
         let is_complete = !self.topics.iter().any(super::Topic::may_remove);
-        // A replay does not know the keys that were claimed before the window.
-        let mut records = source.partitions.iter().flat_map(|partition| partition.records.values());
-        let has_old_claim = deployment.spec.claims
-            && records.any(|stored| {
-                stored.content.idempotency_key.is_some()
-                    && stored.append_ms + CLAIM_MS < self.now_ms
-            });
         ensure!(
-            is_live
-                || has_old_claim
-                || !deployment.is_reproducible
-                || !is_complete
-                || described.counts.differences == 0,
+            !deployment.is_reproducible || !is_complete || described.counts.differences == 0,
             "a replay of the same module decides the same",
             "{:?}",
             described.examples

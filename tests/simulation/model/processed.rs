@@ -9,13 +9,11 @@ use crate::violation::{Checked, ensure};
 impl Deployment {
     /// Whether it may keep the start of a partition from moving to the end.
     fn may_hold(&self, topic: usize, partition: u32) -> bool {
-        let mut lanes = self.lanes.iter();
-        self.may_be_rebuilding
-            || lanes.any(|(id, lane)| {
-                let is_source = self.spec.on == topic && *id == LaneId::Partition(partition);
-                let mut homes = lane.pending.values().filter_map(|entry| entry.home);
-                homes.any(|home| is_source || (home.topic, home.partition) == (topic, partition))
-            })
+        self.lanes.iter().any(|(id, lane)| {
+            let is_source = self.spec.on == topic && *id == LaneId::Partition(partition);
+            let mut homes = lane.pending.values().filter_map(|entry| entry.home);
+            homes.any(|home| is_source || (home.topic, home.partition) == (topic, partition))
+        })
     }
 }
 

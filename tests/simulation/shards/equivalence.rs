@@ -15,13 +15,12 @@ use logmill_model::{
     DeploymentPatch, ModuleDigest, OutputGrant, Record, ShardId, StartPosition, TopicPolicy, World,
     partition_of_key,
 };
-use logmill_service::{Batches, Caller, Fault};
+use logmill_service::{Batches, Fault};
 use logmill_tests::Rng;
 use logmill_wire::{DeployRequest, ErrorCode, ReplayRequest, ReplayState, ops};
 
 use super::events::cover;
 use super::{Driver, SHARDS, binding, deployment, drive, topic};
-use crate::broker::serve;
 use crate::changes::Changes;
 use crate::driver::module;
 use crate::operation::Place::{In, Spread};
@@ -310,15 +309,10 @@ impl<'a> Run<'a> {
         self.driver.eventually(check).await
     }
 
-    async fn caller(&self) -> Checked<Caller> {
-        let network = self.driver.is_cluster().then_some(&*self.driver.network);
-        serve(self.driver.runs.iter().flatten(), network).await
-    }
-
     /// A payment that is produced to its partition does not overtake the copy of its acknowledged order.
     async fn pay_directly(&mut self) -> Checked {
         self.driver.history.push("pay directly".to_owned());
-        let caller = self.caller().await?;
+        let caller = self.driver.caller().await?;
         let produce = async |to, script| {
             let writer = caller.writer(&topic(to))?;
             let partitions = writer.partitions(None).await?;
@@ -376,7 +370,7 @@ impl<'a> Run<'a> {
 
     async fn replay(&self) -> Checked {
         self.driver.wait_for_replicas().await?;
-        let caller = self.caller().await?;
+        let caller = self.driver.caller().await?;
         let request = ReplayRequest::new(deployment("saga"), StartPosition::Earliest);
         let replay = caller.call(ops::ReplayStart(request)).await?.replay;
         let check = async || {

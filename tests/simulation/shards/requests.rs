@@ -2,11 +2,13 @@
 
 use logmill_engine::{Engine, Produce};
 use logmill_model::{ModuleDigest, Record, RecordBatch, ShardId, TopicPolicy};
+use logmill_service::{Caller, Handler};
 use logmill_wire::DeployRequest;
 use logmill_wire::ops::TopicCreate;
 
 use super::model::Found;
 use super::{Driver, deployment, read, topic};
+use crate::broker::serve;
 use crate::changes::Changes;
 use crate::driver::module;
 use crate::operation::{Kind, Place};
@@ -24,6 +26,26 @@ pub(super) fn scripted(id: &str, verb: &str) -> Record {
 impl Driver {
     pub(super) fn controller(&self) -> Engine {
         self.engine(ShardId::CONTROLLER).unwrap()
+    }
+
+    /// A client of the shards that run now.
+    pub(super) async fn caller(&self) -> Checked<Caller> {
+        serve(self.runs.iter().flatten(), self.is_cluster().then_some(&*self.network)).await
+    }
+
+    /// Sends an operation through the service layer, while time passes.
+    pub(super) async fn call<O: Handler>(&self, operation: O) -> Checked<O::Response> {
+        Ok(self.response(Box::pin(self.caller().await?.call(operation))).await??)
+    }
+
+    /// Fails while a deployment has records without an outcome, or a shard has records to forward.
+    pub(super) fn check_settled(&self, name: &str) -> Checked {
+        for run in self.runs.iter().flatten() {
+            let lanes = run.engine.reports().describe(&deployment(name))?.lanes;
+            let is_idle = lanes.iter().all(|lane| lane.lag + lane.parked == 0);
+            ensure!(is_idle, "each record has an outcome", "{name}: {lanes:?}");
+        }
+        self.check_forwarded()
     }
 
     pub(super) async fn create(&self, name: &str, partitions: u32, place: Place) -> Checked {

@@ -17,7 +17,7 @@
 //! If a record has both `ttl` and `deliver-at`, they are application data, and its outputs copy them.
 //!
 //! Config: `tag` is part of each output's ID. With `state`, the consumer counts the records of each key,
-//! and adds the header `count`. With `fixed`, it stores a count with a leading zero, which gives a rebuild
+//! and adds the header `count`. With `fixed`, it stores a count with a leading zero, which gives a repair
 //! something to change. With `claims`, it drops records whose idempotency key it has seen.
 
 use logmill_module::prelude::*;

@@ -1,0 +1,417 @@
+//! After a bug, its fix and a repair, a deployment equals a twin that never had the bug.
+//!
+//! Both read `in`. Each lane has one partition, and the clock stands still while a record is produced, so the
+//! guarantees determine the state and the outputs of the twin.
+
+use std::collections::BTreeMap;
+
+use logmill_model::{
+    Backoff, Correction, CorrectionKind, DeploymentPatch, EventTime, IdempotencyScope,
+    ModuleDigest, Offset, Order, OutputGrant, Record, StartPosition, Timestamp, World,
+    partition_of_key,
+};
+use logmill_wire::{
+    DeployRequest, Mode, RepairChoices, ReplayDescription, ReplayId, ReplayMode, ReplayRequest,
+    ReplayState, StateRequest, StateValue, ops,
+};
+
+use super::events::{Events, cover};
+use super::{Driver, SHARDS, deployment, drive, read_records, topic};
+use crate::driver::module;
+use crate::driver::repair::finds_nothing;
+use crate::model::topics::Content;
+use crate::operation::Kind;
+use crate::operation::Place::Spread;
+use crate::violation::{Checked, ensure};
+
+pub(super) const LANES: u32 = 3;
+const BACKOFF_MS: u64 = 10;
+const REPAIRED: &str = "repaired";
+const TWIN: &str = "twin";
+const CORRECTIONS: &str = "repaired.corrections";
+const EVENTS: [&str; 6] = ["retracted", "emitted", "closed", "claimed", "redriven", "interrupted"];
+
+/// For `tests/guests/simulated`.
+const VERBS: [&str; 7] = ["pass", "pass", "fan", "drop", "fail", "reject", "flaky"];
+/// For `tests/guests/stream`. A script is one of each.
+const BUGS: [&str; 8] =
+    ["", "", "", "old fail 9", "old fail 9", "old fail 1", "old count n", "old delete t"];
+const ACTIONS: [&str; 10] = [
+    "count n",
+    "window 1000",
+    "window 1000",
+    "timer t event +1500 count n",
+    "count n; timer t event +1500 get n; delete n",
+    "timer t event +500 old fail 9; count n; timer u event +500 get n",
+    "get note; set note x event +1000",
+    "delete t",
+    // Either of two duplicates may take effect.
+    "claim c; count claimed",
+    // Last, since a cluster omits it: an outage lets records overtake such a timer.
+    "timer p processing +300 old count late; count late",
+];
+
+#[test]
+fn a_repair_gives_the_results_of_a_correct_run() {
+    let report = cover("repair", 4, &EVENTS, |seed, events| {
+        drive(seed, if seed % 2 == 0 { 1 } else { SHARDS }, async |driver: &mut Driver| {
+            let mut run = Box::pin(Run::start(driver, events, seed % 8 / 2 != 1)).await?;
+            for _ in 0..2 {
+                Box::pin(run.break_and_repair()).await?;
+            }
+            Box::pin(run.finish()).await
+        })
+    });
+    assert!(report.is_ok(), "{}", report.unwrap_err());
+}
+
+/// The first version of a module; a stream module if it has event time.
+pub(super) fn module_on(
+    name: &str,
+    digest: ModuleDigest,
+    [on, out]: [&str; 2],
+    event_time: Option<EventTime>,
+) -> DeployRequest {
+    let patch = DeploymentPatch {
+        on: Some(vec![topic(on)]),
+        out: Some(vec![OutputGrant { alias: None, topic: topic(out) }]),
+        from: Some(StartPosition::Earliest),
+        lanes: event_time.is_some().then_some(LANES),
+        event_time,
+        max_attempts: Some(2),
+        backoff: Some(Backoff::Fixed(BACKOFF_MS)),
+        // The deadline is real time, and the machine may be busy.
+        deadline_ms: Some(60_000),
+        memory_bytes: Some(4 << 20),
+        ..DeploymentPatch::default()
+    };
+    DeployRequest {
+        world: Some(World::Consumer),
+        patch,
+        confirmed: true,
+        ..DeployRequest::new(deployment(name), digest)
+    }
+}
+
+struct Run<'a> {
+    driver: &'a mut Driver,
+    events: &'a mut Events,
+    is_stream: bool,
+    digest: ModuleDigest,
+    /// The highest event time so far.
+    time_ms: u64,
+    /// The number of corrections that the repairs have reported.
+    corrections: u64,
+}
+
+impl<'a> Run<'a> {
+    async fn start(
+        driver: &'a mut Driver,
+        events: &'a mut Events,
+        is_stream: bool,
+    ) -> Checked<Self> {
+        driver.is_clock_stopped = true;
+        let spills = driver.rng.once_in(3);
+        driver.machines.iter_mut().for_each(|machine| machine.spills = spills);
+        driver.start_all().await?;
+        let digest = match is_stream {
+            true => driver.upload_component(module::scripted_stream()).await?,
+            false => driver.upload(Kind::Consumer).await?,
+        };
+        driver.create("in", LANES, Spread(0)).await?;
+        let order = driver.pick(&[Order::Key, Order::Key, Order::Partition]);
+        driver.history.push(format!("order {order}, spills {spills}"));
+        for name in [REPAIRED, TWIN] {
+            driver.create(name, 2, Spread(1)).await?;
+            driver.create(&format!("{name}.dlq"), LANES, Spread(0)).await?;
+            let mut request =
+                module_on(name, digest, ["in", name], is_stream.then_some(EventTime::CreateTime));
+            request.patch.order = Some(order);
+            request.patch.idempotency_scope = Some(IdempotencyScope::Key);
+            request.patch.config = Some(config("fixed"));
+            driver.deploy(request).await?;
+        }
+        driver.wait_for_replicas().await?;
+        Ok(Self { driver, events, is_stream, digest, time_ms: 10_000, corrections: 0 })
+    }
+
+    async fn deploy(&mut self, flag: &str) -> Checked {
+        self.driver.history.push(format!("deploy {flag}"));
+        let mut request = DeployRequest::new(deployment(REPAIRED), self.digest);
+        request.patch.config = Some(config(flag));
+        self.driver.deploy(request).await?;
+        self.driver.wait_for_replicas().await
+    }
+
+    async fn produce(&mut self, count: usize) -> Checked {
+        let driver = &mut *self.driver;
+        for _ in 0..count {
+            self.time_ms += driver.rng.between(1, 300);
+            let time_ms = self.time_ms - driver.pick(&[0, 0, 0, 2000]);
+            let key = format!("k{}", driver.rng.between(0, 5));
+            let actions = &ACTIONS[..ACTIONS.len() - usize::from(driver.is_cluster())];
+            let value = match self.is_stream {
+                true => format!("{}; {}", driver.pick(&BUGS), driver.pick(actions)),
+                false => format!("r{} {}", self.time_ms, driver.pick(&VERBS)),
+            };
+            let partition = partition_of_key(key.as_bytes(), LANES);
+            driver.history.push(format!("in/{partition}: {key} at {time_ms}: {value}"));
+            let record = Record {
+                key: Some(key.into()),
+                value: Some(value.into()),
+                create_ts: Timestamp(time_ms),
+                ..Record::default()
+            };
+            let shard = Spread(0).shard_of(partition, driver.machines.len() as u16);
+            driver.store(shard, "in", partition, &[record]).await?;
+            let ms = driver.pick(&[0, 0, 5, 100]);
+            driver.clock.advance(ms).await;
+        }
+        Ok(())
+    }
+
+    async fn settle(&self) -> Checked {
+        self.driver
+            .eventually(async || {
+                self.driver.clock.advance(BACKOFF_MS).await;
+                [REPAIRED, TWIN].into_iter().try_for_each(|name| self.driver.check_settled(name))
+            })
+            .await
+    }
+
+    async fn break_and_repair(&mut self) -> Checked {
+        self.produce(6).await?;
+        self.settle().await?;
+        self.driver.clock.advance(1).await;
+        let since = StartPosition::Time(Timestamp(self.driver.clock.now_ms()));
+        let from = self.driver.pick(&[StartPosition::Earliest, since]);
+        self.deploy("faulty").await?;
+        self.produce(24).await?;
+        // Otherwise, some records still await their retry.
+        let is_settled = !self.driver.rng.once_in(3);
+        if is_settled {
+            self.settle().await?;
+        }
+        self.deploy("fixed").await?;
+        if is_settled && self.driver.rng.once_in(2) {
+            self.redrive().await?;
+        }
+        self.driver.history.push(format!("repair from {from}"));
+        let replay = self.begin(ReplayMode::Repair, from).await?;
+        self.produce(3).await?;
+        if self.driver.rng.once_in(3) {
+            self.driver.restart().await?;
+        }
+        if self.wait(replay).await?.state != ReplayState::Done {
+            self.produce(3).await?;
+            Box::pin(self.apply(replay)).await?;
+        }
+        self.compare().await?;
+        for mode in [ReplayMode::DryRun, ReplayMode::Repair] {
+            let from = self.driver.pick(&[StartPosition::Earliest, since]);
+            let again = self.wait(self.begin(mode, from).await?).await?;
+            ensure!(
+                finds_nothing(&again),
+                "a repaired history has no difference",
+                "{from}: {again:?}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Lets the failed records of one shard take effect out of turn.
+    async fn redrive(&mut self) -> Checked {
+        let (end, _) = read_records(&self.driver.controller(), "repaired.dlq", 0).await?;
+        if end > 0 {
+            let offsets = (0..end).map(Offset).collect();
+            let redrive = ops::DlqRedrive {
+                name: deployment(REPAIRED),
+                partition: 0,
+                offsets,
+                mode: Mode::Force,
+                force: false,
+            };
+            let marked = self.driver.call(redrive).await?.marked;
+            self.driver.history.push(format!("redrive {marked}"));
+            if marked > 0 {
+                self.events.count("redriven");
+            }
+        }
+        self.settle().await
+    }
+
+    async fn begin(&self, mode: ReplayMode, from: StartPosition) -> Checked<ReplayId> {
+        self.driver.wait_for_replicas().await?;
+        let request = ReplayRequest { mode, ..ReplayRequest::new(deployment(REPAIRED), from) };
+        Ok(self.driver.call(ops::ReplayStart(request)).await?.replay)
+    }
+
+    async fn show(&self, replay: ReplayId) -> Checked<ReplayDescription> {
+        self.driver.call(ops::ReplayShow { replay, examples: true }).await
+    }
+
+    /// Waits until a replay awaits confirmation or is done.
+    async fn wait(&self, replay: ReplayId) -> Checked<ReplayDescription> {
+        let check = async || {
+            let described = self.show(replay).await?;
+            let rests = matches!(described.state, ReplayState::Ready | ReplayState::Done);
+            ensure!(rests, "a replay completes", "{described:?}");
+            Ok(())
+        };
+        self.driver.eventually(check).await?;
+        self.show(replay).await
+    }
+
+    /// Confirms a repair, and lets the disk of one shard stop at some point of it.
+    async fn apply(&mut self, replay: ReplayId) -> Checked {
+        let choices =
+            RepairChoices { emit: Some(self.driver.rng.once_in(2)), accept_failures: false };
+        let (shard, at) = (self.driver.pick(&self.driver.shards()), self.driver.rng.between(1, 24));
+        self.driver.history.push(format!("confirm {choices:?}; {shard} stops at operation {at}"));
+        let storage = self.driver.machines[usize::from(shard.0)].storage.clone();
+        storage.stop_at_operation(at, at);
+        let confirmed = self.driver.call(ops::ReplayConfirm { replay, choices }).await;
+        ensure!(
+            confirmed.is_ok() || storage.has_stopped(),
+            "a repair is confirmed",
+            "{confirmed:?}"
+        );
+        let check = async || {
+            let rests = storage.has_stopped() || self.show(replay).await?.state.has_ended();
+            ensure!(rests, "a confirmed repair completes", "{:?}", self.show(replay).await);
+            Ok(())
+        };
+        self.driver.eventually(check).await?;
+        if storage.has_stopped() {
+            self.events.count("interrupted");
+        }
+        self.driver.crash(shard).await?;
+        self.driver.start_all().await?;
+        self.produce(3).await?;
+        if confirmed.is_err() && self.wait(replay).await?.state == ReplayState::Ready {
+            self.driver.wait_for_replicas().await?;
+            self.driver.call(ops::ReplayConfirm { replay, choices }).await?;
+        }
+        let described = self.wait(replay).await?;
+        ensure!(
+            described.state == ReplayState::Done,
+            "a confirmed repair completes",
+            "{described:?}"
+        );
+        let counts = described.repair.unwrap_or_default().counts;
+        self.corrections += counts.outputs_added + counts.outputs_retracted;
+        let emitted = if choices.emit == Some(true) { counts.unsent } else { 0 };
+        for (event, count) in [
+            ("retracted", counts.outputs_retracted),
+            ("emitted", emitted),
+            ("closed", counts.dead_letters_closed),
+            ("claimed", counts.claims),
+        ] {
+            if count > 0 {
+                self.events.count(event);
+            }
+        }
+        Ok(())
+    }
+
+    /// Fires the remaining timers, including those that a repair has armed.
+    async fn finish(&mut self) -> Checked {
+        self.produce(6).await?;
+        for name in [REPAIRED, TWIN].into_iter().filter(|_| self.is_stream) {
+            let to = Timestamp(2 * self.time_ms);
+            self.driver
+                .call(ops::ModuleAdvance { name: deployment(name), to, mode: Mode::Force })
+                .await?;
+        }
+        self.driver.clock.advance(1000).await;
+        let check = async || {
+            let state = self.state(TWIN).await?;
+            ensure!(state.iter().all(|entry| entry.due.is_none()), "all timers fire", "{state:?}");
+            Ok(())
+        };
+        self.driver.eventually(check).await?;
+        self.compare().await
+    }
+
+    async fn compare(&self) -> Checked {
+        self.settle().await?;
+        let open = async |name| {
+            self.driver
+                .call(ops::ModuleDescribe { name: deployment(name) })
+                .await
+                .map(|found| found.open_dead_letters)
+        };
+        let check = async || {
+            let (found, correct) = (self.state(REPAIRED).await?, self.state(TWIN).await?);
+            let only = |one: &[_], other: &[_]| {
+                Vec::from_iter(one.iter().filter(|entry| !other.contains(*entry)).cloned())
+            };
+            ensure!(
+                found == correct,
+                "the state is that of a correct run",
+                "{:?} instead of {:?}",
+                only(&found, &correct),
+                only(&correct, &found)
+            );
+            let (found, correct) = (open(REPAIRED).await?, open(TWIN).await?);
+            ensure!(
+                found == correct,
+                "only correct dead letters stay open",
+                "{found} of {correct}"
+            );
+            self.compare_outputs().await
+        };
+        self.driver.eventually(check).await
+    }
+
+    async fn compare_outputs(&self) -> Checked {
+        let mut excess = BTreeMap::<_, i64>::new();
+        let mut add = |record: &Record, number| {
+            let Content { key, value, count, .. } = record.into();
+            *excess.entry((key, value, count)).or_default() += number;
+        };
+        for (name, number) in [(REPAIRED, 1), (TWIN, -1)] {
+            self.records(name).await?.iter().for_each(|record| add(record, number));
+        }
+        let corrections = self.records(CORRECTIONS).await?;
+        for record in &corrections {
+            let Correction { kind, is_emitted, content, .. } =
+                Correction::from_record(record).unwrap();
+            ensure!(content.is_some(), "a correction has its retained content", "{record:?}");
+            let number = if kind == CorrectionKind::Retract { -1 } else { i64::from(!is_emitted) };
+            add(&content.unwrap(), number);
+        }
+        excess.retain(|_, number| *number != 0);
+        ensure!(
+            excess.is_empty(),
+            "outputs with corrections are those of a correct run",
+            "{excess:?}"
+        );
+        let (found, reported) = (corrections.len() as u64, self.corrections);
+        ensure!(found == reported, "each correction is written once", "{found} of {reported}");
+        Ok(())
+    }
+
+    async fn state(&self, name: &str) -> Checked<Vec<StateValue>> {
+        let request =
+            StateRequest { unkeyed: !self.is_stream, ..StateRequest::new(deployment(name)) };
+        Ok(self.driver.call(ops::StateRead(Box::new(request))).await?.values)
+    }
+
+    /// The records of a topic, which need not exist.
+    async fn records(&self, name: &str) -> Checked<Vec<Record>> {
+        let mut all = Vec::new();
+        for run in self.driver.runs.iter().flatten() {
+            let Ok(found) = run.engine.topics().record(&topic(name)) else { continue };
+            for partition in found.local_partitions() {
+                all.extend(read_records(&run.engine, name, partition.index).await?.1);
+            }
+        }
+        Ok(all)
+    }
+}
+
+/// The config of both modules, which have their bugs unless the flag is `fixed`.
+fn config(flag: &str) -> Vec<(String, String)> {
+    ["tag", "state", flag].map(|name| (name.to_owned(), "1".to_owned())).into()
+}
