@@ -20,7 +20,6 @@ pub(crate) mod deployments;
 pub(crate) mod groups;
 pub(crate) mod lanes;
 pub(crate) mod queues;
-mod rebuilds;
 mod replays;
 pub(crate) mod schedules;
 mod state;

@@ -12,6 +12,7 @@ const PAGE: Statuses =
     Statuses { allowed: "200", foreign: "403", revoked: "303 sign-in", anonymous: "303 sign-in" };
 
 pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
+    let repair = fixture.empty_repair(OWN).await;
     let replay = fixture.paused_replay(OWN).await;
     let replay = |action: &str| format!("/replays/{replay}{action}");
     let deployment = |action: &str, form: &str| {
@@ -43,12 +44,12 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         get(&replay(""), "replay.show").shows("acme.worker"),
         post(&replay("/cancel"), "", "replay.set").audited(),
         post("/replays", "name=acme.worker&mode=shadow", "replay.start").audited(),
+        post(&format!("/replays/{repair}/confirm"), "emit=false", "replay.confirm").audited(),
         get("/dead-letters", "module.ls").access(Authenticated).shows("acme.worker"),
         get("/dead-letters/acme.worker", "dlq.ls").denied_as("module.describe"),
         get("/dead-letters/acme.worker/0/3", "dlq.ls")
             .denied_as("module.describe")
             .shows("acme-payload"),
-        dead_letters("try", "", "replay.start"),
         dead_letters("0/3/edit", "value=new+none", "dlq.edit")
             .audited_as(&["dlq.edit", "dlq.redrive"]),
         dead_letters("0/4/redrive", "", "dlq.redrive").audited(),

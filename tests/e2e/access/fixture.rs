@@ -5,7 +5,8 @@ use logmill_model::{DeliverAt, Grant, ModuleDigest, Right, Rights, ScheduleId, S
 use logmill_tests::golden::Credentials;
 use logmill_tests::{Broker, Connector, DataDir, Setup, guest, record};
 use logmill_wire::{
-    CronEntry, DeployRequest, ReplayId, ReplayRequest, ReplayState, ScheduleRequest, ops,
+    CronEntry, DeployRequest, ReplayId, ReplayMode, ReplayRequest, ReplayState, ScheduleRequest,
+    ops,
 };
 use serde_json::json;
 
@@ -109,6 +110,13 @@ impl Fixture {
         let replay = self.admin.replay(slow).await.unwrap().replay;
         self.admin.call(ops::ReplaySet { replay, state: ReplayState::Paused }).await.unwrap();
         replay
+    }
+
+    /// A repair that has found no difference, so that confirming it changes nothing.
+    pub(super) async fn empty_repair(&self, tenant: &str) -> ReplayId {
+        self.broker.run(&format!("replay {tenant}.worker --from latest --apply")).await.ok();
+        let mut replays = self.admin.replays().await.unwrap().into_iter();
+        replays.rfind(|replay| replay.mode == ReplayMode::Repair).unwrap().replay
     }
 
     pub(super) async fn delayed_record(&self, tenant: &str) -> ScheduleId {

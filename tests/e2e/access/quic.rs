@@ -92,6 +92,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         worker("module.pause", none()).audited(),
         worker("module.resume", none()).audited(),
         worker("replay.start", json!({"from": "earliest", "mode": "shadow"})).audited(),
+        bad_request(worker("module.advance", json!({"to": 1, "mode": "force"}))).audited(),
         worker("module.reset", json!({"to": "latest", "mode": "dry_run"})),
         worker("module.reset", json!({"to": "latest", "mode": "force"})).audited(),
         control(
@@ -103,7 +104,9 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         control("webhook.rotate", json!({"name": "acme.hook"})).audited(),
         control("module.delete", json!({"name": "acme.hook"})).audited(),
     ];
-    rows.extend([queue_rows(), apply_rows(fixture), rebuild_rows()].into_iter().flatten());
+    rows.extend(
+        [queue_rows(), apply_rows(fixture), repair_rows(fixture).await].into_iter().flatten(),
+    );
     rows.extend(group_rows(&partition));
     rows.extend(schedule_rows(fixture).await);
     rows
@@ -175,14 +178,12 @@ fn apply_rows(fixture: &Fixture) -> Vec<Row> {
     rows
 }
 
-fn rebuild_rows() -> Vec<Row> {
-    let worker = |op: &str| control(op, json!({"name": "acme.worker"}));
-    let confirm = control("rebuild.confirm", json!({"name": "acme.worker", "rebuild": 1}));
+async fn repair_rows(fixture: &Fixture) -> Vec<Row> {
+    let replay = fixture.empty_repair(OWN).await;
+    let start = json!({"name": "acme.worker", "from": "latest", "mode": "repair"});
     vec![
-        bad_request(confirm).audited(),
-        bad_request(worker("rebuild.cancel")).audited(),
-        worker("rebuild.start").audited(),
-        worker("rebuild.show"),
+        control("replay.confirm", json!({"replay": replay})).audited(),
+        control("replay.start", start).audited(),
     ]
 }
 

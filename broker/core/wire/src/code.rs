@@ -173,7 +173,7 @@ codes! {
     /// The lease has expired or was already settled. Only HTTP reports this as an error;
     /// `queue.poll` reports it as an outcome.
     LeaseLost = 53 "lease lost" no_retry no_effect;
-    /// The module's state is being loaded or rebuilt, or other data is temporarily unavailable.
+    /// The module's state is being loaded or repaired, or other data is temporarily unavailable.
     Unavailable = 54 "unavailable" retry no_effect;
     /// The record had no final outcome when the wait ended.
     NotProcessed = 55 "not processed" retry no_effect;

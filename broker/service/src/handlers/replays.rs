@@ -2,7 +2,7 @@
 
 use logmill_engine::HistoryError;
 use logmill_model::{HttpOutput, Right, TopicName};
-use logmill_wire::{Mode, ReplayBaseline, ReplayDescription, ReplayState, TracedVerdict, ops};
+use logmill_wire::{ReplayBaseline, ReplayDescription, ReplayMode, TracedVerdict, ops};
 use serde_json::json;
 
 use super::{Result, parameters, redact_topic};
@@ -64,12 +64,14 @@ impl Handler for ops::ReplayStart {
     const SCOPE: Scope = Scope::Controller;
 
     fn permission(&self) -> Permission<'_> {
-        Permission::Deployment(&self.0.name)
+        match self.0.mode {
+            ReplayMode::Repair => Permission::DeadLetters(&self.0.name),
+            ReplayMode::DryRun | ReplayMode::Shadow => Permission::Deployment(&self.0.name),
+        }
     }
 
     fn detail(&self) -> String {
         let mut request = self.0.clone();
-        request.confirmation = Mode::default();
         // A candidate's configuration may hold credentials.
         let candidate = request.deploy.take().map(|deploy| ops::ModuleDeploy(deploy).detail());
         format!("{} {}", parameters([json!(request)]), candidate.unwrap_or_default())
@@ -94,9 +96,9 @@ impl Handler for ops::ReplayStart {
     }
 }
 
-/// Adds the reason why a running replay waits.
+/// Adds the reason why a replay waits.
 fn add_wait_reason(cx: &Context, replay: &mut ReplayDescription) {
-    if replay.state == ReplayState::Running {
+    if replay.state.is_working() {
         let reason = cx.engine().replays().wait_reason(replay.replay);
         replay.reason = reason.map(|reason| cx.format_wait_reason(&reason));
     }
@@ -151,5 +153,24 @@ impl Handler for ops::ReplaySet {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         Ok(cx.engine().replays().change(self.replay, self.state).await?)
+    }
+}
+
+impl Handler for ops::ReplayConfirm {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Replay(self.replay)
+    }
+
+    fn detail(&self) -> String {
+        parameters([json!(self.choices)])
+    }
+
+    fn resolved_detail(confirmed: &Self::Response) -> Option<String> {
+        let counts = confirmed.repair.as_ref()?.counts;
+        Some(parameters([json!({"deployment": confirmed.name}), json!(counts)]))
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().confirm_repair(cx.principal(), self.replay, self.choices).await
     }
 }

@@ -1,10 +1,10 @@
-//! Replays and rebuilds of spread deployments. Each shard runs the part for its own lanes.
+//! Replays of spread deployments. Each shard runs the part for its own lanes.
 
 use futures_util::future::join_all;
 use logmill_model::ShardId;
 use logmill_wire::{
-    Control, ErrorCode, Fault, RebuildDescription, RebuildState, ReplayDescription, ReplayId,
-    ReplayRequest, ReplayState, ops,
+    Control, ErrorCode, Fault, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState,
+    ops,
 };
 
 use super::{Parts, after_change};
@@ -59,8 +59,9 @@ impl Parts {
             if fault.no_side_effects { fault } else { after_change(fault, context) }
         })?;
         let replay = merged.replay;
-        // The active version may change meanwhile.
-        let version = request.deploy.is_none().then_some(merged.version);
+        // The active version may change meanwhile. A repair can use no other, and is canceled below then.
+        let is_pinned = request.deploy.is_none() && request.mode != ReplayMode::Repair;
+        let version = is_pinned.then_some(merged.version);
         let part = ops::ReplayStart(ReplayRequest { version, part_of: Some(replay), ..request });
         let others = &self.shards[1..];
         let results = join_all(others.iter().map(|shard| self.one(*shard, part.clone()))).await;
@@ -95,6 +96,13 @@ impl Parts {
 
     pub(super) async fn set_replay(&self, set: ops::ReplaySet) -> Result<ReplayDescription> {
         let replay = set.replay;
+        let is_repair = self.caller.contexts().any(|cx| {
+            let part = cx.engine().replays().describe(replay, false);
+            part.is_ok_and(|part| part.mode == ReplayMode::Repair)
+        });
+        if is_repair && set.state == ReplayState::Canceled {
+            return self.cancel_repair(set).await;
+        }
         match self.show_replay(ops::ReplayShow { replay, examples: false }).await {
             Ok(ReplayDescription { state, .. }) if state.has_ended() => {
                 return Err(rejected(format!("replay {replay} is already {state}")));
@@ -107,160 +115,119 @@ impl Parts {
         merge_replays(parts.map_err(|fault| after_change(fault, "perhaps done in some shards"))?)
     }
 
-    pub(super) async fn start_rebuild(
-        &self,
-        start: ops::RebuildStart,
-    ) -> Result<RebuildDescription> {
-        let name = start.name.clone();
-        let earlier = match self.existing(ops::RebuildShow { name: name.clone() }).await {
-            Err(fault) if fault.code == ErrorCode::BadRequest => Vec::new(),
-            earlier => earlier?,
-        };
-        if earlier.iter().any(|part| part.state == RebuildState::Swapping) {
-            return self.show_rebuild(ops::RebuildShow { name }).await;
+    /// Cancels a repair, or the rest of one that has failed in a shard. All shards must be available,
+    /// since any of them may have been confirmed.
+    async fn cancel_repair(&self, cancel: ops::ReplaySet) -> Result<ReplayDescription> {
+        let replay = cancel.replay;
+        let parts = self.existing(ops::ReplayShow { replay, examples: false }).await?;
+        let has_ended = parts.iter().all(|part| part.state.has_ended());
+        let merged = merge_replays(parts)?;
+        if has_ended {
+            return Err(rejected(format!("replay {replay} is already {}", merged.state)));
         }
-        // The rest of a rebuild that has lost a part is not continued.
-        let unfinished = earlier.iter().filter(|part| !part.state.has_ended()).count();
-        if (1..self.shards.len()).contains(&unfinished) {
-            self.existing(ops::RebuildCancel { name: name.clone() }).await?;
+        if merged.choices.is_some() {
+            return Err(rejected(format!(
+                "repair {replay} is confirmed, and cannot be canceled; `logmill replay confirm {replay}` completes it"
+            )));
         }
-        let started = self.all(start).await;
-        if unfinished < self.shards.len()
-            && matches!(&started, Err(fault) if !fault.no_side_effects)
-        {
-            // The new parts could be confirmed along with another shard's finished part of an earlier
-            // rebuild. If this fails too, the next start cancels them.
-            let _ = self.existing(ops::RebuildCancel { name }).await;
-        }
-        merge_rebuilds(started?)
+        // As a confirmation does, it goes to the controller shard first.
+        let mut shards = self.shards.clone();
+        shards.retain(|shard| !merged.missing_shards.contains(shard));
+        merge_replays(Self { caller: self.caller.clone(), shards }.all(cancel).await?)
     }
 
-    pub(super) async fn show_rebuild(&self, show: ops::RebuildShow) -> Result<RebuildDescription> {
-        merge_rebuilds(self.all(show).await?)
-    }
-
-    /// Confirms each part that awaits it, so that an interrupted confirmation can be repeated.
-    pub(super) async fn confirm_rebuild(
+    /// Confirms the controller shard's part, which creates the corrections topic, and then the others.
+    /// Parts that are confirmed or done stay as they are, so an interrupted confirmation can be repeated.
+    pub(super) async fn confirm_repair(
         &self,
-        confirm: ops::RebuildConfirm,
-    ) -> Result<RebuildDescription> {
-        let ops::RebuildConfirm { name, rebuild: id } = confirm;
-        let mut parts = self.all(ops::RebuildShow { name: name.clone() }).await?;
-        let merged = merge_rebuilds(parts.clone())?;
-        if merged.rebuild != id {
-            return Err(rejected(format!("rebuild {id} is not the latest one of {name}")));
-        }
-        if merged.state != RebuildState::Ready {
-            return Err(wrong_state(&merged, "confirmed"));
-        }
-        for (shard, part) in self.shards.iter().zip(&mut parts) {
-            if part.state == RebuildState::Ready {
-                let confirm = ops::RebuildConfirm { name: name.clone(), rebuild: part.rebuild };
-                *part = self.one(*shard, confirm).await.map_err(|fault| {
-                    match *shard == self.shards[0] {
-                        true => fault,
-                        false => after_change(
-                            fault,
-                            &format!("confirmed only in the shards before {shard}"),
-                        ),
-                    }
-                })?;
-            }
-        }
-        merge_rebuilds(parts)
-    }
-
-    pub(super) async fn cancel_rebuild(
-        &self,
-        cancel: ops::RebuildCancel,
-    ) -> Result<RebuildDescription> {
-        let show = ops::RebuildShow { name: cancel.name.clone() };
-        let before = merge_rebuilds(self.existing(show.clone()).await?)?;
-        if before.state == RebuildState::Swapping {
-            return Err(wrong_state(&before, "canceled"));
-        }
-        self.existing(cancel).await?;
-        // A part that was confirmed meanwhile has rejected that.
-        let after = merge_rebuilds(self.existing(show).await?)?;
-        if after.state == RebuildState::Swapping {
-            return Err(after_change(wrong_state(&after, "canceled"), "done only in some shards"));
-        }
-        Ok(after)
+        confirm: ops::ReplayConfirm,
+    ) -> Result<ReplayDescription> {
+        let replay = confirm.replay;
+        let merged = self.show_replay(ops::ReplayShow { replay, examples: false }).await?;
+        merged.objection(confirm.choices).map_or(Ok(()), |why| Err(rejected(why)))?;
+        merge_replays(self.all(confirm).await?)
     }
 }
 
 fn merge_replays(parts: Vec<ReplayDescription>) -> Result<ReplayDescription> {
+    let count = parts.len();
+    let done = parts.iter().filter(|part| part.state == ReplayState::Done);
+    let applied = done.filter(|part| part.choices.is_some()).count();
     let mut parts = parts.into_iter();
     let mut merged = parts.next().ok_or_else(mismatch)?;
     parts.for_each(|part| merged.merge(part));
+    if applied > 0 && matches!(merged.state, ReplayState::Failed | ReplayState::Canceled) {
+        let cause = merged.reason.take().map(|reason| format!("{reason}; ")).unwrap_or_default();
+        merged.reason = Some(format!(
+            "{cause}it was applied in {applied} of {count} shards; start the repair again for the rest"
+        ));
+    }
     let replay = merged.replay;
     merged.finish_merge().ok_or_else(|| {
         rejected(format!("replay {replay} is no longer kept; `logmill replay ls` lists the others"))
     })
 }
 
-fn merge_rebuilds(parts: Vec<RebuildDescription>) -> Result<RebuildDescription> {
-    let done = parts.iter().filter(|part| part.state == RebuildState::Done).count();
-    let count = parts.len();
-    let mut parts = parts.into_iter();
-    let mut merged = parts.next().ok_or_else(mismatch)?;
-    parts.for_each(|part| merged.merge(part));
-    if done > 0 && matches!(merged.state, RebuildState::Failed | RebuildState::Canceled) {
-        let cause = merged.reason.take().map(|reason| format!("{reason}; ")).unwrap_or_default();
-        merged.reason = Some(format!(
-            "{cause}the state was replaced in {done} of {count} shards; run the rebuild again to replace the rest"
-        ));
-    }
-    Ok(merged)
-}
-
 fn rejected(why: String) -> Fault {
     Fault::new(ErrorCode::BadRequest, why)
 }
 
-fn wrong_state(rebuild: &RebuildDescription, action: &str) -> Fault {
-    let RebuildDescription { name, state, reason, .. } = rebuild;
-    let reason = reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
-    rejected(format!("the rebuild of {name} cannot be {action}: its state is {state}{reason}"))
-}
-
 #[cfg(test)]
 mod tests {
-    use logmill_wire::RebuildCounts;
+    use ReplayState::{Applying, Canceled, Done, Failed, Ready, Running};
+    use logmill_wire::RepairSummary;
+
+    use logmill_wire::RepairChoices;
 
     use super::*;
 
+    const EMIT: RepairChoices = RepairChoices { emit: Some(true), accept_failures: false };
+
+    fn part(state: ReplayState, choices: Option<RepairChoices>) -> ReplayDescription {
+        let part = serde_json::json!({
+            "replay": 1, "name": "m", "mode": "repair", "version": 1, "compare": "recorded",
+            "state": state, "choices": choices, "repair": RepairSummary::default(),
+            "created_ts": 0, "elapsed_ms": 0, "partitions": [], "records": 0, "differences": 0,
+            "skipped": 0, "not_compared": 0, "changes": [],
+            "verdicts": {"done": 0, "retry": 0, "dead_letter": 0, "drop": 0, "duplicate": 0},
+        });
+        serde_json::from_value(part).unwrap()
+    }
+
     #[test]
-    fn a_canceled_rebuild_reports_the_shards_whose_state_was_replaced() {
-        let part = |state| RebuildDescription {
-            rebuild: 1,
-            name: "m".parse().unwrap(),
-            version: 1,
-            state,
-            reason: None,
-            counts: RebuildCounts::default(),
-            first_rejected: None,
-            examples: Vec::new(),
+    fn a_failed_repair_reports_the_shards_that_applied_it() {
+        let reason = |choices, other| {
+            merge_replays(vec![part(Done, choices), part(other, None)]).unwrap().reason
         };
-        let reason =
-            |other| merge_rebuilds(vec![part(RebuildState::Done), part(other)]).unwrap().reason;
-        assert!(reason(RebuildState::Canceled).unwrap().contains("replaced in 1 of 2 shards"));
-        assert_eq!(reason(RebuildState::Done), None);
+        assert!(reason(Some(EMIT), Failed).unwrap().contains("applied in 1 of 2 shards"));
+        assert_eq!(reason(Some(EMIT), Done), None);
+        assert_eq!(reason(None, Failed), None);
+    }
+
+    #[test]
+    fn a_repair_is_confirmed_only_if_every_part_can_be_and_with_the_same_choices() {
+        let accepts = |other, choices| {
+            let merged = merge_replays(vec![part(Ready, None), other]).unwrap();
+            merged.objection(choices).is_none()
+        };
+        for state in [Running, Failed, Canceled] {
+            assert!(!accepts(part(state, None), EMIT), "{state}");
+        }
+        let mut unsent = part(Ready, None);
+        unsent.repair.as_mut().unwrap().counts.unsent = 1;
+        for other in [unsent, part(Applying, Some(EMIT)), part(Done, Some(EMIT))] {
+            assert!(accepts(other.clone(), EMIT));
+            assert!(!accepts(other, RepairChoices::default()));
+        }
     }
 
     #[test]
     fn a_replay_that_lacks_a_part_has_failed_unless_it_was_evicted() {
-        let without = |shard: u16| {
-            let part = serde_json::json!({
-                "replay": 1, "name": "m", "mode": "dry-run", "version": 1, "compare": "recorded",
-                "state": "done", "created_ts": 0, "elapsed_ms": 0, "partitions": [],
-                "missing_shards": [shard], "records": 0, "differences": 0,
-                "skipped": 0, "not_compared": 0, "changes": [],
-                "verdicts": {"done": 0, "retry": 0, "dead_letter": 0, "drop": 0, "duplicate": 0},
-            });
-            merge_replays(vec![serde_json::from_value(part).unwrap()])
+        let without = |shard| {
+            let missing_shards = vec![ShardId(shard)];
+            merge_replays(vec![ReplayDescription { missing_shards, ..part(Done, None) }])
         };
-        assert_eq!(without(1).unwrap().state, ReplayState::Failed);
+        assert_eq!(without(1).unwrap().state, Failed);
         assert!(without(0).unwrap_err().text.contains("no longer kept"));
     }
 }

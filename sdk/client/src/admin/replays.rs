@@ -2,8 +2,8 @@
 
 use logmill_model::{Offset, TopicName};
 use logmill_wire::{
-    DecisionQuery, DecisionsPage, ReplayDescription, ReplayId, ReplayRequest, ReplayState,
-    TimelinePage, TimelineQuery, Trace, ops,
+    DecisionQuery, DecisionsPage, RepairChoices, ReplayDescription, ReplayId, ReplayRequest,
+    ReplayState, TimelinePage, TimelineQuery, Trace, ops,
 };
 
 use crate::{Admin, Error};
@@ -65,10 +65,24 @@ impl Admin {
         self.call(ops::ReplayShow { replay, examples }).await
     }
 
+    /// Confirms a repair that is [ready](ReplayState::Ready), without waiting until it is applied. If the
+    /// outcome is unknown, repeat the call with the same choices.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: bad request if it is not ready, or has an
+    /// [objection](crate::RepairSummary::objection) to the choices.
+    pub async fn confirm_repair(
+        &self,
+        replay: ReplayId,
+        choices: RepairChoices,
+    ) -> Result<ReplayDescription, Error> {
+        self.call(ops::ReplayConfirm { replay, choices }).await
+    }
+
     /// Pauses, resumes or cancels a replay.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: bad request if the replay has finished.
+    /// [`Error::Rejected`]: bad request if the replay has finished, or is a confirmed repair.
     pub async fn set_replay(
         &self,
         replay: ReplayId,

@@ -67,7 +67,7 @@ impl Admin {
     ///
     /// # Errors
     /// [`Error::Rejected`]: unknown deployment; bad request; corrupt if some state may be lost;
-    /// unavailable, which is retryable, while the state is being loaded or rebuilt.
+    /// unavailable, which is retryable, while the state is being loaded or repaired.
     pub async fn read_state(&self, request: StateRequest) -> Result<StatePage, Error> {
         self.call(ops::StateRead(Box::new(request))).await
     }

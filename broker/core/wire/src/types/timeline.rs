@@ -148,7 +148,7 @@ pub enum TimelineKind {
         /// Whether the record was redriven.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         redriven: bool,
-        /// The live replay that made the attempt.
+        /// The repair that has changed the verdict.
         replay: Option<u64>,
     },
     /// A record or timer with the key, or an HTTP request that it caused, became a dead letter.
@@ -234,8 +234,8 @@ named_enum! {
 named_enum! {
     /// An operation that changes module state without a call of the module.
     TimelineCause {
-        /// A rebuild replaced the state.
-        Rebuild = "rebuild",
+        /// A repair replaced the state.
+        Repair = "repair",
         /// A reset or the removal of a source deleted the state of the lane.
         Reset = "reset",
     }
@@ -422,7 +422,7 @@ impl TimelineKind {
             Self::Attempt { omitted, redriven, replay, .. } => {
                 notes.extend(omitted.map(format_omission));
                 notes.extend(redriven.then(|| "redriven from its dead letter".to_owned()));
-                notes.extend(replay.map(|replay| format!("made by replay {replay}")));
+                notes.extend(replay.map(|replay| format!("made by repair {replay}")));
             }
             Self::DeadLetter { http, .. } => {
                 notes.extend(http.then(|| "an HTTP request that was not delivered".to_owned()));
@@ -464,7 +464,7 @@ fn format_due(at: Timestamp, clock: TimeDomain) -> String {
 
 fn format_cause(cause: TimelineCause) -> String {
     match cause {
-        TimelineCause::Rebuild => "made by a rebuild".to_owned(),
+        TimelineCause::Repair => "made by a repair".to_owned(),
         TimelineCause::Reset => "made by a reset, or by the removal of a source".to_owned(),
     }
 }
@@ -518,7 +518,7 @@ mod tests {
                 ..TimelineValue::new(b"1")
             }),
             attempts: 1,
-            cause: Some(TimelineCause::Rebuild),
+            cause: Some(TimelineCause::Repair),
         };
         let event = |ts: &u64| TimelineEvent { ts: Timestamp(*ts), kind: kind.clone() };
         let events = times.iter().map(event).collect();

@@ -25,7 +25,7 @@ const CAUSES: [Cause; 6] = [
         ErrorCode::RecordFailed,
         "The record was dead-lettered, dropped without a call, lost or skipped.",
     ),
-    (ErrorCode::Unavailable, "The state is being loaded or rebuilt."),
+    (ErrorCode::Unavailable, "The state is being loaded or repaired."),
     (ErrorCode::Corrupt, "A part of the state may be lost."),
 ];
 
