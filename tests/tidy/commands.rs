@@ -54,9 +54,9 @@ const SUBJECTS: &[(&str, &str)] = &[
     ("broker/execution/engine/src/deployments/stream_lanes.rs", "module deploy"),
     ("broker/execution/runtime/src/modules/outputs.rs", "module deploy"),
     ("broker/core/catalog/src/egress/access.rs", "module deploy"),
-    ("broker/execution/history/src/rebuild.rs", "module rebuild"),
-    ("broker/execution/history/src/replay/control.rs", "replay"),
-    ("broker/execution/history/src/replay/placement.rs", "replay"),
+    ("broker/core/wire/src/types/replay/repair.rs", "replay"),
+    ("broker/execution/history/src/replay/", "replay"),
+    ("broker/execution/history/src/error.rs", "replay"),
     ("broker/service/src/spread/lanes.rs", "module reset"),
     ("broker/storage/state/src/secrets_key.rs", "serve"),
     ("broker/server/src/config.rs", "serve"),
@@ -144,7 +144,7 @@ impl Program {
 
     /// The command that flags without a command belong to in this file.
     fn subject(&mut self, path: &str) -> String {
-        if let Some((_, command)) = SUBJECTS.iter().find(|(file, _)| *file == path) {
+        if let Some((_, command)) = SUBJECTS.iter().find(|(file, _)| path.starts_with(file)) {
             return (*command).to_owned();
         }
         let Some(place) = path.strip_prefix(COMMANDS) else { return String::new() };

@@ -144,7 +144,8 @@ impl Cli {
                 return Failure::HelpShown(u8::try_from(error.exit_code()).unwrap_or(2));
             }
             let message = on_one_line(&error.render().to_string());
-            let tip = hyphen_tip(&error, args).unwrap_or_default();
+            let tip =
+                repair_tip(&error, args).or_else(|| hyphen_tip(&error, args)).unwrap_or_default();
             Failure::Usage(format!("{message}{tip}; see `{} --help`", command_path(args)))
         })
     }
@@ -250,6 +251,19 @@ fn hyphen_tip(error: &clap::Error, args: &[OsString]) -> Option<String> {
     works(last).then(|| format!("; if it is a value, end the command with -- {value}"))
 }
 
+/// Points from the former ways to repair a deployment to the current one.
+fn repair_tip(error: &clap::Error, args: &[OsString]) -> Option<String> {
+    let former: &[&str] = match command_path(args).as_str() {
+        "logmill module" => &["rebuild"],
+        "logmill replay" => &["live", "repair", "again", "failed"],
+        _ => return None,
+    };
+    let mut words = error.context().map(|(_, value)| value.to_string());
+    words
+        .any(|word| former.contains(&word.trim_start_matches('-')))
+        .then(|| "; to repair, run `logmill replay NAME --from POSITION --apply`".to_owned())
+}
+
 /// Joins clap's error and suggestions into one line.
 fn on_one_line(text: &str) -> String {
     let text = text.strip_prefix("error: ").unwrap_or(text);
@@ -282,6 +296,26 @@ mod tests {
 
     fn read(line: &str) -> Result<Cli, Failure> {
         Cli::read(&line.split(' ').map(OsString::from).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn former_ways_to_repair_point_to_the_current_one() {
+        for rest in ["module rebuild m", "replay m --from 0 --mode live", "replay m --again"] {
+            let error = read(&format!("logmill {rest}")).unwrap_err().to_string();
+            assert!(error.contains("--from POSITION --apply"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_repair_rejects_the_flags_of_other_replays_and_they_reject_its_flags() {
+        let is_valid = |flags: &str| read(&format!("logmill replay m --from 0 {flags}")).is_ok();
+        for flag in ["--topic t", "--partition 0", "--version 1", "--compare 1", "--mode shadow"] {
+            assert!(is_valid(flag) && !is_valid(&format!("--apply {flag}")), "{flag}");
+            assert!(!is_valid(&format!("--emit {flag}")), "{flag}");
+        }
+        for flag in ["--emit", "--no-emit", "--accept-failures", "--yes", "--dry-run"] {
+            assert!(!is_valid(flag) && is_valid(&format!("--apply {flag}")), "{flag}");
+        }
     }
 
     #[test]

@@ -51,7 +51,12 @@ pub(crate) fn note(text: &str) {
 
 /// Announces an action and prompts for confirmation.
 pub(crate) fn confirm(what: &str) -> Result<bool> {
-    write!(io::stderr(), "{what} Continue? [y/N] ").context("cannot write the prompt")?;
+    ask(&format!("{what} Continue?"))
+}
+
+/// Prompts for yes or no.
+pub(crate) fn ask(question: &str) -> Result<bool> {
+    write!(io::stderr(), "{question} [y/N] ").context("cannot write the prompt")?;
     let mut answer = String::new();
     io::stdin().lock().read_line(&mut answer).context("cannot read the confirmation")?;
     Ok(is_yes(&answer))

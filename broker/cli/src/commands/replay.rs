@@ -1,18 +1,19 @@
-//! `logmill replay`: reprocesses records and shows what would change.
+//! `logmill replay`: reprocesses records and shows or applies what would change.
 
 mod difference;
+mod repair;
 
 use std::time::Duration;
 
+use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use itertools::Itertools as _;
-use logmill_client::Admin;
+use logmill_client::{Admin, Error};
 use logmill_model::{DeploymentName, RecordSource, StartPosition};
 use logmill_wire::{
-    Mode, ReplayBaseline, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState,
+    ReplayBaseline, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState,
 };
 use serde_json::json;
 
-use crate::confirm::ConfirmFlag;
 use crate::lane_flags::LaneFlags;
 use crate::output::row;
 use crate::quantity::{counted, format_duration, format_time, parse_rate};
@@ -24,20 +25,26 @@ pub(crate) const EXAMPLES_SHOWN: usize = 10;
 /// Interval between progress requests.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Reprocess a deployment's records, and show what changes
+/// Reprocess a deployment's records, and show or apply what changes
 ///
 /// A dry run reports which outcomes and outputs would differ, and writes nothing. A shadow replay
-/// writes to separate topics, named TOPIC.replay-ID. A live replay writes to the deployment's
-/// topics. It reprocesses records that have an open dead letter, and closes the dead letter on
-/// success.
+/// writes to separate topics, named TOPIC.replay-ID. Both exit with 3 if they find differences.
 ///
-/// Waits until the replay finishes. Ctrl-C stops only this command; the replay continues. Exits
-/// with 3 if a dry run or shadow replay finds differences.
+/// With --apply, it repairs the deployment, as if the active version had run since --from. After a
+/// preview and a confirmation, it replaces the state and timers, closes the dead letters of records
+/// that now succeed, and writes each added or retracted output to the topic NAME.corrections.
+///
+/// Waits until the replay finishes. Ctrl-C stops only this command; the replay continues.
 #[derive(Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true,
-    after_help = "Example:\n  logmill replay triage --from -1d\n  logmill replay triage --from -1d --version 3 --compare 2\n  logmill replay triage --from @2026-03-01T09:00:00Z --mode live --yes"
+    group = clap::ArgGroup::new("repair")
+        .args(["apply", "dry_run", "emit", "no_emit", "accept_failures", "yes"])
+        .multiple(true)
+        .requires("apply")
+        .conflicts_with_all(["topic", "partition", "version", "mode", "compare"]),
+    after_help = "Example:\n  logmill replay triage --from -1d\n  logmill replay triage --from -1d --version 3 --compare 2\n  logmill replay triage --from @2026-03-01T09:00:00Z --apply"
 )]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -56,8 +63,9 @@ pub(crate) struct Args {
     /// Version to run [default: the active one]
     #[arg(long)]
     version: Option<u32>,
-    /// Replay mode: dry-run, shadow or live
+    /// Whether to discard the outputs, or write them to shadow topics
     #[arg(long, default_value = "dry-run")]
+    #[arg(value_parser = PossibleValuesParser::new(["dry-run", "shadow"]).try_map(|mode| mode.parse::<ReplayMode>()))]
     mode: ReplayMode,
     /// Baseline for the comparison: the recorded outcomes, or another version
     #[arg(long, default_value = "recorded", value_name = "recorded|VERSION")]
@@ -65,14 +73,14 @@ pub(crate) struct Args {
     /// Maximum number of records per second
     #[arg(long, value_name = "N/s", value_parser = parse_rate)]
     rate: Option<u64>,
-    /// In a live replay, also reprocess records without an open dead letter, unless they had expired
+    /// Repair the deployment with the result
     #[arg(long)]
-    again: bool,
-    /// Only records with an open dead letter, to preview a live replay
-    #[arg(long, conflicts_with = "again")]
-    failed: bool,
+    apply: bool,
+    /// Only preview the repair, and exit with 3 if it would change anything
+    #[arg(long, conflicts_with_all = ["emit", "no_emit", "accept_failures", "yes"])]
+    dry_run: bool,
     #[command(flatten)]
-    confirm: ConfirmFlag,
+    choices: repair::ChoiceFlags,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -86,6 +94,14 @@ enum Commands {
         /// The replay
         replay: ReplayId,
     },
+    /// Preview and confirm a repair that was started earlier, and wait until it is applied
+    #[command(after_help = "Example:\n  logmill replay confirm 3 --no-emit")]
+    Confirm {
+        /// The repair
+        replay: ReplayId,
+        #[command(flatten)]
+        choices: repair::ChoiceFlags,
+    },
     /// Pause a replay
     #[command(after_help = "Example:\n  logmill replay pause 3")]
     Pause {
@@ -98,7 +114,7 @@ enum Commands {
         /// The replay
         replay: ReplayId,
     },
-    /// Cancel a replay; outputs already written are kept
+    /// Cancel a replay or an unconfirmed repair; outputs already written are kept
     #[command(after_help = "Example:\n  logmill replay cancel 3")]
     Cancel {
         /// The replay
@@ -108,12 +124,11 @@ enum Commands {
 
 impl Args {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
-        let Self { command, name, from, confirm, .. } = self;
+        let Self { command, name, from, .. } = self;
         if let Some(command) = command {
             return command.run(session).await;
         }
         let (Some(name), Some(from)) = (name, from) else { unreachable!("clap requires them") };
-        let admin = session.admin().await?;
         let request = ReplayRequest {
             name,
             from,
@@ -122,18 +137,16 @@ impl Args {
             partition: self.lanes.partition,
             version: self.version,
             deploy: None,
-            mode: self.mode,
+            mode: if self.apply { ReplayMode::Repair } else { self.mode },
             compare: self.compare,
             rate: self.rate,
-            again: self.again,
-            failed: self.failed,
-            confirmation: Mode::default(),
             part_of: None,
         };
-        let start = async |confirmation| {
-            admin.replay(ReplayRequest { confirmation, ..request.clone() }).await
-        };
-        let replay = confirm.send(start).await?.replay;
+        if self.apply {
+            return repair::start(session, request, (!self.dry_run).then_some(self.choices)).await;
+        }
+        let admin = session.admin().await?;
+        let replay = admin.replay(request).await?.replay;
         let Some(replay) = wait(&admin, replay).await? else {
             terminal::note(&format!(
                 "replay {replay} continues; `logmill replay show {replay}` shows it, `logmill replay cancel {replay}` cancels it"
@@ -147,12 +160,18 @@ impl Args {
 
 impl Commands {
     async fn run(self, session: &mut Session) -> Result<()> {
-        let admin = session.admin().await?;
+        let admin = match self {
+            Self::Confirm { .. } => session.follower().await?.admin(),
+            _ => session.admin().await?,
+        };
         let (replay, state) = match self {
             Self::Ls => return list(&mut session.output, &admin.replays().await?),
             Self::Show { replay } => {
                 let replay = admin.describe_replay(replay, true).await?;
                 return show(&mut session.output, &replay, usize::MAX);
+            }
+            Self::Confirm { replay, choices } => {
+                return repair::resume(&admin, &mut session.output, replay, choices).await;
             }
             Self::Pause { replay } => (replay, ReplayState::Paused),
             Self::Resume { replay } => (replay, ReplayState::Running),
@@ -166,12 +185,20 @@ impl Commands {
 
 /// Waits for a replay to finish and returns it with its differences, or `None` after Ctrl-C.
 pub(crate) async fn wait(admin: &Admin, replay: ReplayId) -> Result<Option<ReplayDescription>> {
+    tokio::select! {
+        ended = follow(admin, replay) => Ok(Some(ended?)),
+        _ = tokio::signal::ctrl_c() => Ok(None),
+    }
+}
+
+/// Shows the progress of a replay until it ends, is paused or awaits confirmation.
+async fn follow(admin: &Admin, replay: ReplayId) -> Result<ReplayDescription, Error> {
     let line = terminal::spinner("{spinner} {msg}");
     let mut noted: Option<String> = None;
     loop {
         let now = admin.describe_replay(replay, false).await?;
-        if now.state != ReplayState::Running {
-            return Ok(Some(admin.describe_replay(replay, true).await?));
+        if !now.state.is_working() {
+            return admin.describe_replay(replay, true).await;
         }
         let (done, all) = now.progress();
         let differences = counted(now.counts.differences, "difference");
@@ -183,12 +210,10 @@ pub(crate) async fn wait(admin: &Admin, replay: ReplayId) -> Result<Option<Repla
         }
         let waiting = now.reason.map(|why| format!("; waiting: {why}")).unwrap_or_default();
         line.set_message(format!(
-            "replay {replay}: {done} of {all} records, {differences}{waiting}"
+            "replay {replay} is {}: {done} of {all} records, {differences}{waiting}",
+            now.state
         ));
-        tokio::select! {
-            () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
-            _ = tokio::signal::ctrl_c() => return Ok(None),
-        }
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
     }
 }
 
@@ -200,9 +225,10 @@ pub(crate) fn check(replay: &ReplayDescription) -> Result<()> {
         anyhow::bail!("replay {id} failed: {reason}");
     }
     if replay.state != ReplayState::Done {
-        anyhow::bail!("replay {id} is {}; it has not handled all records", replay.state);
+        let reason = replay.reason.as_deref().unwrap_or("it has not handled all records");
+        anyhow::bail!("replay {id} is {}; {reason}", replay.state);
     }
-    if replay.counts.differences > 0 && replay.mode != ReplayMode::Live {
+    if replay.counts.differences > 0 && replay.mode != ReplayMode::Repair {
         return Err(Failure::Negative(differences(replay)).into());
     }
     Ok(())
@@ -246,23 +272,17 @@ fn summary(replay: &ReplayDescription) -> serde_json::Value {
         "topics": replay.topics,
         "elapsed_ms": replay.elapsed_ms,
     });
-    if !replay.removed.is_empty() {
-        summary["removed"] = json!(replay.removed);
+    let optional = [
+        ("removed", json!(Some(&replay.removed).filter(|removed| !removed.is_empty()))),
+        ("moved_by", json!(replay.moved_by)),
+        ("earliest_start", json!(replay.earliest_start)),
+        ("repair", json!(replay.repair.as_ref().map(repair::summary_json))),
+        ("choices", json!(replay.choices)),
+    ];
+    for (name, value) in optional.into_iter().filter(|(_, value)| !value.is_null()) {
+        summary[name] = value;
     }
     summary
-}
-
-/// Why a replay skipped records, and how to include them if that is possible.
-fn skip_reason(replay: &ReplayDescription) -> &'static str {
-    if replay.again {
-        "they had expired, or the deployment has yet to handle them"
-    } else if replay.mode == ReplayMode::Live {
-        "they have no open dead letter, or it was edited; --again includes them with their original values, unless they had expired or have yet to be handled. For edited dead letters and failed HTTP requests, use `logmill dlq redrive`"
-    } else if replay.failed {
-        "they have no open dead letter, or it was edited; a replay without --failed includes them with their original values, unless they had expired. For edited dead letters, use `logmill dlq redrive`"
-    } else {
-        "they had expired; a replay with --failed includes those that have an open dead letter, except for a stream module"
-    }
 }
 
 /// Shows the differences, then the counts.
@@ -280,6 +300,9 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
     } else if counts.differences > kept as u64 {
         let more = counted(counts.differences - kept as u64, "difference");
         output.text(format_args!("and {more} that were not kept"))?;
+    }
+    for example in replay.repair.iter().flat_map(|repair| &repair.state_examples) {
+        output.text(repair::state_line(example))?;
     }
     output.json(&summary(replay))?;
     let kinds = counts.changes.iter().map(|change| {
@@ -302,7 +325,7 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
         "replay {id} of {name}, {version}, {mode}: {state}, {records} in {time}"
     ))?;
     if let Some(reason) = &replay.reason {
-        let what = if *state == ReplayState::Running { "is waiting" } else { "failed" };
+        let what = if replay.state.is_working() { "is waiting" } else { "failed" };
         output.block(format_args!("it {what}: {reason}"))?;
     }
     let verdicts = &counts.verdicts;
@@ -323,24 +346,10 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
             counted(counts.state_failures, "new failure")
         ))?;
     }
-    if counts.skipped > 0 {
-        let skipped = counted(counts.skipped, "record");
-        output.text(format_args!("{skipped} skipped: {}", skip_reason(replay)))?;
+    for line in replay.notes().into_iter().chain(replay.repair_lines()) {
+        output.text(line)?;
     }
-    if counts.not_compared > 0 {
-        let unknown = counted(counts.not_compared, "record");
-        output.text(format_args!("{unknown} not compared: no outcome is recorded"))?;
-    }
-    if counts.omitted > 0 {
-        let omitted = counted(counts.omitted, "record");
-        output.text(format_args!(
-            "{omitted} omitted, which can cause differences: they no longer exist, or this version or token does not read their topic"
-        ))?;
-    }
-    for removal in &replay.removed {
-        output.text(format_args!("{removal}"))?;
-    }
-    for topic in &replay.topics {
+    for topic in replay.topics.iter().filter(|_| *mode == ReplayMode::Shadow) {
         output.text(format_args!("wrote to {topic}"))?;
     }
     Ok(())
@@ -352,7 +361,7 @@ fn list(output: &mut Output, replays: &[ReplayDescription]) -> Result<()> {
         let ReplayDescription { name, version, mode, state, counts, .. } = replay;
         let version = if replay.is_candidate { "candidate" } else { &version.to_string() };
         let started = format_time(replay.created_ts);
-        let waiting = replay.reason.as_deref().filter(|_| *state == ReplayState::Running);
+        let waiting = replay.reason.as_deref().filter(|_| replay.state.is_working());
         let waiting = waiting.unwrap_or_default();
         let (records, differences) = (counts.records, counts.differences);
         row![replay.replay, name, version, mode, state, records, differences, started, waiting]

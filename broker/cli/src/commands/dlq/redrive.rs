@@ -122,9 +122,19 @@ impl Args {
 
 impl Work {
     async fn redrive_all(&mut self, selection: &mut Selection) -> Result<()> {
+        let mut has_warned = false;
         while self.report.left == 0
             && let Some((partition, dead_letters)) = selection.next().await?
         {
+            if !has_warned
+                && dead_letters.iter().any(|dead_letter| selection.deployment.is_late(dead_letter))
+            {
+                has_warned = true;
+                terminal::note(&format!(
+                    "warning: some records are behind the watermark, so their windows may have closed; `logmill replay {} --from POSITION --apply` processes them at their original position instead",
+                    self.name
+                ));
+            }
             self.redrive(partition, dead_letters).await?;
         }
         Ok(())

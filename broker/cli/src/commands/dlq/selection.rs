@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use anyhow::ensure;
 use logmill_client::{
-    Admin, DeadLetterStatus, DeadLetterSummary, DeploymentName, Error, ErrorCode, Offset,
-    TopicDescription, TopicName,
+    Admin, DeadLetterStatus, DeadLetterSummary, DeploymentDescription, DeploymentName, Error,
+    ErrorCode, Offset, TopicDescription, TopicName,
 };
 
 use super::dead_letters::require_topic;
@@ -43,7 +43,7 @@ impl Filter {
 #[derive(Debug)]
 pub(super) struct Selection {
     admin: Admin,
-    name: DeploymentName,
+    pub(super) deployment: DeploymentDescription,
     /// The dead-letter topic.
     pub(super) topic: TopicName,
     filter: Filter,
@@ -68,7 +68,7 @@ impl Selection {
             Err(Error::Rejected { code: ErrorCode::UnknownTopic, .. }) => VecDeque::new(),
             Err(error) => return Err(error.into()),
         };
-        Ok(Self { admin, name: name.clone(), topic, filter, rest, not_open: 0 })
+        Ok(Self { admin, deployment, topic, filter, rest, not_open: 0 })
     }
 
     /// The next batch: a partition, and its dead letters in the order of their source. None at the
@@ -77,7 +77,7 @@ impl Selection {
         while let Some((partition, mut range)) = self.rest.pop_front() {
             let mut dead_letters = Vec::new();
             while dead_letters.len() < BATCH_MAX && range.start < range.end {
-                let name = self.name.clone();
+                let name = self.deployment.name.clone();
                 let offset = range.start;
                 let page = self.admin.dead_letters(name, partition, range.clone(), PAGE_MAX);
                 let page = page.await?;
@@ -85,7 +85,7 @@ impl Selection {
                     !(self.filter.has_offsets() && page.dead_letters.is_empty()),
                     "offset {offset} of {}/{partition} is not a dead letter of {}",
                     self.topic,
-                    self.name
+                    self.deployment.name
                 );
                 for dead_letter in page.dead_letters {
                     if self.selects(partition, &dead_letter)? {

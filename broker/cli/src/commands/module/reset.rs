@@ -31,7 +31,7 @@ pub(crate) struct Args {
     #[arg(long)]
     forget_claims: bool,
     /// Delete the module state of the reset lanes. Without --forget-claims, records with claimed
-    /// keys do not rebuild it
+    /// keys do not restore it
     #[arg(long)]
     forget_state: bool,
     #[command(flatten)]

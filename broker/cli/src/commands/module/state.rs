@@ -129,7 +129,7 @@ fn show(output: &mut Output, found: &StateValue, is_brief: bool) -> Result<()> {
 }
 
 /// Describes when an entry fires or expires.
-pub(super) fn due_text(Due { domain, at, is_timer }: Due) -> String {
+pub(crate) fn due_text(Due { domain, at, is_timer }: Due) -> String {
     let event = if is_timer { "timer" } else { "expires" };
     format!("({event} at {}, {domain} time)", format_time(at))
 }

@@ -458,6 +458,7 @@ fn dead_letter_messages_round_trip() {
         status: crate::DeadLetterStatus::Redriven,
         reason: "trap".into(),
         latest_reason: Some("rejected".into()),
+        event_ts: Some(Timestamp(5)),
         source: logmill_model::RecordSource { topic: "t".into(), partition: 1, offset: Offset(3) },
     };
     let page = crate::DeadLettersPage { dead_letters: vec![dead_letter], next: Some(Offset(8)) };

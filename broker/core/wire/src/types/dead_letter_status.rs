@@ -1,6 +1,6 @@
 //! The status of dead letters, and the results of redrive and purge requests.
 
-use logmill_model::{DeploymentName, Offset, RecordSource, named_enum};
+use logmill_model::{DeploymentName, Offset, RecordSource, Timestamp, named_enum};
 use serde::{Deserialize, Serialize};
 
 named_enum! {
@@ -31,6 +31,9 @@ pub struct DeadLetterSummary {
     pub latest_reason: Option<String>,
     /// The position of the record.
     pub source: RecordSource,
+    /// The event time of the record, if the deployment is a stream module with event time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub event_ts: Option<Timestamp>,
 }
 
 /// Dead letters of one partition, by offset.

@@ -170,6 +170,18 @@ pub struct ExpressionFailures {
 }
 
 impl DeploymentDescription {
+    /// Whether a redrive of this dead letter would be behind the watermark of its lane. Timers and HTTP
+    /// requests are never late.
+    #[must_use]
+    pub fn is_late(&self, dead_letter: &crate::DeadLetterSummary) -> bool {
+        let source = &dead_letter.source;
+        let is_record = self.settings.on.iter().any(|topic| topic.as_str() == source.topic);
+        let number = self.settings.stream().map(|stream| stream.lane_of(source.partition));
+        let lane = self.stream_lanes.iter().find(|lane| Some(lane.lane) == number);
+        let times = dead_letter.event_ts.zip(lane.and_then(|lane| lane.watermark));
+        is_record && times.is_some_and(|(event_ts, watermark)| event_ts < watermark)
+    }
+
     /// Its kind in a sentence: its world, or `stream module`.
     #[must_use]
     pub fn kind(&self) -> &'static str {

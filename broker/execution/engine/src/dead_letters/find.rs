@@ -6,10 +6,11 @@ use std::sync::Arc;
 use logmill_log::StoredBatch;
 use logmill_model::limits::{BATCH_BYTES_MAX, DEAD_LETTERS_MAX};
 use logmill_model::{
-    DeadLetter, DeliverySpec, DeploymentName, Offset, PartitionId, Record, RecordBatch, TopicName,
+    DeadLetter, DeliverySpec, DeploymentName, EventTime, Offset, PartitionId, Record, RecordBatch,
+    TopicName,
 };
 use logmill_state::database::Database;
-use logmill_state::internal::DeploymentRecord;
+use logmill_state::internal::{DeploymentRecord, RepairPhase};
 
 use crate::dead_letters::DeadLetters;
 use crate::{Error, StateError};
@@ -19,6 +20,7 @@ pub(super) struct Dlq {
     pub(super) name: DeploymentName,
     pub(super) deployment: Arc<DeploymentRecord>,
     pub(super) delivery: DeliverySpec,
+    pub(super) event_time: EventTime,
     pub(super) topic: TopicName,
     pub(super) partition: PartitionId,
 }
@@ -64,7 +66,9 @@ impl DeadLetters {
             }));
         };
         let partition = self.db.partition(&topic, partition)?;
-        Ok(Dlq { name: name.clone(), deployment, delivery, topic, partition })
+        let stream = version.settings.stream();
+        let event_time = stream.map(|stream| stream.event_time.clone()).unwrap_or_default();
+        Ok(Dlq { name: name.clone(), deployment, delivery, event_time, topic, partition })
     }
 
     /// The same as [`dlq`](Self::dlq), for a request that changes dead letters.
@@ -78,6 +82,22 @@ impl DeadLetters {
             return Err(StateError::Quarantined(why.to_owned()).into());
         }
         self.dlq(name, partition)
+    }
+
+    /// Locks a deployment for a change of its dead letters, so that no repair decides about them meanwhile.
+    ///
+    /// # Errors
+    /// [`StateError::StateNotReady`] until the swap of an interrupted repair is complete.
+    pub(super) async fn lock(&self, dlq: &Dlq) -> Result<impl Send, Error> {
+        let control = self.supervisor.control.lock(&dlq.name).await;
+        let replays = self.db.views.replays();
+        if replays
+            .repairs_of(dlq.deployment.id)
+            .any(|(_, repair)| repair.phase == RepairPhase::Swapping)
+        {
+            return Err(StateError::StateNotReady(dlq.name.clone()).into());
+        }
+        Ok(control)
     }
 }
 

@@ -177,6 +177,7 @@ impl Dlq {
                 reason,
                 latest_reason,
                 source: latest.source,
+                event_ts: self.event_time.extract(&record).ok().flatten(),
             });
         }
         end
