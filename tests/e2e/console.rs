@@ -238,3 +238,35 @@ async fn a_destructive_rollback_is_confirmed_on_a_second_page() {
     http(&broker, "POST /deployments/q/rollback", &headers, form.as_bytes()).await;
     assert_eq!(broker.describe("q").await.active_version, 1);
 }
+
+#[tokio::test]
+async fn a_repair_is_previewed_and_confirmed_with_its_choices() {
+    let component = guest("scripted").await;
+    let broker = Broker::start(PROGRAM).await;
+    broker.deploy("m", World::Consumer, &component, "--on in --out out").await;
+    broker.produce("in", &["0 done", "1 reject"]).await;
+    broker.settled("m").await;
+    broker.deploy("m", World::Consumer, &component, "--config fixed=yes").await;
+    let shows = async |text: &str| {
+        let page = async || open(&broker, "/replays/1").await.body.contains(text).then_some(());
+        until(text, page).await;
+    };
+
+    assert_eq!(submit(&broker, "/replays", "name=m&from=earliest&mode=repair").await.status, 303);
+    shows("Apply repair").await;
+    shows("dead letters: 1 closed, 0 new, 0 still failing").await;
+    submit(&broker, "/replays/1/confirm", "").await.rejected(400, "never had an effect");
+    // The command line leaves a repair ready that it has not started.
+    broker.run("replay confirm 1 --emit").await.rejected(2, "add --yes");
+    assert_eq!(broker.describe("m").await.open_dead_letters, 1);
+
+    assert_eq!(submit(&broker, "/replays/1/confirm", "emit=false").await.status, 303);
+    shows("The repair is applied").await;
+    shows("/topics/m.corrections").await;
+    assert_eq!(broker.describe("m").await.open_dead_letters, 0);
+    broker.run("replay confirm 1 --emit --yes").await.rejected(2, "other choices");
+    let audit = broker.run("audit").await.ok().stdout;
+    let is_recorded =
+        |line: &str| line.contains("dead_letters_closed=1") && line.contains("emit=false");
+    assert!(audit.lines().any(is_recorded), "{audit}");
+}

@@ -156,9 +156,14 @@ async function act(page) {
   await click(page, "/deployments/triage", "Update", "The limits of triage were updated");
   await click(page, "/replays?name=triage", "Replay", "has started");
 
-  await click(page, "/dead-letters/triage", "Preview redrive", "Nothing is changed");
+  await click(page, "/dead-letters/triage", "Dry run", "has started");
   // The page follows the replay without a reload.
-  await page.getByText("2 done").waitFor();
+  await page.getByText("2 done", { exact: true }).waitFor();
+
+  await click(page, "/dead-letters/triage", "Preview repair", "has started");
+  await page.getByText("dead letters: 2 closed").waitFor();
+  await page.getByRole("button", { name: "Cancel" }).click();
+  await page.getByRole("status").filter({ hasText: "canceled" }).waitFor();
 
   where = "edit a dead letter";
   await page.goto("/dead-letters/triage/0/0");

@@ -1,4 +1,4 @@
-//! Dead letters: why records failed, what a redrive would do, and how to fix a record.
+//! Dead letters: why records failed, and how to fix them.
 
 mod detail;
 mod search;
@@ -9,16 +9,13 @@ use askama::Template;
 use axum::extract::{Path, Query};
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
-use logmill_model::{DeploymentName, Offset, StartPosition, Timestamp, World};
-use logmill_wire::{
-    DeploymentDescription, DeploymentStatus, ReplayDescription, ReplayId, ReplayRequest,
-    ReplayState, ops,
-};
+use logmill_model::{DeploymentName, Offset, Timestamp, World};
+use logmill_wire::{DeploymentDescription, DeploymentStatus, ops};
 use serde::Deserialize;
 
 use crate::broker::{Broker, BrokerExt, ErrorResponse};
 use crate::layout::{Frame, Page, done, render};
-use crate::{History, deployments, failure, form, text};
+use crate::{History, deployments, failure, form};
 use search::{Entry, Group, mark};
 
 const ENTRIES_SHOWN: usize = 50;
@@ -28,7 +25,6 @@ pub(crate) fn routes() -> Router {
     Router::new()
         .route("/dead-letters", get(list))
         .route("/dead-letters/{name}", get(show))
-        .route("/dead-letters/{name}/try", post(dry_run))
         .route("/dead-letters/{name}/{action}", post(change))
         .merge(detail::routes())
 }
@@ -54,8 +50,6 @@ struct Selected {
     reason: String,
     /// A [`failure::pattern`].
     detail: String,
-    /// The dry run whose result is shown.
-    replay: String,
     /// Failure time of the newest dead letter that the user has seen. Actions ignore later ones.
     until: String,
     /// The oldest dead letters that the user has seen, from [`format_oldest`]. Actions ignore earlier ones,
@@ -112,7 +106,10 @@ struct Show {
     entries: Vec<Entry>,
     /// The number of open dead letters older than the searched range.
     older: u64,
-    replay: Option<ReplayDescription>,
+    /// The number of selected ones that are behind the watermark.
+    late: usize,
+    /// The position from which a replay includes all open dead letters.
+    from: String,
 }
 
 async fn describe(broker: &dyn Broker, name: &str) -> Result<DeploymentDescription, ErrorResponse> {
@@ -131,16 +128,17 @@ async fn show(
     let more_groups = groups.len().saturating_sub(GROUPS_SHOWN);
     groups.truncate(GROUPS_SHOWN);
     let older = deployment.open_dead_letters.saturating_sub(entries.len() as u64);
+    let first = entries.iter().map(|entry| entry.cause.source_append_ts).min().flatten();
+    let from = first
+        .filter(|_| older == 0)
+        .map_or_else(|| "earliest".to_owned(), |first| format!("@{}", first.to_rfc3339()));
     entries.retain(|entry| selected.matches(entry));
+    let late = entries.iter().filter(|entry| entry.is_late).count();
     let count = entries.len();
     let until = entries.iter().map(|entry| entry.cause.last_failed_ts).max().unwrap_or_default();
     let oldest = format_oldest(&entries);
     let keys = entries.iter().map(|entry| &entry.key).collect::<HashSet<_>>().len() as u64;
     entries.truncate(ENTRIES_SHOWN);
-    let replay = match form::parse::<ReplayId>("replay", &selected.replay)? {
-        Some(replay) => Some(broker.call(ops::ReplayShow { replay, examples: false }).await?),
-        None => None,
-    };
     let frame = Frame::new(&*broker, "/dead-letters", format!("Dead letters of {name}"));
     render(&Show {
         frame,
@@ -154,26 +152,9 @@ async fn show(
         keys,
         entries,
         older,
-        replay,
+        late,
+        from,
     })
-}
-
-/// Starts a dry run on the records of all open dead letters.
-async fn dry_run(
-    Extension(broker): BrokerExt,
-    Path(name): Path<String>,
-    Form(Selected { reason, detail, .. }): Form<Selected>,
-) -> Page {
-    let deployment = describe(&*broker, &name).await?;
-    let found = search::find(&*broker, &deployment).await?;
-    let oldest = found.iter().map(|entry| entry.cause.source_append_ts).min().flatten();
-    let from = oldest.map_or(StartPosition::Earliest, StartPosition::Time);
-    let request = ReplayRequest { failed: true, ..ReplayRequest::new(deployment.name, from) };
-    let replay = broker.call(ops::ReplayStart(request)).await?.replay;
-    let reason = text::encoded(reason);
-    let detail = text::encoded(detail);
-    let to = format!("/dead-letters/{name}?replay={replay}&reason={reason}&detail={detail}");
-    done(&to, "Dry run started. Nothing is changed.")
 }
 
 async fn change(

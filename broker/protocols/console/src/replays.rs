@@ -1,4 +1,4 @@
-//! Replay pages: start and monitor a replay, view its differences, and activate the tested version.
+//! Replay pages: start a replay, view its differences, and activate its version or confirm its repair.
 
 use askama::Template;
 use axum::extract::{Path, Query};
@@ -6,14 +6,15 @@ use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
 use logmill_model::{DeploymentName, StartPosition, World};
 use logmill_wire::{
-    ReplayBaseline, ReplayDescription, ReplayDifference, ReplayId, ReplayMode, ReplayOutcome,
-    ReplayRequest, ReplayState, VersionDescription, ops,
+    RepairChoices, ReplayBaseline, ReplayDescription, ReplayDifference, ReplayId, ReplayMode,
+    ReplayOutcome, ReplayRequest, ReplayState, StateDifference, StateValue, VersionDescription,
+    ops,
 };
 use serde::Deserialize;
 
 use crate::broker::{BrokerExt, ErrorResponse};
 use crate::layout::{Frame, Page, done, render};
-use crate::{form, value};
+use crate::{form, text, value};
 
 const DIFFERENCES_SHOWN: usize = 20;
 
@@ -21,6 +22,7 @@ pub(crate) fn routes() -> Router {
     Router::new()
         .route("/replays", get(list).post(start))
         .route("/replays/{id}", get(show))
+        .route("/replays/{id}/confirm", post(confirm))
         .route("/replays/{id}/{state}", post(change))
 }
 
@@ -92,10 +94,6 @@ async fn start(Extension(broker): BrokerExt, Form(new): Form<ReplayForm>) -> Pag
         return Err(ErrorResponse::bad(text));
     }
     let mode: ReplayMode = form::parse("mode", &new.mode)?.unwrap_or_default();
-    if mode == ReplayMode::Live {
-        let text = "a live replay writes to the deployment's output topics; start it with `logmill replay --mode live`";
-        return Err(ErrorResponse::bad(text));
-    }
     let request = ReplayRequest {
         version: form::parse("version", &new.version)?,
         compare: form::parse::<ReplayBaseline>("comparison", &new.compare)?.unwrap_or_default(),
@@ -128,6 +126,7 @@ struct Show {
     frame: Frame,
     description: ReplayDescription,
     wanted: DifferenceQuery,
+    state: Vec<StateRow>,
     differences: Vec<Difference>,
     /// The number of matching differences after this page.
     more: usize,
@@ -151,11 +150,13 @@ async fn show(
     let mut left = description.examples.iter().filter(is_wanted).skip(wanted.skip);
     let differences = left.by_ref().take(DIFFERENCES_SHOWN).map(Difference::from).collect();
     let more = left.count();
+    let state = description.repair.iter().flat_map(|repair| &repair.state_examples);
+    let state = state.map(StateRow::from).collect();
     let deployment = broker.call(ops::ModuleDescribe { name: description.name.clone() }).await;
     let active = deployment.ok().map(|deployment| deployment.active_version);
     let frame =
         Frame::new(&*broker, "/replays", format!("Replay {replay} of {}", description.name));
-    render(&Show { frame, description, wanted, differences, more, active })
+    render(&Show { frame, description, wanted, state, differences, more, active })
 }
 
 async fn change(Extension(broker): BrokerExt, Path((id, state)): Path<(String, String)>) -> Page {
@@ -168,6 +169,38 @@ async fn change(Extension(broker): BrokerExt, Path((id, state)): Path<(String, S
     };
     broker.call(ops::ReplaySet { replay, state }).await?;
     done(&format!("/replays/{replay}"), &format!("The replay is {state}."))
+}
+
+async fn confirm(
+    Extension(broker): BrokerExt,
+    Path(id): Path<String>,
+    Form(choices): Form<RepairChoices>,
+) -> Page {
+    let replay: ReplayId = form::required("replay", &id)?;
+    broker.call(ops::ReplayConfirm { replay, choices }).await?;
+    done(&format!("/replays/{replay}"), "The repair is confirmed.")
+}
+
+/// A key or entry that a repair changes.
+struct StateRow {
+    key: String,
+    name: String,
+    before: String,
+    after: String,
+}
+
+impl From<&StateDifference> for StateRow {
+    fn from(StateDifference { before, after, .. }: &StateDifference) -> Self {
+        let either = before.as_ref().or(after.as_ref());
+        let [before, after] = [before, after].map(|side| {
+            let Some(StateValue { value, due, .. }) = side else { return "(none)".to_owned() };
+            let due = due.map(|due| format!(" (due at {})", text::time(&due.at)));
+            value::text(Some(value)) + &due.unwrap_or_default()
+        });
+        let key = value::key(either.map(|entry| &entry.key[..]));
+        let name = either.and_then(|entry| entry.name.clone()).unwrap_or_default();
+        Self { key, name, before, after }
+    }
 }
 
 /// A record or timer whose outcome differs, with a text diff.
@@ -190,7 +223,7 @@ impl From<&ReplayDifference> for Difference {
 fn outcome(outcome: &ReplayOutcome) -> String {
     let mut lines = vec![crate::failure::printable(&outcome.to_string())];
     for output in &outcome.outputs {
-        lines.push(format!("→ {} {}", output.topic, value::key(output.key.as_deref())));
+        lines.push(format!("→ {} {}", output.destination(), value::key(output.key.as_deref())));
         lines.push(value::text(output.value.as_deref()));
     }
     lines.extend(outcome.missing.as_ref().map(|why| format!("({why})")));

@@ -15,7 +15,8 @@ use logmill_model::{
     SearchMatch, SearchPage, ShardId, StartPosition, Timestamp, TopicName,
 };
 use logmill_wire::{
-    BrokerStatus, DeadLetterEdit, Impact, ImpactKind, Request, Response, Sharded as _, ops,
+    BrokerStatus, DeadLetterEdit, Impact, ImpactKind, RepairCounts, Request, Response,
+    Sharded as _, ops,
 };
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
@@ -89,6 +90,23 @@ fn replay() -> Value {
     })
 }
 
+fn repair() -> Value {
+    let counts =
+        RepairCounts { keys_added: 1, unsent: 2, new_failures: 1, ..RepairCounts::default() };
+    let mut summary = json!(counts);
+    summary["first_failure"] = json!(HOSTILE);
+    summary["state_examples"] =
+        json!([{"after": {"lane": 0, "key": HOSTILE, "name": HOSTILE, "value": HOSTILE}}]);
+    summary["skipped"] = json!([{"topic": "in", "partition": 0, "reason": "purged",
+        "offsets": [{"start": 3, "end": 6}, {"start": 9, "end": 10}]}]);
+    let mut repair = replay();
+    repair["mode"] = json!("repair");
+    repair["state"] = json!("ready");
+    repair["moved_by"] = json!(3);
+    repair["repair"] = summary;
+    repair
+}
+
 /// Returns the broker's response in its wire format.
 fn respond(request: &Request) -> Value {
     use Request as R;
@@ -128,7 +146,7 @@ fn respond(request: &Request) -> Value {
         ),
         R::DlqLs(_) => (
             "letters",
-            json!({"letters": [{"offset": 0, "status": "open", "reason": "rejected",
+            json!({"letters": [{"offset": 0, "event_ts": 19_999, "status": "open", "reason": "rejected",
                 "source": {"topic": "in", "partition": 0, "offset": 2}}]}),
         ),
         R::CatalogApply(_) => ("reports", json!([])),
@@ -146,7 +164,8 @@ fn respond(request: &Request) -> Value {
         ),
         R::Timeline(_) => ("timeline", timeline()),
         R::ReplayLs(ops::ReplayLs) => ("replays", json!([replay()])),
-        R::ReplayStart(_) | R::ReplayShow(_) => ("replay", replay()),
+        R::ReplayShow(show) if show.replay.0 == 8 => ("replay", repair()),
+        R::ReplayStart(_) | R::ReplayShow(_) | R::ReplayConfirm(_) => ("replay", replay()),
         R::AuditLs(_) => (
             "audit",
             json!([{"ts": 1, "principal": "ci", "protocol": "kafka", "address": "a:1",
@@ -378,7 +397,7 @@ async fn a_deployment_without_lanes_shows_no_counts() {
     assert!(page.contains(r#"data-as="records">–<"#), "{page}");
 }
 
-const PAGES: [&str; 23] = [
+const PAGES: [&str; 24] = [
     "/",
     "/topology",
     "/topology?focus=triage&steps=1",
@@ -396,10 +415,11 @@ const PAGES: [&str; 23] = [
     "/deployments/triage",
     "/deployments/triage/state?prefix=k",
     "/dead-letters",
-    "/dead-letters/triage?replay=7",
+    "/dead-letters/triage",
     "/dead-letters/triage/0/0",
     "/replays?name=triage",
     "/replays/7",
+    "/replays/8",
     "/groups",
     "/groups/billing",
 ];
@@ -497,15 +517,29 @@ async fn each_field_has_a_label_and_each_button_a_name() {
 }
 
 #[tokio::test]
-async fn a_stream_module_is_not_offered_a_replay_of_its_dead_letters() {
+async fn a_redrive_behind_the_watermark_has_a_warning() {
     let (console, _) = console(false);
-    for (name, is_offered) in [("triage", true), ("sessions", false)] {
-        let (status, page) = get(&console, &format!("/dead-letters/{name}")).await;
-        assert_eq!(status, StatusCode::OK);
-        for offer in ["Preview redrive", "--failed"] {
-            assert_eq!(page.contains(offer), is_offered, "{offer}: {page}");
+    for (name, is_late) in [("triage", false), ("sessions", true)] {
+        for path in [format!("/dead-letters/{name}"), format!("/dead-letters/{name}/0/0")] {
+            let (_, page) = get(&console, &path).await;
+            assert_eq!(page.contains("behind the watermark"), is_late, "{page}");
         }
-        assert_eq!(page.contains("A stream module has no preview"), !is_offered, "{page}");
+    }
+}
+
+#[tokio::test]
+async fn a_repair_has_a_preview_with_its_choices() {
+    let (_, page) = get(&console(false).0, "/replays/8").await;
+    for text in [
+        "moved back to that of repair 3",
+        "skipped (purged): in/0@3-5, 9",
+        "state: 1 added, 0 changed, 0 removed",
+        "dead letters: 0 closed, 1 new, 0 still failing",
+        "(none)",
+        r#"name="emit" required"#,
+        r#"name="accept_failures""#,
+    ] {
+        assert!(page.contains(text), "{text}: {page}");
     }
 }
 
@@ -607,7 +641,7 @@ async fn a_read_only_console_has_no_buttons_for_changes() {
     for path in PAGES {
         let (_, page) = get(&console, path).await;
         let forms: Vec<_> = page.split("<form method=\"post\" action=\"").skip(1).collect();
-        let allowed = ["/sign-out", "/dead-letters/triage/try", "/replays\""];
+        let allowed = ["/sign-out", "/replays\""];
         for form in forms {
             let is_allowed = allowed.iter().any(|action| form.starts_with(action));
             assert!(is_allowed || form.contains(" disabled"), "{path}: {form}");
@@ -632,11 +666,12 @@ async fn change_sends_request_and_redirects() {
             "DlqRedrive",
         ),
         ("/dead-letters/triage/0/0/edit", "value=x", "/dead-letters/triage/0/1", "DlqRedrive"),
+        ("/replays", "name=triage&from=-1h&mode=repair", "/replays/7", "Repair"),
         (
-            "/dead-letters/triage/try",
-            "",
-            "/dead-letters/triage?replay=7&reason=&detail=",
-            "failed: true",
+            "/replays/8/confirm",
+            "emit=false&accept_failures=true",
+            "/replays/8",
+            "emit: Some(false), accept_failures: true",
         ),
         ("/topics/in", "key=a&value=b", "/topics/in/0/3", ""),
         (

@@ -51,6 +51,8 @@ struct Show {
     earlier: Vec<String>,
     /// Whether the dead letter is open, redriven or purged.
     status: DeadLetterStatus,
+    /// Whether its record is behind the watermark.
+    is_late: bool,
     /// The last attempt after it was redriven.
     outcome: Option<TracedAttempt>,
     /// The offset of the edited one that replaces it.
@@ -93,6 +95,7 @@ async fn show(
     let request = ops::DlqLs { name: deployment.name.clone(), partition, from: offset, to, max: 1 };
     let page = broker.call(request).await?;
     let status = page.dead_letters.first().map_or(DeadLetterStatus::Open, |summary| summary.status);
+    let is_late = page.dead_letters.iter().any(|summary| deployment.is_late(summary));
     let frame = Frame::new(&*broker, "/dead-letters", format!("{name} failed on {key}"));
     let earlier = earlier_failures(&cause);
     let cause = cause.latest();
@@ -118,6 +121,7 @@ async fn show(
         editable,
         earlier,
         status,
+        is_late,
         outcome,
         replaced_by,
         good,

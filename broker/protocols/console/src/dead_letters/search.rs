@@ -1,7 +1,7 @@
 //! Finds the open dead letters of a deployment, groups them by cause, and redrives or purges them.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use logmill_model::limits::DEAD_LETTERS_MAX;
@@ -26,6 +26,8 @@ pub(super) struct Entry {
     pub(super) cause: DeadLetter,
     pub(super) key: String,
     pub(super) value: String,
+    /// Whether the search has found it behind the watermark.
+    pub(super) is_late: bool,
 }
 
 /// Dead letters with the same cause.
@@ -81,12 +83,16 @@ async fn search(
         let request = ops::DlqLs { name, partition, from, to: Some(range.end), max: PAGE_MAX };
         let mut page = broker.call(request).await?;
         page.dead_letters.retain(|summary| summary.status == DeadLetterStatus::Open);
-        let open: HashSet<Offset> = page.dead_letters.iter().map(|open| open.offset).collect();
+        let open: BTreeMap<_, _> =
+            page.dead_letters.iter().map(|open| (open.offset, open)).collect();
         let to = page.next.unwrap_or(range.end);
-        let first = open.iter().min().copied().unwrap_or(to);
+        let first = open.keys().next().copied().unwrap_or(to);
         let visit = |stored: &ReadRecord| {
-            if open.contains(&stored.offset) {
-                found.extend(Entry::from_record(partition, stored.offset, &stored.record));
+            if let Some(summary) = open.get(&stored.offset) {
+                let entry = Entry::from_record(partition, stored.offset, &stored.record);
+                found.extend(
+                    entry.map(|entry| Entry { is_late: deployment.is_late(summary), ..entry }),
+                );
             }
         };
         broker.scan(&deployment.dlq(), partition, first..to, visit).await?;
@@ -129,6 +135,7 @@ impl Entry {
             cause: DeadLetter::from_record(record)?.latest(),
             key: value::key(record.key.as_deref()),
             value: value::preview(record.value.as_deref()),
+            is_late: false,
         })
     }
 }
