@@ -107,6 +107,13 @@ fn example_across_protocols() {
 }
 
 #[test]
+#[ignore = "needs python3"]
+fn repairing_results() {
+    require("python3");
+    run_page("broker/docs/guides/repair.md");
+}
+
+#[test]
 fn declarative_setup() {
     run_page("broker/docs/guides/apply.md");
 }
