@@ -68,8 +68,7 @@ async fn assert_history_is_whole(broker: &Broker) {
         .await
         .counts;
     assert!(counts.records > 0 && counts.differences + counts.not_compared == 0, "{counts:?}");
-    let rebuilt = broker.run("module rebuild m --dry-run").await.ok();
-    assert!(rebuilt.stdout.contains("needs no change"), "{rebuilt}");
+    broker.assert_needs_no_repair("m").await;
 }
 
 async fn back_up(broker: &Broker) -> DataDir {
@@ -143,7 +142,7 @@ async fn an_interrupted_growth_is_repeated_and_keeps_state_and_history() {
     }
     let settings = "--on in --out out --table gates --idempotency-scope key";
     broker.deploy("m", World::Consumer, &guest("stream").await, settings).await;
-    // The history that a rebuild repeats begins after other lanes' commits.
+    // The history that a repair repeats begins after other lanes' commits.
     produce(&broker, "in", "set n 7").await;
     broker.settled("m").await;
     broker.run("module reset m --to latest --forget-state --yes").await.ok();
@@ -278,4 +277,34 @@ async fn a_webhook_retries_with_the_same_idempotency_key_after_a_growth() {
     grown.run("module resume w").await.ok();
     let all = receiver.received(before + 1).await;
     assert_eq!(all[0].key(), all[before].key());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_growth_waits_for_a_repair_and_keeps_its_results() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("in", 2).await;
+    broker.create_topic("out", 1).await;
+    let module = guest("stream").await;
+    broker.deploy("m", World::Consumer, &module, "--on in --out out").await;
+    produce(&broker, "in", "old say wrong; new count n").await;
+    broker.settled("m").await;
+    broker.deploy("m", World::Consumer, &module, "--config fixed=1").await;
+    broker.prepare_repair("m").await;
+    assert_rejected(&back_up(&broker).await, 2, &["of m is running"]).await;
+    broker.repair("m --from earliest").await;
+    produce(&broker, "in", "new count n; old say again").await;
+    broker.settled("m").await;
+
+    let cluster = grow(ObjectStore::directory(), &back_up(&broker).await, 2).await;
+    let broker = &cluster.brokers[&0];
+    broker.running("m").await;
+    broker.assert_needs_no_repair("m").await;
+    // A cluster's backup also renumbers the commits.
+    let restored = grow(ObjectStore::directory(), &back_up(broker).await, 2).await;
+    restored.brokers[&0].running("m").await;
+    restored.brokers[&0].assert_needs_no_repair("m").await;
+
+    broker.run("module rollback m --yes").await.ok();
+    let counts = broker.repair("m --from earliest").await.counts;
+    assert_eq!((counts.outputs_retracted, counts.without_content), (2 * KEYS as u64, 0));
 }

@@ -14,15 +14,17 @@ use std::time::Duration;
 use logmill_catalog::{Catalog, DeploymentSet, TopicSet};
 use logmill_log::Log;
 use logmill_model::{
-    DeploymentName, LaneId, Offset, OnFull, PartitionId, Timestamp, TopicId, TopicPolicy,
+    CommitClass, DeploymentId, DeploymentName, LaneId, Offset, OnFull, PartitionId, Record,
+    RecordBatch, Timestamp, TopicId, TopicPolicy,
 };
+use logmill_wire::ReplayMode;
 use tokio_util::sync::CancellationToken;
 
 use super::processed::{self, Subscriptions};
 use crate::database::Database;
-use crate::internal::{DeploymentRecord, TopicRecord};
+use crate::internal::{DeploymentRecord, RepairPhase, ReplaysRecord, TopicRecord};
 use crate::limits::{AGE_CHECK_MS_MAX, AUDIT_BYTES, SENT_REQUESTS_BYTES, STARTS_MAX};
-use crate::{Error, Rejection};
+use crate::{Append, Commit, Error, Rejection};
 
 /// How many times the age of a topic's records is checked within its retention time, at most. A check may
 /// read from disk for each partition.
@@ -104,10 +106,16 @@ impl Retention {
         let is_changed = std::mem::replace(&mut self.revision, catalog.end()) != catalog.end();
         let all = (is_changed || self.is_age_due(now)).then(|| self.rules(db, &catalog, now));
         let starts = starts(db, &catalog, all.as_ref().unwrap_or(&self.by_size)).await;
-        if starts.is_empty() {
-            return Ok(Pass::Complete);
-        }
-        let committed = db.commit(db.trim_commit(&starts).await?).await;
+        let forgotten = RecordBatch::pack(repairs_without_pages(db, &starts))?;
+        let mut commit = match starts.is_empty() {
+            true if forgotten.is_empty() => return Ok(Pass::Complete),
+            true => Commit { class: CommitClass::Housekeeping, ..Commit::default() },
+            false => db.trim_commit(&starts).await?,
+        };
+        commit
+            .appends
+            .extend(forgotten.into_iter().map(|batch| Append::new(PartitionId::REPLAYS, batch)));
+        let committed = db.commit(commit).await;
         if committed.is_err() || starts.len() == STARTS_MAX {
             // Some expired records remain: check all ages again in the next pass.
             *self = Self::default();
@@ -143,16 +151,18 @@ impl Retention {
             if let Some(consumer) = version.settings.consumer() {
                 rules.extend(self.claims_rule(deployment, consumer.idempotency_window_ms, now));
             }
-            if let Some(timers) = version.settings.timers().and_then(|topic| catalog.topic(topic)) {
-                rules.extend(self.timers_rules(db, deployment, timers, now));
-            }
+            rules.extend(self.timers_rule(db, catalog, name, now));
             rules.extend(self.requests_rule(db, deployment, now));
         }
         if checked.is_none() {
             self.decisions_checked = Some(now);
             let with_lanes = catalog.deployments().filter(|(_, record)| record.world.has_lanes());
-            rules
-                .extend(with_lanes.filter_map(|(name, _)| Self::decisions_rule(db, catalog, name)));
+            for (name, record) in with_lanes {
+                let history =
+                    [PartitionId::decisions_of(record.id), PartitionId::repairs_of(record.id)];
+                let used = history.into_iter().flatten().filter(|id| !db.log.ends(*id).is_empty());
+                rules.extend(used.filter_map(|id| Self::history_rule(db, catalog, name, id)));
+            }
         }
         rules.push(RetentionRule {
             topic: TopicId::AUDIT,
@@ -160,9 +170,9 @@ impl Retention {
             cutoff: None,
             bytes: Some(AUDIT_BYTES),
             sources: None,
-            before: None,
+            reader: None,
         });
-        let by_size = rules.iter().filter(|rule| rule.bytes.is_some() && rule.before.is_none());
+        let by_size = rules.iter().filter(|rule| rule.bytes.is_some() && rule.reader.is_none());
         self.by_size = by_size.map(|rule| RetentionRule { cutoff: None, ..rule.clone() }).collect();
         rules
             .retain(|rule| rule.cutoff.is_some() || rule.bytes.is_some() || rule.sources.is_some());
@@ -175,58 +185,49 @@ impl Retention {
         RetentionRule { cutoff, ..RetentionRule::new(topic, &topic.policy, now) }
     }
 
-    /// A timer is kept until it has an outcome, and as long as the history of the deployment's state.
-    fn timers_rules(
+    /// A timer is kept until it has an outcome, and as long as the rest of the deployment's history.
+    fn timers_rule(
         &mut self,
-        db: &Database,
-        deployment: &DeploymentRecord,
-        timers: &TopicRecord,
-        now: Timestamp,
-    ) -> Vec<RetentionRule> {
-        let keep_ms = db.state_since_of(deployment.id).ms_until(now);
-        let cutoff = self.cutoff(PartitionId::new(timers.id, 0), Some(keep_ms), now);
-        if cutoff.is_none() {
-            return Vec::new();
-        }
-        let rule = |source: PartitionId| {
-            let cursor = db.views.cursor(LaneId { deployment: deployment.id, source })?;
-            Some(RetentionRule {
-                topic: source.topic,
-                partitions: source.index..source.index.saturating_add(1),
-                cutoff,
-                bytes: None,
-                sources: None,
-                before: Some(cursor.low_watermark()),
-            })
-        };
-        timers.partition_ids().filter_map(rule).collect()
-    }
-
-    /// Decisions are kept as long as the records and timers that they are about, also those in the sources
-    /// of earlier versions. A stream module's are also kept `since` the start of its state history: its
-    /// lanes copy tables before their first record.
-    fn decisions_rule(
         db: &Database,
         catalog: &Catalog,
         name: &DeploymentName,
+        now: Timestamp,
+    ) -> Option<RetentionRule> {
+        let id = catalog.deployment(name)?.id;
+        let timers = catalog.topic(catalog.settings(name)?.timers()?)?;
+        let first = PartitionId::new(timers.id, 0);
+        self.cutoff(first, Some(db.state_since_of(id).ms_until(now)), now)?;
+        let rule = Self::history_rule(db, catalog, name, first)?;
+        Some(RetentionRule { partitions: 0..timers.partitions, reader: Some(id), ..rule })
+    }
+
+    /// Decisions and repairs are kept as long as the records and timers that they are about, also those in the sources
+    /// of earlier versions. A stream module's are also kept `since` the start of its state history: its
+    /// lanes copy tables before their first record.
+    fn history_rule(
+        db: &Database,
+        catalog: &Catalog,
+        name: &DeploymentName,
+        history: PartitionId,
     ) -> Option<RetentionRule> {
         let deployment = catalog.deployment(name)?;
-        let decisions =
-            PartitionId::decisions_of(deployment.id).filter(|id| !db.log.ends(*id).is_empty())?;
         let versions = catalog.stored_versions(name);
         let inputs = versions.flat_map(|(_, version)| version.settings.inputs());
         let inputs = inputs.chain(&deployment.former_inputs.topics).collect::<HashSet<_>>();
-        let on = inputs.into_iter().filter_map(|topic| catalog.topic(topic));
+        let on = inputs
+            .into_iter()
+            .filter_map(|topic| catalog.topic(topic))
+            .filter(|topic| topic.id != history.topic);
         let stream = catalog.settings(name)?.stream();
         let since = stream.map(|_| db.state_since_of(deployment.id));
         let sources: Vec<PartitionId> = on.flat_map(|topic| topic.local_partitions()).collect();
         Some(RetentionRule {
-            topic: decisions.topic,
-            partitions: decisions.index..decisions.index.saturating_add(1),
+            topic: history.topic,
+            partitions: history.index..history.index.saturating_add(1),
             cutoff: None,
             bytes: None,
             sources: Some((sources, since)),
-            before: None,
+            reader: None,
         })
     }
 
@@ -243,7 +244,7 @@ impl Retention {
             cutoff: self.cutoff(claims, Some(window_ms), now),
             bytes: None,
             sources: None,
-            before: None,
+            reader: None,
         })
     }
 
@@ -254,7 +255,7 @@ impl Retention {
         deployment: &DeploymentRecord,
         now: Timestamp,
     ) -> Option<RetentionRule> {
-        let (lane, cursor) = db.views.requests_lane(deployment.id)?;
+        let (lane, _) = db.views.requests_lane(deployment.id)?;
         let cutoff = self.cutoff(lane.source, Some(db.state_since().ms_until(now)), now)?;
         Some(RetentionRule {
             topic: lane.source.topic,
@@ -262,7 +263,7 @@ impl Retention {
             cutoff: Some(cutoff),
             bytes: Some(SENT_REQUESTS_BYTES),
             sources: None,
-            before: Some(cursor.low_watermark()),
+            reader: Some(deployment.id),
         })
     }
 
@@ -298,8 +299,8 @@ struct RetentionRule {
     bytes: Option<u64>,
     /// Records at least as new as the oldest record of these partitions, or as this time.
     sources: Option<(Vec<PartitionId>, Option<Timestamp>)>,
-    /// Records from this offset on, regardless of the other limits.
-    before: Option<Offset>,
+    /// Records that this deployment has not settled, regardless of the other limits.
+    reader: Option<DeploymentId>,
 }
 
 /// The partitions to trim and their new starts, at most as many as fit one commit.
@@ -311,6 +312,7 @@ async fn starts(
     let log = &*db.log;
     let mut starts = Vec::new();
     for rule in rules {
+        let Ok(oldest) = rule.oldest_source(log).await else { continue };
         for index in rule.partitions.clone() {
             let mut partition = PartitionId::new(rule.topic, index);
             // A split leaves copies of dead letters for replays.
@@ -320,7 +322,7 @@ async fn starts(
             }
             // A forwarding queue is trimmed only once its records have arrived.
             if catalog.forwarded_to(partition).is_none()
-                && let Some(start) = rule.start(log, partition).await
+                && let Some(start) = rule.start(db, partition, oldest).await
             {
                 let start = start.min(db.views.stable_end(partition));
                 if start > log.start_offset(partition) {
@@ -343,9 +345,9 @@ pub async fn removed_by(db: &Database, topic: &TopicRecord, policy: &TopicPolicy
     let proposed = RetentionRule::new(topic, policy, now);
     let mut records = 0;
     for partition in topic.local_partitions() {
-        let Some(end) = proposed.start(log, partition).await else { continue };
+        let Some(end) = proposed.start(db, partition, None).await else { continue };
         let start =
-            current.start(log, partition).await.unwrap_or_else(|| log.start_offset(partition));
+            current.start(db, partition, None).await.unwrap_or_else(|| log.start_offset(partition));
         records += end.0.saturating_sub(start.0);
     }
     records
@@ -359,12 +361,18 @@ impl RetentionRule {
             cutoff: policy.removed_after_ms().map(|ms| now.minus_ms(ms)),
             bytes: policy.retention_bytes.filter(|_| policy.on_full == OnFull::DropOldest),
             sources: None,
-            before: None,
+            reader: None,
         }
     }
 
-    /// The partition's new start, if it must move.
-    async fn start(&self, log: &dyn Log, partition: PartitionId) -> Option<Offset> {
+    /// The partition's new start, if it must move. `oldest` is the [oldest source](Self::oldest_source).
+    async fn start(
+        &self,
+        db: &Database,
+        partition: PartitionId,
+        oldest: Option<Timestamp>,
+    ) -> Option<Offset> {
+        let log = &*db.log;
         let current = log.start_offset(partition);
         let by_age = match self.cutoff {
             Some(cutoff) => match log.retained_since(partition, cutoff).await {
@@ -382,37 +390,64 @@ impl RetentionRule {
             }
             _ => None,
         };
-        let by_sources = match &self.sources {
-            Some((sources, since)) => start_from_sources(log, partition, sources, *since).await,
+        let by_sources = match oldest {
+            Some(time) => log.offset_at(partition, time).await.inspect_err(report(partition)).ok(),
             None => None,
         };
-        let start = by_age.max(by_size).max(by_sources)?;
-        Some(self.before.map_or(start, |before| start.min(before))).filter(|start| *start > current)
+        let mut start = by_age.max(by_size).max(by_sources)?;
+        if let Some(deployment) = self.reader {
+            start = start
+                .min(db.views.cursor(LaneId { deployment, source: partition })?.low_watermark());
+        }
+        if partition.topic == TopicId::REPAIRS {
+            start = first_needed_page(db, partition, start)?;
+        }
+        Some(start).filter(|start| *start > current)
+    }
+
+    /// The time from which its sources require records; `None` if it does not depend on any.
+    async fn oldest_source(&self, log: &dyn Log) -> Result<Option<Timestamp>, logmill_log::Error> {
+        let Some((sources, since)) = &self.sources else { return Ok(None) };
+        let mut oldest = since.unwrap_or(Timestamp(u64::MAX));
+        for &source in sources {
+            let ends = log.ends(source);
+            if !ends.is_empty() {
+                let batches = log.read(source, ends.start, 1).await.inspect_err(report(source))?;
+                oldest = oldest
+                    .min(batches.first().map_or(Timestamp::ZERO, |first| first.envelope.append_ts));
+            }
+        }
+        Ok(Some(oldest))
     }
 }
 
-/// The first offset at least as new as the oldest record of these partitions, or as `since`. `None` if they
-/// cannot be read.
-async fn start_from_sources(
-    log: &dyn Log,
-    partition: PartitionId,
-    sources: &[PartitionId],
-    since: Option<Timestamp>,
-) -> Option<Offset> {
-    let mut oldest = since;
-    for source in sources {
-        let ends = log.ends(*source);
-        if ends.is_empty() {
-            continue;
-        }
-        let batches = log.read(*source, ends.start, 1).await.inspect_err(report(partition)).ok()?;
-        let appended = batches.first()?.envelope.append_ts;
-        oldest = Some(oldest.map_or(appended, |oldest| oldest.min(appended)));
-    }
-    match oldest {
-        Some(oldest) => log.offset_at(partition, oldest).await.inspect_err(report(partition)).ok(),
-        None => Some(log.end_offset(partition)),
-    }
+/// The first page of the repairs that have any from `from` on; `None` while a repair is unfinished.
+fn first_needed_page(db: &Database, pages: PartitionId, from: Offset) -> Option<Offset> {
+    let id = DeploymentId(pages.index.into());
+    // Before the view, which then has the repair of each earlier page.
+    let end = db.log.end_offset(pages);
+    let replays = db.views.replays();
+    let is_repairing = replays.all().any(|(_, replay, _)| {
+        replay.deployment == id && replay.mode == ReplayMode::Repair && !replay.state.has_ended()
+    });
+    let repairs = replays.repairs_of(id).map(|(_, repair)| repair);
+    let needed =
+        repairs.filter(|repair| repair.swap.end > from || repair.phase != RepairPhase::Complete);
+    (!is_repairing).then(|| needed.map(|repair| repair.amendments.start).fold(end, Offset::min))
+}
+
+/// Tombstones for the repairs whose deployment is gone, or whose pages are once partitions have these starts.
+fn repairs_without_pages(db: &Database, starts: &[(PartitionId, Offset)]) -> Vec<Record> {
+    let replays = db.views.replays();
+    let catalog = db.views.catalog();
+    let gone = replays.repairs().filter(|(_, repair)| {
+        let pages = PartitionId::repairs_of(repair.deployment);
+        catalog.deployment_name(repair.deployment).is_none()
+            || starts
+                .iter()
+                .any(|(id, start)| Some(*id) == pages && *start > repair.amendments.start)
+    });
+    gone.map(|(id, _)| ReplaysRecord::Repair(id, None).encode()).collect()
 }
 
 /// Logs why a partition keeps its start for now.

@@ -9,7 +9,7 @@ use logmill_model::{
 use logmill_wire::DeadLetterStatus;
 
 use super::{Error, Lanes, Parent, Split};
-use crate::internal::{RecordPosition, StateKey, StateRecord, TopicRecord};
+use crate::internal::{RecordPosition, TopicRecord};
 
 /// Why the split is impossible, with what to do before another backup.
 pub(super) async fn obstacles(split: &Split) -> Result<Vec<String>, Error> {
@@ -21,7 +21,6 @@ pub(super) async fn obstacles(split: &Split) -> Result<Vec<String>, Error> {
         let mut by_dlq = BTreeMap::<_, Vec<_>>::new();
         for lanes in Vec::from_iter(split.deployments_of(parent)) {
             checks.cursors(&lanes);
-            checks.swap(&lanes).await?;
             if let Some(dlq) =
                 split.layout.catalog.settings(lanes.name).and_then(|settings| settings.dlq())
             {
@@ -143,31 +142,6 @@ impl Checks<'_> {
                 );
             }
         }
-    }
-
-    /// One lane has the mark that commits the swap of all.
-    async fn swap(&mut self, lanes: &Lanes<'_>) -> Result<(), Error> {
-        let Some(state) = PartitionId::state_of(lanes.record.id).filter(|_| lanes.heirs.len() > 1)
-        else {
-            return Ok(());
-        };
-        let mut is_marked = false;
-        self.parent
-            .source
-            .scan(state, Offset::ZERO, |_, record| {
-                if StateRecord::decode(record.key.as_deref(), None)?.key == StateKey::SWAP_MARK {
-                    is_marked = record.value.is_some();
-                }
-                Ok(())
-            })
-            .await?;
-        if is_marked {
-            self.reject(
-                &format!("a rebuild is replacing the state of {}", lanes.name),
-                "let it finish",
-            );
-        }
-        Ok(())
     }
 
     /// A redrive needs a dead letter and its lane in one shard.

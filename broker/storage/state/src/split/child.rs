@@ -4,10 +4,10 @@
 //! |---|---|
 //! | topics | its own partitions, and copies of those that its lanes read; all forwarding queues begin empty, at offset 0 |
 //! | `_state`, `_decisions` | the batches of its lanes |
-//! | `_claims`, `_requests` | all, for the deployments that it runs: a key may have changed its partition since its claim |
+//! | `_claims`, `_requests`, `_repairs` | all, for the deployments that it runs: a key may have changed its partition since its claim |
 //! | `_producers`, `_tokens`, `_letters` | all |
 //! | `_catalog`, `_cursors`, `_segments`, `__transaction_state` | the newest records that concern it, in a last entry |
-//! | other internal topics | all, if it has its parent's number, which is part of the IDs of delayed records |
+//! | other internal topics | all, if it has its parent's number, which is part of the IDs of delayed records; else only the repairs in `_replays` |
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ use logmill_model::{
 use super::source::append_new;
 use super::{Error, Lanes, Parent, Sink, Split};
 use crate::internal::{
-    CatalogRecord, CursorRecord, DecisionsRecord, HistoryStart, SegmentsRecord, SplitRecord,
+    CatalogRecord, CursorRecord, DecisionsRecord, ReplaysRecord, SegmentsRecord, SplitRecord,
     StartRecord, StateRecord, TransactionsRecord,
 };
 use crate::views::cursors::{Cursors, LaneCursor};
@@ -100,6 +100,7 @@ impl<'a> Child<'a> {
                     self.copy(id).await?
                 }
                 _ if shard == parent.shard => self.copy(id).await?,
+                PartitionId::REPLAYS => self.replace(id, self.repairs()).await?,
                 _ => {}
             }
         }
@@ -117,8 +118,7 @@ impl<'a> Child<'a> {
         let mut cursors = self.cursors_of(lanes);
         let histories =
             cursors.values_mut().filter_map(|cursor| cursor.record.history_start.as_deref_mut());
-        let (in_decisions, in_state) =
-            histories.map(|HistoryStart { decisions, state, .. }| (decisions, state)).unzip();
+        let in_decisions = histories.map(|start| &mut start.decisions).collect();
         let shard = self.shard;
         let mut read = BTreeSet::new();
         self.copy_part(PartitionId::decisions_of(id), in_decisions, |record| {
@@ -132,12 +132,14 @@ impl<'a> Child<'a> {
             Ok(is_own)
         })
         .await?;
-        self.copy_part(PartitionId::state_of(id), in_state, |record| {
+        self.copy_part(PartitionId::state_of(id), Vec::new(), |record| {
             Ok(lanes.shard_of(StateRecord::decode(record.key, None)?.source) == shard)
         })
         .await?;
         for partition in
-            [PartitionId::claims_of(id), PartitionId::requests_of(id)].into_iter().flatten()
+            [PartitionId::claims_of(id), PartitionId::requests_of(id), PartitionId::repairs_of(id)]
+                .into_iter()
+                .flatten()
         {
             self.copy(partition).await?;
         }
@@ -193,6 +195,19 @@ impl<'a> Child<'a> {
                 self.cursors.by_lane.insert(*lane, LaneCursor { record, ..mark.clone() });
             }
         }
+    }
+
+    /// The repairs of the deployments that it runs.
+    fn repairs(&self) -> Vec<Record> {
+        let replays = self.parent.views.replays.snapshot();
+        let own = self
+            .split
+            .deployments_of(self.parent)
+            .filter(|lanes| lanes.heirs.contains(&self.shard));
+        let repairs = own.flat_map(|lanes| replays.repairs_of(lanes.record.id));
+        repairs
+            .map(|(id, repair)| ReplaysRecord::Repair(id, Some(repair.clone())).encode())
+            .collect()
     }
 
     fn transactions(&self) -> Vec<Record> {
@@ -304,6 +319,7 @@ impl<'a> Child<'a> {
                 crc: 0,
                 rewritten: false,
                 awaits_routing: false,
+                watermark: None,
                 compression: Compression::None,
                 hops: 0,
                 transaction: None,

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::clock::Clock;
 use crate::database::backlog::Backlog;
-use crate::internal::{CatalogRecord, TransactionResult, VersionRecord};
+use crate::internal::{CatalogRecord, CursorsRecord, TransactionResult, VersionRecord};
 use crate::testing::transactions as txn;
 use crate::testing::{Disk as _, MockClock, wait};
 use crate::views::cursors::LaneCursor;
@@ -393,7 +393,7 @@ fn timers_are_kept_until_their_outcome_and_for_the_state_history_and_so_are_deci
         let cursor = |revision, next| {
             let mut cursor = LaneCursor::new(1, Offset(next)).record;
             cursor.revision = revision;
-            [crate::internal::CursorsRecord::Cursor(lane, Some(cursor)).encode()]
+            [CursorsRecord::Cursor(lane, Some(cursor)).encode()]
         };
         let decisions = PartitionId::decisions_of(lane.deployment).unwrap();
         for _ in 0..3 {
@@ -482,4 +482,68 @@ fn removed_markers_and_aborted_records_are_no_loss() {
         assert_removed_end(&bench, 10).await;
         bench.close().await;
     });
+}
+
+#[tokio::test]
+async fn timers_are_kept_as_long_as_an_older_source_record() {
+    let mock_clock = MockClock::new();
+    let bench = Bench::open(&FaultyStorage::new(), &mock_clock);
+    bench.set(TopicPolicy { retention_time_ms: Some(10_000), ..TopicPolicy::default() }).await;
+    let name: DeploymentName = "s".parse().unwrap();
+    let timers = PartitionId::new(TopicId(17), 0);
+    let topic = CatalogRecord::Topic(
+        name.timers_topic(),
+        Some(TopicRecord::new(timers.topic, 1, Timestamp(0))),
+    );
+    bench.append(PartitionId::CATALOG, &[topic.encode()]).await;
+    let mut settings = DeploymentSpec::new_stream(&name, 1);
+    settings.on = vec!["t".parse().unwrap()];
+    settings.consumer_mut().unwrap().state_history_ms = Some(1);
+    bench.append(PartitionId::CATALOG, &deployment(name, settings)).await;
+    bench.produce(10).await;
+    bench.append(timers, &[Record::default()]).await;
+    let lane = LaneId { deployment: DeploymentId(3), source: timers };
+    let cursor = CursorsRecord::Cursor(lane, Some(LaneCursor::new(1, Offset(1)).record));
+    bench.append(PartitionId::CURSORS, &[cursor.encode()]).await;
+    for start in [0, 1] {
+        mock_clock.advance(6_000);
+        bench.pass().await;
+        bench.pass().await;
+        assert_eq!(bench.db.log.start_offset(timers), Offset(start));
+    }
+    bench.close().await;
+}
+
+#[tokio::test]
+async fn a_complete_repair_is_removed_whole_with_its_records_or_its_deployment() {
+    let mock_clock = MockClock::new();
+    let bench = Bench::open(&FaultyStorage::new(), &mock_clock);
+    bench.set(TopicPolicy::default()).await;
+    bench.append(PartitionId::CATALOG, &consumer(1)).await;
+    let deployment = DeploymentId(3);
+    let pages = PartitionId::repairs_of(deployment).unwrap();
+    for _ in 0..5 {
+        bench.produce(10).await;
+        bench.append(pages, &[Record::default()]).await;
+        mock_clock.advance(1);
+    }
+    for (first, phase) in [(1, RepairPhase::Complete), (3, RepairPhase::Swapping)] {
+        let repair = crate::testing::repair(deployment, Offset(first), phase);
+        bench.append(PartitionId::REPLAYS, &[repair]).await;
+    }
+    let repairs = || bench.db.views.replays().repairs().count();
+    for (source_start, start, kept) in [(0, 1, 2), (2, 1, 2), (3, 3, 1), (5, 3, 1)] {
+        bench.db.trim([(PARTITION, Offset(source_start))].into_iter()).await.unwrap();
+        bench.pass().await;
+        assert_eq!((bench.db.log.start_offset(pages), repairs()), (Offset(start), kept));
+    }
+    bench
+        .append(
+            PartitionId::CATALOG,
+            &[CatalogRecord::Deployment("c".parse().unwrap(), None).encode()],
+        )
+        .await;
+    bench.pass().await;
+    assert_eq!(repairs(), 0);
+    bench.close().await;
 }
