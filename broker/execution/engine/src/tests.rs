@@ -17,6 +17,7 @@ use crate::{Ack, Engine, Options};
 #[expect(dead_code, reason = "other tests use the other helpers")]
 #[path = "../tests/harness/changes.rs"]
 pub(crate) mod changes;
+mod dead_letters;
 mod groups;
 mod processed;
 

@@ -43,6 +43,7 @@ impl DeadLetters {
         if self.is_superseded(&dlq, edit.offset, dead_letter) {
             return Err(dlq.not_editable(edit.offset, SUPERSEDED));
         }
+        let _control = self.lock(&dlq).await?;
         self.replace(&dlq, edit.offset, hops, &record).await
     }
 

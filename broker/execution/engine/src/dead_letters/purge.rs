@@ -44,6 +44,7 @@ impl DeadLetters {
                 }
             }
         }
+        let _control = self.lock(&dlq).await?;
         marked.marked = purge(&self.db, &dlq, &dead_letters).await?;
         marked.not_open = dead_letters.len() as u64 - marked.marked;
         Ok(marked)

@@ -236,7 +236,7 @@ impl DeadLetters {
         candidates: &[RedriveCandidate],
     ) -> Result<Option<Vec<RedriveOutcome>>, Error> {
         // While this is locked, the lane cannot be started or stopped.
-        let control = self.supervisor.control.lock(&dlq.name).await;
+        let control = self.lock(dlq).await?;
         let redrives = self.supervisor.get(&dlq.name).and_then(|running| running.redrives(lane));
         // A halted lane takes no requests, and loads its cursor again before it continues.
         if let Some(redrives) = redrives.filter(|redrives| !redrives.is_closed()) {

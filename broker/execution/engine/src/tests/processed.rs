@@ -35,7 +35,7 @@ fn group() -> GroupName {
 }
 
 /// Starts an engine whose topic has three records.
-async fn start_with(machine: &Machine, policy: TopicPolicy) -> Engine {
+pub(super) async fn start_with(machine: &Machine, policy: TopicPolicy) -> Engine {
     let engine = Box::pin(machine.start()).await;
     create(&engine, policy).await;
     for key in ["a", "b", "c"] {
@@ -44,7 +44,7 @@ async fn start_with(machine: &Machine, policy: TopicPolicy) -> Engine {
     engine
 }
 
-async fn add_queue(engine: &Engine, name: &str) -> DeploymentName {
+pub(super) async fn add_queue(engine: &Engine, name: &str) -> DeploymentName {
     let dlq: TopicName = format!("{name}.dlq").parse().unwrap();
     engine.topics().create(&dlq, 1, TopicPolicy::default()).await.unwrap();
     let patch = DeploymentPatch {
@@ -59,13 +59,13 @@ async fn add_queue(engine: &Engine, name: &str) -> DeploymentName {
     queue
 }
 
-async fn poll(engine: &Engine, poll: QueuePoll) -> Polled {
+pub(super) async fn poll(engine: &Engine, poll: QueuePoll) -> Polled {
     let queues = engine.queues();
     Box::pin(queues.poll(&Principal::Operator, poll, &WaitReason::to_string)).await.unwrap()
 }
 
 /// Leases the three records.
-async fn receive(engine: &Engine, queue: &DeploymentName) -> Vec<LeaseId> {
+pub(super) async fn receive(engine: &Engine, queue: &DeploymentName) -> Vec<LeaseId> {
     let mut leases = Vec::<LeaseId>::new();
     while leases.len() < 3 {
         let request = QueuePoll { max: 3, wait_ms: 10_000, ..QueuePoll::new(queue.clone()) };
