@@ -184,8 +184,9 @@ impl PeerHandler for Shards {
         &self,
         topic: TopicName,
         from: Vec<(u32, Offset)>,
+        bytes_max: usize,
     ) -> Result<Vec<TableChunk>, Error> {
-        Ok(self.db.read_table(&topic, &from).await?)
+        Ok(self.db.read_table(&topic, &from, bytes_max).await?)
     }
 
     async fn definitions(

@@ -10,7 +10,7 @@ use logmill_model::{DeploymentName, Header, Offset, Record, Timestamp, TopicName
 
 pub const HEADER: &str = "traceparent";
 /// The header with the vendor-specific part of a trace context.
-const STATE_HEADER: &str = "tracestate";
+pub const STATE_HEADER: &str = "tracestate";
 /// The longest trace header that is forwarded. The specification asks for at least 512 bytes.
 const FORWARDED_BYTES_MAX: usize = 2048;
 

@@ -73,6 +73,11 @@ pub enum Error {
         "the read was repeatedly interrupted by the cleanup of aborted transactions; try again"
     )]
     ReadInterrupted,
+    /// Outputs that a replay compares are not readable yet.
+    #[error(
+        "earlier outputs are not forwarded yet, or are behind an open transaction; try again later"
+    )]
+    OutputsPending,
     /// A deployment's state did not become readable in time.
     #[error("the state of {0} is being loaded or rebuilt; try again later")]
     StateNotReady(DeploymentName),
@@ -245,6 +250,7 @@ impl Error {
                 | Self::NoController
                 | Self::ShardUnavailable { .. }
                 | Self::ReadInterrupted
+                | Self::OutputsPending
                 | Self::StateNotReady(_)
                 | Self::TopicFull { .. }
                 | Self::DiskFull
@@ -303,7 +309,8 @@ impl From<Error> for Fault {
             Error::UnknownPartition { .. } => ErrorCode::UnknownPartition,
             Error::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
             Error::TopicFull { .. } => ErrorCode::TopicFull,
-            Error::StateNotReady(_)
+            Error::OutputsPending
+            | Error::StateNotReady(_)
             | Error::StateUnavailable(_)
             | Error::ReadInterrupted
             | Error::ShardUnavailable { .. } => ErrorCode::Unavailable,

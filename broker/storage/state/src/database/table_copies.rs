@@ -27,9 +27,9 @@ impl Database {
         &self,
         name: &TopicName,
         from: &[(u32, Offset)],
+        mut bytes_left: usize,
     ) -> Result<Vec<TableChunk>, Error> {
         let mut chunks = Vec::new();
-        let mut bytes_left = TABLE_BYTES_MAX;
         let mut batches_left = TABLE_BATCHES_MAX;
         for (partition, from) in from.iter().copied() {
             let id = self.partition(name, partition)?;
@@ -112,7 +112,7 @@ impl Database {
         while !behind.is_empty() {
             let from: Vec<_> =
                 behind.iter().map(|copy| (copy.number(), self.log.end_offset(*copy))).collect();
-            let read = || self.peers.table(shard, name.clone(), from.clone());
+            let read = || self.peers.table(shard, name.clone(), from.clone(), TABLE_BYTES_MAX);
             let mut chunks = read().await?;
             if self.pass_on_commits(shard, &chunks).await? {
                 chunks = read().await?;

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use logmill_model::{Csn, DeploymentName, LaneId, Offset, PartitionId, RecordSource};
+use logmill_model::{Csn, DeploymentName, LaneId, Offset, PartitionId, RecordSource, Timestamp};
 use logmill_runtime::modules::failures::RecentFailure;
 use logmill_state::database::peers::Source as Link;
 use logmill_state::internal::{DecisionsRecord, RecordPosition};
@@ -189,17 +189,9 @@ impl Search<'_> {
                 let lacks_texts = failed.is_some_and(|failed| failed as usize > failures.len());
                 *omitted = lacks_texts.then(|| omission(self.scope, deployment));
             }
-            TimelineKind::State {
-                deployment,
-                change,
-                before,
-                after: None,
-                attempts,
-                cause,
-                ..
-            } if cause.is_none() => {
+            TimelineKind::State { deployment, change, before, attempts, cause, .. } => {
                 if *attempts == 0 && self.lacks_decisions(deployment, place).await? {
-                    *cause = Some(TimelineCause::Reset);
+                    *cause = Some(self.cause_at(deployment, place.ts)?);
                 } else if *change == TimelineChange::Deleted
                     && let Some(entry) = before.as_ref()
                     && self.had_expired(deployment, place, entry).await?
@@ -270,6 +262,16 @@ impl Search<'_> {
         // Retention may have removed them, unless older ones remain.
         let first = db.log.offset_at(partition, place.ts).await?;
         Ok(first > db.log.start_offset(partition))
+    }
+
+    /// What has changed a deployment's state at a time when its lanes were stopped.
+    fn cause_at(&self, name: &DeploymentName, ts: Timestamp) -> Result<TimelineCause, Error> {
+        let replays = self.traces.db.views.replays();
+        let mut repairs = replays.repairs_of(self.scope.catalog.existing(name)?.id);
+        let is_swap = repairs.any(|(_, repair)| {
+            repair.applied_ts <= ts && repair.swapped_ts.is_none_or(|end| ts <= end)
+        });
+        Ok(if is_swap { TimelineCause::Repair } else { TimelineCause::Reset })
     }
 
     /// Whether the lane's clocks had reached the due time of an entry in the commit that deleted it.

@@ -6,7 +6,7 @@ use logmill_runtime::request_origin::{ORIGIN_HEADER, RequestSource};
 use logmill_state::internal::{
     DecisionsRecord, RecordPosition, RecordedAttempt, StateKey, StateRecord, StoredEntry,
 };
-use logmill_wire::{TimelineCause, TimelineChange, TimelineKind, TimelineValue};
+use logmill_wire::{TimelineChange, TimelineKind, TimelineValue};
 
 use super::read::{Cursor, Stop};
 use super::scope::{Consumer, Source};
@@ -186,8 +186,6 @@ impl Search<'_> {
     /// Adds changes of state. Each also supplies the earlier value of the change that follows it.
     fn add_changes(&mut self, stored: &StoredBatch, consumer: &Consumer<'_>) {
         let records = self.reader.select(stored, |_| true);
-        let is_swap = records.iter().any(|(_, record)| is_staged(record));
-        let cause = is_swap.then_some(TimelineCause::Rebuild);
         for (position, record) in records {
             let decoded = StateRecord::decode(record.key.as_deref(), record.value.as_deref());
             let Ok(state) = decoded else {
@@ -224,7 +222,7 @@ impl Search<'_> {
                 before: None,
                 after,
                 attempts: 0,
-                cause,
+                cause: None,
             };
             self.add(at, kind);
         }
@@ -255,12 +253,6 @@ impl Search<'_> {
 
 fn place(stored: &StoredBatch, stage: Stage, position: RecordPosition) -> Place {
     Place { ts: stored.envelope.append_ts, csn: stored.envelope.csn, stage, index: 0, position }
-}
-
-/// Whether a record of `_state` has a key of a swap, which deletes its staged keys as it applies them.
-fn is_staged(record: &Record) -> bool {
-    let state = StateRecord::decode(record.key.as_deref(), None);
-    state.is_ok_and(|state| &state.key[..] >= StateKey::STAGED_START)
 }
 
 /// The name, the kind and the new value of a change of state.

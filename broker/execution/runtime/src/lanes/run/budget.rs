@@ -74,10 +74,7 @@ impl RunBudget {
     pub(super) fn is_exhausted(&mut self, result: &RunResult) -> bool {
         result.records >= self.records_max
             || self.fan_out.fills(&result.outputs, RUN_BYTES_MAX.saturating_sub(self.bytes))
-            || result
-                .decisions
-                .as_ref()
-                .is_some_and(|all| all.claims.len() + all.dead_letters.len() >= RUN_DETAILS_MAX)
+            || result.decisions.as_ref().is_some_and(|all| all.details() >= RUN_DETAILS_MAX)
             || self.is_out_of_time()
     }
 }
