@@ -73,9 +73,9 @@ pub(crate) fn plan(
             cascade.ending =
                 if is_discarded { Ending::Discarded { is_admin: false } } else { ending };
             cascade.add_deployment(name)?;
-            if let Some(timers) = settings.timers().filter(|timers| catalog.topic(timers).is_some())
-            {
-                cascade.add_topic(timers, Unbind::None)?;
+            let own = settings.timers().into_iter().chain(catalog.corrections_of(name));
+            for topic in own.filter(|topic| catalog.topic(topic).is_some()) {
+                cascade.add_topic(topic, Unbind::None)?;
             }
         }
         Deletion::Topic(name, unbind) => cascade.add_topic(name, unbind)?,

@@ -322,11 +322,27 @@ impl Catalog {
         self.users(topic, Role::Timers).next().map(|(name, _)| name.clone())
     }
 
-    /// Checks that clients and deployments may write to a topic and change it.
+    /// The topic of a consumer's corrections, once it exists.
+    pub fn corrections_of(&self, name: &DeploymentName) -> Option<&TopicName> {
+        self.deployment(name)?.corrections.as_ref()
+    }
+
+    /// Checks that clients and deployments may write to a topic and delete it.
+    ///
+    /// # Errors
+    /// [`Error::TimersTopic`], [`Error::CorrectionsTopic`].
+    pub fn require_ordinary(&self, topic: &TopicName) -> Result<(), Error> {
+        if self.has_user(topic, Role::Corrections) {
+            return Err(Error::CorrectionsTopic(topic.clone()));
+        }
+        self.require_no_timers(topic)
+    }
+
+    /// Checks that a topic's settings may change, and that its bindings apply.
     ///
     /// # Errors
     /// [`Error::TimersTopic`].
-    pub fn require_ordinary(&self, topic: &TopicName) -> Result<(), Error> {
+    pub fn require_no_timers(&self, topic: &TopicName) -> Result<(), Error> {
         match self.timers_owner(topic) {
             Some(_) => Err(Error::TimersTopic(topic.clone())),
             None => Ok(()),

@@ -29,6 +29,11 @@ pub enum Error {
         "topic {0} holds the timers of a stream module; only the broker writes and changes it, and deletes it with the module"
     )]
     TimersTopic(TopicName),
+    /// The topic is that of a consumer's corrections.
+    #[error(
+        "topic {0} holds the corrections of a module; only the broker writes it, and deletes it with the module"
+    )]
+    CorrectionsTopic(TopicName),
     /// The deployment does not exist.
     #[error(
         "deployment {0} does not exist; list deployments with `logmill module ls`, or only queues with `logmill queue ls`"
@@ -166,6 +171,7 @@ impl From<Error> for Fault {
             Error::StartOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
             Error::Conflict => ErrorCode::Overloaded,
             Error::TimersTopic(_)
+            | Error::CorrectionsTopic(_)
             | Error::NotAQueue { .. }
             | Error::QueueNotEmpty(_)
             | Error::InvalidChange(_)

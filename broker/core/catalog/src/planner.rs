@@ -5,6 +5,7 @@
 //! command, a project, a gateway and a dry run follow the same rules.
 
 mod command;
+pub mod corrections;
 pub mod crons;
 pub mod declarations;
 mod deletions;
@@ -242,6 +243,7 @@ impl Planner<'_> {
             self.expected.extend(defined);
             return Err(error);
         }
+        self.assign_corrections();
         Ok(std::mem::take(&mut self.step))
     }
 

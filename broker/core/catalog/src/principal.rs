@@ -20,7 +20,7 @@ use logmill_wire::CronEntry;
 use crate::cascade::owns;
 use crate::egress::access::HttpAccess;
 use crate::limits::TOKEN_DEPLOYMENTS_DEFAULT;
-use crate::{Catalog, Error};
+use crate::{Catalog, Error, Role};
 
 /// An authenticated client.
 #[derive(Debug, Clone)]
@@ -329,7 +329,7 @@ impl Principal {
     }
 
     /// Checks for `consume` or `right` on every topic that was ever among the sources or tables of a
-    /// stream module, since the state may hold data of each. For a timers topic among them, it must also be
+    /// stream module, since the state may hold data of each. For a timers or corrections topic among them, it must also be
     /// allowed to read the state of its module. Modules may read each other's timers.
     fn check_inputs(
         &self,
@@ -350,7 +350,7 @@ impl Principal {
                 if !rights.iter().any(|right| self.allows(*right, topic)) {
                     missing.add(right, ResourceKind::Topic, topic.as_str(), self.sees(topic));
                 }
-                if let Some(owner) = catalog.timers_owner(topic)
+                if let Some(owner) = self.check_state_topic(catalog, topic, missing)
                     && seen.insert(owner.clone())
                 {
                     self.check_active_version(catalog, &owner, missing);
@@ -360,14 +360,43 @@ impl Principal {
         }
     }
 
-    /// Requires the right to read the state of each stream module whose timers topic is among these.
-    pub fn authorize_timers<'a>(
+    /// Returns the module whose timers or corrections a topic holds. For the latter, checks for `consume` on every topic
+    /// that they reveal.
+    fn check_state_topic(
+        &self,
+        catalog: &Catalog,
+        topic: &TopicName,
+        missing: &mut MissingGrants,
+    ) -> Option<DeploymentName> {
+        let Some((owner, active)) = catalog.users(topic, Role::Corrections).next() else {
+            return catalog.timers_owner(topic);
+        };
+        let mut revealed = catalog.deployment(owner)?.revealed.clone();
+        for (_, version) in catalog.stored_versions(owner) {
+            revealed.add_revealed(&version.settings, active);
+        }
+        if revealed.is_truncated && !self.allows_everywhere(Right::Consume) {
+            missing.add(Right::Consume, ResourceKind::Topic, "*", true);
+        }
+        for topic in revealed.topics.iter().filter(|topic| !self.allows(Right::Consume, topic)) {
+            missing.add(Right::Consume, ResourceKind::Topic, topic.as_str(), self.sees(topic));
+        }
+        Some(owner.clone())
+    }
+
+    /// Authorizes reading the timers and corrections topics among these, which reveal the state of their modules.
+    pub fn authorize_state_topics<'a>(
         &self,
         catalog: &Catalog,
         topics: impl IntoIterator<Item = &'a TopicName>,
     ) -> Result<(), Error> {
-        for owner in topics.into_iter().filter_map(|topic| catalog.timers_owner(topic)) {
-            let missing = self.missing_state_grants(catalog, &owner);
+        for topic in topics {
+            let mut missing = MissingGrants::default();
+            let Some(owner) = self.check_state_topic(catalog, topic, &mut missing) else {
+                continue;
+            };
+            self.check_active_version(catalog, &owner, &mut missing);
+            self.check_inputs(catalog, &owner, Right::ReadState, &mut missing);
             if !missing.is_empty() {
                 return Err(self.state_denial(&owner, &missing));
             }
@@ -399,7 +428,7 @@ impl Principal {
         self.denial(Right::Admin, &resource)
     }
 
-    /// Authorizes running a version on its tables, and on the timers topics and exclusive topics of other
+    /// Authorizes running a version on its tables, and on the timers, corrections and exclusive topics of other
     /// deployments.
     pub fn authorize_reads(
         &self,
@@ -411,7 +440,7 @@ impl Principal {
         // The deploy creates those that are missing.
         self.require(Right::Deploy, tables.iter().filter(|table| catalog.topic(table).is_none()))?;
         self.authorize_exclusive(catalog, settings.on.iter().chain(tables))?;
-        self.authorize_timers(catalog, settings.on.iter().chain(tables))
+        self.authorize_state_topics(catalog, settings.on.iter().chain(tables))
     }
 
     /// Authorizes using the history of a stream module's state. Other deployments need no further right.

@@ -11,6 +11,7 @@ mod access_policy;
 mod batch;
 mod compression;
 mod conditions;
+mod correction;
 mod corrupt;
 mod dead_letter;
 mod deaths;
@@ -68,6 +69,7 @@ pub use batch::{
 };
 pub use compression::Compression;
 pub use conditions::{FilterPolicyScope, RecordConditions, RecordFilter, RecordSelection};
+pub use correction::{Correction, CorrectionCause, CorrectionKind};
 pub use corrupt::{CATALOG_LOSS, CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription};
 pub use dead_letter::{DeadLetter, RecordOrigin, RecordSource};
 pub use deaths::{DeadRecord, Death, DeathHistory, DeathReason, RouteEnd};

@@ -79,7 +79,7 @@ const _: () = assert!(
         < RECORD_BYTES_MAX + BROKER_HEADER_BYTES_MAX
 );
 const _: () = assert!(BATCH_BYTES_MAX * 2 < COMMIT_BYTES_MAX);
-const _: () = assert!(DEPLOYMENT_NAME_BYTES_MAX + ".timers".len() <= TOPIC_NAME_BYTES_MAX);
+const _: () = assert!(DEPLOYMENT_NAME_BYTES_MAX + ".corrections".len() <= TOPIC_NAME_BYTES_MAX);
 
 /// Records that a lane may park: a change of all of them must fit one batch.
 pub const PARKED_RECORDS_MAX: usize = 40_000;

@@ -159,6 +159,11 @@ impl DeploymentName {
     pub fn timers_topic(&self) -> TopicName {
         TopicName(format!("{}.timers", self.0).into())
     }
+
+    /// The name of the topic for the corrections of its repairs: `NAME.corrections`.
+    pub fn corrections_topic(&self) -> TopicName {
+        TopicName(format!("{}.corrections", self.0).into())
+    }
 }
 
 #[cfg(test)]

@@ -5,11 +5,11 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Instant;
 
-use logmill_catalog::planner::Command;
+use logmill_catalog::planner::{Command, corrections};
 use logmill_log::{CleanerStats, Corruption, LogMaintenance, Recovered};
 use logmill_model::{
-    CommitClass, CorruptOffsets, CorruptionDescription, Csn, DiskLevel, DiskUsage, Epoch, ShardId,
-    Timestamp, as_ms,
+    CommitClass, CorruptOffsets, CorruptionDescription, Csn, DiskLevel, DiskUsage, Epoch,
+    PartitionId, ShardId, Timestamp, as_ms,
 };
 use logmill_runtime::lanes::breaker::PauseRequest;
 use logmill_runtime::modules::in_flight::{InFlightFile, RUN_SLOTS};
@@ -26,7 +26,10 @@ use logmill_state::recovery::recover;
 use logmill_state::secrets_key::Secrets;
 use logmill_state::store::StateTask;
 use logmill_wire::ops::TopicCreate;
-use logmill_wire::{BrokerStatus, Impact, ImpactKind, Mode, ReplayDescription, ReplayRequest};
+use logmill_wire::{
+    BrokerStatus, Impact, ImpactKind, Mode, RepairChoices, ReplayDescription, ReplayId, ReplayMode,
+    ReplayRequest, ReplayState,
+};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -37,12 +40,14 @@ use crate::deployments::Reports;
 use crate::deployments::reset::Cursors;
 use crate::executor::Executor;
 use crate::executor::breaker::handle_pause_requests;
-use crate::limits::{ALARMS_MAX, CONFIRM_MAX, CONTROL_WAIT_MAX, STATE_QUERIES_MAX};
+use crate::limits::{
+    ALARMS_MAX, CONFIRM_MAX, CONTROL_WAIT_MAX, REPLICATION_WAIT, STATE_QUERIES_MAX,
+};
 use crate::reconciler::Reconciler;
 use crate::shards::Shards;
 use crate::{
     AuditLog, Backups, CatalogError, DeadLetters, Error, Groups, HistoryError, Options, Principal,
-    Queues, Rebuilds, Replays, Schedules, StateError, Tokens, Topics, Traces, Transactions, groups,
+    Queues, Replays, Schedules, StateError, Tokens, Topics, Traces, Transactions, groups,
     schedules,
 };
 
@@ -68,7 +73,6 @@ struct Inner {
     topics: Topics,
     cursors: Cursors,
     shards: Shards,
-    rebuilds: Rebuilds,
     queues: Queues,
     groups: Arc<Groups>,
     transactions: Transactions,
@@ -158,7 +162,6 @@ impl Engine {
                 executor: topics.executor.clone(),
             },
             shards: Shards::new(topics.clone(), transactions.clone()),
-            rebuilds: Rebuilds::new(Arc::clone(&supervisor)),
             groups,
             transactions,
             schedules: Schedules { db: Arc::clone(&db), topics: topics.clone() },
@@ -330,6 +333,11 @@ impl Engine {
         principal: &Principal,
         request: ReplayRequest,
     ) -> Result<ReplayDescription, Error> {
+        if request.mode == ReplayMode::Repair {
+            self.0.db.with_definitions(|all| {
+                corrections::missing_topic(all, principal, &request.name)
+            })?;
+        }
         let create = |topics: Vec<TopicCreate>| async move {
             let commands = topics.into_iter().map(Command::from).collect();
             self.executor().apply(principal, commands, Mode::Force).await.map(drop).map_err(
@@ -341,6 +349,43 @@ impl Engine {
             )
         };
         Ok(self.replays().create(principal, request, create).await?)
+    }
+
+    /// Confirms this shard's part of a repair. The controller shard creates the topic of its corrections, and the
+    /// others wait for that.
+    ///
+    /// # Errors
+    /// [`CatalogError::Forbidden`]; [`CatalogError::InvalidChange`] if another topic has that name;
+    /// [`HistoryError::ReplayRejected`]; [`StateError::NoController`].
+    pub async fn confirm_repair(
+        &self,
+        principal: &Principal,
+        id: ReplayId,
+        choices: RepairChoices,
+    ) -> Result<ReplayDescription, Error> {
+        let db = &self.0.db;
+        let replay = db.views.replays().get(id).map(|(record, _)| Arc::clone(record));
+        // A part without differences is done, although others may have some.
+        let repair = replay.filter(|replay| {
+            replay.mode == ReplayMode::Repair
+                && (!replay.state.has_ended()
+                    || (replay.state == ReplayState::Done && !replay.shards.is_empty()))
+        });
+        let mut changes = db.views.watch(PartitionId::CATALOG);
+        while let Some(repair) = &repair {
+            let catalog = db.views.catalog();
+            let Some(name) = catalog.deployment_name(repair.deployment) else { break };
+            principal.authorize_reads(&catalog, &repair.version.version.settings)?;
+            let Some(topic) = corrections::missing_topic(&catalog, principal, name)? else { break };
+            if db.is_controller() {
+                self.executor()
+                    .apply_one(principal, Command::DeclareTopic(topic.into()), Mode::Force)
+                    .await?;
+            } else if !matches!(timeout(REPLICATION_WAIT, changes.changed()).await, Ok(Ok(()))) {
+                return Err(StateError::NoController.into());
+            }
+        }
+        Ok(self.replays().confirm(id, choices).await?)
     }
 
     /// The links to the other shards of a cluster.
@@ -356,12 +401,6 @@ impl Engine {
     /// Dead letters.
     pub fn dead_letters(&self) -> &DeadLetters {
         &self.executor().dead_letters
-    }
-
-    /// Rebuilds of module state.
-    #[must_use]
-    pub fn rebuilds(&self) -> &Rebuilds {
-        &self.0.rebuilds
     }
 
     /// Replays.
@@ -516,10 +555,7 @@ impl Engine {
     pub async fn shutdown(&self) -> Result<(), Error> {
         self.0.supervisor.stopping.cancel();
         // A deploy that takes longer finds the sequencer closed.
-        let changes = async {
-            self.rebuilds().stop_all().await;
-            self.0.supervisor.control.lock_all().await
-        };
+        let changes = self.0.supervisor.control.lock_all();
         let _control = timeout(CONTROL_WAIT_MAX, changes).await;
         self.replays().stop_all().await;
         self.0.supervisor.stop().await;

@@ -53,8 +53,8 @@ impl Topics {
         self.describe(name)
     }
 
-    /// Authorizes reading topics beyond the right to consume them: a timers topic holds module state, and that
-    /// of an exclusive queue is for one connection.
+    /// Authorizes reading topics beyond the right to consume them: a timers or corrections topic holds module state,
+    /// and that of an exclusive queue is for one connection.
     ///
     /// # Errors
     /// [`CatalogError::Forbidden`].
@@ -66,7 +66,9 @@ impl Topics {
         let catalog = self.db.views.catalog();
         Ok(topics.into_iter().try_for_each(|topic| {
             principal.authorize_exclusive(&catalog, [topic])?;
-            principal.authorize_timers(&catalog, [topic])
+            principal.authorize_state_topics(&catalog, [topic])?;
+            // A shard that only stores corrections lacks the modules that theirs reads from.
+            self.db.with_definitions(|all| principal.authorize_state_topics(all, [topic]))
         })?)
     }
 

@@ -123,7 +123,7 @@ impl Rules {
     ) -> Result<(Option<OwnedSemaphorePermit>, Reach), Error> {
         for append in &*appends {
             if let Some(topic) = table.catalog.topic_name(append.partition.topic) {
-                table.catalog.require_ordinary(topic)?;
+                table.catalog.require_no_timers(topic)?;
                 self.db.peers.require_current()?;
             }
         }

@@ -31,6 +31,7 @@ pub enum Role {
     /// As a source of a binding.
     Binding,
     Timers,
+    Corrections,
     Table,
     Output,
     DeadLetters,
@@ -40,8 +41,14 @@ pub enum Role {
 
 impl Role {
     const SOURCES: [Self; 3] = [Self::Reader, Self::Router, Self::Binding];
-    const TARGETS: [Self; 5] =
-        [Self::Timers, Self::Table, Self::Output, Self::DeadLetters, Self::Route];
+    const TARGETS: [Self; 6] = [
+        Self::Timers,
+        Self::Corrections,
+        Self::Table,
+        Self::Output,
+        Self::DeadLetters,
+        Self::Route,
+    ];
 }
 
 /// The topics that these settings name.
@@ -157,7 +164,8 @@ impl Catalog {
         let mut sets = Vec::from_iter(record.world.has_module().then_some(DeploymentSet::Modules));
         if let Some(version) = self.version(name, record.active_version).cloned() {
             let settings = &version.settings;
-            for reference in references(settings) {
+            let corrections = record.corrections.clone().map(|topic| (Role::Corrections, topic));
+            for reference in references(settings).into_iter().chain(corrections) {
                 self.index.users.set_in(&reference, name, is_added.then(|| Arc::clone(&version)));
             }
             if settings.queue_lifetime().is_limited()
@@ -212,7 +220,7 @@ impl Catalog {
         self.users_in(topic, &Role::SOURCES)
     }
 
-    /// The deployments that have a topic among their [targets](DeploymentSpec::targets).
+    /// The deployments that have a topic among their [targets](DeploymentSpec::targets), or for their corrections.
     pub fn targeting<'a>(&'a self, topic: &TopicName) -> impl Iterator<Item = User<'a>> + use<'a> {
         self.users_in(topic, &Role::TARGETS)
     }

@@ -147,6 +147,7 @@ impl Catalog {
 
     fn topics_named_by(&self, name: &DeploymentName) -> Vec<TopicName> {
         let Some(active) = self.active_version(name) else { return Vec::new() };
-        [active.settings.on.clone(), active.settings.targets()].concat()
+        let corrections = Vec::from_iter(self.corrections_of(name).cloned());
+        [active.settings.on.clone(), active.settings.targets(), corrections].concat()
     }
 }

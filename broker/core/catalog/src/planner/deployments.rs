@@ -251,6 +251,7 @@ impl Planner<'_> {
         for removed in old.iter().filter_map(|number| self.catalog.version(name, *number)) {
             // A replay takes each of these for a former source, so omit the tables that remain.
             record.former_inputs.add(&removed.settings, settings.tables());
+            record.revealed.add_revealed(&removed.settings, settings);
         }
         let from = match settings.delivery().map(|delivery| delivery.from) {
             // The offset applied to the sources of the first version.

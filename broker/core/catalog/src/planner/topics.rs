@@ -79,7 +79,7 @@ impl Planner<'_> {
     ) -> Result<TopicRecord, Error> {
         let topic = self.topic(name)?;
         check_owner(format_args!("topic {name}"), topic.owner.as_ref(), owner)?;
-        self.catalog.require_ordinary(name)?;
+        self.catalog.require_no_timers(name)?;
         self.report().exists = true;
         Ok(topic)
     }

@@ -23,7 +23,9 @@ impl Planner<'_> {
             }
             for name in &step.changed {
                 let checked = match name {
-                    ResourceName::Topic(name) => self.validate_topic(name),
+                    ResourceName::Topic(name) => {
+                        self.validate_topic(name).and_then(|()| self.validate_corrections(name))
+                    }
                     ResourceName::Deployment(name) => self.validate_deployment(name),
                 };
                 checked.map_err(|error| (step.index, error))?;
@@ -84,6 +86,9 @@ impl Planner<'_> {
             return Ok(());
         }
         let settings = &version.settings;
+        // A source may have become a corrections topic since the version was authorized.
+        self.principal
+            .authorize_state_topics(catalog, settings.on.iter().chain(settings.tables()))?;
         let previous = before.and_then(|_| self.before.settings(name));
         // Otherwise a paused filter would prevent all other changes.
         if previous.is_none_or(|previous| {

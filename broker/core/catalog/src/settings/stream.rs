@@ -113,6 +113,9 @@ pub(crate) fn check_deploy(
             "topic {topic} holds the timers of a stream module, which no {world} sees; use a consumer"
         )));
     }
+    if settings.world() == World::Router {
+        settings.on.iter().try_for_each(|topic| catalog.require_ordinary(topic))?;
+    }
     if settings.stream().is_none() {
         return Ok(());
     }

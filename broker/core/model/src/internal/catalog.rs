@@ -184,12 +184,17 @@ pub struct DeploymentRecord {
     /// while a stored version has it.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub former_inputs: FormerInputs,
+    /// The topics that the corrections of its versions that are no longer stored [reveal](FormerInputs::add_revealed).
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub revealed: FormerInputs,
+    /// The topic of a consumer's corrections, once it exists.
+    pub corrections: Option<TopicName>,
     /// In a cluster of several shards: where the lanes of each source begin, and when it became a source.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub starts: BTreeMap<TopicName, (StartPosition, Timestamp)>,
 }
 
-/// A bounded set of topics that have contributed to a module's state.
+/// A bounded set of topics that have contributed to a module's state or corrections.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct FormerInputs {
     /// At most 256 topics.
@@ -205,7 +210,23 @@ impl FormerInputs {
     pub fn add(&mut self, settings: &DeploymentSpec, kept_tables: &[TopicName]) {
         let Some(stream) = settings.stream() else { return };
         let tables = stream.tables.iter().filter(|table| !kept_tables.contains(table));
-        for topic in settings.on.iter().chain(tables) {
+        self.extend(settings.on.iter().chain(tables));
+    }
+
+    /// Adds the topics whose data the corrections of a consumer's version have, beyond those of its state. HTTP
+    /// requests count as data of the dead-letter topic, which has the failed ones.
+    pub fn add_revealed(&mut self, settings: &DeploymentSpec, active: &DeploymentSpec) {
+        let Some(consumer) = settings.consumer() else { return };
+        let requests = settings.dlq().filter(|_| !consumer.http.is_empty());
+        let former = settings
+            .on
+            .iter()
+            .filter(|source| consumer.stream.is_none() && !active.on.contains(source));
+        self.extend(settings.outputs().chain(requests).chain(former));
+    }
+
+    fn extend<'a>(&mut self, topics: impl Iterator<Item = &'a TopicName>) {
+        for topic in topics {
             if self.topics.len() < Self::TOPICS_MAX {
                 self.topics.insert(topic.clone());
             }
@@ -231,6 +252,8 @@ impl DeploymentRecord {
             owner: None,
             had_session: false,
             former_inputs: FormerInputs::default(),
+            revealed: FormerInputs::default(),
+            corrections: None,
             starts: BTreeMap::new(),
         }
     }

@@ -325,7 +325,8 @@ impl Queues {
                             .denial(Right::Consume, &format!("a topic of queue {}", poll.queue))
                     },
                 )?;
-                principal.authorize_timers(&catalog, catalog.topic_name(lane.source.topic))?;
+                principal
+                    .authorize_state_topics(&catalog, catalog.topic_name(lane.source.topic))?;
                 let (reply, replied) = oneshot::channel();
                 let receive = Receive {
                     records_max: poll.max.min(max) as usize,

@@ -404,8 +404,9 @@ impl Topics {
         table: &Arc<RoutingTable>,
         topic: &TopicName,
     ) -> Result<(Option<OwnedSemaphorePermit>, Reach), Error> {
+        table.catalog.require_ordinary(topic)?;
         if draft.is_direct {
-            return Ok(table.catalog.require_ordinary(topic).map(|()| (None, Reach::default()))?);
+            return Ok((None, Reach::default()));
         }
         let (order, delayed) =
             (std::mem::take(&mut draft.order), std::mem::take(&mut draft.delayed));

@@ -111,6 +111,9 @@ impl QueueLane {
                 "is its exchange, but the queue was declared without the right to deploy on that topic; change its route with `logmill queue create --route-to`",
             ));
         }
+        if db.views.catalog().require_ordinary(&topic).is_err() {
+            return Ok(keep(&topic, "is written only by the broker; change the route"));
+        }
         if db.views.catalog().has_user(&topic, Role::Router) {
             return Ok(keep(
                 &topic,

@@ -255,7 +255,7 @@ impl Routes for RoutingTable {
         let (name, _) = self.alternating.get(topic)?;
         let exchange = catalog.topic(topic)?.alternate()?;
         let to = catalog.topic_name(catalog.topic(&catalog.exchange(exchange)?)?.id)?;
-        let found = if !exchange.allows(to) || catalog.timers_owner(to).is_some() {
+        let found = if !exchange.allows(to) || catalog.require_ordinary(to).is_err() {
             Err(NoExchange::Denied)
         } else if catalog.has_user(to, Role::Router) {
             Err(NoExchange::Routed)

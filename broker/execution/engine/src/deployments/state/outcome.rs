@@ -142,9 +142,9 @@ async fn final_outcome(
     Ok(outcome)
 }
 
-/// The final outcome of a record in one commit. Replays do not count, since they change no state.
+/// The final outcome of a record in one commit. It may be that of a repair.
 fn outcome_in(commit: &DecisionsRecord, position: RecordPosition) -> Option<Decision> {
-    if commit.replay.is_some() || !commit.reads(position.partition) {
+    if !commit.reads(position.partition) {
         return None;
     }
     let attempts = commit.attempts().filter(|attempt| attempt.position == position);
