@@ -10,8 +10,9 @@
 //! So a request that failed can be read, and its body edited, like any other dead letter.
 
 use bytes::Bytes;
+use serde::{Deserialize as _, Deserializer};
 
-use crate::{Error, Header, Output, Record};
+use crate::{Error, Header, Output, Record, TopicName};
 
 const METHOD: &str = "http-method";
 const URL: &str = "http-url";
@@ -54,6 +55,20 @@ impl HttpOutput {
     /// Whether a header name is reserved for the record encoding, and so not allowed in a request.
     pub fn is_reserved(name: &str) -> bool {
         name.get(..5).is_some_and(|start| start.eq_ignore_ascii_case("http-"))
+    }
+
+    /// Deserializes the topic of an output. Unlike the topics that clients name, it may be [`TOPIC`](Self::TOPIC).
+    ///
+    /// # Errors
+    ///
+    /// If it is no such name.
+    pub fn deserialize_destination<'de, D: Deserializer<'de>>(
+        source: D,
+    ) -> Result<TopicName, D::Error> {
+        match String::deserialize(source)?.as_str() {
+            Self::TOPIC => Ok(TopicName::requests()),
+            name => name.parse().map_err(serde::de::Error::custom),
+        }
     }
 
     /// Its method and URL.

@@ -217,7 +217,7 @@ named_enum! {
 }
 
 /// A failed attempt.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 #[error("{reason}: {detail}")]
 pub struct Failure {
     /// The reason, as counted and dead-lettered: `error`, `trap`, `deadline`, `memory`,

@@ -13,7 +13,6 @@ mod outgoing_webhook;
 mod plan;
 mod problem;
 mod queue;
-mod rebuild;
 mod record_json;
 mod replay;
 mod reset;
@@ -48,12 +47,12 @@ pub use problem::{Problem, ProblemKind};
 pub use queue::{
     Disposition, LeaseDescription, LeaseId, LeasedRecords, QueuePoll, QueueReply, SettleOutcome,
 };
-pub use rebuild::{RebuildCounts, RebuildDescription, RebuildState, StateDifference};
 pub use record_json::{BytesJson, RecordJson, record_from_json};
 pub use replay::{
-    OutputsChange, ReplayBaseline, ReplayChange, ReplayCounts, ReplayDescription, ReplayDifference,
-    ReplayId, ReplayMode, ReplayOutcome, ReplayOutput, ReplayPartition, ReplayRemoval,
-    ReplayRequest, ReplayState, ReplayTimer, ReplayVerdict, ReplayVerdicts,
+    OutputsChange, RepairChoices, RepairCounts, RepairSummary, ReplayBaseline, ReplayChange,
+    ReplayCounts, ReplayDescription, ReplayDifference, ReplayId, ReplayMode, ReplayOutcome,
+    ReplayOutput, ReplayPartition, ReplayRemoval, ReplayRequest, ReplayState, ReplayTimer,
+    ReplayVerdict, ReplayVerdicts, SkipReason, SkippedRecords, StateDifference,
 };
 pub use reset::{MovedLane, ResetRequest};
 pub use schedule::{

@@ -12,6 +12,7 @@ pub mod panics;
 pub mod peers;
 mod position;
 mod read;
+mod repairs;
 mod state_history;
 mod table_copies;
 mod topics;

@@ -23,12 +23,14 @@
 //! | 20 | [`ClaimRecord`] | `_claims` | the claimed key |
 //! | 21 | [`StateRecord`] | `_state` | topic u64, partition u32, big-endian, and a [`StateKey`] |
 //! | 22 | [`DeadLettersRecord`] | `_letters` | topic u64, partition u32, block u64, big-endian |
-//! | 23 | [`DecisionsRecord`] | `_decisions` | none |
+//! | 23 | [`DecisionsRecord`] | `_decisions` | the lane: topic u64, partition u32, big-endian |
 //! | 24 | [`ReplayRecord`] | `_replays` | `replay/ID` |
 //! | 25 | [`ReplayProgressRecord`] | `_replays` | `progress/ID/TOPIC ID/PARTITION` |
 //! | 26 | [`ReplayDifference`](logmill_wire::ReplayDifference) | `_replays` | `difference/ID/TOPIC ID/PARTITION/OFFSET` |
 //! | 27 | [`CommittedRecord`] | `_groups` | `offset/TOPIC ID/PARTITION/GROUP` |
 //! | 28 | [`TokenRecord`] | `_tokens` | `token/NAME` |
+//! | 29 | [`RepairRecord`] | `_replays` | `repair/ID` |
+//! | 30 | [`REPAIR_PAGE`] | `_repairs` | empty in the last record of a page, and otherwise none |
 //! | 32 | [`Lease`] | `_cursors` | as of a cursor, the lease's id u64, and a zero |
 //! | 33 | [`ReaderRecord`] | `_groups` | `reader/TOPIC ID/GROUP` |
 //! | 34 | [`GenerationRecord`] | `_groups` | `generation/GROUP` |
@@ -56,6 +58,7 @@ mod decisions;
 mod delay;
 mod groups;
 mod producers;
+pub(crate) mod repairs;
 mod replays;
 mod schedules;
 mod state;
@@ -71,6 +74,7 @@ pub use claims::ClaimRecord;
 pub use cursor::{
     Arrival, CursorRecord, CursorsRecord, EndedLeases, FailedAttempts, HistoryStart, Lease,
     LeasedRecord, Lessee, ParkedRecord, Pass, RecordPosition, Requeued, StreamProgress,
+    WatermarkAdvance,
 };
 pub use dead_letters::{DeadLetterMarks, DeadLettersRecord};
 pub use decisions::{
@@ -83,9 +87,11 @@ pub use groups::{
     NativeMemberRecord, ReaderRecord,
 };
 pub use producers::{CheckpointRecord, ProducerRecord, ProducersRecord, SequencesRecord};
+pub use repairs::{REPAIR_PAGE, SwapStep};
 pub use replays::{
-    InputPosition, RecordedOrder, ReplayInput, ReplayLane, ReplayPosition, ReplayProgressRecord,
-    ReplayRange, ReplayRecord, ReplayedVersion, ReplaysRecord,
+    RecordedOrder, RepairPhase, RepairRecord, ReplayInput, ReplayLane, ReplayPeriod,
+    ReplayPosition, ReplayProgressRecord, ReplayRange, ReplayRecord, ReplayedVersion,
+    ReplaysRecord,
 };
 pub use schedules::{CronRecord, ScheduleLocation, ScheduleRecord, SchedulesRecord};
 pub use state::{DueTime, StateKey, StateRecord, StoredEntry};

@@ -87,7 +87,7 @@ pub struct ConsumerSpec {
     /// Where its module may send HTTP requests.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub http: HttpGrants,
-    /// How long superseded values of its state are kept for replays and rebuilds, in milliseconds;
+    /// How long superseded values of its state are kept for replays, in milliseconds;
     /// `None` for the broker's default.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub state_history_ms: Option<u64>,

@@ -39,6 +39,8 @@ macro_rules! internal_topics {
                 8 DECISIONS "_decisions" decisions_of compacted: false,
                 /// `_requests`: HTTP requests from a consumer's module.
                 13 REQUESTS "_requests" requests_of compacted: false,
+                /// `_repairs`: the changes that repairs have made to a consumer's history.
+                0 REPAIRS "_repairs" repairs_of compacted: false,
             }
             log {
                 /// `_audit`: administrative changes and denied requests.

@@ -1,6 +1,8 @@
 //! Replay requests, progress and results. Field names are those of the CLI's JSON.
 
 mod output;
+mod repair;
+mod text;
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,6 +19,9 @@ use serde_with::{DeserializeFromStr, SerializeDisplay, skip_serializing_none};
 use crate::{Decision, DeployRequest, TracedVerdict};
 
 pub use output::ReplayOutput;
+pub use repair::{
+    RepairChoices, RepairCounts, RepairSummary, SkipReason, SkippedRecords, StateDifference,
+};
 
 /// The id of a replay. Never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
@@ -41,8 +46,8 @@ named_enum! {
         DryRun = "dry-run",
         /// Writes to separate shadow topics.
         Shadow = "shadow",
-        /// Writes to the deployment's topics.
-        Live = "live",
+        /// Once it is confirmed, replaces the deployment's state and writes corrections.
+        Repair = "repair",
     }
 }
 
@@ -52,7 +57,7 @@ named_enum! {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, SerializeDisplay, DeserializeFromStr)]
 #[derive(Display)]
 pub enum ReplayBaseline {
-    /// The first outcome that each record had.
+    /// The outcome that each record has, after any redrive or repair.
     #[default]
     #[display("recorded")]
     Recorded,
@@ -99,15 +104,6 @@ pub struct ReplayRequest {
     pub compare: ReplayBaseline,
     /// Maximum number of records per second; None for no limit.
     pub rate: Option<u64>,
-    /// Whether a live replay also handles records that are done or dropped.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub again: bool,
-    /// Whether to skip all records without an open dead letter, as a live replay does.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub failed: bool,
-    /// The impacts that a live replay may have. It cannot be a dry run: `mode` selects that.
-    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
-    pub confirmation: crate::Mode,
     /// The replay that this is a part of. Only brokers set it, for a deployment that is spread over shards.
     pub part_of: Option<ReplayId>,
 }
@@ -116,7 +112,7 @@ impl ReplayRequest {
     /// A dry run of the active version on all records from this position on.
     pub fn new(name: DeploymentName, from: StartPosition) -> Self {
         let (to, topic, partition, version, deploy, rate) = Default::default();
-        let (mode, compare, again, failed) = Default::default();
+        let (mode, compare) = Default::default();
         Self {
             name,
             from,
@@ -128,9 +124,6 @@ impl ReplayRequest {
             mode,
             compare,
             rate,
-            again,
-            failed,
-            confirmation: crate::Mode::default(),
             part_of: None,
         }
     }
@@ -143,7 +136,11 @@ named_enum! {
         Running = "running",
         /// Halted until it is resumed.
         Paused = "paused",
-        /// It has handled all records.
+        /// A repair has found differences, and awaits confirmation.
+        Ready = "ready",
+        /// A repair is confirmed. It continues after a restart, and cannot be paused or canceled.
+        Applying = "applying",
+        /// It has handled all records. A repair is applied, or has found no difference.
         Done = "done",
         /// An operator canceled it.
         Canceled = "canceled",
@@ -153,6 +150,11 @@ named_enum! {
 }
 
 impl ReplayState {
+    /// Whether the broker is working on it. Its reason is then what it waits for.
+    pub fn is_working(self) -> bool {
+        matches!(self, Self::Running | Self::Applying)
+    }
+
     /// Whether it will handle no more records.
     pub fn has_ended(self) -> bool {
         matches!(self, Self::Done | Self::Canceled | Self::Failed)
@@ -160,6 +162,7 @@ impl ReplayState {
 }
 
 /// A replay and its results so far.
+#[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayDescription {
     /// Its id.
@@ -168,12 +171,6 @@ pub struct ReplayDescription {
     pub name: DeploymentName,
     /// Where the outputs go.
     pub mode: ReplayMode,
-    /// Whether it also reprocesses records without an open dead letter.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub again: bool,
-    /// Whether it was asked to handle only records with an open dead letter.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub failed: bool,
     /// The version that handles the records.
     pub version: u32,
     /// Whether that version is a candidate that is not deployed.
@@ -184,7 +181,6 @@ pub struct ReplayDescription {
     /// Its status.
     pub state: ReplayState,
     /// Why it failed, or what it waits for.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// When it was started.
     pub created_ts: Timestamp,
@@ -195,7 +191,15 @@ pub struct ReplayDescription {
     /// The parts of the requested period that retention had removed when it was started.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<ReplayRemoval>,
-    /// The topics that a shadow replay writes to.
+    /// An earlier repair within which it was to start. It starts with that repair instead, or after it for a candidate.
+    pub moved_by: Option<ReplayId>,
+    /// If it has failed because history is gone, the earliest time from which it can start.
+    pub earliest_start: Option<Timestamp>,
+    /// The changes of a repair, once they are known. Its lists are empty unless examples were requested.
+    pub repair: Option<RepairSummary>,
+    /// The choices with which a repair was confirmed.
+    pub choices: Option<RepairChoices>,
+    /// The topics that a shadow replay writes to, or the corrections topic of a repair.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub topics: Vec<TopicName>,
     /// The shards of a spread replay whose parts this description lacks.
@@ -210,21 +214,24 @@ pub struct ReplayDescription {
 }
 
 impl ReplayDescription {
-    /// The limits on the examples of all parts: their number, and the bytes after which none is added.
-    const EXAMPLES_MAX: usize = 1000;
-    const EXAMPLES_BYTES_MAX: usize = 4 << 20;
+    /// The most examples that are kept.
+    pub const EXAMPLES_MAX: usize = 1000;
+    /// The bytes of their outputs after which none is added.
+    pub const EXAMPLES_BYTES_MAX: usize = 4 << 20;
 
     /// Adds another shard's part of a spread replay. It ends with its last part, and is done only if all are.
     pub fn merge(&mut self, part: Self) {
         let rank = |replay: &Self| {
             let state = match replay.state {
                 ReplayState::Done => 0,
-                ReplayState::Canceled => 1,
-                ReplayState::Failed => 2,
-                ReplayState::Paused => 3,
-                ReplayState::Running => 4,
+                ReplayState::Ready => 1,
+                ReplayState::Canceled => 2,
+                ReplayState::Failed => 3,
+                ReplayState::Applying => 4,
+                ReplayState::Paused => 5,
+                ReplayState::Running => 6,
             };
-            (state, replay.reason.is_some())
+            (state, replay.reason.is_some(), replay.earliest_start)
         };
         if rank(&part) > rank(self) {
             (self.state, self.reason) = (part.state, part.reason);
@@ -233,6 +240,12 @@ impl ReplayDescription {
         self.elapsed_ms = self.elapsed_ms.max(part.elapsed_ms);
         self.missing_shards.retain(|shard| part.missing_shards.contains(shard));
         self.counts.add(&part.counts);
+        self.moved_by = self.moved_by.or(part.moved_by);
+        self.earliest_start = self.earliest_start.max(part.earliest_start);
+        self.choices = self.choices.or(part.choices);
+        if let Some(repair) = part.repair {
+            self.repair.get_or_insert_default().add(repair);
+        }
         self.partitions.extend(part.partitions);
         self.partitions.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
         self.removed.extend(part.removed);
@@ -255,13 +268,28 @@ impl ReplayDescription {
         if self.state.has_ended() && self.missing_shards.contains(&ShardId::CONTROLLER) {
             return None;
         }
-        if self.state == ReplayState::Done
+        if matches!(self.state, ReplayState::Done | ReplayState::Ready)
             && let Some(shard) = self.missing_shards.first()
         {
             self.reason = Some(format!("its part in shard {shard} was not started"));
             self.state = ReplayState::Failed;
         }
         Some(self)
+    }
+
+    /// Why it cannot be confirmed with these choices, if it cannot. A confirmation may be repeated.
+    pub fn objection(&self, choices: RepairChoices) -> Option<String> {
+        match (self.choices, &self.repair, self.state) {
+            (Some(earlier), ..) => {
+                (earlier != choices).then(|| "it was confirmed with other choices".to_owned())
+            }
+            (_, Some(summary), ReplayState::Ready | ReplayState::Done) => {
+                summary.objection(choices)
+            }
+            (.., state) => {
+                Some(format!("replay {} is {state}, and awaits no confirmation", self.replay))
+            }
+        }
     }
 
     /// Whether it has handled nothing, although the requested period had records, or earlier records have
@@ -297,7 +325,8 @@ pub struct ReplayPartition {
 }
 
 /// The beginning of a replay's period, which retention has removed from one partition.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[display("{topic}/{partition}: retention removed the records up to {} (before offset {start}); they are not replayed", last_ts.to_rfc3339())]
 pub struct ReplayRemoval {
     /// The topic.
     pub topic: String,
@@ -309,24 +338,12 @@ pub struct ReplayRemoval {
     pub last_ts: Timestamp,
 }
 
-impl fmt::Display for ReplayRemoval {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { topic, partition, start, last_ts } = self;
-        write!(
-            f,
-            "{topic}/{partition}: retention removed the records up to {} (before offset {start}); they are not replayed",
-            last_ts.to_rfc3339()
-        )
-    }
-}
-
 /// Counts of records that were replayed.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ReplayCounts {
     /// Records and timers that were handled.
     pub records: u64,
-    /// Records that were skipped because they had expired, have no open dead letter or only an edited one,
-    /// or have not been handled by the deployment yet.
+    /// Records and timers that were skipped for a [`SkipReason`].
     pub skipped: u64,
     /// Records whose outcome could not be compared, because none is recorded.
     pub not_compared: u64,
@@ -436,13 +453,11 @@ impl ReplayCounts {
         if let Some(trials) = other.state_trials {
             *self.state_trials.get_or_insert(0) += trials;
         }
-        let verdicts = &mut self.verdicts;
-        let others = &other.verdicts;
-        verdicts.done += others.done;
-        verdicts.retry += others.retry;
-        verdicts.dead_letter += others.dead_letter;
-        verdicts.drop += others.drop;
-        verdicts.duplicate += others.duplicate;
+        self.verdicts.done += other.verdicts.done;
+        self.verdicts.retry += other.verdicts.retry;
+        self.verdicts.dead_letter += other.verdicts.dead_letter;
+        self.verdicts.drop += other.verdicts.drop;
+        self.verdicts.duplicate += other.verdicts.duplicate;
         other.changes.iter().for_each(|change| self.add_change(change.clone()));
     }
 
@@ -479,7 +494,8 @@ pub struct ReplayDifference {
 }
 
 /// The key, name and time by which the timers of two versions are matched.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[display("timer {name:?} of key {:?} at {} ({clock} time)", String::from_utf8_lossy(key), at.to_rfc3339())]
 pub struct ReplayTimer {
     /// The record key that it belongs to.
     pub key: Bytes,
@@ -496,14 +512,6 @@ impl From<&Timer> for ReplayTimer {
         // A copy does not keep the batch of the timer's record in memory.
         let key = Bytes::copy_from_slice(&timer.key);
         Self { key, name: timer.entry.name.clone(), clock: timer.domain, at: timer.at }
-    }
-}
-
-impl fmt::Display for ReplayTimer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { key, name, clock, at } = self;
-        let key = String::from_utf8_lossy(key);
-        write!(f, "timer {name:?} of key {key:?} at {} ({clock} time)", at.to_rfc3339())
     }
 }
 

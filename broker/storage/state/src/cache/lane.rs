@@ -289,6 +289,16 @@ impl LaneState {
         Ok(())
     }
 
+    /// As [`restore`](Self::restore), for changes that include those of the index and leave the size `bytes`.
+    ///
+    /// # Errors
+    ///
+    /// If its files cannot be written.
+    pub fn absorb(&self, changes: &StateChanges, bytes: u64) -> Result<(), StateUnavailable> {
+        self.owner.put(&self.lane, changes, bytes);
+        self.owner.spill()
+    }
+
     /// Applies logged changes during recovery. `are_new` promises that none of the keys exists. Blocks.
     pub(crate) fn fold(&self, changes: Vec<Change>, are_new: bool) -> Result<(), StateUnavailable> {
         let (changes, bytes) = self.derive(changes, are_new)?;

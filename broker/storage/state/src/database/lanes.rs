@@ -69,7 +69,7 @@ impl Database {
             change.create_cursor(*home, new_cursor(home.source, self.log.end_offset(home.source)));
         }
         // A source that is added again has decisions from before its removal.
-        let history = Some(self.history_start(id, 0))
+        let history = Some(self.history_start(id))
             .filter(|start| settings.consumer().is_some() && start.decisions > Offset::ZERO);
         let mut start = Vec::new();
         for lane in &wanted {
@@ -101,12 +101,10 @@ impl Database {
     }
 
     /// The start of a history that begins now, for a stopped lane that has handled this many records.
-    pub fn history_start(&self, id: DeploymentId, handled: u64) -> HistoryStart {
-        let end = |partition: Option<PartitionId>| {
-            partition.map_or(Offset::ZERO, |partition| self.log.end_offset(partition))
-        };
-        let decisions = end(PartitionId::decisions_of(id));
-        HistoryStart { decisions, state: end(PartitionId::state_of(id)), handled }
+    pub fn history_start(&self, id: DeploymentId) -> HistoryStart {
+        let decisions = PartitionId::decisions_of(id)
+            .map_or(Offset::ZERO, |partition| self.log.end_offset(partition));
+        HistoryStart { decisions, time: self.clock.now() }
     }
 
     /// How many records of a lane's source have no outcome, without lost ones.

@@ -2,21 +2,25 @@
 
 use logmill_model::{
     DeadLetter, DeploymentName, Failure, HttpOutput, ModuleDigest, Offset, Record, RecordSource,
-    Timestamp, TopicName,
+    Timestamp, TopicName, is_default,
 };
+use serde::{Deserialize, Serialize};
 
 use crate::internal::FailedAttempts;
 
 /// A record and its destination.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordWrite {
+    #[serde(deserialize_with = "HttpOutput::deserialize_destination")]
     pub topic: TopicName,
     pub record: Record,
     /// Number of modules that it has passed through.
     pub hops: u8,
     /// When to deliver it; `None` means immediately.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub deliver_at: Option<Timestamp>,
     /// Whether a module has replaced the create time that the record would have had.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub has_custom_time: bool,
 }
 

@@ -1,10 +1,10 @@
 //! `_claims`: claimed idempotency keys, one partition per deployment.
 //!
 //! Claims are never changed or deleted by a record: they expire when the partition's start moves past
-//! them. The time of a claim is that of its entry.
+//! them. The time of a claim is that of its entry, unless a repair has made it.
 
 use bytes::{Buf, BufMut, Bytes};
-use logmill_model::{Error, Offset, PartitionId, Record};
+use logmill_model::{Error, Offset, PartitionId, Record, Timestamp};
 
 use super::{Kind, PARTITION_BYTES, get_partition, put_partition};
 
@@ -18,6 +18,8 @@ pub struct ClaimRecord {
     pub source: PartitionId,
     /// The record's offset.
     pub offset: Offset,
+    /// When its window began, if that was before it was written.
+    pub time: Option<Timestamp>,
 }
 
 impl ClaimRecord {
@@ -26,6 +28,9 @@ impl ClaimRecord {
         let mut claim = Vec::with_capacity(CLAIM_BYTES);
         put_partition(&mut claim, self.source);
         claim.put_u64(self.offset.0);
+        if let Some(time) = self.time {
+            claim.put_u64(time.0);
+        }
         Record { key: Some(key), value: Some(CLAIM.value(&claim)), ..Record::default() }
     }
 
@@ -39,11 +44,12 @@ impl ClaimRecord {
     ) -> Result<(&'a [u8], Self), Error> {
         let key = key.ok_or_else(|| CLAIM.bad("missing key"))?;
         let mut claim = CLAIM.body(value.ok_or_else(|| CLAIM.bad("missing value"))?)?;
-        if claim.len() != CLAIM_BYTES {
+        if ![CLAIM_BYTES, CLAIM_BYTES + 8].contains(&claim.len()) {
             return Err(CLAIM.bad("invalid length"));
         }
         let source = get_partition(&mut claim);
-        Ok((key, Self { source, offset: Offset(claim.get_u64()) }))
+        let offset = Offset(claim.get_u64());
+        Ok((key, Self { source, offset, time: claim.try_get_u64().ok().map(Timestamp) }))
     }
 }
 
@@ -55,8 +61,11 @@ mod tests {
 
     #[test]
     fn a_claim_has_golden_bytes() {
-        let claim =
-            ClaimRecord { source: PartitionId::new(TopicId(0x0102), 3), offset: Offset(0x0405) };
+        let claim = ClaimRecord {
+            source: PartitionId::new(TopicId(0x0102), 3),
+            offset: Offset(0x0405),
+            time: None,
+        };
         let record = claim.encode(Bytes::from_static(b"\xffkey"));
         let value = record.value.clone().unwrap();
         assert_eq!(&value[..], &b"\x14\x01\0\0\0\0\0\0\x01\x02\0\0\0\x03\0\0\0\0\0\0\x04\x05"[..]);

@@ -31,10 +31,16 @@ pub struct DecisionsRecord {
     /// A hash of the outputs of each `done` record that has outputs, in the order of the decisions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hashes: Vec<u32>,
+    /// A hash of each output of the `done` records that have several, by which a replay finds it in its topic.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub output_hashes: Vec<u32>,
+    /// The topic and due time of each delayed output.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub delayed: Vec<(TopicId, Timestamp)>,
     /// The records that were reprocessed as redriven dead letters, unless `stream` has them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub redriven: Vec<Offset>,
-    /// The replay that reprocessed the records; None for a lane.
+    /// The repair that has changed the verdicts of the records; None for a lane.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replay: Option<u64>,
     /// The outputs that the dedupe windows of their topics dropped, in the order of the commit. The
@@ -44,9 +50,12 @@ pub struct DecisionsRecord {
     /// Set in the commits of a stream module's lane.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stream: Option<StreamDecisions>,
-    /// Marks, without outcomes, that a rebuild may have replaced the lane's state before its next commit.
+    /// Whether the lane had any state before the commit. If not, a replay can start here without state history.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_rebuilt: bool,
+    pub had_state: bool,
+    /// As [`CursorRecord::history_ts`](super::CursorRecord::history_ts). It changes when the state is forgotten.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub history_ts: Timestamp,
     /// The results of the module's own claims, in the order of the decisions. `_claims` keeps only the
     /// successful ones, and only within the window.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -93,8 +102,6 @@ impl RecordedClaim {
 /// The partitions and clocks of the attempts in one commit of a stream module's lane.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamDecisions {
-    /// The generation of the lane's cursor. A reset, which forgets state and clocks, begins a new one.
-    pub generation: u32,
     /// The lane's clocks before the commit.
     pub start: Clocks,
     /// After the commit, no entry is due by these clocks and no parked record is behind them. Its
@@ -128,9 +135,8 @@ serialize_as_array!(Step [range, source, processing, watermark, held_ms, is_redr
 
 impl StreamDecisions {
     /// Creates the value for a commit without attempts.
-    pub fn new(generation: u32, start: Clocks) -> Self {
+    pub fn new(start: Clocks) -> Self {
         Self {
-            generation,
             start,
             settled: start,
             swept: None,
@@ -253,7 +259,10 @@ impl DecisionsRecord {
             replay: None,
             duplicates,
             stream: None,
-            is_rebuilt: false,
+            had_state: false,
+            history_ts: Timestamp::ZERO,
+            output_hashes: Vec::new(),
+            delayed: Vec::new(),
             claims: Vec::new(),
             dead_letters: Vec::new(),
         }
@@ -317,6 +326,15 @@ impl DecisionsRecord {
             }
         }
         self.ranges.push(DecisionRange { from: offset, count: 1, attempt, decision, outputs });
+    }
+
+    /// The size of its lists that do not grow with the number of attempts, in units of 40 bytes at most.
+    #[inline]
+    pub fn details(&self) -> usize {
+        self.claims.len()
+            + self.dead_letters.len()
+            + self.delayed.len() / 2
+            + self.output_hashes.len() / 8
     }
 
     /// Adds the result of a claim to the outcome that was pushed last: the hash of its key, and the record
@@ -480,7 +498,14 @@ impl DecisionsRecord {
 
     /// Encodes the record to append.
     pub fn encode(&self) -> Record {
-        Record { value: Some(DECISIONS.encode(self)), ..Record::default() }
+        DECISIONS.record(Self::key_of(self.source), Some(self))
+    }
+
+    /// The key of the records with this [`source`](Self::source), so that a reader need not decode the others.
+    pub fn key_of(source: PartitionId) -> Vec<u8> {
+        let mut key = Vec::with_capacity(super::PARTITION_BYTES);
+        super::put_partition(&mut key, source);
+        key
     }
 
     /// Decodes a record of `_decisions`.
@@ -537,7 +562,7 @@ mod tests {
             (other(7), clocks(100, 50), false),
             (other(8), clocks(100, 51), false),
         ];
-        let stream = Some(StreamDecisions::new(1, clocks(100, 50)));
+        let stream = Some(StreamDecisions::new(clocks(100, 50)));
         let mut decisions = DecisionsRecord { stream, ..decisions() };
         for (position, clocks, is_redriven) in attempts {
             decisions.begin(position, Some(clocks), is_redriven);
@@ -598,7 +623,7 @@ mod tests {
         decisions.push(Offset(6), 1, Decision::Done, &[A], None);
         decisions.push(Offset(8), 3, Decision::DeadLettered(FailureReason::Trap), &[B], None);
         let record = decisions.encode();
-        assert_eq!(record.key, None);
+        assert_eq!(record.key, Some(DecisionsRecord::key_of(decisions.source).into()));
         assert_eq!(
             record.value.as_deref().unwrap(),
             &b"\x17\x01\xa5\x66source\xa2\x65topic\x10\x65index\x03\x67version\x02\x67written\x82\

@@ -1,24 +1,27 @@
-//! `_replays`: replays, their progress on each lane, and their differences.
+//! `_replays`: replays, their progress on each lane, their differences, and the repairs that were applied.
 //!
 //! A replay commits its progress together with its outputs. Each commit is conditional on the
 //! revision of the previous one, so outputs are never duplicated.
 
+use std::ops::Range;
+
 use logmill_model::{
-    DeploymentId, DeploymentName, Error, ModuleLimits, Offset, PartitionId, Record, ShardId,
-    Timestamp, TopicId, is_default, serialize_as_array,
+    DeploymentId, DeploymentName, Error, ModuleLimits, Offset, PartitionId, Record, RecordBatch,
+    ShardId, Timestamp, TopicId, serialize_as_array,
 };
 use logmill_wire::{
-    ReplayBaseline, ReplayCounts, ReplayDifference, ReplayId, ReplayMode, ReplayRemoval,
-    ReplayState,
+    RepairChoices, RepairSummary, ReplayBaseline, ReplayCounts, ReplayDifference, ReplayId,
+    ReplayMode, ReplayRemoval, ReplayState,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
 use super::{Kind, VersionRecord, key_parts};
-use crate::RevisionKey;
+use crate::{Append, RevisionKey};
 
 const REPLAY: Kind = Kind(24, "replay");
 const PROGRESS: Kind = Kind(25, "replay progress");
+const REPAIR: Kind = Kind(29, "repair");
 const DIFFERENCE: Kind = Kind(26, "replay difference");
 
 /// A replay.
@@ -40,12 +43,6 @@ pub struct ReplayRecord {
     /// The shards that each have a part with this ID; empty unless the deployment is spread.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shards: Vec<ShardId>,
-    /// Whether records that are done or dropped are reprocessed.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub again: bool,
-    /// Whether records without an open dead letter are skipped even if the replay is not live.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub failed: bool,
     /// The version that handles the records.
     pub version: ReplayedVersion,
     /// The version that it is compared with, if it is not compared with recorded outcomes.
@@ -55,8 +52,16 @@ pub struct ReplayRecord {
     /// The parts of the requested period that retention had removed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<ReplayRemoval>,
-    /// Set if it follows the recorded attempts. Otherwise each range is replayed in offset order.
-    pub order: Option<RecordedOrder>,
+    /// The history that it follows.
+    pub order: RecordedOrder,
+    /// The earlier repair that has moved its start.
+    pub moved_by: Option<ReplayId>,
+    /// The earliest possible start, if it has failed because history is gone.
+    pub earliest_start: Option<Timestamp>,
+    /// The changes of a repair, once they are known.
+    pub repair: Option<RepairSummary>,
+    /// Set once a repair is confirmed.
+    pub choices: Option<RepairChoices>,
     /// When it was started.
     pub created_ts: Timestamp,
     /// Its status.
@@ -67,18 +72,39 @@ pub struct ReplayRecord {
     pub ended_ts: Option<Timestamp>,
 }
 
-impl ReplayRecord {
-    /// The first input of each lane, under which its progress is stored.
-    pub fn lanes(&self) -> Vec<PartitionId> {
-        match &self.order {
-            Some(order) => order.lanes.iter().map(|lane| lane.source).collect(),
-            None => self.ranges.iter().map(|range| range.source).collect(),
-        }
-    }
+/// A repair that is committed: from here on it cannot fail. It is kept as long as its pages in `_repairs`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepairRecord {
+    /// The deployment.
+    pub deployment: DeploymentId,
+    /// The offsets that it covers, including those of timers. The logged state within them is that of the faulty
+    /// version, so no replay can start there.
+    pub ranges: Vec<ReplayRange>,
+    /// When it was committed.
+    pub applied_ts: Timestamp,
+    /// When its swap ended.
+    pub swapped_ts: Option<Timestamp>,
+    /// The pages with its changes of recorded outcomes. Those from here to the swap say which outputs are not emitted.
+    pub amendments: Range<Offset>,
+    /// The pages with its [`SwapStep`](super::SwapStep)s.
+    pub swap: Range<Offset>,
+    /// What remains to be done.
+    pub phase: RepairPhase,
+}
+
+/// The progress of a committed repair.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RepairPhase {
+    /// Its swap must be applied before the lanes run.
+    Swapping,
+    /// The corrections of this page of amendments are next, except for the first few.
+    Publishing(Offset, usize),
+    /// Nothing remains.
+    Complete,
 }
 
 /// The history that a replay follows, as of its start.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RecordedOrder {
     /// The end of the deployment's `_decisions`.
     pub decisions_end: Offset,
@@ -152,45 +178,49 @@ pub struct ReplayRange {
     pub to: Offset,
 }
 
-/// How far a lane was replayed in recorded order. Everything before it is counted and written.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+/// The place of an outcome in the replay of a lane. It is the same after a restart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct ReplayPosition {
-    /// The next recorded attempt: the offset of its commit in `_decisions`, and its index there.
-    pub attempt: (Offset, u64),
-    /// The number of timers without a recorded outcome.
-    pub new_timers: u64,
-    /// The progress in each source.
-    pub inputs: Vec<InputPosition>,
+    /// The part of the history.
+    pub period: ReplayPeriod,
+    /// The time of the lane's commit, or outside the recorded period that of the record.
+    pub time: Timestamp,
+    /// The number of the event at that time, from 1.
+    pub event: u64,
+    /// The number of the outcome in that event, from 0.
+    pub outcome: u64,
 }
 
-/// How far a source was replayed in recorded order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct InputPosition {
-    /// The partition.
-    pub source: PartitionId,
-    /// The offset after the highest one that was counted.
-    pub next: Offset,
-    /// The same for the records without a recorded outcome, which are replayed in offset order.
-    pub unrecorded: Offset,
-}
+serialize_as_array!(ReplayPosition [period, time, event, outcome]);
 
-serialize_as_array!(InputPosition [source, next, unrecorded]);
+/// The parts of a lane's history, in order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+pub enum ReplayPeriod {
+    /// The records from before the lane began.
+    #[default]
+    Earlier,
+    /// The lane's commits.
+    Recorded,
+    /// The records that the lane has not settled.
+    Later,
+}
 
 /// A replay's progress on a lane.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ReplayProgressRecord {
     /// How often it was committed, from 1.
     pub revision: u64,
-    /// In offset order, the first offset that is still to be handled.
-    pub next: Offset,
-    /// The position in recorded order.
-    #[serde(default, skip_serializing_if = "is_default")]
+    /// The last outcome that is counted and written.
     pub position: ReplayPosition,
+    /// For each source, the offset after the highest one that is counted.
+    pub next: Vec<(PartitionId, Offset)>,
+    /// Whether the lane is replayed to the end.
+    pub is_complete: bool,
     /// Whether the module has set state or claimed keys, which are only in memory: a restart
-    /// reprocesses the records before `next` and discards their outputs.
+    /// reprocesses the records up to `position` and discards their outputs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_state: bool,
-    /// Counts of the records before `next`.
+    /// Counts of the records up to `position`.
     pub counts: ReplayCounts,
 }
 
@@ -203,6 +233,8 @@ pub enum ReplaysRecord {
     Progress(ReplayId, PartitionId, Option<ReplayProgressRecord>),
     /// A record or timer whose outcome differs.
     Difference(ReplayId, PartitionId, Offset, Option<Box<ReplayDifference>>),
+    /// A repair that is committed. It outlives its replay.
+    Repair(ReplayId, Option<RepairRecord>),
 }
 
 impl ReplaysRecord {
@@ -215,6 +247,7 @@ impl ReplaysRecord {
     pub fn encode(&self) -> Record {
         match self {
             Self::Replay(id, replay) => REPLAY.record(format!("replay/{id}"), replay.as_ref()),
+            Self::Repair(id, repair) => REPAIR.record(format!("repair/{id}"), repair.as_ref()),
             Self::Progress(id, partition, progress) => {
                 PROGRESS.record(progress_key(*id, *partition), progress.as_ref())
             }
@@ -223,6 +256,16 @@ impl ReplaysRecord {
                 DIFFERENCE.record(key, difference.as_ref())
             }
         }
+    }
+
+    /// The appends that write these records.
+    ///
+    /// # Errors
+    ///
+    /// If one does not fit a batch.
+    pub fn appends(records: &[Self]) -> Result<Vec<Append>, Error> {
+        let batches = RecordBatch::pack(records.iter().map(Self::encode))?;
+        Ok(batches.into_iter().map(|batch| Append::new(PartitionId::REPLAYS, batch)).collect())
     }
 
     /// Decodes a record of `_replays`.
@@ -240,6 +283,7 @@ impl ReplaysRecord {
         };
         Ok(match (*kind, &numbers[..]) {
             ("replay", [id]) => Self::Replay(ReplayId(*id), REPLAY.decode(value)?),
+            ("repair", [id]) => Self::Repair(ReplayId(*id), REPAIR.decode(value)?),
             ("progress", [id, topic, index]) => {
                 Self::Progress(ReplayId(*id), partition(*topic, *index)?, PROGRESS.decode(value)?)
             }
@@ -294,14 +338,15 @@ mod tests {
     fn progress_has_golden_bytes() {
         let counts = ReplayCounts { records: 3, ..ReplayCounts::default() };
         let progress =
-            ReplayProgressRecord { revision: 1, next: Offset(7), counts, ..Default::default() };
+            ReplayProgressRecord { revision: 1, is_complete: true, counts, ..Default::default() };
         let (key, value) =
             round_trip(&ReplaysRecord::Progress(ReplayId(5), SOURCE, Some(progress)));
         assert_eq!(key, "progress/5/17/2");
         assert_eq!(ReplaysRecord::revision_key(ReplayId(5), SOURCE).key, key);
         assert_eq!(
             value.unwrap(),
-            &b"\x19\x01\xa3\x68revision\x01\x64next\x07\x66counts\xa6\
+            &b"\x19\x01\xa5\x68revision\x01\x68position\x84\x67Earlier\x00\x00\x00\x64next\x80\
+               \x6bis_complete\xf5\x66counts\xa6\
                \x67records\x03\x67skipped\x00\x6cnot_compared\x00\x6bdifferences\x00\
                \x68verdicts\xa5\x64done\x00\x65retry\x00\x6bdead_letter\x00\x64drop\x00\
                \x69duplicate\x00\x67changes\x80"[..]

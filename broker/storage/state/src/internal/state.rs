@@ -8,11 +8,9 @@
 //! |---|---|
 //! | a key of the `state` interface, in UTF-8 | its value |
 //! | 0xF8, escaped record key, name in UTF-8 | a [`StoredEntry`] |
-//! | 0xF9, topic ID u64, record key | the latest value of the key in a table |
-//! | 0xFA, clock u8, due time u64, and the key of an entry | empty: the index by due time, which is derived and never logged |
-//! | 0xFB and a key | the value that the key gets in a swap |
-//! | 0xFC and a key | empty: the key is deleted in a swap |
-//! | 0xFD | empty: the swap of all lanes of the deployment is committed |
+//! | 0xF9, record key | the timers of the key whose HTTP requests were sent before a repair |
+//! | 0xFA, topic ID u64, record key | the latest value of the key in a table |
+//! | 0xFB, clock u8, due time u64, and the key of an entry | empty: the index by due time, which is derived and never logged |
 
 use bytes::{Buf, BufMut, Bytes};
 use logmill_model::{
@@ -25,11 +23,9 @@ use super::{Kind, PARTITION_BYTES, get_partition, put_partition};
 const STATE: Kind = Kind(21, "state record");
 
 const ENTRY: u8 = 0xF8;
-const TABLE: u8 = 0xF9;
-const INDEX: u8 = 0xFA;
-const STAGED_VALUE: u8 = 0xFB;
-const STAGED_DELETION: u8 = 0xFC;
-const SWAP_MARK: u8 = 0xFD;
+const REARMED: u8 = 0xF9;
+const TABLE: u8 = 0xFA;
+const INDEX: u8 = 0xFB;
 /// The bytes of an index key before the key of its entry.
 const INDEX_HEAD_BYTES: usize = 10;
 const ESCAPED_ZERO: [u8; 2] = [0x00, 0xFF];
@@ -94,7 +90,7 @@ impl StateRecord {
         let key = key.filter(|key| key.len() >= PARTITION_BYTES);
         let mut key = key.ok_or_else(|| STATE.bad("missing partition in key"))?;
         let source = get_partition(&mut key);
-        let is_binary = matches!(key.first(), Some(&(ENTRY | TABLE | STAGED_VALUE..=SWAP_MARK)));
+        let is_binary = matches!(key.first(), Some(&(ENTRY..=TABLE)));
         if !is_binary && std::str::from_utf8(key).is_err() {
             return Err(STATE.bad("key is not UTF-8"));
         }
@@ -120,21 +116,14 @@ impl<'a> StateKey<'a> {
     /// All plain keys are below this one, and all others are not.
     pub const PLAIN_END: &'static [u8] = &[ENTRY];
     /// The keys that a module sets, which are plain keys and entries, are those below this one.
-    pub const MODULE_END: &'static [u8] = &[TABLE];
-    /// The keys of a swap are those from this one on.
-    pub const STAGED_START: &'static [u8] = &[STAGED_VALUE];
-    /// Exists while the staged changes must be applied. All of them are below it.
-    pub const SWAP_MARK: &'static [u8] = &[SWAP_MARK];
+    pub const MODULE_END: &'static [u8] = &[REARMED];
+    /// The keys that a repair replaces, which are all but rows and the index, are those below this one.
+    pub const REPAIRED_END: &'static [u8] = &[TABLE];
 
-    /// The key and value that store a change until a swap applies it.
-    pub fn stage(key: &[u8], value: Option<Bytes>) -> (Bytes, Bytes) {
-        let kind = if value.is_some() { STAGED_VALUE } else { STAGED_DELETION };
-        ([&[kind][..], key].concat().into(), value.unwrap_or_default())
-    }
-
-    /// The change that a [staged](Self::stage) key and value store.
-    pub fn unstage(key: &Bytes, value: Bytes) -> (Bytes, Option<Bytes>) {
-        (key.slice(1..), (key[0] == STAGED_VALUE).then_some(value))
+    /// The key that lists the timers of a record key which a repair has armed again. With an empty `key`, it is the
+    /// common prefix of all such lists.
+    pub fn rearmed(key: &[u8]) -> Vec<u8> {
+        [&[REARMED][..], key].concat()
     }
 
     /// Decodes a key; `None` if it has none of the known layouts.
@@ -381,7 +370,7 @@ mod tests {
         assert_eq!(key, b"\xf8a\0\xff\0\x01n");
         assert_eq!(StateKey::decode(&key), Some(StateKey::Entry { key: b"a\0".into(), name: "n" }));
         let row = StateKey::row(TopicId(17), b"k");
-        assert_eq!(row, b"\xf9\0\0\0\0\0\0\0\x11k");
+        assert_eq!(row, b"\xfa\0\0\0\0\0\0\0\x11k");
         assert_eq!(StateKey::decode(&row), Some(StateKey::Row { table: TopicId(17), key: b"k" }));
         let due = Due { domain: TimeDomain::Event, at: Timestamp(5), is_timer: true };
         let timer = StoredEntry { value: "v".into(), due: Some(due), hops: 2, depth: 3 };

@@ -91,7 +91,7 @@ impl Candidates {
     fn add_replays(&mut self, db: &Database) {
         let replays = db.views.replays();
         for (_, replay, _) in replays.all().filter(|(_, replay, _)| !replay.state.has_ended()) {
-            let lanes = replay.order.iter().flat_map(|order| &order.lanes);
+            let lanes = replay.order.lanes.iter();
             let inputs = lanes.flat_map(|lane| &lane.inputs).map(|input| input.source);
             // From the start, since the decisions of a deployment expire with its sources.
             for source in replay.ranges.iter().map(|range| range.source).chain(inputs) {

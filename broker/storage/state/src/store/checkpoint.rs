@@ -74,18 +74,14 @@ pub(super) async fn write(
         manifest.extend(words_of(first).into_iter().chain(words_of(last)));
         cache.objects.put(&path(&name, chunks.next().unwrap_or_default()), chunk.into())
     };
-    // The index lies between these two parts.
-    let parts = state.all().into_iter().flat_map(|lane| [(lane.clone(), false), (lane, true)]);
-    let parts: Vec<_> = parts.collect();
-    for ((source, lane), is_staged) in parts {
+    for (source, lane) in state.all() {
         let mut after = None::<Bytes>;
         loop {
             let lane = Arc::clone(&lane);
             let page = blocking(move || {
-                let first = Bound::Included(if is_staged { StateKey::STAGED_START } else { &[] });
-                let start = after.as_deref().map_or(first, Bound::Excluded);
+                let start = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
                 let index = StateKey::index_prefix(TimeDomain::ALL[0]);
-                let end = if is_staged { Bound::Unbounded } else { Bound::Excluded(&index[..1]) };
+                let end = Bound::Excluded(&index[..1]);
                 lane.page((start, end), PAGE_ENTRIES, CHUNK_BYTES / 4, &mut DiskReads::default())
             });
             let page = page.await?;

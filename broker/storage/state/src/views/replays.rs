@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use logmill_catalog::Catalog;
 use logmill_model::{DeploymentId, Error, Offset, PartitionId, RecordRef, ShardId};
-use logmill_wire::{ReplayDifference, ReplayId, ReplayMode};
+use logmill_wire::{ReplayDifference, ReplayId};
 
 use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
-use crate::internal::{ReplayProgressRecord, ReplayRange, ReplayRecord, ReplaysRecord};
+use crate::internal::{RepairRecord, ReplayProgressRecord, ReplayRecord, ReplaysRecord};
 use crate::{Precondition, Revision, RevisionKey};
 
 /// One shard's parts of spread replays, and whether each has ended.
@@ -26,6 +26,7 @@ pub struct Replays {
 pub struct Replay {
     /// `None` while its record is yet to come: compaction may leave others before it.
     record: Option<Arc<ReplayRecord>>,
+    repair: Option<RepairRecord>,
     progress: BTreeMap<PartitionId, Arc<ReplayProgressRecord>>,
     differences: BTreeMap<(PartitionId, Offset), Arc<ReplayDifference>>,
 }
@@ -36,18 +37,16 @@ impl Replay {
         self.progress.get(&partition)
     }
 
-    /// The progress on each lane that has any, by the lane's first input.
-    pub fn lanes(&self) -> impl Iterator<Item = (PartitionId, &ReplayProgressRecord)> {
-        self.progress.iter().map(|(source, progress)| (*source, &**progress))
-    }
-
     /// The first records whose outcome differs, by partition and offset.
     pub fn differences(&self) -> impl ExactSizeIterator<Item = &Arc<ReplayDifference>> {
         self.differences.values()
     }
 
     fn is_empty(&self) -> bool {
-        self.record.is_none() && self.progress.is_empty() && self.differences.is_empty()
+        self.record.is_none()
+            && self.repair.is_none()
+            && self.progress.is_empty()
+            && self.differences.is_empty()
     }
 }
 
@@ -62,26 +61,31 @@ impl Replays {
         Some((replay.record.as_ref()?, replay))
     }
 
+    pub fn record(&self, id: ReplayId) -> Option<Arc<ReplayRecord>> {
+        self.by_id.get(&id)?.record.clone()
+    }
+
+    /// The record of a repair, once it is committed.
+    pub fn repair(&self, id: ReplayId) -> Option<RepairRecord> {
+        self.by_id.get(&id)?.repair.clone()
+    }
+
     /// All replays, by id.
     pub fn all(&self) -> impl Iterator<Item = (ReplayId, &Arc<ReplayRecord>, &Replay)> {
         self.by_id.iter().filter_map(|(id, replay)| Some((*id, replay.record.as_ref()?, &**replay)))
     }
 
-    /// A live replay of a deployment that has yet to handle some records of this range.
-    pub fn live_in(
+    /// The committed repairs of a deployment, oldest first.
+    pub fn repairs_of(
         &self,
         deployment: DeploymentId,
-        ReplayRange { source, from, to }: ReplayRange,
-    ) -> Option<ReplayId> {
-        let overlaps =
-            |range: &ReplayRange| range.source == source && range.from.max(from) < range.to.min(to);
-        let mut live = self.all().filter(|(_, record, _)| {
-            record.deployment == deployment
-                && record.mode == ReplayMode::Live
-                && !record.state.has_ended()
-                && record.ranges.iter().any(overlaps)
-        });
-        live.next().map(|(id, ..)| id)
+    ) -> impl DoubleEndedIterator<Item = (ReplayId, &RepairRecord)> {
+        self.repairs().filter(move |(_, repair)| repair.deployment == deployment)
+    }
+
+    /// All committed repairs, oldest first.
+    pub fn repairs(&self) -> impl DoubleEndedIterator<Item = (ReplayId, &RepairRecord)> {
+        self.by_id.iter().filter_map(|(id, replay)| Some((*id, replay.repair.as_ref()?)))
     }
 
     /// The parts of spread replays, and whether each has ended.
@@ -137,6 +141,11 @@ impl Replays {
 
 impl Replay {
     fn deletions(&self, id: ReplayId) -> impl Iterator<Item = ReplaysRecord> {
+        self.restart(id).chain([ReplaysRecord::Replay(id, None)])
+    }
+
+    /// Tombstones for its progress and its differences.
+    pub fn restart(&self, id: ReplayId) -> impl Iterator<Item = ReplaysRecord> {
         let progress = self
             .progress
             .keys()
@@ -144,7 +153,7 @@ impl Replay {
         let differences = self.differences.keys();
         let differences =
             differences.map(move |(at, offset)| ReplaysRecord::Difference(id, *at, *offset, None));
-        progress.chain(differences).chain([ReplaysRecord::Replay(id, None)])
+        progress.chain(differences)
     }
 }
 
@@ -171,6 +180,7 @@ impl View for Replays {
 
     fn fold(&mut self, _: AppendPoint, record: ReplaysRecord) -> Option<LogChange> {
         let (ReplaysRecord::Replay(id, _)
+        | ReplaysRecord::Repair(id, _)
         | ReplaysRecord::Progress(id, ..)
         | ReplaysRecord::Difference(id, ..)) = record;
         let replay = Arc::make_mut(self.by_id.entry(id).or_default());
@@ -178,6 +188,7 @@ impl View for Replays {
             ReplaysRecord::Replay(_, record) => {
                 replay.record = record.map(|record| Arc::new(*record))
             }
+            ReplaysRecord::Repair(_, repair) => replay.repair = repair,
             ReplaysRecord::Progress(_, at, Some(progress)) => {
                 replay.progress.insert(at, Arc::new(progress));
             }
@@ -201,8 +212,7 @@ impl View for Replays {
         Some((key, Some(revision_of(progress.as_ref()))))
     }
 
-    /// A loss here halts nothing: a replay continues from its last known progress, and a live one
-    /// still leaves out what is done.
+    /// A loss here halts nothing: a replay continues from its last known progress.
     fn halted(&self, _: Option<&TopicLosses>, _: &Catalog) -> Halted {
         Halted::Nothing
     }
@@ -211,10 +221,10 @@ impl View for Replays {
 #[cfg(test)]
 mod tests {
     use logmill_model::{DeploymentSpec, ModuleDigest, ModuleLimits, Timestamp, TopicId, World};
-    use logmill_wire::{ReplayBaseline, ReplayState};
+    use logmill_wire::{ReplayBaseline, ReplayMode, ReplayState};
 
     use super::*;
-    use crate::internal::{ReplayedVersion, VersionRecord};
+    use crate::internal::{RecordedOrder, ReplayRange, ReplayedVersion, VersionRecord};
 
     const SOURCE: PartitionId = PartitionId::new(TopicId(16), 0);
 
@@ -233,13 +243,15 @@ mod tests {
             mode,
             compare: ReplayBaseline::Recorded,
             rate: None,
-            again: false,
-            failed: false,
             version: ReplayedVersion { number: 1, is_candidate: false, limits, version },
             baseline: None,
             ranges: vec![ReplayRange { source: SOURCE, from: Offset(10), to: Offset(20) }],
             removed: Vec::new(),
-            order: None,
+            order: RecordedOrder::default(),
+            moved_by: None,
+            earliest_start: None,
+            repair: None,
+            choices: None,
             created_ts,
             state,
             reason: None,
@@ -295,19 +307,5 @@ mod tests {
         replays.forget(2).into_iter().for_each(|record| fold(&mut replays, record));
         let left: Vec<u64> = replays.all().map(|(id, ..)| id.0).collect();
         assert_eq!((left, replays.next_id()), (vec![1, 4, 5], ReplayId(6)));
-    }
-
-    #[test]
-    fn live_replays_of_the_same_records_exclude_each_other_until_they_end() {
-        let mut replays = Replays::default();
-        with(&mut replays, 1, ReplayState::Running, ReplayMode::DryRun);
-        with(&mut replays, 2, ReplayState::Paused, ReplayMode::Live);
-        let live = |replays: &Replays, from, to| {
-            let range = ReplayRange { source: SOURCE, from: Offset(from), to: Offset(to) };
-            replays.live_in(DeploymentId(3), range)
-        };
-        assert_eq!((live(&replays, 19, 30), live(&replays, 20, 30)), (Some(ReplayId(2)), None));
-        with(&mut replays, 2, ReplayState::Canceled, ReplayMode::Live);
-        assert_eq!(live(&replays, 10, 20), None);
     }
 }

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use logmill_model::{Header, HttpOutput, Record, TopicName};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 /// An output of a replayed record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "OutputFields", into = "OutputFields")]
 pub struct ReplayOutput {
     /// The topic that it belongs to; `_requests` for an HTTP request.
+    #[serde(deserialize_with = "HttpOutput::deserialize_destination")]
     pub topic: TopicName,
     /// The key.
     pub key: Option<Bytes>,
@@ -42,37 +42,5 @@ impl ReplayOutput {
         let Record { key, value, mut headers, .. } = record.clone();
         headers.retain(|header| !header.is_reserved());
         Self { topic, key, value, headers }
-    }
-}
-
-/// The encoded form.
-#[derive(Serialize, Deserialize)]
-struct OutputFields {
-    #[serde(deserialize_with = "destination")]
-    topic: TopicName,
-    key: Option<Bytes>,
-    value: Option<Bytes>,
-    headers: Vec<(String, Bytes)>,
-}
-
-/// Unlike the topics that clients name, a destination may be `_requests`.
-fn destination<'de, D: Deserializer<'de>>(source: D) -> Result<TopicName, D::Error> {
-    match String::deserialize(source)?.as_str() {
-        HttpOutput::TOPIC => Ok(TopicName::requests()),
-        name => name.parse().map_err(serde::de::Error::custom),
-    }
-}
-
-impl From<OutputFields> for ReplayOutput {
-    fn from(OutputFields { topic, key, value, headers }: OutputFields) -> Self {
-        let headers = headers.into_iter().map(|(name, value)| Header::from_stored(&name, value));
-        Self { topic, key, value, headers: headers.collect() }
-    }
-}
-
-impl From<ReplayOutput> for OutputFields {
-    fn from(ReplayOutput { topic, key, value, headers }: ReplayOutput) -> Self {
-        let headers = headers.into_iter().map(|header| (header.stored_name(), header.value));
-        Self { topic, key, value, headers: headers.collect() }
     }
 }

@@ -1,0 +1,36 @@
+//! `_repairs`: the changes of repairs, one partition per deployment.
+//!
+//! It holds *pages*: CBOR arrays of any size, each split over consecutive records, of which only the last has a key.
+//! A page has no effect unless a [`RepairRecord`](super::RepairRecord) refers to it, so a repair of any size is
+//! committed by one record.
+
+use bytes::Bytes;
+use logmill_model::limits::RECORD_BYTES_MAX;
+use logmill_model::{PartitionId, Record, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use super::{Kind, RecordPosition};
+
+/// The type of a page.
+pub const REPAIR_PAGE: Kind = Kind(30, "page of a repair");
+
+/// A change that the lanes must not run without. Repeating it has no further effect.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SwapStep {
+    /// Sets or deletes keys of the state of a lane.
+    State(PartitionId, Vec<(Bytes, Option<Bytes>)>),
+    /// Claims a key for a record, as of a time.
+    Claim(Bytes, RecordPosition, Timestamp),
+    /// Closes a dead letter.
+    Close(RecordPosition),
+}
+
+/// The records of an encoded page.
+pub(crate) fn page_records(page: &Bytes) -> impl Iterator<Item = Record> {
+    let count = page.len().div_ceil(RECORD_BYTES_MAX);
+    page.chunks(RECORD_BYTES_MAX).zip(1..).map(move |(part, number)| Record {
+        key: (number == count).then(Bytes::new),
+        value: Some(page.slice_ref(part)),
+        ..Record::default()
+    })
+}
