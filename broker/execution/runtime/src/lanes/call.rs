@@ -20,7 +20,7 @@ use tokio::sync::Semaphore;
 use super::breaker::CircuitBreaker;
 use super::run::Blocker;
 use super::spec::LaneSpec;
-use super::store::{Buffered, CallClaims, CallStore, ClaimCheck};
+use super::store::{Buffered, CallClaims, ClaimCheck};
 use super::stream::transit::Transit;
 use super::stream::watermarks::{LaneActivities, is_in_future};
 use super::stream::{StreamCall, StreamContext, TIMERS, fingerprint};
@@ -36,6 +36,7 @@ use crate::request_origin::Origin;
 pub type BeforeCall = Arc<dyn Fn(&Message) -> Option<Verdict> + Send + Sync>;
 
 /// Context shared by all calls of a consumer version in one lane.
+#[derive(Clone)]
 pub struct Consumer {
     /// One for each partition that the lane reads. A stream module's timers are the first.
     pub inputs: Vec<LaneSpec>,
@@ -84,6 +85,7 @@ impl Deref for LaneContext {
 }
 
 /// A record or timer to handle.
+#[derive(Clone)]
 pub struct Call {
     pub at: InputOffset,
     /// Number of modules the record has passed through, excluding the hop of dead-lettering.
@@ -179,17 +181,6 @@ pub enum CallOutcome<T> {
 }
 
 impl CallOutcome<Writes<'_>> {
-    fn into_owned(self) -> CallOutcome<Vec<RecordWrite>> {
-        match self {
-            Self::Done(writes) => CallOutcome::Done(writes.into_owned()),
-            Self::Dropped(why) => CallOutcome::Dropped(why),
-            Self::Duplicate => CallOutcome::Duplicate,
-            Self::TooManyHops => CallOutcome::TooManyHops,
-            Self::Expired => CallOutcome::Expired,
-            Self::Failed(failure, after_ms) => CallOutcome::Failed(failure, after_ms),
-        }
-    }
-
     pub(super) fn failure(&self) -> Option<&Failure> {
         if let Self::Failed(failure, _) = self { Some(failure) } else { None }
     }
@@ -318,36 +309,10 @@ impl Consumer {
         }
     }
 
-    /// Makes one attempt on its own. An error does not count as an attempt.
-    pub fn call(
-        &self,
-        handler: &mut Option<Box<dyn Handler>>,
-        store: &CallStore<impl CallClaims>,
-        call: &Call,
-        failure: Option<Failure>,
-    ) -> Result<CallOutcome<Vec<RecordWrite>>, Blocker> {
-        if let Some(outcome) = self.prepare(&mut store.lock(), call, failure)? {
-            return Ok(outcome.into_owned());
-        }
-        let instance = self.instance(handler, call)?;
-        let mut log = |level: LogLevel, text: &str| self.log(call, level, text);
-        let state = Some(store.shared());
-        let context =
-            CallContext { now: call.now, seed: self.call_seed(call), log: &mut log, state };
-        let called = match call.timer() {
-            Some(timer) => instance.on_timer(timer, call.attempt(), context),
-            None => instance.handle(&self.attempt(call).to_message(), context),
-        };
-        handler.take_if(|instance| instance.needs_replacement());
-        let store = &mut store.lock();
-        let result = Self::returned(handler, store, called)?;
-        Ok(self.conclude(store, call, borrow(&result))?.into_owned())
-    }
-
     /// Begins an attempt. Returns its outcome if the module is not to be called: the attempt has already
     /// failed, or the record is invalid, is a duplicate or exceeds the hop limit.
     #[inline]
-    pub(crate) fn prepare(
+    pub fn prepare(
         &self,
         store: &mut Buffered<impl CallClaims>,
         call: &Call,
@@ -407,6 +372,15 @@ impl Consumer {
                 self.placed_key(store, call).map(|_| Some(key))
             }
             _ => Ok(Some(key)),
+        }
+    }
+
+    /// The key that the broker has claimed for a record that took effect.
+    pub fn claimed_key(&self, record: &EncodedRecord) -> Option<Bytes> {
+        let key = self.idempotency.key_of(record).ok()??;
+        match self.scopes_declared_keys() {
+            true => Some(fingerprints::scoped(fingerprints::from_key(record.key()?), &key).into()),
+            false => Some(key),
         }
     }
 
@@ -471,12 +445,12 @@ impl Consumer {
         Ok(stream.invalid.as_deref().cloned())
     }
 
-    pub(crate) fn log(&self, call: &Call, level: LogLevel, text: &str) {
+    pub fn log(&self, call: &Call, level: LogLevel, text: &str) {
         self.spec().log.write(call.now, level, Some(&self.attempt(call).to_message()), text);
     }
 
     /// Returns the instance, creating it if there is none.
-    pub(crate) fn instance<'h>(
+    pub fn instance<'h>(
         &self,
         handler: &'h mut Option<Box<dyn Handler>>,
         call: &Call,
@@ -495,7 +469,7 @@ impl Consumer {
     }
 
     /// Separates a module's result from an aborted call, and drops the instance if it is lost.
-    pub(crate) fn returned(
+    pub fn returned(
         handler: &mut Option<Box<dyn Handler>>,
         store: &mut Buffered<impl CallClaims>,
         called: Result<Called, Failure>,
@@ -514,9 +488,9 @@ impl Consumer {
 
     /// Ends an attempt with the module's result: logs it, and checks its outputs and the state's size.
     #[inline]
-    pub(crate) fn conclude<'a>(
+    pub fn conclude<'a>(
         &'a self,
-        store: &Buffered<impl CallClaims>,
+        store: &mut Buffered<impl CallClaims>,
         call: &Call,
         result: Result<VerdictRef<'a>, Failure>,
     ) -> Result<CallOutcome<Writes<'a>>, Blocker> {
@@ -534,7 +508,14 @@ impl Consumer {
                     Ok(_) if store.state.exceeds(self.max_state_bytes) => {
                         return Err(self.state_full());
                     }
-                    Ok(writes) => CallOutcome::Done(writes),
+                    Ok(mut writes) => {
+                        if call.stream.is_some() {
+                            let sending = call.timer().filter(|_| !writes.requests.is_empty());
+                            writes.were_sent =
+                                store.state.follow_rearmed(call.record.key(), sending)?;
+                        }
+                        CallOutcome::Done(writes)
+                    }
                     Err(failure) => self.failed(call, failure, None),
                 }
             }
@@ -580,7 +561,7 @@ impl Consumer {
         self.seed_key.for_init(self.created_ts)
     }
 
-    pub(crate) fn call_seed(&self, call: &Call) -> Seed {
+    pub fn call_seed(&self, call: &Call) -> Seed {
         let lane = self.inputs[call.at.input].policy.seed;
         let attempt = call.attempt();
         // A replay of another version gives timers other offsets.
@@ -622,7 +603,7 @@ impl Consumer {
 }
 
 /// Borrows the outputs of a module's result.
-pub(super) fn borrow(result: &Result<Verdict, Failure>) -> Result<VerdictRef<'_>, Failure> {
+pub fn borrow(result: &Result<Verdict, Failure>) -> Result<VerdictRef<'_>, Failure> {
     result.as_ref().map(|verdict| verdict.map(Output::borrowed)).map_err(Failure::clone)
 }
 

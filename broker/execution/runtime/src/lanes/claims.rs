@@ -6,7 +6,7 @@
 //! cannot deadlock.
 //!
 //! **Claims are committed only through the current table.** Lanes are stopped while it is
-//! replaced. Live replays are not, so they [pin](Claims::pin) it for each commit.
+//! replaced.
 
 mod read;
 mod ring;
@@ -14,7 +14,6 @@ mod table;
 
 use std::hint::black_box;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use hashbrown::HashTable;
@@ -22,7 +21,7 @@ use logmill_model::{DeploymentId, Offset, PartitionId, Record, Timestamp};
 use logmill_state::database::Database;
 use logmill_state::internal::{ClaimRecord, RecordPosition};
 use parking_lot::Mutex;
-use tokio::sync::{OnceCell, RwLock, RwLockReadGuard, watch};
+use tokio::sync::{OnceCell, watch};
 
 use crate::Error;
 #[cfg(doc)]
@@ -44,9 +43,6 @@ pub struct Claims {
     known: Mutex<ClaimIndex>,
     /// Notified when claims of records in flight are settled.
     settled: watch::Sender<()>,
-    is_replaced: AtomicBool,
-    /// Read-locked during each commit of a live replay. Shared with its predecessors and successors.
-    pins: Arc<RwLock<()>>,
 }
 
 #[derive(Debug)]
@@ -81,14 +77,6 @@ pub struct Claimant {
     /// The first input of its lane.
     pub(crate) lane: PartitionId,
     pub(crate) record: RecordPosition,
-    /// Whether a live replay handles the record instead of the lane.
-    pub(crate) is_replayed: bool,
-}
-
-impl Claimant {
-    fn is_same_run(&self, other: &Self) -> bool {
-        (self.lane, self.is_replayed) == (other.lane, other.is_replayed)
-    }
 }
 
 /// The result of claiming a key.
@@ -120,25 +108,10 @@ impl Claims {
         let known = Mutex::new(ClaimIndex { durable, held: HashTable::new() });
         let is_read = OnceCell::new();
         let settled = watch::Sender::new(());
-        let (is_replaced, pins) = Default::default();
-        Self { deployment, window_ms, capacity, is_read, known, settled, is_replaced, pins }
+        Self { deployment, window_ms, capacity, is_read, known, settled }
     }
 
-    /// Creates the empty set of claims that replaces this one.
-    pub(crate) fn successor(&self, window_ms: u64) -> Self {
-        // The lock of `pins` orders this before the pins that follow the successor's recovery.
-        self.is_replaced.store(true, Ordering::Relaxed);
-        Self { pins: Arc::clone(&self.pins), ..Self::new(self.deployment, window_ms) }
-    }
-
-    /// Keeps any successor from being recovered, so that it includes the caller's commit. `None` if there
-    /// already is one.
-    pub async fn pin(&self) -> Option<RwLockReadGuard<'_, ()>> {
-        let pin = self.pins.read().await;
-        (!self.is_replaced.load(Ordering::Relaxed)).then_some(pin)
-    }
-
-    pub(crate) fn window_ms(&self) -> u64 {
+    pub fn window_ms(&self) -> u64 {
         self.window_ms
     }
 
@@ -149,8 +122,6 @@ impl Claims {
     pub async fn recover(&self, db: &Database) -> Result<(), Error> {
         let Some(partition) = PartitionId::claims_of(self.deployment) else { return Ok(()) };
         let read = || async {
-            // Wait for the commits that have pinned a predecessor.
-            drop(self.pins.write().await);
             let log = &*db.log;
             let now = db.entry_time();
             let durable = read::durable(log, partition, self.window_ms, now).await?;
@@ -178,7 +149,7 @@ impl Claims {
         let mut known = self.known.lock();
         match known.claimant(key) {
             Some(claimant) if claimant == by => return ClaimLookup::Own,
-            Some(claimant) if claimant.is_same_run(&by) => {
+            Some(claimant) if claimant.lane == by.lane => {
                 return ClaimLookup::Earlier(claimant.record);
             }
             Some(_) => return ClaimLookup::Held,
@@ -202,14 +173,15 @@ impl Claims {
         self.known.lock().durable.get(key, now)
     }
 
+    /// Adds a claim that a repair has written at this offset of `_claims`.
+    pub(super) fn insert(&self, offset: Offset, time: Timestamp, key: &[u8]) {
+        self.known.lock().durable.insert(offset, time, Fingerprint::from_key(key));
+    }
+
     /// Waits until no other lane holds a key that was [held](ClaimLookup::Held).
     pub(super) async fn wait_until_free(&self, key: Fingerprint, lane: PartitionId) {
-        let is_free = |_: &()| {
-            self.known
-                .lock()
-                .claimant(key)
-                .is_none_or(|claimant| claimant.lane == lane && !claimant.is_replayed)
-        };
+        let is_free =
+            |_: &()| self.known.lock().claimant(key).is_none_or(|claimant| claimant.lane == lane);
         let mut settled = self.settled.subscribe();
         // Cannot fail: `self` owns the sender.
         let _ = settled.wait_for(is_free).await;
@@ -252,7 +224,6 @@ struct Held {
 pub struct HeldKeys {
     claims: Arc<Claims>,
     lane: PartitionId,
-    is_replayed: bool,
     keys: Vec<Held>,
     /// Number of keys that belong to the run.
     kept: usize,
@@ -262,14 +233,7 @@ pub struct HeldKeys {
 
 impl HeldKeys {
     pub fn none(claims: Arc<Claims>, lane: PartitionId) -> Self {
-        Self { claims, lane, is_replayed: false, keys: Vec::new(), kept: 0, call_bytes: 0 }
-    }
-
-    /// Creates an empty set for a live replay.
-    pub fn for_replay(claims: Arc<Claims>, lane: PartitionId) -> Self {
-        let mut held = Self::none(claims, lane);
-        held.is_replayed = true;
-        held
+        Self { claims, lane, keys: Vec::new(), kept: 0, call_bytes: 0 }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -289,7 +253,7 @@ impl HeldKeys {
         now: Timestamp,
     ) -> (Fingerprint, ClaimLookup) {
         let fingerprint = Fingerprint::from_key(&key);
-        let by = Claimant { lane: self.lane, record, is_replayed: self.is_replayed };
+        let by = Claimant { lane: self.lane, record };
         let lookup = self.claims.try_claim(fingerprint, by, now);
         if lookup == ClaimLookup::First {
             self.call_bytes += HELD_OVERHEAD_BYTES + key.len();
@@ -316,7 +280,8 @@ impl HeldKeys {
     /// The records of `_claims` that make the keys durable.
     pub fn records(&self) -> impl Iterator<Item = Record> + '_ {
         self.keys.iter().map(|Held { key, record, .. }| {
-            ClaimRecord { source: record.partition, offset: record.offset }.encode(key.clone())
+            ClaimRecord { source: record.partition, offset: record.offset, time: None }
+                .encode(key.clone())
         })
     }
 

@@ -18,16 +18,16 @@ use crate::lanes::swap::Swaps;
 pub struct DeploymentStore {
     deployment: DeploymentId,
     state: Arc<DeploymentState>,
-    pub swaps: Arc<Swaps>,
+    pub swaps: Swaps,
     /// Locked only for a lookup.
-    claims: Mutex<Option<Arc<Claims>>>,
+    pub(super) claims: Mutex<Option<Arc<Claims>>>,
 }
 
 impl DeploymentStore {
     /// Creates an empty store, to be filled by [`recover`](Self::recover).
     pub fn new(deployment: DeploymentId) -> Self {
         let state = DeploymentState::new(deployment);
-        Self { deployment, swaps: Swaps::new(Arc::clone(&state)), state, claims: Mutex::default() }
+        Self { deployment, swaps: Swaps::default(), state, claims: Mutex::default() }
     }
 
     pub fn deployment(&self) -> DeploymentId {
@@ -39,9 +39,9 @@ impl DeploymentStore {
     ///
     /// # Errors
     /// See [`DeploymentState::recover`].
-    pub async fn recover(&self, db: &Arc<Database>) -> Result<(), Error> {
+    pub async fn recover(self: &Arc<Self>, db: &Arc<Database>) -> Result<(), Error> {
         self.state.recover(db).await?;
-        self.swaps.settle(db).await
+        self.settle(db).await
     }
 
     /// See [`DeploymentState::discard`].
@@ -86,14 +86,14 @@ impl DeploymentStore {
         let claims =
             claims.get_or_insert_with(|| Arc::new(Claims::new(self.deployment, window_ms)));
         if claims.window_ms() != window_ms {
-            *claims = Arc::new(claims.successor(window_ms));
+            *claims = Arc::new(Claims::new(self.deployment, window_ms));
         }
     }
 
     /// Drops its claims. They are recovered at their next use.
     pub fn forget_claims(&self) {
         if let Some(claims) = self.claims.lock().as_mut() {
-            *claims = Arc::new(claims.successor(claims.window_ms()));
+            *claims = Arc::new(Claims::new(self.deployment, claims.window_ms()));
         }
     }
 

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use logmill_model::{
-    BatchBuilder, BatchPacker, DiskLevel, FailureReason, Offset, PartitionId, RecordView,
-    VerdictRef,
+    BatchBuilder, BatchPacker, Correction, CorrectionCause, CorrectionKind, DiskLevel,
+    FailureReason, LogLevel, Offset, PartitionId, RecordView, VerdictRef,
 };
 use logmill_state::delivery::{
     Delivery, ExpiryPolicy, InputOffset, RecordInfo, RecordWrite, Settlement,
@@ -38,7 +38,7 @@ use super::traced::{TracedAttempt, continued_request};
 use crate::limits::BROKEN_RECORDS_MAX;
 use crate::modules::handler::Handler;
 use crate::modules::instances::InstanceSlot;
-use crate::modules::outputs::{BatchAccumulator, OutputsHash, Writes};
+use crate::modules::outputs::{BatchAccumulator, Writes};
 
 pub use blocker::Blocker;
 pub(super) use budget::RunBudget;
@@ -155,7 +155,11 @@ impl Run {
         let now = self.context.clock.now();
         let spec = self.context.spec();
         self.result.outputs = BatchAccumulator::for_run();
-        self.result.decisions = Some(DecisionsRecord::new(spec.source, spec.version, now));
+        self.result.decisions = Some(DecisionsRecord {
+            had_state: !self.store.state.is_empty(),
+            history_ts: self.deliveries[0].cursor().history_ts(),
+            ..DecisionsRecord::new(spec.source, spec.version, now)
+        });
         if let Err(blocker) = self.start(batches, now) {
             self.end_before(blocker);
         }
@@ -223,7 +227,7 @@ impl Run {
         attempt: &Attempt,
         result: Result<VerdictRef<'_>, Failure>,
     ) {
-        match context.conclude(&self.store, attempt.call(), result) {
+        match context.conclude(&mut self.store, attempt.call(), result) {
             Ok(ref mut outcome) => self.settle(attempt, outcome),
             Err(blocker) => self.end_before(blocker),
         }
@@ -325,28 +329,60 @@ impl Run {
         traced: Option<&TracedAttempt>,
     ) -> Option<u32> {
         let trace = traced.map(TracedAttempt::header);
-        let Writes { outputs, requests } = writes;
-        let mut hash = OutputsHash::default();
+        let hash = match &mut self.result.decisions {
+            Some(decisions) if writes.count() > 1 => {
+                writes.hash_each(|own| decisions.output_hashes.push(own))
+            }
+            _ => writes.hash(),
+        };
+        let Writes { outputs, requests, were_sent } = writes;
         for (grant, write) in outputs {
-            hash.add_borrowed(write);
             let continued = trace.as_ref().and_then(|trace| write.with_default_header(trace));
             let write = continued.as_ref().unwrap_or(write);
             let topic = self.topics[*grant].as_ref().expect("a missing topic blocks the run");
+            if let Some((due, decisions)) = write.deliver_at.zip(self.result.decisions.as_mut()) {
+                decisions.delayed.push((topic.id, due));
+            }
             self.written.push(self.result.outputs.add_borrowed(topic, write, call.at.offset.0));
         }
-        if !requests.is_empty() {
+        if *were_sent {
+            requests.iter().for_each(|request| self.withhold(call, request));
+        } else if !requests.is_empty() {
             let reset_ts = self.deliveries[call.at.input].cursor().reset_ts;
             self.context.origin(call, reset_ts).attach(requests);
             let source = call.record.to_record();
             for request in requests {
-                hash.add(request);
                 self.write(
                     call,
                     continued_request(request, &source, traced).as_ref().unwrap_or(request),
                 );
             }
         }
-        hash.take()
+        hash
+    }
+
+    /// Appends an HTTP request as a correction, in place of the one that a repair has retracted.
+    fn withhold(&mut self, call: &Call, request: &RecordWrite) {
+        let text = "withheld an HTTP request, because this timer has sent one before a repair armed it again";
+        self.context.log(call, LogLevel::Warn, text);
+        let spec = self.context.spec();
+        let Some(topic) = self.catalog.corrections_of(&spec.deployment) else { return };
+        let correction = Correction {
+            kind: CorrectionKind::Add,
+            destination: request.topic.to_string(),
+            cause: CorrectionCause {
+                topic: spec.topic.to_string(),
+                partition: spec.source.index,
+                offset: Some(call.at.offset),
+                key: call.timer().map(|timer| timer.key.clone()),
+                timer: call.timer().map(|timer| (timer.entry.name.clone(), timer.at)),
+            },
+            repair: None,
+            is_emitted: false,
+            deliver_at: None,
+            content: Some(request.record.clone()),
+        };
+        self.write(call, &RecordWrite::new(topic.clone(), correction.to_record(), request.hops));
     }
 
     /// Appends a dead letter or an HTTP request.

@@ -8,6 +8,7 @@ mod backend;
 mod claims;
 mod due;
 mod read_ahead;
+mod rearmed;
 mod state;
 mod table;
 
@@ -19,9 +20,8 @@ use logmill_state::database::Database;
 use logmill_state::internal::{DecisionsRecord, RecordPosition};
 use logmill_state::store::{LaneState, StateChanges};
 use logmill_state::views::catalog::CatalogCopy;
-use logmill_wasm::{Claim, Failure, SharedStateBackend, StateLimitExceeded};
+use logmill_wasm::{Claim, Failure, StateLimitExceeded};
 use logmill_wire::Decision;
-use parking_lot::{Mutex, MutexGuard};
 
 use super::stream::{StreamCall, StreamContext};
 use crate::Error;
@@ -66,9 +66,6 @@ pub(crate) struct LaneStore {
     pub(crate) claims: Arc<Claims>,
     read_claims: Arc<ReadClaims>,
 }
-
-/// The store of a replay, which shares it with each call of its module.
-pub struct CallStore<C>(Arc<Mutex<Buffered<C>>>);
 
 /// The store of a run.
 pub(crate) type RunStore = Buffered<ClaimBuffer>;
@@ -164,22 +161,6 @@ impl LaneStore {
     ) -> Result<(), Error> {
         let read_claims = Arc::make_mut(&mut self.read_claims);
         read_claims.read(&self.db, self.id.deployment, record, position).await
-    }
-}
-
-impl<C: CallClaims> CallStore<C> {
-    pub fn from_parts(state: StateBuffer, claims: C) -> Self {
-        Self(Arc::new(Mutex::new(Buffered::new(state, claims))))
-    }
-
-    /// The state and the claims, for the module.
-    pub fn shared(&self) -> SharedStateBackend {
-        // Not `Arc::clone`, which would need the type of the result.
-        self.0.clone()
-    }
-
-    pub fn lock(&self) -> MutexGuard<'_, Buffered<C>> {
-        self.0.lock()
     }
 }
 
@@ -293,7 +274,7 @@ pub fn kept(decision: Decision) -> Kept {
 }
 
 impl<C> Buffered<C> {
-    fn new(state: StateBuffer, claims: C) -> Self {
+    pub fn new(state: StateBuffer, claims: C) -> Self {
         let (stream, entry_key, entry_value, used) = Default::default();
         let (read_error, is_spread, catalog, scope) = Default::default();
         Self {

@@ -150,7 +150,7 @@ impl StreamCall {
 
 /// Identifies a timer by key, name and time. Unlike its offset, this is the same in a replay and after a
 /// restore.
-pub(crate) fn fingerprint(timer: &Timer) -> u64 {
+pub fn fingerprint(timer: &Timer) -> u64 {
     let entry = StateKey::entry(&timer.key, &timer.entry.name);
     key_hash(Some(&StateKey::index(timer.due(), &entry)), Offset::ZERO)
 }

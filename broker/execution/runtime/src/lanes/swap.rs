@@ -1,152 +1,151 @@
-//! Replaces the state of a deployment's stopped lanes atomically, although that takes many commits.
+//! Applies a repair to a deployment's stopped lanes atomically, although that takes many commits.
 //!
-//! The changes are first logged as *staged* keys, which no module or query reads. One more key, the
-//! *mark*, commits them. Settling moves staged keys to their places if there is a mark,
-//! deletes them otherwise, and deletes the mark last. It is part of every recovery, so a swap continues
-//! after a crash.
-//!
-//! Settling writes every changed key while the lanes are stopped. Staging while they run would therefore only
-//! shorten the pause, and not make it independent of the number of changes.
+//! The repair first logs its [`SwapStep`]s in `_repairs`, and then commits them with one record. Applying them is part
+//! of every recovery, which lanes and readers wait for, so a swap continues after a crash.
 
-use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use bytes::Bytes;
-use logmill_model::PartitionId;
+use logmill_model::{PartitionId, RecordBatch, Timestamp};
 use logmill_state::database::Database;
-use logmill_state::internal::StateKey;
-use logmill_state::store::{DeploymentState, DiskReads, LaneState, StateUnavailable};
-use tokio::sync::{Mutex, OwnedMutexGuard};
+use logmill_state::internal::{
+    ClaimRecord, RecordPosition, RepairPhase, RepairRecord, ReplaysRecord, SwapStep,
+};
+use logmill_state::{Append, Commit};
+use logmill_wire::DeadLetterStatus;
+use tokio::sync::Mutex;
 
-use crate::limits::{SWAP_PAGE_BYTES, SWAP_PAGE_KEYS};
+use super::deployment_store::DeploymentStore;
 use crate::{Error, StateError};
 
 /// The swaps of one deployment.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Swaps {
-    state: Arc<DeploymentState>,
-    /// Held to stage or settle.
-    lock: Arc<Mutex<()>>,
-    /// Whether the state is known to have no staged keys and no mark.
+    /// Held to commit or apply one.
+    lock: Mutex<()>,
+    /// Whether none is known to be committed and not applied.
     is_settled: AtomicBool,
     begun: AtomicU64,
 }
 
-/// A swap that is being staged. After it is dropped, the state must be recovered.
-pub struct Swap {
-    state: Arc<DeploymentState>,
-    _lock: OwnedMutexGuard<()>,
-}
-
 impl Swaps {
-    pub(super) fn new(state: Arc<DeploymentState>) -> Arc<Self> {
-        let (lock, is_settled, begun) = Default::default();
-        Arc::new(Self { state, lock, is_settled, begun })
-    }
-
     pub(super) fn is_settled(&self) -> bool {
         self.is_settled.load(SeqCst)
     }
 
-    /// The number of swaps that have begun. A reader that finds it unchanged after recovering and reading
-    /// the state has not seen a part of a swap.
+    /// The number of swaps that have begun. A reader that finds it unchanged after recovering and reading the state
+    /// has not seen a part of a swap.
     pub fn begun(&self) -> u64 {
         self.begun.load(SeqCst)
     }
 
-    /// Begins a swap. The state must be recovered, and no lane may run until it is recovered again.
-    pub async fn begin(&self) -> Swap {
-        let lock = Arc::clone(&self.lock).lock_owned().await;
+    /// Commits the records of a repair. The lanes must be stopped.
+    pub async fn commit(&self, db: &Database, records: &[ReplaysRecord]) -> Result<(), Error> {
+        let _lock = self.lock.lock().await;
         self.is_settled.store(false, SeqCst);
         self.begun.fetch_add(1, SeqCst);
-        Swap { state: Arc::clone(&self.state), _lock: lock }
+        commit(db, records).await
     }
+}
 
-    /// Completes or discards the last swap. Once begun, this continues even if the future is dropped.
+impl DeploymentStore {
+    /// Applies the swap that is committed, if any. Once begun, this continues even if the future is dropped.
     pub(super) async fn settle(self: &Arc<Self>, db: &Arc<Database>) -> Result<(), Error> {
-        if self.is_settled() {
+        if self.swaps.is_settled() {
             return Ok(());
         }
-        let lock = Arc::clone(&self.lock).lock_owned().await;
-        let this = Arc::clone(self);
-        let db = Arc::clone(db);
-        let settled = tokio::spawn(async move {
-            let _lock = lock;
-            if !this.is_settled() {
-                this.settle_lanes(&db).await?;
-                this.is_settled.store(true, SeqCst);
-            }
-            Ok(())
-        });
+        let (store, db) = (Arc::clone(self), Arc::clone(db));
+        let settled = tokio::spawn(async move { store.swap(&db).await });
         settled.await.map_err(|_| StateError::Panicked("a swap of module state panicked"))?
     }
 
-    async fn settle_lanes(&self, db: &Database) -> Result<(), Error> {
-        let mut lanes = self.state.all();
-        lanes.retain(|(_, lane)| lane.bytes() > 0);
-        let mut marked = None;
-        for (source, lane) in &lanes {
-            if read(lane, |lane, reads| lane.get(StateKey::SWAP_MARK, reads)).await?.is_some() {
-                marked = Some(*source);
-            }
-        }
-        for (source, lane) in &lanes {
-            let mut after = None::<Bytes>;
-            loop {
-                let page = read(lane, move |lane, reads| {
-                    let first = Bound::Included(StateKey::STAGED_START);
-                    let start = after.as_deref().map_or(first, Bound::Excluded);
-                    let range = (start, Bound::Excluded(StateKey::SWAP_MARK));
-                    lane.scan(range, SWAP_PAGE_KEYS, SWAP_PAGE_BYTES, reads)
-                });
-                let page = page.await?;
-                let Some((last, _)) = page.last() else { break };
-                after = Some(last.clone());
-                let mut changes = Vec::new();
-                // A staged key is deleted after its change, which a crash may therefore repeat.
-                for (key, value) in page {
-                    changes.extend(marked.map(|_| StateKey::unstage(&key, value)));
-                    changes.push((key, None));
+    async fn swap(&self, db: &Database) -> Result<(), Error> {
+        let _lock = self.swaps.lock.lock().await;
+        let last = db
+            .views
+            .replays()
+            .repairs_of(self.deployment())
+            .next_back()
+            .map(|(id, repair)| (id, repair.clone()));
+        if let Some((id, repair)) = last.filter(|(_, repair)| repair.phase == RepairPhase::Swapping)
+        {
+            let mut next = repair.swap.start;
+            while next < repair.swap.end {
+                let (mut claims, mut closed) = (Vec::new(), Vec::new());
+                for step in db.read_page(self.deployment(), &mut next).await? {
+                    match step {
+                        SwapStep::State(lane, changes) => self.write(db, lane, changes).await?,
+                        SwapStep::Claim(key, record, time) => claims.push((key, record, time)),
+                        SwapStep::Close(dead_letter) => closed.push(dead_letter),
+                    }
                 }
-                self.state.write(db, *source, changes).await?;
+                self.claim(db, &claims).await?;
+                close(db, &closed).await?;
             }
+            let phase = RepairPhase::Publishing(repair.amendments.start, 0);
+            commit(
+                db,
+                &[ReplaysRecord::Repair(
+                    id,
+                    Some(RepairRecord { phase, swapped_ts: Some(db.entry_time()), ..repair }),
+                )],
+            )
+            .await?;
         }
-        let Some(source) = marked else { return Ok(()) };
-        Ok(self
-            .state
-            .write(db, source, vec![(Bytes::from_static(StateKey::SWAP_MARK), None)])
-            .await?)
+        self.swaps.is_settled.store(true, SeqCst);
+        Ok(())
     }
-}
 
-impl Swap {
-    /// Logs changes of a lane that take effect if the swap is committed.
-    pub async fn stage(
+    async fn claim(
         &self,
         db: &Database,
-        lane: PartitionId,
-        changes: Vec<(Bytes, Option<Bytes>)>,
+        keys: &[(Bytes, RecordPosition, Timestamp)],
     ) -> Result<(), Error> {
-        let staged = changes.into_iter().map(|(key, value)| StateKey::stage(&key, value));
-        let staged = staged.map(|(key, value)| (key, Some(value))).collect();
-        Ok(self.state.write(db, lane, staged).await?)
-    }
-
-    /// Commits the staged changes of all lanes, with a mark in one of them.
-    pub async fn commit(self, db: &Database, lane: PartitionId) -> Result<(), Error> {
-        let mark = (Bytes::from_static(StateKey::SWAP_MARK), Some(Bytes::new()));
-        Ok(self.state.write(db, lane, vec![mark]).await?)
+        let partition = PartitionId::claims_of(self.deployment()).filter(|_| !keys.is_empty());
+        let Some(partition) = partition else { return Ok(()) };
+        let records = keys.iter().map(|(key, record, time)| {
+            ClaimRecord { source: record.partition, offset: record.offset, time: Some(*time) }
+                .encode(key.clone())
+        });
+        let appends = RecordBatch::pack(records)?
+            .into_iter()
+            .map(|batch| Append::new(partition, batch))
+            .collect();
+        let mut offset = db.commit(Commit { appends, ..Commit::default() }).await?.base_offsets[0];
+        let Some(claims) = self.claims.lock().clone() else { return Ok(()) };
+        claims.recover(db).await?;
+        for (key, _, time) in keys {
+            claims.insert(offset, *time, key);
+            offset = offset.next();
+        }
+        Ok(())
     }
 }
 
-/// Reads a state on a blocking thread.
-async fn read<T: Send + 'static>(
-    lane: &Arc<LaneState>,
-    read: impl FnOnce(&LaneState, &mut DiskReads) -> Result<T, StateUnavailable> + Send + 'static,
-) -> Result<T, Error> {
-    let lane = Arc::clone(lane);
-    let result = tokio::task::spawn_blocking(move || read(&lane, &mut DiskReads::default()));
-    Ok(result.await.map_err(|_| StateError::ShuttingDown)??)
+async fn close(db: &Database, dead_letters: &[RecordPosition]) -> Result<(), Error> {
+    if dead_letters.is_empty() {
+        return Ok(());
+    }
+    loop {
+        let marking = db
+            .views
+            .dead_letters()
+            .mark(dead_letters.iter().copied(), DeadLetterStatus::Redriven)?;
+        let preconditions = vec![marking.precondition];
+        match db
+            .commit(Commit { appends: marking.appends, preconditions, ..Commit::default() })
+            .await
+        {
+            // Dead letters of another deployment were marked first.
+            Err(error) if error.is_conflict() => {}
+            result => return Ok(result.map(drop)?),
+        }
+    }
+}
+
+async fn commit(db: &Database, records: &[ReplaysRecord]) -> Result<(), Error> {
+    db.commit(Commit { appends: ReplaysRecord::appends(records)?, ..Commit::default() }).await?;
+    Ok(())
 }

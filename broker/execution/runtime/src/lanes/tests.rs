@@ -97,19 +97,6 @@ thread_local! {
 }
 
 impl<T: Fake> Handler for T {
-    fn handle(&mut self, _: &Message, _: CallContext<'_>) -> Result<Called, Failure> {
-        unreachable!("a lane makes only batch calls")
-    }
-
-    fn on_timer(
-        &mut self,
-        _: &logmill_model::Timer,
-        _: u32,
-        _: CallContext<'_>,
-    ) -> Result<Called, Failure> {
-        unreachable!("a lane makes only batch calls")
-    }
-
     fn handle_batch(
         &mut self,
         mut driver: Box<dyn BatchDriver>,

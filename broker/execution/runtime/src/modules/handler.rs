@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use logmill_model::{LogLevel, Message, ModuleLimits, Timer, Timestamp, World};
+use logmill_model::{LogLevel, ModuleLimits, Timestamp, World};
 use logmill_wasm::{
     BatchDriver, CallContext, Called, CancelFlag, Failure, Instance, InstanceOptions, Limits,
     Module,
@@ -14,17 +14,6 @@ use crate::modules::seed::SeedKey;
 
 /// One instance of a consumer.
 pub trait Handler: Send {
-    /// Handles one record.
-    fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure>;
-
-    /// Handles one timer of a stream module.
-    fn on_timer(
-        &mut self,
-        timer: &Timer,
-        attempt: u32,
-        call: CallContext<'_>,
-    ) -> Result<Called, Failure>;
-
     /// See [`Instance::handle_batch`].
     fn handle_batch(
         &mut self,
@@ -54,19 +43,6 @@ pub(crate) trait HandlerFactory: Send + Sync {
 }
 
 impl Handler for Instance {
-    fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
-        Self::handle(self, message, call)
-    }
-
-    fn on_timer(
-        &mut self,
-        timer: &Timer,
-        attempt: u32,
-        call: CallContext<'_>,
-    ) -> Result<Called, Failure> {
-        Self::on_timer(self, timer, attempt, call)
-    }
-
     fn handle_batch(
         &mut self,
         driver: Box<dyn BatchDriver>,

@@ -56,10 +56,26 @@ pub struct Writes<'a> {
     pub(crate) outputs: Vec<(usize, WriteRef<'a>)>,
     /// The HTTP requests, which follow them.
     pub(crate) requests: Vec<RecordWrite>,
+    /// Whether their timer has sent its requests before a repair armed it again.
+    pub(crate) were_sent: bool,
 }
 
 impl Writes<'_> {
-    pub(crate) fn count(&self) -> usize {
+    /// Their [`OutputsHash`].
+    pub fn hash(&self) -> Option<u32> {
+        self.hash_each(|_| {})
+    }
+
+    /// As [`hash`](Self::hash), and visits that of each one.
+    #[inline]
+    pub(crate) fn hash_each(&self, mut visit: impl FnMut(u32)) -> Option<u32> {
+        let mut hash = OutputsHash::default();
+        self.outputs.iter().for_each(|(_, write)| visit(hash.add_borrowed(write)));
+        self.requests.iter().for_each(|request| visit(hash.add(request)));
+        hash.take()
+    }
+
+    pub fn count(&self) -> usize {
         self.outputs.len() + self.requests.len()
     }
 
@@ -85,8 +101,6 @@ pub struct Grants {
     /// Sorted.
     by_name: Vec<(String, TopicName)>,
     http: Arc<HttpAccess>,
-    /// Whether an output keeps a due time that has passed, so that a live replay can compare it.
-    pub keeps_past_due_times: bool,
 }
 
 impl Grants {
@@ -98,7 +112,6 @@ impl Grants {
                 .sorted()
                 .collect(),
             http: Arc::default(),
-            keeps_past_due_times: false,
         }
     }
 
@@ -159,8 +172,11 @@ impl Grants {
         input_ts: Timestamp,
         now: Timestamp,
     ) -> Result<Writes<'a>, Failure> {
-        let mut writes =
-            Writes { outputs: Vec::with_capacity(outputs.len()), requests: Vec::new() };
+        let mut writes = Writes {
+            outputs: Vec::with_capacity(outputs.len()),
+            requests: Vec::new(),
+            were_sent: false,
+        };
         for (index, OutputRef { topic, mut record }) in outputs.into_iter().enumerate() {
             if topic == Some(HttpOutput::TOPIC) {
                 record.create_ts = now;
@@ -174,7 +190,7 @@ impl Grants {
             let mut write =
                 WriteRef { topic, record, hops, deliver_at: None, has_custom_time: false };
             if !write.record.headers.is_empty() {
-                self.apply_controls(
+                Self::apply_controls(
                     index,
                     &mut write,
                     input.find_header(Idempotency::HEADER),
@@ -189,7 +205,6 @@ impl Grants {
 
     /// Interprets the control headers of an output that has the create time of its input.
     fn apply_controls(
-        &self,
         index: usize,
         write: &mut WriteRef<'_>,
         input_key: Option<&[u8]>,
@@ -204,7 +219,7 @@ impl Grants {
         let default_ts = due.filter(|due| *due > now.min(*create_ts)).unwrap_or(*create_ts);
         *create_ts = take_time(index, headers, Header::CREATE_TIME)?.unwrap_or(default_ts);
         write.has_custom_time = *create_ts != default_ts;
-        write.deliver_at = due.filter(|due| *due > now || self.keeps_past_due_times);
+        write.deliver_at = due.filter(|due| *due > now);
         for header in headers {
             if header.is_invalid_ttl() {
                 let what = "has a bad ttl header; use milliseconds or a duration such as 30s";
@@ -288,46 +303,49 @@ fn output_failure(reason: FailureReason, detail: String) -> Failure {
 }
 
 /// A hash of a record's outputs: topics, keys, values, headers and the times that the module has set, in
-/// order. The low 32 bits of a chain of XXH3, in which each field's hash seeds the next.
+/// order. The low 32 bits of a chain of XXH3, in which each field's hash seeds the next. That of a single output is also that of its record.
 #[derive(Debug, Default)]
-pub struct OutputsHash(Option<u64>);
+pub struct OutputsHash(Option<u32>);
 
 impl OutputsHash {
-    pub fn add(&mut self, write: &RecordWrite) {
-        self.add_borrowed(&write.into());
+    /// Adds an output, and returns its own hash.
+    pub fn add(&mut self, write: &RecordWrite) -> u32 {
+        self.add_borrowed(&write.into())
     }
 
     #[inline]
-    pub(crate) fn add_borrowed(&mut self, write: &WriteRef<'_>) {
+    #[expect(clippy::cast_possible_truncation, reason = "the low bits are stored")]
+    pub(crate) fn add_borrowed(&mut self, write: &WriteRef<'_>) -> u32 {
         let RecordParts { key, value, headers, create_ts } = &write.record;
-        self.field(Some(write.topic.as_str().as_bytes()));
-        self.field(*key);
-        self.field(*value);
+        let mut hash = 0_u64;
+        let mut field = |bytes: Option<&[u8]>| {
+            hash =
+                bytes.map_or_else(|| hash.wrapping_add(1), |bytes| xxh3_64_with_seed(bytes, hash));
+        };
+        field(Some(write.topic.as_str().as_bytes()));
+        field(*key);
+        field(*value);
         // Skip the broker's own headers, which a dry run does not add.
         for header in headers.iter().filter(|header| !header.is_reserved()) {
-            self.field(Some(header.name.as_bytes()));
-            self.field(Some(header.value));
+            field(Some(header.name.as_bytes()));
+            field(Some(header.value));
         }
         if write.has_custom_time {
-            self.field(Some(Header::CREATE_TIME.as_bytes()));
-            self.field(Some(&create_ts.0.to_le_bytes()));
+            field(Some(Header::CREATE_TIME.as_bytes()));
+            field(Some(&create_ts.0.to_le_bytes()));
         }
         if let Some(time) = write.deliver_at {
-            self.field(Some(&time.0.to_le_bytes()));
+            field(Some(&time.0.to_le_bytes()));
         }
-    }
-
-    #[inline]
-    fn field(&mut self, bytes: Option<&[u8]>) {
-        let seed = self.0.unwrap_or_default();
-        self.0 = Some(
-            bytes.map_or_else(|| seed.wrapping_add(1), |bytes| xxh3_64_with_seed(bytes, seed)),
-        );
+        self.0 =
+            Some(self.0.map_or(hash, |earlier| xxh3_64_with_seed(&earlier.to_le_bytes(), hash))
+                as u32);
+        hash as u32
     }
 
     /// Returns the hash, or None without outputs, and starts the next record's.
     pub fn take(&mut self) -> Option<u32> {
-        self.0.take().map(|hash| hash as u32)
+        self.0.take()
     }
 }
 
@@ -601,7 +619,9 @@ mod tests {
     fn equal_outputs_have_equal_hashes_regardless_of_an_inherited_time() {
         let hash = |writes: &[RecordWrite]| {
             let mut hash = OutputsHash::default();
-            writes.iter().for_each(|write| hash.add(write));
+            for write in writes {
+                hash.add(write);
+            }
             hash.take()
         };
         let write = |topic: &str, key: Option<&str>, value: Option<&str>, at| {

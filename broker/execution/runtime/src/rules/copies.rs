@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::time::Instant;
 
+use logmill_catalog::Role;
 use logmill_matching::MatchInput;
 use logmill_matching::bindings::{
     Destinations, NoQueue, NoRoute, RouteFailures, destinations_until,
@@ -59,7 +60,7 @@ pub(super) struct Copier<'a> {
     bytes: usize,
     /// Whether the commit has only one record for the users' topics.
     is_lone: bool,
-    /// Size of its appends to internal topics, in bytes.
+    /// Size of its appends to internal topics and of its corrections, in bytes.
     internal_bytes: usize,
     started: Instant,
     /// Whether a skipped copy was logged. Once per commit is enough.
@@ -118,7 +119,14 @@ impl<'a> Copier<'a> {
     ) -> Result<(BatchAccumulator, Vec<Copied>), Error> {
         let routed = appends.iter().filter(|append| append.sources.is_some());
         let is_transactional = appends.iter().any(|append| append.transaction.is_some());
-        let is_internal = |append: &&Append| append.partition.topic.is_internal();
+        let is_internal = |append: &&Append| {
+            let topic = append.partition.topic;
+            // An output that a repair emits is never without its correction.
+            let is_correction = |name| {
+                table.catalog.has_user(name, Role::Corrections) && table.first_of(name).is_none()
+            };
+            topic.is_internal() || table.catalog.topic_name(topic).is_some_and(is_correction)
+        };
         let internal = appends.iter().filter(is_internal);
         let external = appends.iter().filter(|append| !is_internal(append));
         let mut copier = Self {

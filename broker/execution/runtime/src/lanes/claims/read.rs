@@ -32,15 +32,16 @@ pub(super) async fn durable(
 }
 
 impl View for Table {
-    type Record = Fingerprint;
+    type Record = (Fingerprint, Option<Timestamp>);
 
-    fn decode(record: RecordRef<'_>) -> Result<Fingerprint, logmill_model::Error> {
-        ClaimRecord::decode(record.key, record.value).map(|(key, _)| Fingerprint::from_key(key))
+    fn decode(record: RecordRef<'_>) -> Result<Self::Record, logmill_model::Error> {
+        ClaimRecord::decode(record.key, record.value)
+            .map(|(key, claim)| (Fingerprint::from_key(key), claim.time))
     }
 
-    fn fold(&mut self, at: AppendPoint, key: Fingerprint) -> Option<LogChange> {
+    fn fold(&mut self, at: AppendPoint, (key, time): Self::Record) -> Option<LogChange> {
         self.continue_at(at.offset);
-        self.insert(at.offset, at.time, key);
+        self.insert(at.offset, time.unwrap_or(at.time), key);
         None
     }
 }
@@ -79,7 +80,7 @@ impl Claimants {
             let batches = self.db.log.read_tail(self.partition?, position, 1)?;
             claim_at(batches.first()?, position).ok()
         };
-        let ClaimRecord { source, offset } = known.or_else(in_memory)?;
+        let ClaimRecord { source, offset, .. } = known.or_else(in_memory)?;
         Some(RecordPosition { partition: source, offset })
     }
 

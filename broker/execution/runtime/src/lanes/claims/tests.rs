@@ -2,11 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
-use logmill_log::MemoryStore;
 use logmill_model::TopicId;
-use logmill_state::clock::Clock;
-use logmill_state::testing::Disk as _;
 use tokio::time::timeout;
 
 use super::*;
@@ -125,32 +121,15 @@ async fn a_lane_stops_waiting_for_a_key_when_its_holder_commits_or_fails() {
 }
 
 #[tokio::test]
-async fn forgotten_claims_cannot_be_pinned_and_their_successor_waits_for_earlier_pins() {
-    let (log, state) = MemoryStore::default().open_log().unwrap();
-    let db = Database::start(log, state, Clock::machine(), Duration::MAX, None).db;
-    let store = DeploymentStore::new(DeploymentId(3));
-    let old = store.claims(WINDOW_MS);
-    let pin = old.pin().await.unwrap();
-    store.forget_claims();
-    assert!(old.pin().await.is_none());
-    let new = store.claims(WINDOW_MS);
-    assert!(new.recover(&db).now_or_never().is_none());
-    drop(pin);
-    new.recover(&db).await.unwrap();
-    assert!(new.pin().await.is_some());
-    db.sequencer.close().await.unwrap();
-}
-
-#[tokio::test]
 async fn a_reader_with_an_outdated_window_does_not_replace_the_claims_of_the_lanes() {
     let store = DeploymentStore::new(DeploymentId(3));
     let before_deploy = store.claims(WINDOW_MS);
     store.set_window(2 * WINDOW_MS);
     let of_lanes = store.claims(2 * WINDOW_MS);
     assert_eq!(of_lanes.window_ms(), 2 * WINDOW_MS);
-    assert!(before_deploy.pin().await.is_none());
+    assert!(!Arc::ptr_eq(&before_deploy, &of_lanes));
     assert!(Arc::ptr_eq(&store.claims(WINDOW_MS), &of_lanes));
     // A restart with the same window keeps them loaded.
     store.set_window(2 * WINDOW_MS);
-    assert!(of_lanes.pin().await.is_some());
+    assert!(Arc::ptr_eq(&store.claims(WINDOW_MS), &of_lanes));
 }

@@ -31,6 +31,8 @@ pub struct DueEntries {
     /// The index keys of held entries by the hash of their parked key. Some may be obsolete.
     held: HashMap<u64, BTreeSet<IndexKey>>,
     held_bytes: usize,
+    /// Whether the state may list timers that a repair has armed again; `None` until that is read.
+    pub(super) has_rearmed: Option<bool>,
 }
 
 /// All index keys of one clock up to `end`, except those of held entries.
@@ -247,6 +249,75 @@ impl StateBuffer {
             self.due.held_bytes -= size(&index);
         }
         Ok(None)
+    }
+
+    /// As [`next_due_of`](Self::next_due_of), for the entries of one record key up to the timer `until`. For a replay,
+    /// in which any number of entries of other keys may be overdue.
+    pub fn next_due_of_key(
+        &mut self,
+        key: &[u8],
+        clocks: Clocks,
+        until: Option<&Timer>,
+        key_hash_of: impl Fn(&[u8]) -> u64,
+    ) -> Result<Option<DueEntry>, ReadError> {
+        if self.due.held.is_empty() && !self.due.has_due(clocks) && !self.due.needs_refill() {
+            return Ok(None);
+        }
+        let prefix = StateKey::entry(key, "");
+        let until = until.map(|timer| (timer.at, StateKey::entry(key, &timer.entry.name)));
+        let is_reached = |index: &IndexKey| {
+            until.as_ref().is_none_or(|(at, entry)| (index.at, &index.entry[..]) <= (*at, entry))
+        };
+        loop {
+            let mut first = None;
+            while let Some(index) = self.first_due(clocks)?.filter(is_reached) {
+                if index.entry.starts_with(&prefix) {
+                    first = Some(index);
+                    break;
+                }
+                if self.due.is_held_full() {
+                    self.visit_entries(key, |entry, stored| {
+                        let index =
+                            stored.due.map(|due| IndexKey::new((due.domain, due.at), entry));
+                        first = earliest_due([first.as_ref(), index.as_ref()], clocks).cloned();
+                    })?;
+                    break;
+                }
+                self.due.hold(key_hash_of(&record_key(&index)), index);
+            }
+            let key_hash = key_hash_of(key);
+            let held = self
+                .due
+                .held
+                .get(&key_hash)
+                .and_then(|keys| earliest_due(first_of_each(keys), clocks));
+            let first = earliest_due([first.as_ref(), held], clocks).cloned();
+            let Some(index) = first.filter(is_reached) else { return Ok(None) };
+            if let Some(entry) = self.load(&index)? {
+                return Ok(Some(entry));
+            }
+            self.due.window(index.domain).remove(&index);
+            if self.due.held.get_mut(&key_hash).is_some_and(|keys| keys.remove(&index)) {
+                self.due.held_bytes -= size(&index);
+            }
+        }
+    }
+
+    /// Passes each entry of a record key to `visit`, with its encoded key.
+    pub(super) fn visit_entries(
+        &mut self,
+        key: &[u8],
+        mut visit: impl FnMut(&[u8], StoredEntry),
+    ) -> Result<(), ReadError> {
+        let prefix = StateKey::entry(key, "");
+        let mut page = self.scan(&prefix, None, REFILL_MAX, DUE_WINDOW_BYTES)?;
+        while let Some((last, _)) = page.last() {
+            for (entry, value) in &page {
+                visit(entry, StoredEntry::decode(value)?);
+            }
+            page = self.scan(&prefix, Some(last), REFILL_MAX, DUE_WINDOW_BYTES)?;
+        }
+        Ok(())
     }
 
     /// The first index key that is due and not held.

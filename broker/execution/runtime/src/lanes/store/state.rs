@@ -241,9 +241,17 @@ impl StateBuffer {
         (self.table.take(), self.state_bytes)
     }
 
-    /// Declares that the changes that were taken are applied to the lane's state.
-    pub fn mark_applied(&mut self) {
-        self.table = Table::default();
+    /// Applies the changes that were kept to the lane's state, which must be private, and returns them.
+    pub fn apply(&mut self) -> Result<StateChanges, ReadError> {
+        let (changes, bytes) = self.take();
+        self.lane.absorb(&changes, bytes)?;
+        self.table.set_pending(0);
+        Ok(changes)
+    }
+
+    /// Whether the state has no key, as of the settled records.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.state_bytes == 0
     }
 }
 

@@ -399,7 +399,7 @@ async fn lanes_that_may_have_lost_a_claim_are_halted_until_the_loss_is_accepted(
         assert!(bench.run_all([bench.lane_of(Arc::clone(&module))]).await);
     }
     bench.close().await;
-    let claim = ClaimRecord { source: SOURCE, offset: Offset(0) }.encode("key0".into());
+    let claim = ClaimRecord { source: SOURCE, offset: Offset(0), time: None }.encode("key0".into());
     damage(&storage, &[&claim.key.unwrap()[..], &claim.value.unwrap()].concat());
     let bench = Bench::open(&storage).declared();
     bench.send(SOURCE, keys(|at| at)).await;

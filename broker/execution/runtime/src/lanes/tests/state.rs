@@ -77,7 +77,7 @@ async fn check(bench: &Bench) {
     let counted = counts.into_iter().map(|(key, count)| (key, count.to_string())).collect();
     bench.deployment_store.recover(&bench.db).await.unwrap();
     assert_eq!(keys_of(&bench.deployment_store), counted);
-    let recover = DeploymentStore::new(LANE.deployment);
+    let recover = Arc::new(DeploymentStore::new(LANE.deployment));
     recover.recover(&bench.db).await.unwrap();
     assert_eq!(keys_of(&recover), counted);
 }

@@ -1,0 +1,72 @@
+//! Keeps a timer that a repair has armed again from sending its HTTP requests twice.
+//!
+//! The state lists such timers by record key. A module may move or rename one before it fires, as a session window
+//! does, so the list follows it by its name or its due time. It leaves the list when it is canceled.
+
+use logmill_model::{Timer, Timestamp};
+use logmill_state::internal::{Kind, StateKey, StoredEntry};
+
+use super::{ReadError, StateBuffer, to_timer};
+
+const REARMED: Kind = Kind(31, "list of timers");
+
+/// The name and the due time of a timer.
+type Listed = (String, Timestamp);
+
+impl StateBuffer {
+    /// Lists the timer with this key and name, if it is due later than one that has sent requests `at` a time.
+    /// Used between calls.
+    pub fn rearm(&mut self, key: &[u8], name: &str, at: Timestamp) -> Result<(), ReadError> {
+        self.begin();
+        let Some(timer) = self.timer(key, name)?.filter(|timer| timer.at > at) else {
+            return Ok(());
+        };
+        let mut list = self.rearmed(key)?;
+        list.retain(|(listed, _)| listed != name);
+        list.push((timer.entry.name, timer.at));
+        self.due.has_rearmed = Some(true);
+        self.change_now(&StateKey::rearmed(key), Some(&REARMED.encode(&list))).map(drop)
+    }
+
+    /// Follows the listed timers of a key after a call. `sending` is the call's timer, if it has made requests.
+    /// Returns whether they were sent before.
+    #[inline]
+    pub(crate) fn follow_rearmed(
+        &mut self,
+        key: Option<&[u8]>,
+        sending: Option<&Timer>,
+    ) -> Result<bool, ReadError> {
+        if self.due.has_rearmed.is_none() {
+            self.due.has_rearmed =
+                Some(!self.scan(&StateKey::rearmed(&[]), None, 1, 1)?.is_empty());
+        }
+        let Some(key) = key.filter(|_| self.due.has_rearmed == Some(true)) else {
+            return Ok(false);
+        };
+        let before = self.rearmed(key)?;
+        let is_sending = |(name, at): &Listed| {
+            sending.is_some_and(|timer| (&timer.entry.name, timer.at) == (name, *at))
+        };
+        let mut after = Vec::new();
+        for (name, at) in before.iter().filter(|listed| !is_sending(listed)) {
+            let mut found = self.timer(key, name)?;
+            if found.as_ref().is_none_or(|timer| timer.at != *at) {
+                self.visit_entries(key, |entry, stored: StoredEntry| {
+                    if stored.due.is_some_and(|due| due.is_timer && due.at == *at) {
+                        found = to_timer(entry, stored);
+                    }
+                })?;
+            }
+            after.extend(found.map(|timer| (timer.entry.name, timer.at)));
+        }
+        if after != before {
+            let value = (!after.is_empty()).then(|| REARMED.encode(&after));
+            self.change(&StateKey::rearmed(key), value.as_deref())?;
+        }
+        Ok(before.iter().any(is_sending))
+    }
+
+    fn rearmed(&mut self, key: &[u8]) -> Result<Vec<Listed>, ReadError> {
+        Ok(REARMED.decode(self.get(&StateKey::rearmed(key))?.as_deref())?.unwrap_or_default())
+    }
+}
