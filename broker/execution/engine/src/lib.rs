@@ -36,7 +36,6 @@ pub use logmill_catalog::planner::{Command, Endpoints, Maintenance, Observed, Ou
 pub use logmill_catalog::{MissingGrants, Principal, Token};
 pub use logmill_history::Error as HistoryError;
 pub use logmill_history::backward::ScanQuota;
-pub use logmill_history::rebuild::Rebuilds;
 pub use logmill_history::replay::Replays;
 pub use logmill_history::replay::module_test::{
     ModuleTest, TestResponse, TestedAttempt, TestedRecord, TestedTimer,

@@ -1,5 +1,6 @@
-//! The errors of replays, rebuilds and traces, and their codes.
+//! The errors of replays, repairs and traces, and their codes.
 
+use logmill_model::{StartPosition, Timestamp};
 use logmill_state::corrupt::without_location;
 use logmill_wire::{ErrorCode, Fault};
 
@@ -22,15 +23,23 @@ pub enum Error {
     /// The replay request is invalid, or the replay could not continue.
     #[error("replay request rejected: {0}")]
     ReplayRejected(String),
-    /// The request is invalid for the deployment or its rebuild, or the rebuild could not continue.
-    #[error("rebuild request rejected: {0}")]
-    RebuildRejected(String),
+    /// Retention or compaction has removed history that a replay needs.
+    #[error("{why}; the earliest possible start is `--from {}`", StartPosition::Time(*earliest))]
+    HistoryGone { why: String, earliest: Timestamp },
+    /// A replay has to start over. No request fails with it.
+    #[error("the deployment has changed during the replay")]
+    Outdated,
     /// A parameter is outside its range.
     #[error("{0}")]
     InvalidParameter(String),
 }
 
 impl Error {
+    /// The earliest possible start of a replay, if history is gone.
+    pub(crate) fn earliest_start(&self) -> Option<Timestamp> {
+        if let Self::HistoryGone { earliest, .. } = self { Some(*earliest) } else { None }
+    }
+
     /// Returns the [redacted](Self::redacted) message, and logs the whole one if it differs. For a text
     /// that is shown to every caller alike, such as the reason why a replay has failed.
     #[must_use]
@@ -60,6 +69,12 @@ where
     fn from(error: E) -> Self {
         match RuntimeError::from(error) {
             RuntimeError::Catalog(error) => Self::Catalog(error),
+            RuntimeError::State(StateError::StateCompacted(StartPosition::Time(earliest))) => {
+                Self::HistoryGone {
+                    why: "the module's state at that position is no longer known".to_owned(),
+                    earliest,
+                }
+            }
             RuntimeError::State(error) => Self::State(error),
             error => Self::Runtime(error),
         }
@@ -73,9 +88,10 @@ impl From<Error> for Fault {
             Error::Catalog(error) => return error.into(),
             Error::State(error) => return error.into(),
             Error::Runtime(error) => return error.into(),
-            Error::ReplayRejected(_) | Error::RebuildRejected(_) | Error::InvalidParameter(_) => {
-                ErrorCode::BadRequest
-            }
+            Error::ReplayRejected(_)
+            | Error::HistoryGone { .. }
+            | Error::Outdated
+            | Error::InvalidParameter(_) => ErrorCode::BadRequest,
         };
         Self::new(code, text)
     }

@@ -1,14 +1,13 @@
 //! Reads and repeats what the lanes of one shard have done.
 //!
-//! Each commit of a lane records its decisions. A [`trace`] shows them for one record, a [`replay`] runs a module on
-//! them again and compares the outcomes, and a [`rebuild`] recomputes a module's state from them.
+//! Each commit of a lane records its decisions. A [`trace`] shows them for one record, and a [`replay`] runs a
+//! module on them again and compares the outcomes. A repair is a replay whose result is applied.
 
 #![forbid(unsafe_code)]
 
 pub mod backward;
 mod error;
 pub mod limits;
-pub mod rebuild;
 pub mod replay;
 pub mod state_value;
 pub mod trace;

@@ -1,4 +1,4 @@
-//! The limits of replays, rebuilds and traces.
+//! The limits of replays, repairs and traces.
 
 use std::time::Duration;
 
@@ -35,24 +35,12 @@ pub(crate) const TIMELINE_EARLIER_BYTES_MAX: usize = 32 << 20;
 /// The time for that, and again for looking up the writers of its records.
 pub(crate) const TIMELINE_LOOKUP_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Records whose recorded outcomes a replay has in memory: 2.6 MB.
-pub(crate) const REPLAY_CHUNK: u64 = 1 << 16;
-/// Bytes of other records' decisions that a replay reads before it considers an outcome lost.
-pub(crate) const REPLAY_LOOK_AHEAD_BYTES: usize = 16 << 20;
 /// Bytes that a replay reads ahead in each partition.
 pub(crate) const REPLAY_READ_BYTES: usize = 256 << 10;
 /// Bytes of changes that a replay collects before it applies them to its copy of the state.
 pub(crate) const REPLAY_CHANGES_BYTES: usize = 1 << 20;
-/// Redriven dead letters whose positions a replay has in memory: 6 MB.
-pub(crate) const REPLAY_REDRIVEN_MAX: usize = 1 << 16;
-/// Memory for the keys that a replayed version has changed in records whose retry or redrive is still to come.
-pub(crate) const REPLAY_AHEAD_BYTES_MAX: usize = 64 << 20;
 /// How often a replay commits its progress.
 pub(crate) const REPLAY_COMMIT_EVERY: Duration = Duration::from_secs(1);
-/// Differences that are kept of a replay.
-pub(crate) const REPLAY_DIFFERENCES_MAX: usize = 1000;
-/// Bytes of the outputs in them, of one replay.
-pub(crate) const REPLAY_DIFFERENCES_BYTES_MAX: usize = 4 << 20;
 /// Bytes of outputs that are kept of a record whose outcome differs, before and after each.
 pub(crate) const REPLAY_OUTPUTS_BYTES_MAX: usize = 32 << 10;
 /// Finished replays that are retained.
@@ -60,21 +48,23 @@ pub(crate) const REPLAYS_KEPT: usize = 20;
 /// Replays that run at once.
 pub(crate) const REPLAYS_RUNNING_MAX: usize = 16;
 
-/// Rebuilds of a shard that run or await confirmation. Each has a thread and a copy of the state.
-pub(crate) const REBUILDS_MAX: usize = 2;
-/// Rebuilds that a shard remembers, including those that have ended.
-pub(crate) const REBUILDS_KEPT: usize = 16;
-/// How long the result of a rebuild awaits confirmation.
-pub(crate) const REBUILD_CONFIRM_WAIT: Duration = Duration::from_secs(15 * 60);
-/// How often a rebuild checks that its deployment is unchanged.
-pub(crate) const REBUILD_CHECK_EVERY: Duration = Duration::from_secs(1);
-/// How often a confirmed rebuild catches up with the running lanes before it stops them, at most.
-pub(crate) const REBUILD_ROUNDS_MAX: usize = 4;
+/// Events that a replay passes to a module at once, and outcomes that it collects.
+pub(crate) const REPLAY_STEPS_MAX: usize = 1024;
+/// Milliseconds after which it ends a batch call to report the outcomes.
+pub(crate) const REPLAY_CALL_MS: u32 = 100;
+/// How often it repeats an interrupted read, and how often a repair starts over before it stops the lanes to succeed.
+pub(crate) const REPLAY_TRIES_MAX: u32 = 3;
+/// Milliseconds by which the earliest start that an error names is later than an old horizon.
+pub(crate) const REPLAY_START_MARGIN_MS: u64 = 5 * 60_000;
+/// The size at which a page of a repair ends.
+pub(crate) const REPAIR_PAGE_BYTES: usize = 512 << 10;
+/// How long the result of a repair awaits confirmation.
+pub(crate) const REPAIR_CONFIRM_WAIT: Duration = Duration::from_secs(60 * 60);
+/// How often a confirmed repair catches up with the running lanes before it stops them, at most.
+pub(crate) const REPAIR_ROUNDS_MAX: usize = 4;
 /// It stops them earlier after a round with at most this many records.
-pub(crate) const REBUILD_LAST_ROUND_RECORDS: u64 = 1000;
-/// Differences that are kept of a rebuild.
-pub(crate) const REBUILD_EXAMPLES_MAX: usize = 20;
-/// Bytes that are kept of each value in them.
-pub(crate) const REBUILD_EXAMPLE_BYTES: usize = 1024;
+pub(crate) const REPAIR_LAST_ROUND_RECORDS: u64 = 1000;
+/// Bytes that are kept of each value in the examples of its preview.
+pub(crate) const REPAIR_EXAMPLE_BYTES: usize = 1024;
 
 const _: () = assert!(TIMELINE_EVENTS_HELD_MAX > logmill_wire::TimelineQuery::EVENTS_MAX as usize);

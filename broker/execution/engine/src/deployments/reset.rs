@@ -377,8 +377,7 @@ impl Cursors {
             let changes = Delivery::move_cursor(&cursor, |delivery| {
                 delivery.reset_to(to);
                 if request.forget_state {
-                    let handled = cursor.record.counts.handled();
-                    delivery.restart_history(self.db.history_start(lane.deployment, handled));
+                    delivery.restart_history(self.db.history_start(lane.deployment));
                 }
                 if timers.is_some() {
                     delivery.forget_clocks();

@@ -1,18 +1,17 @@
 //! Compares record outcomes and counts the differences. Pure.
 
-use logmill_model::RecordSource;
-use logmill_runtime::modules::outputs::OutputsHash;
+use logmill_model::{RecordSource, serialize_as_array};
 use logmill_state::internal::RecordedAttempt;
 use logmill_wire::{
     Decision, OutputsChange, ReplayChange, ReplayCounts, ReplayVerdict, ReplayVerdicts,
 };
+use serde::{Deserialize, Serialize};
 
-use super::history::RecordedCommit;
-use super::recorded::RecordedOutcome;
 use super::runner::Handled;
+use super::written::OldOutput;
 
 /// A record's outcome, with a digest of its outputs. A dead letter is not an output.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Outcome {
     /// None for a timer that has not fired.
     pub(crate) decision: Option<Decision>,
@@ -22,27 +21,35 @@ pub(crate) struct Outcome {
     pub(crate) hash: Option<u32>,
 }
 
-impl Outcome {
-    pub(crate) const NOT_FIRED: Self = Self { decision: None, outputs: 0, hash: None };
+serialize_as_array!(Outcome [decision, outputs, hash]);
 
-    /// The outcome that a commit has recorded for one of its attempts.
-    pub(crate) fn from_attempt(commit: &RecordedCommit, attempt: &RecordedAttempt<'_>) -> Self {
-        RecordedOutcome::new(commit, attempt).into()
-    }
+/// The outcome that a record or timer has, after any repair. By default, it is a timer that has not fired.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Past {
+    pub(super) outcome: Outcome,
+    /// Whether it has ever had outputs of any kind, and HTTP requests.
+    pub(super) had_outputs: bool,
+    pub(super) had_requests: bool,
+    /// Its outputs, if a repair has changed the outcome.
+    pub(super) corrected: Option<Vec<OldOutput>>,
 }
 
-impl From<RecordedOutcome> for Outcome {
-    fn from(RecordedOutcome { decision, outputs, hash, .. }: RecordedOutcome) -> Self {
+impl Outcome {
+    pub(crate) const NOT_FIRED: Self = Self { decision: None, outputs: 0, hash: None };
+}
+
+impl From<&RecordedAttempt<'_>> for Outcome {
+    fn from(&RecordedAttempt { decision, outputs, hash, .. }: &RecordedAttempt<'_>) -> Self {
+        let outputs =
+            outputs.iter().filter(|_| decision == Decision::Done).map(|(_, count)| count).sum();
         Self { decision: Some(decision), outputs, hash }
     }
 }
 
 impl From<&Handled> for Outcome {
     fn from(handled: &Handled) -> Self {
-        let mut hash = OutputsHash::default();
-        handled.outputs.iter().for_each(|write| hash.add(write));
-        let outputs = u32::try_from(handled.outputs.len()).unwrap_or(u32::MAX);
-        Self { decision: Some(handled.decision), outputs, hash: hash.take() }
+        let (outputs, hash) = handled.digest;
+        Self { decision: Some(handled.decision), outputs, hash }
     }
 }
 

@@ -1,31 +1,28 @@
 //! Starts, lists, pauses, resumes and cancels replays.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::future::Future;
 
+use logmill_catalog::settings::placement::shards_for;
 use logmill_catalog::settings::{ResolvedSettings, routers, unknown_version};
 use logmill_catalog::{Catalog, Principal};
 use logmill_model::{
-    DeploymentId, DeploymentSpec, LaneId, PartitionId, PlacementRequest, ResourceKind, Right,
-    ShardId, StartPosition, TopicName, TopicPolicy, World,
+    DeploymentId, DeploymentSpec, PartitionId, PlacementRequest, ResourceKind, Right, ShardId,
+    StartPosition, Timestamp, TopicName, TopicPolicy, World,
 };
-use logmill_runtime::lanes::deployment_store::DeploymentStore;
 use logmill_state::internal::{ReplayRange, ReplayRecord, ReplayedVersion, VersionRecord};
 use logmill_state::views::replays::Replay;
 use logmill_wire::ops::TopicCreate;
 use logmill_wire::{
-    Impact, ImpactKind, Mode, ReplayBaseline, ReplayCounts, ReplayDescription, ReplayId,
+    RepairChoices, RepairSummary, ReplayBaseline, ReplayCounts, ReplayDescription, ReplayId,
     ReplayMode, ReplayPartition, ReplayRemoval, ReplayRequest, ReplayState,
 };
 use tokio::sync::MutexGuard;
 
+use super::repair::{bounded, has_state};
+use super::{Replays, Result, is_active, order, placement, rejected, shadow_topic, update};
 use crate::limits::REPLAYS_RUNNING_MAX;
-use crate::replay::{Replays, order, placement, shadow_topic};
 use crate::{CatalogError, Error, StateError};
-
-fn rejected(why: impl Into<String>) -> Error {
-    Error::ReplayRejected(why.into())
-}
 
 impl Replays {
     /// Starts a replay, and returns its description immediately.
@@ -33,93 +30,35 @@ impl Replays {
     /// # Errors
     /// [`CatalogError::UnknownDeployment`]; [`CatalogError::Forbidden`]; [`Error::ReplayRejected`] with the reason;
     /// [`StateError::ShardUnavailable`]. Nothing has changed then.
-    pub async fn create<F: Future<Output = Result<(), Error>>>(
+    pub async fn create<F: Future<Output = Result<()>>>(
         &self,
         principal: &Principal,
         request: ReplayRequest,
         create_topics: impl FnOnce(Vec<TopicCreate>) -> F,
-    ) -> Result<ReplayDescription, Error> {
-        let name = &request.name;
-        let db = &self.db;
-        let catalog = db.views.catalog();
-        let deployment = catalog.existing(name)?;
-        if request.again && request.mode != ReplayMode::Live {
-            return Err(rejected("--again requires --mode live"));
-        }
-        if deployment.world != World::Consumer {
-            return Err(rejected(format!(
-                "{name} is a {}; only consumers can be replayed",
-                deployment.world
-            )));
-        }
-        if request.rate == Some(0) {
-            return Err(rejected("rate must be at least 1/s"));
-        }
-        let mut version = self.replayed_version(principal, &request, &catalog).await?;
-        let mut baseline = match request.compare {
-            ReplayBaseline::Recorded => None,
-            ReplayBaseline::Version(number) => Some(version_of(&request, &catalog, Some(number))?),
-        };
-        for used in std::iter::once(&version).chain(&baseline) {
-            principal.require(Right::Deploy, used.version.settings.managed_topics())?;
-            principal.authorize_reads(&catalog, &used.version.settings)?;
-            order::check_stream(&request, &used.version.settings, &catalog)?;
-            let (digest, _) = super::consumer_of(&used.version)?;
-            self.supervisor.modules.get(digest).await.map_err(|error| {
-                let error = Error::from(error).log_and_redact();
-                rejected(format!("the module of version {} cannot be used: {error}", used.number))
-            })?;
-        }
-        principal.authorize_state_history(&catalog, name)?;
-        placement::check(db, &request, &version)?;
-        check_impacts(&request)?;
-        let shards = placement::parts(&deployment.shards);
-        let rate_shares = placement::rate_shares(&request, &deployment.shards);
-        let evicted = placement::evict_parts(db, &shards).await?;
-        let former = order::former_sources(principal, name, &version.version.settings, &catalog);
-        for used in std::iter::once(&mut version).chain(&mut baseline) {
-            let on = &mut used.version.settings.on;
-            on.retain(|topic| !former.contains(topic));
-            on.extend_from_slice(&former);
-        }
-        let settings = &version.version.settings;
-        let _hold = db.hold_starts(settings.on.clone()).await;
-        let (ranges, removed) = self.ranges(&request, deployment.id, settings, &catalog).await?;
-        let order = order::plan(db, &request, deployment.id, settings, &former, &ranges).await?;
-        let mode = request.mode;
-        let deployment = deployment.id;
-        let record = ReplayRecord {
-            deployment,
-            name: name.clone(),
-            mode,
-            compare: request.compare,
-            rate: request.rate,
-            rate_shares,
-            shards,
-            again: request.again,
-            failed: request.failed,
-            version,
-            baseline,
-            ranges,
-            removed,
-            order,
-            created_ts: db.clock.now(),
-            state: ReplayState::Running,
-            reason: None,
-            ended_ts: None,
-        };
+    ) -> Result<ReplayDescription> {
+        let (db, name, mode) = (&self.db, &request.name, request.mode);
+        let deployment = db.views.catalog().existing(name)?.id;
+        let last_repair =
+            || db.views.replays().repairs_of(deployment).next_back().map(|(id, _)| id);
+        let planned_after = last_repair();
+        let (record, _hold) = self.plan(principal, &request).await?;
+        let evicted = placement::evict_parts(db, &record.shards).await?;
         let _guard = self.control.lock().await;
         let replays = db.views.replays();
-        if mode == ReplayMode::Live
-            && let Some(other) =
-                record.ranges.iter().find_map(|range| replays.live_in(deployment, *range))
-        {
+        let unfinished = replays.all().find(|(_, other, _)| {
+            mode == ReplayMode::Repair
+                && (other.deployment, other.mode) == (deployment, mode)
+                && !other.state.has_ended()
+        });
+        if let Some((other, ..)) = unfinished.filter(|(_, other, _)| other.choices.is_some()) {
             return Err(rejected(format!(
-                "replay {other} is live on some of these records; wait for it, or cancel it with `logmill replay cancel {other}`"
+                "repair {other} of {name} is being applied; wait for it with `logmill replay confirm {other}`"
             )));
         }
-        let running =
-            replays.all().filter(|(_, record, _)| record.state == ReplayState::Running).count();
+        if last_repair() > planned_after {
+            return Err(rejected("a repair was applied while the replay was started; try again"));
+        }
+        let running = replays.all().filter(|(_, record, _)| is_active(record.state)).count();
         if running >= REPLAYS_RUNNING_MAX {
             return Err(rejected(format!(
                 "{running} replays are running; wait for one, or cancel it with `logmill replay cancel ID`"
@@ -132,9 +71,117 @@ impl Replays {
         if mode == ReplayMode::Shadow && db.is_controller() {
             create_topics(self.missing_shadow_topics(id, &record)?).await?;
         }
+        if let Some((other, ..)) = unfinished {
+            self.set_state(other, ReplayState::Canceled).await?;
+        }
         super::commit_replay(db, id, record, evicted).await?;
-        self.start_replay(id);
+        self.start(id);
         self.describe(id, false)
+    }
+
+    /// Checks a request, and resolves its versions and ranges. Also returns a hold on the records.
+    async fn plan(
+        &self,
+        principal: &Principal,
+        request: &ReplayRequest,
+    ) -> Result<(ReplayRecord, impl Send + use<>)> {
+        let name = &request.name;
+        let db = &self.db;
+        let catalog = db.views.catalog();
+        let deployment = catalog.existing(name)?;
+        if deployment.world != World::Consumer {
+            return Err(rejected(format!(
+                "{name} is a {}; only consumers can be replayed",
+                deployment.world
+            )));
+        }
+        if request.rate == Some(0) {
+            return Err(rejected("rate must be at least 1/s"));
+        }
+        let is_repair = request.mode == ReplayMode::Repair;
+        if let Some(active) = catalog.settings(name).filter(|_| is_repair) {
+            check_repair(request, has_state(db, deployment.id, active))?;
+        }
+        let mut version = self.replayed_version(principal, request, &catalog).await?;
+        let mut baseline = match request.compare {
+            ReplayBaseline::Recorded => None,
+            ReplayBaseline::Version(number) => Some(version_of(request, &catalog, Some(number))?),
+        };
+        for used in std::iter::once(&version).chain(&baseline) {
+            principal.require(Right::Deploy, used.version.settings.managed_topics())?;
+            principal.authorize_reads(&catalog, &used.version.settings)?;
+            order::check_stream(request, &used.version.settings, &catalog)?;
+            let (digest, _) = super::consumer_of(&used.version)?;
+            self.supervisor.modules.get(digest).await.map_err(|error| {
+                let error = Error::from(error).log_and_redact();
+                rejected(format!("the module of version {} cannot be used: {error}", used.number))
+            })?;
+        }
+        principal.authorize_state_history(&catalog, name)?;
+        if version.is_candidate {
+            shards_for(&catalog, name, &version.version.settings)
+                .map_err(logmill_catalog::settings::rejected)?;
+        }
+        let shards = placement::parts(&deployment.shards);
+        let rate_shares = placement::rate_shares(request, &deployment.shards);
+        let former = order::former_sources(principal, name, &version.version.settings, &catalog);
+        for used in std::iter::once(&mut version).chain(&mut baseline) {
+            let on = &mut used.version.settings.on;
+            on.retain(|topic| !former.contains(topic));
+            on.extend_from_slice(&former);
+        }
+        let settings = &version.version.settings;
+        let hold = db.hold_starts(settings.on.clone()).await;
+        let (selected, removed) = self.ranges(request, settings, &catalog).await?;
+        if let Some(last) = removed
+            .iter()
+            .max_by_key(|removed| removed.last_ts)
+            .filter(|_| is_repair && request.from != StartPosition::Earliest)
+        {
+            let why = format!("retention has removed records of {}/{}", last.topic, last.partition);
+            return Err(order::history_gone(db, deployment.id, why, last.last_ts.plus_ms(1)).await);
+        }
+        let mut order =
+            order::plan(db, request, deployment.id, settings, &former, &selected).await?;
+        let moved_by =
+            order::move_starts(db, deployment.id, settings, &mut order, version.is_candidate)?;
+        order.lanes.iter_mut().for_each(|lane| lane.inputs.retain(|input| input.from < input.to));
+        // A candidate is also tried on the state of the lanes that have no record in the period.
+        order.lanes.retain(|lane| !lane.inputs.is_empty() || version.is_candidate);
+        let inputs = HashMap::<_, _>::from_iter(
+            order
+                .lanes
+                .iter()
+                .flat_map(|lane| &lane.inputs)
+                .map(|input| (input.source, input.range())),
+        );
+        let ranges =
+            selected.iter().filter_map(|range| inputs.get(&range.source).copied()).collect();
+        let mode = request.mode;
+        let deployment = deployment.id;
+        let record = ReplayRecord {
+            deployment,
+            name: name.clone(),
+            mode,
+            compare: request.compare,
+            rate: request.rate,
+            rate_shares,
+            shards,
+            moved_by,
+            earliest_start: None,
+            repair: None,
+            choices: None,
+            version,
+            baseline,
+            ranges,
+            removed,
+            order,
+            created_ts: db.clock.now(),
+            state: ReplayState::Running,
+            reason: None,
+            ended_ts: None,
+        };
+        Ok((record, hold))
     }
 
     /// Keeps replays from starting while a router is checked against them and committed.
@@ -155,7 +202,7 @@ impl Replays {
         principal: &Principal,
         request: &ReplayRequest,
         catalog: &Catalog,
-    ) -> Result<ReplayedVersion, Error> {
+    ) -> Result<ReplayedVersion> {
         match &request.deploy {
             Some(deploy) if deploy.name != request.name => Err(rejected(format!(
                 "the candidate version is named {}, but the replayed deployment is {}",
@@ -196,10 +243,9 @@ impl Replays {
     async fn ranges(
         &self,
         request: &ReplayRequest,
-        deployment: DeploymentId,
         settings: &DeploymentSpec,
         catalog: &Catalog,
-    ) -> Result<(Vec<ReplayRange>, Vec<ReplayRemoval>), Error> {
+    ) -> Result<(Vec<ReplayRange>, Vec<ReplayRemoval>)> {
         let ReplayRequest { name, from, to, topic: only, partition, .. } = request;
         if let Some(stream) = settings.stream().filter(|one| only.as_ref() == Some(&one.timers)) {
             return match partition.is_some_and(|index| index >= stream.lanes) {
@@ -234,10 +280,11 @@ impl Replays {
                 "an offset requires a single partition: choose it with --topic and --partition, or use a time",
             ));
         }
-        // A removed offset is rejected, and `earliest` asks only for the records that exist.
+        // A removed offset is rejected, and `earliest` asks only for the records that exist. A repair says which do not.
         let since = match *from {
             StartPosition::Time(time) => Some(time),
             StartPosition::Ago(ms) => Some(self.db.clock.now().minus_ms(ms)),
+            StartPosition::Earliest if request.mode == ReplayMode::Repair => Some(Timestamp::ZERO),
             StartPosition::Earliest | StartPosition::Latest | StartPosition::Offset(_) => None,
         };
         let mut ranges = Vec::new();
@@ -264,15 +311,7 @@ impl Replays {
                     "--to is before --from: {to} and {from} in {topic}/{index}"
                 )));
             }
-            let lane = LaneId { deployment, source };
-            if request.mode == ReplayMode::Live && self.db.views.cursor(lane).is_none() {
-                return Err(rejected(format!(
-                    "{name} no longer reads {topic}, so the outcomes of its records are unknown; use --mode shadow"
-                )));
-            }
-            if from < to {
-                ranges.push(ReplayRange { source, from, to });
-            }
+            ranges.push(ReplayRange { source, from, to });
             if let Some(last_ts) = self.db.views.last_removed_ts(source)
                 && since.is_some_and(|since| since <= last_ts)
             {
@@ -288,7 +327,7 @@ impl Replays {
         &self,
         id: ReplayId,
         record: &ReplayRecord,
-    ) -> Result<Vec<TopicCreate>, Error> {
+    ) -> Result<Vec<TopicCreate>> {
         let originals = written_topics(record);
         let catalog = self.db.views.catalog();
         let mut missing = Vec::new();
@@ -322,27 +361,11 @@ impl Replays {
         Ok(missing)
     }
 
-    fn start_replay(&self, id: ReplayId) {
-        let record = self.db.views.replays().get(id).map(|(record, _)| Arc::clone(record));
-        if let Some(record) = record {
-            let store = self.store_of(&record);
-            self.start(id, record, store);
-        }
-    }
-
-    pub(super) fn store_of(&self, record: &ReplayRecord) -> Arc<DeploymentStore> {
-        let running = self.supervisor.get(&record.name);
-        running.map_or_else(
-            || Arc::new(DeploymentStore::new(record.deployment)),
-            |running| running.deployment_store(record.deployment),
-        )
-    }
-
     /// Authorizes reading or controlling an existing replay.
     ///
     /// # Errors
     /// [`CatalogError::Forbidden`].
-    pub fn authorize(&self, principal: &Principal, id: ReplayId) -> Result<(), Error> {
+    pub fn authorize(&self, principal: &Principal, id: ReplayId) -> Result<()> {
         let replays = self.db.views.replays();
         let Some((record, _)) = replays.get(id) else { return Ok(()) };
         authorize(principal, id, record)?;
@@ -371,11 +394,12 @@ impl Replays {
     ///
     /// # Errors
     /// [`Error::ReplayRejected`] if there is none with this id.
-    pub fn describe(&self, id: ReplayId, examples: bool) -> Result<ReplayDescription, Error> {
+    pub fn describe(&self, id: ReplayId, examples: bool) -> Result<ReplayDescription> {
         let replays = self.db.views.replays();
         let (record, replay) = replays.get(id).ok_or_else(|| self.unknown_replay(id))?;
         let mut description = self.replay_description(id, record, replay);
         if examples {
+            description.repair.clone_from(&record.repair);
             description.examples =
                 replay.differences().map(|difference| (**difference).clone()).collect();
         }
@@ -398,10 +422,16 @@ impl Replays {
         let catalog = self.db.views.catalog();
         let mut counts = ReplayCounts::default();
         let mut next = HashMap::new();
-        for (source, progress) in replay.lanes() {
+        for lane in &record.order.lanes {
+            let Some(progress) = replay.progress(lane.source) else { continue };
             counts.add(&progress.counts);
-            next.insert(source, progress.next);
-            next.extend(progress.position.inputs.iter().map(|input| (input.source, input.next)));
+            next.extend(progress.next.iter().copied());
+            next.extend(
+                lane.inputs
+                    .iter()
+                    .filter(|_| progress.is_complete)
+                    .map(|input| (input.source, input.to)),
+            );
         }
         let mut partitions = Vec::new();
         for ReplayRange { source, from, to } in &record.ranges {
@@ -410,20 +440,31 @@ impl Replays {
                 partition: source.index,
                 from: *from,
                 to: *to,
-                next: next.get(source).copied().unwrap_or(*from),
+                next: if record.repair.is_some() {
+                    *to
+                } else {
+                    *next.get(source).unwrap_or(from).clamp(from, to)
+                },
             });
         }
         let topics = match record.mode {
             ReplayMode::Shadow => destinations(id, record),
-            _ => Vec::new(),
+            ReplayMode::Repair => Vec::from_iter(catalog.corrections_of(&record.name).cloned()),
+            ReplayMode::DryRun => Vec::new(),
         };
         let until = record.ended_ts.unwrap_or_else(|| self.db.clock.now());
         ReplayDescription {
             replay: id,
             name: record.name.clone(),
             mode: record.mode,
-            again: record.again,
-            failed: record.failed,
+            moved_by: record.moved_by,
+            earliest_start: record.earliest_start,
+            repair: record.repair.clone().map(|repair| RepairSummary {
+                state_examples: Vec::new(),
+                skipped: Vec::new(),
+                ..repair
+            }),
+            choices: record.choices,
             version: record.version.number,
             is_candidate: record.version.is_candidate,
             compare: record.compare,
@@ -450,10 +491,14 @@ impl Replays {
         let _guard = self.control.lock().await;
         let replays = self.db.views.replays();
         let ids = replays.all().filter(|(_, record, _)| record.deployment == deployment);
-        for id in ids.map(|(id, ..)| id).collect::<Vec<_>>() {
+        for (id, name) in ids.map(|(id, record, _)| (id, record.name.clone())).collect::<Vec<_>>() {
             self.stop(id).await;
-            let reason = crate::replay::DEPLOYMENT_DELETED.to_owned();
-            let ended = super::end_replay(&self.db, id, ReplayState::Failed, Some(reason)).await;
+            let ended = super::end_replay(
+                &self.db,
+                id,
+                Some(&CatalogError::UnknownDeployment(name).into()),
+            )
+            .await;
             if let Err(error) = ended {
                 tracing::warn!(replay = %id, %error, "failed to stop a replay");
             }
@@ -467,35 +512,54 @@ impl Replays {
     ///
     /// # Errors
     /// [`Error::ReplayRejected`] if it has ended, or if there is none with this id.
-    pub async fn change(
-        &self,
-        id: ReplayId,
-        state: ReplayState,
-    ) -> Result<ReplayDescription, Error> {
+    pub async fn change(&self, id: ReplayId, state: ReplayState) -> Result<ReplayDescription> {
         let _guard = self.control.lock().await;
-        let before = self.db.views.replays().get(id).map(|(record, _)| ReplayRecord::clone(record));
-        let before = before.ok_or_else(|| self.unknown_replay(id))?;
-        if before.state.has_ended() {
-            if before.shards.is_empty() {
-                return Err(rejected(format!("replay {id} is already {}", before.state)));
+        let before = self.db.views.replays().record(id).ok_or_else(|| self.unknown_replay(id))?;
+        let is_possible = match state {
+            ReplayState::Paused | ReplayState::Running => {
+                before.state != ReplayState::Ready || !before.shards.is_empty()
             }
-            if (before.state, state) != (ReplayState::Done, ReplayState::Canceled) {
-                return self.describe(id, false);
-            }
+            state => state == ReplayState::Canceled,
+        };
+        if !is_possible || before.choices.is_some() {
+            return Err(rejected(format!(
+                "replay {id} is {}, and cannot become {state}",
+                before.state
+            )));
         }
+        if before.state.has_ended() && before.shards.is_empty() {
+            return Err(rejected(format!("replay {id} is already {}", before.state)));
+        }
+        self.set_state(id, state).await?;
+        self.describe(id, false)
+    }
+
+    async fn set_state(&self, id: ReplayId, state: ReplayState) -> Result<()> {
         self.stop(id).await;
-        let ended_ts = state.has_ended().then(|| self.db.clock.now());
-        super::commit_replay(&self.db, id, ReplayRecord { state, ended_ts, ..before }, Vec::new())
-            .await?;
-        if state == ReplayState::Running {
-            self.start_replay(id);
+        let committed = update(&self.db, id, |record| record.state = state).await;
+        self.start(id);
+        committed
+    }
+
+    /// Confirms a repair that is ready, and returns at once. One that is applying or done stays as it is.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::ReplayRejected`] if it is in another state, or cannot be applied with these choices.
+    pub async fn confirm(&self, id: ReplayId, choices: RepairChoices) -> Result<ReplayDescription> {
+        let _guard = self.control.lock().await;
+        let replay = self.describe(id, false)?;
+        replay.objection(choices).map_or(Ok(()), |why| Err(rejected(why)))?;
+        if replay.state == ReplayState::Ready {
+            let confirmed = (ReplayState::Applying, Some(choices));
+            update(&self.db, id, |record| (record.state, record.choices) = confirmed).await?;
         }
         self.describe(id, false)
     }
 }
 
 /// Requires the `deploy` right on every topic that a replay reads or writes.
-fn authorize(principal: &Principal, id: ReplayId, record: &ReplayRecord) -> Result<(), Error> {
+fn authorize(principal: &Principal, id: ReplayId, record: &ReplayRecord) -> Result<()> {
     if !principal.allows_name(Right::Deploy, ResourceKind::Deployment, record.name.as_str()) {
         return Err(principal.denial(Right::Deploy, &format!("replay {id}")).into());
     }
@@ -515,7 +579,7 @@ fn version_of(
     request: &ReplayRequest,
     catalog: &Catalog,
     number: Option<u32>,
-) -> Result<ReplayedVersion, Error> {
+) -> Result<ReplayedVersion> {
     let name = &request.name;
     let deployment = catalog.existing(name)?;
     let number = number.unwrap_or(deployment.active_version);
@@ -538,7 +602,7 @@ fn destinations(id: ReplayId, record: &ReplayRecord) -> Vec<TopicName> {
         ReplayMode::Shadow => {
             topics.iter().filter_map(|topic| shadow_topic(topic, id).ok()).collect()
         }
-        ReplayMode::Live => topics,
+        ReplayMode::Repair => topics,
     }
 }
 
@@ -552,21 +616,19 @@ fn written_topics(record: &ReplayRecord) -> Vec<TopicName> {
     topics
 }
 
-/// Only a live replay has an impact.
-fn check_impacts(request: &ReplayRequest) -> Result<(), Error> {
-    let name = &request.name;
-    if request.confirmation == Mode::DryRun {
-        return Err(rejected("the confirmation of a replay cannot be a dry run; set its mode"));
+/// Rejects the options that a repair does not have.
+fn check_repair(request: &ReplayRequest, has_state: bool) -> Result<()> {
+    let options = [
+        ("--topic", request.topic.is_some()),
+        ("--partition", request.partition.is_some()),
+        ("--version", request.version.is_some() || request.deploy.is_some()),
+        ("--compare", request.compare != ReplayBaseline::Recorded),
+    ];
+    match options.into_iter().find(|(_, is_set)| *is_set) {
+        Some((option, _)) => Err(rejected(format!(
+            "--apply repairs the whole deployment with its active version, so it cannot be combined with {option}"
+        ))),
+        None if has_state && request.to.is_some() => Err(bounded()),
+        None => Ok(()),
     }
-    let text = match request.mode {
-        ReplayMode::Live if request.again => format!(
-            "reprocess all these records of {name} with real outputs, and send their HTTP requests under new idempotency keys"
-        ),
-        ReplayMode::Live => format!("reprocess the failed records of {name} with real outputs"),
-        _ => return Ok(()),
-    };
-    Ok(CatalogError::unless_accepted(
-        &request.confirmation,
-        vec![Impact::new(ImpactKind::RepeatsRecords, name, text)],
-    )?)
 }

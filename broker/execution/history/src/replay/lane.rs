@@ -1,237 +1,374 @@
-//! Replays one lane on a dedicated thread, and commits its progress.
+//! Replays one lane: passes its events to the versions, compares their outcomes, and commits the progress.
 //!
-//! [`in_order`] or [`by_offset`] decides which calls are made. Each commit is conditional on the previous
-//! one's progress. It also holds the outputs, and in a live replay the claims and decisions, so outputs are
-//! written exactly once across restarts. After a restart, a stateful module reprocesses the earlier records
-//! without side effects.
+//! Each commit is conditional on the previous one, and holds the outputs of a shadow replay, which are therefore
+//! written once. After a restart, a module with state gets the earlier events again, without any effect.
 
-mod by_offset;
 mod differences;
-mod effects;
-mod in_order;
 mod trial;
 
-use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::iter::once;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use logmill_model::{FailureReason, LaneId, Offset, PartitionId};
-use logmill_runtime::lanes::store::ClaimCheck;
-use logmill_runtime::limits::RUN_RECORDS_MAX;
-use logmill_runtime::modules::outputs::BatchAccumulator;
-use logmill_runtime::rules::FanOut;
-use logmill_runtime::rules::wait::is_permanent;
+use bytes::Bytes;
+use logmill_model::{Csn, LaneId, Offset, RecordView as _, Timer, Timestamp};
+use logmill_runtime::rules::OnFailure;
+use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::{
-    DecisionsRecord, RecordPosition, ReplayPosition, ReplayProgressRecord, ReplayedVersion,
-    ReplaysRecord,
+    RecordPosition, ReplayPeriod, ReplayPosition, ReplayProgressRecord, ReplaysRecord,
 };
-use logmill_state::store::{LaneState, scratch_state};
-use logmill_wire::{Decision, ReplayCounts, ReplayMode};
+use logmill_state::store::{scratch_state, state_before};
+use logmill_state::views::replays::revision_precondition;
+use logmill_wire::{ReplayMode, ReplayTimer, SkipReason};
 
-use super::Job;
-use super::runner::Runner;
-use super::store::{ReplayStore, Source};
-use crate::{CatalogError, Error, RuntimeError, StateError};
-use by_offset::ByOffset;
-use in_order::InOrder;
-
-/// The reason a lane's replay ended early.
-pub(super) enum End {
-    /// It is paused, canceled, or the broker is stopping.
-    Stopped,
-    Failed(String),
-}
-
-impl<E> From<E> for End
-where
-    Error: From<E>,
-{
-    fn from(error: E) -> Self {
-        let error = Error::from(error);
-        match error {
-            Error::State(StateError::ShuttingDown) => Self::Stopped,
-            Error::Catalog(CatalogError::UnknownDeployment(_)) => {
-                Self::Failed(super::DEPLOYMENT_DELETED.to_owned())
-            }
-            error => Self::Failed(error.log_and_redact()),
-        }
-    }
-}
+use super::compare::Past;
+use super::events::{Action, Attempt, Event, Events, Recorded, Selection, Step};
+use super::history::{History, StoredRecord, takes_effect};
+use super::job::{Job, Version};
+use super::repair::amendments::{Findings, attempt_key, timer_key, timers_of};
+use super::runner::{Handled, Runner, identity, stopped};
+use super::survey::{LaneSurvey, Window};
+use super::unsent::Unsent;
+use super::written::Written;
+use super::{Result, shadow_topic};
+use crate::limits::{REPLAY_CHANGES_BYTES, REPLAY_COMMIT_EVERY, REPLAY_STEPS_MAX};
+use differences::Subject;
 
 /// A lane that is being replayed.
-struct LaneReplay<'a> {
+pub(super) struct LaneReplay<'a> {
     job: &'a Job,
     /// For a stream module, its source is the timers partition.
-    id: LaneId,
-    runner: Runner,
+    pub(super) id: LaneId,
+    pub(super) events: Events<'a>,
+    pub(super) runner: Runner,
     /// Runs the version that the outcomes are compared with, if there is one.
     baseline: Option<Runner>,
-    durable: Option<Arc<ReplayProgressRecord>>,
-    /// The progress, as in [`ReplayProgressRecord`].
-    next: Offset,
-    position: ReplayPosition,
-    has_state: bool,
-    counts: ReplayCounts,
-    /// Changes for the next commit.
+    written: Written,
+    /// Set in a repair.
+    pub(super) findings: Option<Findings>,
+    pub(super) progress: ReplayProgressRecord,
+    /// The changes for the next commit.
     unsent: Unsent,
-    /// Its share of the job's differences since the last commit.
-    uncommitted_differences: usize,
-    uncommitted_difference_bytes: usize,
     committed: Instant,
-    /// The most that one output can become through bindings, as of the last commit.
-    fan_out: FanOut,
-    /// How many of the next records with outputs get a commit each. It outlives a restart.
-    isolated: &'a Cell<usize>,
-}
-
-#[derive(Default)]
-struct Unsent {
-    records: usize,
-    bytes: usize,
-    differences: Vec<ReplaysRecord>,
-    outputs: BatchAccumulator,
-    decisions: Option<DecisionsRecord>,
-    /// The open dead letters of records that are done now.
-    dead_letters: Vec<RecordPosition>,
-}
-
-/// Replays the lane with this index from its durable progress to the end. `source` is its first input.
-pub(super) fn replay(job: &Job, index: usize, source: PartitionId) -> Result<(), End> {
-    let isolated = Cell::new(0);
-    let run = || match &job.record.order {
-        Some(order) => InOrder::new(job, order, &order.lanes[index], &isolated)?.run(),
-        None => ByOffset::new(job, job.record.ranges[index], &isolated)?.run(),
-    };
-    let wait = |reason| {
-        job.report(source, Some(reason));
-        job.wait_to_retry()
-    };
-    let result = loop {
-        match run() {
-            // An error caused by cancellation is not a failure.
-            Err(_) if job.stop.is_canceled() => break Err(End::Stopped),
-            Err(Error::State(StateError::ShuttingDown)) => break Err(End::Stopped),
-            // A dead letter was redriven or a key was claimed, so resume from the durable state.
-            Err(Error::State(error)) if error.is_conflict() => {}
-            // The outputs of each record of that commit may still fit one of their own.
-            Err(Error::State(StateError::Rejected(rejection)))
-                if is_permanent(&rejection) && isolated.get() == 0 =>
-            {
-                isolated.set(RUN_RECORDS_MAX);
-            }
-            // The commit is not accepted now. Wait as a lane does, holding no claims.
-            Err(Error::State(error)) if must_wait(&error) => wait(error.into())?,
-            Err(Error::Runtime(error @ RuntimeError::RouterNotReady { .. })) => wait(error.into())?,
-            result => break result.map_err(End::from),
-        }
-    };
-    job.report(source, None);
-    result
-}
-
-/// Whether a replay retries after this error.
-fn must_wait(error: &StateError) -> bool {
-    match error {
-        StateError::Rejected(rejection) => !is_permanent(rejection),
-        error => error.is_retryable(),
-    }
-}
-
-impl Drop for LaneReplay<'_> {
-    /// Frees the quota of differences that were not committed, since a retry finds them again.
-    fn drop(&mut self) {
-        self.job.differences.fetch_sub(self.uncommitted_differences, Ordering::Relaxed);
-        self.job.difference_bytes.fetch_sub(self.uncommitted_difference_bytes, Ordering::Relaxed);
-    }
 }
 
 impl<'a> LaneReplay<'a> {
     /// Begins at the durable progress, with empty state.
-    fn new(job: &'a Job, id: LaneId, isolated: &'a Cell<usize>) -> Result<Self, Error> {
-        let replays = job.db.views.replays();
-        let durable =
-            replays.get(job.id).and_then(|(_, replay)| replay.progress(id.source).cloned());
-        let progress = durable.as_deref().cloned().unwrap_or_default();
-        let (runner, baseline) = runners(job, id, || Ok(scratch_state(&job.db)))?;
+    pub(super) fn new(
+        job: &'a Job,
+        survey: &LaneSurvey,
+        versions: &[Version],
+        selection: Selection,
+    ) -> Result<Self> {
+        let source = survey.plan.source;
+        let runner = versions[0].runner(job, source)?;
         Ok(Self {
             job,
-            id,
+            id: job.lane(source),
+            events: Events::new(job, survey, Arc::clone(&runner.consumer), selection),
             runner,
-            baseline,
-            durable,
-            next: progress.next,
-            position: progress.position,
-            has_state: progress.has_state,
-            counts: progress.counts,
+            baseline: versions.get(1).map(|version| version.runner(job, source)).transpose()?,
+            written: Written::new(job),
+            findings: job.is_repair().then(|| Findings::new(&job.db, source)),
+            progress: job.progress(source).as_deref().cloned().unwrap_or_default(),
             unsent: Unsent::default(),
-            uncommitted_differences: 0,
-            uncommitted_difference_bytes: 0,
             committed: Instant::now(),
-            fan_out: job.rules.table().fan_out_of(&job.record.version.version.settings),
-            isolated,
         })
     }
 
-    /// Replaces the instances, the states and the private claims. `state` returns a new copy for each version.
-    fn restart(
-        &mut self,
-        state: impl FnMut() -> Result<Arc<LaneState>, Error>,
-    ) -> Result<(), Error> {
-        self.note_state();
-        (self.runner, self.baseline) = runners(self.job, self.id, state)?;
+    /// Makes a dry run or a shadow replay, in which the history ends with the commit `end`.
+    pub(super) fn run(mut self, survey: &LaneSurvey, end: Csn) -> Result<()> {
+        let job = self.job;
+        if self.progress.is_complete {
+            return Ok(());
+        }
+        if let Some(window) = &survey.window {
+            self.play(survey, ReplayPeriod::Earlier)?;
+            self.enter(window)?;
+            self.play(survey, ReplayPeriod::Recorded)?;
+        } else if self.events.are_all_later() {
+            self.load_state(Some((Csn(end.0 + 1), job.record.created_ts)))?;
+        }
+        self.play(survey, ReplayPeriod::Later)?;
+        self.try_on_current_state()?;
+        self.complete()
+    }
+
+    /// Continues at the first commit of the window, with the state that the lane had before it.
+    pub(super) fn enter(&mut self, window: &Window) -> Result<()> {
+        let is_needed = window.had_state || self.job.has_tables();
+        let state_from = self.load_state(is_needed.then_some((window.start.0, window.time)))?;
+        self.events.history = History::new(self.job, window.offset, state_from);
         Ok(())
+    }
+
+    /// Gives each version the state before a commit, or none. Returns the offset of that commit in `_state`.
+    fn load_state(&mut self, before: Option<(Csn, Timestamp)>) -> Result<Offset> {
+        let (job, id) = (self.job, self.id);
+        self.runners().try_fold(Offset::ZERO, |_, runner| {
+            let loaded = before
+                .map(|(csn, time)| job.wait(state_before(&job.db, id, csn, time)))
+                .transpose()?;
+            let (state, from) = loaded.unwrap_or_else(|| (scratch_state(&job.db), Offset::ZERO));
+            runner.restart(Some(state));
+            Ok(from)
+        })
     }
 
     /// The runner of the replayed version, and then that of the baseline.
     fn runners(&mut self) -> impl Iterator<Item = &mut Runner> {
-        std::iter::once(&mut self.runner).chain(&mut self.baseline)
+        once(&mut self.runner).chain(&mut self.baseline)
     }
 
-    /// Notes whether a restart has to repeat the calls so far.
-    fn note_state(&mut self) {
-        let has_changed = self.runners().any(|runner| runner.store.has_changed());
-        self.has_state |= has_changed;
+    /// Replays the events of a period, as far as they are surveyed.
+    pub(super) fn play(&mut self, survey: &LaneSurvey, period: ReplayPeriod) -> Result<()> {
+        loop {
+            let steps = Arc::new(self.read_steps(survey, period)?);
+            self.runners().for_each(|runner| runner.feed(Arc::clone(&steps)));
+            if steps.is_empty() {
+                return Ok(());
+            }
+            steps
+                .iter()
+                .enumerate()
+                .try_for_each(|(index, step)| self.play_step(survey, index, step))?;
+        }
     }
 
-    fn is_live(&self) -> bool {
-        self.job.record.mode == ReplayMode::Live
+    fn read_steps(&mut self, survey: &LaneSurvey, period: ReplayPeriod) -> Result<Vec<Step>> {
+        let (mut steps, mut bytes, mut batches) =
+            (Vec::with_capacity(REPLAY_STEPS_MAX), 0, BTreeSet::new());
+        while steps.len() < REPLAY_STEPS_MAX
+            && bytes < REPLAY_CHANGES_BYTES
+            && let Some(step) = self.events.next(survey, period)?
+        {
+            bytes += match &step.event {
+                // A call before a restart that changed nothing need not be repeated.
+                Event::Attempt(attempt)
+                    if !attempt.continues
+                        && !self.progress.has_state
+                        && step.position < self.progress.position =>
+                {
+                    continue;
+                }
+                // A record keeps its whole batch in memory.
+                Event::Attempt(Attempt {
+                    stored: Some(StoredRecord { envelope, record }), ..
+                }) => {
+                    let is_new = batches.insert(envelope.crc);
+                    if is_new {
+                        envelope.bytes as usize
+                    } else {
+                        record.value().map_or(0, <[u8]>::len)
+                    }
+                }
+                Event::Rows(rows) => rows
+                    .iter()
+                    .map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len))
+                    .sum(),
+                // The versions must not pass it before the timers of earlier repairs are looked at.
+                Event::Advance { .. } if !survey.amendments.is_empty() => REPLAY_CHANGES_BYTES,
+                Event::Advance { held, .. } => held.len() * size_of::<u64>(),
+                _ => 0,
+            };
+            steps.push(step);
+        }
+        Ok(steps)
     }
-}
 
-/// Creates the runners of the replayed version and of the baseline.
-fn runners(
-    job: &Job,
-    id: LaneId,
-    mut state: impl FnMut() -> Result<Arc<LaneState>, Error>,
-) -> Result<(Runner, Option<Runner>), Error> {
-    let mut runner = |version: &ReplayedVersion, is_live: bool| {
-        let sources =
-            Source::from_home(&job.db.views.catalog(), &version.version.settings, id.source);
-        let sources = sources.ok_or_else(|| rejected("its source topic was deleted"))?;
-        let mut consumer = job.consumer(version, &sources)?;
-        consumer.grants.keeps_past_due_times = is_live;
-        let (claims, find) = job.claims(consumer.window_ms)?;
-        let store = match is_live {
-            true => ReplayStore::live(state()?, sources, claims, find),
-            false => ReplayStore::new(state()?, sources, Some((claims, find)), consumer.window_ms),
+    /// Compares the outcomes of one event.
+    fn play_step(&mut self, survey: &LaneSurvey, index: usize, step: &Step) -> Result<()> {
+        let mut at = step.position;
+        let place = match &step.event {
+            Event::Attempt(Attempt { recorded: Some(recorded), .. }) => {
+                Some((&recorded.commit, recorded.index))
+            }
+            Event::Advance { commit: Some(commit), .. } => Some((commit, usize::MAX)),
+            _ => None,
         };
-        Ok::<_, Error>(Runner::new(consumer, store.with_topics_of(&job.db)))
-    };
-    let baseline =
-        job.record.baseline.as_ref().map(|version| runner(version, false)).transpose()?;
-    Ok((runner(&job.record.version, job.record.mode == ReplayMode::Live)?, baseline))
-}
+        while let Some(timer) = self.next_new_timer(index)? {
+            let outcomes = self.take(index, Some(&timer));
+            let key = place.map(|(commit, index)| timer_key(commit, index, &timer));
+            let amended = key.map(|key| survey.amendments.remove(&key)).transpose()?.flatten();
+            if self.advance(&mut at, step.selects_timers) {
+                let past = amended.map(Past::from).unwrap_or_default();
+                let known =
+                    (at.period == ReplayPeriod::Recorded).then(|| (key.unwrap_or_default(), &past));
+                self.report(
+                    Subject { attempt: None, new_timer: Some((&timer).into()), known },
+                    outcomes,
+                )?;
+            }
+        }
+        match &step.event {
+            Event::Attempt(attempt) => {
+                let outcomes = self.take(index, None);
+                if self.advance(&mut at, true) {
+                    self.report_attempt(attempt, outcomes)?;
+                }
+            }
+            // The timers that only an earlier repair has fired in this commit.
+            Event::Advance { commit: Some(commit), .. } if !survey.amendments.is_empty() => {
+                for amended in survey.amendments.values(&timers_of(commit)) {
+                    let mut amended = amended?;
+                    let (key, new_timer, past) =
+                        (amended.key, amended.new_timer.take(), Past::from(amended));
+                    survey.amendments.remove(&key)?;
+                    if let Some(ReplayTimer { key, name, at, .. }) =
+                        new_timer.as_ref().filter(|_| past.had_requests)
+                    {
+                        self.runner.calls().store.state.rearm(key, name, *at).map_err(stopped)?;
+                    }
+                    if self.advance(&mut at, step.selects_timers) {
+                        let known = Some((key, &past));
+                        self.report(Subject { attempt: None, new_timer, known }, [None, None])?;
+                    }
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
 
-/// The result that the claim of a record's idempotency key had in an attempt.
-fn claim_check(decision: Decision) -> ClaimCheck {
-    if decision == Decision::Duplicate { ClaimCheck::Duplicate } else { ClaimCheck::First }
-}
+    /// The first of the timers that the versions fire next in a step.
+    fn next_new_timer(&mut self, step: usize) -> Result<Option<Timer>> {
+        let mut first = None::<Timer>;
+        for runner in self.runners() {
+            if let Some(timer) = runner.peek(step)?.and_then(|settled| settled.new_timer.as_deref())
+                && first.as_ref().is_none_or(|first| identity(timer) < identity(first))
+            {
+                first = Some(timer.clone());
+            }
+        }
+        Ok(first)
+    }
 
-fn is_expired(decision: Decision) -> bool {
-    decision.reason() == Some(FailureReason::Expired)
-}
+    fn take(&mut self, step: usize, new_timer: Option<&Timer>) -> [Option<Handled>; 2] {
+        [
+            self.runner.take(step, new_timer),
+            self.baseline.as_mut().and_then(|baseline| baseline.take(step, new_timer)),
+        ]
+    }
 
-fn rejected(why: &str) -> Error {
-    Error::ReplayRejected(why.to_owned())
+    /// Moves the progress to an outcome. Returns whether that is selected, and was not reported before a restart.
+    fn advance(&mut self, at: &mut ReplayPosition, is_selected: bool) -> bool {
+        let is_new = *at > self.progress.position;
+        self.progress.position = self.progress.position.max(*at);
+        at.outcome += 1;
+        is_new && is_selected
+    }
+
+    fn report_attempt(&mut self, attempt: &Attempt, outcomes: [Option<Handled>; 2]) -> Result<()> {
+        let RecordPosition { partition, offset } = attempt.position;
+        if let (Action::Skip(reason), None, Some(recorded)) =
+            (&attempt.action, &outcomes[0], &attempt.recorded)
+        {
+            return self.skip(attempt, recorded, *reason);
+        }
+        if attempt.continues || !attempt.is_selected {
+            return Ok(());
+        }
+        match self.progress.next.iter_mut().find(|(source, _)| *source == partition) {
+            Some((_, next)) => *next = offset.next().max(*next),
+            None => self.progress.next.push((partition, offset.next())),
+        }
+        let known = attempt
+            .recorded
+            .as_ref()
+            .map(|then| (attempt_key(&then.commit, then.index), &then.past));
+        self.report(Subject { attempt: Some(attempt), new_timer: None, known }, outcomes)
+    }
+
+    /// Accounts for a recorded attempt that the replayed version has not got.
+    fn skip(&mut self, attempt: &Attempt, recorded: &Recorded, reason: SkipReason) -> Result<()> {
+        let is_removed = reason == SkipReason::Removed;
+        let is_omitted = is_removed && recorded.past.outcome.decision.is_some_and(takes_effect);
+        // A record that awaits a retry has no last attempt.
+        let is_counted = match reason {
+            SkipReason::Unsettled => attempt.number <= 1 && !recorded.is_redriven,
+            _ => !attempt.continues,
+        };
+        match &mut self.findings {
+            Some(findings) => {
+                findings.skip(attempt.position, recorded, reason, is_counted, is_omitted)?
+            }
+            None if is_removed && attempt.is_selected && !recorded.is_redriven => {
+                self.job.check_retained(self.id.source, attempt.position)?
+            }
+            None => {}
+        }
+        let counts = &mut self.progress.counts;
+        counts.omitted += u64::from(is_omitted);
+        counts.skipped += u64::from(
+            is_counted && attempt.is_selected && (!is_removed || self.findings.is_some()),
+        );
+        Ok(())
+    }
+
+    /// Compares and writes an outcome.
+    fn report(&mut self, subject: Subject<'_>, outcomes: [Option<Handled>; 2]) -> Result<()> {
+        let (job, [handled, baseline]) = (self.job, outcomes);
+        job.pace()?;
+        let keyless = subject.attempt.map_or(0, |attempt| attempt.position.offset.0);
+        self.compare(subject, handled.as_ref(), baseline.as_ref())?;
+        if let Some(Handled { outputs, dead_letter, .. }) =
+            handled.filter(|_| job.record.mode == ReplayMode::Shadow)
+        {
+            // Shadow outputs exist only for comparison, so none is delayed and no request is sent.
+            for write in outputs
+                .into_iter()
+                .chain(dead_letter.map(|letter| *letter))
+                .filter(|write| !write.is_request())
+            {
+                self.unsent.push(
+                    RecordWrite {
+                        topic: shadow_topic(&write.topic, job.id)?,
+                        deliver_at: None,
+                        ..write
+                    },
+                    keyless,
+                );
+            }
+        }
+        let checks_clock = job.record.rate.is_some() || self.runner.is_drained();
+        if self.unsent.end_outcome(job)
+            || (checks_clock && self.committed.elapsed() >= REPLAY_COMMIT_EVERY)
+        {
+            self.commit()?;
+        }
+        Ok(())
+    }
+
+    /// Commits that all events so far are replayed, and frees what only a running lane needs.
+    pub(super) fn complete(&mut self) -> Result<()> {
+        let state = self.runner.calls().applied()?;
+        self.runner.restart(Some(state));
+        self.events.history.shrink();
+        self.written = Written::new(self.job);
+        self.progress.is_complete = true;
+        self.commit()
+    }
+
+    fn commit(&mut self) -> Result<()> {
+        let (job, source) = (self.job, self.id.source);
+        let has_changed = self
+            .runners()
+            .map(Runner::calls)
+            .any(|calls| calls.has_changed || calls.store.claims.has_new);
+        self.progress.has_state |= has_changed;
+        let durable = job.progress(source);
+        if durable.as_deref() != Some(&self.progress) {
+            self.progress.revision += 1;
+            self.unsent.records.push(ReplaysRecord::Progress(
+                job.id,
+                source,
+                Some(self.progress.clone()),
+            ));
+            let precondition = revision_precondition(job.id, source, durable.as_deref());
+            std::mem::take(&mut self.unsent).commit(job, Some(precondition), OnFailure::Reject)?;
+        }
+        self.committed = Instant::now();
+        Ok(())
+    }
 }

@@ -7,7 +7,7 @@ use logmill_catalog::settings::{ResolvedSettings, rejected};
 use logmill_catalog::{Catalog, Principal};
 use logmill_model::limits::HOPS_MAX;
 use logmill_model::{
-    Clocks, Csn, DeploymentSpec, Envelope, EventTime, FailureReason, Message, ModuleLimits, Offset,
+    Clocks, DeploymentSpec, Envelope, EventTime, FailureReason, Message, ModuleLimits, Offset,
     Output, Record, RecordBatch, Timer, Timestamp, TopicName, World, without_source_positions,
 };
 use logmill_runtime::modules::handler::Guest;
@@ -154,7 +154,7 @@ impl ModuleTest {
     /// Drops the instance but keeps the state. The next record gets a new instance.
     pub fn restart(&mut self) {
         match &mut self.kind {
-            Kind::Consumer(lane) => lane.runner.restart(),
+            Kind::Consumer(lane) => lane.runner.restart(None),
             Kind::Other { instance, .. } => *instance = None,
         }
     }
@@ -185,7 +185,7 @@ impl ModuleTest {
     #[must_use]
     pub fn next_wakeup(&self) -> Option<Timestamp> {
         let lane = self.lane()?;
-        let next_due = lane.runner.store.lock().state.due.next_times();
+        let next_due = lane.runner.next_times();
         lane.clocks.as_ref()?.next_wakeup(next_due)
     }
 
@@ -269,7 +269,7 @@ impl ModuleTest {
         record: Record,
         hops: u8,
     ) -> Result<Option<TestedRecord>, Error> {
-        self.lane().map_or(Ok(()), |lane| lane.copy_row(topic, &record))?;
+        self.lane_mut().map_or(Ok(()), |lane| lane.copy_row(topic, &record))?;
         let Some(source) = self.settings.on.iter().position(|source| source == topic) else {
             return Ok(None);
         };
@@ -279,8 +279,10 @@ impl ModuleTest {
         let now = if self.is_merged { self.now.plus_ms(offset.0) } else { self.now };
         match &mut self.kind {
             Kind::Consumer(lane) => {
-                let batch = RecordBatch::from_records([&record])?;
-                lane.handle(source, topic, &envelope(offset, now, hops, &batch), record).map(Some)
+                RecordBatch::from_records([&record])?;
+                let envelope =
+                    Envelope { base_offset: offset, append_ts: now, hops, ..Envelope::default() };
+                lane.handle(source, topic, &envelope, record).map(Some)
             }
             Kind::Other { grants, seed, instance } => {
                 let seed = self.guest.seed_key.for_call(*seed, offset.0, now, 1);
@@ -355,25 +357,6 @@ fn output(write: RecordWrite) -> (TopicName, Record, u8) {
 
 fn attempt(verdict: TracedVerdict) -> TestedAttempt {
     TestedAttempt { verdict, reason: None, after_ms: None }
-}
-
-fn envelope(base_offset: Offset, append_ts: Timestamp, hops: u8, batch: &RecordBatch) -> Envelope {
-    let empty = Envelope {
-        base_offset,
-        append_ts,
-        csn: Csn::ZERO,
-        producer: None,
-        last_delta: 0,
-        records: 0,
-        bytes: 0,
-        crc: 0,
-        rewritten: false,
-        awaits_routing: false,
-        compression: batch.compression(),
-        hops,
-        transaction: None,
-    };
-    Envelope { rewritten: false, ..empty.for_batch(batch) }
 }
 
 impl From<Handled> for TestedRecord {

@@ -4,40 +4,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use logmill_model::{ShardId, TopicName};
+use logmill_model::ShardId;
 use logmill_state::database::Database;
-use logmill_state::internal::{ReplayedVersion, ReplaysRecord};
+use logmill_state::internal::ReplaysRecord;
 use logmill_state::views::replays::Replays;
-use logmill_wire::{ReplayId, ReplayMode, ReplayRequest};
+use logmill_wire::{ReplayId, ReplayRequest};
 
+use super::Result;
 use crate::Error;
 use crate::limits::REPLAYS_KEPT;
-
-/// Rejects a version that cannot use its topics in the shards where they are.
-pub(super) fn check(
-    db: &Database,
-    request: &ReplayRequest,
-    replayed: &ReplayedVersion,
-) -> Result<(), Error> {
-    let name = &request.name;
-    let settings = &replayed.version.settings;
-    let catalog = db.views.catalog();
-    let is_out_of_reach = |topic: &&TopicName| {
-        catalog.topic(topic).is_none() && db.with_definitions(|all| all.topic(topic).is_some())
-    };
-    if request.mode == ReplayMode::Live
-        && let Some(topic) = settings.outputs().find(is_out_of_reach)
-    {
-        return Err(Error::ReplayRejected(format!(
-            "topic {topic} is in another shard, and {name} does not write to it; deploy the version first, or use --mode shadow"
-        )));
-    }
-    if replayed.is_candidate {
-        logmill_catalog::settings::placement::shards_for(&catalog, name, settings)
-            .map_err(logmill_catalog::settings::rejected)?;
-    }
-    Ok(())
-}
 
 /// The shards with a part of a replay whose deployment runs in these; empty if that is only the controller.
 pub(super) fn parts(shards: &[ShardId]) -> Vec<ShardId> {
@@ -47,10 +22,7 @@ pub(super) fn parts(shards: &[ShardId]) -> Vec<ShardId> {
 
 /// Tombstones for the old parts that a new replay in these shards evicts. Fails if one that it depends on
 /// is unavailable, so the controller shard does not start a replay that would be canceled at once.
-pub(super) async fn evict_parts(
-    db: &Database,
-    shards: &[ShardId],
-) -> Result<Vec<ReplaysRecord>, Error> {
+pub(super) async fn evict_parts(db: &Database, shards: &[ShardId]) -> Result<Vec<ReplaysRecord>> {
     if shards.is_empty() {
         return Ok(Vec::new());
     }
@@ -67,7 +39,7 @@ pub(super) async fn evict_parts(
 }
 
 /// The ID of a new replay or part. No other replay may start until it is committed.
-pub(super) fn id_of(db: &Database, request: &ReplayRequest) -> Result<ReplayId, Error> {
+pub(super) fn id_of(db: &Database, request: &ReplayRequest) -> Result<ReplayId> {
     let replays = db.views.replays();
     match (request.part_of, !db.is_controller()) {
         (None, false) => Ok(replays.next_id()),

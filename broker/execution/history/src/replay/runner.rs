@@ -1,252 +1,668 @@
-//! Makes the calls of one lane against a private copy of its state.
+//! Makes the calls of one version in one lane, against a private copy of the state. It alone matches timers.
 //!
-//! The caller decides their order and supplies the time, so **no real time needs to pass** and results
-//! are deterministic. Nothing is written; outputs are returned to the caller.
+//! The events supply the order and the time, so **no real time needs to pass** and results are deterministic. As in a
+//! lane, the module pulls one attempt after the other in a batch call. Nothing is written.
+//!
+//! The version sets its own timers. One fires in place of the recorded timer with its key, name and time, or else once
+//! the clocks have passed it: before an attempt of its key, or at the end of a commit. An attempt of another key proves
+//! nothing, since a parked record holds its timers.
 
-use logmill_model::{Clocks, Order, PartitionId, TimeDomain, Timer, Timestamp};
-use logmill_runtime::lanes::call::{Call, CallOutcome, Consumer};
+use std::any::Any;
+use std::collections::{HashSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use logmill_model::{
+    BatchBuilder, Clocks, LaneId, LogLevel, Offset, Record, Timer, Timestamp, TopicName, VerdictRef,
+};
+use logmill_runtime::lanes::call::{Call, CallOutcome, Consumer, borrow};
 use logmill_runtime::lanes::run::Blocker;
-use logmill_runtime::lanes::store::DueEntry;
-use logmill_runtime::lanes::stream::key_hash_of;
+use logmill_runtime::lanes::store::{Buffered, DueEntry, ReadError, StateBuffer};
+use logmill_runtime::lanes::stream::fingerprint;
 use logmill_runtime::modules::handler::Handler;
+use logmill_runtime::modules::outputs::Writes;
+use logmill_state::database::Database;
 use logmill_state::delivery::{AttemptResult, RecordWrite};
-use logmill_state::internal::{ParkedRecord, StateKey};
-use logmill_wasm::Failure;
-use logmill_wire::Decision;
+use logmill_state::internal::{
+    FailedAttempts, ParkedRecord, ReplayRecord, ReplaysRecord, StateKey,
+};
+use logmill_state::store::{LaneState, scratch_state};
+use logmill_wasm::{BatchDriver, Failure, Seed, StateBackend};
+use logmill_wire::{Decision, ReplayMode};
+use serde::{Deserialize, Serialize};
 
-use super::history::Change;
-use super::store::ReplayStore;
+use super::Result;
+use super::claims::ReplayClaims;
+use super::compare::Outcome;
+use super::events::{Action, Attempt, Event, Recorded, Step, key_hash};
+use super::history::is_dead;
+use super::job::Job;
+use super::spill::{SpillMap, key_of};
+use crate::limits::{REPLAY_CALL_MS, REPLAY_CHANGES_BYTES, REPLAY_STEPS_MAX};
 use crate::{Error, StateError};
 
-/// One module instance and its accumulated state.
-pub(crate) struct Runner {
-    pub(crate) consumer: Consumer,
-    pub(crate) store: ReplayStore,
+/// One module instance and its state.
+pub(super) struct Runner {
+    pub(super) consumer: Arc<Consumer>,
     /// None before the first call, and after a call has lost the instance.
     handler: Option<Box<dyn Handler>>,
+    /// None during a batch call.
+    calls: Option<Box<Calls>>,
+}
+
+/// The part of a runner that a batch call borrows.
+pub(super) struct Calls {
+    consumer: Arc<Consumer>,
+    pub(super) store: Buffered<ReplayClaims>,
+    /// The copy of the state, and the size of the changes that are not applied to it yet.
+    state: Arc<LaneState>,
+    unapplied_bytes: usize,
+    /// Whether any change was kept.
+    pub(super) has_changed: bool,
+    /// Gets the keys of the changes that are applied.
+    pub(super) changed_keys: Option<Arc<LaneState>>,
+    /// `None` in a module test.
+    job: Option<(Arc<Database>, Arc<ReplayRecord>)>,
+    steps: Arc<Vec<Step>>,
+    next: usize,
+    /// The records and timers that the lane will attempt again.
+    open: SpillMap<Open>,
+    current: Option<Current>,
+    /// The outcomes that have not been taken, and the size of their outputs.
+    settled: VecDeque<Settled>,
+    settled_bytes: usize,
+    /// Milliseconds of the current batch call.
+    ticks: u32,
+    error: Option<Error>,
 }
 
 /// The outcome of one or more attempts at a record or timer.
-#[derive(Debug)]
-pub(crate) struct Handled {
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Handled {
     /// That of the last attempt.
-    pub(crate) decision: Decision,
-    pub(crate) outputs: Vec<RecordWrite>,
-    /// The time of the call that returned the outputs.
-    pub(crate) call_ts: Timestamp,
-    pub(crate) dead_letter: Option<RecordWrite>,
+    pub(super) decision: Decision,
+    /// The number of outputs, and their hash.
+    pub(super) digest: (u32, Option<u32>),
+    /// Empty if they are the recorded ones, and nothing writes them.
+    pub(super) outputs: Vec<RecordWrite>,
+    pub(super) dead_letter: Option<Box<RecordWrite>>,
     /// The failed attempts in order, each with its requested retry delay in milliseconds.
-    pub(crate) failures: Vec<(Failure, Option<u64>)>,
+    pub(super) failures: Vec<(Failure, Option<u64>)>,
     /// The module's reason for dropping the record.
-    pub(crate) dropped: Option<String>,
+    pub(super) dropped: Option<String>,
 }
 
-/// The record keys among which a due timer is looked for.
-#[derive(Clone, Copy)]
-pub(crate) enum Keys<'a> {
-    All,
-    /// All but those whose [`key_hash`] awaits a retry.
-    Except(&'a dyn Fn(u64) -> bool),
-    Only(&'a [u8]),
+/// A final outcome, by the index of its step.
+pub(super) struct Settled {
+    step: usize,
+    /// Set for a timer that has fired without a recorded attempt.
+    pub(super) new_timer: Option<Box<Timer>>,
+    pub(super) handled: Handled,
+}
+
+/// What a version has made of the earlier attempts at a record or timer.
+#[derive(Default, Serialize, Deserialize)]
+struct Open {
+    handled: Option<Handled>,
+    first_ts: Option<Timestamp>,
+    /// The record of the version's own timer, whose value may differ from the recorded one.
+    timer: Option<Record>,
+    /// Whether the version has no such timer.
+    is_absent: bool,
+}
+
+/// The call that is next, or in progress.
+struct Current {
+    call: Call,
+    purpose: Purpose,
+    earlier: Open,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// The attempt of the next step.
+    Step,
+    /// A timer before that step.
+    NewTimer,
+    /// A call without a step, with its retries.
+    Single,
+    /// One attempt without a step, whose changes and claims are discarded.
+    Trial,
 }
 
 impl Handled {
     pub(super) fn new(decision: Decision) -> Self {
-        let (outputs, call_ts, dead_letter, failures, dropped) = Default::default();
-        Self { decision, outputs, call_ts, dead_letter, failures, dropped }
+        let (digest, outputs, dead_letter, failures, dropped) = Default::default();
+        Self { decision, digest, outputs, dead_letter, failures, dropped }
     }
 
-    /// Whether no attempt follows.
-    pub(crate) fn is_final(&self) -> bool {
+    fn is_final(&self) -> bool {
         !matches!(self.decision, Decision::Retried(_))
-    }
-
-    /// This outcome, with the failures of earlier attempts before its own.
-    pub(super) fn after(self, mut failures: Vec<(Failure, Option<u64>)>) -> Self {
-        failures.extend(self.failures);
-        Self { failures, ..self }
     }
 }
 
 impl Runner {
-    pub(crate) fn new(consumer: Consumer, store: ReplayStore) -> Self {
-        Self { consumer, store, handler: None }
+    /// Begins with empty state.
+    pub(super) fn new(consumer: Consumer, claims: ReplayClaims, job: Option<&Job>) -> Self {
+        let consumer = Arc::new(consumer);
+        let state = job.map_or_else(LaneState::in_memory, |job| scratch_state(&job.db));
+        let mut store = Buffered::new(StateBuffer::new(Arc::clone(&state)), claims);
+        if let Some(job) = job {
+            store.set_layout(&job.db, consumer.spec().source);
+        }
+        let calls = Calls {
+            consumer: Arc::clone(&consumer),
+            store,
+            state,
+            unapplied_bytes: 0,
+            has_changed: false,
+            changed_keys: None,
+            job: job.map(|job| (Arc::clone(&job.db), Arc::clone(&job.record))),
+            steps: Arc::default(),
+            next: 0,
+            open: job.map_or_else(SpillMap::default, |job| SpillMap::new(&job.db)),
+            current: None,
+            settled: VecDeque::new(),
+            settled_bytes: 0,
+            ticks: 0,
+            error: None,
+        };
+        Self { consumer, handler: None, calls: Some(Box::new(calls)) }
     }
 
-    /// Drops the instance but keeps the state.
-    pub(crate) fn restart(&mut self) {
+    pub(super) fn calls(&mut self) -> &mut Calls {
+        self.calls.as_mut().expect("no batch call is running")
+    }
+
+    /// The earliest due time of each clock, once no timer is due.
+    pub(super) fn next_times(&self) -> [Option<Timestamp>; 2] {
+        self.calls.as_ref().map(|calls| calls.store.state.due.next_times()).unwrap_or_default()
+    }
+
+    /// Continues with a new instance, and with another private state if one is given.
+    pub(super) fn restart(&mut self, state: Option<Arc<LaneState>>) {
         self.handler = None;
+        if let Some(state) = state {
+            self.calls().set_state(state);
+        }
+    }
+
+    /// Lets the records of an input appear as those of another topic.
+    pub(super) fn rename_input(&mut self, input: usize, topic: &TopicName) {
+        if self.consumer.inputs[input].topic != *topic {
+            Arc::make_mut(&mut self.consumer).inputs[input].topic.clone_from(topic);
+            self.calls().consumer = Arc::clone(&self.consumer);
+        }
     }
 
     /// The memory of the instance, in bytes.
-    pub(crate) fn memory_bytes(&self) -> u64 {
+    pub(super) fn memory_bytes(&self) -> u64 {
         self.handler.as_ref().map_or(0, |handler| handler.memory_bytes())
     }
 
-    /// The index of a partition among the inputs; `None` if this version does not read it.
-    pub(crate) fn input_of(&self, partition: PartitionId) -> Option<usize> {
-        self.consumer.inputs.iter().position(|input| input.source == partition)
+    /// Continues with these steps. All outcomes of the earlier ones must be taken.
+    pub(super) fn feed(&mut self, steps: Arc<Vec<Step>>) {
+        let calls = self.calls();
+        (calls.steps, calls.next) = (steps, 0);
     }
 
-    /// Makes one attempt and keeps the changes that its outcome allows. With a `failure`, the attempt fails
-    /// without a call. Unless the outcome [is final](Handled::is_final), `call` becomes the next attempt, at
-    /// the time when that is due.
-    ///
-    /// # Errors
-    /// The attempt was not made.
-    pub(crate) fn attempt(
-        &mut self,
-        call: &mut Call,
-        failure: Option<Failure>,
-    ) -> Result<Handled, Blocker> {
-        let handled = self.rehearse(call, failure)?;
-        self.store.settle(handled.decision)?;
-        Ok(handled)
+    /// The next outcome, if it is of the step with this index. Those of new timers precede that of its attempt.
+    pub(super) fn peek(&mut self, step: usize) -> Result<Option<&Settled>> {
+        while self.calls().settled.is_empty() && self.calls().next <= step {
+            self.run()?;
+        }
+        Ok(self.calls().settled.front().filter(|settled| settled.step == step))
     }
 
-    /// As [`attempt`](Self::attempt), but the next call sees neither its changes nor its claims.
-    pub(super) fn rehearse(
+    /// Takes that outcome if it is of this new timer, or with `None`, of the attempt.
+    pub(super) fn take(&mut self, step: usize, new_timer: Option<&Timer>) -> Option<Handled> {
+        let settled = &mut self.calls().settled;
+        settled.front().filter(|next| {
+            next.step == step && next.new_timer.as_deref().map(identity) == new_timer.map(identity)
+        })?;
+        settled.pop_front().map(|settled| settled.handled)
+    }
+
+    /// Whether all outcomes of its last batch call are taken.
+    pub(super) fn is_drained(&mut self) -> bool {
+        self.calls().settled.is_empty()
+    }
+
+    /// Makes a call without a step.
+    pub(super) fn call(&mut self, call: Call, purpose: Purpose) -> Result<Handled> {
+        self.calls().start(call, purpose, Open::default(), None);
+        loop {
+            self.run().inspect_err(|_| self.calls().current = None)?;
+            if let Some(settled) = self.calls().settled.pop_front() {
+                return Ok(settled.handled);
+            }
+        }
+    }
+
+    /// Makes one batch call, unless the steps end before they need one.
+    fn run(&mut self) -> Result<()> {
+        let calls = self.calls.as_mut().expect("no batch call is running");
+        (calls.ticks, calls.settled_bytes) = (0, 0);
+        if !calls.begin_next()? {
+            return Ok(());
+        }
+        let instance = self.consumer.instance(&mut self.handler, calls.call()).map_err(stopped)?;
+        let (driver, unsettled) =
+            instance.handle_batch(self.calls.take().expect("it was just used"));
+        let calls = self
+            .calls
+            .insert((driver as Box<dyn Any>).downcast().expect("the driver is returned as it was"));
+        self.handler.take_if(|instance| instance.needs_replacement());
+        if let Some(called) = unsettled {
+            let result =
+                Consumer::returned(&mut self.handler, &mut calls.store, called).map_err(stopped)?;
+            calls.conclude(borrow(&result))?;
+        }
+        calls.error.take().map_or(Ok(()), Err)
+    }
+}
+
+impl BatchDriver for Calls {
+    fn attempt(&self) -> logmill_wasm::Attempt<'_> {
+        self.consumer.attempt(self.call())
+    }
+
+    fn seed(&self) -> Seed {
+        self.consumer.call_seed(self.call())
+    }
+
+    fn state(&mut self) -> Option<&mut dyn StateBackend> {
+        Some(&mut self.store)
+    }
+
+    fn log(&mut self, level: LogLevel, text: &str) {
+        self.consumer.log(self.call(), level, text);
+    }
+
+    fn tick(&mut self) {
+        self.ticks += 1;
+    }
+
+    fn settle(&mut self, result: Result<VerdictRef<'_>, Failure>, must_end: bool) -> bool {
+        let begun = self.conclude(result).and_then(|()| Ok(!must_end && self.begin_next()?));
+        begun.unwrap_or_else(|error| {
+            self.error = Some(error);
+            false
+        })
+    }
+}
+
+impl Calls {
+    fn call(&self) -> &Call {
+        &self.current.as_ref().expect("an attempt has begun").call
+    }
+
+    fn start(&mut self, call: Call, purpose: Purpose, earlier: Open, recorded: Option<&Recorded>) {
+        self.store.claims.expect(recorded);
+        self.current = Some(Current { call, purpose, earlier });
+    }
+
+    /// Begins the next attempt that needs the module, and settles those before it that do not. Returns `false` after
+    /// the last step, or if the outcomes are to be taken first.
+    fn begin_next(&mut self) -> Result<bool> {
+        let steps = Arc::clone(&self.steps);
+        while self.settled.len() < REPLAY_STEPS_MAX
+            && self.settled_bytes < REPLAY_CHANGES_BYTES
+            && self.ticks < REPLAY_CALL_MS
+        {
+            let event = steps.get(self.next).map(|step| &step.event);
+            let Some(Current { call, purpose, .. }) = &self.current else {
+                let Some(event) = event else { break };
+                self.step(event)?;
+                continue;
+            };
+            let failure = match (event, purpose) {
+                (
+                    Some(Event::Attempt(Attempt { action: Action::Fail(failure), .. })),
+                    Purpose::Step,
+                ) => Some(Failure::clone(failure)),
+                _ => None,
+            };
+            match self.consumer.prepare(&mut self.store, call, failure).map_err(stopped)? {
+                Some(outcome) => self.finish(outcome)?,
+                None => return Ok(true),
+            }
+        }
+        Ok(false)
+    }
+
+    /// Starts the next call for an event, or moves past it.
+    fn step(&mut self, event: &Event) -> Result<()> {
+        match event {
+            Event::Reset => self.set_state(
+                self.job.as_ref().map_or_else(LaneState::in_memory, |(db, _)| scratch_state(db)),
+            ),
+            Event::Rows(rows) => {
+                rows.iter().try_for_each(|(key, value)| self.change(key, value.as_deref()))?
+            }
+            Event::Advance { clocks, now, held, .. } => {
+                if let Some(timer) = self.next_timer(*clocks, held)? {
+                    self.fire(timer, *clocks, *now);
+                }
+            }
+            Event::Attempt(attempt) => self.step_attempt(attempt)?,
+        }
+        self.next += usize::from(self.current.is_none());
+        Ok(())
+    }
+
+    fn fire(&mut self, timer: Timer, clocks: Clocks, now: Timestamp) {
+        // It tells the timer's claims and requests from those of all others.
+        let offset = Offset(ReplaysRecord::NEW_TIMERS.0 | timer_hash(&timer));
+        self.start(
+            self.consumer.fire(timer, offset, clocks, now),
+            Purpose::NewTimer,
+            Open::default(),
+            None,
+        );
+    }
+
+    fn step_attempt(&mut self, attempt: &Attempt) -> Result<()> {
+        let is_first = attempt.number <= 1 && !attempt.is_redriven();
+        let firing = attempt.timer.as_deref().filter(|_| is_first);
+        let mut timer = None;
+        if let Some((key, clocks)) = attempt
+            .key()
+            .zip(attempt.clocks)
+            .filter(|_| !attempt.is_held && (attempt.timer.is_none() || attempt.number <= 1))
+        {
+            match self
+                .expire_until_timer(|state| state.next_due_of_key(key, clocks, firing, key_hash))?
+            {
+                Some(due) if firing.map(identity) == Some(identity(&due)) => timer = Some(due),
+                // A redriven timer may precede those that are due.
+                Some(due) if attempt.timer.is_none() || is_first => {
+                    self.fire(due, clocks, attempt.now);
+                    return Ok(());
+                }
+                _ => {}
+            }
+        }
+        let mut open = match is_first {
+            true => Open { is_absent: firing.is_some() && timer.is_none(), ..Open::default() },
+            false => self.open.remove(&key_of(attempt.position))?.unwrap_or_default(),
+        };
+        if attempt.number <= 1 {
+            open.first_ts = Some(attempt.now);
+            open.handled.take_if(|handled| is_dead(handled.decision));
+        }
+        if let Some(recorded) = attempt.timer.as_ref().filter(|_| {
+            open.is_absent
+                && attempt.recorded.as_ref().is_some_and(|recorded| recorded.past.had_requests)
+        }) {
+            self.store
+                .state
+                .rearm(&recorded.key, &recorded.entry.name, recorded.at)
+                .map_err(stopped)?;
+        }
+        if attempt.continues && is_first {
+            open.timer = timer.as_ref().map(|timer| timer.encode().to_record());
+        }
+        let is_over = open.is_absent || open.handled.as_ref().is_some_and(Handled::is_final);
+        let own = timer
+            .or_else(|| Timer::try_from(open.timer.as_ref()?).ok())
+            .filter(|_| !attempt.is_edited);
+        let call = match own.zip(attempt.clocks) {
+            _ if is_over || matches!(attempt.action, Action::Defer | Action::Skip(_)) => None,
+            Some((timer, clocks)) => {
+                Some(self.consumer.fire(timer, attempt.position.offset, clocks, attempt.now))
+            }
+            None => attempt.call(&self.consumer),
+        };
+        let Some(mut call) = call else {
+            firing.map_or(Ok(()), |timer| self.remove_timer(timer))?;
+            return self.close(attempt, open);
+        };
+        if attempt.number > 1 {
+            let now = attempt.now;
+            let first_failed_ts = open.first_ts.unwrap_or(now);
+            call.retry(
+                now,
+                FailedAttempts {
+                    attempts: attempt.number - 1,
+                    first_failed_ts,
+                    last_failed_ts: now,
+                    retry_at: now,
+                },
+            );
+        }
+        if let Some(stream) = &mut call.stream {
+            stream.is_firing = firing.is_some();
+        }
+        self.start(call, Purpose::Step, open, attempt.recorded.as_ref());
+        Ok(())
+    }
+
+    /// Yields the outcome after the last recorded attempt, and keeps it until then.
+    fn close(&mut self, attempt: &Attempt, open: Open) -> Result<()> {
+        if attempt.continues {
+            return self.open.insert(&key_of(attempt.position), &open);
+        }
+        if let Some(handled) = open.handled.filter(Handled::is_final) {
+            self.push(None, handled);
+        }
+        Ok(())
+    }
+
+    fn push(&mut self, new_timer: Option<Box<Timer>>, handled: Handled) {
+        let writes = handled.outputs.iter().chain(handled.dead_letter.as_deref());
+        self.settled_bytes +=
+            writes.map(|write| BatchBuilder::encoded_bytes(&write.record)).sum::<usize>();
+        self.settled.push_back(Settled { step: self.next, new_timer, handled });
+    }
+
+    fn conclude(&mut self, result: Result<VerdictRef<'_>, Failure>) -> Result<()> {
+        let consumer = Arc::clone(&self.consumer);
+        let Current { call, purpose, .. } = self.current.as_ref().expect("an attempt has begun");
+        match consumer.conclude(&mut self.store, call, result) {
+            // The module itself has succeeded.
+            Err(Blocker::StateFull { .. }) if *purpose == Purpose::Trial => {
+                self.finish(CallOutcome::Dropped(String::new()))
+            }
+            outcome => self.finish(outcome.map_err(stopped)?),
+        }
+    }
+
+    /// Ends an attempt, and keeps the changes that its outcome allows. Retries that are not recorded follow at once.
+    fn finish(&mut self, outcome: CallOutcome<Writes<'_>>) -> Result<()> {
+        let steps = Arc::clone(&self.steps);
+        let purpose = self.current.as_ref().expect("an attempt has begun").purpose;
+        let attempt = match steps.get(self.next) {
+            Some(Step { event: Event::Attempt(attempt), .. }) if purpose == Purpose::Step => {
+                Some(attempt)
+            }
+            _ => None,
+        };
+        let recorded = attempt.and_then(|attempt| attempt.recorded.as_ref());
+        let last = recorded.filter(|_| attempt.is_some_and(|attempt| !attempt.continues));
+        let keeps = purpose != Purpose::Trial
+            && matches!(outcome, CallOutcome::Done(_) | CallOutcome::Dropped(_));
+        // A repair also closes the dead letters of duplicates that still fail.
+        let is_repair =
+            self.job.as_ref().is_some_and(|(_, record)| record.mode == ReplayMode::Repair);
+        if self.store.claims.is_contested(
+            keeps,
+            last.is_some_and(|last| is_repair || last.past.corrected.is_some()),
+        )? {
+            return Ok(());
+        }
+        let handled = self.classify(outcome, last);
+        if purpose != Purpose::Trial {
+            let bytes = self.store.settle_state(handled.decision);
+            self.add_changes(bytes)?;
+        }
+        let is_retried =
+            recorded.is_some_and(|recorded| matches!(recorded.decision, Decision::Retried(_)));
+        let is_over = handled.is_final() || is_retried || purpose == Purpose::Trial;
+        match (self.current.take_if(|_| is_over), attempt) {
+            (Some(Current { earlier, .. }), Some(attempt)) => {
+                self.close(attempt, Open { handled: Some(handled), ..earlier })?;
+                self.next += 1;
+            }
+            (Some(Current { call, .. }), None) => {
+                self.push(call.timer().cloned().map(Box::new), handled)
+            }
+            (None, _) => {
+                self.current.as_mut().expect("it is retried").earlier.handled = Some(handled)
+            }
+        }
+        Ok(())
+    }
+
+    /// Describes the attempts so far. Unless they have a final outcome, the call becomes the next one.
+    fn classify(
         &mut self,
-        call: &mut Call,
-        failure: Option<Failure>,
-    ) -> Result<Handled, Blocker> {
-        Ok(match self.consumer.call(&mut self.handler, &self.store, call, failure)? {
-            CallOutcome::Done(outputs) => {
-                Handled { outputs, call_ts: call.now, ..Handled::new(Decision::Done) }
+        outcome: CallOutcome<Writes<'_>>,
+        recorded: Option<&Recorded>,
+    ) -> Handled {
+        let Current { call, earlier, .. } = self.current.as_mut().expect("an attempt has begun");
+        let input = &self.consumer.inputs[call.at.input];
+        let reset_ts = || {
+            let (db, record) = self.job.as_ref()?;
+            db.views
+                .cursor(LaneId { deployment: record.deployment, source: input.source })?
+                .record
+                .reset_ts
+        };
+        let mut handled = Handled::new(Decision::Done);
+        handled.failures =
+            earlier.handled.take().map(|handled| handled.failures).unwrap_or_default();
+        match outcome {
+            CallOutcome::Done(writes) => {
+                handled.digest = (u32::try_from(writes.count()).unwrap_or(u32::MAX), writes.hash());
+                let needs_all = self.job.as_ref().is_none_or(|(_, record)| {
+                    record.mode == ReplayMode::Shadow || record.baseline.is_some()
+                });
+                if needs_all
+                    || recorded
+                        .is_none_or(|recorded| recorded.past.outcome != Outcome::from(&handled))
+                {
+                    handled.outputs = writes.into_owned();
+                }
+                if !needs_all && handled.outputs.last().is_some_and(RecordWrite::is_request) {
+                    self.consumer.origin(call, reset_ts()).attach(&mut handled.outputs);
+                }
             }
             CallOutcome::Dropped(why) => {
-                Handled { dropped: Some(why), ..Handled::new(Decision::Dropped) }
+                (handled.decision, handled.dropped) = (Decision::Dropped, Some(why))
             }
-            CallOutcome::Duplicate => Handled::new(Decision::Duplicate),
-            CallOutcome::TooManyHops => Handled::new(Decision::TooManyHops),
-            CallOutcome::Expired => Handled::new(Decision::Expired),
-            CallOutcome::Failed(failure, after_ms) => self.fail(call, failure, after_ms),
+            CallOutcome::Duplicate => handled.decision = Decision::Duplicate,
+            CallOutcome::TooManyHops => handled.decision = Decision::TooManyHops,
+            CallOutcome::Expired => handled.decision = Decision::Expired,
+            CallOutcome::Failed(failure, after_ms) => {
+                let reason = failure.reason;
+                let before =
+                    ParkedRecord { failed: call.failed.clone(), ..ParkedRecord::new(0, 0) };
+                let result = AttemptResult::Failed { reason, at: call.now, after_ms };
+                let (failed, is_last) = input
+                    .policy
+                    .fail(call.at.offset, Some(&before), result)
+                    .expect("the attempt failed");
+                if is_last {
+                    handled.decision = Decision::DeadLettered(reason);
+                    handled.dead_letter = Some(Box::new(self.consumer.dead_letter(
+                        call,
+                        &failure,
+                        &failed,
+                        reset_ts(),
+                    )));
+                } else {
+                    handled.decision = Decision::Retried(reason);
+                    call.retry(failed.retry_at, failed);
+                }
+                handled.failures.push((failure, after_ms.filter(|_| !is_last)));
+            }
+        }
+        handled
+    }
+
+    /// The first timer that is due by these clocks and whose key is not `held`. It stays in the state until it fires.
+    pub(super) fn next_timer(
+        &mut self,
+        clocks: Clocks,
+        held: &HashSet<u64>,
+    ) -> Result<Option<Timer>> {
+        self.store.state.due.release(|key| held.contains(&key));
+        self.expire_until_timer(|state| {
+            state.next_due(clocks, |key| held.get(&key_hash(key)).copied())
         })
     }
 
-    fn fail(&self, call: &mut Call, failure: Failure, after_ms: Option<u64>) -> Handled {
-        let reason = failure.reason;
-        let result = AttemptResult::Failed { reason, at: call.now, after_ms };
-        let failed = call.failed.clone();
-        let before = ParkedRecord { failed, ..ParkedRecord::new(0, 0) };
-        let policy = &self.consumer.inputs[call.at.input].policy;
-        let (failed, is_last) =
-            policy.fail(call.at.offset, Some(&before), result).expect("the attempt failed");
-        if is_last {
-            let dead_letter = Some(self.consumer.dead_letter(call, &failure, &failed, None));
-            let failures = vec![(failure, None)];
-            return Handled {
-                dead_letter,
-                failures,
-                ..Handled::new(Decision::DeadLettered(reason))
-            };
-        }
-        call.retry(failed.retry_at, failed);
-        Handled { failures: vec![(failure, after_ms)], ..Handled::new(Decision::Retried(reason)) }
-    }
-
-    /// Makes attempts until one is final. `retry_time` maps the time when a retry is due to the time at which
-    /// it runs, or to `None` to cancel it; with `&Some`, time is virtual.
-    ///
-    /// # Errors
-    /// The call has no final outcome. It may be passed again.
-    pub(crate) fn finish(
+    fn expire_until_timer(
         &mut self,
-        call: &mut Call,
-        retry_time: &dyn Fn(Timestamp) -> Option<Timestamp>,
-    ) -> Result<Handled, Blocker> {
-        let mut handled = self.attempt(call, None)?;
-        while !handled.is_final() {
-            call.now = retry_time(call.now).ok_or(Blocker::Canceled)?;
-            handled = self.attempt(call, None)?.after(handled.failures);
-        }
-        Ok(handled)
-    }
-
-    /// The first timer that is due by these clocks, after removing the entries that expire before it. It
-    /// stays in the state until its call, from [`Consumer::fire`], is attempted.
-    pub(crate) fn next_timer(&mut self, clocks: Clocks) -> Result<Option<Timer>, Error> {
-        self.next_timer_of(Keys::All, clocks)
-    }
-
-    /// As [`next_timer`](Self::next_timer), for the entries of some keys.
-    pub(crate) fn next_timer_of(
-        &mut self,
-        keys: Keys<'_>,
-        clocks: Clocks,
-    ) -> Result<Option<Timer>, Error> {
-        let is_held = |key_hash: u64| matches!(keys, Keys::Except(is_held) if is_held(key_hash));
-        let held = |key: &[u8]| Some(key_hash(key)).filter(|key_hash| is_held(*key_hash));
-        if !matches!(keys, Keys::Only(_)) {
-            self.store.lock().state.due.release(is_held);
-        }
+        next: impl Fn(&mut StateBuffer) -> Result<Option<DueEntry>, ReadError>,
+    ) -> Result<Option<Timer>> {
         loop {
-            let entry = match keys {
-                Keys::Only(key) => {
-                    self.store.lock().state.next_due_of(key_hash(key), clocks, key_hash)
-                }
-                Keys::All | Keys::Except(_) => self.store.lock().state.next_due(clocks, held),
-            };
-            match entry.map_err(stopped)? {
-                Some(DueEntry::Expired(key)) => self.store.change(key, None).map_err(stopped)?,
+            match next(&mut self.store.state).map_err(stopped)? {
+                Some(DueEntry::Expired(key)) => self.change(&key, None)?,
                 Some(DueEntry::Timer(timer)) => return Ok(Some(timer)),
                 None => return Ok(None),
             }
         }
     }
 
-    /// Removes the entries that expire at the due time of a timer and precede it. Clocks cannot express this
-    /// position, since they pass all entries of a millisecond at once.
-    pub(crate) fn expire_before(&mut self, timer: &Timer) -> Result<(), Error> {
-        let due = timer.due();
-        let passed = Timestamp(due.at.0.saturating_add(1));
-        let clocks = match due.domain {
-            TimeDomain::Processing => Clocks { processing: passed, ..Clocks::default() },
-            TimeDomain::Event => Clocks { watermark: passed, ..Clocks::default() },
-        };
-        let end = StateKey::entry(&timer.key, &timer.entry.name);
-        loop {
-            let entry = self.store.lock().state.next_due(clocks, |_| None).map_err(stopped)?;
-            match entry {
-                Some(DueEntry::Expired(key)) if key[..] < end[..] => {
-                    self.store.change(key, None).map_err(stopped)?;
-                }
-                _ => return Ok(()),
-            }
+    /// Removes the version's counterpart of a recorded timer, without a call.
+    pub(super) fn remove_timer(&mut self, recorded: &Timer) -> Result<()> {
+        let Timer { key, entry, at, .. } = recorded;
+        match self.store.state.timer(key, &entry.name).map_err(stopped)? {
+            Some(own) if own.at == *at => self.change(&StateKey::entry(key, &entry.name), None),
+            _ => Ok(()),
         }
     }
 
-    /// The timer with the key and name of a recorded one, whatever its due time.
-    pub(crate) fn counterpart(&self, recorded: &Timer) -> Result<Option<Timer>, Error> {
-        self.store.lock().state.timer(&recorded.key, &recorded.entry.name).map_err(stopped)
+    /// Sets or deletes a key of the state between calls.
+    pub(super) fn change(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<()> {
+        let bytes = self.store.state.change_now(key, value).map_err(stopped)?;
+        self.add_changes(bytes)
     }
 
-    /// Removes a timer without calling the module.
-    pub(crate) fn remove_timer(&mut self, timer: &Timer) -> Result<(), Error> {
-        let key = StateKey::entry(&timer.key, &timer.entry.name);
-        self.store.change(key.into(), None).map_err(stopped)
+    fn add_changes(&mut self, bytes: usize) -> Result<()> {
+        self.has_changed |= bytes > 0;
+        self.unapplied_bytes += bytes;
+        if self.unapplied_bytes >= REPLAY_CHANGES_BYTES { self.applied().map(drop) } else { Ok(()) }
     }
 
-    pub(crate) fn has_tables(&self) -> bool {
-        self.consumer.stream.as_ref().is_some_and(|stream| !stream.tables.is_empty())
+    /// Applies the pending changes to the copy of the state, and returns it. May write to the disk.
+    pub(super) fn applied(&mut self) -> Result<Arc<LaneState>> {
+        let changes = self.store.state.apply().map_err(stopped)?;
+        if let Some(keys) = &self.changed_keys {
+            add_keys(keys, changes.logged().map(|change| change.key))?;
+        }
+        self.unapplied_bytes = 0;
+        Ok(Arc::clone(&self.state))
     }
 
-    /// Sets or deletes rows of tables, as [`History::rows`](super::history::History::rows) returns them.
-    pub(crate) fn copy_rows(&mut self, rows: &[Change]) -> Result<(), Error> {
-        let mut rows = rows.iter().cloned();
-        rows.try_for_each(|(key, value)| self.store.change(key, value)).map_err(stopped)
+    /// Continues with another private state. The claims stay.
+    pub(super) fn set_state(&mut self, state: Arc<LaneState>) {
+        self.store.state = StateBuffer::new(Arc::clone(&state));
+        (self.state, self.unapplied_bytes) = (state, 0);
     }
 }
 
-/// The error of a replay or rebuild that cannot make its next call.
-pub(crate) fn stopped(blocker: impl Into<Blocker>) -> Error {
+/// Adds keys to a private state that serves as a set, which may thus exceed the memory.
+pub(super) fn add_keys<'a>(set: &LaneState, keys: impl Iterator<Item = &'a [u8]>) -> Result<()> {
+    Ok(set.restore(keys.map(|key| (Bytes::copy_from_slice(key), Some(Bytes::new()))))?)
+}
+
+/// Identifies a timer. A lane fires due timers in this order.
+pub(super) fn identity(timer: &Timer) -> (Timestamp, &[u8], &str) {
+    (timer.at, &timer.key[..], timer.entry.name.as_str())
+}
+
+/// Identifies a timer among those that fire in one event.
+pub(super) fn timer_hash(timer: &Timer) -> u64 {
+    fingerprint(timer) ^ u64::from(timer.depth)
+}
+
+/// The error of a replay that cannot make its next call.
+pub(super) fn stopped(blocker: impl Into<Blocker>) -> Error {
     match blocker.into() {
         Blocker::Canceled => Error::State(StateError::ShuttingDown),
         blocker => Error::ReplayRejected(blocker.to_string()),
     }
-}
-
-/// Identifies a record key among those whose entries are held.
-pub(crate) fn key_hash(key: &[u8]) -> u64 {
-    key_hash_of(Order::Key, key)
 }

@@ -5,30 +5,30 @@
 //! pending timers. Every attempt starts from the current state, finds no key claimed, and is on time.
 
 use std::collections::{HashMap, HashSet};
-use std::ops::{Bound, Range};
+use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     Clocks, Csn, EncodedRecord, FailureReason, LaneId, Offset, PartitionId, RecordBatch,
-    TimeDomain, Timer, TopicId,
+    TimeDomain, Timer,
 };
 use logmill_runtime::lanes::call::Call;
-use logmill_runtime::lanes::run::Blocker;
 use logmill_runtime::lanes::store::to_timer;
 use logmill_state::delivery::InputOffset;
-use logmill_state::internal::{RecordPosition, ReplaysRecord, StateKey, StoredEntry};
+use logmill_state::internal::{ReplaysRecord, StateKey, StoredEntry};
 use logmill_state::seed::key_hash;
-use logmill_state::store::{DiskReads, LaneState, state_before};
-use logmill_wire::{Decision, ReplayDifference, ReplayTimer};
+use logmill_state::store::{LaneState, state_before};
+use logmill_wire::{ReplayDifference, ReplayTimer};
 
 use super::LaneReplay;
 use super::differences::shown;
-use crate::Error;
 use crate::backward::{BackwardReader, batch_bytes};
-use crate::limits::REPLAY_READ_BYTES;
-use crate::replay::runner::{Handled, Runner, stopped};
+use crate::replay::Result;
+use crate::replay::claims::Owners;
+use crate::replay::events::input_of;
+use crate::replay::runner::{Handled, Purpose, Runner};
+use crate::replay::spill::entries;
 
 /// The size of a sample of records or timers.
 const SAMPLE_MAX: usize = 1000;
@@ -84,12 +84,13 @@ impl From<&Handled> for Severity {
 impl LaneReplay<'_> {
     /// Adds the failures that a candidate has on the current state, and its baseline has not, to the next
     /// commit. Replaces the runners, so it must be the last step.
-    pub(super) fn try_on_current_state(&mut self, former_sources: &[TopicId]) -> Result<(), Error> {
+    pub(super) fn try_on_current_state(&mut self) -> Result<()> {
         let Self { job, id, .. } = *self;
+        let former_sources = &job.record.order.former_sources;
         // Any trials were made before a restart.
         if !job.record.version.is_candidate
             || self.baseline.is_none()
-            || self.counts.state_trials.is_some()
+            || self.progress.counts.state_trials.is_some()
         {
             return Ok(());
         }
@@ -102,8 +103,10 @@ impl LaneReplay<'_> {
         }
         // Makes the differences of the replay visible, so that they are not reported twice.
         self.commit()?;
-        self.restart(|| Ok(Arc::clone(&state)))?;
-        self.runners().for_each(|runner| runner.store.hide_deployment_claims());
+        for runner in self.runners() {
+            runner.restart(Some(Arc::clone(&state)));
+            runner.calls().store.claims.owners = Arc::new(Owners::empty(0));
+        }
 
         let is_stream = self.runner.consumer.stream.is_some();
         let clocks = progress.map(|progress| progress.clocks).unwrap_or_default();
@@ -117,7 +120,7 @@ impl LaneReplay<'_> {
             let Some(cursor) = job.db.views.cursor(LaneId { source, ..id }) else { continue };
             let next = cursor.record.next;
             if next > Offset::ZERO {
-                self.counts.state_trials.get_or_insert(0);
+                self.progress.counts.state_trials.get_or_insert(0);
             }
             self.try_records(source, Offset::ZERO..next, clocks)?;
             self.try_records(source, next..job.db.views.stable_end(source), clocks)?;
@@ -126,34 +129,26 @@ impl LaneReplay<'_> {
     }
 
     /// Tries a sample of the pending timers, each at its due time.
-    fn try_timers(&mut self, state: &LaneState, clocks: Clocks) -> Result<(), Error> {
+    fn try_timers(&mut self, state: &LaneState, clocks: Clocks) -> Result<()> {
         let mut sample = Sample::default();
-        let mut after = None::<Bytes>;
-        // Leaves room for the failures of records.
-        let has_room = |lane: &Self| lane.counts.state_failures < FAILURES_MAX / 2;
-        while !sample.is_full() && has_room(self) {
+        for entry in entries(state, StateKey::PLAIN_END.into(), StateKey::MODULE_END.into()) {
             self.job.check()?;
-            let range =
-                (after.as_deref().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-            let page =
-                state.scan(range, SAMPLE_MAX, REPLAY_READ_BYTES, &mut DiskReads::default())?;
-            let Some((last, _)) = page.last() else { break };
-            after = Some(last.clone());
-            for (key, value) in page {
-                if matches!(StateKey::decode(&key), Some(StateKey::Entry { .. }))
-                    && let Some(timer) = to_timer(&key, StoredEntry::decode(&value)?)
-                    && has_room(self)
-                    && sample.select(timer_kind(&timer))
-                {
-                    let now = self.job.db.clock.now();
-                    self.try_call(|runner| {
-                        let has_event_time =
-                            !runner.consumer.stream.as_ref()?.spec.event_time.is_none();
-                        let clocks = due_clocks(&timer, clocks, has_event_time);
-                        let now = now.max(clocks.processing);
-                        Some(runner.consumer.fire(timer.clone(), Offset::ZERO, clocks, now))
-                    })?;
-                }
+            // Leaves room for the failures of records.
+            if sample.is_full() || self.progress.counts.state_failures >= FAILURES_MAX / 2 {
+                break;
+            }
+            let (key, value) = entry?;
+            if let Some(timer) = to_timer(&key, StoredEntry::decode(&value)?)
+                && sample.select(timer_kind(&timer))
+            {
+                let now = self.job.db.clock.now();
+                self.try_call(|runner| {
+                    let has_event_time =
+                        !runner.consumer.stream.as_ref()?.spec.event_time.is_none();
+                    let clocks = due_clocks(&timer, clocks, has_event_time);
+                    let now = now.max(clocks.processing);
+                    Some(runner.consumer.fire(timer.clone(), Offset::ZERO, clocks, now))
+                })?;
             }
         }
         Ok(())
@@ -165,7 +160,7 @@ impl LaneReplay<'_> {
         source: PartitionId,
         mut unread: Range<Offset>,
         clocks: Clocks,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         let job = self.job;
         let reported = self.failed_offsets(source);
         let mut sample = Sample::default();
@@ -190,7 +185,7 @@ impl LaneReplay<'_> {
                     }
                     let now = job.db.clock.now();
                     self.try_call(|runner| {
-                        let at = InputOffset { input: runner.input_of(source)?, offset };
+                        let at = InputOffset { input: input_of(&runner.consumer, source)?, offset };
                         let record = record.to_record(records.bytes());
                         let call =
                             Call::new(at, &stored.envelope, EncodedRecord::new(&record), now);
@@ -220,20 +215,15 @@ impl LaneReplay<'_> {
     }
 
     /// Makes one attempt with the candidate and, if that fails, with the baseline.
-    fn try_call(&mut self, call: impl Fn(&Runner) -> Option<Call>) -> Result<(), Error> {
+    fn try_call(&mut self, call: impl Fn(&Runner) -> Option<Call>) -> Result<()> {
         let rehearse = |runner: &mut Runner| {
-            let Some(mut call) = call(runner) else { return Ok(None) };
-            match runner.rehearse(&mut call, None) {
-                Ok(handled) => Ok(Some((call, handled))),
-                // The module itself has succeeded.
-                Err(Blocker::StateFull { .. }) => Ok(Some((call, Handled::new(Decision::Done)))),
-                Err(blocker) => Err(stopped(blocker)),
-            }
+            let Some(call) = call(runner) else { return Ok(None) };
+            runner.call(call.clone(), Purpose::Trial).map(|handled| Some((call, handled)))
         };
-        if self.counts.state_failures == FAILURES_MAX {
+        if self.progress.counts.state_failures == FAILURES_MAX {
             return Ok(());
         }
-        *self.counts.state_trials.get_or_insert(0) += 1;
+        *self.progress.counts.state_trials.get_or_insert(0) += 1;
         if let Some((call, after)) = rehearse(&mut self.runner)?
             && Severity::from(&after) > Severity::Handled
             && let Some(baseline) = &mut self.baseline
@@ -246,9 +236,9 @@ impl LaneReplay<'_> {
     }
 
     fn report_failure(&mut self, call: &Call, before: &Handled, after: &Handled) {
-        let number = Offset(ReplaysRecord::STATE_FAILURES.0 + self.counts.state_failures);
-        self.counts.state_failures += 1;
-        self.counts.differences += 1;
+        let number = Offset(ReplaysRecord::STATE_FAILURES.0 + self.progress.counts.state_failures);
+        self.progress.counts.state_failures += 1;
+        self.progress.counts.differences += 1;
         if self.admit_difference() {
             let input = &self.runner.consumer.inputs[call.at.input];
             let difference = ReplayDifference {
@@ -261,10 +251,7 @@ impl LaneReplay<'_> {
                 before: shown(Some(&Handled::new(before.decision))),
                 after: shown(Some(after)),
             };
-            self.keep_difference(
-                RecordPosition { partition: self.id.source, offset: number },
-                difference,
-            );
+            self.keep_difference(self.id.source, number, difference);
         }
     }
 }

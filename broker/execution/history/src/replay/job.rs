@@ -1,0 +1,373 @@
+//! A running replay, across all its lanes. Its threads block, and have the lowest priority until a repair is confirmed,
+//! so lanes never wait for them.
+
+use std::future::Future;
+use std::iter::once;
+use std::num::NonZero;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::thread::available_parallelism;
+use std::time::{Duration, Instant};
+
+use logmill_model::{Csn, LaneId, Offset, PartitionId, Timestamp, World};
+use logmill_runtime::lanes::call::Consumer;
+use logmill_runtime::lanes::deployment_store::DeploymentStore;
+use logmill_runtime::lanes::spec::LaneSpec;
+use logmill_runtime::lanes::status::SharedStatus;
+use logmill_runtime::lanes::stream::StreamContext;
+use logmill_runtime::limits::{LANE_RETRY_WAIT, RUN_RECORDS_MAX};
+use logmill_runtime::modules::handler::Guest;
+use logmill_runtime::rules::wait::WaitReason;
+use logmill_runtime::supervisor::Supervisor;
+use logmill_state::database::Database;
+use logmill_state::internal::{
+    RecordPosition, ReplayProgressRecord, ReplayRecord, ReplayedVersion,
+};
+use logmill_wasm::CancelFlag;
+use logmill_wire::{ReplayId, ReplayMode};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::claims::{Owners, ReplayClaims};
+use super::events::Selection;
+use super::history::History;
+use super::lane::LaneReplay;
+use super::runner::Runner;
+use super::survey::Survey;
+use super::unsent::must_wait;
+use super::{Replays, Result, consumer_of, order, rejected, repair};
+use crate::limits::REPLAY_TRIES_MAX;
+use crate::{CatalogError, Error, StateError};
+
+/// Maximum sleep between cancellation checks.
+pub(super) const SLEEP: Duration = Duration::from_millis(50);
+/// Niceness of replay threads, so that they use only spare CPU.
+const NICENESS: i32 = 19;
+
+pub(super) struct Job {
+    pub(super) id: ReplayId,
+    /// As it was when the job began.
+    pub(super) record: Arc<ReplayRecord>,
+    pub(super) db: Arc<Database>,
+    pub(super) supervisor: Arc<Supervisor>,
+    pub(super) control: Arc<tokio::sync::Mutex<()>>,
+    pub(super) runtime: Handle,
+    pub(super) store: Arc<DeploymentStore>,
+    pub(super) stop: CancelFlag,
+    pub(super) status: SharedStatus,
+    /// Set when a lane has failed, so that the others give up.
+    has_failed: AtomicBool,
+    /// Whether lanes wait for it, or will. It then has the normal priority, and no rate limit.
+    pub(super) is_urgent: AtomicBool,
+    /// Number of differences so far, and bytes of outputs in them; only the first are kept.
+    pub(super) differences: AtomicUsize,
+    pub(super) difference_bytes: AtomicUsize,
+    /// The most outcomes with outputs in a commit. Reduced when they do not fit.
+    pub(super) outcomes_max: AtomicUsize,
+    /// When the next record may be handled at the requested rate.
+    due: Mutex<Instant>,
+}
+
+/// A replayed version, with what its lanes share.
+pub(super) struct Version {
+    replayed: ReplayedVersion,
+    guest: Guest,
+    pub(super) owners: Arc<Owners>,
+}
+
+impl Job {
+    pub(super) fn new(replays: &Replays, id: ReplayId, record: Arc<ReplayRecord>) -> Self {
+        Self {
+            id,
+            store: Arc::new(DeploymentStore::new(record.deployment)),
+            record,
+            db: Arc::clone(&replays.db),
+            supervisor: Arc::clone(&replays.supervisor),
+            control: Arc::clone(&replays.control),
+            runtime: Handle::current(),
+            stop: CancelFlag::default(),
+            status: SharedStatus::default(),
+            has_failed: AtomicBool::new(false),
+            is_urgent: AtomicBool::new(false),
+            differences: AtomicUsize::new(0),
+            difference_bytes: AtomicUsize::new(0),
+            outcomes_max: AtomicUsize::new(RUN_RECORDS_MAX),
+            due: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// Runs it to the end on its own thread, whose panic continues here.
+    pub(super) async fn spawn(mut self) -> Result<()> {
+        let (done, result) = oneshot::channel();
+        // Sending fails only during shutdown.
+        thread()
+            .spawn(move || drop(done.send(catch_unwind(AssertUnwindSafe(|| self.run())))))
+            .map_err(no_thread)?;
+        result
+            .await
+            .map_err(|_| StateError::ShuttingDown)?
+            .unwrap_or_else(|panic| resume_unwind(panic))
+    }
+
+    /// Starts over from the durable progress until it ends.
+    fn run(&mut self) -> Result<()> {
+        let mut outdated = 0;
+        loop {
+            let error = match self.attempt(outdated >= REPLAY_TRIES_MAX) {
+                Ok(()) => return Ok(()),
+                Err(error) => error,
+            };
+            self.has_failed.store(false, Relaxed);
+            self.check()?;
+            match error {
+                Error::Outdated => outdated += 1,
+                error @ Error::State(StateError::ShuttingDown | StateError::Unknown) => {
+                    return Err(error);
+                }
+                Error::State(error) if must_wait(&error) => self.wait_to_retry(error.into())?,
+                error if self.db.views.replays().repair(self.id).is_some() => {
+                    self.wait_to_retry(error.log_and_redact().into())?
+                }
+                Error::HistoryGone { why, earliest } => {
+                    let id = self.record.deployment;
+                    return Err(self.wait(order::history_gone(&self.db, id, why, earliest)));
+                }
+                error => return Err(error),
+            }
+            self.report(None);
+        }
+    }
+
+    fn attempt(&mut self, is_exclusive: bool) -> Result<()> {
+        let ReplayRecord { name, deployment, order, version, .. } = &*self.record;
+        if order.lanes.is_empty() && !self.is_repair() {
+            return Ok(());
+        }
+        match self.supervisor.get(name) {
+            Some(running) => self.store = running.deployment_store(*deployment),
+            None if self.is_repair() && !order.lanes.is_empty() => {
+                return Err(StateError::StateNotReady(name.clone()).into());
+            }
+            None => {}
+        }
+        if self.is_repair() {
+            let _hold = self.wait(self.db.hold_starts(version.version.settings.on.clone()));
+            return repair::run(self, is_exclusive);
+        }
+        self.count_differences();
+        let last = self.db.log.durable_csn();
+        let later =
+            History::new(self, order.decisions_end, Offset::ZERO).next_commit(None, |_| true)?;
+        let end = later.map_or(last, |commit| Csn(commit.csn.0 - 1));
+        let (mut survey, versions) = Survey::new(self)?;
+        self.in_parallel(&mut [&mut survey], |survey| survey.advance(self, end))?;
+        self.in_parallel(&mut Vec::from_iter(survey.lanes.values()), |lane| {
+            LaneReplay::new(self, lane, &versions, Selection::FirstPass)?.run(lane, end)
+        })
+    }
+
+    /// Works on all items, with one thread per core. Where history is gone, returns the latest of the possible starts.
+    pub(super) fn in_parallel<T: Send>(
+        &self,
+        items: &mut [T],
+        work: impl Fn(&mut T) -> Result<()> + Sync,
+    ) -> Result<()> {
+        let threads = available_parallelism().map_or(1, NonZero::get).min(items.len());
+        let (items, errors) = (Mutex::new(items.iter_mut()), Mutex::new(Vec::new()));
+        let run = || {
+            if !self.is_urgent.load(Relaxed) {
+                // On failure, the thread merely competes with lanes for CPU.
+                let _ = logmill_platform::current().lower_thread_priority(NICENESS);
+            }
+            for error in
+                std::iter::from_fn(|| items.lock().next()).filter_map(|item| work(item).err())
+            {
+                let mut errors = errors.lock();
+                self.has_failed.fetch_or(!matches!(error, Error::HistoryGone { .. }), Relaxed);
+                errors.push(error);
+            }
+        };
+        std::thread::scope(|scope| {
+            (0..threads).try_for_each(|_| thread().spawn_scoped(scope, run).map(drop))
+        })
+        .map_err(no_thread)?;
+        errors.into_inner().into_iter().rev().max_by_key(Error::earliest_start).map_or(Ok(()), Err)
+    }
+
+    /// Counts the differences that are durable.
+    pub(super) fn count_differences(&self) {
+        if let Some((_, replay)) = self.db.views.replays().get(self.id) {
+            self.differences.store(replay.differences().len(), Relaxed);
+            self.difference_bytes
+                .store(replay.differences().map(|difference| difference.bytes()).sum(), Relaxed);
+        }
+    }
+
+    pub(super) fn is_repair(&self) -> bool {
+        self.record.mode == ReplayMode::Repair
+    }
+
+    pub(super) fn has_tables(&self) -> bool {
+        let mut versions = once(&self.record.version).chain(&self.record.baseline);
+        versions.any(|used| {
+            used.version.settings.stream().is_some_and(|stream| !stream.tables.is_empty())
+        })
+    }
+
+    pub(super) fn lane(&self, source: PartitionId) -> LaneId {
+        LaneId { deployment: self.record.deployment, source }
+    }
+
+    /// The replay as it is now.
+    pub(super) fn current(&self) -> Arc<ReplayRecord> {
+        self.db.views.replays().record(self.id).unwrap_or_else(|| Arc::clone(&self.record))
+    }
+
+    /// The durable progress of a lane.
+    pub(super) fn progress(&self, lane: PartitionId) -> Option<Arc<ReplayProgressRecord>> {
+        self.db.views.replays().get(self.id)?.1.progress(lane).cloned()
+    }
+
+    /// Fails if retention has removed a record that a lane has yet to compare.
+    pub(super) fn check_retained(
+        &self,
+        lane: PartitionId,
+        RecordPosition { partition, offset }: RecordPosition,
+    ) -> Result<()> {
+        let start = self.db.log.start_offset(partition);
+        let is_passed = |progress: Arc<ReplayProgressRecord>| {
+            progress.next.iter().any(|(source, next)| *source == partition && *next >= start)
+        };
+        match offset < start
+            && self.record.ranges.iter().any(|range| range.source == partition)
+            && !self.progress(lane).is_some_and(is_passed)
+        {
+            true => Err(rejected("retention has removed records before they were replayed")),
+            false => Ok(()),
+        }
+    }
+
+    /// Blocks on a log read or commit.
+    pub(super) fn wait<T>(&self, future: impl Future<Output = T>) -> T {
+        self.runtime.block_on(future)
+    }
+
+    /// Blocks on a lock whose holder may be waiting for the replay to stop.
+    pub(super) fn unless_stopped<T>(&self, future: impl Future<Output = T>) -> Result<T> {
+        let mut future = pin!(future);
+        loop {
+            self.check()?;
+            if let Ok(output) = self.wait(async { timeout(SLEEP, &mut future).await }) {
+                return Ok(output);
+            }
+        }
+    }
+
+    /// Fails when the replay must not continue.
+    pub(super) fn check(&self) -> Result<()> {
+        if self.stop.is_canceled() || self.has_failed.load(Relaxed) {
+            return Err(StateError::ShuttingDown.into());
+        }
+        match self.db.views.catalog().deployment(&self.record.name) {
+            Some(record) if record.id == self.record.deployment => Ok(()),
+            _ => Err(CatalogError::UnknownDeployment(self.record.name.clone()).into()),
+        }
+    }
+
+    /// Sets or clears the reason why it waits.
+    pub(super) fn report(&self, waiting: Option<WaitReason>) {
+        tracing::warn_span!("replay", id = self.id.0).in_scope(|| self.status.report(waiting));
+    }
+
+    pub(super) fn wait_to_retry(&self, reason: WaitReason) -> Result<()> {
+        self.report(Some(reason));
+        self.sleep_until(Instant::now() + LANE_RETRY_WAIT)
+    }
+
+    /// Waits until the next record may be handled at the requested rate. A pause does not permit a burst.
+    pub(super) fn pace(&self) -> Result<()> {
+        let Some(rate) = self.record.rate.filter(|_| !self.is_urgent.load(Relaxed)) else {
+            return Ok(());
+        };
+        let interval = Duration::from_nanos(
+            1_000_000_000 * self.record.rate_shares.unwrap_or(1) / rate.max(1),
+        );
+        let mut next = self.due.lock();
+        let due = *next + next.elapsed().saturating_sub(SLEEP);
+        *next = due + interval;
+        drop(next);
+        self.sleep_until(due)
+    }
+
+    pub(super) fn sleep_until(&self, due: Instant) -> Result<()> {
+        while let Some(left) = due.checked_duration_since(Instant::now()) {
+            self.wait(async { tokio::time::sleep(left.min(SLEEP)).await });
+            self.check()?;
+        }
+        Ok(())
+    }
+}
+
+fn thread() -> std::thread::Builder {
+    std::thread::Builder::new().name("replay".to_owned())
+}
+
+fn no_thread(error: impl std::fmt::Display) -> Error {
+    rejected(format!("failed to spawn a replay thread: {error}"))
+}
+
+impl Version {
+    /// Compiles it, for a replay whose attempts were made `since` a time.
+    pub(super) fn new(job: &Job, replayed: &ReplayedVersion, since: Timestamp) -> Result<Self> {
+        let version = &replayed.version;
+        let (digest, settings) = consumer_of(version)?;
+        let guest = Guest {
+            module: job.wait(job.supervisor.modules.get(digest))?,
+            seed_key: job.db.views.catalog().existing(&job.record.name)?.as_ref().into(),
+            world: World::Consumer,
+            limits: replayed.limits,
+            config: version.settings.config.clone().into(),
+            log: Arc::default(),
+            cancel: job.stop.clone(),
+        };
+        let owners = Owners::new(
+            job,
+            settings,
+            Consumer::new(Vec::new(), None, version, settings, &guest),
+            since,
+        )?;
+        Ok(Self { replayed: replayed.clone(), guest, owners: Arc::new(owners) })
+    }
+
+    /// Its runner in the lane with this first input.
+    pub(super) fn runner(&self, job: &Job, home: PartitionId) -> Result<Runner> {
+        let ReplayedVersion { number, version, .. } = &self.replayed;
+        let catalog = job.db.views.catalog();
+        let inputs = order::inputs_of(&catalog, &version.settings, home)
+            .ok_or_else(|| rejected("its source topic was deleted"))?;
+        let inputs = inputs.into_iter().map(|(topic, partition)| {
+            let topic_id = catalog.topic(topic).map(|record| record.identity());
+            LaneSpec::new(
+                &job.record.name,
+                *number,
+                version,
+                topic,
+                topic_id,
+                partition,
+                &self.guest.log,
+            )
+            .expect("a consumer has lanes")
+        });
+        let stream = version.settings.stream().map(|spec| StreamContext::new(spec, &catalog));
+        let consumer =
+            Consumer::new(inputs.collect(), stream, version, consumer_of(version)?.1, &self.guest);
+        let claims =
+            ReplayClaims::new(Arc::clone(&self.owners), move |topic| catalog.display_topic(topic));
+        Ok(Runner::new(consumer, claims, Some(job)))
+    }
+}

@@ -1,0 +1,105 @@
+//! A sorted map that moves to disk when it is large, for whatever grows with the length of a replay.
+
+use std::iter::once;
+use std::marker::PhantomData;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use itertools::Itertools as _;
+use logmill_state::database::Database;
+use logmill_state::internal::{REPAIR_PAGE, RecordPosition, StateKey};
+use logmill_state::store::{DiskReads, LaneState, scratch_state};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::Result;
+use crate::Error;
+use crate::limits::{REPLAY_READ_BYTES, REPLAY_STEPS_MAX};
+
+/// Its keys are sequences of numbers. It has one writer at a time, and all methods block.
+pub(super) struct SpillMap<V> {
+    state: Arc<LaneState>,
+    value: PhantomData<V>,
+}
+
+impl<V: Serialize + DeserializeOwned> SpillMap<V> {
+    pub(super) fn new(db: &Database) -> Self {
+        Self { state: scratch_state(db), value: PhantomData }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.state.bytes() == 0
+    }
+
+    pub(super) fn get(&self, key: &[u64]) -> Result<Option<V>> {
+        if self.is_empty() {
+            return Ok(None);
+        }
+        let decode = |value: Option<&[u8]>| REPAIR_PAGE.decode(value);
+        Ok(self.state.read_for_update(&encode(key), &mut DiskReads::default(), decode)??)
+    }
+
+    pub(super) fn insert(&self, key: &[u64], value: &V) -> Result<()> {
+        Ok(self.state.restore([(encode(key), Some(REPAIR_PAGE.encode(value)))])?)
+    }
+
+    pub(super) fn remove(&self, key: &[u64]) -> Result<Option<V>> {
+        let Some(value) = self.get(key)? else { return Ok(None) };
+        self.state.restore([(encode(key), None)])?;
+        Ok(Some(value))
+    }
+
+    /// The values of the keys that begin with `prefix`, in order.
+    pub(super) fn values(&self, prefix: &[u64]) -> impl Iterator<Item = Result<V>> + use<'_, V> {
+        let start = encode(prefix);
+        let end = StateKey::prefix_end(&start).expect("a key begins with zero");
+        entries(&self.state, start, end.into())
+            .map(|entry| Ok(REPAIR_PAGE.decode(Some(&entry?.1))?.expect("it has a value")))
+    }
+}
+
+impl<V: Serialize + DeserializeOwned> SpillMap<Vec<V>> {
+    /// Changes a list, which is empty at first and never becomes so.
+    pub(super) fn update(&self, key: &[u64], change: impl FnOnce(&mut Vec<V>)) -> Result<()> {
+        let mut all = self.get(key)?.unwrap_or_default();
+        change(&mut all);
+        if all.is_empty() { Ok(()) } else { self.insert(key, &all) }
+    }
+}
+
+/// It stays in memory.
+impl<V> Default for SpillMap<V> {
+    fn default() -> Self {
+        Self { state: LaneState::in_memory(), value: PhantomData }
+    }
+}
+
+/// The first byte keeps the state from interpreting the key.
+fn encode(key: &[u64]) -> Bytes {
+    once(0).chain(key.iter().flat_map(|number| number.to_be_bytes())).collect()
+}
+
+/// The key of a record in a [`SpillMap`].
+pub(super) fn key_of(RecordPosition { partition, offset }: RecordPosition) -> [u64; 3] {
+    [partition.topic.0, partition.index.into(), offset.0]
+}
+
+/// The keys of a state from `start` up to `end`, in order, with their values.
+pub(super) fn entries(
+    state: &LaneState,
+    start: Bytes,
+    end: Bytes,
+) -> impl Iterator<Item = Result<(Bytes, Bytes)>> {
+    let mut next = Some(Bound::Included(start));
+    let pages = std::iter::from_fn(move || {
+        let start = next.take()?;
+        let range = (start.as_ref().map(|key| &key[..]), Bound::Excluded(&end[..]));
+        let page =
+            state.scan(range, REPLAY_STEPS_MAX, REPLAY_READ_BYTES, &mut DiskReads::default());
+        let last = page.as_ref().ok().and_then(|page| page.last());
+        next = last.map(|(key, _)| Bound::Excluded(key.clone()));
+        Some(page.map_err(Error::from))
+    });
+    pages.flatten_ok()
+}
