@@ -67,9 +67,9 @@ mod e2e {
     mod python;
     mod queue_operations;
     mod queues;
-    mod rebuild;
     mod reconnect;
     mod redeploy;
+    mod repair;
     mod replay;
     mod reset;
     mod retention;

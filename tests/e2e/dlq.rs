@@ -313,24 +313,6 @@ async fn removing_a_source_reopens_its_redriven_dead_letters_at_once() {
 }
 
 #[tokio::test]
-async fn a_live_replay_leaves_an_edited_dead_letter_to_a_redrive() {
-    let broker = with_dead_letters(&["reject"], 1, "").await;
-    let value = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(value.path(), "0 done").unwrap();
-    broker.run(&format!("dlq edit c 0 --value-file {}", value.path().display())).await.ok();
-    deploy(&broker, "--config fixed=yes").await;
-    for flags in ["--failed", "--mode live --yes"] {
-        let replay = broker.run(&format!("replay c --from earliest {flags}")).await.ok();
-        for shown in ["1 record skipped", "or it was edited", "logmill dlq redrive"] {
-            assert!(replay.stdout.contains(shown), "{replay}");
-        }
-    }
-    assert_eq!(redrive(&broker, "").await["redriven"], 1);
-    broker.described("c", |status| status.counts.done == 1).await;
-    assert_eq!(broker.values("out").await, ["0 done"]);
-}
-
-#[tokio::test]
 async fn dead_letters_that_cannot_be_redriven_are_skipped_with_the_reason() {
     let component = guest("scripted").await;
     let broker = with_dead_letters(&["reject"], 3, "").await;

@@ -286,15 +286,19 @@ async fn traces_and_replays_show_the_requests_of_a_module() {
 
     let flags = "--config query=?v2 --check-last 1h --yes";
     broker.deploy("m", World::Consumer, &guest("stateful").await, flags).await;
-    for mode in ["dry-run", "shadow", "live --again --yes"] {
-        let shown = broker.run(&format!("replay m --from earliest --mode {mode}")).await;
+    for flags in ["", "--mode shadow", "--apply --emit --yes"] {
+        let shown = broker.run(&format!("replay m --from earliest {flags}")).await;
         for line in [format!("- POST {url} "), format!("+ POST {url}?v2 ")] {
             assert!(shown.stdout.contains(&line), "{shown}");
         }
     }
-    let received = receiver.received(2).await;
-    assert_eq!(received[1].target, "POST /charge?v2");
-    assert_ne!(received[0].key(), received[1].key());
+    // A changed request is only a correction.
+    assert_eq!(
+        broker.corrections("m").await,
+        ["retract", "add"].map(|kind| format!("{kind} 1 http {url}"))
+    );
+    broker.produce("in", &[format!("2 http {url}")]).await;
+    assert_eq!(receiver.received(2).await[1].body, format!("2 http {url}"));
 }
 
 #[tokio::test]

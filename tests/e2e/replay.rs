@@ -1,8 +1,8 @@
-//! `replay` reprocesses records in dry-run, shadow or live mode.
+//! `replay` reprocesses records in a dry run, or into shadow topics.
 
 use std::collections::BTreeMap;
 
-use logmill_client::{ReplayId, ReplayState, World};
+use logmill_client::{ReplayState, World};
 use logmill_tests::{Broker, guest, until};
 use serde_json::{Value, json};
 
@@ -165,173 +165,17 @@ async fn a_dry_run_shows_the_differences_of_a_fixed_version() {
 }
 
 #[tokio::test]
-async fn a_live_replay_reprocesses_only_failed_records_and_closes_their_dead_letters() {
-    let values = ["0 done", "1 reject", "2 drop", "3 fail", "4 fail"];
-    let broker = handled("scripted", &values).await;
-    let component = guest("scripted").await;
-    broker.deploy("m", World::Consumer, &component, "--config fixed=1").await;
-    broker.run("replay m --from earliest --mode live").await.rejected(2, "add --yes");
-    let (_, summary) = replay(&broker, "--from earliest --mode live --yes").await;
-    assert_eq!((&summary["records"], &summary["skipped"]), (&json!(3), &json!(2)), "{summary}");
-    let expected = ["0 done", "1 reject", "3 fail", "4 fail"];
-    assert_eq!(broker.values("out").await, expected);
-    assert_eq!(broker.json::<Value>("dlq ls").await["open"], json!(0));
-    let (_, summary) = replay(&broker, "--from earliest --mode live --yes").await;
-    assert_eq!((&summary["records"], &summary["skipped"]), (&json!(0), &json!(5)), "{summary}");
-    assert_eq!(broker.values("out").await, expected);
-    broker.run("replay m --from 0 --again").await.rejected(1, "--again requires --mode live");
-    let (_, summary) = replay(&broker, "--from 0 --to 1 --mode live --again --yes").await;
-    assert_eq!(summary["records"], json!(1));
-    assert_eq!(broker.values("out").await.len(), 5);
-}
-
-/// Starts a broker with dead-lettered records and a fixed version that can process them.
-async fn repairable(records: usize) -> Broker {
-    let values: Vec<String> = (0..records).map(|id| format!("{id} fail")).collect();
-    let values: Vec<&str> = values.iter().map(String::as_str).collect();
-    let broker = handled("scripted", &values).await;
-    let component = guest("scripted").await;
-    broker.deploy("m", World::Consumer, &component, "--config fixed=1").await;
-    broker
-}
-
-async fn start_live(broker: &Broker, rate: u64) -> ReplayId {
-    let request = json!({"name": "m", "from": "earliest", "mode": "live", "confirmation": "force", "rate": rate});
-    let request = serde_json::from_value(request).unwrap();
-    broker.admin().await.replay(request).await.unwrap().replay
-}
-
-async fn wait_until_done(broker: &Broker, replay: ReplayId) {
-    let admin = broker.admin().await;
-    until("the replay is done", async || {
-        let state = admin.describe_replay(replay, false).await.unwrap().state;
-        (state == ReplayState::Done).then_some(())
-    })
-    .await;
-}
-
-/// Checks that each record has one output, whether a lane or the replay has handled it.
-async fn assert_one_output_each(broker: &Broker, records: usize) {
-    broker.settled("m").await;
-    let mut found = broker.values("out").await;
-    let all = found.len();
-    found.sort_unstable();
-    found.dedup();
-    assert_eq!((found.len(), all), (records, records));
-    assert_eq!(broker.json::<Value>("dlq ls").await["open"], json!(0));
-}
-
-#[tokio::test]
-async fn a_live_replay_that_is_killed_writes_each_output_once() {
-    let mut broker = repairable(600).await;
-    let replay = start_live(&broker, 400).await;
-    for written in [1, 300] {
-        until("the replay writes", async || {
-            (broker.values("out").await.len() >= written).then_some(())
-        })
-        .await;
-        broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
-    }
-    wait_until_done(&broker, replay).await;
-    assert_one_output_each(&broker, 600).await;
-}
-
-#[tokio::test]
-async fn a_dead_letter_that_is_redriven_during_a_live_replay_is_handled_once() {
-    let broker = repairable(300).await;
-    let replay = start_live(&broker, 150).await;
-    until("the replay writes", async || (!broker.values("out").await.is_empty()).then_some(()))
-        .await;
-    for _ in 0..3 {
-        let offsets: Vec<String> =
-            (0..300).step_by(7).map(|offset| format!("--offset {offset}")).collect();
-        // Some are no longer open.
-        broker.run(&format!("dlq redrive m {}", offsets.join(" "))).await;
-    }
-    wait_until_done(&broker, replay).await;
-    assert_one_output_each(&broker, 300).await;
-}
-
-#[tokio::test]
-async fn a_key_is_handled_once_by_a_live_replay_and_the_lanes_even_if_it_is_canceled() {
-    let component = guest("scripted").await;
-    let broker = Broker::start(PROGRAM).await;
-    broker.create_topic("in", 1).await;
-    let produce = async |value: &str, key: &str| {
-        let header = format!("x={key}");
-        broker.logmill(&["produce", "in", value, "--header", &header]).await.ok();
-    };
-    produce("0 reject", "a").await;
-    produce("1 flaky 1", "b").await;
-    let flags = "--on in --out out --from earliest --idempotency header:x --backoff fixed:1h";
-    broker.deploy("m", World::Consumer, &component, &format!("{flags} --max-attempts 1")).await;
-    broker.settled("m").await;
-    broker.deploy("m", World::Consumer, &component, "--config fixed=1 --max-attempts 2").await;
-    let replay = start_live(&broker, 1000).await;
-    until("the replay writes", async || (!broker.values("out").await.is_empty()).then_some(()))
-        .await;
-    // The replay waits for its retry, and holds no key meanwhile.
-    produce("2 done", "a").await;
-    produce("3 done", "b").await;
-    broker.settled("m").await;
-    broker.run(&format!("replay cancel {replay}")).await.ok();
-    assert_eq!(broker.values("out").await, ["0 reject", "3 done"]);
-}
-
-#[tokio::test]
-async fn a_live_replay_and_the_lanes_share_their_claims_also_after_these_are_reloaded() {
-    const KEYS: usize = 40;
-    let component = guest("scripted").await;
-    let broker = Broker::start(PROGRAM).await;
-    broker.create_topic("in", 1).await;
-    let produce = async || {
-        let line = |id: usize| {
-            let record =
-                json!({"value": format!("{id} reject"), "headers": [["x", id.to_string()]]});
-            record.to_string() + "\n"
-        };
-        let lines: String = (0..KEYS).map(line).collect();
-        let args = ["produce", "in", "--file", "-", "--format", "record"];
-        broker.logmill_with_stdin(&args, lines.as_bytes()).await.ok();
-    };
-    produce().await;
-    let flags = "--on in --out out --from earliest --idempotency header:x --idempotency-window 1h";
-    broker.deploy("m", World::Consumer, &component, flags).await;
-    broker.settled("m").await;
-    broker.deploy("m", World::Consumer, &component, "--config fixed=1").await;
-    let replay = start_live(&broker, 10).await;
-    until("the replay writes", async || (!broker.values("out").await.is_empty()).then_some(()))
-        .await;
-    // Another window reloads the claims, as the panic of a lane does.
-    broker.deploy("m", World::Consumer, &component, "--idempotency-window 2h").await;
-    produce().await;
-    wait_until_done(&broker, replay).await;
-    broker.settled("m").await;
-    let mut outputs = broker.values("out").await;
-    let all = outputs.len();
-    outputs.sort_unstable();
-    outputs.dedup();
-    assert_eq!((outputs.len(), all), (KEYS, KEYS));
-}
-
-#[tokio::test]
 async fn slow_replays_do_not_block_others_and_can_be_canceled() {
-    let broker = repairable(20).await;
-    let slow = [start_live(&broker, 1).await];
-    let request =
-        || serde_json::from_value(json!({"name": "m", "from": "earliest", "rate": 1})).unwrap();
+    let broker = handled("scripted", &["0 done"; 60]).await;
     let admin = broker.admin().await;
-    let mut others = Vec::new();
-    for _ in 0..4 {
-        others.push(admin.replay(request()).await.unwrap().replay);
+    let mut slow = Vec::new();
+    for mode in ["repair", "shadow", "dry-run", "dry-run", "dry-run"] {
+        let request = json!({"name": "m", "from": "earliest", "mode": mode, "rate": 1});
+        slow.push(admin.replay(serde_json::from_value(request).unwrap()).await.unwrap().replay);
     }
     let (_, summary) = replay(&broker, "--from earliest --to 1").await;
     assert_eq!(summary["state"], json!("done"));
-    broker
-        .run("replay m --from earliest --mode live --yes")
-        .await
-        .rejected(1, "is live on some of these records");
-    for replay in slow.iter().chain(&others) {
+    for replay in slow {
         broker.run(&format!("replay cancel {replay}")).await.ok();
     }
 }
@@ -351,23 +195,6 @@ async fn deleting_a_deployment_stops_its_replays_even_in_an_endless_loop() {
     let reason = "its deployment was deleted";
     assert_eq!((finished.state, finished.reason.as_deref()), (ReplayState::Failed, Some(reason)));
     assert!(finished.elapsed_ms < 20_000, "{}", finished.elapsed_ms);
-}
-
-#[tokio::test]
-async fn a_live_replay_uses_historical_state_and_leaves_current_state_unchanged() {
-    let component = guest("stateful").await;
-    let broker = Broker::start(PROGRAM).await;
-    broker.create_topic("in", 1).await;
-    broker.produce("in", &["0 count a", "1 count a flaky", "2 count a", "3 count a flaky"]).await;
-    let flags = "--on in --out out --from earliest --backoff fixed:1ms --max-attempts";
-    broker.deploy("m", World::Consumer, &component, &format!("{flags} 1")).await;
-    broker.settled("m").await;
-    broker.deploy("m", World::Consumer, &component, "--max-attempts 2").await;
-    replay(&broker, "--from earliest --mode live --yes").await;
-    assert_eq!(broker.values("out").await, ["a 1", "a 2", "a 2", "a 4"]);
-    broker.produce("in", &["4 count a"]).await;
-    broker.settled("m").await;
-    assert_eq!(broker.values("out").await.last().unwrap(), "a 3");
 }
 
 #[tokio::test]
@@ -431,16 +258,4 @@ async fn an_invalid_replay_is_rejected_with_the_reason_and_changes_nothing() {
     }
     broker.run("replay m").await.rejected(2, "--from");
     assert_eq!(broker.run("replay ls -o json").await.ok().stdout, "");
-}
-
-#[tokio::test]
-async fn a_live_replay_compares_a_delayed_output_by_its_delay() {
-    let broker = handled("scripted", &["0 later 3600000"]).await;
-    let flags = "--from earliest --mode live --again --yes";
-    let (_, summary) = replay(&broker, flags).await;
-    assert_eq!((&summary["records"], &summary["differences"]), (&json!(1), &json!(0)), "{summary}");
-    let component = guest("scripted").await;
-    broker.deploy("m", World::Consumer, &component, "--config tag=x").await;
-    let (_, summary) = replay(&broker, flags).await;
-    assert_eq!(summary["differences"], json!(1), "{summary}");
 }

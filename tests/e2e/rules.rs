@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use logmill_client::{ProducerOptions, ReplayId, ReplayState, World};
 use logmill_tests::{Broker, guest, record, scrape, until};
-use logmill_wire::ReplayDescription;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::time::timeout;
@@ -18,6 +17,13 @@ async fn with_module() -> Broker {
     let broker = Broker::start(PROGRAM).await;
     broker.deploy("m", World::Consumer, &module, "--on in --out out --max-attempts 1").await;
     broker
+}
+
+/// Adds a dead letter to `m`, and deploys a version that has an output for it.
+async fn fail_and_fix(broker: &Broker) {
+    broker.produce("in", &["0 reject"]).await;
+    broker.settled("m").await;
+    broker.deploy("m", World::Consumer, &guest("scripted").await, "--config fixed=1").await;
 }
 
 async fn run_all(broker: &Broker, lines: &[&str]) {
@@ -45,7 +51,7 @@ async fn wait_for_status(broker: &Broker, text: &str) {
 }
 
 #[tokio::test]
-async fn outputs_delayed_outputs_and_live_replays_pass_bindings() {
+async fn outputs_delayed_outputs_and_repairs_pass_bindings() {
     let broker = with_module().await;
     broker.run("binding create b --on out --to copies").await.ok();
     broker.produce("in", &["1 done"]).await;
@@ -53,25 +59,25 @@ async fn outputs_delayed_outputs_and_live_replays_pass_bindings() {
     assert_eq!(broker.values("copies").await, ["1 done"], "the copy is in the same commit");
     broker.run("replay m --from earliest --mode shadow").await.ok();
     assert_eq!(broker.values("copies").await.len(), 1, "a shadow replay reaches no real topic");
-    broker.run("replay m --from earliest --mode live --again --yes").await.ok();
-    assert_eq!(wait_for(&broker, "copies", 2).await, ["1 done", "1 done"]);
+    fail_and_fix(&broker).await;
+    broker.repair("m --from earliest --emit").await;
+    assert_eq!(broker.values("copies").await, ["1 done", "0 reject"]);
     broker.produce("in", &["2 later 50"]).await;
     assert_eq!(wait_for(&broker, "copies", 3).await[2], "2 later 50");
 }
 
 #[tokio::test]
-async fn a_live_replay_splits_a_commit_whose_copies_do_not_fit() {
-    let module = guest("hostile").await;
-    let broker = Broker::start(PROGRAM).await;
-    broker.deploy("m", World::Consumer, &module, "--on in --out out --max-attempts 1").await;
+async fn a_repair_splits_a_commit_whose_copies_do_not_fit() {
+    let broker = with_module().await;
     for number in 1..=5 {
         broker.run(&format!("binding create b{number} --on out --to c{number}")).await.ok();
     }
     // The first output leaves room in its commit, and the copies of the second need their own.
     broker.produce("in", &["1 giant 1000", "2 giant 900000"]).await;
-    broker.settled("m").await;
-    broker.run("replay m --from earliest --mode live --again --yes").await.ok();
-    assert_eq!(wait_for(&broker, "c5", 4).await.len(), 4);
+    assert_eq!(broker.settled("m").await.counts.dead_lettered, 2);
+    broker.deploy("m", World::Consumer, &guest("hostile").await, "").await;
+    broker.repair("m --from earliest --emit").await;
+    assert_eq!(broker.values("c5").await.len(), 2);
 }
 
 #[tokio::test]
@@ -217,99 +223,82 @@ async fn a_lane_waits_for_its_destinations_without_spending_an_attempt() {
     assert_eq!(broker.values("copies").await, ["1 done", "2 done"]);
 }
 
-/// Starts a live replay of all records with version 1 of `m`.
-async fn start_live_replay(broker: &Broker) -> ReplayId {
-    let request = json!({"name": "m", "from": "earliest", "mode": "live", "confirmation": "force", "again": true, "version": 1});
-    broker.admin().await.replay(serde_json::from_value(request).unwrap()).await.unwrap().replay
-}
-
-/// Waits until a replay reports a cause that contains this text.
+/// Waits until a repair reports a cause that contains this text.
 async fn wait_for_reason(broker: &Broker, replay: ReplayId, text: &str) {
     let admin = broker.admin().await;
     until(&format!("the replay reports {text:?}"), async || {
         let found = admin.describe_replay(replay, false).await.unwrap();
-        assert_eq!(found.state, ReplayState::Running, "{found:?}");
+        assert_eq!(found.state, ReplayState::Applying, "{found:?}");
         found.reason.filter(|why| why.contains(text))
     })
     .await;
 }
 
-async fn wait_for_end(broker: &Broker, replay: ReplayId) -> ReplayDescription {
-    let admin = broker.admin().await;
-    until("the replay ends", async || {
-        let found = admin.describe_replay(replay, false).await.unwrap();
-        found.state.has_ended().then_some(found)
-    })
-    .await
-}
-
 #[tokio::test]
-async fn a_live_replay_waits_for_its_destinations_and_names_the_cause() {
+async fn a_repair_waits_for_its_destinations_and_names_the_cause() {
     let broker = with_module().await;
     broker.run("binding create b --on out --to copies").await.ok();
     broker.produce("in", &["1 done"]).await;
-    broker.settled("m").await;
+    fail_and_fix(&broker).await;
     let full = "topic alter copies --retention-bytes 1 --on-full reject --yes";
     run_all(&broker, &[full, "module pause b"]).await;
 
-    let canceled = start_live_replay(&broker).await;
-    wait_for_reason(&broker, canceled, "binding b is paused").await;
-    let shown = broker.run(&format!("replay show {canceled}")).await.ok().stdout;
+    let replay = broker.prepare_repair("m").await;
+    broker.confirm_repair(replay).await;
+    wait_for_reason(&broker, replay, "binding b is paused").await;
+    let shown = broker.run(&format!("replay show {replay}")).await.ok().stdout;
     assert!(shown.contains("it is waiting: binding b is paused"), "{shown}");
     let listed = broker.run("replay ls").await.ok().stdout;
     assert!(listed.contains("binding b is paused"), "{listed}");
-    let status = broker.run("status").await.ok().stdout;
-    let problem = format!("waiting: replay {canceled} of m: binding b is paused");
-    assert!(status.contains(&problem), "{status}");
-    broker.run(&format!("replay cancel {canceled}")).await.ok();
-    let ended = wait_for_end(&broker, canceled).await;
-    assert_eq!((ended.state, ended.reason), (ReplayState::Canceled, None));
-    let status = broker.run("status").await.ok().stdout;
-    assert!(!status.contains("waiting: replay"), "{status}");
+    wait_for_status(&broker, &format!("waiting: replay {replay} of m: binding b is paused")).await;
+    for line in ["replay cancel 1", "replay pause 1", "replay m --from earliest --apply --yes"] {
+        broker.run(line).await.rejected(1, "appl");
+    }
+    // The lanes do not wait for it.
+    broker.produce("in", &["2 none"]).await;
+    broker.settled("m").await;
 
     broker.run("module resume b").await.ok();
-    let replay = start_live_replay(&broker).await;
     wait_for_reason(&broker, replay, "topic full: partition 0 of copies").await;
     broker.run("topic alter copies --retention-bytes 1000000 --yes").await.ok();
-    let ended = wait_for_end(&broker, replay).await;
-    assert_eq!((ended.state, ended.reason, ended.counts.records), (ReplayState::Done, None, 1));
+    assert_eq!(broker.replay_reaches(replay, ReplayState::Done).await.reason, None);
+    let status = broker.run("status").await.ok().stdout;
+    assert!(!status.contains("waiting: replay"), "{status}");
     for topic in ["out", "copies"] {
-        assert_eq!(broker.values(topic).await, ["1 done", "1 done"], "{topic}");
+        assert_eq!(broker.values(topic).await, ["1 done", "0 reject"], "{topic}");
     }
 }
 
 #[tokio::test]
-async fn a_live_replay_waits_for_a_deleted_output_topic() {
+async fn a_repair_waits_for_a_deleted_output_topic() {
     let broker = with_module().await;
     broker.produce("in", &["1 done"]).await;
-    broker.settled("m").await;
+    fail_and_fix(&broker).await;
+    broker.run("topic alter out --retention-bytes 1 --on-full reject --yes").await.ok();
+    let replay = broker.prepare_repair("m").await;
+    broker.confirm_repair(replay).await;
+    wait_for_reason(&broker, replay, "topic full").await;
     broker.deploy("m", World::Consumer, &guest("scripted").await, "--on in --out other").await;
     broker.run("topic delete out --yes").await.ok();
 
-    let replay = start_live_replay(&broker).await;
     wait_for_reason(&broker, replay, "topic out does not exist").await;
-    wait_for_status(&broker, &format!("replay {replay} of m: topic out does not exist")).await;
     broker.run("topic create out").await.ok();
-    let ended = wait_for_end(&broker, replay).await;
-    assert_eq!((ended.state, ended.reason, ended.counts.records), (ReplayState::Done, None, 1));
-    assert_eq!(broker.values("out").await, ["1 done"]);
+    broker.replay_reaches(replay, ReplayState::Done).await;
+    assert_eq!(broker.values("out").await, ["0 reject"]);
 }
 
 #[tokio::test]
 async fn without_a_terminal_a_replay_notes_its_wait_once() {
     let broker = with_module().await;
     broker.run("binding create b --on out --to copies").await.ok();
-    broker.produce("in", &["1 done"]).await;
-    broker.settled("m").await;
+    fail_and_fix(&broker).await;
     broker.run("module pause b").await.ok();
     let mut command = PROGRAM.command();
     command.env("LOGMILL_CONNECT", &broker.connection().path);
-    command.args("replay m --from earliest --mode live --again --yes".split(' '));
+    command.args("replay m --from earliest --apply --emit --yes".split(' '));
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let mut notes = BufReader::new(child.stderr.take().unwrap()).lines();
     let deadline = Duration::from_secs(60);
-    let impact = timeout(deadline, notes.next_line()).await.unwrap().unwrap().unwrap();
-    assert!(impact.starts_with("this will reprocess"), "{impact}");
     let note = timeout(deadline, notes.next_line()).await.unwrap().unwrap().unwrap();
     assert!(note.contains("is waiting: binding b is paused"), "{note}");
     broker.run("module resume b").await.ok();
@@ -365,27 +354,25 @@ async fn a_router_and_a_writer_of_its_topic_are_rejected_in_either_order() {
 async fn a_router_and_a_replay_to_its_topic_are_rejected_in_either_order() {
     let module = guest("scripted").await;
     let broker = with_module().await;
-    broker.produce("in", &["1 done"]).await;
+    broker.produce("in", &["1 done"; 60]).await;
     broker.settled("m").await;
-    broker.deploy("m", World::Consumer, &module, "--out other").await;
-    broker.deploy("r", World::Router, &module, "--on out --out a").await;
-    let live = "replay m --from earliest --version 1 --mode live --again --yes";
-    broker.run(live).await.rejected(1, "topic out has a router");
-    broker.deploy("r", World::Router, &module, "--on out.replay-1 --yes").await;
-    let shadow = "replay m --from earliest --version 1 --mode shadow";
+    broker.deploy("r", World::Router, &module, "--on out.replay-1 --out a").await;
+    let shadow = "replay m --from earliest --mode shadow";
     broker.run(shadow).await.rejected(1, "topic out.replay-1 has a router");
+    broker.deploy("r", World::Router, &module, "--on other --yes").await;
 
-    // The full topic keeps the replay from finishing.
-    broker.run("topic alter out --retention-bytes 1 --on-full reject --yes").await.ok();
-    let replay = start_live_replay(&broker).await;
+    // The rate keeps the replay from finishing.
+    let request = json!({"name": "m", "from": "earliest", "mode": "shadow", "rate": 1});
+    broker.admin().await.replay(serde_json::from_value(request).unwrap()).await.unwrap();
+    let reason = "a replay writes to topic out.replay-1";
     for command in ["pause", "resume"] {
-        broker.run(&format!("replay {command} {replay}")).await.ok();
-        let deployed = broker.try_deploy("r", World::Router, &module, "--on out --yes").await;
-        assert_eq!(deployed.code, Some(1), "{deployed}");
-        assert!(deployed.stderr.contains("a replay writes to topic out"), "{deployed}");
-        broker.run("module rollback r --yes").await.rejected(1, "a replay writes to topic out");
+        broker.run(&format!("replay {command} 1")).await.ok();
+        let deployed =
+            broker.try_deploy("r", World::Router, &module, "--on out.replay-1 --yes").await;
+        assert!(deployed.code == Some(1) && deployed.stderr.contains(reason), "{deployed}");
+        broker.run("module rollback r --yes").await.rejected(1, reason);
     }
-    broker.run(&format!("replay cancel {replay}")).await.ok();
+    broker.run("replay cancel 1").await.ok();
     broker.run("module rollback r --yes").await.ok();
 }
 
@@ -472,12 +459,11 @@ async fn replays_skip_expired_records_and_say_so() {
     broker.logmill(&["produce", "in", "1 done", "--header", "ttl=0s"]).await.ok();
     broker.produce("in", &["2 done"]).await;
     broker.settled("m").await;
-    for flags in ["--mode dry-run", "--mode live --again --yes"] {
+    for flags in ["", "--apply --emit --yes"] {
         let shown = broker.run(&format!("replay m --from earliest {flags}")).await.ok().stdout;
-        assert!(shown.contains("1 record skipped: they had expired"), "{shown}");
-        assert!(!shown.contains("--again"), "{shown}");
+        assert!(shown.contains("1 record skipped") && shown.contains("expired"), "{shown}");
     }
-    assert_eq!(broker.values("out").await, ["2 done", "2 done"]);
+    assert_eq!(broker.values("out").await, ["2 done"]);
 }
 
 #[tokio::test]

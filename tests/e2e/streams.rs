@@ -5,7 +5,7 @@ mod event_time;
 mod faults;
 mod fixture;
 mod keys;
-mod rebuild;
+mod repair;
 mod replay;
 mod tables;
 mod timeline;

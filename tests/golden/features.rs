@@ -17,10 +17,10 @@ use serde_json::{Value, json};
 use crate::guest;
 use crate::kafka::{add_compressed_batches, add_topic_settings, add_transactions};
 use crate::storage::copy_kept;
-use crate::streams::{SERVE_FLAGS, add_module_with_a_loss, add_rebuilt_module, add_stream_module};
+use crate::streams::{SERVE_FLAGS, add_module_with_a_loss, add_repaired_module, add_stream_module};
 
 /// The commands whose output the test must reproduce.
-const QUERIES: [&str; 17] = [
+const QUERIES: [&str; 18] = [
     "audit --principal tenant",
     "cron ls",
     "dlq show counter --all",
@@ -29,11 +29,12 @@ const QUERIES: [&str; 17] = [
     "group describe readers",
     "module ls",
     "module state counter ls",
-    "module state rebuilt ls",
+    "module state repaired ls",
     "module state streamer ls",
     "module versions counter",
     "replay show 1",
     "replay show 2",
+    "replay show 3",
     "schedule ls",
     "token ls",
     "topic ls",
@@ -64,7 +65,7 @@ pub(crate) async fn write(program: Program, store: Store, to: &Path) {
     add_routing(&broker).await;
     add_consumers(&broker).await;
     let state_token = add_stream_module(&broker).await;
-    add_rebuilt_module(&broker).await;
+    add_repaired_module(&broker).await;
     add_module_with_a_loss(&broker).await;
     add_queue(&broker).await;
     let ended_lease = add_slow_queue(&broker).await;

@@ -52,23 +52,42 @@ pub(crate) async fn add_stream_module(broker: &Broker) -> String {
     broker.with_token("reader", rights).await.token().to_owned()
 }
 
-/// The records of a completed swap: a rebuild with another event time moves a timer.
-pub(crate) async fn add_rebuilt_module(broker: &Broker) {
+/// A completed repair, which has moved a timer, corrected an output and closed a dead letter.
+pub(crate) async fn add_repaired_module(broker: &Broker) {
     let module = guest("stream").await;
     let flags = "--on moved --out moved.out --event-time header:old";
-    broker.deploy("rebuilt", World::Consumer, &module, flags).await;
-    let script = "timer t event +20000 delete t";
-    let line = ["produce", "moved", script, "--key=k", "--header=old=1000", "--header=new=5000"];
-    broker.logmill(&line).await.ok();
-    broker.settled("rebuilt").await;
-    broker.deploy("rebuilt", World::Consumer, &module, "--event-time header:new --yes").await;
-    let rebuild = broker.run("module rebuild rebuilt --yes").await.ok();
-    assert!(rebuild.stdout.contains("1 changed"), "{rebuild}");
+    broker.deploy("repaired", World::Consumer, &module, flags).await;
+    for script in [
+        "old say wrong; new say right; timer t event +20000 delete t",
+        "old reject; claim once; say missing",
+    ] {
+        let line =
+            ["produce", "moved", script, "--key=k", "--header=old=1000", "--header=new=5000"];
+        broker.logmill(&line).await.ok();
+    }
+    broker.settled("repaired").await;
+    broker
+        .deploy(
+            "repaired",
+            World::Consumer,
+            &module,
+            "--event-time header:new --config fixed=1 --yes",
+        )
+        .await;
+    let counts = broker.repair("repaired --from earliest --emit").await.counts;
+    assert_eq!((counts.keys_changed, counts.outputs_added, counts.claims), (1, 2, 1));
     // The deployment remembers the inputs of versions that are no longer stored.
     for tag in 0..20 {
-        broker.deploy("rebuilt", World::Consumer, &module, &format!("--config tag={tag}")).await;
+        broker
+            .deploy(
+                "repaired",
+                World::Consumer,
+                &module,
+                &format!("--config fixed=1 --config tag={tag}"),
+            )
+            .await;
     }
-    broker.settled("rebuilt").await;
+    broker.settled("repaired").await;
 }
 
 /// A cursor with the offsets of a record that retention removed before it was processed.

@@ -39,6 +39,7 @@ mod raw;
 mod receiver;
 mod records;
 mod relays;
+mod repairs;
 mod rng;
 mod small_disk;
 mod tools;

@@ -35,7 +35,7 @@ async fn golden_checkpoints_are_read() {
 }
 
 pub(super) async fn wait_until_loaded(broker: &Broker) {
-    for name in ["lossy", "rebuilt", "streamer"] {
+    for name in ["lossy", "repaired", "streamer"] {
         broker.running(name).await;
         broker.described(name, |found| found.stream_lanes[0].state_bytes.is_some()).await;
     }
@@ -80,6 +80,8 @@ pub(super) async fn timers_and_retries_become_due(broker: &Broker) {
     ends_with(broker, OUT, &["k brief=-"]).await;
     let replay = broker.run("replay streamer --from earliest").await.ok();
     assert!(replay.stdout.contains("; 0 differences"), "{replay}");
-    let rebuild = broker.run("module rebuild streamer --dry-run").await.ok();
-    assert!(rebuild.stdout.contains("needs no change"), "{rebuild}");
+    for name in ["repaired", "streamer"] {
+        broker.assert_needs_no_repair(name).await;
+    }
+    assert_eq!(broker.corrected("repaired", "moved.out").await, ["k missing", "k right"]);
 }

@@ -106,8 +106,7 @@ async fn run_growing(project: &Project) -> Outcome {
     }
     assert!(!broker.stderr().contains("stays in one shard"), "{}", broker.stderr());
     let outcome = outcome(broker, &provider).await;
-    let rebuilt = broker.run("module rebuild billing --dry-run").await.ok();
-    assert!(rebuilt.stdout.contains("needs no change"), "{rebuilt}");
+    broker.assert_needs_no_repair("billing").await;
     outcome
 }
 

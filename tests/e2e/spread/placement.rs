@@ -297,7 +297,7 @@ async fn check_history(broker: &Broker) {
     assert_eq!(Vec::from_iter(listed.iter().map(|replay| replay.counts.records)), [2, 2]);
 
     broker.deploy("count", World::Consumer, &component, "--config step=1").await;
-    broker.run("module rebuild count --yes").await.ok();
+    broker.repair("count --from earliest").await;
     let state = broker.run("module state count get a").await.ok().stdout;
     assert_eq!(state, "counted/0  a  1\ncounted/1  a  1\n");
     broker.run("module reset count --to earliest --yes").await.ok();

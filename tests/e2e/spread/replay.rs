@@ -1,12 +1,10 @@
-//! A spread deployment is replayed and rebuilt as one.
+//! A spread deployment is replayed and repaired as one.
 
 use std::path::Path;
 
 use logmill_client::{ErrorCode, StartPosition, World};
 use logmill_tests::{Broker, Cluster, ObjectStore, guest, read_all, until};
-use logmill_wire::{
-    Mode, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState, ops,
-};
+use logmill_wire::{ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState, ops};
 
 use crate::PROGRAM;
 
@@ -23,7 +21,7 @@ pub(super) async fn replay(broker: &Broker, request: ReplayRequest) -> ReplayDes
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replays_and_rebuilds_cover_all_shards() {
+async fn replays_and_repairs_cover_all_shards() {
     let cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 1, 2).await;
     let broker = &cluster.brokers[&0];
     let client = broker.client().await;
@@ -64,46 +62,20 @@ async fn replays_and_rebuilds_cover_all_shards() {
     let changed = replay(broker, all).await;
     let missing: Vec<_> =
         changed.examples.iter().map(|example| example.before.missing.as_deref()).collect();
-    let forwarded = Some("1 of its outputs were forwarded to other shards");
-    assert_eq!(missing, [None, None, forwarded, forwarded]);
+    assert_eq!(missing, [None; 4]);
 
-    let rebuilt = broker.run("module rebuild r --yes").await.ok();
-    for shown in ["in/0  a  20 -> 2", "in/1  a  20 -> 2", "replaced the state of r"] {
-        assert!(rebuilt.stdout.contains(shown), "{rebuilt}");
+    let repaired = broker.run("replay r --from earliest --apply --yes").await.ok();
+    for shown in ["in/0, key a: 20 → 2", "in/1, key a: 20 → 2"] {
+        assert!(repaired.stdout.contains(shown), "{repaired}");
     }
-    let again = broker.run("module rebuild r --dry-run").await.ok();
-    assert!(again.stdout.contains("needs no change"), "{again}");
+    assert_eq!(broker.corrected("r", "out").await, ["a 1", "a 1", "a 2", "a 2"]);
+    broker.assert_needs_no_repair("r").await;
 
-    Box::pin(check_live_replay(broker, &component)).await;
-    Box::pin(check_former_output(broker, &component)).await;
-}
-
-/// The part in shard 1 applies a binding that was created when the module no longer wrote to its topic.
-async fn check_former_output(broker: &Broker, component: &Path) {
-    for topic in ["guarded", "routed"] {
-        broker.run(&format!("topic create {topic}")).await.ok();
-    }
-    for flags in ["--on in --out guarded", "--on in --out out"] {
-        broker.deploy("former", World::Consumer, component, flags).await;
-    }
-    broker.run("binding create guard --on guarded --to routed --unrouted refuse").await.ok();
-    let all = ReplayRequest::new("former".parse().unwrap(), StartPosition::Earliest);
-    let live = ReplayRequest {
-        mode: ReplayMode::Live,
-        confirmation: Mode::Force,
-        version: Some(1),
-        ..all
-    };
-    let done = replay(broker, ReplayRequest { again: true, ..live }).await.counts.verdicts.done;
-    assert_eq!(done, 6);
-    until("all outputs are copied", async || {
-        (broker.values("routed").await.len() == 6).then_some(())
-    })
-    .await;
+    Box::pin(check_dead_letters(broker, &component)).await;
 }
 
 /// The lane in shard 1 has its dead letters there, and its outputs in shard 0.
-async fn check_live_replay(broker: &Broker, component: &Path) {
+async fn check_dead_letters(broker: &Broker, component: &Path) {
     let client = broker.client().await;
     let admin = broker.admin().await;
     let open_dead_letters = async || {
@@ -118,13 +90,10 @@ async fn check_live_replay(broker: &Broker, component: &Path) {
         .await;
 
     broker.deploy("r", World::Consumer, component, "--config step=1 --config max=99").await;
-    let all = ReplayRequest::new("r".parse().unwrap(), StartPosition::Earliest);
-    let live = ReplayRequest { mode: ReplayMode::Live, confirmation: Mode::Force, ..all };
-    let counts = replay(broker, live.clone()).await.counts;
-    assert_eq!((counts.verdicts.done, counts.skipped), (2, 4));
+    let counts = broker.repair("r --from earliest --emit").await.counts;
+    assert_eq!((counts.dead_letters_closed, counts.unsent, counts.outputs_retracted), (2, 2, 0));
     assert_eq!(open_dead_letters().await, 0);
-    let counts = replay(broker, live).await.counts;
-    assert_eq!((counts.records, counts.skipped), (0, 6));
+    broker.assert_needs_no_repair("r").await;
     until("the outputs of both shards exist", async || {
         (read_all(&client, "out").await.len() == 6).then_some(())
     })

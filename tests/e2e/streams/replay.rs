@@ -132,7 +132,9 @@ async fn a_source_that_became_a_table_is_replayed_after_its_last_version_is_gone
 #[tokio::test]
 async fn past_state_requires_the_right_to_consume_former_sources_and_tables() {
     async fn assert_denied(token: &Connector) {
-        for command in ["replay shop.s --from earliest", "module rebuild shop.s --dry-run"] {
+        for command in
+            ["replay shop.s --from earliest", "replay shop.s --from earliest --apply --dry-run"]
+        {
             let result = token.run(command).await;
             assert!(result.stderr.contains("former source or table of shop.s"), "{result}");
             assert!(!result.stderr.contains("hidden"), "{result}");

@@ -28,6 +28,8 @@
 //! | `fail N`, `trap N` | returns an error, or panics, in the first `N` attempts |
 //! | `claim KEY` | drops the record or timer if `KEY` was claimed before |
 //! | `http URL` | posts the key there |
+//! | `reject` | dead-letters the record or timer |
+//! | `old STEP`, `new STEP` | runs the step only without, or only with, the config `fixed` |
 //!
 //! `CLOCK` is `processing` or `event`. `AT` is in milliseconds since 1970, or `+MS` after the current
 //! processing or event time. The config `tag` is appended to the outputs of timers.
@@ -42,6 +44,7 @@ const GATE_RETRY: Duration = Duration::from_millis(20);
 struct Scripted {
     tag: String,
     format: String,
+    is_fixed: bool,
 }
 
 /// One attempt at a record or timer.
@@ -51,6 +54,7 @@ struct Call<'a> {
     timer: Option<&'a Timer>,
     tag: &'a str,
     format: &'a str,
+    is_fixed: bool,
     outputs: Vec<Output>,
 }
 
@@ -60,7 +64,11 @@ struct Words<'a>(SplitWhitespace<'a>);
 impl StreamModule for Scripted {
     fn init(config: &Config) -> Result<Self> {
         let text = |name| config.get(name).unwrap_or_default().to_owned();
-        Ok(Self { tag: text("tag"), format: text("format") })
+        Ok(Self {
+            tag: text("tag"),
+            format: text("format"),
+            is_fixed: config.get("fixed").is_some(),
+        })
     }
 
     fn handle(&mut self, message: Message) -> Result<Verdict> {
@@ -71,6 +79,7 @@ impl StreamModule for Scripted {
             timer: None,
             tag: "",
             format: &self.format,
+            is_fixed: self.is_fixed,
             outputs: Vec::new(),
         };
         call.run(message.value_text().unwrap_or_default())
@@ -83,6 +92,7 @@ impl StreamModule for Scripted {
             timer: Some(&timer),
             tag: &self.tag,
             format: &self.format,
+            is_fixed: self.is_fixed,
             outputs: Vec::new(),
         };
         call.run(std::str::from_utf8(&timer.value)?)
@@ -94,7 +104,8 @@ impl Call<'_> {
         let mut steps = script.split(';');
         while let Some(step) = steps.next() {
             let mut words = Words(step.split_whitespace());
-            match words.0.next().unwrap_or_default() {
+            let condition = if self.is_fixed { "new" } else { "old" };
+            match words.0.find(|word| *word != condition).unwrap_or_default() {
                 "timer" => {
                     let name = words.text()?;
                     let (domain, at_ms) = words.time()?;
@@ -169,6 +180,7 @@ impl Call<'_> {
                 let is_seen = matches!(idempotency::claim_key(words.text()?), Claim::Seen(_));
                 return Ok(is_seen.then(|| Verdict::drop("seen")));
             }
+            "reject" => return Ok(Some(Verdict::dead_letter("scripted"))),
             "http" => http::post(words.text()?).body(self.key).send(),
             _ => {}
         }

@@ -1,22 +1,27 @@
-//! A rebuild of a stream module repeats its timers, tables and claims.
+//! A repair of a stream module repeats its timers, tables and claims.
 
-use logmill_client::{Header, Record};
-use logmill_tests::{record, until};
+mod effects;
+
+use logmill_client::{Header, Record, ReplayState};
+use logmill_tests::record;
+use logmill_wire::RepairSummary;
 
 use super::fixture::{Fixture, GATED, MINUTE_MS, TIMED, parked, timed, tombstone};
 
-async fn assert_unchanged(fixture: &Fixture) {
-    let result = fixture.run("module rebuild s --dry-run").await.ok();
-    assert!(result.stdout.contains("needs no change"), "{result}");
+/// The arguments for the whole history.
+const ALL: &str = "s --from earliest";
+
+/// The numbers of added, changed and removed entries.
+fn changed_entries(summary: &RepairSummary) -> [u64; 3] {
+    [summary.counts.keys_added, summary.counts.keys_changed, summary.counts.keys_removed]
 }
 
-async fn assert_incomplete(fixture: &Fixture) {
-    let result = fixture.run("module rebuild s --yes").await;
-    assert!(result.code == Some(1) && result.stderr.contains("history is incomplete"), "{result}");
+async fn assert_fails(fixture: &Fixture, reason: &str) {
+    fixture.run("replay s --from earliest --apply --yes").await.rejected(1, reason);
 }
 
 #[tokio::test]
-async fn a_rebuild_with_the_same_version_finds_no_difference() {
+async fn a_repair_with_the_same_version_finds_no_difference() {
     let fixture = Fixture::start(&[("in", 1)]).await;
     fixture.deploy_script(&format!("--on in {TIMED} {GATED} --backoff fixed:1ms")).await;
     let records = [
@@ -30,16 +35,16 @@ async fn a_rebuild_with_the_same_version_finds_no_difference() {
     fixture.outputs(2).await;
     // The parked payment holds the timer of its key.
     fixture.described("s", |found| parked(found) == 1).await;
-    assert_unchanged(&fixture).await;
+    fixture.assert_needs_no_repair("s").await;
     fixture.send("gates", record("open", "")).await;
     fixture.outputs(3).await;
     fixture.send("gates", record("open", "reject")).await;
-    assert_unchanged(&fixture).await;
+    fixture.assert_needs_no_repair("s").await;
     assert_eq!(fixture.entries("paid").await, ["payments=1"]);
 }
 
 #[tokio::test]
-async fn passed_timers_fire_without_outputs_and_later_ones_stay() {
+async fn a_pending_timer_moves_and_one_that_has_fired_is_not_repeated() {
     let fixture = Fixture::start(&[("in", 1)]).await;
     fixture.deploy_script(&format!("--on in {TIMED}")).await;
     let records = [
@@ -50,18 +55,18 @@ async fn passed_timers_fire_without_outputs_and_later_ones_stay() {
     fixture.send_all("in", records.map(|record| shifted(record, 5))).await;
     assert_eq!(fixture.outputs(2).await.len(), 2);
     fixture.deploy_script("--event-time header:shifted --yes").await;
-    let result = fixture.run("module rebuild s --yes").await.ok();
-    assert!(result.stdout.contains("0 keys added, 1 changed, 0 removed"), "{result}");
-    assert!(result.stdout.contains("-> say later (timer at "), "{result}");
+    let result = fixture.run("replay s --from earliest --apply --yes").await.ok();
+    assert!(result.stdout.contains("state: 0 added, 1 changed, 0 removed"), "{result}");
+    assert!(result.stdout.contains("→ say later (timer at "), "{result}");
     assert_eq!(fixture.entries("k").await, ["b=say later", "fired=1"]);
     fixture.send("in", shifted(timed("k", 0, "nothing"), 90_000)).await;
     assert_eq!(fixture.outputs(3).await[2..], ["k later"]);
-    assert_unchanged(&fixture).await;
-    fixture.run("replay s --from earliest --version 1").await.ok();
+    fixture.assert_needs_no_repair("s").await;
+    assert!(fixture.corrections("s").await.is_empty());
 }
 
 #[tokio::test]
-async fn a_timer_that_has_fired_is_not_set_again_by_a_later_due_time() {
+async fn a_fired_timer_that_is_now_due_later_is_retracted_and_armed_again() {
     let fixture = Fixture::start(&[("in", 1)]).await;
     fixture.deploy_script(&format!("--on in {TIMED} {GATED}")).await;
     fixture.send("gates", record("g", "reject")).await;
@@ -80,36 +85,17 @@ async fn a_timer_that_has_fired_is_not_set_again_by_a_later_due_time() {
 
     // With these event times, none of the timers is due.
     fixture.deploy_script("--event-time header:shifted --yes").await;
-    let result = fixture.run("module rebuild s --yes").await.ok();
-    for shown in ["0 keys added, 1 changed, 1 removed", "4 timers had already fired"] {
-        assert!(result.stdout.contains(shown), "{result}");
-    }
-    assert_eq!(fixture.entries("chain").await, ["n=1"]);
-    assert_unchanged(&fixture).await;
+    assert_eq!(changed_entries(&fixture.repair(ALL).await), [3, 1, 3]);
+    assert_eq!(fixture.corrected("s", "out").await, ["canceled now"]);
+    assert_eq!(fixture.entries("chain").await, ["t=timer u event +1000 count n"]);
+    assert_eq!(fixture.describe("s").await.open_dead_letters, 0);
+    fixture.assert_needs_no_repair("s").await;
+    fixture.send("gates", record("g", "")).await;
     fixture.send("in", shifted(record("other", "nothing"), 200_000)).await;
-    fixture.outputs(6).await;
-    fixture.ask("in", shifted(record("other", "say now"), 200_000)).await;
-    assert_eq!(fixture.outputs(7).await[5..], ["periodic tick", "other now"]);
-    assert_unchanged(&fixture).await;
-}
-
-#[tokio::test]
-async fn the_outputs_of_new_and_missing_timers_are_reported() {
-    let fixture = Fixture::start(&[("in", 1)]).await;
-    fixture.deploy_script(&format!("--on in {TIMED}")).await;
-    let records = [
-        shifted(timed("missing", 1000, "timer t event +1000 say sent"), 100_000),
-        shifted(timed("new", 50_000, "timer t event +20000 say unsent"), 5),
-        shifted(timed("other", 60_000, "say now"), 100_000),
-    ];
-    fixture.send_all("in", records).await;
-    fixture.outputs(2).await;
-    let same = fixture.run("module rebuild s --dry-run").await.ok();
-    assert!(!same.stdout.contains("warning"), "{same}");
-    fixture.deploy_script("--event-time header:shifted --yes").await;
-    // The timer of `missing` counts where it had fired, and again as an early one.
-    let preview = fixture.run("module rebuild s --dry-run").await;
-    assert!(preview.stdout.contains("warning: 3 records or timers"), "{preview}");
+    fixture.outputs(9).await;
+    let expected = ["canceled now", "chain n=1", "dead n=1", "once n=1", "periodic tick"];
+    assert_eq!(fixture.corrected("s", "out").await, expected);
+    fixture.assert_needs_no_repair("s").await;
 }
 
 #[tokio::test]
@@ -123,13 +109,10 @@ async fn a_rejected_timer_is_removed_and_changes_nothing_else() {
     fixture.outputs(1).await;
     // With these event times, the lane's watermark has passed the timer.
     fixture.deploy_script("--event-time header:shifted --yes").await;
-    fixture.run("module rebuild s --yes").await.rejected(1, "add --allow-rejected");
-    let result = fixture.run("module rebuild s --allow-rejected --yes").await.ok();
-    for shown in
-        ["0 keys added, 0 changed, 1 removed", "1 rejected and left out; the first is the timer"]
-    {
-        assert!(result.stdout.contains(shown), "{result}");
-    }
+    fixture.run("replay s --from earliest --apply --yes").await.rejected(2, "--accept-failures");
+    let summary = fixture.repair("s --from earliest --accept-failures").await;
+    assert_eq!((changed_entries(&summary), summary.counts.new_failures), ([0, 0, 1], 1));
+    fixture.assert_needs_no_repair("s").await;
 }
 
 #[tokio::test]
@@ -142,7 +125,7 @@ async fn redriven_records_and_timers_count_once_with_their_edited_values() {
     fixture.send_all("in", records.into_iter().chain(timers)).await;
     fixture.send("in", timed("other", 9000, "nothing")).await;
     fixture.dead_letters(4).await;
-    assert_unchanged(&fixture).await;
+    fixture.assert_needs_no_repair("s").await;
 
     let edited = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(edited.path(), "count edited").unwrap();
@@ -155,7 +138,7 @@ async fn redriven_records_and_timers_count_once_with_their_edited_values() {
     let mut outputs = fixture.outputs(4).await;
     outputs.sort();
     assert_eq!(outputs, ["a n=1", "b edited=1", "c n=1", "d edited=1"]);
-    assert_unchanged(&fixture).await;
+    fixture.assert_needs_no_repair("s").await;
 }
 
 #[tokio::test]
@@ -179,7 +162,7 @@ async fn two_redriven_dead_letters_of_a_record_each_count_with_their_own_value()
     fixture.outputs(1).await;
     fixture.run("dlq redrive s --offset 2").await.ok();
     assert_eq!(fixture.outputs(2).await, ["k edited=1", "k original=1"]);
-    assert_unchanged(&fixture).await;
+    fixture.assert_needs_no_repair("s").await;
 
     // A replay compares the outputs of this record, which depend on both.
     fixture.send("in", record("k", "count edited; count original")).await;
@@ -199,74 +182,59 @@ async fn the_history_follows_changes_of_partitions_sources_and_tables_and_a_rese
     count("in").await;
     fixture.deploy_script("--on in more --table gates --table other").await;
     assert_eq!(count("more").await, "k n=3");
-    assert_unchanged(&fixture).await;
+    fixture.assert_needs_no_repair("s").await;
 
     fixture.deploy_script("--on in --table other --yes").await;
     fixture.ask("in", record("k", "count n")).await;
     fixture.deploy_script("--table gates").await;
     assert_eq!(count("in").await, "k n=5");
-    assert_incomplete(&fixture).await;
+    fixture.assert_needs_no_repair("s").await;
     fixture.deploy_script("--on in more").await;
-    assert_unchanged(&fixture).await;
+    fixture.assert_needs_no_repair("s").await;
 
-    // The record from before its source was removed counts too.
-    let preview = fixture.run("module rebuild s --dry-run -o json").await.ok();
-    let lines: Vec<serde_json::Value> = preview.json();
-    let (records, total) = (&lines[0]["counts"]["records"], &lines[0]["counts"]["total"]);
-    assert!(records.as_u64() >= Some(5) && records == total, "{preview}");
-
-    // A reset begins a new history, which does not need the removed source.
     fixture.deploy_script("--on in --yes").await;
     fixture.run("module reset s --to latest --forget-state --yes").await.ok();
     assert_eq!(count("in").await, "k n=1");
-    assert_unchanged(&fixture).await;
+    fixture.assert_needs_no_repair("s").await;
 }
 
 #[tokio::test]
-async fn a_rebuild_fails_at_a_record_of_a_former_source_and_names_it() {
+async fn the_records_of_a_former_source_count_and_a_repair_fails_without_them() {
     let fixture = Fixture::start(&[("a", 1), ("b", 1)]).await;
-    let assert_fails_at = async |record: &str| {
-        let result = fixture.run("module rebuild s --yes").await;
-        let expected = format!("the record at {record} is no longer in a source");
-        assert!(result.code == Some(1) && result.stderr.contains(&expected), "{result}");
-    };
     fixture.deploy_script("--on a b").await;
-    fixture.ask("b", record("k", "count n")).await;
-    fixture.deploy_script("--on a --table b --yes").await;
-    assert_fails_at("b/0 offset 0").await;
-
-    // The broker keeps only 20 versions.
-    for tag in 0..20 {
-        fixture.deploy_script(&format!("--config tag={tag}")).await;
+    for topic in ["a", "b"] {
+        fixture.ask(topic, record("k", "count n")).await;
     }
-    assert_fails_at("b/0 offset 0").await;
+    fixture.deploy_script("--on a --table b --yes").await;
+    fixture.assert_needs_no_repair("s").await;
 
     fixture.deploy_script("--table other --yes").await;
     fixture.run("topic delete b --yes").await.ok();
-    assert_fails_at("offset 0 of a deleted topic's partition 0").await;
+    assert_fails(&fixture, "the earliest possible start").await;
+    assert_eq!(fixture.entries("k").await, ["n=2"]);
 }
 
 #[tokio::test]
 async fn the_swap_includes_keys_that_only_one_side_changed_after_the_comparison() {
     let fixture = Fixture::start(&[("in", 1)]).await;
     fixture.deploy_script(&format!("--on in {TIMED}")).await;
-    // At 550 s, the timer has fired only in the rebuilt state, and the entry has expired only in the real one.
+    // At 550 s, the timer has fired only in the repaired state, and the entry has expired only in the real one.
     let records = [
-        shifted(timed("rebuilt", 100_000, "timer t event +500000 count fired"), 5),
+        shifted(timed("repaired", 100_000, "timer t event +500000 count fired"), 5),
         shifted(timed("real", 100_000, "set e v event +20000"), 900_000),
     ];
     fixture.send_all("in", records).await;
     fixture.settled("s").await;
     fixture.deploy_script("--event-time header:shifted --yes").await;
-    let preview = fixture.run("module rebuild s --dry-run").await;
-    assert!(preview.stdout.contains("0 keys added, 2 changed, 0 removed"), "{preview}");
+    let replay = fixture.prepare_repair("s").await;
 
     fixture.send("in", shifted(timed("other", 0, "count n"), 550_000)).await;
     fixture.outputs(1).await;
     fixture.ask("in", shifted(timed("other", 0, "count n"), 550_000)).await;
-    let result = fixture.run("module rebuild s --yes").await.ok();
-    assert!(result.stdout.contains("2 keys added, 0 changed, 1 removed"), "{result}");
-    assert_eq!(fixture.entries("rebuilt").await, ["fired=1"]);
+    fixture.confirm_repair(replay).await;
+    let done = fixture.replay_reaches(replay, ReplayState::Done).await;
+    assert_eq!(changed_entries(&done.repair.unwrap()), [2, 0, 1]);
+    assert_eq!(fixture.entries("repaired").await, ["fired=1"]);
     assert_eq!(fixture.entries("real").await, ["e=v"]);
 }
 
@@ -283,11 +251,11 @@ async fn a_parked_record_holds_only_the_entries_of_its_key() {
     ];
     fixture.send_all("in", records.map(|record| shifted(record, 5))).await;
     fixture.outputs(2).await;
-    assert_unchanged(&fixture).await;
+    fixture.assert_needs_no_repair("s").await;
 
-    // The timer is now due before the lane's watermark, so it fires in the rebuild.
+    // The timer is now due before the lane's watermark, so it fires in the repair.
     fixture.deploy_script("--event-time header:shifted --yes").await;
-    fixture.run("module rebuild s --yes").await.ok();
+    fixture.repair("s --from earliest --no-emit").await;
     fixture.send("in", shifted(record("k", "get fired"), 5)).await;
     assert_eq!(fixture.outputs(3).await[2..], ["k fired=yes"]);
 }
@@ -310,7 +278,7 @@ async fn a_parked_record_holds_its_key_until_its_source_is_removed() {
         fixture.outputs(1).await;
         fixture.deploy_script("--on a --paused --yes").await;
         assert_eq!(fixture.entries("k").await, ["e=v", "t=say new"]);
-        assert_unchanged(&fixture).await;
+        fixture.assert_needs_no_repair("s").await;
 
         if is_added_at_once {
             fixture.deploy_script("--on a b --paused").await;
@@ -321,7 +289,7 @@ async fn a_parked_record_holds_its_key_until_its_source_is_removed() {
             fixture.outputs(count).await;
         }
         assert_eq!(fixture.entries("k").await, ["t=say new"]);
-        assert_unchanged(&fixture).await;
+        fixture.assert_needs_no_repair("s").await;
 
         // With these event times, the timer is due before the lane's watermark.
         fixture.deploy_script("--event-time header:shifted --yes").await;
@@ -349,11 +317,11 @@ async fn a_redriven_timer_that_awaits_a_retry_holds_the_timers_of_its_key() {
     fixture.outputs(2).await;
     fixture.send("gates", record("g", "")).await;
     assert_eq!(fixture.outputs(3).await[2..], ["k canceled"]);
-    assert_unchanged(&fixture).await;
+    fixture.assert_needs_no_repair("s").await;
 }
 
 #[tokio::test]
-async fn a_table_whose_topic_was_recreated_aborts_a_rebuild() {
+async fn a_table_whose_topic_was_recreated_aborts_a_repair() {
     let fixture = Fixture::start(&[("in", 1)]).await;
     fixture.deploy_script("--on in --table rates").await;
     fixture.send("rates", record("eur", "1")).await;
@@ -361,23 +329,24 @@ async fn a_table_whose_topic_was_recreated_aborts_a_rebuild() {
     fixture.deploy_script("--table other").await;
     fixture.run("topic delete rates --yes").await.ok();
     fixture.deploy_script("--table rates").await;
-    assert_incomplete(&fixture).await;
+    assert_fails(&fixture, "created again").await;
     let replay = fixture.run("replay s --from earliest").await;
     assert!(replay.code == Some(1) && replay.to_string().contains("created again"), "{replay}");
 }
 
 #[tokio::test]
-async fn a_timer_is_repeated_with_the_attempt_that_succeeded() {
+async fn a_timer_gets_the_attempts_of_the_active_version() {
     let fixture = Fixture::start(&[("in", 1)]).await;
     fixture.deploy_script("--on in --max-attempts 3 --backoff fixed:1ms").await;
     let timer = record("k", "timer t processing +1 fail 2; count n");
     assert_eq!(fixture.ask("in", timer).await, "k n=1");
+    fixture.assert_needs_no_repair("s").await;
     fixture.deploy_script("--max-attempts 1").await;
-    assert_unchanged(&fixture).await;
+    assert_eq!(fixture.preview_repair(ALL).await.counts.new_failures, 1);
 }
 
 #[tokio::test]
-async fn a_history_that_retention_has_removed_entirely_aborts_a_rebuild() {
+async fn state_whose_history_is_gone_is_not_deleted() {
     let fixture = Fixture::start(&[("in", 1), ("other", 1)]).await;
     fixture.deploy_script("--on in --state-history 1s").await;
     let appended = fixture.send("in", record("k", "count n")).await.append_ts;
@@ -387,62 +356,11 @@ async fn a_history_that_retention_has_removed_entirely_aborts_a_rebuild() {
     // A running lane would commit again after the restart.
     fixture.run("module pause s").await.ok();
     let fixture = fixture.restart_at(appended.plus_ms(10 * MINUTE_MS)).await;
-    until("retention removes the outcomes", async || {
-        let result = fixture.run("module rebuild s --yes").await;
-        assert_eq!(result.code, Some(1), "{result}");
-        result.stderr.contains("retention has removed outcomes").then_some(())
-    })
-    .await;
+    // Its topic still has the record.
+    fixture.repair(ALL).await;
+    fixture.run("topic delete in --yes").await.ok();
+    fixture.run("replay s --from earliest --apply --yes").await;
     assert_eq!(fixture.entries("k").await, ["n=1"]);
-}
-
-#[tokio::test]
-async fn a_replay_across_a_swap_keeps_what_its_version_computed() {
-    let fixture = Fixture::start(&[("in", 1)]).await;
-    let replay = async |flags: &str, differences: &str| {
-        let result = fixture.run(&format!("replay s {flags}")).await;
-        assert!(result.stdout.contains(differences), "{result}");
-    };
-    fixture.deploy_script(&format!("--on in {TIMED}")).await;
-    // This entry expires at 70 s by the first event time, and at 20 s by the second.
-    fixture.send("in", shifted(timed("swapped", 50_000, "set e v event +20000"), 5)).await;
-    fixture.settled("s").await;
-    fixture.deploy_script("--event-time header:shifted --yes").await;
-    fixture.send("in", shifted(timed("own", 900_000, "set e v event +60000"), 5)).await;
-    fixture.settled("s").await;
-    let result = fixture.run("module rebuild s --yes").await.ok();
-    assert!(result.stdout.contains("0 keys added, 0 changed, 1 removed"), "{result}");
-    fixture.ask("in", shifted(timed("swapped", 60_000, "get e"), 60_000)).await;
-    fixture.ask("in", shifted(timed("other", 100_000, "say now"), 100_000)).await;
-    assert_eq!(
-        fixture.ask("in", shifted(timed("own", 100_000, "get e"), 100_000)).await,
-        "own e=-"
-    );
-
-    // Version 1 takes the change of `swapped`, and still has its entry of `own`.
-    replay("--from earliest --version 1", "; 1 difference").await;
-    replay("--from earliest --version 2", "; 0 differences").await;
-}
-
-#[tokio::test]
-async fn a_record_that_is_redriven_after_a_swap_changes_each_entry_once_in_a_replay() {
-    let fixture = Fixture::start(&[("in", 1)]).await;
-    let scripted = |script: &str| shifted(timed("k", 50_000, script), 5);
-    fixture.deploy_script(&format!("--on in {TIMED} --max-attempts 1")).await;
-    let scripts = ["set e v event +20000", "fail 1; claim once; set e w; count n"];
-    fixture.send_all("in", scripts.map(scripted)).await;
-    fixture.dead_letters(1).await;
-    let fixed = "--event-time header:shifted --max-attempts 2 --backoff fixed:1ms --yes";
-    fixture.deploy_script(fixed).await;
-    // The swap changes `e`, but not `n`.
-    fixture.run("module rebuild s --yes").await.ok();
-    fixture.run("dlq redrive s").await.ok();
-    assert_eq!(fixture.outputs(1).await, ["k n=1"]);
-    assert_eq!(fixture.ask("in", scripted("get e")).await, "k e=w");
-    assert_eq!(fixture.ask("in", scripted("count n")).await, "k n=2");
-    assert_unchanged(&fixture).await;
-    let replay = fixture.run("replay s --from earliest").await;
-    assert!(replay.stdout.contains("; 1 difference"), "{replay}");
 }
 
 /// Adds a second event time to a record.
