@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
 """Compares the results of the queries with those of their SQL in DuckDB.
 
-    python3 check.py EVENTS RESULTS
+    python3 check.py EVENTS RESULTS [QUERY]...
 
 EVENTS is the generator's directory. RESULTS has a file QUERY.ndjson from `logmill consume QUERY -o json` for each
-query. Prints a line for each query, and exits with 1 if any differs or has no rows.
+query, by default all. Prints a line for each query, and exits with 1 if any differs or has no rows.
 """
 
 import pathlib
@@ -64,15 +64,15 @@ def compare(db, query, results):
 
 
 def main():
-    if len(sys.argv) != 3:
+    if len(sys.argv) < 3:
         sys.exit(__doc__)
-    events, results = map(pathlib.Path, sys.argv[1:])
+    events, results = map(pathlib.Path, sys.argv[1:3])
     db = duckdb.connect()
     db.execute(MACROS)
     for topic, columns in TOPICS.items():
         db.execute(f"CREATE TABLE {topic} AS {rows(events / f'{topic}.ndjson', columns)}")
     has_failed = False
-    for query in QUERIES:
+    for query in sys.argv[3:] or QUERIES:
         try:
             count, differences = compare(db, query, results)
             print(f"{query}: {count} rows: {'; '.join(differences) or 'equal'}")

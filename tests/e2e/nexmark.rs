@@ -1,5 +1,7 @@
 //! `examples/nexmark`: every query equals its SQL in DuckDB, also after crashes and retries.
 
+mod repair;
+
 use std::fs::{self, File};
 use std::future::ready;
 use std::io::{BufRead as _, BufReader, BufWriter, Write as _};
@@ -7,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
-use logmill_build::Project;
+use logmill_build::{Options, Project, build};
 use logmill_client::{DeploymentDescription, DeploymentStatus};
 use logmill_tests::{
     Broker, CommandResult, DEADLINE, Program, Setup, example, repository, require_python, soaks,
@@ -16,12 +18,11 @@ use logmill_tests::{
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::process::Command;
+use tokio::sync::OnceCell;
 
 use crate::PROGRAM;
 
 const SOURCES: [&str; 3] = ["person", "auction", "bid"];
-/// The default in the project file.
-const PARTITIONS: u32 = 2;
 /// The events span this time, whatever their number.
 const EVENT_SECONDS: usize = 100;
 /// These keep state after the last heartbeat. All state of the others must expire.
@@ -38,15 +39,15 @@ struct Run {
 }
 
 impl Run {
-    /// Generates the events, and writes the project with this prefix in each config.
-    async fn new(config: &str) -> Self {
+    /// Generates the events, and writes the example's project as `edit` changes it.
+    async fn new(soak_events: usize, edit: impl FnOnce(&str) -> String) -> Self {
         let python = require_python("duckdb");
         let program = std::env::var_os("LOGMILL_NEXMARK_BINARY").map_or(PROGRAM, |path| {
             Program::new(repository().join(path).to_str().unwrap().to_owned().leak())
         });
         let events = match std::env::var("LOGMILL_NEXMARK_EVENTS") {
             Ok(events) => events.parse().expect("LOGMILL_NEXMARK_EVENTS is a number"),
-            Err(_) if soaks() => 1_000_000,
+            Err(_) if soaks() => soak_events,
             // With fewer, q2 has no rows.
             Err(_) => 2_000,
         };
@@ -59,10 +60,9 @@ impl Run {
         CommandResult::run(&mut generator, b"").await.ok();
 
         let project = fs::read_to_string(example("nexmark/logmill.toml")).unwrap();
-        let project = project
-            .replace("path = \"queries\"", &format!("path = {:?}", example("nexmark/queries")))
-            .replace("config = { ", &format!("config = {{ {config}"));
-        fs::write(dir.path().join("logmill.toml"), project).unwrap();
+        let project = project.replace("path = \"queries\"", "component = \"queries.wasm\"");
+        fs::write(dir.path().join("queries.wasm"), component().await).unwrap();
+        fs::write(dir.path().join("logmill.toml"), edit(&project)).unwrap();
         let modules = Project::load(dir.path()).unwrap().modules;
         let stages = modules.into_iter().map(|module| module.name).collect();
         Self { program, python, dir, events, stages }
@@ -75,7 +75,6 @@ impl Run {
     async fn deploy(&self, setup: Setup) -> Broker {
         let broker = Broker::start_with(self.program, setup).await;
         broker.logmill(&["apply", self.dir.path().to_str().unwrap()]).await.ok();
-        produce(&broker, "side_input", &self.file("side_input"), &[]).await;
         broker
     }
 
@@ -93,16 +92,22 @@ impl Run {
         }
     }
 
-    /// Closes all windows, and returns the problems of all stages and queries.
-    async fn finish(&self, broker: &Broker) -> Vec<String> {
+    async fn close_windows(&self, broker: &Broker) {
+        let admin = broker.admin().await;
         for topic in SOURCES {
-            for partition in 0..PARTITIONS {
+            for partition in 0..admin.topic(topic.parse().unwrap()).await.unwrap().partitions.len()
+            {
                 let flags = ["--partition", &partition.to_string()];
                 produce(broker, topic, &self.file("end"), &flags).await;
             }
         }
+    }
+
+    /// Closes all windows, and returns the problems of all stages and queries.
+    async fn finish(&self, broker: &Broker) -> Vec<String> {
+        self.close_windows(broker).await;
         let mut problems = Vec::new();
-        for stage in wait_until_finished(broker).await {
+        for stage in wait_until_all(broker, has_finished).await {
             let name = &stage.name;
             if !has_finished(&stage) {
                 problems.push(format!("{name} did not finish: {stage:?}"));
@@ -120,14 +125,26 @@ impl Run {
             let status = tokio::time::timeout(5 * DEADLINE, consume.status()).await;
             assert!(status.unwrap().unwrap().success(), "cannot consume {query}");
         }
-        let mut check = Command::new(&self.python);
-        check.arg(example("nexmark/check.py")).arg(self.dir.path()).arg(self.dir.path());
-        let checked = CommandResult::run(&mut check, b"").await;
+        let checked = self.check(&[]).await;
         if checked.code != Some(0) {
             problems.push(checked.to_string());
         }
         problems
     }
+
+    /// Compares the files of results with DuckDB: those of these queries, or of all.
+    async fn check(&self, queries: &[&str]) -> CommandResult {
+        let mut check = Command::new(&self.python);
+        check.arg(example("nexmark/check.py")).arg(self.dir.path()).arg(self.dir.path());
+        CommandResult::run(check.args(queries), b"").await
+    }
+}
+
+/// Builds the queries once.
+async fn component() -> &'static [u8] {
+    static BUILT: OnceCell<Vec<u8>> = OnceCell::const_new();
+    let run = || build(&example("nexmark/queries"), &Options::default()).unwrap().content;
+    BUILT.get_or_init(async || tokio::task::spawn_blocking(run).await.unwrap()).await
 }
 
 async fn produce(broker: &Broker, topic: &str, file: &Path, flags: &[&str]) {
@@ -137,15 +154,21 @@ async fn produce(broker: &Broker, topic: &str, file: &Path, flags: &[&str]) {
 
 fn has_finished(stage: &DeploymentDescription) -> bool {
     let has_no_state = stage.stream_lanes.iter().all(|lane| lane.state_bytes == Some(0));
+    has_caught_up(stage) && (has_no_state || KEEP_STATE.contains(&stage.name.as_str()))
+}
+
+fn has_caught_up(stage: &DeploymentDescription) -> bool {
     stage.state == DeploymentStatus::Running
         && !stage.lanes.is_empty()
         && stage.lanes.iter().all(|lane| lane.lag == 0)
         && stage.stream_lanes.iter().all(|lane| lane.timer_lag_ms == 0)
-        && (has_no_state || KEEP_STATE.contains(&stage.name.as_str()))
 }
 
-/// Waits until all stages have finished, or none has made progress for [`DEADLINE`].
-async fn wait_until_finished(broker: &Broker) -> Vec<DeploymentDescription> {
+/// Waits until `holds` is true for all stages, or none has made progress for [`DEADLINE`].
+async fn wait_until_all(
+    broker: &Broker,
+    holds: fn(&DeploymentDescription) -> bool,
+) -> Vec<DeploymentDescription> {
     let admin = broker.admin().await;
     let mut polls = tokio::time::interval(Duration::from_millis(500));
     polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -163,7 +186,7 @@ async fn wait_until_finished(broker: &Broker) -> Vec<DeploymentDescription> {
         if current != progress {
             progress = current;
             progressed = Instant::now();
-        } else if stages.iter().all(has_finished) || progressed.elapsed() > DEADLINE {
+        } else if stages.iter().all(holds) || progressed.elapsed() > DEADLINE {
             return stages;
         }
     }
@@ -172,7 +195,10 @@ async fn wait_until_finished(broker: &Broker) -> Vec<DeploymentDescription> {
 #[tokio::test]
 #[ignore = "needs duckdb"]
 async fn every_query_equals_its_sql_despite_crashes_retries_and_a_deleted_cache() {
-    let run = Run::new("fail_one_in = 100, ").await;
+    let run = Run::new(1_000_000, |project| {
+        project.replace("config = { ", "config = { fail_one_in = 100, ")
+    })
+    .await;
     // Far less than the state, so that it spills and gets checkpoints.
     let bytes = (run.events * 100).min(32 << 20);
     let memory = bytes / 2;
@@ -180,6 +206,7 @@ async fn every_query_equals_its_sql_despite_crashes_retries_and_a_deleted_cache(
     let setup = Setup { config: Some(config), ..Setup::default() };
     let cache = setup.data.path().join("cache/state");
     let mut broker = run.deploy(setup.clone()).await;
+    produce(&broker, "side_input", &run.file("side_input"), &[]).await;
     for part in 0..2 {
         run.produce_part(&broker, part, 3).await;
         // The broker is killed once q9 has handled most of the earlier parts.

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `stage` | a query, or a stage that feeds one; see `logmill.toml` |
 //! | `fail_one_in` | for tests: this share of all first attempts is retried, after its work is done |
+//! | `bug_one_in` | for tests: this share of all records fails, and as many are handled twice |
 
 mod events;
 mod highest;
@@ -52,6 +53,7 @@ struct Nexmark {
     handle: Handle,
     on_timer: Option<OnTimer>,
     fail_one_in: Option<NonZeroU64>,
+    bug_one_in: Option<NonZeroU64>,
 }
 
 impl StreamModule for Nexmark {
@@ -90,7 +92,12 @@ impl StreamModule for Nexmark {
             "q22" => (q22::handle, None),
             other => return Err(format!("unknown stage {other:?}").into()),
         };
-        Ok(Self { handle, on_timer, fail_one_in: config.parse("fail_one_in")? })
+        Ok(Self {
+            handle,
+            on_timer,
+            fail_one_in: config.parse("fail_one_in")?,
+            bug_one_in: config.parse("bug_one_in")?,
+        })
     }
 
     fn handle(&mut self, message: Message) -> Result<Verdict> {
@@ -98,7 +105,7 @@ impl StreamModule for Nexmark {
         if message.key.is_none() {
             return Ok(Verdict::done([]));
         }
-        Ok(self.inject_failure(message.attempt, (self.handle)(&message)?))
+        Ok(self.inject_failure(message.attempt, self.inject_bug(&message)?))
     }
 
     fn on_timer(&mut self, timer: Timer) -> Result<Verdict> {
@@ -108,6 +115,20 @@ impl StreamModule for Nexmark {
 }
 
 impl Nexmark {
+    fn inject_bug(&self, message: &Message) -> Result<Verdict> {
+        let handle = || (self.handle)(message);
+        match message.offset.zip(self.bug_one_in).map(|(offset, one_in)| offset % one_in) {
+            Some(0) => Err(Error::new("injected bug")),
+            Some(3) => Ok(match (handle()?, handle()?) {
+                (Verdict::Done(first), Verdict::Done(second)) => {
+                    Verdict::Done([first, second].concat())
+                }
+                (first, _) => first,
+            }),
+            _ => handle(),
+        }
+    }
+
     fn inject_failure(&self, attempt: u32, verdict: Verdict) -> Verdict {
         match self.fail_one_in {
             Some(one_in) if attempt == 1 && random::number() % one_in == 0 => {
