@@ -1,14 +1,14 @@
 #!/usr/bin/env python3
-"""Measures restarts with large module state, timers and a rebuild.
+"""Measures restarts with large module state, timers and repairs.
 
-    python3 tests/benches/streams.py target/release/logmill [state|history|timers|rebuild]...
+    python3 tests/benches/streams.py target/release/logmill [state|history|timers|repair|swap]...
 
 Needs Linux and a Rust toolchain. Runs the guest `tests/guests/stream` in one lane, and prints a table.
 
 LOGMILL_BENCH_KEYS sets the keys (10,000,000) and LOGMILL_BENCH_UPDATES the random updates (2,000,000).
 LOGMILL_BENCH_TIMERS sets the timers that stay pending (1,000,000), while LOGMILL_BENCH_RATE more (10,000) are due in
 each of LOGMILL_BENCH_SECONDS (20); LOGMILL_BENCH_LEAD is the seconds allowed for setting them (1 for each 40,000, and 5).
-LOGMILL_BENCH_DIFFERING sets the keys that a rebuild changes (1,000,000).
+LOGMILL_BENCH_RECORDS sets the records of `repair` (500,000), and LOGMILL_BENCH_DIFFERING the keys that `swap` changes (1,000,000).
 LOGMILL_BENCH_DIR sets the place for data (5 GB).
 """
 
@@ -22,7 +22,7 @@ import sys
 import threading
 import time
 
-from harness import DEADLINE_S, REPOSITORY, Setup, key, record, row, run, setting, until
+from harness import DEADLINE_S, REPOSITORY, Setup, key, record, row, run, setting, until, verify
 
 GUEST = REPOSITORY / "tests/guests/stream"
 KEYS = setting("KEYS", 10_000_000)
@@ -31,8 +31,10 @@ TIMERS = setting("TIMERS", 1_000_000)
 RATE = setting("RATE", 10_000)
 SECONDS = setting("SECONDS", 20)
 LEAD_S = setting("LEAD", (TIMERS + RATE * SECONDS) // 40_000 + 5)
+RECORDS = setting("RECORDS", 500_000)
 DIFFERING = setting("DIFFERING", 1_000_000)
 TRICKLE_S = 0.01
+REPAIR = ("replay", "s", "--from", "earliest", "--apply", "--emit", "--yes")
 
 
 def now_ms():
@@ -128,7 +130,61 @@ def timers(program):
         row(f"{name}: latest at a consumer", f"{max(received):+,} ms")
 
 
-def rebuild(program):
+def measure_repair(program, module, step, one_in):
+    """Returns samples of live processing and of a repair. One in `one_in` records had failed, and one had run twice."""
+    setup, indexes, start_ms = Setup(program), random.Random(0), now_ms() - RECORDS
+    faults = {0: "old fail 1; ", one_in // 2: f"old {step}; "}
+    with setup.serve() as broker:
+
+        def deploy(name, *flags):
+            settings = ("--on", "in", "--out", name, "--event-time", "create-time", "--max-attempts", 1)
+            with broker.cached_code(module):
+                broker.run("module", "deploy", name, module, *settings, *flags)
+
+        def process(name):
+            def is_finished():
+                broker.process.settle(seconds_max=3)
+                return not any(lane["lag"] for lane in broker.run("module", "describe", name)[0]["lanes"])
+
+            broker.run("module", "resume", name)
+            until(name, is_finished)
+
+        def measure(work):
+            # A new process has its own peak of memory.
+            broker.kill()
+            broker.start()
+            with setup.measure(RECORDS, broker.process) as sample:
+                sample.results = work()
+            return sample
+
+        deploy("correct", "--paused", "--config", "fixed=1")
+        deploy("s", "--paused")
+        scripts = (faults.get(index % one_in, "") + step for index in range(RECORDS))
+        broker.produce(record(key(indexes.randrange(1000)), script, ms) for ms, script in enumerate(scripts, start_ms))
+        live = measure(lambda: process("correct"))
+        process("s")
+        deploy("s", "--config", "fixed=1")
+        repaired = measure(lambda: broker.run(*REPAIR)[0]["repair"])
+        counts = repaired.results
+        outputs = broker.end("s") - counts["unsent"] + counts["outputs_added"] - counts["outputs_retracted"]
+        verify("number of corrected outputs", outputs, broker.end("correct"))
+        verify("number of closed dead letters", counts["dead_letters_closed"], len(range(0, RECORDS, one_in)))
+        verify("state", *(broker.run("module", "state", name, "ls") for name in ("s", "correct")))
+        return live, repaired
+
+
+def repair(program):
+    module = component(program)
+    for workload, step in (("windows", "window 10000"), ("an output per record", "times")):
+        for one_in in (20, 10_000):
+            live, repaired = measure_repair(program, module, step, one_in)
+            name = f"repair, {workload}, {100 / one_in:g} % failed and as many wrong"
+            ratio = f"{repaired.cpu_s / live.cpu_s:.2f} ({repaired.cpu_s:.2f} s ÷ {live.cpu_s:.2f} s)"
+            row(f"{name}: CPU time ÷ live", ratio)
+            row(f"{name}: peak memory", f"{repaired.peak_bytes >> 20:,} MiB (live: {live.peak_bytes >> 20:,} MiB)")
+
+
+def swap(program):
     with serve(program) as broker:
         # The due time of each entry follows the event time, which the second version takes from the create time.
         produce(broker, ((index, "set n 0 event +86400000") for index in range(DIFFERING)), create_ts=now_ms() - 60_000)
@@ -136,7 +192,7 @@ def rebuild(program):
         broker.run("module", "deploy", "s", component(program), "--event-time", "create-time", "--yes")
         produce(broker, [(0, "say before")])
         broker.finish()
-        with broker.spawn("module", "rebuild", "s", "--yes", "-o", "json", stdout=subprocess.PIPE) as command:
+        with broker.spawn(*REPAIR, "-o", "json", stdout=subprocess.PIPE) as command:
             deadline = threading.Timer(DEADLINE_S, command.kill)
             deadline.daemon = True
             deadline.start()
@@ -150,16 +206,16 @@ def rebuild(program):
             produce(broker, trickle(), is_live=True)
             deadline.cancel()
             lines = command.stdout.readlines()
-        if command.returncode or json.loads(lines[-1])["counts"]["changed"] != DIFFERING:
-            sys.exit(f"the rebuild did not change {DIFFERING} keys: {lines[-1:]}")
+        if command.returncode or json.loads(lines[-1])["repair"]["keys_changed"] != DIFFERING:
+            sys.exit(f"the repair did not change {DIFFERING} keys: {lines[-1:]}")
         broker.finish()
         times = [output["append_ts"] for output in broker.run("consume", "out", "--from", "earliest")]
         gap_ms = max(later - earlier for earlier, later in zip(times, times[1:]))
-        row(f"rebuild, {DIFFERING:,} keys differ: longest gap in processing", f"{gap_ms:,} ms")
+        row(f"repair, {DIFFERING:,} keys differ: longest gap in processing", f"{gap_ms:,} ms")
 
 
 def main():
-    benches = {"state": state, "history": history, "timers": timers, "rebuild": rebuild}
+    benches = {"state": state, "history": history, "timers": timers, "repair": repair, "swap": swap}
     if len(sys.argv) < 2 or not set(sys.argv[2:]) <= set(benches):
         sys.exit(__doc__)
     print("| | measured |\n|---|---:|")
