@@ -4,15 +4,17 @@
 //! guarantees determine the state and the outputs of the twin.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use logmill_model::{
     Backoff, Correction, CorrectionKind, DeploymentPatch, EventTime, IdempotencyScope,
     ModuleDigest, Offset, Order, OutputGrant, Record, StartPosition, Timestamp, World,
     partition_of_key,
 };
+use logmill_tests::pause;
 use logmill_wire::{
-    DeployRequest, Mode, RepairChoices, ReplayDescription, ReplayId, ReplayMode, ReplayRequest,
-    ReplayState, StateRequest, StateValue, ops,
+    DeployRequest, Mode, RepairChoices, RepairSummary, ReplayDescription, ReplayId, ReplayMode,
+    ReplayRequest, ReplayState, StateRequest, StateValue, ops,
 };
 
 use super::events::{Events, cover};
@@ -186,7 +188,9 @@ impl<'a> Run<'a> {
         let since = StartPosition::Time(Timestamp(self.driver.clock.now_ms()));
         let from = self.driver.pick(&[StartPosition::Earliest, since]);
         self.deploy("faulty").await?;
-        self.produce(24).await?;
+        self.produce(16).await?;
+        self.settle().await?;
+        self.produce(8).await?;
         // Otherwise, some records still await their retry.
         let is_settled = !self.driver.rng.once_in(3);
         if is_settled {
@@ -196,15 +200,11 @@ impl<'a> Run<'a> {
         if is_settled && self.driver.rng.once_in(2) {
             self.redrive().await?;
         }
-        self.driver.history.push(format!("repair from {from}"));
-        let replay = self.begin(ReplayMode::Repair, from).await?;
-        self.produce(3).await?;
-        if self.driver.rng.once_in(3) {
-            self.driver.restart().await?;
-        }
-        if self.wait(replay).await?.state != ReplayState::Done {
-            self.produce(3).await?;
-            Box::pin(self.apply(replay)).await?;
+        let skipped = Box::pin(self.repair(from)).await?.skipped;
+        // The lane retries a timer that has fired, even if the fixed version would not have it.
+        if skipped.iter().any(|records| records.topic == "repaired.timers") {
+            self.settle().await?;
+            Box::pin(self.repair(from)).await?;
         }
         self.compare().await?;
         for mode in [ReplayMode::DryRun, ReplayMode::Repair] {
@@ -217,6 +217,21 @@ impl<'a> Run<'a> {
             );
         }
         Ok(())
+    }
+
+    /// Repairs while records arrive.
+    async fn repair(&mut self, from: StartPosition) -> Checked<RepairSummary> {
+        self.driver.history.push(format!("repair from {from}"));
+        let replay = self.begin(ReplayMode::Repair, from).await?;
+        self.produce(3).await?;
+        if self.driver.rng.once_in(3) {
+            self.driver.restart().await?;
+        }
+        if self.wait(replay).await?.state != ReplayState::Done {
+            self.produce(3).await?;
+            Box::pin(self.apply(replay)).await?;
+        }
+        Ok(self.show(replay).await?.repair.unwrap_or_default())
     }
 
     /// Lets the failed records of one shard take effect out of turn.
@@ -252,7 +267,10 @@ impl<'a> Run<'a> {
 
     /// Waits until a replay awaits confirmation or is done.
     async fn wait(&self, replay: ReplayId) -> Checked<ReplayDescription> {
+        let began = Instant::now();
         let check = async || {
+            // Leaves the CPU to the replay's low-priority threads.
+            pause(began.elapsed() / 8).await;
             let described = self.show(replay).await?;
             let rests = matches!(described.state, ReplayState::Ready | ReplayState::Done);
             ensure!(rests, "a replay completes", "{described:?}");
