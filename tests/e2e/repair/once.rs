@@ -3,7 +3,7 @@
 use logmill_client::{ReplayId, ReplayState};
 use logmill_tests::{Broker, Cluster, CountFrom, DataDir, KillAt, ObjectStore, Setup, Step, until};
 
-use super::{FIRST, deploy, produce, state};
+use super::{FIRST, deploy, produce, small_files, state};
 use crate::PROGRAM;
 
 const OLD: &str = "in/0  a  10\nin/1  b  10\n";
@@ -31,14 +31,14 @@ async fn assert_completes(broker: &Broker, replay: ReplayId) {
 
 #[tokio::test]
 async fn a_repair_survives_a_kill_at_each_of_its_writes() {
-    let broker = Broker::start(PROGRAM).await;
+    let broker = Broker::start_with(PROGRAM, small_files()).await;
     let replay = prepare(&broker).await;
     let prepared = broker.kill().await;
     for nth in 1..=32 {
         let path = "journal/".to_owned();
         let kill_at = Some(KillAt { step: Step::Write, path, nth, from: CountFrom::Armed });
-        let data = DataDir::copy_of(prepared.path());
-        let broker = Broker::start_with(PROGRAM, Setup { kill_at, ..Setup::on(&data) }).await;
+        let setup = Setup { data: DataDir::copy_of(prepared.path()), ..small_files() };
+        let broker = Broker::start_with(PROGRAM, Setup { kill_at, ..setup.clone() }).await;
         broker.running("r").await;
         broker.replay_reaches(replay, ReplayState::Ready).await;
         broker.arm();
@@ -55,7 +55,7 @@ async fn a_repair_survives_a_kill_at_each_of_its_writes() {
         }
         broker.exit().await;
 
-        let broker = Broker::start_on(PROGRAM, &data).await;
+        let broker = Broker::start_with(PROGRAM, setup).await;
         broker.running("r").await;
         let found = state(&broker).await;
         assert!(found == OLD || found == NEW, "killed at write {nth}: {found}");
