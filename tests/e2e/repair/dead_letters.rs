@@ -4,7 +4,8 @@ use logmill_client::{ReplayState, World};
 use logmill_tests::{Broker, guest};
 use logmill_wire::{RepairSummary, SkipReason, SkippedRecords};
 
-use super::{ALL, ALL_EMITTING, assert_stops, deploy, produce, start, state};
+use super::{ALL, ALL_EMITTING, assert_stops, deploy, half_an_hour_later, produce, start, state};
+use crate::e2e::retention::starts_at;
 
 async fn edit(broker: &Broker, offset: u64, value: &str) {
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -164,4 +165,26 @@ async fn a_new_failure_after_the_preview_stops_a_repair() {
     assert!(failed.reason.unwrap().contains("--accept-failures"));
     produce(&broker, "0", &["2 get a"]).await;
     assert_eq!(broker.corrected("r", "out").await, ["a 10", "a 30", "a 30"]);
+}
+
+#[tokio::test]
+async fn a_purge_or_an_edit_is_not_undone_when_its_dead_letter_is_gone() {
+    let broker = start().await;
+    deploy(&broker, "--config step=x").await;
+    produce(&broker, "0", &["0 count a"]).await;
+    edit(&broker, 0, "0 count edited").await;
+    deploy(&broker, "--config step=1").await;
+    broker.repair(ALL_EMITTING).await;
+    deploy(&broker, "--config step=x").await;
+    produce(&broker, "0", &["1 count purged", "2 count a"]).await;
+    broker.run("dlq purge r --offset 2 --yes").await.ok();
+    deploy(&broker, "--config step=1").await;
+    broker.repair("r --from 1 --emit").await;
+
+    let broker = half_an_hour_later(broker).await;
+    broker.run("topic alter r.dlq --retention-time 15m --yes").await.ok();
+    starts_at(&broker, "r.dlq", 4).await;
+    assert_stops(&broker, ALL_EMITTING, 1, "the earliest possible start").await;
+    assert_eq!(skipped(broker.repair("r --from 1 --emit").await), [(SkipReason::Removed, 1)]);
+    assert_eq!(broker.corrected("r", "out").await, ["a 1", "edited 1"]);
 }

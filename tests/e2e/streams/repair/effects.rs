@@ -179,3 +179,51 @@ async fn timers_older_than_the_state_history_are_repaired_from_the_beginning() {
     assert_eq!(fixture.entries("k").await, ["n=6"]);
     assert_eq!(fixture.corrections("s").await, ["retract k n=1", "add k n=6"]);
 }
+
+#[tokio::test]
+async fn a_timer_that_is_armed_again_is_recognized_under_another_name() {
+    let (receiver, flags) = receiver().await;
+    let post = format!("http {}", receiver.url("/"));
+    let scripts =
+        ["old timer s/last event 1000", "new timer s/6 event 6000", "new timer s/last event 8000"];
+    let fixture =
+        fixed_after(&flags, scripts.map(|timer| timed("k", 100, &format!("{timer} {post}")))).await;
+    fixture.repair(ALL_EMITTING).await;
+    advance(&fixture, 7000).await;
+    assert_eq!(sent(&fixture, &receiver).await, ["k"]);
+    advance(&fixture, 9000).await;
+    assert_eq!(sent(&fixture, &receiver).await, ["k", "k"]);
+}
+
+#[tokio::test]
+async fn a_timer_that_is_armed_again_and_fails_is_not_emitted_by_the_next_repair() {
+    let (receiver, flags) = receiver().await;
+    let scripts = [
+        format!("timer t event 1000 http {}", receiver.url("/first")),
+        format!("old reject; timer t event 6000 old reject; http {}", receiver.url("/second")),
+    ];
+    let fixture = fixed_after(&flags, scripts.map(|script| timed("k", 100, &script))).await;
+    fixture.repair(ALL_EMITTING).await;
+    fixture.run("module rollback s").await.ok();
+    advance(&fixture, 7000).await;
+    fixture.deploy_script("--config fixed=1").await;
+    let counts = fixture.repair(ALL_EMITTING).await.counts;
+    assert_eq!((counts.requests_added, counts.unsent), (1, 0));
+    assert_eq!(sent(&fixture, &receiver).await, ["k"]);
+}
+
+#[tokio::test]
+async fn nothing_is_emitted_that_a_reset_has_sent() {
+    let (receiver, flags) = receiver().await;
+    let post = format!("http {}", receiver.url("/"));
+    let records = [
+        timed("failed", 100, &format!("timer t event 1000 old reject; {post}")),
+        timed("record", 100, &format!("new {post}")),
+        timed("timer", 100, &format!("new timer t event 1000 {post}")),
+    ];
+    let fixture = fixed_after(&flags, records).await;
+    fixture.run("module reset s --to earliest --forget-state --yes").await.ok();
+    advance(&fixture, 5000).await;
+    assert_eq!(fixture.repair(ALL_EMITTING).await.counts.unsent, 0);
+    assert_eq!(sent(&fixture, &receiver).await, ["failed", "record", "timer"]);
+}

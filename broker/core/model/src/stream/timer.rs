@@ -44,6 +44,13 @@ pub struct Timer {
 pub struct InvalidTimer(&'static str);
 
 impl Timer {
+    /// The first word of a timer's name. The rest, such as the start of a window, varies.
+    pub fn kind_of(name: &str) -> &str {
+        name.split(|letter: char| !letter.is_alphabetic() && !"-_".contains(letter))
+            .next()
+            .unwrap_or(name)
+    }
+
     /// Its due time.
     pub fn due(&self) -> Due {
         Due { domain: self.domain, at: self.at, is_timer: true }

@@ -337,6 +337,7 @@ impl<'a> Events<'a> {
                 stored = self.history.record(*letter.insert(last.position))?;
             }
         }
+        stored.take_if(|_| self.job.is_repair() && !is_redriven && failed.is_forgotten());
         let action = match (&stored, failed.skip(self.job.is_repair())) {
             _ if is_retried
                 && survey.parked.get(&position).is_some_and(|since| *since <= commit.csn) =>

@@ -85,6 +85,8 @@ pub(super) struct Handled {
     pub(super) digest: (u32, Option<u32>),
     /// Empty if they are the recorded ones, and nothing writes them.
     pub(super) outputs: Vec<RecordWrite>,
+    /// As [`Writes::were_sent`].
+    pub(super) were_sent: bool,
     pub(super) dead_letter: Option<Box<RecordWrite>>,
     /// The failed attempts in order, each with its requested retry delay in milliseconds.
     pub(super) failures: Vec<(Failure, Option<u64>)>,
@@ -132,8 +134,8 @@ pub(super) enum Purpose {
 
 impl Handled {
     pub(super) fn new(decision: Decision) -> Self {
-        let (digest, outputs, dead_letter, failures, dropped) = Default::default();
-        Self { decision, digest, outputs, dead_letter, failures, dropped }
+        let (digest, outputs, were_sent, dead_letter, failures, dropped) = Default::default();
+        Self { decision, digest, outputs, were_sent, dead_letter, failures, dropped }
     }
 
     fn is_final(&self) -> bool {
@@ -535,6 +537,7 @@ impl Calls {
         match outcome {
             CallOutcome::Done(writes) => {
                 handled.digest = (u32::try_from(writes.count()).unwrap_or(u32::MAX), writes.hash());
+                handled.were_sent = writes.were_sent;
                 let needs_all = self.job.as_ref().is_none_or(|(_, record)| {
                     record.mode == ReplayMode::Shadow || record.baseline.is_some()
                 });

@@ -78,6 +78,8 @@ pub(super) struct Failed {
     pub(super) done_from: Option<Csn>,
     /// Whether it had outputs before a repair made it a dead letter.
     pub(super) had_outputs: bool,
+    /// Whether a repair has closed its dead letter, and that was not edited.
+    is_repaired_unedited: bool,
     skip: Option<SkipReason>,
     /// Its latest dead letter, if that is retained.
     pub(super) letter: Option<Letter>,
@@ -92,6 +94,11 @@ pub(super) struct Letter {
 }
 
 impl Failed {
+    /// Whether its dead letter is gone, and may have been purged or edited.
+    pub(super) fn is_forgotten(&self) -> bool {
+        !self.ends.is_empty() && self.letter.is_none() && !self.is_repaired_unedited
+    }
+
     /// Why its attempts are not repeated. Only a repair has to leave a pending redrive to the lane.
     pub(super) fn skip(&self, is_repair: bool) -> Option<SkipReason> {
         self.skip.or_else(|| {
@@ -350,6 +357,8 @@ impl LaneSurvey {
                 failed.ends.push(csn);
                 failed.is_dead = ends_dead;
                 failed.done_from = (is_redriven && decision == Decision::Done).then_some(start);
+                failed.is_repaired_unedited =
+                    !ends_dead && amended.as_ref().is_some_and(|amended| !amended.is_edited);
                 failed.had_outputs |= amended.is_some_and(|amended| !amended.is_first_effect);
                 all.push(failed);
             }

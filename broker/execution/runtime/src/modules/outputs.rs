@@ -57,7 +57,7 @@ pub struct Writes<'a> {
     /// The HTTP requests, which follow them.
     pub(crate) requests: Vec<RecordWrite>,
     /// Whether their timer has sent its requests before a repair armed it again.
-    pub(crate) were_sent: bool,
+    pub were_sent: bool,
 }
 
 impl Writes<'_> {

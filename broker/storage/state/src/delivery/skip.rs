@@ -122,8 +122,7 @@ impl Delivery {
         Some(*dead_letter)
     }
 
-    /// Changes the progress of a stopped lane of a stream module. The cursor stays where it is and keeps its generation:
-    /// a replay takes a new generation of this cursor for a reset of the lane's state.
+    /// Changes the progress of a stopped lane of a stream module. The cursor stays where it is and keeps its generation.
     pub fn change_progress(
         durable: &LaneCursor,
         update: impl FnOnce(&mut StreamProgress),

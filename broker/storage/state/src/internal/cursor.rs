@@ -68,6 +68,12 @@ impl CursorRecord {
     pub fn history_ts(&self) -> Timestamp {
         self.history_start.as_ref().map_or(Timestamp::ZERO, |start| start.time)
     }
+
+    /// Whether a reset after `time` has made the lane pass an offset again; without one, whether there was any reset.
+    pub fn is_reset_since(&self, time: Timestamp, offset: Option<Offset>) -> bool {
+        let mut later = self.passes.iter().flatten().filter(|pass| pass.reset_ts > time);
+        later.any(|pass| offset.is_none_or(|offset| pass.offsets.contains(&offset)))
+    }
 }
 
 /// A lane's repeated pass over records, from one backward reset to the next.

@@ -156,7 +156,7 @@ named_enum! {
         Unsettled = "unsettled",
         /// Its time to live had passed.
         Expired = "expired",
-        /// Retention or compaction has removed it.
+        /// Retention or compaction has removed it, or its dead letter.
         Removed = "removed",
     }
 }

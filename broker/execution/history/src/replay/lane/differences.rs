@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use itertools::Itertools as _;
 use logmill_model::{
-    CorrectionCause, Header, HttpOutput, Offset, PartitionId, Record, RecordSource, TopicName,
+    CorrectionCause, Header, HttpOutput, Offset, PartitionId, Record, RecordSource, Timestamp,
+    TopicName,
 };
 use logmill_state::internal::ReplaysRecord;
 use logmill_wire::{
@@ -109,6 +110,10 @@ impl LaneReplay<'_> {
         };
         let ([kept, retracted], added) =
             difference(old_outputs, handled.map_or(&[], |handled| &handled.outputs));
+        let were_sent = handled.is_some_and(|handled| handled.were_sent);
+        let cursor = self.job.db.views.cursor(self.job.lane(source));
+        let is_repeated =
+            cursor.is_some_and(|cursor| cursor.record.is_reset_since(Timestamp(key[0]), offset));
         let amendment = Amendment {
             key,
             cause,
@@ -116,8 +121,9 @@ impl LaneReplay<'_> {
             new_timer,
             replaced: old.decision,
             outcome: new,
-            is_first_effect: !past.had_outputs,
-            had_requests: past.had_requests,
+            is_first_effect: !past.had_outputs && !were_sent && !is_repeated,
+            had_requests: past.had_requests || were_sent,
+            is_edited: attempt.is_some_and(|attempt| attempt.is_edited),
             retracted,
             kept,
             added,

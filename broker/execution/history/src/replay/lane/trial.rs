@@ -139,7 +139,10 @@ impl LaneReplay<'_> {
             }
             let (key, value) = entry?;
             if let Some(timer) = to_timer(&key, StoredEntry::decode(&value)?)
-                && sample.select(timer_kind(&timer))
+                && sample.select(key_hash(
+                    Some(Timer::kind_of(&timer.entry.name).as_bytes()),
+                    Offset::ZERO,
+                ))
             {
                 let now = self.job.db.clock.now();
                 self.try_call(|runner| {
@@ -254,16 +257,6 @@ impl LaneReplay<'_> {
             self.keep_difference(self.id.source, number, difference);
         }
     }
-}
-
-/// Identifies the first word of a timer's name. The rest, such as the start of a window, varies.
-fn timer_kind(timer: &Timer) -> u64 {
-    let word = timer
-        .entry
-        .name
-        .split(|letter: char| !letter.is_alphabetic() && !"-_".contains(letter))
-        .next();
-    key_hash(word.map(str::as_bytes), Offset::ZERO)
 }
 
 /// The clocks of a lane when they have just passed a timer.

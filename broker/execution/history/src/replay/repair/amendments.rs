@@ -58,6 +58,8 @@ pub(in crate::replay) struct Amendment {
     /// Whether it never had outputs before, and whether it had HTTP requests.
     pub is_first_effect: bool,
     pub had_requests: bool,
+    /// Whether the module got the value of an edited dead letter.
+    pub is_edited: bool,
     pub retracted: Vec<OldOutput>,
     pub kept: Vec<OldOutput>,
     pub added: Vec<RecordWrite>,
@@ -65,7 +67,8 @@ pub(in crate::replay) struct Amendment {
 }
 
 serialize_as_array!(Amendment [
-    key, cause, partition, new_timer, replaced, outcome, is_first_effect, had_requests, retracted, kept, added, dead_letter
+    key, cause, partition, new_timer, replaced, outcome, is_first_effect, had_requests, is_edited, retracted, kept,
+    added, dead_letter
 ]);
 
 /// The key of a commit's attempt.

@@ -14,16 +14,24 @@ const REARMED: Kind = Kind(31, "list of timers");
 type Listed = (String, Timestamp);
 
 impl StateBuffer {
-    /// Lists the timer with this key and name, if it is due later than one that has sent requests `at` a time.
-    /// Used between calls.
+    /// Lists the successor of a timer that has sent requests `at` a time, and no longer fires then: the key's next
+    /// timer of the same [kind](Timer::kind_of). Used between calls.
     pub fn rearm(&mut self, key: &[u8], name: &str, at: Timestamp) -> Result<(), ReadError> {
         self.begin();
-        let Some(timer) = self.timer(key, name)?.filter(|timer| timer.at > at) else {
-            return Ok(());
-        };
+        let mut next = None::<Listed>;
+        self.visit_entries(key, |entry, stored: StoredEntry| {
+            if stored.due.is_some_and(|due| {
+                due.is_timer && due.at > at && next.as_ref().is_none_or(|(_, next)| due.at < *next)
+            }) && let Some(timer) = to_timer(entry, stored)
+                && Timer::kind_of(&timer.entry.name) == Timer::kind_of(name)
+            {
+                next = Some((timer.entry.name, timer.at));
+            }
+        })?;
+        let Some(next) = next else { return Ok(()) };
         let mut list = self.rearmed(key)?;
-        list.retain(|(listed, _)| listed != name);
-        list.push((timer.entry.name, timer.at));
+        list.retain(|(listed, _)| *listed != next.0);
+        list.push(next);
         self.due.has_rearmed = Some(true);
         self.change_now(&StateKey::rearmed(key), Some(&REARMED.encode(&list))).map(drop)
     }
