@@ -12,7 +12,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_model::{
-    CommitClass, Csn, LaneId, Offset, PartitionId, RecordBatch, StartPosition, Timestamp,
+    CommitClass, Csn, DeploymentId, LaneId, Offset, PartitionId, RecordBatch, StartPosition,
+    Timestamp,
 };
 
 use crate::cache::blocking;
@@ -49,29 +50,41 @@ pub async fn state_before(
     before: Csn,
     time: Timestamp,
 ) -> Result<(Arc<LaneState>, Offset), Error> {
-    let Some(partition) = PartitionId::state_of(lane.deployment) else {
-        return Ok((scratch_state(db), Offset::ZERO));
+    let (state, offset) = copy_before(db, lane.deployment, Some(lane.source), before, time).await?;
+    Ok((state.lane(lane.source), offset))
+}
+
+/// Like [`state_before`], for one lane of a deployment or for all. It reads the same changes either way.
+pub async fn copy_before(
+    db: &Database,
+    deployment: DeploymentId,
+    lane: Option<PartitionId>,
+    before: Csn,
+    time: Timestamp,
+) -> Result<(Arc<DeploymentState>, Offset), Error> {
+    let Some(partition) = PartitionId::state_of(deployment) else {
+        return Ok((DeploymentState::private(db.cache.get()), Offset::ZERO));
     };
     let loader = || Loader {
         state: DeploymentState::private(db.cache.get()),
         log: Arc::clone(&db.log),
         partition,
-        only: Some((lane.source, before)),
+        only: Some((lane, before)),
     };
     for checkpoint in loader().checkpoints().await {
         let loader = loader();
         if loader.load_checkpoint(&checkpoint).await? {
-            return Ok(loader.into_lane(lane.source));
+            return Ok(loader.into_state());
         }
     }
     let loader = loader();
-    let is_whole = loader.fold_log(time < db.state_since_of(lane.deployment)).await?;
+    let is_whole = loader.fold_log(time < db.state_since_of(deployment)).await?;
     // The horizon may have moved while the log was read.
-    let since = db.state_since_of(lane.deployment);
+    let since = db.state_since_of(deployment);
     if !is_whole && time < since {
         return Err(Error::StateCompacted(StartPosition::Time(since)));
     }
-    Ok(loader.into_lane(lane.source))
+    Ok(loader.into_state())
 }
 
 impl DeploymentState {

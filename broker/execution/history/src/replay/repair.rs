@@ -37,7 +37,7 @@ use super::{Result, end_replay, rejected, update};
 use crate::limits::{REPAIR_CONFIRM_WAIT, REPAIR_LAST_ROUND_RECORDS, REPAIR_ROUNDS_MAX};
 use crate::{Error, StateError};
 use amendments::{Findings, Pages, RepairEntry};
-use state::Comparison;
+use state::{Comparison, RealState};
 
 /// The result so far.
 struct Repair<'a> {
@@ -230,7 +230,8 @@ impl<'a> Repair<'a> {
             let (comparison, summary) = Default::default();
             lanes.push(Lane { replay, comparison, summary, vetoes: Pages::new(db) });
         }
-        job.in_parallel(lanes, |lane| lane.round(job, survey, has_state, is_last))?;
+        let real = RealState::default();
+        job.in_parallel(lanes, |lane| lane.round(job, survey, &real, has_state, is_last))?;
         (self.summary, self.records, self.differences) = Default::default();
         for lane in lanes {
             self.summary.add(std::mem::take(&mut lane.summary));
@@ -310,7 +311,14 @@ impl Lane<'_> {
         self.replay.findings.as_mut().expect("it is a repair")
     }
 
-    fn round(&mut self, job: &Job, all: &Survey, has_state: bool, is_last: bool) -> Result<()> {
+    fn round(
+        &mut self,
+        job: &Job,
+        all: &Survey,
+        real: &RealState,
+        has_state: bool,
+        is_last: bool,
+    ) -> Result<()> {
         let (replay, last) = (&mut self.replay, self.comparison.take());
         let survey = &all.lanes[&replay.id.source];
         survey
@@ -319,7 +327,7 @@ impl Lane<'_> {
             .filter(|_| last.is_none())
             .try_for_each(|first| replay.enter(first))?;
         let comparison =
-            self.comparison.insert(Comparison::advance(job, last, replay.id, all.end)?);
+            self.comparison.insert(Comparison::advance(job, last, replay.id, all.end, real)?);
         replay.play(survey, ReplayPeriod::Recorded)?;
         let cursor = job
             .db

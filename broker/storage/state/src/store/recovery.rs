@@ -15,7 +15,6 @@ use super::checkpoint::{self, Checkpoint};
 use crate::Error;
 use crate::cache::deployment::DeploymentState;
 use crate::cache::disk::Disk;
-use crate::cache::lane::LaneState;
 use crate::cache::position::unseal;
 use crate::cache::{Cache, Change, KEY_OVERHEAD_BYTES, StateUnavailable, blocking, cost};
 use crate::corrupt::ADVICE;
@@ -62,8 +61,8 @@ pub(super) struct Loader {
     pub(super) state: Arc<DeploymentState>,
     pub(super) log: Arc<dyn Log>,
     pub(super) partition: PartitionId,
-    /// Restricts it to one lane, and to the commits before this one.
-    pub(super) only: Option<(PartitionId, Csn)>,
+    /// Restricts it to a lane, if one is given, and to the commits before this one.
+    pub(super) only: Option<(Option<PartitionId>, Csn)>,
 }
 
 impl Loader {
@@ -169,7 +168,7 @@ impl Loader {
     /// Loads a checkpoint and the log after it. If that returns false, the state is partly filled.
     pub(super) async fn load_checkpoint(&self, checkpoint: &Checkpoint) -> Result<bool, Error> {
         let Some(cache) = self.state.cache() else { return Ok(false) };
-        for chunk in checkpoint.chunks_of(self.only.map(|(source, _)| source)) {
+        for chunk in checkpoint.chunks_of(self.only.and_then(|(lane, _)| lane)) {
             self.check_open()?;
             let Some(records) = checkpoint.read(cache, chunk).await else { return Ok(false) };
             self.fold(records, true).await?;
@@ -234,7 +233,7 @@ impl Loader {
         blocking(move || {
             let mut lanes = BTreeMap::<PartitionId, Vec<Change>>::new();
             for StateRecord { source, key, value } in records {
-                if only.is_none_or(|(lane, _)| lane == source) {
+                if only.and_then(|(lane, _)| lane).is_none_or(|lane| lane == source) {
                     lanes.entry(source).or_default().push((key, value));
                 }
             }
@@ -249,9 +248,10 @@ impl Loader {
         if self.state.is_tight() { self.state.flush().await } else { Ok(()) }
     }
 
-    /// A lane of the state, and the offset up to which it is loaded.
-    pub(super) fn into_lane(self, source: PartitionId) -> (Arc<LaneState>, Offset) {
-        (self.state.lane(source), self.state.progress().low)
+    /// The state, and the offset up to which it is loaded.
+    pub(super) fn into_state(self) -> (Arc<DeploymentState>, Offset) {
+        let offset = self.state.progress().low;
+        (self.state, offset)
     }
 }
 

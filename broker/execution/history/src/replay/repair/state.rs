@@ -10,8 +10,11 @@ use bytes::Bytes;
 use itertools::{Either, Itertools as _};
 use logmill_model::{Clocks, Csn, LaneId, Offset, Timestamp};
 use logmill_state::internal::{StateKey, SwapStep};
-use logmill_state::store::{DiskReads, LaneState, cost, scratch_state, state_before};
+use logmill_state::store::{
+    DeploymentState, DiskReads, LaneState, copy_before, cost, scratch_state,
+};
 use logmill_wire::{RepairSummary, StateDifference, StateLane, StateValue};
+use parking_lot::Mutex;
 
 use super::amendments::Pages;
 use crate::limits::{REPAIR_EXAMPLE_BYTES, REPAIR_PAGE_BYTES};
@@ -31,6 +34,9 @@ pub(super) struct Comparison {
     /// In all other keys, the repaired state equals it. `None` if any may differ.
     keys: Option<Arc<LaneState>>,
 }
+
+/// The real state of all lanes and its offset in `_state`, once a lane has needed it in a round.
+pub(super) type RealState = Mutex<Option<(Arc<DeploymentState>, Offset)>>;
 
 /// A key with its real and its repaired value.
 type Pair = (Bytes, Option<Bytes>, Option<Bytes>);
@@ -87,7 +93,13 @@ impl Comparison {
 
     /// Follows the real state up to the commit `end`. It is copied again if compaction has
     /// removed changes since the `last` comparison.
-    pub(super) fn advance(job: &Job, last: Option<Self>, id: LaneId, end: Csn) -> Result<Self> {
+    pub(super) fn advance(
+        job: &Job,
+        last: Option<Self>,
+        id: LaneId,
+        end: Csn,
+        all: &RealState,
+    ) -> Result<Self> {
         if let Some(Self { real, mut history, keys: Some(keys) }) = last
             && history.changes(id.source, Csn::ZERO..=end, |changes| {
                 job.check()?;
@@ -99,9 +111,16 @@ impl Comparison {
             return Ok(Self { real, history, keys: Some(keys) });
         }
         // This needs no history: compaction removes a value only for a later one, which the next round follows.
-        let (real, from) =
-            job.wait(state_before(&job.db, id, Csn(end.0 + 1), Timestamp(u64::MAX)))?;
-        Ok(Self { real, history: History::new(job, Offset::ZERO, from), keys: None })
+        let load =
+            || job.wait(copy_before(&job.db, id.deployment, None, end.next(), Timestamp(u64::MAX)));
+        let mut all = all.lock();
+        let loaded = all.take().map_or_else(load, Ok)?;
+        let (state, from) = all.insert(loaded);
+        Ok(Self {
+            real: state.lane(id.source),
+            history: History::new(job, Offset::ZERO, *from),
+            keys: None,
+        })
     }
 }
 
