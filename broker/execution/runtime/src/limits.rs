@@ -78,7 +78,7 @@ pub const RUN_RECORDS_MAX: usize = 16_384;
 /// Results of claims, positions of dead letters and details of outputs that a lane records before it commits, for
 /// the same reason.
 pub(crate) const RUN_DETAILS_MAX: usize = 8192;
-/// Results of claims that are recorded for one call. Replays and rebuilds recompute further ones.
+/// Results of claims that are recorded for one call. Replays recompute further ones.
 pub(crate) const CLAIMS_RECORDED_MAX: usize = 1024;
 /// Records of a lane that are marked in flight at once. After a crash, they are retried one by one.
 pub(crate) const IN_FLIGHT_RECORDS_MAX: usize = 256;

@@ -1,7 +1,7 @@
 //! The outputs and requests of repaired windows and timers.
 
-use logmill_client::Record;
-use logmill_tests::{Receiver, Reply, record};
+use logmill_client::{Record, World};
+use logmill_tests::{Receiver, Reply, guest, record};
 
 use super::ALL;
 use crate::e2e::streams::fixture::{Fixture, MINUTE_MS, TIMED, timed};
@@ -226,4 +226,25 @@ async fn nothing_is_emitted_that_a_reset_has_sent() {
     advance(&fixture, 5000).await;
     assert_eq!(fixture.repair(ALL_EMITTING).await.counts.unsent, 0);
     assert_eq!(sent(&fixture, &receiver).await, ["failed", "record", "timer"]);
+}
+
+#[tokio::test]
+async fn a_later_stage_reads_corrections_with_the_outputs() {
+    let fixture = Fixture::start(&[("in", 1), ("mid", 1)]).await;
+    let (component, flags) = (guest("stream").await, format!("--on in --out mid {TIMED}"));
+    fixture.deploy("up", World::Consumer, &component, &flags).await;
+    fixture.run("topic create up.corrections --partitions 1").await.ok();
+    fixture.deploy_script("--on mid up.corrections --event-time upstream").await;
+    let scripts =
+        [(100, "forward k window 1000"), (200, "old reject; forward k window 1000"), (5000, "")];
+    fixture.send_all("in", scripts.map(|(time_ms, script)| timed("k", time_ms, script))).await;
+    assert_eq!(fixture.outputs(1).await, ["k 0:1"]);
+
+    fixture.deploy("up", World::Consumer, &component, "--config fixed=1").await;
+    fixture.repair("up --from earliest --no-emit").await;
+    let flags =
+        "--on mid up.corrections --out out --from earliest --event-time create-time --grace 30d";
+    fixture.deploy("copy", World::Consumer, &component, flags).await;
+    fixture.run("module advance-watermark copy --to 5000 --yes").await.ok();
+    assert_eq!(fixture.outputs(2).await[1], "k 0:2");
 }
