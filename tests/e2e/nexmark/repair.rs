@@ -5,7 +5,7 @@ use std::fs;
 use std::time::SystemTime;
 
 use futures_util::future::join_all;
-use logmill_client::{ReplayState, StartPosition, Timestamp, World};
+use logmill_client::{ReplayState, StartPosition, Timestamp};
 use logmill_tests::{Broker, ObjectStore, START_TIME_VARIABLE, Setup, until};
 use logmill_wire::RepairSummary;
 use serde_json::json;
@@ -41,7 +41,7 @@ fn with_correct_copies(project: &str) -> String {
 async fn redeploy(run: &Run, broker: &Broker, flags: &str) {
     let component = run.dir.path().join("queries.wasm");
     for query in QUERIES {
-        broker.deploy(query, World::Consumer, &component, flags).await;
+        broker.run(&format!("module deploy {query} {} {flags}", component.display())).await.ok();
     }
 }
 

@@ -4,7 +4,11 @@ use logmill_client::{ReplayState, World};
 use logmill_tests::{Broker, guest};
 use logmill_wire::{RepairSummary, SkipReason, SkippedRecords};
 
-use super::{ALL, ALL_EMITTING, assert_stops, deploy, half_an_hour_later, produce, start, state};
+use super::{
+    ALL, ALL_EMITTING, FIRST, assert_stops, deploy, half_an_hour_later, produce, small_files,
+    start, state,
+};
+use crate::PROGRAM;
 use crate::e2e::retention::starts_at;
 
 async fn edit(broker: &Broker, offset: u64, value: &str) {
@@ -169,8 +173,8 @@ async fn a_new_failure_after_the_preview_stops_a_repair() {
 
 #[tokio::test]
 async fn a_purge_or_an_edit_is_not_undone_when_its_dead_letter_is_gone() {
-    let broker = start().await;
-    deploy(&broker, "--config step=x").await;
+    let broker = Broker::start_with(PROGRAM, small_files()).await;
+    deploy(&broker, &format!("{FIRST} --config step=x")).await;
     produce(&broker, "0", &["0 count a"]).await;
     edit(&broker, 0, "0 count edited").await;
     deploy(&broker, "--config step=1").await;
