@@ -384,9 +384,17 @@ impl DecisionsRecord {
         let mut hashes = self.hashes.iter().copied();
         let mut later_claims = self.claims.as_slice();
         let mut dead_letters = self.dead_letters.iter().peekable();
-        let records = self.ranges.iter().enumerate().flat_map(|(index, range)| {
-            let partition = self.source_at(index);
-            let step = self.stream.as_ref().and_then(|stream| Some((stream, stream.step(index)?)));
+        let mut steps =
+            self.stream.as_ref().map_or(&[][..], |stream| &stream.steps).iter().peekable();
+        let mut current = None;
+        let records = self.ranges.iter().enumerate().flat_map(move |(index, range)| {
+            while let Some(step) = steps.next_if(|step| step.range <= index) {
+                current = Some(step);
+            }
+            let step = self.stream.as_ref().zip(current);
+            let partition = *step
+                .and_then(|(stream, step)| stream.sources.get(step.source))
+                .unwrap_or(&self.source);
             let offsets = (range.from.0..).take(range.count as usize).map(Offset);
             offsets.zip(0_u32..).map(move |(offset, within)| {
                 (RecordPosition { partition, offset }, (index, within), range, step)
