@@ -301,7 +301,7 @@ impl ReplayClaims {
         let fingerprint = Fingerprint::from_key(&key);
         let owner = self.taken.get(&fingerprint).copied().or_else(|| {
             // A module test has nothing to read, so it makes no second call.
-            let (record, now) = self.call?;
+            let (record, now) = self.call.filter(|_| !was_free)?;
             let mut index =
                 self.owners.index.try_lock().filter(|index| index.deployment.is_none())?;
             let owners = index.find(&self.owners, fingerprint, now).ok()?;
