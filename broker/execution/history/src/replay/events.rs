@@ -123,8 +123,9 @@ pub(super) struct Events<'a> {
     /// The rest of the current commit, each with [`Step::selects_timers`].
     queue: VecDeque<(Event, bool)>,
     position: ReplayPosition,
-    /// The [`DecisionsRecord::history_ts`] of the last commit, and the processing time before the first one with it.
-    pub(super) origin: Option<(Timestamp, Timestamp)>,
+    /// The [`DecisionsRecord::history_ts`] of the last commit, and the processing time before the first one with it,
+    /// if a record was parked then.
+    pub(super) origin: Option<(Timestamp, Option<Timestamp>)>,
     /// The records that await a retry: the hash of their key, the processing time that they saw, and their last decisions.
     parked: HashMap<RecordPosition, (u64, Timestamp, Offset)>,
     /// Where a lane writes the HTTP requests that it withholds.
@@ -233,7 +234,10 @@ impl<'a> Events<'a> {
         let Some(commit) = commit.map(Arc::new) else { return Ok(None) };
         let DecisionsRecord { stream, history_ts, time, .. } = &commit.decisions;
         if self.origin.is_none_or(|(known, _)| known != *history_ts) {
-            let start = stream.as_ref().map_or(Timestamp::ZERO, |stream| stream.start.processing);
+            let start = stream
+                .as_ref()
+                .filter(|stream| stream.had_parked)
+                .map(|stream| stream.start.processing);
             self.queue
                 .extend(self.origin.replace((*history_ts, start)).map(|_| (Event::Reset, false)));
             self.parked.clear();
@@ -266,7 +270,7 @@ impl<'a> Events<'a> {
         if let Some(StreamDecisions { settled, swept, .. }) = stream {
             self.forget_abandoned(&commit, settled.processing);
             // The keys of the records that were parked before the replay's start are unknown.
-            let knows_keys = self.origin.is_some_and(|(_, start)| settled.processing > start);
+            let knows_keys = self.origin.is_some_and(|(_, start)| Some(settled.processing) > start);
             let swept = swept.filter(|_| knows_keys && !self.holds_all());
             let held =
                 self.parked.values().filter(|_| swept.is_some()).map(|(key, ..)| *key).collect();

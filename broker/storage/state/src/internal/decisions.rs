@@ -104,6 +104,9 @@ impl RecordedClaim {
 pub struct StreamDecisions {
     /// The lane's clocks before the commit.
     pub start: Clocks,
+    /// Whether any record was parked then.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub had_parked: bool,
     /// After the commit, no entry is due by these clocks and no parked record is behind them. Its
     /// watermark is the lane's output watermark.
     pub settled: Clocks,
@@ -138,6 +141,7 @@ impl StreamDecisions {
     pub fn new(start: Clocks) -> Self {
         Self {
             start,
+            had_parked: false,
             settled: start,
             swept: None,
             tables: Vec::new(),

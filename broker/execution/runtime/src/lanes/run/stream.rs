@@ -83,7 +83,8 @@ impl Run {
     pub(super) fn start_stream(&mut self, tables: TableBatches) -> Result<(), Blocker> {
         let Some(stream) = &mut self.stream else { return Ok(()) };
         if let Some(decisions) = &mut self.result.decisions {
-            let recorded = StreamDecisions::new(stream.progress.clocks);
+            let mut recorded = StreamDecisions::new(stream.progress.clocks);
+            recorded.had_parked = self.deliveries.has_open();
             decisions.stream.insert(recorded).tables = stream.context.tables.to_vec();
         }
         self.order.is_over = !tables.is_complete;
