@@ -121,7 +121,7 @@ async fn a_rejected_line_is_reported_and_earlier_ones_are_produced() {
     let many = headers((0..1000).map(|at| format!("h{at}")).collect());
     assert_stops_at_line_15(&broker, "headers", many, "the record has 1000 headers, at most 992")
         .await;
-    let large = serde_json::json!({"value": "x".repeat(1 << 20)});
+    let large = serde_json::json!({"value": "x".repeat((1 << 20) + 1)});
     assert_stops_at_line_15(&broker, "size", large, "at most 1048576 are allowed").await;
     let long = headers(vec!["n".repeat(70_000)]);
     assert_stops_at_line_15(&broker, "name", long, "longer than 65,535 bytes").await;

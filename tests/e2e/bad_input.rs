@@ -127,7 +127,7 @@ async fn a_line_that_is_not_json_is_reported_with_the_number_of_produced_records
 }
 
 #[tokio::test]
-async fn an_oversize_record_is_rejected_by_the_client_and_by_the_broker() {
+async fn a_record_that_is_too_large_for_its_topic_is_rejected() {
     let broker = broker_with_a_record().await;
     let before = snapshot(&broker).await;
     let large = vec![b'x'; 1024 * 1024 + 1];

@@ -230,7 +230,7 @@ async fn an_edited_dead_letter_replaces_the_original() {
     let output = &outputs[0].record;
     assert_eq!((&output.key, text(output)), (&input.key, value.as_str()));
 
-    let large = "x".repeat(1 << 20);
+    let large = "x".repeat(16 << 20);
     std::io::Write::write_all(&mut file, large.as_bytes()).unwrap();
     let edit = format!("dlq edit c 1 --value-file {}", file.path().display());
     broker.run(&edit).await.rejected(1, "record too large");

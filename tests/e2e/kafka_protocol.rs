@@ -114,6 +114,7 @@ async fn topic_settings_are_validated_and_reported() {
         ("max.message.bytes", "1000012", ""),
         ("max.message.bytes", "1000", ""),
         ("max.message.bytes", "10485760", ""),
+        ("max.message.bytes", "16777217", "between 0 and 16777216"),
         ("delete.retention.ms", "100", ""),
         ("delete.retention.ms", "86400001", ""),
         ("min.compaction.lag.ms", "1", ""),

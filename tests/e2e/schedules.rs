@@ -77,12 +77,12 @@ async fn invalid_schedules_are_rejected() {
     cron("* * * * *", &["--timezone", "Mars"]).await.rejected(1, "Europe/Vienna");
     cron("0 3 * * *", &[]).await.ok();
     cron("0 3 * * *", &[]).await.rejected(1, "delete it first");
-    let record = Record { value: Some(vec![0; 300 << 10].into()), ..Record::default() };
+    let record = Record { value: Some(vec![0; (1 << 20) + 1].into()), ..Record::default() };
     let topic = "t".parse().unwrap();
     let deliver = DeliverAt::Delay(5);
     let large = ScheduleRequest { topic, partition: None, record, deliver };
     let error = broker.admin().await.schedule(large).await.unwrap_err();
-    assert!(error.to_string().contains("bytes"), "{error}");
+    assert!(error.to_string().contains("at most 1048576 are allowed"), "{error}");
 }
 
 #[tokio::test]

@@ -324,7 +324,7 @@ async fn unread_subscriptions(raw: Arc<RawConnection>) -> Vec<RawStream> {
 }
 
 async fn slow_upload(raw: Arc<RawConnection>) -> JoinSet<()> {
-    let upload = Upload { length: 60 << 20, edit: None };
+    let upload = Upload::for_module(60 << 20);
     let open = Frame::Open(StreamKind::Upload, upload.to_bytes().unwrap());
     let mut uploads = JoinSet::new();
     uploads.spawn(async move {

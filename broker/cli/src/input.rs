@@ -21,8 +21,8 @@ use crate::Result;
 use crate::mapping::{BadLine, LineFormat, Mapping};
 use crate::pointer_misses::PointerMisses;
 
-/// Maximum length of a line. More than a record may have, since pointers select a part of it.
-const LINE_BYTES_MAX: u64 = 16 << 20;
+/// Maximum length of a line. More than a record may have, since it may be encoded, and pointers select a part of it.
+const LINE_BYTES_MAX: u64 = 48 << 20;
 /// Size at which a group is forwarded.
 const GROUP_BYTES: usize = 64 << 10;
 /// Maximum groups in the queue.

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::limits::{BATCH_BYTES_MAX, RECORD_BYTES_MAX};
+use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Error, RecordBatch};
 use logmill_wire::{ErrorCode, Fault};
 use tokio::sync::Semaphore;
@@ -31,7 +31,7 @@ impl BatchValidator {
     pub(crate) async fn check(&self, bytes: Bytes, crc: u32) -> Result<RecordBatch, Fault> {
         let batch = RecordBatch::check(bytes, crc)?;
         let checked = match batch.plain() {
-            Some(records) => records.check_produced(RECORD_BYTES_MAX),
+            Some(records) => records.check_produced(),
             None => self.check_compressed(&batch).await?,
         };
         checked.map(|()| batch).map_err(Fault::from)
@@ -44,9 +44,8 @@ impl BatchValidator {
         let memory = memory.expect("this semaphore is never closed");
         let batch = batch.clone();
         let check = move || {
-            let checked = batch
-                .decompressed(BATCH_BYTES_MAX)
-                .and_then(|records| records.check_produced(RECORD_BYTES_MAX));
+            let checked =
+                batch.decompressed(BATCH_BYTES_MAX).and_then(|records| records.check_produced());
             drop(memory);
             checked
         };
@@ -66,8 +65,9 @@ mod tests {
 
     use super::*;
 
-    fn batch(bytes: usize) -> RecordBatch {
-        let record = Record { value: Some(vec![7; bytes].into()), ..Record::default() };
+    fn batch(key: usize, value: usize) -> RecordBatch {
+        let [key, value] = [key, value].map(|bytes| Some(vec![7; bytes].into()));
+        let record = Record { key, value, ..Record::default() };
         let batch = RecordBatch::from_records([&record]).unwrap().compress(Compression::Zstd);
         assert_eq!(batch.compression(), Compression::Zstd);
         batch
@@ -76,8 +76,10 @@ mod tests {
     #[tokio::test]
     async fn a_compressed_batch_waits_for_memory_and_frees_it() {
         let validator = BatchValidator::default();
-        for (bytes, is_good) in [(1000, true), (1_000_000, true), (1_100_000, false)] {
-            let batch = batch(bytes);
+        for (key, value, is_good) in
+            [(0, 1000, true), (1_000_000, 16 << 20, true), (1_100_000, 0, false)]
+        {
+            let batch = batch(key, value);
             let all = u32::try_from(limits::DECOMPRESSED_BYTES_MAX).unwrap();
             let taken = validator.memory.acquire_many(all).await.unwrap();
             let mut check = std::pin::pin!(validator.check(batch.bytes().clone(), batch.crc()));

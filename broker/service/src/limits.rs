@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logmill_model::limits::{BATCH_BYTES_MAX, MODULE_BYTES_MAX};
+use logmill_model::limits::{BATCH_BYTES_MAX, MODULE_BYTES_MAX, SHARED_BATCH_BYTES_MAX};
 
 /// Time for the handshake and the hello.
 pub const HELLO_DEADLINE: Duration = Duration::from_secs(5);
@@ -49,10 +49,11 @@ pub const LISTEN_BACKLOG: u32 = 4096;
 pub const HANDSHAKES_BEFORE_RETRY: usize = 64;
 /// Minimum window of each client, each way, in bytes.
 pub const WINDOW_BYTES_MIN: u32 = 64 * 1024;
-/// Maximum bytes of a client's produce frames that are being read or wait for an ack.
+/// Maximum bytes of a client's produce frames that are being read or wait for an ack. A single frame may
+/// exceed it.
 pub const PRODUCE_CLIENT_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum decompressed bytes of all clients that are being validated.
-pub const DECOMPRESSED_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub const DECOMPRESSED_BYTES_MAX: usize = BATCH_BYTES_MAX;
 /// Batches of up to this decompressed size are validated on the reading task, since that takes
 /// microseconds.
 pub const DECOMPRESS_INLINE_BYTES_MAX: usize = 32 * 1024;
@@ -86,6 +87,6 @@ pub(crate) const METRICS_SAMPLES_MAX: u64 = 65_536;
 /// Number of random bytes of a token.
 pub const TOKEN_BYTES: usize = 32;
 const _: () = assert!(HANDSHAKES_BEFORE_RETRY < HANDSHAKES_MAX);
-const _: () = assert!(BATCH_BYTES_MAX * 2 <= PRODUCE_CLIENT_BYTES_MAX);
-const _: () = assert!(BATCH_BYTES_MAX <= DECOMPRESSED_BYTES_MAX);
+const _: () = assert!(SHARED_BATCH_BYTES_MAX * 2 <= PRODUCE_CLIENT_BYTES_MAX);
+const _: () = assert!(BATCH_BYTES_MAX * 2 <= RESPONSE_BYTES_MAX);
 const _: () = assert!(CLOSE_DEADLINE.as_millis() < GOODBYE_DEADLINE.as_millis());

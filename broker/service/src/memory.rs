@@ -100,7 +100,7 @@ struct Incoming {
 }
 
 impl Memory {
-    /// Creates a pool of `total` bytes, with at most `client_max` per client.
+    /// Creates a pool of `total` bytes, with at most `client_max` per client, unless a single request needs more.
     pub(crate) fn new(total: usize, client_max: usize) -> Self {
         let ledger = Ledger { total, client_max, ..Ledger::default() };
         Self(Arc::new(Shared {
@@ -189,7 +189,10 @@ impl MemoryPermit {
         let more = bytes.saturating_sub(self.bytes);
         let client = self.budget.client;
         let mut ledger = self.budget.memory.ledger();
-        if !self.has_reserve && !ledger.take(client, more) {
+        // Otherwise every large record would need the reserve, which one blocked client can hold indefinitely.
+        let is_alone = ledger.held.get(&client.number).is_none_or(|held| *held == self.bytes);
+        let max = if is_alone { usize::MAX } else { ledger.client_max };
+        if !self.has_reserve && !ledger.take_within(client, more, max) {
             let frame = *self.frame.get_or_insert_with(|| ledger.next_number());
             ledger.arriving.remove(&frame);
             ledger.waiting.insert(frame, missing);
@@ -260,7 +263,12 @@ impl Ledger {
         self.last
     }
 
-    fn take(&mut self, ClientId { number, address, account }: ClientId, bytes: usize) -> bool {
+    fn take(&mut self, client: ClientId, bytes: usize) -> bool {
+        self.take_within(client, bytes, self.client_max)
+    }
+
+    fn take_within(&mut self, client: ClientId, bytes: usize, client_max: usize) -> bool {
+        let ClientId { number, address, account } = client;
         if bytes == 0 {
             return true;
         }
@@ -271,7 +279,7 @@ impl Ledger {
         let free = if account.is_some() { available(free, account_held) } else { free };
         let free = available(free, address_held);
         // An oversized request is admitted only when no memory is in use.
-        if held + bytes > self.client_max.min(free) && self.used > 0 {
+        if held + bytes > client_max.min(free) && self.used > 0 {
             return false;
         }
         self.used += bytes;
@@ -363,6 +371,19 @@ mod tests {
         }
         assert_eq!(ledger.used, 800 * KIB);
         assert!(ledger.take(ClientId { number: 0, address: address(2), account: None }, 100 * KIB));
+    }
+
+    #[test]
+    fn only_a_single_request_may_exceed_the_quota_of_its_client() {
+        let memory = Memory::new(1000 * KIB, 10 * KIB);
+        let budgets = [1, 2, 3].map(|last| memory.new_budget(address(last)));
+        let mut large = budgets.each_ref().map(MemoryBudget::permit);
+        for permit in &mut large {
+            assert!(permit.try_grow(5 * KIB, 45 * KIB) && permit.try_grow(50 * KIB, 0));
+        }
+        assert!(!memory.ledger().is_reserve_taken);
+        let mut next = budgets[0].permit();
+        assert!(next.try_grow(KIB, 0) && next.has_reserve);
     }
 
     #[test]

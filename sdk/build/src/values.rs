@@ -7,8 +7,8 @@ use std::str::FromStr;
 
 use derive_more::Display;
 use logmill_model::{
-    DedupeWindow, DeliverySpec, Order, Pointer, RetentionLimit, UnknownName, Unrouted, Update,
-    WebhookScheme,
+    DedupeWindow, DeliverySpec, Order, Pointer, RecordSize, RetentionLimit, UnknownName, Unrouted,
+    Update, WebhookScheme,
 };
 
 use crate::{InvalidQuantity, parse_bytes, parse_ms};
@@ -61,6 +61,19 @@ pub fn parse_window(text: &str) -> Result<DedupeWindow, InvalidValue> {
     match text {
         "off" => Ok(DedupeWindow::Off),
         _ => parse_ms(text).map(DedupeWindow::Of).map_err(|why| InvalidValue::Limit(why, "off")),
+    }
+}
+
+/// Parses the largest size of a record, or `default`.
+///
+/// # Errors
+/// If it is neither.
+pub fn parse_record_size(text: &str) -> Result<RecordSize, InvalidValue> {
+    match text {
+        "default" => Ok(RecordSize::Default),
+        _ => {
+            parse_bytes(text).map(RecordSize::Of).map_err(|why| InvalidValue::Limit(why, "default"))
+        }
     }
 }
 

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use logmill_model::limits::{MODULE_BYTES_MAX, RECORD_BYTES_MAX};
+use logmill_model::limits::{MODULE_BYTES_MAX, VALUE_BYTES_MAX};
 use logmill_model::{BackupReport, ModuleDescription, ProducerIdentity, ProducerName};
 use logmill_wire::{
-    Accepts, BrokerStatus, Change, ChangeReport, Control, DeadLetterEdit, Effect, ErrorCode, Fault,
-    Mode, Request, Response, Sharded, StreamKind, Upload, ops,
+    Accepts, BrokerStatus, Change, ChangeReport, Control, Effect, ErrorCode, Fault, Mode, Request,
+    Response, Sharded, StreamKind, Upload, ops,
 };
 use quinn::Connection;
 
@@ -98,26 +98,21 @@ impl Admin {
     /// # Errors
     /// [`Error::Rejected`]: module refused, with the reason.
     pub async fn upload(&self, module: Bytes) -> Result<ModuleDescription, Error> {
-        typed(self.send(None, module).await?)
+        typed(self.send(Upload::for_module(module.len() as u64), module).await?)
     }
 
-    /// Uploads a module, or the new value of a dead letter, and returns the response.
-    fn send(
-        &self,
-        edit: Option<DeadLetterEdit>,
-        bytes: Bytes,
-    ) -> BoxFuture<'_, Result<Response, Error>> {
+    /// Uploads a module, or the value of a record, and returns the response.
+    fn send(&self, upload: Upload, bytes: Bytes) -> BoxFuture<'_, Result<Response, Error>> {
         Box::pin(async move {
-            let (max, code) = match edit {
-                Some(_) => (RECORD_BYTES_MAX, ErrorCode::RecordTooLarge),
-                None => (MODULE_BYTES_MAX, ErrorCode::ModuleRejected),
+            let (max, code) = match upload.edit.is_some() || upload.schedule.is_some() {
+                true => (VALUE_BYTES_MAX, ErrorCode::RecordTooLarge),
+                false => (MODULE_BYTES_MAX, ErrorCode::ModuleRejected),
             };
             if bytes.len() > max {
                 let text =
                     format!("the upload has {} bytes, at most {max} are allowed", bytes.len());
                 return Err(Fault::new(code, text).into());
             }
-            let upload = Upload { length: bytes.len() as u64, edit };
             self.client.run(|connection| send(connection, upload.clone(), bytes.clone())).await
         })
     }
@@ -183,8 +178,11 @@ async fn send(connection: Connection, upload: Upload, mut rest: Bytes) -> Result
             Err(error) => return Err(Error::from(error).for_unsent()),
         }
     }
-    // Uploading an existing module again has no effect.
-    finish(writer, reader, upload.edit.is_some()).await
+    // Uploading an existing module again has no effect, and neither does a delayed record with the same key.
+    let lacks_key = upload.schedule.is_some_and(|request| {
+        request.record.control(logmill_model::Idempotency::HEADER).is_none()
+    });
+    finish(writer, reader, upload.edit.is_some() || lacks_key).await
 }
 
 /// Ends a request and receives its response.

@@ -84,10 +84,10 @@ pub use logmill_model::{
     LogLevel, MisplacedKeys, ModuleDescription, ModuleDigest, ModuleLimits, Offset, OnExpired,
     OnFull, Order, OutputGrant, Owner, PartitionId, Placement, PlacementRequest, PlainBatch,
     Pointer, PolicyChange, ProducerName, ProducerStamp, ProjectName, Quotas, Record, RecordBatch,
-    RecordConditions, RecordSelection, RecordSource, ResourceKind, RetentionLimit, Right, Rights,
-    ScheduleId, SealedSecret, Secret, SecretHeader, ShardId, StartPosition, StreamSpec, Timestamp,
-    TokenDescription, TokenName, TopicId, TopicLabels, TopicName, TopicPattern, TopicPolicy,
-    Unrouted, WebhookKey, WebhookScheme, WebhookSettings, World,
+    RecordConditions, RecordSelection, RecordSize, RecordSource, ResourceKind, RetentionLimit,
+    Right, Rights, ScheduleId, SealedSecret, Secret, SecretHeader, ShardId, StartPosition,
+    StreamSpec, Timestamp, TokenDescription, TokenName, TopicId, TopicLabels, TopicName,
+    TopicPattern, TopicPolicy, Unrouted, WebhookKey, WebhookScheme, WebhookSettings, World,
 };
 /// All types of the protocol. The commonly used ones are also at the root of this crate.
 pub use logmill_wire as wire;

@@ -115,7 +115,7 @@ impl Producer {
             let limits = client.welcome().limits;
             let at_most =
                 |max: u64, limit: usize| usize::try_from(max).map_or(limit, |n| n.min(limit));
-            let batch_bytes_max = at_most(limits.batch_bytes_max, limits::BATCH_BYTES_MAX);
+            let batch_bytes_max = at_most(limits.batch_bytes_max, limits::SHARED_BATCH_BYTES_MAX);
             let options = options.clamped(batch_bytes_max);
             let mut started = Box::pin(sender::start_all(client, &topic, &options)).await?;
             // The shards differ for a moment after partitions are added.
@@ -139,7 +139,7 @@ impl Producer {
                 topic,
                 partitions,
                 buffer_bytes: options.buffer_bytes,
-                record_bytes_max: at_most(limits.record_bytes_max, limits::RECORD_BYTES_MAX),
+                record_bytes_max: at_most(limits.record_bytes_max, limits::VALUE_BYTES_MAX),
                 batch_bytes_max,
             };
             Ok(Self { inner: Arc::new(inner) })
@@ -213,8 +213,8 @@ impl Producer {
     }
 
     /// Sends batches for several partitions, at most one for each: the broker appends all of them
-    /// in one commit, or none. Waits until everything sent before has completed. Their total size is
-    /// limited like that of one batch. The handles are those of their first records.
+    /// in one commit, or none. Waits until everything sent before has completed. Several batches may
+    /// total 2 MiB. The handles are those of their first records.
     ///
     /// # Errors
     /// [`Error::NoSuchPartition`], [`Error::Invalid`], [`Error::Options`] if a partition is
@@ -246,7 +246,7 @@ impl Producer {
         }
         let bytes = batches.iter().map(|(_, batch)| batch.bytes().len()).sum();
         let max = self.inner.batch_bytes_max;
-        if bytes > max {
+        if batches.len() > 1 && bytes > max {
             return Err(logmill_model::Error::BatchTooLarge { bytes, max }.into());
         }
         // Earlier records report their outcome in their own handles.
@@ -337,12 +337,17 @@ impl Producer {
         Err(Error::NoSuchPartition { partition, partitions })
     }
 
-    /// Checks a record for errors that would get its whole batch rejected.
+    /// Checks a record for errors that would get its whole batch rejected. Only the broker knows the size limit of
+    /// the topic.
     fn check_record(&self, record: &Record) -> Result<(), Error> {
-        let bytes = BatchBuilder::encoded_bytes(record);
+        let bytes = record.value.as_ref().map_or(0, |value| value.len());
         let max = self.inner.record_bytes_max;
         if bytes > max {
             return Err(logmill_model::Error::RecordTooLarge { index: 0, bytes, max }.into());
+        }
+        let bytes = BatchBuilder::metadata_bytes(record);
+        if bytes > limits::METADATA_BYTES_MAX {
+            return Err(logmill_model::Error::MetadataTooLarge { index: 0, bytes }.into());
         }
         let headers = record.headers.len();
         if headers > limits::PRODUCED_HEADERS_MAX {

@@ -38,7 +38,7 @@ const ADDED_PARTITION_WAIT: Duration = Duration::from_secs(30);
 /// Records of one partition come in the order of their offsets, which may have gaps. The checksum
 /// of each batch is verified. Credit limits how much the broker sends; it is returned when the
 /// application moves on to the next batch. A compressed batch is decompressed when it is consumed,
-/// which takes memory for one batch (at most 2 MiB) in addition to the credit.
+/// which takes memory for one batch (2 MiB, or one larger record) in addition to the credit.
 ///
 /// If a topic has more partitions than the broker allows streams (256, of which a subscription
 /// without an end leaves 8 free), they are read round-robin, and the client polls for new records

@@ -210,7 +210,7 @@ fn typed<O: logmill_wire::Control>(operation: O) -> Row {
 
 fn upload(operation: &str, edit: Option<DeadLetterEdit>, content: Vec<u8>) -> Row {
     // Without `..`, so that a new kind of upload does not compile here.
-    let open = Upload { length: content.len() as u64, edit };
+    let open = Upload { length: content.len() as u64, edit, schedule: None };
     stream(operation, Request::new(StreamKind::Upload, &open, content.into()))
 }
 

@@ -175,9 +175,9 @@ async fn too_many_incomplete_messages_close_their_connection() {
     for id in channels {
         client.writer.method(id, route("", "q"));
         let header =
-            AMQPContentHeader { class_id: 60, body_size: 1_000_000, properties: persistent() };
+            AMQPContentHeader { class_id: 60, body_size: 16_000_000, properties: persistent() };
         client.writer.frame(&AMQPFrame::Header(id, header));
-        for _ in 0..9 {
+        for _ in 0..110 {
             client.writer.frame(&AMQPFrame::Body(id, vec![0; 100_000]));
         }
     }

@@ -222,7 +222,7 @@ async fn a_broker_reports_its_settings_under_the_names_of_broker_configs() {
         ("default.replication.factor", "1", 5),
         ("log.cleanup.policy", "delete", 5),
         ("log.retention.ms", "-1", 5),
-        ("message.max.bytes", "8388608", 5),
+        ("message.max.bytes", "1048588", 5),
         ("min.insync.replicas", "1", 5),
         ("transaction.max.timeout.ms", "900000", 5),
     ] {

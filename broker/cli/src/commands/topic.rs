@@ -155,7 +155,7 @@ impl Commands {
                     return Err(usage(
                         "nothing to change; give --partitions, --retention-time, --retention-bytes, \
                          --compact, --on-full, --remove-processed, --dedupe-window, --dedupe-scope, --ttl, --on-expired, \
-                         --kafka-setting, --reset-kafka-setting, --route-only, --label, --remove-label, \
+                         --max-record-size, --kafka-setting, --reset-kafka-setting, --route-only, --label, --remove-label, \
                          --webhook-key or --webhook-secret",
                     ));
                 }

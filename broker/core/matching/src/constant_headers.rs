@@ -1,7 +1,7 @@
 //! The headers that bindings set on their copies. Pure.
 
 use bytes::Bytes;
-use logmill_model::limits::{PRODUCED_HEADERS_MAX, RECORD_BYTES_MAX};
+use logmill_model::limits::{METADATA_BYTES_MAX, PRODUCED_HEADERS_MAX};
 use logmill_model::{
     BatchBuilder, Header, HeaderRole, Idempotency, PlainBatch, RECORD_OVERHEAD_BYTES, Record,
     RecordBatch, RecordRef, TopicName,
@@ -113,8 +113,9 @@ impl ConstantHeaders {
 
     /// Whether a record stays within the limits of a produced one, even if they replace none of its headers.
     pub(super) fn fit(&self, record: RecordRef<'_>) -> bool {
+        let bytes = record.encoded().len() - record.value.map_or(0, <[u8]>::len);
         self.is_empty()
-            || (record.encoded().len() + self.bytes <= RECORD_BYTES_MAX
+            || (bytes + self.bytes <= METADATA_BYTES_MAX
                 && record.headers().count() + self.headers.len() <= PRODUCED_HEADERS_MAX)
     }
 
@@ -185,10 +186,10 @@ mod tests {
             let batch = RecordBatch::from_records([&record]).unwrap().plain().unwrap();
             headers.fit(batch.iter().next().unwrap())
         };
-        let sized =
-            |bytes: usize| Record { value: Some(vec![0; bytes].into()), ..Record::default() };
-        let room = RECORD_BYTES_MAX - RECORD_OVERHEAD_BYTES - headers.bytes();
+        let sized = |bytes: usize| Record { key: Some(vec![0; bytes].into()), ..Record::default() };
+        let room = METADATA_BYTES_MAX - RECORD_OVERHEAD_BYTES - headers.bytes();
         assert!(fits(sized(room)) && !fits(sized(room + 1)));
+        assert!(fits(Record { value: Some(vec![0; 16 << 20].into()), ..sized(room) }));
         let many =
             |count| Record { headers: vec![Header::new("h", ""); count], ..Record::default() };
         assert!(fits(many(PRODUCED_HEADERS_MAX - 1)) && !fits(many(PRODUCED_HEADERS_MAX)));

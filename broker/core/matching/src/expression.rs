@@ -19,7 +19,7 @@ use logmill_platform::thread_cpu_time;
 
 use super::input::MatchInput;
 use super::{FailureCounter, number};
-use crate::limits::{EXPRESSION_BYTES_MAX, EXPRESSION_TIME_MAX};
+use crate::limits::{EXPRESSION_BYTES_MAX, EXPRESSION_TIME_MAX, JSON_ELEMENTS_MAX};
 
 /// Stack for parsing, which is recursive: 40 KiB for each byte of an expression.
 const PARSER_STACK_BYTES: usize = EXPRESSION_BYTES_MAX * (40 << 10);
@@ -161,7 +161,14 @@ impl Expression {
                 Err(NoResult::Failed(format!("result must be a bool, got {}", other.type_of())))
             }
             Err(_) if self.uses_value && input.has_invalid_value() => {
-                Err(NoResult::Failed("the value is not JSON".to_owned()))
+                // An element has at least two bytes.
+                let bytes = input.record.value.map_or(0, <[u8]>::len);
+                Err(NoResult::Failed(match bytes > 2 * JSON_ELEMENTS_MAX {
+                    true => {
+                        format!("the value is not JSON with at most {JSON_ELEMENTS_MAX} elements")
+                    }
+                    false => "the value is not JSON".to_owned(),
+                }))
             }
             Err(error) => Err(NoResult::Failed(error.to_string())),
         }

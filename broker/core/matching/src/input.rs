@@ -17,6 +17,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::number::Number;
 use super::repair::repair;
+use crate::limits::JSON_ELEMENTS_MAX;
 
 /// A record to match. Each field is converted lazily, and only once.
 pub struct MatchInput<'r> {
@@ -79,7 +80,7 @@ impl<'r> MatchInput<'r> {
         &**self.key.get_or_init(|| self.record.key.map_or_else(|| Box::new(CelNull) as _, text))
     }
 
-    /// The value as JSON; null if it isn't JSON.
+    /// The value as JSON; null if it isn't JSON, or has more than [`JSON_ELEMENTS_MAX`] elements.
     pub(super) fn value(&self) -> &(dyn Val + 'r) {
         if let Some(original) = self.original {
             return original.shared_value();
@@ -270,6 +271,8 @@ struct Json<'r> {
     rest: &'r [u8],
     /// How many numbers of `rest` the parser has read.
     numbers: usize,
+    /// The array items and object members so far.
+    elements: usize,
 }
 
 #[derive(Deserialize)]
@@ -278,7 +281,7 @@ struct Text<'r>(#[serde(borrow)] Cow<'r, str>);
 impl<'r> Json<'r> {
     fn parse(document: &'r [u8]) -> serde_json::Result<Box<dyn Val + 'r>> {
         let mut parser = serde_json::Deserializer::from_slice(document);
-        let mut json = Self { rest: document, numbers: 0 };
+        let mut json = Self { rest: document, numbers: 0, elements: 0 };
         let value = parser.deserialize_any(&mut json)?;
         parser.end()?;
         Ok(value)
@@ -289,7 +292,7 @@ impl<'r> Json<'r> {
     fn parse_repaired(document: &[u8]) -> Box<dyn Val + 'r> {
         let Some(repaired) = repair(document) else { return Box::new(CelNull) };
         let mut parser = serde_json::Deserializer::from_reader(repaired.as_slice());
-        let mut json = Self { rest: &[], numbers: 0 };
+        let mut json = Self { rest: &[], numbers: 0, elements: 0 };
         match Deserializer::<'r>::deserialize_any(&mut parser, &mut json) {
             Ok(value) => value,
             Err(_) => Box::new(CelNull),
@@ -319,6 +322,10 @@ impl<'r> DeserializeSeed<'r> for &mut Json<'r> {
     type Value = Box<dyn Val + 'r>;
 
     fn deserialize<D: Deserializer<'r>>(self, value: D) -> Result<Self::Value, D::Error> {
+        self.elements += 1;
+        if self.elements > JSON_ELEMENTS_MAX {
+            return Err(serde::de::Error::custom("too many elements"));
+        }
         value.deserialize_any(self)
     }
 }

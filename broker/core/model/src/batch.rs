@@ -9,7 +9,7 @@
 //! | 2 | 2 | 0 |
 //! | 4 | 4 | records |
 //! | 8 | 4 | last offset delta: the batch spans `last delta + 1` offsets |
-//! | 12 | 4 | bytes of the records, uncompressed; with the header, at most [`limits::BATCH_BYTES_MAX`] |
+//! | 12 | 4 | bytes of the records, uncompressed; with the header, at most [`limits::batch_bytes_max`] |
 //! | 16 | | records, in a compressed batch their compressed form |
 //!
 //! | at | bytes | record |
@@ -113,6 +113,13 @@ impl RecordBatch {
         if self.record_count() as usize > limits::BATCH_RECORDS_MAX {
             return Err(malformed("too many records"));
         }
+        let is_plain = self.compression() == Compression::None;
+        let decompressed = if is_plain { 0 } else { HEADER_BYTES + self.records_bytes() };
+        let (bytes, max) =
+            (bytes.len().max(decompressed), limits::batch_bytes_max(self.record_count()));
+        if bytes > max {
+            return Err(Error::BatchTooLarge { bytes, max });
+        }
         match self.compression() {
             Compression::None => self.check_plain(),
             Compression::Lz4 | Compression::Zstd => self.check_compressed(),
@@ -129,10 +136,6 @@ impl RecordBatch {
 
     /// Checks only the header, without decompressing.
     fn check_compressed(&self) -> Result<(), Error> {
-        let bytes = HEADER_BYTES + self.records_bytes();
-        if bytes > limits::BATCH_BYTES_MAX {
-            return Err(Error::BatchTooLarge { bytes, max: limits::BATCH_BYTES_MAX });
-        }
         let Some(highest) = self.record_count().checked_sub(1) else {
             return Err(malformed("a compressed batch has no records"));
         };

@@ -482,7 +482,7 @@ mod tests {
         let record = Record { headers, ..Record::default() };
         let batch =
             |record: &Record| crate::RecordBatch::from_records([record]).unwrap().plain().unwrap();
-        batch(&record).check_produced(1 << 20).unwrap();
+        batch(&record).check_produced().unwrap();
         let mut encoded = record.clone();
         for _ in 0..20 {
             encoded = dead_letter(FailureReason::Trap).attach_to(&encoded);
@@ -490,7 +490,7 @@ mod tests {
         }
         let headers = vec![Header::new("h", ""); limits::PRODUCED_HEADERS_MAX + 1];
         let too_many = Record { headers, ..record };
-        assert!(batch(&too_many).check_produced(1 << 20).is_err());
+        assert!(batch(&too_many).check_produced().is_err());
     }
 
     #[test]

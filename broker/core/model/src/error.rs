@@ -106,15 +106,23 @@ pub enum Error {
         /// The checksum of the received bytes.
         actual: u32,
     },
-    /// A record exceeds the size limit.
-    #[error("record {index} has {bytes} bytes, at most {max} are allowed")]
+    /// The value of a record exceeds the limit of its topic, or that of all topics.
+    #[error("record {index} has {bytes} bytes, at most {max} are allowed{}", size_advice(*max))]
     RecordTooLarge {
         /// Index of the record in the batch.
         index: u32,
-        /// Its encoded size, in bytes.
+        /// The size of its value, in bytes.
         bytes: usize,
         /// The limit.
         max: usize,
+    },
+    /// The key and headers of a record exceed their limit.
+    #[error("record {index} has {bytes} bytes besides its value, at most {max} are allowed", max = limits::METADATA_BYTES_MAX)]
+    MetadataTooLarge {
+        /// Index of the record in the batch.
+        index: u32,
+        /// Its encoded size without its value, in bytes.
+        bytes: usize,
     },
     /// A record has more headers than clients and modules may set.
     #[error("record {index} has {headers} headers, at most {max} are allowed", max = limits::PRODUCED_HEADERS_MAX)]
@@ -188,4 +196,11 @@ pub enum Error {
         /// The validation failure.
         what: String,
     },
+}
+
+fn size_advice(max: usize) -> &'static str {
+    match max < limits::VALUE_BYTES_MAX {
+        true => "; raise the topic's max-record-size, up to 16 MiB",
+        false => "",
+    }
 }

@@ -31,7 +31,7 @@ named_enum! {
     }
 }
 
-/// The values that were set on a topic, by Kafka's names. Cleanup is part of the
+/// The values that were set on a topic, by Kafka's names. Cleanup and the size of records are part of the
 /// [policy](crate::TopicPolicy) instead.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -93,7 +93,6 @@ impl KafkaSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limits::COMMIT_BYTES_MAX;
 
     fn set(before: &KafkaSettings, name: &str, value: &str) -> Result<KafkaSettings, Error> {
         before.changed(&[(name.to_owned(), Some(value.to_owned()))].into())
@@ -106,7 +105,6 @@ mod tests {
         for (name, value, _) in none.effective() {
             all = set(&all, name, value).unwrap();
         }
-        assert_eq!(all.get("max.message.bytes"), Some(COMMIT_BYTES_MAX));
         assert_eq!(all.changed(&KafkaSettings::reset()), Ok(none));
     }
 

@@ -134,8 +134,8 @@ pub use stream::{
 };
 pub use text::{NotUtf8, decode_text, is_unsafe_to_display, shell_word, strip_bom};
 pub use topic::{
-    DedupeWindow, KafkaCleanup, OnExpired, OnFull, PolicyChange, RetentionLimit, TopicLifetime,
-    TopicPolicy,
+    DedupeWindow, KafkaCleanup, OnExpired, OnFull, PolicyChange, RecordSize, RetentionLimit,
+    TopicLifetime, TopicPolicy,
 };
 pub use transaction::{AbortedRange, TransactionIndex, TransactionRole};
 pub use webhook::WebhookScheme;

@@ -1,15 +1,29 @@
 //! Limits that hold everywhere, and the relations between them.
+//!
+//! Only the value of a record can be large. The formats admit the largest record. Batches, reads, runs and memory
+//! budgets are sized for ordinary records, and one record may always exceed them.
 
+/// Largest value of a record, in bytes: the most that a topic can allow.
+pub const VALUE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Largest value that a topic accepts from producers by default, in bytes.
+pub const VALUE_BYTES_DEFAULT: usize = 1024 * 1024;
+/// Largest encoded size of a produced record without its value, in bytes: its key and headers.
+pub const METADATA_BYTES_MAX: usize = 1024 * 1024;
 /// Largest encoded record that a client may produce, in bytes.
-pub const RECORD_BYTES_MAX: usize = 1024 * 1024;
+pub const RECORD_BYTES_MAX: usize = VALUE_BYTES_MAX + METADATA_BYTES_MAX;
 /// Extra bytes for provenance headers that the broker's own records (outputs, dead letters) may
-/// have beyond [`RECORD_BYTES_MAX`].
+/// have beyond [`METADATA_BYTES_MAX`].
 pub const BROKER_HEADER_BYTES_MAX: usize = 64 * 1024;
-/// Largest encoded record batch, in bytes. Applies to the batch as sent and as decompressed, so
+/// Largest encoded batch of several records, in bytes. A larger record has a batch of its own.
+pub const SHARED_BATCH_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// Largest encoded batch, in bytes. Both limits apply to the batch as sent and as decompressed, so
 /// reading one takes at most twice this memory.
-pub const BATCH_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Largest commit, in bytes: its batches, the table of its appends and its header.
-pub const COMMIT_BYTES_MAX: usize = 8 * 1024 * 1024;
+pub const BATCH_BYTES_MAX: usize = RECORD_BYTES_MAX + 1024 * 1024;
+/// The size that the writers of commits plan for, in bytes, without the [excess](excess_bytes) of large records.
+pub const COMMIT_BYTES: usize = 8 * 1024 * 1024;
+/// Largest commit, in bytes: its batches, the table of its appends and its header. It has room for the
+/// largest record and a copy of it.
+pub const COMMIT_BYTES_MAX: usize = COMMIT_BYTES + 2 * (BATCH_BYTES_MAX - VALUE_BYTES_DEFAULT);
 /// Maximum number of appends in one commit.
 pub const APPENDS_MAX: usize = 4096;
 /// Maximum number of records in one batch.
@@ -73,11 +87,20 @@ pub const MODULE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Prefixes of header names that are reserved for the broker.
 pub const RESERVED_HEADER_PREFIXES: [&str; 2] = ["dlq-", "logmill-"];
 
+/// The bytes of a record of this size that do not count toward a limit on outputs or copies, so that a limit
+/// which admits an ordinary record admits any.
+pub const fn excess_bytes(record_bytes: usize) -> usize {
+    record_bytes.saturating_sub(VALUE_BYTES_DEFAULT)
+}
+
+/// Largest encoded batch of this many records, in bytes.
+pub const fn batch_bytes_max(records: u32) -> usize {
+    if records == 1 { BATCH_BYTES_MAX } else { SHARED_BATCH_BYTES_MAX }
+}
+
 const _: () = assert!(RECORD_BYTES_MAX + BROKER_HEADER_BYTES_MAX < BATCH_BYTES_MAX);
-const _: () = assert!(
-    2 * ENTRY_KEY_BYTES_MAX + STATE_KEY_BYTES_MAX + STATE_VALUE_BYTES_MAX
-        < RECORD_BYTES_MAX + BROKER_HEADER_BYTES_MAX
-);
+const _: () = assert!(2 * ENTRY_KEY_BYTES_MAX + STATE_KEY_BYTES_MAX < METADATA_BYTES_MAX);
+const _: () = assert!(STATE_VALUE_BYTES_MAX <= VALUE_BYTES_MAX);
 const _: () = assert!(BATCH_BYTES_MAX * 2 < COMMIT_BYTES_MAX);
 const _: () = assert!(DEPLOYMENT_NAME_BYTES_MAX + ".corrections".len() <= TOPIC_NAME_BYTES_MAX);
 

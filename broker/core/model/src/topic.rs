@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
+use crate::limits::{VALUE_BYTES_DEFAULT, VALUE_BYTES_MAX};
 use crate::{DeploymentId, Error, IdempotencyScope, named_enum};
 
 /// How long a route-only topic keeps the empty batches that stand for its records, in ms.
@@ -41,6 +42,10 @@ pub struct TopicPolicy {
     /// The policy for a record that expires before a consumer has handled it.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub on_expired: OnExpired,
+    /// The largest value of a record that producers may send, in bytes, up to 16 MiB. None: 1 MiB. It does not
+    /// apply to outputs, copies, dead letters and other records that the broker has already accepted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_record_bytes: Option<u64>,
     /// How a Kafka client configured compaction. It has no effect on the log.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kafka_cleanup: Option<KafkaCleanup>,
@@ -120,6 +125,11 @@ impl std::str::FromStr for OnFull {
 }
 
 impl TopicPolicy {
+    /// The policy of an AMQP exchange. As in RabbitMQ, it accepts messages of 16 MiB.
+    pub fn for_exchange() -> Self {
+        Self { route_only: true, max_record_bytes: Some(VALUE_BYTES_MAX as u64), ..Self::default() }
+    }
+
     /// Whether this is the default, which keeps everything.
     pub fn is_default(&self) -> bool {
         *self == Self::default()
@@ -143,6 +153,12 @@ impl TopicPolicy {
     /// The size at which a partition rejects new records; None if it never does.
     pub fn full_at_bytes(&self) -> Option<u64> {
         self.retention_bytes.filter(|_| self.on_full == OnFull::Reject)
+    }
+
+    /// The largest value of a record that producers may send, in bytes.
+    pub fn value_bytes_max(&self) -> usize {
+        let bytes = |bytes| usize::try_from(bytes).unwrap_or(VALUE_BYTES_MAX);
+        self.max_record_bytes.map_or(VALUE_BYTES_DEFAULT, bytes)
     }
 
     /// Returns the policy if its settings are compatible.
@@ -183,6 +199,13 @@ impl TopicPolicy {
             Self { remove_processed: true, dedupe_window_ms: Some(_), .. } => {
                 "remove-processed cannot be combined with dedupe-window: keys of removed records would be \
                  forgotten within the window"
+            }
+            Self { max_record_bytes: Some(bytes), .. }
+                if !(1..=VALUE_BYTES_MAX as u64).contains(&bytes) =>
+            {
+                return Err(policy(format!(
+                    "max-record-size must be between 1 and {VALUE_BYTES_MAX} bytes (16 MiB), got {bytes}"
+                )));
             }
             Self { ttl_ms: Some(0), .. } => "ttl must be greater than 0, or `unlimited`",
             Self { dedupe_window_ms: Some(0), .. } => {
@@ -226,6 +249,9 @@ impl TopicPolicy {
             dedupe_scope: change.dedupe_scope.unwrap_or(self.dedupe_scope),
             ttl_ms: limit(change.ttl_ms, self.ttl_ms),
             on_expired: change.on_expired.unwrap_or(self.on_expired),
+            max_record_bytes: change
+                .max_record_bytes
+                .map_or(self.max_record_bytes, RecordSize::value),
             kafka_cleanup: change
                 .kafka_cleanup
                 .or_else(|| self.kafka_cleanup.filter(|_| keeps_cleanup)),
@@ -250,6 +276,9 @@ impl TopicPolicy {
             dedupe_scope: Some(self.dedupe_scope),
             ttl_ms: Some(limit(self.ttl_ms)),
             on_expired: Some(self.on_expired),
+            max_record_bytes: Some(
+                self.max_record_bytes.map_or(RecordSize::Default, RecordSize::Of),
+            ),
             kafka_cleanup: self.kafka_cleanup,
         }
     }
@@ -284,6 +313,8 @@ pub struct PolicyChange {
     pub ttl_ms: Option<RetentionLimit>,
     /// See [`TopicPolicy::on_expired`].
     pub on_expired: Option<OnExpired>,
+    /// See [`TopicPolicy::max_record_bytes`].
+    pub max_record_bytes: Option<RecordSize>,
     /// See [`TopicPolicy::kafka_cleanup`]. Without it, a change of compaction or retention clears that.
     pub kafka_cleanup: Option<KafkaCleanup>,
 }
@@ -333,6 +364,10 @@ optional! {
     /// A limit, or none: a number, or the text `unlimited`.
     RetentionLimit Unlimited
 }
+optional! {
+    /// A size in bytes, or none: a number, or the text `default`.
+    RecordSize Default
+}
 
 #[cfg(test)]
 mod tests {
@@ -340,6 +375,7 @@ mod tests {
 
     const LIMITED: TopicPolicy = TopicPolicy {
         kafka_cleanup: None,
+        max_record_bytes: None,
         retention_time_ms: Some(1000),
         retention_bytes: Some(1 << 20),
         compact: false,
@@ -380,6 +416,8 @@ mod tests {
             TopicPolicy { remove_processed: true, dedupe_window_ms: Some(5), ..LIMITED },
             TopicPolicy { dedupe_window_ms: Some(0), ..LIMITED },
             TopicPolicy { ttl_ms: Some(0), ..LIMITED },
+            TopicPolicy { max_record_bytes: Some(0), ..LIMITED },
+            TopicPolicy { max_record_bytes: Some((16 << 20) + 1), ..LIMITED },
             TopicPolicy { dedupe_window_ms: Some(1001), ..LIMITED },
             TopicPolicy { dedupe_window_ms: Some(5), compact: true, ..LIMITED },
         ] {

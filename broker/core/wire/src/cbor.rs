@@ -72,7 +72,7 @@ messages! {
     ProduceOpened "produce opened" OPEN_BYTES_MAX;
     SubscribeOpen "subscribe open" OPEN_BYTES_MAX;
     SubscribeOpened "subscribe opened" OPEN_BYTES_MAX;
-    Upload "upload" OPEN_BYTES_MAX;
+    Upload "upload" REQUEST_BYTES_MAX;
 }
 
 impl Message for Request {

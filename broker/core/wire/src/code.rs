@@ -118,7 +118,7 @@ codes! {
     Checksum = 21 "checksum" retry no_effect;
     /// A batch exceeds `batch_bytes_max`, as sent or decompressed.
     BatchTooLarge = 22 "batch too large" no_retry no_effect;
-    /// A record exceeds `record_bytes_max`; the error has the record's index.
+    /// The value of a record exceeds its topic's `max_record_bytes`, or its key and headers 1 MiB; the error has the record's index.
     RecordTooLarge = 23 "record too large" no_retry no_effect;
     /// A header name begins with `dlq-` or `logmill-`; the error has the record's index.
     ReservedHeader = 24 "reserved header" no_retry no_effect;

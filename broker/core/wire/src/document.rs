@@ -152,7 +152,10 @@ fn openings() -> Vec<(&'static str, Frame)> {
         ("produce-open-sequenced", open(StreamKind::Produce, &sequenced)),
         ("subscribe-open", open(StreamKind::Subscribe, &subscribe)),
         ("upload", open(StreamKind::Upload, &Upload::for_module(46_000))),
-        ("upload-edit", open(StreamKind::Upload, &Upload { length: 5, edit: Some(edit) })),
+        (
+            "upload-edit",
+            open(StreamKind::Upload, &Upload { length: 5, edit: Some(edit), schedule: None }),
+        ),
     ]
 }
 

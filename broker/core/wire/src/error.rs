@@ -71,7 +71,10 @@ impl From<ModelError> for Fault {
             ModelError::Batch { .. } => (ErrorCode::MalformedBatch, None),
             ModelError::Checksum { .. } => (ErrorCode::Checksum, None),
             ModelError::BatchTooLarge { .. } => (ErrorCode::BatchTooLarge, None),
-            ModelError::RecordTooLarge { index, .. } => (ErrorCode::RecordTooLarge, Some(*index)),
+            ModelError::RecordTooLarge { index, .. }
+            | ModelError::MetadataTooLarge { index, .. } => {
+                (ErrorCode::RecordTooLarge, Some(*index))
+            }
             ModelError::TooManyHeaders { index, .. } => (ErrorCode::MalformedBatch, Some(*index)),
             ModelError::ReservedHeader { index, .. } => (ErrorCode::ReservedHeader, Some(*index)),
             ModelError::EmptyIdempotencyKey { index }

@@ -98,7 +98,7 @@ frame_types! {
     /// Opens a subscribe stream: a [`SubscribeOpen`](crate::SubscribeOpen).
     SubscribeOpen = 4, "subscribe open", limits::OPEN_BYTES_MAX;
     /// Opens an upload stream: an [`Upload`](crate::Upload); the module's bytes follow the frame.
-    Upload = 5, "upload", limits::OPEN_BYTES_MAX;
+    Upload = 5, "upload", limits::REQUEST_BYTES_MAX;
     /// The broker's response to the first frame of a stream, or to an upload.
     Reply = 16, "reply", limits::REPLY_BYTES_MAX;
     /// An error response: a [`Fault`](crate::Fault).

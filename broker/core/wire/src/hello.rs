@@ -59,9 +59,9 @@ pub struct BrokerName {
 /// The broker's limits for one client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// Maximum encoded record size, in bytes.
+    /// Maximum size of a record's value in any topic, in bytes. A topic may accept less.
     pub record_bytes_max: u64,
-    /// Maximum record batch size, in bytes.
+    /// Maximum size of a batch of several records, in bytes.
     pub batch_bytes_max: u64,
     /// Maximum module size, in bytes.
     pub module_bytes_max: u64,

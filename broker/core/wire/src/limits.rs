@@ -7,11 +7,11 @@ use crate::frame_type::{APPEND_BATCH_HEAD_BYTES, APPEND_HEAD_BYTES};
 
 /// Maximum size of a [`Hello`](crate::Hello), in bytes: all that an unauthenticated client can send.
 pub const HELLO_BYTES_MAX: usize = 4 * 1024;
-/// Maximum size of the opening of a produce, subscribe or upload stream, in bytes.
+/// Maximum size of the opening of a produce or subscribe stream, in bytes.
 pub const OPEN_BYTES_MAX: usize = 4 * 1024;
 /// Maximum size of a [`CatalogApply`](crate::ops::CatalogApply), in bytes.
 pub const APPLY_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Maximum size of any other control [`Request`](crate::Request), in bytes.
+/// Maximum size of any other control [`Request`](crate::Request), and of the opening of an upload stream, in bytes.
 pub const REQUEST_BYTES_MAX: usize = 256 * 1024;
 /// Maximum size of a reply frame or of a page of a [`Response`](crate::Response), in bytes.
 pub const REPLY_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -48,9 +48,7 @@ pub(crate) const APPEND_BODY_BYTES_MAX: usize =
 /// Maximum body size of a data frame, in bytes.
 pub(crate) const DATA_BODY_BYTES_MAX: usize = ENVELOPE_BYTES + BATCH_BYTES_MAX;
 
-const _: () = assert!(DATA_BODY_BYTES_MAX < REPLY_BYTES_MAX);
 const _: () = assert!(COMPONENT_CHUNK_BYTES_MAX < REPLY_BYTES_MAX);
-const _: () = assert!(APPEND_BODY_BYTES_MAX < REPLY_BYTES_MAX);
 const _: () = assert!(APPEND_BATCHES_MAX * 2 < model::APPENDS_MAX);
 const _: () =
     assert!(model::TOPIC_NAME_BYTES_MAX + model::DEPLOYMENT_NAME_BYTES_MAX + 256 < OPEN_BYTES_MAX);

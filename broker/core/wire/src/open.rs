@@ -59,20 +59,22 @@ pub struct SubscribeOpened {
     pub topic_id: Option<u64>,
 }
 
-/// Opens an upload stream. The bytes of a module, or a dead letter's new value, follow the frame
+/// Opens an upload stream. The bytes of a module, or the value of a dead letter or delayed record, follow the frame
 /// without frames of their own, then the end of the stream.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upload {
     /// Number of bytes that follow.
     pub length: u64,
-    /// The dead letter whose value they replace; None for a module.
+    /// The dead letter whose value they replace.
     pub edit: Option<DeadLetterEdit>,
+    /// The delayed record whose value they are. With neither, they are a module.
+    pub schedule: Option<Box<crate::ScheduleRequest>>,
 }
 
 impl Upload {
     /// Opens the upload of a module of this size.
     pub fn for_module(length: u64) -> Self {
-        Self { length, edit: None }
+        Self { length, edit: None, schedule: None }
     }
 }

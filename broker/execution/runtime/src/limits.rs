@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logmill_model::limits::{COMMIT_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
+use logmill_model::limits::{COMMIT_BYTES, STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
 
 /// Instances that are cached between calls. Each uses about four of the process's 65,530 memory mappings, and
 /// 4 GiB of its 128 TiB of addresses.
@@ -50,7 +50,8 @@ pub(crate) const SENDS_MAX: usize = 2 * HOST_REQUESTS_MAX;
 pub(crate) const SENDING_BYTES_MAX: usize = 1 << 20;
 /// The size of all records that are being sent, in KiB.
 pub(crate) const SENDING_KIB_MAX: u32 = 64 << 10;
-/// One sender's quota of that total, so that a slow receiver cannot starve others.
+/// One sender's quota of that total, so that a slow receiver cannot starve others. A larger record
+/// takes all of it.
 pub(crate) const SENDER_KIB_MAX: u32 = SENDING_KIB_MAX / 8;
 /// Timeout of a request, including its response.
 pub(crate) const SEND_TIME_MAX: Duration = Duration::from_secs(30);
@@ -144,11 +145,12 @@ pub(crate) const EXPIRE_EVERY: Duration = Duration::from_secs(60);
 /// Requests that may wait for one deployment to process a record.
 pub(crate) const STATE_WAITERS_MAX: usize = 1024;
 
-/// Bytes of outputs of all routers and copies of all bindings for one batch.
+/// Bytes of outputs of all routers and copies of all bindings for one batch. Here and in the next limit, a
+/// large record and its first copy count without their [excess](logmill_model::limits::excess_bytes).
 pub const ROUTE_BYTES_MAX: usize = 4 << 20;
 /// Bytes of a record that is alone in its commit, with its copies. The rest of the commit is left for its
 /// table, the headers of its batches, and cursors.
-pub(crate) const LONE_RECORD_BYTES_MAX: usize = COMMIT_BYTES_MAX - (1 << 20);
+pub(crate) const LONE_RECORD_BYTES_MAX: usize = COMMIT_BYTES - (1 << 20);
 /// Copies of one record. Each may be an append, and the rest are left for cursors, module state and decisions.
 pub(crate) const RECORD_COPIES_MAX: usize = logmill_model::limits::APPENDS_MAX - 96;
 /// Time that all routers together may take for one batch.
@@ -193,12 +195,13 @@ pub(crate) const LANE_REPORT_EVERY: Duration = Duration::from_millis(500);
 /// How long a lane waits before it retries after an error outside of its module.
 pub const LANE_RETRY_WAIT: Duration = Duration::from_millis(500);
 
+const _: () = assert!(logmill_model::limits::BATCH_BYTES_MAX >> 10 < SENDING_KIB_MAX as usize);
 const _: () = assert!(RUNS_MAX < WORKERS_MAX);
-const _: () = assert!(RUN_BYTES_MAX * 2 < COMMIT_BYTES_MAX);
+const _: () = assert!(RUN_BYTES_MAX * 2 < COMMIT_BYTES);
 // A run of one record can hold all that its call may write and change.
 const _: () = assert!(
     logmill_wasm::Limits::OUTPUT_BYTES as usize + STATE_CALL_BYTES_MAX + CLAIMS_CALL_BYTES_MAX
-        < COMMIT_BYTES_MAX
+        < COMMIT_BYTES
 );
 const _: () = assert!(STATE_VALUE_BYTES_MAX + STATE_KEY_BYTES_MAX + 128 < STATE_CALL_BYTES_MAX);
 

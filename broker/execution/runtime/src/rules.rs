@@ -17,7 +17,7 @@ pub mod wait;
 
 use std::sync::Arc;
 
-use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::limits::{BATCH_BYTES_MAX, SHARED_BATCH_BYTES_MAX};
 use logmill_model::{DuplicateRecord, PlainBatch, RecordBatch, RecordIndex};
 use logmill_state::commit::fingerprints;
 use logmill_state::database::Database;
@@ -218,12 +218,13 @@ async fn add_keys(table: &RoutingTable, appends: &mut [Append]) -> Result<(), Er
     Ok(())
 }
 
-/// Runs `inspect` on the records of a batch, on a blocking thread if there are many.
+/// Runs `inspect` on the records of a batch, on a blocking thread if they are many or large.
 pub async fn with_records<T: Send + 'static>(
     batch: RecordBatch,
     inspect: impl FnOnce(PlainBatch) -> Result<T, logmill_model::Error> + Send + 'static,
 ) -> Result<T, Error> {
-    let is_small = batch.record_count() <= INLINE_RECORDS_MAX;
+    let is_small = batch.record_count() <= INLINE_RECORDS_MAX
+        && batch.records_bytes() <= SHARED_BATCH_BYTES_MAX;
     let inspect = move || batch.decompressed(BATCH_BYTES_MAX).and_then(inspect);
     let result = match is_small {
         true => inspect(),

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use logmill_model::limits::{BATCH_RECORDS_MAX, DETAIL_BYTES_MAX};
+use logmill_model::limits::{BATCH_RECORDS_MAX, DETAIL_BYTES_MAX, excess_bytes};
 use logmill_model::{
     BatchBuilder, Due, FailureReason, HeaderRef, HeaderRole, HttpHeaderValue, HttpOutput, LogLevel,
     Output, OutputRef, RECORD_OVERHEAD_BYTES, RecordParts, RecordView, RetryRequest, TimeDomain,
@@ -66,13 +66,33 @@ pub(crate) fn outputs(
     Ok(outputs.finish())
 }
 
+/// The size of records as the output limit counts it: without the [excess](excess_bytes) of the largest.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct OutputBytes {
+    total: usize,
+    largest: usize,
+}
+
+impl OutputBytes {
+    #[inline]
+    pub(crate) fn add(&mut self, bytes: usize) {
+        self.total += bytes;
+        self.largest = self.largest.max(bytes);
+    }
+
+    #[inline]
+    pub(crate) fn get(self) -> u64 {
+        (self.total - excess_bytes(self.largest)) as u64
+    }
+}
+
 /// The outputs of one attempt: no more than fit a batch, whose records have at most `bytes_max` bytes
 /// together. Empty outputs count too.
 pub(crate) struct Outputs<'a> {
     list: Vec<OutputRef<'a>>,
     /// How many the guest is known to return.
     announced: usize,
-    bytes: u64,
+    bytes: OutputBytes,
     bytes_max: u64,
 }
 
@@ -80,7 +100,7 @@ impl<'a> Outputs<'a> {
     /// Prepares for at least `announced` outputs.
     pub(crate) fn new(announced: usize, bytes_max: u64) -> Self {
         let list = Vec::with_capacity(announced.min(BATCH_RECORDS_MAX));
-        Self { list, announced, bytes: 0, bytes_max }
+        Self { list, announced, bytes: OutputBytes::default(), bytes_max }
     }
 
     #[inline]
@@ -90,8 +110,8 @@ impl<'a> Outputs<'a> {
             return Err(too_large(format!("{count} outputs, its limit is {BATCH_RECORDS_MAX}")));
         }
         let topic_bytes = output.topic.map_or(0, str::len);
-        self.bytes += (BatchBuilder::encoded_bytes(&output.record) + topic_bytes) as u64;
-        let Self { bytes, bytes_max, .. } = *self;
+        self.bytes.add(BatchBuilder::encoded_bytes(&output.record) + topic_bytes);
+        let (bytes, bytes_max) = (self.bytes.get(), self.bytes_max);
         if bytes > bytes_max {
             let what = format!("{bytes} bytes of output or more, its limit is {bytes_max}");
             return Err(too_large(what));
@@ -128,10 +148,10 @@ pub(crate) fn request(request: http::Request) -> HttpOutput {
 }
 
 /// The approximate encoded size of an output.
-pub(crate) fn bytes_of(output: &Output) -> u64 {
+pub(crate) fn bytes_of(output: &Output) -> usize {
     let headers = output.headers.iter().map(|header| header.name.len() + header.value.len());
     let value = output.value.as_ref().map_or(0, |value| value.len());
-    (RECORD_OVERHEAD_BYTES + value + headers.sum::<usize>()) as u64
+    RECORD_OVERHEAD_BYTES + value + headers.sum::<usize>()
 }
 
 fn too_large(what: String) -> Failure {

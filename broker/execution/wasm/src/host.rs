@@ -270,7 +270,7 @@ fn check_size(reason: FailureReason, what: &str, bytes: usize, max: usize) -> Re
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     outputs: Vec<Output>,
-    bytes: u64,
+    bytes: from_guest::OutputBytes,
     bytes_max: u64,
 }
 
@@ -278,12 +278,12 @@ impl Requests {
     #[inline]
     pub(crate) fn clear(&mut self) {
         self.outputs = Vec::new();
-        self.bytes = 0;
+        self.bytes = from_guest::OutputBytes::default();
     }
 
     /// What the requests leave of the output limit, in bytes.
     pub(crate) fn bytes_left(&self) -> u64 {
-        self.bytes_max.saturating_sub(self.bytes)
+        self.bytes_max.saturating_sub(self.bytes.get())
     }
 
     /// Completes the verdict on the record `input`: in a `done`, copied headers regain their roles, and the
@@ -309,8 +309,8 @@ impl http::Host for Host {
         self.check_batch()?;
         let output = from_guest::request(request).into_output();
         let Requests { outputs, bytes, bytes_max } = &mut self.requests;
-        *bytes += from_guest::bytes_of(&output);
-        if *bytes > *bytes_max || outputs.len() == BATCH_RECORDS_MAX {
+        bytes.add(from_guest::bytes_of(&output));
+        if bytes.get() > *bytes_max || outputs.len() == BATCH_RECORDS_MAX {
             let detail = format!("sends more HTTP requests than its limit of {bytes_max} bytes");
             return Err(failure::lost(FailureReason::OutputLimit, detail).into());
         }

@@ -1,12 +1,11 @@
 //! The limits of an instance.
 
 use logmill_model::ModuleLimits;
+use logmill_model::limits::RECORD_BYTES_MAX;
 
 /// Hostcall fuel per byte of the output limit. Lists and strings take more space while they are
 /// lifted than in a record.
 const FUEL_PER_OUTPUT_BYTE: u64 = 4;
-/// Minimum hostcall fuel, in bytes.
-const FUEL_BYTES_MIN: u64 = 1 << 20;
 
 /// The limits of an instance and of each of its calls. In a batch, those of a call apply to each
 /// record.
@@ -18,7 +17,8 @@ pub struct Limits {
     pub deadline_ms: u64,
     /// CPU time of instantiation and `init` together, in milliseconds.
     pub init_deadline_ms: u64,
-    /// Output of a call, in bytes: keys, values, headers, names and reasons.
+    /// Output of a call, in bytes: keys, values, headers, names and reasons. The largest output and the largest
+    /// HTTP request count without their [excess](logmill_model::limits::excess_bytes).
     pub output_bytes: u64,
     /// Log output of a call, in bytes. The excess is dropped with a warning.
     pub log_bytes: u64,
@@ -35,7 +35,8 @@ impl Limits {
     /// The memory that the arguments of one host call, or the result of one guest call, may take in
     /// the host, in bytes. wasmtime renews it each time.
     pub(crate) fn fuel(&self) -> usize {
-        let bytes = self.output_bytes.saturating_mul(FUEL_PER_OUTPUT_BYTE).max(FUEL_BYTES_MIN);
+        let with_largest = self.output_bytes.saturating_add(RECORD_BYTES_MAX as u64);
+        let bytes = self.output_bytes.saturating_mul(FUEL_PER_OUTPUT_BYTE).max(with_largest);
         usize::try_from(bytes).unwrap_or(usize::MAX)
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use amq_protocol::protocol::queue;
 use amq_protocol::types::{AMQPValue, FieldTable};
+use logmill_model::limits::VALUE_BYTES_MAX;
 use logmill_model::{
     Annotations, Backoff, DeadLetterRoute, DeliverySpec, DeploymentSpec, Exchange, ExchangeKind,
     ExchangeRef, FailureAction, ForeignName, ModuleLimits, RecordConditions, RouteTarget, Update,
@@ -225,6 +226,7 @@ pub(crate) fn queue_declaration(
     let mut queue = QueueDeclaration::new(ForeignName::Queue(name).deployment(namespace));
     let is_durable = declare.durable && !declare.exclusive;
     queue.is_exclusive = declare.exclusive;
+    queue.policy.max_record_bytes = Some(VALUE_BYTES_MAX as u64);
     let patch = &mut queue.patch;
     patch.auto_delete = Some(declare.auto_delete);
     // As in RabbitMQ, a durable queue forgets its consumers in a restart, and so keeps its records.

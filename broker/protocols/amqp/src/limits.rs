@@ -18,8 +18,8 @@ pub(crate) const LINGER: Duration = Duration::from_secs(3);
 pub(crate) const CONSUMERS_MAX: usize = 4096;
 /// Maximum bytes that a consumer has received and not settled.
 pub(crate) const UNACKED_BYTES_MAX: u64 = 256 * 1024 * 1024;
-/// Maximum bytes of a connection's incomplete messages.
-pub(crate) const INCOMPLETE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Maximum bytes of a connection's incomplete messages: those of three channels at the largest size.
+pub(crate) const INCOMPLETE_BYTES_MAX: usize = 3 * logmill_model::limits::RECORD_BYTES_MAX;
 /// Buffered messages are submitted without waiting for more once they have this many bytes.
 pub(crate) const BUFFERED_BYTES_MAX: usize = 512 * 1024;
 /// Buffered messages are submitted without waiting for more once they have this many destinations.
@@ -46,8 +46,3 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// The shortest pause in reading a connection that postpones its consumer timeouts. No block is shorter.
 pub(crate) const STALL_MIN: Duration = RETRY_INTERVAL;
-
-const _: () = assert!(
-    BUFFERED_BYTES_MAX + logmill_model::limits::RECORD_BYTES_MAX
-        < logmill_model::limits::BATCH_BYTES_MAX
-);

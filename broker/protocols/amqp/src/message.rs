@@ -15,10 +15,8 @@ use std::collections::HashSet;
 
 use amq_protocol::types::{AMQPValue, ShortString};
 use bytes::Bytes;
-use logmill_model::limits::RECORD_BYTES_MAX;
-use logmill_model::{
-    BatchBuilder, DeathHistory, Header, HeaderRole, Record, TTL_HEADER, Timestamp,
-};
+use logmill_model::limits::VALUE_BYTES_MAX;
+use logmill_model::{DeathHistory, Header, HeaderRole, Record, TTL_HEADER, Timestamp};
 
 use crate::error::{Code, Error, Result};
 use crate::frame::{check_name, short};
@@ -91,19 +89,17 @@ impl Message<'_> {
             headers.push(Header::new(Header::AMQP_EXCHANGE, self.exchange.to_owned()));
         }
         let key = (!self.routing_key.is_empty()).then(|| Bytes::from(self.routing_key.to_owned()));
-        let record = Record { key, value: Some(self.body), headers, create_ts: publisher.now };
-        check_size(BatchBuilder::encoded_bytes(&record) as u64)?;
-        Ok(record)
+        Ok(Record { key, value: Some(self.body), headers, create_ts: publisher.now })
     }
 }
 
+/// Rejects a body that no topic accepts, before it arrives.
 pub(crate) fn check_size(bytes: u64) -> Result<()> {
-    if bytes <= RECORD_BYTES_MAX as u64 {
+    if bytes <= VALUE_BYTES_MAX as u64 {
         return Ok(());
     }
-    Err(Code::PreconditionFailed.error(format!(
-        "message size {bytes} is larger than max size {RECORD_BYTES_MAX} (1 MiB, including properties)"
-    )))
+    Err(Code::PreconditionFailed
+        .error(format!("message size {bytes} is larger than max size {VALUE_BYTES_MAX}")))
 }
 
 /// Adds the form of a header that modules, bindings and other protocols can read, or else its name.

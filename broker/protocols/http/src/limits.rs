@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logmill_model::limits::COMMIT_BYTES_MAX;
+use logmill_model::limits::COMMIT_BYTES;
 pub(crate) use logmill_service::limits::*;
 
 /// Maximum lifetime of a connection that has not been admitted as a client.
@@ -11,8 +11,10 @@ pub(crate) const HTTP_VISIT_MAX: Duration = Duration::from_secs(60);
 pub(crate) const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// Maximum buffer size of a connection in each direction, excluding bodies.
 pub(crate) const HTTP_BUFFER_BYTES: usize = 64 * 1024;
-/// Maximum size of a multi-record request, which is a single commit.
+/// Maximum size of a request with records as JSON, which is a single commit, unless its topic accepts large records.
 pub(crate) const HTTP_RECORDS_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Maximum number of records in an NDJSON request.
+pub(crate) const HTTP_LINES_MAX: usize = 1 << 18;
 /// Maximum number of concurrent live console pages.
 pub(crate) const LIVE_PAGES_MAX: usize = 100;
 /// Maximum and default number of records in a response.
@@ -21,4 +23,4 @@ pub(crate) const HTTP_RESPONSE_RECORDS: (usize, usize) = (10_000, 1000);
 pub(crate) const HTTP_WAIT_MAX: Duration = Duration::from_secs(60);
 /// How long a read of module state waits for a record by default, in milliseconds.
 pub(crate) const STATE_WAIT_MS_DEFAULT: u64 = 10_000;
-const _: () = assert!(HTTP_RECORDS_BYTES_MAX <= COMMIT_BYTES_MAX / 2);
+const _: () = assert!(HTTP_RECORDS_BYTES_MAX <= COMMIT_BYTES / 2);

@@ -193,9 +193,9 @@ pub(crate) fn batch_code(error: &BadBatch) -> i16 {
         BadBatch::Corrupt(_) => CORRUPT_MESSAGE,
         BadBatch::Unsupported(_) => UNSUPPORTED_FOR_MESSAGE_FORMAT,
         BadBatch::TooLarge
-        | BadBatch::Invalid(ModelError::BatchTooLarge { .. } | ModelError::RecordTooLarge { .. }) => {
-            MESSAGE_TOO_LARGE
-        }
+        | BadBatch::Invalid(
+            ModelError::BatchTooLarge { .. } | ModelError::MetadataTooLarge { .. },
+        ) => MESSAGE_TOO_LARGE,
         BadBatch::Invalid(_) => INVALID_RECORD,
     }
 }

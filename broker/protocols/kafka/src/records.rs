@@ -20,8 +20,7 @@ mod compression;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use logmill_model::limits::{
-    BATCH_BYTES_MAX, BATCH_RECORDS_MAX, COMMIT_BYTES_MAX, HEADERS_MAX, KAFKA_EPOCHS,
-    RECORD_BYTES_MAX,
+    BATCH_BYTES_MAX, BATCH_RECORDS_MAX, HEADERS_MAX, KAFKA_EPOCHS, SHARED_BATCH_BYTES_MAX,
 };
 use logmill_model::{
     BatchBuilder, Envelope, Error, Header, HeaderRole, Idempotency, KafkaCodec, PlainBatch,
@@ -48,7 +47,7 @@ pub(crate) enum BadBatch {
     Corrupt(&'static str),
     #[error("{0}")]
     Unsupported(&'static str),
-    #[error("the batch has more than {COMMIT_BYTES_MAX} bytes; send fewer records at once")]
+    #[error("the batch has more than {BATCH_BYTES_MAX} bytes; send fewer records at once")]
     TooLarge,
     #[error(transparent)]
     Invalid(#[from] Error),
@@ -102,19 +101,19 @@ pub(crate) fn read_batch(bytes: &Bytes, now: Timestamp) -> Result<Produced, BadB
         _ => return Err(Error::Batch { what: "the producer epoch or sequence is negative" }.into()),
     };
     let count = usize::try_from(head.get_i32()).map_err(|_| BadBatch::Corrupt("negative count"))?;
-    let body = decompress(attributes & COMPRESSION, bytes.slice(HEADER_BYTES..), COMMIT_BYTES_MAX)?;
+    let body = decompress(attributes & COMPRESSION, bytes.slice(HEADER_BYTES..), BATCH_BYTES_MAX)?;
     let mut records = Records { bytes: body, base_time, now };
     let mut batches = Vec::new();
     let mut batch = BatchBuilder::default();
     for _ in 0..count {
         let record = records.read()?;
         let bytes = batch.encoded_len() + BatchBuilder::encoded_bytes(&record);
-        let is_full = bytes > BATCH_BYTES_MAX || batch.record_count() as usize == BATCH_RECORDS_MAX;
+        let is_full =
+            bytes > SHARED_BATCH_BYTES_MAX || batch.record_count() as usize == BATCH_RECORDS_MAX;
         if is_full && !batch.is_empty() {
             batches.push(std::mem::take(&mut batch).seal());
             // Empty records are four times as large in this format.
-            if batches.iter().map(RecordBatch::records_bytes).sum::<usize>() > 2 * COMMIT_BYTES_MAX
-            {
+            if batches.iter().map(RecordBatch::records_bytes).sum::<usize>() > 2 * BATCH_BYTES_MAX {
                 return Err(BadBatch::TooLarge);
             }
         }
@@ -129,7 +128,7 @@ pub(crate) fn read_batch(bytes: &Bytes, now: Timestamp) -> Result<Produced, BadB
     batches.push(batch.seal());
     let codec = compression::codec(attributes & COMPRESSION);
     for batch in &mut batches {
-        batch.decompressed(BATCH_BYTES_MAX)?.check_produced(RECORD_BYTES_MAX)?;
+        batch.decompressed(BATCH_BYTES_MAX)?.check_produced()?;
         *batch = batch.compress_as(codec);
     }
     Ok(Produced { batches, producer, is_transactional: attributes & IS_TRANSACTIONAL != 0 })

@@ -140,8 +140,8 @@ fn build_welcome(
         token_name: None,
         brokers: others.map(broker_name).collect(),
         limits: Limits {
-            record_bytes_max: model::RECORD_BYTES_MAX as u64,
-            batch_bytes_max: model::BATCH_BYTES_MAX as u64,
+            record_bytes_max: model::VALUE_BYTES_MAX as u64,
+            batch_bytes_max: model::SHARED_BATCH_BYTES_MAX as u64,
             module_bytes_max: model::MODULE_BYTES_MAX as u64,
             streams_max: limits::STREAMS_MAX,
             produce_bytes_max: limits::PRODUCE_CLIENT_BYTES_MAX as u64,

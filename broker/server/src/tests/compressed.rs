@@ -87,7 +87,7 @@ async fn a_bad_compressed_batch_is_rejected_and_the_stream_continues() {
             frame(&bytes)
         };
         let large = record("x".repeat((1 << 20) + 1));
-        let whole = u32::try_from(2 << 20).unwrap();
+        let whole = u32::try_from(logmill_model::limits::BATCH_BYTES_MAX).unwrap();
         let mut bomb = header(code, whole - 16);
         bomb.resize(1 << 20, 0xff);
         bad.extend([

@@ -19,7 +19,7 @@ async fn a_client_with_the_token_gets_the_limits() {
     let client = site.client(&server).await;
     assert_eq!(client.welcome.version, VERSION);
     assert_eq!(client.welcome.epoch, server.engine().epoch());
-    assert_eq!(client.welcome.limits.record_bytes_max, 1 << 20);
+    assert_eq!(client.welcome.limits.record_bytes_max, 16 << 20);
     assert_eq!(client.welcome.limits.batch_bytes_max, 2 << 20);
     // The limits from before the hello no longer apply: all promised streams can be opened.
     let mut streams = Vec::new();

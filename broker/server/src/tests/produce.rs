@@ -159,7 +159,7 @@ async fn a_bad_produce_stream_is_rejected() {
     credit.send(&Frame::Credit(1)).await;
     ended(credit, 2).await;
     let mut oversize = open(&client, "t").await;
-    oversize.send_bytes(&[0x4c, 32, 0, 0, 17, 0, 32, 0]).await;
+    oversize.send_bytes(&[0x4c, 32, 0, 0, 17, 0, 32, 1]).await;
     ended(oversize, 22).await;
     let mut cut = open(&client, "t").await;
     cut.send_bytes(&[0x4c, 32, 0, 0, 90, 0, 0, 0, 1]).await;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use logmill_engine::{Observed, Polled};
-use logmill_model::limits::{COMMIT_BYTES_MAX, RECORD_BYTES_MAX};
+use logmill_model::limits::COMMIT_BYTES_MAX;
 use logmill_model::{
     DeploymentName, DeploymentSpec, Offset, ReadRecords, Record, RecordSource, Search, SearchPage,
     ShardId, StartPosition, TopicName,
@@ -165,7 +165,7 @@ struct Outcome(Result<Reply, SentFault>);
 
 impl Message for SentCall {
     const NAME: &'static str = "forwarded call";
-    const BYTES_MAX: usize = COMMIT_BYTES_MAX + RECORD_BYTES_MAX;
+    const BYTES_MAX: usize = COMMIT_BYTES_MAX + (1 << 20);
 }
 
 impl Message for Outcome {

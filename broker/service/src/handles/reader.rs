@@ -2,7 +2,7 @@
 
 use logmill_engine::{ActiveProducer, Chunk, Isolation, PartitionChunk, ScanQuota, Subscribe};
 use logmill_model::internal::ResourceName;
-use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_model::{
     KafkaCodec, Offset, RecordFilter, Right, Search, SearchPage, StartPosition, TopicName,
 };
@@ -190,7 +190,7 @@ impl TopicReader {
         self.wait(caller.ready_to_read()).await?;
         // A batch as it is stored, and decompressed.
         let mut memory = caller.peer().responses.permit();
-        memory.grow(2 * BATCH_BYTES_MAX, 0).await;
+        memory.grow(2 * SHARED_BATCH_BYTES_MAX, 0).await;
         let quota = caller.scan_quota();
         let page = self.cx.engine().topics().search(&self.topic, search, &quota).await;
         self.cx.verify()?;

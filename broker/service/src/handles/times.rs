@@ -1,7 +1,7 @@
 //! Finds records by their timestamps, which need not be in order.
 
 use logmill_engine::PartitionChunk;
-use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::limits::{BATCH_BYTES_MAX, SHARED_BATCH_BYTES_MAX};
 use logmill_model::{Offset, RecordBatch, StartPosition, Timestamp};
 use logmill_wire::{ErrorCode, Fault};
 use tokio::task::spawn_blocking;
@@ -86,7 +86,7 @@ impl TopicReader {
             }
             // A batch as it is stored, and decompressed.
             let mut memory = caller.peer().responses.permit();
-            memory.grow(2 * BATCH_BYTES_MAX, 0).await;
+            memory.grow(2 * SHARED_BATCH_BYTES_MAX, 0).await;
             let chunk = match self.read(partition, from, READ_BYTES).await {
                 Err(fault) if fault.code == ErrorCode::OffsetOutOfRange => {
                     start = self.offset(partition, StartPosition::Earliest).await?;
@@ -95,6 +95,8 @@ impl TopicReader {
                 }
                 chunk => chunk?,
             };
+            let largest = chunk.batches.iter().map(|stored| stored.batch.records_bytes()).max();
+            memory.grow(2 * largest.unwrap_or(0), 0).await;
             let scanned = spawn_blocking(move || {
                 let _memory = memory;
                 scan(&chunk, from, end, time, uses_append_time)

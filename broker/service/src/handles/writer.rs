@@ -14,9 +14,8 @@ use logmill_engine::{
     Ack, Error, Isolation, Produce, Producing, RoomPermit, StateError, TransactionError,
 };
 use logmill_model::internal::{ResourceName, TopicRecord};
-use logmill_model::limits::RECORD_BYTES_MAX;
 use logmill_model::{
-    BatchBuilder, DeploymentName, Offset, PrivateName, Record, RecordBatch, Right, ShardId,
+    BatchPacker, DeploymentName, Offset, PrivateName, Record, RecordBatch, Right, ShardId,
     Timestamp, TopicName, partition_of_key,
 };
 use logmill_wire::{ErrorCode, Fault, Protocol};
@@ -28,8 +27,9 @@ use crate::forwarding::calls::Call;
 use crate::permission::Permission;
 use crate::{Result, limits, metrics};
 
-/// The partition, bytes, checksum and [indexes](Produce::indexes) of each batch for another shard.
-pub(crate) type SentBatches = Vec<(u32, Bytes, u32, Vec<usize>)>;
+/// The partition, bytes, checksum and [indexes](Produce::indexes) of each batch for another shard, and whether it
+/// [is moved](Produce::is_moved).
+pub(crate) type SentBatches = Vec<(u32, Bytes, u32, Vec<usize>, bool)>;
 
 /// Produces to one topic.
 #[derive(Clone)]
@@ -40,7 +40,7 @@ pub struct TopicWriter {
     queue: Option<DeploymentName>,
 }
 
-/// Validated records, in one batch per partition.
+/// Validated records, in batches by partition.
 #[derive(Default)]
 pub struct Batches {
     batches: Vec<Produce>,
@@ -427,10 +427,11 @@ impl TopicWriter {
         let count = batches.len();
         let published = match shards.first().copied() {
             Some(shard) if shard != self.cx.shard.id() => {
-                let sent =
-                    batches.into_iter().map(|Produce { partition, batch, indexes, .. }| {
-                        (partition, batch.bytes().clone(), batch.crc(), indexes)
-                    });
+                let sent = batches.into_iter().map(
+                    |Produce { partition, batch, indexes, is_moved, .. }| {
+                        (partition, batch.bytes().clone(), batch.crc(), indexes, is_moved)
+                    },
+                );
                 self.call(shard, Call::publish(self.topic.clone(), sent.collect())).await?
             }
             _ => self.commit_here(batches).await?,
@@ -452,9 +453,9 @@ impl TopicWriter {
     /// Appends the batches that another shard has admitted.
     pub(crate) async fn publish_here(&self, sent: SentBatches) -> Result<Vec<Published>> {
         let mut batches = Vec::new();
-        for (partition, bytes, crc, indexes) in sent {
+        for (partition, bytes, crc, indexes, is_moved) in sent {
             let batch = RecordBatch::check(bytes, crc)?;
-            batches.push(Produce { indexes, ..Produce::new(partition, batch) });
+            batches.push(Produce { indexes, is_moved, ..Produce::new(partition, batch) });
         }
         self.commit_here(batches).await
     }
@@ -639,7 +640,7 @@ impl Batches {
     pub fn new(records: &[Record], partition: Option<u32>, partitions: u32) -> Result<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let keyless = NEXT.fetch_add(1, Ordering::Relaxed) % partitions.max(1);
-        let mut builders = BTreeMap::<u32, (BatchBuilder, Vec<usize>)>::new();
+        let mut builders = BTreeMap::<u32, (BatchPacker, Vec<usize>)>::new();
         for (index, record) in records.iter().enumerate() {
             let by_key =
                 || record.key.as_ref().map_or(keyless, |key| partition_of_key(key, partitions));
@@ -649,9 +650,10 @@ impl Batches {
         }
         let mut all = Self { batches: Vec::new(), indexes: Vec::new() };
         for (partition, (builder, indexes)) in builders {
-            let batch = builder.seal();
-            batch.plain().map_or(Ok(()), |records| records.check_produced(RECORD_BYTES_MAX))?;
-            all.batches.push(Produce::new(partition, batch));
+            for batch in builder.finish() {
+                batch.plain().map_or(Ok(()), |records| records.check_produced())?;
+                all.batches.push(Produce::new(partition, batch));
+            }
             all.indexes.extend(indexes);
         }
         Ok(all)
@@ -662,6 +664,14 @@ impl Batches {
     pub fn set_direct(&mut self) {
         for produce in &mut self.batches {
             produce.is_direct = true;
+        }
+    }
+
+    /// Exempts the records from the size limit of their topic. Only for records that the broker has read from
+    /// another topic.
+    pub fn set_moved(&mut self) {
+        for produce in &mut self.batches {
+            produce.is_moved = true;
         }
     }
 

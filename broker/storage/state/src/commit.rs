@@ -90,13 +90,13 @@ impl Sequencer {
     /// Reserves space for a commit of up to `batch_bytes`. Waits while too many bytes are in
     /// flight: this is the broker's backpressure.
     pub async fn reserve(&self, batch_bytes: usize) -> Result<CommitPermit, Error> {
-        reserve(&self.bytes, batch_bytes).await
+        reserve(&self.bytes, permits(batch_bytes, PROPOSALS_BYTES_MAX)).await
     }
 
     /// Proposes a commit. Releases the part of the permit that the commit does not need.
     pub fn propose_in(&self, permit: CommitPermit, commit: Commit) -> Result<CommitHandle, Error> {
         let CommitPermit(mut permit) = permit;
-        let needed = permits(commit.batch_bytes()) as usize;
+        let needed = permits(commit.batch_bytes(), PROPOSALS_BYTES_MAX) as usize;
         drop(permit.split(permit.num_permits().saturating_sub(needed)));
         let proposal = match Proposal::new(commit) {
             Ok(proposal) => proposal,
@@ -114,7 +114,8 @@ impl Sequencer {
 
     /// Proposes the result of a run, waiting for capacity in the modules' budget.
     pub async fn propose_for_module(&self, commit: Commit) -> Result<CommitHandle, Error> {
-        self.propose_in(reserve(&self.module_bytes, commit.batch_bytes()).await?, commit)
+        let permits = permits(commit.batch_bytes(), MODULES_BYTES_MAX);
+        self.propose_in(reserve(&self.module_bytes, permits).await?, commit)
     }
 
     /// See [`LogWriter::report_backlog`].
@@ -199,17 +200,18 @@ impl Sequencer {
     }
 }
 
-async fn reserve(bytes: &Arc<Semaphore>, batch_bytes: usize) -> Result<CommitPermit, Error> {
-    let permit = Arc::clone(bytes).acquire_many_owned(permits(batch_bytes)).await;
+async fn reserve(bytes: &Arc<Semaphore>, permits: u32) -> Result<CommitPermit, Error> {
+    let permit = Arc::clone(bytes).acquire_many_owned(permits).await;
     permit.map(CommitPermit).map_err(|_| Error::ShuttingDown)
 }
 
 /// A reservation of in-flight bytes.
 pub struct CommitPermit(OwnedSemaphorePermit);
 
-fn permits(batch_bytes: usize) -> u32 {
-    let bytes = (batch_bytes + PROPOSAL_OVERHEAD_BYTES).min(PROPOSALS_BYTES_MAX);
-    u32::try_from(bytes).expect("PROPOSALS_BYTES_MAX fits")
+/// The permits of a commit in a budget of `total` bytes. One that exceeds the budget takes all of it.
+fn permits(batch_bytes: usize, total: usize) -> u32 {
+    let bytes = (batch_bytes + PROPOSAL_OVERHEAD_BYTES).min(total);
+    u32::try_from(bytes).expect("a budget is less than 4 GiB")
 }
 
 /// The sequencer's state, guarded by its lock.

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use logmill_model::limits::COMMIT_BYTES_MAX;
+use logmill_model::limits::{BATCH_BYTES_MAX, COMMIT_BYTES, COMMIT_BYTES_MAX};
 
 /// In-flight commit bytes, across all proposers except lanes.
 pub const PROPOSALS_BYTES_MAX: usize = 48 << 20;
 
-/// In-flight commit bytes, across all lanes.
-pub const MODULES_BYTES_MAX: usize = 16 << 20;
+/// In-flight commit bytes, across all lanes. A larger commit is in flight alone.
+pub const MODULES_BYTES_MAX: usize = BATCH_BYTES_MAX;
 
 /// Attempts at a catalog change that conflicts with concurrent changes.
 pub const CATALOG_TRIES_MAX: usize = 16;
@@ -87,7 +87,7 @@ pub(crate) const CHECKPOINT_PART: usize = 8;
 pub(crate) const GROUP_RECORDS_MAX: usize = 1000;
 
 const _: () = assert!(COMMIT_BYTES_MAX < PROPOSALS_BYTES_MAX);
-const _: () = assert!(COMMIT_BYTES_MAX * 2 <= MODULES_BYTES_MAX);
+const _: () = assert!(COMMIT_BYTES * 2 <= MODULES_BYTES_MAX);
 
 /// Records in one partition's forwarding queue from which producers and lanes that write to it must wait.
 pub const FORWARDING_RECORDS_MAX: u64 = 250_000;

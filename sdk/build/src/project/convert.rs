@@ -79,6 +79,7 @@ impl Topic {
             dedupe_scope: policy.dedupe_scope,
             ttl_ms: policy.ttl_ms,
             on_expired: policy.on_expired,
+            max_record_bytes: policy.max_record_bytes,
             kafka_settings: None,
             labels: None,
             exchange: None,
@@ -102,6 +103,7 @@ impl Topic {
             dedupe_scope: self.dedupe_scope,
             ttl_ms: self.ttl_ms,
             on_expired: self.on_expired,
+            max_record_bytes: self.max_record_bytes,
             kafka_cleanup: None,
         }
     }

@@ -111,8 +111,10 @@ table! {
         "ttl" ttl_ms: Option<u64> as TimeLimit = None;
         /// The action for an expired record: `"drop"` or `"dead-letter"`. Default: `"drop"`.
         "on_expired" on_expired: OnExpired = OnExpired::default();
-        /// Topic settings by Kafka's names, such as `{ "max.message.bytes" = 1048576 }`, except for retention
-        /// and compaction. Those that the table omits are reset. Default: the topic keeps its settings.
+        /// The largest value of a record that producers may send, up to `"16MiB"`. Default: `"1MiB"`.
+        "max_record_size" max_record_bytes: Option<u64> as Option<Size> = None;
+        /// Topic settings by Kafka's names, such as `{ "compression.type" = "zstd" }`, except for retention,
+        /// compaction and the record size. Those that the table omits are reset. Default: the topic keeps its settings.
         "kafka_settings" kafka_settings: Option<KafkaSettings> = None;
         /// Labels, such as `{ team = "billing" }`. Those that the table omits are removed. Default: the topic keeps
         /// its labels.

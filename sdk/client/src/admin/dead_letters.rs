@@ -4,7 +4,9 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use logmill_model::{DeploymentName, Offset};
-use logmill_wire::{DeadLetterEdit, DeadLettersMarked, DeadLettersPage, Mode, Response, ops};
+use logmill_wire::{
+    DeadLetterEdit, DeadLettersMarked, DeadLettersPage, Mode, Response, Upload, ops,
+};
 
 use super::{Admin, unexpected_response};
 use crate::Error;
@@ -69,7 +71,8 @@ impl Admin {
         edit: DeadLetterEdit,
         value: Bytes,
     ) -> Result<Offset, Error> {
-        let response = self.send(Some(edit), value).await?;
+        let upload = Upload { length: value.len() as u64, edit: Some(edit), schedule: None };
+        let response = self.send(upload, value).await?;
         let Response::Edited(offset) = response else { return Err(unexpected_response()) };
         Ok(offset)
     }

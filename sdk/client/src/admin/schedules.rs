@@ -1,11 +1,13 @@
 //! Delayed records and cron schedules.
 
-use logmill_model::{CronName, ScheduleId, TopicName};
+use logmill_model::{BatchBuilder, CronName, ScheduleId, TopicName};
+use logmill_wire::limits::REQUEST_BYTES_MAX;
 use logmill_wire::{
     CronDescription, CronEntry, DelayedRecord, ScheduleDescription, ScheduleRequest, SchedulesPage,
-    ops,
+    Upload, ops,
 };
 
+use super::typed;
 use crate::{Admin, Error};
 
 impl Admin {
@@ -29,9 +31,16 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Rejected`]: unknown topic; bad request for more than 365 days, or for a record of more than 250 KiB.
+    /// [`Error::Rejected`]: unknown topic; bad request for more than 365 days; record too large. The key and headers
+    /// may have 250 KiB.
     pub async fn schedule(&self, request: ScheduleRequest) -> Result<ScheduleDescription, Error> {
-        self.call(ops::ScheduleCreate(Box::new(request))).await
+        let mut request = Box::new(request);
+        let is_large = BatchBuilder::encoded_bytes(&request.record) > REQUEST_BYTES_MAX / 2;
+        let Some(value) = request.record.value.take_if(|_| is_large) else {
+            return self.call(ops::ScheduleCreate(request)).await;
+        };
+        let upload = Upload { length: value.len() as u64, edit: None, schedule: Some(request) };
+        typed(self.send(upload, value).await?)
     }
 
     /// Lists the next delayed records (at most `max`, up to 1000) and their total count.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_model::{Compression, ProducerName};
 
 /// Limits of a producer, its compression, and its retries.
@@ -15,7 +15,7 @@ pub struct ProducerOptions {
     /// [`idempotent`](Self::idempotent). Further records wait in batches.
     pub in_flight: usize,
     /// Maximum size of pending and in-flight records of all shards, in bytes; 16 MiB by default. This is roughly
-    /// the memory that a producer uses. At the limit, sending waits.
+    /// the memory that a producer uses. At the limit, sending waits. A single record may be larger.
     pub buffer_bytes: usize,
     /// Compression of batches; [`Compression::None`] by default. Batches are stored and served
     /// compressed, and readers decompress them. A batch is sent uncompressed if compression does
@@ -54,7 +54,7 @@ impl ProducerOptions {
         Self {
             batch_bytes: self.batch_bytes.clamp(1, batch_bytes_max),
             in_flight: self.in_flight.max(1),
-            buffer_bytes: self.buffer_bytes.clamp(BATCH_BYTES_MAX, u32::MAX as usize / 2),
+            buffer_bytes: self.buffer_bytes.clamp(SHARED_BATCH_BYTES_MAX, u32::MAX as usize / 2),
             ..self
         }
     }

@@ -330,7 +330,8 @@ async fn an_invalid_record_is_not_sent() {
     let (producer, mut stream) = open(&client, &peer, 2).await;
     let headed = |name: &str| Record { headers: vec![Header::new(name, "")], ..record("x") };
     for bad in [
-        record(vec![0; 1 << 20]),
+        record(vec![0; (1 << 20) + 1]),
+        Record { key: Some(vec![0; 1 << 20].into()), ..record("x") },
         headed("dlq-reason"),
         headed("logmill-x"),
         headed("idempotency-key"),

@@ -101,7 +101,7 @@ impl SubscribeOptions {
 
     /// Maximum size of batches in flight, in bytes; 4 MiB by default. A slow application uses this
     /// much memory. Partitions share it, with at least 64 KiB each. A single batch may be larger
-    /// (at most 2 MiB). A partition that is added later gets its share in addition.
+    /// (2 MiB, or one larger record). A partition that is added later gets its share in addition.
     pub fn credit(self, bytes: u64) -> Self {
         Self { credit: bytes, ..self }
     }

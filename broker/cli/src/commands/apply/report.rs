@@ -145,6 +145,7 @@ fn to_key(kind: Kind, change: &SettingChange) -> SettingChange {
         "default_delay_ms" => ("default_delay", duration),
         "expires_ms" => ("expires", duration),
         "max_message_bytes" => ("max_message_size", size),
+        "max_record_bytes" => ("max_record_size", size),
         "lease_ms" => ("lease", duration),
         "deadline_ms" => ("deadline", duration),
         "idempotency_window_ms" => ("idempotency_window", duration),

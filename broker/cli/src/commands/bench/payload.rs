@@ -2,7 +2,7 @@
 //! so disk and compression results are realistic.
 
 use bytes::Bytes;
-use logmill_model::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
+use logmill_model::limits::{BATCH_RECORDS_MAX, SHARED_BATCH_BYTES_MAX};
 use logmill_model::{BatchBuilder, Record, RecordBatch, Timestamp};
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
@@ -51,7 +51,7 @@ impl Payload {
 
     /// How many records of this size fit a batch.
     pub(super) fn records_max(size: usize) -> usize {
-        let room = BATCH_BYTES_MAX - BatchBuilder::default().encoded_len();
+        let room = SHARED_BATCH_BYTES_MAX - BatchBuilder::default().encoded_len();
         (room / Self::record_bytes(size)).min(BATCH_RECORDS_MAX)
     }
 

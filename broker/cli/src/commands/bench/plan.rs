@@ -1,7 +1,7 @@
 //! The parameters of a benchmark, validated.
 
 use clap::value_parser;
-use logmill_model::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, RECORD_BYTES_MAX};
+use logmill_model::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, VALUE_BYTES_DEFAULT};
 use serde::Serialize;
 
 use super::payload::Payload;
@@ -46,7 +46,7 @@ impl Plan {
     /// Rejects parameters that no broker accepts.
     pub(super) fn check(self) -> Result<Self> {
         let size = self.size;
-        let most = RECORD_BYTES_MAX - Payload::record_bytes(0);
+        let most = VALUE_BYTES_DEFAULT - Payload::record_bytes(0);
         if size > most {
             return Err(usage(format!(
                 "--size {size} is too large; at most {most} bytes fit a record"
@@ -125,13 +125,13 @@ mod tests {
 
     #[test]
     fn oversized_plan_is_rejected_with_limit() {
-        let fits = Plan { size: RECORD_BYTES_MAX - Payload::record_bytes(0), batch: 1, ..PLAN };
+        let fits = Plan { size: VALUE_BYTES_DEFAULT - Payload::record_bytes(0), batch: 1, ..PLAN };
         assert_eq!(fits.check().unwrap(), fits);
         let most = Payload::records_max(1024);
         let fits = Plan { size: 1024, batch: u32::try_from(most).unwrap(), ..PLAN };
         fits.check().unwrap();
         for (bad, says) in [
-            (Plan { size: RECORD_BYTES_MAX, ..PLAN }, "--size 1048576 is too large"),
+            (Plan { size: VALUE_BYTES_DEFAULT, ..PLAN }, "--size 1048576 is too large"),
             (Plan { batch: fits.batch + 1, ..fits }, "records of 1024 bytes fit a batch"),
             (Plan { batch: 65_537, size: 1, ..PLAN }, "--batch 65537 is too large"),
             (Plan { connections: 1024, in_flight: 1024, ..fits }, "lower --batch"),

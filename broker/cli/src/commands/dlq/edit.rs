@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use bytes::Bytes;
 use logmill_client::{DeadLetterEdit, Offset};
-use logmill_model::{DeploymentName, limits::RECORD_BYTES_MAX};
+use logmill_model::{DeploymentName, limits::VALUE_BYTES_MAX};
 use serde::Serialize;
 
 use crate::{Result, Session, usage};
@@ -73,6 +73,6 @@ fn read(path: &Path) -> Result<Bytes> {
     let what = || format!("cannot read {}", path.display());
     let file = File::open(path).with_context(what)?;
     let mut value = Vec::new();
-    file.take(RECORD_BYTES_MAX as u64 + 1).read_to_end(&mut value).with_context(what)?;
+    file.take(VALUE_BYTES_MAX as u64 + 1).read_to_end(&mut value).with_context(what)?;
     Ok(value.into())
 }

@@ -123,6 +123,16 @@ impl Sending<'_> {
                 }
                 Err(error) => return self.on_error(number, &error),
             }
+            // Its topic may reject it, and it has a batch of its own, which would not stop the next line.
+            if bytes > logmill_model::limits::VALUE_BYTES_DEFAULT as u64 {
+                while !self.in_flight.is_empty() {
+                    let ack = self.next_ack().await;
+                    self.settle(ack);
+                }
+                if self.stop.is_some() {
+                    return;
+                }
+            }
         }
     }
 

@@ -6,9 +6,9 @@ use crate::{Result, usage};
 
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct KafkaFlags {
-    /// Set a Kafka topic setting, e.g. max.message.bytes=1048576; repeatable
+    /// Set a Kafka topic setting, e.g. compression.type=zstd; repeatable
     ///
-    /// Retention and compaction have their own flags.
+    /// Retention, compaction and the record size have their own flags.
     #[arg(long, value_name = "NAME=VALUE")]
     kafka_setting: Vec<String>,
 }

@@ -1,8 +1,9 @@
 //! The flags of a topic's policy, and its text form.
 
-use logmill_build::values::{parse_size_limit, parse_time_limit, parse_window};
+use logmill_build::values::{parse_record_size, parse_size_limit, parse_time_limit, parse_window};
 use logmill_model::{
-    DedupeWindow, IdempotencyScope, OnExpired, OnFull, PolicyChange, RetentionLimit, TopicPolicy,
+    DedupeWindow, IdempotencyScope, OnExpired, OnFull, PolicyChange, RecordSize, RetentionLimit,
+    TopicPolicy,
 };
 
 use crate::quantity::{format_bytes, format_duration};
@@ -63,6 +64,9 @@ pub(crate) struct Flags {
     /// Action for records older than the TTL: drop or dead-letter
     #[arg(long, value_name = "drop|dead-letter")]
     on_expired: Option<OnExpired>,
+    /// Largest value of a record that producers may send, up to 16MiB; or `default`, which is 1MiB
+    #[arg(long, value_name = "B", value_parser = parse_record_size, allow_hyphen_values = true)]
+    max_record_size: Option<RecordSize>,
 }
 
 impl Flags {
@@ -80,6 +84,7 @@ impl Flags {
             dedupe_scope: self.dedupe_scope,
             ttl_ms: self.ttl,
             on_expired: self.on_expired,
+            max_record_bytes: self.max_record_size,
             kafka_cleanup: None,
         }
     }
@@ -87,6 +92,9 @@ impl Flags {
 
 /// Prints a policy, one setting per line.
 pub(super) fn show_policy(output: &mut Output, policy: &TopicPolicy) -> Result<()> {
+    if let Some(bytes) = policy.max_record_bytes {
+        output.text(format_args!("  max-record-size  {}", format_bytes(bytes)))?;
+    }
     if policy.route_only {
         // It excludes the other settings.
         return output.text(format_args!("  {:<17}yes (stores no records)", "route-only"));
@@ -162,6 +170,14 @@ mod tests {
                     on_expired: Some(OnExpired::DeadLetter),
                     ..none
                 },
+            ),
+            (
+                "--max-record-size 16MiB",
+                PolicyChange { max_record_bytes: Some(RecordSize::Of(16 << 20)), ..none },
+            ),
+            (
+                "--max-record-size default",
+                PolicyChange { max_record_bytes: Some(RecordSize::Default), ..none },
             ),
             ("--on-full reject", PolicyChange { on_full: Some(OnFull::Reject), ..none }),
         ] {

@@ -299,6 +299,7 @@ fn by_name(topic: &TopicRecord) -> BTreeMap<String, String> {
         dedupe_scope,
         ttl_ms,
         on_expired,
+        max_record_bytes,
         kafka_cleanup: _,
     } = topic.policy;
     let text = |limit: Option<u64>| limit.map(|limit| limit.to_string());
@@ -314,6 +315,7 @@ fn by_name(topic: &TopicRecord) -> BTreeMap<String, String> {
         ("dedupe_window_ms", text(dedupe_window_ms)),
         ("dedupe_scope", Some(dedupe_scope.to_string())),
         ("webhook_key", topic.webhook_key.as_ref().map(ToString::to_string)),
+        ("max_record_bytes", text(max_record_bytes)),
         ("ttl_ms", text(ttl_ms)),
         ("on_expired", Some(on_expired.as_str().to_owned())),
     ]);

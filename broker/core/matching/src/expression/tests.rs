@@ -159,6 +159,15 @@ fn an_invalid_expression_is_rejected_with_position_and_reason() {
     assert!(Expression::new(&format!("key == '{}'", "a".repeat(5000))).is_err());
 }
 
+#[test]
+fn a_large_value_is_parsed_unless_it_has_too_many_elements() {
+    let text = format!("{{\"n\": 1, \"text\": \"{}\"}}", "a".repeat(4 << 20));
+    assert_eq!(result("value.n == 1", &batch(None, &text, &[])), Ok(true));
+    let list = format!("[{}1]", "1,".repeat(JSON_ELEMENTS_MAX));
+    let error = result("value[0] == 1", &batch(None, &list, &[])).unwrap_err();
+    assert!(error.to_string().contains("at most 1048576 elements"), "{error}");
+}
+
 /// Each of these would overflow the stack, or take hours, if nothing bounded it.
 #[test]
 fn a_hostile_expression_is_rejected_or_terminates_quickly() {

@@ -35,6 +35,12 @@ impl BatchBuilder {
             + headers.sum::<usize>()
     }
 
+    /// The encoded size of a record without its value, in bytes.
+    #[inline]
+    pub fn metadata_bytes(record: &impl RecordView) -> usize {
+        Self::encoded_bytes(record) - record.value().map_or(0, <[u8]>::len)
+    }
+
     /// Adds a record at the next offset delta.
     ///
     /// # Errors
@@ -43,8 +49,9 @@ impl BatchBuilder {
     pub fn push(&mut self, record: &impl RecordView) -> Result<(), Error> {
         let length = Self::encoded_bytes(record);
         let bytes = self.encoded_len() + length;
-        if bytes > limits::BATCH_BYTES_MAX {
-            return Err(Error::BatchTooLarge { bytes, max: limits::BATCH_BYTES_MAX });
+        let max = limits::batch_bytes_max(self.records + 1);
+        if bytes > max {
+            return Err(Error::BatchTooLarge { bytes, max });
         }
         if self.records as usize >= limits::BATCH_RECORDS_MAX {
             return Err(malformed("too many records"));

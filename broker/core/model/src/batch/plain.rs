@@ -20,12 +20,13 @@ pub struct PlainBatch {
 
 impl PlainBatch {
     /// Checks the additional rules for a client's batch: at least one record, dense deltas from 0,
-    /// no record above `record_bytes_max`, and no reserved or ineffective header.
+    /// keys and headers within their limits, and no reserved or ineffective header. The limit of values
+    /// [depends on the topic](Self::check_values).
     ///
     /// # Errors
-    /// [`Error::Batch`], [`Error::RecordTooLarge`], [`Error::TooManyHeaders`], [`Error::ReservedHeader`],
+    /// [`Error::Batch`], [`Error::MetadataTooLarge`], [`Error::TooManyHeaders`], [`Error::ReservedHeader`],
     /// [`Error::ControlHeader`].
-    pub fn check_produced(&self, record_bytes_max: usize) -> Result<(), Error> {
+    pub fn check_produced(&self) -> Result<(), Error> {
         if self.record_count == 0 {
             return Err(malformed("it has no records"));
         }
@@ -34,9 +35,9 @@ impl PlainBatch {
         }
         for record in self.iter() {
             let index = record.offset_delta;
-            if record.encoded().len() > record_bytes_max {
-                let bytes = record.encoded().len();
-                return Err(Error::RecordTooLarge { index, bytes, max: record_bytes_max });
+            let bytes = record.encoded().len() - record.value.map_or(0, <[u8]>::len);
+            if bytes > limits::METADATA_BYTES_MAX {
+                return Err(Error::MetadataTooLarge { index, bytes });
             }
             let headers = usize::from(record.header_count);
             if headers > limits::PRODUCED_HEADERS_MAX {
@@ -47,6 +48,19 @@ impl PlainBatch {
             }
         }
         Ok(())
+    }
+
+    /// Checks that no value has more than `max` bytes.
+    ///
+    /// # Errors
+    /// [`Error::RecordTooLarge`].
+    pub fn check_values(&self, max: usize) -> Result<(), Error> {
+        self.iter().try_for_each(|record| match record.value.map_or(0, <[u8]>::len) {
+            bytes if bytes > max => {
+                Err(Error::RecordTooLarge { index: record.offset_delta, bytes, max })
+            }
+            _ => Ok(()),
+        })
     }
 
     /// The encoded records, one after another: [`RecordRef::to_record`] slices them.

@@ -83,7 +83,7 @@ fn a_client_cannot_send_reserved_headers() {
     for name in ["dlq-reason", "logmill-hops"] {
         let record = Record { headers: vec![Header::new(name, &b""[..])], ..Record::default() };
         let rejected = plain(&RecordBatch::from_records([&record]).unwrap());
-        let rejected = rejected.check_produced(limits::RECORD_BYTES_MAX);
+        let rejected = rejected.check_produced();
         assert_eq!(rejected, Err(Error::ReservedHeader { index: 0, name: name.to_owned() }));
     }
 }
@@ -124,7 +124,7 @@ proptest! {
         let batch = RecordBatch::from_records(&records).unwrap();
         let read = plain(&checked(batch.bytes()).unwrap());
         prop_assert_eq!(read.to_records().map(|(_, record)| record).collect::<Vec<_>>(), records);
-        prop_assert!(read.check_produced(limits::RECORD_BYTES_MAX).is_ok());
+        prop_assert!(read.check_produced().is_ok());
     }
 
     #[test]
@@ -141,6 +141,20 @@ proptest! {
             let _ = batch.decompressed(limits::BATCH_BYTES_MAX).map(|plain| plain.to_records().count());
         }
     }
+}
+
+#[test]
+fn a_large_record_has_a_batch_of_its_own() {
+    let record = |bytes| Record { value: Some(vec![0; bytes].into()), ..Record::default() };
+    let batches = RecordBatch::pack([1, 1, limits::VALUE_BYTES_MAX, 1].map(record)).unwrap();
+    assert_eq!(batches.iter().map(RecordBatch::record_count).collect::<Vec<_>>(), [2, 1, 1]);
+    let large = &batches[1];
+    assert!(RecordBatch::check(large.bytes().clone(), large.crc()).is_ok());
+    let mut forged = large.bytes().to_vec();
+    forged[4] = 2;
+    let crc = crc32c::crc32c(&forged);
+    assert!(matches!(RecordBatch::check(forged.into(), crc), Err(Error::BatchTooLarge { .. })));
+    assert!(RecordBatch::pack([record(limits::BATCH_BYTES_MAX)]).is_err());
 }
 
 #[test]

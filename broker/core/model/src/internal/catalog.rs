@@ -385,6 +385,7 @@ mod tests {
             route_only: false,
             on_full: OnFull::Reject,
             remove_processed: false,
+            max_record_bytes: None,
             dedupe_window_ms: None,
             dedupe_scope: crate::IdempotencyScope::Topic,
             ttl_ms: None,

@@ -23,7 +23,6 @@ pub(super) const SETTINGS: &[(&str, Values, Option<&str>)] = &[
     ("delete.retention.ms", Between(0, LONG), Some("86400000")),
     ("max.compaction.lag.ms", Between(1, LONG), UNLIMITED),
     ("min.compaction.lag.ms", Between(0, LONG), Some("0")),
-    ("max.message.bytes", Between(0, INT), Some("8388608")),
     ("message.timestamp.type", OneOf(&["CreateTime", "LogAppendTime"]), Some("CreateTime")),
     ("message.timestamp.after.max.ms", Between(0, LONG), UNLIMITED),
     ("message.timestamp.before.max.ms", Between(0, LONG), UNLIMITED),
@@ -124,6 +123,7 @@ pub(super) fn parse(name: &str, value: Option<&str>) -> Result<Option<String>, S
     let Some((_, valid, _)) = SETTINGS.iter().find(|(known, ..)| *known == name) else {
         let option = match name {
             "cleanup.policy" => "compact",
+            "max.message.bytes" => "max-record-size",
             "retention.ms" => "retention-time",
             "retention.bytes" => "retention-bytes",
             _ => return Err(SettingError::UnknownName(name.to_owned())),

@@ -78,6 +78,7 @@ fn policy() -> TopicPolicy {
         route_only: false,
         on_full: OnFull::Reject,
         remove_processed: false,
+        max_record_bytes: None,
         ttl_ms: Some(9),
         on_expired: OnExpired::DeadLetter,
     }
@@ -209,6 +210,7 @@ fn requests_that_define_topics_round_trip() {
             route_only: None,
             on_full: Some(OnFull::DropOldest),
             remove_processed: None,
+            max_record_bytes: None,
             dedupe_window_ms: Some(DedupeWindow::Of(5)),
             dedupe_scope: Some(logmill_model::IdempotencyScope::Key),
             ttl_ms: Some(RetentionLimit::Unlimited),
@@ -577,7 +579,7 @@ fn stream_messages_round_trip() {
     let partition = 3;
     let offset = Offset(42);
     let edit = crate::DeadLetterEdit { name: name("triage"), partition, offset };
-    round_trip(Upload { length: 5, edit: Some(edit) });
+    round_trip(Upload { length: 5, edit: Some(edit), schedule: None });
 }
 
 #[test]

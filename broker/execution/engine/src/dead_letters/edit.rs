@@ -1,8 +1,8 @@
 //! Replaces the value of a dead letter.
 
 use bytes::Bytes;
-use logmill_model::limits::RECORD_BYTES_MAX;
-use logmill_model::{BatchBuilder, DeadLetter, Offset, Record, RecordBatch};
+use logmill_model::limits::VALUE_BYTES_MAX;
+use logmill_model::{DeadLetter, Offset, Record, RecordBatch};
 use logmill_runtime::rules::OnFailure;
 use logmill_state::internal::RecordPosition;
 use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
@@ -28,6 +28,10 @@ impl DeadLetters {
     /// no open dead letter or a superseded one, [`StateError::Invalid`] if the value is too large,
     /// [`StateError::Quarantined`].
     pub async fn edit(&self, edit: &DeadLetterEdit, value: Bytes) -> Result<Offset, Error> {
+        if value.len() > VALUE_BYTES_MAX {
+            let (bytes, max) = (value.len(), VALUE_BYTES_MAX);
+            return Err(logmill_model::Error::RecordTooLarge { index: 0, bytes, max }.into());
+        }
         let dlq = self.dlq_to_change(&edit.name, edit.partition)?;
         let mut found = dlq.find(&self.db, [edit.offset].into(), |dead_letter| dead_letter).await?;
         let dead_letter = match found.remove(&edit.offset) {
@@ -38,7 +42,6 @@ impl DeadLetters {
             }
         };
         let record = DeadLetter::edited(&dead_letter.record, value, edit.offset, self.db.now());
-        check_size(&record)?;
         let hops = dead_letter.hops;
         if self.is_superseded(&dlq, edit.offset, dead_letter) {
             return Err(dlq.not_editable(edit.offset, SUPERSEDED));
@@ -80,15 +83,6 @@ impl DeadLetters {
         }
         Err(conflict)
     }
-}
-
-/// Checks the size of the original record: the added headers of a dead letter don't count.
-fn check_size(dead_letter: &Record) -> Result<(), Error> {
-    let bytes = BatchBuilder::encoded_bytes(&DeadLetter::original(dead_letter));
-    if bytes <= RECORD_BYTES_MAX {
-        return Ok(());
-    }
-    Err(logmill_model::Error::RecordTooLarge { index: 0, bytes, max: RECORD_BYTES_MAX }.into())
 }
 
 /// Why a dead letter that is not open is left unchanged.

@@ -11,6 +11,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::future::BoxFuture;
 use logmill_model::internal::TopicRecord;
+use logmill_model::limits::VALUE_BYTES_MAX;
 use logmill_model::{
     BatchKeys, Compression, Csn, DeploymentName, DuplicateRecord, Epoch, Offset, PartitionId,
     ProducerIdentity, ProducerName, ProducerStamp, RecordBatch, RecordIndex, SequencedBatch,
@@ -63,6 +64,9 @@ pub struct Produce {
     /// the bindings and routers that were created since, unless the topic has become route-only and would lose
     /// it. The same for all batches of a commit.
     pub is_direct: bool,
+    /// Whether the broker moves the records from another topic, so that the
+    /// [size limit](logmill_model::TopicPolicy::max_record_bytes) of this one does not apply.
+    pub is_moved: bool,
 }
 
 impl Produce {
@@ -78,6 +82,7 @@ impl Produce {
             transaction: None,
             indexes: Vec::new(),
             is_direct: false,
+            is_moved: false,
         }
     }
 }
@@ -260,8 +265,8 @@ impl Topics {
     ///
     /// # Errors
     /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`RuntimeError::RouterNotReady`],
-    /// [`RuntimeError::RouterRejected`], [`StateError::Invalid`] for a record that the topic's dedupe window cannot
-    /// check; from the future [`StateError::Rejected`], [`StateError::Unknown`], [`CatalogError::UnknownTopic`] if the topic
+    /// [`RuntimeError::RouterRejected`], [`StateError::Invalid`] for a record that is too large for the topic, or that its
+    /// dedupe window cannot check; from the future [`StateError::Rejected`], [`StateError::Unknown`], [`CatalogError::UnknownTopic`] if the topic
     /// was deleted meanwhile, and [`CatalogError::UnknownDeployment`] if the [queue](Produce::queue) was.
     pub async fn produce_all(
         &self,
@@ -342,6 +347,14 @@ impl Topics {
         let mut draft = Draft { count: batches.len(), is_direct, routers, ..Draft::default() };
         for produce in batches {
             draft.transaction = self.transaction_of(produce)?;
+        }
+        if let (Source::Client, Some(record)) = (source, catalog.topic(topic)) {
+            for Produce { batch, is_moved, .. } in batches {
+                let max = if *is_moved { VALUE_BYTES_MAX } else { record.policy.value_bytes_max() };
+                if batch.records_bytes() > max {
+                    with_records(batch.clone(), move |records| records.check_values(max)).await?;
+                }
+            }
         }
         let commit = &mut draft.commit;
         commit.appends.reserve(batches.len());

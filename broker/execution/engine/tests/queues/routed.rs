@@ -3,7 +3,7 @@
 use logmill_engine::{
     CatalogError, Credit, Error, Principal, ScanQuota, Session, SessionRole, Token, WaitReason,
 };
-use logmill_model::limits::RECORD_BYTES_MAX;
+use logmill_model::limits::METADATA_BYTES_MAX;
 use logmill_model::{
     DeadLetterRoute, DeathHistory, DeathReason, DeploymentPatch, ExchangeRef, FailureAction,
     Header, Idempotency, Offset, OnFull, OutputGrant, PolicyChange, Record, RecordBatch,
@@ -462,7 +462,8 @@ async fn a_record_without_room_for_the_headers_of_a_binding_stays() {
     let bench = Bench::new(routing(&to_topic("x"), Some(100))).await;
     add_queue(&bench, "other", None).await;
     add_exchange_with(&bench, &["other"], large_header()).await;
-    produce(&bench, "t", &[keyed("x".repeat(RECORD_BYTES_MAX - 2000))]).await;
+    let headers = vec![Header::new("h", "x".repeat(METADATA_BYTES_MAX - 2000))];
+    produce(&bench, "t", &[Record { headers, ..keyed("large") }]).await;
     produce(&bench, "t", &[keyed("small")]).await;
     bench.mock_clock.advance(100);
     let found = described(&bench, |found| {

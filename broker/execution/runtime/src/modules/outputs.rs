@@ -180,8 +180,9 @@ impl Grants {
         for (index, OutputRef { topic, mut record }) in outputs.into_iter().enumerate() {
             if topic == Some(HttpOutput::TOPIC) {
                 record.create_ts = now;
-                let mut request = self.request(index, &record.to_owned_record())?;
+                let mut request = self.request(&record.to_owned_record())?;
                 request.record.key = key_of(request.record.key, input.key());
+                check(index, &(&request.record).into())?;
                 writes.requests.push(RecordWrite { hops, ..request });
                 continue;
             }
@@ -235,7 +236,7 @@ impl Grants {
     }
 
     /// Validates an HTTP request and converts it to a record keyed by its host.
-    fn request(&self, index: usize, record: &Record) -> Result<RecordWrite, Failure> {
+    fn request(&self, record: &Record) -> Result<RecordWrite, Failure> {
         let invalid =
             |what| output_failure(FailureReason::InvalidOutput, format!("HTTP request: {what}"));
         let mut request = HttpOutput::from_record(record).map_err(invalid)?;
@@ -247,7 +248,6 @@ impl Grants {
         let Output { value, headers, .. } = request.into_output();
         let key = Some(host_of(&url).into());
         let record = Record { key, value, headers, create_ts: record.create_ts };
-        check(index, &(&record).into())?;
         Ok(RecordWrite::new(TopicName::requests(), record, 0))
     }
 }
@@ -276,10 +276,16 @@ fn take_time(
 #[inline]
 fn check(index: usize, record: &RecordParts<'_>) -> Result<(), Failure> {
     let invalid = |what: String| invalid(index, what);
-    let bytes = BatchBuilder::encoded_bytes(record);
-    let max = limits::RECORD_BYTES_MAX + limits::BROKER_HEADER_BYTES_MAX;
+    let (bytes, max) = (record.value.map_or(0, <[u8]>::len), limits::VALUE_BYTES_MAX);
     if bytes > max {
         return Err(invalid(format!("has {bytes} bytes, at most {max} are allowed")));
+    }
+    let bytes = BatchBuilder::metadata_bytes(record);
+    let max = limits::METADATA_BYTES_MAX + limits::BROKER_HEADER_BYTES_MAX;
+    if bytes > max {
+        return Err(invalid(format!(
+            "has {bytes} bytes besides its value, at most {max} are allowed"
+        )));
     }
     if record.headers.len() > limits::PRODUCED_HEADERS_MAX {
         return Err(invalid(format!("has more than {} headers", limits::PRODUCED_HEADERS_MAX)));
@@ -360,6 +366,8 @@ pub struct BatchAccumulator {
     pub delayed_sources: Vec<RecordIndex>,
     records: usize,
     bytes: usize,
+    /// The size of the largest record, in bytes.
+    largest: usize,
     /// The size at which a small record begins a new batch.
     batch_bytes_max: Option<usize>,
     /// The number of appends that precede these batches in their commit.
@@ -427,8 +435,7 @@ impl BatchAccumulator {
         let index = self.place(topic, write.record.key, is_dead_letter, keyless);
         let partition = PartitionId::new(topic.id, index);
         if let Some(due) = write.deliver_at {
-            self.records += 1;
-            self.bytes += BatchBuilder::encoded_bytes(&write.record);
+            self.count(BatchBuilder::encoded_bytes(&write.record));
             // Its key determines the partition when it is due.
             let partition = write.record.key.is_none().then_some(index);
             let schedule = ScheduleRecord { due, topic: topic.id, partition, hops: write.hops };
@@ -478,8 +485,7 @@ impl BatchAccumulator {
     #[inline]
     pub(crate) fn add_to(&mut self, partition: PartitionId, record: &impl RecordView, hops: u8) {
         let bytes = BatchBuilder::encoded_bytes(record);
-        self.records += 1;
-        self.bytes += bytes;
+        self.count(bytes);
         // The sequencer decides appends in order, so a record must follow its sources.
         let follows_sources =
             |at: &usize| self.sources.iter().all(|source| source.append < self.first_append + at);
@@ -505,6 +511,13 @@ impl BatchAccumulator {
         self.batches.push(OutputBatch { partition, hops, records, sources });
     }
 
+    #[inline]
+    fn count(&mut self, record_bytes: usize) {
+        self.records += 1;
+        self.bytes += record_bytes;
+        self.largest = self.largest.max(record_bytes);
+    }
+
     /// The number of batches so far.
     pub(crate) fn batches(&self) -> usize {
         self.batches.len() + usize::from(!self.delayed.is_empty())
@@ -518,6 +531,11 @@ impl BatchAccumulator {
     /// Size of the records so far, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The [excess](limits::excess_bytes) of the largest record so far, in bytes.
+    pub fn excess_bytes(&self) -> usize {
+        limits::excess_bytes(self.largest)
     }
 
     /// Returns the appends, ordered by first record, with delayed records last.
@@ -585,7 +603,7 @@ mod tests {
         let reserved =
             Output { headers: vec![Header::new("dlq-reason", "x")], ..Output::default() };
         assert_eq!(reason(&grants, reserved), Some(FailureReason::InvalidOutput));
-        let large = Output { value: Some(vec![0; 2 << 20].into()), ..Output::default() };
+        let large = Output { value: Some(vec![0; (16 << 20) + 1].into()), ..Output::default() };
         assert_eq!(reason(&grants, large), Some(FailureReason::InvalidOutput));
         let ttl = Output { headers: vec![Header::new("ttl", "soon")], ..Output::default() };
         assert_eq!(reason(&grants, ttl), Some(FailureReason::InvalidOutput));

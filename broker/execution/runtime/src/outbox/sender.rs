@@ -136,9 +136,7 @@ impl Sender {
                 more.into_iter().for_each(|more| numbers.merge(more));
             }
             let kib = u32::try_from(SENDING_BYTES_MAX / 1024).unwrap_or(u32::MAX);
-            let Ok(mut own) = Arc::clone(&quota).acquire_many_owned(kib).await else { return };
-            let memory = Arc::clone(&self.outbox.memory).acquire_many_owned(kib).await;
-            let Ok(mut memory) = memory else { return };
+            let Some((mut own, mut memory)) = self.reserve(&quota, kib).await else { return };
             available.mark_unchanged();
             let received = receive(&lane.requests, numbers.num_permits(), mode).await;
             let Some(mut leased) = received else { return };
@@ -154,12 +152,20 @@ impl Sender {
                 }
                 continue;
             }
+            let needed: usize = leased.records.iter().map(value_kib).sum();
+            if needed > memory.num_permits() {
+                // Senders that each kept a part of the memory could wait for each other forever.
+                drop((own, memory));
+                let kib = u32::try_from(needed).unwrap_or(u32::MAX);
+                let Some(reserved) = self.reserve(&quota, kib).await else { return };
+                (own, memory) = reserved;
+            }
             // Untried records start first, before failing retries can open the breaker.
             leased.records.sort_by_key(|record| record.tried_ts.is_some());
             for record in leased.records {
-                let kib = record.record.value.as_ref().map_or(0, |value| value.len() / 1024);
-                let kib = kib.min(memory.num_permits());
-                let slot = numbers.split(1).zip(memory.split(kib)).zip(own.split(kib));
+                let kib = value_kib(&record).min(memory.num_permits());
+                let own_kib = kib.min(own.num_permits());
+                let slot = numbers.split(1).zip(memory.split(kib)).zip(own.split(own_kib));
                 let Some(((_number, _memory), _quota)) = slot else { return };
                 let slot = Slot { _number, _memory, _quota };
                 let lease = leased.id;
@@ -180,6 +186,17 @@ impl Sender {
             // Otherwise the next best record would race with it.
             probe.join_next().await;
         }
+    }
+
+    /// Waits for this many KiB of a sender's quota, or all of it, and of the memory of all senders.
+    async fn reserve(
+        &self,
+        quota: &Arc<Semaphore>,
+        kib: u32,
+    ) -> Option<(OwnedSemaphorePermit, OwnedSemaphorePermit)> {
+        let own = Arc::clone(quota).acquire_many_owned(kib.min(SENDER_KIB_MAX)).await.ok()?;
+        let memory = Arc::clone(&self.outbox.memory).acquire_many_owned(kib).await.ok()?;
+        Some((own, memory))
     }
 
     /// Waits while a webhook's breaker is open, and returns which records the lane may offer. Unless the
@@ -300,6 +317,10 @@ impl Sender {
         };
         Ok(SettledRecord { reply, ..SettledRecord::new(outcome.result, outcome.detail) })
     }
+}
+
+fn value_kib(queued: &QueuedRecord) -> usize {
+    queued.record.value.as_ref().map_or(0, |value| value.len() / 1024)
 }
 
 /// Leases the available records, possibly none. Returns `None` if the lane has stopped.

@@ -8,7 +8,7 @@ use logmill_matching::MatchInput;
 use logmill_matching::bindings::{
     Destinations, NoQueue, NoRoute, RouteFailures, destinations_until,
 };
-use logmill_model::limits::{BATCH_BYTES_MAX, HOPS_MAX};
+use logmill_model::limits::{BATCH_BYTES_MAX, HOPS_MAX, excess_bytes};
 use logmill_model::{
     DeadLetter, DeathHistory, DeploymentName, Idempotency, PlainBatch, RecordBatch, RecordIndex,
     RecordRef, TopicName,
@@ -134,9 +134,9 @@ impl<'a> Copier<'a> {
             on_failure,
             copies: BatchAccumulator::after(kept, is_transactional),
             copied: Vec::new(),
-            bytes: routed.map(|append| append.batch.bytes().len()).sum(),
+            bytes: routed.map(counted_bytes).sum(),
             is_lone: external.map(|append| append.batch.record_count()).eq([1_u32]),
-            internal_bytes: internal.map(|append| append.batch.bytes().len()).sum(),
+            internal_bytes: internal.map(counted_bytes).sum(),
             started: Instant::now(),
             has_logged: false,
         };
@@ -356,7 +356,13 @@ pub(crate) fn report_undelivered(table: &RoutingTable, undelivered: &[(Deploymen
     }
 }
 
-/// The number and the bytes of the copies of a record that are stored.
+/// The size of an append, without the [excess](excess_bytes) of a large record, which has a batch of its own.
+fn counted_bytes(append: &Append) -> usize {
+    let bytes = append.batch.bytes().len();
+    if append.batch.record_count() == 1 { bytes - excess_bytes(bytes) } else { bytes }
+}
+
+/// The number and the bytes of the copies of a record that are stored, without the [excess](excess_bytes) of the first.
 fn measure(
     table: &RoutingTable,
     destinations: &Destinations<'_>,
@@ -364,9 +370,10 @@ fn measure(
     deaths: Option<&DeathHistory>,
 ) -> (usize, usize) {
     let stored = destinations.found[1..].iter().filter(|to| stores(table, to.topic, deaths));
-    stored.fold((0, 0), |(copies, bytes), to| {
-        (copies + 1, bytes + record.encoded().len() + to.headers.bytes())
-    })
+    let size = record.encoded().len();
+    let (copies, bytes) =
+        stored.fold((0, 0), |(copies, bytes), to| (copies + 1, bytes + size + to.headers.bytes()));
+    (copies, bytes.saturating_sub(excess_bytes(size)))
 }
 
 /// Checks that a record with this many hops is still copied. This ends cycles that pass a lane. Queues and
@@ -389,7 +396,7 @@ fn check_count(copies: usize) -> Result<(), CopyLimit> {
 /// The bytes that are left for the copies of a record that is alone in its commit.
 fn lone_bytes_max(table: &RoutingTable, topic: &TopicName, record: RecordRef<'_>) -> usize {
     let own = if table.catalog.is_route_only(topic) { 0 } else { record.encoded().len() };
-    LONE_RECORD_BYTES_MAX - own
+    LONE_RECORD_BYTES_MAX - (own - excess_bytes(own))
 }
 
 /// Which commits have room for the copies of a record.

@@ -90,6 +90,17 @@ fn settle_zeros(bytes: u32) -> String {
     format!("{} {}", store(&head), settle_stored(head.len() + bytes as usize + 4))
 }
 
+/// Like [`settle_zeros`], with two outputs.
+fn settle_two(bytes: u32) -> String {
+    let length = 16 + bytes;
+    let at = 65_537 + length;
+    let second = format!(
+        "(i64.store (i32.const {at}) (i64.const -1)) (i32.store offset=8 (i32.const {at}) (i32.const {bytes}))"
+    );
+    let head = [&[0_u8][..], &NONE, &NONE, &bytes.to_le_bytes()].concat();
+    format!("{} {second} {}", store(&head), settle_stored(1 + 2 * length as usize))
+}
+
 /// Settles a record as done, with the `length` bytes at `address` as the value of an output.
 fn settle_value(address: &str, length: &str) -> String {
     format!(
@@ -323,8 +334,9 @@ fn requests_belong_to_their_record_and_count_towards_its_output() {
 #[test]
 fn each_record_has_its_own_output_limit() {
     let limits = Limits { output_bytes: 1 << 20, ..limits() };
-    let body = format!("(drop (memory.grow (i32.const 20))) {}", settle_zeros(1_000_000).repeat(6));
-    let values = run(&mut guest(&body, limits), 6).values();
+    let body =
+        format!("(drop (memory.grow (i32.const 20))) {}", settle_zeros(1_000_000).repeat(20));
+    let values = run(&mut guest(&body, limits), 20).values();
     assert!(values.iter().all(|value| value.len() == 1_000_000));
 }
 
@@ -358,13 +370,13 @@ fn a_guest_that_stops_fails_the_first_unsettled_record() {
 
 #[test]
 fn outputs_have_the_limits_of_a_single_call() {
-    let grow = "(drop (memory.grow (i32.const 300)))";
+    let grow = "(drop (memory.grow (i32.const 400)))";
     // Zeros are outputs of 16 bytes, or headers of 8.
     let endless_headers = store(&[&[0_u8][..], &[0xff; 16]].concat());
     for (code, expected) in [
-        (settle_zeros(4 << 20), "its limit is 4194304"),
+        (settle_two(3_200_000), "its limit is 4194304"),
         (settle_stored(1 + 16 * 65_537), "returned 65537 outputs, its limit is 65536"),
-        (settle_stored((16 << 20) + 1), "passed more than its limit of output at once"),
+        (settle_stored((21 << 20) + 1), "passed more than its limit of output at once"),
         (
             format!("{endless_headers} {}", settle_stored(8 << 20)),
             "passed more than its limit of output at once",

@@ -249,6 +249,15 @@ fn outputs_beyond_the_limit_are_a_violation() {
 }
 
 #[test]
+fn the_largest_output_counts_at_most_one_mebibyte() {
+    assert!(guest(&outputs(2, 3_000_000), limits()).handle().is_ok());
+    assert_eq!(
+        guest(&outputs(2, 3_200_000), limits()).failure().reason,
+        FailureReason::OutputLimit
+    );
+}
+
+#[test]
 fn more_outputs_than_fit_a_batch_are_a_violation() {
     let failure = guest(&outputs(65_537, 1), limits()).failure();
     assert_eq!(failure.reason, FailureReason::OutputLimit);

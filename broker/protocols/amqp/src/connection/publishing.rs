@@ -73,6 +73,8 @@ struct Publication {
     tag: Option<u64>,
     /// A copy for `basic.return`, if the message is mandatory.
     returnable: Option<Record>,
+    /// Whether it was rejected for its size. As in RabbitMQ, that closes its channel in any mode.
+    is_too_large: bool,
     outcome: Outcome,
 }
 
@@ -279,6 +281,7 @@ impl Connection {
             channel: number,
             tag: channel.published,
             returnable: publish.mandatory.then(|| record.clone()),
+            is_too_large: false,
             outcome: Outcome::Unroutable,
         };
         self.batch.push(address, record, publication);
@@ -403,12 +406,12 @@ impl Connection {
         }
     }
 
-    /// Fails the channels of rejected messages that a `basic.nack` cannot report: those without confirms, and
-    /// those with a fatal error.
+    /// Fails the channels of rejected messages that a `basic.nack` cannot report: those without confirms,
+    /// those that are too large, and those with a fatal error.
     fn fail_unconfirmed(&mut self, messages: &[Publication]) {
         for message in messages {
             if let Outcome::Rejected(error) = &message.outcome
-                && (message.tag.is_none() || error.is_fatal)
+                && (message.tag.is_none() || message.is_too_large || error.is_fatal)
             {
                 self.fail(message.channel, error.clone().caused_by(PUBLISH));
             }
@@ -465,10 +468,12 @@ impl Connection {
                     parts.push((start, end));
                 }
                 Recovery::Block | Recovery::Retry | Recovery::Reject => {
+                    let is_too_large = fault.code == ErrorCode::RecordTooLarge;
                     let error = Error::from(fault);
                     tracing::debug!(%error, messages = members.len(), "rejected AMQP messages");
                     for at in members {
                         messages[*at].outcome = Outcome::Rejected(error.clone());
+                        messages[*at].is_too_large = is_too_large;
                     }
                 }
             }

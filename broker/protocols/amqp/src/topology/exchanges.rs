@@ -32,11 +32,6 @@ fn require_named(exchange: &str) -> Result<()> {
     Ok(())
 }
 
-/// The policy of an exchange's topic.
-fn policy() -> TopicPolicy {
-    TopicPolicy { route_only: true, ..TopicPolicy::default() }
-}
-
 impl VirtualHost {
     pub(super) fn no_exchange(&self, name: &str) -> Error {
         Code::NotFound.error(format!("no {}", self.describe("exchange", name)))
@@ -151,7 +146,7 @@ impl VirtualHost {
                 }
                 let declared = self.topology.declare_topic(
                     &topic,
-                    policy(),
+                    TopicPolicy::for_exchange(),
                     TopicLabels::default(),
                     Some(received.clone()),
                 );
@@ -196,7 +191,12 @@ impl VirtualHost {
         let predeclared =
             exchanges.into_iter().filter(|name| ForeignName::predeclared_type(name).is_some());
         predeclared
-            .map(|name| (self.exchange_topic(name), (policy(), TopicLifetime::WhileReferenced)))
+            .map(|name| {
+                (
+                    self.exchange_topic(name),
+                    (TopicPolicy::for_exchange(), TopicLifetime::WhileReferenced),
+                )
+            })
             .collect()
     }
 }

@@ -1,6 +1,6 @@
 //! The documentation of the operations on records.
 
-use logmill_model::limits::{RECORD_BYTES_MAX, TOPIC_NAME_BYTES_MAX};
+use logmill_model::limits::{TOPIC_NAME_BYTES_MAX, VALUE_BYTES_DEFAULT};
 use logmill_model::{DeliverAt, TTL_HEADER, as_ms, format_duration};
 use logmill_wire::ErrorCode;
 use serde_json::json;
@@ -38,7 +38,7 @@ const PRODUCE_ERRORS: [Cause; 12] = [
     (ErrorCode::MalformedBatch, "A record is invalid."),
     (ErrorCode::ReservedHeader, "A record has a header that only the broker may set."),
     (ErrorCode::RecordTooLarge, "The body or a record is too large."),
-    (ErrorCode::BatchTooLarge, "The records for one partition are too large."),
+    (ErrorCode::BatchTooLarge, "The records are too many or too large for one commit."),
     (ErrorCode::RouterRejected, "A router of the topic rejected the records."),
     (ErrorCode::RouterNotReady, "A router of the topic cannot run yet."),
     (ErrorCode::Unavailable, "A list spans shards, and one of them accepts no records now."),
@@ -142,10 +142,11 @@ fn produce_headers() -> Vec<ParameterBuilder> {
 fn produce_body() -> RequestBody {
     let text = format!(
         "NDJSON and a batch of CloudEvents are lists of records. A structured CloudEvent is one \
-         record. Each of these has at most {} MiB. A body of any other media type is the value of \
-         one record. A record has at most {} MiB.",
+         record. Each of these has at most {} MiB, or twice the topic's `max_record_bytes` if that is \
+         more. A body of any other media type is the value of one record. A value has at most \
+         `max_record_bytes`: {} MiB by default.",
         HTTP_RECORDS_BYTES_MAX >> 20,
-        RECORD_BYTES_MAX >> 20,
+        VALUE_BYTES_DEFAULT >> 20,
     );
     let event = json!({
         "specversion": "1.0",

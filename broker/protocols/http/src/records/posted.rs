@@ -8,7 +8,7 @@
 
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap};
 use bytes::Bytes;
-use logmill_model::limits::{COMMIT_BYTES_MAX, RECORD_BYTES_MAX};
+use logmill_model::limits::COMMIT_BYTES;
 use logmill_model::{
     DeliverAt, Header, Idempotency, Pointer, Record, TTL_HEADER, Timestamp, strip_bom,
 };
@@ -16,7 +16,7 @@ use logmill_wire::record_from_json;
 
 use super::{cloud_events, number, parameters};
 use crate::Failure;
-use crate::limits::HTTP_RECORDS_BYTES_MAX;
+use crate::limits::{HTTP_LINES_MAX, HTTP_RECORDS_BYTES_MAX};
 
 /// The idempotency key header, in both requests and records.
 pub(super) const IDEMPOTENCY_KEY: &str = Idempotency::HEADER;
@@ -62,12 +62,14 @@ impl Form {
         }
     }
 
-    /// The maximum size of the body.
-    pub(super) fn bytes_max(self) -> usize {
+    /// The maximum size of the body, for a topic that accepts values of this size.
+    pub(super) fn bytes_max(self, value_bytes_max: usize) -> usize {
         match self {
-            Self::Value | Self::Event => RECORD_BYTES_MAX,
+            Self::Value | Self::Event => value_bytes_max,
             // JSON is larger than the records in it.
-            Self::Lines | Self::StructuredEvent | Self::Events => HTTP_RECORDS_BYTES_MAX,
+            Self::Lines | Self::StructuredEvent | Self::Events => {
+                HTTP_RECORDS_BYTES_MAX.max(2 * value_bytes_max)
+            }
         }
     }
 
@@ -224,7 +226,7 @@ pub(super) fn read(
         .map(|header| size_of::<Header>() + header.name.len() + header.value.len());
     let shared =
         shared.sum::<usize>() + trace.as_ref().map_or(0, |trace| trace.len() + state.len());
-    if shared * records.len() > COMMIT_BYTES_MAX {
+    if shared * records.len() > COMMIT_BYTES {
         return Err(Failure::bad(
             "the request's headers are too large to add to each record; send fewer records",
         ));
@@ -268,6 +270,12 @@ fn lines(body: &[u8]) -> Result<Vec<Record>, Failure> {
         // Concatenated files have a byte order mark each.
         let line = json_text(line)?;
         if !line.trim_ascii().is_empty() {
+            if records.len() == HTTP_LINES_MAX {
+                let text = format!("a request may have at most {HTTP_LINES_MAX} records");
+                return Err(
+                    logmill_wire::Fault::new(logmill_wire::ErrorCode::BatchTooLarge, text).into()
+                );
+            }
             let bad = |error| Failure::bad(format!("line {number} is not a valid record: {error}"));
             records.push(record_from_json(line).map_err(bad)?);
         }

@@ -7,6 +7,7 @@ use axum::http::request::Parts;
 use axum::response::{AppendHeaders, IntoResponse as _, Response};
 use axum::{Extension, Json};
 use bytes::Bytes;
+use logmill_model::limits::VALUE_BYTES_MAX;
 use logmill_model::{DeliverAt, Header, Offset, Pointer, Record, Right, Timestamp};
 use logmill_service::{Batches, Permission, Published, Stored, ops};
 use logmill_wire::{Fault, ScheduleRequest};
@@ -40,7 +41,6 @@ pub(super) async fn produce(
     let has_token = !visitor.bearer_token(&head.headers)?.is_empty();
     // A token takes precedence over a signature, which a proxy may have added.
     let is_signed = !has_token && is_signed(&head.headers);
-    let max = Form::from_headers(&head.headers).bytes_max();
     let (caller, provider, (body, mut memory)) = if is_signed {
         let authenticate = |body: &[u8]| {
             let shard = visitor.shard(Some(&topic))?;
@@ -48,11 +48,16 @@ pub(super) async fn produce(
             Ok::<_, Failure>(visitor.peer.authenticate_webhook(&shard, &topic, verify)?)
         };
         let (caller, provider, received) =
-            receive_signed(body, max, &visitor, authenticate).await?;
+            receive_signed(body, VALUE_BYTES_MAX, &visitor, authenticate).await?;
         (caller, Some(provider), received)
     } else {
         let caller = visitor.sign_in(&head.headers).await?;
         caller.authorize("produce", &Permission::Topic(Right::Produce, &topic))?;
+        // Stops reading a body early that the topic would reject.
+        let definition = caller.writer(&topic)?.record();
+        let value_bytes_max =
+            definition.map_or(VALUE_BYTES_MAX, |topic| topic.policy.value_bytes_max());
+        let max = Form::from_headers(&head.headers).bytes_max(value_bytes_max);
         let received = receive(body, max, caller.requests()).await?;
         (caller, None, received)
     };

@@ -4,10 +4,11 @@
 //! |---|---|
 //! | `cleanup.policy` | `compact` |
 //! | `retention.ms`, `retention.bytes`; −1 is unlimited | the same, if `cleanup.policy` includes `delete` |
+//! | `max.message.bytes` | `max_record_bytes` |
 //!
 //! Kafka's other topic settings are stored under their names: see [`KafkaSettings`].
 
-use logmill_model::limits::{PRODUCER_IDLE_MS, TRANSACTION_TIMEOUT_MS_MAX};
+use logmill_model::limits::{PRODUCER_IDLE_MS, TRANSACTION_TIMEOUT_MS_MAX, VALUE_BYTES_MAX};
 use logmill_model::{
     KafkaChange, KafkaCleanup, KafkaSettings, PolicyChange, Right, TopicName, TopicPolicy,
 };
@@ -32,6 +33,9 @@ const FROM_BROKER: i8 = 4;
 const FROM_DEFAULT: i8 = 5;
 /// Config types.
 const TEXT: i8 = 2;
+
+/// Kafka's default of `max.message.bytes`: 1 MiB, and the offset and length of a batch.
+const MESSAGE_BYTES_DEFAULT: u64 = 1_048_588;
 
 /// IncrementalAlterConfigs operations.
 pub(super) const SET: i8 = 0;
@@ -106,6 +110,11 @@ pub(super) fn to_configs(policy: &TopicPolicy, settings: &KafkaSettings) -> Vec<
         ("cleanup.policy", cleanup.to_owned(), compacts),
         ("retention.ms", unlimited(time_ms), time_ms.is_some()),
         ("retention.bytes", unlimited(bytes), bytes.is_some()),
+        (
+            "max.message.bytes",
+            policy.max_record_bytes.unwrap_or(MESSAGE_BYTES_DEFAULT).to_string(),
+            policy.max_record_bytes.is_some(),
+        ),
     ];
     let others = settings.effective().map(|(name, value, is_set)| (name, value.to_owned(), is_set));
     let source = |is_set: bool| if is_set { FROM_TOPIC } else { FROM_DEFAULT };
@@ -175,7 +184,7 @@ pub(super) fn invalid_config(error: logmill_model::Error) -> ApiError {
 /// Applies config changes, each a name, an operation and a value, to a policy. Setting `None` resets a value.
 /// Those that are not part of the policy are added to `others`, unchecked.
 pub(super) fn apply_configs<'a>(
-    policy: TopicPolicy,
+    mut policy: TopicPolicy,
     others: &mut KafkaChange,
     configs: impl IntoIterator<Item = (&'a str, i8, Option<&'a str>)>,
 ) -> Result<TopicPolicy, ApiError> {
@@ -224,6 +233,13 @@ pub(super) fn apply_configs<'a>(
                 if !cleanup.compacts && !cleanup.deletes {
                     return Err(invalid("left with compact or delete after SUBTRACT"));
                 }
+            }
+            "max.message.bytes" => {
+                let parse = |value: &str| match value.trim().parse::<usize>() {
+                    Ok(bytes @ 0..=VALUE_BYTES_MAX) => Ok(bytes.max(1) as u64),
+                    _ => Err(invalid(&format!("an integer between 0 and {VALUE_BYTES_MAX}"))),
+                };
+                policy.max_record_bytes = value.map(parse).transpose()?;
             }
             "retention.ms" => cleanup.time_ms = limit()?,
             "retention.bytes" => cleanup.bytes = limit()?,
@@ -332,7 +348,10 @@ async fn alter(
         .map_err(reject(INVALID_CONFIG))?;
     let (before, _) = settings(&caller, &topic)?;
     let (base, mut kafka_settings) = match resets {
-        true => (Cleanup::from(&TopicPolicy::default()).apply(before), KafkaSettings::reset()),
+        true => {
+            let before = TopicPolicy { max_record_bytes: None, ..before };
+            (Cleanup::from(&TopicPolicy::default()).apply(before), KafkaSettings::reset())
+        }
         false => (before, KafkaChange::new()),
     };
     let is_named = |wanted: &str| resets || configs.iter().any(|(name, ..)| name == wanted);
@@ -360,6 +379,7 @@ fn policy_change(
         retention_time_ms: all.retention_time_ms.filter(|_| sets_time),
         retention_bytes: all.retention_bytes.filter(|_| sets_bytes),
         compact: all.compact.filter(|_| sets_cleanup),
+        max_record_bytes: all.max_record_bytes.filter(|_| is_named("max.message.bytes")),
         kafka_cleanup: all.kafka_cleanup.filter(|_| sets_time || sets_bytes || sets_cleanup),
         ..PolicyChange::default()
     }

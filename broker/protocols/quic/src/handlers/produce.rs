@@ -7,7 +7,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_model::{ProducerStamp, ShardId};
 use logmill_service::{MemoryPermit, Produce, TopicWriter, metrics};
 use logmill_wire::{
@@ -282,9 +282,9 @@ async fn check(
     batches: &mut Vec<Produce>,
 ) -> Result<(), Fault> {
     let bad = |text: String| Fault::bad_request(text);
-    if total_bytes(&append) > BATCH_BYTES_MAX {
+    if append.batches.len() > 1 && total_bytes(&append) > SHARED_BATCH_BYTES_MAX {
         let text = format!(
-            "the batches of a frame are too large; at most {BATCH_BYTES_MAX} bytes are allowed"
+            "the batches of a frame are too large; at most {SHARED_BATCH_BYTES_MAX} bytes are allowed"
         );
         return Err(Fault::new(ErrorCode::BatchTooLarge, text));
     }

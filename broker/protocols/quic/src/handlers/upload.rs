@@ -1,9 +1,9 @@
-//! Upload streams: receives a module, or the new value of a dead letter, which may be larger than a
+//! Upload streams: receives a module, or the value of a dead letter or delayed record, which may be larger than a
 //! request.
 
 use bytes::Bytes;
 use logmill_model::Right;
-use logmill_model::limits::{MODULE_BYTES_MAX, RECORD_BYTES_MAX};
+use logmill_model::limits::{MODULE_BYTES_MAX, VALUE_BYTES_MAX};
 use logmill_service::{MemoryPermit, Permission, ops};
 use logmill_wire::{ErrorCode, Fault, Message, Operation as _, Response, Upload};
 use tokio::time::timeout;
@@ -37,13 +37,27 @@ async fn receive_upload(
 ) -> Result<Response, StreamError> {
     let caller = &client.caller;
     let shard = caller.home();
-    let Upload { length, edit } = Upload::from_bytes(bytes)?;
-    if let Some(edit) = edit {
-        caller.authorize(ops::DlqEdit::NAME, &Permission::DeadLetters(&edit.name))?;
-        let length = check_length(length, RECORD_BYTES_MAX, "record", ErrorCode::RecordTooLarge)?;
-        let value = receive(reader, length, client.caller.requests().permit());
-        let (value, _memory) = shard.unless_stopping(value).await??;
-        return Ok(Response::Edited(caller.call(ops::DlqEdit { edit, value }).await?));
+    let Upload { length, edit, schedule } = Upload::from_bytes(bytes)?;
+    match (edit, schedule) {
+        (Some(edit), None) => {
+            caller.authorize(ops::DlqEdit::NAME, &Permission::DeadLetters(&edit.name))?;
+            let (value, _memory) = receive_value(client, reader, length).await?;
+            return Ok(Response::Edited(caller.call(ops::DlqEdit { edit, value }).await?));
+        }
+        (None, Some(mut request)) if request.record.value.is_none() => {
+            let permission = Permission::Topic(Right::Produce, &request.topic);
+            caller.authorize(ops::ScheduleCreate::NAME, &permission)?;
+            let (value, _memory) = receive_value(client, reader, length).await?;
+            request.record.value = Some(value);
+            return Ok(caller.dispatch(ops::ScheduleCreate(request).into()).await?);
+        }
+        (None, None) => {}
+        _ => {
+            return Err(bad(
+                "an upload is the value of only one record, which has no other".to_owned()
+            )
+            .into());
+        }
     }
     caller.authorize(ops::ModuleUpload::NAME, &Permission::AnyTopic(Right::Deploy))?;
     let length = check_length(length, MODULE_BYTES_MAX, "module", ErrorCode::ModuleRejected)?;
@@ -56,6 +70,16 @@ async fn receive_upload(
     let description = caller.call(ops::ModuleUpload { component: module }).await?;
     debug!(digest = %description.digest, "module uploaded");
     Ok(Response::Module(description))
+}
+
+async fn receive_value(
+    client: &Client,
+    reader: &mut FrameReader,
+    length: u64,
+) -> Result<(Bytes, MemoryPermit), StreamError> {
+    let length = check_length(length, VALUE_BYTES_MAX, "record", ErrorCode::RecordTooLarge)?;
+    let value = receive(reader, length, client.caller.requests().permit());
+    client.caller.home().unless_stopping(value).await?
 }
 
 /// Rejects an upload that is too large.

@@ -443,7 +443,9 @@ async fn send(target: &Target, polled: &mut Polled, moved: &AtomicU64) -> Result
     };
     let records: Vec<_> =
         polled.records.iter().map(|(_, queued)| original(&queued.record)).collect();
-    writer.store(Batches::new(&records, None, writer.partitions(None).await?)?).await?;
+    let mut batches = Batches::new(&records, None, writer.partitions(None).await?)?;
+    batches.set_moved();
+    writer.store(batches).await?;
     moved.fetch_add(records.len() as u64, Ordering::Relaxed);
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_catalog::Catalog;
-use logmill_model::limits::{BATCH_BYTES_MAX, SHARDS_MAX};
+use logmill_model::limits::{BATCH_BYTES_MAX, SHARDS_MAX, SHARED_BATCH_BYTES_MAX};
 use logmill_model::{BatchBuilder, Offset, PartitionId, Record, ShardId};
 use tokio::time::Instant;
 
@@ -138,7 +138,8 @@ impl Database {
         let count = next.distance_to(end);
         let mut records = Vec::new();
         while next < end {
-            let batches = self.read(PartitionId::CATALOG, next, BATCH_BYTES_MAX).await.ok()?;
+            let batches =
+                self.read(PartitionId::CATALOG, next, SHARED_BATCH_BYTES_MAX).await.ok()?;
             for stored in &batches {
                 let base = stored.envelope.base_offset.0;
                 let batch = stored.batch.decompressed(BATCH_BYTES_MAX).ok()?;

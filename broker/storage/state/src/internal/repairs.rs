@@ -5,7 +5,7 @@
 //! committed by one record.
 
 use bytes::Bytes;
-use logmill_model::limits::RECORD_BYTES_MAX;
+use logmill_model::limits::VALUE_BYTES_DEFAULT;
 use logmill_model::{PartitionId, Record, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -27,8 +27,8 @@ pub enum SwapStep {
 
 /// The records of an encoded page.
 pub(crate) fn page_records(page: &Bytes) -> impl Iterator<Item = Record> {
-    let count = page.len().div_ceil(RECORD_BYTES_MAX);
-    page.chunks(RECORD_BYTES_MAX).zip(1..).map(move |(part, number)| Record {
+    let count = page.len().div_ceil(VALUE_BYTES_DEFAULT);
+    page.chunks(VALUE_BYTES_DEFAULT).zip(1..).map(move |(part, number)| Record {
         key: (number == count).then(Bytes::new),
         value: Some(page.slice_ref(part)),
         ..Record::default()

@@ -32,8 +32,8 @@ const BATCH_BYTES: usize = size_of::<SequencedBatch>();
 const EVICTED_PART: usize = 16;
 /// The batches that a Kafka producer may have in flight. Each is one commit, of several parts if it is large.
 const KAFKA_BATCHES_MAX: usize = 5;
-/// The most parts of a Kafka batch: all but the last have about 1 MiB or more each, and at most 16 MiB in total.
-const KAFKA_PARTS_MAX: usize = 17;
+/// The most parts of a Kafka batch: all but the last have about 1 MiB or more each, and at most 36 MiB in total.
+const KAFKA_PARTS_MAX: usize = 37;
 
 /// The state of all producers.
 #[derive(Debug, Clone)]

@@ -192,7 +192,8 @@ fn a_failure_distinguishes_sent_from_unsent_records() {
 #[test]
 fn a_record_that_is_too_large_leaves_the_queue_unchanged() {
     let mut queue = Queue::new(1, &options());
-    let record = Record { value: Some(vec![0; 3 << 20].into()), ..Record::default() };
+    let record =
+        Record { value: Some(vec![0; limits::BATCH_BYTES_MAX].into()), ..Record::default() };
     assert!(matches!(queue.push(Target::RoundRobin, &record, 1), Err(Error::Invalid(_))));
     assert!(queue.outstanding().is_empty());
     queue.close();

@@ -76,8 +76,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Creates the topic of a client's new queue. One that is vacant and unread gets the queue's retention, and any
-    /// other keeps its policy.
+    /// Creates the topic of a client's new queue. One that is vacant and unread gets the queue's retention, and its
+    /// record size unless it has one. Any other keeps its policy.
     fn create_queue_topic(&mut self, name: &TopicName, wanted: TopicPolicy) -> Result<(), Error> {
         let topic = match self.topic(name) {
             Err(_) if wanted.route_only || ForeignName::needs_declaration(name) => {
@@ -91,6 +91,7 @@ impl Planner<'_> {
                     retention_time_ms: wanted.retention_time_ms,
                     remove_processed: wanted.remove_processed
                         && vacant.policy.dedupe_window_ms.is_none(),
+                    max_record_bytes: vacant.policy.max_record_bytes.or(wanted.max_record_bytes),
                     ..vacant.policy
                 };
                 TopicRecord { policy: policy.check()?, ..vacant }
@@ -135,10 +136,9 @@ impl Planner<'_> {
                 };
                 self.new_topic(1, policy, input)
             } else if ForeignName::needs_declaration(topic) {
-                let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
                 TopicRecord {
                     lifetime: TopicLifetime::WhileReferenced,
-                    ..self.new_topic(1, policy, DECLARED)
+                    ..self.new_topic(1, TopicPolicy::for_exchange(), DECLARED)
                 }
             } else {
                 let is_input = spec.inputs().any(|input| input == topic);

@@ -134,7 +134,7 @@ fn a_wrong_header_is_rejected() {
             let rejected = checked(&forged(compression, header, records));
             assert!(matches!(rejected, Err(Error::Batch { .. })), "before decompressing");
         }
-        for claimed in [u32::try_from(MAX).unwrap(), u32::MAX] {
+        for claimed in [u32::try_from(limits::SHARED_BATCH_BYTES_MAX).unwrap(), u32::MAX] {
             let rejected = checked(&forged(compression, [3, 2, claimed], records));
             assert!(matches!(rejected, Err(Error::BatchTooLarge { .. })), "before decompressing");
         }
@@ -171,11 +171,12 @@ fn produce_rules_hold_for_compressed_batches() {
         let check = |batch: &RecordBatch| {
             let compressed = batch.compress(compression);
             assert_eq!(compressed.compression(), compression);
-            compressed.decompressed(MAX).unwrap().check_produced(1000)
+            let records = compressed.decompressed(MAX).unwrap();
+            records.check_produced().and_then(|()| records.check_values(1000))
         };
         let name = "dlq-reason".to_owned();
         assert_eq!(check(&reserved), Err(Error::ReservedHeader { index: 1, name }));
-        let bytes = 2000 + RECORD_OVERHEAD_BYTES;
+        let bytes = 2000;
         assert_eq!(check(&large), Err(Error::RecordTooLarge { index: 0, bytes, max: 1000 }));
         let sparse = plain(&repetitive()).retain(|record| record.offset_delta != 1);
         assert!(matches!(check(&sparse), Err(Error::Batch { .. })));
@@ -228,7 +229,7 @@ proptest! {
         let read = checked(batch.bytes()).unwrap();
         let plain = read.decompressed(MAX).unwrap();
         prop_assert_eq!(plain.to_records().map(|(_, record)| record).collect::<Vec<_>>(), records);
-        prop_assert!(plain.check_produced(limits::RECORD_BYTES_MAX).is_ok());
+        prop_assert!(plain.check_produced().is_ok());
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_model::{BatchBuilder, Compression, DuplicateRecord, Offset, ProducerStamp, TopicName};
 
 use super::traced::TracedProduce;
@@ -71,6 +71,7 @@ fn can_share_commit(batches: &[Produce]) -> bool {
             transaction: None,
             indexes,
             is_direct: false,
+            is_moved: false,
         } = produce
         else {
             return false;
@@ -84,7 +85,7 @@ fn can_share_commit(batches: &[Produce]) -> bool {
     };
     // A dedupe window keeps all records of a commit decompressed.
     let bytes: usize = batches.iter().map(|produce| produce.batch.records_bytes()).sum();
-    bytes <= BATCH_BYTES_MAX && batches.iter().all(is_unconditional)
+    bytes <= SHARED_BATCH_BYTES_MAX && batches.iter().all(is_unconditional)
 }
 
 /// Joins neighboring batches; None if they exceed the limits of one. A batch with a sequence needs its own envelope, from which

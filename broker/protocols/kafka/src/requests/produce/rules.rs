@@ -1,7 +1,7 @@
 //! What the settings of a topic require of produced batches.
 
 use logmill_model::internal::TopicRecord;
-use logmill_model::limits::{BATCH_BYTES_MAX, COMMIT_BYTES_MAX};
+use logmill_model::limits::{BATCH_BYTES_MAX, VALUE_BYTES_MAX};
 use logmill_model::{RecordBatch, Timestamp};
 
 use crate::error::{ApiError, INVALID_RECORD, INVALID_TIMESTAMP, MESSAGE_TOO_LARGE};
@@ -14,6 +14,7 @@ pub(super) const RECORD_ERRORS_MAX: usize = 1024;
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Rules {
     pub(super) uses_append_time: bool,
+    /// None also for the highest setting, which would otherwise not admit the largest record.
     bytes_max: Option<usize>,
     needs_keys: bool,
     /// How far a timestamp may be behind the broker's clock.
@@ -33,9 +34,10 @@ impl From<&TopicRecord> for Rules {
             limit_ms.filter(|ms| !uses_append_time && *ms < i64::MAX.unsigned_abs())
         };
         let difference_ms = limit("message.timestamp.difference.max.ms");
+        let bytes_max = topic.policy.max_record_bytes.map(|_| topic.policy.value_bytes_max());
         Self {
             uses_append_time,
-            bytes_max: topic.kafka_settings.get("max.message.bytes"),
+            bytes_max: bytes_max.filter(|max| *max < VALUE_BYTES_MAX),
             needs_keys: topic.policy.compact,
             before_ms: limit("message.timestamp.before.max.ms").or(difference_ms),
             after_ms: limit("message.timestamp.after.max.ms").or(difference_ms),
@@ -44,9 +46,9 @@ impl From<&TopicRecord> for Rules {
 }
 
 impl Rules {
-    /// Checks the size of a batch as it was sent.
+    /// Checks the size of a batch as it was sent: as in Kafka, a limit that is set also applies to that.
     pub(super) fn check_size(self, bytes: usize) -> Result<(), ApiError> {
-        let max = self.bytes_max.unwrap_or(COMMIT_BYTES_MAX);
+        let max = self.bytes_max.unwrap_or(BATCH_BYTES_MAX);
         if bytes <= max {
             return Ok(());
         }

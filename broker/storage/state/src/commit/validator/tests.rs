@@ -223,7 +223,7 @@ fn a_commit_too_large_for_an_entry_is_rejected() {
     let mut validator = validator_with_topic();
     let record = Record { value: Some(vec![0; 1_000_000].into()), ..Record::default() };
     let big = RecordBatch::from_records([&record]).unwrap();
-    let appends = vec![Append::new(partition(16, 0), big); 9];
+    let appends = vec![Append::new(partition(16, 0), big); 45];
     let commit = Commit { appends, ..Commit::default() };
     assert!(matches!(validator.propose(commit, NOW), Err(Rejection::TooLarge { .. })));
     let appends = vec![Append::new(partition(16, 0), batch(1)); 4097];

@@ -1,7 +1,7 @@
 //! Producer checkpoints. A checkpoint holds the changes since the previous one, in chunks that fit
 //! a commit. The last chunk names the entry up to which the checkpoint is complete.
 
-use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_model::{BatchBuilder, Csn, PartitionId, Timestamp};
 
 use super::{Key, Producer, Producers, SEQUENCES_BYTES};
@@ -48,7 +48,7 @@ impl Producers {
         let mut records = Vec::new();
         let mut bytes = 0;
         // The other half of the batch has room for the record that exceeds this limit.
-        while bytes < BATCH_BYTES_MAX / 2
+        while bytes < SHARED_BATCH_BYTES_MAX / 2
             && records.len() < CHECKPOINT_RECORDS_MAX
             && let Some(key) = keys.pop()
         {
