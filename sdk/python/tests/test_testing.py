@@ -119,7 +119,8 @@ def test_a_module_cannot_catch_a_limit() -> None:
         return Done()
 
     assert failure_of(handle).reason == "state-limit"
-    assert failure_of(lambda _: Done(Output(bytes((4 << 20) + 1)))).reason == "output-limit"
+    output = Output(bytes(3 << 20))
+    assert failure_of(lambda _: Done(output, output)).reason == "output-limit"
 
 
 def test_a_record_without_an_event_time_is_invalid() -> None:

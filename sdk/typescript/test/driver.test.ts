@@ -131,9 +131,8 @@ test("a module cannot catch a limit", async () => {
     return Verdict.done();
   });
   expect(result.reason).toBe("state-limit");
-  expect((await failure(() => Verdict.done({ value: new Uint8Array(5 << 20) }))).reason).toBe(
-    "output-limit",
-  );
+  const output = { value: new Uint8Array(3 << 20) };
+  expect((await failure(() => Verdict.done(output, output))).reason).toBe("output-limit");
 });
 
 test("a control header that is copied from the input is not checked", async () => {

@@ -11,7 +11,10 @@ use crate::{Header, Output, Retry, Verdict};
 const CALL_BYTES_MAX: usize = 4 << 20;
 /// Applies to the outputs and to the requests of a call separately.
 const CALL_RECORDS_MAX: usize = 65_536;
-const RECORD_BYTES_MAX: usize = (1 << 20) + (64 << 10);
+/// The most that the largest output, and the largest request, count toward the bytes of a call.
+const COUNTED_BYTES_MAX: usize = 1 << 20;
+const VALUE_BYTES_MAX: usize = 16 << 20;
+const METADATA_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 const RECORD_OVERHEAD_BYTES: usize = 28;
 const HEADER_OVERHEAD_BYTES: usize = 6;
 const HEADERS_MAX: usize = 992;
@@ -39,6 +42,7 @@ enum Problem {
     DelayTooLong,
     BadTtl,
     TooLarge { bytes: usize },
+    MetadataTooLarge { bytes: usize },
     TooManyHeaders,
     HeaderNameTooLong,
     ReservedHeader { name: String },
@@ -60,7 +64,10 @@ impl fmt::Display for Problem {
                 f.write_str("has a bad ttl header; use milliseconds or a duration such as 30s")
             }
             Self::TooLarge { bytes } => {
-                write!(f, "has {bytes} bytes, at most {RECORD_BYTES_MAX} are allowed")
+                write!(f, "has {bytes} bytes, at most {VALUE_BYTES_MAX} are allowed")
+            }
+            Self::MetadataTooLarge { bytes } => {
+                write!(f, "has {bytes} bytes besides its value, at most {METADATA_BYTES_MAX} are allowed")
             }
             Self::TooManyHeaders => write!(f, "has more than {HEADERS_MAX} headers"),
             Self::HeaderNameTooLong => f.write_str("has a header name longer than 65,535 bytes"),
@@ -109,7 +116,7 @@ impl Checks<'_> {
                 self.check_grant(Some(name))?;
             }
             let (bytes, headers) = request_size(request);
-            check_record(bytes + host.len(), headers).map_err(reject)?;
+            check_record(bytes + host.len(), request.body.len(), headers).map_err(reject)?;
         }
         Ok(())
     }
@@ -146,7 +153,7 @@ impl Checks<'_> {
             headers.retain(|header| !is_control(header, name));
         }
         let bytes = record_bytes(output, headers.iter().copied());
-        check_record(bytes, headers.len())?;
+        check_record(bytes, output.value.as_ref().map_or(0, Vec::len), headers.len())?;
         for header in headers {
             let Header { name, value } = header;
             if name.len() > HEADER_NAME_BYTES_MAX {
@@ -183,7 +190,7 @@ fn check_totals(outputs: &[Output], requests: &[Request]) -> Result<(), Failure>
     // The broker does not count the overhead of a request's headers here.
     let request_bytes = requests.iter().map(request_size);
     let request_bytes = request_bytes.map(|(bytes, count)| bytes - count * HEADER_OVERHEAD_BYTES);
-    let bytes: usize = output_bytes.chain(request_bytes).sum();
+    let bytes = counted_bytes(output_bytes) + counted_bytes(request_bytes);
     let count = outputs.len().max(requests.len());
     let detail = if count > CALL_RECORDS_MAX {
         format!("a call may have at most {CALL_RECORDS_MAX} outputs or requests, got {count}")
@@ -195,9 +202,17 @@ fn check_totals(outputs: &[Output], requests: &[Request]) -> Result<(), Failure>
     Err(Failure { reason: "output-limit", detail })
 }
 
-fn check_record(bytes: usize, headers: usize) -> Result<(), Problem> {
-    if bytes > RECORD_BYTES_MAX {
-        return Err(Problem::TooLarge { bytes });
+fn counted_bytes(sizes: impl Iterator<Item = usize> + Clone) -> usize {
+    let largest = sizes.clone().max().unwrap_or(0);
+    sizes.sum::<usize>() - largest.saturating_sub(COUNTED_BYTES_MAX)
+}
+
+fn check_record(bytes: usize, value_bytes: usize, headers: usize) -> Result<(), Problem> {
+    if value_bytes > VALUE_BYTES_MAX {
+        return Err(Problem::TooLarge { bytes: value_bytes });
+    }
+    if bytes - value_bytes > METADATA_BYTES_MAX {
+        return Err(Problem::MetadataTooLarge { bytes: bytes - value_bytes });
     }
     if headers > HEADERS_MAX {
         return Err(Problem::TooManyHeaders);

@@ -11,7 +11,10 @@ import { parseDurationMs, parseTimeMs } from "./times.js";
 const CALL_BYTES_MAX = 4 << 20;
 /** Applies to the outputs and to the requests of a call separately. */
 const CALL_RECORDS_MAX = 65_536;
-const RECORD_BYTES_MAX = (1 << 20) + (64 << 10);
+/** The most that the largest output, and the largest request, count toward the bytes of a call. */
+const COUNTED_BYTES_MAX = 1 << 20;
+const VALUE_BYTES_MAX = 16 << 20;
+const METADATA_BYTES_MAX = (1 << 20) + (64 << 10);
 const RECORD_OVERHEAD_BYTES = 28;
 const HEADER_OVERHEAD_BYTES = 6;
 const HEADERS_MAX = 992;
@@ -100,15 +103,20 @@ function checkTotals(
     const detail = `a call may have at most ${CALL_RECORDS_MAX} outputs or requests, got ${count}`;
     return failed("output-limit", detail);
   }
-  let bytes = 0;
-  for (const output of outputs) bytes += recordBytes(output) + byteLength(output.topic);
-  for (const record of requests.map(toRecord)) {
-    // The broker does not count the overhead of a request's headers here.
-    bytes += recordBytes(record) - record.headers.length * HEADER_OVERHEAD_BYTES;
-  }
+  const outputSizes = outputs.map((output) => recordBytes(output) + byteLength(output.topic));
+  // The broker does not count the overhead of a request's headers here.
+  const requestSizes = requests
+    .map(toRecord)
+    .map((record) => recordBytes(record) - record.headers.length * HEADER_OVERHEAD_BYTES);
+  const bytes = countedBytes(outputSizes) + countedBytes(requestSizes);
   if (bytes <= CALL_BYTES_MAX) return undefined;
   const detail = `outputs and requests must have at most ${CALL_BYTES_MAX} bytes, got ${bytes}`;
   return failed("output-limit", detail);
+}
+
+function countedBytes(sizes: readonly number[]): number {
+  const largest = sizes.reduce((max, size) => Math.max(max, size), COUNTED_BYTES_MAX);
+  return sizes.reduce((sum, size) => sum + size, 0) - (largest - COUNTED_BYTES_MAX);
 }
 
 function outputProblem(output: CheckedOutput, context: Context): string | undefined {
@@ -145,9 +153,12 @@ function text(data: Data): string | undefined {
 }
 
 function sizeProblem(record: CheckedOutput): string | undefined {
-  const bytes = recordBytes(record);
-  if (bytes > RECORD_BYTES_MAX)
-    return `has ${bytes} bytes, at most ${RECORD_BYTES_MAX} are allowed`;
+  const valueBytes = byteLength(record.value);
+  if (valueBytes > VALUE_BYTES_MAX)
+    return `has ${valueBytes} bytes, at most ${VALUE_BYTES_MAX} are allowed`;
+  const bytes = recordBytes(record) - valueBytes;
+  if (bytes > METADATA_BYTES_MAX)
+    return `has ${bytes} bytes besides its value, at most ${METADATA_BYTES_MAX} are allowed`;
   return record.headers.length > HEADERS_MAX ? `has more than ${HEADERS_MAX} headers` : undefined;
 }
 

@@ -15,7 +15,10 @@ from ._times import parse_duration_ms, parse_time_ms
 _CALL_BYTES_MAX = 4 << 20
 # Applies to the outputs and to the requests of a call separately.
 _CALL_RECORDS_MAX = 65_536
-_RECORD_BYTES_MAX = (1 << 20) + (64 << 10)
+# The most that the largest output, and the largest request, count toward the bytes of a call.
+_COUNTED_BYTES_MAX = 1 << 20
+_VALUE_BYTES_MAX = 16 << 20
+_METADATA_BYTES_MAX = (1 << 20) + (64 << 10)
 _RECORD_OVERHEAD_BYTES = 28
 _HEADER_OVERHEAD_BYTES = 6
 _HEADERS_MAX = 992
@@ -110,19 +113,31 @@ def _check_totals(outputs: Sequence[Output], requests: Sequence[Request]) -> Fai
     if (count := max(len(outputs), len(requests))) > _CALL_RECORDS_MAX:
         detail = f"a call may have at most {_CALL_RECORDS_MAX} outputs or requests, got {count}"
         return Failure("output-limit", detail)
-    size = sum(_record_bytes(out, out.headers) + len((out.topic or "").encode()) for out in outputs)
-    for record in map(_to_record, requests):
-        # The broker does not count the overhead of a request's headers here.
-        size += _record_bytes(record, record.headers) - len(record.headers) * _HEADER_OVERHEAD_BYTES
+    size = _counted_bytes(
+        [_record_bytes(out, out.headers) + len((out.topic or "").encode()) for out in outputs]
+    )
+    # The broker does not count the overhead of a request's headers here.
+    size += _counted_bytes(
+        [
+            _record_bytes(record, record.headers) - len(record.headers) * _HEADER_OVERHEAD_BYTES
+            for record in map(_to_record, requests)
+        ]
+    )
     if size > _CALL_BYTES_MAX:
         detail = f"outputs and requests must have at most {_CALL_BYTES_MAX} bytes, got {size}"
         return Failure("output-limit", detail)
     return None
 
 
+def _counted_bytes(sizes: Sequence[int]) -> int:
+    return sum(sizes) - max(max(sizes, default=0) - _COUNTED_BYTES_MAX, 0)
+
+
 def _size_problem(output: Output, headers: Sequence[_Header]) -> str | None:
-    if (size := _record_bytes(output, headers)) > _RECORD_BYTES_MAX:
-        return f"has {size} bytes, at most {_RECORD_BYTES_MAX} are allowed"
+    if (value_size := len(output.value or b"")) > _VALUE_BYTES_MAX:
+        return f"has {value_size} bytes, at most {_VALUE_BYTES_MAX} are allowed"
+    if (size := _record_bytes(output, headers) - value_size) > _METADATA_BYTES_MAX:
+        return f"has {size} bytes besides its value, at most {_METADATA_BYTES_MAX} are allowed"
     return f"has more than {_HEADERS_MAX} headers" if len(headers) > _HEADERS_MAX else None
 
 
