@@ -49,6 +49,7 @@ mod e2e {
     mod kafka_protocol;
     mod kubernetes;
     mod languages;
+    mod large_records;
     mod module_test;
     mod monitoring;
     mod network;

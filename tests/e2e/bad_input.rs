@@ -129,11 +129,13 @@ async fn a_line_that_is_not_json_is_reported_with_the_number_of_produced_records
 #[tokio::test]
 async fn a_record_that_is_too_large_for_its_topic_is_rejected() {
     let broker = broker_with_a_record().await;
-    let before = snapshot(&broker).await;
     let large = vec![b'x'; 1024 * 1024 + 1];
     let result = broker.logmill_with_stdin(&["produce", "t", "--file", "-"], &large).await;
     result.rejected(1, "at most 1048576 are allowed");
+    assert_eq!(broker.values("t").await.len(), 1);
 
+    // The command has registered a producer.
+    let before = snapshot(&broker).await;
     let mut stream = produce_stream(&broker, "t").await;
     let batch = RecordBatch::from_records(&[record("k", large)]).unwrap();
     let fault = rejected(&mut stream, &Produce::new(7, 0, &batch)).await;

@@ -11,8 +11,8 @@ mod volume;
 use std::collections::BTreeSet;
 
 use logmill_client::ReplayCounts;
-use logmill_model::split_source_position;
-use logmill_tests::{generated, repository, require};
+use logmill_model::{Header, split_source_position};
+use logmill_tests::{generated, record, repository, require, text};
 use serde_json::{Value, json};
 
 use component::{Component, Deployment};
@@ -57,6 +57,7 @@ async fn assert_conforms(language: &str, exception: Option<&str>) {
     }
     Box::pin(time_and_random_values_differ_by_record_and_are_replayed(&component)).await;
     Box::pin(an_exception_is_a_dead_letter_and_keeps_the_instance(&component, exception)).await;
+    Box::pin(the_largest_record_is_an_input_a_row_and_an_output(&component)).await;
     volume::each_function_moves_more_than_the_memory_limit(&component);
 }
 
@@ -99,6 +100,23 @@ async fn time_and_random_values_differ_by_record_and_are_replayed(component: &Co
         let counts: ReplayCounts = broker.json(&replay).await;
         assert_eq!((counts.records, counts.not_compared, counts.differences), (records, 0, 0));
     }
+}
+
+async fn the_largest_record_is_an_input_a_row_and_an_output(component: &Component) {
+    let settings = json!({"on": ["in"], "out": ["out"], "tables": ["rows"], "memory": "128MiB", "deadline": "30s"});
+    let deployment = Deployment::start(component, &settings).await;
+    let broker = &deployment.broker;
+    let mut large = record("k", "v".repeat(16 << 20));
+    large.headers.push(Header::new("commands", r#"[["echo"]]"#));
+    for topic in ["rows", "in"] {
+        broker.run(&format!("topic alter {topic} --max-record-size 16MiB")).await.ok();
+        let producer = broker.client().await.producer(topic.parse().unwrap()).await.unwrap();
+        producer.send(large.clone()).await.unwrap().wait().await.unwrap();
+    }
+    broker.produce("in", &[r#"[["table","rows","k"]]"#]).await;
+    let counts = broker.settled("conformance").await.counts;
+    assert_eq!((counts.done, counts.dead_lettered), (2, 0));
+    assert!(broker.values("out").await == [text(&large); 2]);
 }
 
 async fn an_exception_is_a_dead_letter_and_keeps_the_instance(

@@ -139,7 +139,7 @@ async fn an_unsupported_feature_is_named() {
         (basic::Publish { immediate: true, ..route("", "q") }, persistent(), 1, "immediate"),
         (route("", "q"), copies("CC"), 1, "CC"),
         (route("", "q"), copies("BCC"), 1, "BCC"),
-        (route("", "q"), persistent(), (1 << 20) + 1, "size"),
+        (route("", "q"), persistent(), (16 << 20) + 1, "size"),
     ] {
         client.writer.publish(client.channel, method, properties, &vec![0; bytes]);
         assert_names(&client.closed().await, feature);

@@ -50,6 +50,7 @@ class Runner:
         idle: str = "0s",
         backoff: object = None,
         allow_http: object = None,
+        memory: object = None,
     ) -> None:
         self.driver = TestDriver(
             Conformance,

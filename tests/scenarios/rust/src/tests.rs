@@ -47,7 +47,9 @@ impl Runner {
         let mut driver = TestDriver::new(module, texts(&settings["on"])).at_ms(START_MS);
         for (name, value) in settings.as_object().unwrap() {
             driver = match (name.as_str(), value.as_str()) {
-                ("on" | "config" | "max_attempts" | "backoff" | "allow_http", _) => driver,
+                ("on" | "config" | "max_attempts" | "backoff" | "allow_http" | "memory", _) => {
+                    driver
+                }
                 ("out", _) => driver.with_outputs(texts(value)),
                 ("tables", _) => texts(value).fold(driver, TestDriver::with_table),
                 ("event_time", Some("create-time")) => {

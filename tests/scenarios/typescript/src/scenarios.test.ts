@@ -44,7 +44,7 @@ class Runner {
 
   constructor(settings: Json) {
     const { on, out, tables, config, event_time, grace, idle, max_attempts, ...rest } = settings;
-    expect(["backoff", "allow_http"]).toEqual(expect.arrayContaining(Object.keys(rest)));
+    expect(["backoff", "allow_http", "memory"]).toEqual(expect.arrayContaining(Object.keys(rest)));
     this.attemptsMax = max_attempts;
     this.grants = out.map((grant: string) => grant.split("="));
     this.driver = new TestDriver(Conformance, {

@@ -54,7 +54,7 @@ fn with_batches(numbers: std::ops::Range<u64>) -> (Producers, ProducerIdentity) 
 
 #[test]
 fn all_parts_of_the_last_five_kafka_batches_are_known() {
-    for (parts, remembered) in [(1, 16), (4, 20), (17, 85), (100, 85)] {
+    for (parts, remembered) in [(1, 16), (4, 20), (37, 185), (100, 185)] {
         let (mut table, identity) = with_batches(0..0);
         let part = |number: u64| stamp(identity.id, KAFKA_EPOCHS, number);
         let total = 20 * parts;
