@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use logmill_client::{ConnectOptions, ConnectionFile};
 use logmill_engine::clock::Clock;
-use logmill_engine::{Options, StateBudget};
+use logmill_engine::{Budgets, Options, StateBudget};
 use logmill_log::storage::{DiskStorage, Storage};
 use logmill_log::{CLUSTER_FILE, JournalStore, LogStore};
 use logmill_server::{Server, Settings};
@@ -123,6 +123,7 @@ fn options(settings: &Settings, log: Arc<dyn LogStore>, mode: Mode, hooks: &Hook
             settings.state_cache().as_u64(),
             settings.state_checkpoint_bytes.as_u64(),
         ),
+        budgets: Budgets::new(|kind| settings.budget(kind).as_u64()),
         cluster: None,
         runtime: None,
         // Loaded by the server.

@@ -14,9 +14,10 @@ use bytesize::ByteSize;
 use figment::Figment;
 use figment::providers::{Format, Serialized, Toml};
 use figment::value::{Dict, Value};
-use logmill_engine::StateBudget;
+use logmill_engine::{Budgets, StateBudget};
 use logmill_http::ConsoleMode;
 use logmill_kafka::split_host;
+use logmill_model::BudgetKind;
 use logmill_model::limits::{PARTITIONS_MAX, SHARDS_MAX};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
@@ -125,6 +126,17 @@ pub struct Config {
     /// of the memory of the machine or container, from 128 MiB to 2 GiB.
     #[schemars(schema_with = "size_schema")]
     pub state_cache_bytes: Option<ByteSize>,
+    /// The memory for idempotency keys: 28 bytes for each key within a dedupe window, and for each
+    /// claim; at least 1 KiB. One topic, deployment or token may use four fifths of what the others
+    /// leave. Beyond that, its new keys are rejected or wait, and none is forgotten. If unset, it is
+    /// 1/4 of the memory of the machine or container.
+    #[schemars(schema_with = "size_schema")]
+    pub key_memory: Option<ByteSize>,
+    /// The memory for tracking records that are leased, parked or delayed, and the status of dead
+    /// letters; at least 1 KiB. The records themselves stay on disk. It is shared like `key_memory`.
+    /// If unset, it is 1/16 of the memory of the machine or container, and at least 512 MiB.
+    #[schemars(schema_with = "size_schema")]
+    pub delivery_memory: Option<ByteSize>,
     /// A checkpoint of a module's state is written when the changes since the last one exceed both
     /// this and the size of the state; at least 1 KiB. A smaller value shortens restarts and
     /// failovers, but causes more writes.
@@ -204,6 +216,8 @@ impl Config {
             retention_interval_ms: 1000,
             state_history_days: 7,
             state_cache_bytes: None,
+            key_memory: None,
+            delivery_memory: None,
             state_checkpoint_bytes: ByteSize::b(StateBudget::CHECKPOINT_BYTES),
             journal_file_bytes: ByteSize::mib(128),
             reserve_bytes: ByteSize::mib(128),
@@ -274,6 +288,15 @@ impl Config {
     /// The memory for the state of all modules on this machine.
     pub fn state_cache(&self) -> ByteSize {
         self.state_cache_bytes.unwrap_or_else(|| ByteSize::b(StateBudget::default_memory_bytes()))
+    }
+
+    /// The size of a memory budget on this machine.
+    pub fn budget(&self, kind: BudgetKind) -> ByteSize {
+        let configured = match kind {
+            BudgetKind::Keys => self.key_memory,
+            BudgetKind::Delivery => self.delivery_memory,
+        };
+        configured.unwrap_or_else(|| ByteSize::b(Budgets::default_bytes(kind)))
     }
 
     /// Half of the network memory: as much for waiting batches as for the transport's windows.
@@ -411,7 +434,9 @@ impl Settings {
         let max = ByteSize::b(u64::MAX);
         let scrubber = config.scrub_bytes_per_second;
         let scrubber = if scrubber.as_u64() == 0 { limits::SCRUBBER_PACE.0 } else { scrubber };
-        for (key, value, (min, max)) in [
+        let budgets = BudgetKind::ALL
+            .map(|kind| (kind.as_str(), config.budget(kind), (limits::BUDGET_BYTES_MIN, max)));
+        let sizes = [
             ("network_memory", config.network_memory, (min, max)),
             ("state_cache_bytes", config.state_cache(), limits::STATE_BYTES),
             ("state_checkpoint_bytes", config.state_checkpoint_bytes, limits::STATE_BYTES),
@@ -420,7 +445,8 @@ impl Settings {
             ("segment_bytes", config.segment_bytes, limits::SEGMENT_BYTES),
             ("cleaner_bytes_per_second", config.cleaner_bytes_per_second, limits::CLEANER_PACE),
             ("scrub_bytes_per_second", scrubber, limits::SCRUBBER_PACE),
-        ] {
+        ];
+        for (key, value, (min, max)) in sizes.into_iter().chain(budgets) {
             if value < min {
                 return too_small(key, &min);
             }

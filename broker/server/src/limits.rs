@@ -17,6 +17,8 @@ pub(crate) const CLEANER_PACE: (ByteSize, ByteSize) = (ByteSize::mib(1), ByteSiz
 pub(crate) const SCRUBBER_PACE: (ByteSize, ByteSize) = (ByteSize::kib(64), ByteSize::tib(1));
 /// Minimum and maximum of the memory for module state, and of its changes between checkpoints.
 pub(crate) const STATE_BYTES: (ByteSize, ByteSize) = (ByteSize::kib(1), ByteSize::tib(1));
+/// The smallest memory budget.
+pub(crate) const BUDGET_BYTES_MIN: ByteSize = ByteSize::kib(1);
 
 /// Time limit of a shutdown.
 pub(crate) const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(10);

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use logmill_engine::{Engine, Lag, Transactions};
-use logmill_model::{DeploymentName, ResourceKind, Right, ShardId, TopicName};
-use logmill_wire::{ErrorCode, Protocol, StreamKind};
+use logmill_engine::{Budgets, Engine, Lag, Transactions};
+use logmill_model::{BudgetKind, DeploymentName, ResourceKind, Right, ShardId, TopicName};
+use logmill_wire::{BudgetUsage, ErrorCode, Protocol, StreamKind};
 use metrics::{
     Counter, Histogram, counter, describe_counter, describe_gauge, describe_histogram, gauge,
     histogram,
@@ -24,16 +24,16 @@ use crate::caller::Caller;
 use crate::limits;
 use crate::service::Service;
 use catalog::{
-    ABORTED_RANGES, ACK_SECONDS, ACKED_FRAMES, CLEANER_BACKLOG, CLEANER_BYTES, CLEANER_FAILED,
-    CLEANER_FILES, CLEANER_JOBS, CLEANER_RECLAIMED, CLEANER_SEGMENTS, CONNECTIONS,
-    CONNECTIONS_REFUSED, CONNECTIONS_TOTAL, CORRUPTIONS, DEAD_BROKERS, DELAYED_DELIVERED,
-    DISK_FREE_BYTES, DISK_LEVEL, DROPPED_SPANS, DUPLICATE_BATCHES, DUPLICATE_RECORDS, ENTRIES,
-    ENTRY_BYTES, FAULTS, FORWARDED, FORWARDED_RECORDS, FORWARDING_FAILURES, FORWARDING_LAG,
-    GROUP_LAG, JOURNAL_BYTES, Kind, LAG_RECORDS, LAG_SECONDS, LIVE_BROKERS, Metric,
-    OPEN_DEAD_LETTERS, PARKED, PUBLIC_LABELS, READY, RECEIVED_BYTES, RECEIVED_FRAMES,
-    RECEIVED_RECORDS, REQUESTS, RUNS, SENT_BYTES, SENT_FRAMES, SENT_RECORDS, STREAMS, SYNCS,
-    TASK_PANICS, TIMER_LAG, TRANSACTION_AGE, TRANSACTIONAL_ID_BYTES, TRANSACTIONS, UNOWNED_SHARDS,
-    UNROUTED_RECORDS, WATERMARK_LAG,
+    ABORTED_RANGES, ACK_SECONDS, ACKED_FRAMES, BUDGET_BYTES, BUDGET_USAGE, BUDGET_USED_BYTES,
+    CLEANER_BACKLOG, CLEANER_BYTES, CLEANER_FAILED, CLEANER_FILES, CLEANER_JOBS, CLEANER_RECLAIMED,
+    CLEANER_SEGMENTS, CONNECTIONS, CONNECTIONS_REFUSED, CONNECTIONS_TOTAL, CORRUPTIONS,
+    DEAD_BROKERS, DELAYED_DELIVERED, DISK_FREE_BYTES, DISK_LEVEL, DROPPED_SPANS, DUPLICATE_BATCHES,
+    DUPLICATE_RECORDS, ENTRIES, ENTRY_BYTES, FAULTS, FORWARDED, FORWARDED_RECORDS,
+    FORWARDING_FAILURES, FORWARDING_LAG, GROUP_LAG, JOURNAL_BYTES, Kind, LAG_RECORDS, LAG_SECONDS,
+    LIVE_BROKERS, Metric, OPEN_DEAD_LETTERS, PARKED, PUBLIC_LABELS, READY, RECEIVED_BYTES,
+    RECEIVED_FRAMES, RECEIVED_RECORDS, REQUESTS, RUNS, SENT_BYTES, SENT_FRAMES, SENT_RECORDS,
+    STREAMS, SYNCS, TASK_PANICS, TIMER_LAG, TRANSACTION_AGE, TRANSACTIONAL_ID_BYTES, TRANSACTIONS,
+    UNOWNED_SHARDS, UNROUTED_RECORDS, WATERMARK_LAG,
 };
 use totals::Totals;
 
@@ -224,12 +224,26 @@ pub fn poll(service: &Service) {
         .set(engines.iter().map(|engine| engine.dead_letters().count_open()).sum::<u64>() as f64);
     gauge!(CLEANER_BACKLOG)
         .set(cleaners.iter().map(|cleaner| cleaner.backlog_bytes).sum::<u64>() as f64);
+    if let Some(engine) = engines.first() {
+        poll_budgets(&engine.options().budgets);
+    }
     for engine in engines {
         // Unknown for a cluster's object store.
         if let Some(free) = engine.disk_free_bytes() {
             gauge!(DISK_FREE_BYTES).set(free as f64);
         }
         gauge!(DISK_LEVEL).set(f64::from(engine.space_level() as u8));
+    }
+}
+
+fn poll_budgets(budgets: &Budgets) {
+    for kind in BudgetKind::ALL {
+        let gauge = |name: &'static str| gauge!(name, "budget" => kind.as_str());
+        let (used_bytes, max_bytes) = budgets.total(kind);
+        gauge(BUDGET_BYTES).set(max_bytes as f64);
+        gauge(BUDGET_USED_BYTES).set(used_bytes as f64);
+        gauge(BUDGET_USAGE)
+            .set(budgets.usage(kind).iter().map(BudgetUsage::ratio).fold(0.0, f64::max));
     }
 }
 

@@ -9,6 +9,7 @@
 mod access;
 mod access_policy;
 mod batch;
+mod budget;
 mod compression;
 mod conditions;
 mod correction;
@@ -67,6 +68,7 @@ pub use batch::{
     BatchBuilder, BatchPacker, EncodedRecord, PlainBatch, RECORD_OVERHEAD_BYTES, RecordBatch,
     Records,
 };
+pub use budget::BudgetKind;
 pub use compression::Compression;
 pub use conditions::{FilterPolicyScope, RecordConditions, RecordFilter, RecordSelection};
 pub use correction::{Correction, CorrectionCause, CorrectionKind};

@@ -29,7 +29,7 @@ pub use dead_letter_status::{
 };
 pub use deploy::{ComponentChunk, DeployRequest, Deployed, SettingChange, StartOffset};
 pub use describe::{
-    AbortedRangeUsage, BackupProgress, BrokerStatus, ClockJump, DeploymentDescription,
+    AbortedRangeUsage, BackupProgress, BrokerStatus, BudgetUsage, ClockJump, DeploymentDescription,
     DeploymentStatus, ExpressionFailures, ForwardingQueue, LaneDescription, LaneState, LostOffsets,
     ModuleLogLine, OpenTransaction, PartitionDescription, RequestsDescription, SkippedLane,
     StreamLaneDescription, TaskPanics, TopicDescription, UnconfirmedClock, WaitingReplay,

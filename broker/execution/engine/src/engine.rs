@@ -8,8 +8,8 @@ use std::time::Instant;
 use logmill_catalog::planner::{Command, corrections};
 use logmill_log::{CleanerStats, Corruption, LogMaintenance, Recovered};
 use logmill_model::{
-    CommitClass, CorruptOffsets, CorruptionDescription, Csn, DiskLevel, DiskUsage, Epoch,
-    PartitionId, ShardId, Timestamp, as_ms,
+    BudgetKind, CommitClass, CorruptOffsets, CorruptionDescription, Csn, DiskLevel, DiskUsage,
+    Epoch, PartitionId, ShardId, Timestamp, as_ms,
 };
 use logmill_runtime::lanes::breaker::PauseRequest;
 use logmill_runtime::modules::in_flight::{InFlightFile, RUN_SLOTS};
@@ -27,8 +27,8 @@ use logmill_state::secrets_key::Secrets;
 use logmill_state::store::StateTask;
 use logmill_wire::ops::TopicCreate;
 use logmill_wire::{
-    BrokerStatus, Impact, ImpactKind, Mode, RepairChoices, ReplayDescription, ReplayId, ReplayMode,
-    ReplayRequest, ReplayState,
+    BrokerStatus, BudgetUsage, Impact, ImpactKind, Mode, RepairChoices, ReplayDescription,
+    ReplayId, ReplayMode, ReplayRequest, ReplayState,
 };
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
@@ -109,7 +109,7 @@ impl Engine {
         let on_fatal = Arc::new(move |error: &logmill_log::Error| {
             fatal_sender.send_replace(Some(error.to_string()));
         });
-        let (opened, state) = recover(&*options.log, on_fatal).await?;
+        let (opened, state) = recover(&*options.log, options.budgets.clone(), on_fatal).await?;
         if options.cluster.is_none()
             && (opened.recovered.shard != ShardId::CONTROLLER
                 || state
@@ -221,6 +221,8 @@ impl Engine {
         let tasks = &self.0.background;
         let clock = self.0.db.clock.clone();
         self.supervise_cancelable("clock", move || clock.clone().detect_gains());
+        let db = Arc::clone(&self.0.db);
+        self.supervise_cancelable("budgets", move || Arc::clone(&db).follow_tokens());
         let snapshots = self.0.snapshot_task.clone();
         self.supervise("snapshots", move |_, stop| snapshots.clone().run(read_bytes, stop));
         let readers = Arc::clone(&self.0.groups);
@@ -621,6 +623,9 @@ impl Engine {
             forwarding: self.shards().queues(),
             open_transactions: self.transactions().oldest_open(),
             aborted_ranges: self.transactions().high_range_usage(),
+            budgets: BudgetUsage::highest(
+                BudgetKind::ALL.into_iter().flat_map(|kind| self.options().budgets.usage(kind)),
+            ),
         }
     }
 

@@ -57,6 +57,7 @@ pub use logmill_runtime::queues::{QueuedRecord, RetryPosition};
 pub use logmill_runtime::rules::wait::{BlockedBy, FormatReason, WaitReason};
 pub use logmill_runtime::spans::{Span, Tracer, Work};
 pub use logmill_runtime::supervisor::connections::OwnerConnection;
+pub use logmill_state::budget::Budgets;
 pub use logmill_state::corrupt::CorruptRange;
 pub use logmill_state::database::Isolation;
 pub use logmill_state::database::peers::{PeerRequest, PeerResponse, ShardLinks};

@@ -12,6 +12,7 @@ use logmill_runtime::modules::in_flight::InFlightFile;
 use logmill_runtime::modules::pool;
 use logmill_runtime::outbox::Outbox;
 use logmill_runtime::supervisor::LaneServices;
+use logmill_state::budget::Budgets;
 use logmill_state::clock::Clock;
 use logmill_state::secrets_key::Secrets;
 use logmill_wasm::Runtime;
@@ -51,6 +52,8 @@ pub struct Options {
     pub state_history: Duration,
     /// The memory for module state, and when it is written to disk. The shards of a process share it.
     pub state_budget: Arc<StateBudget>,
+    /// The memory that grows with traffic. The shards of a process share it.
+    pub budgets: Budgets,
     /// The cluster that the log is a shard of.
     pub cluster: Option<Arc<dyn Cluster>>,
     /// Encrypts the secrets stored in the log. If `None`, secrets are rejected.
@@ -87,6 +90,7 @@ impl Options {
                 StateBudget::default_memory_bytes(),
                 StateBudget::CHECKPOINT_BYTES,
             ),
+            budgets: Budgets::default(),
             cluster: None,
             secrets_key: None,
             http_client: None,

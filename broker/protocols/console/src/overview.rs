@@ -178,6 +178,7 @@ pub(crate) fn class(kind: &ProblemKind) -> &'static str {
         ProblemKind::Stalled
         | ProblemKind::DeadLetters
         | ProblemKind::NoWorker
+        | ProblemKind::Memory
         | ProblemKind::Retention => "warn",
         _ => "bad",
     }

@@ -3,7 +3,8 @@
 //! them against it.
 
 /// The labels whose values the broker chooses. A series with any other label needs a token.
-pub const PUBLIC_LABELS: [&str; 7] = ["code", "kind", "le", "op", "protocol", "reason", "result"];
+pub const PUBLIC_LABELS: [&str; 8] =
+    ["budget", "code", "kind", "le", "op", "protocol", "reason", "result"];
 
 /// The definition of a metric.
 #[derive(Debug)]
@@ -77,6 +78,8 @@ const OUTCOME: Label = Label::new(
     "outcome",
     "`done`, `dropped`, `duplicates`, `retried`, `dead_lettered`, `lost` or `expired`.",
 );
+const BUDGET: Label =
+    Label::new("budget", "The setting that limits it: `key_memory` or `delivery_memory`.");
 const PROTOCOL: Label = Label::new("protocol", "`quic`, `http`, `kafka`, `amqp`, `sqs` or `sns`.");
 const REFUSAL_REASON: Label = Label::new(
     "reason",
@@ -139,6 +142,12 @@ catalog! {
             "Open QUIC streams, by kind.";
         DROPPED_SPANS = "logmill_dropped_spans_total", Counter, "spans", [],
             "Spans dropped because the trace collector was too slow or did not accept them.";
+        BUDGET_BYTES = "logmill_budget_bytes", Gauge, "bytes", [BUDGET],
+            "The size of a memory budget.";
+        BUDGET_USED_BYTES = "logmill_budget_used_bytes", Gauge, "bytes", [BUDGET],
+            "The part of a memory budget that is in use.";
+        BUDGET_USAGE = "logmill_budget_usage_ratio", Gauge, "ratio", [BUDGET],
+            "How much of its share of a memory budget the fullest topic or deployment uses. The status warns from 0.75, and admission stops at 1.";
     }
     "Producing and consuming" {
         RECEIVED_FRAMES = "logmill_received_frames_total", Counter, "batches", [PROTOCOL],

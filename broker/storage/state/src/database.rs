@@ -27,10 +27,12 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use logmill_log::{Cluster, Log, LogMaintenance, OpenLog, Recovered};
 use logmill_model::{
-    CommitClass, DiskLevel, Epoch, Offset, PartitionId, RecordBatch, ShardId, Timestamp, as_ms,
+    BudgetKind, CommitClass, DiskLevel, Epoch, Offset, PartitionId, RecordBatch, ShardId,
+    Timestamp, as_ms,
 };
 use tokio::sync::{Semaphore, watch};
 
+use crate::budget::{Account, Budgets, Holder};
 use crate::cache::Cache;
 use crate::cache::deployment::DeploymentState;
 use crate::clock::Clock;
@@ -56,6 +58,7 @@ pub struct Database {
     pub log: Arc<dyn Log>,
     pub views: Arc<Views>,
     pub sequencer: Sequencer,
+    budgets: Budgets,
     /// Permits for reads from disk of subscriptions without a filter.
     pub reads: Semaphore,
     pub clock: Clock,
@@ -123,7 +126,7 @@ impl Database {
         cluster: Option<Arc<dyn Cluster>>,
     ) -> Started {
         let OpenLog { log, writer, maintenance, recovered } = opened;
-        let RecoveredState { validator, views, deleted, quarantine, .. } = recovered_state;
+        let RecoveredState { validator, budgets, views, deleted, quarantine, .. } = recovered_state;
         for partition in deleted {
             log.forget(partition);
         }
@@ -141,6 +144,7 @@ impl Database {
             log,
             views,
             sequencer,
+            budgets,
             reads: Semaphore::new(READS_MAX),
             clock,
             quarantine,
@@ -160,6 +164,20 @@ impl Database {
             panics: parking_lot::Mutex::default(),
         });
         Started { db, recovered, maintenance }
+    }
+
+    /// Opens an account in a memory budget of the process.
+    pub fn account(&self, kind: BudgetKind, holder: Holder) -> Account {
+        self.budgets.account(kind, holder, &self.views.catalog())
+    }
+
+    /// Keeps the budgets informed of the tokens. Never returns.
+    pub async fn follow_tokens(self: Arc<Self>) {
+        let mut changes = self.views.watch(PartitionId::TOKENS);
+        loop {
+            self.budgets.set_tokens(&self.views.tokens());
+            changes.changed().await.expect("`_tokens` is never deleted");
+        }
     }
 
     /// The broker's time.

@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod budget;
 mod cache;
 mod change;
 pub mod clock;

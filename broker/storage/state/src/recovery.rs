@@ -11,6 +11,7 @@ use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{IdempotencyScope, Offset, PartitionId, RecordBatch, Timestamp};
 
 use crate::Error;
+use crate::budget::Budgets;
 use crate::commit::{CommitValidator, Keys, fingerprints};
 use crate::views::producers::Producers;
 use crate::views::quarantine::Quarantine;
@@ -22,6 +23,7 @@ use expected::expected_state_with;
 /// The recovered state.
 pub struct RecoveredState {
     pub(crate) validator: CommitValidator,
+    pub(crate) budgets: Budgets,
     pub views: DurableViews,
     /// The components that are halted because internal records are lost.
     pub quarantine: Quarantine,
@@ -37,6 +39,7 @@ pub struct RecoveredState {
 /// [`Error::Log`] if the data directory cannot be used; nothing in it was changed. [`Error::UnreadableState`].
 pub async fn recover(
     store: &dyn LogStore,
+    budgets: Budgets,
     on_fatal: OnFatal,
 ) -> Result<(OpenLog, RecoveredState), Error> {
     let objects = store.objects();
@@ -49,7 +52,7 @@ pub async fn recover(
         (snapshot, store.open(known, on_fatal).await)
     };
     let opened = opened?;
-    let state = recover_state(&*opened.log, &opened.recovered, snapshot).await?;
+    let state = recover_state(&*opened.log, &opened.recovered, snapshot, budgets).await?;
     Ok((opened, state))
 }
 
@@ -57,6 +60,7 @@ async fn recover_state(
     log: &dyn Log,
     recovered: &Recovered,
     snapshot: Option<Snapshot>,
+    budgets: Budgets,
 ) -> Result<RecoveredState, Error> {
     PartitionId::INTERNAL.iter().for_each(|partition| log.ensure_partition(*partition));
     let partitions = match snapshot {
@@ -103,7 +107,7 @@ async fn recover_state(
     .with_participants(views.transactions.read().participants.clone());
     recover_keys(log, &catalog, recovered.last_time, validator.keys()).await?;
     let read_bytes = start.read_bytes;
-    Ok(RecoveredState { validator, views, quarantine, deleted, read_bytes })
+    Ok(RecoveredState { validator, budgets, views, quarantine, deleted, read_bytes })
 }
 
 /// Adds the producers' batches after the last checkpoint. If some may be lost, forgets all producers: they

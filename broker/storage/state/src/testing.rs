@@ -16,6 +16,7 @@ use logmill_model::{
 use tokio::runtime::Builder;
 
 use crate::Error;
+use crate::budget::Budgets;
 use crate::clock::{BootId, TimeSource};
 use crate::internal::{RepairPhase, RepairRecord, ReplaysRecord};
 use crate::recovery::{RecoveredState, recover};
@@ -68,7 +69,12 @@ pub trait Disk {
 
     /// Opens the log and recovers all state from it.
     fn open_log(&self) -> Result<(OpenLog, RecoveredState), Error> {
-        wait(recover(&*self.store(), Arc::new(|_| {})))
+        self.open_log_with(Budgets::default())
+    }
+
+    /// Like [`open_log`](Self::open_log), with these budgets.
+    fn open_log_with(&self, budgets: Budgets) -> Result<(OpenLog, RecoveredState), Error> {
+        wait(recover(&*self.store(), budgets, Arc::new(|_| {})))
     }
 }
 

@@ -162,6 +162,7 @@ fn status() -> BrokerStatus {
         stalled_shards: Vec::new(),
         open_transactions: Vec::new(),
         aborted_ranges: Vec::new(),
+        budgets: Vec::new(),
         backup: None,
         topics: vec![topic()],
         deployments: Vec::new(),

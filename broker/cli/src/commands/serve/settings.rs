@@ -120,6 +120,12 @@ pub(super) struct Flags {
     /// Memory for the state of all modules; the rest is read from disk [default: 1/32 of the memory, 128MiB to 2GiB]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     state_cache_bytes: Option<u64>,
+    /// Memory for the keys of dedupe windows and for claims, at 28 bytes each [default: 1/4 of the memory]
+    #[arg(long, value_name = "B", value_parser = parse_bytes)]
+    key_memory: Option<u64>,
+    /// Memory for tracking leased, parked and delayed records [default: 1/16 of the memory, at least 512MiB]
+    #[arg(long, value_name = "B", value_parser = parse_bytes)]
+    delivery_memory: Option<u64>,
     /// Minimum changes of a module's state between two checkpoints [default: 64MiB]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     state_checkpoint_bytes: Option<u64>,

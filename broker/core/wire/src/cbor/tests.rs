@@ -354,6 +354,7 @@ fn every_response_round_trips() {
         stalled_shards: Vec::new(),
         open_transactions: Vec::new(),
         aborted_ranges: Vec::new(),
+        budgets: Vec::new(),
         panics: vec![crate::TaskPanics {
             task: "cron".into(),
             deployment: None,

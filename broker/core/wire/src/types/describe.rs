@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use derive_more::Display;
 use logmill_model::{
-    CorruptionDescription, Counts, DeploymentName, DeploymentSpec, DiskLevel, DiskUsage, Exchange,
-    LogLevel, ModuleDigest, ModuleLimits, Offset, Owner, ShardId, Timestamp, TokenName, TopicName,
-    TopicPolicy, TransactionalId, WebhookScheme, World, named_enum,
+    BudgetKind, CorruptionDescription, Counts, DeploymentName, DeploymentSpec, DiskLevel,
+    DiskUsage, Exchange, LogLevel, ModuleDigest, ModuleLimits, Offset, Owner, ShardId, Timestamp,
+    TokenName, TopicName, TopicPolicy, TransactionalId, WebhookScheme, World, named_enum,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -539,6 +539,44 @@ pub struct AbortedRangeUsage {
     pub max: u64,
 }
 
+/// The part of a broker's memory budget that a topic or deployment uses.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BudgetUsage {
+    /// The budget.
+    pub budget: BudgetKind,
+    /// The holder, such as `topic orders`.
+    pub holder: String,
+    /// The bytes that it uses.
+    pub used_bytes: u64,
+    /// The bytes by which it may still grow. That depends on the other holders.
+    pub room_bytes: u64,
+}
+
+impl BudgetUsage {
+    /// The [ratio](Self::ratio) from which the status reports a holder.
+    pub const WARNING_RATIO: f64 = 0.75;
+    /// The holders that the status lists.
+    const LISTED_MAX: usize = 10;
+
+    /// The used part of what the holder may use, from 0 to 1.
+    #[must_use]
+    pub fn ratio(&self) -> f64 {
+        self.used_bytes as f64 / (self.used_bytes + self.room_bytes).max(1) as f64
+    }
+
+    /// The largest holders among those that are near their limit.
+    pub fn highest(all: impl IntoIterator<Item = Self>) -> Vec<Self> {
+        let mut high =
+            Vec::from_iter(all.into_iter().filter(|usage| usage.ratio() >= Self::WARNING_RATIO));
+        high.sort_by_key(|usage| std::cmp::Reverse(usage.used_bytes));
+        // The shards of a broker report the same holders.
+        let mut listed = std::collections::HashSet::new();
+        high.retain(|usage| listed.insert((usage.budget, usage.holder.clone())));
+        high.truncate(Self::LISTED_MAX);
+        high
+    }
+}
+
 /// The status of the broker.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -594,6 +632,9 @@ pub struct BrokerStatus {
     /// The topics that have reached half of their limit of aborted ranges.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aborted_ranges: Vec<AbortedRangeUsage>,
+    /// The topics and deployments that are near their limit in a memory budget.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub budgets: Vec<BudgetUsage>,
     /// Number of open dead letters.
     pub open_dead_letters: u64,
     /// Topics, without the internal ones.

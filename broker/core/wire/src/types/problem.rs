@@ -1,13 +1,13 @@
 //! Derives problems from a broker's status, for `logmill status`, `logmill top` and the console.
 
 use logmill_model::{
-    CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription, DeploymentName, DiskLevel, World,
-    format_duration, named_enum,
+    BudgetKind, CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription, DeploymentName,
+    DiskLevel, World, format_duration, named_enum,
 };
 
 use crate::{
-    AbortedRangeUsage, BrokerStatus, DeploymentDescription, DeploymentStatus, ForwardingQueue,
-    LaneDescription, LaneState, OpenTransaction, TaskPanics, WaitingReplay,
+    AbortedRangeUsage, BrokerStatus, BudgetUsage, DeploymentDescription, DeploymentStatus,
+    ForwardingQueue, LaneDescription, LaneState, OpenTransaction, TaskPanics, WaitingReplay,
 };
 
 /// The timer lag from which a stream module has a problem, in milliseconds.
@@ -42,6 +42,8 @@ named_enum! {
         Clock = "clock",
         /// Time-based retention is suspended, or a topic retains too many aborted transactions.
         Retention = "retention",
+        /// A topic or deployment is near its limit in a memory budget, or has reached it.
+        Memory = "memory",
         /// No worker is polling a queue.
         NoWorker = "no worker",
         /// The watermark of a stream module cannot move, so its event-time timers do not fire. Or records
@@ -138,6 +140,7 @@ impl BrokerStatus {
         }
         problems.extend(self.open_transactions.iter().filter_map(OpenTransaction::problem));
         problems.extend(self.aborted_ranges.iter().map(AbortedRangeUsage::problem));
+        problems.extend(self.budgets.iter().map(BudgetUsage::problem));
         problems.extend(self.stalled_shards.iter().map(|(shard, reason)| {
             let text = format!(
                 "shard {shard} accepts no records until it has applied the catalog: {reason}"
@@ -184,6 +187,23 @@ impl AbortedRangeUsage {
             "topic {topic} has {count} ranges of aborted transactions in shard {shard}, and rejects new transactions at {max}; remove old records with `logmill topic alter {topic} --retention-time DURATION`, or set max.compaction.lag.ms if it is compacted"
         );
         Problem::for_broker(ProblemKind::Retention, text)
+    }
+}
+
+impl BudgetUsage {
+    fn problem(&self) -> Problem {
+        let Self { budget, holder, .. } = self;
+        let (effect, remedy) = match budget {
+            BudgetKind::Keys => ("new idempotency keys", "shorten its window"),
+            BudgetKind::Delivery => ("more waiting records", "settle those that it has"),
+        };
+        let text = format!(
+            "{holder} uses {:.0}% of its share of {budget} ({} MiB), and gets no {effect} at 100%; raise `logmill serve --{}`, or {remedy}",
+            (self.ratio() * 100.0).floor(),
+            self.used_bytes.div_ceil(1 << 20),
+            budget.as_str().replace('_', "-"),
+        );
+        Problem::for_broker(ProblemKind::Memory, text)
     }
 }
 

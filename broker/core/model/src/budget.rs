@@ -1,0 +1,13 @@
+//! The memory budgets of a broker.
+
+use crate::named_enum;
+
+named_enum! {
+    /// Memory that grows with traffic, named after the setting that limits it.
+    BudgetKind {
+        /// The idempotency keys of dedupe windows, and the claims of consumers.
+        Keys = "key_memory",
+        /// Records that are leased, parked or delayed, and the status of dead letters.
+        Delivery = "delivery_memory",
+    }
+}

@@ -1,0 +1,280 @@
+//! Budgets for the memory that grows with traffic. All shards of a process share them.
+//!
+//! **A budget limits only admission.** An [`Account`] records whatever its holder uses, so recovery on a
+//! smaller machine discards nothing. Whatever admits new work asks for the [room](Account::room) first.
+//!
+//! **No holder can exhaust a budget.** A topic or deployment may use four fifths of what the others leave. So
+//! may all those of one token together. This is the dynamic threshold of Choudhury and Hahne, "Dynamic queue
+//! length thresholds for shared-memory packet switches" (1998), with α = 4.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use logmill_catalog::{Catalog, Principal, Token};
+use logmill_model::{BudgetKind, DeploymentName, Right, TokenName, TopicName};
+use logmill_wire::BudgetUsage;
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::views::tokens::Tokens;
+
+/// A holder may use this many times the free bytes.
+const ALPHA: u64 = 4;
+
+/// The user of a part of a budget.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, derive_more::Display)]
+pub enum Holder {
+    #[display("topic {_0}")]
+    Topic(TopicName),
+    #[display("deployment {_0}")]
+    Deployment(DeploymentName),
+}
+
+/// One budget of each [kind](BudgetKind). Clones share them.
+#[derive(Debug, Clone)]
+pub struct Budgets([Arc<Mutex<Ledger>>; BudgetKind::ALL.len()]);
+
+impl Default for Budgets {
+    fn default() -> Self {
+        Self::new(Self::default_bytes)
+    }
+}
+
+impl Budgets {
+    /// Creates budgets of these sizes, in bytes.
+    pub fn new(max_bytes: impl Fn(BudgetKind) -> u64) -> Self {
+        let ledger = |kind| Ledger { max_bytes: max_bytes(kind), ..Ledger::default() };
+        Self(BudgetKind::ALL.map(|kind| Arc::new(Mutex::new(ledger(kind)))))
+    }
+
+    /// The default size of a budget, from the memory that the process may use.
+    pub fn default_bytes(kind: BudgetKind) -> u64 {
+        let memory = logmill_platform::current().memory_bytes();
+        match kind {
+            BudgetKind::Keys => memory / 4,
+            BudgetKind::Delivery => (memory / 16).max(512 << 20),
+        }
+    }
+
+    /// Opens an empty account. The accounts of one holder, such as those of its lanes, count together.
+    pub fn account(&self, kind: BudgetKind, holder: Holder, catalog: &Catalog) -> Account {
+        let topic = match &holder {
+            Holder::Topic(name) => Some(name),
+            Holder::Deployment(name) => catalog.settings(name).and_then(|spec| spec.on.first()),
+        };
+        let topic = topic.cloned();
+        Account { ledger: Arc::clone(&self.0[kind as usize]), holder, topic, bytes: 0 }
+    }
+
+    /// Updates the tokens, whose rights determine the holders that count together.
+    pub fn set_tokens(&self, tokens: &Tokens) {
+        self.0.iter().for_each(|ledger| ledger.lock().set_tokens(tokens));
+    }
+
+    /// The bytes of a budget that are in use, and its size.
+    pub fn total(&self, kind: BudgetKind) -> (u64, u64) {
+        let ledger = self.0[kind as usize].lock();
+        (ledger.used_bytes, ledger.max_bytes)
+    }
+
+    /// The usage of each holder of a budget, in no order.
+    pub fn usage(&self, kind: BudgetKind) -> Vec<BudgetUsage> {
+        let ledger = self.0[kind as usize].lock();
+        let shares = ledger.shares.iter().filter(|(_, share)| share.bytes > 0);
+        let usage = shares.map(|(holder, share)| BudgetUsage {
+            budget: kind,
+            holder: holder.to_string(),
+            used_bytes: share.bytes,
+            room_bytes: ledger.room(share),
+        });
+        usage.collect()
+    }
+}
+
+/// A part of the memory of a topic or deployment. Dropping it frees that part.
+#[derive(derive_more::Debug)]
+#[debug("Account({holder}, {bytes})")]
+pub struct Account {
+    ledger: Arc<Mutex<Ledger>>,
+    holder: Holder,
+    /// The holder, or its first source. It belongs to the tokens with a right on that topic.
+    topic: Option<TopicName>,
+    bytes: u64,
+}
+
+impl Account {
+    /// Records how many bytes it uses now, whether or not there was room for them.
+    pub fn set(&mut self, bytes: u64) {
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        if before != bytes {
+            self.open().add(&self.holder, bytes.wrapping_sub(before));
+        }
+    }
+
+    /// The bytes by which its holder may still grow.
+    pub fn room(&self) -> u64 {
+        let ledger = self.open();
+        ledger.room(&ledger.shares[&self.holder])
+    }
+
+    /// Locks the ledger, with a share for the holder.
+    fn open(&self) -> MutexGuard<'_, Ledger> {
+        let mut ledger = self.ledger.lock();
+        if !ledger.shares.contains_key(&self.holder) {
+            let mut share = Share { bytes: 0, topic: self.topic.clone(), tenants: Vec::new() };
+            let tenants = ledger.tenants.iter().filter(|(_, tenant)| tenant.owns(&share));
+            share.tenants = tenants.map(|(name, _)| name.clone()).collect();
+            ledger.shares.insert(self.holder.clone(), share);
+        }
+        ledger
+    }
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        self.set(0);
+        let shares = &mut self.ledger.lock().shares;
+        if shares.get(&self.holder).is_some_and(|share| share.bytes == 0) {
+            shares.remove(&self.holder);
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Ledger {
+    max_bytes: u64,
+    used_bytes: u64,
+    shares: HashMap<Holder, Share>,
+    tenants: HashMap<TokenName, Tenant>,
+}
+
+/// The memory of one holder.
+#[derive(Debug)]
+struct Share {
+    bytes: u64,
+    topic: Option<TopicName>,
+    /// The tenants with a right on that topic.
+    tenants: Vec<TokenName>,
+}
+
+/// A token that is restricted to some topics, and the memory of all holders on those.
+#[derive(Debug)]
+struct Tenant {
+    principal: Principal,
+    bytes: u64,
+}
+
+impl Tenant {
+    fn owns(&self, share: &Share) -> bool {
+        share.topic.as_ref().is_some_and(|topic| self.principal.sees(topic))
+    }
+}
+
+impl Ledger {
+    /// Adds a difference in two's complement.
+    fn add(&mut self, holder: &Holder, bytes: u64) {
+        let share = self.shares.get_mut(holder).expect("the account has opened it");
+        share.bytes = share.bytes.wrapping_add(bytes);
+        self.used_bytes = self.used_bytes.wrapping_add(bytes);
+        for name in &share.tenants {
+            let tenant = self.tenants.get_mut(name).expect("shares name only current tenants");
+            tenant.bytes = tenant.bytes.wrapping_add(bytes);
+        }
+    }
+
+    /// Of several tenants, the smallest counts: a token that spans tenants must not make one block the other.
+    fn room(&self, share: &Share) -> u64 {
+        let tenants = share.tenants.iter().map(|name| self.tenants[name].bytes);
+        let own = tenants.min().unwrap_or(share.bytes);
+        let free = self.max_bytes.saturating_sub(self.used_bytes);
+        free.saturating_mul(ALPHA).saturating_sub(own) / (ALPHA + 1)
+    }
+
+    fn set_tokens(&mut self, tokens: &Tokens) {
+        let outdated = self.tenants.extract_if(|name, tenant| {
+            tokens.by_name.get(name).is_none_or(|token| token.rights != *tenant.principal)
+        });
+        for (name, _) in outdated {
+            self.shares.values_mut().for_each(|share| share.tenants.retain(|own| *own != name));
+        }
+        for (name, token) in &tokens.by_name {
+            let is_everywhere = |right| token.rights.allows_everywhere(right);
+            if self.tenants.contains_key(name) || Right::DESCRIBING.into_iter().any(is_everywhere) {
+                continue;
+            }
+            let token = Token { name: name.clone(), token: Arc::clone(token) };
+            let mut tenant = Tenant { principal: Principal::Token(token), bytes: 0 };
+            for share in self.shares.values_mut() {
+                if tenant.owns(share) {
+                    share.tenants.push(name.clone());
+                    tenant.bytes += share.bytes;
+                }
+            }
+            self.tenants.insert(name.clone(), tenant);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::Rights;
+
+    use super::*;
+
+    const MAX: u64 = 1_000_000;
+
+    fn account(budgets: &Budgets, topic: &str) -> Account {
+        let holder = Holder::Topic(topic.parse().unwrap());
+        budgets.account(BudgetKind::Keys, holder, &Catalog::default())
+    }
+
+    fn filled(budgets: &Budgets, topic: &str) -> Account {
+        let mut account = account(budgets, topic);
+        account.set(account.room());
+        account
+    }
+
+    fn producers(patterns: &[&str]) -> Tokens {
+        let mut tokens = Tokens::default();
+        for (number, pattern) in patterns.iter().enumerate() {
+            let rights = Rights::new([Right::Produce], pattern.parse().unwrap());
+            let token = Token::transient(format!("t{number}").parse().unwrap(), rights);
+            tokens.by_name.insert(token.name, token.token);
+        }
+        tokens
+    }
+
+    #[test]
+    fn a_holder_gets_four_fifths_of_what_the_others_leave() {
+        let budgets = Budgets::new(|_| MAX);
+        let first = filled(&budgets, "a");
+        assert_eq!((first.bytes, first.room()), (800_000, 0));
+        assert_eq!(account(&budgets, "a").room(), 0, "its accounts count together");
+        assert_eq!(account(&budgets, "b").room(), 160_000);
+        drop(first);
+        assert_eq!(budgets.total(BudgetKind::Keys), (0, MAX));
+        assert!(budgets.0[0].lock().shares.is_empty());
+    }
+
+    #[test]
+    fn an_account_may_exceed_the_budget_and_then_nothing_has_room() {
+        let budgets = Budgets::new(|_| MAX);
+        let mut recovered = account(&budgets, "a");
+        recovered.set(3 * MAX);
+        assert_eq!((recovered.room(), account(&budgets, "b").room()), (0, 0));
+        recovered.set(MAX / 2);
+        assert_eq!(recovered.room(), 300_000);
+    }
+
+    #[test]
+    fn the_topics_of_a_token_count_together_whenever_it_was_created() {
+        let budgets = Budgets::new(|_| MAX);
+        let first = filled(&budgets, "a.0");
+        budgets.set_tokens(&producers(&["a.*", "b.*", "*.0", "*"]));
+        let more: Vec<_> =
+            (1..100).map(|number| filled(&budgets, &format!("a.{number}"))).collect();
+        assert_eq!(budgets.total(BudgetKind::Keys).0, first.bytes);
+        assert_eq!(account(&budgets, "b.0").room(), 160_000);
+        budgets.set_tokens(&Tokens::default());
+        assert_eq!(more[0].room(), 160_000);
+    }
+}
