@@ -57,7 +57,7 @@ impl Commits {
             transaction: None,
         };
         self.end = envelope.end_offset();
-        let partition = PartitionId::new(TopicId(20), 0);
+        let partition = PartitionId::new(TopicId(36), 0);
         let appends = vec![StoredBatch { partition, envelope, batch }];
         let (durable, receiver) = sync_channel(1);
         let begin = Instant::now();

@@ -154,7 +154,7 @@ crate::internal_topics!(ids);
 
 impl TopicId {
     /// The first id of a user's topic.
-    pub const FIRST_USER: u64 = 16;
+    pub const FIRST_USER: u64 = 32;
 
     /// Whether this is one of the broker's internal topics.
     pub fn is_internal(self) -> bool {

@@ -45,7 +45,7 @@ pub fn stored_batch(base_offset: Offset, batch: RecordBatch) -> StoredBatch {
         hops: 0,
         transaction: None,
     };
-    StoredBatch { partition: PartitionId::new(TopicId(16), 0), envelope, batch }
+    StoredBatch { partition: PartitionId::new(TopicId(32), 0), envelope, batch }
 }
 
 /// The record in `_replays` of a repair with two pages. The offset of the first is also its ID.

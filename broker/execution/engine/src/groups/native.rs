@@ -345,11 +345,11 @@ mod tests {
     use super::*;
 
     fn topics(count: u32) -> Topics {
-        Topics::from([(TopicId(17), count)])
+        Topics::from([(TopicId(33), count)])
     }
 
     fn partitions(count: u32) -> BTreeSet<PartitionId> {
-        (0..count).map(|index| PartitionId::new(TopicId(17), index)).collect()
+        (0..count).map(|index| PartitionId::new(TopicId(33), index)).collect()
     }
 
     /// Polls until nothing changes, as clients do: each stops what it may no longer read.

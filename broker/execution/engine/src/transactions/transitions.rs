@@ -263,7 +263,7 @@ mod tests {
     fn delayed_requests_do_not_reopen_a_transaction_or_end_the_next() {
         let first = reference(&"t".parse().unwrap(), &open());
         let second = TransactionRef { number: 2, ..first.clone() };
-        let partitions = || BTreeSet::from([PartitionId::new(TopicId(16), 0)]);
+        let partitions = || BTreeSet::from([PartitionId::new(TopicId(32), 0)]);
         let ended = leave(None, &first, Abort, NOW).unwrap();
         assert_eq!(
             join(Some(&ended), &first, partitions(), NOW),

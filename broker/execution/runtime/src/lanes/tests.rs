@@ -56,9 +56,9 @@ use crate::modules::log::ModuleLog;
 use crate::modules::outputs::Grants;
 use crate::modules::workers::Workers;
 
-const SOURCE: PartitionId = PartitionId::new(TopicId(16), 0);
-const OUT: PartitionId = PartitionId::new(TopicId(17), 0);
-const DEAD: PartitionId = PartitionId::new(TopicId(18), 0);
+const SOURCE: PartitionId = PartitionId::new(TopicId(32), 0);
+const OUT: PartitionId = PartitionId::new(TopicId(33), 0);
+const DEAD: PartitionId = PartitionId::new(TopicId(34), 0);
 const LANE: LaneId = LaneId { deployment: DeploymentId(3), source: SOURCE };
 const MAX_ATTEMPTS: u32 = 3;
 /// Small, so that lanes run ahead of their commits.

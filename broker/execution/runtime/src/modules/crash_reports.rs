@@ -65,7 +65,7 @@ mod tests {
     async fn the_next_owner_gets_a_crash_report_once() {
         let data = tempfile::tempdir().unwrap();
         let objects = MemoryObjects::default();
-        let source = PartitionId::new(TopicId(20), 3);
+        let source = PartitionId::new(TopicId(36), 3);
         let lane = LaneId { deployment: DeploymentId(7), source };
         let ranges = InFlightRanges { new: Offset(5)..Offset(9), ..InFlightRanges::default() };
         crashed_with(data.path(), lane, &ranges);

@@ -670,7 +670,7 @@ mod tests {
     #[test]
     fn records_with_different_hops_go_to_separate_batches_in_order() {
         let mut catalog = Catalog::default();
-        let topic = TopicRecord::new(TopicId(16), 1, Timestamp(0));
+        let topic = TopicRecord::new(TopicId(32), 1, Timestamp(0));
         let name: TopicName = "t".parse().unwrap();
         catalog.apply(&CatalogRecord::Topic(name.clone(), Some(topic)));
         let mut accumulator = BatchAccumulator::default();
@@ -688,7 +688,7 @@ mod tests {
     #[test]
     fn a_full_batch_is_followed_by_another_in_the_same_partition() {
         let mut catalog = Catalog::default();
-        let topic = TopicRecord::new(TopicId(16), 1, Timestamp(0));
+        let topic = TopicRecord::new(TopicId(32), 1, Timestamp(0));
         let name: TopicName = "t".parse().unwrap();
         catalog.apply(&CatalogRecord::Topic(name.clone(), Some(topic)));
         let record = Record { value: Some(vec![0; 900_000].into()), ..Record::default() };

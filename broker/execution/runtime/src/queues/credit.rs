@@ -69,7 +69,7 @@ mod tests {
 
     use super::*;
 
-    const PARTITION: PartitionId = PartitionId::new(TopicId(17), 0);
+    const PARTITION: PartitionId = PartitionId::new(TopicId(33), 0);
 
     fn ends(end: u32) -> PartitionEnds {
         [(PARTITION, Offset(end.into()))].into()

@@ -27,7 +27,7 @@ use crate::log::{Ends, stored};
 /// The duration of a PUT or a GET.
 pub(crate) const LATENCY: Duration = Duration::from_millis(5);
 /// The only partition that is compacted by key.
-pub(crate) const COMPACTED: PartitionId = PartitionId::new(TopicId(17), 0);
+pub(crate) const COMPACTED: PartitionId = PartitionId::new(TopicId(33), 0);
 
 /// Advances the paused clock, which takes no real time. Unlike `tokio::time::advance`, this runs
 /// the background tasks at each of their timers on the way.

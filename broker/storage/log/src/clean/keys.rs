@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     fn partition(index: u32) -> PartitionId {
-        PartitionId::new(TopicId(16), index)
+        PartitionId::new(TopicId(32), index)
     }
 
     #[test]

@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn the_least_recently_used_points_are_dropped_and_the_size_stays_limited() {
-        let partition = PartitionId::new(TopicId(16), 0);
+        let partition = PartitionId::new(TopicId(32), 0);
         let ten = OVERHEAD_BYTES + 240;
         let cache = IndexCache::new(3 * ten);
         for file in 0..3 {

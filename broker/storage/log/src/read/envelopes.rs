@@ -98,7 +98,7 @@ mod tests {
                 hops: 0,
                 transaction: None,
             };
-            let partition = PartitionId::new(TopicId(16), index);
+            let partition = PartitionId::new(TopicId(32), index);
             StoredBatch { partition, envelope, batch: batch.clone() }
         };
         NewEntry { csn, time: Timestamp(csn.0), appends: (0..3).map(append).collect() }

@@ -22,7 +22,7 @@ use logmill_model::{
 pub(crate) const SEGMENTS: PartitionId = PartitionId::SEGMENTS;
 
 pub(crate) fn partition(index: u32) -> PartitionId {
-    PartitionId::new(TopicId(16), index)
+    PartitionId::new(TopicId(32), index)
 }
 
 /// Small files and no memory, so that every read comes from a file.

@@ -46,7 +46,7 @@ pub(crate) fn wait_until(happened: impl Fn() -> bool) {
 }
 
 pub(crate) fn partition(index: u32) -> PartitionId {
-    PartitionId::new(TopicId(16), index)
+    PartitionId::new(TopicId(32), index)
 }
 
 pub(crate) fn partitions() -> impl Iterator<Item = PartitionId> {

@@ -12,9 +12,9 @@ use crate::internal::{CursorsRecord, RecordPosition};
 use crate::views::cursors::{Cursors, revision_precondition};
 
 const LANE: LaneId =
-    LaneId { deployment: DeploymentId(7), source: PartitionId::new(TopicId(17), 0) };
+    LaneId { deployment: DeploymentId(7), source: PartitionId::new(TopicId(33), 0) };
 const POSITION: RecordPosition =
-    RecordPosition { partition: PartitionId::new(TopicId(20), 0), offset: Offset(7) };
+    RecordPosition { partition: PartitionId::new(TopicId(36), 0), offset: Offset(7) };
 const MAX_ATTEMPTS: u32 = 3;
 const BACKOFF_MS: u64 = 50;
 /// Later than any failure.

@@ -73,7 +73,7 @@ fn cursor(lane: LaneId, revision: u64) -> Record {
 
 #[test]
 fn state_is_recovered_from_more_records_than_one_read_returns() {
-    let partition = PartitionId::new(TopicId(16), 1);
+    let partition = PartitionId::new(TopicId(32), 1);
     let lane = |n| LaneId { deployment: DeploymentId(n), source: partition };
     let cursors = |revision| (0..500).map(move |n| cursor(lane(n), revision)).collect::<Vec<_>>();
     let batches: Vec<Commit> =
@@ -105,7 +105,7 @@ fn state_is_recovered_from_more_records_than_one_read_returns() {
 
 #[test]
 fn a_recovered_validator_decides_like_the_original() {
-    let partition = |index| PartitionId::new(TopicId(16), index);
+    let partition = |index| PartitionId::new(TopicId(32), index);
     let lane = LaneId { deployment: DeploymentId(3), source: partition(0) };
     let cursors = |revision| {
         let revision_precondition = Precondition::Revision {
@@ -129,7 +129,7 @@ fn a_recovered_validator_decides_like_the_original() {
 
 #[test]
 fn the_end_of_a_partition_is_recovered_from_its_start_alone() {
-    let partition = PartitionId::new(TopicId(16), 1);
+    let partition = PartitionId::new(TopicId(32), 1);
     let start = |offset| {
         let start = Some(StartRecord::at(Offset(offset)));
         to(PartitionId::SEGMENTS, &[SegmentsRecord::Start(partition, start).encode()])
@@ -183,7 +183,7 @@ fn an_unreadable_internal_record_fails_startup_with_its_offset() {
 /// The second cursor record of one lane is lost; the other lanes lose none.
 #[test]
 fn only_a_lane_with_a_lost_cursor_record_is_reported_as_such() {
-    let lane = |n| LaneId { deployment: DeploymentId(n), source: PartitionId::new(TopicId(16), 0) };
+    let lane = |n| LaneId { deployment: DeploymentId(n), source: PartitionId::new(TopicId(32), 0) };
     let cursors = |records: &[Record]| to(PartitionId::CURSORS, records);
     let commits = [
         cursors(&[cursor(lane(7), 1), cursor(lane(8), 1)]),

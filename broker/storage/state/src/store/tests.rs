@@ -25,7 +25,7 @@ use crate::testing::{Disk as _, MockClock};
 const DEPLOYMENT: DeploymentId = DeploymentId(0);
 const STATE: PartitionId = PartitionId::new(TopicId::STATE, 0);
 const LANES: [PartitionId; 2] =
-    [PartitionId::new(TopicId(16), 0), PartitionId::new(TopicId(16), 1)];
+    [PartitionId::new(TopicId(32), 0), PartitionId::new(TopicId(32), 1)];
 const ALL: KeyRange<'static> = (Unbounded, Unbounded);
 
 /// The logged keys of a lane.

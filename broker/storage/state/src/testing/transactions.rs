@@ -12,7 +12,7 @@ use crate::internal::{
 use crate::{Append, Commit};
 
 pub(crate) fn partition(index: u32) -> PartitionId {
-    PartitionId::new(TopicId(16), index)
+    PartitionId::new(TopicId(32), index)
 }
 
 pub(crate) fn producer(id: u64) -> ProducerIdentity {

@@ -357,7 +357,7 @@ mod tests {
     use super::*;
 
     const LANE: LaneId =
-        LaneId { deployment: DeploymentId(7), source: PartitionId::new(TopicId(17), 0) };
+        LaneId { deployment: DeploymentId(7), source: PartitionId::new(TopicId(33), 0) };
 
     fn parked_record(offset: u64) -> CursorsRecord {
         CursorsRecord::Parked(LANE, Offset(offset), Some(ParkedRecord::new(1, 2)))

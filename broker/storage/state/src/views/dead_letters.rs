@@ -165,7 +165,7 @@ mod tests {
 
     use super::*;
 
-    const DEAD: PartitionId = PartitionId::new(TopicId(20), 0);
+    const DEAD: PartitionId = PartitionId::new(TopicId(36), 0);
 
     fn position(offset: u64) -> RecordPosition {
         RecordPosition { partition: DEAD, offset: Offset(offset) }
@@ -212,7 +212,7 @@ mod tests {
         {
             assert_eq!(dead_letters.marked(DEAD, Offset(from), Offset(to)), count, "{from} {to}");
         }
-        let other = PartitionId::new(TopicId(20), 1);
+        let other = PartitionId::new(TopicId(36), 1);
         assert_eq!(dead_letters.marked(other, Offset(0), Offset(10_000)), 0);
     }
 

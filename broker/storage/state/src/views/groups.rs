@@ -123,7 +123,7 @@ mod tests {
         let mut groups = Groups::default();
         let name = "g".parse::<GroupName>().unwrap();
         let at = AppendPoint { offset: Offset(0), time: Timestamp(0) };
-        let record = |reader| GroupsRecord::Reader(name.clone(), TopicId(17), reader);
+        let record = |reader| GroupsRecord::Reader(name.clone(), TopicId(33), reader);
         groups.fold(at, record(Some(ReaderRecord { joined_ts: Timestamp(1) })));
         let idle = |now| groups.idle(Timestamp(now), 10).count();
         assert_eq!((idle(11), idle(12)), (0, 1));
@@ -154,7 +154,7 @@ mod tests {
         assert_eq!(groups.committed(&name, partition(17)), Some(&committed));
         let idle = |now| groups.idle(Timestamp(now), 10).count();
         assert_eq!((idle(11), idle(12)), (0, 1));
-        let exists = |id: PartitionId| (id.topic == TopicId(18)).then_some(Offset::ZERO);
+        let exists = |id: PartitionId| (id.topic == TopicId(34)).then_some(Offset::ZERO);
         let expired = groups.expired(&exists);
         assert_eq!(expired, [GroupsRecord::Offset(name.clone(), partition(17), None).encode()]);
         for topic in [17, 18] {

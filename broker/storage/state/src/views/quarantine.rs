@@ -120,7 +120,7 @@ mod tests {
     use logmill_catalog::Catalog;
 
     fn lane(index: u32) -> LaneId {
-        LaneId { deployment: DeploymentId(7), source: PartitionId::new(TopicId(17), index) }
+        LaneId { deployment: DeploymentId(7), source: PartitionId::new(TopicId(33), index) }
     }
 
     /// The quarantine after a loss in one topic. The newest record of lane 0 is before the loss.

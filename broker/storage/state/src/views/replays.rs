@@ -226,7 +226,7 @@ mod tests {
     use super::*;
     use crate::internal::{RecordedOrder, ReplayRange, ReplayedVersion, VersionRecord};
 
-    const SOURCE: PartitionId = PartitionId::new(TopicId(16), 0);
+    const SOURCE: PartitionId = PartitionId::new(TopicId(32), 0);
 
     fn replay(state: ReplayState, mode: ReplayMode) -> ReplayRecord {
         let name: logmill_model::DeploymentName = "m".parse().unwrap();

@@ -191,7 +191,7 @@ mod tests {
     fn lane(index: u32, stored: Vec<(Vec<u8>, Bytes)>) -> QueriedLane {
         let state = LaneState::in_memory();
         state.restore(stored.into_iter().map(|(key, value)| (key.into(), Some(value)))).unwrap();
-        let source = PartitionId::new(TopicId(20), index);
+        let source = PartitionId::new(TopicId(36), index);
         QueriedLane { label: StateLane::Stream { lane: index }, source, state }
     }
 
@@ -204,7 +204,7 @@ mod tests {
             entry(b"a\0", "n", None),
             entry(b"b", "n", None),
             (b"a".to_vec(), "plain".into()),
-            (StateKey::row(TopicId(21), b"a"), "row".into()),
+            (StateKey::row(TopicId(37), b"a"), "row".into()),
         ];
         [lane(0, first), lane(1, vec![entry(b"ab", "n", None), entry(b"\xff", "", None)])]
     }
@@ -259,14 +259,14 @@ mod tests {
     fn no_request_reaches_rows_or_the_index() {
         assert_eq!(listed(&all()).len(), 7);
         assert_eq!(listed(&StateRequest { unkeyed: true, ..all() }), ["0 a -"]);
-        let row = StateKey::row(TopicId(21), b"a");
+        let row = StateKey::row(TopicId(37), b"a");
         for request in
             [with_key(&row), with_prefix(b"\xf8"), with_prefix(b"\xf9"), with_prefix(b"\xfa")]
         {
             assert!(listed(&StateRequest { unkeyed: true, ..request }).is_empty());
         }
         let forged = |key: &'static [u8]| {
-            let source = PartitionId::new(TopicId(20), 0);
+            let source = PartitionId::new(TopicId(36), 0);
             let after = Some(PagePosition { source, key: key.into() }.encode());
             listed(&StateRequest { after, ..with_key(b"b") })
         };

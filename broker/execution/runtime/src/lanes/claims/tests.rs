@@ -19,11 +19,11 @@ fn claims(room: usize) -> Arc<Claims> {
 
 /// The keys held by the lane on this partition: none yet.
 fn lane(claims: &Arc<Claims>, index: u32) -> HeldKeys {
-    HeldKeys::none(Arc::clone(claims), PartitionId::new(TopicId(17), index))
+    HeldKeys::none(Arc::clone(claims), PartitionId::new(TopicId(33), index))
 }
 
 fn first_lane_at(offset: u64) -> RecordPosition {
-    RecordPosition { partition: PartitionId::new(TopicId(17), 0), offset: Offset(offset) }
+    RecordPosition { partition: PartitionId::new(TopicId(33), 0), offset: Offset(offset) }
 }
 
 fn try_claim(keys: &mut HeldKeys, key: &'static str, offset: u64, now: Timestamp) -> ClaimLookup {
@@ -92,7 +92,7 @@ fn no_key_can_be_claimed_at_the_limit_until_old_claims_expire() {
 #[tokio::test]
 async fn a_lane_stops_waiting_for_a_key_when_its_holder_commits_or_fails() {
     let claims = claims(10);
-    let source = PartitionId::new(TopicId(17), 1);
+    let source = PartitionId::new(TopicId(33), 1);
     let waits = |key: Fingerprint| {
         let claims = Arc::clone(&claims);
         tokio::spawn(async move { claims.wait_until_free(key, source).await })

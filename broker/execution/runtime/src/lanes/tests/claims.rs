@@ -13,7 +13,7 @@ use super::*;
 use crate::lanes::claims::Claims;
 
 const OTHER: LaneId =
-    LaneId { deployment: LANE.deployment, source: PartitionId::new(TopicId(19), 0) };
+    LaneId { deployment: LANE.deployment, source: PartitionId::new(TopicId(35), 0) };
 const INPUTS: u64 = 60;
 const WINDOW_MS: u64 = 60_000;
 

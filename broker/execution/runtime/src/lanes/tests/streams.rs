@@ -5,8 +5,8 @@ use logmill_state::seed::mix;
 
 use super::*;
 
-const MORE: PartitionId = PartitionId::new(TopicId(19), 0);
-const HOME: PartitionId = PartitionId::new(TopicId(20), 0);
+const MORE: PartitionId = PartitionId::new(TopicId(35), 0);
+const HOME: PartitionId = PartitionId::new(TopicId(36), 0);
 const RECORDS: u64 = 120;
 /// Closes all windows.
 const END_MS: u64 = 1_000_000;

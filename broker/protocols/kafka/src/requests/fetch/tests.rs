@@ -34,7 +34,7 @@ fn chunk(counts: &[usize], end: u64) -> PartitionChunk {
             hops: 0,
             transaction: None,
         };
-        StoredBatch { partition: PartitionId::new(TopicId(16), 0), envelope, batch }
+        StoredBatch { partition: PartitionId::new(TopicId(32), 0), envelope, batch }
     });
     let end = Offset(end);
     PartitionChunk { batches: batches.collect(), start: Offset(0), end, stable_end: end }

@@ -7,7 +7,7 @@ use crate::files::{IndexBuilder, Seal};
 use crate::format::{FileHeader, FileKind, Salt};
 use crate::read::span::IndexEntries;
 
-const PARTITION: PartitionId = PartitionId::new(TopicId(16), 0);
+const PARTITION: PartitionId = PartitionId::new(TopicId(32), 0);
 
 fn file(id: u64) -> Arc<LogFile> {
     let header = FileHeader {

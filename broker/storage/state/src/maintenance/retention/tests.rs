@@ -18,7 +18,7 @@ use crate::testing::{Disk as _, MockClock, wait};
 use crate::views::cursors::LaneCursor;
 use crate::{Append, Commit};
 
-const TOPIC: TopicId = TopicId(16);
+const TOPIC: TopicId = TopicId(32);
 const PARTITION: PartitionId = PartitionId::new(TOPIC, 0);
 /// How far a partition may exceed its size limit: retention removes parts of a file, not single batches.
 const SLACK_BYTES: u64 = 128 << 10;
@@ -490,7 +490,7 @@ async fn timers_are_kept_as_long_as_an_older_source_record() {
     let bench = Bench::open(&FaultyStorage::new(), &mock_clock);
     bench.set(TopicPolicy { retention_time_ms: Some(10_000), ..TopicPolicy::default() }).await;
     let name: DeploymentName = "s".parse().unwrap();
-    let timers = PartitionId::new(TopicId(17), 0);
+    let timers = PartitionId::new(TopicId(33), 0);
     let topic = CatalogRecord::Topic(
         name.timers_topic(),
         Some(TopicRecord::new(timers.topic, 1, Timestamp(0))),

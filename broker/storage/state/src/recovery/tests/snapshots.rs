@@ -11,7 +11,7 @@ use crate::views::snapshot::{capture, write};
 const LANES: u64 = 50;
 
 fn lane(n: u64) -> LaneId {
-    LaneId { deployment: DeploymentId(n), source: PartitionId::new(TopicId(16), 0) }
+    LaneId { deployment: DeploymentId(n), source: PartitionId::new(TopicId(32), 0) }
 }
 
 fn cursors(revision: u64) -> Commit {
@@ -83,7 +83,7 @@ fn a_start_from_a_snapshot_reads_only_later_entries_and_recovers_the_same_state(
     append(&storage, later);
     let (with, read_bytes) = state(&storage);
     assert_eq!((&with, read_bytes), (&without_snapshot(&storage), bytes));
-    assert!(with.contains("revision: 40") && !with.contains("t16"), "{with}");
+    assert!(with.contains("revision: 40") && !with.contains("t32"), "{with}");
 }
 
 #[test]

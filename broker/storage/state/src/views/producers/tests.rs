@@ -11,7 +11,7 @@ use crate::internal::ProducersRecord;
 const DAY: u64 = 24 * 3600 * 1000;
 
 fn partition(index: u32) -> PartitionId {
-    PartitionId::new(TopicId(16), index)
+    PartitionId::new(TopicId(32), index)
 }
 
 fn stamp(id: u64, epoch: u32, first_sequence: u64) -> ProducerStamp {
