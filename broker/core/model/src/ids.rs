@@ -192,6 +192,12 @@ impl PartitionId {
         self.topic.0.checked_sub(TopicId::FIRST_USER).map(Offset)
     }
 
+    /// The partition of `_keys` that belongs to a topic; None for an internal one. Like that of a deployment, it
+    /// is numbered by the offset in `_catalog` that created its owner.
+    pub fn keys_of_topic(topic: TopicId) -> Option<Self> {
+        Self::keys_of(DeploymentId(topic.0.checked_sub(TopicId::FIRST_USER)?))
+    }
+
     /// Partition `index` of `topic`.
     pub const fn new(topic: TopicId, index: u32) -> Self {
         Self { topic, index }

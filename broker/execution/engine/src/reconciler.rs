@@ -90,9 +90,6 @@ impl Reconciler {
         let result = self.db.catch_panic("change", names.first(), change).await;
         for name in names {
             let after = self.db.views.catalog().deployment(name).cloned();
-            if let Some(running) = self.supervisor.get(name).filter(|_| result.is_err()) {
-                running.forget_claims();
-            }
             match (before.deployment(name), after) {
                 (Some(old), new) if new.as_ref().is_none_or(|new| new.id != old.id) => {
                     self.supervisor.remove(name);

@@ -3,14 +3,17 @@
 use std::time::Duration;
 
 use logmill_engine::clock::Clock;
-use logmill_engine::{Ack, CatalogError, Engine, Error, Options, Produce, StateError, Subscribe};
+use logmill_engine::{
+    Ack, Budgets, CatalogError, Engine, Error, Options, Produce, StateError, Subscribe,
+};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
     Compression, DeploymentPatch, DuplicateRecord, Header, Offset, OutputGrant, ProducerIdentity,
     ProducerStamp, Record, RecordBatch, RecordConditions, StartPosition, TopicName, TopicPolicy,
 };
+use logmill_state::Rejection;
 use logmill_state::testing::MockClock;
-use logmill_wire::DeployRequest;
+use logmill_wire::{DeployRequest, ProblemKind};
 use tempfile::TempDir;
 
 use crate::harness::changes::Changes;
@@ -19,9 +22,19 @@ use crate::harness::{options, topic};
 const WINDOW_MS: u64 = 60_000;
 
 async fn open(storage: &FaultyStorage, modules: &TempDir, mock_clock: &MockClock) -> Engine {
+    open_with(storage, modules, mock_clock, Budgets::default()).await
+}
+
+async fn open_with(
+    storage: &FaultyStorage,
+    modules: &TempDir,
+    mock_clock: &MockClock,
+    budgets: Budgets,
+) -> Engine {
     let clock = Clock::new(Box::new(mock_clock.clone()));
     let retention_interval = Duration::from_secs(3600);
-    let options = Options { clock, retention_interval, ..options(storage, modules.path()) };
+    let options =
+        Options { clock, retention_interval, budgets, ..options(storage, modules.path()) };
     Engine::open(options).await.unwrap()
 }
 
@@ -235,4 +248,83 @@ async fn a_topic_without_a_dedupe_window_stores_duplicates() {
     let rejected = engine.topics().create(&"u".parse().unwrap(), 1, compact).await;
     assert!(matches!(rejected, Err(Error::Catalog(CatalogError::Invalid(_)))), "{rejected:?}");
     engine.shutdown().await.unwrap();
+}
+
+/// Sends the keys with these numbers, and returns how many of them were duplicates.
+async fn send_numbers(
+    engine: &Engine,
+    topic: &TopicName,
+    numbers: std::ops::Range<u32>,
+) -> Result<usize, Error> {
+    let keys: Vec<String> = numbers.map(|number| format!("key-{number}")).collect();
+    let batch = batch(&Vec::from_iter(keys.iter().map(String::as_str)));
+    Ok(engine.topics().produce(topic, 0, batch).await?.await?.duplicates.len())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_window_rejects_only_its_own_new_keys_and_a_smaller_budget_forgets_none() {
+    let storage = FaultyStorage::new();
+    let modules = tempfile::tempdir().unwrap();
+    let mock_clock = MockClock::new();
+    let engine = open_with(&storage, &modules, &mock_clock, Budgets::new(|_| 35_000)).await;
+    create(&engine).await;
+    let other: TopicName = "other".parse().unwrap();
+    let policy = TopicPolicy { dedupe_window_ms: Some(WINDOW_MS), ..TopicPolicy::default() };
+    engine.topics().create(&other, 1, policy).await.unwrap();
+    let is_full =
+        |result| matches!(result, Err(Error::State(StateError::Rejected(Rejection::TooManyKeys))));
+
+    send_numbers(&engine, &topic(), 0..700).await.unwrap();
+    assert_eq!(engine.status().await.problems(), []);
+    send_numbers(&engine, &topic(), 700..990).await.unwrap();
+    let problems = engine.status().await.problems();
+    assert_eq!(Vec::from_iter(problems.iter().map(|problem| problem.kind)), [ProblemKind::Memory]);
+    for part in [&format!("topic {}", topic()), "99%", "--key-memory"] {
+        assert!(problems[0].text.contains(part), "{problems:?}");
+    }
+    assert!(is_full(send_numbers(&engine, &topic(), 990..1010).await));
+    assert_eq!(send_numbers(&engine, &other, 0..100).await.unwrap(), 0);
+    drop(engine);
+
+    storage.power_cut(1);
+    let engine = open_with(&storage, &modules, &mock_clock, Budgets::new(|_| 2000)).await;
+    assert_eq!(send_numbers(&engine, &topic(), 0..990).await.unwrap(), 990);
+    assert!(is_full(send_numbers(&engine, &topic(), 990..991).await));
+    assert!(send(&engine, 0, &[""]).await.duplicates.is_empty(), "it has no key");
+    mock_clock.advance(WINDOW_MS);
+    // Each window frees its expired keys when it gets new ones, or at the next retention pass.
+    drop(send_numbers(&engine, &other, 0..1).await);
+    assert_eq!(send_numbers(&engine, &topic(), 980..1000).await.unwrap(), 0);
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_outlive_their_records_whether_or_not_a_page_was_due() {
+    for count in [3, 20_000] {
+        let storage = FaultyStorage::new();
+        let modules = tempfile::tempdir().unwrap();
+        let mock_clock = MockClock::new();
+        let engine = open(&storage, &modules, &mock_clock).await;
+        create(&engine).await;
+        for first in (0..count).step_by(1000) {
+            send_numbers(&engine, &topic(), first..count.min(first + 1000)).await.unwrap();
+        }
+        mock_clock.advance(2000);
+        engine.topics().delete_records(&topic(), 0, None).await.unwrap();
+        send_numbers(&engine, &topic(), count..count + 5).await.unwrap();
+        drop(engine);
+        storage.power_cut(count.into());
+        let engine = open(&storage, &modules, &mock_clock).await;
+        for first in (0..count + 5).step_by(1000) {
+            let numbers = first..(count + 5).min(first + 1000);
+            assert_eq!(
+                send_numbers(&engine, &topic(), numbers.clone()).await.unwrap(),
+                numbers.len()
+            );
+        }
+        assert_eq!(send(&engine, 0, &["key-2"]).await.duplicates, [duplicate(0, 0, 2)]);
+        mock_clock.advance(WINDOW_MS - 2000);
+        assert_eq!(send_numbers(&engine, &topic(), count - 3..count + 5).await.unwrap(), 5);
+        engine.shutdown().await.unwrap();
+    }
 }

@@ -135,7 +135,7 @@ impl Lane {
             changes,
             observed_ts: Timestamp::ZERO,
             arrived: if context.transit.is_some() { Arrived::default() } else { Arrived::ALL },
-            store: LaneStore::new(db, &context.deployment_store, *id, context.window_ms),
+            store: LaneStore::new(db, &context.deployment_store, *id),
             instance: Arc::default(),
             read_ahead: HashMap::new(),
             unsent: None,
@@ -335,15 +335,12 @@ impl Lane {
         if let Some(why) = self.drivers.describe_limit().or(held) {
             self.home().status.report(Some(why.into()));
         }
-        let db = Arc::clone(&self.db);
-        let claims = Arc::clone(&self.store.claims);
         let timer = self.next_due().into_iter().chain(self.next_check()).min();
         let arrivals = self.wait_for_arrivals();
         let tables = self.wait_for_tables();
         let mut changes = std::mem::take(&mut self.changes);
         let own = async {
             tokio::select! {
-                () = claim_wait::expire_later(&claims, &db) => {}
                 () = arrivals => {}
                 () = tables => {}
                 () = changes.wait() => {}

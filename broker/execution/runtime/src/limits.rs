@@ -132,16 +132,8 @@ pub const WATERMARK_DELAY: Duration = Duration::from_millis(100);
 pub const TABLE_DELAY: Duration = Duration::from_secs(1);
 /// The least step in which an idle lane commits its watermark for lanes that wait for it, in milliseconds.
 pub(crate) const IDLE_WATERMARK_STEP_MS: u64 = 1000;
-/// Keys that a deployment may have claimed within its window, with those of records in flight: 236 MB.
-pub(crate) const CLAIMS_MAX: usize = 10_800_000;
 /// Keys that one call may claim, in bytes, with 64 for each.
 pub const CLAIMS_CALL_BYTES_MAX: usize = 1 << 20;
-/// Claims read from disk per record, to report the holder of a key to the module.
-pub(crate) const CLAIMS_READ_MAX: usize = 16 << 10;
-/// Claims that expire at once.
-pub const EXPIRE_MAX: usize = 4096;
-/// How often an idle lane removes expired claims.
-pub(crate) const EXPIRE_EVERY: Duration = Duration::from_secs(60);
 /// Requests that may wait for one deployment to process a record.
 pub(crate) const STATE_WAITERS_MAX: usize = 1024;
 

@@ -19,9 +19,9 @@ use std::sync::Arc;
 
 use logmill_model::limits::{BATCH_BYTES_MAX, SHARED_BATCH_BYTES_MAX};
 use logmill_model::{DuplicateRecord, PlainBatch, RecordBatch, RecordIndex};
-use logmill_state::commit::fingerprints;
 use logmill_state::database::Database;
 use logmill_state::delivery::RecordWrite;
+use logmill_state::fingerprints;
 use logmill_state::{Append, Rejection};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::OwnedSemaphorePermit;

@@ -195,12 +195,11 @@ impl Supervisor {
         }
     }
 
-    /// Restarts a deployment's lanes so that they reload their claims. The caller holds its lock.
+    /// Restarts a deployment's lanes so that they read the clock again. The caller holds its lock.
     pub async fn restart(&self, name: &DeploymentName) {
         let Some(deployment) = self.get(name) else { return };
         if let ModuleStatus::Ready(_) = deployment.module_status() {
             deployment.stop_lanes().await;
-            deployment.forget_claims();
             self.activate(name).await;
         }
     }
@@ -235,10 +234,6 @@ impl Supervisor {
         }
         if !self.db.peers.is_current() {
             return deployment.set_module_status(ModuleStatus::Compiling);
-        }
-        // Also if no lane starts: replays and rebuilds of a paused deployment use its claims.
-        if let Some(consumer) = version.settings.consumer() {
-            deployment.deployment_store(record.id).set_window(consumer.idempotency_window_ms);
         }
         let launcher = Launcher::new(self, &deployment, &record, &version);
         let Some(digest) = version.digest else {

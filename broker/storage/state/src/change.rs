@@ -212,11 +212,11 @@ pub enum Rejection {
         /// The existing records, each with the index of its append.
         duplicates: Vec<(usize, DuplicateRecord)>,
     },
-    /// The idempotency keys within their windows have reached their limit.
+    /// A dedupe window has reached its share of the [budget](crate::budget).
     #[error(
-        "too many idempotency keys within the dedupe windows of partition {0}'s topic and others; try again later, or shorten the dedupe-window"
+        "the dedupe window has no memory for more idempotency keys; try again when some have expired, or ask an operator to raise key_memory (see `logmill status`)"
     )]
-    TooManyKeys(PartitionId),
+    TooManyKeys,
     /// The append is a duplicate of one so old that its offset is no longer known.
     #[error(
         "batch {sequence} of producer {producer} was already appended to {partition}, before its last {known} batches there; its offset is no longer known",

@@ -10,7 +10,6 @@
 
 mod capacity;
 mod duplicates;
-pub mod fingerprints;
 mod handle;
 mod keys;
 mod proposal;
@@ -37,12 +36,12 @@ use crate::{Commit, Committed, Outcome, Rejection};
 
 pub use capacity::is_backlogged;
 pub use handle::CommitHandle;
-pub use keys::Keys;
 pub use proposal::Proposal;
 pub use validator::{CommitValidator, Sequenced};
 
 use crate::Error;
 use crate::clock::Clock;
+use crate::keys::KeyWindow;
 use crate::limits::{
     CHECKPOINT_LOG_BYTES, CHECKPOINT_PART, MODULES_BYTES_MAX, PROPOSALS_BYTES_MAX,
 };
@@ -240,6 +239,7 @@ impl CommitOrder {
         if let Some(id) = self.validator.unknown_kafka_producer(&proposal.commit, &self.clock) {
             self.register(Registrant::Forgotten(id), CommitHandle::new().0);
         }
+        self.save_keys(self.validator.windows_before(&proposal));
         let depends_on = self.validator.last_csn();
         let validated = match self.check_space(&proposal.commit) {
             Ok(()) => self.validator.validate(proposal, self.clock.now()),
@@ -251,7 +251,11 @@ impl CommitOrder {
         };
         let is_sequenced = validated.is_ok();
         match validated {
-            Ok(sequenced) => self.append(sequenced, reply, Some(permit)),
+            Ok(sequenced) => {
+                let due = self.validator.windows_after(&sequenced.entry);
+                self.append(sequenced, reply, Some(permit));
+                self.save_keys(due);
+            }
             // Not held: it depends on no entry, and earlier entries may be waiting for space
             // themselves.
             Err(Rejection::DiskFull) => drop(reply.send(Outcome::Rejected(Rejection::DiskFull))),
@@ -262,6 +266,16 @@ impl CommitOrder {
             self.checkpoint(CommitHandle::new().0);
         }
         is_sequenced
+    }
+
+    /// Appends the unsaved keys of these windows, even if the disk is full: retention needs that to free space.
+    fn save_keys(&mut self, windows: Vec<Arc<KeyWindow>>) {
+        if windows.is_empty() {
+            return;
+        }
+        for sequenced in self.validator.save_keys(windows, self.clock.now()) {
+            self.append(sequenced, CommitHandle::new().0, None);
+        }
     }
 
     fn check_space(&self, commit: &Commit) -> Result<(), Rejection> {

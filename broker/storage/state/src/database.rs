@@ -40,6 +40,7 @@ use crate::commit::{CommitHandle, Sequencer};
 use crate::database::directory::Directory;
 use crate::database::panics::RecentPanics;
 use crate::internal::{CatalogRecord, CursorsRecord, SegmentsRecord};
+use crate::keys::Keys;
 use crate::limits::{CATALOG_TRIES_MAX, DEAD_LETTERS_TRIES_MAX, ORPHANS_MAX, READS_MAX};
 use crate::recovery::RecoveredState;
 use crate::schedule_ids::ScheduleIds;
@@ -59,6 +60,8 @@ pub struct Database {
     pub views: Arc<Views>,
     pub sequencer: Sequencer,
     budgets: Budgets,
+    /// The idempotency keys that are taken, as sequenced.
+    pub keys: Arc<Keys>,
     /// Permits for reads from disk of subscriptions without a filter.
     pub reads: Semaphore,
     pub clock: Clock,
@@ -138,6 +141,7 @@ impl Database {
         let epoch = recovered.epoch;
         let schedule_ids = ScheduleIds::new(recovered.shard, epoch).after(views.schedules().ids());
         let shared_views = Arc::clone(&views);
+        let keys = Arc::clone(&validator.keys);
         let validator = validator.in_shard(recovered.shard);
         let sequencer = Sequencer::new(validator, writer, shared_views, epoch, clock.clone());
         let db = Arc::new(Self {
@@ -145,6 +149,7 @@ impl Database {
             views,
             sequencer,
             budgets,
+            keys,
             reads: Semaphore::new(READS_MAX),
             clock,
             quarantine,

@@ -256,7 +256,7 @@ impl Error {
                 | Self::DiskFull
                 | Self::StateUnavailable(_)
                 | Self::Rejected(
-                    Rejection::TooManyKeys(_)
+                    Rejection::TooManyKeys
                         | Rejection::Backlog(_)
                         | Rejection::BindingNotReady { .. }
                 )
@@ -359,7 +359,7 @@ fn rejection_code(rejection: &Rejection) -> ErrorCode {
         Rejection::TooLarge { .. } | Rejection::TooManyAppends { .. } => ErrorCode::BatchTooLarge,
         Rejection::DiskFull => ErrorCode::DiskFull,
         Rejection::Invalid { .. } => ErrorCode::BadRequest,
-        Rejection::TooManyKeys(_) | Rejection::Backlog(_) => ErrorCode::Overloaded,
+        Rejection::TooManyKeys | Rejection::Backlog(_) => ErrorCode::Overloaded,
         Rejection::BindingNotReady { .. } | Rejection::Blocked(_) => ErrorCode::RouterNotReady,
         Rejection::Unroutable(_) => ErrorCode::RouterRejected,
         Rejection::DuplicateKeys { .. }

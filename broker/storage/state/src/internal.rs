@@ -20,7 +20,7 @@
 //! | 12 | [`ParkedRecord`] | `_cursors` | as of a cursor, and the offset u64 |
 //! | 13 | [`TimeRecord`] | `_segments` | `time/CSN` |
 //! | 14 | [`SplitRecord`] | `_segments` | `split` |
-//! | 20 | [`ClaimRecord`] | `_claims` | the claimed key |
+//! | 20 | [`KeyPage`] | `_claims`, `_keys` | none |
 //! | 21 | [`StateRecord`] | `_state` | topic u64, partition u32, big-endian, and a [`StateKey`] |
 //! | 22 | [`DeadLettersRecord`] | `_letters` | topic u64, partition u32, block u64, big-endian |
 //! | 23 | [`DecisionsRecord`] | `_decisions` | the lane: topic u64, partition u32, big-endian |
@@ -47,16 +47,16 @@
 //!
 //! Records of `_requests` are those of [`HttpOutput`](logmill_model::HttpOutput), which have no type.
 //!
-//! Records of `_claims` and `_state` are numerous and hold bytes from modules, so they use fields
-//! of fixed length instead of CBOR. Those of `_letters` are bitmaps.
+//! Idempotency keys and records of `_state` are numerous, so they have layouts of their own instead of
+//! CBOR. Those of `_letters` are bitmaps.
 
 mod audit;
-mod claims;
 mod cursor;
 mod dead_letters;
 mod decisions;
 mod delay;
 mod groups;
+mod keys;
 mod producers;
 pub(crate) mod repairs;
 mod replays;
@@ -70,7 +70,6 @@ use logmill_model::{PartitionId, TopicId};
 pub use logmill_model::internal::*;
 
 pub use audit::AuditRecord;
-pub use claims::ClaimRecord;
 pub use cursor::{
     Arrival, CursorRecord, CursorsRecord, EndedLeases, FailedAttempts, HistoryStart, Lease,
     LeasedRecord, Lessee, ParkedRecord, Pass, RecordPosition, Requeued, StreamProgress,
@@ -86,6 +85,7 @@ pub use groups::{
     ClassicMemberRecord, CommittedRecord, GenerationRecord, GroupsRecord, MemberRecord,
     NativeMemberRecord, ReaderRecord,
 };
+pub use keys::{KeyPage, StoredKey};
 pub use producers::{CheckpointRecord, ProducerRecord, ProducersRecord, SequencesRecord};
 pub use repairs::{REPAIR_PAGE, SwapStep};
 pub use replays::{

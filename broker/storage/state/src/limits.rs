@@ -68,8 +68,12 @@ pub(crate) const SNAPSHOT_EVERY: Duration = Duration::from_secs(10);
 /// Bytes of the state of producers.
 pub(crate) const PRODUCERS_BYTES_MAX: usize = 64 << 20;
 
-/// Idempotency keys that are kept for dedupe windows, of all topics together: about 100 bytes each.
-pub(crate) const KEYS_MAX: usize = 2 << 20;
+/// The least and the most bytes of records after which the idempotency keys of a topic or consumer are saved.
+pub(crate) const UNSAVED_BYTES: (u64, u64) = (256 << 10, 16 << 20);
+
+/// The bytes and the batches of saved keys after which another entry begins.
+pub(crate) const KEY_ENTRY_BYTES: usize = 1 << 20;
+pub(crate) const KEY_ENTRY_BATCHES: usize = 1024;
 
 /// Duplicate records of a batch that are reported again when the batch is sent again.
 pub(crate) const KEPT_DUPLICATES_MAX: usize = 64;

@@ -4,18 +4,18 @@
 pub mod expected;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use logmill_catalog::Catalog;
-use logmill_log::{ExpectedState, Log, LogStore, OnFatal, OpenLog, Recovered, StoredBatch};
-use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{IdempotencyScope, Offset, PartitionId, RecordBatch, Timestamp};
+use logmill_log::{ExpectedState, Log, LogStore, OnFatal, OpenLog, Recovered};
+use logmill_model::{Offset, PartitionId};
 
 use crate::Error;
 use crate::budget::Budgets;
-use crate::commit::{CommitValidator, Keys, fingerprints};
+use crate::commit::CommitValidator;
+use crate::keys::Keys;
 use crate::views::producers::Producers;
 use crate::views::quarantine::Quarantine;
-use crate::views::recovery::PartitionReader;
 use crate::views::snapshot::{self, Snapshot};
 use crate::views::table::DurableViews;
 use expected::expected_state_with;
@@ -96,7 +96,9 @@ async fn recover_state(
     recover_producers(log, &mut producers, are_producers_lost).await?;
     producers.keep_partitions(|partition| ends.contains_key(&partition));
     let sequenced = Catalog::clone(&catalog);
-    let mut validator = CommitValidator::recovered(
+    let keys = Arc::new(Keys::new(budgets.clone()));
+    keys.recover(log, &catalog, recovered.last_time).await?;
+    let validator = CommitValidator::recovered(
         sequenced,
         ends,
         start.revisions,
@@ -104,8 +106,8 @@ async fn recover_state(
         recovered.last_csn,
         recovered.last_time,
     )
-    .with_participants(views.transactions.read().participants.clone());
-    recover_keys(log, &catalog, recovered.last_time, validator.keys()).await?;
+    .with_participants(views.transactions.read().participants.clone())
+    .with_keys(keys);
     let read_bytes = start.read_bytes;
     Ok(RecoveredState { validator, budgets, views, quarantine, deleted, read_bytes })
 }
@@ -135,56 +137,6 @@ async fn recover_producers(
         producers.forget_all();
     }
     Ok(())
-}
-
-/// Recovers the idempotency keys within their topics' dedupe windows. Startup waits for it, since
-/// duplicates cannot be detected before.
-async fn recover_keys(
-    log: &dyn Log,
-    catalog: &Catalog,
-    now: Timestamp,
-    known: &mut Keys,
-) -> Result<(), Error> {
-    for (_, topic) in catalog.topics() {
-        let Some(window_ms) = topic.policy.dedupe_window_ms else { continue };
-        let mut keys: Vec<(Timestamp, PartitionId, u128, Offset)> = Vec::new();
-        for partition in topic.local_partitions() {
-            let from = log.offset_at(partition, now.minus_ms(window_ms)).await?;
-            let mut reader = PartitionReader::new(log, partition, from);
-            while let Some(batches) = reader.next().await? {
-                keys.extend(
-                    batches.iter().flat_map(|stored| {
-                        keys_of(stored, topic.policy.dedupe_scope, window_ms, now)
-                    }),
-                );
-            }
-        }
-        keys.sort_unstable_by_key(|(time, ..)| *time);
-        for (time, partition, key, offset) in keys {
-            known.insert(partition, time, [(key, offset)]);
-        }
-    }
-    Ok(())
-}
-
-/// The idempotency keys of a batch that are within the window, with their records. Those of a batch that
-/// cannot be read are unknown.
-fn keys_of(
-    stored: &StoredBatch,
-    scope: IdempotencyScope,
-    window_ms: u64,
-    now: Timestamp,
-) -> Vec<(Timestamp, PartitionId, u128, Offset)> {
-    let time = stored.envelope.append_ts;
-    let base = stored.envelope.base_offset;
-    let Ok(records) = stored.batch.decompressed(BATCH_BYTES_MAX) else { return Vec::new() };
-    // A transaction precedes the window, and may have been aborted.
-    if time.ms_until(now) >= window_ms || stored.envelope.transaction.is_some() {
-        return Vec::new();
-    }
-    let keys = fingerprints::from_batch(records, scope).keys.into_iter();
-    keys.map(|(delta, key)| (time, stored.partition, key, RecordBatch::offset_at(base, delta)))
-        .collect()
 }
 
 #[cfg(test)]

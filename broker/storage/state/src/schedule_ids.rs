@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use logmill_model::{CronName, Epoch, ScheduleId, ShardId};
 
-use crate::commit::fingerprints;
+use crate::fingerprints;
 
 mod locks;
 

@@ -59,6 +59,8 @@ impl Planner<'_> {
         if self.catalog.topic(name).is_some() {
             return Err(Error::TopicExists(name.clone()));
         }
+        logmill_model::PartitionId::keys_of_topic(topic.id)
+            .ok_or_else(|| crate::settings::rejected("topic ids are exhausted"))?;
         super::exchanges::check(
             &self.catalog,
             self.principal,

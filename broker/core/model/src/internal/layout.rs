@@ -114,9 +114,10 @@ impl TopicRecord {
             .map(|id| if self.remote_shard(id.index).is_some() { id.table_copy() } else { id })
     }
 
-    /// All of its log partitions in this shard, including queues and table copies.
+    /// All of its log partitions in this shard, including queues, table copies and its partition of `_keys`.
     pub fn stored_partitions(&self) -> impl Iterator<Item = PartitionId> + '_ {
-        self.partition_ids().chain(self.queues().map(|(id, _)| id.table_copy()))
+        let copies = self.queues().map(|(id, _)| id.table_copy());
+        self.partition_ids().chain(copies).chain(PartitionId::keys_of_topic(self.id))
     }
 
     /// The index of a local partition for a record that must stay here, and would otherwise go to partition
@@ -154,7 +155,7 @@ mod tests {
     fn topic(partitions: u32, shard_offset: u16, spread: bool) -> TopicRecord {
         let placement = Placement { shard_offset, spread };
         let layout = TopicLayout { placement, shard_count: 3, here: ShardId(1) };
-        TopicRecord { layout, ..TopicRecord::new(TopicId(16), partitions, Timestamp(1)) }
+        TopicRecord { layout, ..TopicRecord::new(TopicId(32), partitions, Timestamp(1)) }
     }
 
     #[test]

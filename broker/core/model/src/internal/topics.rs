@@ -33,6 +33,8 @@ macro_rules! internal_topics {
             consumer {
                 /// `_claims`: the idempotency keys that a consumer has claimed.
                 5 CLAIMS "_claims" claims_of compacted: false,
+                /// `_keys`: pages of the idempotency keys of a consumer, or of a topic with a dedupe window.
+                16 KEYS "_keys" keys_of compacted: false,
                 /// `_state`: the keys and values of a consumer's module.
                 6 STATE "_state" state_of compacted: true,
                 /// `_decisions`: the outcome of each attempt at a record.

@@ -254,13 +254,15 @@ impl Cursors {
             self.reconciler.forget_state(&request.name, &lanes).await?;
         }
         // Forget the claims in the first commit, or else the moved lanes would find their records claimed.
-        let first = lanes.first().filter(|_| request.forget_claims);
-        let mut claims = first.and_then(|lane| self.truncate_claims(*lane));
+        let mut claims = match lanes.first().filter(|_| request.forget_claims) {
+            Some(lane) => self.truncate_claims(*lane).await,
+            None => Vec::new(),
+        };
         let mut records = 0;
         for planned in moves {
             records += CURSOR_WEIGHT + planned.cursor.parked_records.len();
             if records > PARKED_RECORDS_MAX && !batch.is_empty() {
-                self.commit_moves(&batch, claims.take()).await?;
+                self.commit_moves(&batch, std::mem::take(&mut claims)).await?;
                 records = CURSOR_WEIGHT + planned.cursor.parked_records.len();
                 batch.clear();
             }
@@ -270,11 +272,6 @@ impl Cursors {
             batch.push(planned);
         }
         self.commit_moves(&batch, claims).await?;
-        if request.forget_claims
-            && let Some(deployment) = self.reconciler.supervisor.get(&request.name)
-        {
-            deployment.forget_claims();
-        }
         Ok(moved)
     }
 
@@ -293,21 +290,21 @@ impl Cursors {
             .then(|| Impact::new(ImpactKind::RepeatsRecords, &request.name, consequence))
     }
 
-    /// A start record after all claims of the lane's deployment, which forgets them. None of its lanes is
+    /// Start records after all claims of the lane's deployment, which forget them. None of its lanes is
     /// running.
-    fn truncate_claims(&self, lane: LaneId) -> Option<SegmentsRecord> {
-        let partition = PartitionId::claims_of(lane.deployment)?;
-        let offset = self.db.log.end_offset(partition);
-        Some(SegmentsRecord::Start(partition, Some(StartRecord::at(offset))))
+    async fn truncate_claims(&self, lane: LaneId) -> Vec<SegmentsRecord> {
+        // A page of keys may follow the last commit of a lane.
+        self.db.sequencer.wait_for_proposed().await;
+        let partitions =
+            [PartitionId::claims_of, PartitionId::keys_of].map(|of| of(lane.deployment));
+        let at_end =
+            |id| SegmentsRecord::Start(id, Some(StartRecord::at(self.db.log.end_offset(id))));
+        partitions.into_iter().flatten().map(at_end).collect()
     }
 
     /// Moves lanes in one commit, which may also forget the claims of their deployment. Their redriven
     /// records become open dead letters again.
-    async fn commit_moves(
-        &self,
-        moves: &[Move],
-        claims: Option<SegmentsRecord>,
-    ) -> Result<(), Error> {
+    async fn commit_moves(&self, moves: &[Move], claims: Vec<SegmentsRecord>) -> Result<(), Error> {
         let plan = || -> Result<_, Error> {
             let dead_letters = moves.iter().flat_map(|planned| planned.cursor.dead_letters());
             let dead_letters = self.db.views.dead_letters().reopen(dead_letters)?;
@@ -320,7 +317,7 @@ impl Cursors {
                 cursors,
                 preconditions,
                 dead_letters,
-                segments: claims.iter().cloned().collect(),
+                segments: claims.clone(),
                 class,
                 ..CatalogChange::default()
             };

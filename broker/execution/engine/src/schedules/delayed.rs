@@ -8,7 +8,7 @@ use logmill_model::{
     CommitClass, DeploymentName, Idempotency, PartitionId, Record, RecordBatch, ScheduleId,
     Timestamp, TopicName,
 };
-use logmill_state::commit::fingerprints;
+use logmill_state::fingerprints;
 use logmill_state::internal::{ScheduleLocation, ScheduleRecord, SchedulesRecord};
 use logmill_state::limits::SCHEDULES_MAX;
 use logmill_state::{Append, Commit, Precondition};

@@ -22,7 +22,8 @@ use logmill_runtime::rules::order::InputOrder;
 use logmill_runtime::rules::route_only::{self, Reach};
 use logmill_runtime::rules::table::RoutingTable;
 use logmill_runtime::rules::{OnFailure, count_duplicates, with_records};
-use logmill_state::commit::{CommitHandle, Registrant, fingerprints};
+use logmill_state::commit::{CommitHandle, Registrant};
+use logmill_state::fingerprints;
 use logmill_state::views::Views;
 use logmill_state::{
     Append, Commit, Committed, Outcome, Precondition, Rejection, TransactionError,

@@ -8,22 +8,22 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::{ConsumerSpec, PartitionId, RecordSource, RecordView as _, Timestamp, TopicId};
+use logmill_model::{ConsumerSpec, RecordSource, Timestamp, TopicId};
 use logmill_runtime::lanes::call::Consumer;
-use logmill_runtime::lanes::claims::{Fingerprint, HELD_OVERHEAD_BYTES};
-use logmill_runtime::lanes::deployment_store::DeploymentStore;
+use logmill_runtime::lanes::claims::HELD_OVERHEAD_BYTES;
 use logmill_runtime::lanes::store::{CALL_FULL, CallClaims, ClaimCheck, ClaimWait};
 use logmill_runtime::limits::CLAIMS_CALL_BYTES_MAX;
 use logmill_state::database::Database;
-use logmill_state::internal::{ClaimRecord, RecordPosition, RecordedClaim};
+use logmill_state::fingerprints::Fingerprint;
+use logmill_state::internal::{RecordPosition, RecordedClaim};
+use logmill_state::keys::KeyWindow;
 use logmill_wasm::{CancelFlag, Claim, StateLimitExceeded};
 use logmill_wire::Decision;
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
 
 use super::Result;
 use super::events::Recorded;
-use super::history::{History, StoredRecord, takes_effect};
+use super::history::{History, takes_effect};
 use super::job::Job;
 use super::spill::SpillMap;
 use crate::{Error, StateError};
@@ -53,10 +53,8 @@ pub(super) struct Index {
 /// The claims of the deployment. Its table has those of the last window; older ones are read from its history.
 struct Deployment {
     db: Arc<Database>,
-    runtime: Handle,
-    store: Arc<DeploymentStore>,
-    /// That of the active version.
-    window_ms: u64,
+    /// None if the deployment was deleted.
+    claims: Option<Arc<KeyWindow>>,
     history: History,
     /// Extracts the keys that the broker claims, if it does.
     consumer: Option<Consumer>,
@@ -71,7 +69,7 @@ impl Owners {
         consumer: Consumer,
         since: Timestamp,
     ) -> Result<Self> {
-        let Job { db, runtime, record, store, stop, .. } = job;
+        let Job { db, record, store, stop, .. } = job;
         let window_ms = settings.idempotency_window_ms;
         let catalog = db.views.catalog();
         let differs = |other: &ConsumerSpec| {
@@ -83,13 +81,7 @@ impl Owners {
             .filter(|(_, version)| version.settings.consumer().is_some_and(differs));
         let deployment = Deployment {
             db: Arc::clone(db),
-            runtime: runtime.clone(),
-            store: Arc::clone(store),
-            window_ms: catalog
-                .settings(&record.name)
-                .and_then(|active| active.consumer())
-                .unwrap_or(settings)
-                .idempotency_window_ms,
+            claims: db.keys.claims(store.deployment()),
             history: History::since(job, since.minus_ms(window_ms))?,
             consumer: (!settings.idempotency.is_none()).then_some(consumer),
             stop: stop.clone(),
@@ -158,21 +150,8 @@ impl Deployment {
         key: Fingerprint,
         now: Timestamp,
     ) -> Result<Option<Owner>> {
-        let claims = self.store.claims(self.window_ms);
-        self.runtime.block_on(claims.recover(&self.db))?;
-        let mut owner = None;
-        if let Some((offset, partition)) =
-            claims.claimed(key, now).zip(PartitionId::claims_of(self.store.deployment()))
-            && let Some(StoredRecord { envelope, record }) =
-                self.history.record(RecordPosition { partition, offset })?
-        {
-            let (_, ClaimRecord { source, offset, time }) =
-                ClaimRecord::decode(record.key(), record.value())?;
-            owner = Some((
-                RecordPosition { partition: source, offset },
-                time.unwrap_or(envelope.append_ts),
-            ));
-        }
+        let Some(claims) = &self.claims else { return Ok(None) };
+        let owner = claims.get(key, now).map(|claim| (claim.record, claim.time));
         let until =
             self.db.entry_time().minus_ms(claims.window_ms()).min(now.plus_ms(owners.window_ms));
         while let Some(commit) =
@@ -349,7 +328,7 @@ impl CallClaims for ReplayClaims {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::Offset;
+    use logmill_model::{Offset, PartitionId};
 
     use super::*;
 

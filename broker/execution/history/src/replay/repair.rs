@@ -17,9 +17,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use logmill_model::{Csn, DeploymentId, DeploymentSpec, Offset, PartitionId, Timer};
-use logmill_runtime::lanes::claims::Fingerprint;
 use logmill_runtime::rules::OnFailure;
 use logmill_state::database::Database;
+use logmill_state::fingerprints::Fingerprint;
 use logmill_state::internal::{
     RecordPosition, RepairPhase, RepairRecord, ReplayPeriod, ReplayRange, ReplayRecord,
     ReplaysRecord, SwapStep,

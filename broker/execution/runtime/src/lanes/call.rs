@@ -11,8 +11,8 @@ use logmill_model::{
     RecordView, RetryRequest, Timer, Timestamp, Verdict, VerdictRef,
 };
 use logmill_state::clock::Clock;
-use logmill_state::commit::fingerprints;
 use logmill_state::delivery::{AttemptResult, FailedRecord, InputOffset, RecordWrite};
+use logmill_state::fingerprints;
 use logmill_state::internal::{FailedAttempts, RecordPosition, VersionRecord};
 use logmill_wasm::{Attempt, CallContext, Called, Failure, Seed};
 use tokio::sync::Semaphore;
@@ -51,8 +51,6 @@ pub struct Consumer {
     /// The source of a record's idempotency key.
     pub(crate) idempotency: Idempotency,
     pub(crate) scope: IdempotencyScope,
-    /// How long a claimed key is kept.
-    pub window_ms: u64,
     pub max_state_bytes: u64,
     pub seed_key: SeedKey,
 }
@@ -218,7 +216,6 @@ impl Consumer {
             before_call: None,
             idempotency: settings.idempotency.clone(),
             scope: settings.idempotency_scope,
-            window_ms: settings.idempotency_window_ms,
             max_state_bytes: guest.limits.max_state_bytes,
             seed_key: guest.seed_key,
         }

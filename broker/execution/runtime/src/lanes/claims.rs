@@ -1,73 +1,46 @@
-//! The idempotency keys that a deployment has claimed, over all its lanes: durable claims within
-//! its window, and keys held by records in flight.
+//! Claims idempotency keys for the lanes of a deployment. A key is *held* for a record in flight until that
+//! record's commit is durable. The sequencer keeps the [claims that are committed](logmill_state::keys).
 //!
 //! **No lane waits while it holds keys.** A lane that requests a key held by another lane gets
 //! [`ClaimLookup::Held`], releases its own keys, and retries once the claimant is settled, so lanes
 //! cannot deadlock.
-//!
-//! **Claims are committed only through the current table.** Lanes are stopped while it is
-//! replaced.
 
-mod read;
-mod ring;
-mod table;
-
-use std::hint::black_box;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use hashbrown::HashTable;
-use logmill_model::{DeploymentId, Offset, PartitionId, Record, Timestamp};
-use logmill_state::database::Database;
-use logmill_state::internal::{ClaimRecord, RecordPosition};
+use logmill_model::{PartitionId, Record, Timestamp};
+use logmill_state::fingerprints::Fingerprint;
+use logmill_state::internal::{KeyPage, RecordPosition, StoredKey};
+use logmill_state::keys::KeyWindow;
 use parking_lot::Mutex;
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::watch;
 
-use crate::Error;
-#[cfg(doc)]
-use crate::StateError;
-use crate::limits::{CLAIMS_MAX, EXPIRE_MAX};
-
-pub use read::{Claimants, ReadClaims, claim_at};
-pub use table::{Fingerprint, Table};
+/// Keys that are admitted for one look at the budget.
+const ADMITTED_MAX: u64 = 1024;
+/// Overhead of a held key, in bytes.
+pub const HELD_OVERHEAD_BYTES: usize = 64;
 
 /// The claims of a deployment.
 #[derive(Debug)]
 pub struct Claims {
-    deployment: DeploymentId,
-    window_ms: u64,
-    /// The maximum number of claims.
-    capacity: usize,
-    is_read: OnceCell<()>,
-    /// Locked only for a lookup, for a durable claim, or to expire a limited number of claims.
-    known: Mutex<ClaimIndex>,
+    /// None if the deployment was deleted. Its lanes then cannot commit.
+    window: Option<Arc<KeyWindow>>,
+    /// Locked only for a lookup, or to release keys. It is locked before the window.
+    in_flight: Mutex<InFlight>,
     /// Notified when claims of records in flight are settled.
     settled: watch::Sender<()>,
 }
 
-#[derive(Debug)]
-struct ClaimIndex {
-    durable: Table,
+#[derive(Debug, Default)]
+struct InFlight {
     held: HashTable<(Fingerprint, Claimant)>,
+    /// How many more keys may be held before the budget is checked again.
+    admitted: u64,
 }
 
-impl ClaimIndex {
+impl InFlight {
     fn claimant(&self, key: Fingerprint) -> Option<Claimant> {
         self.held.find(key.hash(), |entry| entry.0 == key).map(|entry| entry.1)
-    }
-
-    fn hold(&mut self, key: Fingerprint, by: Claimant) {
-        self.held.insert_unique(key.hash(), (key, by), |entry| entry.0.hash());
-    }
-
-    fn release(&mut self, key: Fingerprint) {
-        if let Ok(held) = self.held.find_entry(key.hash(), |entry| entry.0 == key) {
-            held.remove();
-        }
-    }
-
-    fn len(&self) -> usize {
-        self.durable.len() + self.held.len()
     }
 }
 
@@ -86,145 +59,87 @@ pub enum ClaimLookup {
     First,
     /// The requesting record already holds it.
     Own,
-    /// An earlier record of the lane holds it, in the same run or in a commit in flight.
-    Earlier(RecordPosition),
-    /// A settled record has claimed it, with the claim at this offset of `_claims`.
-    Seen(Offset),
+    /// Another record has it: a settled one, or an earlier one of the lane that is in flight.
+    Seen(RecordPosition),
     /// A record in flight of another lane holds it.
     Held,
-    /// The key is free, but the maximum number of claims is reached.
+    /// The key is free, but the deployment has reached its share of the budget.
     Full,
 }
 
 impl Claims {
-    /// Creates an empty set of claims, to be filled by [`recover`](Self::recover).
-    pub fn new(deployment: DeploymentId, window_ms: u64) -> Self {
-        Self::with_capacity(deployment, window_ms, CLAIMS_MAX)
+    pub fn new(window: Option<Arc<KeyWindow>>) -> Self {
+        Self { window, in_flight: Mutex::default(), settled: watch::Sender::new(()) }
     }
 
-    /// Like [`new`](Self::new), but holds at most `capacity` claims.
-    pub fn with_capacity(deployment: DeploymentId, window_ms: u64, capacity: usize) -> Self {
-        let durable = Table::new(window_ms, Timestamp::ZERO, Offset::ZERO);
-        let known = Mutex::new(ClaimIndex { durable, held: HashTable::new() });
-        let is_read = OnceCell::new();
-        let settled = watch::Sender::new(());
-        Self { deployment, window_ms, capacity, is_read, known, settled }
+    /// See [`KeyWindow::loss`].
+    pub(super) fn loss(&self) -> Option<String> {
+        self.window.as_ref()?.loss()
     }
 
-    pub fn window_ms(&self) -> u64 {
-        self.window_ms
-    }
-
-    /// Loads the durable claims within the window, once, before the deployment's lanes start.
-    ///
-    /// # Errors
-    /// [`StateError::Quarantined`] if some claims may be lost; [`StateError::Log`].
-    pub async fn recover(&self, db: &Database) -> Result<(), Error> {
-        let Some(partition) = PartitionId::claims_of(self.deployment) else { return Ok(()) };
-        let read = || async {
-            let log = &*db.log;
-            let now = db.entry_time();
-            let durable = read::durable(log, partition, self.window_ms, now).await?;
-            self.known.lock().durable = durable;
-            Ok(())
-        };
-        self.is_read.get_or_try_init(read).await.copied()
-    }
-
-    /// Prefetches keys that will be claimed soon. With millions of claims, each lookup waits for
-    /// main memory. Here the lookups of a run overlap, and the claims that follow hit the CPU's
-    /// caches.
-    pub(super) fn look_ahead(&self, keys: impl Iterator<Item = impl AsRef<[u8]>>, now: Timestamp) {
-        let keys: Vec<Fingerprint> = keys.map(|key| Fingerprint::from_key(key.as_ref())).collect();
-        for chunk in keys.chunks(LOOK_AHEAD_MAX) {
-            let known = self.known.lock();
-            for key in chunk {
-                black_box(known.durable.get(*key, now));
-            }
+    /// See [`KeyWindow::prefetch`].
+    pub(super) fn look_ahead(&self, keys: impl Iterator<Item = impl AsRef<[u8]>>) {
+        if let Some(window) = &self.window {
+            window.prefetch(keys.map(|key| Fingerprint::from_key(key.as_ref())));
         }
     }
 
     /// Claims a key for a record, if the key is free.
-    pub fn try_claim(&self, key: Fingerprint, by: Claimant, now: Timestamp) -> ClaimLookup {
-        let mut known = self.known.lock();
-        match known.claimant(key) {
+    fn try_claim(&self, key: Fingerprint, by: Claimant, now: Timestamp) -> ClaimLookup {
+        let Some(window) = &self.window else { return ClaimLookup::Full };
+        let mut in_flight = self.in_flight.lock();
+        match in_flight.claimant(key) {
             Some(claimant) if claimant == by => return ClaimLookup::Own,
             Some(claimant) if claimant.lane == by.lane => {
-                return ClaimLookup::Earlier(claimant.record);
+                return ClaimLookup::Seen(claimant.record);
             }
             Some(_) => return ClaimLookup::Held,
             None => {}
         }
-        if let Some(position) = known.durable.get(key, now) {
-            return ClaimLookup::Seen(position);
+        if let Some(claim) = window.get(key, now) {
+            return ClaimLookup::Seen(claim.record);
         }
-        if known.len() >= self.capacity {
-            known.durable.expire(now, EXPIRE_MAX);
-            if known.len() >= self.capacity {
-                return ClaimLookup::Full;
-            }
+        if in_flight.admitted == 0 {
+            let room = window.room(now).saturating_sub(in_flight.held.len() as u64);
+            in_flight.admitted = room.min(ADMITTED_MAX);
         }
-        known.hold(key, by);
+        let Some(admitted) = in_flight.admitted.checked_sub(1) else { return ClaimLookup::Full };
+        in_flight.admitted = admitted;
+        in_flight.held.insert_unique(key.hash(), (key, by), |entry| entry.0.hash());
         ClaimLookup::First
-    }
-
-    /// The offset in `_claims` of a key's durable claim, if it is within the window.
-    pub fn claimed(&self, key: Fingerprint, now: Timestamp) -> Option<Offset> {
-        self.known.lock().durable.get(key, now)
-    }
-
-    /// Adds a claim that a repair has written at this offset of `_claims`.
-    pub(super) fn insert(&self, offset: Offset, time: Timestamp, key: &[u8]) {
-        self.known.lock().durable.insert(offset, time, Fingerprint::from_key(key));
     }
 
     /// Waits until no other lane holds a key that was [held](ClaimLookup::Held).
     pub(super) async fn wait_until_free(&self, key: Fingerprint, lane: PartitionId) {
-        let is_free =
-            |_: &()| self.known.lock().claimant(key).is_none_or(|claimant| claimant.lane == lane);
+        let is_free = |_: &()| {
+            self.in_flight.lock().claimant(key).is_none_or(|claimant| claimant.lane == lane)
+        };
         let mut settled = self.settled.subscribe();
         // Cannot fail: `self` owns the sender.
         let _ = settled.wait_for(is_free).await;
     }
 
-    /// Removes a bounded number of expired claims, and returns whether there may be more.
-    pub fn expire(&self, now: Timestamp) -> bool {
-        self.known.lock().durable.expire(now, EXPIRE_MAX)
-    }
-
-    /// Whether it has no durable claim.
-    pub(super) fn is_empty(&self) -> bool {
-        self.known.lock().durable.is_empty()
-    }
-
-    fn release(&self, keys: &[Held]) {
-        let mut known = self.known.lock();
-        keys.iter().for_each(|held| known.release(held.fingerprint));
-        drop(known);
+    fn release(&self, keys: &[StoredKey]) {
+        // In parts, so that the lane's next run can claim in between.
+        for part in keys.chunks(32) {
+            let held = &mut self.in_flight.lock().held;
+            for key in part.iter().map(|key| key.fingerprint) {
+                if let Ok(entry) = held.find_entry(key.hash(), |entry| entry.0 == key) {
+                    entry.remove();
+                }
+            }
+        }
         self.settled.send_replace(());
     }
 }
 
-/// Keys looked up per lock acquisition, so that other lanes are not starved.
-const LOOK_AHEAD_MAX: usize = 32;
-/// Overhead of a held key, in bytes.
-pub const HELD_OVERHEAD_BYTES: usize = 64;
-
-/// A key held for a record in flight.
-#[derive(Debug)]
-struct Held {
-    key: Bytes,
-    fingerprint: Fingerprint,
-    record: RecordPosition,
-}
-
 /// Keys held for records of one lane: those of a run, and after them those of the current call.
-/// They are released when this is dropped, unless the lane's task panics.
+/// They are released when this is dropped. If their commit was sequenced, they stay taken.
 #[derive(Debug)]
 pub struct HeldKeys {
     claims: Arc<Claims>,
     lane: PartitionId,
-    keys: Vec<Held>,
+    keys: Vec<StoredKey>,
     /// Number of keys that belong to the run.
     kept: usize,
     /// Size of the current call's keys, in bytes.
@@ -248,16 +163,16 @@ impl HeldKeys {
     /// Claims a key for a record.
     pub fn try_claim(
         &mut self,
-        key: Bytes,
+        key: &[u8],
         record: RecordPosition,
         now: Timestamp,
     ) -> (Fingerprint, ClaimLookup) {
-        let fingerprint = Fingerprint::from_key(&key);
+        let fingerprint = Fingerprint::from_key(key);
         let by = Claimant { lane: self.lane, record };
         let lookup = self.claims.try_claim(fingerprint, by, now);
         if lookup == ClaimLookup::First {
             self.call_bytes += HELD_OVERHEAD_BYTES + key.len();
-            self.keys.push(Held { key, fingerprint, record });
+            self.keys.push(StoredKey { fingerprint, record, time: StoredKey::TIME_OF_ENTRY });
         }
         (fingerprint, lookup)
     }
@@ -278,33 +193,14 @@ impl HeldKeys {
     }
 
     /// The records of `_claims` that make the keys durable.
-    pub fn records(&self) -> impl Iterator<Item = Record> + '_ {
-        self.keys.iter().map(|Held { key, record, .. }| {
-            ClaimRecord { source: record.partition, offset: record.offset, time: None }
-                .encode(key.clone())
-        })
-    }
-
-    /// Marks the keys as durable since `time`. Their records begin at offset `base` of `_claims`.
-    pub fn mark_durable(mut self, base: Offset, time: Timestamp) {
-        let keys = std::mem::take(&mut self.keys);
-        for (offset, held) in (base.0..).map(Offset).zip(&keys) {
-            // Lock per key, so that the lane's next run can claim in between.
-            let mut known = self.claims.known.lock();
-            known.durable.insert(offset, time, held.fingerprint);
-            known.release(held.fingerprint);
-        }
-        self.claims.known.lock().durable.expire(time, EXPIRE_MAX);
-        self.claims.settled.send_replace(());
+    pub fn records(&self) -> Vec<Record> {
+        KeyPage::encode(self.keys.iter().copied())
     }
 }
 
 impl Drop for HeldKeys {
     fn drop(&mut self) {
-        // A lane's task that panics may have a commit in flight, so no other lane may claim its keys. They are
-        // held until the claims are reloaded. A run that panics on a worker thread has proposed nothing.
-        let may_be_committed = std::thread::panicking() && tokio::task::try_id().is_some();
-        if !self.keys.is_empty() && !may_be_committed {
+        if !self.keys.is_empty() {
             self.claims.release(&self.keys);
         }
     }

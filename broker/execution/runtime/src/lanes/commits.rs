@@ -28,8 +28,6 @@ use crate::rules::wait::is_permanent;
 
 pub(crate) struct InFlightCommit {
     class: CommitClass,
-    /// The index of its first append of claims.
-    claims_at: Option<usize>,
     /// The index of its first append to `_state`, and the number of records there.
     state_at: Option<(usize, u64)>,
     result: RunResult,
@@ -99,7 +97,6 @@ impl Lane {
         let logged = result.write_set.state.logged().count();
         let payload = InFlightCommit {
             class: *class,
-            claims_at: first(TopicId::CLAIMS),
             state_at: first(TopicId::STATE).map(|index| (index, logged as u64)),
             result,
             revision,
@@ -132,7 +129,7 @@ impl Lane {
         let logged = write_set.state.logged().map(|change| (change.key, change.value));
         let state = StateRecord::pack(source, logged).expect("a key and its value fit a batch");
         let claims = RecordBatch::pack(write_set.claims.iter().flat_map(HeldKeys::records))
-            .expect("a claim fits a batch");
+            .expect("a page fits a batch");
         let mut all = appends(PartitionId::state_of(deployment), state);
         all.extend(appends(PartitionId::claims_of(deployment), claims));
         all
@@ -175,7 +172,7 @@ impl Lane {
     }
 
     fn complete(&mut self, commit: InFlightCommit, committed: &Committed) {
-        let InFlightCommit { claims_at, state_at, result, revision, .. } = commit;
+        let InFlightCommit { state_at, result, revision, .. } = commit;
         let labels = [("deployment", self.context.spec().deployment.to_string())];
         counter!("logmill_lane_calls_total", &labels).increment(result.times.calls);
         if let Some(call) = result.times.first_call {
@@ -192,11 +189,7 @@ impl Lane {
             self.store.state.apply(&state, state_bytes, logged.unwrap_or_default());
         }
         self.store.state.set_revision(revision);
-        // The claims have consecutive offsets.
-        let base = claims_at.and_then(|at| committed.base_offsets.get(at));
-        if let Some((claims, base)) = claims.zip(base) {
-            claims.mark_durable(*base, committed.time);
-        }
+        drop(claims);
         self.records_max = self.records_max.saturating_mul(2).min(self.context.run_records);
         self.context.breaker.add(result.failures);
         self.claim_waits = 0;

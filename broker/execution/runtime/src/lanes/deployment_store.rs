@@ -1,13 +1,12 @@
-//! The state and the claims of a deployment's lanes. They are recovered from the deployment's own partitions
-//! of `_state` and `_claims` before its first lane starts, and stay loaded while lanes are restarted.
+//! The state and the claims of a deployment's lanes. The state is recovered from the deployment's partition
+//! of `_state` before its first lane starts, and stays loaded while lanes are restarted.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use logmill_model::{DeploymentId, PartitionId};
 use logmill_state::database::Database;
 use logmill_state::store::{DeploymentState, LaneState};
-use parking_lot::Mutex;
 
 use crate::Error;
 use crate::lanes::claims::Claims;
@@ -19,15 +18,14 @@ pub struct DeploymentStore {
     deployment: DeploymentId,
     state: Arc<DeploymentState>,
     pub swaps: Swaps,
-    /// Locked only for a lookup.
-    pub(super) claims: Mutex<Option<Arc<Claims>>>,
+    claims: OnceLock<Arc<Claims>>,
 }
 
 impl DeploymentStore {
     /// Creates an empty store, to be filled by [`recover`](Self::recover).
     pub fn new(deployment: DeploymentId) -> Self {
         let state = DeploymentState::new(deployment);
-        Self { deployment, swaps: Swaps::default(), state, claims: Mutex::default() }
+        Self { deployment, swaps: Swaps::default(), state, claims: OnceLock::new() }
     }
 
     pub fn deployment(&self) -> DeploymentId {
@@ -72,35 +70,11 @@ impl DeploymentStore {
         Ok(self.state.write(db, lane, changes).await?)
     }
 
-    /// The keys that its lanes have claimed. `initial_window_ms` applies only if there is no table yet, so a caller
-    /// with an outdated window cannot replace the table of running lanes.
-    pub fn claims(&self, initial_window_ms: u64) -> Arc<Claims> {
-        let new = || Arc::new(Claims::new(self.deployment, initial_window_ms));
-        Arc::clone(self.claims.lock().get_or_insert_with(new))
-    }
-
-    /// Sets the idempotency window. If it has changed, the claims are recovered again at their next use. The
-    /// caller holds the deployment's lock, and has stopped its lanes.
-    pub(crate) fn set_window(&self, window_ms: u64) {
-        let mut claims = self.claims.lock();
-        let claims =
-            claims.get_or_insert_with(|| Arc::new(Claims::new(self.deployment, window_ms)));
-        if claims.window_ms() != window_ms {
-            *claims = Arc::new(Claims::new(self.deployment, window_ms));
-        }
-    }
-
-    /// Drops its claims. They are recovered at their next use.
-    pub fn forget_claims(&self) {
-        if let Some(claims) = self.claims.lock().as_mut() {
-            *claims = Arc::new(Claims::new(self.deployment, claims.window_ms()));
-        }
-    }
-
-    /// Replaces its claims.
-    #[cfg(test)]
-    pub(super) fn set_claims(&self, claims: Arc<Claims>) {
-        *self.claims.lock() = Some(claims);
+    /// The claims that its lanes share.
+    pub fn claims(&self, db: &Database) -> Arc<Claims> {
+        Arc::clone(
+            self.claims.get_or_init(|| Arc::new(Claims::new(db.keys.claims(self.deployment)))),
+        )
     }
 
     /// The states of all lanes that have one, ordered by source.

@@ -1,4 +1,4 @@
-//! Recovers the state and the claims of a lane before it starts, and after the state's cache has failed.
+//! Recovers the state of a lane before it starts, and after the state's cache has failed.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
@@ -11,7 +11,10 @@ impl Lane {
         loop {
             let recovery = async {
                 self.context.deployment_store.recover(&self.db).await?;
-                self.store.claims.recover(&self.db).await
+                self.store
+                    .claims
+                    .loss()
+                    .map_or(Ok(()), |why| Err(StateError::Quarantined(why).into()))
             };
             match self.home().stop.run_until_cancelled(recovery).await {
                 None => return Break(()),

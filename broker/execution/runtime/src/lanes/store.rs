@@ -15,7 +15,7 @@ mod table;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::{LaneId, Offset, PartitionId, Timestamp, TopicName};
+use logmill_model::{LaneId, PartitionId, Timestamp, TopicName};
 use logmill_state::database::Database;
 use logmill_state::internal::{DecisionsRecord, RecordPosition};
 use logmill_state::store::{LaneState, StateChanges};
@@ -24,8 +24,7 @@ use logmill_wasm::{Claim, Failure, StateLimitExceeded};
 use logmill_wire::Decision;
 
 use super::stream::{StreamCall, StreamContext};
-use crate::Error;
-use crate::lanes::claims::{Claimants, Claims, HeldKeys, ReadClaims};
+use crate::lanes::claims::{Claims, HeldKeys};
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::limits::STATE_TABLE_IDLE_BYTES;
 use backend::StreamScope;
@@ -64,7 +63,6 @@ pub(crate) struct LaneStore {
     used: UsedNames,
     pub(crate) due: DueEntries,
     pub(crate) claims: Arc<Claims>,
-    read_claims: Arc<ReadClaims>,
 }
 
 /// The store of a run.
@@ -109,22 +107,16 @@ pub enum Kept {
 }
 
 impl LaneStore {
-    pub(crate) fn new(
-        db: &Arc<Database>,
-        deployment_store: &DeploymentStore,
-        id: LaneId,
-        window_ms: u64,
-    ) -> Self {
+    pub(crate) fn new(db: &Arc<Database>, deployment_store: &DeploymentStore, id: LaneId) -> Self {
         let state = deployment_store.lane(id.source);
-        let claims = deployment_store.claims(window_ms);
-        let (ahead, table, used, due, read_claims) = Default::default();
-        Self { db: Arc::clone(db), id, state, ahead, table, used, due, claims, read_claims }
+        let claims = deployment_store.claims(db);
+        let (ahead, table, used, due) = Default::default();
+        Self { db: Arc::clone(db), id, state, ahead, table, used, due, claims }
     }
 
     pub(crate) fn run(&mut self) -> RunStore {
-        let read_claims = Arc::clone(&self.read_claims);
-        let claimants = Claimants::new(Arc::clone(&self.db), self.id.deployment, read_claims);
-        let claims = ClaimBuffer::new(Arc::clone(&self.claims), claimants, self.id.source);
+        let claims =
+            ClaimBuffer::new(Arc::clone(&self.claims), Arc::clone(&self.db), self.id.source);
         let due = std::mem::take(&mut self.due);
         let table = std::mem::take(&mut self.table);
         let state = StateBuffer::resume(Arc::clone(&self.state), self.ahead.clone(), table, due);
@@ -151,16 +143,6 @@ impl LaneStore {
         self.ahead = StateAhead::default();
         self.table = Table::default();
         self.due = DueEntries::default();
-    }
-
-    /// Reads a claim that the call of a record needs.
-    pub(super) async fn read_claim(
-        &mut self,
-        record: Offset,
-        position: Offset,
-    ) -> Result<(), Error> {
-        let read_claims = Arc::make_mut(&mut self.read_claims);
-        read_claims.read(&self.db, self.id.deployment, record, position).await
     }
 }
 
@@ -221,8 +203,8 @@ impl<C: CallClaims> Buffered<C> {
 
 impl RunStore {
     /// Prefetches the idempotency keys of the next records.
-    pub(super) fn look_ahead(&self, keys: impl Iterator<Item = impl AsRef<[u8]>>, now: Timestamp) {
-        self.claims.deployment_claims().look_ahead(keys, now);
+    pub(super) fn look_ahead(&self, keys: impl Iterator<Item = impl AsRef<[u8]>>) {
+        self.claims.deployment_claims().look_ahead(keys);
     }
 
     /// Prefetches the entries of the next records, which have these keys.

@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use bytes::Bytes;
 use logmill_model::{PartitionId, RecordBatch, Timestamp};
 use logmill_state::database::Database;
+use logmill_state::fingerprints::Fingerprint;
 use logmill_state::internal::{
-    ClaimRecord, RecordPosition, RepairPhase, RepairRecord, ReplaysRecord, SwapStep,
+    KeyPage, RecordPosition, RepairPhase, RepairRecord, ReplaysRecord, StoredKey, SwapStep,
 };
 use logmill_state::{Append, Commit};
 use logmill_wire::DeadLetterStatus;
@@ -105,21 +106,16 @@ impl DeploymentStore {
     ) -> Result<(), Error> {
         let partition = PartitionId::claims_of(self.deployment()).filter(|_| !keys.is_empty());
         let Some(partition) = partition else { return Ok(()) };
-        let records = keys.iter().map(|(key, record, time)| {
-            ClaimRecord { source: record.partition, offset: record.offset, time: Some(*time) }
-                .encode(key.clone())
-        });
+        let records = KeyPage::encode(keys.iter().map(|(key, record, time)| StoredKey {
+            fingerprint: Fingerprint::from_key(key),
+            record: *record,
+            time: *time,
+        }));
         let appends = RecordBatch::pack(records)?
             .into_iter()
             .map(|batch| Append::new(partition, batch))
             .collect();
-        let mut offset = db.commit(Commit { appends, ..Commit::default() }).await?.base_offsets[0];
-        let Some(claims) = self.claims.lock().clone() else { return Ok(()) };
-        claims.recover(db).await?;
-        for (key, _, time) in keys {
-            claims.insert(offset, *time, key);
-            offset = offset.next();
-        }
+        db.commit(Commit { appends, ..Commit::default() }).await?;
         Ok(())
     }
 }

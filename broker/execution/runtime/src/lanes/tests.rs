@@ -194,7 +194,15 @@ impl Bench {
     }
 
     fn open_at(disk: &impl Disk, clock: logmill_state::clock::Clock) -> Self {
-        let (opened, recovered_state) = disk.open_log().unwrap();
+        Self::open_with(disk, clock, logmill_state::budget::Budgets::default())
+    }
+
+    fn open_with(
+        disk: &impl Disk,
+        clock: logmill_state::clock::Clock,
+        budgets: logmill_state::budget::Budgets,
+    ) -> Self {
+        let (opened, recovered_state) = disk.open_log_with(budgets).unwrap();
         let started = Database::start(opened, recovered_state, clock, Duration::MAX, None);
         let logmill_state::database::Started { db, .. } = started;
         let stop = Mutex::new(CancellationToken::new().drop_guard());
@@ -291,6 +299,7 @@ impl Bench {
             log: Arc::clone(&self.log),
             tracer: None,
         };
+        self.db.keys.claims(LANE.deployment).unwrap().set_window(self.window_ms);
         let consumer = Consumer {
             inputs: inputs.iter().map(spec).collect(),
             stream,
@@ -300,7 +309,6 @@ impl Bench {
             before_call: None,
             scope: logmill_model::IdempotencyScope::Topic,
             idempotency: self.idempotency.clone(),
-            window_ms: self.window_ms,
             max_state_bytes: ModuleLimits::default().max_state_bytes,
             seed_key: crate::modules::seed::SeedKey::FIXED,
         };

@@ -139,24 +139,12 @@ impl Deployment {
         self.queue().is_some_and(|queue| queue.is_abandoned(now))
     }
 
-    /// Makes the lanes reload their claims on restart, after the durable claims have changed.
-    pub fn forget_claims(&self) {
-        let deployment_store = self.deployment_store.lock();
-        if let Some(deployment_store) = &*deployment_store {
-            deployment_store.forget_claims();
-        }
-    }
-
     /// Stops the lanes after each commits the records it has handled. A running call is canceled;
     /// it does not count as an attempt, and its record is reprocessed.
     pub async fn stop_lanes(&self) {
-        let mut is_clean = true;
         for task in self.begin_stop() {
-            is_clean &= matches!(task.await, Ok(Ok(())));
-        }
-        if !is_clean {
-            // They lack the last commits of a lane that panicked, and its keys are still held.
-            self.forget_claims();
+            // A panic was reported when it happened.
+            let _ = task.await;
         }
     }
 

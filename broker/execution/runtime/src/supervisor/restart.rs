@@ -29,7 +29,6 @@ impl Supervisor {
         let _control = self.control.lock(name).await;
         if let Some(deployment) = self.get(name) {
             deployment.stop_lanes().await;
-            deployment.forget_claims();
         }
         if self.db.views.catalog().deployment(name).is_none() {
             self.remove(name);

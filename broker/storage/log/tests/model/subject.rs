@@ -109,7 +109,7 @@ impl Subject {
 
     /// The partition with this number of the newest topic with its name.
     fn partition(&mut self, index: u32) -> PartitionId {
-        let ids = (16..).map(|topic| PartitionId::new(TopicId(topic), index));
+        let ids = (TopicId::FIRST_USER..).map(|topic| PartitionId::new(TopicId(topic), index));
         let id = ids.into_iter().find(|id| !self.reference.is_forgotten(*id)).unwrap();
         if index == COMPACTED {
             self.reference.compact(id);

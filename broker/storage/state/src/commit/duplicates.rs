@@ -1,25 +1,33 @@
 //! Decides which records of a commit are not stored: duplicates, and the outputs and copies of those.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
 
-use logmill_model::{
-    BatchKeys, DuplicateRecord, Offset, PartitionId, RecordBatch, Timestamp, TopicId,
-};
+use logmill_model::{BatchKeys, DuplicateRecord, Offset, PartitionId, RecordBatch, Timestamp};
 
-use super::keys::Classified;
 use super::validator::CommitValidator;
-use crate::internal::{DecisionsRecord, DuplicateOutput};
+use crate::internal::{DecisionsRecord, DuplicateOutput, RecordPosition, StoredKey};
+use crate::keys::KeyWindow;
 use crate::{Append, Commit, Rejection};
 
+/// The keys of a batch, separated into duplicates and new ones.
+#[derive(Debug, Default)]
+pub(super) struct Classified {
+    /// The records that must not be stored.
+    pub(super) duplicates: Vec<DuplicateRecord>,
+    /// The keys of the other records.
+    pub(super) new: Vec<StoredKey>,
+}
+
 impl CommitValidator {
-    /// Rejects a commit whose idempotency keys exceed the limit, or whose records are all
+    /// Rejects a commit whose new idempotency keys exceed the budget, or whose records are all
     /// duplicates. The latter needs no entry, unless it advances a producer's sequences.
-    pub(super) fn check_keys(&mut self, commit: &Commit, now: Timestamp) -> Result<(), Rejection> {
+    pub(super) fn check_keys(&self, commit: &Commit, now: Timestamp) -> Result<(), Rejection> {
         let time = self.time(now);
         let mut ends = Vec::new();
         let mut duplicates = Vec::new();
         let mut stored = 0;
-        let mut all_keys = 0;
         for (number, append) in commit.appends.iter().enumerate() {
             if self.omits(append) {
                 ends.push(Offset::ZERO);
@@ -28,19 +36,18 @@ impl CommitValidator {
             let partition = append.partition;
             let end = *self.end(partition)?;
             ends.push(end);
-            let window = self.catalog().dedupe_window_ms(partition);
-            if let Some(keys) = append.keys.as_ref().filter(|_| window.is_some()) {
-                self.keys.expire(partition.topic, window, time);
-                all_keys += keys.keys.len();
-                if !self.make_room(all_keys, time) {
-                    return Err(Rejection::TooManyKeys(partition));
+            let mut classified = Classified::default();
+            if let Some((BatchKeys { keys, .. }, window)) = self.keys_and_window(append) {
+                window.prefetch(keys.iter().map(|(_, key)| (*key).into()));
+                classified = self.classify(append, &[], end, time);
+                if !classified.new.is_empty() && classified.new.len() as u64 > window.room(time) {
+                    return Err(Rejection::TooManyKeys);
                 }
             }
             // Outputs and copies are stored only if a record of another append is.
             if append.sources.is_some() {
                 continue;
             }
-            let classified = self.classify(append, &[], end, time);
             // Counts offsets, since the batch of a route-only topic has outputs but no records.
             stored += append.batch.last_delta() as usize + 1 - classified.duplicates.len();
             stored += usize::from(append.producer.is_some());
@@ -53,17 +60,10 @@ impl CommitValidator {
         Ok(())
     }
 
-    /// Whether `more` keys fit, if necessary after removing the expired keys of idle topics.
-    fn make_room(&mut self, more: usize, time: Timestamp) -> bool {
-        if !self.keys.has_room(more) {
-            let topics = self.catalog().topics();
-            let windows: Vec<(TopicId, Option<u64>)> =
-                topics.map(|(_, topic)| (topic.id, topic.policy.dedupe_window_ms)).collect();
-            for (topic, window) in windows {
-                self.keys.expire(topic, window, time);
-            }
-        }
-        self.keys.has_room(more)
+    /// The idempotency keys of an append, if this shard checks them.
+    fn keys_and_window<'a>(&self, append: &'a Append) -> Option<(&'a BatchKeys, Arc<KeyWindow>)> {
+        let keys = append.keys.as_ref().filter(|_| !self.omits(append))?;
+        Some((keys, self.window_of(append.partition)?))
     }
 
     /// Separates the keys of an append into duplicates and new ones, if it begins at `base`. The records at
@@ -75,26 +75,31 @@ impl CommitValidator {
         base: Offset,
         time: Timestamp,
     ) -> Classified {
-        let partition = append.partition;
-        let window = self.catalog().dedupe_window_ms(partition).filter(|_| !self.omits(append));
-        let Some((BatchKeys { keys, .. }, window)) = append.keys.as_ref().zip(window) else {
-            return Classified::default();
+        let mut classified = Classified::default();
+        let Some((BatchKeys { keys, .. }, window)) = self.keys_and_window(append) else {
+            return classified;
         };
-        if orphans.is_empty() {
-            return self.keys.classify(partition, base, window, time, keys);
-        }
-        let mut indices = Vec::new();
-        let mut renumbered = Vec::new();
-        for (index, key) in keys {
-            if let Err(before) = orphans.binary_search(index) {
-                indices.push(*index);
-                renumbered.push((index - u32::try_from(before).unwrap_or(*index), *key));
-            }
-        }
-        let mut classified = self.keys.classify(partition, base, window, time, &renumbered);
-        for duplicate in &mut classified.duplicates {
-            let at = renumbered.partition_point(|(index, _)| *index < duplicate.index);
-            duplicate.index = indices[at];
+        let mut in_batch = HashMap::with_capacity(keys.len());
+        for &(index, key) in keys {
+            let Err(earlier_orphans) = orphans.binary_search(&index) else { continue };
+            let first = match (window.get(key.into(), time), in_batch.entry(key)) {
+                (Some(first), _) => first.record,
+                (None, Entry::Occupied(first)) => *first.get(),
+                (None, Entry::Vacant(vacant)) => {
+                    let skipped = (earlier_orphans + classified.duplicates.len()) as u64;
+                    let offset = Offset(base.0 + u64::from(index) - skipped);
+                    let record =
+                        *vacant.insert(RecordPosition { partition: append.partition, offset });
+                    classified.new.push(StoredKey { fingerprint: key.into(), record, time });
+                    continue;
+                }
+            };
+            let RecordPosition { partition, offset } = first;
+            classified.duplicates.push(DuplicateRecord {
+                index,
+                partition: partition.index,
+                offset,
+            });
         }
         classified
     }

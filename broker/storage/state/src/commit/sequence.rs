@@ -6,8 +6,7 @@ use logmill_model::{
     RecordIndex, SequencedBatch, Timestamp, TopicId,
 };
 
-use super::duplicates::add_to_decisions;
-use super::keys::Classified;
+use super::duplicates::{Classified, add_to_decisions};
 use super::register;
 use super::validator::{CommitValidator, Sequenced};
 use crate::Append;
@@ -75,6 +74,9 @@ impl CommitValidator {
                 InternalRecords::Catalog(records) => {
                     records.iter().for_each(|(_, record)| self.apply(record))
                 }
+                InternalRecords::Segments(records) => {
+                    records.iter().for_each(|(_, record)| self.apply_start(record))
+                }
                 InternalRecords::Transactions(records) => {
                     records.iter().for_each(|(_, record)| self.participants.apply(record))
                 }
@@ -127,8 +129,10 @@ impl CommitValidator {
             }
             _ => Some(batch),
         };
-        if !new.is_empty() {
-            self.keys.insert(partition, append_ts, new);
+        if !new.is_empty()
+            && let Some(window) = self.window_of(partition)
+        {
+            window.insert(new.into_iter());
         }
         let number = placed.bases.len();
         placed.bases.push(base_offset);

@@ -41,8 +41,8 @@ async fn an_ack_and_a_rejection_that_depends_on_it_wait_until_it_is_durable() {
     let crate::database::Started { db, .. } = started;
 
     storage.log.hold();
-    let mut accepted = db.sequencer.propose(first_topic(16)).await.unwrap();
-    let mut rejected = db.sequencer.propose(first_topic(17)).await.unwrap();
+    let mut accepted = db.sequencer.propose(first_topic(32)).await.unwrap();
+    let mut rejected = db.sequencer.propose(first_topic(33)).await.unwrap();
     assert!(!accepted.is_rejected() && rejected.is_rejected());
     let waits = storage.clone();
     tokio::task::spawn_blocking(move || waits.log.wait_for_held()).await.unwrap();
@@ -69,7 +69,7 @@ async fn a_panic_is_returned_only_after_the_commits_in_flight_are_durable() {
 
     storage.log.hold();
     let task = async {
-        let proposed = db.sequencer.propose(first_topic(16)).await;
+        let proposed = db.sequencer.propose(first_topic(32)).await;
         assert!(proposed.is_err(), "scripted");
     };
     let mut caught = std::pin::pin!(db.catch_panic("lane", None, task));
@@ -88,7 +88,7 @@ async fn a_panic_is_returned_only_after_the_commits_in_flight_are_durable() {
 
 /// A producer's first batch. It goes to `_catalog`, because any partition will do.
 fn first_batch(producer: ProducerIdentity) -> Commit {
-    let mut commit = first_topic(16);
+    let mut commit = first_topic(32);
     commit.preconditions.clear();
     commit.appends[0].producer =
         Some(ProducerStamp { id: producer.id, epoch: producer.epoch, first_sequence: 0 });

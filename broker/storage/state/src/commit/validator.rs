@@ -5,6 +5,7 @@
 //! so the order of commits can be tested without a disk.
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 
 use logmill_catalog::{Catalog, PartitionChange};
 use logmill_log::NewEntry;
@@ -12,9 +13,9 @@ use logmill_model::{
     Csn, DuplicateRecord, Offset, PartitionId, ShardId, Timestamp, TopicId, limits,
 };
 
-use super::keys::Keys;
 use super::proposal::Proposal;
 use crate::internal::{CatalogRecord, SegmentsRecord};
+use crate::keys::Keys;
 use crate::limits::DELETED_TOPICS_MAX;
 use crate::views::producers::{Producers, SequenceCheck};
 use crate::views::table::{InternalAppend, InternalRecords};
@@ -27,7 +28,7 @@ pub struct CommitValidator {
     ends: HashMap<PartitionId, Offset>,
     revisions: HashMap<RevisionKey, Revision>,
     pub(super) producers: Producers,
-    pub(super) keys: Keys,
+    pub(crate) keys: Arc<Keys>,
     pub(super) participants: Participants,
     catalog: Catalog,
     /// The newest topics that were deleted with their records. No proposal outlives a restart, so none is stored.
@@ -73,7 +74,7 @@ impl CommitValidator {
         last_csn: Csn,
         last_time: Timestamp,
     ) -> Self {
-        let keys = Keys::default();
+        let keys = Arc::default();
         let shard = ShardId::default();
         Self {
             ends,
@@ -91,6 +92,10 @@ impl CommitValidator {
 
     pub(crate) fn with_participants(self, participants: Participants) -> Self {
         Self { participants, ..self }
+    }
+
+    pub(crate) fn with_keys(self, keys: Arc<Keys>) -> Self {
+        Self { keys, ..self }
     }
 
     pub(crate) fn in_shard(self, shard: ShardId) -> Self {
@@ -119,11 +124,6 @@ impl CommitValidator {
         self.producers_end() == Offset::ZERO
     }
 
-    /// The idempotency keys within their windows.
-    pub fn keys(&mut self) -> &mut Keys {
-        &mut self.keys
-    }
-
     /// The registered producers.
     pub fn producers(&mut self) -> &mut Producers {
         &mut self.producers
@@ -140,7 +140,7 @@ impl CommitValidator {
         proposal: Proposal,
         now: Timestamp,
     ) -> Result<Sequenced, Rejection> {
-        let Proposal { mut commit, mut internal, revisions } = proposal;
+        let Proposal { mut commit, mut internal, revisions, claims } = proposal;
         self.check_size(&commit)?;
         // First, because a duplicate remains one, whatever has changed since.
         self.check_producers(&commit, now)?;
@@ -155,6 +155,7 @@ impl CommitValidator {
         self.check_keys(&commit, now)?;
         let time = self.time_queue_deletions(&mut commit.appends, &mut internal, now);
         let sequenced = self.sequence(commit.appends, internal, time);
+        self.add_claims(claims, sequenced.entry.time);
         for (key, revision) in revisions {
             match revision {
                 (0, 0) => self.revisions.remove(&key),
@@ -286,7 +287,7 @@ impl CommitValidator {
             if end.checked_add(batch.span()).is_none() {
                 return Err(invalid("its offsets are exhausted"));
             }
-            if *partition == PartitionId::PRODUCERS {
+            if [TopicId::PRODUCERS, TopicId::KEYS].contains(&partition.topic) {
                 return Err(invalid("only the sequencer appends to it"));
             }
         }
@@ -312,11 +313,6 @@ impl CommitValidator {
 
     /// Applies a change of the catalog.
     pub(super) fn apply(&mut self, record: &CatalogRecord) {
-        if let CatalogRecord::Topic(_, Some(topic)) = record
-            && topic.policy.dedupe_window_ms.is_none()
-        {
-            self.keys.expire(topic.id, None, self.last_time);
-        }
         if let CatalogRecord::Topic(name, None) = record
             && let Some(topic) = self.catalog.topic(name)
         {
@@ -334,15 +330,16 @@ impl CommitValidator {
             Some(PartitionChange::Deleted(partitions)) => {
                 for partition in &partitions {
                     self.ends.remove(partition);
+                    self.keys.close(*partition);
                 }
                 // All of them belong to one topic, or to a deployment, where no producer appends.
                 if let Some(first) = partitions.first() {
                     self.producers.forget_topic(first.topic);
-                    self.keys.expire(first.topic, None, self.last_time);
                 }
             }
             _ => {}
         }
+        self.keys.follow(&self.catalog, record.resource());
     }
 }
 

@@ -1,7 +1,7 @@
 //! Retention: moves the start of each partition to the first record that its topic's policy keeps.
 //!
 //! A pass checks every topic with a limit and commits the new starts as records of `_segments`. The views
-//! trim the log when these are durable. Claims that are older than their deployment's window expire the same
+//! trim the log when these are durable. Idempotency keys that are older than their window expire the same
 //! way. A start is never computed again: a restart or a new policy continues from the committed one.
 //! **Retention removes whole batches, and never a record that is younger than the time limit or within the
 //! size limit.** It stops at the first open transaction, since no reader can get past that yet.
@@ -45,6 +45,7 @@ pub async fn run(
     loop {
         policies.mark_unchanged();
         db.clock.save_boot_time();
+        db.keys.expire(db.entry_time());
         let applied = Some(db.views.applied());
         let mut wait = interval;
         if complete_at != applied || retention.is_age_due(db.clock.confirmed_now()) {
@@ -149,13 +150,25 @@ impl Retention {
         for (name, deployment) in catalog.deployments_in(DeploymentSet::Modules) {
             let Some(version) = catalog.active_version(name) else { continue };
             if let Some(consumer) = version.settings.consumer() {
-                rules.extend(self.claims_rule(deployment, consumer.idempotency_window_ms, now));
+                let id = deployment.id;
+                for pages in
+                    [PartitionId::claims_of(id), PartitionId::keys_of(id)].into_iter().flatten()
+                {
+                    let cutoff = self.cutoff(pages, Some(consumer.idempotency_window_ms), now);
+                    rules.push(RetentionRule::by_age(pages, cutoff));
+                }
             }
             rules.extend(self.timers_rule(db, catalog, name, now));
             rules.extend(self.requests_rule(db, deployment, now));
         }
         if checked.is_none() {
             self.decisions_checked = Some(now);
+            for (_, topic) in catalog.topics() {
+                let pages =
+                    PartitionId::keys_of_topic(topic.id).filter(|id| !db.log.ends(*id).is_empty());
+                let cutoff = now.minus_ms(topic.policy.dedupe_window_ms.unwrap_or(0));
+                rules.extend(pages.map(|pages| RetentionRule::by_age(pages, Some(cutoff))));
+            }
             let with_lanes = catalog.deployments().filter(|(_, record)| record.world.has_lanes());
             for (name, record) in with_lanes {
                 let history =
@@ -227,23 +240,6 @@ impl Retention {
             cutoff: None,
             bytes: None,
             sources: Some((sources, since)),
-            reader: None,
-        })
-    }
-
-    fn claims_rule(
-        &mut self,
-        deployment: &DeploymentRecord,
-        window_ms: u64,
-        now: Timestamp,
-    ) -> Option<RetentionRule> {
-        let claims = PartitionId::claims_of(deployment.id)?;
-        Some(RetentionRule {
-            topic: claims.topic,
-            partitions: claims.index..claims.index.saturating_add(1),
-            cutoff: self.cutoff(claims, Some(window_ms), now),
-            bytes: None,
-            sources: None,
             reader: None,
         })
     }
@@ -360,6 +356,17 @@ impl RetentionRule {
             partitions: 0..topic.partitions,
             cutoff: policy.removed_after_ms().map(|ms| now.minus_ms(ms)),
             bytes: policy.retention_bytes.filter(|_| policy.on_full == OnFull::DropOldest),
+            sources: None,
+            reader: None,
+        }
+    }
+
+    fn by_age(partition: PartitionId, cutoff: Option<Timestamp>) -> Self {
+        Self {
+            topic: partition.topic,
+            partitions: partition.index..partition.index.saturating_add(1),
+            cutoff,
+            bytes: None,
             sources: None,
             reader: None,
         }

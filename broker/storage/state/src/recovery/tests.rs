@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{Durability, Error as LogError, NewEntry, Settings, StoredBatch};
-use logmill_model::{Counts, Csn, DeploymentId, LaneId, Record, Timestamp, TopicId};
+use logmill_model::{Counts, Csn, DeploymentId, LaneId, Record, RecordBatch, Timestamp, TopicId};
 
 use super::*;
 use crate::internal::{
@@ -81,7 +81,7 @@ fn state_is_recovered_from_more_records_than_one_read_returns() {
     let bytes: usize = batches.iter().map(Commit::batch_bytes).sum();
     assert!(bytes > 3 * RECOVERY_READ_BYTES, "{bytes}");
     let data = to(partition, &[Record::default(), Record::default()]);
-    let storage = log_of([topic(16, true), data].into_iter().chain(batches));
+    let storage = log_of([topic(32, true), data].into_iter().chain(batches));
 
     let (opened, recovered_state) = storage.open_log().unwrap();
     assert_eq!(recovered_state.views.cursors.read().by_lane.len(), 500);
@@ -116,7 +116,7 @@ fn a_recovered_validator_decides_like_the_original() {
         Commit { preconditions: vec![revision_precondition], ..commit }
     };
     let data = |index| to(partition(index), &[Record::default()]);
-    let (storage, mut before) = sequenced([topic(16, true), data(1), cursors(1), cursors(2)]);
+    let (storage, mut before) = sequenced([topic(32, true), data(1), cursors(1), cursors(2)]);
     let (_opened, state) = storage.open_log().unwrap();
     let mut after = state.validator;
     for probe in [data(1), cursors(3), cursors(3), data(5)] {
@@ -134,7 +134,7 @@ fn the_end_of_a_partition_is_recovered_from_its_start_alone() {
         let start = Some(StartRecord::at(Offset(offset)));
         to(PartitionId::SEGMENTS, &[SegmentsRecord::Start(partition, start).encode()])
     };
-    let (storage, mut validator) = sequenced([topic(16, true)]);
+    let (storage, mut validator) = sequenced([topic(32, true)]);
     let mut journal = logmill_log::open(Arc::new(storage.clone()), settings()).unwrap().journal;
     let mut entry = validator.propose(start(0), Timestamp(1_000)).unwrap().entry;
     let stored = entry.appends.remove(0);
@@ -152,20 +152,20 @@ fn the_end_of_a_partition_is_recovered_from_its_start_alone() {
 fn partitions_of_a_deleted_topic_are_reported() {
     let partition = |topic| PartitionId::new(TopicId(topic), 0);
     let data = |topic| to(partition(topic), &[Record::default()]);
-    let commits = [topic(16, true), topic(17, true), data(16), data(17), topic(16, false)];
+    let commits = [topic(32, true), topic(33, true), data(32), data(33), topic(32, false)];
     let (_opened, recovered_state) = log_of(commits).open_log().unwrap();
-    assert_eq!(recovered_state.deleted, [partition(16)]);
+    assert_eq!(recovered_state.deleted, [partition(32)]);
 }
 
 #[test]
 fn an_unreadable_internal_record_fails_startup_with_its_offset() {
-    let storage = log_of([topic(16, true)]);
+    let storage = log_of([topic(32, true)]);
     let opened = logmill_log::open(Arc::new(storage.clone()), settings()).unwrap();
     let mut journal = opened.journal;
     let batch = RecordBatch::from_records([&Record::default()]).unwrap();
     let mut validator = CommitValidator::default();
-    validator.propose(topic(16, true), Timestamp(1_000)).unwrap();
-    let mut good = validator.propose(topic(17, true), Timestamp(1_000)).unwrap().entry;
+    validator.propose(topic(32, true), Timestamp(1_000)).unwrap();
+    let mut good = validator.propose(topic(33, true), Timestamp(1_000)).unwrap().entry;
     let stored = good.appends.remove(0);
     let envelope = stored.envelope.for_batch(&batch);
     let appends = vec![StoredBatch { envelope, batch, ..stored }];

@@ -5,6 +5,7 @@
 //! | topics | its own partitions, and copies of those that its lanes read; all forwarding queues begin empty, at offset 0 |
 //! | `_state`, `_decisions` | the batches of its lanes |
 //! | `_claims`, `_requests`, `_repairs` | all, for the deployments that it runs: a key may have changed its partition since its claim |
+//! | `_keys` | all, for those deployments and for the topics of which it gets a partition |
 //! | `_producers`, `_tokens`, `_letters` | all |
 //! | `_catalog`, `_cursors`, `_segments`, `__transaction_state` | the newest records that concern it, in a last entry |
 //! | other internal topics | all, if it has its parent's number, which is part of the IDs of delayed records; else only the repairs in `_replays` |
@@ -88,6 +89,13 @@ impl<'a> Child<'a> {
                 self.copy_remote(id).await?;
             }
         }
+        let local =
+            self.catalog.topics().filter(|(_, topic)| topic.local_partitions().next().is_some());
+        for pages in
+            Vec::from_iter(local.filter_map(|(_, topic)| PartitionId::keys_of_topic(topic.id)))
+        {
+            self.copy(pages).await?;
+        }
         self.restart_marks();
         for &id in PartitionId::INTERNAL {
             match id {
@@ -136,10 +144,14 @@ impl<'a> Child<'a> {
             Ok(lanes.shard_of(StateRecord::decode(record.key, None)?.source) == shard)
         })
         .await?;
-        for partition in
-            [PartitionId::claims_of(id), PartitionId::requests_of(id), PartitionId::repairs_of(id)]
-                .into_iter()
-                .flatten()
+        for partition in [
+            PartitionId::claims_of(id),
+            PartitionId::keys_of(id),
+            PartitionId::requests_of(id),
+            PartitionId::repairs_of(id),
+        ]
+        .into_iter()
+        .flatten()
         {
             self.copy(partition).await?;
         }

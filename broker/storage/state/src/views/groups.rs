@@ -145,19 +145,19 @@ mod tests {
             committed_ts: Timestamp(1),
             leader_epoch: None,
         };
-        for topic in [17, 18] {
+        for topic in [33, 34] {
             groups.fold(
                 at,
                 GroupsRecord::Offset(name.clone(), partition(topic), Some(committed.clone())),
             );
         }
-        assert_eq!(groups.committed(&name, partition(17)), Some(&committed));
+        assert_eq!(groups.committed(&name, partition(33)), Some(&committed));
         let idle = |now| groups.idle(Timestamp(now), 10).count();
         assert_eq!((idle(11), idle(12)), (0, 1));
         let exists = |id: PartitionId| (id.topic == TopicId(34)).then_some(Offset::ZERO);
         let expired = groups.expired(&exists);
-        assert_eq!(expired, [GroupsRecord::Offset(name.clone(), partition(17), None).encode()]);
-        for topic in [17, 18] {
+        assert_eq!(expired, [GroupsRecord::Offset(name.clone(), partition(33), None).encode()]);
+        for topic in [33, 34] {
             groups.fold(at, GroupsRecord::Offset(name.clone(), partition(topic), None));
         }
         assert!(groups.by_name.is_empty());

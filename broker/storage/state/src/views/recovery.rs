@@ -23,16 +23,6 @@ pub struct Recovered {
     pub read_bytes: u64,
 }
 
-impl Recovered {
-    /// # Errors
-    /// [`Error::Quarantined`] if part of the topic is lost.
-    pub fn require_all<V: View>(&self) -> Result<(), Error> {
-        self.losses
-            .as_ref()
-            .map_or(Ok(()), |losses| Err(Error::Quarantined(V::explain(&losses.first))))
-    }
-}
-
 /// Folds a partition from an offset on, skipping losses. `snapshot` has the newest records of the
 /// keys before that offset.
 ///

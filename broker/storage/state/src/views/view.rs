@@ -45,7 +45,7 @@ pub trait View {
 
     /// The message that explains why something is halted.
     fn explain(lost: &CorruptRange) -> String {
-        format!("corrupt: {lost}; {ADVICE}")
+        explain(lost)
     }
 
     /// Records that delete obsolete keys, a limited number. `start_of` returns the start of a
@@ -53,6 +53,11 @@ pub trait View {
     fn expired(&self, _start_of: &dyn Fn(PartitionId) -> Option<Offset>) -> Vec<Record> {
         Vec::new()
     }
+}
+
+/// The usual message for something that is halted by a loss.
+pub(crate) fn explain(lost: &CorruptRange) -> String {
+    format!("corrupt: {lost}; {ADVICE}")
 }
 
 /// The offset of a record, and when it was appended.

@@ -10,10 +10,10 @@ use std::collections::VecDeque;
 use itertools::Itertools as _;
 use logmill_log::StoredBatch;
 use logmill_model::{Clocks, LaneId, Offset, Timestamp};
-use logmill_state::commit::fingerprints;
 use logmill_state::delivery::{
     Admission, AttemptResult, InputOffset, LaneDelivery as _, Settlement,
 };
+use logmill_state::fingerprints;
 
 use super::records::OpenBatch;
 use super::{Blocker, Run, record_info};
@@ -319,7 +319,7 @@ impl Run {
                     false => Cow::Borrowed(key),
                 })
             });
-            self.store.look_ahead(keys, self.order.now);
+            self.store.look_ahead(keys);
         }
     }
 }

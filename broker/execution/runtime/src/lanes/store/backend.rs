@@ -8,7 +8,7 @@ use logmill_model::limits::ENTRY_KEY_BYTES_MAX;
 use logmill_model::{
     Clocks, Due, Entry, Failure, FailureReason, Timer, Timestamp, TopicId, TopicName,
 };
-use logmill_state::commit::fingerprints;
+use logmill_state::fingerprints;
 use logmill_state::internal::{StateKey, StoredEntry};
 use logmill_wasm::{Claim, StateBackend, StateError, StateLimitExceeded};
 

@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::{Offset, PartitionId, Timestamp};
+use logmill_model::{Offset, PartitionId, RecordSource, Timestamp};
+use logmill_state::database::Database;
+use logmill_state::fingerprints::Fingerprint;
 use logmill_state::internal::{DecisionsRecord, RecordPosition};
 use logmill_wasm::{Claim, StateLimitExceeded};
 
 use super::CallClaims;
-use crate::lanes::claims::{ClaimLookup, Claimants, Claims, Fingerprint, HeldKeys};
+use crate::lanes::claims::{ClaimLookup, Claims, HeldKeys};
 use crate::limits::{CLAIMS_CALL_BYTES_MAX, CLAIMS_RECORDED_MAX};
 
 pub const CALL_FULL: StateLimitExceeded = StateLimitExceeded {
@@ -30,15 +32,13 @@ pub enum ClaimCheck {
 pub enum ClaimWait {
     /// The record of another lane that holds this key must be settled.
     Key(Fingerprint),
-    /// The claim limit is reached, so old claims must expire.
+    /// The budget is exhausted, so old claims must expire.
     Room,
-    /// The claim at `position` of `_claims` must be read from disk for this record.
-    Read { record: Offset, position: Offset },
 }
 
 pub(crate) struct ClaimBuffer {
     claims: Arc<Claims>,
-    claimants: Claimants,
+    db: Arc<Database>,
     /// The first input of the lane.
     lane: PartitionId,
     /// Keys held by the run and by the current call.
@@ -52,11 +52,11 @@ pub(crate) struct ClaimBuffer {
 }
 
 impl ClaimBuffer {
-    pub(super) fn new(claims: Arc<Claims>, claimants: Claimants, lane: PartitionId) -> Self {
+    pub(super) fn new(claims: Arc<Claims>, db: Arc<Database>, lane: PartitionId) -> Self {
         let held = HeldKeys::none(Arc::clone(&claims), lane);
         let record = RecordPosition { partition: lane, offset: Offset::ZERO };
         Self {
-            claimants,
+            db,
             lane,
             held,
             record,
@@ -84,7 +84,7 @@ impl ClaimBuffer {
         }
     }
 
-    fn try_claim(&mut self, key: Bytes) -> (Fingerprint, ClaimLookup) {
+    fn try_claim(&mut self, key: &[u8]) -> (Fingerprint, ClaimLookup) {
         let (fingerprint, lookup) = self.held.try_claim(key, self.record, self.now);
         match lookup {
             ClaimLookup::Held => self.wait = Some(ClaimWait::Key(fingerprint)),
@@ -110,42 +110,35 @@ impl ClaimBuffer {
 
 impl CallClaims for ClaimBuffer {
     fn begin(&mut self, record: RecordPosition, now: Timestamp) {
-        let now = now.max(self.claimants.db.views.time());
+        let now = now.max(self.db.views.time());
         self.release();
         (self.record, self.now, self.wait) = (record, now, None);
     }
 
     fn claim_declared(&mut self, key: Bytes) -> ClaimCheck {
-        match self.try_claim(key).1 {
+        match self.try_claim(&key).1 {
             ClaimLookup::First | ClaimLookup::Own => ClaimCheck::First,
-            ClaimLookup::Earlier(_) | ClaimLookup::Seen(_) => ClaimCheck::Duplicate,
+            ClaimLookup::Seen(_) => ClaimCheck::Duplicate,
             ClaimLookup::Held | ClaimLookup::Full => ClaimCheck::Waits(self.take_wait()),
         }
     }
 
     fn claim(&mut self, key: Bytes) -> Result<Claim, StateLimitExceeded> {
-        let (fingerprint, lookup) = self.try_claim(key);
+        let (fingerprint, lookup) = self.try_claim(&key);
         let claimant = match lookup {
             ClaimLookup::First if self.held.call_bytes() > CLAIMS_CALL_BYTES_MAX => {
                 return Err(CALL_FULL);
             }
             ClaimLookup::First | ClaimLookup::Own => None,
-            ClaimLookup::Earlier(record) => Some(record),
-            ClaimLookup::Seen(position) => match self.claimants.record_of(position) {
-                Some(record) => Some(record),
-                None if self.claimants.is_full() => return Err(CALL_FULL),
-                None => {
-                    self.wait = Some(ClaimWait::Read { record: self.record.offset, position });
-                    return Ok(Claim::Busy);
-                }
-            },
+            ClaimLookup::Seen(record) => Some(record),
             ClaimLookup::Held | ClaimLookup::Full => return Ok(Claim::Busy),
         };
         if self.results.len() < CLAIMS_RECORDED_MAX {
             self.results.push((fingerprint.hash(), claimant));
         }
-        Ok(claimant
-            .map_or(Claim::First, |by| Claim::Seen(self.claimants.name(by.partition, by.offset))))
+        let Some(RecordPosition { partition, offset }) = claimant else { return Ok(Claim::First) };
+        let topic = self.db.views.catalog().display_topic(partition.topic);
+        Ok(Claim::Seen(RecordSource { topic, partition: partition.index, offset }))
     }
 
     fn take_wait(&mut self) -> ClaimWait {

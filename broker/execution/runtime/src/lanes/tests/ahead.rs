@@ -221,11 +221,11 @@ async fn a_lane_that_waits_for_a_worker_holds_no_key_longer_than_its_commit_take
     go.send(()).unwrap();
     let permit = soon(permit).await.unwrap();
     storage.log.release();
-    let claims = bench.deployment_store.claims(bench.window_ms);
+    let claims = bench.deployment_store.claims(&bench.db);
     let mut other = HeldKeys::none(claims, DEAD);
     soon(async {
         loop {
-            match other.try_claim("key".into(), OTHER, bench.db.clock.now()).1 {
+            match other.try_claim(b"key", OTHER, bench.db.clock.now()).1 {
                 ClaimLookup::Held => tokio::task::yield_now().await,
                 ClaimLookup::Seen(_) => break,
                 lookup => panic!("{lookup:?}"),
@@ -274,10 +274,10 @@ async fn a_lane_finishes_its_commits_before_it_halts_for_the_breaker() {
     soon(ends.wait_for(|end| *end == Offset(2 * RUN_RECORDS as u64))).await.unwrap();
     bench.stop_lanes();
     soon(lane).await.unwrap();
-    let claims = bench.deployment_store.claims(bench.window_ms);
+    let claims = bench.deployment_store.claims(&bench.db);
     let mut other = HeldKeys::none(claims, DEAD);
     for key in RUN_RECORDS..3 * RUN_RECORDS {
-        let (_, lookup) = other.try_claim(key.to_string().into(), OTHER, bench.db.clock.now());
+        let (_, lookup) = other.try_claim(key.to_string().as_bytes(), OTHER, bench.db.clock.now());
         assert!(matches!(lookup, ClaimLookup::Seen(_)), "{key}: {lookup:?}");
     }
     bench.close().await;

@@ -2,15 +2,15 @@
 
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
+use logmill_state::budget::Budgets;
 use logmill_state::clock::Clock;
-use logmill_state::internal::ClaimRecord;
+use logmill_state::fingerprints::Fingerprint;
 use logmill_state::testing::MockClock;
 use logmill_wasm::Claim;
 use tokio::task::JoinSet;
 
 use super::state::{damage, is_corrupt};
 use super::*;
-use crate::lanes::claims::Claims;
 
 const OTHER: LaneId =
     LaneId { deployment: LANE.deployment, source: PartitionId::new(TopicId(35), 0) };
@@ -349,7 +349,6 @@ async fn a_claim_that_is_ahead_of_the_clock_ends_a_window_after_the_correction()
             mock_clock.set_ahead(0);
             clock.accept();
             bench.db.sequencer.correct_time().await.unwrap();
-            bench.deployment_store.forget_claims();
         }
     }
     bench.close().await;
@@ -359,12 +358,9 @@ async fn a_claim_that_is_ahead_of_the_clock_ends_a_window_after_the_correction()
 async fn a_deployment_at_the_limit_of_claims_waits_until_some_expire() {
     let storage = MemoryStore::default();
     let mock_clock = MockClock::new();
-    let bench = Bench::open_at(&storage, Clock::new(Box::new(mock_clock.clone()))).declared();
-    bench.deployment_store.set_claims(Arc::new(Claims::with_capacity(
-        LANE.deployment,
-        WINDOW_MS,
-        3,
-    )));
+    let clock = Clock::new(Box::new(mock_clock.clone()));
+    // Four fifths of this hold three keys.
+    let bench = Bench::open_with(&storage, clock, Budgets::new(|_| 120)).declared();
     bench.prepare(0).await;
     bench.send(SOURCE, ["a", "b", "a", "c", "c", "d", "a"].map(str::to_owned)).await;
     let module = claiming(|_, message| Ok(emit(text(message))));
@@ -376,7 +372,7 @@ async fn a_deployment_at_the_limit_of_claims_waits_until_some_expire() {
     })
     .await;
     let waiting = bench.status.get().waiting.unwrap().to_string();
-    assert!(waiting.contains("claim limit reached"), "{waiting}");
+    assert!(waiting.contains("raise key_memory"), "{waiting}");
     assert_eq!(bench.db.views.cursor(LANE).unwrap().low_watermark(), Offset(5));
     mock_clock.advance(WINDOW_MS);
     let mut ends = bench.db.views.watch(OUT);
@@ -399,8 +395,7 @@ async fn lanes_that_may_have_lost_a_claim_are_halted_until_the_loss_is_accepted(
         assert!(bench.run_all([bench.lane_of(Arc::clone(&module))]).await);
     }
     bench.close().await;
-    let claim = ClaimRecord { source: SOURCE, offset: Offset(0), time: None }.encode("key0".into());
-    damage(&storage, &[&claim.key.unwrap()[..], &claim.value.unwrap()].concat());
+    damage(&storage, &Fingerprint::from_key(b"key0").0);
     let bench = Bench::open(&storage).declared();
     bench.send(SOURCE, keys(|at| at)).await;
     let lane = tokio::spawn(bench.lane_of(Arc::clone(&module)).run());
@@ -426,7 +421,7 @@ async fn lanes_that_may_have_lost_a_claim_are_halted_until_the_loss_is_accepted(
 
 /// After a restart, the log has nothing in memory.
 #[tokio::test]
-async fn a_call_is_repeated_for_each_claim_read_from_disk() {
+async fn a_module_sees_the_records_that_claimed_its_keys_before_a_restart() {
     let storage = FaultyStorage::new();
     let bench = Bench::open(&storage);
     bench.prepare(0).await;
@@ -442,7 +437,6 @@ async fn a_call_is_repeated_for_each_claim_read_from_disk() {
     let calls = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&calls);
     let module = claiming(move |state, message| {
-        assert_eq!(message.attempt, 1, "waiting costs no attempt");
         counted.fetch_add(1, Ordering::Relaxed);
         let mut seen = Vec::new();
         for key in text(message).split(' ') {
@@ -457,6 +451,6 @@ async fn a_call_is_repeated_for_each_claim_read_from_disk() {
     bench.send(SOURCE, ["d c a b a c".to_owned()]).await;
     assert!(bench.run_all([bench.lane_of(module)]).await);
     assert_eq!(bench.outputs(), ["a", "b", "c", "first in@2 in@0 in@1 in@0 in@2"]);
-    assert_eq!(calls.load(Ordering::Relaxed), 4, "once for each claim, and once with all");
+    assert_eq!(calls.load(Ordering::Relaxed), 1, "no claim is read from disk");
     bench.close().await;
 }

@@ -5,6 +5,7 @@ use logmill_model::{
 };
 
 use super::*;
+use crate::internal::KeyPage;
 use crate::internal::{CursorRecord, CursorsRecord, DeploymentRecord, TopicRecord};
 
 const NOW: Timestamp = Timestamp(1_000);
@@ -34,12 +35,12 @@ fn partition(topic: u64, index: u32) -> PartitionId {
 
 fn validator_with_topic() -> CommitValidator {
     let mut validator = CommitValidator::default();
-    validator.propose(catalog(&[topic("t", 16, 2)]), NOW).unwrap();
+    validator.propose(catalog(&[topic("t", 32, 2)]), NOW).unwrap();
     validator
 }
 
 fn lane() -> LaneId {
-    LaneId { deployment: DeploymentId(3), source: partition(16, 0) }
+    LaneId { deployment: DeploymentId(3), source: partition(32, 0) }
 }
 
 fn cursor(revision: u64, condition: u64) -> Commit {
@@ -76,7 +77,7 @@ fn cursor(revision: u64, condition: u64) -> Commit {
 fn internal_records_are_never_compressed_and_users_records_may_be() {
     let mut validator = validator_with_topic();
     let names = ["same-same-same-same-same-1", "same-same-same-same-same-2"];
-    let records = names.map(|name| topic(name, 17, 1).encode());
+    let records = names.map(|name| topic(name, 33, 1).encode());
     let batch = RecordBatch::from_records(&records).unwrap();
     for compression in [Compression::Lz4, Compression::Zstd] {
         let compressed = batch.compress(compression);
@@ -85,7 +86,7 @@ fn internal_records_are_never_compressed_and_users_records_may_be() {
             let appends = vec![Append::new(partition, compressed.clone())];
             validator.propose(Commit { appends, ..Commit::default() }, NOW)
         };
-        let sequenced = to(partition(16, 0)).unwrap();
+        let sequenced = to(partition(32, 0)).unwrap();
         assert_eq!(sequenced.entry.appends[0].envelope.compression, compression);
         let rejected = to(PartitionId::CATALOG).unwrap_err();
         assert!(rejected.to_string().contains("its batch is compressed"), "{rejected}");
@@ -96,7 +97,7 @@ fn internal_records_are_never_compressed_and_users_records_may_be() {
 fn csns_and_offsets_have_no_gaps() {
     let mut validator = validator_with_topic();
     for (expected_csn, base) in [(2, 0), (3, 3), (4, 6)] {
-        let sequenced = validator.propose(to(partition(16, 1), 3), NOW).unwrap();
+        let sequenced = validator.propose(to(partition(32, 1), 3), NOW).unwrap();
         assert_eq!(sequenced.entry.csn, Csn(expected_csn));
         assert_eq!(sequenced.entry.appends[0].envelope.base_offset, Offset(base));
     }
@@ -105,8 +106,8 @@ fn csns_and_offsets_have_no_gaps() {
 #[test]
 fn two_appends_to_one_partition_are_adjacent() {
     let mut validator = validator_with_topic();
-    let mut commit = to(partition(16, 0), 2);
-    commit.appends.push(Append::new(partition(16, 0), batch(3)));
+    let mut commit = to(partition(32, 0), 2);
+    commit.appends.push(Append::new(partition(32, 0), batch(3)));
     let appends = validator.propose(commit, NOW).unwrap().entry.appends;
     let bases: Vec<_> = appends.iter().map(|stored| stored.envelope.base_offset.0).collect();
     assert_eq!(bases, [0, 2]);
@@ -116,18 +117,18 @@ fn two_appends_to_one_partition_are_adjacent() {
 fn time_never_goes_backwards() {
     let mut validator = validator_with_topic();
     let times = [Timestamp(2_000), Timestamp(500), Timestamp(2_001)]
-        .map(|now| validator.propose(to(partition(16, 0), 1), now).unwrap().entry.time);
+        .map(|now| validator.propose(to(partition(32, 0), 1), now).unwrap().entry.time);
     assert_eq!(times, [Timestamp(2_000), Timestamp(2_000), Timestamp(2_001)]);
 }
 
 #[test]
 fn a_rejected_commit_changes_nothing() {
     let mut validator = validator_with_topic();
-    let mut commit = to(partition(16, 0), 1);
-    commit.appends.push(Append::new(partition(16, 2), batch(1)));
+    let mut commit = to(partition(32, 0), 1);
+    commit.appends.push(Append::new(partition(32, 2), batch(1)));
     let rejected = validator.propose(commit, NOW).unwrap_err();
-    assert_eq!(rejected, Rejection::NoSuchPartition(partition(16, 2)));
-    let next = validator.propose(to(partition(16, 0), 1), NOW).unwrap().entry;
+    assert_eq!(rejected, Rejection::NoSuchPartition(partition(32, 2)));
+    let next = validator.propose(to(partition(32, 0), 1), NOW).unwrap().entry;
     assert_eq!((next.csn, next.appends[0].envelope.base_offset), (Csn(2), Offset(0)));
 }
 
@@ -135,56 +136,56 @@ fn a_rejected_commit_changes_nothing() {
 fn a_catalog_change_is_rejected_if_the_catalog_has_changed() {
     let mut validator = validator_with_topic();
     let conditional = |end| {
-        let mut commit = catalog(&[topic("u", 17, 1)]);
+        let mut commit = catalog(&[topic("u", 33, 1)]);
         let partition = PartitionId::CATALOG;
         commit.preconditions.push(Precondition::EndOffset { partition, end: Offset(end) });
         commit
     };
     let rejected = validator.propose(conditional(0), NOW).unwrap_err();
     assert_eq!(rejected, Rejection::EndMoved { partition: PartitionId::CATALOG, end: Offset(1) });
-    assert!(validator.propose(to(partition(17, 0), 1), NOW).is_err());
+    assert!(validator.propose(to(partition(33, 0), 1), NOW).is_err());
     validator.propose(conditional(1), NOW).unwrap();
-    validator.propose(to(partition(17, 0), 1), NOW).unwrap();
+    validator.propose(to(partition(33, 0), 1), NOW).unwrap();
 }
 
 #[test]
 fn a_deleted_topic_rejects_records() {
     let mut validator = validator_with_topic();
     validator.propose(catalog(&[CatalogRecord::Topic("t".parse().unwrap(), None)]), NOW).unwrap();
-    let rejected = validator.propose(to(partition(16, 0), 1), NOW).unwrap_err();
-    assert_eq!(rejected, Rejection::NoSuchPartition(partition(16, 0)));
+    let rejected = validator.propose(to(partition(32, 0), 1), NOW).unwrap_err();
+    assert_eq!(rejected, Rejection::NoSuchPartition(partition(32, 0)));
 }
 
 #[test]
 fn a_copy_is_omitted_if_its_topic_was_deleted_but_not_if_it_is_unknown() {
     let mut validator = validator_with_topic();
-    let created = [topic("deleted", 17, 1)];
+    let created = [topic("deleted", 33, 1)];
     validator.propose(catalog(&created), NOW).unwrap();
     let removed = ["deleted"].map(|name| CatalogRecord::Topic(name.parse().unwrap(), None));
     validator.propose(catalog(&removed), NOW).unwrap();
     let with_copy = |id| {
-        let mut commit = to(partition(16, 0), 2);
+        let mut commit = to(partition(32, 0), 2);
         let copy = Append::new(partition(id, 0), batch(1));
         commit.appends.push(Append { ends_with_topic: true, ..copy });
-        commit.appends.push(Append::new(partition(16, 0), batch(1)));
+        commit.appends.push(Append::new(partition(32, 0), batch(1)));
         commit
     };
-    let rejected = validator.propose(with_copy(18), NOW).unwrap_err();
-    assert_eq!(rejected, Rejection::NoSuchPartition(partition(18, 0)));
-    let Sequenced { entry, bases, omitted, .. } = validator.propose(with_copy(17), NOW).unwrap();
+    let rejected = validator.propose(with_copy(34), NOW).unwrap_err();
+    assert_eq!(rejected, Rejection::NoSuchPartition(partition(34, 0)));
+    let Sequenced { entry, bases, omitted, .. } = validator.propose(with_copy(33), NOW).unwrap();
     assert_eq!(omitted, [1]);
     assert_eq!(bases, [Offset(0), Offset(0), Offset(2)]);
     let stored: Vec<_> = entry.appends.iter().map(|stored| stored.partition).collect();
-    assert_eq!(stored, [partition(16, 0); 2]);
-    assert!(validator.propose(to(partition(17, 0), 1), NOW).is_err());
+    assert_eq!(stored, [partition(32, 0); 2]);
+    assert!(validator.propose(to(partition(33, 0), 1), NOW).is_err());
 }
 
 #[test]
 fn the_time_of_a_queue_deletion_separates_earlier_from_later_entries() {
     let mut validator = validator_with_topic();
-    let before = validator.propose(to(partition(16, 0), 1), NOW.plus_ms(5)).unwrap().entry.time;
+    let before = validator.propose(to(partition(32, 0), 1), NOW.plus_ms(5)).unwrap().entry.time;
     let marked = |time| {
-        let CatalogRecord::Topic(name, Some(mut record)) = topic("t", 16, 2) else { panic!() };
+        let CatalogRecord::Topic(name, Some(mut record)) = topic("t", 32, 2) else { panic!() };
         record.queue_deleted_ts = Some(time);
         catalog(&[CatalogRecord::Topic(name, Some(record))])
     };
@@ -193,7 +194,7 @@ fn the_time_of_a_queue_deletion_separates_earlier_from_later_entries() {
     assert!(deletion.time > before);
 
     let copy = |seen| {
-        let mut commit = to(partition(16, 0), 1);
+        let mut commit = to(partition(32, 0), 1);
         commit.appends[0].ends_with_queue = Some(seen);
         commit
     };
@@ -223,10 +224,10 @@ fn a_commit_too_large_for_an_entry_is_rejected() {
     let mut validator = validator_with_topic();
     let record = Record { value: Some(vec![0; 1_000_000].into()), ..Record::default() };
     let big = RecordBatch::from_records([&record]).unwrap();
-    let appends = vec![Append::new(partition(16, 0), big); 45];
+    let appends = vec![Append::new(partition(32, 0), big); 45];
     let commit = Commit { appends, ..Commit::default() };
     assert!(matches!(validator.propose(commit, NOW), Err(Rejection::TooLarge { .. })));
-    let appends = vec![Append::new(partition(16, 0), batch(1)); 4097];
+    let appends = vec![Append::new(partition(32, 0), batch(1)); 4097];
     let commit = Commit { appends, ..Commit::default() };
     assert!(matches!(validator.propose(commit, NOW), Err(Rejection::TooManyAppends { .. })));
 }
@@ -249,11 +250,11 @@ fn start(partition: PartitionId, offset: u64) -> Commit {
 #[test]
 fn a_start_must_be_within_an_existing_partition() {
     let mut validator = validator_with_topic();
-    validator.propose(to(partition(16, 0), 3), NOW).unwrap();
-    validator.propose(start(partition(16, 0), 3), NOW).unwrap();
-    let after_end = validator.propose(start(partition(16, 0), 4), NOW);
+    validator.propose(to(partition(32, 0), 3), NOW).unwrap();
+    validator.propose(start(partition(32, 0), 3), NOW).unwrap();
+    let after_end = validator.propose(start(partition(32, 0), 4), NOW);
     assert!(matches!(after_end, Err(Rejection::Invalid { .. })), "{after_end:?}");
-    let missing = partition(16, 2);
+    let missing = partition(32, 2);
     let rejected = validator.propose(start(missing, 0), NOW).unwrap_err();
     assert_eq!(rejected, Rejection::NoSuchPartition(missing));
 }
@@ -270,24 +271,28 @@ fn claims_and_state_have_partitions_as_long_as_their_consumer_exists() {
         .map(|partition_of| partition_of(DeploymentId(9)));
     let partitions = partitions.map(Option::unwrap);
     let mut rejected = |commit| validator.propose(commit, NOW).is_err();
+    let to = |partition| {
+        let page = RecordBatch::from_records(&KeyPage::encode(std::iter::empty())).unwrap();
+        Commit { appends: vec![Append::new(partition, page)], ..Commit::default() }
+    };
     assert!(
-        partitions.iter().all(|partition| rejected(to(*partition, 1))),
+        partitions.iter().all(|partition| rejected(to(*partition))),
         "there is no deployment yet"
     );
     assert!(!rejected(deployment("a", 9, World::Consumer, true)));
-    assert!(partitions.iter().all(|partition| !rejected(to(*partition, 1))));
+    assert!(partitions.iter().all(|partition| !rejected(to(*partition))));
     // A new version keeps them.
     assert!(!rejected(deployment("a", 9, World::Consumer, true)));
-    assert!(partitions.iter().all(|partition| !rejected(to(*partition, 1))));
+    assert!(partitions.iter().all(|partition| !rejected(to(*partition))));
     assert!(!rejected(deployment("a", 9, World::Consumer, false)));
     assert!(
-        partitions.iter().all(|partition| rejected(to(*partition, 1))),
+        partitions.iter().all(|partition| rejected(to(*partition))),
         "the deployment is deleted"
     );
     // A later deployment of that name has its own partitions, and only consumers have them.
     assert!(!rejected(deployment("a", 10, World::Consumer, true)));
-    assert!(partitions.iter().all(|partition| rejected(to(*partition, 1))));
+    assert!(partitions.iter().all(|partition| rejected(to(*partition))));
     assert!(!rejected(deployment("r", 11, World::Router, true)));
-    assert!(rejected(to(PartitionId::claims_of(DeploymentId(11)).unwrap(), 1)));
+    assert!(rejected(to(PartitionId::claims_of(DeploymentId(11)).unwrap())));
     assert_eq!(PartitionId::claims_of(DeploymentId(1 << 32)), None);
 }

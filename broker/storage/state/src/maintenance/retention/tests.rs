@@ -330,7 +330,8 @@ fn claims_older_than_their_window_are_removed_permanently() {
         let bench = Bench::open(&storage, &mock_clock);
         bench.append(PartitionId::CATALOG, &consumer(10_000)).await;
         for _ in 0..10 {
-            bench.append(claims, &[Record::default(), Record::default()]).await;
+            let page = crate::internal::KeyPage::encode(std::iter::empty());
+            bench.append(claims, &[page.clone(), page].concat()).await;
             mock_clock.advance(1_000);
         }
         let start = |bench: &Bench| bench.db.log.start_offset(claims);

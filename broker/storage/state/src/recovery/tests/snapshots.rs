@@ -74,11 +74,11 @@ fn without_snapshot(storage: &FaultyStorage) -> String {
 
 #[test]
 fn a_start_from_a_snapshot_reads_only_later_entries_and_recovers_the_same_state() {
-    let storage = log_of([topic(16, true)].into_iter().chain((1..40).map(cursors)));
+    let storage = log_of([topic(32, true)].into_iter().chain((1..40).map(cursors)));
     save_snapshot(&storage);
     assert_eq!(state(&storage), (without_snapshot(&storage), 0));
 
-    let later = [topic(19, true), cursors(40), topic(16, false)];
+    let later = [topic(35, true), cursors(40), topic(32, false)];
     let bytes: u64 = later.iter().map(|commit| commit.batch_bytes() as u64 + 64).sum();
     append(&storage, later);
     let (with, read_bytes) = state(&storage);
@@ -88,7 +88,7 @@ fn a_start_from_a_snapshot_reads_only_later_entries_and_recovers_the_same_state(
 
 #[test]
 fn a_log_that_ends_before_its_snapshot_is_rejected_and_starts_without_the_snapshot() {
-    let storage = log_of([topic(16, true), cursors(1)]);
+    let storage = log_of([topic(32, true), cursors(1)]);
     let shorter = copy_of(&storage);
     append(&storage, [cursors(2)]);
     save_snapshot(&storage);
@@ -106,7 +106,7 @@ fn a_log_that_ends_before_its_snapshot_is_rejected_and_starts_without_the_snapsh
 
 #[test]
 fn a_snapshot_of_a_different_log_of_the_same_length_is_ignored() {
-    let storage = log_of([topic(16, true), cursors(1)]);
+    let storage = log_of([topic(32, true), cursors(1)]);
     let other = copy_of(&storage);
     append(&storage, [cursors(2)]);
     append(&other, [cursors(3)]);
@@ -120,7 +120,7 @@ fn a_snapshot_of_a_different_log_of_the_same_length_is_ignored() {
 /// when the broker was killed.
 #[test]
 fn a_flipped_bit_in_a_snapshot_only_slows_down_startup() {
-    let storage = log_of([topic(16, true)].into_iter().chain((1..4).map(cursors)));
+    let storage = log_of([topic(32, true)].into_iter().chain((1..4).map(cursors)));
     save_snapshot(&storage);
     let expected = without_snapshot(&storage);
     let good = storage.contents("views/state").unwrap();
@@ -141,7 +141,7 @@ fn a_flipped_bit_in_a_snapshot_only_slows_down_startup() {
 
 #[test]
 fn a_torn_snapshot_or_a_full_disk_only_slows_down_startup() {
-    let storage = log_of([topic(16, true), cursors(1)]);
+    let storage = log_of([topic(32, true), cursors(1)]);
     let state_before = state(&storage).0;
     save_snapshot(&storage);
     let bytes = storage.contents("views/state").unwrap();

@@ -7,6 +7,32 @@ use logmill_model::{
 };
 use sha2::{Digest, Sha256};
 
+/// The 96 bits of a key's SHA-256 that stand for the key, which is not kept.
+///
+/// A new key is mistaken for one of 100 million others with a chance of 1 in 8 × 10²⁰. An attacker can find two
+/// keys with the same fingerprint, with 2⁴⁸ hashes, but harms only the second one, which is their own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Fingerprint(pub [u8; 12]);
+
+impl Fingerprint {
+    pub fn from_key(key: &[u8]) -> Self {
+        from_key(key).into()
+    }
+
+    /// 64 of its bits. `_decisions` stores them, so they must not change.
+    #[inline]
+    pub fn hash(self) -> u64 {
+        u64::from_le_bytes(*self.0.first_chunk().expect("it has 12 bytes"))
+    }
+}
+
+impl From<u128> for Fingerprint {
+    #[inline]
+    fn from(hash: u128) -> Self {
+        Self(*hash.to_le_bytes().first_chunk().expect("it has 16 bytes"))
+    }
+}
+
 /// Adds the fingerprints of its records' idempotency keys to a batch.
 ///
 /// It depends only on the stored bytes, so recovery finds the keys that the sequencer was given. An empty

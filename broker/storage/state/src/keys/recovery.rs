@@ -1,0 +1,165 @@
+//! Recovers the windows: each from its pages, and then from its sources after the last complete page.
+//!
+//! Startup waits for this, since duplicates cannot be detected before. The budget does not apply.
+
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use logmill_catalog::Catalog;
+use logmill_log::{Log, StoredBatch};
+use logmill_model::limits::BATCH_BYTES_MAX;
+use logmill_model::{IdempotencyScope, PartitionId, RecordBatch, Timestamp, TopicId};
+
+use super::list::{Address, KeyList};
+use super::table::KeyTable;
+use super::{KeyWindow, Keys};
+use crate::Error;
+use crate::fingerprints;
+use crate::internal::{KeyPage, RecordPosition, ResourceName, StoredKey};
+use crate::limits::READS_MAX;
+use crate::views::recovery::PartitionReader;
+use crate::views::view::explain;
+
+impl Keys {
+    /// Opens and fills the windows of all topics and consumers. `now` is the time of the newest entry.
+    pub(crate) async fn recover(
+        &self,
+        log: &dyn Log,
+        catalog: &Catalog,
+        now: Timestamp,
+    ) -> Result<(), Error> {
+        let mut recoveries = Vec::new();
+        for name in catalog.deduplicated_topics() {
+            let window = self.follow(catalog, ResourceName::Topic(name.clone()));
+            let Some((window, topic)) = window.zip(catalog.topic(name)) else { continue };
+            let sources = topic.local_partitions().collect();
+            recoveries.push(
+                Recovery { log, window, sources, scope: topic.policy.dedupe_scope, now }.run(),
+            );
+        }
+        for (name, _) in catalog.deployments() {
+            if let Some(window) = self.follow(catalog, ResourceName::Deployment(name.clone())) {
+                let sources = vec![PartitionId::new(TopicId::CLAIMS, window.pages.index)];
+                recoveries.push(
+                    Recovery { log, window, sources, scope: IdempotencyScope::Topic, now }.run(),
+                );
+            }
+        }
+        stream::iter(recoveries).buffer_unordered(READS_MAX).try_collect().await
+    }
+}
+
+struct Recovery<'a> {
+    log: &'a dyn Log,
+    window: Arc<KeyWindow>,
+    sources: Vec<PartitionId>,
+    scope: IdempotencyScope,
+    now: Timestamp,
+}
+
+impl Recovery<'_> {
+    async fn run(self) -> Result<(), Error> {
+        let (list, saved_until) = self.read_pages().await?;
+        let mut table = KeyTable::new(list);
+        let mut unsaved = Vec::new();
+        let mut unsaved_bytes = 0;
+        let mut loss = None;
+        for &source in &self.sources {
+            let mut reader = self.reader(source, saved_until).await?;
+            while let Some(batches) = reader.next().await? {
+                for stored in &batches {
+                    unsaved_bytes += stored.bytes() as u64;
+                    let is_new = |key: &StoredKey| {
+                        table.list.is_within(key.time, self.now)
+                            && table
+                                .get(key.fingerprint, self.now)
+                                .is_none_or(|saved| saved.time < key.time)
+                    };
+                    unsaved.extend(self.keys_of_source(stored)?.into_iter().filter(is_new));
+                }
+            }
+            loss = loss.or_else(|| reader.first_loss().map(explain));
+        }
+        unsaved.sort_by_key(|key| key.time);
+        let mut state = self.window.state.lock();
+        (state.unsaved_keys, state.unsaved_bytes, state.loss) =
+            (unsaved.len(), unsaved_bytes, loss);
+        table.insert(unsaved.into_iter());
+        state.table = table;
+        state.charge();
+        Ok(())
+    }
+
+    /// The saved keys within the window, and the time before which none is missing.
+    async fn read_pages(&self) -> Result<(KeyList, Timestamp), Error> {
+        let mut list = KeyList::new(self.window.window_ms());
+        let since = self.now.minus_ms(list.window_ms);
+        let mut saved_until = since;
+        let mut reader = self.reader(self.window.pages, since).await?;
+        while let Some(batches) = reader.next().await? {
+            for stored in &batches {
+                for KeyPage { keys, is_complete } in pages(stored)? {
+                    for key in keys {
+                        if list.is_within(key.time, self.now) {
+                            list.push(key, Address::NONE);
+                        }
+                    }
+                    if is_complete {
+                        saved_until = stored.envelope.append_ts;
+                    }
+                }
+            }
+        }
+        // The sources have the keys of lost pages, unless retention has removed them.
+        let is_whole =
+            reader.first_loss().is_none() && self.log.losses(self.window.pages).is_empty();
+        Ok((list, if is_whole { saved_until } else { since }))
+    }
+
+    async fn reader(
+        &self,
+        partition: PartitionId,
+        since: Timestamp,
+    ) -> Result<PartitionReader<'_>, Error> {
+        let from = match self.log.offset_at(partition, since).await {
+            // The reader finds the loss again, and continues after it.
+            Err(logmill_log::Error::CorruptRange { .. }) => self.log.start_offset(partition),
+            found => found?,
+        };
+        Ok(PartitionReader::new(self.log, partition, from))
+    }
+
+    fn keys_of_source(&self, stored: &StoredBatch) -> Result<Vec<StoredKey>, Error> {
+        let StoredBatch { partition, envelope, batch } = stored;
+        if partition.topic == TopicId::CLAIMS {
+            return Ok(pages(stored)?.into_iter().flat_map(|page| page.keys).collect());
+        }
+        // A transaction precedes the window, and may have been aborted.
+        if envelope.transaction.is_some() {
+            return Ok(Vec::new());
+        }
+        // No reader gets the records of such a batch either.
+        let Ok(records) = batch.decompressed(BATCH_BYTES_MAX) else { return Ok(Vec::new()) };
+        let keys =
+            fingerprints::from_batch(records, self.scope).keys.into_iter().map(|(delta, key)| {
+                let offset = RecordBatch::offset_at(envelope.base_offset, delta);
+                let record = RecordPosition { partition: *partition, offset };
+                StoredKey { fingerprint: key.into(), record, time: envelope.append_ts }
+            });
+        Ok(keys.collect())
+    }
+}
+
+fn pages(stored: &StoredBatch) -> Result<Vec<KeyPage>, Error> {
+    let StoredBatch { partition, envelope, batch } = stored;
+    let unreadable = |source| Error::UnreadableState {
+        partition: *partition,
+        offset: envelope.base_offset,
+        source,
+    };
+    let mut pages = KeyPage::decode_batch(batch).map_err(unreadable)?;
+    for key in pages.iter_mut().flat_map(|page| &mut page.keys) {
+        key.time = key.time.min(envelope.append_ts);
+    }
+    Ok(pages)
+}
