@@ -124,6 +124,12 @@ fn copies_keep_the_input_order() {
 }
 
 #[test]
+fn a_large_fan_out_survives_crashes() {
+    let report = shards::route_only::fan_out::run().err().unwrap_or_default();
+    assert!(report.is_empty(), "{report}");
+}
+
+#[test]
 fn deleting_a_bound_queue_fails_no_producer() {
     let report = shards::churn::run().err().unwrap_or_default();
     assert!(report.is_empty(), "{report}");

@@ -3,13 +3,15 @@
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener};
+use std::time::Duration;
 
 use logmill_tests::amqp::{
     Closed, Connection, Event, Login, Message, OPERATOR, basic, binding, consumer, durable,
     persistent, route, typed_exchange,
 };
 use logmill_tests::{
-    Broker, Cluster, DataDir, LoadBalancer, ObjectStore, Rng, Setup, rounds, until, within,
+    Broker, Cluster, DataDir, LoadBalancer, ObjectStore, Rng, Setup, pause, rounds, soaks, until,
+    within,
 };
 
 use super::spread::own_address;
@@ -155,6 +157,51 @@ async fn amqp_messages_survive_the_kill_of_a_standalone_broker() {
         broker = Broker::start_with(PROGRAM, setup.clone()).await;
     }
     history.check(&Login::from_connector(&broker, OPERATOR)).await;
+}
+
+#[tokio::test]
+async fn a_fan_out_beyond_one_commit_reaches_each_queue_once_and_in_order() {
+    let (queues, bytes) = if soaks() { (1000, 1 << 20) } else { (100, 160_000) };
+    let queues = Vec::from_iter((0..queues).map(|number| format!("q{number}")));
+    let mut rng = Rng::new();
+    let setup = Setup::default().with_amqp();
+    let mut broker = Broker::start_with(PROGRAM, setup.clone()).await;
+    let mut client = Connection::open(&broker).await;
+    client.call(typed_exchange("x", "fanout")).await;
+    for queue in &queues {
+        client.call(durable(queue, &[])).await;
+        client.call(binding(queue, "x", "")).await;
+    }
+    let body = |name: &str, bytes: usize| name.to_owned() + &" ".repeat(bytes - name.len());
+    let started = tokio::time::Instant::now();
+    client.publish("x", "", &body("confirmed", bytes)).await;
+    let longest = started.elapsed().min(Duration::from_secs(10));
+    let mut sent = vec!["confirmed".to_owned()];
+    for round in 0..3 {
+        for (name, bytes) in [(format!("large {round}"), bytes), (format!("small {round}"), 10)] {
+            client.writer.publish(1, route("x", ""), persistent(), body(&name, bytes).as_bytes());
+            sent.push(name);
+        }
+        client.writer.flush().await.unwrap();
+        pause(rng.time_up_to(longest)).await;
+        broker.kill().await;
+        broker = Broker::start_with(PROGRAM, setup.clone()).await;
+        client = Connection::open(&broker).await;
+    }
+    client.publish("x", "", "last").await;
+    sent.push("last".to_owned());
+
+    let mut first = None;
+    for queue in &queues {
+        let bodies = client.drain(queue).await;
+        let names = Vec::from_iter(bodies.iter().map(|body| body.trim_end().to_owned()));
+        assert_eq!(bodies[0].len(), bytes);
+        assert_eq!(names, *first.get_or_insert_with(|| names.clone()), "{queue}");
+    }
+    let names = first.unwrap();
+    // Any message without a confirm may be missing.
+    sent.retain(|name| !name.contains(' ') || names.contains(name));
+    assert_eq!(names, sent);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -583,6 +583,30 @@ async fn a_change_of_the_deduplication_scope_drops_no_distinct_message() {
 }
 
 #[tokio::test]
+async fn a_full_batch_reaches_many_queues() {
+    let broker = Broker::start(PROGRAM).await;
+    let aws = Aws::new(&broker);
+    let queues = Vec::from_iter((0..40).map(|number| format!("q{number}")));
+    for queue in &queues {
+        aws.subscribe_new_queue(queue).await;
+    }
+    let entries = Vec::from_iter((1..=10).flat_map(|number| {
+        let name = |field: &str| format!("PublishBatchRequestEntries.member.{number}.{field}");
+        [(name("Id"), number.to_string()), (name("Message"), "m".repeat(24_000))]
+    }));
+    let entries = entries.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let parameters = Vec::from_iter(entries.chain([("TopicArn", TOPIC)]));
+    let response = aws.sns("PublishBatch", &parameters).await;
+    assert_eq!(response.body.matches("<MessageId>").count(), 10, "{}", response.body);
+    for queue in &queues {
+        let request = json!({"QueueUrl": queue, "AttributeNames": ["ApproximateNumberOfMessages"]});
+        let found = aws.sqs("GetQueueAttributes", request).await;
+        assert_eq!(found["Attributes"]["ApproximateNumberOfMessages"], "10", "{queue}");
+    }
+    assert_eq!(text(&parse(&aws.receive("q39").await), "Message").len(), 24_000);
+}
+
+#[tokio::test]
 async fn subscriptions_with_one_destination_deliver_a_copy_each() {
     let broker = Broker::start(PROGRAM).await;
     let aws = Aws::new(&broker);

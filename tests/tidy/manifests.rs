@@ -55,7 +55,14 @@ const EDGES: [(&str, &[&str]); 26] = [
     ("logmill-catalog", &["logmill-model", "logmill-wire", "logmill-matching"]),
     (
         "logmill-state",
-        &["logmill-model", "logmill-platform", "logmill-wire", "logmill-catalog", "logmill-log"],
+        &[
+            "logmill-model",
+            "logmill-platform",
+            "logmill-wire",
+            "logmill-matching",
+            "logmill-catalog",
+            "logmill-log",
+        ],
     ),
     (
         "logmill-runtime",

@@ -1,5 +1,6 @@
 //! A spread route-only topic with a binding, on the machines and with the faults of the busy shards.
 
+pub(crate) mod fan_out;
 pub(crate) mod input_order;
 
 use std::time::Instant;

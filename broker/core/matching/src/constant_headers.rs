@@ -32,7 +32,7 @@ pub enum InvalidHeaders {
 }
 
 /// The headers that a binding, or a chain of them, sets. Their names differ.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ConstantHeaders {
     headers: Vec<Header>,
     /// Their encoded size.
@@ -91,7 +91,13 @@ impl ConstantHeaders {
         Self::from_record(Record { headers, ..Record::default() })
     }
 
-    fn from_record(record: Record) -> Self {
+    /// A record with only these headers.
+    pub fn to_record(&self) -> Record {
+        Record { headers: self.headers.clone(), ..Record::default() }
+    }
+
+    /// The inverse of [`to_record`](Self::to_record).
+    pub fn from_record(record: Record) -> Self {
         let bytes = BatchBuilder::encoded_bytes(&record) - RECORD_OVERHEAD_BYTES;
         Self { headers: record.headers, bytes }
     }
@@ -107,8 +113,7 @@ impl ConstantHeaders {
 
     /// The headers of a chain that continues with a binding that sets `later`.
     pub(super) fn followed_by(&self, later: &Self) -> Self {
-        let record = Record { headers: self.headers.clone(), ..Record::default() };
-        Self::from_record(later.set_on(record))
+        Self::from_record(later.set_on(self.to_record()))
     }
 
     /// Whether a record stays within the limits of a produced one, even if they replace none of its headers.

@@ -429,7 +429,7 @@ async fn commit_checked(
     let committed = {
         let mut members = group.members();
         check(&mut members)?;
-        db.sequencer.propose_in(permit, commit)?
+        db.sequencer.propose_internal_in(permit, commit)?
     };
     match committed.await {
         Outcome::Committed(_) => Ok(()),

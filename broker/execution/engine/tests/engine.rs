@@ -4,6 +4,7 @@
 
 mod cleaning;
 mod dedupe;
+mod fan_out;
 mod harness;
 mod plans;
 mod producers;

@@ -137,14 +137,15 @@ pub const CLAIMS_CALL_BYTES_MAX: usize = 1 << 20;
 /// Requests that may wait for one deployment to process a record.
 pub(crate) const STATE_WAITERS_MAX: usize = 1024;
 
-/// Bytes of outputs of all routers and copies of all bindings for one batch. Here and in the next limit, a
-/// large record and its first copy count without their [excess](logmill_model::limits::excess_bytes).
+/// Bytes of outputs of all routers for one batch, without the [excess](logmill_model::limits::excess_bytes) of the
+/// largest.
 pub const ROUTE_BYTES_MAX: usize = 4 << 20;
-/// Bytes of a record that is alone in its commit, with its copies. The rest of the commit is left for its
-/// table, the headers of its batches, and cursors.
-pub(crate) const LONE_RECORD_BYTES_MAX: usize = COMMIT_BYTES - (1 << 20);
-/// Copies of one record. Each may be an append, and the rest are left for cursors, module state and decisions.
-pub(crate) const RECORD_COPIES_MAX: usize = logmill_model::limits::APPENDS_MAX - 96;
+/// The most bytes and appends of a commit whose copies are not deferred. The rest of the commit is left for its
+/// table, the headers of its batches, cursors and decisions.
+pub(crate) const ATOMIC_BYTES_MAX: usize = COMMIT_BYTES - (1 << 20);
+pub(crate) const ATOMIC_APPENDS_MAX: usize = logmill_model::limits::APPENDS_MAX - 96;
+/// Copies after which a commit takes those of no further record. Each may need 50 bytes until it is sequenced.
+pub(crate) const COPIES_MAX: usize = 1 << 21;
 /// Time that all routers together may take for one batch.
 pub const ROUTE_TIME_MAX: Duration = Duration::from_secs(10);
 /// Idle instances that a router keeps.

@@ -1,7 +1,8 @@
 //! Applies the rules of topics to every write: their bindings, dedupe windows and route-only policies.
 //!
 //! Each commit that appends to a user's topic passes [`Rules::apply_in_order`]: those of producers, delayed records,
-//! cron entries, lanes, replays and edits of dead letters. It adds the copies to the same commit, and gives
+//! cron entries, lanes, replays and edits of dead letters. It adds the copies to the same commit, if need be as a
+//! [plan](logmill_state::commit::deferred), and gives
 //! the sequencer the idempotency keys. Only a lane's append to its own timers topic, which
 //! all others are denied, does not pass it.
 //! A direct batch was routed on receipt, and gets only its keys.
@@ -10,6 +11,7 @@
 mod copies;
 mod fan_out;
 pub mod order;
+mod planned;
 pub(crate) mod queue_policies;
 pub mod route_only;
 pub mod table;
@@ -17,8 +19,12 @@ pub mod wait;
 
 use std::sync::Arc;
 
+use logmill_catalog::Catalog;
+use logmill_matching::bindings::NoRoute;
 use logmill_model::limits::{BATCH_BYTES_MAX, SHARED_BATCH_BYTES_MAX};
-use logmill_model::{DuplicateRecord, PlainBatch, RecordBatch, RecordIndex};
+use logmill_model::{
+    DuplicateRecord, IdempotencyScope, PartitionId, PlainBatch, RecordBatch, RecordIndex,
+};
 use logmill_state::database::Database;
 use logmill_state::delivery::RecordWrite;
 use logmill_state::fingerprints;
@@ -32,7 +38,7 @@ use crate::limits::INLINE_RECORDS_MAX;
 use crate::modules::pool::Pool;
 use crate::{Error, StateError};
 use copies::Copier;
-pub(crate) use copies::{Fit, report_undelivered};
+pub(crate) use copies::report_undelivered;
 pub use fan_out::FanOut;
 use order::InputOrder;
 use route_only::{Copied, Reach};
@@ -137,17 +143,17 @@ impl Rules {
         Ok((permit, reach))
     }
 
-    /// Which commits have room for all copies of one record. A failed record is stored without them otherwise.
+    /// The failure of a binding that cannot make its copy of a record. A failed record would be stored without it.
     ///
     /// # Errors
     /// [`StateError::ShuttingDown`].
-    pub(crate) async fn fits_copies(&self, write: &RecordWrite) -> Result<Fit, Error> {
+    pub(crate) async fn missing_copy(&self, write: &RecordWrite) -> Result<Option<NoRoute>, Error> {
         let table = self.table();
         let Some(binding) = table.first_of(&write.topic).map(|(name, _)| name.clone()) else {
-            return Ok(Fit::Shared);
+            return Ok(None);
         };
         let write = write.clone();
-        self.pool.run(Some(binding), move || copies::fit(&table, &write)).await?
+        self.pool.run(Some(binding), move || copies::missing(&table, &write)).await?
     }
 
     /// Adds the copies and their keys. Also returns the number of appends that precede them, and where those that a
@@ -166,14 +172,10 @@ impl Rules {
         let permit = permit.map_err(|_| StateError::ShuttingDown)?;
         let count = copies::move_merged_last(table, appends, &order);
         let mut all = std::mem::take(appends);
-        let db = Arc::clone(&self.db);
         let shared = Arc::clone(table);
         let copy = move || -> Result<(Vec<Append>, Vec<Copied>), Error> {
             let (copies, copied) = Copier::copy_all(&shared, &all, count, &order, on_failure)?;
-            // The table may still have a binding that the sequencer has deleted with its destination.
-            let copies = copies.into_appends(&db.schedule_ids);
-            let mut copies: Vec<Append> =
-                copies.map(|copy| Append { ends_with_topic: true, ..copy }).collect();
+            let mut copies = copies.into_appends(&shared.catalog);
             shared.tie_to_queues(&all, &mut copies);
             let merged = all.split_off(count);
             for copy in &mut copies {
@@ -203,14 +205,18 @@ pub fn to_rejection(error: Error) -> Rejection {
     }
 }
 
+/// The scope of the idempotency keys of a partition's records, if this shard compares them.
+fn key_scope(catalog: &Catalog, partition: PartitionId) -> Option<IdempotencyScope> {
+    let topic = catalog.deduplicated(partition.topic)?;
+    (!topic.is_routed_on_arrival(partition.index)).then_some(topic.policy.dedupe_scope)
+}
+
 /// Adds the idempotency keys to the appends for topics with a dedupe window that lack them.
 async fn add_keys(table: &RoutingTable, appends: &mut [Append]) -> Result<(), Error> {
     for append in appends {
         if append.keys.is_none()
-            && let Some(topic) = table.catalog.deduplicated(append.partition.topic)
-            && !topic.is_routed_on_arrival(append.partition.index)
+            && let Some(scope) = key_scope(&table.catalog, append.partition)
         {
-            let scope = topic.policy.dedupe_scope;
             let keys = move |records| Ok(fingerprints::from_batch(records, scope));
             append.keys = Some(with_records(append.batch.clone(), keys).await?);
         }

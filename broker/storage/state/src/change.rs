@@ -7,6 +7,8 @@ use logmill_model::{
     TransactionRole,
 };
 
+use crate::internal::CopyRun;
+
 /// Batches to append atomically, and their preconditions.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Commit {
@@ -57,6 +59,9 @@ pub struct Append {
     pub origin: Option<logmill_model::BatchOrigin>,
     /// The producer whose open transaction it is part of.
     pub transaction: Option<(ProducerIdentity, TransactionRole)>,
+    /// Set if later entries [write these copies](crate::commit::deferred). The batch then only spans their
+    /// offsets, and the commit has their originals for `_copies`.
+    pub deferred: Option<Vec<CopyRun>>,
 }
 
 impl Append {
@@ -80,6 +85,7 @@ impl Append {
             copied_from,
             origin: None,
             transaction: None,
+            deferred: None,
         }
     }
 }

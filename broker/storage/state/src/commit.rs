@@ -9,6 +9,7 @@
 //! commits inline, within microseconds, instead of waking a thread.
 
 mod capacity;
+pub mod deferred;
 mod duplicates;
 mod handle;
 mod keys;
@@ -23,13 +24,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use logmill_log::{Durability, LogWriter, StoredBatch};
 use logmill_model::{
     CommitClass, Csn, Epoch, Offset, PartitionId, ProducerIdentity, ProducerName, Timestamp,
     TopicId,
 };
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
 use crate::views::producers::ActiveProducer;
 use crate::{Commit, Committed, Outcome, Rejection};
@@ -41,12 +43,14 @@ pub use validator::{CommitValidator, Sequenced};
 
 use crate::Error;
 use crate::clock::Clock;
+use crate::internal::CopyPlan;
 use crate::keys::KeyWindow;
 use crate::limits::{
     CHECKPOINT_LOG_BYTES, CHECKPOINT_PART, MODULES_BYTES_MAX, PROPOSALS_BYTES_MAX,
 };
 use crate::views::Views;
 use capacity::Capacity;
+use deferred::CopyWriter;
 use handle::OutcomeSender;
 pub use register::Registrant;
 
@@ -73,8 +77,18 @@ impl Sequencer {
     ) -> Self {
         let held = Arc::new(HeldRejections::after(validator.last_csn()));
         let capacity = Capacity::new(Arc::clone(views.log()));
-        let order =
-            CommitOrder { validator, journal, views, epoch, clock, held, capacity, grown: 0 };
+        let released = watch::Sender::new(());
+        let order = CommitOrder {
+            validator,
+            journal,
+            views,
+            epoch,
+            clock,
+            held,
+            capacity,
+            released,
+            grown: 0,
+        };
         let bytes = Arc::new(Semaphore::new(PROPOSALS_BYTES_MAX));
         let module_bytes = Arc::new(Semaphore::new(MODULES_BYTES_MAX));
         Self { order: Arc::new(Mutex::new(Some(order))), bytes, module_bytes }
@@ -92,29 +106,90 @@ impl Sequencer {
         reserve(&self.bytes, permits(batch_bytes, PROPOSALS_BYTES_MAX)).await
     }
 
-    /// Proposes a commit. Releases the part of the permit that the commit does not need.
-    pub fn propose_in(&self, permit: CommitPermit, commit: Commit) -> Result<CommitHandle, Error> {
+    /// Proposes a commit. Releases the part of the permit that the commit does not need. Waits while one of its
+    /// partitions is reserved for [deferred] copies.
+    pub async fn propose_in(
+        &self,
+        permit: CommitPermit,
+        commit: Commit,
+    ) -> Result<CommitHandle, Error> {
         let CommitPermit(mut permit) = permit;
-        let needed = permits(commit.batch_bytes(), PROPOSALS_BYTES_MAX) as usize;
-        drop(permit.split(permit.num_permits().saturating_sub(needed)));
+        let needed =
+            permits(commit.batch_bytes(), PROPOSALS_BYTES_MAX).min(permit.num_permits() as u32);
+        drop(permit.split(permit.num_permits() - needed as usize));
         let proposal = match Proposal::new(commit) {
             Ok(proposal) => proposal,
             Err(rejection) => return Ok(CommitHandle::rejected(rejection)),
         };
+        loop {
+            let mut released = {
+                let mut order = self.order.lock();
+                let order = order.as_mut().ok_or(Error::ShuttingDown)?;
+                if !order.validator.must_wait(&proposal) {
+                    return Ok(self.sequence(order, proposal, permit));
+                }
+                if !order.journal.disk_level().admits(CommitClass::Produce) {
+                    return Ok(CommitHandle::rejected(Rejection::DiskFull));
+                }
+                order.released.subscribe()
+            };
+            // The copies need permits, and so do the writers of other partitions.
+            let bytes = Arc::clone(permit.semaphore());
+            drop(permit);
+            released.changed().await.map_err(|_| Error::ShuttingDown)?;
+            CommitPermit(permit) = reserve(&bytes, needed).await?;
+        }
+    }
+
+    /// Like [`propose_in`](Self::propose_in), for a commit that appends only to internal topics and ends no
+    /// transaction, and so never waits.
+    pub fn propose_internal_in(
+        &self,
+        permit: CommitPermit,
+        commit: Commit,
+    ) -> Result<CommitHandle, Error> {
+        self.propose_in(permit, commit).now_or_never().expect("internal topics get no copies")
+    }
+
+    fn sequence(
+        &self,
+        order: &mut CommitOrder,
+        proposal: Proposal,
+        permit: OwnedSemaphorePermit,
+    ) -> CommitHandle {
         let (reply, mut handle) = CommitHandle::new();
-        handle.is_rejected = !self.with_order(|order| order.propose(proposal, reply, permit))?;
-        Ok(handle)
+        let Some(plan) = order.propose(proposal, reply, permit) else {
+            handle.is_rejected = true;
+            return handle;
+        };
+        if plan.is_empty() {
+            return handle;
+        }
+        let (reply, finished) = CommitHandle::new();
+        let plan = CopyPlan::decode_all(&plan).ok().and_then(|mut plans| plans.pop());
+        self.write_copies(plan.expect("the commit has encoded one plan"), Some((handle, reply)));
+        finished
+    }
+
+    /// Writes the copies of a plan in the background.
+    pub(crate) fn write_copies(
+        &self,
+        plan: CopyPlan,
+        reply: Option<(CommitHandle, OutcomeSender)>,
+    ) {
+        CopyWriter { order: Arc::downgrade(&self.order), bytes: Arc::clone(&self.bytes), reply }
+            .spawn(plan);
     }
 
     /// Proposes a commit, waiting for capacity.
     pub async fn propose(&self, commit: Commit) -> Result<CommitHandle, Error> {
-        self.propose_in(self.reserve(commit.batch_bytes()).await?, commit)
+        self.propose_in(self.reserve(commit.batch_bytes()).await?, commit).await
     }
 
     /// Proposes the result of a run, waiting for capacity in the modules' budget.
     pub async fn propose_for_module(&self, commit: Commit) -> Result<CommitHandle, Error> {
         let permits = permits(commit.batch_bytes(), MODULES_BYTES_MAX);
-        self.propose_in(reserve(&self.module_bytes, permits).await?, commit)
+        self.propose_in(reserve(&self.module_bytes, permits).await?, commit).await
     }
 
     /// See [`LogWriter::report_backlog`].
@@ -222,18 +297,20 @@ struct CommitOrder {
     clock: Clock,
     held: Arc<HeldRejections>,
     capacity: Capacity,
+    /// Notified when partitions may no longer be reserved for deferred copies.
+    released: watch::Sender<()>,
     /// Bytes appended to the log since the last checkpoint of the producers.
     grown: usize,
 }
 
 impl CommitOrder {
-    /// Returns whether the commit was sequenced.
+    /// Returns None unless the commit was sequenced, and otherwise its batches for `_copies`.
     fn propose(
         &mut self,
         proposal: Proposal,
         reply: OutcomeSender,
         permit: OwnedSemaphorePermit,
-    ) -> bool {
+    ) -> Option<Vec<StoredBatch>> {
         // Kafka producers keep an id that has expired or that another shard issued. Registering it in
         // the same step keeps pipelined batches in order. If that fails, so does the commit.
         if let Some(id) = self.validator.unknown_kafka_producer(&proposal.commit, &self.clock) {
@@ -249,13 +326,12 @@ impl CommitOrder {
                 _ => Err(full),
             },
         };
-        let is_sequenced = validated.is_ok();
+        let plan = validated.as_ref().ok().map(|sequenced| {
+            let stored = sequenced.entry.appends.iter();
+            stored.filter(|stored| stored.partition == PartitionId::COPIES).cloned().collect()
+        });
         match validated {
-            Ok(sequenced) => {
-                let due = self.validator.windows_after(&sequenced.entry);
-                self.append(sequenced, reply, Some(permit));
-                self.save_keys(due);
-            }
+            Ok(sequenced) => self.append_and_save_keys(sequenced, reply, permit),
             // Not held: it depends on no entry, and earlier entries may be waiting for space
             // themselves.
             Err(Rejection::DiskFull) => drop(reply.send(Outcome::Rejected(Rejection::DiskFull))),
@@ -265,7 +341,18 @@ impl CommitOrder {
         if self.grown >= CHECKPOINT_LOG_BYTES.max(due) {
             self.checkpoint(CommitHandle::new().0);
         }
-        is_sequenced
+        plan
+    }
+
+    fn append_and_save_keys(
+        &mut self,
+        sequenced: Sequenced,
+        reply: OutcomeSender,
+        permit: OwnedSemaphorePermit,
+    ) {
+        let due = self.validator.windows_after(&sequenced.entry);
+        self.append(sequenced, reply, Some(permit));
+        self.save_keys(due);
     }
 
     /// Appends the unsaved keys of these windows, even if the disk is full: retention needs that to free space.

@@ -129,7 +129,8 @@ impl Database {
         cluster: Option<Arc<dyn Cluster>>,
     ) -> Started {
         let OpenLog { log, writer, maintenance, recovered } = opened;
-        let RecoveredState { validator, budgets, views, deleted, quarantine, .. } = recovered_state;
+        let RecoveredState { validator, budgets, plans, views, deleted, quarantine, .. } =
+            recovered_state;
         for partition in deleted {
             log.forget(partition);
         }
@@ -144,6 +145,7 @@ impl Database {
         let keys = Arc::clone(&validator.keys);
         let validator = validator.in_shard(recovered.shard);
         let sequencer = Sequencer::new(validator, writer, shared_views, epoch, clock.clone());
+        plans.into_iter().for_each(|plan| sequencer.write_copies(plan, None));
         let db = Arc::new(Self {
             log,
             views,

@@ -44,6 +44,8 @@
 //! | 51 | [`ParticipantRecord`] | `__transaction_state` | `participant/PRODUCER` |
 //! | 52 | [`TransactionsRecord::Open`] | `__transaction_state` | `open/PRODUCER/TOPIC ID/PARTITION` |
 //! | 53 | [`TransactionsRecord::Aborted`] | `__transaction_state` | `aborted/PRODUCER/TOPIC ID/PARTITION/OFFSET` |
+//! | 60 | The header of a [`CopyPlan`] | `_copies` | none |
+//! | 61 | [`DeferredBatch`] | `_copies` | none |
 //!
 //! Records of `_requests` are those of [`HttpOutput`](logmill_model::HttpOutput), which have no type.
 //!
@@ -51,6 +53,7 @@
 //! CBOR. Those of `_letters` are bitmaps.
 
 mod audit;
+mod copies;
 mod cursor;
 mod dead_letters;
 mod decisions;
@@ -70,6 +73,7 @@ use logmill_model::{PartitionId, TopicId};
 pub use logmill_model::internal::*;
 
 pub use audit::AuditRecord;
+pub use copies::{CopyPlan, CopyRun, DeferredBatch, Originals};
 pub use cursor::{
     Arrival, CursorRecord, CursorsRecord, EndedLeases, FailedAttempts, HistoryStart, Lease,
     LeasedRecord, Lessee, ParkedRecord, Pass, RecordPosition, Requeued, StreamProgress,

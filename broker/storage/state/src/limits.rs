@@ -75,6 +75,13 @@ pub(crate) const UNSAVED_BYTES: (u64, u64) = (256 << 10, 16 << 20);
 pub(crate) const KEY_ENTRY_BYTES: usize = 1 << 20;
 pub(crate) const KEY_ENTRY_BATCHES: usize = 1024;
 
+/// The bytes and the batches of deferred copies after which another entry begins.
+pub(crate) const COPY_ENTRY_BYTES: usize = 4 << 20;
+pub(crate) const COPY_ENTRY_BATCHES: usize = 1024;
+
+/// Such entries of one plan that are in flight while the next is built.
+pub(crate) const COPY_ENTRIES_AHEAD: usize = 3;
+
 /// Duplicate records of a batch that are reported again when the batch is sent again.
 pub(crate) const KEPT_DUPLICATES_MAX: usize = 64;
 

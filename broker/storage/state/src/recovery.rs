@@ -12,7 +12,8 @@ use logmill_model::{Offset, PartitionId};
 
 use crate::Error;
 use crate::budget::Budgets;
-use crate::commit::CommitValidator;
+use crate::commit::{CommitValidator, deferred};
+use crate::internal::CopyPlan;
 use crate::keys::Keys;
 use crate::views::producers::Producers;
 use crate::views::quarantine::Quarantine;
@@ -24,6 +25,8 @@ use expected::expected_state_with;
 pub struct RecoveredState {
     pub(crate) validator: CommitValidator,
     pub(crate) budgets: Budgets,
+    /// The deferred copies that are not written yet.
+    pub(crate) plans: Vec<CopyPlan>,
     pub views: DurableViews,
     /// The components that are halted because internal records are lost.
     pub quarantine: Quarantine,
@@ -98,7 +101,8 @@ async fn recover_state(
     let sequenced = Catalog::clone(&catalog);
     let keys = Arc::new(Keys::new(budgets.clone()));
     keys.recover(log, &catalog, recovered.last_time).await?;
-    let validator = CommitValidator::recovered(
+    let plans = deferred::unfinished(log, |partition| ends.get(&partition).copied()).await?;
+    let mut validator = CommitValidator::recovered(
         sequenced,
         ends,
         start.revisions,
@@ -108,8 +112,9 @@ async fn recover_state(
     )
     .with_participants(views.transactions.read().participants.clone())
     .with_keys(keys);
+    plans.iter().for_each(|plan| validator.resume(plan, recovered.last_time));
     let read_bytes = start.read_bytes;
-    Ok(RecoveredState { validator, budgets, views, quarantine, deleted, read_bytes })
+    Ok(RecoveredState { validator, budgets, plans, views, quarantine, deleted, read_bytes })
 }
 
 /// Adds the producers' batches after the last checkpoint. If some may be lost, forgets all producers: they

@@ -3,7 +3,7 @@
 
 /// Calls a macro with the table. Topics of `broker` have one partition and are compacted; those of
 /// `consumer` have one for each consumer, and are compacted or expire; those of `log` have one
-/// partition, no view, and a size limit.
+/// partition and no view, and are trimmed.
 #[macro_export]
 macro_rules! internal_topics {
     ($with:ident) => {
@@ -47,6 +47,8 @@ macro_rules! internal_topics {
             log {
                 /// `_audit`: administrative changes and denied requests.
                 12 AUDIT "_audit",
+                /// `_copies`: the records whose copies did not fit their commit, until those are written.
+                17 COPIES "_copies",
             }
         }
     };

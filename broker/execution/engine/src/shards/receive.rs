@@ -260,7 +260,7 @@ impl Receiving<'_> {
                 .into_iter()
                 .map(|batch| Append::new(PartitionId::CURSORS, batch)),
         );
-        let handle = self.db.sequencer.propose_in(permit, commit)?;
+        let handle = self.db.sequencer.propose_in(permit, commit).await?;
         if handle.is_rejected() {
             return Ok(self.db.outcome(handle).await.map(drop)?);
         }

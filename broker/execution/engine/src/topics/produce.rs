@@ -457,7 +457,7 @@ impl Topics {
             .filter(|(_, append)| catalog.forwarded_to(append.partition).is_some());
         let remote =
             remote.map(|(at, append)| (at, append.partition, append.batch.span())).collect();
-        let handle = db.sequencer.propose_in(permit, commit)?;
+        let handle = db.sequencer.propose_in(permit, commit).await?;
         Ok(Producing {
             handle,
             count,

@@ -396,31 +396,20 @@ async fn a_record_with_large_copies_gets_its_own_commit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_record_with_too_many_copies_stays_and_lets_others_expire() {
+async fn a_failed_record_whose_copies_exceed_a_commit_is_routed_in_order() {
     let bench = Bench::new(routing(&to_topic("x"), Some(100))).await;
-    let queues = ["c1", "c2", "c3", "c4", "c5", "c6", "c7", "c8", "c9"];
+    let queues = ["c1", "c2", "c3", "c4", "c5", "c6", "c7", "c8", "c9", "c10"];
     for text in queues {
         add_queue(&bench, text, None).await;
     }
     add_exchange(&bench, &queues).await;
     produce(&bench, "t", &[keyed("x".repeat(900_000)), keyed("small")]).await;
     bench.mock_clock.advance(100);
-    assert_eq!(next(&bench, "c1").await.1.value, Some("small".into()));
-    let found = described(&bench, |found| {
-        let reason = found.lanes[0].waiting.as_deref().unwrap_or_default();
-        found.counts.dead_lettered > 0 && reason.contains("cannot route a failed record")
-    })
-    .await;
-    assert_eq!(found.counts.dead_lettered, 1);
-
-    let out = Some(vec![OutputGrant { alias: None, topic: name("c2") }]);
-    let patch = DeploymentPatch { on: Some(vec![name("x")]), out, ..Default::default() };
-    let conditions = RecordConditions { pattern: Some("#".to_owned()), ..Default::default() };
-    let fewer = DeployRequest::binding("b".parse().unwrap(), conditions, patch);
-    deploy(&bench, DeployRequest { confirmed: true, ..fewer }).await.unwrap();
-    bench.mock_clock.advance(60_000);
     described(&bench, |found| found.counts.dead_lettered == 2).await;
-    assert_eq!(stored(&bench, "c2"), 2);
+    for text in queues {
+        assert_eq!(stored(&bench, text), 2, "{text}");
+        assert_eq!(next(&bench, text).await.1.value.unwrap().len(), 900_000, "{text}");
+    }
     bench.engine.shutdown().await.unwrap();
 }
 

@@ -355,6 +355,23 @@ impl OutputsHash {
     }
 }
 
+/// The index of the partition for a record that the broker writes. One without a key goes to `keyless` modulo the
+/// number of partitions.
+pub(crate) fn place(
+    topic: &TopicRecord,
+    key: Option<&[u8]>,
+    is_dead_letter: impl FnOnce() -> bool,
+    is_transactional: bool,
+    keyless: u64,
+) -> u32 {
+    let index = topic.partition_for(key).unwrap_or_else(|| {
+        u32::try_from(keyless % u64::from(topic.partitions.max(1))).expect("less than a u32")
+    });
+    // A dead letter stays in its lane's shard, which lists and redrives it.
+    let is_local = (topic.is_spread() && is_dead_letter()) || (is_transactional && key.is_none());
+    if is_local { topic.local_index(index) } else { index }
+}
+
 /// Batches under construction, one or more for each destination partition.
 #[derive(Debug, Default)]
 pub struct BatchAccumulator {
@@ -370,8 +387,6 @@ pub struct BatchAccumulator {
     largest: usize,
     /// The size at which a small record begins a new batch.
     batch_bytes_max: Option<usize>,
-    /// The number of appends that precede these batches in their commit.
-    first_append: usize,
     /// Whether the records join a Kafka transaction, whose copies cannot be forwarded to another shard.
     is_transactional: bool,
     /// The sources of the next records: each is stored only if one of these is. Empty for no condition.
@@ -392,22 +407,15 @@ struct OutputBatch {
 pub struct TopicMissing(pub TopicName);
 
 impl BatchAccumulator {
-    /// Creates an accumulator whose batches follow this number of appends in their commit.
-    pub fn after(appends: usize, is_transactional: bool) -> Self {
-        Self { first_append: appends, is_transactional, ..Self::default() }
+    /// Creates an accumulator for the outputs of routers.
+    pub fn for_routers(is_transactional: bool) -> Self {
+        Self { is_transactional, ..Self::default() }
     }
 
     /// Creates an accumulator for the many outputs of a run. Its batches have equal buffers, which are never
     /// copied to grow, and which the allocator can reuse.
     pub(crate) fn for_run() -> Self {
         Self { batch_bytes_max: Some(crate::limits::RUN_BATCH_BYTES), ..Self::default() }
-    }
-
-    /// The place in the commit of the newest record for a partition.
-    pub fn newest(&self, partition: PartitionId) -> Option<RecordIndex> {
-        let at = *self.open.get(&partition)?;
-        let index = self.batches[at].records.record_count() - 1;
-        Some(RecordIndex { append: self.first_append + at, index })
     }
 
     /// Adds a record, and returns its partition. A record without a key goes to partition `keyless`
@@ -432,7 +440,7 @@ impl BatchAccumulator {
     ) -> PartitionId {
         let is_dead_letter =
             || write.record.find_control(logmill_model::DeadLetter::MARKER).is_some();
-        let index = self.place(topic, write.record.key, is_dead_letter, keyless);
+        let index = place(topic, write.record.key, is_dead_letter, self.is_transactional, keyless);
         let partition = PartitionId::new(topic.id, index);
         if let Some(due) = write.deliver_at {
             self.count(BatchBuilder::encoded_bytes(&write.record));
@@ -445,23 +453,6 @@ impl BatchAccumulator {
         }
         self.add_to(partition, &write.record, write.hops);
         partition
-    }
-
-    /// The index of the partition that [`add`](Self::add) chooses.
-    pub(crate) fn place(
-        &self,
-        topic: &TopicRecord,
-        key: Option<&[u8]>,
-        is_dead_letter: impl FnOnce() -> bool,
-        keyless: u64,
-    ) -> u32 {
-        let index = topic.partition_for(key).unwrap_or_else(|| {
-            u32::try_from(keyless % u64::from(topic.partitions.max(1))).expect("less than a u32")
-        });
-        // A dead letter stays in its lane's shard, which lists and redrives it.
-        let is_local =
-            (topic.is_spread() && is_dead_letter()) || (self.is_transactional && key.is_none());
-        if is_local { topic.local_index(index) } else { index }
     }
 
     /// Adds an output of a deployment, which may be an HTTP request.
@@ -486,10 +477,7 @@ impl BatchAccumulator {
     pub(crate) fn add_to(&mut self, partition: PartitionId, record: &impl RecordView, hops: u8) {
         let bytes = BatchBuilder::encoded_bytes(record);
         self.count(bytes);
-        // The sequencer decides appends in order, so a record must follow its sources.
-        let follows_sources =
-            |at: &usize| self.sources.iter().all(|source| source.append < self.first_append + at);
-        let open = self.open.get(&partition).copied().filter(follows_sources);
+        let open = self.open.get(&partition).copied();
         let is_full = |max: &usize| {
             open.is_some_and(|at| self.batches[at].records.encoded_len() + bytes > *max)
         };

@@ -4,6 +4,7 @@
 //! If the obstacle concerns only that record, or lasts until the configuration changes, the other records pass it.
 
 use logmill_catalog::{Catalog, Role};
+use logmill_matching::bindings::NoRoute;
 use logmill_model::{
     DeadLetterRoute, DeadRecord, DeathHistory, DeathReason, DeploymentName, LogLevel, Offset,
     PartitionId, RouteEnd, RouteTarget, TopicName, World,
@@ -14,15 +15,12 @@ use logmill_state::delivery::{AttemptResult, RecordWrite};
 use super::lane::QueueLane;
 use super::records::StoredRecord;
 use crate::lanes::driver::LaneDriver;
-use crate::limits::{LONE_RECORD_BYTES_MAX, QUEUE_UNROUTABLE_MS};
-use crate::rules::Fit;
+use crate::limits::QUEUE_UNROUTABLE_MS;
 use crate::rules::wait::WaitReason;
 
 /// What a route does with a failed record.
 pub(super) enum Routing {
     Write(RecordWrite),
-    /// Its copies need a commit without other records.
-    WriteAlone(RecordWrite),
     /// The route has no destination for the record.
     Drop,
     /// The destination cannot take the record for this reason, so it stays in the queue.
@@ -127,17 +125,9 @@ impl QueueLane {
             DeathReason::DeliveryLimit => stored.hops.saturating_add(1),
         };
         let write = RecordWrite::new(topic, record, hops);
-        let fit = self.commits.rules.fits_copies(&write).await?;
-        Ok(match fit {
-            Fit::Shared => Routing::Write(write),
-            Fit::Alone => Routing::WriteAlone(write),
-            Fit::Never => {
-                let obstacle = format!(
-                    "would copy it to more than {LONE_RECORD_BYTES_MAX} bytes; remove some of its bindings"
-                );
-                keep(&write.topic, &obstacle)
-            }
-            Fit::Incomplete { binding, detail } => {
+        Ok(match self.commits.rules.missing_copy(&write).await? {
+            None => Routing::Write(write),
+            Some(NoRoute { binding, detail, .. }) => {
                 let obstacle = format!("cannot pass it through binding {binding}: {detail}");
                 keep(&write.topic, &obstacle)
             }

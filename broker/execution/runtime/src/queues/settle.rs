@@ -30,8 +30,6 @@ enum PreparedLetter {
     Stored(StoredRecord),
     /// For the queue's route; `None` if it leads nowhere.
     Routed(Option<RecordWrite>),
-    /// For the queue's route, in a commit without other records.
-    RoutedAlone(RecordWrite),
 }
 
 impl QueueLane {
@@ -99,7 +97,7 @@ impl QueueLane {
             let outcome = self.settle(lease, offset, result, detail).await;
             if let (SettleOutcome::Done, Some(reply)) = (&outcome, &reply) {
                 self.write(reply, offset);
-                self.commit_if_full(false).await;
+                self.commit_if_full().await;
             }
             outcomes.push(outcome);
         }
@@ -112,17 +110,8 @@ impl QueueLane {
         added.expect("the topic existed just before, or the commit is rejected")
     }
 
-    /// Leaves no record in the next commit. Returns false at shutdown, or if a rejection has ended the lease.
-    async fn commit_earlier_writes(&mut self, lease: u64, offset: Offset) -> bool {
-        if self.writes.batches() > 0 && Box::pin(self.commit()).await.is_break() {
-            return false;
-        }
-        self.driver.delivery.leased_record(lease, offset).is_some()
-    }
-
-    /// With `is_alone`, the last record must not be followed by others.
-    async fn commit_if_full(&mut self, is_alone: bool) {
-        if is_alone || self.commits.fan_out().fills(&self.writes, QUEUE_WRITES_BYTES) {
+    async fn commit_if_full(&mut self) {
+        if self.commits.fan_out().fills(&self.writes, QUEUE_WRITES_BYTES) {
             // At shutdown, the lane stops after this step.
             let _ = self.commit().await;
         }
@@ -257,10 +246,6 @@ impl QueueLane {
                 Break(outcome) => return outcome,
             }
         }
-        let is_alone = matches!(prepared, Some(PreparedLetter::RoutedAlone(_)));
-        if is_alone && !self.commit_earlier_writes(lease, offset).await {
-            return SettleOutcome::LeaseLost;
-        }
         let settlement = self.driver.delivery.settle_leased(lease, offset, result);
         let mut dead_letter = None;
         let decision = match result {
@@ -313,7 +298,7 @@ impl QueueLane {
             span.end(spec, failure.as_ref());
         }
         if dead_letter.is_some() {
-            self.commit_if_full(is_alone).await;
+            self.commit_if_full().await;
         }
         SettleOutcome::Done
     }
@@ -364,7 +349,6 @@ impl QueueLane {
             Some(route) => {
                 match Box::pin(self.route_failed(&route, &stored, reason.into())).await {
                     Ok(Routing::Write(write)) => Ok(PreparedLetter::Routed(Some(write))),
-                    Ok(Routing::WriteAlone(write)) => Ok(PreparedLetter::RoutedAlone(write)),
                     Ok(Routing::Drop) => Ok(PreparedLetter::Routed(None)),
                     Ok(Routing::Keep(why)) => {
                         self.keep_unroutable(lease, offset, why);
@@ -421,7 +405,6 @@ impl QueueLane {
         let stored = match letter {
             PreparedLetter::Stored(stored) => stored,
             PreparedLetter::Routed(write) => return self.write_routed(write.as_ref(), offset),
-            PreparedLetter::RoutedAlone(write) => return self.write_routed(Some(&write), offset),
         };
         let StoredRecord { ref record, append_ts, hops, is_redriven } = stored;
         let record = FailedRecord { offset, append_ts, hops, record, is_redriven };

@@ -3,65 +3,39 @@
 use std::collections::HashSet;
 use std::time::Instant;
 
-use logmill_catalog::Role;
 use logmill_matching::MatchInput;
 use logmill_matching::bindings::{
     Destinations, NoQueue, NoRoute, RouteFailures, destinations_until,
 };
-use logmill_model::limits::{BATCH_BYTES_MAX, HOPS_MAX, excess_bytes};
+use logmill_matching::constant_headers::ConstantHeaders;
+use logmill_model::internal::TopicRecord;
+use logmill_model::limits::{BATCH_BYTES_MAX, COMMIT_BYTES_MAX, HOPS_MAX};
 use logmill_model::{
-    DeadLetter, DeathHistory, DeploymentName, Idempotency, PlainBatch, RecordBatch, RecordIndex,
-    RecordRef, TopicName,
+    DeadLetter, DeathHistory, DeploymentName, Idempotency, PartitionId, PlainBatch, RecordBatch,
+    RecordIndex, RecordRef, TopicName,
 };
 use logmill_state::Append;
 use logmill_state::delivery::RecordWrite;
 
 use super::OnFailure;
 use super::order::{InputBatch, InputOrder};
+use super::planned::PlannedCopies;
 use super::route_only::{Copied, may_be_unrouted};
 use super::table::RoutingTable;
 use crate::Error;
-use crate::limits::{LONE_RECORD_BYTES_MAX, RECORD_COPIES_MAX, ROUTE_BYTES_MAX, ROUTE_TIME_MAX};
-use crate::modules::outputs::{BatchAccumulator, TopicMissing};
+use crate::limits::{ATOMIC_APPENDS_MAX, ATOMIC_BYTES_MAX, COPIES_MAX, ROUTE_TIME_MAX};
+use crate::modules::outputs::place;
 use crate::modules::pool::yield_if_preempted;
-
-/// The commits that have room for all copies of a record.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Fit {
-    /// Also one with other records.
-    Shared,
-    /// Only one without other records.
-    Alone,
-    Never,
-    /// None, because a binding cannot make its copy.
-    Incomplete {
-        binding: DeploymentName,
-        detail: String,
-    },
-}
-
-/// A limit that keeps a record from being copied.
-#[derive(Debug, thiserror::Error)]
-enum CopyLimit {
-    #[error("the record has passed more than {HOPS_MAX} hops; check for a loop")]
-    Hops,
-    #[error("more than {RECORD_COPIES_MAX} copies of one record")]
-    Count,
-}
 
 /// Copies the records of one commit.
 pub(super) struct Copier<'a> {
     table: &'a RoutingTable,
     on_failure: OnFailure,
-    copies: BatchAccumulator,
+    /// Whether the records join a Kafka transaction, whose copies must be in their commit.
+    is_transactional: bool,
+    copies: PlannedCopies,
     /// One entry for each copy of a record that may be unrouted.
     copied: Vec<Copied>,
-    /// Size of the outputs of routers, and of the copies of records that may be rejected, in bytes.
-    bytes: usize,
-    /// Whether the commit has only one record for the users' topics.
-    is_lone: bool,
-    /// Size of its appends to internal topics and of its corrections, in bytes.
-    internal_bytes: usize,
     started: Instant,
     /// Whether a skipped copy was logged. Once per commit is enough.
     has_logged: bool,
@@ -116,27 +90,13 @@ impl<'a> Copier<'a> {
         kept: usize,
         order: &InputOrder,
         on_failure: OnFailure,
-    ) -> Result<(BatchAccumulator, Vec<Copied>), Error> {
-        let routed = appends.iter().filter(|append| append.sources.is_some());
-        let is_transactional = appends.iter().any(|append| append.transaction.is_some());
-        let is_internal = |append: &&Append| {
-            let topic = append.partition.topic;
-            // An output that a repair emits is never without its correction.
-            let is_correction = |name| {
-                table.catalog.has_user(name, Role::Corrections) && table.first_of(name).is_none()
-            };
-            topic.is_internal() || table.catalog.topic_name(topic).is_some_and(is_correction)
-        };
-        let internal = appends.iter().filter(is_internal);
-        let external = appends.iter().filter(|append| !is_internal(append));
+    ) -> Result<(PlannedCopies, Vec<Copied>), Error> {
         let mut copier = Self {
             table,
             on_failure,
-            copies: BatchAccumulator::after(kept, is_transactional),
+            is_transactional: appends.iter().any(|append| append.transaction.is_some()),
+            copies: PlannedCopies::after(&appends[..kept]),
             copied: Vec::new(),
-            bytes: routed.map(counted_bytes).sum(),
-            is_lone: external.map(|append| append.batch.record_count()).eq([1_u32]),
-            internal_bytes: internal.map(counted_bytes).sum(),
             started: Instant::now(),
             has_logged: false,
         };
@@ -179,17 +139,14 @@ impl<'a> Copier<'a> {
             reason,
             detail,
         };
-        if let Err(limit) = check_hops(source.append.hops) {
-            self.report_skipped(source.topic, &failure("hops", limit.to_string()));
+        if let Some(failure) = too_many_hops(binding, source.append.hops) {
+            self.report_skipped(source.topic, &failure);
             return Ok(());
         }
         let table = self.table;
         let is_routed_on_arrival = |name: &TopicName| {
             let topic = table.catalog.topic(name).filter(|topic| topic.policy.dedupes_per_key());
-            let is_dead_letter = || record.control(DeadLetter::MARKER).is_some();
-            topic.is_some_and(|topic| {
-                topic.is_routed_on_arrival(self.copies.place(topic, record.key, is_dead_letter, 0))
-            })
+            topic.is_some_and(|topic| topic.is_routed_on_arrival(self.place(topic, record, 0)))
         };
         let mut destinations = destinations_until(
             table,
@@ -208,53 +165,75 @@ impl<'a> Copier<'a> {
             tracing::warn!(exchange = %binding, %detail, "cannot route a record");
         }
         let deaths = record.control(DeathHistory::HEADER).and_then(DeathHistory::decode);
-        let (copies, bytes) = measure(table, &destinations, record, deaths.as_ref());
-        let bytes_max = match self.is_lone {
-            true => lone_bytes_max(table, source.topic, record).saturating_sub(self.internal_bytes),
-            false => ROUTE_BYTES_MAX,
-        };
-        let too_large =
-            || failure("output-limit", format!("more than {bytes_max} bytes for one batch"));
-        let too_many =
-            check_count(copies).err().map(|limit| failure("output-limit", limit.to_string()));
         let has_failed = deaths.is_some() || record.control(DeadLetter::MARKER).is_some();
+        let rejected = |NoRoute { binding, reason, detail }| {
+            let index = source.produced(record.offset_delta).index;
+            Error::RouterRejected { deployment: binding, index, reason: reason.to_owned(), detail }
+        };
+        let too_large = self.excess().map(|detail| failure("output-limit", detail));
+        let RouteFailures { missing_copy, rejection, .. } = &mut destinations.failures;
         if self.on_failure == OnFailure::Store || has_failed {
-            if let Some(failure) = too_many.or_else(|| (bytes > bytes_max).then(too_large)) {
-                self.report_skipped(source.topic, &failure);
-                return Ok(());
-            }
-            let RouteFailures { missing_copy, rejection, .. } = &destinations.failures;
-            for failure in missing_copy.iter().chain(rejection) {
+            for failure in too_large.iter().chain(&*missing_copy).chain(&*rejection) {
                 self.report_skipped(source.topic, failure);
             }
+            if too_large.is_some() {
+                return Ok(());
+            }
         } else {
-            self.bytes += bytes;
-            let too_slow = || {
-                let seconds = ROUTE_TIME_MAX.as_secs();
-                failure("deadline", format!("more than {seconds} s for one batch"))
-            };
-            let RouteFailures { missing_copy, rejection, .. } = &mut destinations.failures;
-            let failure = missing_copy.take().or_else(|| rejection.take());
-            let failure = failure.or(too_many).or_else(|| (self.bytes > bytes_max).then(too_large));
-            let failure =
-                failure.or_else(|| (self.started.elapsed() > ROUTE_TIME_MAX).then(too_slow));
-            if let Some(NoRoute { binding, reason, detail }) = failure {
-                let index = source.produced(record.offset_delta).index;
-                let reason = reason.to_owned();
-                return Err(Error::RouterRejected { deployment: binding, index, reason, detail });
+            let too_slow = (self.started.elapsed() > ROUTE_TIME_MAX).then(|| {
+                failure(
+                    "deadline",
+                    format!("more than {} s for one batch", ROUTE_TIME_MAX.as_secs()),
+                )
+            });
+            if let Some(failure) =
+                missing_copy.take().or_else(|| rejection.take()).or(too_large).or(too_slow)
+            {
+                return Err(rejected(failure));
             }
         }
         report_undelivered(table, &destinations.failures.undelivered);
-        self.add(source, binding, record, own, &destinations, deaths.as_ref())
+        self.add(source, binding, record, own, &destinations, deaths.as_ref())?;
+        if self.is_transactional && !self.copies.are_atomic() {
+            let detail = format!(
+                "a batch of a transaction may have {ATOMIC_BYTES_MAX} bytes with its copies, in {ATOMIC_APPENDS_MAX} partitions"
+            );
+            return Err(rejected(failure("output-limit", detail)));
+        }
+        Ok(())
+    }
+
+    /// The limit that the commit has reached, so that it takes the copies of no more records.
+    fn excess(&self) -> Option<String> {
+        if self.copies.count >= COPIES_MAX {
+            return Some(format!(
+                "more than {COPIES_MAX} copies for one batch; send smaller batches"
+            ));
+        }
+        (self.copies.original_bytes >= COMMIT_BYTES_MAX).then(|| {
+            format!(
+                "more than {COMMIT_BYTES_MAX} bytes to copy for one batch; send smaller batches"
+            )
+        })
+    }
+
+    /// The index of the partition for a copy.
+    fn place(&self, topic: &TopicRecord, record: RecordRef<'_>, keyless: u64) -> u32 {
+        let is_dead_letter = || record.control(DeadLetter::MARKER).is_some();
+        place(topic, record.key, is_dead_letter, self.is_transactional, keyless)
     }
 
     /// Adds an output of a router, and returns its new place in the commit.
     fn merge(&mut self, source: &Source<'_>, record: RecordRef<'_>) -> RecordIndex {
         let partition = source.append.partition;
         let produced = source.produced(record.offset_delta);
-        self.copies.sources = vec![produced];
-        self.copies.add_to(partition, &source.records.share(&record), source.append.hops);
-        let place = self.copies.newest(partition).expect("it was just added");
+        self.copies.begin(record.to_record(source.records.bytes()));
+        let place = self.copies.add(
+            partition,
+            source.append.hops,
+            &ConstantHeaders::default(),
+            &[produced],
+        );
         self.copied.push((produced, place.append));
         place
     }
@@ -280,39 +259,36 @@ impl<'a> Copier<'a> {
         // For each destination so far: it stores the record if any of these is stored; empty for always.
         let mut conditions: Vec<Option<Vec<RecordIndex>>> = vec![None; destinations.found.len()];
         conditions[0] = Some(may_be_dropped.then_some(own).into_iter().collect());
-        let mut write =
-            RecordWrite::new(source.topic.clone(), record.to_record(source.records.bytes()), 0);
+        let mut has_begun = source.is_merged;
         for at in destinations.in_flow_order() {
             let destination = &destinations.found[at];
-            let before = destination.from.iter().filter_map(|from| conditions[*from].as_ref());
-            self.copies.sources = any_of(before);
+            let sources =
+                any_of(destination.from.iter().filter_map(|from| conditions[*from].as_ref()));
             if !stores(self.table, destination.topic, deaths) {
-                conditions[at] = Some(std::mem::take(&mut self.copies.sources));
+                conditions[at] = Some(sources);
                 continue;
             }
-            write.topic.clone_from(destination.topic);
-            write.hops = append.hops + destination.hops;
-            // Records without a key are spread by batch checksum, so retries are deterministic.
-            let keyless = u64::from(append.batch.crc());
-            let added = if destination.headers.is_empty() {
-                self.copies.add(catalog, &write, keyless)
-            } else {
-                let record = destination.headers.set_on(write.record.clone());
-                let copy = RecordWrite::new(write.topic.clone(), record, write.hops);
-                self.copies.add(catalog, &copy, keyless)
-            };
-            let partition = added.map_err(|TopicMissing(topic)| Error::RouterNotReady {
+            let topic = catalog.topic(destination.topic).ok_or_else(|| Error::RouterNotReady {
                 deployment: destination.binding.unwrap_or(binding).clone(),
-                state: format!("waiting for topic {topic}, which does not exist"),
+                state: format!("waiting for topic {}, which does not exist", destination.topic),
             })?;
+            if !std::mem::replace(&mut has_begun, true) {
+                self.copies.begin(record.to_record(source.records.bytes()));
+            }
+            // Records without a key are spread by batch checksum, so retries are deterministic.
+            let partition =
+                PartitionId::new(topic.id, self.place(topic, record, append.batch.crc().into()));
+            let copy = self.copies.add(
+                partition,
+                append.hops + destination.hops,
+                &destination.headers,
+                &sources,
+            );
             if needs_copy {
-                self.copied.extend(self.copies.newest(partition).map(|copy| (own, copy.append)));
+                self.copied.push((own, copy.append));
             }
             let is_checked = has_key && catalog.dedupe_window_ms(partition).is_some();
-            conditions[at] = Some(match is_checked {
-                true => self.copies.newest(partition).into_iter().collect(),
-                false => std::mem::take(&mut self.copies.sources),
-            });
+            conditions[at] = Some(if is_checked { vec![copy] } else { sources });
         }
         Ok(())
     }
@@ -356,71 +332,22 @@ pub(crate) fn report_undelivered(table: &RoutingTable, undelivered: &[(Deploymen
     }
 }
 
-/// The size of an append, without the [excess](excess_bytes) of a large record, which has a batch of its own.
-fn counted_bytes(append: &Append) -> usize {
-    let bytes = append.batch.bytes().len();
-    if append.batch.record_count() == 1 { bytes - excess_bytes(bytes) } else { bytes }
-}
-
-/// The number and the bytes of the copies of a record that are stored, without the [excess](excess_bytes) of the first.
-fn measure(
-    table: &RoutingTable,
-    destinations: &Destinations<'_>,
-    record: RecordRef<'_>,
-    deaths: Option<&DeathHistory>,
-) -> (usize, usize) {
-    let stored = destinations.found[1..].iter().filter(|to| stores(table, to.topic, deaths));
-    let size = record.encoded().len();
-    let (copies, bytes) =
-        stored.fold((0, 0), |(copies, bytes), to| (copies + 1, bytes + size + to.headers.bytes()));
-    (copies, bytes.saturating_sub(excess_bytes(size)))
-}
-
-/// Checks that a record with this many hops is still copied. This ends cycles that pass a lane. Queues and
-/// webhooks have no other limit.
-fn check_hops(hops: u8) -> Result<(), CopyLimit> {
-    if hops > HOPS_MAX {
-        return Err(CopyLimit::Hops);
-    }
-    Ok(())
-}
-
-/// Checks that a commit can hold this many copies of one record.
-fn check_count(copies: usize) -> Result<(), CopyLimit> {
-    if copies > RECORD_COPIES_MAX {
-        return Err(CopyLimit::Count);
-    }
-    Ok(())
-}
-
-/// The bytes that are left for the copies of a record that is alone in its commit.
-fn lone_bytes_max(table: &RoutingTable, topic: &TopicName, record: RecordRef<'_>) -> usize {
-    let own = if table.catalog.is_route_only(topic) { 0 } else { record.encoded().len() };
-    LONE_RECORD_BYTES_MAX - (own - excess_bytes(own))
-}
-
-/// Which commits have room for the copies of a record.
-pub(super) fn fit(table: &RoutingTable, write: &RecordWrite) -> Result<Fit, Error> {
-    let records = RecordBatch::from_records([&write.record])?.decompressed(BATCH_BYTES_MAX)?;
-    let Some(record) = records.iter().next() else { return Ok(Fit::Shared) };
-    let input = MatchInput::new(record);
-    let mut destinations = table.destinations(&write.topic, &input);
-    if let Some(NoRoute { binding, detail, .. }) = destinations.failures.missing_copy.take() {
-        return Ok(Fit::Incomplete { binding, detail });
-    }
-    let deaths = DeathHistory::from_record(&write.record);
-    let (copies, bytes) = measure(table, &destinations, record, deaths.as_ref());
-    let checked = check_hops(write.hops).and_then(|()| check_count(copies));
-    if let (Err(limit), Some((binding, _))) = (checked, table.first_of(&write.topic)) {
-        return Ok(Fit::Incomplete { binding: binding.clone(), detail: limit.to_string() });
-    }
-    Ok(if bytes <= ROUTE_BYTES_MAX {
-        Fit::Shared
-    } else if bytes <= lone_bytes_max(table, &write.topic, record) {
-        Fit::Alone
-    } else {
-        Fit::Never
+/// The failure of a record with too many hops to be copied. This ends cycles that pass a lane. Queues and webhooks
+/// have no other limit.
+fn too_many_hops(binding: &DeploymentName, hops: u8) -> Option<NoRoute> {
+    (hops > HOPS_MAX).then(|| NoRoute {
+        binding: binding.clone(),
+        reason: "hops",
+        detail: format!("the record has passed more than {HOPS_MAX} hops; check for a loop"),
     })
+}
+
+/// The failure of a binding that cannot make its copy of a record.
+pub(super) fn missing(table: &RoutingTable, write: &RecordWrite) -> Result<Option<NoRoute>, Error> {
+    let records = RecordBatch::from_records([&write.record])?.decompressed(BATCH_BYTES_MAX)?;
+    let Some(record) = records.iter().next() else { return Ok(None) };
+    let failure = table.destinations(&write.topic, &MatchInput::new(record)).failures.missing_copy;
+    Ok(failure.or_else(|| too_many_hops(table.first_of(&write.topic)?.0, write.hops)))
 }
 
 /// Whether a topic stores its copy of a record with this history.

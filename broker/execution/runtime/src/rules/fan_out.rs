@@ -1,7 +1,7 @@
 //! An upper bound for the size of records with the copies that bindings make of them. Pure.
 //!
-//! A writer that collects records uses it to close a commit while the copies still fit. The exact size is known
-//! only when the bindings have run, and [`copies`](super::copies) enforces its limits for every writer.
+//! A writer that collects records uses it to close a commit while the copies still fit, so that they need not
+//! be deferred. The exact size is known only when the bindings have run.
 
 use logmill_matching::bindings::TopicBindings;
 

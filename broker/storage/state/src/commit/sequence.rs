@@ -3,13 +3,14 @@
 use logmill_log::{NewEntry, StoredBatch};
 use logmill_model::{
     Csn, DuplicateRecord, Envelope, Offset, PartitionId, ProducerIdentity, ProducerStamp,
-    RecordIndex, SequencedBatch, Timestamp, TopicId,
+    RecordBatch, RecordIndex, SequencedBatch, Timestamp, TopicId,
 };
 
 use super::duplicates::{Classified, add_to_decisions};
 use super::register;
 use super::validator::{CommitValidator, Sequenced};
 use crate::Append;
+use crate::internal::{CopyRun, DeferredBatch};
 use crate::limits::KEPT_DUPLICATES_MAX;
 use crate::views::table::{InternalAppend, InternalRecords};
 use crate::views::view::AppendPoint;
@@ -28,6 +29,7 @@ struct Placed {
     proposed: Vec<(PartitionId, u32)>,
     /// Producers and partitions whose sequences need a record, because no envelope proves them.
     producers: Vec<(u64, PartitionId)>,
+    deferred: Vec<DeferredBatch>,
 }
 
 impl CommitValidator {
@@ -52,13 +54,17 @@ impl CommitValidator {
         }
         let sequences = placed.producers.iter().map(|(id, at)| self.producers.sequences(*id, *at));
         let unproven: Vec<_> = sequences.collect();
-        if !unproven.is_empty() {
-            let append =
-                register::append(&unproven).expect("one record per producer fits in a batch");
-            let bases = placed.bases.len();
+        let unproven = (!unproven.is_empty())
+            .then(|| register::append(&unproven).expect("one record per producer fits in a batch"));
+        let plan = RecordBatch::pack(placed.deferred.iter().map(DeferredBatch::encode));
+        let plan = plan.expect("the runs of a batch fit a record").into_iter();
+        let bases = placed.bases.len();
+        for append in plan.map(|batch| Append::new(PartitionId::COPIES, batch)).chain(unproven) {
             self.place(append, csn, time, &mut placed);
-            placed.bases.truncate(bases);
         }
+        placed.bases.truncate(bases);
+        let plan = placed.appends.iter().find(|stored| stored.partition == PartitionId::COPIES);
+        self.reserved.plans.extend(plan.map(|header| header.envelope.base_offset));
         let mut placed_internal = Vec::with_capacity(internal.len());
         for (number, records) in internal {
             let partition = records.partition();
@@ -112,12 +118,13 @@ impl CommitValidator {
             keys,
             sources,
             ends_with_topic: _,
-            ends_with_queue: _,
+            ends_with_queue,
             awaits_routing,
             watermark,
             copied_from: _,
             origin,
             transaction,
+            deferred,
         } = append;
         let count = batch.last_delta().saturating_add(1);
         let rewritten = !duplicates.is_empty();
@@ -143,13 +150,29 @@ impl CommitValidator {
         placed.duplicates.extend(duplicates.iter().map(|duplicate| (number, *duplicate)));
         if let Some(stamp) = producer {
             let first = stamp.first_sequence;
-            let kept = duplicates.into_iter().take(KEPT_DUPLICATES_MAX + 1).collect();
-            let duplicates: Vec<DuplicateRecord> = kept;
+            let duplicates = duplicates.into_iter().take(KEPT_DUPLICATES_MAX + 1).collect();
             let batch = SequencedBatch { first, count, base_offset, append_ts, csn, duplicates };
             self.producers.append(partition, stamp, batch);
             if rewritten && !placed.producers.contains(&(stamp.id, partition)) {
                 placed.producers.push((stamp.id, partition));
             }
+        }
+        if let Some(runs) = deferred {
+            let runs = if dropped.is_empty() { runs } else { CopyRun::without(&runs, &dropped) };
+            if !is_omitted && !runs.is_empty() {
+                let batch = DeferredBatch {
+                    partition,
+                    base_offset,
+                    hops,
+                    awaits_routing,
+                    ends_with_queue,
+                    runs,
+                };
+                self.set_end(partition, batch.end_offset());
+                self.reserved.partitions.insert(partition);
+                placed.deferred.push(batch);
+            }
+            return;
         }
         let Some(batch) = batch.filter(|_| !is_omitted) else { return };
         let unsequenced = transaction.map(|(ProducerIdentity { id, epoch }, _)| ProducerStamp {

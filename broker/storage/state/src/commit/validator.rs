@@ -4,7 +4,7 @@
 //! It gives a commit its CSN, time and offsets, or returns why it is rejected. **It does no I/O**,
 //! so the order of commits can be tested without a disk.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use logmill_catalog::{Catalog, PartitionChange};
@@ -13,8 +13,9 @@ use logmill_model::{
     Csn, DuplicateRecord, Offset, PartitionId, ShardId, Timestamp, TopicId, limits,
 };
 
+use super::deferred::Reservations;
 use super::proposal::Proposal;
-use crate::internal::{CatalogRecord, SegmentsRecord};
+use crate::internal::{CatalogRecord, CopyRun, SegmentsRecord};
 use crate::keys::Keys;
 use crate::limits::DELETED_TOPICS_MAX;
 use crate::views::producers::{Producers, SequenceCheck};
@@ -30,6 +31,7 @@ pub struct CommitValidator {
     pub(super) producers: Producers,
     pub(crate) keys: Arc<Keys>,
     pub(super) participants: Participants,
+    pub(super) reserved: Reservations,
     catalog: Catalog,
     /// The newest topics that were deleted with their records. No proposal outlives a restart, so none is stored.
     deleted: VecDeque<TopicId>,
@@ -82,6 +84,7 @@ impl CommitValidator {
             producers,
             keys,
             participants: Participants::default(),
+            reserved: Reservations::default(),
             catalog,
             deleted: VecDeque::new(),
             last_csn,
@@ -102,8 +105,10 @@ impl CommitValidator {
         Self { shard, ..self }
     }
 
+    /// Moves an end up. Deferred copies are written before the end.
     pub(super) fn set_end(&mut self, partition: PartitionId, end: Offset) {
-        self.ends.insert(partition, end);
+        let known = self.ends.entry(partition).or_default();
+        *known = end.max(*known);
     }
 
     pub(super) fn resume_after(&mut self, csn: Csn, time: Timestamp) {
@@ -210,11 +215,23 @@ impl CommitValidator {
     }
 
     fn check_size(&self, commit: &Commit) -> Result<(), Rejection> {
-        let appends = commit.appends.len();
+        let deferred = commit.appends.iter().filter_map(|append| {
+            // Each dropped copy may split a run.
+            let keys = append.keys.as_ref().map_or(0, |keys| keys.keys.len());
+            let conditions = append.sources.as_ref().map_or(0, |sources| sources.sources.len());
+            let runs = (append.deferred.as_ref()?.len() + keys + conditions)
+                .min(append.batch.span() as usize);
+            Some(runs * CopyRun::BYTES_MAX.0 + CopyRun::BYTES_MAX.1)
+        });
+        let (count, plan_bytes) =
+            deferred.fold((0, 0), |(count, sum), bytes| (count + 1, sum + bytes));
+        // The batches of the plan are at least a quarter full.
+        let appends =
+            commit.appends.len() - count + plan_bytes.div_ceil(limits::SHARED_BATCH_BYTES_MAX / 4);
         if appends > limits::APPENDS_MAX {
             return Err(Rejection::TooManyAppends { appends, max: limits::APPENDS_MAX });
         }
-        let bytes = logmill_log::entry_bytes(appends, commit.batch_bytes());
+        let bytes = logmill_log::entry_bytes(appends, commit.batch_bytes() + plan_bytes);
         if bytes > limits::COMMIT_BYTES_MAX {
             return Err(Rejection::TooLarge { bytes, max: limits::COMMIT_BYTES_MAX });
         }
@@ -274,7 +291,8 @@ impl CommitValidator {
     /// topic's partitions exist from the next commit on.
     fn check_appends(&self, commit: &Commit) -> Result<(), Rejection> {
         let stored = commit.appends.iter().filter(|append| !self.omits(append));
-        for Append { partition, batch, copied_from, .. } in stored {
+        let mut reserved = HashSet::new();
+        for Append { partition, batch, copied_from, deferred, .. } in stored {
             let end = self.end(*partition)?;
             let end = match copied_from {
                 Some(offset) if offset < end => {
@@ -286,6 +304,11 @@ impl CommitValidator {
                 |what: &str| Rejection::Invalid { partition: *partition, what: what.to_owned() };
             if end.checked_add(batch.span()).is_none() {
                 return Err(invalid("its offsets are exhausted"));
+            }
+            if deferred.is_some() {
+                reserved.insert(partition);
+            } else if reserved.contains(partition) {
+                return Err(invalid("it follows deferred copies"));
             }
             if [TopicId::PRODUCERS, TopicId::KEYS].contains(&partition.topic) {
                 return Err(invalid("only the sequencer appends to it"));

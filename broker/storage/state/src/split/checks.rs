@@ -9,6 +9,7 @@ use logmill_model::{
 use logmill_wire::DeadLetterStatus;
 
 use super::{Error, Lanes, Parent, Split};
+use crate::commit::deferred;
 use crate::internal::{RecordPosition, TopicRecord};
 
 /// Why the split is impossible, with what to do before another backup.
@@ -17,6 +18,7 @@ pub(super) async fn obstacles(split: &Split) -> Result<Vec<String>, Error> {
     for parent in &split.parents {
         let mut checks = Checks { split, parent, reasons: &mut reasons };
         checks.forwarding();
+        checks.deferred_copies().await?;
         checks.replays_and_transactions();
         let mut by_dlq = BTreeMap::<_, Vec<_>>::new();
         for lanes in Vec::from_iter(split.deployments_of(parent)) {
@@ -79,6 +81,20 @@ impl Checks<'_> {
                 }
             }
         }
+    }
+
+    async fn deferred_copies(&mut self) -> Result<(), Error> {
+        let Parent { source, catalog, .. } = self.parent;
+        let end_of =
+            |id: PartitionId| catalog.topic_name(id.topic).map(|_| source.log.end_offset(id));
+        let plans = deferred::unfinished(&*source.log, end_of).await?;
+        if plans.iter().any(|plan| !plan.batches.is_empty()) {
+            self.reject(
+                "the copies of a large record are not written yet",
+                "stop or pause its writers",
+            );
+        }
+        Ok(())
     }
 
     fn replays_and_transactions(&mut self) {

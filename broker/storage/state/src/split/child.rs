@@ -104,6 +104,8 @@ impl<'a> Child<'a> {
                 PartitionId::TRANSACTIONS => self.replace(id, self.transactions()).await?,
                 // Last, since each copy may add a start.
                 PartitionId::SEGMENTS => {}
+                // Its plans are finished.
+                PartitionId::COPIES => {}
                 PartitionId::PRODUCERS | PartitionId::TOKENS | PartitionId::DEAD_LETTERS => {
                     self.copy(id).await?
                 }

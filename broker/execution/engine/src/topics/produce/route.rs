@@ -62,7 +62,7 @@ impl Route<'_> {
         has_keys: bool,
     ) -> Result<BatchAccumulator, Error> {
         let is_transactional = batches.iter().any(|produce| produce.transaction.is_some());
-        let mut outputs = BatchAccumulator::after(batches.len(), is_transactional);
+        let mut outputs = BatchAccumulator::for_routers(is_transactional);
         if batches.is_empty() {
             return Ok(outputs);
         }

@@ -11,7 +11,6 @@ use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, Share
 
 use super::*;
 use crate::lanes::pipeline::{CommitPipeline, Completion, LaneCommit};
-use crate::rules::Fit;
 
 const FIRST_COPY: PartitionId = PartitionId::new(TopicId(100), 0);
 
@@ -68,20 +67,22 @@ async fn a_run_leaves_room_for_the_headers_of_copies() {
 }
 
 #[tokio::test]
-async fn a_record_is_dead_lettered_if_no_commit_can_hold_its_copies() {
+async fn an_output_reaches_more_topics_than_a_commit_has_appends() {
     let bench = Bench::open(&MemoryStore::default());
     bench.prepare(1).await;
     let topics = u64::try_from(logmill_model::limits::APPENDS_MAX).unwrap();
     bind(&bench, topics, Vec::new()).await;
     bench.run(&module(|offset, _| Ok(Verdict::Done(vec![output(offset, 0)]))), 1).await;
-    let dead_letter = DeadLetter::from_record(&bench.read(DEAD)[0]).unwrap();
-    assert_eq!(dead_letter.reason, "invalid-output");
-    assert!(bench.read(OUT).is_empty() && bench.read(FIRST_COPY).is_empty());
+    for topic in
+        [OUT.topic.0].into_iter().chain((0..topics).map(|number| FIRST_COPY.topic.0 + number))
+    {
+        assert_eq!(bench.db.log.end_offset(PartitionId::new(TopicId(topic), 0)), Offset(1));
+    }
     bench.close().await;
 }
 
 #[tokio::test]
-async fn the_copies_of_a_record_with_too_many_hops_fit_no_commit() {
+async fn a_record_with_too_many_hops_is_not_copied() {
     let bench = Bench::open(&MemoryStore::default());
     bench.prepare(0).await;
     bind(&bench, 1, Vec::new()).await;
@@ -89,7 +90,7 @@ async fn the_copies_of_a_record_with_too_many_hops_fit_no_commit() {
     for (hops, fits) in [(HOPS_MAX, true), (HOPS_MAX + 1, false)] {
         let record = Record::default();
         let write = RecordWrite::new(name("out"), record, hops);
-        assert_eq!(rules.fits_copies(&write).await.unwrap() == Fit::Shared, fits, "{hops}");
+        assert_eq!(rules.missing_copy(&write).await.unwrap().is_none(), fits, "{hops}");
     }
     bench.close().await;
 }

@@ -1,0 +1,156 @@
+//! Tests copies that do not fit one commit.
+
+use std::sync::Arc;
+
+use logmill_engine::{Ack, Engine, Error, Options, Principal, Produce};
+use logmill_log::faulty::FaultyStorage;
+use logmill_log::{JournalStore, Settings};
+use logmill_model::{
+    DeploymentPatch, Header, OutputGrant, ProducerStamp, Record, RecordBatch, RecordConditions,
+    TopicName, TopicPolicy, TransactionalId,
+};
+use logmill_wire::{DeployRequest, TopicPartition};
+use tempfile::TempDir;
+
+use crate::dedupe::values;
+use crate::harness::changes::Changes;
+use crate::harness::{topic, until};
+
+/// The copies of a large record take 20 MB: several entries.
+const DESTINATIONS: usize = 40;
+const PADDING_BYTES: usize = 500_000;
+
+struct Machine {
+    storage: FaultyStorage,
+    modules: TempDir,
+}
+
+impl Machine {
+    /// Starts with a binding from [`topic`] to all destinations. The first has a dedupe window.
+    async fn new() -> (Self, Engine) {
+        let machine = Self { storage: FaultyStorage::new(), modules: tempfile::tempdir().unwrap() };
+        let engine = machine.open().await;
+        engine.topics().create(&topic(), 1, TopicPolicy::default()).await.unwrap();
+        for (number, name) in destinations().enumerate() {
+            let dedupe_window_ms = (number == 0).then_some(3_600_000);
+            let policy = TopicPolicy { dedupe_window_ms, ..TopicPolicy::default() };
+            engine.topics().create(&name, 1, policy).await.unwrap();
+        }
+        let out = destinations().map(|topic| OutputGrant { alias: None, topic }).collect();
+        let patch =
+            DeploymentPatch { on: Some(vec![topic()]), out: Some(out), ..Default::default() };
+        let all = RecordConditions::default();
+        engine.deploy(DeployRequest::binding("b".parse().unwrap(), all, patch)).await.unwrap();
+        (machine, engine)
+    }
+
+    async fn open(&self) -> Engine {
+        let settings = Settings { journal_file_bytes: 4 << 20, ..Settings::default() };
+        let log = JournalStore::new(Arc::new(self.storage.clone()), settings);
+        Engine::open(Options::new(Arc::new(log), self.modules.path().to_owned())).await.unwrap()
+    }
+}
+
+fn destinations() -> impl Iterator<Item = TopicName> {
+    (0..DESTINATIONS).map(|number| format!("d{number}").parse().unwrap())
+}
+
+/// A record whose value is also its idempotency key.
+fn batch(value: &'static str, padding_bytes: usize) -> RecordBatch {
+    let headers =
+        vec![Header::new("idempotency-key", value), Header::new("padding", vec![0; padding_bytes])];
+    let record = Record { value: Some(value.into()), headers, ..Record::default() };
+    RecordBatch::from_records([&record]).unwrap()
+}
+
+async fn send(engine: &Engine, value: &'static str, padding_bytes: usize) -> Result<Ack, Error> {
+    engine.topics().produce(&topic(), 0, batch(value, padding_bytes)).await?.await
+}
+
+fn end(engine: &Engine, name: &TopicName) -> u64 {
+    engine.topics().describe(name).unwrap().partitions[0].end.0
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copies_are_stored_in_order_before_their_ack_and_pass_the_dedupe_window() {
+    let (_machine, engine) = Machine::new().await;
+    let topics = engine.topics();
+    let large = topics.produce(&topic(), 0, batch("a", PADDING_BYTES)).await.unwrap();
+    let small = topics.produce(&topic(), 0, batch("b", 0)).await.unwrap();
+    large.await.unwrap();
+    assert!(destinations().all(|name| end(&engine, &name) >= 1));
+    small.await.unwrap();
+    send(&engine, "a", PADDING_BYTES).await.unwrap();
+    for (number, name) in destinations().enumerate() {
+        let expected = if number == 0 { &["a", "b"][..] } else { &["a", "b", "a"] };
+        assert_eq!(values(&engine, &name, 0).await, expected, "{name}");
+    }
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_power_cut_leaves_all_copies_or_none() {
+    let mut has_resumed = false;
+    for operation in 1..200 {
+        let (machine, engine) = Machine::new().await;
+        machine.storage.stop_at_operation(operation, operation);
+        let is_acked = send(&engine, "a", PADDING_BYTES).await.is_ok();
+        let was_unfinished = destinations().any(|name| end(&engine, &name) == 0);
+        // This fails because the storage has stopped, but ends the tasks that could write after the cut.
+        let _ = engine.shutdown().await;
+        drop(engine);
+        machine.storage.power_cut(operation);
+
+        let engine = machine.open().await;
+        let is_stored = end(&engine, &topic()) == 1;
+        assert!(is_stored || !is_acked, "operation {operation}");
+        has_resumed |= is_stored && was_unfinished;
+        send(&engine, "b", 0).await.unwrap();
+        let expected = if is_stored { &["a", "b"][..] } else { &["b"] };
+        for name in destinations() {
+            assert_eq!(values(&engine, &name, 0).await, expected, "{name}, operation {operation}");
+        }
+        let window = destinations().next().unwrap();
+        let again = engine.topics().produce(&window, 0, batch("a", 0)).await.unwrap();
+        assert_eq!(again.await.unwrap().duplicates.len(), usize::from(is_stored));
+        engine.shutdown().await.unwrap();
+        if !was_unfinished {
+            break;
+        }
+    }
+    assert!(has_resumed, "no power cut has interrupted the copies");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_destination_may_be_deleted_while_it_waits_for_its_copy() {
+    let (_machine, engine) = Machine::new().await;
+    let last = destinations().last().unwrap();
+    let large = engine.topics().produce(&topic(), 0, batch("a", PADDING_BYTES)).await.unwrap();
+    engine.delete(&"b".parse().unwrap()).await.unwrap();
+    engine.delete_topic(&last).await.unwrap();
+    large.await.unwrap();
+    let others = || destinations().take(DESTINATIONS - 1);
+    until("the others have it", || others().all(|name| end(&engine, &name) == 1)).await;
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_copies_of_a_transactional_batch_must_fit_its_commit() {
+    let (_machine, engine) = Machine::new().await;
+    let id: TransactionalId = "x".parse().unwrap();
+    let transactions = engine.transactions();
+    let producer = transactions.register(&Principal::Operator, &id, 60_000, None).await.unwrap();
+    let partitions = [TopicPartition { topic: topic(), partition: 0 }];
+    transactions.add_partitions(&id, producer, &partitions).await.unwrap();
+    let stamp = ProducerStamp { id: producer.id, epoch: producer.epoch, first_sequence: 0 };
+    let produce = Produce {
+        producer: Some(stamp),
+        transaction: Some(id),
+        ..Produce::new(0, batch("a", PADDING_BYTES))
+    };
+    let rejected = async { engine.topics().produce_all(&topic(), vec![produce]).await?.await };
+    let error = Box::pin(rejected).await.unwrap_err().to_string();
+    assert!(error.contains("a batch of a transaction may have"), "{error}");
+    assert_eq!(end(&engine, &topic()), 0);
+    engine.shutdown().await.unwrap();
+}
