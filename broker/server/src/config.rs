@@ -132,8 +132,8 @@ pub struct Config {
     /// 1/4 of the memory of the machine or container.
     #[schemars(schema_with = "size_schema")]
     pub key_memory: Option<ByteSize>,
-    /// The memory for tracking records that are leased, parked or delayed, and the status of dead
-    /// letters; at least 1 KiB. The records themselves stay on disk. It is shared like `key_memory`.
+    /// The memory for tracking records that are leased, parked or delayed, or that belong to aborted
+    /// transactions; at least 1 KiB. The records themselves stay on disk. It is shared like `key_memory`.
     /// If unset, it is 1/16 of the memory of the machine or container, and at least 512 MiB.
     #[schemars(schema_with = "size_schema")]
     pub delivery_memory: Option<ByteSize>,

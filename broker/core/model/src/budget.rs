@@ -7,7 +7,7 @@ named_enum! {
     BudgetKind {
         /// The idempotency keys of dedupe windows, and the claims of consumers.
         Keys = "key_memory",
-        /// Records that are leased, parked or delayed, and the status of dead letters.
+        /// Records that are leased, parked or delayed, and those of aborted transactions.
         Delivery = "delivery_memory",
     }
 }

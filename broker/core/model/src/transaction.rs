@@ -132,11 +132,9 @@ impl TransactionIndex {
         self.aborted_by_topic.keys().copied()
     }
 
-    /// The number of a topic's aborted ranges, and its limit: half of what the other topics leave of
-    /// `total_max`. So a topic at its limit leaves room for the others.
-    pub fn aborted_usage(&self, topic: TopicId, total_max: usize) -> (usize, usize) {
-        let count = self.aborted_by_topic.get(&topic).copied().unwrap_or(0);
-        (count, total_max.saturating_sub(self.aborted_count - count) / 2)
+    /// The number of a topic's aborted ranges.
+    pub fn aborted_in(&self, topic: TopicId) -> usize {
+        self.aborted_by_topic.get(&topic).copied().unwrap_or(0)
     }
 
     /// Increases whenever an aborted range is removed.
@@ -222,7 +220,7 @@ mod tests {
             let expected = Vec::from_iter(marker.map(|marker| (range(2), marker)));
             assert_eq!(index.aborted().collect::<Vec<_>>(), expected);
             assert_eq!(index.aborted_count(), expected.len());
-            assert_eq!(index.aborted_usage(TopicId(16), 8), (expected.len(), 4));
+            assert_eq!(index.aborted_in(TopicId(16)), expected.len());
             assert_eq!(index.aborted_topics().count(), expected.len());
         }
         assert!(index.partitions.is_empty());

@@ -773,7 +773,6 @@ impl Sharded for Status {
         all.forwarding.extend(more.forwarding);
         all.open_transactions.extend(more.open_transactions);
         OpenTransaction::keep_oldest(&mut all.open_transactions);
-        all.aborted_ranges.extend(more.aborted_ranges);
         all.budgets = crate::BudgetUsage::highest(all.budgets.drain(..).chain(more.budgets));
         TopicLs.merge(&mut all.topics, more.topics);
         ModuleLs.merge(&mut all.deployments, more.deployments);

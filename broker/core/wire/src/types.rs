@@ -29,10 +29,10 @@ pub use dead_letter_status::{
 };
 pub use deploy::{ComponentChunk, DeployRequest, Deployed, SettingChange, StartOffset};
 pub use describe::{
-    AbortedRangeUsage, BackupProgress, BrokerStatus, BudgetUsage, ClockJump, DeploymentDescription,
-    DeploymentStatus, ExpressionFailures, ForwardingQueue, LaneDescription, LaneState, LostOffsets,
-    ModuleLogLine, OpenTransaction, PartitionDescription, RequestsDescription, SkippedLane,
-    StreamLaneDescription, TaskPanics, TopicDescription, UnconfirmedClock, WaitingReplay,
+    BackupProgress, BrokerStatus, BudgetUsage, ClockJump, DeploymentDescription, DeploymentStatus,
+    ExpressionFailures, ForwardingQueue, LaneDescription, LaneState, LostOffsets, ModuleLogLine,
+    OpenTransaction, PartitionDescription, RequestsDescription, SkippedLane, StreamLaneDescription,
+    TaskPanics, TopicDescription, UnconfirmedClock, WaitingReplay,
 };
 pub use group::{
     GroupAssignment, GroupDescription, GroupMember, GroupPartition, GroupPoll, GroupReset,

@@ -622,7 +622,6 @@ impl Engine {
             deployments,
             forwarding: self.shards().queues(),
             open_transactions: self.transactions().oldest_open(),
-            aborted_ranges: self.transactions().high_range_usage(),
             budgets: BudgetUsage::highest(
                 BudgetKind::ALL.into_iter().flat_map(|kind| self.options().budgets.usage(kind)),
             ),

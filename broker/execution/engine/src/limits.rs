@@ -106,8 +106,6 @@ pub(crate) const TRANSACTION_BYTES_MAX: usize = 1024 * 1024;
 pub(crate) const TRANSACTIONS_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The transactional producers without an open transaction that a shard remembers after a cleanup.
 pub(crate) const IDLE_PARTICIPANTS_MAX: usize = if cfg!(test) { 8 } else { 32_768 };
-/// Maximum aborted ranges of a shard. Each takes up to 64 bytes until its records are removed.
-pub(crate) const ABORTED_RANGES_MAX: usize = if cfg!(test) { 8 } else { 1_000_000 };
 /// The bit that marks the producer ID of a transactional ID, which every shard can thus recognize.
 pub(crate) const TRANSACTIONAL_PRODUCER: u64 = 1 << 52;
 

@@ -502,7 +502,7 @@ impl Lane {
             suspects: self.poison.ranges.clone(),
             order: RunOrder::default(),
             disk_level: self.db.space_level(),
-            is_delay_full: self.db.views.schedules().is_full(),
+            db: Arc::clone(&self.db),
             budget: RunBudget::new(
                 self.records_max,
                 self.commits.fan_out(),

@@ -173,7 +173,7 @@ catalog! {
         TRANSACTION_AGE = "logmill_oldest_transaction_age_seconds", Gauge, "seconds", [],
             "How long the oldest Kafka transaction that blocks readers has been open.";
         ABORTED_RANGES = "logmill_aborted_transaction_ranges", Gauge, "ranges", [],
-            "Ranges of aborted records, in the shard that has the most. A topic may use half of what the others leave of 1 million.";
+            "Ranges of aborted records, in the shard that has the most. Each takes 64 bytes of delivery_memory.";
         TRANSACTIONAL_ID_BYTES = "logmill_transactional_id_bytes", Gauge, "bytes", [],
             "Memory of Kafka's transactional IDs. At 32 MiB, new IDs evict idle ones.";
         DUPLICATE_RECORDS = "logmill_duplicate_records_total", Counter, "records", [],

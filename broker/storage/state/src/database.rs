@@ -8,6 +8,7 @@ pub mod directory;
 mod groups;
 mod holds;
 pub mod lanes;
+mod meter;
 pub mod panics;
 pub mod peers;
 mod position;
@@ -28,7 +29,7 @@ use futures_util::future::BoxFuture;
 use logmill_log::{Cluster, Log, LogMaintenance, OpenLog, Recovered};
 use logmill_model::{
     BudgetKind, CommitClass, DiskLevel, Epoch, Offset, PartitionId, RecordBatch, ShardId,
-    Timestamp, as_ms,
+    Timestamp, TopicId, as_ms,
 };
 use tokio::sync::{Semaphore, watch};
 
@@ -59,7 +60,9 @@ pub struct Database {
     pub log: Arc<dyn Log>,
     pub views: Arc<Views>,
     pub sequencer: Sequencer,
-    budgets: Budgets,
+    pub budgets: Budgets,
+    /// The accounts of topics in the delivery budget.
+    topic_accounts: parking_lot::Mutex<BTreeMap<TopicId, Account>>,
     /// The idempotency keys that are taken, as sequenced.
     pub keys: Arc<Keys>,
     /// Permits for reads from disk of subscriptions without a filter.
@@ -151,6 +154,7 @@ impl Database {
             views,
             sequencer,
             budgets,
+            topic_accounts: parking_lot::Mutex::default(),
             keys,
             reads: Semaphore::new(READS_MAX),
             clock,

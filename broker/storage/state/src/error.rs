@@ -81,11 +81,11 @@ pub enum Error {
     /// A deployment's state did not become readable in time.
     #[error("the state of {0} is being loaded or rebuilt; try again later")]
     StateNotReady(DeploymentName),
-    /// Tracking more redriven or purged dead letters would take too much memory.
+    /// A topic has used its share of the delivery budget. It may be that of a copy, so the text does not name it.
     #[error(
-        "too many redriven or purged dead letters to track; shorten the retention of their topics, so that old ones expire"
+        "the topic has reached its share of the memory for delayed records and aborted transactions; try again later, or raise `logmill serve --delivery-memory`"
     )]
-    LettersFull,
+    DeliveryMemory,
     /// The backup request is invalid. Nothing was changed.
     #[error("backup failed: {0}")]
     Backup(String),
@@ -254,6 +254,7 @@ impl Error {
                 | Self::StateNotReady(_)
                 | Self::TopicFull { .. }
                 | Self::DiskFull
+                | Self::DeliveryMemory
                 | Self::StateUnavailable(_)
                 | Self::Rejected(
                     Rejection::TooManyKeys
@@ -316,7 +317,7 @@ impl From<Error> for Fault {
             | Error::ShardUnavailable { .. } => ErrorCode::Unavailable,
             Error::DamagedModule(_) => ErrorCode::ModuleRejected,
             Error::Backup(_) | Error::Secret(_) | Error::StateCompacted(_) => ErrorCode::BadRequest,
-            Error::LettersFull => ErrorCode::Overloaded,
+            Error::DeliveryMemory => ErrorCode::Overloaded,
             Error::Rejected(ref rejection) => rejection_code(rejection),
             Error::DiskFull => ErrorCode::DiskFull,
             Error::CorruptRange(_)

@@ -44,17 +44,11 @@ pub(crate) const STARTS_MAX: usize = 4096;
 /// The longest time between two checks of the age of a topic's records, in milliseconds.
 pub(crate) const AGE_CHECK_MS_MAX: u64 = 60_000;
 
-/// Blocks of 4096 dead letters that have redriven or purged ones: about 1150 bytes each.
-pub(crate) const DEAD_LETTER_BLOCKS_MAX: usize = 56 << 10;
-
 /// Attempts at a dead-letter change that conflicts with concurrent changes.
 pub const DEAD_LETTERS_TRIES_MAX: usize = 16;
 
 /// Expired records of an internal topic that one commit deletes.
 pub(crate) const EXPIRED_MAX: usize = 1024;
-
-/// Delayed records that may wait, with the idempotency keys of those that were delivered: about 100 bytes each.
-pub const SCHEDULES_MAX: usize = 1 << 20;
 
 /// How long the idempotency key of a delayed record is kept after its delivery, in milliseconds.
 pub(crate) const SCHEDULE_KEY_MS: u64 = 600_000;

@@ -161,7 +161,6 @@ fn status() -> BrokerStatus {
         waiting_replays: Vec::new(),
         stalled_shards: Vec::new(),
         open_transactions: Vec::new(),
-        aborted_ranges: Vec::new(),
         budgets: Vec::new(),
         backup: None,
         topics: vec![topic()],

@@ -353,7 +353,6 @@ fn every_response_round_trips() {
         waiting_replays: Vec::new(),
         stalled_shards: Vec::new(),
         open_transactions: Vec::new(),
-        aborted_ranges: Vec::new(),
         budgets: Vec::new(),
         panics: vec![crate::TaskPanics {
             task: "cron".into(),

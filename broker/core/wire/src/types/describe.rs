@@ -526,19 +526,6 @@ impl OpenTransaction {
     }
 }
 
-/// The ranges that aborted Kafka transactions have left in one shard's partitions of a topic.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AbortedRangeUsage {
-    /// The topic.
-    pub topic: TopicName,
-    /// The shard.
-    pub shard: ShardId,
-    /// The number of ranges.
-    pub count: u64,
-    /// The number at which the topic rejects new transactions. It depends on the shard's other topics.
-    pub max: u64,
-}
-
 /// The part of a broker's memory budget that a topic or deployment uses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BudgetUsage {
@@ -629,9 +616,6 @@ pub struct BrokerStatus {
     /// The oldest open transactions that have records.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub open_transactions: Vec<OpenTransaction>,
-    /// The topics that have reached half of their limit of aborted ranges.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub aborted_ranges: Vec<AbortedRangeUsage>,
     /// The topics and deployments that are near their limit in a memory budget.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub budgets: Vec<BudgetUsage>,

@@ -6,8 +6,8 @@ use logmill_model::{
 };
 
 use crate::{
-    AbortedRangeUsage, BrokerStatus, BudgetUsage, DeploymentDescription, DeploymentStatus,
-    ForwardingQueue, LaneDescription, LaneState, OpenTransaction, TaskPanics, WaitingReplay,
+    BrokerStatus, BudgetUsage, DeploymentDescription, DeploymentStatus, ForwardingQueue,
+    LaneDescription, LaneState, OpenTransaction, TaskPanics, WaitingReplay,
 };
 
 /// The timer lag from which a stream module has a problem, in milliseconds.
@@ -40,7 +40,7 @@ named_enum! {
         Dropping = "dropping",
         /// The system clock is not trusted.
         Clock = "clock",
-        /// Time-based retention is suspended, or a topic retains too many aborted transactions.
+        /// Time-based retention is suspended.
         Retention = "retention",
         /// A topic or deployment is near its limit in a memory budget, or has reached it.
         Memory = "memory",
@@ -139,7 +139,6 @@ impl BrokerStatus {
             });
         }
         problems.extend(self.open_transactions.iter().filter_map(OpenTransaction::problem));
-        problems.extend(self.aborted_ranges.iter().map(AbortedRangeUsage::problem));
         problems.extend(self.budgets.iter().map(BudgetUsage::problem));
         problems.extend(self.stalled_shards.iter().map(|(shard, reason)| {
             let text = format!(
@@ -180,22 +179,15 @@ impl BrokerStatus {
     }
 }
 
-impl AbortedRangeUsage {
-    fn problem(&self) -> Problem {
-        let Self { topic, shard, count, max } = self;
-        let text = format!(
-            "topic {topic} has {count} ranges of aborted transactions in shard {shard}, and rejects new transactions at {max}; remove old records with `logmill topic alter {topic} --retention-time DURATION`, or set max.compaction.lag.ms if it is compacted"
-        );
-        Problem::for_broker(ProblemKind::Retention, text)
-    }
-}
-
 impl BudgetUsage {
     fn problem(&self) -> Problem {
         let Self { budget, holder, .. } = self;
         let (effect, remedy) = match budget {
             BudgetKind::Keys => ("new idempotency keys", "shorten its window"),
-            BudgetKind::Delivery => ("more waiting records", "settle those that it has"),
+            BudgetKind::Delivery => (
+                "more leases, parked or delayed records, or transactions",
+                "let it finish those that it has",
+            ),
         };
         let text = format!(
             "{holder} uses {:.0}% of its share of {budget} ({} MiB), and gets no {effect} at 100%; raise `logmill serve --{}`, or {remedy}",

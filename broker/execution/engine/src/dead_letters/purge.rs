@@ -22,7 +22,7 @@ impl DeadLetters {
     /// removes them.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`], [`Error::LettersRejected`], [`StateError::LettersFull`],
+    /// [`CatalogError::UnknownDeployment`], [`Error::LettersRejected`],
     /// [`StateError::UnknownPartition`], [`StateError::Quarantined`].
     pub async fn purge(
         &self,

@@ -50,7 +50,7 @@ impl DeadLetters {
     /// skipped if that is unknown or if it was edited.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`], [`Error::LettersRejected`], [`StateError::LettersFull`],
+    /// [`CatalogError::UnknownDeployment`], [`Error::LettersRejected`],
     /// [`StateError::UnknownPartition`], [`StateError::Quarantined`], [`StateError::DiskFull`].
     pub async fn redrive(
         &self,

@@ -10,7 +10,6 @@ use logmill_model::{
 };
 use logmill_state::fingerprints;
 use logmill_state::internal::{ScheduleLocation, ScheduleRecord, SchedulesRecord};
-use logmill_state::limits::SCHEDULES_MAX;
 use logmill_state::{Append, Commit, Precondition};
 use logmill_wire::{DelayedRecord, ScheduleDescription, ScheduleRequest, SchedulesPage};
 
@@ -87,12 +86,8 @@ impl Schedules {
             if let Some(deliver_ts) = before {
                 return Ok(ScheduleDescription { id, topic, deliver_ts, duplicate: true });
             }
-            if view.is_full() {
-                let text =
-                    format!("limit of {SCHEDULES_MAX} delayed records reached; try again later");
-                return Err(Error::InvalidParameter(text));
-            }
         }
+        db.check_delivery_room(schedule.topic)?;
         let commit = Commit { preconditions, class: CommitClass::Produce, ..Commit::default() };
         self.commit_change(schedule.encode(id, &record), commit, lock).await?;
         Ok(ScheduleDescription { id, topic, deliver_ts: due, duplicate: false })

@@ -109,7 +109,7 @@ impl Group {
             }
         }
         let marks = self.places.iter().map(|place| match place.id.has_key() {
-            true => SchedulesRecord::Delivered(place.id, now).encode(),
+            true => SchedulesRecord::Delivered(place.id, place.topic, now).encode(),
             false => SchedulesRecord::Deleted(place.id).encode(),
         });
         others.push(deletion(marks)?);

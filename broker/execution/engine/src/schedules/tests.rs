@@ -29,13 +29,14 @@ struct Machine {
     storage: FaultyStorage,
     directory: TempDir,
     mock_clock: MockClock,
+    budget_bytes: u64,
 }
 
 impl Machine {
     fn new() -> Self {
         let storage = FaultyStorage::new();
         let directory = tempfile::tempdir().unwrap();
-        Self { storage, directory, mock_clock: MockClock::new() }
+        Self { storage, directory, mock_clock: MockClock::new(), budget_bytes: 1 << 30 }
     }
 
     async fn start(&self) -> Engine {
@@ -55,6 +56,7 @@ impl Machine {
         let engine = Engine::open(Options {
             create_topics: false,
             clock,
+            budgets: crate::Budgets::new(|_| self.budget_bytes),
             retention_interval: Duration::from_secs(3600),
             ..Options::new(Arc::new(log), self.directory.path().to_owned())
         });
@@ -434,5 +436,33 @@ async fn records_are_a_second_late_at_most_with_100_000_waiting() {
     let slowest = before.max(after);
     assert_eq!(late.len() as u64, DUE);
     assert!(*latest <= 1000 + slowest, "{latest} ms late; the slowest ack took {slowest} ms");
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn delayed_records_are_limited_per_topic_and_survive_a_smaller_budget() {
+    let mut machine = Machine { budget_bytes: 128 * 50, ..Machine::new() };
+    let engine = Box::pin(machine.start()).await;
+    create(&engine, "full").await;
+    create(&engine, "other").await;
+    for _ in 0..40 {
+        delay(&engine, "full", "v", MINUTE).await;
+    }
+    let error = engine.schedules().create(request("full", "v", MINUTE)).await.unwrap_err();
+    let fault = logmill_wire::Fault::from(error);
+    assert!(fault.retryable && fault.to_string().contains("--delivery-memory"), "{fault}");
+    let problems = engine.status().await.problems();
+    assert!(problems[0].text.starts_with("topic full uses 100%"), "{problems:?}");
+    for _ in 0..2 {
+        delay(&engine, "other", "v", MINUTE).await;
+    }
+    engine.shutdown().await.unwrap();
+    drop(engine);
+
+    machine.budget_bytes = 128;
+    let engine = Box::pin(machine.start()).await;
+    machine.mock_clock.advance(Duration::from_millis(MINUTE));
+    assert_eq!(wait_for(&engine, "full", 40).await.len(), 40);
+    delay(&engine, "full", "v", MINUTE).await;
     engine.shutdown().await.unwrap();
 }

@@ -32,7 +32,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 #[cfg(doc)]
 use crate::RuntimeError;
-use crate::limits::{ABORTED_RANGES_MAX, TRANSACTIONAL_PRODUCER};
+use crate::limits::TRANSACTIONAL_PRODUCER;
 use crate::topics::Topics;
 use crate::{CatalogError, Error, StateError};
 use route::Route;
@@ -407,6 +407,7 @@ impl Topics {
         let route = move || Route::all(&db, &topic, &batches, &order, &routers, has_keys);
         let mut routed = self.supervisor.workers.front_pool.run(Some(payer), route).await??;
         draft.delayed = std::mem::take(&mut routed.delayed_sources);
+        routed.delayed_topics().try_for_each(|topic| self.db.check_delivery_room(topic))?;
         draft.commit.appends.extend(routed.into_appends(&self.db.schedule_ids));
         Ok(())
     }
@@ -493,21 +494,16 @@ impl Topics {
     }
 
     /// Rejects the first records of a transaction in a partition whose topic has no room for another aborted
-    /// range. The error does not name the topic, since the caller may not see that of a copy.
+    /// range.
     fn check_aborted_ranges(
         &self,
         producer: ProducerIdentity,
         appends: &[Append],
     ) -> Result<(), Error> {
-        let transactions = self.db.views.transactions();
         for Append { partition, .. } in appends {
-            let (count, max) =
-                transactions.index.aborted_usage(partition.topic, ABORTED_RANGES_MAX);
-            if count >= max
-                && !transactions.participants.open.contains_key(&(producer.id, *partition))
-            {
-                let what = "aborted transactions in this topic, or in one that gets copies of its records; shorten the retention of the topic that `logmill status` names, or delete its old records";
-                return Err(TransactionError::Full(what).into());
+            let key = (producer.id, *partition);
+            if !self.db.views.transactions().participants.open.contains_key(&key) {
+                self.db.check_delivery_room(partition.topic)?;
             }
         }
         Ok(())

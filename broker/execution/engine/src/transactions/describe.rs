@@ -3,10 +3,9 @@
 use logmill_model::{ProducerIdentity, Right, Timestamp, TopicName, TransactionalId};
 use logmill_state::internal::TransactionRecord;
 use logmill_state::views::producers::ActiveProducer;
-use logmill_wire::{AbortedRangeUsage, OpenTransaction};
+use logmill_wire::OpenTransaction;
 
 use super::Transactions;
-use crate::limits::ABORTED_RANGES_MAX;
 #[cfg(doc)]
 use crate::{CatalogError, StateError};
 use crate::{Error, Principal};
@@ -74,24 +73,6 @@ impl Transactions {
     #[must_use]
     pub fn aborted_ranges(&self) -> usize {
         self.db.views.transactions().index.aborted_count()
-    }
-
-    /// The topics that have reached half of their limit of aborted ranges in this shard.
-    #[must_use]
-    pub fn high_range_usage(&self) -> Vec<AbortedRangeUsage> {
-        let shard = self.db.shard();
-        let catalog = self.db.views.catalog();
-        let transactions = self.db.views.transactions();
-        let mut all = Vec::new();
-        for id in transactions.index.aborted_topics() {
-            let (count, max) = transactions.index.aborted_usage(id, ABORTED_RANGES_MAX);
-            // A topic may have been deleted.
-            if let Some(topic) = catalog.topic_name(id).filter(|_| count >= max / 2) {
-                let topic = topic.clone();
-                all.push(AbortedRangeUsage { topic, shard, count: count as u64, max: max as u64 });
-            }
-        }
-        all
     }
 
     /// The memory of the transactional IDs, in bytes.

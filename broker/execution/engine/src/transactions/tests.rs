@@ -1,12 +1,12 @@
 //! Tests the limits and errors of transactions.
 
 use logmill_log::MemoryStore;
-use logmill_model::{ProducerStamp, Record, Rights, Timestamp, TopicPolicy};
+use logmill_model::{BudgetKind, ProducerStamp, Record, Rights, Timestamp, TopicPolicy};
 use logmill_wire::Fault;
 
 use super::*;
 use crate::limits::IDLE_PARTICIPANTS_MAX;
-use crate::{CatalogError, Engine, Options, Produce, StateError, Token};
+use crate::{Budgets, CatalogError, Engine, Options, Produce, StateError, Token};
 
 /// Produces one record in the transaction of a new producer, and aborts it.
 async fn produce_and_abort(engine: &Engine, id: &str, topic: &TopicName) -> Result<(), Error> {
@@ -27,20 +27,24 @@ async fn produce_and_abort(engine: &Engine, id: &str, topic: &TopicName) -> Resu
 async fn a_topic_at_its_limit_of_aborted_ranges_is_reported_and_does_not_block_others() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options::new(Arc::new(MemoryStore::default()), dir.path().to_owned());
-    let engine = Engine::open(options).await.unwrap();
+    // One topic has room for four ranges.
+    let budgets = Budgets::new(|kind| if kind == BudgetKind::Delivery { 5 * 64 } else { 1 << 30 });
+    let engine = Engine::open(Options { budgets, ..options }).await.unwrap();
     let full: TopicName = "full".parse().unwrap();
     let other: TopicName = "other".parse().unwrap();
     for topic in [&full, &other] {
         engine.topics().create(topic, 1, TopicPolicy::default()).await.unwrap();
     }
-    for (id, is_reported) in [("a", false), ("b", true), ("c", true), ("d", true)] {
+    for (id, is_reported) in [("a", false), ("b", false), ("c", true), ("d", true)] {
         Box::pin(produce_and_abort(&engine, id, &full)).await.unwrap();
+        engine.topics().db.meter_topics();
         let problems = engine.status().await.problems();
-        let has_problem = problems.iter().any(|problem| problem.text.starts_with("topic full has"));
+        let has_problem =
+            problems.iter().any(|problem| problem.text.starts_with("topic full uses"));
         assert_eq!(has_problem, is_reported, "{id}: {problems:?}");
     }
     let rejected = Box::pin(produce_and_abort(&engine, "e", &full)).await.unwrap_err();
-    assert_eq!(Fault::from(rejected).code, ErrorCode::QuotaExceeded);
+    assert_eq!(Fault::from(rejected).code, ErrorCode::Overloaded);
     Box::pin(produce_and_abort(&engine, "f", &other)).await.unwrap();
     engine.shutdown().await.unwrap();
 }

@@ -87,10 +87,9 @@ impl Unsent {
     ) -> Result<(), StateError> {
         let (db, rules, deployment) = (&job.db, &job.supervisor.rules, job.record.deployment);
         let catalog = db.views.catalog();
-        let is_delay_full = db.views.schedules().is_full();
         let mut outputs = BatchAccumulator::default();
         for (write, keyless) in &self.writes {
-            if let Some(blocker) = Blocker::for_output(write, &catalog, is_delay_full) {
+            if let Some(blocker) = Blocker::for_output(write, &catalog, db) {
                 return Err(Rejection::Blocked(blocker.to_string()).into());
             }
             outputs

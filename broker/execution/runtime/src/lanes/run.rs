@@ -19,6 +19,7 @@ use logmill_model::{
     BatchBuilder, BatchPacker, Correction, CorrectionCause, CorrectionKind, DiskLevel,
     FailureReason, LogLevel, Offset, PartitionId, RecordView, VerdictRef,
 };
+use logmill_state::database::Database;
 use logmill_state::delivery::{
     Delivery, ExpiryPolicy, InputOffset, RecordInfo, RecordWrite, Settlement,
 };
@@ -64,8 +65,8 @@ pub(super) struct Run {
     pub(super) suspects: Vec<(usize, Range<Offset>)>,
     /// On a full disk, the run ends before the first record that writes anything.
     pub(super) disk_level: DiskLevel,
-    /// Whether the limit on delayed records has been reached.
-    pub(super) is_delay_full: bool,
+    /// Asked whether a delayed output has room.
+    pub(super) db: Arc<Database>,
     pub(super) budget: RunBudget,
     pub(super) order: RunOrder,
     /// The partitions that the current record has written to.

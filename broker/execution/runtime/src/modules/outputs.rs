@@ -430,6 +430,11 @@ impl BatchAccumulator {
         Ok(self.add_borrowed(topic, &write.into(), keyless))
     }
 
+    /// The topic of each delayed record.
+    pub fn delayed_topics(&self) -> impl Iterator<Item = logmill_model::TopicId> {
+        self.delayed.iter().map(|(schedule, _)| schedule.topic)
+    }
+
     /// As [`add`](Self::add), with the definition of the record's topic.
     #[inline]
     pub(crate) fn add_borrowed(

@@ -85,8 +85,8 @@ pub struct CronRecord {
 pub enum SchedulesRecord {
     /// A pending delayed record.
     Schedule(ScheduleId, ScheduleRecord),
-    /// It was delivered at this time; its idempotency key is kept for a while.
-    Delivered(ScheduleId, Timestamp),
+    /// It was delivered to this topic at this time; its idempotency key is kept for a while.
+    Delivered(ScheduleId, TopicId, Timestamp),
     /// It was delivered or canceled.
     Deleted(ScheduleId),
     /// The locations of pending records. Only in snapshots.
@@ -157,8 +157,9 @@ impl SchedulesRecord {
         let record = |key, value| Record { key: Some(key), value, ..Record::default() };
         match self {
             Self::Schedule(id, schedule) => schedule.encode(*id, &Record::default()),
-            Self::Delivered(id, time) => {
-                record(key_of(*id), Some(DELIVERED.value(&time.0.to_be_bytes())))
+            Self::Delivered(id, topic, time) => {
+                let body = [topic.0, time.0].map(u64::to_be_bytes);
+                record(key_of(*id), Some(DELIVERED.value(body.as_flattened())))
             }
             Self::Deleted(id) => record(key_of(*id), None),
             Self::Places(places) => {
@@ -195,9 +196,11 @@ impl SchedulesRecord {
         Ok(match record.value {
             None => Self::Deleted(id),
             Some(value) if value.first() == Some(&DELIVERED.0) => {
-                let time = DELIVERED.body(value)?.try_into();
-                let time = time.map_err(|_| DELIVERED.bad("invalid length"))?;
-                Self::Delivered(id, Timestamp(u64::from_be_bytes(time)))
+                let mut body = DELIVERED.body(value)?;
+                if body.len() != 16 {
+                    return Err(DELIVERED.bad("invalid length"));
+                }
+                Self::Delivered(id, TopicId(body.get_u64()), Timestamp(body.get_u64()))
             }
             Some(value) => Self::Schedule(id, ScheduleRecord::split(value)?.0),
         })
@@ -283,7 +286,7 @@ mod tests {
         };
         let cron = CronRecord { entry, last_ts: None, next_ts: Timestamp(7) };
         for record in [
-            SchedulesRecord::Delivered(id(1), Timestamp(3)),
+            SchedulesRecord::Delivered(id(1), TopicId(33), Timestamp(3)),
             SchedulesRecord::Deleted(id(1)),
             SchedulesRecord::Places(vec![place(1), place(2)]),
             SchedulesRecord::Cron("nightly".parse().unwrap(), Some(Box::new(cron))),

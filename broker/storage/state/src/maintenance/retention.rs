@@ -46,6 +46,7 @@ pub async fn run(
         policies.mark_unchanged();
         db.clock.save_boot_time();
         db.keys.expire(db.entry_time());
+        db.meter_topics();
         let applied = Some(db.views.applied());
         let mut wait = interval;
         if complete_at != applied || retention.is_age_due(db.clock.confirmed_now()) {

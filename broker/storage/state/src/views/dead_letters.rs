@@ -1,7 +1,8 @@
 //! The status of dead letters: the view of `_letters`.
 //!
 //! A dead letter is open unless it is marked as redriven or purged. One record has the marks of
-//! 4096 offsets, with two bits each.
+//! 4096 offsets, with two bits each. So the marks need no limit of their own: they grow only with the dead
+//! letters on disk.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use logmill_wire::DeadLetterStatus;
 
 use super::view::{AppendPoint, LogChange, View, ViewCopy};
 use crate::internal::{DeadLetterMarks, DeadLettersRecord, RecordPosition};
-use crate::limits::{DEAD_LETTER_BLOCKS_MAX, EXPIRED_MAX};
+use crate::limits::EXPIRED_MAX;
 use crate::{Append, Error, Precondition};
 
 /// The marks of all dead letters.
@@ -90,10 +91,6 @@ impl ViewCopy<DeadLetterIndex> {
             let known =
                 || self.blocks.get(&key).map(|block| block.marks.clone()).unwrap_or_default();
             changed.entry(key).or_insert_with(known).set(position.offset, status);
-        }
-        let new = changed.keys().filter(|key| !self.blocks.contains_key(*key)).count();
-        if self.blocks.len() + new > DEAD_LETTER_BLOCKS_MAX {
-            return Err(Error::LettersFull);
         }
         let record = |((partition, block), marks)| {
             DeadLettersRecord { partition, block, marks: Some(marks) }.encode()
@@ -239,19 +236,6 @@ mod tests {
         assert_eq!(dead_letters.marked(DEAD, Offset(0), Offset(1 << 20)), 1 << 20);
         let bytes: usize = dead_letters.blocks.values().map(|block| block.marks.bytes()).sum();
         assert_eq!((dead_letters.blocks.len(), bytes), (256, 256 << 10));
-    }
-
-    #[test]
-    fn marks_beyond_the_memory_limit_are_rejected() {
-        let mut dead_letters = ViewCopy::<DeadLetterIndex>::default();
-        for block in 0..DEAD_LETTER_BLOCKS_MAX as u64 {
-            let marks = Some(DeadLetterMarks::default());
-            dead_letters.view_mut().apply(&DeadLettersRecord { partition: DEAD, block, marks });
-        }
-        let beyond = position(DEAD_LETTER_BLOCKS_MAX as u64 * DeadLetterMarks::BLOCK_OFFSETS);
-        let rejected = dead_letters.mark([position(1), beyond], DeadLetterStatus::Purged);
-        assert!(matches!(rejected, Err(Error::LettersFull)), "{rejected:?}");
-        marked(&mut dead_letters, &[1], DeadLetterStatus::Purged);
     }
 
     #[test]

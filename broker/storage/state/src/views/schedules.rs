@@ -7,10 +7,13 @@ use logmill_model::{CronName, Error, Offset, Record, RecordRef, ScheduleId, Time
 
 use super::view::{AppendPoint, LogChange, View};
 use crate::internal::{CronRecord, ScheduleLocation, SchedulesRecord};
-use crate::limits::{EXPIRED_MAX, SCHEDULE_KEY_MS, SCHEDULES_MAX};
+use crate::limits::{EXPIRED_MAX, SCHEDULE_KEY_MS};
 
 /// Index entries per snapshot record.
 const PLACES_MAX: usize = 1000;
+
+/// The memory of a pending record, or of the idempotency key of a delivered one, in bytes.
+const ENTRY_BYTES: u64 = 128;
 
 /// The pending records and the cron entries.
 #[derive(Debug, Clone, Default)]
@@ -18,8 +21,10 @@ pub struct Schedules {
     /// By topic, so that one that accepts no records doesn't block the others.
     queues: BTreeMap<TopicId, BTreeMap<(Timestamp, ScheduleId), Offset>>,
     by_id: HashMap<ScheduleId, (TopicId, Timestamp)>,
-    /// Idempotency keys of records that were delivered, and when.
-    delivered: HashMap<ScheduleId, Timestamp>,
+    /// Idempotency keys of records that were delivered, to which topic and when.
+    delivered: HashMap<ScheduleId, (TopicId, Timestamp)>,
+    /// Their number for each topic.
+    delivered_to: BTreeMap<TopicId, usize>,
     /// The same by time.
     delivered_at: BTreeSet<(Timestamp, ScheduleId)>,
     crons: BTreeMap<CronName, Arc<CronRecord>>,
@@ -43,9 +48,14 @@ impl Schedules {
         self.by_id.is_empty()
     }
 
-    /// Whether no more records may wait.
-    pub fn is_full(&self) -> bool {
-        self.by_id.len() + self.delivered.len() >= SCHEDULES_MAX
+    /// The memory of a topic's pending records and idempotency keys, in bytes.
+    pub(crate) fn bytes(&self, topic: TopicId) -> u64 {
+        (self.count(topic) + self.delivered_to.get(&topic).unwrap_or(&0)) as u64 * ENTRY_BYTES
+    }
+
+    /// The topics that use memory. One may appear twice.
+    pub(crate) fn holders(&self) -> impl Iterator<Item = TopicId> + '_ {
+        self.topics().chain(self.delivered_to.keys().copied())
     }
 
     /// The topics with pending records.
@@ -73,7 +83,7 @@ impl Schedules {
 
     /// When a record with an idempotency key was delivered, if the key is still retained.
     pub fn delivered(&self, id: ScheduleId, now: Timestamp) -> Option<Timestamp> {
-        let time = self.delivered.get(&id).copied();
+        let time = self.delivered.get(&id).map(|(_, time)| *time);
         time.filter(|time| time.ms_until(now) < SCHEDULE_KEY_MS)
     }
 
@@ -98,8 +108,13 @@ impl Schedules {
                 self.queues.remove(&topic);
             }
         }
-        if let Some(time) = self.delivered.remove(&id) {
+        if let Some((topic, time)) = self.delivered.remove(&id) {
             self.delivered_at.remove(&(time, id));
+            let count = self.delivered_to.get_mut(&topic).expect("it was counted");
+            *count -= 1;
+            if *count == 0 {
+                self.delivered_to.remove(&topic);
+            }
         }
     }
 }
@@ -128,9 +143,10 @@ impl View for Schedules {
                 places.into_iter().for_each(|place| self.insert(place))
             }
             SchedulesRecord::Deleted(id) => self.remove(id),
-            SchedulesRecord::Delivered(id, time) => {
+            SchedulesRecord::Delivered(id, topic, time) => {
                 self.remove(id);
-                self.delivered.insert(id, time);
+                self.delivered.insert(id, (topic, time));
+                *self.delivered_to.entry(topic).or_default() += 1;
                 self.delivered_at.insert((time, id));
             }
             SchedulesRecord::Cron(name, Some(cron)) => {
@@ -148,7 +164,8 @@ impl View for Schedules {
             self.topics().flat_map(|topic| self.pending(topic)).collect();
         let places = places.chunks(PLACES_MAX).map(|chunk| SchedulesRecord::Places(chunk.to_vec()));
         let delivered = self.delivered.iter();
-        let delivered = delivered.map(|(id, time)| SchedulesRecord::Delivered(*id, *time));
+        let delivered =
+            delivered.map(|(id, &(topic, time))| SchedulesRecord::Delivered(*id, topic, time));
         let cron = |(name, cron): (&CronName, &Arc<CronRecord>)| {
             SchedulesRecord::Cron(name.clone(), Some(Box::new((**cron).clone())))
         };
@@ -208,7 +225,7 @@ mod tests {
         fold(&mut view, 3, schedule(1, 30, 17));
         assert_eq!(waiting(&view), [(3, 2), (1, 3), (2, 1)]);
         fold(&mut view, 4, SchedulesRecord::Deleted(id(3)));
-        fold(&mut view, 5, SchedulesRecord::Delivered(id(2), Timestamp(70)));
+        fold(&mut view, 5, SchedulesRecord::Delivered(id(2), TopicId(17), Timestamp(70)));
         assert_eq!((waiting(&view), view.len()), (vec![(1, 3)], 1));
         assert_eq!(view.topics().collect::<Vec<_>>(), [TopicId(17)]);
         assert_eq!(view.get(id(1)).map(|place| place.due), Some(Timestamp(30)));
@@ -218,22 +235,26 @@ mod tests {
     #[test]
     fn an_idempotency_key_is_kept_for_a_while_after_the_delivery() {
         let mut view = Schedules::default();
-        fold(&mut view, 5, SchedulesRecord::Delivered(id(2), Timestamp(5)));
+        fold(&mut view, 5, SchedulesRecord::Delivered(id(2), TopicId(17), Timestamp(5)));
         let end = 5 + SCHEDULE_KEY_MS;
         assert_eq!(view.delivered(id(2), Timestamp(end - 1)), Some(Timestamp(5)));
         assert_eq!(view.delivered(id(2), Timestamp(end)), None);
         assert!(view.expired(&|_| None).is_empty());
+        assert_eq!(view.bytes(TopicId(17)), ENTRY_BYTES);
         fold(&mut view, end, schedule(1, 30, 17));
         assert_eq!(view.expired(&|_| None), [SchedulesRecord::Deleted(id(2)).encode()]);
         fold(&mut view, end, SchedulesRecord::Deleted(id(2)));
-        assert_eq!((view.delivered.len(), view.delivered_at.len()), (0, 0));
+        assert_eq!(
+            (view.delivered.len(), view.delivered_at.len(), view.delivered_to.len()),
+            (0, 0, 0)
+        );
     }
 
     #[test]
     fn a_snapshot_preserves_record_offsets() {
         let mut view = Schedules::default();
         (0..2500).for_each(|n| fold(&mut view, n, schedule(n, 9000 - n, 16 + n % 3)));
-        fold(&mut view, 2500, SchedulesRecord::Delivered(id(7), Timestamp(5)));
+        fold(&mut view, 2500, SchedulesRecord::Delivered(id(7), TopicId(17), Timestamp(5)));
         let newest = view.newest();
         assert_eq!(newest.len(), 4);
         let mut restored = Schedules::default();

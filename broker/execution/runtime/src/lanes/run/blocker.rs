@@ -1,7 +1,8 @@
 //! Conditions that block a lane or a replay from handling a record or writing its outcome.
 
 use logmill_catalog::Catalog;
-use logmill_model::{CommitClass, DeploymentName, Offset, TopicName};
+use logmill_model::{CommitClass, DeploymentName, Offset, TopicId, TopicName};
+use logmill_state::database::Database;
 use logmill_state::delivery::{AttemptResult, InputOffset, RecordWrite};
 use logmill_wasm::Failure;
 
@@ -26,8 +27,10 @@ pub enum Blocker {
     NoTopic(TopicName),
     #[error("dlq unavailable: topic {0} does not exist; create it, and the lane continues")]
     NoDeadLetterTopic(TopicName),
-    #[error("delayed record limit reached; waiting until some are delivered")]
-    DelayFull,
+    #[error(
+        "topic {0} has reached its share of the memory for delayed records; waiting until some are delivered, or `logmill serve --delivery-memory` is raised"
+    )]
+    DelayFull(TopicName),
     #[error(
         "the lane has reached its state limit of {bytes_max} bytes; raise it with `logmill module limits {deployment} --max-state BYTES`"
     )]
@@ -46,20 +49,25 @@ impl Blocker {
     /// Returns the reason why the destination of an output cannot accept it now, if that is known
     /// before the commit. For the reasons that only a commit finds, see
     /// [`is_permanent`](crate::rules::wait::is_permanent).
-    pub fn for_output(
-        output: &RecordWrite,
-        catalog: &Catalog,
-        is_delay_full: bool,
-    ) -> Option<Self> {
-        let exists = output.is_request() || catalog.topic(&output.topic).is_some();
-        Self::for_destination(&output.into(), exists, is_delay_full)
+    pub fn for_output(output: &RecordWrite, catalog: &Catalog, db: &Database) -> Option<Self> {
+        if output.is_request() {
+            return None;
+        }
+        Self::for_destination(
+            &output.into(),
+            catalog.topic(&output.topic).map(|topic| topic.id),
+            db,
+        )
     }
 
-    fn for_destination(output: &WriteRef<'_>, exists: bool, is_delay_full: bool) -> Option<Self> {
-        if is_delay_full && output.deliver_at.is_some() {
-            return Some(Self::DelayFull);
-        }
-        (!exists).then(|| Self::NoTopic(output.topic.clone()))
+    fn for_destination(
+        output: &WriteRef<'_>,
+        topic: Option<TopicId>,
+        db: &Database,
+    ) -> Option<Self> {
+        let Some(topic) = topic else { return Some(Self::NoTopic(output.topic.clone())) };
+        let is_full = output.deliver_at.is_some() && db.check_delivery_room(topic).is_err();
+        is_full.then(|| Self::DelayFull(output.topic.clone()))
     }
 }
 
@@ -78,7 +86,8 @@ impl Run {
                 (writes.count() > 0 || self.store.state.is_changed()).then_some(Blocker::DiskFull)
             }
             CallOutcome::Done(writes) => writes.outputs.iter().find_map(|(grant, write)| {
-                Blocker::for_destination(write, self.topics[*grant].is_some(), self.is_delay_full)
+                let topic = self.topics[*grant].as_ref().map(|topic| topic.id);
+                Blocker::for_destination(write, topic, &self.db)
             }),
             CallOutcome::Failed(..) if self.deliveries[at.input].is_last(at.offset, result) => {
                 let dlq = &self.context.spec().dlq;
@@ -93,25 +102,5 @@ impl Run {
             }
             _ => None,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use logmill_model::{Record, Timestamp};
-
-    use super::*;
-
-    #[test]
-    fn an_output_waits_for_its_topic_and_for_the_delayed_record_limit() {
-        let blocker = |deliver_at, is_delay_full| {
-            let topic = "out".parse().unwrap();
-            let output =
-                RecordWrite { deliver_at, ..RecordWrite::new(topic, Record::default(), 1) };
-            Blocker::for_output(&output, &Catalog::default(), is_delay_full)
-        };
-        assert!(matches!(blocker(None, true), Some(Blocker::NoTopic(_))));
-        assert!(matches!(blocker(Some(Timestamp(1)), false), Some(Blocker::NoTopic(_))));
-        assert!(matches!(blocker(Some(Timestamp(1)), true), Some(Blocker::DelayFull)));
     }
 }

@@ -1,0 +1,55 @@
+//! Charges each topic for its delayed records and aborted ranges, in the delivery budget.
+//!
+//! The views count them. A topic's account is updated when it asks for room, and with each pass of retention.
+
+use logmill_model::{BudgetKind, TopicId};
+
+use super::Database;
+use crate::Error;
+use crate::budget::Holder;
+
+/// The memory of an aborted range, in bytes.
+const ABORTED_RANGE_BYTES: u64 = 64;
+
+impl Database {
+    /// Checks that a topic has room for more delayed records or aborted ranges. One that has none always does,
+    /// so that this is cheap for most topics.
+    ///
+    /// # Errors
+    /// [`Error::DeliveryMemory`].
+    pub fn check_delivery_room(&self, topic: TopicId) -> Result<(), Error> {
+        let bytes = self.delivery_bytes(topic);
+        let is_full = bytes > 0 && self.charge(topic, bytes) == Some(0);
+        if is_full { Err(Error::DeliveryMemory) } else { Ok(()) }
+    }
+
+    /// Updates the accounts of all topics.
+    pub fn meter_topics(&self) {
+        let catalog = self.views.catalog();
+        self.topic_accounts.lock().retain(|topic, _| {
+            catalog.topic_name(*topic).is_some() && self.delivery_bytes(*topic) > 0
+        });
+        let mut topics = Vec::from_iter(self.views.schedules().holders());
+        topics.extend(self.views.transactions().index.aborted_topics());
+        for topic in topics {
+            self.charge(topic, self.delivery_bytes(topic));
+        }
+    }
+
+    fn delivery_bytes(&self, topic: TopicId) -> u64 {
+        let ranges = self.views.transactions().index.aborted_in(topic) as u64;
+        ranges * ABORTED_RANGE_BYTES + self.views.schedules().bytes(topic)
+    }
+
+    /// Returns the room that is left. `None` for a deleted topic.
+    fn charge(&self, topic: TopicId, bytes: u64) -> Option<u64> {
+        let catalog = self.views.catalog();
+        let name = catalog.topic_name(topic)?;
+        let mut accounts = self.topic_accounts.lock();
+        let account = accounts.entry(topic).or_insert_with(|| {
+            self.budgets.account(BudgetKind::Delivery, Holder::Topic(name.clone()), &catalog)
+        });
+        account.set(bytes);
+        Some(account.room())
+    }
+}
