@@ -197,15 +197,21 @@ async fn a_reset_needs_rights_on_the_dead_letter_topic() {
 #[tokio::test]
 async fn a_restricted_token_has_a_quota_of_group_memory() {
     const GROUP_MAX_SIZE_REACHED: i16 = 81;
-    let broker = Broker::start(PROGRAM).await;
+    let flags = ["--client-memory", "10500000"].map(str::to_owned).into();
+    let broker = Broker::start_with(PROGRAM, Setup { flags, ..Setup::default() }).await;
     let metadata = vec![0; 1_000_000];
-    for name in ["a", "b"] {
+    // Each gets four fifths of what is left.
+    for (name, members) in [("a", 8), ("b", 1)] {
         let tenant = broker.with_token(name, &format!("--allow consume --topic {name}.*")).await;
         let mut kafka = Connection::authenticated(&tenant, name).await;
-        for index in 0..9 {
+        for index in 0..=members {
             let group = format!("{name}.{index}");
             let joined = kafka.join(&group, &group, &metadata).await;
-            assert_eq!(joined.err(), (index == 8).then_some(GROUP_MAX_SIZE_REACHED), "{group}");
+            assert_eq!(
+                joined.err(),
+                (index == members).then_some(GROUP_MAX_SIZE_REACHED),
+                "{group}"
+            );
         }
     }
 }

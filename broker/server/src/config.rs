@@ -137,6 +137,12 @@ pub struct Config {
     /// If unset, it is 1/16 of the memory of the machine or container, and at least 512 MiB.
     #[schemars(schema_with = "size_schema")]
     pub delivery_memory: Option<ByteSize>,
+    /// The memory for the members of consumer groups; at least 1 KiB. One token may use four fifths
+    /// of what the others leave. In addition, each shard keeps a quarter of this size for idempotent
+    /// producers, and a quarter for transactional IDs. If unset, it is 1/64 of the memory of the
+    /// machine or container, and at least 256 MiB.
+    #[schemars(schema_with = "size_schema")]
+    pub client_memory: Option<ByteSize>,
     /// A checkpoint of a module's state is written when the changes since the last one exceed both
     /// this and the size of the state; at least 1 KiB. A smaller value shortens restarts and
     /// failovers, but causes more writes.
@@ -218,6 +224,7 @@ impl Config {
             state_cache_bytes: None,
             key_memory: None,
             delivery_memory: None,
+            client_memory: None,
             state_checkpoint_bytes: ByteSize::b(StateBudget::CHECKPOINT_BYTES),
             journal_file_bytes: ByteSize::mib(128),
             reserve_bytes: ByteSize::mib(128),
@@ -295,6 +302,7 @@ impl Config {
         let configured = match kind {
             BudgetKind::Keys => self.key_memory,
             BudgetKind::Delivery => self.delivery_memory,
+            BudgetKind::Clients => self.client_memory,
         };
         configured.unwrap_or_else(|| ByteSize::b(Budgets::default_bytes(kind)))
     }

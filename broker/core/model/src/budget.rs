@@ -9,5 +9,7 @@ named_enum! {
         Keys = "key_memory",
         /// Records that are leased, parked or delayed, and those of aborted transactions.
         Delivery = "delivery_memory",
+        /// The members of consumer groups.
+        Clients = "client_memory",
     }
 }

@@ -192,7 +192,7 @@ impl From<Error> for Fault {
             Error::NotReplicated(_) => ErrorCode::Unknown,
             Error::InvalidParameter(_)
             | Error::NoCluster
-            | Error::Member(MemberError::OtherProtocol | MemberError::Full)
+            | Error::Member(MemberError::OtherProtocol | MemberError::Full | MemberError::Memory)
             | Error::AmbiguousOffset { .. }
             | Error::NoWatermark(_)
             | Error::ResetRejected { .. }
@@ -243,4 +243,9 @@ pub enum MemberError {
     /// The group has too many members.
     #[error("the group is full")]
     Full,
+    /// The member's token has used its share of the budget for clients.
+    #[error(
+        "this token has reached its share of the memory for group members; stop some consumers, or raise `logmill serve --client-memory`"
+    )]
+    Memory,
 }

@@ -33,8 +33,8 @@ use tokio::time::timeout_at;
 
 #[cfg(doc)]
 use crate::CatalogError;
-use crate::limits::{GROUPS_MAX, MEMBER_NAME_BYTES_MAX, MEMBER_PARTITIONS_MAX};
-use crate::{Error, MemberError, StateError, TransactionError};
+use crate::limits::{MEMBER_NAME_BYTES_MAX, MEMBER_PARTITIONS_MAX};
+use crate::{Error, MemberError, Principal, StateError, TransactionError};
 use classic::Classic;
 use memory::MemberMemory;
 pub(crate) use native::{CLUSTER_SESSION, Native, SESSION, Topics};
@@ -43,6 +43,8 @@ pub(crate) use native::{CLUSTER_SESSION, Native, SESSION, Topics};
 const POLL_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How often a commit is planned again after a concurrent change of a transaction.
 const TRIES_MAX: usize = 8;
+/// Groups without members stay in memory until there are this many groups.
+const UNUSED_GROUPS_KEPT: usize = 10_000;
 
 /// Manages consumer groups: their members and committed offsets.
 pub struct Groups {
@@ -139,7 +141,8 @@ pub struct CommittedOffset {
 
 impl Groups {
     pub(crate) fn new(db: Arc<Database>) -> Self {
-        let (last_member, by_name, memory) = Default::default();
+        let (last_member, by_name) = Default::default();
+        let memory = MemberMemory(db.budgets.clone());
         let mut groups = Self { db, last_member, by_name, memory };
         groups.load();
         groups
@@ -158,21 +161,21 @@ impl Groups {
     }
 
     /// Returns a group, creating it if necessary.
-    pub(crate) fn get(&self, name: &GroupName) -> Result<Arc<Group>, Error> {
+    pub(crate) fn get(&self, name: &GroupName) -> Arc<Group> {
         let mut groups = self.by_name.lock();
         if let Some(group) = groups.get(name) {
-            return Ok(Arc::clone(group));
+            return Arc::clone(group);
         }
-        if groups.len() >= GROUPS_MAX {
+        // Unused groups are removed before the table grows.
+        if groups.len() == groups.capacity() && groups.len() >= UNUSED_GROUPS_KEPT {
             groups.retain(|name, group| {
                 let is_used = Arc::strong_count(group) > 1 || !group.members().is_empty();
                 is_used || self.db.views.groups().members.contains_key(name)
             });
+            let used = groups.len();
+            groups.reserve(used);
         }
-        if groups.len() >= GROUPS_MAX {
-            return Err(MemberError::Full.into());
-        }
-        Ok(Arc::clone(groups.entry(name.clone()).or_default()))
+        Arc::clone(groups.entry(name.clone()).or_default())
     }
 
     /// A group that may have members.
@@ -193,13 +196,17 @@ impl Groups {
     ///
     /// # Errors
     /// [`Error::Member`], [`Error::InvalidParameter`], [`CatalogError::UnknownTopic`], [`StateError::Quarantined`].
-    pub async fn poll(&self, poll: &GroupPoll) -> Result<GroupAssignment, Error> {
+    pub async fn poll(
+        &self,
+        principal: &Principal,
+        poll: &GroupPoll,
+    ) -> Result<GroupAssignment, Error> {
         if poll.member.len().max(poll.client.len()) > MEMBER_NAME_BYTES_MAX {
             return Err(Error::InvalidParameter(format!(
                 "a member's ID and client name must each have at most {MEMBER_NAME_BYTES_MAX} bytes"
             )));
         }
-        let group = self.get(&poll.group)?;
+        let group = self.get(&poll.group);
         let wait = Duration::from_millis(poll.wait_ms).min(POLL_WAIT_MAX);
         let until = Instant::now() + wait;
         let mut changes = group.changed.subscribe();
@@ -213,8 +220,14 @@ impl Groups {
                 let mut members = group.members();
                 let native = members.native()?;
                 native.set_session(session);
+                let entries = readable.len() + owned.len();
+                let bytes = poll.member.len() + poll.client.len() + entries * memory::ENTRY_BYTES;
+                if !native.has(&poll.member) {
+                    self.memory.admit(principal, 0)?;
+                }
                 let has_changed =
                     native.poll(Instant::now(), &poll.member, &poll.client, readable, &owned)?;
+                native.charge(&poll.member, self.memory.member(principal, bytes));
                 let is_settling = native.is_settling(Instant::now());
                 (has_changed, native.owned(&poll.member), native.next_change(), is_settling)
             };
@@ -277,7 +290,7 @@ impl Groups {
     /// # Errors
     /// [`Error::Member`].
     pub async fn leave(&self, name: &GroupName, member: &str) -> Result<(), Error> {
-        let group = self.get(name)?;
+        let group = self.get(name);
         group.members().native()?.leave(Instant::now(), member)?;
         group.changed.send_replace(());
         self.save(name, &group).await
@@ -315,7 +328,7 @@ impl Groups {
             });
             records.push(GroupsRecord::Offset(name.clone(), id, committed));
         }
-        let group = self.get(name)?;
+        let group = self.get(name);
         let check = |members: &mut Members| match by {
             Committer::Member(id) => members.native()?.check_commit(id, partitions.iter().copied()),
             Committer::Classic(id, generation) => members.classic()?.check_commit(id, generation),
@@ -335,12 +348,12 @@ impl Groups {
             return Err(StateError::Quarantined(why.to_owned()).into());
         }
         let check = |members: &mut Members| members.classic()?.check_member(member, generation);
-        commit_checked(&self.db, &*self.get(name)?, commit, check).await
+        commit_checked(&self.db, &self.get(name), commit, check).await
     }
 
     /// Waits for the commits in flight of a group's members.
     pub(crate) async fn wait_for_commits(&self, name: &GroupName) -> Result<(), Error> {
-        drop(self.get(name)?.commits.write().await);
+        drop(self.get(name).commits.write().await);
         Ok(())
     }
 

@@ -4,11 +4,7 @@ use std::time::Duration;
 
 /// How long a response may wait for confirmation that no other broker owns the log.
 pub(crate) const CONFIRM_MAX: Duration = Duration::from_secs(30);
-/// Maximum number of groups with members.
-pub(crate) const GROUPS_MAX: usize = 10_000;
-/// Maximum size of the metadata of all members, in KiB.
-pub(crate) const MEMBERS_KIB_MAX: usize = 64 * 1024;
-/// Divides a shared memory budget into the quota of a token that is restricted to some topics, so that it
+/// Divides the memory for transactional IDs into the quota of a token that is restricted to some topics, so that it
 /// cannot lock out other tenants.
 pub(crate) const TOKEN_QUOTA_DIVISOR: usize = 8;
 /// Maximum number of members of a group.
@@ -102,8 +98,6 @@ pub(crate) const REPLICATION_POLL: Duration = Duration::from_secs(5);
 
 /// Maximum size of a transaction's partitions and pending offsets, in bytes.
 pub(crate) const TRANSACTION_BYTES_MAX: usize = 1024 * 1024;
-/// Memory for all transactional IDs, in bytes.
-pub(crate) const TRANSACTIONS_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The transactional producers without an open transaction that a shard remembers after a cleanup.
 pub(crate) const IDLE_PARTICIPANTS_MAX: usize = if cfg!(test) { 8 } else { 32_768 };
 /// The bit that marks the producer ID of a transactional ID, which every shard can thus recognize.

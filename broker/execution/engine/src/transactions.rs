@@ -36,7 +36,7 @@ use tokio::time::timeout;
 #[cfg(doc)]
 use crate::CatalogError;
 use crate::groups::{CommittedOffset, Groups};
-use crate::limits::{TRANSACTION_BYTES_MAX, TRANSACTIONAL_PRODUCER, TRANSACTIONS_BYTES_MAX};
+use crate::limits::{TRANSACTION_BYTES_MAX, TRANSACTIONAL_PRODUCER};
 use crate::topics::Topics;
 use crate::{Error, Principal, StateError};
 use transitions::Registration;
@@ -388,7 +388,7 @@ impl Transactions {
             &self.db.views.transactions(),
             id,
             &record,
-            TRANSACTIONS_BYTES_MAX,
+            self.db.budgets.producer_table_bytes(),
         )?;
         if !evicted.is_empty() {
             tracing::info!(count = evicted.len(), needed_by = %id, "evicting idle transactional IDs");

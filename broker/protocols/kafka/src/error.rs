@@ -183,7 +183,7 @@ pub(crate) fn member_code(error: &MemberError) -> i16 {
         MemberError::OtherProtocol => INCONSISTENT_GROUP_PROTOCOL,
         MemberError::Fenced => FENCED_INSTANCE_ID,
         MemberError::Session => INVALID_SESSION_TIMEOUT,
-        MemberError::Full => GROUP_MAX_SIZE_REACHED,
+        MemberError::Full | MemberError::Memory => GROUP_MAX_SIZE_REACHED,
     }
 }
 

@@ -19,7 +19,7 @@ impl Handler for ops::GroupPoll {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().groups().poll(&self.0).await
+        cx.engine().groups().poll(cx.principal(), &self.0).await
     }
 }
 

@@ -175,7 +175,7 @@ catalog! {
         ABORTED_RANGES = "logmill_aborted_transaction_ranges", Gauge, "ranges", [],
             "Ranges of aborted records, in the shard that has the most. Each takes 64 bytes of delivery_memory.";
         TRANSACTIONAL_ID_BYTES = "logmill_transactional_id_bytes", Gauge, "bytes", [],
-            "Memory of Kafka's transactional IDs. At 32 MiB, new IDs evict idle ones.";
+            "Memory of Kafka's transactional IDs. At 1/8 of client_memory, new IDs evict idle ones.";
         DUPLICATE_RECORDS = "logmill_duplicate_records_total", Counter, "records", [],
             "Records that the dedupe window of a topic dropped.";
         SKIPPED_COPIES = "logmill_skipped_copies_total", Counter, "records", [SKIP_REASON],

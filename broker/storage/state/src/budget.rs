@@ -27,6 +27,8 @@ pub enum Holder {
     Topic(TopicName),
     #[display("deployment {_0}")]
     Deployment(DeploymentName),
+    #[display("token {_0}")]
+    Token(String),
 }
 
 /// One budget of each [kind](BudgetKind). Clones share them.
@@ -52,6 +54,7 @@ impl Budgets {
         match kind {
             BudgetKind::Keys => memory / 4,
             BudgetKind::Delivery => (memory / 16).max(512 << 20),
+            BudgetKind::Clients => (memory / 64).max(256 << 20),
         }
     }
 
@@ -60,6 +63,7 @@ impl Budgets {
         let topic = match &holder {
             Holder::Topic(name) => Some(name),
             Holder::Deployment(name) => catalog.settings(name).and_then(|spec| spec.on.first()),
+            Holder::Token(_) => None,
         };
         let topic = topic.cloned();
         Account { ledger: Arc::clone(&self.0[kind as usize]), holder, topic, bytes: 0 }
@@ -76,6 +80,12 @@ impl Budgets {
         (ledger.used_bytes, ledger.max_bytes)
     }
 
+    /// The bytes that a shard keeps for idempotent producers, and as many for transactional IDs. These tables
+    /// are outside the budgets: when one is full, it evicts the entries that were idle for longest.
+    pub fn producer_table_bytes(&self) -> usize {
+        usize::try_from(self.total(BudgetKind::Clients).1 / 4).unwrap_or(usize::MAX)
+    }
+
     /// The usage of each holder of a budget, in no order.
     pub fn usage(&self, kind: BudgetKind) -> Vec<BudgetUsage> {
         let ledger = self.0[kind as usize].lock();
@@ -90,7 +100,7 @@ impl Budgets {
     }
 }
 
-/// A part of the memory of a topic or deployment. Dropping it frees that part.
+/// A part of the memory of a holder. Dropping it frees that part.
 #[derive(derive_more::Debug)]
 #[debug("Account({holder}, {bytes})")]
 pub struct Account {

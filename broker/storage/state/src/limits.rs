@@ -59,9 +59,6 @@ pub(crate) const SNAPSHOT_LOG_BYTES: u64 = 64 * 1024 * 1024;
 /// How often the engine checks whether a snapshot is due.
 pub(crate) const SNAPSHOT_EVERY: Duration = Duration::from_secs(10);
 
-/// Bytes of the state of producers.
-pub(crate) const PRODUCERS_BYTES_MAX: usize = 64 << 20;
-
 /// The least and the most bytes of records after which the idempotency keys of a topic or consumer are saved.
 pub(crate) const UNSAVED_BYTES: (u64, u64) = (256 << 10, 16 << 20);
 

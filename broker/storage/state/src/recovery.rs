@@ -98,6 +98,7 @@ async fn recover_state(
     let mut producers = views.producers.update(Producers::take);
     recover_producers(log, &mut producers, are_producers_lost).await?;
     producers.keep_partitions(|partition| ends.contains_key(&partition));
+    producers.limit(budgets.producer_table_bytes());
     let sequenced = Catalog::clone(&catalog);
     let keys = Arc::new(Keys::new(budgets.clone()));
     keys.recover(log, &catalog, recovered.last_time).await?;

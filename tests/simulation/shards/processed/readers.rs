@@ -136,7 +136,7 @@ async fn subscribe(driver: &mut Driver, at: usize) -> Checked<Option<&'static st
             owned: Vec::new(),
             wait_ms: 0,
         };
-        driver.response(Box::pin(groups.poll(&poll))).await??;
+        driver.response(Box::pin(groups.poll(&Principal::Operator, &poll))).await??;
         if ending.is_none() {
             driver.response(Box::pin(groups.leave(&name, &poll.member))).await??;
         }

@@ -126,6 +126,9 @@ pub(super) struct Flags {
     /// Memory for tracking leased, parked and delayed records [default: 1/16 of the memory, at least 512MiB]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     delivery_memory: Option<u64>,
+    /// Memory for the members of consumer groups [default: 1/64 of the memory, at least 256MiB]
+    #[arg(long, value_name = "B", value_parser = parse_bytes)]
+    client_memory: Option<u64>,
     /// Minimum changes of a module's state between two checkpoints [default: 64MiB]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     state_checkpoint_bytes: Option<u64>,

@@ -184,6 +184,9 @@ impl BudgetUsage {
         let Self { budget, holder, .. } = self;
         let (effect, remedy) = match budget {
             BudgetKind::Keys => ("new idempotency keys", "shorten its window"),
+            BudgetKind::Clients => {
+                ("more members of consumer groups", "stop some of its consumers")
+            }
             BudgetKind::Delivery => (
                 "more leases, parked or delayed records, or transactions",
                 "let it finish those that it has",

@@ -354,7 +354,7 @@ impl Groups {
 
     /// Deletes the generation of a group, unless it has members or offsets.
     pub(super) async fn delete_generation(&self, name: &GroupName) -> Result<(), Error> {
-        let group = self.get(name)?;
+        let group = self.get(name);
         {
             let mut members = group.members();
             if matches!(&*members, Members::Classic(classic) if classic.is_empty()) {
@@ -399,7 +399,7 @@ impl Groups {
         mut partitions: Vec<TopicPartition>,
     ) -> Result<BTreeSet<TopicName>, Error> {
         let in_use = || Error::GroupInUse(name.clone());
-        let group = self.get(name)?;
+        let group = self.get(name);
         let kept = self.subscriptions(&mut group.members()).ok_or_else(in_use)?;
         partitions.retain(|partition| !kept.contains(&partition.topic));
         let records = self.deletions(name, Some(partitions.as_slice())).await?;
@@ -479,7 +479,7 @@ impl Groups {
         records: Vec<GroupsRecord>,
         has_other_use: impl Fn() -> bool,
     ) -> Result<(), Error> {
-        let group = self.get(name)?;
+        let group = self.get(name);
         // A member whose session has expired must not return after a restart, and undo this.
         self.save(name, &group).await?;
         let mut is_in_use = false;

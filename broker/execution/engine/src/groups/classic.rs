@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use logmill_model::{Right, TopicName};
+use logmill_state::budget::Account;
 use logmill_wire::GroupState;
 
 use super::member::{ClassicMember, Join, Joined};
-use super::memory::Reservation;
 use crate::limits::GROUP_MEMBERS_MAX;
 use crate::{MemberError, Principal};
 
@@ -74,11 +74,11 @@ struct Member {
     is_joining: bool,
     assignment: Bytes,
     /// The memory reserved for its metadata.
-    _memory: Option<Reservation>,
+    _memory: Option<Account>,
 }
 
 impl Member {
-    fn new(now: Instant, join: Join, memory: Option<Reservation>) -> Self {
+    fn new(now: Instant, join: Join, memory: Option<Account>) -> Self {
         Self {
             topics: join.topics(),
             principal: join.principal,
@@ -106,7 +106,7 @@ impl Classic {
         &mut self,
         now: Instant,
         join: Join,
-        memory: Option<Reservation>,
+        memory: Option<Account>,
         new_id: impl FnOnce(&str) -> String,
     ) -> Result<String, MemberError> {
         self.advance(now);

@@ -53,9 +53,10 @@ impl Groups {
     /// # Errors
     /// [`Error::Member`].
     pub async fn join(&self, name: &GroupName, join: Join) -> Result<Joined, Error> {
-        let group = self.get(name)?;
+        let group = self.get(name);
         let topics = Vec::from_iter(join.topics());
-        let memory = Some(self.memory.reserve_member(&join)?);
+        self.memory.admit(&join.principal, join.bytes())?;
+        let memory = Some(self.memory.member(&join.principal, join.bytes()));
         // Copied, because they would keep the whole request in memory.
         let copied = |(name, metadata): (String, Bytes)| (name, Bytes::copy_from_slice(&metadata));
         let protocols = join.protocols.into_iter().map(copied).collect();
@@ -84,12 +85,10 @@ impl Groups {
         (member, generation): (&str, i32),
         assignments: Vec<(String, Bytes)>,
     ) -> Result<Bytes, Error> {
-        let group = self.get(name)?;
+        let group = self.get(name);
         let copied = |(id, assignment): (String, Bytes)| {
-            Ok((
-                id,
-                self.memory.reserve_assignment(principal, Bytes::copy_from_slice(&assignment))?,
-            ))
+            self.memory.admit(principal, assignment.len())?;
+            Ok((id, self.memory.assignment(principal, Bytes::copy_from_slice(&assignment))))
         };
         let assignments =
             assignments.into_iter().map(copied).collect::<Result<_, MemberError>>()?;
@@ -105,7 +104,7 @@ impl Groups {
     /// # Errors
     /// [`Error::Member`], for example if the member must rejoin.
     pub fn heartbeat(&self, group: &GroupName, member: &str, generation: i32) -> Result<(), Error> {
-        let group = self.get(group)?;
+        let group = self.get(group);
         group.change(|classic, now| classic.heartbeat(now, member, generation))
     }
 
@@ -118,7 +117,7 @@ impl Groups {
         name: &GroupName,
         members: &[(&str, Option<&str>)],
     ) -> Result<Vec<Result<(), MemberError>>, Error> {
-        let group = self.get(name)?;
+        let group = self.get(name);
         let mut results = Vec::new();
         for (id, instance) in members {
             results.push(group.change(|classic, now| Ok(classic.leave(now, id, *instance)))?);

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use logmill_model::{PartitionId, TopicId};
+use logmill_state::budget::Account;
 use logmill_state::internal::{MemberRecord, NativeMemberRecord};
 use logmill_wire::GroupState;
 
@@ -58,6 +59,8 @@ struct Member {
     /// The partitions that it should have.
     target: BTreeSet<PartitionId>,
     last_seen: Instant,
+    /// `None` until it polls.
+    memory: Option<Account>,
 }
 
 impl Default for Native {
@@ -85,8 +88,13 @@ impl Native {
                     indexes.into_iter().map(|index| (PartitionId::new(topic, index), id.clone())),
                 );
             }
-            let member =
-                Member { client, readable: topics, target: BTreeSet::new(), last_seen: now };
+            let member = Member {
+                client,
+                readable: topics,
+                target: BTreeSet::new(),
+                last_seen: now,
+                memory: None,
+            };
             group.members.insert(id.clone(), member);
         }
         group.assign();
@@ -113,6 +121,17 @@ impl Native {
             Some((id.clone(), MemberRecord::Native(record)))
         });
         Snapshot { generation: None, members: members.collect() }
+    }
+
+    pub(super) fn has(&self, id: &str) -> bool {
+        self.members.contains_key(id)
+    }
+
+    /// Makes a member hold its memory.
+    pub(super) fn charge(&mut self, id: &str, memory: Account) {
+        if let Some(member) = self.members.get_mut(id) {
+            member.memory = Some(memory);
+        }
     }
 
     /// Sets the session timeout.
@@ -150,7 +169,8 @@ impl Native {
             }
             let client = client.to_owned();
             let target = BTreeSet::new();
-            let member = Member { client, readable: Topics::new(), target, last_seen: now };
+            let member =
+                Member { client, readable: Topics::new(), target, last_seen: now, memory: None };
             self.members.insert(id.to_owned(), member);
         }
         let Some(member) = self.members.get_mut(id) else { return Err(MemberError::Unknown) };

@@ -450,7 +450,7 @@ async fn delayed_records_are_limited_per_topic_and_survive_a_smaller_budget() {
     }
     let error = engine.schedules().create(request("full", "v", MINUTE)).await.unwrap_err();
     let fault = logmill_wire::Fault::from(error);
-    assert!(fault.retryable && fault.to_string().contains("--delivery-memory"), "{fault}");
+    assert!(fault.retryable && fault.text.contains("--delivery-memory"), "{fault:?}");
     let problems = engine.status().await.problems();
     assert!(problems[0].text.starts_with("topic full uses 100%"), "{problems:?}");
     for _ in 0..2 {
@@ -461,7 +461,7 @@ async fn delayed_records_are_limited_per_topic_and_survive_a_smaller_budget() {
 
     machine.budget_bytes = 128;
     let engine = Box::pin(machine.start()).await;
-    machine.mock_clock.advance(Duration::from_millis(MINUTE));
+    machine.mock_clock.advance(MINUTE);
     assert_eq!(wait_for(&engine, "full", 40).await.len(), 40);
     delay(&engine, "full", "v", MINUTE).await;
     engine.shutdown().await.unwrap();

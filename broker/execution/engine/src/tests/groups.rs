@@ -181,7 +181,7 @@ async fn a_restart_gives_no_partition_a_second_owner() {
             owned: Vec::new(),
             wait_ms,
         };
-        Box::pin(engine.groups().poll(&poll)).await.unwrap().partitions.len()
+        Box::pin(engine.groups().poll(&Principal::Operator, &poll)).await.unwrap().partitions.len()
     };
     let machine = Machine::new();
     let engine = Box::pin(machine.start()).await;

@@ -158,11 +158,11 @@ async fn a_member_without_an_offset_holds_the_start() {
     let hold = engine.topics().db.hold_starts(vec![topic()]).await;
     reset_group(&engine, StartPosition::Latest).await;
     let join = first_poll();
-    engine.groups().poll(&join).await.unwrap();
+    engine.groups().poll(&Principal::Operator, &join).await.unwrap();
     drop(hold);
     assert_eq!(pass(&engine).await, 0);
     machine.mock_clock.advance(2 * GROUP_READER_RENEWAL_MS);
-    engine.groups().poll(&join).await.unwrap();
+    engine.groups().poll(&Principal::Operator, &join).await.unwrap();
     let now = engine.topics().db.clock.now();
     let is_idle = |name: &GroupName| *name == join.group;
     assert!(!engine.topics().db.views.groups().idle(now, GROUP_READER_RENEWAL_MS).any(is_idle));
@@ -196,7 +196,7 @@ async fn a_restored_backup_retains_the_records_of_a_group_without_an_offset() {
     for key in ["a", "b", "c"] {
         send(&engine, key).await;
     }
-    engine.groups().poll(&first_poll()).await.unwrap();
+    engine.groups().poll(&Principal::Operator, &first_poll()).await.unwrap();
     reset_group(&engine, StartPosition::Latest).await;
     Box::pin(engine.backups().create(backup.path().to_owned())).await.unwrap();
     engine.shutdown().await.unwrap();
@@ -207,7 +207,7 @@ async fn a_restored_backup_retains_the_records_of_a_group_without_an_offset() {
     let join = GroupPoll { wait_ms: 2000, ..first_poll() };
     let mut assigned = Vec::new();
     for _ in 0..30 {
-        assigned = engine.groups().poll(&join).await.unwrap().partitions;
+        assigned = engine.groups().poll(&Principal::Operator, &join).await.unwrap().partitions;
         if !assigned.is_empty() {
             break;
         }
@@ -231,7 +231,7 @@ async fn a_route_only_topic_has_no_group_as_a_reader() {
     let machine = Machine::new();
     let engine = start_with(&machine, policy()).await;
     let join = first_poll();
-    engine.groups().poll(&join).await.unwrap();
+    engine.groups().poll(&Principal::Operator, &join).await.unwrap();
     engine.groups().leave(&join.group, "m").await.unwrap();
     engine.groups().require_stored(&topic()).unwrap();
     let change = TopicPolicy { route_only: true, ..TopicPolicy::default() }.as_change();
@@ -244,7 +244,7 @@ async fn a_route_only_topic_has_no_group_as_a_reader() {
     assert!(error.contains("is route-only"), "{error}");
     // A member that has left cannot return.
     let join = GroupPoll { member: "later".to_owned(), ..join };
-    engine.groups().poll(&join).await.unwrap();
+    engine.groups().poll(&Principal::Operator, &join).await.unwrap();
     assert!(!engine.groups().is_stored(&join.group));
     engine.shutdown().await.unwrap();
 }

@@ -58,7 +58,8 @@ fn tenant(name: &str) -> Principal {
 async fn a_restricted_token_cannot_fill_the_memory_for_transactional_ids() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options::new(Arc::new(MemoryStore::default()), dir.path().to_owned());
-    let engine = Engine::open(options).await.unwrap();
+    let budgets = Budgets::new(|_| 256 << 20);
+    let engine = Engine::open(Options { budgets, ..options }).await.unwrap();
     let topic: TopicName = "t".parse().unwrap();
     engine.topics().create(&topic, 1, TopicPolicy::default()).await.unwrap();
     let transactions = engine.transactions();
@@ -222,7 +223,8 @@ fn only_the_permanent_errors_of_a_participant_keep_their_code() {
 async fn new_ids_evict_idle_ones_whose_producers_then_cannot_commit() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options::new(Arc::new(MemoryStore::default()), dir.path().to_owned());
-    let engine = Engine::open(options).await.unwrap();
+    let budgets = Budgets::new(|_| 256 << 20);
+    let engine = Engine::open(Options { budgets, ..options }).await.unwrap();
     let topic: TopicName = "t".parse().unwrap();
     engine.topics().create(&topic, 1, TopicPolicy::default()).await.unwrap();
     let partitions = [TopicPartition { topic, partition: 0 }];

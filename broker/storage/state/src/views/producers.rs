@@ -19,7 +19,7 @@ use logmill_model::{
 use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
 use crate::Rejection;
 use crate::internal::ProducersRecord;
-use crate::limits::{KEPT_DUPLICATES_MAX, PRODUCERS_BYTES_MAX};
+use crate::limits::KEPT_DUPLICATES_MAX;
 pub use checkpoint::Chunk;
 use checkpoint::Pending;
 
@@ -100,7 +100,7 @@ impl Default for Producers {
             by_id: HashMap::new(),
             by_name: HashMap::new(),
             bytes: 0,
-            bytes_max: PRODUCERS_BYTES_MAX,
+            bytes_max: usize::MAX,
             changed: BTreeSet::new(),
             pending: None,
             checkpoint: Csn::ZERO,
@@ -114,6 +114,11 @@ impl Producers {
     pub fn take(&mut self) -> Self {
         let checkpoint = self.checkpoint;
         std::mem::replace(self, Self { checkpoint, ..Self::default() })
+    }
+
+    /// Limits the memory of a recovered table, but never to less than it has.
+    pub(crate) fn limit(&mut self, bytes_max: usize) {
+        self.bytes_max = bytes_max.max(self.bytes + self.bytes / EVICTED_PART);
     }
 
     /// Registers a producer. A name that is already registered keeps its ID and gets the next

@@ -45,10 +45,8 @@ impl Classic {
                 requires_member_id: false,
             };
             // A member that was admitted stays, even if it no longer fits the budget.
-            let reserved = memory.reserve_member(&join).ok();
-            let assignment = memory
-                .reserve_assignment(&join.principal, record.assignment.clone())
-                .unwrap_or(record.assignment);
+            let reserved = Some(memory.member(&join.principal, join.bytes()));
+            let assignment = memory.assignment(&join.principal, record.assignment);
             let member =
                 Member { is_joining: false, assignment, ..Member::new(now, join, reserved) };
             group.members.insert(id.clone(), member);
