@@ -562,17 +562,12 @@ async fn a_plan_that_exceeds_a_limit_as_a_whole_changes_nothing() {
     let quotas = "--max-deployments 2 --max-module-memory 100MiB --max-bytes-per-second 100";
     let tenant = broker.with_token("tenant", &format!("--allow admin --topic a.* {quotas}")).await;
     let consumer = |name: &str| module(name, "consumer", "on = ['a.in']");
-    let tokens =
-        Vec::from_iter((0..1000).map(|number| token(&format!("t{number}"), "produce", "")));
-    let operator: &Connector = &broker;
     let project = Project::new("").await;
     let before = state(&broker).await;
     for (client, resources, expected) in [
         (&tenant, queues(&["x", "y", "z"]), "queue a.z: quota exceeded"),
         (&tenant, consumer("a.x") + &consumer("a.y"), "a.y: quota exceeded"),
         (&tenant, crons(2, 4000), "cron c1: quota exceeded"),
-        (operator, crons(1001, 1), "1000 cron entries"),
-        (operator, tokens.concat(), "limit of 1000 tokens"),
     ] {
         project.declare(&resources);
         for line in ["plan", "apply --yes"] {
@@ -580,6 +575,15 @@ async fn a_plan_that_exceeds_a_limit_as_a_whole_changes_nothing() {
         }
         assert_eq!(state(&broker).await, before);
     }
+}
+
+#[tokio::test]
+async fn an_administrator_may_have_any_number_of_tokens_and_cron_entries() {
+    let broker = Broker::start(PROGRAM).await;
+    let tokens = (0..1001).map(|number| token(&format!("t{number}"), "produce", ""));
+    let project = Project::new(&(crons(1001, 1) + &String::from_iter(tokens))).await;
+    project.run(&broker, "apply --yes").await.ok();
+    assert!(broker.run("token ls").await.ok().stdout.contains("t1000"));
 }
 
 #[tokio::test]

@@ -3,8 +3,6 @@
 /// Maximum number of deployments that a token may manage, unless it is an administrator or has a
 /// quota of its own.
 pub(crate) const TOKEN_DEPLOYMENTS_DEFAULT: u64 = if cfg!(test) { 100 } else { 20_000 };
-/// Maximum number of tokens.
-pub(crate) const TOKENS_MAX: usize = 1000;
 /// How long the dead letters of an SNS subscription without a redrive policy are kept: 14 days, the maximum of SQS.
 pub(crate) const SUBSCRIBER_DEAD_LETTER_RETENTION_MS: u64 = 14 * 24 * 3_600_000;
 /// Valid lease durations, in milliseconds.
@@ -16,8 +14,9 @@ pub(crate) const WEBHOOK_KEY_MS: u64 = 24 * 3_600_000;
 /// Versions that are kept of a deployment, with the active one.
 pub(crate) const VERSIONS_MAX: usize = 20;
 
-/// Cron entries, and the bytes of the record of each.
-pub(crate) const CRONS_MAX: usize = 1000;
+/// Cron entries that a token may manage, unless it is an administrator.
+pub const TOKEN_CRONS_MAX: usize = 10_000;
+/// The bytes of the record of a cron entry.
 pub(crate) const CRON_RECORD_BYTES_MAX: usize = 16 << 10;
 
 /// Partitions of the sources, tables and timers topic of a deployment with lanes. A shard creates their cursors in one commit.

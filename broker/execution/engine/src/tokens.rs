@@ -59,9 +59,9 @@ impl Tokens {
     /// [`Secret`](crate::StateError::Secret).
     pub fn access_key(&self, id: &str) -> Result<Option<(Token, Secret)>, Error> {
         let tokens = self.db.views.tokens();
-        let keys =
-            tokens.by_name.values().filter_map(|token| Some((token, token.access_key.as_ref()?)));
-        let Some((token, key)) = keys.into_iter().find(|(_, key)| key.id == id) else {
+        let found = tokens.find_access_key(id);
+        let Some((token, key)) = found.and_then(|token| Some((token, token.access_key.as_ref()?)))
+        else {
             return Ok(None);
         };
         let grant = self.grant(token.hash.as_ref());

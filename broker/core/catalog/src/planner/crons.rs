@@ -11,7 +11,7 @@ use logmill_model::{
 };
 use logmill_wire::{CronEntry, ImpactKind, ops};
 
-use crate::limits::{CRON_RECORD_BYTES_MAX, CRONS_MAX};
+use crate::limits::{CRON_RECORD_BYTES_MAX, TOKEN_CRONS_MAX};
 use crate::planner::Planner;
 use crate::settings::previous::{changes, present};
 use crate::settings::{check_owner, require_owner};
@@ -56,10 +56,8 @@ impl Planner<'_> {
             )?;
             self.report().changed = changes(&by_name(&old), &by_name(&entry));
             entry.owner = old.owner;
-        } else if self.crons().len() >= CRONS_MAX {
-            return Err(rejected(format!(
-                "limit of {CRONS_MAX} cron entries reached; delete one first"
-            )));
+        } else {
+            self.check_cron_count()?;
         }
         if self.report().is_unchanged() {
             return Ok(());
@@ -80,6 +78,21 @@ impl Planner<'_> {
         self.crons().insert(name.clone(), entry.clone());
         self.step.cron = Some((name.clone(), Some(entry)));
         Ok(())
+    }
+
+    fn check_cron_count(&mut self) -> Result<(), Error> {
+        let principal = self.principal;
+        let crons = self.crons();
+        let managed = crons.values().filter(|entry| principal.allows(Right::Deploy, &entry.topic));
+        if principal.is_administrator()
+            || crons.len() < TOKEN_CRONS_MAX
+            || managed.count() < TOKEN_CRONS_MAX
+        {
+            return Ok(());
+        }
+        Err(rejected(format!(
+            "a token may manage {TOKEN_CRONS_MAX} cron entries; delete one first, or ask an administrator"
+        )))
     }
 
     /// Cron entries outlive their token and cannot be throttled, so the highest rate of those that the token may manage

@@ -8,7 +8,6 @@ use logmill_model::{Owner, Quotas, Right, Rights, Secret, TokenName};
 use logmill_wire::ImpactKind;
 
 use crate::Error;
-use crate::limits::TOKENS_MAX;
 use crate::planner::Planner;
 use crate::settings::previous::{changes, join_sorted, present};
 use crate::settings::{check_owner, require_owner};
@@ -76,18 +75,12 @@ impl Planner<'_> {
         };
         let access_key = access_key.map(seal).transpose()?;
         let created_ts = self.environment.now;
-        match self.tokens().get(&name).map(|old| old.is_valid_at(created_ts)) {
-            Some(true) => self.impact(
+        if self.tokens().get(&name).is_some_and(|old| old.is_valid_at(created_ts)) {
+            self.impact(
                 ImpactKind::ReplacesToken,
                 &name,
                 format!("revoke token {name}, which already exists, and disconnect its clients"),
-            ),
-            None if self.tokens().len() >= TOKENS_MAX => {
-                return Err(Error::InvalidChange(format!(
-                    "limit of {TOKENS_MAX} tokens reached; revoke one first"
-                )));
-            }
-            _ => {}
+            );
         }
         let expires_ts = ttl_ms.map(|ms| created_ts.plus_ms(ms));
         self.put_token(

@@ -112,11 +112,11 @@ impl Database {
         let revoked = own.by_name.keys().filter(|name| !controller.tokens.contains_key(name));
         let revoked = revoked.map(|name| TokensRecord(name.clone(), None));
         let records: Vec<_> = new.chain(revoked).map(|record| record.encode()).collect();
-        if records.is_empty() {
-            return Ok(());
+        for batch in RecordBatch::pack(records)? {
+            let appends = vec![Append::new(PartitionId::TOKENS, batch)];
+            let class = CommitClass::Housekeeping;
+            self.commit(Commit { appends, class, ..Commit::default() }).await?;
         }
-        let append = Append::new(PartitionId::TOKENS, RecordBatch::from_records(&records)?);
-        let class = CommitClass::Housekeeping;
-        self.commit(Commit { appends: vec![append], class, ..Commit::default() }).await.map(drop)
+        Ok(())
     }
 }
