@@ -192,13 +192,13 @@ async fn too_many_consumers_close_their_connection() {
     client.call(durable("q", &[])).await;
     // The limit is for all channels together.
     for _ in 0..2 {
-        for _ in 0..2048 {
+        for _ in 0..8192 {
             client.send(basic::Consume { nowait: true, ..consumer("q") });
         }
         client.open_channel().await.unwrap();
     }
-    assert_eq!(client.call(passive("q")).await.consumer_count, 4096);
+    assert_eq!(client.call(passive("q")).await.consumer_count, 16_384);
     let closed = client.rejected(consumer("q")).await;
     assert_eq!((closed.scope, closed.code), (Scope::Connection, 530), "{closed:?}");
-    assert!(closed.text.contains("4096 consumers"), "{closed:?}");
+    assert!(closed.text.contains("16384 consumers"), "{closed:?}");
 }

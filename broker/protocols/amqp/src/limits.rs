@@ -15,7 +15,7 @@ pub(crate) const HEARTBEAT_SECONDS: u16 = 60;
 /// How long a client has to close its socket after `connection.close-ok`.
 pub(crate) const LINGER: Duration = Duration::from_secs(3);
 /// Maximum consumers of a connection.
-pub(crate) const CONSUMERS_MAX: usize = 4096;
+pub(crate) const CONSUMERS_MAX: usize = 16_384;
 /// Maximum bytes that a consumer has received and not settled.
 pub(crate) const UNACKED_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// Maximum bytes of a connection's incomplete messages: those of three channels at the largest size.
