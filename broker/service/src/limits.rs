@@ -79,10 +79,6 @@ pub const HANDSHAKE_BYTES_MAX: usize = 8 * 1024;
 pub const HTTP_RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum size of an SQS request. JSON escapes may triple the size of a message.
 pub const SQS_REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// How often histograms are aggregated, so that they stay bounded without scrapes.
-pub const METRICS_MAINTENANCE: Duration = Duration::from_secs(5);
-/// Fewer new samples than this are left for later, since aggregating visits every histogram.
-pub(crate) const METRICS_SAMPLES_MAX: u64 = 65_536;
 
 /// Number of random bytes of a token.
 pub const TOKEN_BYTES: usize = 32;

@@ -3,7 +3,7 @@
 //! registry. [`catalog`] lists them all.
 
 pub mod catalog;
-mod totals;
+mod series;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
@@ -12,16 +12,11 @@ use std::time::Duration;
 use logmill_engine::{Budgets, Engine, Lag, Transactions};
 use logmill_model::{BudgetKind, DeploymentName, ResourceKind, Right, ShardId, TopicName};
 use logmill_wire::{BudgetUsage, ErrorCode, Protocol, StreamKind};
-use metrics::{
-    Counter, Histogram, counter, describe_counter, describe_gauge, describe_histogram, gauge,
-    histogram,
-};
-use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use metrics::{Counter, Histogram, counter, gauge, histogram};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::caller::Caller;
-use crate::limits;
 use crate::service::Service;
 use catalog::{
     ABORTED_RANGES, ACK_SECONDS, ACKED_FRAMES, BUDGET_BYTES, BUDGET_USAGE, BUDGET_USED_BYTES,
@@ -29,13 +24,13 @@ use catalog::{
     CLEANER_SEGMENTS, CONNECTIONS, CONNECTIONS_REFUSED, CONNECTIONS_TOTAL, CORRUPTIONS,
     DEAD_BROKERS, DELAYED_DELIVERED, DISK_FREE_BYTES, DISK_LEVEL, DROPPED_SPANS, DUPLICATE_BATCHES,
     DUPLICATE_RECORDS, ENTRIES, ENTRY_BYTES, FAULTS, FORWARDED, FORWARDED_RECORDS,
-    FORWARDING_FAILURES, FORWARDING_LAG, GROUP_LAG, JOURNAL_BYTES, Kind, LAG_RECORDS, LAG_SECONDS,
-    LIVE_BROKERS, Metric, OPEN_DEAD_LETTERS, PARKED, PUBLIC_LABELS, READY, RECEIVED_BYTES,
-    RECEIVED_FRAMES, RECEIVED_RECORDS, REQUESTS, RUNS, SENT_BYTES, SENT_FRAMES, SENT_RECORDS,
-    STREAMS, SYNCS, TASK_PANICS, TIMER_LAG, TRANSACTION_AGE, TRANSACTIONAL_ID_BYTES, TRANSACTIONS,
-    UNOWNED_SHARDS, UNROUTED_RECORDS, WATERMARK_LAG,
+    FORWARDING_FAILURES, FORWARDING_LAG, GROUP_LAG, JOURNAL_BYTES, LAG_RECORDS, LAG_SECONDS,
+    LANE_CALL_SECONDS, LANE_RECORDS, LIVE_BROKERS, Metric, OPEN_DEAD_LETTERS, PARKED,
+    PUBLIC_LABELS, READY, RECEIVED_BYTES, RECEIVED_FRAMES, RECEIVED_RECORDS, REQUESTS, RUNS,
+    SENT_BYTES, SENT_FRAMES, SENT_RECORDS, STREAMS, SYNCS, TASK_PANICS, TIMER_LAG, TRANSACTION_AGE,
+    TRANSACTIONAL_ID_BYTES, TRANSACTIONS, UNOWNED_SHARDS, UNROUTED_RECORDS, WATERMARK_LAG,
 };
-use totals::Totals;
+use series::Series;
 
 /// The buckets of all histograms. From 10 µs to 10 s: from a module's call to a slow disk.
 pub const SECONDS_BUCKETS: [f64; 18] = [
@@ -43,31 +38,29 @@ pub const SECONDS_BUCKETS: [f64; 18] = [
     1.0, 2.5, 10.0,
 ];
 
-static REGISTRY: LazyLock<Registry> = LazyLock::new(install);
+static REGISTRY: LazyLock<Registry> = LazyLock::new(new_registry);
 
 struct Registry {
-    handle: PrometheusHandle,
-    totals: Arc<Totals>,
+    series: Arc<Series>,
     batches: [BatchMetrics; Protocol::ALL.len()],
 }
 
-/// The process's registry, installed by the first call. All servers of a process share it, since
-/// `metrics` has only one.
-pub fn registry() -> PrometheusHandle {
-    REGISTRY.handle.clone()
+/// Installs the process's registry, unless that is done. All servers of a process share it, since `metrics` has
+/// only one.
+pub fn install() {
+    LazyLock::force(&REGISTRY);
 }
 
-fn install() -> Registry {
-    let recorder = PrometheusBuilder::new()
-        .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS_BUCKETS)
-        .expect("the list of buckets is not empty")
-        .build_recorder();
-    let handle = recorder.handle();
-    let totals = Arc::new(Totals::new(recorder));
-    if metrics::set_global_recorder(Arc::clone(&totals)).is_err() {
+/// Renders all metrics in the Prometheus text format.
+pub fn render() -> String {
+    REGISTRY.series.render(|_| true)
+}
+
+fn new_registry() -> Registry {
+    let series = Arc::new(Series::default());
+    if metrics::set_global_recorder(Arc::clone(&series)).is_err() {
         tracing::warn!("another metrics recorder is installed; /metrics stays empty");
     }
-    describe();
     // Series start at zero, because `rate()` misses the increase up to their first sample.
     for name in [
         CONNECTIONS_TOTAL,
@@ -84,83 +77,55 @@ fn install() -> Registry {
     for outcome in ["committed", "aborted", "fenced", "expired"] {
         counter!(TRANSACTIONS, "outcome" => outcome).increment(0);
     }
-    Registry { handle, totals, batches: Protocol::ALL.map(BatchMetrics::register) }
-}
-
-fn describe() {
-    for metric in catalog::all() {
-        match metric.kind {
-            Kind::Counter => describe_counter!(metric.name, metric.help),
-            Kind::Gauge => describe_gauge!(metric.name, metric.help),
-            Kind::Histogram => describe_histogram!(metric.name, metric.help),
-        }
-    }
+    Registry { series, batches: Protocol::ALL.map(BatchMetrics::register) }
 }
 
 /// Updates the lag of deployments. Waits for the disk, so it runs on a blocking thread.
 pub fn poll_lags(service: &Service) {
     let engines = service.engines();
-    static KNOWN: Mutex<BTreeSet<DeploymentName>> = Mutex::new(BTreeSet::new());
     let parts =
         engines.iter().flat_map(|engine| Handle::current().block_on(engine.reports().lags()));
     let mut lags = BTreeMap::<DeploymentName, Lag>::new();
     for part in parts {
         lags.entry(part.name.clone()).and_modify(|lag| lag.merge(&part)).or_insert(part);
     }
-    let lags: Vec<_> = lags.into_values().collect();
+    static KNOWN: Mutex<BTreeSet<(&str, DeploymentName)>> = Mutex::new(BTreeSet::new());
     let mut known = KNOWN.lock();
-    // The registry keeps old values, so reset those of deleted deployments.
-    for name in std::mem::take(&mut *known) {
-        if !lags.iter().any(|lag| lag.name == name) {
-            for gauge in [RUNS, LAG_RECORDS, LAG_SECONDS, PARKED] {
-                gauge!(gauge, "deployment" => name.to_string()).set(0.0);
+    // The gauges that no longer apply are reset.
+    let mut outdated = std::mem::take(&mut *known);
+    let seconds = |ms: Option<u64>| ms.map(|ms| ms as f64 / 1000.0);
+    for (name, lag) in lags {
+        for (metric, value) in [
+            (RUNS, Some(f64::from(u8::from(lag.runs)))),
+            (LAG_RECORDS, Some(lag.records as f64)),
+            (PARKED, Some(lag.parked as f64)),
+            (LAG_SECONDS, seconds(lag.age_ms)),
+            (WATERMARK_LAG, seconds(lag.watermark_ms)),
+            (TIMER_LAG, seconds(lag.timers_ms)),
+        ] {
+            let series = (metric, name.clone());
+            // An age that cannot be read now keeps its last value.
+            if value.is_some() || metric == LAG_SECONDS {
+                outdated.remove(&series);
+                known.insert(series);
+            }
+            if let Some(value) = value {
+                gauge!(metric, "deployment" => name.to_string()).set(value);
             }
         }
     }
-    set_stream_lags(&lags);
-    for lag in lags {
-        let gauge = |gauge: &'static str| gauge!(gauge, "deployment" => lag.name.to_string());
-        gauge(RUNS).set(f64::from(u8::from(lag.runs)));
-        gauge(LAG_RECORDS).set(lag.records as f64);
-        gauge(PARKED).set(lag.parked as f64);
-        if let Some(ms) = lag.age_ms {
-            gauge(LAG_SECONDS).set(ms as f64 / 1000.0);
-        }
-        known.insert(lag.name);
+    for (metric, name) in outdated {
+        gauge!(metric, "deployment" => name.to_string()).set(0.0);
     }
 }
 
-/// Sets the gauges that only some deployments have, and resets those that no longer apply.
-fn set_stream_lags(lags: &[Lag]) {
-    static KNOWN: Mutex<BTreeSet<(&str, DeploymentName)>> = Mutex::new(BTreeSet::new());
-    let mut known = KNOWN.lock();
-    let mut values: BTreeMap<_, u64> =
-        std::mem::take(&mut *known).into_iter().map(|series| (series, 0)).collect();
-    for lag in lags {
-        for (metric, ms) in [(WATERMARK_LAG, lag.watermark_ms), (TIMER_LAG, lag.timers_ms)] {
-            let Some(ms) = ms else { continue };
-            known.insert((metric, lag.name.clone()));
-            values.insert((metric, lag.name.clone()), ms);
-        }
-    }
-    for ((metric, name), ms) in values {
-        gauge!(metric, "deployment" => name.to_string()).set(ms as f64 / 1000.0);
-    }
-}
-
-/// Aggregates histograms periodically, so that they stay bounded without scrapes. Never returns.
-pub async fn run_maintenance() {
-    let registry = registry();
-    let mut ticks = tokio::time::interval(limits::METRICS_MAINTENANCE);
-    let mut aggregated = 0;
-    loop {
-        ticks.tick().await;
-        let samples = REGISTRY.totals.samples();
-        if samples - aggregated >= limits::METRICS_SAMPLES_MAX {
-            aggregated = samples;
-            registry.run_upkeep();
-        }
-    }
+/// Removes the series of deleted deployments.
+pub fn remove_deleted(service: &Service) {
+    let engines = service.engines();
+    REGISTRY.series.retain_deployments(|name| {
+        let name = name.parse();
+        name.is_ok_and(|name| engines.iter().any(|engine| engine.reports().exists(&name)))
+    });
 }
 
 /// Sets the readiness gauge.
@@ -168,13 +133,11 @@ pub fn ready(is_ready: bool) {
     gauge!(READY).set(f64::from(u8::from(is_ready)));
 }
 
-/// Renders only the metrics that the console charts, in the Prometheus text format. Values with the same name and
-/// labels must be added.
+/// Renders only the metrics that the console charts, in the Prometheus text format.
 pub fn charted(service: &Service) -> String {
     let bytes: u64 = service.engines().iter().map(|engine| engine.log_stats().journal_bytes).sum();
-    let mut text = format!("{JOURNAL_BYTES} {bytes}\n");
-    REGISTRY.totals.render(&mut text).expect("writing to a string cannot fail");
-    text
+    let charted = [ACK_SECONDS, LANE_CALL_SECONDS, LANE_RECORDS, RECEIVED_RECORDS];
+    format!("{JOURNAL_BYTES} {bytes}\n") + &REGISTRY.series.render(|name| charted.contains(&name))
 }
 
 /// Returns each local topic with the sum of its end offsets, from which the console derives its rate.
@@ -394,7 +357,7 @@ pub async fn render_group_lags(caller: &Caller) -> String {
         for partition in group.partitions {
             *lags.entry(partition.topic).or_default() += partition.lag;
         }
-        let group = name.as_str().replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+        let group = series::escape(name.as_str());
         text.extend(lags.iter().map(|(topic, lag)| {
             format!("{metric}{{group=\"{group}\",topic=\"{topic}\"}} {lag}\n")
         }));

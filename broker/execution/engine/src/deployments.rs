@@ -50,6 +50,12 @@ impl Reports {
         Ok(record.id)
     }
 
+    /// Whether a deployment exists.
+    #[must_use]
+    pub fn exists(&self, name: &DeploymentName) -> bool {
+        self.db.views.catalog().deployment(name).is_some()
+    }
+
     /// Whether a binding exists, perhaps with other conditions.
     ///
     /// # Errors

@@ -118,6 +118,7 @@ impl Endpoint {
             let endpoint = Arc::clone(&self);
             let sample = move || {
                 let Some(started) = endpoint.started.get() else { return };
+                metrics::remove_deleted(&started.service);
                 let text = metrics::charted(&started.service);
                 let ends = metrics::topic_ends(&started.service);
                 let now = clock::now();
@@ -151,7 +152,7 @@ impl HttpServer {
     ) -> std::io::Result<Self> {
         let listener = logmill_service::tcp::bind(address)?;
         let address = listener.local_addr()?;
-        metrics::registry();
+        metrics::install();
         let endpoint = Arc::new(Endpoint {
             started: OnceLock::new(),
             phase,
@@ -166,9 +167,7 @@ impl HttpServer {
             connections::accept(listener, incoming, Arc::clone(&endpoint), routes, stop.clone());
         let serving = tasks.spawn("HTTP listener", accepting);
         let history = Arc::clone(&endpoint).sample_metrics();
-        let maintenance = spawn_logged("metrics maintenance", async {
-            tokio::join!(metrics::run_maintenance(), history);
-        });
+        let maintenance = spawn_logged("metrics maintenance", history);
         let maintenance = AbortOnDropHandle::new(maintenance);
         Ok(Self { address, endpoint, serving, maintenance, tunnels, stop: stop.drop_guard() })
     }

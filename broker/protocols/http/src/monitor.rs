@@ -90,7 +90,7 @@ async fn render(
             metrics::poll(&started.service);
             metrics::poll_lags(&started.service);
         }
-        let text = metrics::registry().render();
+        let text = metrics::render();
         let Some(caller) = caller else { return metrics::without_names(&text) };
         text + &tokio::runtime::Handle::current().block_on(metrics::render_group_lags(&caller))
     };
