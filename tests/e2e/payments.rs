@@ -3,6 +3,7 @@
 //! The broker is `logmill dev`, which shares compiled code with `module test`, so the component is
 //! built and compiled once. That is also why the tutorial's bug is not deployed.
 
+mod aging;
 mod cluster;
 
 use std::collections::BTreeMap;

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::{Project, SECRET};
 use crate::PROGRAM;
 
-const CUSTOMERS: usize = 12;
+pub(super) const CUSTOMERS: usize = 12;
 /// Each customer places one order in each round, and one shard loses its owner.
 const ROUNDS: u16 = 3;
 const ORDERS: usize = CUSTOMERS * ROUNDS as usize;
@@ -49,7 +49,9 @@ async fn run_standalone(project: &Project) -> Outcome {
         trade(&broker, round).await;
     }
     for query in ["?key=c1", "?key-from=/order", "?partition=0"] {
-        pay(&broker, query, 0, 0).await.rejected(400, "from /customer in its body");
+        pay(&broker, query, 0, 0, system_seconds())
+            .await
+            .rejected(400, "from /customer in its body");
     }
     broker
         .run("topic alter payments --webhook-key off --yes")
@@ -111,7 +113,7 @@ async fn run_growing(project: &Project) -> Outcome {
 }
 
 /// Applies the project with its customers, and returns the payment provider. It declines every third customer.
-async fn deploy(project: &Project, broker: &Broker) -> Receiver {
+pub(super) async fn deploy(project: &Project, broker: &Broker) -> Receiver {
     let provider = Receiver::start(|request, _| {
         let charge: Value = serde_json::from_str(&request.body).unwrap();
         let status = if charge["method"] == "card" { "pending" } else { "declined" };
@@ -138,6 +140,15 @@ async fn deploy(project: &Project, broker: &Broker) -> Receiver {
 
 /// Places the orders of a round, and delivers their payments. Another call repeats them.
 async fn trade(broker: &Broker, round: u16) {
+    trade_at(broker, round, system_seconds()).await;
+}
+
+fn system_seconds() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().unwrap().as_secs()
+}
+
+/// Like [`trade`], for a broker whose clock is at `now`, in seconds.
+pub(super) async fn trade_at(broker: &Broker, round: u16, now: u64) {
     join_all((0..CUSTOMERS).map(async |customer| {
         let request =
             format!("POST /topics/orders/records?key=c{customer}&header=idempotency-key=o-{round}");
@@ -145,7 +156,7 @@ async fn trade(broker: &Broker, round: u16) {
             .await;
         if customer % 3 != 2 {
             until("the webhook is accepted", async || {
-                accepted(pay(broker, "", customer, round).await)
+                accepted(pay(broker, "", customer, round, now).await)
             })
             .await;
         }
@@ -154,7 +165,7 @@ async fn trade(broker: &Broker, round: u16) {
 }
 
 /// Delivers a payment that is too high or too low.
-async fn pay(broker: &Broker, query: &str, customer: usize, round: u16) -> HttpResponse {
+async fn pay(broker: &Broker, query: &str, customer: usize, round: u16, now: u64) -> HttpResponse {
     let body = json!({
         "id": format!("evt_{customer}_{round}"),
         "type": "payment.received",
@@ -162,7 +173,6 @@ async fn pay(broker: &Broker, query: &str, customer: usize, round: u16) -> HttpR
         "order": format!("o-{round}"),
         "cents": if customer.is_multiple_of(3) { 2500 } else { 500 },
     });
-    let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
     let signature = hmac_sha256(SECRET.as_bytes(), &format!("{now}.{body}"));
     let header = format!("t={now},v1={signature:x}");
     http(
