@@ -8,6 +8,7 @@ mod references {
     mod cli;
     mod configuration;
     mod errors;
+    mod limits;
     mod markdown;
     mod metrics;
     mod project_file;

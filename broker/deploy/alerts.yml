@@ -26,6 +26,14 @@ groups:
           summary: "The disk of {{ $labels.instance }} will be full within 3 days"
           runbook_url: broker/docs/operations/troubleshooting.md#logmilldiskfilling
 
+      - alert: LogmillMemoryBudget
+        expr: logmill_budget_usage_ratio > 0.75
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "A topic, deployment or token on {{ $labels.instance }} is near its share of {{ $labels.budget }}"
+          runbook_url: broker/docs/operations/troubleshooting.md#logmillmemorybudget
+
       - alert: LogmillCorruption
         expr: logmill_corruptions > 0
         labels: { severity: page }
