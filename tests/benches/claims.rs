@@ -32,10 +32,9 @@ const IN_FLIGHT: usize = 64;
 const FILL: u64 = 400_000;
 /// Records per round.
 const ROUND_RECORDS: u64 = 150_000;
-/// The total stays below a deployment's key limit.
 const ROUNDS: usize = 5;
 const TARGET_RATIO: f64 = 0.7;
-const TARGET_BYTES: u64 = 250_000_000;
+const TARGET_BYTES: u64 = 300_000_000;
 
 /// A deployment with its own topic.
 struct Fixture {
