@@ -10,6 +10,7 @@ mod access;
 mod access_policy;
 mod batch;
 mod budget;
+mod chunk_map;
 mod compression;
 mod conditions;
 mod correction;
@@ -69,6 +70,7 @@ pub use batch::{
     Records,
 };
 pub use budget::BudgetKind;
+pub use chunk_map::{ChunkMap, ChunkSet};
 pub use compression::Compression;
 pub use conditions::{FilterPolicyScope, RecordConditions, RecordFilter, RecordSelection};
 pub use correction::{Correction, CorrectionCause, CorrectionKind};
