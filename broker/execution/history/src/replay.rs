@@ -19,6 +19,7 @@ mod order;
 mod placement;
 mod remaining;
 mod repair;
+mod retried;
 mod runner;
 mod spill;
 mod survey;

@@ -4,7 +4,7 @@
 //! then those of a source that the lane does not read, between the recorded attempts, and last all others. A repair
 //! has none of them.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use logmill_model::{
@@ -29,6 +29,7 @@ use super::history::{Change, History, RecordedCommit, StoredRecord, gone, takes_
 use super::job::Job;
 use super::remaining::Remaining;
 use super::repair::amendments::attempt_key;
+use super::retried::{HeldKeys, Retried, Retry};
 use super::survey::{Failed, LaneSurvey};
 
 /// An event, and its place in the replay.
@@ -51,7 +52,7 @@ pub(super) enum Event {
     Advance {
         clocks: Clocks,
         now: Timestamp,
-        held: HashSet<u64>,
+        held: HeldKeys,
         commit: Option<Arc<RecordedCommit>>,
     },
 }
@@ -126,8 +127,7 @@ pub(super) struct Events<'a> {
     /// The [`DecisionsRecord::history_ts`] of the last commit, and the processing time before the first one with it,
     /// if a record was parked then.
     pub(super) origin: Option<(Timestamp, Option<Timestamp>)>,
-    /// The records that await a retry: the hash of their key, the processing time that they saw, and their last decisions.
-    parked: HashMap<RecordPosition, (u64, Timestamp, Offset)>,
+    parked: Retried,
     /// Where a lane writes the HTTP requests that it withholds.
     corrections: Option<TopicId>,
 }
@@ -184,7 +184,7 @@ impl<'a> Events<'a> {
             queue: VecDeque::new(),
             position: ReplayPosition::default(),
             origin: None,
-            parked: HashMap::new(),
+            parked: Retried::default(),
             corrections: catalog
                 .corrections_of(&job.record.name)
                 .and_then(|name| Some(catalog.topic(name)?.id)),
@@ -240,7 +240,7 @@ impl<'a> Events<'a> {
                 .map(|stream| stream.start.processing);
             self.queue
                 .extend(self.origin.replace((*history_ts, start)).map(|_| (Event::Reset, false)));
-            self.parked.clear();
+            self.parked = Retried::default();
             self.clocks = self.clocks.take().and_then(|_| {
                 LaneClocks::new(&self.consumer, &self.job.record.order.former_sources)
             });
@@ -272,8 +272,7 @@ impl<'a> Events<'a> {
             // The keys of the records that were parked before the replay's start are unknown.
             let knows_keys = self.origin.is_some_and(|(_, start)| Some(settled.processing) > start);
             let swept = swept.filter(|_| knows_keys && !self.holds_all());
-            let held =
-                self.parked.values().filter(|_| swept.is_some()).map(|(key, ..)| *key).collect();
+            let held = swept.map(|_| self.parked.keys.clone()).unwrap_or_default();
             let advance = Event::Advance {
                 clocks: swept.unwrap_or(*settled),
                 now: *time,
@@ -297,16 +296,11 @@ impl<'a> Events<'a> {
             _ => Some(job.db.views.cursor(job.lane(source))?.record.history_start?.decisions)
                 .filter(|added| *added <= commit.offset),
         };
-        let mut starts = HashMap::new();
-        self.parked.retain(|record, (_, processing, decisions)| {
-            let start =
-                starts.entry(record.partition).or_insert_with(|| start_of(record.partition));
-            *processing >= settled && Some(*decisions) >= *start
-        });
+        self.parked.remove_before(settled, start_of);
     }
 
     fn holds_all(&self) -> bool {
-        self.consumer.spec().policy.order == Order::Partition && !self.parked.is_empty()
+        self.consumer.spec().policy.order == Order::Partition && !self.parked.keys.is_empty()
     }
 
     /// Decides what to do with a recorded attempt.
@@ -362,12 +356,11 @@ impl<'a> Events<'a> {
             }
             _ => Action::Call,
         };
-        if let Some(clocks) = clocks.filter(|_| is_retried) {
+        let retry = clocks.filter(|_| is_retried).map(|clocks| {
             let key = stored.as_ref().and_then(|stored| stored.record.key()).unwrap_or_default();
-            self.parked.insert(position, (key_hash(key), clocks.processing, commit.offset));
-        } else if !self.parked.is_empty() {
-            self.parked.remove(&position);
-        }
+            Retry { key: key_hash(key), processing: clocks.processing, decisions: commit.offset }
+        });
+        self.parked.set(position, retry);
         let mut past =
             amended.unwrap_or_else(|| Past { outcome: attempt.into(), ..Past::default() });
         let mut topics = attempt
@@ -498,7 +491,7 @@ impl<'a> Events<'a> {
                 self.clocks.as_mut().map(|lane| lane.advance_processing_time(attempt.now));
             let key = attempt.key().map(key_hash);
             attempt.is_held =
-                self.holds_all() || self.parked.values().any(|(held, ..)| Some(*held) == key);
+                self.holds_all() || key.is_some_and(|key| self.parked.keys.get(&key).is_some());
             self.queue.push_front((Event::Attempt(attempt), selects_timers));
         }
         match (self.queue.front(), &mut self.clocks) {
@@ -530,7 +523,7 @@ impl<'a> Events<'a> {
             let now = attempt.as_ref().map_or(*created_ts, |attempt| attempt.now);
             let clocks = lane.advance(now);
             self.queue.push_back((
-                Event::Advance { clocks, now, held: HashSet::new(), commit: None },
+                Event::Advance { clocks, now, held: HeldKeys::default(), commit: None },
                 survey.plan.selects_timers,
             ));
             if let Some(attempt) = &mut attempt {

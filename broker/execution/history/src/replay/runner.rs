@@ -8,7 +8,7 @@
 //! nothing, since a parked record holds its timers.
 
 use std::any::Any;
-use std::collections::{HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -37,6 +37,7 @@ use super::compare::Outcome;
 use super::events::{Action, Attempt, Event, Recorded, Step, key_hash};
 use super::history::is_dead;
 use super::job::Job;
+use super::retried::HeldKeys;
 use super::spill::{SpillMap, key_of};
 use crate::limits::{REPLAY_CALL_MS, REPLAY_CHANGES_BYTES, REPLAY_STEPS_MAX};
 use crate::{Error, StateError};
@@ -559,8 +560,7 @@ impl Calls {
             CallOutcome::Expired => handled.decision = Decision::Expired,
             CallOutcome::Failed(failure, after_ms) => {
                 let reason = failure.reason;
-                let before =
-                    ParkedRecord { failed: call.failed.clone(), ..ParkedRecord::new(0, 0) };
+                let before = ParkedRecord { failed: call.failed.clone(), ..ParkedRecord::new(0, 0) };
                 let result = AttemptResult::Failed { reason, at: call.now, after_ms };
                 let (failed, is_last) = input
                     .policy
@@ -585,14 +585,10 @@ impl Calls {
     }
 
     /// The first timer that is due by these clocks and whose key is not `held`. It stays in the state until it fires.
-    pub(super) fn next_timer(
-        &mut self,
-        clocks: Clocks,
-        held: &HashSet<u64>,
-    ) -> Result<Option<Timer>> {
-        self.store.state.due.release(|key| held.contains(&key));
+    pub(super) fn next_timer(&mut self, clocks: Clocks, held: &HeldKeys) -> Result<Option<Timer>> {
+        self.store.state.due.release(|key| held.get(&key).is_some());
         self.expire_until_timer(|state| {
-            state.next_due(clocks, |key| held.get(&key_hash(key)).copied())
+            state.next_due(clocks, |key| Some(key_hash(key)).filter(|key| held.get(key).is_some()))
         })
     }
 

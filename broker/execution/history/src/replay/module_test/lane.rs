@@ -1,6 +1,6 @@
 //! A consumer or stream module under test, with one partition per source.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -25,6 +25,7 @@ use crate::Error;
 use crate::replay::Result;
 use crate::replay::claims::{Owners, ReplayClaims};
 use crate::replay::clocks::LaneClocks;
+use crate::replay::retried::HeldKeys;
 use crate::replay::runner::{Purpose, Runner};
 use crate::replay::spill::entries;
 use crate::state_value::{decode_value, lane_label};
@@ -124,7 +125,7 @@ impl TestLane {
         let Some(clocks) = self.clocks.as_ref().map(LaneClocks::current) else {
             return Ok(None);
         };
-        let Some(timer) = self.runner.calls().next_timer(clocks, &HashSet::new())? else {
+        let Some(timer) = self.runner.calls().next_timer(clocks, &HeldKeys::default())? else {
             return self.runner.calls().applied().map(|_| None);
         };
         let offset = self.next_timer;

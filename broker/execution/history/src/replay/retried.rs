@@ -1,0 +1,71 @@
+//! The records that await a retry at a point of a lane's history. Pure.
+
+use std::collections::HashMap;
+
+use logmill_model::{ChunkMap, Offset, PartitionId, Timestamp};
+use logmill_state::internal::RecordPosition;
+
+/// How many of the records have each key hash. A clone takes constant time.
+pub(super) type HeldKeys = ChunkMap<u64, u64>;
+
+/// The last attempt at a record that awaits a retry.
+#[derive(Clone, Copy)]
+pub(super) struct Retry {
+    /// The hash of the record's key.
+    pub(super) key: u64,
+    /// The processing time that it saw.
+    pub(super) processing: Timestamp,
+    /// The offset of its decisions.
+    pub(super) decisions: Offset,
+}
+
+/// There may be millions, so no commit of the history scans them unless it abandons some.
+#[derive(Default)]
+pub(super) struct Retried {
+    records: HashMap<RecordPosition, Retry>,
+    pub(super) keys: HeldKeys,
+    /// How many records have each processing time, and in each partition, each offset of decisions.
+    times: ChunkMap<Timestamp, u64>,
+    decisions: HashMap<PartitionId, ChunkMap<Offset, u64>>,
+}
+
+impl Retried {
+    /// Replaces or removes the retry of a record.
+    pub(super) fn set(&mut self, position: RecordPosition, retry: Option<Retry>) {
+        if !self.records.is_empty()
+            && let Some(previous) = self.records.remove(&position)
+        {
+            self.keys.decrement(&previous.key);
+            self.times.decrement(&previous.processing);
+            self.decisions.entry(position.partition).or_default().decrement(&previous.decisions);
+        }
+        if let Some(retry) = retry {
+            self.records.insert(position, retry);
+            self.keys.increment(&retry.key);
+            self.times.increment(&retry.processing);
+            self.decisions.entry(position.partition).or_default().increment(&retry.decisions);
+        }
+    }
+
+    /// Removes the records that saw a time before `settled`, or whose decisions precede their partition's start.
+    pub(super) fn remove_before(
+        &mut self,
+        settled: Timestamp,
+        start_of: impl Fn(PartitionId) -> Option<Offset>,
+    ) {
+        let passed = self.decisions.iter().filter_map(|(partition, decisions)| {
+            let first = *decisions.first_key()?;
+            Some((*partition, start_of(*partition).filter(|start| first < *start)?))
+        });
+        let passed: HashMap<_, _> = passed.collect();
+        if passed.is_empty() && self.times.first_key().is_none_or(|first| *first >= settled) {
+            return;
+        }
+        let abandoned = self.records.iter().filter(|(at, retry)| {
+            retry.processing < settled || Some(&retry.decisions) < passed.get(&at.partition)
+        });
+        for position in Vec::from_iter(abandoned.map(|(position, _)| *position)) {
+            self.set(position, None);
+        }
+    }
+}
