@@ -9,6 +9,7 @@ mod e2e {
     mod amqp;
     mod amqp_clients;
     mod apply;
+    mod backlogs;
     mod backup;
     mod bad_input;
     mod bench;

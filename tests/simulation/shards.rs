@@ -333,7 +333,7 @@ impl Driver {
 
     /// Leases `count` records in a session that has no leases. Returns each lease with the value of its record.
     async fn receive(&self, session: &Session, count: usize) -> Checked<Vec<(LeaseId, String)>> {
-        let credit = Credit { records: count as u32, bytes: 1 << 20 };
+        let credit = Credit { records: count as u32 };
         let receiving = async {
             let mut leased = Vec::new();
             while leased.len() < count {

@@ -58,6 +58,7 @@ const SUBJECTS: &[(&str, &str)] = &[
     ("broker/execution/history/src/replay/", "replay"),
     ("broker/execution/history/src/error.rs", "replay"),
     ("broker/service/src/spread/lanes.rs", "module reset"),
+    ("broker/storage/state/src/delivery/lane.rs", "module deploy"),
     ("broker/storage/state/src/secrets_key.rs", "serve"),
     ("broker/server/src/config.rs", "serve"),
     ("broker/protocols/http/src/guard.rs", "serve"),

@@ -30,7 +30,7 @@ pub enum InvalidValue {
     ZeroIdle,
     /// It is not a number of attempts.
     #[error("must be a whole number or `unlimited`, got {0:?}")]
-    Attempts(String),
+    Count(String),
     /// It is not a policy for unrouted records.
     #[error("invalid value {0:?}; use keep or refuse")]
     Unrouted(String),
@@ -96,11 +96,12 @@ pub fn parse_idle(text: &str) -> Result<u64, InvalidValue> {
     }
 }
 
-/// Parses a queue's number of attempts, or `unlimited` to [`DeliverySpec::UNLIMITED_ATTEMPTS`].
-pub fn parse_attempts(text: &str) -> Result<u32, InvalidValue> {
+/// Parses a number of attempts or parked records, or `unlimited` to [`DeliverySpec::UNLIMITED_ATTEMPTS`], which
+/// equals [`DeliverySpec::UNLIMITED_PARKED`].
+pub fn parse_count(text: &str) -> Result<u32, InvalidValue> {
     match text {
         "unlimited" => Ok(DeliverySpec::UNLIMITED_ATTEMPTS),
-        _ => text.parse().map_err(|_| InvalidValue::Attempts(text.to_owned())),
+        _ => text.parse().map_err(|_| InvalidValue::Count(text.to_owned())),
     }
 }
 

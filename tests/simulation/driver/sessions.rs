@@ -30,8 +30,7 @@ impl Driver {
         }
         let first = self.deployment(name).tickets.len();
         let Session { handle, unsettled } = self.sessions.get_mut(name).unwrap();
-        let polled =
-            Box::pin(handle.receive(Credit { records: credit, bytes: 1 << 20 }, 0)).await?;
+        let polled = Box::pin(handle.receive(Credit { records: credit }, 0)).await?;
         // It does not wait for records between operations, so they can expire.
         handle.set_credit(Credit::default());
         let (count, left) =

@@ -26,7 +26,7 @@ const SEEDS: u64 = 3;
 const STEPS: u64 = 6;
 /// Longer than the time that passes while a step waits for its responses.
 const EXPIRES_MS: u64 = 600_000;
-const CREDIT: Credit = Credit { records: 1, bytes: 1 << 20 };
+const CREDIT: Credit = Credit { records: 1 };
 const QUEUES: [&str; 3] = ["kept", "held", "idle"];
 
 /// Runs the steps of this file and those of [`auto_delete`] for each seed.

@@ -5,7 +5,7 @@ mod seek;
 mod work;
 
 use clap::Subcommand;
-use logmill_build::values::{parse_attempts, parse_idle};
+use logmill_build::values::{parse_count, parse_idle};
 use logmill_client::{Admin, ConsumedRecord, LeasedRecord};
 use logmill_model::{
     Backoff, DeadLetterRoute, DeploymentName, DeploymentPatch, FailureAction, Offset, Order,
@@ -123,7 +123,7 @@ pub(crate) struct Create {
     #[arg(long, value_name = "D", value_parser = parse_ms)]
     lease: Option<u64>,
     /// Failed attempts before a record is dead-lettered, or unlimited [default: 5]
-    #[arg(long, value_name = "N", value_parser = parse_attempts)]
+    #[arg(long, value_name = "N", value_parser = parse_count)]
     max_attempts: Option<u32>,
     /// Delay before a retry: fixed:D, exp:D..D or list:D,D,…
     #[arg(long, value_name = "BACKOFF")]

@@ -12,7 +12,6 @@ use std::fmt::Display;
 
 use logmill_matching::bindings::Binding;
 use logmill_model::internal::TopicRecord;
-use logmill_model::limits::PARKED_RECORDS_MAX;
 use logmill_model::{
     DeathHistory, DeliverySpec, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
     DesiredState, ExchangeRef, HttpGrants, Idempotency, ModuleDescription, ModuleLimits, OnFailure,
@@ -485,10 +484,8 @@ fn check_delivery(delivery: &DeliverySpec, settings: &DeploymentSpec) -> Result<
             "max attempts must be between 1 and {ATTEMPTS_MAX}, got {max_attempts}"
         )));
     }
-    if !(1..=PARKED_RECORDS_MAX).contains(&(*max_parked as usize)) {
-        return Err(rejected(format!(
-            "max parked must be between 1 and {PARKED_RECORDS_MAX}, got {max_parked}"
-        )));
+    if *max_parked == 0 {
+        return Err(rejected("max parked must be at least 1 or `unlimited`, got 0".to_owned()));
     }
     let (unsupported, orders) = match world == World::Queue {
         true => (Order::Partition, "key or none"),

@@ -103,6 +103,3 @@ const _: () = assert!(2 * ENTRY_KEY_BYTES_MAX + STATE_KEY_BYTES_MAX < METADATA_B
 const _: () = assert!(STATE_VALUE_BYTES_MAX <= VALUE_BYTES_MAX);
 const _: () = assert!(BATCH_BYTES_MAX * 2 < COMMIT_BYTES_MAX);
 const _: () = assert!(DEPLOYMENT_NAME_BYTES_MAX + ".corrections".len() <= TOPIC_NAME_BYTES_MAX);
-
-/// Records that a lane may park: a change of all of them must fit one batch.
-pub const PARKED_RECORDS_MAX: usize = 40_000;

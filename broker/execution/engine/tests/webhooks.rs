@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use logmill_engine::clock::Clock;
 use logmill_engine::{
-    BoxError, Engine, HttpClient, HttpError, HttpRequest, HttpResponse, Options, Principal,
-    SecretsKey, Token,
+    BoxError, Budgets, Engine, HttpClient, HttpError, HttpRequest, HttpResponse, Options,
+    Principal, SecretsKey, Token,
 };
 use logmill_log::TaskFuture;
 use logmill_log::faulty::FaultyStorage;
@@ -14,6 +14,7 @@ use logmill_model::{
     Backoff, Counts, DeploymentName, Order, PolicyChange, Record, RecordBatch, RetentionLimit,
     Right, Rights, Secret, StartPosition, TopicName, TopicPolicy,
 };
+use logmill_state::limits::OPEN_RECORD_BYTES;
 use logmill_state::testing::MockClock;
 use logmill_wire::{
     AlterWebhook, Change, CreateWebhook, DeploymentDescription, DeploymentStatus, Mode,
@@ -45,6 +46,9 @@ struct Receiver {
     respond: fn(&str, usize) -> Option<u16>,
     sent: watch::Sender<Vec<Sent>>,
 }
+
+/// The parked records that the memory budget allows a webhook, which may use four fifths of it.
+const PARKED_MAX: u64 = 10_000;
 
 const REFUSED: u16 = 0;
 const RESET: u16 = 1;
@@ -130,6 +134,7 @@ async fn open(
     let options = Options {
         clock,
         create_topics: true,
+        budgets: Budgets::new(|_| PARKED_MAX * OPEN_RECORD_BYTES / 4 * 5),
         secrets_key: Some(Arc::new(SecretsKey::new(&[7; 32]))),
         http_client: Some(Arc::new(Receiver { respond, sent: log })),
         ..options(storage, modules.path())
@@ -315,12 +320,11 @@ async fn poisoned(mock_clock: &MockClock) -> Bench {
 async fn a_webhook_reports_its_limit_of_parked_records() {
     let mock_clock = MockClock::new();
     let bench = poisoned(&mock_clock).await;
-    let limit = bench.described(|found| Some(found.settings.delivery()?.max_parked)).await;
-    bench.produce(&vec![("a", "blocked"); limit as usize]).await;
+    bench.produce(&vec![("a", "blocked"); PARKED_MAX as usize]).await;
     mock_clock.advance(1000);
     let is_at_limit = |why: &String| why.starts_with("parked records are at their limit");
     bench.described(|found| found.lanes[0].waiting.clone().filter(is_at_limit)).await;
-    bench.described(|found| (found.lanes[0].parked == u64::from(limit)).then_some(())).await;
+    bench.described(|found| (found.lanes[0].parked == PARKED_MAX).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -13,7 +13,7 @@ pub mod claims;
 mod clocks;
 mod commits;
 pub mod deployment_store;
-pub(crate) mod driver;
+pub mod driver;
 pub(crate) mod pipeline;
 mod poison;
 mod read;
@@ -39,7 +39,9 @@ use futures_util::FutureExt as _;
 use futures_util::future::select_all;
 use logmill_model::{CommitClass, LaneId, Timestamp};
 use logmill_state::database::Database;
-use logmill_state::delivery::{DeliveryChanges, ExpiryPolicy, InputOffset, LaneDelivery as _};
+use logmill_state::delivery::{
+    DeliveryChanges, ExpiryPolicy, InputOffset, LaneDelivery as _, align_keys,
+};
 use logmill_state::store::LaneState;
 use logmill_wasm::Failure;
 use logmill_wire::LostOffsets;
@@ -178,6 +180,8 @@ impl Lane {
 
     /// Takes the most urgent action. Breaks when the lane must exit.
     async fn step(&mut self) -> ControlFlow<()> {
+        align_keys(&mut self.drivers);
+        self.drivers.iter_mut().for_each(LaneDriver::charge);
         if self.has_next_run() {
             let flow = self.handle_or_finish().await;
             return self.resume(flow).await;
@@ -335,7 +339,8 @@ impl Lane {
         if let Some(why) = self.drivers.describe_limit().or(held) {
             self.home().status.report(Some(why.into()));
         }
-        let timer = self.next_due().into_iter().chain(self.next_check()).min();
+        let room = self.drivers.iter().find_map(LaneDriver::next_room_check);
+        let timer = [self.next_due(), self.next_check(), room].into_iter().flatten().min();
         let arrivals = self.wait_for_arrivals();
         let tables = self.wait_for_tables();
         let mut changes = std::mem::take(&mut self.changes);

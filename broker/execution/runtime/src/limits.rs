@@ -35,6 +35,8 @@ pub(crate) const QUEUE_SWEEP_MS: (u64, u64) = (50, 1000);
 pub const QUEUE_SWEEP_BYTES: usize = 4 << 20;
 /// How long dispatch waits for the next request of a session that has received records and has credit left.
 pub(crate) const QUEUE_DISPATCH_WAIT: Duration = Duration::from_millis(50);
+/// Spans that a queue's lane keeps open for leased records. Beyond that, those of the oldest records are dropped.
+pub(crate) const QUEUE_SPANS_MAX: usize = 16_384;
 /// Requests that wait for a queue's lane.
 pub(crate) const QUEUE_REQUESTS_MAX: usize = 256;
 /// How long a failed record that its route cannot take stays in its queue until it is due again, in milliseconds.

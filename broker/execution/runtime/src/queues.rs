@@ -26,6 +26,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use logmill_model::{DeadLetter, DeadLetterRoute, Header, LaneId, Offset, Record, Timestamp};
 use logmill_state::delivery::{AttemptResult, RecordWrite};
+use logmill_state::internal::Lessee;
 use logmill_wire::{Disposition, LeaseId};
 use ring::hmac;
 use subtle::ConstantTimeEq as _;
@@ -124,12 +125,17 @@ pub struct Receive {
     /// None: the queue's default.
     pub lease_ms: Option<u64>,
     pub mode: ReceiveMode,
-    /// Stored with the lease, for operators.
-    pub worker: Option<String>,
-    /// The ID of the session with which the lease ends, instead of after `lease_ms`. Requires `worker`.
-    pub session: Option<u64>,
+    /// Stored with the lease. If it has a session, the lease ends with that instead of after `lease_ms`.
+    pub lessee: Option<Arc<Lessee>>,
     /// Receives an empty lease if no records are available.
     pub reply: oneshot::Sender<Leased>,
+}
+
+impl Receive {
+    /// The ID of the worker's session, if it has one.
+    pub fn session(&self) -> Option<u64> {
+        self.lessee.as_ref()?.session
+    }
 }
 
 /// Which of the available records a worker gets.
@@ -149,6 +155,7 @@ pub enum ReceiveMode {
 #[derive(Debug, Default)]
 pub struct Leased {
     pub id: u64,
+    pub since: Timestamp,
     pub until: Timestamp,
     pub records: Vec<QueuedRecord>,
 }

@@ -18,6 +18,7 @@ use crate::unacked::UnackedDeliveries;
 use crate::{frame, limits};
 
 /// An unacknowledged delivery. It keeps its session open, also after its consumer is canceled.
+#[derive(Clone)]
 pub(crate) struct Lease {
     pub(crate) session: Arc<QueueSession>,
     pub(crate) id: LeaseId,
@@ -74,7 +75,7 @@ impl ChannelSender {
     pub(crate) fn credit(&self, prefetch: u16, no_ack: bool) -> Credit {
         let both = [prefetch, self.unacked.borrow().prefetch];
         let limit = both.into_iter().filter(|max| *max > 0 && !no_ack).min();
-        Credit { records: limit.map_or(u32::MAX, u32::from), bytes: limits::UNACKED_BYTES_MAX }
+        Credit { records: limit.map_or(u32::MAX, u32::from) }
     }
 
     /// Reserves the memory that these records occupy until they are sent. Also returns their size in bytes.
@@ -205,7 +206,7 @@ impl Consumer {
                     // It keeps only the credit that its own acknowledgments will free.
                     let credit = sender.credit(prefetch, no_ack);
                     let held = u32::try_from(session.unsettled_count()).unwrap_or(u32::MAX);
-                    session.set_credit(Credit { records: credit.records.min(held), ..credit });
+                    session.set_credit(Credit { records: credit.records.min(held) });
                     // This cannot fail, because `sender` keeps the watch channel open.
                     let _ =
                         sender.unacked.subscribe().wait_for(UnackedDeliveries::has_capacity).await;

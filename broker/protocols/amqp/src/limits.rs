@@ -16,8 +16,6 @@ pub(crate) const HEARTBEAT_SECONDS: u16 = 60;
 pub(crate) const LINGER: Duration = Duration::from_secs(3);
 /// Maximum consumers of a connection.
 pub(crate) const CONSUMERS_MAX: usize = 16_384;
-/// Maximum bytes that a consumer has received and not settled.
-pub(crate) const UNACKED_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// Maximum bytes of a connection's incomplete messages: those of three channels at the largest size.
 pub(crate) const INCOMPLETE_BYTES_MAX: usize = 3 * logmill_model::limits::RECORD_BYTES_MAX;
 /// Buffered messages are submitted without waiting for more once they have this many bytes.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use logmill_model::ChunkMap;
 use tokio::time::Instant;
 
 use crate::error::{Code, Result};
@@ -11,7 +12,7 @@ use crate::error::{Code, Result};
 pub(crate) struct UnackedDeliveries<T> {
     last_tag: u64,
     /// The deliveries by tag, each with whether it counts toward `prefetch`, and its deadline.
-    deliveries: BTreeMap<u64, (T, bool, Option<Instant>)>,
+    deliveries: ChunkMap<u64, (T, bool, Option<Instant>)>,
     /// The timeouts of the deliveries that have one, by deadline and tag.
     timeouts: BTreeMap<(Instant, u64), Duration>,
     /// The number of deliveries that count toward `prefetch`.
@@ -20,11 +21,11 @@ pub(crate) struct UnackedDeliveries<T> {
     pub(crate) prefetch: u16,
 }
 
-impl<T> UnackedDeliveries<T> {
+impl<T: Clone> UnackedDeliveries<T> {
     pub(crate) fn new() -> Self {
         Self {
             last_tag: 0,
-            deliveries: BTreeMap::new(),
+            deliveries: ChunkMap::default(),
             timeouts: BTreeMap::new(),
             counted: 0,
             prefetch: 0,
@@ -52,7 +53,7 @@ impl<T> UnackedDeliveries<T> {
 
     /// Gives a new delivery a deadline, which is `timeout` after it was sent.
     pub(crate) fn set_deadline(&mut self, tag: u64, deadline: Instant, timeout: Duration) {
-        if let Some((_, _, own)) = self.deliveries.get_mut(&tag) {
+        if let Some((_, (_, _, own))) = self.deliveries.get_mut(&tag) {
             *own = Some(deadline);
             self.timeouts.insert((deadline, tag), timeout);
         }
@@ -71,23 +72,25 @@ impl<T> UnackedDeliveries<T> {
         self.timeouts.first_key_value().map(|((deadline, _), timeout)| (*deadline, *timeout))
     }
 
-    /// Removes all deliveries, the oldest first.
-    pub(crate) fn take_all(&mut self) -> Vec<T> {
-        self.counted = 0;
-        self.timeouts.clear();
-        std::mem::take(&mut self.deliveries).into_values().map(|(delivery, ..)| delivery).collect()
+    /// Removes the oldest deliveries, at most `max`.
+    pub(crate) fn take_oldest(&mut self, max: usize) -> Vec<T> {
+        std::iter::from_fn(|| self.take(*self.deliveries.first_key()?)).take(max).collect()
+    }
+
+    fn take(&mut self, tag: u64) -> Option<T> {
+        let (delivery, is_counted, deadline) = self.deliveries.remove(&tag)?;
+        self.counted -= usize::from(is_counted);
+        if let Some(deadline) = deadline {
+            self.timeouts.remove(&(deadline, tag));
+        }
+        Some(delivery)
     }
 
     /// Passes the delivery with this tag to `settle`, and with `multiple` all earlier ones before it. Tag 0
     /// with `multiple` means all.
-    pub(crate) fn remove(
-        &mut self,
-        tag: u64,
-        multiple: bool,
-        mut settle: impl FnMut(T),
-    ) -> Result<()> {
+    pub(crate) fn remove(&mut self, tag: u64, multiple: bool, settle: impl FnMut(T)) -> Result<()> {
         let is_all = multiple && tag == 0;
-        if !is_all && !self.deliveries.contains_key(&tag) {
+        if !is_all && self.deliveries.get(&tag).is_none() {
             return Err(Code::PreconditionFailed.error(format!("unknown delivery tag {tag}")));
         }
         let range = if is_all {
@@ -97,15 +100,8 @@ impl<T> UnackedDeliveries<T> {
         } else {
             tag..=tag
         };
-        for (removed, (delivery, is_counted, deadline)) in
-            self.deliveries.extract_if(range, |_, _| true)
-        {
-            self.counted -= usize::from(is_counted);
-            if let Some(deadline) = deadline {
-                self.timeouts.remove(&(deadline, removed));
-            }
-            settle(delivery);
-        }
+        let tags: Vec<u64> = self.deliveries.keys(range).collect();
+        tags.into_iter().filter_map(|tag| self.take(tag)).for_each(settle);
         Ok(())
     }
 }
@@ -159,7 +155,7 @@ mod tests {
         assert_eq!(unacked.next_deadline(), Some(after(5)));
         remove(&mut unacked, 3, false).unwrap();
         assert_eq!(unacked.next_deadline(), Some(after(9)));
-        unacked.take_all();
+        assert_eq!(unacked.take_oldest(9), ['a', 'b']);
         assert_eq!(unacked.next_deadline(), None);
     }
 

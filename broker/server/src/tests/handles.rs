@@ -189,7 +189,7 @@ async fn a_former_owner_does_not_invite_the_retry_of_a_change_that_it_may_have_c
 
 /// Receives with credit for one record.
 async fn receive(session: &QueueSession, wait_ms: u64) -> Result<Polled, Fault> {
-    Box::pin(session.receive(Credit { records: 1, bytes: 1 << 20 }, wait_ms)).await
+    Box::pin(session.receive(Credit { records: 1 }, wait_ms)).await
 }
 
 /// Opens a session on a queue by its name.

@@ -82,7 +82,7 @@ impl QueueSession {
     /// As [`receive`](Self::receive).
     pub async fn receive_one(&self) -> Result<Polled> {
         let records = u32::try_from(self.session.unsettled_count() + 1).unwrap_or(u32::MAX);
-        Box::pin(self.receive(Credit { records, bytes: u64::MAX }, 0)).await
+        Box::pin(self.receive(Credit { records }, 0)).await
     }
 
     /// Sets its credit until the next [receive](Self::receive). Records that arrive while it has free credit do

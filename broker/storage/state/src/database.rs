@@ -42,7 +42,7 @@ use crate::database::directory::Directory;
 use crate::database::panics::RecentPanics;
 use crate::internal::{CatalogRecord, CursorsRecord, SegmentsRecord};
 use crate::keys::Keys;
-use crate::limits::{CATALOG_TRIES_MAX, DEAD_LETTERS_TRIES_MAX, ORPHANS_MAX, READS_MAX};
+use crate::limits::{CATALOG_TRIES_MAX, DEAD_LETTERS_TRIES_MAX, OPEN_CHANGES_MAX, READS_MAX};
 use crate::recovery::RecoveredState;
 use crate::schedule_ids::ScheduleIds;
 use crate::views::Views;
@@ -303,9 +303,9 @@ impl Database {
                     if changes_policies {
                         self.policies.send_replace(());
                     }
-                    // The change may have deleted lanes. It has taken effect even if this fails.
+                    // The change may have deleted or reset lanes. It has taken effect even if this fails.
                     if let Err(error) = self.clear_orphans().await {
-                        tracing::warn!(%error, "failed to discard the parked records of deleted lanes; the next change of the catalog will retry");
+                        tracing::warn!(%error, "failed to discard the parked records of deleted or reset lanes; will retry");
                     }
                     return Ok(());
                 }
@@ -320,12 +320,20 @@ impl Database {
 }
 
 impl Database {
-    /// Deletes parked records of deleted lanes, so that a new lane with the same cursor does not
-    /// find them. Unhandled redriven records become open dead letters again.
+    /// Deletes the orphans that a crash or an error has left.
+    pub(crate) async fn clear_remaining_orphans(&self) -> Result<(), Error> {
+        if self.views.orphans(1).is_empty() {
+            return Ok(());
+        }
+        self.commit_plan(&mut |_| CatalogChange::default()).await
+    }
+
+    /// Deletes the parked and leased records of deleted or reset lanes, so that a new lane with the same cursor
+    /// does not find them. Unhandled redriven records become open dead letters again.
     async fn clear_orphans(&self) -> Result<(), Error> {
         let mut tries = 0;
         loop {
-            let orphans = self.views.orphans(ORPHANS_MAX);
+            let orphans = self.views.orphans(OPEN_CHANGES_MAX);
             if orphans.is_empty() {
                 return Ok(());
             }

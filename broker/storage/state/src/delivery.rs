@@ -6,6 +6,9 @@
 //! [changes](Delivery::commit). While nothing is parked, a successful record costs no hash,
 //! allocation or lookup.
 //!
+//! Only a memory budget limits the parked and leased records, so there may be millions. No step of a running lane
+//! may scan them, and no commit can [hold](Delivery::is_commit_full) them all.
+//!
 //! Pure: no threads, modules, log or clock. Nothing is rolled back: after a rejected commit, the
 //! driver drops the `Delivery` and [loads](Delivery::load) the durable state.
 
@@ -28,11 +31,11 @@ use logmill_model::{
     Backoff, DeliverySpec, FailureAction, FailureReason, Offset, OnFailure, Order, Timestamp,
 };
 
-use crate::internal::{CursorRecord, ParkedRecord, Requeued};
-use crate::limits::PARKED_BYTES_MAX;
-use crate::views::cursors::LaneCursor;
+use crate::internal::{CursorRecord, LeasePart, ParkedRecord, Requeued};
+use crate::limits::{OPEN_RECORD_BYTES, PROBE_CANDIDATES_MAX};
+use crate::views::cursors::{LaneCursor, first_in_source};
 use attempt::postponed;
-use leases::Leases;
+use leases::LeaseQueue;
 use parked::ParkedQueue;
 
 pub use attempt::{AttemptResult, Settlement};
@@ -40,7 +43,7 @@ pub use changes::DeliveryChanges;
 pub use dead_letter::{DeadLetterOrigin, FailedRecord, RecordWrite};
 pub use expiry::ExpiryPolicy;
 pub use key_runs::NextOfKey;
-pub use lane::{InputOffset, LaneDelivery};
+pub use lane::{InputOffset, LaneDelivery, align_keys};
 pub use parked::ordering_key;
 pub use redrive::{RedriveCandidate, RedriveOutcome};
 
@@ -53,24 +56,8 @@ pub struct DeliveryPolicy {
     /// For the jitter of the backoff.
     pub seed: u64,
     pub order: Order,
-    pub limits: ParkedLimits,
-}
-
-/// Limits on parked records, beyond which new records wait.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct ParkedLimits {
-    pub records: u64,
-    pub bytes: u64,
-}
-
-impl ParkedLimits {
-    /// Whether new records may be handled while records of this number and size are parked or leased.
-    fn has_room(self, order: Order, (records, bytes): (u64, u64)) -> bool {
-        match order {
-            Order::Partition => records == 0,
-            Order::Key | Order::None => records < self.records && bytes < self.bytes,
-        }
-    }
+    /// The number of parked and leased records from which new records wait.
+    pub max_parked: u32,
 }
 
 /// The metadata needed to park a record.
@@ -78,8 +65,6 @@ impl ParkedLimits {
 pub struct RecordInfo {
     /// A hash of the record's key, never 0. Unique for a record without a key.
     pub key: u64,
-    /// Its size in a batch.
-    pub bytes: u32,
 }
 
 /// Whether a new record may be handled now.
@@ -99,23 +84,27 @@ pub struct Delivery {
     /// As of the last [`commit`](Self::commit), whether that is durable yet or not.
     committed: CursorRecord,
     parked: ParkedQueue,
-    leases: Leases,
+    leases: LeaseQueue,
+    /// How many parked and leased records the memory budget allows.
+    capacity: u64,
     /// How many leases the next commit grants.
     granted: u64,
     /// The keys that the next commit writes or deletes.
     changed: BTreeSet<Change>,
+    /// How many records those keys had or have, at most.
+    changed_records: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Change {
     Parked(Offset),
-    Lease(u64),
+    Lease(LeasePart),
 }
 
 /// A placeholder for use while the real value is moved out.
 impl Default for Delivery {
     fn default() -> Self {
-        Self::load(DeliveryPolicy::default(), &LaneCursor::new(0, Offset::ZERO), Timestamp::ZERO)
+        Self::stopped(DeliveryPolicy::default(), &LaneCursor::new(0, Offset::ZERO))
     }
 }
 
@@ -126,10 +115,7 @@ impl DeliveryPolicy {
             OnFailure::Drop => FailureAction::Drop,
             OnFailure::DeadLetter { .. } | OnFailure::Route { .. } => FailureAction::DeadLetter,
         };
-        // Without ordering, only records awaiting a retry are parked.
-        let bytes = if order == Order::None { u64::MAX } else { PARKED_BYTES_MAX };
-        let limits = ParkedLimits { records: max_parked.into(), bytes };
-        Self { max_attempts, on_failure, backoff: backoff.clone(), seed, order, limits }
+        Self { max_attempts, on_failure, backoff: backoff.clone(), seed, order, max_parked }
     }
 
     /// Whether a record is dropped instead of dead-lettered.
@@ -142,30 +128,53 @@ impl Delivery {
     /// Resumes from the state in `_cursors`. A failure time after `now`, caused by a wrong clock,
     /// is clamped to `now`.
     pub fn load(policy: DeliveryPolicy, durable: &LaneCursor, now: Timestamp) -> Self {
-        let parked = ParkedQueue::new(policy.order);
-        let leases = Leases::new(&durable.leases);
-        let cursor = durable.record.clone();
-        let committed = durable.record.clone();
-        let (granted, changed) = Default::default();
-        let mut loaded = Self { policy, cursor, committed, parked, leases, granted, changed };
-        for leased in durable.leased() {
-            loaded.parked.begin_lease(leased.offset, &leased.record);
-        }
-        for (offset, record) in durable.parked_records.iter() {
-            let mut record = record.clone();
-            if let Some(failed) = &mut record.failed {
-                let ahead_ms = now.ms_until(failed.last_failed_ts);
-                failed.retry_at = failed.retry_at.minus_ms(ahead_ms);
-            }
-            loaded.parked.insert(*offset, record);
-        }
+        let mut loaded = Self::stopped(policy, durable);
+        loaded.parked.build_index(&durable.leases, now);
+        loaded.leases.build_index();
         loaded
+    }
+
+    /// Like [`load`](Self::load), in constant time, to redrive or skip records of a lane that does not run. The
+    /// result does not know which records are due, blocked or expired.
+    pub fn stopped(policy: DeliveryPolicy, durable: &LaneCursor) -> Self {
+        Self {
+            parked: ParkedQueue::new(policy.order, durable.parked_records.clone()),
+            leases: LeaseQueue::new(durable.leases.clone()),
+            policy,
+            cursor: durable.record.clone(),
+            committed: durable.record.clone(),
+            capacity: u64::MAX,
+            granted: 0,
+            changed: BTreeSet::new(),
+            changed_records: 0,
+        }
+    }
+
+    /// The memory to charge for the parked and leased records, in bytes.
+    pub fn memory_bytes(&self) -> u64 {
+        (self.open_records() + self.leases.lessee_count() as u64) * OPEN_RECORD_BYTES
+    }
+
+    /// Sets by how many bytes its [memory](Self::memory_bytes) may grow from now on. One record is always
+    /// allowed, so that a lane whose records succeed never waits.
+    pub fn set_room(&mut self, bytes: u64) {
+        self.capacity = (self.open_records() + bytes / OPEN_RECORD_BYTES).max(1);
+    }
+
+    /// Whether the memory budget allows no further parked or leased record.
+    pub fn is_at_capacity(&self) -> bool {
+        self.open_records() >= self.capacity
+    }
+
+    /// Whether a record may be parked out of turn.
+    fn may_park(&self) -> bool {
+        self.open_records() < self.policy.max_parked.into() && !self.is_at_capacity()
     }
 
     /// Whether a record from `next` on may be handled now. Calls `info` only while records are parked or leased.
     #[inline]
     pub fn admit(&mut self, offset: Offset, info: impl FnOnce() -> RecordInfo) -> Admission {
-        if self.parked.is_empty() {
+        if self.open_records() == 0 {
             return Admission::Now;
         }
         let info = info();
@@ -184,7 +193,7 @@ impl Delivery {
         now: Timestamp,
         due: Timestamp,
     ) -> bool {
-        if !self.parked.has_room_for(info.bytes, self.policy.limits) {
+        if !self.may_park() {
             return false;
         }
         self.skip_to(offset);
@@ -268,7 +277,7 @@ impl Delivery {
 
     /// The first due records by offset, however long each has been due, and then those that were
     /// [moved to the back](Self::move_to_back). At most one of each key.
-    pub fn oldest_due_records(&self, now: Timestamp, max: usize) -> VecDeque<Offset> {
+    pub fn oldest_due_records(&mut self, now: Timestamp, max: usize) -> VecDeque<Offset> {
         self.parked.oldest_due_records(now, max)
     }
 
@@ -290,10 +299,11 @@ impl Delivery {
         requeued.is_some_and(|requeued| self.cursor.next < requeued.end)
     }
 
-    /// Of the due records that are first for their keys, the one that was tried least recently. One that
+    /// Of the longest due records that are first for their keys, the one that was tried least recently. One that
     /// was never tried comes before all others.
     pub fn least_recently_tried(&self, now: Timestamp) -> Option<Offset> {
-        self.parked.first_due(now).min_by_key(|offset| (self.tried_ts(*offset), *offset))
+        let due = self.parked.first_due(now).take(PROBE_CANDIDATES_MAX);
+        due.min_by_key(|offset| (self.tried_ts(*offset), *offset))
     }
 
     /// When a parked record's last attempt failed; `None` if it had none.
@@ -331,10 +341,7 @@ impl Delivery {
 
     /// The first offset of the source that is still to be read. Redriven records are read elsewhere.
     pub fn low_watermark(&self) -> Offset {
-        let mut parked = self.parked.range(Offset::ZERO..self.cursor.next);
-        let first = parked.find(|(_, record)| record.place.is_none()).map(|(offset, _)| offset);
-        let leased = self.leases.records().filter(|(_, leased)| leased.record.place.is_none());
-        leased.map(|(_, leased)| leased.offset).chain(first).min().unwrap_or(self.cursor.next)
+        first_in_source(&self.parked, &self.leases).unwrap_or(self.cursor.next)
     }
 
     /// The first offset at or after `from` that has no outcome.
@@ -343,7 +350,8 @@ impl Delivery {
             return from;
         }
         let parked = self.parked.range(from..self.cursor.next).next().map(|(offset, _)| offset);
-        parked.into_iter().chain(self.leases.first_from(from)).min().unwrap_or(self.cursor.next)
+        let leased = self.leases.range(from..).next().map(|(offset, _)| offset);
+        parked.into_iter().chain(leased).min().unwrap_or(self.cursor.next)
     }
 
     pub fn cursor(&self) -> &CursorRecord {
@@ -352,7 +360,7 @@ impl Delivery {
 
     /// How many records are parked or leased.
     pub fn open_records(&self) -> u64 {
-        self.parked.len()
+        (self.parked.len() + self.leases.len()) as u64
     }
 
     /// Whether new records may be handled.
@@ -366,20 +374,20 @@ impl Delivery {
     }
 
     fn park(&mut self, offset: Offset, record: ParkedRecord) {
-        self.changed.insert(Change::Parked(offset));
+        self.changed_records += usize::from(self.changed.insert(Change::Parked(offset)));
         self.parked.insert(offset, record);
     }
 
     fn unpark(&mut self, offset: Offset) -> Option<ParkedRecord> {
         let record = self.parked.remove(offset)?;
-        self.changed.insert(Change::Parked(offset));
+        self.changed_records += usize::from(self.changed.insert(Change::Parked(offset)));
         Some(record)
     }
 }
 
 impl From<RecordInfo> for ParkedRecord {
-    fn from(RecordInfo { key, bytes }: RecordInfo) -> Self {
-        Self::new(key, bytes)
+    fn from(RecordInfo { key }: RecordInfo) -> Self {
+        Self::new(key)
     }
 }
 

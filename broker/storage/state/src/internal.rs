@@ -17,7 +17,7 @@
 //! | 9 | [`ProducerRecord`] | `_producers` | `producer/ID` |
 //! | 10 | [`SequencesRecord`] | `_producers` | `sequences/ID/TOPIC ID/PARTITION` |
 //! | 11 | [`CheckpointRecord`] | `_producers` | `checkpoint` |
-//! | 12 | [`ParkedRecord`] | `_cursors` | as of a cursor, and the offset u64 |
+//! | 12 | [`ParkedRecord`] | `_cursors` | as of a cursor, its `resets` u32, and the offset u64 |
 //! | 13 | [`TimeRecord`] | `_segments` | `time/CSN` |
 //! | 14 | [`SplitRecord`] | `_segments` | `split` |
 //! | 20 | [`KeyPage`] | `_claims`, `_keys` | none |
@@ -31,7 +31,7 @@
 //! | 28 | [`TokenRecord`] | `_tokens` | `token/NAME` |
 //! | 29 | [`RepairRecord`] | `_replays` | `repair/ID` |
 //! | 30 | [`REPAIR_PAGE`] | `_repairs` | empty in the last record of a page, and otherwise none |
-//! | 32 | [`Lease`] | `_cursors` | as of a cursor, the lease's id u64, and a zero |
+//! | 32 | [`LeasePart`] | `_cursors` | as of a parked record at its start, and the lease's id u64 |
 //! | 33 | [`ReaderRecord`] | `_groups` | `reader/TOPIC ID/GROUP` |
 //! | 34 | [`GenerationRecord`] | `_groups` | `generation/GROUP` |
 //! | 35 | [`MemberRecord`] | `_groups` | `member/LENGTH OF ID/ID/GROUP` |
@@ -76,8 +76,8 @@ pub use audit::AuditRecord;
 pub use copies::{CopyPlan, CopyRun, DeferredBatch, Originals};
 pub use cursor::{
     Arrival, CursorRecord, CursorsRecord, EndedLeases, FailedAttempts, HistoryStart, Lease,
-    LeasedRecord, Lessee, ParkedRecord, Pass, RecordPosition, Requeued, StreamProgress,
-    WatermarkAdvance,
+    LeasePart, LeasedRecord, Lessee, OpenSet, ParkedRecord, Pass, RecordPosition, Requeued,
+    StreamProgress, WatermarkAdvance,
 };
 pub use dead_letters::{DeadLetterMarks, DeadLettersRecord};
 pub use decisions::{

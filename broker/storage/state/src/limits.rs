@@ -13,15 +13,18 @@ pub const MODULES_BYTES_MAX: usize = BATCH_BYTES_MAX;
 /// Attempts at a catalog change that conflicts with concurrent changes.
 pub const CATALOG_TRIES_MAX: usize = 16;
 
-/// Bytes of records that a lane may park under `order = key`. The records stay in the log; this limits how
-/// much has to be read again.
-pub const PARKED_BYTES_MAX: u64 = 64 << 20;
+/// The memory that a parked or leased record is charged to the budget, in bytes. It covers the lane, the view and
+/// a gateway. Failed attempts are included, so settling a record never needs more.
+pub const OPEN_RECORD_BYTES: u64 = 400;
+
+/// Parked and leased records from which a commit takes no further changes of them. Each has up to 300 bytes.
+pub const OPEN_CHANGES_MAX: usize = 8192;
+
+/// The due records among which a probe of a failing host is chosen.
+pub(crate) const PROBE_CANDIDATES_MAX: usize = 10_000;
 
 /// Backward resets of a lane that its cursor tells apart, at least 2. Each adds up to 80 bytes to every commit.
 pub(crate) const PASSES_MAX: usize = 4;
-
-/// Parked records of deleted lanes that one commit deletes.
-pub(crate) const ORPHANS_MAX: usize = 1000;
 
 /// Bytes of completed HTTP requests that a deployment keeps for traces and replays.
 pub(crate) const SENT_REQUESTS_BYTES: u64 = 64 << 20;
@@ -55,6 +58,9 @@ pub(crate) const SCHEDULE_KEY_MS: u64 = 600_000;
 
 /// How much the log grows from one snapshot of the internal topics to the next, in bytes.
 pub(crate) const SNAPSHOT_LOG_BYTES: u64 = 64 * 1024 * 1024;
+
+/// Minimum log growth per byte of snapshot.
+pub(crate) const SNAPSHOT_PART: u64 = 4;
 
 /// How often the engine checks whether a snapshot is due.
 pub(crate) const SNAPSHOT_EVERY: Duration = Duration::from_secs(10);

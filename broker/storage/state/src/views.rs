@@ -28,7 +28,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use logmill_log::Log;
 use logmill_model::{
-    Csn, DeploymentId, LaneId, Offset, PartitionId, Record, Timestamp, TransactionIndex,
+    Csn, DeploymentId, LaneId, Offset, PartitionId, Record, RecordBatch, Timestamp,
+    TransactionIndex,
 };
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
@@ -36,7 +37,7 @@ use tokio::sync::watch;
 use crate::internal::{CursorsRecord, RecordPosition, TransactionsRecord};
 use crate::{Error, Rejection};
 use catalog::CatalogCopy;
-use cursors::LaneCursor;
+use cursors::{Cursors, LaneCursor};
 use dead_letters::DeadLetterIndex;
 use groups::Groups;
 use replays::Replays;
@@ -183,14 +184,12 @@ impl Views {
         self.views.cursors.read().by_lane.get(&lane).cloned()
     }
 
-    /// The cursors of the lanes that have parked or leased records.
-    pub(crate) fn unsettled_cursors(&self) -> Vec<LaneCursor> {
-        let cursors = self.views.cursors.read();
-        let all = cursors.by_lane.values();
-        all.filter(|cursor| cursor.parked() > 0 || !cursor.leases.is_empty()).cloned().collect()
+    /// A copy of the cursors of all lanes.
+    pub(crate) fn cursors(&self) -> Arc<ViewCopy<Cursors>> {
+        self.views.cursors.snapshot()
     }
 
-    /// Up to `max` tombstones for the parked records and leases of deleted lanes, each with the
+    /// Up to `max` tombstones for the parked records and leases of deleted or reset lanes, each with the
     /// redriven dead letters that it covers.
     pub(crate) fn orphans(&self, max: usize) -> Vec<(CursorsRecord, Vec<RecordPosition>)> {
         self.views.cursors.read().orphans().take(max).collect()
@@ -198,8 +197,8 @@ impl Views {
 
     /// The newest records of each topic in the snapshot, and the offset up to which they are
     /// complete.
-    pub fn newest(&self) -> Vec<(PartitionId, Offset, Vec<Record>)> {
-        self.views.newest()
+    pub fn newest(&self) -> Result<Vec<(PartitionId, Offset, Vec<RecordBatch>)>, Error> {
+        Ok(self.views.newest()?)
     }
 
     /// Records that delete obsolete keys, by topic.

@@ -93,8 +93,8 @@ scalars! {
     TopicText => String, TEXT, "a topic name", checked::<TopicName>;
     PointerText => String, TEXT, "a JSON pointer such as /id", checked::<Pointer>;
     Partitions => u32, INTEGER, "a number of partitions", |text| number(text, 1, limits::PARTITIONS_MAX);
-    Attempts => u32, INTEGER, "a whole number, or unlimited",
-        values::parse_attempts, |attempts| DeliverySpec::format_attempts(*attempts);
+    Count => u32, INTEGER, "a whole number, or unlimited",
+        values::parse_count, |count| DeliverySpec::format_attempts(*count);
     Millis => u64, TEXT, "a duration such as 30s", parse_ms, |ms| format_duration(*ms);
     Size => u64, INTEGER, "a size such as 64MiB", parse_bytes, |bytes| format_size(*bytes);
     ByteRate => NonZeroU64, INTEGER, "a positive size such as 10MiB",

@@ -13,7 +13,7 @@ use logmill_model::{
 
 use super::form::{self, Form, Located, or, table};
 use super::scalars::{
-    Attempts, Binary, ByteRate, Command, ConfigValue, Idle, Millis, ModuleSecret, Partitions,
+    Binary, ByteRate, Command, ConfigValue, Count, Idle, Millis, ModuleSecret, Partitions,
     PointerText, ProjectText, Size, SizeLimit, SubscriptionArn, TimeLimit, TopicText, WebhookKey,
     WebhookOrder, WebhookSecret, Window,
 };
@@ -157,7 +157,7 @@ table! {
         /// The duration of a lease, `"1s"` to `"12h"`. Default: `"30s"`.
         "lease" lease_ms: Option<u64> as Option<Millis> = None;
         /// The number of failed attempts before a record is dead-lettered, or `"unlimited"`. Default: `5`.
-        "max_attempts" max_attempts: Option<u32> as Option<Attempts> = None;
+        "max_attempts" max_attempts: Option<u32> as Option<Count> = None;
         /// The delay before a retry, such as `"fixed:1s"` or `"list:1s,10s,1m"`. Default: `"exp:100ms..30s"`.
         "backoff" backoff: Option<Backoff> = None;
         /// With `"key"`, only one record of each key is leased at a time, in order. Default: `"none"`.
@@ -425,8 +425,9 @@ table! {
         /// Whether a record that awaits a retry blocks its `"partition"` or only its `"key"`. Consumers only.
         /// Default: `"partition"`, and `"key"` for a stream module.
         "order" order: Option<Order> = None;
-        /// The maximum number of parked records per partition with `order = "key"`. Consumers only. Default: `10000`.
-        "max_parked" max_parked: Option<u32> = None;
+        /// The maximum number of parked records per partition with `order = "key"`. Consumers only.
+        /// Default: `"unlimited"`.
+        "max_parked" max_parked: Option<u32> as Option<Count> = None;
         /// The dead-letter topic. It is created if it is missing. Consumers only. Default: `"NAME.dlq"`.
         "dlq" dlq: Option<TopicName> = None;
         /// Skips records whose idempotency key was already handled. The key is in `"header:NAME"`, `"key"` or

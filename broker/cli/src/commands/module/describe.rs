@@ -140,8 +140,10 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     all.extend(deployment.owner.as_ref().map(|owner| ("owner", owner.to_string())));
     if let Some(delivery) = settings.delivery() {
         let order = match delivery.order {
-            Order::Partition | Order::None => delivery.order.to_string(),
-            Order::Key => format!("key, at most {} parked", delivery.max_parked),
+            Order::Key if delivery.max_parked != DeliverySpec::UNLIMITED_PARKED => {
+                format!("key, at most {} parked", delivery.max_parked)
+            }
+            order => order.to_string(),
         };
         all.extend([
             ("max-attempts", DeliverySpec::format_attempts(delivery.max_attempts)),

@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
-use crate::limits::PARKED_RECORDS_MAX;
 use crate::{
     DeliverySpec, OnFailure, Order, RecordSelection, StartPosition, Timestamp, format_duration,
     named_enum,
@@ -78,7 +77,6 @@ impl QueueSpec {
             delivery: DeliverySpec {
                 from: StartPosition::Earliest,
                 order: Order::None,
-                max_parked: PARKED_RECORDS_MAX as u32,
                 ..delivery
             },
             lease_ms: 30_000,

@@ -108,7 +108,8 @@ pub struct DeliverySpec {
     pub backoff: Backoff,
     /// Which records are blocked by a record awaiting retry.
     pub order: Order,
-    /// Maximum number of parked records per lane under [`Order::Key`], at least 1.
+    /// Maximum number of parked records per lane under [`Order::Key`], at least 1, or
+    /// [`UNLIMITED_PARKED`](Self::UNLIMITED_PARKED).
     pub max_parked: u32,
     /// What happens to a failed record.
     #[serde(flatten)]
@@ -116,8 +117,8 @@ pub struct DeliverySpec {
 }
 
 impl DeliverySpec {
-    /// The default of [`max_parked`](Self::max_parked).
-    pub const MAX_PARKED: u32 = 10_000;
+    /// The default of [`max_parked`](Self::max_parked), `unlimited`: only the broker's memory budget applies.
+    pub const UNLIMITED_PARKED: u32 = u32::MAX;
     /// The highest [`max_attempts`](Self::max_attempts), other than `unlimited`.
     pub const ATTEMPTS_MAX: u32 = 10_000;
     /// The value of [`max_attempts`](Self::max_attempts) for `unlimited`.
@@ -138,7 +139,7 @@ impl DeliverySpec {
             max_attempts: 5,
             backoff: Backoff::default(),
             order: Order::default(),
-            max_parked: Self::MAX_PARKED,
+            max_parked: Self::UNLIMITED_PARKED,
             on_failure: OnFailure::DeadLetter { dlq },
         }
     }

@@ -6,9 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::{
-    BatchBuilder, DeadLetter, DeploymentName, HttpOutput, LaneId, Offset, PartitionId,
-};
+use logmill_model::{DeadLetter, DeploymentName, HttpOutput, LaneId, Offset, PartitionId};
+use logmill_runtime::lanes::driver::DeliveryAccount;
 use logmill_runtime::lanes::redrive::{Redrive, redrive};
 use logmill_state::corrupt::without_location;
 use logmill_state::delivery::{Delivery, DeliveryPolicy, RedriveCandidate, RedriveOutcome};
@@ -30,15 +29,13 @@ const UNCERTAIN: &str = "its record or timer may have been processed again after
 struct RedriveInfo {
     provenance: DeadLetter,
     key: u64,
-    bytes: u32,
 }
 
 impl From<DeadLetterEntry> for RedriveInfo {
     fn from(dead_letter: DeadLetterEntry) -> Self {
         let DeadLetterEntry { record, provenance, .. } = dead_letter;
-        let bytes = u32::try_from(BatchBuilder::encoded_bytes(&record)).unwrap_or(u32::MAX);
         let key = key_hash(record.key.as_deref(), provenance.source.offset);
-        Self { provenance, key, bytes }
+        Self { provenance, key }
     }
 }
 
@@ -117,7 +114,7 @@ impl DeadLetters {
         force: bool,
     ) -> Result<(LaneId, RedriveCandidate), Skip> {
         let position = dlq.position(offset);
-        let RedriveInfo { provenance, key, bytes } = match found {
+        let RedriveInfo { provenance, key } = match found {
             Lookup::Letter(dead_letter) => dead_letter,
             Lookup::Unreadable(why) => return Err(Skip::Reason(without_location(&why))),
             Lookup::Other => return Err(Skip::Reason(NOT_A_DEAD_LETTER.to_owned())),
@@ -129,7 +126,7 @@ impl DeadLetters {
         let lane = self.lane_of(dlq, &provenance)?;
         let since = provenance.superseded_since(force);
         let is_edited = provenance.edited_from.is_some();
-        Ok((lane, RedriveCandidate { source, position, since, is_edited, key, bytes }))
+        Ok((lane, RedriveCandidate { source, position, since, is_edited, key }))
     }
 
     /// Whether a redrive would purge a dead letter as superseded.
@@ -226,7 +223,7 @@ impl DeadLetters {
     fn load_delivery(&self, dlq: &Dlq, lane: LaneId) -> Option<Delivery> {
         let cursor = self.db.views.cursor(lane)?;
         let policy = DeliveryPolicy::new(&dlq.delivery, 0);
-        Some(Delivery::load(policy, &cursor, self.db.clock.now()))
+        Some(Delivery::stopped(policy, &cursor))
     }
 
     async fn try_redrive_lane(
@@ -249,6 +246,8 @@ impl DeadLetters {
             return Ok(reply.await.ok().transpose()?);
         }
         let Some(mut delivery) = self.load_delivery(dlq, lane) else { return Ok(None) };
+        let mut account = DeliveryAccount::new(&self.db, &dlq.name);
+        account.charge(&mut delivery);
         Ok(redrive(&self.db, lane, &mut delivery, candidates).await.map(Some)?)
     }
 }

@@ -107,7 +107,7 @@ impl Reports {
             let is_recent = |time: &Timestamp| time.ms_until(now) < QUEUE_REMOVAL_REPORTED_MS;
             let status = partition_status(running.as_deref(), lane, timers);
             let lag = self.db.lag(lane, &cursor);
-            let in_flight = status.in_flight + cursor.leased().count() as u64;
+            let in_flight = status.in_flight + cursor.leases.len() as u64;
             // A loss has priority over the condition that a partition inherits from its lane.
             let reported = status.waiting.as_ref().filter(|_| lost.is_none() || status.is_corrupt);
             let waiting = reported.map(format).or_else(|| match (lost, cursor.first_failed()) {

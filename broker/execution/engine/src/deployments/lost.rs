@@ -3,10 +3,10 @@
 use itertools::Itertools as _;
 use logmill_catalog::Catalog;
 use logmill_catalog::settings::require_complete_reset;
-use logmill_model::limits::PARKED_RECORDS_MAX;
-use logmill_model::{DeploymentName, PartitionId};
+use logmill_model::{DeploymentName, LaneId, PartitionId};
 use logmill_state::database::CatalogChange;
 use logmill_state::delivery::Delivery;
+use logmill_state::limits::OPEN_CHANGES_MAX;
 use logmill_wire::{LostOffsets, SkippedLane};
 
 use crate::deployments::reset::Cursors;
@@ -28,17 +28,20 @@ impl Cursors {
         .await
     }
 
-    /// Moves all lost lanes, as many in one commit as fit.
+    /// Moves all lost lanes, as many in one commit as fit. The parked records of one may take several.
     async fn skip_all(&self, name: &DeploymentName) -> Result<Vec<SkippedLane>, Error> {
         require_complete_reset(&self.db.views.catalog(), name)?;
-        let mut all = Vec::<SkippedLane>::new();
+        let mut all = Vec::<(LaneId, SkippedLane)>::new();
         loop {
             let skipped = self.db.change_catalog(|catalog| self.plan_skip(name, catalog)).await?;
             if skipped.is_empty() {
+                let all = all.into_iter().unique_by(|(id, lane)| {
+                    (*id, lane.topic.clone(), lane.partition, lane.lost.to)
+                });
                 // Each lane of a stream module has its own position in a table.
                 let key =
                     |lane: &SkippedLane| (lane.topic.clone(), lane.partition, lane.lost.from.0);
-                return Ok(all.into_iter().unique_by(key).collect());
+                return Ok(all.map(|(_, lane)| lane).unique_by(key).collect());
             }
             all.extend(skipped);
         }
@@ -48,7 +51,7 @@ impl Cursors {
         &self,
         name: &DeploymentName,
         catalog: &Catalog,
-    ) -> Result<(CatalogChange, Vec<SkippedLane>), Error> {
+    ) -> Result<(CatalogChange, Vec<(LaneId, SkippedLane)>), Error> {
         let unknown = || Error::Catalog(CatalogError::UnknownDeployment(name.clone()));
         let record = catalog.deployment(name).ok_or_else(unknown)?;
         let mut change = CatalogChange::default();
@@ -73,14 +76,13 @@ impl Cursors {
                 (changes, lost)
             };
             positions += cursor.record.stream.as_ref().map_or(0, |progress| progress.tables.len());
-            if change.cursors.len() + cursor.parked_records.len() + positions > PARKED_RECORDS_MAX
-                && !skipped.is_empty()
-            {
+            if change.cursors.len() + positions > OPEN_CHANGES_MAX && !skipped.is_empty() {
                 break;
             }
             change.cursors.extend(changes.records(lane));
             change.preconditions.push(changes.precondition(lane));
-            skipped.extend(lost.into_iter().filter_map(|lost| describe_loss(catalog, lost)));
+            let described = lost.into_iter().filter_map(|lost| describe_loss(catalog, lost));
+            skipped.extend(described.map(|loss| (lane, loss)));
         }
         Ok((change, skipped))
     }

@@ -4,6 +4,7 @@ pub(crate) mod session;
 pub(crate) mod state;
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,8 +12,8 @@ use logmill_catalog::limits::LEASE_MS_RANGE;
 use logmill_catalog::planner::declarations::{require_connection, require_queue};
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentSpec, LaneId, RecordBatch, Right, StartPosition, Timestamp,
-    TopicName, World, as_ms,
+    Backoff, DeploymentName, DeploymentSpec, LaneId, Offset, RecordBatch, Right, StartPosition,
+    Timestamp, TopicName, World, as_ms,
 };
 use logmill_runtime::limits::QUEUE_SWEEP_BYTES;
 use logmill_runtime::queues::{
@@ -22,6 +23,7 @@ use logmill_runtime::queues::{
 use logmill_runtime::rules::wait::FormatReason;
 use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
+use logmill_state::internal::{Lease, LeasedRecord, Lessee};
 use logmill_state::views::cursors::LaneCursor;
 use logmill_wire::ops::{
     LeaseFilter, PendingLease, PendingPage, QueuePending, QueueRelease, ReleasedLeases,
@@ -94,7 +96,7 @@ impl Queues {
     }
 
     fn to_polled(&self, queue: &Queue, lane: LaneId, leased: Leased) -> Polled {
-        let Leased { id, until, records } = leased;
+        let Leased { id, until, records, .. } = leased;
         let records =
             records.into_iter().map(|record| (queue.lease_id(lane, id, &record), record)).collect();
         let topic = self.db.views.catalog().display_topic(lane.source.topic);
@@ -300,6 +302,9 @@ impl Queues {
     ) -> Result<Option<Polled>, Error> {
         let max =
             if session.is_some() { QUEUE_SESSION_RECORDS_MAX } else { QueuePoll::RECORDS_MAX };
+        let lessee = poll.worker.clone();
+        let lessee =
+            lessee.map(|worker| Arc::new(Lessee { session: session.map(Session::id), worker }));
         loop {
             if self.supervisor.stopping.is_canceled() {
                 return Ok(None);
@@ -333,13 +338,12 @@ impl Queues {
                     bytes_max: poll.bytes_max.min(QueuePoll::BYTES_MAX) as usize,
                     lease_ms: poll.lease_ms,
                     mode: if poll.key_runs { ReceiveMode::KeyRuns } else { ReceiveMode::Default },
-                    worker: poll.worker.clone(),
-                    session: session.map(Session::id),
+                    lessee: lessee.clone(),
                     reply,
                 };
                 let mut pending = PendingReceive { replied, release_to: session.map(|_| requests) };
                 // With several lanes, a wait at one would miss the records of the others.
-                let request = match receive.session {
+                let request = match receive.session() {
                     Some(session) if queue.lanes.len() == 1 && Instant::now() < until => {
                         QueueRequest::Wait { session, wanted: receive, until }
                     }
@@ -393,35 +397,41 @@ struct LaneLeases {
 }
 
 impl LaneLeases {
-    /// The matching records by offset, each with the number of its lease.
-    fn matching(&self, only: &LeaseFilter, now: Timestamp) -> Vec<(u64, PendingLease)> {
-        let mut found = Vec::new();
-        for (number, lease) in self.cursor.leases.iter() {
-            for leased in &lease.0 {
-                let worker = leased.lessee.as_ref().map(|lessee| &lessee.worker);
-                let age_ms = leased.lessee.as_ref().map(|lessee| lessee.since.ms_until(now));
-                if only.worker.as_ref().is_some_and(|wanted| Some(wanted) != worker)
-                    || only.offset.is_some_and(|wanted| wanted != leased.offset)
-                    || only.min_age_ms.zip(age_ms).is_some_and(|(min, age)| age < min)
-                {
-                    continue;
-                }
-                let failed = leased.record.failed.as_ref().map_or(0, |failed| failed.attempts);
-                let pending = PendingLease {
-                    topic: self.topic.clone(),
-                    partition: self.id.source.index,
-                    offset: leased.offset,
-                    worker: worker.cloned(),
-                    age_ms,
-                    attempt: failed.saturating_add(1),
-                    until_ts: leased.until,
-                };
-                found.push((*number, pending));
-            }
-        }
-        found.sort_unstable_by_key(|(_, pending)| pending.offset);
-        found
+    /// The matching records after an offset, in order.
+    fn matching<'a>(
+        &'a self,
+        only: &'a LeaseFilter,
+        after: Option<Offset>,
+        now: Timestamp,
+    ) -> impl Iterator<Item = (Offset, &'a LeasedRecord)> {
+        let from = only.offset.max(after.map(Offset::next)).unwrap_or_default();
+        let to = only.offset.map_or(Bound::Unbounded, Bound::Included);
+        self.cursor.leases.range((Bound::Included(from), to)).filter(move |(_, leased)| {
+            let lease = &leased.lease;
+            only.worker.as_ref().is_none_or(|wanted| Some(wanted) == worker_of(lease))
+                && only.min_age_ms.zip(age_ms(lease, now)).is_none_or(|(min, age)| age >= min)
+        })
     }
+
+    fn describe(&self, offset: Offset, leased: &LeasedRecord, now: Timestamp) -> PendingLease {
+        PendingLease {
+            topic: self.topic.clone(),
+            partition: self.id.source.index,
+            offset,
+            worker: worker_of(&leased.lease).cloned(),
+            age_ms: age_ms(&leased.lease, now),
+            attempt: leased.record.next_attempt(),
+            until_ts: leased.lease.until,
+        }
+    }
+}
+
+fn worker_of(lease: &Lease) -> Option<&String> {
+    lease.lessee.as_ref().map(|lessee| &lessee.worker)
+}
+
+fn age_ms(lease: &Lease, now: Timestamp) -> Option<u64> {
+    lease.lessee.as_ref().map(|_| lease.since.ms_until(now))
 }
 
 impl Queues {
@@ -446,12 +456,11 @@ impl Queues {
                 let at = (lane.topic.as_str(), lane.id.source.index);
                 after.is_none_or(|(topic, partition, _)| at >= (topic, partition))
             })
-            .flat_map(|lane| lane.matching(only, now))
-            .map(|(_, lease)| lease)
-            .filter(|lease| {
-                after.is_none_or(|after| {
-                    (lease.topic.as_str(), lease.partition, lease.offset) > after
-                })
+            .flat_map(|lane| {
+                let at = (lane.topic.as_str(), lane.id.source.index);
+                let after = after.filter(|(topic, partition, _)| at == (*topic, *partition));
+                let matching = lane.matching(only, after.map(|(.., offset)| offset), now);
+                matching.map(move |(offset, leased)| lane.describe(offset, leased, now))
             });
         let leases: Vec<_> = rest.by_ref().take(*max as usize).collect();
         let next = leases.last().filter(|_| rest.next().is_some()).map(|last| {
@@ -474,7 +483,7 @@ impl Queues {
         let QueueRelease { queue: name, only, mode } = request;
         let lanes = self.select_lanes(name, only)?;
         let now = self.db.now();
-        let count: usize = lanes.iter().map(|lane| lane.matching(only, now).len()).sum();
+        let count: usize = lanes.iter().map(|lane| lane.matching(only, None, now).count()).sum();
         if *mode == Mode::DryRun {
             return Ok(ReleasedLeases { released: count as u64 });
         }
@@ -490,12 +499,19 @@ impl Queues {
         let queue = self.queue(name).await?;
         let mut released = 0;
         for lane in &lanes {
-            let release = |(number, lease): (u64, PendingLease)| {
-                (queue.sign(lane.id, lease.offset, number, lease.attempt), Disposition::Release)
-            };
-            let answers: Vec<_> = lane.matching(only, now).into_iter().map(release).collect();
-            for answers in answers.chunks(QueuePoll::ANSWERS_MAX) {
-                for outcome in self.settle_leased(name, answers).await? {
+            let mut after = None;
+            loop {
+                let next = lane.matching(only, after, now).take(QueuePoll::ANSWERS_MAX);
+                let answers =
+                    Vec::from_iter(next.map(|(offset, LeasedRecord { lease, record })| {
+                        (
+                            queue.sign(lane.id, offset, lease.id, record.next_attempt()),
+                            Disposition::Release,
+                        )
+                    }));
+                let Some((last, _)) = answers.last() else { break };
+                after = Some(last.offset);
+                for outcome in self.settle_leased(name, &answers).await? {
                     if let SettleOutcome::Failed(why) = &outcome {
                         let why = format(why);
                         return Err(Error::QueueRejected(format!(

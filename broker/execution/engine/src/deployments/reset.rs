@@ -7,7 +7,6 @@ use futures_util::future::BoxFuture;
 use logmill_catalog::planner::declarations::require_queue;
 use logmill_catalog::planner::processed_losses;
 use logmill_catalog::settings::MANUAL_PAUSE_REASON;
-use logmill_model::limits::PARKED_RECORDS_MAX;
 use logmill_model::{
     CommitClass, DeploymentName, DesiredState, LaneId, OnExpired, PartitionId, StartPosition, World,
 };
@@ -15,7 +14,7 @@ use logmill_runtime::rules::wait::WaitReason;
 use logmill_state::database::{CatalogChange, Database};
 use logmill_state::delivery::{Delivery, DeliveryChanges};
 use logmill_state::internal::{SegmentsRecord, StartRecord};
-use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
+use logmill_state::views::catalog::CatalogCopy;
 use logmill_state::views::cursors::LaneCursor;
 use logmill_wire::ops::QueueSeek;
 use logmill_wire::{Impact, ImpactKind, Mode, MovedLane, ResetRequest};
@@ -24,8 +23,8 @@ use crate::deployments::Reports;
 use crate::reconciler::{Reconciler, Starts, run_to_completion};
 use crate::{CatalogError, Error, Principal, StateError};
 
-/// The size of a cursor in a commit, at most, in units of a deleted parked record.
-const CURSOR_WEIGHT: usize = 20;
+/// Cursors that one commit moves. Each has up to 800 bytes.
+const MOVES_MAX: usize = 2000;
 
 /// The planned move of a lane's cursor.
 struct Move {
@@ -166,7 +165,7 @@ impl Cursors {
             "move queue {} to {to}, skip unsettled records (up to {}), deliver records again (up to {repeated}) and revoke leases ({})",
             request.name,
             sum(|lane| lane.moved.to.0.saturating_sub(lane.moved.from.0)),
-            sum(|lane| lane.cursor.leased().count() as u64),
+            sum(|lane| lane.cursor.leases.len() as u64),
         );
         if repeated > 0 {
             consequence += ", except that records past their TTL expire instead of being delivered";
@@ -247,8 +246,6 @@ impl Cursors {
         request: &ResetRequest,
         moves: Vec<Move>,
     ) -> Result<Vec<MovedLane>, Error> {
-        let mut moved = Vec::new();
-        let mut batch = Vec::<Move>::new();
         let lanes: Vec<LaneId> = moves.iter().map(|planned| planned.lane).collect();
         if request.forget_state {
             self.reconciler.forget_state(&request.name, &lanes).await?;
@@ -258,21 +255,14 @@ impl Cursors {
             Some(lane) => self.truncate_claims(*lane).await,
             None => Vec::new(),
         };
-        let mut records = 0;
-        for planned in moves {
-            records += CURSOR_WEIGHT + planned.cursor.parked_records.len();
-            if records > PARKED_RECORDS_MAX && !batch.is_empty() {
-                self.commit_moves(&batch, std::mem::take(&mut claims)).await?;
-                records = CURSOR_WEIGHT + planned.cursor.parked_records.len();
-                batch.clear();
-            }
-            if !planned.is_home {
-                moved.push(planned.moved.clone());
-            }
-            batch.push(planned);
+        for moves in moves.chunks(MOVES_MAX) {
+            self.commit_moves(moves, std::mem::take(&mut claims)).await?;
         }
-        self.commit_moves(&batch, claims).await?;
-        Ok(moved)
+        Ok(moves
+            .into_iter()
+            .filter(|planned| !planned.is_home)
+            .map(|planned| planned.moved)
+            .collect())
     }
 
     /// The impact of moves that repeat HTTP requests.
@@ -302,12 +292,10 @@ impl Cursors {
         partitions.into_iter().flatten().map(at_end).collect()
     }
 
-    /// Moves lanes in one commit, which may also forget the claims of their deployment. Their redriven
-    /// records become open dead letters again.
+    /// Moves lanes in one commit, which may also forget the claims of their deployment. Later commits delete
+    /// their parked and leased records, and turn the redriven ones back into open dead letters.
     async fn commit_moves(&self, moves: &[Move], claims: Vec<SegmentsRecord>) -> Result<(), Error> {
-        let plan = || -> Result<_, Error> {
-            let dead_letters = moves.iter().flat_map(|planned| planned.cursor.dead_letters());
-            let dead_letters = self.db.views.dead_letters().reopen(dead_letters)?;
+        let plan = |_: &CatalogCopy| {
             let cursors =
                 moves.iter().flat_map(|planned| planned.changes.records(planned.lane)).collect();
             let preconditions =
@@ -316,20 +304,13 @@ impl Cursors {
             let change = CatalogChange {
                 cursors,
                 preconditions,
-                dead_letters,
                 segments: claims.clone(),
                 class,
                 ..CatalogChange::default()
             };
             Ok((change, ()))
         };
-        for _ in 1..DEAD_LETTERS_TRIES_MAX {
-            match self.db.change_catalog(|_| plan()).await {
-                Err(error) if error.is_conflict() => {}
-                done => return done,
-            }
-        }
-        self.db.change_catalog(|_| plan()).await
+        self.db.change_catalog(plan).await
     }
 
     async fn plan_moves(&self, request: &ResetRequest) -> Result<Vec<Move>, Error> {

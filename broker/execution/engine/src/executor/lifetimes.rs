@@ -144,7 +144,7 @@ impl Executor {
         // A worker need not poll while it holds a lease, and gets nothing from a paused queue.
         let lanes = self.db.views.lanes_of(record.id);
         if record.state != DesiredState::Running
-            || lanes.iter().any(|(_, cursor)| cursor.leased().next().is_some())
+            || lanes.iter().any(|(_, cursor)| !cursor.leases.is_empty())
         {
             running.sessions.touch(self.db.clock.now());
         }
@@ -241,12 +241,10 @@ impl Executor {
         let running = self.supervisor.get(name);
         let mut ready = 0;
         for (lane, cursor) in self.db.views.lanes_of(id) {
-            let held = cursor.leases.values().filter(|lease| {
-                lease.session().is_none_or(|session| {
-                    running.as_ref().is_some_and(|queue| queue.sessions.is_open(session))
-                })
+            let closed = cursor.leases.sessions().filter(|(session, _)| {
+                running.as_ref().is_none_or(|queue| !queue.sessions.is_open(*session))
             });
-            let leased = held.map(|lease| lease.0.len() as u64).sum();
+            let leased = cursor.leases.len() as u64 - closed.map(|(_, count)| count).sum::<u64>();
             ready += self.db.lag(lane, &cursor).saturating_sub(leased);
         }
         ready

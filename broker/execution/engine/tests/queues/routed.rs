@@ -237,7 +237,7 @@ async fn a_record_whose_reject_fails_returns_when_its_session_ends() {
     bench.produce(&[""]).await;
     let queues = bench.engine.queues();
     let queue = queue();
-    let credit = Credit { records: 1, bytes: 1 << 20 };
+    let credit = Credit { records: 1 };
     for attempt in [1, 2] {
         let session = queues
             .open_session(&queue, "worker".to_owned(), SessionRole::Consumer, None)
@@ -282,7 +282,7 @@ async fn with_a_ttl_of_zero_only_an_open_session_gets_a_record() {
         .open_session(&queue, "worker".to_owned(), SessionRole::Consumer, None)
         .await
         .unwrap();
-    let credit = || Credit { records: 1, bytes: 1 << 20 };
+    let credit = || Credit { records: 1 };
     // After this, the lane knows of the session.
     assert!(session.receive(&Principal::Operator, credit(), 0).await.unwrap().records.is_empty());
     bench.produce(&["awaited"]).await;
@@ -297,7 +297,7 @@ async fn a_record_with_a_ttl_of_zero_does_not_reach_a_later_or_passive_session()
     let queues = bench.engine.queues();
     let queue = queue();
     let open = |role| queues.open_session(&queue, "worker".to_owned(), role, None);
-    let credit = Credit { records: 1, bytes: 1 << 20 };
+    let credit = Credit { records: 1 };
     // This consumer has no credit.
     let _busy = open(SessionRole::Consumer).await.unwrap();
     let passive = open(SessionRole::Passive).await.unwrap();
@@ -321,7 +321,7 @@ async fn a_consumer_gets_the_records_that_it_had_credit_for_however_late() {
         let open = |role| queues.open_session(&queue, "worker".to_owned(), role, None);
         let consumer = open(SessionRole::Consumer).await.unwrap();
         let passive = open(SessionRole::Passive).await.unwrap();
-        let credit = Credit { records: 300, bytes: 1 << 20 };
+        let credit = Credit { records: 300 };
         let receive = async |session: &Session| {
             Box::pin(session.receive(&Principal::Operator, credit, 0)).await.unwrap().records
         };

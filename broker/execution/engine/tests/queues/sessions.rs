@@ -10,7 +10,7 @@ use logmill_wire::{Disposition, LeaseId, QueuePoll, SettleOutcome};
 use super::{Bench, LEASE_MS, ordered, queue, retry, settings};
 use crate::harness::changes::Changes;
 
-const CREDIT: Credit = Credit { records: 10, bytes: 1 << 20 };
+const CREDIT: Credit = Credit { records: 10 };
 
 async fn open(bench: &Bench, is_exclusive: bool) -> Result<Session, Error> {
     let role = if is_exclusive { SessionRole::Exclusive } else { SessionRole::Consumer };
@@ -69,11 +69,10 @@ async fn unsettled_records_use_credit() {
     let bench = Bench::new(settings()).await;
     bench.produce(&["", "", "", ""]).await;
     let session = open(&bench, false).await.unwrap();
-    let two = Credit { records: 2, ..CREDIT };
+    let two = Credit { records: 2 };
     let first = receive(&session, two, 0).await;
     assert_eq!(first.len(), 2);
     assert_eq!(receive(&session, two, 0).await, []);
-    assert_eq!(receive(&session, Credit { bytes: 1, ..CREDIT }, 0).await, []);
     let ack = vec![(first[0].0, Disposition::Ack)];
     let outcomes = session.settle(ack, &WaitReason::to_string).await.unwrap();
     assert_eq!(outcomes, [SettleOutcome::Done]);
@@ -150,7 +149,7 @@ async fn a_session_gets_retries_in_the_order_of_their_offsets() {
         bench.mock_clock.advance(1);
     }
     for (records, wait_ms) in [(1, 0), (2, 30_000), (3, 0)] {
-        let received = receive(&session, Credit { records, ..CREDIT }, wait_ms).await;
+        let received = receive(&session, Credit { records }, wait_ms).await;
         assert_eq!(received[0].1, u64::from(records) - 1);
     }
     bench.engine.shutdown().await.unwrap();
@@ -163,7 +162,7 @@ async fn waiting_sessions_get_records_round_robin_within_their_credit() {
     let second = open(&bench, false).await.unwrap();
     let third = open(&bench, false).await.unwrap();
     let offsets = async |session: &Session, records: u32| -> Vec<u64> {
-        let received = receive(session, Credit { records, ..CREDIT }, 30_000).await;
+        let received = receive(session, Credit { records }, 30_000).await;
         received.into_iter().map(|(_, offset, _)| offset).collect()
     };
     // The first poll of each receive sends its request to the lane.
@@ -187,7 +186,7 @@ async fn a_wait_without_records_ends_and_one_commit_leases_a_window() {
     let session = open(&bench, false).await.unwrap();
     assert_eq!(receive(&session, CREDIT, 20).await, []);
     bench.produce(&[""; 200]).await;
-    assert_eq!(receive(&session, Credit { records: 200, ..CREDIT }, 30_000).await.len(), 200);
+    assert_eq!(receive(&session, Credit { records: 200 }, 30_000).await.len(), 200);
     bench.engine.shutdown().await.unwrap();
 }
 
@@ -202,7 +201,7 @@ async fn a_passive_session_gets_only_what_waiting_consumers_have_no_credit_for()
     for round in 1..=20 {
         bench.produce(&["", ""]).await;
         // The unsettled records of earlier rounds leave each session credit for one.
-        let credit = Credit { records: round, ..CREDIT };
+        let credit = Credit { records: round };
         let (first, second) = tokio::join!(
             Box::pin(receive(&consumer, credit, 30_000)),
             Box::pin(receive(&passive, credit, 0)),
@@ -222,7 +221,7 @@ async fn a_retry_stays_at_the_back_after_a_start_unless_the_queue_is_ordered() {
         bench.produce(&["a", "b"]).await;
         let session = open(&bench, false).await.unwrap();
         session.set_retry_position(RetryPosition::Back);
-        let (id, ..) = receive(&session, Credit { records: 1, ..CREDIT }, 0).await[0];
+        let (id, ..) = receive(&session, Credit { records: 1 }, 0).await[0];
         session.settle(vec![(id, retry())], &WaitReason::to_string).await.unwrap();
         bench.produce(&["c"]).await;
         bench.restart().await;

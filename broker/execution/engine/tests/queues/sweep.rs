@@ -95,3 +95,17 @@ async fn removed_records_are_counted_unless_their_worker_acks_them() {
     assert!(found.lanes[0].removed_ts.is_some());
     bench.engine.shutdown().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_record_whose_ttl_has_passed_during_its_lease_expires_once_it_is_returned() {
+    let bench = Bench::new(settings()).await;
+    let change = PolicyChange { ttl_ms: Some(RetentionLimit::Of(100)), ..PolicyChange::default() };
+    bench.engine.alter_topic(&topic(), &change).await.unwrap();
+    bench.produce(&["leased", "new"]).await;
+    let leased = bench.receive(1).await;
+    bench.mock_clock.advance(100);
+    described(&bench, |found| found.lag() == 1).await;
+    assert_eq!(bench.answer(leased[0].0, Disposition::Release).await, Done);
+    described(&bench, |found| found.lag() == 0).await;
+    bench.engine.shutdown().await.unwrap();
+}

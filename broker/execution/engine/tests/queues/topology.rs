@@ -14,7 +14,7 @@ use logmill_wire::{DeployRequest, Disposition, ErrorCode, Fault, ScheduleRequest
 use super::{Bench, settings};
 use crate::harness::changes::Changes;
 
-const ONE: Credit = Credit { records: 1, bytes: 1 << 20 };
+const ONE: Credit = Credit { records: 1 };
 
 fn jobs() -> DeploymentName {
     "jobs".parse().unwrap()

@@ -70,7 +70,7 @@ pub(super) async fn plan(
 ) -> Result<RecordedOrder> {
     let input = |&ReplayRange { source, from, to }: &ReplayRange| {
         let cursor = db.views.cursor(LaneId { deployment, source }).map(|cursor| {
-            cursor.parked_records.keys().next().copied().unwrap_or(cursor.record.next)
+            cursor.parked_records.range(..).next().map_or(cursor.record.next, |(offset, _)| offset)
         });
         ReplayInput { source, from, to, cursor }
     };

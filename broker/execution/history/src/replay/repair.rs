@@ -340,9 +340,9 @@ impl Lane<'_> {
         }
         // A crash may have parked a timer without an attempt. It has left the state, and must not fire twice.
         let are_timers = is_last && replay.runner.consumer.stream.is_some();
-        for (&offset, _) in cursor
+        for (offset, _) in cursor
             .parked_records
-            .iter()
+            .range(..)
             .filter(|(_, parked)| are_timers && parked.failed.is_none() && parked.place.is_none())
         {
             let stored = replay

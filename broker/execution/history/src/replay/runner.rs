@@ -560,7 +560,7 @@ impl Calls {
             CallOutcome::Expired => handled.decision = Decision::Expired,
             CallOutcome::Failed(failure, after_ms) => {
                 let reason = failure.reason;
-                let before = ParkedRecord { failed: call.failed.clone(), ..ParkedRecord::new(0, 0) };
+                let before = ParkedRecord { failed: call.failed.clone(), ..ParkedRecord::new(0) };
                 let result = AttemptResult::Failed { reason, at: call.now, after_ms };
                 let (failed, is_last) = input
                     .policy

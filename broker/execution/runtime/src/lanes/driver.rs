@@ -10,7 +10,8 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_model::{LaneId, Offset};
+use logmill_model::{BudgetKind, DeploymentName, LaneId, Offset};
+use logmill_state::budget::{Account, Holder};
 use logmill_state::database::Database;
 use logmill_state::delivery::Delivery;
 use logmill_state::internal::RecordPosition;
@@ -36,8 +37,25 @@ pub(crate) struct LaneDriver {
     pub(crate) redrives: RedriveInbox,
     pub(crate) status: SharedStatus,
     pub(crate) stop: CancellationToken,
+    account: DeliveryAccount,
     ends: watch::Receiver<Offset>,
     clock_gains: watch::Receiver<()>,
+}
+
+/// The part of the memory budget that the parked and leased records of one partition use.
+pub struct DeliveryAccount(Account);
+
+impl DeliveryAccount {
+    pub fn new(db: &Database, deployment: &DeploymentName) -> Self {
+        let holder = Holder::Deployment(deployment.clone());
+        Self(db.account(BudgetKind::Delivery, holder))
+    }
+
+    /// Charges the memory of a delivery, and limits its growth to the room that is left.
+    pub fn charge(&mut self, delivery: &mut Delivery) {
+        self.0.set(delivery.memory_bytes());
+        delivery.set_room(self.0.room());
+    }
 }
 
 /// A lane's connections to its supervisor.
@@ -72,6 +90,12 @@ impl AsRef<Delivery> for LaneDriver {
     }
 }
 
+impl AsMut<Delivery> for LaneDriver {
+    fn as_mut(&mut self) -> &mut Delivery {
+        &mut self.delivery
+    }
+}
+
 impl LaneDriver {
     pub(crate) fn new(
         db: Arc<Database>,
@@ -81,6 +105,7 @@ impl LaneDriver {
         channels: LaneChannels,
     ) -> Self {
         Self {
+            account: DeliveryAccount::new(&db, &spec.deployment),
             ends: db.views.watch(id.source),
             clock_gains: db.clock.gains(),
             delivery: Delivery::load(spec.policy.clone(), cursor, db.clock.now()),
@@ -92,6 +117,16 @@ impl LaneDriver {
             id,
             spec,
         }
+    }
+
+    /// Updates its use of the memory budget, and the room for more records. Call it before each step.
+    pub(crate) fn charge(&mut self) {
+        self.account.charge(&mut self.delivery);
+    }
+
+    /// The time until the next check for room, while the budget has none. Other lanes may free some.
+    pub(crate) fn next_room_check(&self) -> Option<Duration> {
+        self.delivery.is_at_capacity().then_some(LANE_RETRY_WAIT)
     }
 
     /// Whether retention has deleted an unsettled record.
@@ -117,13 +152,14 @@ impl LaneDriver {
 
     /// The position of a parked record's dead letter, if the record was redriven.
     pub(crate) fn dead_letter_of(&self, offset: Offset) -> Option<RecordPosition> {
-        self.delivery.parked_record(offset)?.place.as_deref().copied()
+        self.delivery.parked_record(offset)?.dead_letter()
     }
 
     /// Reloads the state of the last durable commit.
     pub(crate) fn reload(&mut self) {
         if let Some(cursor) = self.db.views.cursor(self.id) {
             self.delivery = Delivery::load(self.spec.policy.clone(), &cursor, self.db.clock.now());
+            self.charge();
         }
     }
 

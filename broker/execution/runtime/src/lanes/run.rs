@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use logmill_model::{
-    BatchBuilder, BatchPacker, Correction, CorrectionCause, CorrectionKind, DiskLevel,
-    FailureReason, LogLevel, Offset, PartitionId, RecordView, VerdictRef,
+    BatchPacker, Correction, CorrectionCause, CorrectionKind, DiskLevel, FailureReason, LogLevel,
+    Offset, PartitionId, RecordView, VerdictRef,
 };
 use logmill_state::database::Database;
 use logmill_state::delivery::{
@@ -418,6 +418,5 @@ impl Times {
 }
 
 pub(crate) fn record_info(offset: Offset, record: &impl RecordView) -> RecordInfo {
-    let bytes = u32::try_from(BatchBuilder::encoded_bytes(record)).unwrap_or(u32::MAX);
-    RecordInfo { key: key_hash(record.key(), offset), bytes }
+    RecordInfo { key: key_hash(record.key(), offset) }
 }

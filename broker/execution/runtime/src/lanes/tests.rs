@@ -29,7 +29,7 @@ use logmill_model::{
     RecordBatch, RetryRequest, TopicId, TopicName, Verdict, World,
 };
 use logmill_state::database::Database;
-use logmill_state::delivery::{Delivery, DeliveryPolicy, ParkedLimits};
+use logmill_state::delivery::{Delivery, DeliveryPolicy};
 use logmill_state::internal::{
     CatalogRecord, CursorsRecord, DeploymentRecord, ParkedRecord, SegmentsRecord, StartRecord,
     TopicRecord,
@@ -59,7 +59,8 @@ use crate::modules::workers::Workers;
 const SOURCE: PartitionId = PartitionId::new(TopicId(32), 0);
 const OUT: PartitionId = PartitionId::new(TopicId(33), 0);
 const DEAD: PartitionId = PartitionId::new(TopicId(34), 0);
-const LANE: LaneId = LaneId { deployment: DeploymentId(3), source: SOURCE };
+/// As in a real catalog, no topic is created by the record with the same offset as the deployment.
+const LANE: LaneId = LaneId { deployment: DeploymentId(100_000), source: SOURCE };
 const MAX_ATTEMPTS: u32 = 3;
 /// Small, so that lanes run ahead of their commits.
 const RUN_RECORDS: usize = 4;
@@ -179,7 +180,7 @@ struct Bench {
     redrives: Mutex<Option<mpsc::Sender<Redrive>>>,
     log: Arc<ModuleLog>,
     order: Order,
-    parked_limits: ParkedLimits,
+    max_parked: u32,
     run_records: usize,
     breaker: Arc<CircuitBreaker>,
     pauses: mpsc::Receiver<PauseRequest>,
@@ -209,7 +210,7 @@ impl Bench {
         let status = SharedStatus::default();
         let redrives = Mutex::default();
         let log = Arc::default();
-        let parked_limits = ParkedLimits { records: 10_000, bytes: 1 << 20 };
+        let max_parked = 10_000;
         let (pause, pauses) = mpsc::channel(1);
         let breaker = Arc::new(CircuitBreaker::new("scripted".into(), 1, pause));
         let order = Order::Partition;
@@ -224,7 +225,7 @@ impl Bench {
             redrives,
             log,
             order,
-            parked_limits,
+            max_parked,
             run_records: RUN_RECORDS,
             breaker,
             pauses,
@@ -351,14 +352,14 @@ impl Bench {
 
     fn policy(&self) -> DeliveryPolicy {
         let order = self.order;
-        let limits = self.parked_limits;
+        let max_parked = self.max_parked;
         let backoff = Backoff::Fixed(0);
         DeliveryPolicy {
             max_attempts: MAX_ATTEMPTS,
             backoff,
             seed: 1,
             order,
-            limits,
+            max_parked,
             ..DeliveryPolicy::default()
         }
     }
@@ -557,7 +558,7 @@ async fn a_restart_keeps_the_count_of_attempts() {
     bench.close().await;
     let bench = Bench::open(&storage);
     let cursor = bench.db.views.cursor(LANE).unwrap();
-    let failed = cursor.parked_records[&Offset(0)].failed.clone().unwrap();
+    let failed = cursor.parked_records.get(Offset(0)).unwrap().failed.clone().unwrap();
     assert_eq!(failed.attempts, 1);
     assert!(failed.retry_at.0 >= failed.last_failed_ts.0 + 1_000_000);
     bench.close().await;

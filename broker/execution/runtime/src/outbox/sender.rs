@@ -331,11 +331,10 @@ async fn receive(
 ) -> Option<Leased> {
     let (reply, replied) = oneshot::channel();
     let receive = Receive {
-        session: None,
         records_max,
         bytes_max: SENDING_BYTES_MAX,
         lease_ms: None,
-        worker: None,
+        lessee: None,
         mode,
         reply,
     };

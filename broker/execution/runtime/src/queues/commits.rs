@@ -71,6 +71,7 @@ impl QueueLane {
             && self.next_commit.answered.is_empty()
             && self.writes.batches() == 0
             && self.decisions.is_none()
+            && !self.driver.delivery.is_commit_full()
         {
             return Continue(());
         }
@@ -84,6 +85,7 @@ impl QueueLane {
             return Continue(());
         }
         let changes = self.driver.delivery.commit();
+        changes.parked().for_each(|offset| self.expiries.note_parked(offset));
         let dead_letters = std::mem::take(&mut self.writes);
         let has_dead_letters = dead_letters.batches() > 0;
         let class = if has_dead_letters { CommitClass::Produce } else { CommitClass::Progress };

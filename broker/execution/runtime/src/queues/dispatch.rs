@@ -118,7 +118,7 @@ impl QueueLane {
             None => waiter.until > now,
         };
         let mut waiters = self.dispatcher.waiters.iter();
-        wanted.session.is_some_and(|id| !sessions.is_consumer(id))
+        wanted.session().is_some_and(|id| !sessions.is_consumer(id))
             && waiters.any(|(id, waiter)| sessions.is_consumer(*id) && has_credit(waiter))
     }
 
@@ -158,6 +158,7 @@ impl QueueLane {
                     break;
                 };
                 assignment.leased.id = id;
+                assignment.leased.since = now;
             }
             let fits =
                 self.add(&assignment.wanted, &mut assignment.leased, &mut assignment.bytes, record);
@@ -169,11 +170,6 @@ impl QueueLane {
             if !assignment.is_full {
                 rotation.push_back(at);
             }
-        }
-        for assignment in
-            assignments.iter().filter(|assignment| !assignment.leased.records.is_empty())
-        {
-            self.name_lessee(assignment.leased.id, &assignment.wanted, now);
         }
     }
 

@@ -1,9 +1,8 @@
 //! Settles expired records instead of delivering them, unless a consumer had [credit](super::credit) for them.
 
-use std::collections::BTreeMap;
-
-use logmill_model::{BatchBuilder, Failure, FailureReason, Offset, Timestamp, as_ms};
+use logmill_model::{BatchBuilder, ChunkSet, Failure, FailureReason, Offset, Timestamp, as_ms};
 use logmill_state::delivery::{AttemptResult, Delivery, ExpiryPolicy};
+use logmill_state::internal::Lease;
 
 use super::lane::QueueLane;
 use super::{Leased, QueuedRecord, SettleOutcome};
@@ -17,7 +16,13 @@ use crate::limits::{
 pub(super) struct ExpiryIndex {
     /// The policy that the times are based on.
     policy: ExpiryPolicy,
-    times: BTreeMap<Offset, Timestamp>,
+    /// The records that have yet to expire. Each record is in one of the three sets, also for a while after its
+    /// outcome.
+    pending: ChunkSet<(Timestamp, Offset)>,
+    /// The records that have expired.
+    due: ChunkSet<Offset>,
+    /// The records that have expired, but cannot be settled unless they are parked again.
+    held: ChunkSet<Offset>,
     /// The records before this offset are indexed.
     end: Offset,
     /// Whether the last sweep has left records to index.
@@ -25,25 +30,65 @@ pub(super) struct ExpiryIndex {
 }
 
 impl ExpiryIndex {
-    /// Keeps sweeps from expiring an indexed record before `until`.
+    /// Keeps sweeps from settling an expired record before `until`.
     pub(super) fn postpone(&mut self, offset: Offset, until: Timestamp) {
-        if let Some(time) = self.times.get_mut(&offset) {
-            *time = until.max(*time);
+        if self.due.remove(&offset).or_else(|| self.held.remove(&offset)).is_some() {
+            self.pending.insert((until, offset), ());
+        }
+    }
+
+    /// Notes that a record was parked, for example because its lease has ended.
+    pub(super) fn note_parked(&mut self, offset: Offset) {
+        if self.held.remove(&offset).is_some() {
+            self.due.insert(offset, ());
         }
     }
 
     /// Whether it is complete, and has no record that a sweep should have settled by `now`.
-    pub(super) fn is_settled(&self, delivery: &Delivery, now: Timestamp) -> bool {
+    pub(super) fn is_settled(&self, now: Timestamp) -> bool {
         !self.is_partial
-            && !self
-                .times
-                .iter()
-                .any(|(offset, time)| *time <= now && can_expire(delivery, *offset))
+            && self.due.is_empty()
+            && self.pending.first_key().is_none_or(|(time, _)| *time > now)
     }
 
     /// The first expiry after `now`.
     pub(super) fn next_after(&self, now: Timestamp) -> Option<Timestamp> {
-        self.times.values().copied().filter(|time| *time > now).min()
+        self.pending.keys((now.plus_ms(1), Offset::ZERO)..).next().map(|(time, _)| time)
+    }
+
+    /// The first records that have expired by `now` and can be settled, as many as fit one commit.
+    fn first_due(&mut self, delivery: &Delivery, now: Timestamp) -> Vec<Offset> {
+        while let Some(&(time, offset)) = self.pending.first_key()
+            && (time <= now || !is_unsettled(delivery, offset))
+        {
+            self.pending.remove(&(time, offset));
+            self.due.insert(offset, ());
+        }
+        let mut due = Vec::new();
+        let mut from = Offset::ZERO;
+        while due.len() < QUEUE_STEP_MAX {
+            let Some(offset) = self.due.keys(from..).next() else { break };
+            from = offset.next();
+            if can_expire(delivery, offset) {
+                due.push(offset);
+                continue;
+            }
+            self.due.remove(&offset);
+            if is_unsettled(delivery, offset) {
+                self.held.insert(offset, ());
+            }
+        }
+        due
+    }
+
+    /// Removes the records that have an outcome, once they are the majority.
+    fn prune(&mut self, delivery: &Delivery) {
+        let unsettled_max = delivery.open_records() + QUEUE_SCAN_MAX as u64;
+        if (self.pending.len() + self.held.len()) as u64 > 2 * unsettled_max {
+            self.pending =
+                self.pending.keys(..).filter(|(_, at)| is_unsettled(delivery, *at)).collect();
+            self.held = self.held.keys(..).filter(|at| is_unsettled(delivery, *at)).collect();
+        }
     }
 }
 
@@ -88,8 +133,7 @@ impl QueueLane {
         let Some(policy) = self.expiry_policy() else { return 0 };
         self.index_expiries(policy).await;
         let now = self.driver.db.clock.confirmed_now();
-        let due = self.expiries.times.iter().filter(|(_, time)| **time <= now);
-        let due: Vec<Offset> = due.map(|(offset, _)| *offset).collect();
+        let due = self.expiries.first_due(&self.driver.delivery, now);
         let mut lease = None;
         let mut expired = 0;
         for offset in due {
@@ -102,11 +146,12 @@ impl QueueLane {
                 self.expiries.postpone(offset, now.plus_ms(QUEUE_SWEEP_MS.0));
                 break;
             }
-            if expired == QUEUE_STEP_MAX || !(policy.drops() || self.may_dead_letter()) {
+            if self.driver.delivery.is_commit_full() || !(policy.drops() || self.may_dead_letter())
+            {
                 break;
             }
             let Some(record) = self.fetch_waiting(offset, now).await else {
-                if self.driver.delivery.first_unsettled(offset) == offset {
+                if is_unsettled(&self.driver.delivery, offset) {
                     break;
                 }
                 continue;
@@ -117,7 +162,7 @@ impl QueueLane {
             lease = lease.or_else(|| self.driver.delivery.new_lease(now));
             let Some(id) = lease else { break };
             let info = record.info(self.driver.spec.policy.order);
-            self.driver.delivery.lease(id, record.offset, now, || info);
+            self.driver.delivery.lease(Lease::own(id, now), record.offset, || info);
             self.must_commit = true;
             let outcome = self.settle_expired(policy, id, record.offset, failure).await;
             if outcome != SettleOutcome::Done {
@@ -154,7 +199,7 @@ impl QueueLane {
             self.expiries = ExpiryIndex { policy, ..ExpiryIndex::default() };
         }
         let delivery = &self.driver.delivery;
-        self.expiries.times.retain(|offset, _| delivery.first_unsettled(*offset) == *offset);
+        self.expiries.prune(delivery);
         let horizon = Offset(delivery.cursor().next.0.saturating_add(QUEUE_SCAN_MAX as u64));
         let horizon = horizon.min(self.driver.source.end());
         let mut bytes = 0;
@@ -187,7 +232,7 @@ impl QueueLane {
                 bytes += BatchBuilder::encoded_bytes(record);
                 let envelope = &batch.envelope;
                 if let Some(time) = policy.expires_at(envelope.append_ts, envelope.hops, record) {
-                    self.expiries.times.insert(*offset, time);
+                    self.expiries.pending.insert((time, *offset), ());
                 }
             }
             self.expiries.end = end;
@@ -237,6 +282,10 @@ impl QueueLane {
         let policy = ExpiryPolicy::new(catalog.topic(&self.driver.spec.topic)?);
         Some(policy.for_queue(self.leasing.ttl_ms, self.leasing.route.is_some()))
     }
+}
+
+fn is_unsettled(delivery: &Delivery, offset: Offset) -> bool {
+    delivery.first_unsettled(offset) == offset
 }
 
 /// Whether a record is new or parked, and thus not leased, and was not redriven.

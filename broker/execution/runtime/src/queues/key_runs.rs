@@ -108,9 +108,10 @@ impl QueueLane {
 
     /// Releases those of the records that are still leased, without counting an attempt. A request
     /// does this last, because it may settle them itself.
-    pub(super) fn release_rest(&mut self, rest: Vec<(u64, Offset)>) {
+    pub(super) async fn release_rest(&mut self, rest: Vec<(u64, Offset)>) {
         for (lease, offset) in rest {
             self.driver.delivery.settle_leased(lease, offset, AttemptResult::Released);
+            self.commit_changes_if_full().await;
         }
     }
 }

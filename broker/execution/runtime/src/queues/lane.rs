@@ -4,7 +4,7 @@
 //! while commits are in flight. If one is rejected, no later change takes effect: the lane reloads
 //! its durable state, and the workers learn that their acks were not stored.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::future::pending;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use logmill_model::{BatchBuilder, CommitClass, Offset, Order, Timestamp};
 use logmill_state::delivery::{Admission, AttemptResult, RecordInfo};
-use logmill_state::internal::{DecisionsRecord, Lessee};
-use tokio::sync::{mpsc, watch};
+use logmill_state::internal::{DecisionsRecord, Lease, Lessee};
+use logmill_state::limits::OPEN_CHANGES_MAX;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::commits::Replies;
@@ -36,7 +37,7 @@ use crate::lanes::run::record_info;
 use crate::lanes::source::corruption;
 use crate::lanes::status::ReachedLimit;
 use crate::lanes::traced::TracedAttempt;
-use crate::limits::{LANE_RETRY_WAIT, QUEUE_SCAN_MAX, QUEUE_STEP_MAX};
+use crate::limits::{LANE_RETRY_WAIT, QUEUE_SCAN_MAX, QUEUE_SPANS_MAX, QUEUE_STEP_MAX};
 use crate::modules::outputs::BatchAccumulator;
 use crate::rules::Rules;
 use crate::rules::wait::WaitReason;
@@ -53,7 +54,7 @@ pub(crate) struct QueueLane {
     /// The outcomes for the next commit.
     pub(super) decisions: Option<DecisionsRecord>,
     /// The open span of each leased record that belongs to a trace.
-    pub(super) spans: HashMap<Offset, TracedAttempt>,
+    pub(super) spans: BTreeMap<Offset, TracedAttempt>,
     /// The replies that wait for the next commit.
     pub(super) next_commit: Replies,
     /// Whether the changes must be committed although no reply waits for them.
@@ -113,7 +114,7 @@ impl QueueLane {
             new_batch: None,
             old_batch: None,
             decisions: None,
-            spans: HashMap::new(),
+            spans: BTreeMap::new(),
             next_commit: Replies::default(),
             must_commit: false,
             writes: BatchAccumulator::default(),
@@ -164,6 +165,7 @@ impl QueueLane {
     }
 
     async fn handle_event(&mut self) -> ControlFlow<()> {
+        self.driver.charge();
         self.drop_unselected().await;
         self.commit().await?;
         self.sweep().await?;
@@ -173,11 +175,12 @@ impl QueueLane {
         let records = delivery.open_records();
         status.set_limit(delivery.describe_limit().map(|reason| ReachedLimit { records, reason }));
         let event = self.next_event().await;
-        if self.driver.delivery.next_lease_expiry().is_some() {
+        if self.driver.delivery.has_leases() {
             // The queue is in use until its last lease ends.
             self.leasing.sessions.touch(self.driver.db.clock.now());
         }
-        self.expire().await?;
+        self.driver.charge();
+        self.expire(QUEUE_STEP_MAX).await?;
         let mut done = 0;
         match event {
             Event::Own(Some(first)) => done = self.step(first).await,
@@ -253,10 +256,8 @@ impl QueueLane {
                 QueueRequest::SkipWaiting(reply) => {
                     // The parked records may fill the commit.
                     done = QUEUE_STEP_MAX;
-                    let skipped = self.driver.delivery.skip_waiting(self.driver.source.end());
-                    self.delayed_until = None;
-                    self.must_commit = true;
-                    self.next_commit.skipped.push((reply, skipped));
+                    // At shutdown, the lane stops after this step.
+                    let _ = Box::pin(self.skip_waiting(reply)).await;
                 }
                 QueueRequest::Settle(sent, reply) => {
                     done += 1 + sent.len();
@@ -278,9 +279,28 @@ impl QueueLane {
                     self.next_commit.answered.push((reply, outcomes));
                 }
             }
-            next = if done < QUEUE_STEP_MAX { self.requests.try_recv().ok() } else { None };
+            let has_room = done < QUEUE_STEP_MAX && !self.driver.delivery.is_commit_full();
+            next = if has_room { self.requests.try_recv().ok() } else { None };
         }
         done
+    }
+
+    /// Skips the records that no worker holds, in as many commits as that takes. Breaks at shutdown.
+    async fn skip_waiting(&mut self, reply: oneshot::Sender<u64>) -> ControlFlow<()> {
+        self.expire(usize::MAX).await?;
+        let end = self.driver.source.end();
+        let mut skipped = 0;
+        loop {
+            skipped += self.driver.delivery.skip_waiting(end, OPEN_CHANGES_MAX);
+            if !self.driver.delivery.is_commit_full() {
+                break;
+            }
+            self.commit().await?;
+        }
+        self.delayed_until = None;
+        self.must_commit = true;
+        self.next_commit.skipped.push((reply, skipped));
+        Continue(())
     }
 
     /// Skips the records that were removed. Returns `false` if nothing may be leased now.
@@ -306,7 +326,7 @@ impl QueueLane {
             return Leased::default();
         }
         let now = self.driver.db.clock.now();
-        let until = match wanted.session {
+        let until = match wanted.session() {
             Some(_) => Lessee::NO_DEADLINE,
             None => now.plus_ms(wanted.lease_ms.unwrap_or(self.leasing.lease_ms)),
         };
@@ -314,10 +334,10 @@ impl QueueLane {
             self.must_commit = true;
             return Leased::default();
         };
-        let mut leased = Leased { id, until, records: Vec::new() };
+        let mut leased = Leased { id, since: now, until, records: Vec::new() };
         match wanted.mode {
             ReceiveMode::Default => {
-                let due = match wanted.session {
+                let due = match wanted.session() {
                     Some(_) => self.driver.delivery.oldest_due_records(now, wanted.records_max),
                     None => self
                         .driver
@@ -333,18 +353,8 @@ impl QueueLane {
                 self.fill_probe(wanted, &mut leased, now).await;
             }
         }
-        self.name_lessee(id, wanted, now);
         self.note_leased();
         leased
-    }
-
-    /// Stores who holds a lease that has all its records.
-    pub(super) fn name_lessee(&mut self, id: u64, wanted: &Receive, now: Timestamp) {
-        if let Some(worker) = wanted.worker.clone() {
-            self.driver
-                .delivery
-                .set_lessee(id, Lessee { worker, since: now, session: wanted.session });
-        }
     }
 
     /// Clears a report of corruption, unless a read has just failed again.
@@ -385,7 +395,7 @@ impl QueueLane {
             let Continue(next) = self.next_to_lease(&mut due, now).await else { break };
             let Some(record) = next else { continue };
             let is_passive =
-                wanted.session.is_some_and(|id| !self.sessions.borrow().is_consumer(id));
+                wanted.session().is_some_and(|id| !self.sessions.borrow().is_consumer(id));
             if is_passive && self.is_kept_for_consumer(&record, now) {
                 break;
             }
@@ -445,8 +455,11 @@ impl QueueLane {
         None
     }
 
-    /// The next new record, even if it is delayed. If the read fails, the lane pauses.
+    /// The next new record, even if it is delayed; `None` if the commit is full. If the read fails, the lane pauses.
     pub(super) async fn read_new(&mut self) -> Option<QueuedRecord> {
+        if self.driver.delivery.is_commit_full() {
+            return None;
+        }
         self.new_record().await.unwrap_or_else(|error| {
             let next = self.driver.delivery.cursor().next;
             self.read_failed(next, &error);
@@ -492,12 +505,14 @@ impl QueueLane {
         mut record: QueuedRecord,
     ) -> bool {
         let info = record.info(self.driver.spec.policy.order);
-        let size = info.bytes as usize;
+        let size = BatchBuilder::encoded_bytes(&record.record);
         if !leased.records.is_empty() && *bytes + size > wanted.bytes_max {
             return false;
         }
         *bytes += size;
-        let attempts = self.driver.delivery.lease(leased.id, record.offset, leased.until, || info);
+        let Leased { id, since, until, .. } = *leased;
+        let lease = Lease { id, since, until, lessee: wanted.lessee.clone() };
+        let attempts = self.driver.delivery.lease(lease, record.offset, || info);
         record.attempt = attempts.saturating_add(1);
         let LaneDriver { spec, db, .. } = &self.driver;
         let span =
@@ -505,6 +520,9 @@ impl QueueLane {
         if let Some(span) = span {
             if self.leasing.lessee == LesseeKind::Sender {
                 span.propagate(&mut record.record.headers);
+            }
+            if self.spans.len() >= QUEUE_SPANS_MAX {
+                self.spans.pop_first();
             }
             self.spans.insert(record.offset, span);
         }
@@ -537,7 +555,8 @@ impl QueueLane {
         let delay = self.remaining_delay().filter(|_| self.can_deliver());
         let has_backlog = self.has_backlog();
         let sweep = self.next_sweep().filter(|_| has_backlog);
-        let timer = [due, delay, sweep, dispatch].into_iter().flatten().min();
+        let room = self.driver.next_room_check();
+        let timer = [due, delay, sweep, dispatch, room].into_iter().flatten().min();
         // The first record of a backlog starts the sweeps.
         let wants_records =
             !has_backlog || (self.can_deliver() && delay.is_none()) || self.can_drop();
@@ -627,10 +646,7 @@ impl QueuedRecord {
     pub(super) fn info(&self, order: Order) -> RecordInfo {
         match order {
             // The key is irrelevant without ordering.
-            Order::None => {
-                let bytes = BatchBuilder::encoded_bytes(&self.record);
-                RecordInfo { key: 1, bytes: u32::try_from(bytes).unwrap_or(u32::MAX) }
-            }
+            Order::None => RecordInfo { key: 1 },
             _ => record_info(self.offset, &self.record),
         }
     }

@@ -16,7 +16,7 @@ use super::routed::Routing;
 use super::{RetryPosition, SettleOutcome, SettledRecord};
 use crate::Error;
 use crate::lanes::driver::LaneDriver;
-use crate::limits::{LANE_RETRY_WAIT, QUEUE_STEP_MAX, QUEUE_WRITES_BYTES};
+use crate::limits::{LANE_RETRY_WAIT, QUEUE_WRITES_BYTES};
 use crate::rules::table::RoutingTable;
 use crate::rules::to_rejection;
 use crate::rules::wait::WaitReason;
@@ -41,6 +41,7 @@ impl QueueLane {
         let mut outcomes = Vec::with_capacity(answers.len());
         let mut rest = Vec::new();
         for (LeaseId { mut lease, offset, .. }, answer) in answers {
+            self.commit_changes_if_full().await;
             let now = self.driver.db.clock.now();
             let failed = |reason, after_ms| AttemptResult::Failed { reason, at: now, after_ms };
             let is_late = self.driver.delivery.leased_record(lease, offset).is_none();
@@ -79,7 +80,7 @@ impl QueueLane {
             }
             outcomes.push(outcome);
         }
-        self.release_rest(rest);
+        self.release_rest(rest).await;
         outcomes
     }
 
@@ -114,6 +115,14 @@ impl QueueLane {
         if self.commits.fan_out().fills(&self.writes, QUEUE_WRITES_BYTES) {
             // At shutdown, the lane stops after this step.
             let _ = self.commit().await;
+        }
+    }
+
+    /// Commits in the middle of a step that changes many parked or leased records.
+    pub(super) async fn commit_changes_if_full(&mut self) {
+        if self.driver.delivery.is_commit_full() {
+            // At shutdown, the lane stops after this step.
+            let _ = Box::pin(self.commit()).await;
         }
     }
 
@@ -168,39 +177,48 @@ impl QueueLane {
         let AttemptResult::Failed { reason, at, after_ms: Some(ms) } = result else {
             return result;
         };
-        let attempt = self.driver.delivery.leased_record(lease, offset).map_or(1, attempt_of);
+        let attempt =
+            self.driver.delivery.leased_record(lease, offset).map_or(1, ParkedRecord::next_attempt);
         let backoff_ms = self.driver.spec.policy.backoff.wait_ms(attempt, offset.0);
         AttemptResult::Failed { reason, at, after_ms: Some(ms.max(backoff_ms)) }
     }
 
-    /// Settles each expired lease as a failed attempt, without backoff if its session has ended. Breaks at shutdown.
-    pub(super) async fn expire(&mut self) -> ControlFlow<()> {
+    /// Settles up to `max` expired leases as failed attempts, without backoff if their session has ended. Breaks at
+    /// shutdown.
+    pub(super) async fn expire(&mut self, max: usize) -> ControlFlow<()> {
         let now = self.driver.db.clock.now();
         let is_held = self.undeliverable.as_ref().is_some_and(|(at, _)| *at > Instant::now());
         if is_held || self.driver.delivery.next_lease_expiry().is_none_or(|end| end > now) {
             return Continue(());
         }
-        self.undeliverable = None;
+        let was_held = self.undeliverable.take().is_some();
         // A lease that expires during its commit reaches no worker, and is released instead.
         self.outcomes().await?;
-        let expired = self.driver.delivery.expired_leases(now, usize::MAX);
-        for (count, (lease, offset)) in expired.into_iter().enumerate() {
+        let delivery = &self.driver.delivery;
+        let failed = |reason, after_ms| AttemptResult::Failed { reason, at: now, after_ms };
+        let mut expired = delivery.expired_leases(now);
+        // Those that wait for their dead letters must not hold up the others. One tries whether they still have to.
+        let first = expired.next();
+        let others = expired.filter(|(lease, offset)| {
+            !(was_held
+                && delivery.is_last_leased(*lease, *offset, failed(FailureReason::Retry, None)))
+        });
+        let expired: Vec<_> = first.into_iter().chain(others).take(max).collect();
+        for (lease, offset) in expired {
             let mut rest = self.rest_of_run(lease, offset);
             // Those that have expired as well are failed attempts.
             rest.retain(|(_, later)| self.driver.delivery.lease_end(lease, *later) > Some(now));
-            let (reason, after_ms, detail) = match self.driver.delivery.session_of(lease) {
+            let (reason, after_ms, detail) = match self.driver.delivery.session_of(offset) {
                 Some(_) => (FailureReason::Retry, Some(0), SESSION_ENDED),
                 None => (FailureReason::Deadline, None, LEASE_EXPIRED),
             };
-            let result = AttemptResult::Failed { reason, at: now, after_ms };
+            let result = failed(reason, after_ms);
             // On error, the record keeps its lease until its dead letter can be written.
             let outcome = self.settle(lease, offset, result, detail.to_owned()).await;
             if outcome == SettleOutcome::Done {
-                self.release_rest(rest);
+                self.release_rest(rest).await;
             }
-            if count % QUEUE_STEP_MAX == QUEUE_STEP_MAX - 1 {
-                self.commit().await?;
-            }
+            self.commit_changes_if_full().await;
         }
         Continue(())
     }
@@ -229,8 +247,8 @@ impl QueueLane {
         let Some(leased) = self.driver.delivery.leased_record(lease, offset) else {
             return SettleOutcome::LeaseLost;
         };
-        let place = leased.place.as_deref().copied();
-        let mut attempt = if is_late { TracedAttempt::LATE_ACK } else { attempt_of(leased) };
+        let place = leased.dead_letter();
+        let mut attempt = if is_late { TracedAttempt::LATE_ACK } else { leased.next_attempt() };
         let mut prepared = None;
         let mut failure = None;
         if let AttemptResult::Failed { reason, .. } = result
@@ -412,9 +430,4 @@ impl QueueLane {
         let write = origin.dead_letter(record, failure, failed);
         Some(self.write(&write, offset))
     }
-}
-
-/// The number of a leased record's current attempt, from 1.
-fn attempt_of(leased: &ParkedRecord) -> u32 {
-    leased.failed.as_ref().map_or(0, |failed| failed.attempts).saturating_add(1)
 }

@@ -5,14 +5,12 @@ use std::future::poll_fn;
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use logmill_model::limits::PARKED_RECORDS_MAX;
 use logmill_model::{
-    Backoff, ConsumerSpec, DeploymentKind, DesiredState, LaneId, MisplacedKeys, Order, StreamSpec,
-    TopicName, WebhookSettings,
+    Backoff, ConsumerSpec, DeliverySpec, DeploymentKind, DesiredState, LaneId, MisplacedKeys,
+    Order, StreamSpec, TopicName, WebhookSettings,
 };
-use logmill_state::delivery::{DeliveryPolicy, ParkedLimits};
+use logmill_state::delivery::DeliveryPolicy;
 use logmill_state::internal::{DeploymentRecord, VersionRecord};
-use logmill_state::limits::PARKED_BYTES_MAX;
 use logmill_state::store::LaneState;
 use logmill_state::views::cursors::LaneCursor;
 use tokio::sync::{mpsc, watch};
@@ -215,7 +213,7 @@ impl<'a> Launcher<'a> {
             backoff: Backoff::Exponential { first_ms, max_ms },
             seed: lane.spec.policy.seed,
             order: Order::Key,
-            limits: ParkedLimits { records: PARKED_RECORDS_MAX as u64, bytes: PARKED_BYTES_MAX },
+            max_parked: DeliverySpec::UNLIMITED_PARKED,
         };
         let requests = ModuleRequests::new(self.version.settings.http(), &lane_services.outbox);
         match requests.and_then(|requests| self.sender(Requests::Module(requests))) {

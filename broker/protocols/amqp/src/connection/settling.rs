@@ -93,19 +93,26 @@ impl Connection {
     /// Requeues the unacknowledged messages of a closed channel, so that the client's next method finds them.
     /// If that fails, they are requeued shortly afterward, when their sessions close.
     pub(super) async fn requeue_all(&mut self, sender: &ChannelSender) {
-        let mut leases = Vec::new();
-        sender.unacked.send_modify(|unacked| leases = unacked.take_all());
-        if self.caller.home().is_stopping() {
-            return;
-        }
-        let requeued =
-            leases.into_iter().map(|lease| (sender.channel, lease, nack_disposition(true)));
-        for (_, session, dispositions) in by_session(requeued, |_| false) {
-            // As at the end of the session: the client has not rejected these messages.
-            session.set_retry_position(RetryPosition::Front);
-            if let Err(error) = consumer::settle(&self.caller, &session, dispositions).await {
-                tracing::debug!(%error, "failed to requeue the messages of an AMQP channel");
+        let mut may_requeue = !self.caller.home().is_stopping();
+        loop {
+            let mut leases = Vec::new();
+            sender
+                .unacked
+                .send_modify(|unacked| leases = unacked.take_oldest(QueuePoll::ANSWERS_MAX));
+            if leases.is_empty() {
                 return;
+            }
+            let requeued = leases.into_iter().filter(|_| may_requeue);
+            let requeued = requeued.map(|lease| (sender.channel, lease, nack_disposition(true)));
+            let requests = by_session(requeued, |_| false);
+            for (_, session, dispositions) in requests {
+                // As at the end of the session: the client has not rejected these messages.
+                session.set_retry_position(RetryPosition::Front);
+                if let Err(error) = consumer::settle(&self.caller, &session, dispositions).await {
+                    tracing::debug!(%error, "failed to requeue the messages of an AMQP channel");
+                    may_requeue = false;
+                    break;
+                }
             }
         }
     }

@@ -187,6 +187,6 @@ mod tests {
         }
         let pages = [0, 4].map(|skip| page(&catalog, Offset(6), skip));
         assert!(pages[0].has_more && !pages[1].has_more);
-        assert!(pages.map(|page| page.records).concat() == catalog.newest());
+        assert!(pages.map(|page| page.records).concat() == Vec::from_iter(catalog.newest()));
     }
 }

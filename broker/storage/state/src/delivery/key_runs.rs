@@ -38,10 +38,8 @@ impl Delivery {
     /// The later records of the same key in a record's lease.
     pub fn rest_of_run(&self, id: u64, offset: Offset) -> Vec<Offset> {
         let Some(key) = self.ordered_key(id, offset) else { return Vec::new() };
-        let later = self.leases.records_of(id).iter().filter(|leased| {
-            leased.offset > offset && self.parked.key_of(leased.offset, &leased.record) == key
-        });
-        later.map(|leased| leased.offset).collect()
+        let later = self.parked.leased_with_key(key, offset.next());
+        later.take_while(|later| self.leased_record(id, *later).is_some()).collect()
     }
 
     /// The key that orders a leased record; `None` without an order.

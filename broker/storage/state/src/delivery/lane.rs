@@ -72,14 +72,22 @@ impl AsRef<Self> for Delivery {
     }
 }
 
+impl AsMut<Self> for Delivery {
+    fn as_mut(&mut self) -> &mut Self {
+        self
+    }
+}
+
 impl<D: AsRef<Delivery>> LaneDelivery for [D] {
     fn has_open(&self) -> bool {
-        deliveries(self).any(|delivery| !delivery.parked.is_empty())
+        deliveries(self).any(|delivery| delivery.open_records() > 0)
     }
 
     fn has_room(&self) -> bool {
         let policy = &self[0].as_ref().policy;
-        policy.limits.has_room(policy.order, parked_total(self))
+        let max = if policy.order == Order::Partition { 1 } else { policy.max_parked.into() };
+        let open = open_total(self);
+        open == 0 || (open < max && !deliveries(self).any(Delivery::is_at_capacity))
     }
 
     fn describe_limit(&self) -> Option<String> {
@@ -133,9 +141,8 @@ impl<D: AsRef<Delivery>> LaneDelivery for [D] {
 
     fn settled_clocks(&self, clocks: Clocks) -> Clocks {
         deliveries(self)
-            .flat_map(|delivery| delivery.parked.range(Offset::ZERO..delivery.cursor.next))
-            .filter_map(|(_, record)| record.arrival.as_deref())
-            .fold(clocks, |clocks, arrival| clocks.earliest(arrival.settled()))
+            .filter_map(|delivery| delivery.parked.earliest_clocks())
+            .fold(clocks, Clocks::earliest)
     }
 
     fn blocks_only_retried_keys(&self) -> bool {
@@ -147,16 +154,33 @@ fn deliveries<D: AsRef<Delivery>>(inputs: &[D]) -> impl Iterator<Item = &Deliver
     inputs.iter().map(AsRef::as_ref)
 }
 
-/// The number and size of the parked and leased records.
-fn parked_total<D: AsRef<Delivery>>(inputs: &[D]) -> (u64, u64) {
-    deliveries(inputs).fold((0, 0), |(records, bytes), delivery| {
-        (records + delivery.parked.len(), bytes + delivery.parked.bytes())
-    })
+/// The number of parked and leased records.
+fn open_total<D: AsRef<Delivery>>(inputs: &[D]) -> u64 {
+    deliveries(inputs).map(Delivery::open_records).sum()
 }
 
 pub(super) fn describe_parked<D: AsRef<Delivery>>(inputs: &[D]) -> String {
-    let (records, bytes) = parked_total(inputs);
-    format!("parked records are at their limit: {records} records, {bytes} bytes")
+    let records = open_total(inputs);
+    let setting = match records < inputs[0].as_ref().policy.max_parked.into() {
+        true => "the broker's delivery_memory",
+        false => "--max-parked",
+    };
+    format!("parked records are at their limit: {records} records, set by {setting}")
+}
+
+/// Keeps the records that wait for one of another input out of the due records of their own, where each search
+/// for due records would have to pass them. From the first call on, call it between a change and such a search.
+pub fn align_keys<D: AsRef<Delivery> + AsMut<Delivery>>(inputs: &mut [D]) {
+    if inputs.len() == 1 {
+        return;
+    }
+    let changed = inputs.iter_mut().flat_map(|input| input.as_mut().parked.take_changed_keys());
+    for key in changed.sorted_unstable().dedup() {
+        let first = queue_of_key(inputs, Some(key)).next().map(|((_, first), _)| first.input);
+        for (input, delivery) in inputs.iter_mut().enumerate() {
+            delivery.as_mut().parked.set_first(key, first == Some(input));
+        }
+    }
 }
 
 /// The parked records that share the key of a parked one, in order.
@@ -166,6 +190,13 @@ fn queue_of<D: AsRef<Delivery>>(
 ) -> impl Iterator<Item = (Rank, &ParkedRecord)> {
     let own = &inputs[member.input].as_ref().parked;
     let key = own.get(member.offset).map(|record| own.key_of(member.offset, record));
+    queue_of_key(inputs, key)
+}
+
+fn queue_of_key<D: AsRef<Delivery>>(
+    inputs: &[D],
+    key: Option<u64>,
+) -> impl Iterator<Item = (Rank, &ParkedRecord)> {
     let queues = deliveries(inputs).enumerate().filter_map(move |(input, delivery)| {
         Some(delivery.parked.offsets_with_key(key?, Offset::ZERO).filter_map(move |offset| {
             let record = delivery.parked.get(offset)?;

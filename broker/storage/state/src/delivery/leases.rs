@@ -4,102 +4,81 @@
 //! A lease covers all records that a worker received at once. Its ID is never reused, so a lease
 //! that has ended cannot affect a later one. Only its [ack](Delivery::lease_for_ack) may still count.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
-use logmill_model::{Offset, Order, Timestamp};
+use logmill_model::{ChunkSet, Offset, Order, Timestamp};
 
+use super::parked::last_at;
 use super::{AttemptResult, Change, Delivery, RecordInfo, Settlement};
-use crate::internal::{EndedLeases, Lease, LeasedRecord, Lessee, ParkedRecord};
+use crate::internal::{EndedLeases, Lease, LeasePart, LeasedRecord, Lessee, ParkedRecord};
+use crate::views::cursors::Leases;
 
 /// Maximum leases per commit, and thus the distance between the first IDs of two commits.
 pub(crate) const LEASES_PER_COMMIT: u64 = 1 << 10;
 /// Spaces the lease ids of two milliseconds 2,048 commits apart.
 const TIME_SHIFT: u32 = 21;
 
-#[derive(Debug, Default)]
-pub(super) struct Leases {
-    by_id: BTreeMap<u64, Lease>,
-    /// The earliest expiry of each lease.
-    expiries: BTreeSet<(Timestamp, u64)>,
-    /// The lease of each record.
-    by_offset: BTreeMap<Offset, u64>,
+/// The leased records, and when their leases end.
+#[derive(Debug, Default, derive_more::Deref)]
+pub(super) struct LeaseQueue {
+    #[deref]
+    leases: Leases,
+    /// The records that have a deadline.
+    by_deadline: ChunkSet<(Timestamp, Offset)>,
+    /// The records that sessions hold.
+    by_session: ChunkSet<(u64, Offset)>,
+    /// The sessions that have ended, and still hold records.
+    ended: BTreeSet<u64>,
 }
 
-impl Leases {
-    pub(super) fn new(durable: &BTreeMap<u64, Lease>) -> Self {
-        let expiries = durable.iter().filter_map(|(id, lease)| Some((first_expiry(lease)?, *id)));
-        let by_offset = durable
-            .iter()
-            .flat_map(|(id, lease)| lease.0.iter().map(|leased| (leased.offset, *id)));
-        Self {
-            by_id: durable.clone(),
-            expiries: expiries.collect(),
-            by_offset: by_offset.collect(),
-        }
+impl LeaseQueue {
+    /// A queue whose indexes lack these leases until they are [built](Self::build_index).
+    pub(super) fn new(leases: Leases) -> Self {
+        Self { leases, ..Self::default() }
     }
 
-    /// A copy for the log.
-    pub(super) fn get(&self, id: u64) -> Option<Lease> {
-        self.by_id.get(&id).cloned()
+    pub(super) fn build_index(&mut self) {
+        let all = || self.leases.range(..).map(|(offset, leased)| (&leased.lease, offset));
+        self.by_deadline = all().filter_map(|(lease, at)| Some((deadline(lease)?, at))).collect();
+        self.by_session = all().filter_map(|(lease, at)| Some((lease.session()?, at))).collect();
     }
 
-    pub(super) fn ids(&self) -> impl Iterator<Item = u64> + '_ {
-        self.by_id.keys().copied()
-    }
-
-    pub(super) fn records(&self) -> impl Iterator<Item = (u64, &LeasedRecord)> + '_ {
-        self.by_id.iter().flat_map(|(id, lease)| lease.0.iter().map(|leased| (*id, leased)))
-    }
-
-    /// The first leased offset at or after `from`.
-    pub(super) fn first_from(&self, from: Offset) -> Option<Offset> {
-        self.by_offset.range(from..).next().map(|(offset, _)| *offset)
-    }
-
-    /// The records of one lease.
-    pub(super) fn records_of(&self, id: u64) -> &[LeasedRecord] {
-        self.by_id.get(&id).map_or(&[][..], |lease| lease.0.as_slice())
-    }
-
-    /// The record at this offset, if it is leased.
-    pub(super) fn record_at(&self, offset: Offset) -> Option<&ParkedRecord> {
-        self.record(*self.by_offset.get(&offset)?, offset).map(|leased| &leased.record)
-    }
-
+    /// The record at this offset, if this lease covers it.
     fn record(&self, id: u64, offset: Offset) -> Option<&LeasedRecord> {
-        self.by_id.get(&id)?.0.iter().find(|leased| leased.offset == offset)
+        self.leases.get(offset).filter(|leased| leased.lease.id == id)
     }
 
-    fn insert(&mut self, id: u64, record: LeasedRecord) {
-        self.by_offset.insert(record.offset, id);
-        self.update(id, |lease| lease.0.push(record));
+    fn held_by(&self, session: u64) -> impl Iterator<Item = Offset> + '_ {
+        self.by_session.keys((session, Offset::ZERO)..=last_at(session)).map(|(_, offset)| offset)
     }
 
-    fn remove(&mut self, id: u64, offset: Offset) -> Option<LeasedRecord> {
-        let at = self.by_id.get(&id)?.0.iter().position(|leased| leased.offset == offset)?;
-        self.by_offset.remove(&offset);
-        Some(self.update(id, |lease| lease.0.swap_remove(at)))
-    }
-
-    fn update<T>(&mut self, id: u64, update: impl FnOnce(&mut Lease) -> T) -> T {
-        let lease = self.by_id.entry(id).or_default();
-        let before = first_expiry(lease);
-        let updated = update(lease);
-        let after = first_expiry(lease);
-        if after.is_none() {
-            self.by_id.remove(&id);
+    fn insert(&mut self, offset: Offset, leased: LeasedRecord) {
+        if let Some(until) = deadline(&leased.lease) {
+            self.by_deadline.insert((until, offset), ());
         }
-        if before != after {
-            before.map(|end| self.expiries.remove(&(end, id)));
-            after.map(|end| self.expiries.insert((end, id)));
+        if let Some(session) = leased.lease.session() {
+            self.by_session.insert((session, offset), ());
         }
-        updated
+        self.leases.insert(offset, leased);
+    }
+
+    fn remove(&mut self, offset: Offset) -> Option<LeasedRecord> {
+        let leased = self.leases.remove(offset)?;
+        if let Some(until) = deadline(&leased.lease) {
+            self.by_deadline.remove(&(until, offset));
+        }
+        if let Some(session) = leased.lease.session() {
+            self.by_session.remove(&(session, offset));
+            if self.ended.contains(&session) && self.held_by(session).next().is_none() {
+                self.ended.remove(&session);
+            }
+        }
+        Some(leased)
     }
 }
 
-fn first_expiry(lease: &Lease) -> Option<Timestamp> {
-    lease.0.iter().map(|leased| leased.until).min()
+fn deadline(lease: &Lease) -> Option<Timestamp> {
+    Some(lease.until).filter(|until| *until != Lessee::NO_DEADLINE)
 }
 
 impl Delivery {
@@ -122,9 +101,8 @@ impl Delivery {
     /// Leases a deliverable record to a worker, and returns its number of failed attempts.
     pub fn lease(
         &mut self,
-        id: u64,
+        lease: Lease,
         offset: Offset,
-        until: Timestamp,
         info: impl FnOnce() -> RecordInfo,
     ) -> u32 {
         let mut record = self.unpark(offset).unwrap_or_else(|| info().into());
@@ -132,42 +110,31 @@ impl Delivery {
         self.skip_to(offset);
         self.cursor.next = self.cursor.next.max(offset.next());
         let attempts = record.failed.as_ref().map_or(0, |failed| failed.attempts);
-        self.put_leased(id, LeasedRecord { offset, until, record, lessee: None });
+        self.put_leased(offset, LeasedRecord { lease, record });
         attempts
     }
 
-    /// Names the worker of a lease that was granted since the last commit.
-    pub fn set_lessee(&mut self, id: u64, lessee: Lessee) {
-        let Some(lease) = self.leases.by_id.get_mut(&id) else { return };
-        let lessee = Arc::new(lessee);
-        for leased in &mut lease.0 {
-            leased.lessee = Some(Arc::clone(&lessee));
-        }
+    /// Whether any record is leased.
+    pub fn has_leases(&self) -> bool {
+        !self.leases.is_empty()
     }
 
-    /// The ID of the session that holds a lease, if any.
-    pub fn session_of(&self, id: u64) -> Option<u64> {
-        self.leases.by_id.get(&id)?.session()
+    /// The ID of the session that holds a record, if any.
+    pub fn session_of(&self, offset: Offset) -> Option<u64> {
+        self.leases.get(offset)?.lease.session()
     }
 
     /// Makes the leases of sessions that have ended [expire](Self::expired_leases) at once. This alone
     /// needs no commit, so repeat it after each [load](Self::load).
     pub fn expire_sessions(&mut self, is_open: impl Fn(u64) -> bool) {
-        let has_ended = |id: &u64| self.session_of(*id).is_some_and(|session| !is_open(session));
-        let ended: Vec<u64> = self.leases.ids().filter(has_ended).collect();
-        for id in ended {
-            self.leases.update(id, |lease| {
-                for leased in &mut lease.0 {
-                    leased.until = Timestamp::ZERO;
-                }
-            });
-        }
+        let sessions = self.leases.sessions().map(|(session, _)| session);
+        self.leases.ended = sessions.filter(|session| !is_open(*session)).collect();
     }
 
     /// Releases all leased records because their workers are gone. Does not count as an attempt.
     pub fn release_all(&mut self) {
         let leased: Vec<_> =
-            self.leases.records().map(|(id, leased)| (id, leased.offset)).collect();
+            self.leases.range(..).map(|(offset, leased)| (leased.lease.id, offset)).collect();
         for (id, offset) in leased {
             self.settle_leased(id, offset, AttemptResult::Released);
         }
@@ -180,7 +147,9 @@ impl Delivery {
 
     /// When a record's lease expires; `None` if this lease no longer covers it.
     pub fn lease_end(&self, id: u64, offset: Offset) -> Option<Timestamp> {
-        self.leases.record(id, offset).map(|leased| leased.until)
+        let lease = &self.leases.record(id, offset)?.lease;
+        let has_ended = lease.session().is_some_and(|session| self.leases.ended.contains(&session));
+        Some(if has_ended { Timestamp::ZERO } else { lease.until })
     }
 
     /// The lease with which to settle a record that the holder of lease `id` has acked; `None` if
@@ -196,15 +165,14 @@ impl Delivery {
                 id == ended.last || (!is_ordered && (ended.first..ended.last).contains(&id))
             })
         };
-        if let Some(current) = self.leases.by_offset.get(&offset).copied() {
-            let record = self.leased_record(current, offset)?;
-            return (current == id || (!is_ordered && counts(record))).then_some(current);
+        if let Some(LeasedRecord { lease, record }) = self.leases.get(offset) {
+            return (lease.id == id || (!is_ordered && counts(record))).then_some(lease.id);
         }
         if !counts(self.parked.get(offset)?) {
             return None;
         }
         let record = self.unpark(offset)?;
-        self.put_leased(id, LeasedRecord { offset, until: Timestamp::ZERO, record, lessee: None });
+        self.put_leased(offset, LeasedRecord { lease: Lease::own(id, Timestamp::ZERO), record });
         Some(id)
     }
 
@@ -215,7 +183,8 @@ impl Delivery {
         offset: Offset,
         result: AttemptResult,
     ) -> Option<Settlement> {
-        let LeasedRecord { mut record, .. } = self.take_leased(id, offset)?;
+        self.leases.record(id, offset)?;
+        let LeasedRecord { mut record, .. } = self.take_leased(offset)?;
         result.count(&mut self.cursor.counts);
         // Workers cannot drop a record, so a dropped one was not selected.
         let is_skipped = matches!(result, AttemptResult::Dropped | AttemptResult::Expired);
@@ -241,38 +210,45 @@ impl Delivery {
 
     /// Extends a record's lease to `until`. Returns `false` if the lease is lost.
     pub fn extend(&mut self, id: u64, offset: Offset, until: Timestamp) -> bool {
-        let Some(leased) = self.take_leased(id, offset) else { return false };
-        self.put_leased(id, LeasedRecord { until, ..leased });
+        let Some(mut leased) = self.leases.record(id, offset).cloned() else { return false };
+        leased.lease.until = until;
+        self.take_leased(offset);
+        self.put_leased(offset, leased);
         true
     }
 
-    /// Returns up to `max` records whose leases have expired.
-    pub fn expired_leases(&self, now: Timestamp, max: usize) -> Vec<(u64, Offset)> {
-        let expired = self.leases.expiries.iter().take_while(|(end, _)| *end <= now);
-        let records = expired.filter_map(|(_, id)| Some((*id, self.leases.by_id.get(id)?)));
-        let records =
-            records.flat_map(|(id, lease)| lease.0.iter().map(move |leased| (id, leased)));
-        let expired = records
-            .filter(|(_, leased)| leased.until <= now)
-            .map(|(id, leased)| (id, leased.offset));
-        expired.take(max).collect()
+    /// The records whose leases have expired, each with its lease. Those of a session are in order.
+    pub fn expired_leases(&self, now: Timestamp) -> impl Iterator<Item = (u64, Offset)> + '_ {
+        let leases = &self.leases;
+        let timed_out = leases.by_deadline.keys(..=last_at(now)).map(|(_, offset)| offset);
+        let abandoned = leases.ended.iter().flat_map(|session| leases.held_by(*session));
+        timed_out.chain(abandoned).filter_map(|offset| Some((leases.get(offset)?.lease.id, offset)))
     }
 
     /// When the next lease expires.
     pub fn next_lease_expiry(&self) -> Option<Timestamp> {
-        self.leases.expiries.first().map(|(end, _)| *end)
+        match self.leases.ended.is_empty() {
+            true => self.leases.by_deadline.first_key().map(|(end, _)| *end),
+            false => Some(Timestamp::ZERO),
+        }
     }
 
-    fn put_leased(&mut self, id: u64, leased: LeasedRecord) {
-        self.changed.insert(Change::Lease(id));
-        self.parked.begin_lease(leased.offset, &leased.record);
-        self.leases.insert(id, leased);
+    fn put_leased(&mut self, offset: Offset, leased: LeasedRecord) {
+        self.change_part(LeasePart::new(leased.lease.id, offset));
+        self.parked.begin_lease(offset, &leased.record);
+        self.leases.insert(offset, leased);
     }
 
-    pub(super) fn take_leased(&mut self, id: u64, offset: Offset) -> Option<LeasedRecord> {
-        let leased = self.leases.remove(id, offset)?;
-        self.changed.insert(Change::Lease(id));
+    pub(super) fn take_leased(&mut self, offset: Offset) -> Option<LeasedRecord> {
+        let leased = self.leases.remove(offset)?;
+        self.change_part(LeasePart::new(leased.lease.id, offset));
         self.parked.end_lease(offset, &leased.record);
         Some(leased)
+    }
+
+    /// Notes a change of one record of a part. The next commit also writes its other records.
+    fn change_part(&mut self, part: LeasePart) {
+        let is_first = self.changed.insert(Change::Lease(part));
+        self.changed_records += 1 + if is_first { self.leases.of_part(part).count() } else { 0 };
     }
 }

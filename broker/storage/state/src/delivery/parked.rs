@@ -2,15 +2,14 @@
 //! order, only the first record of each key is ever due, and none while a record with that key is
 //! leased.
 
-use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::ops::Range;
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Bound;
 
 use itertools::Itertools as _;
-use logmill_model::{Offset, Order, Timestamp};
+use logmill_model::{ChunkMap, ChunkSet, Clocks, Offset, Order, TimeDomain, Timestamp};
 
-use super::ParkedLimits;
 use crate::internal::ParkedRecord;
+use crate::views::cursors::{Leases, ParkedRecords};
 
 /// Stands for an unknown key, which blocks all others. With partition order, all records use it.
 pub(super) const UNKNOWN_KEY: u64 = 0;
@@ -20,95 +19,121 @@ pub fn ordering_key(order: Order, key: u64) -> u64 {
     if order == Order::Partition { UNKNOWN_KEY } else { key }
 }
 
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub(super) struct ParkedQueue {
     order: Order,
-    records: BTreeMap<Offset, ParkedRecord>,
-    keys: BTreeSet<(u64, Offset)>,
-    /// The [`position`] of each record.
-    positions: BTreeSet<(u64, Offset)>,
+    #[deref]
+    records: ParkedRecords,
+    keys: ChunkSet<(u64, Offset)>,
+    /// As `keys`, for the leased records. Empty without an order.
+    leased_keys: ChunkSet<(u64, Offset)>,
     /// The first record of each key, by when it is due.
-    due: BTreeSet<(Timestamp, Offset)>,
-    /// How many records of each key are leased.
-    leased_keys: HashMap<u64, u32>,
-    /// How many records are leased.
-    leased: u64,
-    /// The size of all parked and leased records.
-    bytes: u64,
+    due: ChunkSet<(Timestamp, Offset)>,
+    /// Those of `due` that are due by `ready_ts`, by [`position`]. Only sessions need it.
+    ready: ChunkSet<(u64, Offset)>,
+    ready_ts: Option<Timestamp>,
+    /// The highest sequence number of a requeued record.
+    last_sequence: u64,
+    /// How many records hold each of the [`clock_times`] back to each time.
+    clocks: [ChunkMap<Timestamp, u64>; 3],
+    /// Tracked from the first call of [`take_changed_keys`](Self::take_changed_keys).
+    changed_keys: Option<Vec<u64>>,
 }
 
 impl ParkedQueue {
-    pub(super) fn new(order: Order) -> Self {
-        let (records, keys, positions, due, leased_keys) = Default::default();
-        Self { order, records, keys, positions, due, leased_keys, leased: 0, bytes: 0 }
+    /// A queue whose indexes lack these records until they are [built](Self::build_index).
+    pub(super) fn new(order: Order, records: ParkedRecords) -> Self {
+        Self {
+            order,
+            records,
+            keys: ChunkSet::default(),
+            leased_keys: ChunkSet::default(),
+            due: ChunkSet::default(),
+            ready: ChunkSet::default(),
+            ready_ts: None,
+            last_sequence: 0,
+            clocks: Default::default(),
+            changed_keys: None,
+        }
+    }
+
+    /// Indexes the records of a new queue. The retry of one that failed after `now` moves back by the difference.
+    pub(super) fn build_index(&mut self, leases: &Leases, now: Timestamp) {
+        let mut keys = Vec::with_capacity(self.records.len());
+        for (offset, record) in self.records.clone().range(..) {
+            let ahead_ms = record.failed.as_ref().map_or(0, |at| now.ms_until(at.last_failed_ts));
+            let due_at = due_at(record).minus_ms(ahead_ms);
+            if ahead_ms > 0 {
+                let mut record = record.clone();
+                record.failed.iter_mut().for_each(|failed| failed.retry_at = due_at);
+                self.records.insert(offset, record);
+            }
+            self.count(offset, record);
+            keys.push((self.key_of(offset, record), offset, due_at));
+        }
+        if self.order != Order::None {
+            let leased = leases.range(..).map(|(at, leased)| (self.key_of(at, &leased.record), at));
+            self.leased_keys = leased.collect();
+        }
+        keys.sort_unstable();
+        let firsts = keys.iter().dedup_by(|one, other| one.0 == other.0);
+        let firsts = firsts.filter(|(key, ..)| !self.is_leased(*key));
+        self.due = firsts.map(|(_, offset, due_at)| (*due_at, *offset)).collect();
+        self.keys = keys.into_iter().map(|(key, offset, _)| (key, offset)).collect();
     }
 
     /// Adds a record that is not in the queue yet.
     pub(super) fn insert(&mut self, offset: Offset, record: ParkedRecord) {
         let key = self.key_of(offset, &record);
+        self.count(offset, &record);
         self.update(key, |queue| {
-            queue.bytes += u64::from(record.bytes);
-            queue.keys.insert((key, offset));
-            queue.positions.insert(position(offset, &record));
+            queue.keys.insert((key, offset), ());
             queue.records.insert(offset, record);
         });
     }
 
     pub(super) fn remove(&mut self, offset: Offset) -> Option<ParkedRecord> {
-        let key = self.key_of(offset, self.records.get(&offset)?);
-        self.update(key, |queue| {
+        let key = self.key_of(offset, self.records.get(offset)?);
+        let record = self.update(key, |queue| {
             queue.keys.remove(&(key, offset));
-            let record = queue.records.remove(&offset)?;
-            queue.positions.remove(&position(offset, &record));
-            queue.bytes -= u64::from(record.bytes);
-            Some(record)
-        })
+            queue.records.remove(offset)
+        })?;
+        for (clock, time) in self.clocks.iter_mut().zip(clock_times(&record)) {
+            clock.decrement(&time);
+        }
+        Some(record)
+    }
+
+    /// Accounts for the position and the clocks of a record that is added.
+    fn count(&mut self, offset: Offset, record: &ParkedRecord) {
+        self.last_sequence = self.last_sequence.max(position(offset, record).0);
+        for (clock, time) in self.clocks.iter_mut().zip(clock_times(record)) {
+            clock.increment(&time);
+        }
     }
 
     /// Tracks a leased record, which is not parked.
     pub(super) fn begin_lease(&mut self, offset: Offset, record: &ParkedRecord) {
-        self.leased += 1;
-        self.bytes += u64::from(record.bytes);
         // Without an order, no other record has its key.
         if self.order != Order::None {
             let key = self.key_of(offset, record);
-            self.update(key, |queue| *queue.leased_keys.entry(key).or_default() += 1);
+            self.update(key, |queue| queue.leased_keys.insert((key, offset), ()));
         }
     }
 
     /// Stops tracking a leased record.
     pub(super) fn end_lease(&mut self, offset: Offset, record: &ParkedRecord) {
-        self.leased -= 1;
-        self.bytes -= u64::from(record.bytes);
         if self.order != Order::None {
             let key = self.key_of(offset, record);
-            self.update(key, |queue| {
-                if let Entry::Occupied(mut leased) = queue.leased_keys.entry(key) {
-                    *leased.get_mut() -= 1;
-                    if *leased.get() == 0 {
-                        leased.remove();
-                    }
-                }
-            });
+            self.update(key, |queue| queue.leased_keys.remove(&(key, offset)));
         }
     }
 
-    /// Whether no record is parked or leased.
-    #[inline]
-    pub(super) fn is_empty(&self) -> bool {
-        self.records.is_empty() && self.leased == 0
-    }
-
-    #[inline]
-    pub(super) fn get(&self, offset: Offset) -> Option<&ParkedRecord> {
-        self.records.get(&offset)
-    }
-
-    pub(super) fn range(
-        &self,
-        range: Range<Offset>,
-    ) -> impl Iterator<Item = (Offset, &ParkedRecord)> {
-        self.records.range(range).map(|(offset, record)| (*offset, record))
+    /// The earliest value of each clock that a record holds back; `None` if none does.
+    pub(super) fn earliest_clocks(&self) -> Option<Clocks> {
+        let [processing, due, watermark] = self.clocks.each_ref().map(|at| at.first_key().copied());
+        let held_ms = due?.ms_until(processing?);
+        Some(Clocks { processing: processing?, watermark: watermark?, held_ms })
     }
 
     /// Whether a later record of this key has to wait.
@@ -116,79 +141,84 @@ impl ParkedQueue {
         self.order != Order::None && [key, UNKNOWN_KEY].into_iter().any(|key| self.has_key(key))
     }
 
-    /// The size of all parked and leased records.
-    pub(super) fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
-    /// Whether a record of this size may be parked out of turn. A single one may exceed the limit.
-    pub(super) fn has_room_for(&self, bytes: u32, limits: ParkedLimits) -> bool {
-        let bytes = self.bytes.saturating_add(bytes.into());
-        self.len() < limits.records && (bytes <= limits.bytes || self.is_empty())
-    }
-
     pub(super) fn is_due(&self, offset: Offset, now: Timestamp) -> bool {
-        let due_at = self.get(offset).map(due_at).filter(|due_at| *due_at <= now);
-        due_at.is_some_and(|due_at| self.due.contains(&(due_at, offset)))
+        let Some(record) = self.records.get(offset) else { return false };
+        let first = self.first_of(self.key_of(offset, record));
+        due_at(record) <= now && first.is_some_and(|(_, (_, first))| first == offset)
     }
 
     pub(super) fn next_due(&self) -> Option<Timestamp> {
-        self.due.first().map(|(due_at, _)| *due_at)
+        self.due.first_key().map(|(due_at, _)| *due_at)
     }
 
     /// The first record of each key, by when it is due.
     pub(super) fn firsts(&self) -> impl Iterator<Item = (Timestamp, Offset)> + '_ {
-        self.due.iter().copied()
+        self.due.keys(..)
     }
 
     /// The first record of each key, if it is due.
     pub(super) fn first_due(&self, now: Timestamp) -> impl Iterator<Item = Offset> + '_ {
-        self.due.iter().take_while(move |(due_at, _)| *due_at <= now).map(|(_, offset)| *offset)
+        self.due.keys(..=last_at(now)).map(|(_, offset)| offset)
     }
 
     pub(super) fn due_records(&self, now: Timestamp, max: usize) -> BTreeSet<Offset> {
-        let is_untried = |offset: &Offset| self.records[offset].failed.is_none();
+        let untried = |offset: Offset| self.records.get(offset).filter(|at| at.failed.is_none());
         let mut due = BTreeSet::new();
-        for (_, first) in self.due.iter().take_while(|(due_at, _)| *due_at <= now) {
+        for first in self.first_due(now) {
             let room = max - due.len();
             if room == 0 {
                 break;
             }
-            due.insert(*first);
-            if is_untried(first) {
-                let key = self.key_of(*first, &self.records[first]);
-                let later = self.offsets_with_key(key, first.next()).take_while(is_untried);
-                due.extend(later.take(room - 1));
+            due.insert(first);
+            if let Some(record) = untried(first) {
+                let later = self.offsets_with_key(self.key_of(first, record), first.next());
+                due.extend(later.take_while(|offset| untried(*offset).is_some()).take(room - 1));
             }
         }
         due
     }
 
     /// Up to `max` records that are first for their keys and due, by [`position`].
-    pub(super) fn oldest_due_records(&self, now: Timestamp, max: usize) -> VecDeque<Offset> {
-        // This saves passing the records that are not due.
-        if self.first_due(now).nth(max).is_none() {
-            let positions =
-                self.first_due(now).map(|offset| position(offset, &self.records[&offset]));
-            return positions.sorted_unstable().map(|(_, offset)| offset).collect();
+    pub(super) fn oldest_due_records(&mut self, now: Timestamp, max: usize) -> VecDeque<Offset> {
+        let before = self.ready_ts.replace(now);
+        // The records between the two times enter `ready`, or leave it if the clock has gone back.
+        let from = before.map_or(Bound::Unbounded, |time| Bound::Excluded(last_at(time.min(now))));
+        let to = Bound::Included(last_at(before.map_or(now, |time| time.max(now))));
+        for (due_at, offset) in self.due.keys((from, to)) {
+            let Some(record) = self.records.get(offset) else { continue };
+            if due_at <= now {
+                self.ready.insert(position(offset, record), ());
+            } else {
+                self.ready.remove(&position(offset, record));
+            }
         }
-        let offsets = self.positions.iter().map(|(_, offset)| *offset);
-        offsets.filter(|offset| self.is_due(*offset, now)).take(max).collect()
+        self.ready.keys(..).take(max).map(|(_, offset)| offset).collect()
     }
 
     /// The sequence number that puts a requeued record behind all others.
     pub(super) fn next_sequence(&self) -> u64 {
-        self.positions.last().map_or(0, |(sequence, _)| *sequence) + 1
+        self.last_sequence + 1
     }
 
-    /// How many records are parked or leased.
-    pub(super) fn len(&self) -> u64 {
-        self.records.len() as u64 + self.leased
+    /// The keys whose records have changed since the last call. At first, all have.
+    pub(super) fn take_changed_keys(&mut self) -> Vec<u64> {
+        let all = || self.keys.keys(..).map(|(key, _)| key).dedup().collect();
+        self.changed_keys.replace(Vec::new()).unwrap_or_else(all)
+    }
+
+    /// Sets whether the first record of a key is also the first among all inputs of the lane, and can be due.
+    pub(super) fn set_first(&mut self, key: u64, is_first: bool) {
+        if let Some(first) = self.first_of(key) {
+            self.set_due(first, is_first);
+        }
     }
 
     fn has_key(&self, key: u64) -> bool {
-        self.leased_keys.contains_key(&key)
-            || self.offsets_with_key(key, Offset::ZERO).next().is_some()
+        self.is_leased(key) || self.offsets_with_key(key, Offset::ZERO).next().is_some()
+    }
+
+    fn is_leased(&self, key: u64) -> bool {
+        !self.leased_keys.is_empty() && self.leased_with_key(key, Offset::ZERO).next().is_some()
     }
 
     pub(super) fn key_of(&self, offset: Offset, record: &ParkedRecord) -> u64 {
@@ -203,21 +233,28 @@ impl ParkedQueue {
         key: u64,
         from: Offset,
     ) -> impl Iterator<Item = Offset> + '_ {
-        self.keys.range((key, from)..=(key, Offset(u64::MAX))).map(|(_, offset)| *offset)
+        with_key(&self.keys, key, from)
     }
 
-    /// The next deliverable record of a key, and when it is due.
-    fn first_of(&self, key: u64) -> Option<(Timestamp, Offset)> {
-        if self.leased_keys.contains_key(&key) {
-            return None;
-        }
-        self.first_parked(key)
+    pub(super) fn leased_with_key(
+        &self,
+        key: u64,
+        from: Offset,
+    ) -> impl Iterator<Item = Offset> + '_ {
+        with_key(&self.leased_keys, key, from)
+    }
+
+    /// The next deliverable record of a key.
+    fn first_of(&self, key: u64) -> Option<First> {
+        let offset = self.offsets_with_key(key, Offset::ZERO).next()?;
+        let record = self.records.get(offset).filter(|_| !self.is_leased(key))?;
+        Some((due_at(record), position(offset, record)))
     }
 
     /// The first parked record of a key, and when it is due unless the key is leased.
     pub(super) fn first_parked(&self, key: u64) -> Option<(Timestamp, Offset)> {
         let first = self.offsets_with_key(key, Offset::ZERO).next()?;
-        Some((due_at(&self.records[&first]), first))
+        Some((due_at(self.records.get(first)?), first))
     }
 
     /// Updates the records of a key, and which of them is due.
@@ -226,11 +263,47 @@ impl ParkedQueue {
         let updated = update(self);
         let after = self.first_of(key);
         if before != after {
-            before.map(|first| self.due.remove(&first));
-            after.map(|first| self.due.insert(first));
+            before.into_iter().for_each(|first| self.set_due(first, false));
+            after.into_iter().for_each(|first| self.set_due(first, true));
+            self.changed_keys.iter_mut().for_each(|keys| keys.push(key));
         }
         updated
     }
+
+    fn set_due(&mut self, (due_at, position): First, is_due: bool) {
+        let (_, offset) = position;
+        if is_due {
+            self.due.insert((due_at, offset), ());
+            if Some(due_at) <= self.ready_ts {
+                self.ready.insert(position, ());
+            }
+        } else {
+            self.due.remove(&(due_at, offset));
+            self.ready.remove(&position);
+        }
+    }
+}
+
+/// When the first record of a key is due, and its [`position`].
+type First = (Timestamp, (u64, Offset));
+
+fn with_key(
+    index: &ChunkSet<(u64, Offset)>,
+    key: u64,
+    from: Offset,
+) -> impl Iterator<Item = Offset> + '_ {
+    index.keys((key, from)..=last_at(key)).map(|(_, offset)| offset)
+}
+
+/// The highest entry of an index that begins with this value.
+pub(super) fn last_at<T>(value: T) -> (T, Offset) {
+    (value, Offset(u64::MAX))
+}
+
+/// The processing time, its due time and the watermark that a record holds back, in a stream module's lane.
+fn clock_times(record: &ParkedRecord) -> impl Iterator<Item = Timestamp> {
+    let clocks = record.arrival.as_ref().map(|arrival| arrival.settled()).into_iter();
+    clocks.flat_map(|at| [at.processing, at.get(TimeDomain::Processing), at.watermark])
 }
 
 /// Orders records by offset, followed by those that were moved to the back.

@@ -87,7 +87,7 @@ impl Delivery {
     /// Whether a record was handled in a pass that began at `since` or later.
     pub(super) fn repeated(&self, offset: Offset, since: Timestamp) -> Repeated {
         let mut passes = self.passes();
-        let leased = || self.leases.record_at(offset);
+        let leased = || self.leases.get(offset).map(|leased| &leased.record);
         let open = self.parked.get(offset).or_else(leased);
         if offset >= self.cursor.next || open.is_some_and(|record| record.place.is_none()) {
             // It has no outcome in the current pass yet.
@@ -132,12 +132,13 @@ mod tests {
     use super::Repeated::{No, Unknown, Yes};
     use super::*;
     use crate::delivery::{AttemptResult, DeliveryPolicy, RecordInfo};
+    use crate::internal::Lease;
     use crate::views::cursors::LaneCursor;
 
     const DONE: AttemptResult = AttemptResult::Done { outputs: 0 };
 
     fn info() -> RecordInfo {
-        RecordInfo { key: 1, bytes: 1 }
+        RecordInfo { key: 1 }
     }
 
     /// A lane that has passed four records.
@@ -194,7 +195,7 @@ mod tests {
                 delivery.skip_removed(Offset(3), 9, Timestamp::ZERO);
             },
             |delivery| {
-                delivery.lease(7, Offset(2), Timestamp::ZERO, info);
+                delivery.lease(Lease::own(7, Timestamp::ZERO), Offset(2), info);
                 delivery.settle_leased(7, Offset(2), AttemptResult::Dropped);
             },
         ];

@@ -20,7 +20,6 @@ pub struct RedriveCandidate {
     pub is_edited: bool,
     /// As in [`RecordInfo`].
     pub key: u64,
-    pub bytes: u32,
 }
 
 /// The outcome of redriving a dead letter.
@@ -46,9 +45,8 @@ impl Delivery {
         candidates: &[RedriveCandidate],
         is_open: impl Fn(RecordPosition) -> bool,
     ) -> Vec<RedriveOutcome> {
-        let mut is_full = false;
         let outcomes = candidates.iter().map(|candidate| {
-            let RedriveCandidate { source, position, since, is_edited, key, bytes } = *candidate;
+            let RedriveCandidate { source, position, since, is_edited, key } = *candidate;
             if !is_open(position) {
                 return RedriveOutcome::NotOpen;
             }
@@ -62,17 +60,16 @@ impl Delivery {
             if self.parked.get(source).is_some() {
                 return RedriveOutcome::Busy("its record is already pending in its lane");
             }
-            if self.leases.record_at(source).is_some() {
+            if self.leases.get(source).is_some() {
                 return RedriveOutcome::Busy("its record is leased to a worker");
             }
             if repeated != Repeated::No {
                 return RedriveOutcome::Uncertain;
             }
-            is_full |= !self.parked.has_room_for(bytes, self.policy.limits);
-            if is_full {
+            if !self.may_park() {
                 return RedriveOutcome::NoRoom(describe_parked(std::slice::from_ref(self)));
             }
-            let record = ParkedRecord::from(RecordInfo { key, bytes });
+            let record = ParkedRecord::from(RecordInfo { key });
             self.park(source, ParkedRecord { place: Some(Box::new(position)), ..record });
             RedriveOutcome::Accepted
         });

@@ -3,11 +3,12 @@
 use logmill_model::{Offset, Timestamp};
 use logmill_wire::LostOffsets;
 
-use super::leases::Leases;
+use super::leases::LeaseQueue;
 use super::parked::ParkedQueue;
-use super::{Change, Delivery, DeliveryChanges, DeliveryPolicy};
+use super::{Delivery, DeliveryChanges, DeliveryPolicy};
 use crate::internal::{HistoryStart, RecordPosition, StreamProgress};
-use crate::views::cursors::LaneCursor;
+use crate::limits::OPEN_CHANGES_MAX;
+use crate::views::cursors::{LaneCursor, ParkedRecords};
 
 impl Delivery {
     /// Continues at `next` if that is later: compaction removed the records before it.
@@ -19,15 +20,14 @@ impl Delivery {
         }
     }
 
-    /// Skips records of the source that are lost, and counts those without an outcome.
+    /// Skips records of the source that are lost, and counts those without an outcome. Parked and leased ones
+    /// that do not fit one commit stay, for another call.
     pub fn skip_lost(&mut self, lost: LostOffsets) {
-        let parked = self.parked.range(lost.from..lost.to);
-        let parked = parked.filter(|(_, record)| record.place.is_none()).map(|(offset, _)| offset);
+        let parked = self.parked.in_source(lost.from..lost.to).take(OPEN_CHANGES_MAX);
         let parked: Vec<Offset> = parked.collect();
-        let leased = self.leases.records().filter(|(_, leased)| {
-            leased.record.place.is_none() && (lost.from..lost.to).contains(&leased.offset)
-        });
-        let leased: Vec<(u64, Offset)> = leased.map(|(id, leased)| (id, leased.offset)).collect();
+        let leased =
+            self.leases.in_source(lost.from..lost.to).take(OPEN_CHANGES_MAX - parked.len());
+        let leased: Vec<Offset> = leased.collect();
         let new = self.cursor.next.max(lost.from).distance_to(lost.to);
         self.cursor.counts.lost += new + (parked.len() + leased.len()) as u64;
         self.skip_to(lost.to);
@@ -35,8 +35,8 @@ impl Delivery {
             self.unpark(offset);
             self.note_skipped(offset);
         }
-        for (id, offset) in leased {
-            self.take_leased(id, offset);
+        for offset in leased {
+            self.take_leased(offset);
             self.note_skipped(offset);
         }
     }
@@ -55,7 +55,7 @@ impl Delivery {
     ///
     /// Leased records stay: their workers have a copy, and their keys must remain blocked.
     pub fn skip_removed(&mut self, start: Offset, max: usize, now: Timestamp) -> u64 {
-        let removed = self.skip_before(start, max);
+        let removed = self.skip_waiting(start, max);
         if removed > 0 {
             self.cursor.counts.lost += removed;
             self.cursor.removed_ts = Some(now);
@@ -63,16 +63,9 @@ impl Delivery {
         removed
     }
 
-    /// Skips the records before `end` that are neither leased nor redriven, and returns their number.
-    pub fn skip_waiting(&mut self, end: Offset) -> u64 {
-        self.skip_before(end, usize::MAX)
-    }
-
-    /// Skips the new records before `end`, and up to `max` parked ones of the source.
-    fn skip_before(&mut self, end: Offset, max: usize) -> u64 {
-        let parked = self.parked.range(Offset::ZERO..end);
-        let parked = parked.filter(|(_, record)| record.place.is_none()).map(|(offset, _)| offset);
-        let parked: Vec<Offset> = parked.take(max).collect();
+    /// Skips the new records before `end`, and up to `max` parked ones that were not redriven. Returns their number.
+    pub fn skip_waiting(&mut self, end: Offset, max: usize) -> u64 {
+        let parked: Vec<Offset> = self.parked.in_source(..end).take(max).collect();
         let skipped = self.cursor.next.distance_to(end) + parked.len() as u64;
         self.skip_to(end);
         for offset in parked {
@@ -88,20 +81,16 @@ impl Delivery {
         self.cursor.removed_ts = Some(now);
     }
 
-    /// Continues at `next`, before or after the cursor, and drops all parked records and leases.
+    /// Continues at `next`, before or after the cursor. All parked records and leases become orphans.
     pub fn reset_to(&mut self, next: Offset) {
-        let leased = self.leases.records().map(|(_, leased)| (leased.offset, &leased.record));
-        let open = self.parked.range(Offset::ZERO..Offset(u64::MAX)).chain(leased);
-        let open = open.filter(|(_, record)| record.place.is_none()).map(|(offset, _)| offset);
-        let discarded: Vec<Offset> = open.collect();
-        for offset in discarded {
-            self.note_skipped(offset);
+        let empty = ParkedQueue::new(self.policy.order, ParkedRecords::default());
+        let parked = std::mem::replace(&mut self.parked, empty);
+        let leases: LeaseQueue = std::mem::take(&mut self.leases);
+        if self.cursor.passes.is_some() {
+            parked.in_source(..).chain(leases.in_source(..)).for_each(|at| self.note_skipped(at));
         }
         self.skip_to(next);
-        let parked = self.parked.range(Offset::ZERO..Offset(u64::MAX));
-        self.changed.extend(parked.map(|(offset, _)| Change::Parked(offset)));
-        self.changed.extend(self.leases.ids().map(Change::Lease));
-        (self.parked, self.leases) = (ParkedQueue::new(self.policy.order), Leases::default());
+        self.cursor.resets = self.cursor.resets.wrapping_add(1);
         self.cursor.next = next;
     }
 
@@ -127,7 +116,7 @@ impl Delivery {
         durable: &LaneCursor,
         update: impl FnOnce(&mut StreamProgress),
     ) -> DeliveryChanges {
-        let mut delivery = Self::load(DeliveryPolicy::default(), durable, Timestamp(u64::MAX));
+        let mut delivery = Self::stopped(DeliveryPolicy::default(), durable);
         update(delivery.cursor.stream.get_or_insert_default());
         delivery.commit()
     }
@@ -135,7 +124,7 @@ impl Delivery {
     /// Moves the cursor of a stopped lane for an operator. It gets a new generation, so that commits which
     /// the lane may still have in flight are rejected.
     pub fn move_cursor(durable: &LaneCursor, update: impl FnOnce(&mut Self)) -> DeliveryChanges {
-        let mut delivery = Self::load(DeliveryPolicy::default(), durable, Timestamp(u64::MAX));
+        let mut delivery = Self::stopped(DeliveryPolicy::default(), durable);
         update(&mut delivery);
         delivery.cursor.generation += 1;
         delivery.commit()

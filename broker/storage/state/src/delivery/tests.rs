@@ -1,14 +1,16 @@
 //! Compares delivery with a linear-search model while commits are in flight or rejected.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
-use logmill_model::{DeploymentId, FailureReason, LaneId, PartitionId, TopicId};
+use logmill_model::{Clocks, DeploymentId, FailureReason, LaneId, PartitionId, TopicId};
 use logmill_wire::LostOffsets;
 use proptest::prelude::*;
 
 use super::*;
 use crate::Precondition;
-use crate::internal::{CursorsRecord, RecordPosition};
+use crate::internal::{Arrival, CursorsRecord, Lease, Lessee, OpenSet, RecordPosition};
+use crate::limits::OPEN_CHANGES_MAX;
 use crate::views::cursors::{Cursors, revision_precondition};
 
 const LANE: LaneId =
@@ -20,22 +22,28 @@ const BACKOFF_MS: u64 = 50;
 /// Later than any failure.
 const LATER: Timestamp = Timestamp(u64::MAX);
 
-fn policy(order: Order, records: u64) -> DeliveryPolicy {
-    let limits = ParkedLimits { records, bytes: 1 << 20 };
+fn policy(order: Order, max_parked: u32) -> DeliveryPolicy {
     let max_attempts = MAX_ATTEMPTS;
     let backoff = Backoff::Fixed(BACKOFF_MS);
-    DeliveryPolicy { max_attempts, backoff, seed: 1, order, limits, ..DeliveryPolicy::default() }
+    DeliveryPolicy {
+        max_attempts,
+        backoff,
+        seed: 1,
+        order,
+        max_parked,
+        ..DeliveryPolicy::default()
+    }
 }
 
 fn new_cursors(next: u64) -> Cursors {
     let mut cursors = Cursors::default();
     let cursor = LaneCursor::new(1, Offset(next)).record;
-    cursors.apply(&CursorsRecord::Cursor(LANE, Some(cursor)));
+    cursors.apply(CursorsRecord::Cursor(LANE, Some(cursor)));
     cursors
 }
 
 fn info() -> RecordInfo {
-    RecordInfo { key: 1, bytes: 10 }
+    RecordInfo { key: 1 }
 }
 
 fn failed(at: u64) -> AttemptResult {
@@ -44,14 +52,13 @@ fn failed(at: u64) -> AttemptResult {
     AttemptResult::Failed { reason, at, after_ms: None }
 }
 
-fn candidate(source: u64, bytes: u32) -> RedriveCandidate {
+fn candidate(source: u64) -> RedriveCandidate {
     RedriveCandidate {
         source: Offset(source),
         position: POSITION,
         since: None,
         is_edited: false,
         key: 1,
-        bytes,
     }
 }
 
@@ -62,7 +69,7 @@ fn a_failure_that_is_ahead_of_the_clock_waits_no_longer_than_its_backoff() {
     let mut cursors = new_cursors(0);
     let mut delivery = Delivery::load(policy(Order::Key, 9), &cursors.by_lane[&LANE], now);
     delivery.settle(Offset(0), failed(failed_at), info);
-    delivery.commit().records(LANE).for_each(|record| cursors.apply(&record));
+    delivery.commit().records(LANE).for_each(|record| cursors.apply(record));
     let delivery = Delivery::load(policy(Order::Key, 9), &cursors.by_lane[&LANE], now);
     assert_eq!(delivery.next_due(), Some(now.plus_ms(BACKOFF_MS)));
 }
@@ -72,14 +79,18 @@ fn lost_records_are_counted_once_and_the_others_stay_parked() {
     for (to, lost, next, parked) in [(5, 1, 10, 2), (9, 3, 10, 0), (14, 7, 14, 0)] {
         let mut cursors = new_cursors(10);
         for offset in [3, 5, 8] {
-            let record = CursorsRecord::Parked(LANE, Offset(offset), Some(info().into()));
-            cursors.apply(&record);
+            let record = CursorsRecord::Parked(
+                OpenSet { lane: LANE, resets: 0 },
+                Offset(offset),
+                Some(info().into()),
+            );
+            cursors.apply(record);
         }
         let lost_offsets = LostOffsets { from: Offset(3), to: Offset(to) };
         let changes = Delivery::move_cursor(&cursors.by_lane[&LANE], |delivery| {
             delivery.skip_lost(lost_offsets)
         });
-        changes.records(LANE).for_each(|record| cursors.apply(&record));
+        changes.records(LANE).for_each(|record| cursors.apply(record));
         let after = &cursors.by_lane[&LANE];
         let found = (after.record.counts.lost, after.record.next.0, after.parked_records.len());
         assert_eq!(found, (lost, next, parked), "lost up to {to}");
@@ -89,11 +100,9 @@ fn lost_records_are_counted_once_and_the_others_stay_parked() {
 
 #[test]
 fn no_dead_letter_overtakes_one_that_has_no_room() {
-    let limits = ParkedLimits { records: 9, bytes: 100 };
-    let policy = DeliveryPolicy { limits, ..policy(Order::Key, 9) };
-    let mut delivery = Delivery::load(policy, &LaneCursor::new(1, Offset(9)), LATER);
-    let outcomes =
-        delivery.redrive(&[candidate(1, 60), candidate(2, 60), candidate(3, 10)], |_| true);
+    let mut delivery = Delivery::load(policy(Order::Key, 9), &LaneCursor::new(1, Offset(9)), LATER);
+    delivery.set_room(OPEN_RECORD_BYTES);
+    let outcomes = delivery.redrive(&[1, 2, 3].map(candidate), |_| true);
     assert_eq!(outcomes[0], RedriveOutcome::Accepted);
     assert!(
         outcomes[1..].iter().all(|outcome| matches!(outcome, RedriveOutcome::NoRoom(_))),
@@ -105,7 +114,7 @@ fn no_dead_letter_overtakes_one_that_has_no_room() {
 fn a_redriven_record_comes_before_all_later_ones_of_its_key() {
     let mut delivery = Delivery::load(policy(Order::Key, 9), &LaneCursor::new(1, Offset(9)), LATER);
     delivery.settle(Offset(9), failed(0), info);
-    assert_eq!(delivery.redrive(&[candidate(5, 10)], |_| true), [RedriveOutcome::Accepted]);
+    assert_eq!(delivery.redrive(&[candidate(5)], |_| true), [RedriveOutcome::Accepted]);
     assert_eq!(delivery.admit(Offset(10), info), Admission::Later);
     for offset in [5, 9, 10] {
         let due = [5, 9, 10].map(|at| delivery.is_due(Offset(at), LATER));
@@ -113,6 +122,81 @@ fn a_redriven_record_comes_before_all_later_ones_of_its_key() {
         delivery.settle(Offset(offset), AttemptResult::Dropped, info);
     }
     assert_eq!(delivery.next_due(), None);
+}
+
+/// A lane without an order or a limit of its own.
+fn queue() -> Delivery {
+    let policy = policy(Order::None, DeliverySpec::UNLIMITED_PARKED);
+    Delivery::load(policy, &LaneCursor::new(1, Offset::ZERO), LATER)
+}
+
+#[test]
+fn without_room_new_records_wait_and_the_others_can_be_settled() {
+    let mut delivery = queue();
+    delivery.set_room(0);
+    for offset in [0, 1] {
+        assert_eq!(delivery.admit(Offset(offset), info), Admission::Now, "one is always allowed");
+        delivery.lease(Lease::own(7, LATER), Offset(offset), info);
+        assert_eq!(delivery.admit(Offset(offset + 1), info), Admission::Full);
+        assert!(delivery.describe_limit().unwrap().contains("delivery_memory"));
+        assert_eq!(delivery.settle_leased(7, Offset(offset), failed(0)), Some(Settlement::Retry));
+        assert_eq!(delivery.memory_bytes(), OPEN_RECORD_BYTES);
+        delivery.settle(Offset(offset), AttemptResult::Dropped, info);
+    }
+}
+
+#[test]
+fn the_leases_of_an_ended_session_expire_in_order() {
+    let mut delivery = queue();
+    for (offset, session) in [(0, 1), (1, 2), (2, 1)] {
+        let lessee = Some(Arc::new(Lessee { session: Some(session), worker: "w".to_owned() }));
+        let lease = Lease { lessee, ..Lease::own(9 - offset, Lessee::NO_DEADLINE) };
+        delivery.lease(lease, Offset(offset), info);
+    }
+    assert_eq!(delivery.next_lease_expiry(), None);
+    delivery.expire_sessions(|session| session == 2);
+    let expired = Vec::from_iter(delivery.expired_leases(Timestamp::ZERO));
+    assert_eq!(expired, [(9, Offset(0)), (7, Offset(2))]);
+    for (id, offset) in expired {
+        assert_eq!(delivery.next_lease_expiry(), Some(Timestamp::ZERO));
+        delivery.settle_leased(id, offset, failed(0));
+    }
+    assert_eq!(delivery.next_lease_expiry(), None);
+}
+
+#[test]
+fn no_operation_writes_all_parked_records_in_one_commit() {
+    let records = OPEN_CHANGES_MAX as u64 + 1;
+    let mut delivery = queue();
+    (0..records).for_each(|at| _ = delivery.settle(Offset(at), AttemptResult::Released, info));
+    assert!(delivery.is_commit_full());
+    let mut cursors = new_cursors(0);
+    delivery.commit().records(LANE).for_each(|record| cursors.apply(record));
+    let cursor = &cursors.by_lane[&LANE];
+    let reset = Delivery::move_cursor(cursor, |delivery| delivery.reset_to(Offset::ZERO));
+    assert_eq!(reset.records(LANE).count(), 1);
+    let lost = LostOffsets { from: Offset::ZERO, to: Offset(records) };
+    let skip = Delivery::move_cursor(cursor, |delivery| delivery.skip_lost(lost));
+    assert_eq!(skip.after.counts.lost, records - 1);
+}
+
+#[test]
+fn a_record_behind_one_of_another_input_is_not_among_the_due_ones_of_its_own() {
+    let cursor = LaneCursor::new(1, Offset::ZERO);
+    let mut inputs = [(); 2].map(|()| Delivery::load(policy(Order::Key, 9), &cursor, LATER));
+    let clocks = |time| Clocks::new(Timestamp(time), Timestamp(time));
+    for (input, sequence, result) in [(1, 1, failed(0)), (0, 2, AttemptResult::Released)] {
+        inputs[input].settle(Offset(0), result, info);
+        inputs[input]
+            .set_arrival(Offset(0), Arrival { sequence, clocks: clocks(sequence), timer: None });
+    }
+    align_keys(&mut inputs);
+    assert_eq!((inputs[0].next_due(), inputs.next_due()), (None, Some(Timestamp(BACKOFF_MS))));
+    assert_eq!(inputs.settled_clocks(clocks(9)), clocks(1));
+    inputs[1].settle(Offset(0), AttemptResult::Dropped, info);
+    align_keys(&mut inputs);
+    assert!(inputs.has_untried_ready());
+    assert_eq!(inputs.settled_clocks(clocks(9)), clocks(2));
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -256,7 +340,7 @@ struct World {
 
 impl World {
     fn info(&self, at: usize) -> RecordInfo {
-        RecordInfo { key: self.model.records[at].key, bytes: 10 }
+        RecordInfo { key: self.model.records[at].key }
     }
 
     fn settle(&mut self, at: usize, result: AttemptResult) {
@@ -325,7 +409,8 @@ impl World {
 
     fn lease(&mut self, id: u64, at: usize, until: u64) {
         let info = self.info(at);
-        let attempts = self.delivery.lease(id, Offset(at as u64), Timestamp(until), || info);
+        let attempts =
+            self.delivery.lease(Lease::own(id, Timestamp(until)), Offset(at as u64), || info);
         assert_eq!(attempts, self.model.records[at].attempts);
         self.model.records[at].state = State::Leased(id, until);
         self.model.next = self.model.next.max(at + 1);
@@ -350,7 +435,7 @@ impl World {
 
     /// Fails expired leases, as a driver does.
     fn expire(&mut self) {
-        let expired = self.delivery.expired_leases(Timestamp(self.now), usize::MAX);
+        let expired = Vec::from_iter(self.delivery.expired_leases(Timestamp(self.now)));
         let is_expired = |at: &usize| matches!(self.model.records[*at].state, State::Leased(_, until) if until <= self.now);
         assert_eq!(expired.len(), self.model.open().filter(is_expired).count());
         for (id, offset) in expired {
@@ -362,14 +447,13 @@ impl World {
         if self.model.records[at].state != State::DeadLetter {
             return;
         }
-        let RecordInfo { key, bytes } = self.info(at);
+        let RecordInfo { key } = self.info(at);
         let candidate = RedriveCandidate {
             source: Offset(at as u64),
             position: POSITION,
             since: None,
             is_edited: false,
             key,
-            bytes,
         };
         let outcomes = self.delivery.redrive(&[candidate], |_| true);
         let has_room = self.model.open().count() < self.model.max;
@@ -407,7 +491,7 @@ impl World {
         let changes = Delivery::move_cursor(&cursors.by_lane[&LANE], |delivery| {
             delivery.reset_to(Offset(to as u64));
         });
-        changes.records(LANE).for_each(|record| cursors.apply(&record));
+        changes.records(LANE).for_each(|record| cursors.apply(record));
         model.next = to;
         for (at, record) in model.records.iter_mut().enumerate() {
             record.state = if at >= to { State::New } else { State::Final };
@@ -427,7 +511,7 @@ impl World {
     fn durable(&mut self) {
         let Some((changes, model)) = self.in_flight.pop_front() else { return };
         assert_eq!(changes.precondition(LANE), self.required());
-        changes.records(LANE).for_each(|record| self.durable.0.apply(&record));
+        changes.records(LANE).for_each(|record| self.durable.0.apply(record));
         self.durable.1 = model;
     }
 
@@ -510,7 +594,7 @@ proptest! {
         let model = Model { order, max, next: 0, records: keys.iter().map(new).collect() };
         let durable = (new_cursors(0), model.clone());
         let cursor = &durable.0.by_lane[&LANE];
-        let delivery = Delivery::load(policy(order, max as u64), cursor, Timestamp::ZERO);
+        let delivery = Delivery::load(policy(order, max as u32), cursor, Timestamp::ZERO);
         let (in_flight, leases) = Default::default();
         let mut world = World { delivery, model, durable, in_flight, leases, now: 0 };
         ops.into_iter().for_each(|op| world.step(op));

@@ -6,7 +6,10 @@
 //! the dead-letter topic.
 //!
 //! Other records without an outcome are *leased* to a worker outside the broker, until a deadline.
-//! All records of one lease are stored in one internal record.
+//! The records of a lease are stored in [parts](LeasePart).
+//!
+//! Parked and leased records belong to an [`OpenSet`]. A reset begins a new one, so it discards any number of them
+//! in one small commit.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -26,9 +29,10 @@ const CURSOR: Kind = Kind(4, "cursor");
 const PARKED: Kind = Kind(12, "parked record");
 const LEASE: Kind = Kind(32, "lease");
 const LANE_BYTES: usize = 8 + PARTITION_BYTES;
-const PARKED_KEY_BYTES: usize = LANE_BYTES + 8;
-/// A lease's key ends with a zero, which distinguishes it from that of a parked record.
-const LEASE_KEY_BYTES: usize = LANE_BYTES + 9;
+const PARKED_KEY_BYTES: usize = LANE_BYTES + 4 + 8;
+const LEASE_KEY_BYTES: usize = PARKED_KEY_BYTES + 8;
+/// The offsets that one part of a lease spans.
+const PART_OFFSETS: u64 = 32;
 
 /// A lane's cursor. Committed together with the outcome that moves it.
 #[skip_serializing_none]
@@ -38,6 +42,9 @@ pub struct CursorRecord {
     pub generation: u32,
     /// How often it was committed, from 1.
     pub revision: u64,
+    /// How often its parked and leased records were discarded.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub resets: u32,
     /// The first offset that the lane has not fetched. Earlier records have their outcome, except
     /// parked ones.
     pub next: Offset,
@@ -64,6 +71,11 @@ pub struct CursorRecord {
 }
 
 impl CursorRecord {
+    /// The set of its parked and leased records.
+    pub fn open_set(&self, lane: LaneId) -> OpenSet {
+        OpenSet { lane, resets: self.resets }
+    }
+
     /// The [time](HistoryStart::time) of the start of its history; zero for that of the deployment.
     pub fn history_ts(&self) -> Timestamp {
         self.history_start.as_ref().map_or(Timestamp::ZERO, |start| start.time)
@@ -186,8 +198,6 @@ impl Arrival {
 pub struct ParkedRecord {
     /// Hash of its key; 0 if unknown.
     pub key: u64,
-    /// Its size in the batch, in bytes.
-    pub bytes: u32,
     /// Its failed attempts. None if it only waits for an earlier record with its key.
     pub failed: Option<Box<FailedAttempts>>,
     /// How often the process crashed while the record was handled in isolation.
@@ -214,7 +224,7 @@ pub struct Requeued {
 
 /// The IDs of a record's first and latest ended lease. A lane's lease IDs grow, so a lease from
 /// before a reset, a redrive or a restore is outside this range.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EndedLeases {
     /// The ID of the first.
     pub first: u64,
@@ -222,12 +232,19 @@ pub struct EndedLeases {
     pub last: u64,
 }
 
+serialize_as_array!(EndedLeases [first, last]);
+
+impl AsRef<Self> for ParkedRecord {
+    fn as_ref(&self) -> &Self {
+        self
+    }
+}
+
 impl ParkedRecord {
-    /// Creates a record without attempts, from the hash of its key and its size.
-    pub fn new(key: u64, bytes: u32) -> Self {
+    /// Creates a record without attempts, from the hash of its key.
+    pub fn new(key: u64) -> Self {
         Self {
             key,
-            bytes,
             failed: None,
             crashes: 0,
             place: None,
@@ -237,7 +254,17 @@ impl ParkedRecord {
         }
     }
 
-    /// Whether it has any state besides its key and size.
+    /// The number of its next attempt, from 1. While it is leased, that is the current one.
+    pub fn next_attempt(&self) -> u32 {
+        self.failed.as_ref().map_or(0, |failed| failed.attempts).saturating_add(1)
+    }
+
+    /// The position of its dead letter, if it was redriven.
+    pub fn dead_letter(&self) -> Option<RecordPosition> {
+        self.place.as_deref().copied()
+    }
+
+    /// Whether it has any state besides its key.
     fn has_history(&self) -> bool {
         self.failed.is_some()
             || self.crashes > 0
@@ -246,95 +273,139 @@ impl ParkedRecord {
     }
 }
 
-/// The unsettled records that were leased to a worker together. Never empty.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Lease(pub Vec<LeasedRecord>);
+/// Identifies the parked and leased records of a lane between two resets. Those of a set that no cursor has are
+/// *orphans*, which are deleted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct OpenSet {
+    /// The lane.
+    pub lane: LaneId,
+    /// See [`CursorRecord::resets`].
+    pub resets: u32,
+}
+
+/// The terms on which a worker holds a record.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Lease {
+    /// The same for the records that the worker received together.
+    pub id: u64,
+    /// When it was granted. Extending it does not change this.
+    pub since: Timestamp,
+    /// When it expires.
+    pub until: Timestamp,
+    /// None for the broker's own leases.
+    pub lessee: Option<Arc<Lessee>>,
+}
 
 impl Lease {
+    /// A lease that the broker holds itself.
+    pub fn own(id: u64, until: Timestamp) -> Self {
+        Self { id, since: Timestamp::ZERO, until, lessee: None }
+    }
+
     /// The ID of the session that holds it, if any.
     pub fn session(&self) -> Option<u64> {
-        self.0.first()?.lessee.as_ref()?.session
+        self.lessee.as_ref()?.session
     }
 }
 
 /// A record that is leased to a worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeasedRecord {
-    /// Its offset in the source.
-    pub offset: Offset,
-    /// When its lease expires.
-    pub until: Timestamp,
+    /// Its lease.
+    pub lease: Lease,
     /// Its delivery state, as for a parked record.
     pub record: ParkedRecord,
-    /// The same for all records of a lease. None for the broker's own sender.
-    pub lessee: Option<Arc<Lessee>>,
+}
+
+impl AsRef<ParkedRecord> for LeasedRecord {
+    fn as_ref(&self) -> &ParkedRecord {
+        &self.record
+    }
 }
 
 /// The worker that holds a lease.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lessee {
+    /// The ID of the session with which the lease ends, if it has no timeout.
+    pub session: Option<u64>,
     /// The name that the worker gave, or else its protocol and address.
     pub worker: String,
-    /// When it leased the records. Extending the lease does not change this.
-    pub since: Timestamp,
-    /// The ID of the session with which the lease ends, if it has no timeout.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub session: Option<u64>,
 }
+
+serialize_as_array!(Lessee [session, worker]);
 
 impl Lessee {
     /// The deadline of a session's leases: the last millisecond of the year 9999.
     pub const NO_DEADLINE: Timestamp = Timestamp(253_402_300_799_999);
 }
 
-/// The layout of a [`Lease`]: most records have the same deadline and no history.
-#[derive(Serialize, Deserialize)]
-struct LeaseLayout {
-    until: Timestamp,
-    from: Offset,
-    /// Distance from `from`, hash of the key, size.
-    records: Vec<(u64, u64, u32)>,
-    /// The other records: distance, deadline, record.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    others: Vec<(u64, Timestamp, ParkedRecord)>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    lessee: Option<Lessee>,
+/// The unsettled records of one lease within 32 offsets. They are stored together: a batch is leased with few
+/// internal records, and an ack rewrites little.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LeasePart {
+    /// The first offset that it spans.
+    pub start: Offset,
+    /// The ID of the lease.
+    pub id: u64,
 }
 
-impl LeaseLayout {
-    fn new(Lease(records): &Lease) -> Self {
-        let until = records.first().map_or(Timestamp::ZERO, |leased| leased.until);
-        let from = records.iter().map(|leased| leased.offset).min().unwrap_or(Offset::ZERO);
-        let lessee = records.first().and_then(|leased| leased.lessee.as_deref()).cloned();
-        let mut layout = Self { until, from, records: Vec::new(), others: Vec::new(), lessee };
-        for LeasedRecord { offset, until, record, .. } in records {
-            let distance = from.distance_to(*offset);
-            if *until == layout.until && !record.has_history() {
-                layout.records.push((distance, record.key, record.bytes));
-            } else {
-                layout.others.push((distance, *until, record.clone()));
-            }
-        }
-        layout
+impl LeasePart {
+    /// The part of a lease that has this offset.
+    pub fn new(id: u64, offset: Offset) -> Self {
+        Self { start: Offset(offset.0 - offset.0 % PART_OFFSETS), id }
     }
 
-    fn into_lease(self) -> Lease {
-        let Self { until, from, records, others, lessee } = self;
+    /// The offsets that it spans.
+    pub fn offsets(self) -> Range<Offset> {
+        self.start..self.offset(PART_OFFSETS)
+    }
+
+    fn offset(self, distance: u64) -> Offset {
+        Offset(self.start.0.saturating_add(distance))
+    }
+}
+
+/// The layout of a [`LeasePart`]: most records have the same deadline and no history.
+struct LeaseLayout {
+    since: Timestamp,
+    until: Timestamp,
+    lessee: Option<Lessee>,
+    /// Distance from the start of the part, hash of the key.
+    plain: Vec<(u64, u64)>,
+    /// The other records: distance, deadline, record.
+    others: Vec<(u64, Timestamp, ParkedRecord)>,
+}
+
+serialize_as_array!(LeaseLayout [since, until, lessee, plain, others]);
+
+impl LeaseLayout {
+    /// `None` if there are no records.
+    fn new(part: LeasePart, records: &[(Offset, LeasedRecord)]) -> Option<Self> {
+        let Lease { since, until, ref lessee, .. } = records.first()?.1.lease;
+        let lessee = lessee.as_deref().cloned();
+        let mut layout = Self { since, until, lessee, plain: Vec::new(), others: Vec::new() };
+        for (offset, LeasedRecord { lease, record }) in records {
+            let distance = part.start.distance_to(*offset);
+            if lease.until == until && !record.has_history() {
+                layout.plain.push((distance, record.key));
+            } else {
+                layout.others.push((distance, lease.until, record.clone()));
+            }
+        }
+        Some(layout)
+    }
+
+    fn into_records(self, part: LeasePart) -> Vec<(Offset, LeasedRecord)> {
+        let Self { since, until, lessee, plain, others } = self;
         let lessee = lessee.map(Arc::new);
-        let offset = |distance| Offset(from.0.saturating_add(distance));
-        let plain = records.into_iter().map(|(distance, key, bytes)| {
-            let record = ParkedRecord::new(key, bytes);
-            LeasedRecord { offset: offset(distance), until, record, lessee: lessee.clone() }
+        let plain = plain.into_iter().map(|(at, key)| (at, until, ParkedRecord::new(key)));
+        let all = plain.chain(others).map(|(distance, until, record)| {
+            let lease = Lease { id: part.id, since, until, lessee: lessee.clone() };
+            (part.offset(distance), LeasedRecord { lease, record })
         });
-        let others = others.into_iter().map(|(distance, until, record)| LeasedRecord {
-            offset: offset(distance),
-            until,
-            record,
-            lessee: lessee.clone(),
-        });
-        let mut records: Vec<LeasedRecord> = plain.chain(others).collect();
-        records.sort_unstable_by_key(|leased| leased.offset);
-        Lease(records)
+        let mut records: Vec<_> = all.collect();
+        records.sort_unstable_by_key(|(offset, _)| *offset);
+        records
     }
 }
 
@@ -348,7 +419,7 @@ pub struct RecordPosition {
 }
 
 /// The failed attempts at a record that will be retried.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailedAttempts {
     /// Number of attempts, at least 1.
     pub attempts: u32,
@@ -360,15 +431,17 @@ pub struct FailedAttempts {
     pub retry_at: Timestamp,
 }
 
+serialize_as_array!(FailedAttempts [attempts, first_failed_ts, last_failed_ts, retry_at]);
+
 /// A record of `_cursors`; None means that the key was deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CursorsRecord {
     /// A lane's cursor; None if the lane was removed.
     Cursor(LaneId, Option<CursorRecord>),
     /// A parked record; None once it has an outcome.
-    Parked(LaneId, Offset, Option<ParkedRecord>),
-    /// A lease by its id; None once all its records are settled.
-    Leased(LaneId, u64, Option<Lease>),
+    Parked(OpenSet, Offset, Option<ParkedRecord>),
+    /// A part of a lease with its records, in order; none once all are settled.
+    Leased(OpenSet, LeasePart, Vec<(Offset, LeasedRecord)>),
 }
 
 impl CursorsRecord {
@@ -376,16 +449,13 @@ impl CursorsRecord {
     pub fn encode(&self) -> Record {
         match self {
             Self::Cursor(lane, cursor) => CURSOR.record(encode_lane(*lane), cursor.as_ref()),
-            Self::Parked(lane, offset, parked) => {
-                let mut key = encode_lane(*lane);
-                key.put_u64(offset.0);
-                PARKED.record(key, parked.as_ref())
+            Self::Parked(set, offset, parked) => {
+                PARKED.record(encode_offset(*set, *offset), parked.as_ref())
             }
-            Self::Leased(lane, id, lease) => {
-                let mut key = encode_lane(*lane);
-                key.put_u64(*id);
-                key.put_u8(0);
-                LEASE.record(key, lease.as_ref().map(LeaseLayout::new).as_ref())
+            Self::Leased(set, part, records) => {
+                let mut key = encode_offset(*set, part.start);
+                key.put_u64(part.id);
+                LEASE.record(key, LeaseLayout::new(*part, records).as_ref())
             }
         }
     }
@@ -405,13 +475,14 @@ impl CursorsRecord {
         if key.is_empty() {
             return Ok(Self::Cursor(lane, CURSOR.decode(value)?));
         }
-        let number = key.get_u64();
-        let is_lease = !key.is_empty();
-        if is_lease {
-            let lease = LEASE.decode::<LeaseLayout>(value)?;
-            return Ok(Self::Leased(lane, number, lease.map(LeaseLayout::into_lease)));
+        let set = OpenSet { lane, resets: key.get_u32() };
+        let offset = Offset(key.get_u64());
+        if key.is_empty() {
+            return Ok(Self::Parked(set, offset, PARKED.decode(value)?));
         }
-        Ok(Self::Parked(lane, Offset(number), PARKED.decode(value)?))
+        let part = LeasePart { start: offset, id: key.get_u64() };
+        let records = LEASE.decode::<LeaseLayout>(value)?.map(|layout| layout.into_records(part));
+        Ok(Self::Leased(set, part, records.unwrap_or_default()))
     }
 
     /// The key of a lane's cursor, for commits that are conditional on it.
@@ -422,7 +493,8 @@ impl CursorsRecord {
     /// The lane that the record belongs to.
     pub fn lane(&self) -> LaneId {
         match self {
-            Self::Cursor(lane, _) | Self::Parked(lane, ..) | Self::Leased(lane, ..) => *lane,
+            Self::Cursor(lane, _) => *lane,
+            Self::Parked(set, ..) | Self::Leased(set, ..) => set.lane,
         }
     }
 }
@@ -434,12 +506,23 @@ fn encode_lane(lane: LaneId) -> Vec<u8> {
     key
 }
 
+fn encode_offset(set: OpenSet, offset: Offset) -> Vec<u8> {
+    let mut key = encode_lane(set.lane);
+    key.put_u32(set.resets);
+    key.put_u64(offset.0);
+    key
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn lane() -> LaneId {
         LaneId { deployment: DeploymentId(1), source: PartitionId::new(TopicId(0x0203), 4) }
+    }
+
+    fn set() -> OpenSet {
+        OpenSet { lane: lane(), resets: 3 }
     }
 
     fn decoded(record: &Record) -> Result<CursorsRecord, Error> {
@@ -461,6 +544,7 @@ mod tests {
             delays: None,
             generation: 1,
             revision: 2,
+            resets: 0,
             next,
             counts,
         };
@@ -482,15 +566,6 @@ mod tests {
     }
 
     #[test]
-    fn the_lessee_of_a_session_has_golden_bytes() {
-        let lessee = Lessee { worker: "w".to_owned(), since: Timestamp(9), session: Some(7) };
-        assert_eq!(
-            &LEASE.encode(&lessee)[..],
-            &b"\x20\x01\xa3\x66worker\x61w\x65since\x09\x67session\x07"[..]
-        );
-    }
-
-    #[test]
     fn a_parked_record_has_golden_bytes() {
         let failed = FailedAttempts {
             attempts: 2,
@@ -498,17 +573,19 @@ mod tests {
             last_failed_ts: Timestamp(6),
             retry_at: Timestamp(7),
         };
-        let parked = ParkedRecord { failed: Some(Box::new(failed)), ..ParkedRecord::new(8, 9) };
-        let parked = CursorsRecord::Parked(lane(), Offset(0x0506), Some(parked));
+        let parked = ParkedRecord { failed: Some(Box::new(failed)), ..ParkedRecord::new(8) };
+        let parked = CursorsRecord::Parked(set(), Offset(0x0506), Some(parked));
         let record = parked.encode();
-        assert_eq!(record.key.as_deref().unwrap()[LANE_BYTES..], [0, 0, 0, 0, 0, 0, 5, 6]);
+        assert_eq!(
+            record.key.as_deref().unwrap()[LANE_BYTES..],
+            [0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 5, 6]
+        );
         assert_eq!(
             record.value.as_deref().unwrap(),
-            &b"\x0c\x01\xa3\x63key\x08\x65bytes\x09\x66failed\xa4\x68attempts\x02\
-               \x6ffirst_failed_ts\x05\x6elast_failed_ts\x06\x68retry_at\x07"[..]
+            &b"\x0c\x01\xa2\x63key\x08\x66failed\x84\x02\x05\x06\x07"[..]
         );
         assert_eq!(decoded(&record), Ok(parked));
-        let settled = CursorsRecord::Parked(lane(), Offset(7), None);
+        let settled = CursorsRecord::Parked(set(), Offset(7), None);
         assert_eq!(decoded(&settled.encode()), Ok(settled));
     }
 
@@ -516,12 +593,12 @@ mod tests {
     fn a_parked_redriven_record_has_golden_bytes() {
         let partition = PartitionId::new(TopicId(20), 3);
         let place = Some(Box::new(RecordPosition { partition, offset: Offset(21) }));
-        let parked = ParkedRecord { place, ..ParkedRecord::new(8, 9) };
-        let parked = CursorsRecord::Parked(lane(), Offset(7), Some(parked));
+        let parked = ParkedRecord { place, ..ParkedRecord::new(8) };
+        let parked = CursorsRecord::Parked(set(), Offset(7), Some(parked));
         let record = parked.encode();
         assert_eq!(
             record.value.as_deref().unwrap(),
-            &b"\x0c\x01\xa3\x63key\x08\x65bytes\x09\x65place\xa2\
+            &b"\x0c\x01\xa2\x63key\x08\x65place\xa2\
                \x69partition\xa2\x65topic\x14\x65index\x03\x66offset\x15"[..]
         );
         assert_eq!(decoded(&record), Ok(parked));
@@ -530,12 +607,12 @@ mod tests {
     #[test]
     fn the_ended_leases_of_a_parked_record_have_golden_bytes() {
         let ended_leases = Some(Box::new(EndedLeases { first: 1, last: 2 }));
-        let parked = ParkedRecord { ended_leases, ..ParkedRecord::new(8, 9) };
-        let parked = CursorsRecord::Parked(lane(), Offset(7), Some(parked));
+        let parked = ParkedRecord { ended_leases, ..ParkedRecord::new(8) };
+        let parked = CursorsRecord::Parked(set(), Offset(7), Some(parked));
         let record = parked.encode();
         assert_eq!(
             record.value.as_deref().unwrap(),
-            &b"\x0c\x01\xa3\x63key\x08\x65bytes\x09\x6cended_leases\xa2\x65first\x01\x64last\x02"[..]
+            &b"\x0c\x01\xa2\x63key\x08\x6cended_leases\x82\x01\x02"[..]
         );
         assert_eq!(decoded(&record), Ok(parked));
     }
@@ -543,47 +620,49 @@ mod tests {
     #[test]
     fn a_requeued_record_has_golden_bytes() {
         let requeued = Some(Box::new(Requeued { end: Offset(10), sequence: 2 }));
-        let parked = ParkedRecord { requeued, ..ParkedRecord::new(8, 9) };
-        let parked = CursorsRecord::Parked(lane(), Offset(7), Some(parked));
+        let parked = ParkedRecord { requeued, ..ParkedRecord::new(8) };
+        let parked = CursorsRecord::Parked(set(), Offset(7), Some(parked));
         let record = parked.encode();
         assert_eq!(
             record.value.as_deref().unwrap(),
-            &b"\x0c\x01\xa3\x63key\x08\x65bytes\x09\x68requeued\xa2\x63end\x0a\x68sequence\x02"[..]
+            &b"\x0c\x01\xa2\x63key\x08\x68requeued\xa2\x63end\x0a\x68sequence\x02"[..]
         );
         assert_eq!(decoded(&record), Ok(parked));
     }
 
     #[test]
     fn a_lease_has_golden_bytes() {
-        let leased = |offset, until, record| LeasedRecord {
-            offset: Offset(offset),
-            until: Timestamp(until),
-            record,
-            lessee: None,
+        let lessee = Arc::new(Lessee { session: Some(7), worker: "w".to_owned() });
+        let leased = |offset, until, record| {
+            let lessee = Some(Arc::clone(&lessee));
+            let lease = Lease { id: 0x0506, since: Timestamp(8), until: Timestamp(until), lessee };
+            (Offset(offset), LeasedRecord { lease, record })
         };
-        let redriven = ParkedRecord { crashes: 1, ..ParkedRecord::new(4, 5) };
-        let lease = vec![
-            leased(7, 9, ParkedRecord::new(1, 2)),
-            leased(8, 10, ParkedRecord::new(3, 4)),
-            leased(9, 9, redriven),
+        let records = vec![
+            leased(33, 9, ParkedRecord::new(1)),
+            leased(34, 10, ParkedRecord::new(3)),
+            leased(35, 9, ParkedRecord { crashes: 1, ..ParkedRecord::new(4) }),
         ];
-        let lease = CursorsRecord::Leased(lane(), 0x0506, Some(Lease(lease)));
+        let part = LeasePart::new(0x0506, Offset(33));
+        let lease = CursorsRecord::Leased(set(), part, records);
         let record = lease.encode();
-        assert_eq!(record.key.as_deref().unwrap()[LANE_BYTES..], [0, 0, 0, 0, 0, 0, 5, 6, 0]);
+        assert_eq!(
+            record.key.as_deref().unwrap()[LANE_BYTES..],
+            [0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 32, 0, 0, 0, 0, 0, 0, 5, 6]
+        );
         assert_eq!(
             record.value.as_deref().unwrap(),
-            &b"\x20\x01\xa4\x65until\x09\x64from\x07\x67records\x81\x83\x00\x01\x02\
-               \x66others\x82\x83\x01\x0a\xa2\x63key\x03\x65bytes\x04\
-               \x83\x02\x09\xa3\x63key\x04\x65bytes\x05\x67crashes\x01"[..]
+            &b"\x20\x01\x85\x08\x09\x82\x07\x61w\x81\x82\x01\x01\
+               \x82\x83\x02\x0a\xa1\x63key\x03\x83\x03\x09\xa2\x63key\x04\x67crashes\x01"[..]
         );
         assert_eq!(decoded(&record), Ok(lease));
-        let settled = CursorsRecord::Leased(lane(), 7, None);
+        let settled = CursorsRecord::Leased(set(), part, Vec::new());
         assert_eq!(decoded(&settled.encode()), Ok(settled));
     }
 
     #[test]
     fn keys_of_other_lengths_are_rejected() {
-        for length in [0, 19, 21, 27, 30] {
+        for length in [0, 19, 21, 31, 33, 41] {
             let read = CursorsRecord::decode(Some(&vec![0; length]), None);
             assert!(matches!(read, Err(Error::Layout { .. })), "{length}");
         }

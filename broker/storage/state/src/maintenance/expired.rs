@@ -40,6 +40,7 @@ pub async fn pass(db: &Database) -> Result<usize, Error> {
         // It is unknown which topics were deleted.
         return Ok(0);
     }
+    db.clear_remaining_orphans().await?;
     let catalog = db.views.catalog();
     let start_of = |partition: PartitionId| {
         let topic = catalog.topic_name(partition.topic)?;

@@ -14,7 +14,6 @@ use crate::Error;
 use crate::database::Database;
 use crate::database::transactions::pending_partition;
 use crate::limits::STARTS_MAX;
-use crate::views::cursors::LaneCursor;
 
 /// Returns the topics that the members of each group subscribe to.
 pub type Subscriptions = dyn Fn() -> Vec<(GroupName, TopicName)> + Send + Sync;
@@ -83,7 +82,7 @@ impl Candidates {
                 self.keep_from(source, Offset::ZERO);
             }
         }
-        for redriven in db.views.unsettled_cursors().iter().flat_map(LaneCursor::dead_letters) {
+        for redriven in db.views.cursors().dead_letters() {
             self.keep_from(redriven.partition, redriven.offset);
         }
     }

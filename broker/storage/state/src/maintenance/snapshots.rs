@@ -8,10 +8,11 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::database::Database;
-use crate::limits::{SNAPSHOT_EVERY, SNAPSHOT_LOG_BYTES};
+use crate::limits::{SNAPSHOT_EVERY, SNAPSHOT_LOG_BYTES, SNAPSHOT_PART};
 use crate::views::snapshot::{capture, write};
 
-/// Writes a snapshot when the log has grown by `SNAPSHOT_LOG_BYTES` since the last one.
+/// Writes a snapshot when the log has grown by `SNAPSHOT_LOG_BYTES` since the last one, or by a multiple of
+/// that one if it was large.
 #[derive(Clone)]
 pub struct SnapshotTask {
     db: Arc<Database>,
@@ -27,46 +28,41 @@ impl SnapshotTask {
     /// Runs until `stop`. If startup read many `read_bytes` of internal topics, the first snapshot
     /// is taken immediately, to speed up the next startup.
     pub async fn run(self, read_bytes: u64, stop: CancellationToken) {
-        let mut written_at = 0;
-        if read_bytes >= SNAPSHOT_LOG_BYTES && self.save().await {
-            written_at = self.db.log.stats().bytes;
-        }
-        while stop.run_until_cancelled(tokio::time::sleep(SNAPSHOT_EVERY)).await.is_some() {
-            let appended = self.db.log.stats().bytes.saturating_sub(written_at);
-            if appended >= SNAPSHOT_LOG_BYTES && self.save().await {
-                written_at = self.db.log.stats().bytes;
+        let mut due_at = SNAPSHOT_LOG_BYTES;
+        let mut is_due = read_bytes >= SNAPSHOT_LOG_BYTES;
+        loop {
+            if is_due && let Some(bytes) = self.save().await {
+                due_at = self.db.log.stats().bytes + SNAPSHOT_LOG_BYTES.max(bytes * SNAPSHOT_PART);
             }
+            if stop.run_until_cancelled(tokio::time::sleep(SNAPSHOT_EVERY)).await.is_none() {
+                return;
+            }
+            is_due = self.db.log.stats().bytes >= due_at;
         }
     }
 
-    /// Writes a snapshot of the current state; returns whether it was written.
-    pub async fn save(&self) -> bool {
+    /// Writes a snapshot of the current state; returns its size in bytes, if it was written.
+    pub async fn save(&self) -> Option<u64> {
         let task = self.clone();
         let runtime = Handle::current();
         // Encoding millions of records would block other tasks.
         let save =
             move || runtime.block_on(task.db.catch_panic("snapshots", None, task.save_now()));
-        matches!(tokio::task::spawn_blocking(save).await, Ok(Ok(true)))
+        tokio::task::spawn_blocking(save).await.ok()?.ok()?
     }
 
-    async fn save_now(&self) -> bool {
+    async fn save_now(&self) -> Option<u64> {
         // The next start must find the lost records again, and a snapshot would hide them.
         if self.db.quarantine.has_losses() {
-            return false;
+            return None;
         }
         let Database { views, log, .. } = &*self.db;
-        let snapshot = match capture(views, &**log, self.cluster).await {
-            Ok(Some(snapshot)) => snapshot,
-            Ok(None) => return false,
-            Err(error) => {
-                tracing::warn!(%error, "failed to take a snapshot; the next startup will be slower");
-                return false;
-            }
-        };
-        if let Err(error) = write(&*self.objects, &snapshot).await {
+        let snapshot = capture(views, &**log, self.cluster).await.inspect_err(|error| {
+            tracing::warn!(%error, "failed to take a snapshot; the next startup will be slower");
+        });
+        let written = write(&*self.objects, &snapshot.ok()??).await.inspect_err(|error| {
             tracing::warn!(%error, "failed to write a snapshot; the next startup will be slower");
-            return false;
-        }
-        true
+        });
+        written.ok()
     }
 }

@@ -55,6 +55,7 @@ fn topic(id: u64, there: bool) -> Commit {
 
 fn cursor(lane: LaneId, revision: u64) -> Record {
     let record = CursorRecord {
+        resets: 0,
         reset_ts: None,
         removed_ts: None,
         event_ts: None,

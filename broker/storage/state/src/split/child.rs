@@ -99,8 +99,8 @@ impl<'a> Child<'a> {
         self.restart_marks();
         for &id in PartitionId::INTERNAL {
             match id {
-                PartitionId::CATALOG => self.replace(id, self.catalog.newest()).await?,
-                PartitionId::CURSORS => self.replace(id, self.cursors.newest()).await?,
+                PartitionId::CATALOG => self.replace(id, self.catalog.newest().collect()).await?,
+                PartitionId::CURSORS => self.replace(id, self.cursors.newest().collect()).await?,
                 PartitionId::TRANSACTIONS => self.replace(id, self.transactions()).await?,
                 // Last, since each copy may add a start.
                 PartitionId::SEGMENTS => {}
@@ -225,7 +225,7 @@ impl<'a> Child<'a> {
     }
 
     fn transactions(&self) -> Vec<Record> {
-        let mut records = self.parent.views.transactions.snapshot().newest();
+        let mut records = Vec::from_iter(self.parent.views.transactions.snapshot().newest());
         records.retain(|record| match TransactionsRecord::decode(record.key.as_deref(), None) {
             Ok(TransactionsRecord::Transaction(..)) => self.shard == ShardId::CONTROLLER,
             Ok(TransactionsRecord::Aborted(range, _)) => self.is_local(range.partition),

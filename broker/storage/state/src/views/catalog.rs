@@ -26,8 +26,8 @@ impl View for Catalog {
         })
     }
 
-    fn newest(&self) -> Vec<Record> {
-        self.records().map(|record| record.encode()).collect()
+    fn newest(&self) -> impl Iterator<Item = Record> {
+        self.records().map(|record| record.encode())
     }
 
     fn explain(lost: &CorruptRange) -> String {

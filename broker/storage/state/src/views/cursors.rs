@@ -1,7 +1,8 @@
 //! The cursors and parked records of all lanes: the view of `_cursors`.
 
+mod open;
+
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use logmill_catalog::Catalog;
 use logmill_model::{
@@ -13,18 +14,18 @@ use logmill_wire::Waiting;
 use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
 use crate::corrupt::ADVICE;
 use crate::internal::{
-    CursorRecord, CursorsRecord, FailedAttempts, Lease, LeasedRecord, ParkedRecord, RecordPosition,
+    CursorRecord, CursorsRecord, FailedAttempts, OpenSet, ParkedRecord, RecordPosition,
 };
 use crate::{CorruptRange, Precondition, Revision, RevisionKey};
 
-/// The parked records of a lane. Shared, so that reading a lane's position does not copy them.
-pub type ParkedRecords = Arc<BTreeMap<Offset, ParkedRecord>>;
+pub(crate) use open::first_in_source;
+pub use open::{Leases, RecordMap};
 
-/// The leases of a queue's lane, by id. Shared as well.
-pub type Leases = Arc<BTreeMap<u64, Lease>>;
+/// The parked records of a lane.
+pub type ParkedRecords = RecordMap<ParkedRecord>;
 
-/// The position of a lane.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The position of a lane. A clone shares its parked and leased records.
+#[derive(Debug, Clone, PartialEq)]
 pub struct LaneCursor {
     pub record: CursorRecord,
     /// The records before `record.next` without an outcome, except leased ones.
@@ -38,6 +39,7 @@ impl LaneCursor {
         let record = CursorRecord {
             generation,
             revision: 1,
+            resets: 0,
             next,
             counts,
             reset_ts: None,
@@ -52,26 +54,6 @@ impl LaneCursor {
         Self { record, parked_records: ParkedRecords::default(), leases: Leases::default() }
     }
 
-    /// The position of a lane whose cursor records are all lost.
-    fn unknown(parked_records: ParkedRecords, leases: Leases) -> Self {
-        let counts = Counts::default();
-        let record = CursorRecord {
-            generation: 0,
-            revision: 0,
-            next: Offset::ZERO,
-            counts,
-            reset_ts: None,
-            removed_ts: None,
-            event_ts: None,
-            stream: None,
-            history_start: None,
-            last_lost: None,
-            passes: None,
-            delays: None,
-        };
-        Self { record, parked_records, leases }
-    }
-
     /// Whether the position is lost, so that an operator must set it.
     pub fn is_unknown(&self) -> bool {
         self.record.generation == 0
@@ -80,28 +62,12 @@ impl LaneCursor {
     /// The first offset of the source that is still needed. Redriven records are not read from the
     /// source.
     pub fn low_watermark(&self) -> Offset {
-        let mut in_source =
-            self.parked_records.iter().filter(|(_, parked_record)| parked_record.place.is_none());
-        let parked = in_source.next().map(|(offset, _)| *offset);
-        let leased = self
-            .leased()
-            .filter(|leased| leased.record.place.is_none())
-            .map(|leased| leased.offset);
-        leased.chain(parked).min().unwrap_or(self.record.next)
-    }
-
-    /// The leased records.
-    pub fn leased(&self) -> impl Iterator<Item = &LeasedRecord> + '_ {
-        self.leases.values().flat_map(|lease| &lease.0)
+        first_in_source(&self.parked_records, &self.leases).unwrap_or(self.record.next)
     }
 
     /// The redriven dead letters that have no outcome yet.
     pub fn dead_letters(&self) -> impl Iterator<Item = RecordPosition> + '_ {
-        let leased = self.leased().map(|leased| &leased.record);
-        self.parked_records
-            .values()
-            .chain(leased)
-            .filter_map(|record| record.place.as_deref().copied())
+        self.parked_records.dead_letters().chain(self.leases.dead_letters())
     }
 
     /// Number of records that await a retry, or are blocked by one that does.
@@ -111,27 +77,27 @@ impl LaneCursor {
 
     /// The first record without an outcome, if it has failed.
     pub fn first_failed(&self) -> Option<(Offset, &FailedAttempts)> {
-        let (offset, parked_record) = self.parked_records.first_key_value()?;
-        Some((*offset, parked_record.failed.as_deref()?))
+        let (offset, parked_record) = self.parked_records.range(..).next()?;
+        Some((offset, parked_record.failed.as_deref()?))
     }
 
     /// Number of records without an outcome. `untouched` is their number from the next offset on.
     pub fn lag(&self, untouched: u64) -> u64 {
-        untouched + (self.parked_records.len() + self.leased().count()) as u64
+        untouched + (self.parked_records.len() + self.leases.len()) as u64
     }
 
     /// The state of a record that has no outcome, because the deployment has not fetched it yet or
     /// has parked it.
     pub fn waiting(&self, deployment: &DeploymentName, offset: Offset) -> Option<Waiting> {
-        let leased = self.leased().find(|leased| leased.offset == offset);
-        let open_record = self.parked_records.get(&offset).or_else(|| Some(&leased?.record));
+        let leased = self.leases.get(offset);
+        let open_record = self.parked_records.get(offset).or_else(|| Some(&leased?.record));
         if open_record.is_none() && offset < self.record.next {
             return None;
         }
         let failed = open_record.and_then(|open_record| open_record.failed.as_ref());
         let deployment = deployment.clone();
         let attempts = failed.map_or(0, |failed| failed.attempts);
-        let leased_until = leased.map(|leased| leased.until);
+        let leased_until = leased.map(|leased| leased.lease.until);
         let retry_at = failed.filter(|_| leased.is_none()).map(|failed| failed.retry_at);
         Some(Waiting { deployment, attempts, retry_at, leased_until, unselected: false })
     }
@@ -139,8 +105,8 @@ impl LaneCursor {
     /// Whether the lane has reached a record, so that it is settled, leased or parked.
     pub fn has_reached(&self, offset: Offset) -> bool {
         offset < self.record.next
-            || self.parked_records.contains_key(&offset)
-            || self.leased().any(|leased| leased.offset == offset)
+            || self.parked_records.get(offset).is_some()
+            || self.leases.get(offset).is_some()
     }
 }
 
@@ -157,9 +123,9 @@ fn revision_of(cursor: Option<&CursorRecord>) -> Revision {
 #[derive(Debug, Clone, Default)]
 pub struct Cursors {
     pub by_lane: BTreeMap<LaneId, LaneCursor>,
-    /// Parked and leased records of lanes without a cursor. During recovery, the cursor may still
-    /// follow; afterwards, the lane was deleted.
-    orphans: BTreeMap<LaneId, OpenRecords>,
+    /// The parked and leased records of sets that no cursor has; none is empty. During recovery, the cursor may
+    /// still follow; afterwards, the lane was deleted or reset.
+    orphans: BTreeMap<OpenSet, OpenRecords>,
 }
 
 /// The records of a lane before its cursor that have no outcome.
@@ -168,53 +134,54 @@ type OpenRecords = (ParkedRecords, Leases);
 impl Cursors {
     /// Applies one record. Compaction keeps the newest record of each key, so a lane's parked
     /// records may come before its cursor.
-    pub fn apply(&mut self, record: &CursorsRecord) {
+    pub fn apply(&mut self, record: CursorsRecord) {
         match record {
-            CursorsRecord::Cursor(lane, None) => {
-                if let Some(ended) = self.by_lane.remove(lane) {
-                    self.orphans.insert(*lane, (ended.parked_records, ended.leases));
-                    self.drop_empty(*lane);
-                }
+            CursorsRecord::Cursor(lane, record) => self.set_cursor(lane, record),
+            CursorsRecord::Parked(set, offset, Some(record)) => {
+                self.update(set, |parked, _| _ = parked.insert(offset, record));
             }
-            CursorsRecord::Cursor(lane, Some(cursor)) => match self.by_lane.get_mut(lane) {
-                Some(at) => at.record = cursor.clone(),
-                None => {
-                    let (parked_records, leases) = self.orphans.remove(lane).unwrap_or_default();
-                    let record = cursor.clone();
-                    self.by_lane.insert(*lane, LaneCursor { record, parked_records, leases });
-                }
-            },
-            CursorsRecord::Parked(lane, offset, parked_record) => {
-                let parked_records = match self.by_lane.get_mut(lane) {
-                    Some(at) => &mut at.parked_records,
-                    None => &mut self.orphans.entry(*lane).or_default().0,
-                };
-                let parked_records = Arc::make_mut(parked_records);
-                match parked_record {
-                    Some(parked_record) => parked_records.insert(*offset, parked_record.clone()),
-                    None => parked_records.remove(offset),
-                };
-                self.drop_empty(*lane);
+            CursorsRecord::Parked(set, offset, None) => {
+                self.update(set, |parked, _| _ = parked.remove(offset));
             }
-            CursorsRecord::Leased(lane, id, lease) => {
-                let leases = match self.by_lane.get_mut(lane) {
-                    Some(at) => &mut at.leases,
-                    None => &mut self.orphans.entry(*lane).or_default().1,
-                };
-                let leases = Arc::make_mut(leases);
-                match lease {
-                    Some(lease) => leases.insert(*id, lease.clone()),
-                    None => leases.remove(id),
-                };
-                self.drop_empty(*lane);
+            CursorsRecord::Leased(set, part, records) => {
+                self.update(set, |_, leases| leases.set_part(part, records));
             }
         }
     }
 
-    fn drop_empty(&mut self, lane: LaneId) {
-        let is_empty = |(parked, leases): &OpenRecords| parked.is_empty() && leases.is_empty();
-        if self.orphans.get(&lane).is_some_and(is_empty) {
-            self.orphans.remove(&lane);
+    fn set_cursor(&mut self, lane: LaneId, record: Option<CursorRecord>) {
+        let resets = record.as_ref().map(|record| record.resets);
+        if self.by_lane.get(&lane).is_some_and(|cursor| Some(cursor.record.resets) != resets)
+            && let Some(LaneCursor { record, parked_records, leases }) = self.by_lane.remove(&lane)
+        {
+            self.add_orphans(record.open_set(lane), (parked_records, leases));
+        }
+        let Some(record) = record else { return };
+        if let Some(cursor) = self.by_lane.get_mut(&lane) {
+            cursor.record = record;
+        } else {
+            let open = self.orphans.remove(&record.open_set(lane));
+            let (parked_records, leases) = open.unwrap_or_default();
+            self.by_lane.insert(lane, LaneCursor { record, parked_records, leases });
+        }
+    }
+
+    fn update(&mut self, set: OpenSet, update: impl FnOnce(&mut ParkedRecords, &mut Leases)) {
+        match self.by_lane.get_mut(&set.lane) {
+            Some(cursor) if cursor.record.resets == set.resets => {
+                update(&mut cursor.parked_records, &mut cursor.leases);
+            }
+            _ => {
+                let (mut parked, mut leases) = self.orphans.remove(&set).unwrap_or_default();
+                update(&mut parked, &mut leases);
+                self.add_orphans(set, (parked, leases));
+            }
+        }
+    }
+
+    fn add_orphans(&mut self, set: OpenSet, (parked, leases): OpenRecords) {
+        if !parked.is_empty() || !leases.is_empty() {
+            self.orphans.insert(set, (parked, leases));
         }
     }
 
@@ -222,28 +189,36 @@ impl Cursors {
     pub(crate) fn expect_lanes(&mut self, catalog: &Catalog) {
         for (lane, _) in lanes_in(catalog) {
             if !self.by_lane.contains_key(&lane) {
-                let (parked_records, leases) = self.orphans.remove(&lane).unwrap_or_default();
-                self.by_lane.insert(lane, LaneCursor::unknown(parked_records, leases));
+                let newest = self.orphans.keys().rfind(|set| set.lane == lane);
+                let resets = newest.map_or(0, |set| set.resets);
+                let unknown = LaneCursor::new(0, Offset::ZERO).record;
+                self.set_cursor(lane, Some(CursorRecord { revision: 0, resets, ..unknown }));
             }
         }
     }
 
-    /// The tombstone for each parked record and lease of deleted lanes, with the redriven dead
-    /// letters that it covers.
+    /// The tombstone for each orphan, with the redriven dead letters that it covers.
     pub(crate) fn orphans(
         &self,
     ) -> impl Iterator<Item = (CursorsRecord, Vec<RecordPosition>)> + '_ {
-        let place = |record: &ParkedRecord| record.place.as_deref().copied();
-        self.orphans.iter().flat_map(move |(lane, (parked_records, leases))| {
-            let parked = parked_records.iter().map(move |(at, record)| {
-                (CursorsRecord::Parked(*lane, *at, None), place(record).into_iter().collect())
+        self.orphans.iter().flat_map(|(set, (parked_records, leases))| {
+            let parked = parked_records.range(..).map(|(at, record)| {
+                (CursorsRecord::Parked(*set, at, None), Vec::from_iter(record.dead_letter()))
             });
-            let leased = leases.iter().map(move |(id, lease)| {
-                let places = lease.0.iter().filter_map(|leased| place(&leased.record)).collect();
-                (CursorsRecord::Leased(*lane, *id, None), places)
+            let leased = leases.parts().map(|part| {
+                let places = leases.of_part(part).filter_map(|(_, at)| at.record.dead_letter());
+                (CursorsRecord::Leased(*set, part, Vec::new()), places.collect())
             });
             parked.chain(leased)
         })
+    }
+
+    /// The redriven dead letters that have no outcome yet, or that are not open again yet.
+    pub(crate) fn dead_letters(&self) -> impl Iterator<Item = RecordPosition> + '_ {
+        let orphans = self.orphans.values();
+        let orphans =
+            orphans.flat_map(|(parked, leases)| parked.dead_letters().chain(leases.dead_letters()));
+        self.by_lane.values().flat_map(LaneCursor::dead_letters).chain(orphans)
     }
 
     /// The lanes of a deployment that have a cursor.
@@ -259,11 +234,11 @@ impl Cursors {
         let lanes = self.by_lane.iter().flat_map(|(lane, cursor)| {
             let known = (!cursor.is_unknown()).then(|| cursor.record.clone());
             let record = known.map(|record| CursorsRecord::Cursor(*lane, Some(record)));
-            record.into_iter().chain(records_of(*lane, &cursor.parked_records, &cursor.leases))
+            let set = cursor.record.open_set(*lane);
+            record.into_iter().chain(records_of(set, &cursor.parked_records, &cursor.leases))
         });
         let orphans = self.orphans.iter();
-        let orphans =
-            orphans.flat_map(|(lane, (parked, leases))| records_of(*lane, parked, leases));
+        let orphans = orphans.flat_map(|(set, (parked, leases))| records_of(*set, parked, leases));
         lanes.chain(orphans)
     }
 }
@@ -278,7 +253,7 @@ impl View for Cursors {
     }
 
     fn fold(&mut self, _: AppendPoint, record: CursorsRecord) -> Option<LogChange> {
-        self.apply(&record);
+        self.apply(record);
         None
     }
 
@@ -290,8 +265,8 @@ impl View for Cursors {
         Some((CursorsRecord::key_of(record.lane()), revision))
     }
 
-    fn newest(&self) -> Vec<Record> {
-        self.records().map(|record| record.encode()).collect()
+    fn newest(&self) -> impl Iterator<Item = Record> {
+        self.records().map(|record| record.encode())
     }
 
     /// Halts lanes whose newest record may be lost, lanes ordered by key whose parked records may
@@ -338,34 +313,37 @@ fn lanes_in(catalog: &Catalog) -> impl Iterator<Item = (LaneId, Order)> + '_ {
 }
 
 fn records_of<'a>(
-    lane: LaneId,
+    set: OpenSet,
     parked_records: &'a ParkedRecords,
     leases: &'a Leases,
 ) -> impl Iterator<Item = CursorsRecord> + 'a {
-    let parked_records = parked_records.iter().map(move |(at, parked_record)| {
-        CursorsRecord::Parked(lane, *at, Some(parked_record.clone()))
+    let parked_records = parked_records.range(..).map(move |(at, parked_record)| {
+        CursorsRecord::Parked(set, at, Some(parked_record.clone()))
     });
-    let leases = leases.iter();
-    let leases =
-        leases.map(move |(id, lease)| CursorsRecord::Leased(lane, *id, Some(lease.clone())));
+    let leases = leases.parts().map(move |part| {
+        let records = leases.of_part(part).map(|(at, leased)| (at, leased.clone()));
+        CursorsRecord::Leased(set, part, records.collect())
+    });
     parked_records.chain(leases)
 }
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
+    use crate::internal::{Lease, LeasePart, LeasedRecord};
 
     const LANE: LaneId =
         LaneId { deployment: DeploymentId(7), source: PartitionId::new(TopicId(33), 0) };
 
+    const SET: OpenSet = OpenSet { lane: LANE, resets: 0 };
+
     fn parked_record(offset: u64) -> CursorsRecord {
-        CursorsRecord::Parked(LANE, Offset(offset), Some(ParkedRecord::new(1, 2)))
+        CursorsRecord::Parked(SET, Offset(offset), Some(ParkedRecord::new(1)))
     }
 
     fn folded(records: &[CursorsRecord]) -> Cursors {
         let mut cursors = Cursors::default();
-        records.iter().for_each(|record| cursors.apply(record));
+        records.iter().for_each(|record| cursors.apply(record.clone()));
         cursors
     }
 
@@ -390,7 +368,7 @@ mod tests {
     #[test]
     fn the_newest_records_restore_the_same_cursors() {
         let mut records = with_parked_records();
-        records.push(CursorsRecord::Parked(LANE, Offset(5), None));
+        records.push(CursorsRecord::Parked(SET, Offset(5), None));
         let cursors = folded(&records);
         let mut newest: Vec<_> = cursors.records().collect();
         assert_eq!(newest.len(), 3);
@@ -399,6 +377,42 @@ mod tests {
         newest.reverse();
         let reversed = folded(&newest);
         assert_eq!((reversed.by_lane, reversed.orphans.len()), (cursors.by_lane, 0));
+    }
+
+    fn lease(id: u64, offsets: &[u64]) -> CursorsRecord {
+        let lease = Lease::own(id, logmill_model::Timestamp(9));
+        let leased = LeasedRecord { lease, record: ParkedRecord::new(1) };
+        let records = offsets.iter().map(|offset| (Offset(*offset), leased.clone()));
+        CursorsRecord::Leased(SET, LeasePart::new(id, Offset(0)), records.collect())
+    }
+
+    #[test]
+    fn a_record_may_enter_a_lease_before_it_leaves_another() {
+        let mut records = with_parked_records();
+        records.extend([lease(2, &[0, 1, 2]), lease(1, &[1]), lease(2, &[0, 2])]);
+        let leases: Vec<_> = folded(&records).records().skip(4).collect();
+        assert_eq!(leases, [lease(2, &[0, 2]), lease(1, &[1])]);
+    }
+
+    #[test]
+    fn a_reset_leaves_orphans_in_any_order_of_the_records() {
+        let reset = CursorRecord { resets: 1, ..LaneCursor::new(2, Offset(10)).record };
+        let later =
+            CursorsRecord::Parked(reset.open_set(LANE), Offset(5), Some(ParkedRecord::new(1)));
+        let mut records = with_parked_records();
+        records.extend([lease(1, &[1, 2]), CursorsRecord::Cursor(LANE, Some(reset)), later]);
+        let mut compacted = records[1..].to_vec();
+        compacted.reverse();
+        for mut cursors in [folded(&records), folded(&compacted)] {
+            let tombstones: Vec<_> = cursors.orphans().map(|(record, _)| record).collect();
+            assert_eq!(tombstones.len(), 4);
+            tombstones.into_iter().for_each(|record| cursors.apply(record));
+            let lane = &cursors.by_lane[&LANE];
+            assert_eq!(
+                (lane.low_watermark(), lane.lag(0), cursors.orphans.len()),
+                (Offset(5), 1, 0)
+            );
+        }
     }
 
     #[test]

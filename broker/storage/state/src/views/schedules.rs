@@ -159,10 +159,11 @@ impl View for Schedules {
         None
     }
 
-    fn newest(&self) -> Vec<Record> {
+    fn newest(&self) -> impl Iterator<Item = Record> {
         let places: Vec<ScheduleLocation> =
             self.topics().flat_map(|topic| self.pending(topic)).collect();
         let places = places.chunks(PLACES_MAX).map(|chunk| SchedulesRecord::Places(chunk.to_vec()));
+        let places = Vec::from_iter(places).into_iter();
         let delivered = self.delivered.iter();
         let delivered =
             delivered.map(|(id, &(topic, time))| SchedulesRecord::Delivered(*id, topic, time));
@@ -170,7 +171,7 @@ impl View for Schedules {
             SchedulesRecord::Cron(name.clone(), Some(Box::new((**cron).clone())))
         };
         let crons = self.crons.iter().map(cron);
-        places.chain(delivered).chain(crons).map(|record| record.encode()).collect()
+        places.chain(delivered).chain(crons).map(|record| record.encode())
     }
 
     /// The idempotency keys that were kept for long enough.
@@ -255,7 +256,7 @@ mod tests {
         let mut view = Schedules::default();
         (0..2500).for_each(|n| fold(&mut view, n, schedule(n, 9000 - n, 16 + n % 3)));
         fold(&mut view, 2500, SchedulesRecord::Delivered(id(7), TopicId(17), Timestamp(5)));
-        let newest = view.newest();
+        let newest = Vec::from_iter(view.newest());
         assert_eq!(newest.len(), 4);
         let mut restored = Schedules::default();
         let batch = RecordBatch::from_records(&newest).unwrap().plain().unwrap();

@@ -15,7 +15,7 @@
 mod layout;
 
 use logmill_log::{EntryId, ExpectedEntry, Log, Objects};
-use logmill_model::{ClusterId, Offset, PartitionId, Record, RecordBatch, RecordRef};
+use logmill_model::{ClusterId, Offset, PartitionId, RecordBatch, RecordRef};
 
 use crate::Error;
 use crate::internal::CatalogRecord;
@@ -95,8 +95,8 @@ pub(crate) async fn capture(
     cluster: ClusterId,
 ) -> Result<Option<Snapshot>, Error> {
     let mut partitions = Vec::new();
-    for (partition, next, records) in views.newest() {
-        match capture_partition(log, partition, next, &records).await? {
+    for (partition, next, batches) in views.newest()? {
+        match capture_partition(log, partition, next, batches).await? {
             Some(part) => partitions.push(part),
             None => return Ok(None),
         }
@@ -108,7 +108,7 @@ async fn capture_partition(
     log: &dyn Log,
     partition: PartitionId,
     next: Offset,
-    records: &[Record],
+    batches: Vec<RecordBatch>,
 ) -> Result<Option<PartitionSnapshot>, Error> {
     let newest: Option<EntryId> = match before(next) {
         Some(last) => match log.entry_of(partition, last).await? {
@@ -117,10 +117,13 @@ async fn capture_partition(
         },
         None => None,
     };
-    Ok(Some(PartitionSnapshot { partition, newest, next, batches: RecordBatch::pack(records)? }))
+    Ok(Some(PartitionSnapshot { partition, newest, next, batches }))
 }
 
-/// Replaces the previous snapshot.
-pub async fn write(objects: &dyn Objects, snapshot: &Snapshot) -> Result<(), Error> {
-    Ok(objects.put(PATH, snapshot.encode().into()).await?)
+/// Replaces the previous snapshot, and returns the size of this one in bytes.
+pub async fn write(objects: &dyn Objects, snapshot: &Snapshot) -> Result<u64, Error> {
+    let encoded = snapshot.encode();
+    let bytes = encoded.len() as u64;
+    objects.put(PATH, encoded.into()).await?;
+    Ok(bytes)
 }

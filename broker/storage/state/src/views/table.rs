@@ -138,14 +138,14 @@ macro_rules! views {
 
             /// The newest records of each topic in the snapshot, and the offset up to which they
             /// are complete.
-            pub(super) fn newest(&self) -> Vec<(PartitionId, Offset, Vec<Record>)> {
+            pub(super) fn newest(&self) -> Result<Vec<(PartitionId, Offset, Vec<RecordBatch>)>, Error> {
                 let mut all = Vec::new();
                 $(if <$View as View>::IS_IN_SNAPSHOT {
                     // Copied, so that no commit waits.
                     let copy = self.$view.read().as_ref().clone();
-                    all.push((PartitionId::$ID, copy.end(), copy.newest()));
+                    all.push((PartitionId::$ID, copy.end(), RecordBatch::pack(copy.newest())?));
                 })*
-                all
+                Ok(all)
             }
 
             /// Records that delete obsolete keys, by topic.

@@ -157,7 +157,7 @@ impl View for Transactions {
         record.revision().map(|(key, revision)| (key, Some((0, revision))))
     }
 
-    fn newest(&self) -> Vec<Record> {
+    fn newest(&self) -> impl Iterator<Item = Record> {
         let Participants { by_producer, open } = &self.participants;
         let ids = self.by_id.iter().map(|(id, record)| {
             TransactionsRecord::Transaction(id.clone(), Some(Box::new(record.clone())))
@@ -171,6 +171,6 @@ impl View for Transactions {
         let aborted = self.index.aborted();
         let aborted =
             aborted.map(|(range, marker)| TransactionsRecord::Aborted(range, Some(marker)));
-        ids.chain(participants).chain(open).chain(aborted).map(|record| record.encode()).collect()
+        ids.chain(participants).chain(open).chain(aborted).map(|record| record.encode())
     }
 }

@@ -34,8 +34,8 @@ pub trait View {
     }
 
     /// The newest record of each key, for the snapshot.
-    fn newest(&self) -> Vec<Record> {
-        Vec::new()
+    fn newest(&self) -> impl Iterator<Item = Record> {
+        std::iter::empty()
     }
 
     /// The components to halt because of `losses`, the unreadable parts of the topic.

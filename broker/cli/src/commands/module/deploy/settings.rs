@@ -1,7 +1,7 @@
 //! The flags of `module deploy`, merged with the project file.
 
 use logmill_build::project::Module;
-use logmill_build::values::{parse_idle, parse_unrouted};
+use logmill_build::values::{parse_count, parse_idle, parse_unrouted};
 use logmill_model::{
     Backoff, DeploymentName, DeploymentPatch, EventTime, Idempotency, IdempotencyScope,
     InapplicableSetting, MisplacedKeys, ModuleDigest, ModuleLimits, Order, OutputGrant,
@@ -45,8 +45,9 @@ pub(crate) struct Flags {
     /// partition; key for a stream module]. Consumers only
     #[arg(long, value_name = "partition|key")]
     order: Option<Order>,
-    /// Maximum parked records per partition with --order key. Consumers only
-    #[arg(long, value_name = "N")]
+    /// Maximum parked records per partition with --order key, or unlimited [default: unlimited].
+    /// Consumers only
+    #[arg(long, value_name = "N", value_parser = parse_count)]
     max_parked: Option<u32>,
     /// Dead-letter topic [default: NAME.dlq]; created if missing, with one partition. Consumers
     /// only

@@ -1,11 +1,10 @@
 //! Sessions: handles that a connection holds on a queue, and whose leases have no timeout.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use logmill_catalog::planner::Maintenance;
 use logmill_catalog::planner::declarations::require_connection;
-use logmill_model::{BatchBuilder, DeploymentName, DeploymentSpec, LaneId, Offset};
+use logmill_model::{ChunkSet, DeploymentName, DeploymentSpec, LaneId, Offset};
 use logmill_runtime::queues::credit::PartitionEnds;
 use logmill_runtime::queues::sessions::{SessionRole, Sessions};
 use logmill_runtime::queues::{RetryPosition, SettleOutcome};
@@ -26,8 +25,6 @@ use crate::{CatalogError, Error, OwnerConnection, Principal, StateError};
 pub struct Credit {
     /// Their number.
     pub records: u32,
-    /// Their total size in bytes. The last record may exceed it.
-    pub bytes: u64,
 }
 
 /// A consumer of a queue. Its leases end when it is dropped, or when its shard restarts or fails over.
@@ -50,37 +47,33 @@ pub struct Session {
 struct Unsettled {
     /// The latest credit of the session.
     credit: Credit,
-    sizes: BTreeMap<(LaneId, Offset, u64), u64>,
+    leases: ChunkSet<(LaneId, Offset, u64)>,
     /// Those whose settlement is [announced](Session::announce_settlements).
-    announced: BTreeSet<(LaneId, Offset, u64)>,
-    bytes: u64,
+    announced: ChunkSet<(LaneId, Offset, u64)>,
 }
 
 impl Unsettled {
-    fn insert(&mut self, id: &LeaseId, bytes: u64) {
-        self.bytes += bytes;
-        self.sizes.insert((id.lane, id.offset, id.lease), bytes);
+    fn insert(&mut self, id: &LeaseId) {
+        self.leases.insert((id.lane, id.offset, id.lease), ());
     }
 
-    fn remove(&mut self, id: &LeaseId) -> Option<u64> {
-        let bytes = self.sizes.remove(&(id.lane, id.offset, id.lease))?;
+    /// Returns whether the lease has used credit.
+    fn remove(&mut self, id: &LeaseId) -> bool {
         self.announced.remove(&(id.lane, id.offset, id.lease));
-        self.bytes -= bytes;
-        Some(bytes)
+        self.leases.remove(&(id.lane, id.offset, id.lease)).is_some()
     }
 
     /// The number of further records that its credit keeps from expiring.
     fn free_records(&self) -> u32 {
         let announced = u32::try_from(self.announced.len()).unwrap_or(u32::MAX);
         let records = self.credit.records.min(QUEUE_FREE_CREDIT_MAX).saturating_add(announced);
-        self.remaining(Credit { records, ..self.credit }).map_or(0, |free| free.records)
+        self.remaining(Credit { records }).map_or(0, |free| free.records)
     }
 
     /// The unused part of `credit`; `None` if it allows no further record.
     fn remaining(&self, credit: Credit) -> Option<Credit> {
-        let records = credit.records.saturating_sub(u32::try_from(self.sizes.len()).ok()?);
-        let bytes = credit.bytes.saturating_sub(self.bytes);
-        (records > 0 && bytes > 0).then_some(Credit { records, bytes })
+        let records = credit.records.saturating_sub(u32::try_from(self.leases.len()).ok()?);
+        (records > 0).then_some(Credit { records })
     }
 }
 
@@ -207,7 +200,7 @@ impl Session {
             return Ok(Polled::default());
         };
         poll.max = remaining.records;
-        poll.bytes_max = u32::try_from(remaining.bytes).unwrap_or(u32::MAX);
+        poll.bytes_max = QueuePoll::BYTES_MAX;
         let leased = self.queues.lease_records(principal, &poll, Some(self), until).await?;
         let Some(polled) = leased else {
             return match self.queues.supervisor.stopping.is_canceled() {
@@ -215,11 +208,7 @@ impl Session {
                 false => Ok(Polled::default()),
             };
         };
-        self.update(|unsettled| {
-            for (id, queued) in &polled.records {
-                unsettled.insert(id, BatchBuilder::encoded_bytes(&queued.record) as u64);
-            }
-        });
+        self.update(|unsettled| polled.records.iter().for_each(|(id, _)| unsettled.insert(id)));
         Ok(polled)
     }
 
@@ -244,15 +233,14 @@ impl Session {
         let position = *self.retry_position.lock();
         let submitted = self.queues.submit(&self.name, &poll.answers, position).await?;
         // Freed now, so that the next receive can share the commit, but cannot overtake a retry.
-        let mut sizes = Vec::new();
+        let mut freed = Vec::new();
         self.update(|unsettled| {
-            sizes.extend(poll.answers.iter().map(|(id, _)| unsettled.remove(id)));
+            freed.extend(poll.answers.iter().map(|(id, _)| unsettled.remove(id)));
         });
         let outcomes = submitted.await;
-        for (at, ((id, _), bytes)) in poll.answers.iter().zip(sizes).enumerate() {
-            let is_settled = !matches!(outcomes[at], SettleOutcome::Failed(_));
-            if let Some(bytes) = bytes.filter(|_| !is_settled) {
-                self.update(|unsettled| unsettled.insert(id, bytes));
+        for (at, (id, _)) in poll.answers.iter().enumerate() {
+            if freed[at] && matches!(outcomes[at], SettleOutcome::Failed(_)) {
+                self.update(|unsettled| unsettled.insert(id));
             }
         }
         Ok(outcomes.iter().map(|outcome| outcome.to_wire(format)).collect())
@@ -270,7 +258,9 @@ impl Session {
     pub fn announce_settlements(&self, leases: impl Iterator<Item = LeaseId>) {
         self.update(|unsettled| {
             let keys = leases.map(|id| (id.lane, id.offset, id.lease));
-            unsettled.announced.extend(keys.filter(|key| unsettled.sizes.contains_key(key)));
+            for key in keys.filter(|key| unsettled.leases.get(key).is_some()) {
+                unsettled.announced.insert(key, ());
+            }
         });
     }
 
@@ -299,7 +289,7 @@ impl Session {
     /// The number of its leases that use credit.
     #[must_use]
     pub fn unsettled_count(&self) -> usize {
-        self.unsettled.borrow().sizes.len()
+        self.unsettled.borrow().leases.len()
     }
 
     /// Makes it [passive](SessionRole::Passive). It keeps its leases.

@@ -11,7 +11,7 @@ use itertools::Itertools as _;
 use logmill_log::StoredBatch;
 use logmill_model::{Clocks, LaneId, Offset, Timestamp};
 use logmill_state::delivery::{
-    Admission, AttemptResult, InputOffset, LaneDelivery as _, Settlement,
+    Admission, AttemptResult, InputOffset, LaneDelivery as _, Settlement, align_keys,
 };
 use logmill_state::fingerprints;
 
@@ -93,6 +93,7 @@ impl Run {
             self.order.is_past_due = true;
             self.order.is_over = self.order.new.is_none();
             self.order.open_due = None;
+            align_keys(&mut self.deliveries);
             self.order.has_backlog = self.deliveries.has_untried_ready();
             self.release_entries();
             return Ok(None);

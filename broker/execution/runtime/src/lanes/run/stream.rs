@@ -7,7 +7,7 @@ use logmill_model::{
     BatchBuilder, Clocks, EventTime, LogLevel, Offset, PartitionId, RecordParts, RecordView, Timer,
     Timestamp,
 };
-use logmill_state::delivery::{Delivery, LaneDelivery as _, Settlement, ordering_key};
+use logmill_state::delivery::{Delivery, LaneDelivery as _, Settlement, align_keys, ordering_key};
 use logmill_state::internal::{
     Arrival, Delay, ParkedRecord, StateKey, StreamDecisions, StreamProgress,
 };
@@ -338,6 +338,7 @@ impl Run {
 
     /// Stores the progress in the lane's first cursor.
     pub(super) fn finish_stream(&mut self) {
+        align_keys(&mut self.deliveries);
         self.store.state.file_postponed();
         self.release_entries();
         let Some(stream) = &mut self.stream else { return };

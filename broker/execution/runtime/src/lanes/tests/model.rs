@@ -243,15 +243,15 @@ fn input() -> impl Strategy<Value = Input> {
         .prop_map(|(key, responses)| Input { key, responses })
 }
 
-fn bench(storage: &FaultyStorage, order: Order, parked_max: u64) -> Bench {
+fn bench(storage: &FaultyStorage, order: Order, parked_max: u32) -> Bench {
     let mut bench = Bench::open(storage);
     bench.order = order;
-    bench.parked_limits.records = parked_max;
+    bench.max_parked = parked_max;
     bench
 }
 
 /// Runs a lane on these inputs with a power cut at each of these syncs, and then to the end.
-async fn run(model: &Model, parked_max: u64, cuts: &[u8]) {
+async fn run(model: &Model, parked_max: u32, cuts: &[u8]) {
     let storage = FaultyStorage::new();
     let first = bench(&storage, model.order, parked_max);
     first.prepare(0).await;
@@ -290,7 +290,7 @@ proptest! {
     fn a_lane_matches_the_model_in_both_orders_and_across_power_cuts(
         inputs in prop::collection::vec(input(), 1..40),
         by_key in any::<bool>(),
-        parked_max in 1..8_u64,
+        parked_max in 1..8_u32,
         cuts in prop::collection::vec(0..8_u8, 0..6),
     ) {
         let order = if by_key { Order::Key } else { Order::Partition };

@@ -110,8 +110,8 @@ async fn a_key_that_keeps_failing_blocks_no_other() {
     assert_eq!((cursor.low_watermark(), cursor.record.next), (Offset(1), Offset(INPUTS)));
     let tried: Vec<_> = cursor
         .parked_records
-        .values()
-        .filter(|parked_record| parked_record.failed.is_some())
+        .range(..)
+        .filter(|(_, parked_record)| parked_record.failed.is_some())
         .collect();
     assert_eq!(tried.len(), 1, "the records after it were not tried");
     bench.close().await;
@@ -122,7 +122,7 @@ async fn no_record_is_parked_behind_a_queue_that_is_ready_to_drain() {
     const PARKED: u64 = 3 * DUE_BATCHES_MAX as u64;
     let storage = MemoryStore::default();
     let mut bench = Bench::open(&storage).by_key();
-    bench.parked_limits.records = PARKED;
+    bench.max_parked = PARKED as u32;
     bench.run_records = 10_000;
     bench.prepare(0).await;
     for _ in 0..2 * PARKED {
@@ -148,7 +148,7 @@ async fn no_record_is_parked_behind_a_queue_that_is_ready_to_drain() {
 async fn a_lane_at_its_limit_of_parked_records_reports_it_and_waits() {
     let storage = MemoryStore::default();
     let mut bench = Bench::open(&storage).by_key();
-    bench.parked_limits.records = 4;
+    bench.max_parked = 4;
     bench.prepare_keys(INPUTS).await;
     let fails = |offset, attempt| match attempt {
         1 if offset < 10 => {
@@ -228,5 +228,22 @@ async fn a_new_lane_inherits_no_parked_records_from_one_that_ended() {
     bench.close().await;
     let bench = Bench::open(&storage).by_key();
     assert!(bench.db.views.cursor(LANE).unwrap().parked_records.is_empty(), "nor after a restart");
+    bench.close().await;
+}
+
+#[tokio::test]
+async fn maintenance_deletes_the_parked_records_that_an_interrupted_reset_has_left() {
+    let bench = Bench::open(&MemoryStore::default());
+    bench.prepare(1).await;
+    let set = bench.db.views.cursor(LANE).unwrap().record.open_set(LANE);
+    let parked = |record| CursorsRecord::Parked(set, Offset(0), record).encode();
+    bench.append(PartitionId::CURSORS, &[parked(Some(ParkedRecord::new(1)))]).await;
+    let cursor = bench.db.views.cursor(LANE).unwrap();
+    let reset = Delivery::move_cursor(&cursor, |delivery| delivery.reset_to(Offset(1)));
+    let reset: Vec<Record> = reset.records(LANE).map(|record| record.encode()).collect();
+    bench.append(PartitionId::CURSORS, &reset).await;
+    logmill_state::maintenance::expired::pass(&bench.db).await.unwrap();
+    let last = bench.read(PartitionId::CURSORS).pop().unwrap();
+    assert_eq!((last.key, last.value), (parked(None).key, None));
     bench.close().await;
 }

@@ -1,5 +1,7 @@
 //! Records in flight at a crash are isolated, and the poison record is dead-lettered.
 
+use logmill_state::internal::OpenSet;
+
 use super::*;
 use crate::lanes::poison::PoisonCheck;
 use crate::modules::in_flight::InFlightRanges;
@@ -7,8 +9,9 @@ use crate::modules::in_flight::InFlightRanges;
 /// A lane with two records, the first of which has reached the crash limit.
 async fn at_the_limit(bench: &Bench, module: &Arc<Scripted>) -> Lane {
     bench.prepare(2).await;
-    let parked_record = ParkedRecord { crashes: MAX_ATTEMPTS, ..ParkedRecord::new(1, 10) };
-    let parked_record = CursorsRecord::Parked(LANE, Offset(0), Some(parked_record));
+    let parked_record = ParkedRecord { crashes: MAX_ATTEMPTS, ..ParkedRecord::new(1) };
+    let parked_record =
+        CursorsRecord::Parked(OpenSet { lane: LANE, resets: 0 }, Offset(0), Some(parked_record));
     let mut cursor = bench.db.views.cursor(LANE).unwrap().record;
     cursor.next = Offset(1);
     let cursor = CursorsRecord::Cursor(LANE, Some(cursor));

@@ -97,7 +97,6 @@ fn candidate((dead_letter, at): (&Record, u64)) -> RedriveCandidate {
         since: Some(Timestamp::ZERO),
         is_edited: false,
         key: key_hash(dead_letter.key.as_deref(), source),
-        bytes: 100,
     }
 }
 
@@ -258,25 +257,24 @@ async fn redriven_records_count_toward_the_limit_of_parked_ones() {
     bench.add_keyed(30).await;
     bench.run(&module(poisoned), 30).await;
     let dead_letters = bench.dead_letters();
-    for (records, bytes, taken) in [(4, 1 << 20, 4), (100, 700, 3)] {
-        bench.parked_limits = ParkedLimits { records, bytes };
+    for (records, taken) in [(4, 4), (7, 3)] {
+        bench.max_parked = records;
         let outcomes = bench.redrive(&dead_letters).await.unwrap();
         let count = outcomes.iter().filter(|outcome| **outcome == RedriveOutcome::Accepted).count();
-        assert_eq!(count, taken, "{records} records of {bytes} bytes");
+        assert_eq!(count, taken, "{records} records");
         assert!(
             matches!(outcomes.last(), Some(RedriveOutcome::NoRoom(why)) if why.contains("at their limit"))
         );
     }
-    // A smaller record does not skip ahead of one that has no room.
-    bench.parked_limits = ParkedLimits { records: 100, bytes: 850 };
-    let [large, small] = [7, 8].map(|at| RedriveCandidate { bytes: 40, ..dead_letters[at] });
-    let outcomes = bench.redrive(&[RedriveCandidate { bytes: 200, ..large }, small]).await.unwrap();
-    assert!(
-        outcomes.iter().all(|outcome| matches!(outcome, RedriveOutcome::NoRoom(_))),
-        "{outcomes:?}"
-    );
-    let parked_records: Vec<u64> =
-        bench.db.views.cursor(LANE).unwrap().parked_records.keys().map(|offset| offset.0).collect();
+    let parked_records: Vec<u64> = bench
+        .db
+        .views
+        .cursor(LANE)
+        .unwrap()
+        .parked_records
+        .range(..)
+        .map(|(offset, _)| offset.0)
+        .collect();
     assert_eq!(parked_records, [0, 3, 6, 9, 12, 15, 18], "the first ones are first");
     bench.close().await;
 }

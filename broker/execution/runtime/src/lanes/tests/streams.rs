@@ -162,10 +162,8 @@ async fn outputs(
 #[tokio::test]
 async fn each_key_has_the_same_results_with_and_without_failures() {
     for seed in 0..12 {
-        let open = |order, records| {
-            let parked_limits = ParkedLimits { records, bytes: 1 << 20 };
-            Bench { order, parked_limits, ..Bench::open(&MemoryStore::default()) }
-        };
+        let open =
+            |order, max_parked| Bench { order, max_parked, ..Bench::open(&MemoryStore::default()) };
         let expected = outputs(open(Order::Key, 100), seed, Windows { failures: None }, &[]).await;
         let timers = expected
             .values()

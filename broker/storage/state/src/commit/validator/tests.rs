@@ -46,6 +46,7 @@ fn lane() -> LaneId {
 fn cursor(revision: u64, condition: u64) -> Commit {
     let generation = u32::from(condition > 0);
     let record = CursorRecord {
+        resets: 0,
         reset_ts: None,
         removed_ts: None,
         event_ts: None,

@@ -18,7 +18,7 @@ fn record(attempts: u32, crashes: u32) -> ParkedRecord {
     let retry_at = Timestamp(30);
     let failed = FailedAttempts { attempts, first_failed_ts, last_failed_ts, retry_at };
     let failed = (attempts > 0).then_some(failed);
-    ParkedRecord { failed: failed.map(Box::new), crashes, ..RecordInfo { key: 1, bytes: 1 }.into() }
+    ParkedRecord { failed: failed.map(Box::new), crashes, ..RecordInfo { key: 1 }.into() }
 }
 
 fn failed(reason: FailureReason) -> AttemptResult {
@@ -104,7 +104,7 @@ fn a_postponed_record_keeps_its_attempts_and_their_times() {
     let later = postponed(Some(Box::new(failed.clone())), Timestamp(10), 7);
     assert_eq!(*later, FailedAttempts { retry_at: Timestamp(17), ..failed });
     // One that was never tried has its first failure later.
-    let mut record = ParkedRecord::new(1, 1);
+    let mut record = ParkedRecord::new(1);
     record.failed = Some(postponed(None, Timestamp(10), 7));
     let result =
         AttemptResult::Failed { reason: FailureReason::Retry, at: Timestamp(20), after_ms: None };

@@ -1,5 +1,7 @@
 //! Compares the queue with a linear-search model.
 
+use std::collections::BTreeMap;
+
 use proptest::prelude::*;
 
 use super::super::RecordInfo;
@@ -12,16 +14,12 @@ fn failed(retry_at: u64) -> Option<FailedAttempts> {
     Some(FailedAttempts { attempts: 1, first_failed_ts: at, last_failed_ts: at, retry_at })
 }
 
-fn has_room(queue: &ParkedQueue, limits: ParkedLimits) -> bool {
-    limits.has_room(queue.order, (queue.len(), queue.bytes()))
-}
-
 fn record(key: u64, failed: Option<FailedAttempts>) -> ParkedRecord {
-    ParkedRecord { failed: failed.map(Box::new), ..RecordInfo { key, bytes: 10 }.into() }
+    ParkedRecord { failed: failed.map(Box::new), ..RecordInfo { key }.into() }
 }
 
 fn queue(order: Order, records: &[(u64, ParkedRecord)]) -> ParkedQueue {
-    let mut queue = ParkedQueue::new(order);
+    let mut queue = ParkedQueue::new(order, ParkedRecords::default());
     records.iter().for_each(|(offset, record)| queue.insert(Offset(*offset), record.clone()));
     queue
 }
@@ -53,22 +51,17 @@ fn records_that_waited_for_another_one_are_due_together() {
 }
 
 #[test]
-fn with_partition_order_one_parked_record_blocks_all_new_ones() {
+fn with_partition_order_only_the_first_record_is_due() {
     let records = [(3, record(7, failed(50))), (4, record(8, failed(20)))];
-    let mut queue = queue(Order::Partition, &records);
-    let limits = ParkedLimits { records: 10, bytes: 1000 };
-    assert_eq!((has_room(&queue, limits), queue.next_due()), (false, Some(Timestamp(50))));
-    queue.remove(Offset(3));
-    queue.remove(Offset(4));
-    assert!(has_room(&queue, limits));
+    assert_eq!(queue(Order::Partition, &records).next_due(), Some(Timestamp(50)));
 }
 
 #[test]
 fn the_oldest_due_records_do_not_depend_on_when_they_failed() {
     let records =
         [(1, 99), (2, 30), (3, 20), (4, 10)].map(|(at, due)| (at, record(1, failed(due))));
-    let queue = queue(Order::None, &records);
-    let oldest = |max| -> Vec<u64> {
+    let mut queue = queue(Order::None, &records);
+    let mut oldest = |max| -> Vec<u64> {
         queue.oldest_due_records(Timestamp(50), max).into_iter().map(|offset| offset.0).collect()
     };
     assert_eq!(oldest(2), [2, 3]);
@@ -81,23 +74,13 @@ fn a_record_whose_key_is_unknown_blocks_all_keys() {
     assert!(queue(Order::Key, &[(3, record(UNKNOWN_KEY, failed(50)))]).blocks(7));
 }
 
-#[test]
-fn parked_records_are_limited_in_number_and_in_bytes() {
-    let records: Vec<_> = (0..10).map(|offset| (offset, record(offset + 1, failed(9)))).collect();
-    let queue = queue(Order::Key, &records);
-    for (records, bytes, expected) in [(11, 101, true), (10, 101, false), (11, 100, false)] {
-        assert_eq!(
-            has_room(&queue, ParkedLimits { records, bytes }),
-            expected,
-            "{records} {bytes}"
-        );
-    }
-}
-
 #[derive(Debug, Clone)]
 enum Op {
     Insert(u64, u64, Option<u64>),
     Remove(u64),
+    /// A session receives at this time.
+    Receive(u64),
+    Load,
 }
 
 fn op() -> impl Strategy<Value = Op> {
@@ -105,6 +88,7 @@ fn op() -> impl Strategy<Value = Op> {
     prop_oneof![
         insert.prop_map(|(offset, key, due)| Op::Insert(offset, key, due)),
         (0..30_u64).prop_map(Op::Remove),
+        prop_oneof![(0..20_u64).prop_map(Op::Receive), Just(Op::Load)],
     ]
 }
 
@@ -114,7 +98,7 @@ proptest! {
         ops in proptest::collection::vec(op(), 0..60),
         now in 0..20_u64,
     ) {
-        let mut queue = ParkedQueue::new(Order::Key);
+        let mut queue = queue(Order::Key, &[]);
         let mut model = BTreeMap::new();
         for op in ops {
             match op {
@@ -129,6 +113,11 @@ proptest! {
                 Op::Remove(offset) => {
                     prop_assert_eq!(queue.remove(Offset(offset)), model.remove(&offset));
                 }
+                Op::Receive(now) => _ = queue.oldest_due_records(Timestamp(now), 1),
+                Op::Load => {
+                    queue = ParkedQueue::new(Order::Key, queue.records.clone());
+                    queue.build_index(&Leases::default(), Timestamp(1));
+                }
             }
         }
         let is_first = |at: u64, key| model.iter().all(|(other, record)| record.key != key || *other >= at);
@@ -139,7 +128,8 @@ proptest! {
             let is_due = firsts.iter().any(|(due, first)| *first == offset && *due <= now);
             prop_assert_eq!(queue.is_due(Offset(offset), Timestamp(now)), is_due, "{}", offset);
         }
-        prop_assert_eq!(queue.bytes, 10 * model.len() as u64);
+        let oldest = firsts.iter().filter(|(due, _)| *due <= now).map(|(_, at)| Offset(*at));
+        prop_assert_eq!(queue.oldest_due_records(Timestamp(now), 30), Vec::from_iter(oldest));
         // Handled in order, every record becomes due.
         while !queue.is_empty() {
             let due = queue.due_records(Timestamp(u64::MAX), 3);

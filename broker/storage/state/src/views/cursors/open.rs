@@ -1,0 +1,155 @@
+//! The parked and leased records of a lane.
+//!
+//! A lane may have millions. So a clone takes constant time, and each lookup that is needed regularly has an index.
+
+use std::ops::RangeBounds;
+use std::sync::Arc;
+
+use itertools::Itertools as _;
+use logmill_model::{ChunkMap, Offset};
+
+use crate::internal::{LeasePart, LeasedRecord, Lessee, ParkedRecord, RecordPosition};
+
+/// Parked or leased records, by offset.
+#[derive(Debug, Clone, PartialEq)]
+pub struct RecordMap<V: Clone> {
+    in_source: ChunkMap<Offset, V>,
+    /// Those that are read from a dead-letter topic.
+    redriven: ChunkMap<Offset, V>,
+}
+
+impl<V: Clone> Default for RecordMap<V> {
+    fn default() -> Self {
+        Self { in_source: ChunkMap::default(), redriven: ChunkMap::default() }
+    }
+}
+
+impl<V: Clone + AsRef<ParkedRecord>> RecordMap<V> {
+    pub fn len(&self) -> usize {
+        self.in_source.len() + self.redriven.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    pub fn get(&self, offset: Offset) -> Option<&V> {
+        self.in_source.get(&offset).or_else(|| self.redriven.get(&offset))
+    }
+
+    /// The records within a range, in order.
+    pub fn range(
+        &self,
+        range: impl RangeBounds<Offset> + Clone,
+    ) -> impl Iterator<Item = (Offset, &V)> {
+        let in_source = self.in_source.range(range.clone());
+        let all = in_source.merge_by(self.redriven.range(range), |(a, _), (b, _)| a < b);
+        all.map(|(offset, record)| (*offset, record))
+    }
+
+    /// The offsets within a range whose records were not redriven.
+    pub fn in_source(&self, range: impl RangeBounds<Offset>) -> impl Iterator<Item = Offset> {
+        self.in_source.keys(range)
+    }
+
+    /// The dead letters of the redriven records.
+    pub fn dead_letters(&self) -> impl Iterator<Item = RecordPosition> + '_ {
+        self.redriven.range(..).filter_map(|(_, record)| record.as_ref().dead_letter())
+    }
+
+    /// Returns the previous record.
+    pub(crate) fn insert(&mut self, offset: Offset, record: V) -> Option<V> {
+        let (own, other) = match record.as_ref().place {
+            None => (&mut self.in_source, &mut self.redriven),
+            Some(_) => (&mut self.redriven, &mut self.in_source),
+        };
+        own.insert(offset, record).or_else(|| other.remove(&offset))
+    }
+
+    pub(crate) fn remove(&mut self, offset: Offset) -> Option<V> {
+        self.in_source.remove(&offset).or_else(|| self.redriven.remove(&offset))
+    }
+}
+
+/// The leased records of a lane.
+#[derive(Debug, Clone, Default, PartialEq, derive_more::Deref)]
+pub struct Leases {
+    #[deref]
+    records: RecordMap<LeasedRecord>,
+    /// The number of records of each worker. They share its key.
+    lessees: ChunkMap<Arc<Lessee>, u64>,
+}
+
+impl Leases {
+    /// Each session that holds records, with their number.
+    pub fn sessions(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
+        let first = Arc::new(Lessee { session: Some(0), worker: String::new() });
+        self.lessees.range(first..).filter_map(|(lessee, count)| Some((lessee.session?, *count)))
+    }
+
+    /// The number of different workers.
+    pub(crate) fn lessee_count(&self) -> usize {
+        self.lessees.len()
+    }
+
+    /// The records of a part of a lease.
+    pub(crate) fn of_part(&self, part: LeasePart) -> impl Iterator<Item = (Offset, &LeasedRecord)> {
+        self.range(part.offsets()).filter(move |(_, leased)| leased.lease.id == part.id)
+    }
+
+    /// The parts of all leases.
+    pub(crate) fn parts(&self) -> impl Iterator<Item = LeasePart> + '_ {
+        let mut all = self.range(..).map(|(at, leased)| LeasePart::new(leased.lease.id, at));
+        let mut next = all.next();
+        let blocks = std::iter::from_fn(move || {
+            let first = next?;
+            let mut parts = vec![first];
+            next = all.find(|part| {
+                if part.start == first.start && !parts.contains(part) {
+                    parts.push(*part);
+                }
+                part.start != first.start
+            });
+            Some(parts)
+        });
+        blocks.flatten()
+    }
+
+    /// Replaces the records of a part, by ones in ascending order. A record may still be in the part of an
+    /// earlier lease, if the change of that part follows.
+    pub(super) fn set_part(&mut self, part: LeasePart, records: Vec<(Offset, LeasedRecord)>) {
+        let is_gone = |at: &Offset| records.binary_search_by_key(at, |(kept, _)| *kept).is_err();
+        let gone: Vec<Offset> = self.of_part(part).map(|(at, _)| at).filter(is_gone).collect();
+        for offset in gone {
+            self.remove(offset);
+        }
+        for (offset, leased) in records {
+            self.insert(offset, leased);
+        }
+    }
+
+    pub(crate) fn insert(&mut self, offset: Offset, mut leased: LeasedRecord) {
+        if let Some(lessee) = &mut leased.lease.lessee {
+            *lessee = self.lessees.increment(lessee);
+        }
+        if let Some(previous) = self.records.insert(offset, leased) {
+            self.uncount(&previous);
+        }
+    }
+
+    pub(crate) fn remove(&mut self, offset: Offset) -> Option<LeasedRecord> {
+        self.records.remove(offset).inspect(|leased| self.uncount(leased))
+    }
+
+    fn uncount(&mut self, leased: &LeasedRecord) {
+        if let Some(lessee) = &leased.lease.lessee {
+            self.lessees.decrement(lessee);
+        }
+    }
+}
+
+/// The first offset of the source that a parked or leased record needs.
+pub(crate) fn first_in_source(parked: &RecordMap<ParkedRecord>, leases: &Leases) -> Option<Offset> {
+    let firsts = [parked.in_source.first_key(), leases.records.in_source.first_key()];
+    firsts.into_iter().flatten().min().copied()
+}
