@@ -6,13 +6,16 @@
 //!
 //! Batches: 8 workers lease 100 records at a time, and ack them with the request for the next. Single: 50 workers with
 //! one record each, next to 50 producers with one record in flight; the two alternate.
+//!
+//! Then both workloads alternate between a queue in which a million other records stay leased and one without any, and
+//! the broker's CPU time per delivery is compared.
 #![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use logmill_client::{Client, Disposition, LeasedRecord, QueuePoll, Record, RecordBatch};
-use logmill_tests::{Broker, Program};
+use logmill_tests::{Broker, Program, cpu_time};
 use tokio::task::JoinSet;
 
 const PROGRAM: Program = Program::new(env!("CARGO_BIN_EXE_logmill-bench-broker"));
@@ -21,7 +24,9 @@ const PRODUCED_MAX: usize = 1000;
 const SINGLE: usize = 50;
 const SINGLE_TIME: Duration = Duration::from_secs(3);
 const ROUNDS: usize = 3;
-const LEASED: u32 = 40_000;
+const LEASED: u32 = 1_000_000;
+const HOUR_MS: u64 = 3_600_000;
+const TARGET_RATIO: f64 = 1.5;
 
 #[tokio::main]
 async fn main() {
@@ -44,15 +49,42 @@ async fn main() {
         let ratio = rate / produced;
         writeln!(out, "round {round}: {SINGLE} one by one: produced {produced:.0}/s, leased and acked {rate:.0}/s, ratio {ratio:.2}").unwrap();
     }
-    cost(&broker, &mut out).await;
     broker.terminate().await;
+    // Each has its own broker, so that all background work for the leases counts.
+    let brokers = [Broker::start(PROGRAM).await, Broker::start(PROGRAM).await];
+    fill(&brokers[0], "cost", 0).await;
+    cost(&brokers[1], &mut out).await;
+    compare(&brokers, &mut out).await;
+}
+
+/// Measures the CPU time per delivery without and with the leases that `cost` has left.
+async fn compare(brokers: &[Broker; 2], out: &mut impl std::io::Write) {
+    for (workers, at_once, records) in [(8, 100, QUEUED), (SINGLE, 1, QUEUED / 8)] {
+        for round in 1..=ROUNDS {
+            let mut micros = [0.0; 2];
+            for (broker, micros) in brokers.iter().zip(&mut micros) {
+                produce(broker, "cost", records).await;
+                let before = cpu_time(broker.id());
+                let done = work(broker, "cost", workers, at_once, Duration::from_secs(60)).await;
+                assert_eq!(done, u64::from(records));
+                *micros = (cpu_time(broker.id()) - before).as_secs_f64() * 1e6 / done as f64;
+            }
+            let [none, leased] = micros;
+            let ratio = leased / none;
+            writeln!(out, "round {round}: {at_once} at a time: {leased:.2} µs per delivery with {LEASED} leases, {none:.2} µs with none, ratio {ratio:.2} (target ≤ {TARGET_RATIO})").unwrap();
+        }
+    }
 }
 
 /// Measures the memory and log bytes per record when leasing ten records at a time.
 async fn cost(broker: &Broker, out: &mut impl std::io::Write) {
     fill(broker, "cost", LEASED).await;
     let client = broker.client().await;
-    let poll = || QueuePoll { max: 10, ..QueuePoll::new("cost".parse().unwrap()) };
+    let poll = || QueuePoll {
+        max: 10,
+        lease_ms: Some(HOUR_MS),
+        ..QueuePoll::new("cost".parse().unwrap())
+    };
     // Warm up, so that the queue has read its source.
     client.admin().poll_queue(poll()).await.unwrap();
     let status = client.admin().status().await.unwrap();
@@ -79,6 +111,10 @@ async fn cost(broker: &Broker, out: &mut impl std::io::Write) {
 /// Creates a queue with `records` records of 100 bytes.
 async fn fill(broker: &Broker, name: &str, records: u32) {
     broker.run(&format!("queue create {name} --on {name}")).await.ok();
+    produce(broker, name, records).await;
+}
+
+async fn produce(broker: &Broker, name: &str, records: u32) {
     let producer = broker.client().await.producer(name.parse().unwrap()).await.unwrap();
     let record = Record { value: Some(vec![b'x'; 100].into()), ..Record::default() };
     let batch = RecordBatch::from_records(&vec![record; PRODUCED_MAX]).unwrap();

@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 use logmill_benches::measure;
 use logmill_client::{Client, Producer};
 use logmill_model::{Header, Idempotency, Record, World};
-use logmill_tests::{Broker, Cluster, ObjectStore, Program, guest, record, scrape};
+use logmill_tests::{Broker, Cluster, ObjectStore, Program, cpu_time, guest, record, scrape};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{interval, sleep};
 
@@ -42,14 +42,6 @@ const TARGET_RATIO: f64 = 2.5;
 const WINDOW: Duration = Duration::from_secs(15);
 const RECORDS_PER_SHARD_AND_SECOND: u64 = 200;
 const DEADLINE: Duration = Duration::from_secs(600);
-
-/// The CPU time that a process has used.
-fn cpu_time(process: u32) -> Duration {
-    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap();
-    // The fields `utime` and `stime` of proc_pid_stat(5), in ticks of 10 ms.
-    let fields = stat.rsplit_once(')').unwrap().1.split_whitespace().skip(11).take(2);
-    Duration::from_millis(10 * fields.map(|ticks| ticks.parse::<u64>().unwrap()).sum::<u64>())
-}
 
 fn cpu_time_of_all(cluster: &Cluster) -> Duration {
     cluster.brokers.values().map(|broker| cpu_time(broker.id())).sum()

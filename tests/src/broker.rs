@@ -318,6 +318,15 @@ pub fn memory_of(process: u32) -> (u64, u64) {
     (kilobytes("VmRSS:") * 1024, kilobytes("VmHWM:") * 1024)
 }
 
+/// The CPU time that a process has used.
+#[must_use]
+pub fn cpu_time(process: u32) -> Duration {
+    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap();
+    // The fields `utime` and `stime` of proc_pid_stat(5), in ticks of 10 ms.
+    let fields = stat.rsplit_once(')').unwrap().1.split_whitespace().skip(11).take(2);
+    Duration::from_millis(10 * fields.map(|ticks| ticks.parse::<u64>().unwrap()).sum::<u64>())
+}
+
 async fn capture(stderr: impl AsyncRead + Unpin, into: Arc<Mutex<VecDeque<String>>>) {
     let mut lines = BufReader::new(stderr).lines();
     while let Ok(Some(line)) = lines.next_line().await {

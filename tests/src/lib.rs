@@ -45,7 +45,7 @@ mod small_disk;
 mod tools;
 
 pub use attacks::{Abuse, Attack, Protocol};
-pub use broker::{Broker, Exit, START_TIME_VARIABLE, Setup, memory_of};
+pub use broker::{Broker, Exit, START_TIME_VARIABLE, Setup, cpu_time, memory_of};
 pub use cluster::Cluster;
 pub use connector::Connector;
 pub use data_dir::{DataDir, files};
