@@ -41,6 +41,20 @@ impl Reports {
     /// [`CatalogError::UnknownDeployment`]; [`Error::InvalidParameter`]; [`StateError::Quarantined`] while some of it
     /// may be lost; [`StateError::StateNotReady`], or another retryable error, while it is loaded or rebuilt.
     pub async fn read_state(&self, request: &StateRequest) -> Result<StatePage, Error> {
+        // A repair swaps its changes in once, so a second read does not overlap that.
+        for _ in 0..2 {
+            if let Some(page) = self.read_state_between_swaps(request).await? {
+                return Ok(page);
+            }
+        }
+        Err(StateError::StateNotReady(request.name.clone()).into())
+    }
+
+    /// `None` if a swap has begun during the read.
+    async fn read_state_between_swaps(
+        &self,
+        request: &StateRequest,
+    ) -> Result<Option<StatePage>, Error> {
         let name = &request.name;
         let (id, running) = self.running_deployment(name)?;
         let catalog = self.db.views.catalog();
@@ -50,7 +64,7 @@ impl Reports {
             return Err(no_lanes(name, topic));
         }
         if settings.consumer().is_none() {
-            return Ok(StatePage::default());
+            return Ok(Some(StatePage::default()));
         }
         let selected = selected_lanes(&catalog, settings, request);
         let store = running.deployment_store(id);
@@ -81,11 +95,11 @@ impl Reports {
             let _ = timeout(STATE_READY_WAIT, self.recover_state(&running, &store)).await;
         }
         if store.swaps.begun() != swaps {
-            return Err(StateError::StateNotReady(name.clone()).into());
+            return Ok(None);
         }
         // A deployment that was deleted meanwhile may have seemed empty.
         active_settings(&self.db.views.catalog(), name, id)?;
-        page
+        page.map(Some)
     }
 
     /// Waits until a record of a source has its final outcome, or precedes the lane's start. Later reads
