@@ -295,6 +295,10 @@ async fn add_topics(broker: &Broker) {
     };
     until("retention records a new start offset in _segments", is_trimmed).await;
     assert!(!post_delivery(broker).await);
+    // A record of this size makes the broker save the keys of the window in `_keys`.
+    broker.run("topic create paged --dedupe-window 1h").await.ok();
+    let arguments = ["produce", "paged", "--file", "-", "--header", "idempotency-key=saved"];
+    broker.logmill_with_stdin(&arguments, &vec![b'x'; 300_000]).await.ok();
     // Daily, and first due in one to two hours: not before the test advances the clock.
     let daily = format!("0 {} * * *", (clock::now().0 / 3_600_000 + 2) % 24);
     broker.logmill(&["cron", "create", "daily", "--on", "jobs", &daily, "cron"]).await.ok();

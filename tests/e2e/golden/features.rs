@@ -85,7 +85,12 @@ async fn golden_data_has_every_internal_topic_and_deployment_kind() {
         dumped.unwrap();
         let advice = "see tests/golden/README.md";
         for (id, name) in logmill_model::internal_topics!(ids_and_names) {
-            assert!(topics.contains(&id), "no golden {store:?} has {name}; {advice}");
+            // It has records only while copies are being written. A unit test has their bytes.
+            let is_transient = name == "_copies";
+            assert!(
+                is_transient || topics.contains(&id),
+                "no golden {store:?} has {name}; {advice}"
+            );
         }
         for kind in World::ALL {
             assert!(kinds.contains(&kind), "no golden {store:?} has a {kind}; {advice}");
@@ -149,6 +154,8 @@ async fn continues(store: Store, golden: &Path, log: &DataDir) {
     a_chain_of_dead_letters_has_one_message_id(&broker, &manifest).await;
     streams::streams_continue(&broker, &manifest).await;
     assert!(post_delivery(&broker).await, "the deduplication window was lost");
+    let again: Value = broker.json("produce paged again --idempotency-key saved").await;
+    assert_eq!(again["duplicate"], true, "{again}");
     let token = [("x-gitlab-token", SECRET)];
     let response = http(&broker, "POST /topics/hooks.gitlab/records", &token, b"{}").await;
     assert_eq!(response.status, 200, "{response:?}");
