@@ -616,7 +616,7 @@ async fn read_records(engine: &Engine, name: &str, partition: u32) -> Checked<(u
         };
         next = last.envelope.end_offset();
         for stored in &chunk.batches {
-            let batch = stored.batch.decompressed(1 << 20).unwrap();
+            let batch = stored.batch.decompressed().unwrap();
             records.extend(batch.to_records().map(|(_, record)| record));
         }
     }

@@ -10,7 +10,6 @@ use logmill_client::{
     BatchBuilder, Client, Compression, DeliveryHandle, Error, Offset, Producer, Record,
     RecordBatch, StartPosition, SubscribeOptions, Timestamp,
 };
-use logmill_model::limits::BATCH_BYTES_MAX;
 
 use crate::{Rng, within};
 
@@ -57,7 +56,7 @@ pub fn batch(id: BatchId) -> RecordBatch {
 }
 
 fn records(batch: &RecordBatch) -> Vec<Record> {
-    let plain = batch.decompressed(BATCH_BYTES_MAX).expect("a batch of this ledger");
+    let plain = batch.decompressed().expect("a batch of this ledger");
     plain.to_records().map(|(_, record)| record).collect()
 }
 

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Error, RecordBatch};
 use logmill_wire::{ErrorCode, Fault};
 use tokio::sync::Semaphore;
@@ -44,8 +43,7 @@ impl BatchValidator {
         let memory = memory.expect("this semaphore is never closed");
         let batch = batch.clone();
         let check = move || {
-            let checked =
-                batch.decompressed(BATCH_BYTES_MAX).and_then(|records| records.check_produced());
+            let checked = batch.decompressed().and_then(|records| records.check_produced());
             drop(memory);
             checked
         };

@@ -52,7 +52,7 @@ pub const WINDOW_BYTES_MIN: u32 = 64 * 1024;
 /// Maximum bytes of a client's produce frames that are being read or wait for an ack. A single frame may
 /// exceed it.
 pub const PRODUCE_CLIENT_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Maximum decompressed bytes of all clients that are being validated.
+/// Maximum decompressed bytes of all clients that are being validated: those of the largest batch.
 pub const DECOMPRESSED_BYTES_MAX: usize = BATCH_BYTES_MAX;
 /// Batches of up to this decompressed size are validated on the reading task, since that takes
 /// microseconds.

@@ -303,7 +303,7 @@ impl Served {
         let frame = self.next().await;
         let Some(Frame::Produce(produce)) = frame else { panic!("{frame:?} is not a batch") };
         let batch = RecordBatch::check(produce.batch.clone(), produce.crc).unwrap();
-        batch.decompressed(1 << 21).unwrap().check_produced().unwrap();
+        batch.decompressed().unwrap().check_produced().unwrap();
         (produce, batch)
     }
 

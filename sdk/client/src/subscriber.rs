@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Offset, ShardId};
 use logmill_wire::{ErrorCode, SubscribeOpen, SubscribeOpened};
 use tokio::sync::mpsc;
@@ -296,7 +295,7 @@ impl Subscriber {
             Content::Batch { partition, envelope, batch, wanted } => {
                 // Credit limits how many batches wait; only one at a time is decompressed.
                 let plain = batch
-                    .decompressed(BATCH_BYTES_MAX)
+                    .decompressed()
                     .map_err(|error| bad_batch(envelope.base_offset, partition, &error))?;
                 Ok(Some(ConsumedBatch { partition, envelope, batch, plain, wanted }))
             }

@@ -11,7 +11,7 @@ pub fn batch(input: &[u8]) -> bool {
 }
 
 pub(crate) fn read_records(batch: &RecordBatch) -> bool {
-    let Ok(plain) = batch.decompressed(BATCH_BYTES_MAX) else { return false };
+    let Ok(plain) = batch.decompressed() else { return false };
     assert!(plain.bytes().len() <= BATCH_BYTES_MAX);
     assert_eq!(plain.to_records().count(), batch.record_count() as usize);
     true

@@ -253,7 +253,7 @@ impl Broker {
             let chunk = self.caller.reader(topic)?.read(partition, Offset(next), 1 << 20).await?;
             next = chunk.batches.last().map_or(offsets.end, |last| last.envelope.end_offset().0);
             for stored in &chunk.batches {
-                let records = stored.batch.decompressed(1 << 20)?;
+                let records = stored.batch.decompressed()?;
                 for record in &records {
                     let offset =
                         RecordBatch::offset_at(stored.envelope.base_offset, record.offset_delta);

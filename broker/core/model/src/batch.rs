@@ -149,20 +149,14 @@ impl RecordBatch {
     }
 
     /// Returns the records. A compressed batch is decompressed into new memory of the size in its
-    /// header, which is rejected above `bytes_max` (header included) or [`limits::BATCH_BYTES_MAX`].
-    /// A plain batch is shared.
+    /// header, which is at most [`limits::BATCH_BYTES_MAX`]. A plain batch is shared.
     ///
     /// # Errors
-    /// [`Error::Batch`] when the bytes do not decompress to match the header;
-    /// [`Error::BatchTooLarge`].
+    /// [`Error::Batch`] when the bytes do not decompress to match the header.
     #[inline]
-    pub fn decompressed(&self, bytes_max: usize) -> Result<PlainBatch, Error> {
+    pub fn decompressed(&self) -> Result<PlainBatch, Error> {
         if let Some(plain) = self.plain() {
             return Ok(plain);
-        }
-        let bytes = HEADER_BYTES + self.records_bytes();
-        if bytes > bytes_max {
-            return Err(Error::BatchTooLarge { bytes, max: bytes_max });
         }
         let records = self
             .compression()

@@ -247,7 +247,7 @@ fn the_compressed_examples_are_decoded() {
         };
         let batch = batch.unwrap();
         assert_eq!(batch.compression(), compression, "{name}");
-        let records = batch.decompressed(logmill_model::limits::BATCH_BYTES_MAX).unwrap();
+        let records = batch.decompressed().unwrap();
         assert_eq!(records.to_records().collect::<Vec<_>>(), [(0, record.clone())], "{name}");
     }
 }

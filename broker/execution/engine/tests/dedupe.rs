@@ -74,7 +74,7 @@ pub(crate) async fn values(engine: &Engine, topic: &TopicName, partition: u32) -
     let mut next = Offset(0);
     while next < end {
         for stored in subscription.next(1 << 20).await.unwrap().batches {
-            let records = stored.batch.decompressed(1 << 21).unwrap();
+            let records = stored.batch.decompressed().unwrap();
             for (delta, record) in records.to_records() {
                 let at = RecordBatch::offset_at(stored.envelope.base_offset, delta);
                 assert_eq!(at.0, values.len() as u64, "offsets are dense");

@@ -111,7 +111,7 @@ async fn keys(engine: &Engine, topic: &str) -> String {
         let Some(last) = chunk.batches.last() else { return keys.join(" ") };
         next = last.envelope.end_offset();
         for stored in &chunk.batches {
-            let records = stored.batch.decompressed(1 << 20).unwrap();
+            let records = stored.batch.decompressed().unwrap();
             for (_, record) in records.to_records() {
                 keys.push(String::from_utf8(record.key.unwrap().to_vec()).unwrap());
             }

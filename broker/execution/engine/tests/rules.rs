@@ -309,7 +309,7 @@ async fn copies_get_the_constant_headers_of_the_first_path_to_them() {
         let wanted = Subscribe { topic: name(topic), partition: 0, from, filter: None };
         let mut subscription = bench.engine.topics().subscribe(wanted).await.unwrap();
         let batches = subscription.next(1 << 20).await.unwrap().batches;
-        let records = batches[0].batch.decompressed(1 << 21).unwrap();
+        let records = batches[0].batch.decompressed().unwrap();
         let (_, record) = records.to_records().next().unwrap();
         assert_eq!(record.headers, headers(expected), "{topic}");
     }

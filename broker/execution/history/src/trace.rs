@@ -19,7 +19,7 @@ use bytes::Bytes;
 use logmill_catalog::Catalog;
 use logmill_log::StoredBatch;
 use logmill_matching::{Expression, MatchInput};
-use logmill_model::limits::{BATCH_BYTES_MAX, HOPS_MAX};
+use logmill_model::limits::HOPS_MAX;
 use logmill_model::{
     Csn, DeadLetter, DeploymentId, DeploymentName, Envelope, HttpOutput, LaneId, Offset,
     PartitionId, Record, RecordBatch, Timestamp, TopicId, TopicName, TransactionRole,
@@ -414,7 +414,7 @@ fn source_at(
 /// Whether a queue or webhook with this expression drops a record. An evaluation that takes too long is a
 /// failed attempt instead.
 fn is_unselected(expression: &str, topic: &TopicName, record: &Record) -> Result<bool, Error> {
-    let records = RecordBatch::from_records([record])?.decompressed(BATCH_BYTES_MAX)?;
+    let records = RecordBatch::from_records([record])?.decompressed()?;
     let Some(encoded) = records.iter().next() else { return Ok(false) };
     let matches = Expression::new(expression)
         .map_err(CatalogError::from)?

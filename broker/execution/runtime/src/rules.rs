@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use logmill_catalog::Catalog;
 use logmill_matching::bindings::NoRoute;
-use logmill_model::limits::{BATCH_BYTES_MAX, SHARED_BATCH_BYTES_MAX};
+use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_model::{
     DuplicateRecord, IdempotencyScope, PartitionId, PlainBatch, RecordBatch, RecordIndex,
 };
@@ -231,7 +231,7 @@ pub async fn with_records<T: Send + 'static>(
 ) -> Result<T, Error> {
     let is_small = batch.record_count() <= INLINE_RECORDS_MAX
         && batch.records_bytes() <= SHARED_BATCH_BYTES_MAX;
-    let inspect = move || batch.decompressed(BATCH_BYTES_MAX).and_then(inspect);
+    let inspect = move || batch.decompressed().and_then(inspect);
     let result = match is_small {
         true => inspect(),
         false => {

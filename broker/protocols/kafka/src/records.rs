@@ -128,7 +128,7 @@ pub(crate) fn read_batch(bytes: &Bytes, now: Timestamp) -> Result<Produced, BadB
     batches.push(batch.seal());
     let codec = compression::codec(attributes & COMPRESSION);
     for batch in &mut batches {
-        batch.decompressed(BATCH_BYTES_MAX)?.check_produced()?;
+        batch.decompressed()?.check_produced()?;
         *batch = batch.compress_as(codec);
     }
     Ok(Produced { batches, producer, is_transactional: attributes & IS_TRANSACTIONAL != 0 })

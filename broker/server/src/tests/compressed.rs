@@ -64,7 +64,7 @@ async fn a_compressed_batch_is_served_as_it_was_sent() {
         assert_eq!((data.envelope.crc, data.envelope.rewritten), (batch.crc(), false));
         assert_eq!(data.envelope.compression, batch.compression());
         let read = data.envelope.check_batch(data.batch).unwrap();
-        assert_eq!(read.decompressed(1 << 20), batch.decompressed(1 << 20));
+        assert_eq!(read.decompressed(), batch.decompressed());
     }
 }
 

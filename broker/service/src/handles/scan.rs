@@ -1,6 +1,5 @@
 //! Reads records of a partition until a response is full.
 
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Offset, Record, RecordBatch, Timestamp};
 use logmill_wire::Fault;
 
@@ -80,7 +79,7 @@ impl Scan {
         batch: &RecordBatch,
         take: &mut impl FnMut(Offset, Timestamp, Record) -> Result<usize, Fault>,
     ) -> Result<(), Fault> {
-        let records = batch.decompressed(BATCH_BYTES_MAX)?;
+        let records = batch.decompressed()?;
         for record in &records {
             let offset = RecordBatch::offset_at(base, record.offset_delta);
             if offset < self.next {

@@ -1,7 +1,7 @@
 //! Finds records by their timestamps, which need not be in order.
 
 use logmill_engine::PartitionChunk;
-use logmill_model::limits::{BATCH_BYTES_MAX, SHARED_BATCH_BYTES_MAX};
+use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_model::{Offset, RecordBatch, StartPosition, Timestamp};
 use logmill_wire::{ErrorCode, Fault};
 use tokio::task::spawn_blocking;
@@ -127,7 +127,7 @@ fn scan(
 ) -> Result<Scanned> {
     let mut scanned = Scanned { next: from, highest: None, found: None, bytes: 0 };
     for stored in &chunk.batches {
-        let records = stored.batch.decompressed(BATCH_BYTES_MAX);
+        let records = stored.batch.decompressed();
         let records = records.map_err(|error| Fault::new(ErrorCode::Corrupt, error.to_string()))?;
         for record in &records {
             let offset = RecordBatch::offset_at(stored.envelope.base_offset, record.offset_delta);

@@ -1,6 +1,5 @@
 //! The types that are written to and read from the log.
 
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     Csn, ENVELOPE_BYTES, Envelope, Offset, PartitionId, Record, RecordBatch, RecordRef, Timestamp,
 };
@@ -28,7 +27,7 @@ impl StoredBatch {
         if !(self.envelope.base_offset..self.envelope.end_offset()).contains(&offset) {
             return Ok(None);
         }
-        let records = self.batch.decompressed(BATCH_BYTES_MAX)?;
+        let records = self.batch.decompressed()?;
         let is_at_offset = |record: &RecordRef<'_>| {
             RecordBatch::offset_at(self.envelope.base_offset, record.offset_delta) == offset
         };

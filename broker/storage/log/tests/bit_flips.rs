@@ -122,7 +122,7 @@ fn read(log: &JournalLog) -> (Found, Vec<Error>) {
                 _ => break,
             }
             for batch in &batches {
-                for (delta, record) in batch.batch.decompressed(1 << 21).unwrap().to_records() {
+                for (delta, record) in batch.batch.decompressed().unwrap().to_records() {
                     let at = RecordBatch::offset_at(batch.envelope.base_offset, delta);
                     let before = found.insert((id, at), (record.key, record.value));
                     assert!(before.is_none(), "{id} has offset {at} twice");

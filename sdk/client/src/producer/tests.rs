@@ -376,7 +376,7 @@ async fn batches_are_compressed_unless_they_were_sent_as_a_whole() {
             let (frame, batch) = stream.produced().await;
             assert_eq!(batch.compression(), compression);
             assert!(batch.bytes().len() < batch.records_bytes());
-            let records = batch.decompressed(1 << 21).unwrap();
+            let records = batch.decompressed().unwrap();
             let (_, read) = records.to_records().next().unwrap();
             assert_eq!(read, record(value));
             stream.ack(&frame, offset).await;

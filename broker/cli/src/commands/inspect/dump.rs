@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::bail;
 use logmill_client::ConsumedRecord;
 use logmill_log::{DumpedBatch, DumpedEntry};
-use logmill_model::{Csn, Epoch, Offset, RecordBatch, Timestamp, limits};
+use logmill_model::{Csn, Epoch, Offset, RecordBatch, Timestamp};
 use serde::Serialize;
 
 use super::{Directory, failed};
@@ -128,7 +128,7 @@ fn as_json<'a>(
 /// The records of a batch, if they can be read.
 fn records_of(batch: &DumpedBatch) -> Option<Vec<ConsumedRecord>> {
     let DumpedBatch { partition, envelope, batch } = batch;
-    let plain = batch.as_ref()?.decompressed(limits::BATCH_BYTES_MAX).ok()?;
+    let plain = batch.as_ref()?.decompressed().ok()?;
     let record = |(delta, record)| ConsumedRecord {
         partition: partition.index,
         offset: RecordBatch::offset_at(envelope.base_offset, delta),

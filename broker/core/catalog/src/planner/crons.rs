@@ -4,7 +4,6 @@ pub mod expression;
 
 use std::collections::BTreeMap;
 
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     BatchBuilder, CronName, ForeignName, Idempotency, Owner, RecordBatch, Right, Timestamp,
     TopicPolicy,
@@ -132,7 +131,7 @@ impl Planner<'_> {
 /// Checks an entry, and returns its first occurrence after `now`.
 pub fn first_occurrence(entry: &CronEntry, now: Timestamp) -> Result<Timestamp, Error> {
     let batch = RecordBatch::from_records([&entry.record])?;
-    batch.decompressed(BATCH_BYTES_MAX)?.check_produced()?;
+    batch.decompressed()?.check_produced()?;
     let bytes = BatchBuilder::encoded_bytes(&entry.record);
     if bytes > CRON_RECORD_BYTES_MAX {
         return Err(rejected(format!(

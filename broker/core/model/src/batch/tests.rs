@@ -138,7 +138,7 @@ proptest! {
         let at = at.index(bytes.len());
         bytes[at] ^= mask;
         if let Ok(batch) = checked(&bytes) {
-            let _ = batch.decompressed(limits::BATCH_BYTES_MAX).map(|plain| plain.to_records().count());
+            let _ = batch.decompressed().map(|plain| plain.to_records().count());
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use logmill_log::StoredBatch;
-use logmill_model::limits::{BATCH_BYTES_MAX, DEAD_LETTERS_MAX};
+use logmill_model::limits::DEAD_LETTERS_MAX;
 use logmill_model::{
     DeadLetter, DeliverySpec, DeploymentName, EventTime, Offset, PartitionId, Record, RecordBatch,
     TopicName,
@@ -170,7 +170,7 @@ impl Dlq {
         keep: &impl Fn(DeadLetterEntry) -> T,
         found: &mut BTreeMap<Offset, Lookup<T>>,
     ) {
-        let records = match stored.batch.decompressed(BATCH_BYTES_MAX) {
+        let records = match stored.batch.decompressed() {
             Ok(records) => records,
             Err(error) => {
                 let unreadable = |offset| (offset, Lookup::Unreadable(error.to_string()));

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use logmill_catalog::Catalog;
 use logmill_log::StoredBatch;
-use logmill_model::limits::{BATCH_BYTES_MAX, DEAD_LETTERS_PAGE_MAX};
+use logmill_model::limits::DEAD_LETTERS_PAGE_MAX;
 use logmill_model::{DeploymentName, Offset, PartitionId, RecordBatch, SnsMessageType, TopicName};
 use logmill_runtime::limits::READ_BYTES_MAX;
 use logmill_runtime::notifications::message_type;
@@ -154,7 +154,7 @@ impl Dlq {
     ) -> Offset {
         let end = stored.envelope.end_offset();
         // Skip an unreadable batch: its dead letters cannot be redriven or edited.
-        let Ok(records) = stored.batch.decompressed(BATCH_BYTES_MAX) else { return end };
+        let Ok(records) = stored.batch.decompressed() else { return end };
         for (delta, record) in records.to_records() {
             let offset = RecordBatch::offset_at(stored.envelope.base_offset, delta);
             if !range.contains(&offset) {

@@ -9,7 +9,6 @@ use std::ops::Range;
 
 use logmill_catalog::Catalog;
 use logmill_log::StoredBatch;
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{DeadLetter, DeploymentName, Offset, PartitionId, RecordBatch, TopicName};
 use logmill_runtime::limits::READ_BYTES_MAX;
 
@@ -148,7 +147,7 @@ impl DeadLetters {
 /// The offset and deployment of each dead letter in a batch. An unreadable batch has none, as in
 /// [`DeadLetters::list`].
 fn deployments(stored: &StoredBatch) -> Vec<(Offset, String)> {
-    let Ok(records) = stored.batch.decompressed(BATCH_BYTES_MAX) else { return Vec::new() };
+    let Ok(records) = stored.batch.decompressed() else { return Vec::new() };
     let mut found = Vec::new();
     for (delta, record) in records.to_records() {
         // Any producer may write the headers, so the name's size must be checked.

@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     Counts, DeploymentName, DeploymentSpec, DesiredState, Offset, PartitionId, RecordBatch, expiry,
 };
@@ -81,7 +80,7 @@ impl Reports {
         let mut bytes = 0;
         for stored in &batches {
             let envelope = &stored.envelope;
-            let records = stored.batch.decompressed(BATCH_BYTES_MAX)?;
+            let records = stored.batch.decompressed()?;
             for (delta, record) in records.to_records() {
                 if RecordBatch::offset_at(envelope.base_offset, delta) >= from {
                     let Some(expiry_ts) = expiry(None, envelope.append_ts, &record) else {

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use logmill_catalog::limits::LEASE_MS_RANGE;
 use logmill_catalog::planner::declarations::{require_connection, require_queue};
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     Backoff, DeploymentName, DeploymentSpec, LaneId, Offset, RecordBatch, Right, StartPosition,
     Timestamp, TopicName, World, as_ms,
@@ -190,7 +189,7 @@ impl Queues {
             } else if first < end {
                 let batches = self.db.read(lane.source, first, QUEUE_SWEEP_BYTES).await?;
                 for stored in batches.iter().filter(|stored| stored.envelope.records > 0) {
-                    let records = stored.batch.decompressed(BATCH_BYTES_MAX)?;
+                    let records = stored.batch.decompressed()?;
                     for record in &records {
                         let offset = RecordBatch::offset_at(
                             stored.envelope.base_offset,

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use logmill_catalog::Catalog;
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     CommitClass, DeploymentName, Idempotency, PartitionId, Record, RecordBatch, ScheduleId,
     Timestamp, TopicName,
@@ -56,7 +55,7 @@ impl Schedules {
         db.views.catalog().require_ordinary(&topic)?;
         let id = db.partition_or_queue(&topic, partition.unwrap_or(0))?;
         let batch = RecordBatch::from_records([&record])?;
-        let records = batch.decompressed(BATCH_BYTES_MAX)?;
+        let records = batch.decompressed()?;
         records.check_produced()?;
         let definition = db.topic(&topic)?;
         records.check_values(definition.policy.value_bytes_max())?;

@@ -10,7 +10,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     BatchBuilder, BatchOrigin, CommitClass, DeploymentId, Envelope, LaneId, Offset, PartitionId,
     RecordBatch, Timestamp, TopicName,
@@ -289,7 +288,7 @@ fn take(
     }
     let mut part = BatchBuilder::default();
     let mut bytes = 0;
-    let records = batch.decompressed(BATCH_BYTES_MAX)?;
+    let records = batch.decompressed()?;
     for (_, record) in records.to_records().filter(|(delta, _)| u64::from(*delta) >= skipped) {
         bytes += fan_out.bytes(1, BatchBuilder::encoded_bytes(&record));
         if bytes > room && !(is_needed && part.is_empty()) {

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use logmill_log::StoredBatch;
 use logmill_matching::{Expression, MatchInput};
-use logmill_model::limits::{BATCH_BYTES_MAX, DETAIL_BYTES_MAX};
+use logmill_model::limits::DETAIL_BYTES_MAX;
 use logmill_model::{
     DeploymentName, Envelope, Message, Offset, PartitionId, PlainBatch, Record, RecordBatch,
     RecordFilter, RecordRef, StartPosition, TopicName,
@@ -244,7 +244,7 @@ fn filter_batches(
     let mut bytes = 0;
     for stored in batches {
         let base = stored.envelope.base_offset;
-        let records = match stored.batch.decompressed(BATCH_BYTES_MAX) {
+        let records = match stored.batch.decompressed() {
             Ok(records) => records,
             Err(error) if after == from => {
                 return Err(StateError::Unreadable { base, error }.into());
@@ -342,7 +342,7 @@ mod tests {
         let plain = RecordBatch::from_records(&vec![record; 3]).unwrap();
         for compression in [Compression::None, Compression::Lz4, Compression::Zstd] {
             let stored = stored_batch(Offset(5), plain.compress(compression));
-            let records = stored.batch.decompressed(BATCH_BYTES_MAX).unwrap();
+            let records = stored.batch.decompressed().unwrap();
             let reduced = |kept: &[u32], end| {
                 reduced(&stored, &records, &kept.iter().copied().collect(), Offset(end))
             };

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use logmill_catalog::{Catalog, Role};
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     Correction, Csn, Envelope, Offset, PartitionId, Record, RecordBatch, ShardId, StartPosition,
     Timestamp, TopicId, TopicName,
@@ -208,7 +207,7 @@ impl Search<'_> {
             if found > Some(csn) {
                 break;
             } else if found == Some(csn) {
-                for (_, record) in batch.decompressed(BATCH_BYTES_MAX)?.to_records() {
+                for (_, record) in batch.decompressed()?.to_records() {
                     self.identify(record);
                 }
             } else if origin.is_some_and(|origin| origin.csn == Csn::ZERO) {

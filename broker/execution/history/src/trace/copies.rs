@@ -4,7 +4,7 @@
 //! the original, but has an earlier one with the same idempotency key within its window.
 
 use logmill_matching::MatchInput;
-use logmill_model::limits::{BATCH_BYTES_MAX, HOPS_MAX};
+use logmill_model::limits::HOPS_MAX;
 use logmill_model::{
     DeadLetter, Envelope, Idempotency, Offset, PartitionId, Record, RecordBatch, Timestamp,
     TopicName,
@@ -61,7 +61,7 @@ impl Traces {
         if !has_key || record.control(DeadLetter::MARKER).is_some() || envelope.hops > HOPS_MAX {
             return Ok(true);
         }
-        let records = RecordBatch::from_records([&record])?.decompressed(BATCH_BYTES_MAX)?;
+        let records = RecordBatch::from_records([&record])?.decompressed()?;
         let Some(encoded) = records.iter().next() else { return Ok(true) };
         let destinations = table.destinations(topic, &MatchInput::new(encoded)).found;
         let ts = envelope.append_ts;
@@ -133,7 +133,7 @@ impl KeySearch<'_> {
                 for stored in batches.iter().filter(|stored| stored.envelope.csn <= csn) {
                     self.bytes += stored.bytes();
                     self.quota.charge(batch_bytes(stored));
-                    let records = stored.batch.decompressed(BATCH_BYTES_MAX)?;
+                    let records = stored.batch.decompressed()?;
                     for record in &records {
                         if record.control(Idempotency::HEADER) != key
                             || record_key.is_some_and(|own| own != record.key.unwrap_or_default())

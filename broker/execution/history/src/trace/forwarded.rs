@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use logmill_catalog::Catalog;
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Csn, Envelope, Offset, PartitionId, RecordBatch, ShardId, Timestamp};
 use logmill_state::database::Database;
 use logmill_state::database::peers::{
@@ -370,7 +369,7 @@ impl Traces {
                     None => received.offsets.push((partition.index, base..envelope.end_offset())),
                     Some((hops, wanted)) if *hops == envelope.hops => {
                         quota.charge(batch_bytes(stored));
-                        let records = stored.batch.decompressed(BATCH_BYTES_MAX)?;
+                        let records = stored.batch.decompressed()?;
                         let room = query.max.saturating_sub(received.count());
                         let equal = records.to_records().filter(|(_, record)| record == wanted);
                         for (_, (delta, _)) in (0..room).zip(equal) {

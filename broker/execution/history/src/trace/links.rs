@@ -16,7 +16,6 @@ use logmill_matching::MatchInput;
 use logmill_matching::bindings::{Binding, Bindings, destinations};
 use logmill_matching::constant_headers::ConstantHeaders;
 use logmill_model::internal::TopicRecord;
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     Csn, DeploymentKind, DeploymentName, DeploymentSpec, Header, Idempotency, Offset, OutputGrant,
     PartitionId, Record, RecordBatch, RecordConditions, Timestamp, TopicName, Unrouted, World,
@@ -265,7 +264,7 @@ impl<'a> LinkSearch<'a> {
                 }
             }
         }
-        let records = RecordBatch::from_records([&self.record])?.decompressed(BATCH_BYTES_MAX)?;
+        let records = RecordBatch::from_records([&self.record])?.decompressed()?;
         let Some(encoded) = records.iter().next() else { return Ok(Vec::new()) };
         let found = destinations(&compiled, topic, &MatchInput::new(encoded)).found;
         let mut steps = Vec::new();
@@ -444,7 +443,7 @@ impl<'a> LinkSearch<'a> {
                         continue;
                     }
                     let base = stored.envelope.base_offset;
-                    let records = stored.batch.decompressed(BATCH_BYTES_MAX)?;
+                    let records = stored.batch.decompressed()?;
                     for record in &records {
                         if is_equal(&record.to_record(records.bytes()), wanted) {
                             let offset = RecordBatch::offset_at(base, record.offset_delta);

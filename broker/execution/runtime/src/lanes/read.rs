@@ -5,7 +5,6 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use logmill_log::StoredBatch;
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Csn, EventTime, Offset, PartitionId, Timestamp};
 use logmill_state::delivery::{Delivery, InputOffset, LaneDelivery as _};
 use logmill_state::internal::RecordPosition;
@@ -111,7 +110,7 @@ impl NewBatch {
     /// that ends with a tombstone without a time, since nothing shows that it precedes those commits.
     pub(super) fn latest_event_ts(&self, event_time: &EventTime) -> Option<Timestamp> {
         *self.latest_event_ts.get_or_init(|| {
-            let Ok(records) = self.stored.batch.decompressed(BATCH_BYTES_MAX) else {
+            let Ok(records) = self.stored.batch.decompressed() else {
                 return Some(Timestamp(u64::MAX));
             };
             let records = records.iter().map(|record| records.share(&record));

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use logmill_log::StoredBatch;
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Envelope, Offset, PartitionId, Record, RecordBatch};
 use logmill_state::corrupt::ADVICE;
 use logmill_state::database::Database;
@@ -95,7 +94,7 @@ pub(crate) fn covers(
 /// Decodes the records of a batch, each with its offset.
 pub(crate) fn decode(stored: &StoredBatch) -> Result<Vec<(Offset, Record)>, Error> {
     let base = stored.envelope.base_offset;
-    let records = stored.batch.decompressed(BATCH_BYTES_MAX);
+    let records = stored.batch.decompressed();
     let records = records.map_err(|error| StateError::Unreadable { base, error })?;
     Ok(records
         .to_records()

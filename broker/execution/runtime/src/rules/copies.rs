@@ -9,7 +9,7 @@ use logmill_matching::bindings::{
 };
 use logmill_matching::constant_headers::ConstantHeaders;
 use logmill_model::internal::TopicRecord;
-use logmill_model::limits::{BATCH_BYTES_MAX, COMMIT_BYTES_MAX, HOPS_MAX};
+use logmill_model::limits::{COMMIT_BYTES_MAX, HOPS_MAX};
 use logmill_model::{
     DeadLetter, DeathHistory, DeploymentName, Idempotency, PartitionId, PlainBatch, RecordBatch,
     RecordIndex, RecordRef, TopicName,
@@ -110,7 +110,7 @@ impl<'a> Copier<'a> {
             if binding.is_none() && !is_merged {
                 return None;
             }
-            let records = append.batch.decompressed(BATCH_BYTES_MAX).map_err(Error::from);
+            let records = append.batch.decompressed().map_err(Error::from);
             Some(records.map(|records| Source {
                 number,
                 append,
@@ -344,7 +344,7 @@ fn too_many_hops(binding: &DeploymentName, hops: u8) -> Option<NoRoute> {
 
 /// The failure of a binding that cannot make its copy of a record.
 pub(super) fn missing(table: &RoutingTable, write: &RecordWrite) -> Result<Option<NoRoute>, Error> {
-    let records = RecordBatch::from_records([&write.record])?.decompressed(BATCH_BYTES_MAX)?;
+    let records = RecordBatch::from_records([&write.record])?.decompressed()?;
     let Some(record) = records.iter().next() else { return Ok(None) };
     let failure = table.destinations(&write.topic, &MatchInput::new(record)).failures.missing_copy;
     Ok(failure.or_else(|| too_many_hops(table.first_of(&write.topic)?.0, write.hops)))

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use logmill_matching::bindings::{NoQueue, Restriction};
 use logmill_matching::shared_map::NestedMap;
 use logmill_matching::sns_message_bytes;
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     DeploymentName, DeploymentSpec, QueuePolicy, Record, RecordBatch, SnsSubscriber, TopicName,
 };
@@ -65,7 +64,7 @@ impl QueuePolicies {
         let Some(restriction) = self.restriction(topic, queue, subscriber.topic_name()) else {
             return Ok(None);
         };
-        let records = RecordBatch::from_records([record])?.decompressed(BATCH_BYTES_MAX)?;
+        let records = RecordBatch::from_records([record])?.decompressed()?;
         let Some(record) = records.iter().next() else { return Ok(None) };
         Ok(restriction.check(|| sns_message_bytes(record, subscriber.protocol)))
     }

@@ -98,7 +98,7 @@ fn every_codec_round_trips() {
         let encoding = Encoding { codec, ..PLAIN };
         let read = read_batch(&encoded(&batch, encoding), Timestamp(1)).unwrap().batches.remove(0);
         assert_eq!(read.codec(), codec);
-        assert_eq!(read.decompressed(BATCH_BYTES_MAX).ok(), batch.plain());
+        assert_eq!(read.decompressed().ok(), batch.plain());
         assert_eq!(encoded(&empty, encoding), written(&empty));
     }
 }

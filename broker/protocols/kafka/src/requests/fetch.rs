@@ -6,7 +6,6 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     Envelope, KafkaCodec, Offset, RecordBatch, StartPosition, Timestamp, TransactionRole,
 };
@@ -348,7 +347,7 @@ fn translate(
         if !is_needed && is_empty(&stored.envelope, &stored.batch) {
             continue;
         }
-        let plain = match stored.batch.decompressed(BATCH_BYTES_MAX) {
+        let plain = match stored.batch.decompressed() {
             Ok(plain) => plain,
             // Serve the batches before the corrupt one.
             Err(_) if !bytes.is_empty() => break,

@@ -16,7 +16,6 @@ use logmill_log::{
     Durability, Error, Log as _, LogWriter, NewEntry, ObjectFiles, Objects, Opened, Settings,
     StoredBatch, open,
 };
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     BackupReport, BatchOrigin, Csn, Envelope, Offset, PartitionId, Timestamp, as_ms,
 };
@@ -244,7 +243,7 @@ fn strip_local_records(stored: StoredBatch) -> Option<StoredBatch> {
         PartitionId::PRODUCERS => |key| key != b"checkpoint",
         _ => return Some(stored),
     };
-    let Ok(records) = stored.batch.decompressed(BATCH_BYTES_MAX) else { return Some(stored) };
+    let Ok(records) = stored.batch.decompressed() else { return Some(stored) };
     let is_kept = |key: Option<&[u8]>| key.is_none_or(is_kept);
     if !records.iter().any(|record| is_kept(record.key)) {
         return None;

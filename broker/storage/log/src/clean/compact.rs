@@ -229,7 +229,7 @@ impl LatestKeys<'_> {
 /// The records of a batch; `None` if it cannot be decompressed, in which case it is retained
 /// unchanged.
 fn readable(batch: &RecordBatch) -> Option<PlainBatch> {
-    batch.decompressed(limits::BATCH_BYTES_MAX).ok()
+    batch.decompressed().ok()
 }
 
 pub(super) fn collect_keys(

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use logmill_model::internal::SegmentsRecord;
-use logmill_model::{Csn, PartitionId, limits};
+use logmill_model::{Csn, PartitionId};
 
 use super::directory::JournalFile;
 use super::evidence::{Lookahead, look_ahead};
@@ -111,7 +111,7 @@ impl Records<'_> {
         };
         let of_segments = head.checked(entry).filter(|(row, _)| row.partition == PARTITION);
         for batch in of_segments.filter_map(|(_, batch)| batch.ok()) {
-            let records = batch.decompressed(limits::BATCH_BYTES_MAX).map_err(corrupt)?;
+            let records = batch.decompressed().map_err(corrupt)?;
             for record in &records {
                 let record = SegmentsRecord::decode(record.key, record.value).map_err(corrupt)?;
                 self.found.push(SegmentsItem::Record(record));

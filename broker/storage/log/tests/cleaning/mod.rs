@@ -324,7 +324,7 @@ fn read(
             if envelope.end_offset() <= next {
                 return Err(format!("requested {next}, got a batch at {}", envelope.base_offset));
             }
-            for (delta, record) in batch.decompressed(1 << 21).unwrap().to_records() {
+            for (delta, record) in batch.decompressed().unwrap().to_records() {
                 let offset = RecordBatch::offset_at(envelope.base_offset, delta);
                 if offset >= start && found.insert(offset, (record.key, record.value)).is_some() {
                     return Err(format!("offset {offset} is duplicated"));

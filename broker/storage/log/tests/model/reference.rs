@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use logmill_log::StoredBatch;
-use logmill_model::{Csn, Offset, PartitionId, Record, RecordBatch, Timestamp, limits};
+use logmill_model::{Csn, Offset, PartitionId, Record, RecordBatch, Timestamp};
 
 /// An error message.
 pub(crate) type Violation = String;
@@ -47,7 +47,7 @@ struct Partition {
 }
 
 fn records(batch: &StoredBatch) -> Vec<(Offset, Record)> {
-    let plain = batch.batch.decompressed(limits::BATCH_BYTES_MAX).expect("it was made here");
+    let plain = batch.batch.decompressed().expect("it was made here");
     let base = batch.envelope.base_offset;
     plain
         .to_records()

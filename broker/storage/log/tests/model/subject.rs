@@ -429,7 +429,7 @@ impl Subject {
             let Some(last) = batches.last() else { return Ok(records) };
             next = last.envelope.end_offset();
             for batch in &batches {
-                let plain = batch.batch.decompressed(1 << 21).map_err(|error| error.to_string())?;
+                let plain = batch.batch.decompressed().map_err(|error| error.to_string())?;
                 records.extend(plain.to_records().map(|(_, record)| record));
             }
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_catalog::Catalog;
-use logmill_model::limits::{BATCH_BYTES_MAX, SHARDS_MAX, SHARED_BATCH_BYTES_MAX};
+use logmill_model::limits::{SHARDS_MAX, SHARED_BATCH_BYTES_MAX};
 use logmill_model::{BatchBuilder, Offset, PartitionId, Record, ShardId};
 use tokio::time::Instant;
 
@@ -142,7 +142,7 @@ impl Database {
                 self.read(PartitionId::CATALOG, next, SHARED_BATCH_BYTES_MAX).await.ok()?;
             for stored in &batches {
                 let base = stored.envelope.base_offset.0;
-                let batch = stored.batch.decompressed(BATCH_BYTES_MAX).ok()?;
+                let batch = stored.batch.decompressed().ok()?;
                 let wanted = batch
                     .to_records()
                     .filter(|(delta, _)| (next.0..end.0).contains(&(base + u64::from(*delta))));

@@ -12,7 +12,6 @@ use std::collections::VecDeque;
 
 use logmill_log::StoredBatch;
 use logmill_matching::constant_headers::ConstantHeaders;
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     BatchBuilder, BatchKeys, Error, IdempotencyScope, Offset, PartitionId, Record, RecordBatch,
     Timestamp, serialize_as_array,
@@ -169,7 +168,7 @@ impl CopyPlan {
         for StoredBatch { envelope, batch, .. } in batches {
             let at =
                 |(delta, record)| (RecordBatch::offset_at(envelope.base_offset, delta), record);
-            records.extend(batch.decompressed(BATCH_BYTES_MAX)?.to_records().map(at));
+            records.extend(batch.decompressed()?.to_records().map(at));
         }
         let mut records = records.into_iter();
         let mut plans = Vec::<Self>::new();

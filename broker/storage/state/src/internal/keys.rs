@@ -13,7 +13,6 @@
 //! Buffers. A key usually takes 16 to 20 bytes.
 
 use bytes::{Buf, BufMut};
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Error, Offset, PartitionId, Record, RecordBatch, Timestamp, TopicId};
 
 use super::{Kind, RecordPosition};
@@ -77,7 +76,7 @@ impl KeyPage {
     /// # Errors
     /// [`Error::Layout`].
     pub fn decode_batch(batch: &RecordBatch) -> Result<Vec<Self>, Error> {
-        let records = batch.decompressed(BATCH_BYTES_MAX)?;
+        let records = batch.decompressed()?;
         records.iter().map(|record| Self::decode(record.value)).collect()
     }
 

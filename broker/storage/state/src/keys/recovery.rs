@@ -7,7 +7,6 @@ use std::sync::Arc;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use logmill_catalog::Catalog;
 use logmill_log::{Log, StoredBatch};
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{IdempotencyScope, PartitionId, RecordBatch, Timestamp, TopicId};
 
 use super::list::{Address, KeyList};
@@ -139,7 +138,7 @@ impl Recovery<'_> {
             return Ok(Vec::new());
         }
         // No reader gets the records of such a batch either.
-        let Ok(records) = batch.decompressed(BATCH_BYTES_MAX) else { return Ok(Vec::new()) };
+        let Ok(records) = batch.decompressed() else { return Ok(Vec::new()) };
         let keys =
             fingerprints::from_batch(records, self.scope).keys.into_iter().map(|(delta, key)| {
                 let offset = RecordBatch::offset_at(envelope.base_offset, delta);

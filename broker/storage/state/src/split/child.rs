@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_catalog::Catalog;
 use logmill_log::StoredBatch;
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     Compression, Counts, Envelope, LaneId, Offset, PartitionId, Record, RecordBatch, RecordRef,
     ShardId,
@@ -282,7 +281,7 @@ impl<'a> Child<'a> {
             let mut kept = Vec::new();
             for StoredBatch { mut envelope, mut batch, .. } in batches {
                 envelope.base_offset.0 -= omitted;
-                let records = batch.decompressed(BATCH_BYTES_MAX)?;
+                let records = batch.decompressed()?;
                 let mut others = Vec::new();
                 for record in &records {
                     let delta = record.offset_delta;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use logmill_log::{
     ExpectedState, Log, LogFuture, LogStore, LogWriter, Objects, OpenLog, Recovered, StoredBatch,
 };
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Offset, PartitionId, Record, RecordBatch};
 use parking_lot::Mutex;
 
@@ -78,7 +77,7 @@ impl Source {
     ) -> Result<(), Error> {
         while let Some(batches) = self.read(partition, &mut from).await? {
             for StoredBatch { envelope, batch, .. } in batches {
-                for (delta, record) in batch.decompressed(BATCH_BYTES_MAX)?.to_records() {
+                for (delta, record) in batch.decompressed()?.to_records() {
                     visit(RecordBatch::offset_at(envelope.base_offset, delta), record)?;
                 }
             }

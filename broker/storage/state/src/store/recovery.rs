@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use logmill_log::{Log, StoredBatch};
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Csn, Offset, PartitionId};
 use metrics::counter;
 
@@ -258,7 +257,7 @@ impl Loader {
 fn decode(stored: &StoredBatch, records: &mut Vec<StateRecord>) -> Result<(), Error> {
     let (partition, offset) = (stored.partition, stored.envelope.base_offset);
     let unreadable = |source| Error::UnreadableState { partition, offset, source };
-    for record in &stored.batch.decompressed(BATCH_BYTES_MAX).map_err(unreadable)? {
+    for record in &stored.batch.decompressed().map_err(unreadable)? {
         records.push(StateRecord::decode(record.key, record.value).map_err(unreadable)?);
     }
     Ok(())

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
 use logmill_log::{Log, StoredBatch};
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{Offset, PartitionId, RecordBatch, Timestamp};
 
 use super::view::{AppendPoint, LogChange, TopicLosses, View};
@@ -91,7 +90,7 @@ async fn for_each_record<V: View>(
     let mut visit = |base: AppendPoint, batch: &RecordBatch, is_snapshot: bool| {
         let offset = base.offset;
         let unreadable = |source| Error::UnreadableState { partition, offset, source };
-        for record in &batch.decompressed(BATCH_BYTES_MAX).map_err(unreadable)? {
+        for record in &batch.decompressed().map_err(unreadable)? {
             let delta = if is_snapshot { 0 } else { record.offset_delta };
             let at = AppendPoint { offset: RecordBatch::offset_at(offset, delta), ..base };
             visit(at, V::decode(record).map_err(unreadable)?);

@@ -3,7 +3,6 @@
 use super::*;
 
 const BOTH: [Compression; 2] = [Compression::Lz4, Compression::Zstd];
-const MAX: usize = limits::BATCH_BYTES_MAX;
 
 /// A batch that compresses well.
 fn repetitive() -> RecordBatch {
@@ -20,7 +19,7 @@ fn forged(compression: Compression, header: [u32; 3], records: &[u8]) -> Vec<u8>
 }
 
 fn decompressed(bytes: &[u8]) -> Result<PlainBatch, Error> {
-    checked(bytes)?.decompressed(MAX)
+    checked(bytes)?.decompressed()
 }
 
 /// The bytes are written by hand from the two formats, so any other library reads them the same
@@ -73,7 +72,7 @@ fn a_compressed_batch_keeps_its_header_and_its_records() {
         assert_eq!(compressed.record_count(), batch.record_count());
         assert_eq!(compressed.last_delta(), batch.last_delta());
         assert_eq!(checked(compressed.bytes()).unwrap(), compressed);
-        assert_eq!(compressed.decompressed(MAX), Ok(plain(&batch)));
+        assert_eq!(compressed.decompressed(), Ok(plain(&batch)));
         assert_eq!(compressed.compress(Compression::Lz4), compressed, "already compressed");
     }
     assert_eq!(batch.compress(Compression::None), batch);
@@ -92,19 +91,6 @@ fn a_batch_that_does_not_shrink_stays_uncompressed() {
             assert!(same.record_count() > 0 || same == batch);
         }
     }
-}
-
-#[test]
-fn the_callers_size_limit_is_enforced() {
-    let batch = repetitive();
-    let bytes = batch.bytes().len();
-    for compression in BOTH {
-        let compressed = batch.compress(compression);
-        assert!(compressed.decompressed(bytes).is_ok());
-        let rejected = compressed.decompressed(bytes - 1);
-        assert_eq!(rejected, Err(Error::BatchTooLarge { bytes, max: bytes - 1 }));
-    }
-    assert!(batch.decompressed(0).is_ok(), "an uncompressed batch takes no memory");
 }
 
 #[test]
@@ -171,7 +157,7 @@ fn produce_rules_hold_for_compressed_batches() {
         let check = |batch: &RecordBatch| {
             let compressed = batch.compress(compression);
             assert_eq!(compressed.compression(), compression);
-            let records = compressed.decompressed(MAX).unwrap();
+            let records = compressed.decompressed().unwrap();
             records.check_produced().and_then(|()| records.check_values(1000))
         };
         let name = "dlq-reason".to_owned();
@@ -187,11 +173,11 @@ fn produce_rules_hold_for_compressed_batches() {
 fn compaction_keeps_offsets_span_and_compression() {
     for compression in BOTH {
         let before = repetitive().compress(compression);
-        let kept = before.decompressed(MAX).unwrap().retain(|record| record.offset_delta == 1);
+        let kept = before.decompressed().unwrap().retain(|record| record.offset_delta == 1);
         let after = kept.compress(before.compression());
         assert_eq!(after.compression(), compression);
         assert_eq!((after.record_count(), after.span()), (1, 3));
-        let records = after.decompressed(MAX).unwrap();
+        let records = after.decompressed().unwrap();
         assert_eq!(records.iter().next().unwrap().offset_delta, 1);
     }
 }
@@ -206,7 +192,7 @@ fn no_flipped_bit_panics_or_returns_malformed_records() {
             bytes[at / 8] ^= 1 << (at % 8);
             assert!(RecordBatch::check(Bytes::from(bytes.clone()), good.crc()).is_err());
             let Ok(batch) = checked(&bytes) else { continue };
-            if let Ok(read) = batch.decompressed(MAX) {
+            if let Ok(read) = batch.decompressed() {
                 assert_eq!(read.to_records().count(), batch.record_count() as usize);
                 assert_eq!(read.bytes().len(), batch.records_bytes());
             }
@@ -227,7 +213,7 @@ proptest! {
     fn records_round_trip(records in records(), compression in compressions()) {
         let batch = RecordBatch::from_records(&records).unwrap().compress(compression);
         let read = checked(batch.bytes()).unwrap();
-        let plain = read.decompressed(MAX).unwrap();
+        let plain = read.decompressed().unwrap();
         prop_assert_eq!(plain.to_records().map(|(_, record)| record).collect::<Vec<_>>(), records);
         prop_assert!(plain.check_produced().is_ok());
     }

@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use logmill_catalog::Catalog;
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     DeploymentName, LogLevel, Message, PlainBatch, RecordIndex, RecordRef, Timestamp, TopicName,
     Unrouted,
@@ -77,7 +76,7 @@ impl Route<'_> {
         let routes = batches.iter().enumerate().map(|(append, produce)| {
             let partition = produce.partition;
             let seeds = routers.iter().map(|router| seed(&router.deployment, topic, partition));
-            let records = produce.batch.decompressed(BATCH_BYTES_MAX).map_err(Error::from);
+            let records = produce.batch.decompressed().map_err(Error::from);
             records.map(|records| Route {
                 catalog: &catalog,
                 now,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use logmill_history::backward::{BackwardReader, record_bytes};
 use logmill_log::StoredBatch;
 use logmill_matching::{Expression, MatchInput};
-use logmill_model::limits::{BATCH_BYTES_MAX, DETAIL_BYTES_MAX};
+use logmill_model::limits::DETAIL_BYTES_MAX;
 use logmill_model::{
     Offset, RecordBatch, RecordRef, Search, SearchCursor, SearchFailure, SearchMatch, SearchPage,
     Timestamp, TopicName,
@@ -166,7 +166,7 @@ impl Scanner {
                 position.before = position.start;
                 return;
             }
-            let Ok(plain) = stored.batch.decompressed(BATCH_BYTES_MAX) else {
+            let Ok(plain) = stored.batch.decompressed() else {
                 page.corrupt += offsets.start.distance_to(offsets.end);
                 continue;
             };

@@ -8,7 +8,6 @@ use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     Clocks, Csn, EncodedRecord, FailureReason, LaneId, Offset, PartitionId, RecordBatch,
     TimeDomain, Timer,
@@ -176,7 +175,7 @@ impl LaneReplay<'_> {
             unread.end = window.start;
             for stored in window.batches.iter().rev() {
                 bytes += batch_bytes(stored);
-                let records = stored.batch.decompressed(BATCH_BYTES_MAX)?;
+                let records = stored.batch.decompressed()?;
                 for record in Vec::from_iter(&records).into_iter().rev() {
                     let offset =
                         RecordBatch::offset_at(stored.envelope.base_offset, record.offset_delta);

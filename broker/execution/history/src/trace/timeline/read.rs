@@ -5,7 +5,6 @@ use std::ops::Range;
 use std::time::Duration;
 
 use logmill_log::StoredBatch;
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{
     Offset, PartitionId, Record, RecordBatch, RecordRef, StartPosition, Timestamp,
 };
@@ -156,7 +155,7 @@ impl<'a> Reader<'a> {
         keep: impl Fn(&RecordRef<'_>) -> bool,
     ) -> Vec<(RecordPosition, Record)> {
         let partition = stored.partition;
-        let Ok(records) = stored.batch.decompressed(BATCH_BYTES_MAX) else {
+        let Ok(records) = stored.batch.decompressed() else {
             self.damaged.insert(partition);
             return Vec::new();
         };

@@ -1,7 +1,6 @@
 //! Iterates over the records of a batch, across calls.
 
 use logmill_log::StoredBatch;
-use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{EncodedRecord, Envelope, Offset, PlainBatch, RecordBatch, RecordRef};
 
 use super::Blocker;
@@ -20,7 +19,7 @@ pub struct OpenBatch {
 impl OpenBatch {
     pub fn new(stored: &StoredBatch) -> Result<Self, Blocker> {
         let envelope = stored.envelope;
-        let records = stored.batch.decompressed(BATCH_BYTES_MAX);
+        let records = stored.batch.decompressed();
         let records = records.map_err(|error| Blocker::Batch(envelope.base_offset, error))?;
         Ok(Self { envelope, records, position: 0, next: envelope.base_offset, last: 0 })
     }

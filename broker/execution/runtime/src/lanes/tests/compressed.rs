@@ -1,7 +1,7 @@
 //! Lanes on topics whose producers compress.
 
 use bytes::Bytes;
-use logmill_model::{Compression, limits::BATCH_BYTES_MAX};
+use logmill_model::Compression;
 
 use super::*;
 use crate::limits::READ_BYTES_MAX;
@@ -86,7 +86,7 @@ async fn a_lane_waits_at_a_batch_that_does_not_match_its_header() {
         other => panic!("{other:?}"),
     };
     let bad = RecordBatch::check(bytes.into(), crc).unwrap();
-    assert!(bad.decompressed(BATCH_BYTES_MAX).is_err());
+    assert!(bad.decompressed().is_err());
     bench.append_batch(SOURCE, bad).await;
     let module = module(|offset, _| {
         assert!(offset < 2);

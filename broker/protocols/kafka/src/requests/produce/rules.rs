@@ -68,7 +68,7 @@ impl Rules {
         let mut index = -1;
         for part in parts {
             let records = part
-                .decompressed(BATCH_BYTES_MAX)
+                .decompressed()
                 .map_err(|error| ((INVALID_RECORD, Some(error.to_string())), Vec::new()))?;
             for record in records.iter() {
                 index += 1;
