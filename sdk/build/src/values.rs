@@ -28,7 +28,7 @@ pub enum InvalidValue {
     /// An idle timeout is zero.
     #[error("the idle timeout must be positive, or `never`")]
     ZeroIdle,
-    /// It is not a number of attempts.
+    /// It is not a count.
     #[error("must be a whole number or `unlimited`, got {0:?}")]
     Count(String),
     /// It is not a policy for unrouted records.
@@ -96,11 +96,10 @@ pub fn parse_idle(text: &str) -> Result<u64, InvalidValue> {
     }
 }
 
-/// Parses a number of attempts or parked records, or `unlimited` to [`DeliverySpec::UNLIMITED_ATTEMPTS`], which
-/// equals [`DeliverySpec::UNLIMITED_PARKED`].
+/// Parses a number of attempts or parked records, or `unlimited` to [`DeliverySpec::UNLIMITED`].
 pub fn parse_count(text: &str) -> Result<u32, InvalidValue> {
     match text {
-        "unlimited" => Ok(DeliverySpec::UNLIMITED_ATTEMPTS),
+        "unlimited" => Ok(DeliverySpec::UNLIMITED),
         _ => text.parse().map_err(|_| InvalidValue::Count(text.to_owned())),
     }
 }

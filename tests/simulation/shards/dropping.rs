@@ -68,7 +68,7 @@ async fn set_up(driver: &Driver) -> Checked {
     driver.create("jobs", SHARDS.into(), Place::Spread(0)).await?;
     let patch = DeploymentPatch {
         on: Some(vec![name.clone()]),
-        max_attempts: Some(DeliverySpec::UNLIMITED_ATTEMPTS),
+        max_attempts: Some(DeliverySpec::UNLIMITED),
         backoff: Some(Backoff::Fixed(0)),
         on_failure: Some(FailureAction::Drop),
         ..DeploymentPatch::default()

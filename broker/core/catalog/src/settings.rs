@@ -478,7 +478,7 @@ fn read_own_topic(
 fn check_delivery(delivery: &DeliverySpec, settings: &DeploymentSpec) -> Result<(), Error> {
     let DeliverySpec { max_attempts, max_parked, order, .. } = delivery;
     let world = settings.world();
-    let is_unlimited = world == World::Queue && *max_attempts == DeliverySpec::UNLIMITED_ATTEMPTS;
+    let is_unlimited = world == World::Queue && *max_attempts == DeliverySpec::UNLIMITED;
     if !is_unlimited && !(1..=ATTEMPTS_MAX).contains(max_attempts) {
         return Err(rejected(format!(
             "max attempts must be between 1 and {ATTEMPTS_MAX}, got {max_attempts}"

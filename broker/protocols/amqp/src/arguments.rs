@@ -235,7 +235,7 @@ pub(crate) fn queue_declaration(
         |name: &str, value: String| patch.annotations.insert(name.to_owned(), Some(value));
     annotate(NAME, name.to_owned());
     annotate(DURABLE, is_durable.to_string());
-    let mut max_attempts = DeliverySpec::UNLIMITED_ATTEMPTS;
+    let mut max_attempts = DeliverySpec::UNLIMITED;
     let mut exchange = None;
     let mut key = None;
     for (argument, value) in declare.arguments.inner() {
@@ -333,7 +333,7 @@ pub(crate) fn check_queue(
         let route = settings.dead_letter_route();
         let lifetime = settings.queue_lifetime();
         let attempts = settings.delivery().map(|delivery| delivery.max_attempts);
-        let attempts = attempts.filter(|max| *max != DeliverySpec::UNLIMITED_ATTEMPTS);
+        let attempts = attempts.filter(|max| *max != DeliverySpec::UNLIMITED);
         [
             ("durable", settings.annotations.get(DURABLE).filter(|_| !is_foreign).cloned()),
             ("auto_delete", lifetime.auto_delete.then(|| "true".to_owned())),

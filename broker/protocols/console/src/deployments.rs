@@ -161,7 +161,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
         ),
     ];
     if let Some(delivery) = settings.delivery() {
-        let attempts = DeliverySpec::format_attempts(delivery.max_attempts);
+        let attempts = DeliverySpec::format_count(delivery.max_attempts);
         let dlq = match &delivery.on_failure {
             OnFailure::DeadLetter { dlq } => dlq.as_str(),
             OnFailure::Route { route } => &format!("none, failed records are routed to {route}"),

@@ -48,7 +48,7 @@ fn deployment() -> Value {
         "digest": "0".repeat(64),
         "settings": {"world": "consumer", "on": ["in"], "config": [["k", HOSTILE]], "from": "latest",
             "max_attempts": 5, "backoff": "fixed:1s", "on_failure": "dead-letter", "dlq": "triage.dlq", "out": [],
-            "order": Order::default(), "max_parked": DeliverySpec::UNLIMITED_PARKED,
+            "order": Order::default(), "max_parked": DeliverySpec::UNLIMITED,
             "idempotency": Idempotency::None, "idempotency_window_ms": Idempotency::WINDOW_MS},
         "limits": {"memory_bytes": 1 << 26, "deadline_ms": 1000, "max_state_bytes": 8_u64 << 30},
         "sources": ["in"],

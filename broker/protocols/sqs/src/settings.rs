@@ -403,7 +403,7 @@ impl Attributes {
 
     /// Returns the number of receives before a message is dead-lettered.
     pub(crate) fn attempts_max(&self) -> u32 {
-        self.redrive_policy().map_or(DeliverySpec::UNLIMITED_ATTEMPTS, |policy| policy.receives_max)
+        self.redrive_policy().map_or(DeliverySpec::UNLIMITED, |policy| policy.receives_max)
     }
 }
 
@@ -545,7 +545,7 @@ mod tests {
         attributes.set(&queue, REDRIVE, policy).unwrap();
         assert_eq!(attributes.attempts_max(), 2);
         attributes.set(&queue, REDRIVE, "").unwrap();
-        assert_eq!(attributes.attempts_max(), DeliverySpec::UNLIMITED_ATTEMPTS);
+        assert_eq!(attributes.attempts_max(), DeliverySpec::UNLIMITED);
 
         // A queue that was created natively may have a limit.
         let mut settings = DeploymentSpec::new(&queue, logmill_model::World::Queue);

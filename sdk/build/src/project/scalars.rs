@@ -94,7 +94,7 @@ scalars! {
     PointerText => String, TEXT, "a JSON pointer such as /id", checked::<Pointer>;
     Partitions => u32, INTEGER, "a number of partitions", |text| number(text, 1, limits::PARTITIONS_MAX);
     Count => u32, INTEGER, "a whole number, or unlimited",
-        values::parse_count, |count| DeliverySpec::format_attempts(*count);
+        values::parse_count, |count| DeliverySpec::format_count(*count);
     Millis => u64, TEXT, "a duration such as 30s", parse_ms, |ms| format_duration(*ms);
     Size => u64, INTEGER, "a size such as 64MiB", parse_bytes, |bytes| format_size(*bytes);
     ByteRate => NonZeroU64, INTEGER, "a positive size such as 10MiB",

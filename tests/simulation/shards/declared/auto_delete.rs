@@ -115,7 +115,7 @@ impl Queue {
         let name = self.name();
         let patch = DeploymentPatch {
             on_failure: Some(FailureAction::Drop),
-            max_attempts: Some(DeliverySpec::UNLIMITED_ATTEMPTS),
+            max_attempts: Some(DeliverySpec::UNLIMITED),
             auto_delete: Some(true),
             survives_restart: Some(self.is_durable),
             ..DeploymentPatch::default()

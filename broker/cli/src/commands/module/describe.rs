@@ -140,13 +140,13 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     all.extend(deployment.owner.as_ref().map(|owner| ("owner", owner.to_string())));
     if let Some(delivery) = settings.delivery() {
         let order = match delivery.order {
-            Order::Key if delivery.max_parked != DeliverySpec::UNLIMITED_PARKED => {
+            Order::Key if delivery.max_parked != DeliverySpec::UNLIMITED => {
                 format!("key, at most {} parked", delivery.max_parked)
             }
             order => order.to_string(),
         };
         all.extend([
-            ("max-attempts", DeliverySpec::format_attempts(delivery.max_attempts)),
+            ("max-attempts", DeliverySpec::format_count(delivery.max_attempts)),
             ("backoff", format!("{:#}", delivery.backoff)),
             ("order", order),
             match &delivery.on_failure {

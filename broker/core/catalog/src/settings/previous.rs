@@ -89,7 +89,7 @@ pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
         }));
     }
     if let Some(delivery) = settings.delivery() {
-        let attempts = DeliverySpec::format_attempts(delivery.max_attempts);
+        let attempts = DeliverySpec::format_count(delivery.max_attempts);
         named.insert("max_attempts".to_owned(), attempts);
     }
     if !settings.http().is_empty() {

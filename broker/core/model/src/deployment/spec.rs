@@ -102,14 +102,14 @@ pub struct DeliverySpec {
     /// Where the first version starts.
     pub from: StartPosition,
     /// Failed attempts until a record is dead-lettered, at least 1. A queue may have
-    /// [`UNLIMITED_ATTEMPTS`](Self::UNLIMITED_ATTEMPTS).
+    /// [`UNLIMITED`](Self::UNLIMITED).
     pub max_attempts: u32,
     /// How long a failed record waits for its next attempt.
     pub backoff: Backoff,
     /// Which records are blocked by a record awaiting retry.
     pub order: Order,
     /// Maximum number of parked records per lane under [`Order::Key`], at least 1, or
-    /// [`UNLIMITED_PARKED`](Self::UNLIMITED_PARKED).
+    /// [`UNLIMITED`](Self::UNLIMITED).
     pub max_parked: u32,
     /// What happens to a failed record.
     #[serde(flatten)]
@@ -117,17 +117,15 @@ pub struct DeliverySpec {
 }
 
 impl DeliverySpec {
-    /// The default of [`max_parked`](Self::max_parked), `unlimited`: only the broker's memory budget applies.
-    pub const UNLIMITED_PARKED: u32 = u32::MAX;
     /// The highest [`max_attempts`](Self::max_attempts), other than `unlimited`.
     pub const ATTEMPTS_MAX: u32 = 10_000;
-    /// The value of [`max_attempts`](Self::max_attempts) for `unlimited`.
-    pub const UNLIMITED_ATTEMPTS: u32 = u32::MAX;
+    /// The value of [`max_attempts`](Self::max_attempts) and [`max_parked`](Self::max_parked) for `unlimited`.
+    pub const UNLIMITED: u32 = u32::MAX;
 
     /// Formats a value of [`max_attempts`](Self::max_attempts) as a number, or as `unlimited`.
-    pub fn format_attempts(max_attempts: u32) -> String {
+    pub fn format_count(max_attempts: u32) -> String {
         match max_attempts {
-            Self::UNLIMITED_ATTEMPTS => "unlimited".to_owned(),
+            Self::UNLIMITED => "unlimited".to_owned(),
             limit => limit.to_string(),
         }
     }
@@ -139,7 +137,7 @@ impl DeliverySpec {
             max_attempts: 5,
             backoff: Backoff::default(),
             order: Order::default(),
-            max_parked: Self::UNLIMITED_PARKED,
+            max_parked: Self::UNLIMITED,
             on_failure: OnFailure::DeadLetter { dlq },
         }
     }

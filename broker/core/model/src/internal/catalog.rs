@@ -455,7 +455,7 @@ mod tests {
         assert!(stores(&spec, b"\x6aon_failure\x6bdead-letter\x63dlq\x65q.dlq"));
         let delivery = &mut spec.queue_mut().unwrap().delivery;
         delivery.on_failure = crate::OnFailure::Drop;
-        delivery.max_attempts = crate::DeliverySpec::UNLIMITED_ATTEMPTS;
+        delivery.max_attempts = crate::DeliverySpec::UNLIMITED;
         assert!(stores(&spec, b"\x6aon_failure\x64drop"));
         assert!(stores(&spec, b"\x6cmax_attempts\x1a\xff\xff\xff\xff"));
     }

@@ -95,7 +95,7 @@ async fn dead_lettering_creates_the_topic_and_dropping_needs_confirmation() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_unlimited_attempts_a_record_is_retried_until_it_is_rejected() {
-    let max_attempts = Some(DeliverySpec::UNLIMITED_ATTEMPTS);
+    let max_attempts = Some(DeliverySpec::UNLIMITED);
     let patch = DeploymentPatch { max_attempts, ..settings().patch };
     let bench = Bench::new(DeployRequest { patch, ..settings() }).await;
     bench.produce(&[""]).await;

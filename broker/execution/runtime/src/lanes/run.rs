@@ -252,10 +252,8 @@ impl Run {
         }
         let delivery = &mut self.deliveries[input];
         let is_new = offset >= delivery.cursor().next;
-        let dead_letter = call
-            .dead_letter
-            .as_ref()
-            .and_then(|_| delivery.parked_record(offset)?.place.as_deref().copied());
+        let dead_letter =
+            call.dead_letter.as_ref().and_then(|_| delivery.parked_record(offset)?.dead_letter());
         let settlement = delivery.settle(offset, result, || record_info(offset, &call.record));
         self.order.has_parked |= settlement == Settlement::Retry;
         if is_new {

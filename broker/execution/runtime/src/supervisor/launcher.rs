@@ -213,7 +213,7 @@ impl<'a> Launcher<'a> {
             backoff: Backoff::Exponential { first_ms, max_ms },
             seed: lane.spec.policy.seed,
             order: Order::Key,
-            max_parked: DeliverySpec::UNLIMITED_PARKED,
+            max_parked: DeliverySpec::UNLIMITED,
         };
         let requests = ModuleRequests::new(self.version.settings.http(), &lane_services.outbox);
         match requests.and_then(|requests| self.sender(Requests::Module(requests))) {

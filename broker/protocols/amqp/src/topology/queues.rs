@@ -22,7 +22,7 @@ pub(crate) fn is_quorum(queue: &QueueState) -> bool {
 /// delivery limit ends its redeliveries.
 pub(crate) fn requeue_position(queue: &QueueState) -> RetryPosition {
     let attempts = queue.settings.delivery().map(|delivery| delivery.max_attempts);
-    if is_quorum(queue) && attempts == Some(DeliverySpec::UNLIMITED_ATTEMPTS) {
+    if is_quorum(queue) && attempts == Some(DeliverySpec::UNLIMITED) {
         RetryPosition::Back
     } else {
         RetryPosition::Front

@@ -126,7 +126,7 @@ fn a_redriven_record_comes_before_all_later_ones_of_its_key() {
 
 /// A lane without an order or a limit of its own.
 fn queue() -> Delivery {
-    let policy = policy(Order::None, DeliverySpec::UNLIMITED_PARKED);
+    let policy = policy(Order::None, DeliverySpec::UNLIMITED);
     Delivery::load(policy, &LaneCursor::new(1, Offset::ZERO), LATER)
 }
 
