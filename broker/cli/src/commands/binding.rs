@@ -17,7 +17,7 @@ use crate::{Result, Session, usage};
 
 /// Route records to additional topics by key, header or value
 ///
-/// Records are copied at produce time, in the same commit, and always remain in their source topic.
+/// Records are copied at produce time, and always remain in their source topic.
 /// A binding is a deployment without a module: `logmill module` describes, pauses and resumes it.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  \

@@ -197,8 +197,8 @@ impl TopicPolicy {
                  of each key"
             }
             Self { remove_processed: true, dedupe_window_ms: Some(_), .. } => {
-                "remove-processed cannot be combined with dedupe-window: keys of removed records would be \
-                 forgotten within the window"
+                "remove-processed cannot be combined with dedupe-window: the original of a duplicate must \
+                 be retained within the window"
             }
             Self { max_record_bytes: Some(bytes), .. }
                 if !(1..=VALUE_BYTES_MAX as u64).contains(&bytes) =>
@@ -218,7 +218,7 @@ impl TopicPolicy {
             Self { dedupe_window_ms: Some(window), retention_time_ms: Some(kept), .. }
                 if window > kept =>
             {
-                "dedupe-window must not exceed retention-time: keys of removed records would be forgotten \
+                "dedupe-window must not exceed retention-time: the original of a duplicate must be retained \
                  within the window"
             }
             _ => return Ok(self),

@@ -100,7 +100,7 @@ pub enum Claim {
     First,
     /// The record at this position has claimed the key.
     Seen(RecordSource),
-    /// A record in flight has claimed the key, or its owner is not yet known. The call is aborted
+    /// A record in flight has claimed the key, its owner is not yet known, or there is no memory for it. The call is aborted
     /// and must be retried later.
     Busy,
 }

@@ -83,7 +83,7 @@ pub struct HttpServer {
     pub address: SocketAddr,
     endpoint: Arc<Endpoint>,
     serving: JoinHandle<()>,
-    maintenance: AbortOnDropHandle<()>,
+    sampling: AbortOnDropHandle<()>,
     tunnels: mpsc::Sender<Tunnel>,
     stop: DropGuard,
 }
@@ -167,9 +167,8 @@ impl HttpServer {
             connections::accept(listener, incoming, Arc::clone(&endpoint), routes, stop.clone());
         let serving = tasks.spawn("HTTP listener", accepting);
         let history = Arc::clone(&endpoint).sample_metrics();
-        let maintenance = spawn_logged("metrics maintenance", history);
-        let maintenance = AbortOnDropHandle::new(maintenance);
-        Ok(Self { address, endpoint, serving, maintenance, tunnels, stop: stop.drop_guard() })
+        let sampling = AbortOnDropHandle::new(spawn_logged("metrics sampling", history));
+        Ok(Self { address, endpoint, serving, sampling, tunnels, stop: stop.drop_guard() })
     }
 
     /// Enables the guarded routes. Call once.
@@ -187,7 +186,7 @@ impl HttpServer {
 
     /// Shuts down, waiting briefly for in-flight responses.
     pub async fn close(self) {
-        self.maintenance.abort();
+        self.sampling.abort();
         drop(self.stop);
         // Don't wait for slow clients.
         let _ = timeout(limits::CLOSE_DEADLINE, AbortOnDropHandle::new(self.serving)).await;

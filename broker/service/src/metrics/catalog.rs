@@ -78,8 +78,7 @@ const OUTCOME: Label = Label::new(
     "outcome",
     "`done`, `dropped`, `duplicates`, `retried`, `dead_lettered`, `lost` or `expired`.",
 );
-const BUDGET: Label =
-    Label::new("budget", "The setting that limits it: `key_memory` or `delivery_memory`.");
+const BUDGET: Label = Label::new("budget", "The setting that limits it, such as `key_memory`.");
 const PROTOCOL: Label = Label::new("protocol", "`quic`, `http`, `kafka`, `amqp`, `sqs` or `sns`.");
 const REFUSAL_REASON: Label = Label::new(
     "reason",
@@ -147,7 +146,7 @@ catalog! {
         BUDGET_USED_BYTES = "logmill_budget_used_bytes", Gauge, "bytes", [BUDGET],
             "The part of a memory budget that is in use.";
         BUDGET_USAGE = "logmill_budget_usage_ratio", Gauge, "ratio", [BUDGET],
-            "How much of its share of a memory budget the fullest topic or deployment uses. The status warns from 0.75, and admission stops at 1.";
+            "How much of its share of a memory budget the fullest topic, deployment or token uses. The status warns from 0.75, and admission stops at 1.";
     }
     "Producing and consuming" {
         RECEIVED_FRAMES = "logmill_received_frames_total", Counter, "batches", [PROTOCOL],

@@ -526,7 +526,7 @@ impl OpenTransaction {
     }
 }
 
-/// The part of a broker's memory budget that a topic or deployment uses.
+/// The part of a broker's memory budget that a topic, deployment or token uses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BudgetUsage {
     /// The budget.
@@ -616,7 +616,7 @@ pub struct BrokerStatus {
     /// The oldest open transactions that have records.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub open_transactions: Vec<OpenTransaction>,
-    /// The topics and deployments that are near their limit in a memory budget.
+    /// The topics, deployments and tokens that are near their limit in a memory budget.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub budgets: Vec<BudgetUsage>,
     /// Number of open dead letters.

@@ -42,7 +42,7 @@ named_enum! {
         Clock = "clock",
         /// Time-based retention is suspended.
         Retention = "retention",
-        /// A topic or deployment is near its limit in a memory budget, or has reached it.
+        /// A topic, deployment or token is near its limit in a memory budget, or has reached it.
         Memory = "memory",
         /// No worker is polling a queue.
         NoWorker = "no worker",

@@ -50,7 +50,7 @@ pub(super) struct Index {
     deployment: Option<Deployment>,
 }
 
-/// The claims of the deployment. Its table has those of the last window; older ones are read from its history.
+/// The claims of the deployment. Those within its window are in memory; older ones are read from its history.
 struct Deployment {
     db: Arc<Database>,
     /// None if the deployment was deleted.
@@ -142,7 +142,7 @@ impl Index {
 }
 
 impl Deployment {
-    /// The owner of a key in the table. Then adds the claims that have left the table to `known`.
+    /// The owner of a key in the window. Then adds the claims that have left the window to `known`.
     fn owner(
         &mut self,
         owners: &Owners,

@@ -1,4 +1,4 @@
-//! `Publish` and `PublishBatch`. A request is one commit, with the copies for all subscriptions.
+//! `Publish` and `PublishBatch`. A request returns once the copies for all subscriptions are durable.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};

@@ -21,7 +21,7 @@ const LOST_MAX: usize = 16 * 1024;
 /// The largest size of a range in a record, in bytes.
 const RANGE_BYTES_MAX: usize = 53;
 // One record must hold both the new and the previously accepted ranges.
-const _: () = assert!(2 * LOST_MAX * RANGE_BYTES_MAX < limits::BATCH_BYTES_MAX * 9 / 10);
+const _: () = assert!(2 * LOST_MAX * RANGE_BYTES_MAX < limits::SHARED_BATCH_BYTES_MAX * 9 / 10);
 /// Upper bound of the size of missing files whose size is unknown, in bytes.
 pub(crate) const MISSING_BYTES_MAX: u64 = 1 << 40;
 /// The size of the smallest entry with a record.
