@@ -15,15 +15,16 @@ Kafka 4, RabbitMQ 4, and Amazon SQS and SNS. A dash means that the system has no
 
 What grows with traffic is limited by a budget in bytes, not by a count. All budgets follow the same rules:
 
-- **No topic, deployment or token can exhaust a budget.** Each may use four fifths of what the others leave. All topics and
-  deployments of a token that is restricted to some topics count together.
+- **No topic, deployment or token can exhaust a budget.** Its *share* is four fifths of what the others leave. The topics
+  and deployments that a restricted token can make grow together get eight ninths. So give each tenant a token for its own topics.
 - **A budget limits only admission.** At the limit, clients wait or get a retryable error. Nothing that was acknowledged is lost,
-  and a restart with a smaller budget discards nothing.
+  and a restart with a smaller budget discards nothing. But while more than the whole budget is in use, nobody gets more.
 - **The broker warns first.** From three quarters of a share, `logmill status` names its holder and the setting, and the
   [metric](metrics.md) `logmill_budget_usage_ratio` is at least 0.75.
 
 For example, with 16 GiB of memory, `key_memory` is 4 GiB. One topic may use 3.2 GiB, which is 122 million keys: more than a day at
-1,000 per second. To keep three days, start the broker with `--key-memory 10GiB`.
+1,000 per second. To stay below the warning, set `key_memory` to 47 bytes for each key in the largest window, such as
+`--key-memory 12GiB` for three days.
 ";
 
 /// The name of a limit, its value, and those of Kafka, RabbitMQ, and SQS or SNS.
@@ -63,7 +64,7 @@ fn budget(kind: BudgetKind) -> [String; 4] {
         ],
         BudgetKind::Clients => [
             "1/64 of the memory, at least 256 MiB",
-            "The members of consumer groups: 2 KiB each, and their metadata",
+            "The members of consumer groups: 8 KiB each, and large metadata",
             "Kafka has no limit but its heap",
         ],
     };
@@ -95,7 +96,7 @@ fn records() -> Vec<Row> {
             Source::of("execution/runtime").count("COPIES_MAX"),
             ["–", "–", "12.5 million subscriptions"],
         ),
-        ("Modules and bindings in a row", model.count("HOPS_MAX"), ["–", "–", "–"]),
+        ("Modules and storing topics in a row", model.count("HOPS_MAX"), ["–", "–", "–"]),
     ]
 }
 

@@ -3,9 +3,9 @@
 //! **A budget limits only admission.** An [`Account`] records whatever its holder uses, so recovery on a
 //! smaller machine discards nothing. Whatever admits new work asks for the [room](Account::room) first.
 //!
-//! **No holder can exhaust a budget.** A topic or deployment may use four fifths of what the others leave. So
-//! may all those of one token together. This is the dynamic threshold of Choudhury and Hahne, "Dynamic queue
-//! length thresholds for shared-memory packet switches" (1998), with α = 4.
+//! **No holder can exhaust a budget.** A topic or deployment may use four fifths of what the others leave. All those
+//! that one token can make grow may together use eight ninths, so that one of them does not block the rest. This is the dynamic threshold of Choudhury and Hahne, "Dynamic queue
+//! length thresholds for shared-memory packet switches" (1998), with α = 4 and 8.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,8 +17,9 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::views::tokens::Tokens;
 
-/// A holder may use this many times the free bytes.
-const ALPHA: u64 = 4;
+/// A holder, and all holders of a tenant, may use this many times the free bytes.
+const HOLDER_ALPHA: u64 = 4;
+const TENANT_ALPHA: u64 = 8;
 
 /// The user of a part of a budget.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, derive_more::Display)]
@@ -44,7 +45,14 @@ impl Default for Budgets {
 impl Budgets {
     /// Creates budgets of these sizes, in bytes.
     pub fn new(max_bytes: impl Fn(BudgetKind) -> u64) -> Self {
-        let ledger = |kind| Ledger { max_bytes: max_bytes(kind), ..Ledger::default() };
+        let ledger = |kind| {
+            let rights: &[Right] = match kind {
+                BudgetKind::Keys => &[Right::Produce, Right::Deploy],
+                BudgetKind::Delivery => &Right::DESCRIBING,
+                BudgetKind::Clients => &[],
+            };
+            Ledger { max_bytes: max_bytes(kind), rights, ..Ledger::default() }
+        };
         Self(BudgetKind::ALL.map(|kind| Arc::new(Mutex::new(ledger(kind)))))
     }
 
@@ -86,15 +94,20 @@ impl Budgets {
         usize::try_from(self.total(BudgetKind::Clients).1 / 4).unwrap_or(usize::MAX)
     }
 
-    /// The usage of each holder of a budget, in no order.
+    /// The usage of each holder and each tenant of a budget, in no order.
     pub fn usage(&self, kind: BudgetKind) -> Vec<BudgetUsage> {
         let ledger = self.0[kind as usize].lock();
-        let shares = ledger.shares.iter().filter(|(_, share)| share.bytes > 0);
-        let usage = shares.map(|(holder, share)| BudgetUsage {
+        let shares = ledger.shares.iter();
+        let shares = shares.map(|(holder, share)| (holder.to_string(), share.bytes, HOLDER_ALPHA));
+        let tenants = ledger.tenants.iter();
+        let tenants =
+            tenants.map(|(name, tenant)| (format!("token {name}"), tenant.bytes, TENANT_ALPHA));
+        let used = shares.chain(tenants).filter(|(_, bytes, _)| *bytes > 0);
+        let usage = used.map(|(holder, used_bytes, alpha)| BudgetUsage {
             budget: kind,
-            holder: holder.to_string(),
-            used_bytes: share.bytes,
-            room_bytes: ledger.room(share),
+            holder,
+            used_bytes,
+            room_bytes: ledger.room_of(used_bytes, alpha),
         });
         usage.collect()
     }
@@ -120,6 +133,11 @@ impl Account {
         }
     }
 
+    /// The bytes that it uses.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// The bytes by which its holder may still grow.
     pub fn room(&self) -> u64 {
         let ledger = self.open();
@@ -131,7 +149,8 @@ impl Account {
         let mut ledger = self.ledger.lock();
         if !ledger.shares.contains_key(&self.holder) {
             let mut share = Share { bytes: 0, topic: self.topic.clone(), tenants: Vec::new() };
-            let tenants = ledger.tenants.iter().filter(|(_, tenant)| tenant.owns(&share));
+            let tenants =
+                ledger.tenants.iter().filter(|(_, tenant)| tenant.owns(&share, ledger.rights));
             share.tenants = tenants.map(|(name, _)| name.clone()).collect();
             ledger.shares.insert(self.holder.clone(), share);
         }
@@ -153,6 +172,8 @@ impl Drop for Account {
 struct Ledger {
     max_bytes: u64,
     used_bytes: u64,
+    /// The rights on a topic with which a token can make its holders grow.
+    rights: &'static [Right],
     shares: HashMap<Holder, Share>,
     tenants: HashMap<TokenName, Tenant>,
 }
@@ -174,8 +195,9 @@ struct Tenant {
 }
 
 impl Tenant {
-    fn owns(&self, share: &Share) -> bool {
-        share.topic.as_ref().is_some_and(|topic| self.principal.sees(topic))
+    fn owns(&self, share: &Share, rights: &[Right]) -> bool {
+        let allows = |topic| rights.iter().any(|right| self.principal.allows(*right, topic));
+        share.topic.as_ref().is_some_and(allows)
     }
 }
 
@@ -191,12 +213,16 @@ impl Ledger {
         }
     }
 
-    /// Of several tenants, the smallest counts: a token that spans tenants must not make one block the other.
+    /// Its own limit applies, and that of each of its tenants.
     fn room(&self, share: &Share) -> u64 {
         let tenants = share.tenants.iter().map(|name| self.tenants[name].bytes);
-        let own = tenants.min().unwrap_or(share.bytes);
+        let rooms = tenants.map(|bytes| self.room_of(bytes, TENANT_ALPHA));
+        rooms.fold(self.room_of(share.bytes, HOLDER_ALPHA), u64::min)
+    }
+
+    fn room_of(&self, used_bytes: u64, alpha: u64) -> u64 {
         let free = self.max_bytes.saturating_sub(self.used_bytes);
-        free.saturating_mul(ALPHA).saturating_sub(own) / (ALPHA + 1)
+        free.saturating_mul(alpha).saturating_sub(used_bytes) / (alpha + 1)
     }
 
     fn set_tokens(&mut self, tokens: &Tokens) {
@@ -207,14 +233,14 @@ impl Ledger {
             self.shares.values_mut().for_each(|share| share.tenants.retain(|own| *own != name));
         }
         for (name, token) in &tokens.by_name {
-            let is_everywhere = |right| token.rights.allows_everywhere(right);
-            if self.tenants.contains_key(name) || Right::DESCRIBING.into_iter().any(is_everywhere) {
+            let is_everywhere = |right: &Right| token.rights.allows_everywhere(*right);
+            if self.tenants.contains_key(name) || self.rights.iter().any(is_everywhere) {
                 continue;
             }
             let token = Token { name: name.clone(), token: Arc::clone(token) };
             let mut tenant = Tenant { principal: Principal::Token(token), bytes: 0 };
             for share in self.shares.values_mut() {
-                if tenant.owns(share) {
+                if tenant.owns(share, self.rights) {
                     share.tenants.push(name.clone());
                     tenant.bytes += share.bytes;
                 }
@@ -279,12 +305,16 @@ mod tests {
     fn the_topics_of_a_token_count_together_whenever_it_was_created() {
         let budgets = Budgets::new(|_| MAX);
         let first = filled(&budgets, "a.0");
-        budgets.set_tokens(&producers(&["a.*", "b.*", "*.0", "*"]));
+        // Neither a narrower token nor an unrestricted one changes that.
+        budgets.set_tokens(&producers(&["a.*", "a.1", "a.2", "b.*", "*"]));
         let more: Vec<_> =
             (1..100).map(|number| filled(&budgets, &format!("a.{number}"))).collect();
-        assert_eq!(budgets.total(BudgetKind::Keys).0, first.bytes);
-        assert_eq!(account(&budgets, "b.0").room(), 160_000);
+        assert_eq!((first.bytes, more[0].bytes, more[1].bytes), (800_000, 88_888, 0));
+        assert_eq!(account(&budgets, "b.0").room(), 88_889);
+        let usage = budgets.usage(BudgetKind::Keys);
+        let tenant = usage.iter().find(|usage| usage.holder == "token t0").unwrap();
+        assert_eq!((tenant.used_bytes, tenant.room_bytes), (888_888, 0));
         budgets.set_tokens(&Tokens::default());
-        assert_eq!(more[0].room(), 160_000);
+        assert_eq!(more[1].room(), 88_889);
     }
 }

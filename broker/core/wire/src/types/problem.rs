@@ -181,9 +181,13 @@ impl BrokerStatus {
 
 impl BudgetUsage {
     fn problem(&self) -> Problem {
-        let Self { budget, holder, .. } = self;
+        let Self { budget, holder, used_bytes, .. } = self;
+        let used = match used_bytes >> 20 {
+            0..10 => format!("{} KiB", used_bytes.div_ceil(1 << 10)),
+            mib => format!("{mib} MiB"),
+        };
         let (effect, remedy) = match budget {
-            BudgetKind::Keys => ("new idempotency keys", "shorten its window"),
+            BudgetKind::Keys => ("new idempotency keys", "shorten the window"),
             BudgetKind::Clients => {
                 ("more members of consumer groups", "stop some of its consumers")
             }
@@ -193,9 +197,8 @@ impl BudgetUsage {
             ),
         };
         let text = format!(
-            "{holder} uses {:.0}% of its share of {budget} ({} MiB), and gets no {effect} at 100%; raise `logmill serve --{}`, or {remedy}",
-            (self.ratio() * 100.0).floor(),
-            self.used_bytes.div_ceil(1 << 20),
+            "{holder} uses {:.0}% of its share of {budget}, with {used}, and gets no {effect} at 100%; raise `logmill serve --{}`, or {remedy}",
+            self.ratio() * 100.0,
             budget.as_str().replace('_', "-"),
         );
         Problem::for_broker(ProblemKind::Memory, text)
