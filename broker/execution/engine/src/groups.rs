@@ -223,7 +223,7 @@ impl Groups {
                 let entries = readable.len() + owned.len();
                 let bytes = poll.member.len() + poll.client.len() + entries * memory::ENTRY_BYTES;
                 if !native.has(&poll.member) {
-                    self.memory.admit(principal, 0)?;
+                    self.memory.admit_member(principal, bytes, 0)?;
                 }
                 let has_changed =
                     native.poll(Instant::now(), &poll.member, &poll.client, readable, &owned)?;

@@ -74,7 +74,7 @@ struct Member {
     is_joining: bool,
     assignment: Bytes,
     /// The memory reserved for its metadata.
-    _memory: Option<Account>,
+    memory: Option<Account>,
 }
 
 impl Member {
@@ -91,7 +91,7 @@ impl Member {
             last_seen: now,
             is_joining: true,
             assignment: Bytes::new(),
-            _memory: memory,
+            memory,
         }
     }
 }
@@ -99,6 +99,11 @@ impl Member {
 impl Classic {
     pub(crate) fn is_empty(&self) -> bool {
         self.members.is_empty()
+    }
+
+    /// The bytes that a member is charged; 0 if there is none with this ID.
+    pub(super) fn memory_of(&self, id: &str) -> u64 {
+        self.members.get(id).and_then(|member| member.memory.as_ref()).map_or(0, Account::bytes)
     }
 
     /// Starts a join and returns the member's ID. Poll [`joined`](Self::joined) for the result.

@@ -55,8 +55,8 @@ impl Groups {
     pub async fn join(&self, name: &GroupName, join: Join) -> Result<Joined, Error> {
         let group = self.get(name);
         let topics = Vec::from_iter(join.topics());
-        self.memory.admit(&join.principal, join.bytes())?;
-        let memory = Some(self.memory.member(&join.principal, join.bytes()));
+        let bytes = join.bytes();
+        super::memory::check_size(bytes)?;
         // Copied, because they would keep the whole request in memory.
         let copied = |(name, metadata): (String, Bytes)| (name, Bytes::copy_from_slice(&metadata));
         let protocols = join.protocols.into_iter().map(copied).collect();
@@ -64,6 +64,8 @@ impl Groups {
         let new_id = |client: &str| format!("{client}-{}", self.new_member_id());
         let stored = self.db.views.groups().generations.get(name).map(|stored| stored.generation);
         let id = group.change(|classic, now| {
+            self.memory.admit_member(&join.principal, bytes, classic.memory_of(&join.member))?;
+            let memory = Some(self.memory.member(&join.principal, bytes));
             classic.continue_after(stored.unwrap_or(0));
             classic.join(now, join, memory, new_id)
         })?;
@@ -87,7 +89,7 @@ impl Groups {
     ) -> Result<Bytes, Error> {
         let group = self.get(name);
         let copied = |(id, assignment): (String, Bytes)| {
-            self.memory.admit(principal, assignment.len())?;
+            self.memory.admit_assignment(principal, assignment.len())?;
             Ok((id, self.memory.assignment(principal, Bytes::copy_from_slice(&assignment))))
         };
         let assignments =

@@ -1,4 +1,7 @@
 //! Charges the members of groups to their tokens, in the budget for clients.
+//!
+//! A member pays for ordinary metadata and an ordinary assignment when it first joins. So a group can
+//! rebalance while its token is at its limit.
 
 use bytes::Bytes;
 use logmill_catalog::Catalog;
@@ -9,8 +12,9 @@ use super::member::Join;
 use crate::limits::MEMBER_BYTES_MAX;
 use crate::{MemberError, Principal};
 
-/// Memory overhead of a member and its group, in bytes.
-const MEMBER_BYTES: usize = 2048;
+/// The charge of a member, in bytes, and the size of its metadata, and of its assignment, that this includes.
+const MEMBER_BYTES: usize = 8 << 10;
+const INCLUDED_BYTES: usize = 3 << 10;
 /// Memory overhead of each protocol, topic, partition or grant of a member, in bytes.
 pub(super) const ENTRY_BYTES: usize = 64;
 
@@ -32,20 +36,38 @@ pub(super) struct MemberMemory(pub(super) Budgets);
 impl MemberMemory {
     /// Charges a member with this much metadata, whether or not there is room.
     pub(super) fn member(&self, principal: &Principal, bytes: usize) -> Account {
-        self.charge(principal, MEMBER_BYTES + bytes)
+        self.charge(principal, MEMBER_BYTES + bytes.saturating_sub(INCLUDED_BYTES))
     }
 
     /// Returns the same assignment, which is charged until it is dropped.
     pub(super) fn assignment(&self, principal: &Principal, bytes: Bytes) -> Bytes {
-        Bytes::from_owner(Assignment { _memory: self.charge(principal, bytes.len()), bytes })
+        let _memory = self.charge(principal, bytes.len().saturating_sub(INCLUDED_BYTES));
+        Bytes::from_owner(Assignment { bytes, _memory })
     }
 
-    /// Checks that there is room for a new member or assignment.
-    pub(super) fn admit(&self, principal: &Principal, bytes: usize) -> Result<(), MemberError> {
-        if bytes > MEMBER_BYTES_MAX {
-            return Err(MemberError::Full);
-        }
-        let has_room = self.charge(principal, 0).room() > bytes as u64;
+    /// Checks that there is room for a member with this much metadata, in place of its `earlier` charge.
+    pub(super) fn admit_member(
+        &self,
+        principal: &Principal,
+        bytes: usize,
+        earlier: u64,
+    ) -> Result<(), MemberError> {
+        let needed = MEMBER_BYTES + bytes.saturating_sub(INCLUDED_BYTES);
+        self.admit(principal, (needed as u64).saturating_sub(earlier))
+    }
+
+    /// Checks that there is room for an assignment of this size.
+    pub(super) fn admit_assignment(
+        &self,
+        principal: &Principal,
+        bytes: usize,
+    ) -> Result<(), MemberError> {
+        check_size(bytes)?;
+        self.admit(principal, bytes.saturating_sub(INCLUDED_BYTES) as u64)
+    }
+
+    fn admit(&self, principal: &Principal, bytes: u64) -> Result<(), MemberError> {
+        let has_room = bytes == 0 || self.charge(principal, 0).room() >= bytes;
         if has_room { Ok(()) } else { Err(MemberError::Memory) }
     }
 
@@ -55,6 +77,11 @@ impl MemberMemory {
         account.set(bytes as u64);
         account
     }
+}
+
+/// Checks the size of a Kafka member's metadata or assignment.
+pub(super) fn check_size(bytes: usize) -> Result<(), MemberError> {
+    if bytes > MEMBER_BYTES_MAX { Err(MemberError::Full) } else { Ok(()) }
 }
 
 impl Join {

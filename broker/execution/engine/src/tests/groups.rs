@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use logmill_model::{GroupName, Offset, PartitionId, Right, Rights, TopicPolicy};
+use logmill_model::{BudgetKind, GroupName, Offset, PartitionId, Right, Rights, TopicPolicy};
+use logmill_state::budget::Holder;
 use logmill_wire::{GroupPoll, Mode, TopicPartition};
 
 use super::processed::start_on_disk;
@@ -94,6 +95,20 @@ async fn a_generation_is_not_reused_until_its_group_is_deleted() {
     engine.groups().leave_classic(&name(), &[(&third.member, None)]).await.unwrap();
     Box::pin(engine.groups().delete(&name(), &Mode::Force)).await.unwrap();
     assert!(!has_records(&engine) && engine.groups().describe_classic(&name()).is_none());
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_group_rebalances_while_the_budget_admits_no_new_member() {
+    let machine = Machine::new();
+    let engine = Box::pin(machine.start()).await;
+    let first = join(&engine, request("")).await;
+    let mut others = engine.topics().db.account(BudgetKind::Clients, Holder::Token("x".to_owned()));
+    others.set(1 << 50);
+    let again = join(&engine, request(&first.member)).await;
+    sync(&engine, &again, 1000).await.unwrap();
+    let rejected = Box::pin(engine.groups().join(&name(), request(""))).await;
+    assert!(matches!(rejected, Err(Error::Member(MemberError::Memory))));
     engine.shutdown().await.unwrap();
 }
 
