@@ -74,7 +74,10 @@ async fn a_lane_reports_its_parked_limit_and_resumes_automatically() {
     broker.deploy("c", World::Consumer, &component, flags).await;
     let held = broker.described("c", |status| status.lanes[0].waiting.is_some()).await;
     let waiting = held.lanes[0].waiting.as_deref().unwrap();
-    assert!(waiting.starts_with("parked records are at their limit: 5 records, "), "{waiting}");
+    assert!(
+        waiting.starts_with("parked and leased records are at their limit: 5 records, "),
+        "{waiting}"
+    );
     assert_eq!(held.lanes[0].parked, 5);
     let settled = broker.settled("c").await;
     assert_eq!((settled.counts.done, settled.lanes[0].waiting.as_deref()), (60, None));

@@ -78,7 +78,7 @@ codes! {
     BadRequest = 2 "bad request" no_retry no_effect;
     /// The broker does not support the client's protocol version.
     UnsupportedVersion = 3 "unsupported version" no_retry no_effect;
-    /// The broker has reached a limit on concurrent requests, streams or bytes.
+    /// The broker has reached a limit on concurrent requests, streams or bytes, or a memory budget.
     Overloaded = 4 "overloaded" retry no_effect;
     /// The broker is stopping and accepts no new work.
     ShuttingDown = 5 "shutting down" retry no_effect;

@@ -322,7 +322,8 @@ async fn a_webhook_reports_its_limit_of_parked_records() {
     let bench = poisoned(&mock_clock).await;
     bench.produce(&vec![("a", "blocked"); PARKED_MAX as usize]).await;
     mock_clock.advance(1000);
-    let is_at_limit = |why: &String| why.starts_with("parked records are at their limit");
+    let is_at_limit =
+        |why: &String| why.starts_with("parked and leased records are at their limit");
     bench.described(|found| found.lanes[0].waiting.clone().filter(is_at_limit)).await;
     bench.described(|found| (found.lanes[0].parked == PARKED_MAX).then_some(())).await;
 }

@@ -165,7 +165,7 @@ pub(super) fn describe_parked<D: AsRef<Delivery>>(inputs: &[D]) -> String {
         true => "the broker's delivery_memory",
         false => "--max-parked",
     };
-    format!("parked records are at their limit: {records} records, set by {setting}")
+    format!("parked and leased records are at their limit: {records} records, set by {setting}")
 }
 
 /// Keeps the records that wait for one of another input out of the due records of their own, where each search
