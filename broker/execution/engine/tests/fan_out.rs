@@ -1,15 +1,16 @@
 //! Tests copies that do not fit one commit.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use logmill_engine::{Ack, Engine, Error, Options, Principal, Produce};
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{JournalStore, Settings};
 use logmill_model::{
-    DeploymentPatch, Header, OutputGrant, ProducerStamp, Record, RecordBatch, RecordConditions,
-    TopicName, TopicPolicy, TransactionalId,
+    DeliverAt, DeploymentPatch, Header, OutputGrant, ProducerStamp, Record, RecordBatch,
+    RecordConditions, TopicName, TopicPolicy, TransactionalId,
 };
-use logmill_wire::{DeployRequest, TopicPartition};
+use logmill_wire::{DeployRequest, ScheduleRequest, TopicPartition};
 use tempfile::TempDir;
 
 use crate::dedupe::values;
@@ -36,11 +37,7 @@ impl Machine {
             let policy = TopicPolicy { dedupe_window_ms, ..TopicPolicy::default() };
             engine.topics().create(&name, 1, policy).await.unwrap();
         }
-        let out = destinations().map(|topic| OutputGrant { alias: None, topic }).collect();
-        let patch =
-            DeploymentPatch { on: Some(vec![topic()]), out: Some(out), ..Default::default() };
-        let all = RecordConditions::default();
-        engine.deploy(DeployRequest::binding("b".parse().unwrap(), all, patch)).await.unwrap();
+        bind(&engine, "b", topic(), destinations()).await;
         (machine, engine)
     }
 
@@ -49,6 +46,13 @@ impl Machine {
         let log = JournalStore::new(Arc::new(self.storage.clone()), settings);
         Engine::open(Options::new(Arc::new(log), self.modules.path().to_owned())).await.unwrap()
     }
+}
+
+async fn bind(engine: &Engine, name: &str, on: TopicName, to: impl Iterator<Item = TopicName>) {
+    let out = to.map(|topic| OutputGrant { alias: None, topic }).collect();
+    let patch = DeploymentPatch { on: Some(vec![on]), out: Some(out), ..Default::default() };
+    let all = RecordConditions::default();
+    engine.deploy(DeployRequest::binding(name.parse().unwrap(), all, patch)).await.unwrap();
 }
 
 fn destinations() -> impl Iterator<Item = TopicName> {
@@ -152,5 +156,29 @@ async fn the_copies_of_a_transactional_batch_must_fit_its_commit() {
     let error = Box::pin(rejected).await.unwrap_err().to_string();
     assert!(error.contains("a batch of a transaction may have"), "{error}");
     assert_eq!(end(&engine, &topic()), 0);
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_small_commit_gets_its_turn_between_the_plans_of_two_busy_sources() {
+    let (_machine, engine) = Machine::new().await;
+    let [left, right]: [TopicName; 2] = ["left", "right"].map(|name| name.parse().unwrap());
+    bind(&engine, "l", left.clone(), destinations().take(DESTINATIONS / 2)).await;
+    bind(&engine, "r", right.clone(), destinations().skip(DESTINATIONS / 2)).await;
+    let (rounds, is_done) = (Cell::new(0), Cell::new(false));
+    let publish = async |source: &TopicName| {
+        while !is_done.get() {
+            rounds.set(rounds.get() + 1);
+            assert!(rounds.get() < 30, "the small commit is still waiting");
+            let produced = engine.topics().produce(source, 0, batch("a", PADDING_BYTES));
+            Box::pin(produced).await.unwrap().await.unwrap();
+        }
+    };
+    let small = async {
+        until("both are busy", || rounds.get() > 5).await;
+        Box::pin(send(&engine, "b", 0)).await.unwrap();
+        is_done.set(true);
+    };
+    tokio::join!(publish(&left), publish(&left), publish(&right), publish(&right), small);
     engine.shutdown().await.unwrap();
 }

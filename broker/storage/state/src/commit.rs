@@ -121,22 +121,24 @@ impl Sequencer {
             Ok(proposal) => proposal,
             Err(rejection) => return Ok(CommitHandle::rejected(rejection)),
         };
+        let mut place = None;
         loop {
-            let mut released = {
+            let mut change = {
                 let mut order = self.order.lock();
                 let order = order.as_mut().ok_or(Error::ShuttingDown)?;
-                if !order.validator.must_wait(&proposal) {
+                let Some(change) = order.must_wait(&proposal, &mut place) else {
                     return Ok(self.sequence(order, proposal, permit));
-                }
+                };
                 if !order.journal.disk_level().admits(CommitClass::Produce) {
                     return Ok(CommitHandle::rejected(Rejection::DiskFull));
                 }
-                order.released.subscribe()
+                change
             };
             // The copies need permits, and so do the writers of other partitions.
             let bytes = Arc::clone(permit.semaphore());
             drop(permit);
-            released.changed().await.map_err(|_| Error::ShuttingDown)?;
+            // A closed channel is also a reason to check again.
+            let _ = change.changed().await;
             CommitPermit(permit) = reserve(&bytes, needed).await?;
         }
     }

@@ -6,6 +6,8 @@
 //!
 //! **Each copy is written once and in order.** Until a partition has its copies, it is *reserved*, and other
 //! commits for it wait. So a plan stores no progress: after a restart, the ends of the partitions show it.
+//!
+//! **No commit waits forever.** A new plan reserves no partition that an earlier commit is waiting for.
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -14,7 +16,7 @@ use std::time::Duration;
 use logmill_log::Log;
 use logmill_model::{CommitClass, Offset, PartitionId, RecordBatch, Timestamp};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 use super::handle::{CommitHandle, OutcomeSender};
 use super::proposal::Proposal;
@@ -41,6 +43,52 @@ pub(super) struct Reservations {
     pub(super) plans: BTreeSet<Offset>,
     /// The partitions whose end is after copies that are not written yet.
     pub(super) partitions: HashSet<PartitionId>,
+    /// The commits that wait, oldest first.
+    waiters: Vec<Weak<Waiter>>,
+}
+
+/// A commit that waits. Dropping it closes its channel, which wakes the plans behind it.
+#[derive(Debug)]
+pub(super) struct Waiter {
+    partitions: HashSet<PartitionId>,
+    gone: watch::Sender<()>,
+}
+
+impl CommitOrder {
+    /// Returns None if a commit may be sequenced now. Otherwise, gives it a place among the waiters, and returns a
+    /// channel that changes or closes when it should try again.
+    pub(super) fn must_wait(
+        &mut self,
+        proposal: &Proposal,
+        place: &mut Option<Arc<Waiter>>,
+    ) -> Option<watch::Receiver<()>> {
+        let reserved = &mut self.validator.reserved;
+        reserved.waiters.retain(|waiter| waiter.strong_count() > 0);
+        if reserved.partitions.is_empty() && reserved.waiters.is_empty() {
+            return None;
+        }
+        let partitions = self.validator.partitions_of(proposal);
+        let reserved = &mut self.validator.reserved;
+        let change = if partitions.is_disjoint(&reserved.partitions) {
+            proposal.commit.appends.iter().find(|append| append.deferred.is_some())?;
+            let is_own =
+                |waiter: &Arc<Waiter>| place.as_ref().is_some_and(|own| Arc::ptr_eq(own, waiter));
+            let mut earlier = reserved
+                .waiters
+                .iter()
+                .filter_map(Weak::upgrade)
+                .take_while(|waiter| !is_own(waiter));
+            earlier.find(|waiter| !waiter.partitions.is_disjoint(&partitions))?.gone.subscribe()
+        } else {
+            self.released.subscribe()
+        };
+        if place.is_none() {
+            let waiter =
+                place.insert(Arc::new(Waiter { partitions, gone: watch::Sender::new(()) }));
+            reserved.waiters.push(Arc::downgrade(waiter));
+        }
+        Some(change)
+    }
 }
 
 /// The plans in a log, each with the batches that it lacks. `end_of` returns the end of a partition that exists.
@@ -94,12 +142,8 @@ impl CommitValidator {
         }
     }
 
-    /// Whether a commit appends to a reserved partition. The end of a transaction does so with its markers.
-    pub(super) fn must_wait(&self, proposal: &Proposal) -> bool {
-        let reserved = &self.reserved.partitions;
-        if reserved.is_empty() {
-            return false;
-        }
+    /// The partitions of topics that a commit appends to. The end of a transaction does so with its markers.
+    fn partitions_of(&self, proposal: &Proposal) -> HashSet<PartitionId> {
         let records = proposal.internal.iter().flat_map(|(_, records)| match records {
             InternalRecords::Transactions(records) => &records[..],
             _ => &[],
@@ -113,7 +157,7 @@ impl CommitValidator {
         let marked =
             ending.flat_map(|id| self.participants.ranges(id)).map(|(partition, _)| partition);
         let appended = proposal.commit.appends.iter().map(|append| append.partition);
-        appended.chain(marked).any(|partition| reserved.contains(&partition))
+        appended.chain(marked).filter(|partition| !partition.topic.is_internal()).collect()
     }
 
     /// Sequences the next batches of a plan; None if there is nothing to write. The last entry also removes the
