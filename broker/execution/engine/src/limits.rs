@@ -73,6 +73,8 @@ pub(crate) const SCHEDULE_GROUP_MAX: usize = 1024;
 pub(crate) const SCHEDULE_GROUP_BYTES: usize = 1 << 20;
 /// Such commits of a topic that are in flight at once.
 pub(crate) const SCHEDULE_GROUPS_AHEAD: usize = 8;
+/// Topics with such commits in flight.
+pub(crate) const SCHEDULE_TOPICS_AHEAD: usize = 128;
 /// Bytes of delayed records that are read at once.
 pub(crate) const SCHEDULE_READ_BYTES: usize = 256 << 10;
 /// Retry delay for a topic that rejects delayed records, in milliseconds.

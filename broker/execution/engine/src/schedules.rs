@@ -2,18 +2,21 @@
 //!
 //! A single task groups the due records of each topic and produces each group as a client would,
 //! with routers and idempotency keys. **The same commit deletes them from `_schedules`**, so each
-//! is delivered exactly once, even across crashes. A topic that currently rejects records is
-//! retried without blocking others.
+//! is delivered exactly once, even across crashes. Topics are served concurrently, so one that
+//! rejects records, or whose copies take long, does not block others.
 
 mod cron;
 pub(crate) mod crons;
 pub(crate) mod delayed;
 mod group;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use logmill_model::{PartitionId, ScheduleId, Timestamp, TopicId};
 use logmill_runtime::rules::wait::is_permanent;
 use logmill_state::database::Database;
@@ -22,9 +25,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::limits::{
     SCHEDULE_CHECK, SCHEDULE_GROUP_MAX, SCHEDULE_GROUPS_AHEAD, SCHEDULE_RETRY_MS, SCHEDULE_SKIP_MS,
+    SCHEDULE_TOPICS_AHEAD,
 };
 use crate::topics::Topics;
 use crate::{Error, RuntimeError, StateError};
+use cron::DueEntry;
 use group::Group;
 
 pub(crate) use logmill_catalog::planner::crons::expression::Expression;
@@ -39,21 +44,39 @@ pub struct Schedules {
 pub(crate) async fn run(topics: Topics, stop: CancellationToken) {
     let mut changes = topics.db.views.watch(PartitionId::SCHEDULES);
     let mut deliverer = Deliverer::default();
-    loop {
+    let mut in_flight = Deliveries::new();
+    while !topics.supervisor.stopping.is_canceled() {
         changes.mark_unchanged();
-        // An error means that the broker is shutting down.
-        let Ok(wait) = deliverer.pass(&topics).await else { return };
-        tokio::select! {
-            () = tokio::time::sleep(wait) => {}
-            Ok(()) = changes.changed() => {}
-            () = stop.cancelled() => return,
+        let wait = deliverer.start_due(&topics, &in_flight);
+        let mut next = tokio::select! {
+            Some(done) = in_flight.next() => Some(done),
+            () = tokio::time::sleep(wait) => None,
+            Ok(()) = changes.changed() => None,
+            () = stop.cancelled() => break,
+        };
+        while let Some(done) = next {
+            // An error means that the broker is shutting down.
+            let Ok(()) = deliverer.finish(done, topics.db.clock.now()) else { return };
+            next = in_flight.next().now_or_never().flatten();
         }
     }
+    // Their records stay locked until their commits have an outcome.
+    while in_flight.next().await.is_some() {}
 }
 
-/// Tracks failed deliveries and when to retry them.
+type Deliveries<'a> = FuturesUnordered<BoxFuture<'a, Delivered>>;
+
+/// The outcome of a delivery.
+enum Delivered {
+    Groups(TopicId, Vec<(Group, Result<(), Error>)>),
+    Entry(DueEntry, Result<(), Error>),
+}
+
+/// Tracks the deliveries in flight, and when to retry failed ones.
 #[derive(Default)]
 struct Deliverer {
+    /// The topics with groups in flight.
+    busy: HashSet<TopicId>,
     topics: HashMap<TopicId, TopicBackoff>,
     /// Single records and cron entries.
     skipped: HashMap<ScheduleId, Timestamp>,
@@ -67,25 +90,20 @@ struct TopicBackoff {
 }
 
 impl Deliverer {
-    /// Delivers all due records, and returns how long to wait.
-    async fn pass(&mut self, topics: &Topics) -> Result<Duration, Error> {
+    /// Starts to deliver the due records, and returns how long to wait for the next.
+    fn start_due<'a>(&mut self, topics: &'a Topics, in_flight: &Deliveries<'a>) -> Duration {
         let db = &topics.db;
-        loop {
-            if topics.supervisor.stopping.is_canceled() {
-                return Err(StateError::ShuttingDown.into());
-            }
-            let now = db.clock.now();
-            if db.quarantine.schedules().is_some() {
-                return Ok(SCHEDULE_CHECK);
-            }
-            let groups = self.due_groups(db, now);
-            let entries = self.due_entries(db, now);
-            if groups.is_empty() && entries.is_empty() {
-                return Ok(self.wait(db, now));
-            }
-            self.deliver(topics, groups, now).await?;
-            self.produce_entries(topics, entries, now).await?;
+        let now = db.clock.now();
+        if db.quarantine.schedules().is_some() {
+            return SCHEDULE_CHECK;
         }
+        for (topic, groups) in self.due_groups(db, now) {
+            in_flight.push(Box::pin(deliver(topics, topic, groups, now)));
+        }
+        for entry in self.due_entries(db, now) {
+            in_flight.push(Box::pin(entry.produce(topics, now)));
+        }
+        self.wait(db, now)
     }
 
     fn is_skipped(&self, id: ScheduleId, now: Timestamp) -> bool {
@@ -93,14 +111,21 @@ impl Deliverer {
     }
 
     /// The next records of each topic that are due, locked.
-    fn due_groups(&mut self, db: &Database, now: Timestamp) -> Vec<Group> {
+    fn due_groups(&mut self, db: &Database, now: Timestamp) -> Vec<(TopicId, Vec<Group>)> {
         let view = db.views.schedules();
         // Read after the view, so a topic that is missing here was deleted.
         let catalog = db.views.catalog();
         let mut groups = Vec::new();
-        for topic in view.topics() {
+        // The longest due first, in case there are more than may be in flight.
+        let first_due = |topic| Some((view.pending(topic).next()?.due, topic));
+        let due = view.topics().filter_map(first_due);
+        let due = due.filter(|(due, topic)| *due <= now || catalog.topic_name(*topic).is_none());
+        for (_, topic) in itertools::sorted(due) {
+            if self.busy.len() == SCHEDULE_TOPICS_AHEAD {
+                break;
+            }
             let backoff = self.topics.get(&topic);
-            if backoff.is_some_and(|backoff| now < backoff.retry_at) {
+            if self.busy.contains(&topic) || backoff.is_some_and(|backoff| now < backoff.retry_at) {
                 continue;
             }
             let max = backoff.map_or(SCHEDULE_GROUP_MAX, |backoff| backoff.records_max);
@@ -113,27 +138,23 @@ impl Deliverer {
             let topic_groups = places
                 .chunks(max)
                 .filter_map(|chunk| Group::lock(locks, topic, name.clone(), chunk.to_vec()));
-            groups.extend(topic_groups);
+            let topic_groups = Vec::from_iter(topic_groups);
+            if !topic_groups.is_empty() {
+                self.busy.insert(topic);
+                groups.push((topic, topic_groups));
+            }
         }
         groups
     }
 
-    async fn deliver(
-        &mut self,
-        topics: &Topics,
-        groups: Vec<Group>,
-        now: Timestamp,
-    ) -> Result<(), Error> {
-        let mut sent = Vec::with_capacity(groups.len());
-        for mut group in groups {
-            let durable = group.send(topics, now).await;
-            sent.push((group, durable));
-        }
-        for (group, durable) in sent {
-            let result = match durable {
-                Ok(durable) => durable.await,
-                Err(error) => Err(error),
-            };
+    /// Notes the outcome of a delivery. Fails only at shutdown.
+    fn finish(&mut self, done: Delivered, now: Timestamp) -> Result<(), Error> {
+        let (topic, groups) = match done {
+            Delivered::Groups(topic, groups) => (topic, groups),
+            Delivered::Entry(entry, result) => return self.finish_entry(&entry, result, now),
+        };
+        self.busy.remove(&topic);
+        for (group, result) in groups {
             for (id, why) in &group.unreadable {
                 tracing::error!(%id, why, "failed to read a delayed record; will retry");
                 self.skipped.insert(*id, now.plus_ms(SCHEDULE_SKIP_MS));
@@ -186,6 +207,7 @@ impl Deliverer {
         }
         let next_due = |topic| match self.topics.get(&topic) {
             Some(backoff) if now < backoff.retry_at => Some(backoff.retry_at),
+            _ if self.busy.contains(&topic) => None,
             _ => view.pending(topic).map(|place| place.due).find(|due| *due > now),
         };
         let records = view.topics().filter_map(next_due);
@@ -195,6 +217,20 @@ impl Deliverer {
             Duration::from_millis(now.ms_until(next)).min(SCHEDULE_CHECK)
         })
     }
+}
+
+/// Delivers the groups of one topic, in order.
+async fn deliver(topics: &Topics, topic: TopicId, groups: Vec<Group>, now: Timestamp) -> Delivered {
+    let mut sent = Vec::with_capacity(groups.len());
+    for mut group in groups {
+        let durable = group.send(topics, now).await;
+        sent.push((group, durable));
+    }
+    let mut results = Vec::with_capacity(sent.len());
+    for (group, durable) in sent {
+        results.push((group, async { durable?.await }.await));
+    }
+    Delivered::Groups(topic, results)
 }
 
 /// Whether the records of a group caused its failure, so that a smaller group may succeed.

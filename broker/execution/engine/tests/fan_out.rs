@@ -182,3 +182,27 @@ async fn a_small_commit_gets_its_turn_between_the_plans_of_two_busy_sources() {
     tokio::join!(publish(&left), publish(&left), publish(&right), publish(&right), small);
     engine.shutdown().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delayed_record_does_not_wait_for_the_copies_of_another_topic() {
+    let (_machine, engine) = Machine::new().await;
+    let other: TopicName = "other".parse().unwrap();
+    engine.topics().create(&other, 1, TopicPolicy::default()).await.unwrap();
+    let delay = async |topic: TopicName, bytes: usize| {
+        let record = Record { value: Some(vec![0; bytes].into()), ..Record::default() };
+        let request =
+            ScheduleRequest { topic, partition: None, record, deliver: DeliverAt::Delay(1) };
+        Box::pin(engine.schedules().create(request)).await.unwrap();
+    };
+    let more =
+        Vec::from_iter((0..200).map(|number| format!("e{number}").parse::<TopicName>().unwrap()));
+    for (number, names) in more.chunks(50).enumerate() {
+        bind(&engine, &format!("more{number}"), topic(), names.iter().cloned()).await;
+    }
+    delay(topic(), 1 << 20).await;
+    until("the copies have begun", || end(&engine, &topic()) == 1).await;
+    delay(other.clone(), 1).await;
+    until("the other record is delivered", || end(&engine, &other) == 1).await;
+    assert!(more.iter().any(|name| end(&engine, name) == 0));
+    engine.shutdown().await.unwrap();
+}

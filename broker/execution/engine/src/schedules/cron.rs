@@ -12,7 +12,7 @@ use logmill_state::database::Database;
 use logmill_state::internal::{CronRecord, SchedulesRecord};
 use logmill_state::schedule_ids::Lock;
 
-use super::Deliverer;
+use super::{Delivered, Deliverer};
 use crate::limits::{SCHEDULE_RETRY_MS, SCHEDULE_SKIP_MS};
 use crate::topics::Topics;
 use crate::topics::produce::Produce;
@@ -40,37 +40,24 @@ impl Deliverer {
         due.filter_map(entry).collect()
     }
 
-    pub(super) async fn produce_entries(
+    /// Notes the outcome of an entry's record. Fails only at shutdown.
+    pub(super) fn finish_entry(
         &mut self,
-        topics: &Topics,
-        entries: Vec<DueEntry>,
+        DueEntry { name, lock, .. }: &DueEntry,
+        result: Result<(), Error>,
         now: Timestamp,
     ) -> Result<(), Error> {
-        let mut sent = Vec::with_capacity(entries.len());
-        for entry in entries {
-            let durable = entry.send(topics, now).await;
-            sent.push((entry, durable));
-        }
-        for (DueEntry { name, lock, .. }, durable) in sent {
-            let result = match durable {
-                Ok(durable) => durable.await.map(drop),
-                Err(error) => Err(error),
-            };
-            match result {
-                Ok(()) => {}
-                Err(error @ Error::State(StateError::ShuttingDown | StateError::Unknown)) => {
-                    return Err(error);
-                }
-                Err(error) => {
-                    tracing::warn!(%name, %error, "failed to produce a cron entry's record; will retry");
-                    let ms = if logmill_wire::Fault::from(error).retryable {
-                        SCHEDULE_RETRY_MS
-                    } else {
-                        SCHEDULE_SKIP_MS
-                    };
-                    let until = now.plus_ms(ms);
-                    self.skipped.extend(lock.ids().iter().map(|id| (*id, until)));
-                }
+        match result {
+            Ok(()) => {}
+            Err(error @ Error::State(StateError::ShuttingDown | StateError::Unknown)) => {
+                return Err(error);
+            }
+            Err(error) => {
+                tracing::warn!(%name, %error, "failed to produce a cron entry's record; will retry");
+                let is_retryable = logmill_wire::Fault::from(error).retryable;
+                let until =
+                    now.plus_ms(if is_retryable { SCHEDULE_RETRY_MS } else { SCHEDULE_SKIP_MS });
+                self.skipped.extend(lock.ids().iter().map(|id| (*id, until)));
             }
         }
         Ok(())
@@ -78,6 +65,11 @@ impl Deliverer {
 }
 
 impl DueEntry {
+    pub(super) async fn produce(self, topics: &Topics, now: Timestamp) -> Delivered {
+        let result = async { self.send(topics, now).await?.await.map(drop) }.await;
+        Delivered::Entry(self, result)
+    }
+
     async fn send(
         &self,
         topics: &Topics,
