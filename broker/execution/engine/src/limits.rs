@@ -85,6 +85,8 @@ pub(crate) const SCHEDULE_SKIP_MS: u64 = 60_000;
 /// Bytes and batches that a forwarder sends at once. One batch may exceed the bytes.
 pub(crate) const FORWARD_BYTES_MAX: usize = 2 << 20;
 pub(crate) const FORWARD_BATCHES_MAX: usize = 1000;
+/// Requests of all forwarders of a shard that have a record larger than a batch.
+pub(crate) const FORWARD_LARGE_MAX: usize = 4;
 
 /// How long a forwarder waits after a failure.
 pub(crate) const FORWARD_RETRY_WAIT: Duration = Duration::from_millis(200);

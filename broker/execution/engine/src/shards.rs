@@ -54,6 +54,8 @@ pub struct Shards {
     stall: Arc<parking_lot::Mutex<Option<String>>>,
     first_starts: Arc<FirstStarts>,
     room_locks: Arc<room::Locks>,
+    /// Permits to forward a large record.
+    large_requests: Arc<tokio::sync::Semaphore>,
 }
 
 impl Shards {
@@ -69,6 +71,7 @@ impl Shards {
             first_starts,
             stall: Arc::default(),
             room_locks: Arc::default(),
+            large_requests: Arc::new(tokio::sync::Semaphore::new(crate::limits::FORWARD_LARGE_MAX)),
         }
     }
 

@@ -22,7 +22,7 @@ use logmill_state::database::peers::{Forward, SentBatch, Upstream};
 use logmill_state::internal::Delay;
 use logmill_wire::{ErrorCode, ForwardingQueue};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -70,6 +70,7 @@ pub(super) struct Forwarder {
     db: Arc<Database>,
     route: Route,
     acknowledged: Acknowledged,
+    large_requests: Arc<Semaphore>,
     has_sent: Notify,
     /// Set if the last attempt has failed.
     failure: Mutex<Option<Failure>>,
@@ -170,6 +171,7 @@ impl Shards {
             db,
             route,
             acknowledged,
+            large_requests: Arc::clone(&self.large_requests),
             has_sent: Notify::new(),
             failure: Mutex::default(),
         });
@@ -372,7 +374,15 @@ impl Forwarder {
         let current = Watermarks::from_iter(
             route.timed.iter().map(|id| (*id, slowest_local_writer(db, &route.topics[id]))),
         );
-        let (batches, is_complete) = merge.read(db, self.positions()).await?;
+        let mut read = merge.read(db, self.positions()).await?;
+        let mut _permit = None;
+        if read.0.iter().any(|(_, batch)| batch.is_large()) {
+            // Each topic has a forwarder, so they must not all hold a large record while they wait.
+            drop(read);
+            _permit = self.large_requests.acquire().await.ok();
+            read = merge.read(db, self.positions()).await?;
+        }
+        let (batches, is_complete) = read;
         let mut upstream = if is_complete {
             reports.pending = None;
             current

@@ -294,6 +294,12 @@ impl From<&StoredBatch> for SentBatch {
 }
 
 impl SentBatch {
+    /// Whether it is a single record that exceeds the size of a batch of several.
+    #[must_use]
+    pub fn is_large(&self) -> bool {
+        self.1.len() > logmill_model::limits::SHARED_BATCH_BYTES_MAX
+    }
+
     /// Decodes it, and verifies its checksum.
     ///
     /// # Errors
