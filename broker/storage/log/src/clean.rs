@@ -238,24 +238,24 @@ impl Cleaner {
         Dropping { files, removed, records }
     }
 
-    /// Scans these partitions, each for the keys from an offset on.
     fn scan(
         &self,
         view: &CleanerView,
-        due: &[(PartitionId, Offset)],
+        due: &[PartitionId],
         inputs: &CleanerInputs<'_>,
     ) -> DirtyScan {
         let readable = view.files.iter().filter(|sealed| !self.is_avoided(&sealed.file));
         let files: Vec<_> = readable.map(|sealed| Arc::clone(&sealed.file)).collect();
         let ids = files.iter().map(|file| file.id).collect();
-        let due: HashMap<PartitionId, Offset> = due.iter().copied().collect();
-        let parts = self.parts(&ids, &|partition| due.contains_key(&partition));
-        let parts =
-            parts.into_iter().filter_map(|part| Some((due.get(&part.partition).copied()?, part)));
+        let due: HashSet<PartitionId> = due.iter().copied().collect();
         DirtyScan {
             visible: Arc::clone(&self.visible),
             files,
-            parts: parts.map(|(new, part)| (part, new)).collect(),
+            parts: self
+                .parts(&ids, &|id| due.contains(&id))
+                .into_iter()
+                .filter(|part| part.compacted)
+                .collect(),
             horizon: self.horizon(inputs),
             keys_bytes_max: self.keys_bytes_max,
         }

@@ -26,6 +26,34 @@ fn opened(storage: &FaultyStorage) -> Broker {
     Broker::open(storage, settings(), compacted(&[0])).unwrap()
 }
 
+/// As for deleted queues and closed windows, whose keys are not written again.
+#[test]
+fn a_record_that_outlives_the_scan_that_found_it_superseded_is_removed_later() {
+    let storage = FaultyStorage::new();
+    let mut broker = opened(&storage);
+    let set = |broker: &mut Broker, key: &str, bytes: usize| {
+        let value = noise(broker.end(partition(0)).0, bytes);
+        broker.append(&[(partition(0), vec![record(Some(key), Some(&value))])]).unwrap();
+    };
+    // The first values take less than half of each file, so no file is rewritten for them.
+    for bytes in [400, 1] {
+        for n in 0..100 {
+            set(&mut broker, &format!("old-{n}"), bytes);
+            broker.append_value(partition(1), 1000).unwrap();
+        }
+    }
+    (0..30).for_each(|_| broker.append_value(partition(1), 1000).unwrap());
+    broker.clean().unwrap();
+    assert_eq!(broker.count(partition(0)), 200);
+    broker.trim_all(partition(1));
+    broker.clean().unwrap();
+
+    (0..300).for_each(|n| set(&mut broker, &format!("new-{}", n % 2), 400));
+    broker.clean().unwrap();
+    broker.check().unwrap();
+    assert_eq!(broker.found(partition(0)).range(..Offset(100)).count(), 0);
+}
+
 /// Replays need the past state of a module.
 #[test]
 fn values_of_module_state_stay_until_they_are_old() {

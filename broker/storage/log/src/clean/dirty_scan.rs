@@ -1,8 +1,8 @@
 //! Measures the superseded bytes of compacted partitions per file.
 //!
-//! It collects the keys written since the last scan and compares all records against them. Older
-//! records were already compared with each other when their file was rewritten, or when a rewrite
-//! was found not worthwhile.
+//! It collects the keys of all records, and compares all records against them. Nothing is carried
+//! over from earlier scans: a rewrite may have retained a superseded record, and its key may never
+//! be written again.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -24,8 +24,8 @@ pub(super) struct DirtyScan {
     pub(super) visible: Arc<VisibleLog>,
     /// Sealed, in the order of their entries.
     pub(super) files: Vec<Arc<LogFile>>,
-    /// Compacted partitions with all their sealed batches, and where the new ones begin.
-    pub(super) parts: Vec<(Part, Offset)>,
+    /// Compacted partitions with all their sealed batches.
+    pub(super) parts: Vec<Part>,
     pub(super) horizon: Horizon,
     pub(super) keys_bytes_max: usize,
 }
@@ -37,7 +37,7 @@ pub(super) struct DirtyScanResult {
     /// The size of superseded records, by file and partition.
     pub(super) superseded: HashMap<(u64, PartitionId), u64>,
     pub(super) keys: Arc<KeyMap>,
-    /// The time of the oldest new tombstone that has not expired, in partitions with a maximum lag.
+    /// The time of the oldest tombstone that has not expired, in partitions with a maximum lag.
     pub(super) tombstones: HashMap<PartitionId, Timestamp>,
 }
 
@@ -45,7 +45,7 @@ impl DirtyScan {
     pub(super) fn run(self, throttle: &Throttle) -> Result<DirtyScanResult, Error> {
         let mut keys = KeyMap::new(self.keys_bytes_max);
         let mut tombstones: HashMap<PartitionId, Timestamp> = HashMap::new();
-        self.visit(throttle, &|(_, new)| *new, &mut |_, partition, envelope, batch| {
+        self.visit(throttle, &mut |_, partition, envelope, batch| {
             collect_keys(&mut keys, &self.horizon, partition, envelope, batch);
             if let Entry::Vacant(oldest) = tombstones.entry(partition)
                 && self.horizon.awaits_expiry(partition, envelope, batch)
@@ -54,7 +54,7 @@ impl DirtyScan {
             }
         })?;
         let mut superseded: HashMap<(u64, PartitionId), u64> = HashMap::new();
-        self.visit(throttle, &|(part, _)| part.start, &mut |file, partition, envelope, batch| {
+        self.visit(throttle, &mut |file, partition, envelope, batch| {
             let here = &keys;
             let horizon = &self.horizon;
             let earlier = Earlier::Nothing;
@@ -69,23 +69,21 @@ impl DirtyScan {
             let last = part.spans.iter().rfind(|span| is_scanned(part, span));
             last.map_or(Offset::ZERO, |span| span.end)
         };
-        let ends = self.parts.iter().map(|(part, _)| (part.partition, end(part))).collect();
+        let ends = self.parts.iter().map(|part| (part.partition, end(part))).collect();
         Ok(DirtyScanResult { ends, superseded, keys: Arc::new(keys), tombstones })
     }
 
-    /// Visits the batches of each partition from an offset, file by file.
+    /// Visits the batches of each partition, file by file.
     fn visit(
         &self,
         throttle: &Throttle,
-        from: &dyn Fn(&(Part, Offset)) -> Offset,
         visit: &mut dyn FnMut(u64, PartitionId, &Envelope, &RecordBatch),
     ) -> Result<(), Error> {
         let files = &self.visible.files;
         let starts: HashMap<PartitionId, Offset> =
-            self.parts.iter().map(|entry| (entry.0.partition, from(entry))).collect();
+            self.parts.iter().map(|part| (part.partition, part.start)).collect();
         for file in &self.files {
-            let parts = self.parts.iter().map(|entry| (&entry.0, from(entry)));
-            let ranges = byte_ranges(files, file, parts)?;
+            let ranges = byte_ranges(files, file, self.parts.iter())?;
             let walk = Walk { files, file, throttle };
             walk.visit(
                 &ranges,

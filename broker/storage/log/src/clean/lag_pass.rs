@@ -101,8 +101,7 @@ impl Cleaner {
             if pass.rolls == 0 && partitions.any(|partition| partition.has_active_batches()) {
                 return self.roll(pass);
             }
-            let from_start: Vec<_> = ids.iter().map(|id| (*id, Offset::ZERO)).collect();
-            return Some(Task::Scan(self.scan(view, &from_start, inputs)));
+            return Some(Task::Scan(self.scan(view, &ids, inputs)));
         }
         let needs_rewrite = |at: &usize| {
             let (file, stats) = (view.files[*at].file.id, &view.stats[*at]);

@@ -51,17 +51,17 @@ impl Part {
     }
 }
 
-/// The byte ranges of a file that hold batches of these partitions, each from a given offset.
+/// The byte ranges of a file that hold the retained batches of these partitions.
 pub(super) fn byte_ranges<'a>(
     files: &Files,
     file: &Arc<LogFile>,
-    parts: impl Iterator<Item = (&'a Part, Offset)>,
+    parts: impl Iterator<Item = &'a Part>,
 ) -> Result<Vec<Range<u64>>, Error> {
     let mut ranges = Vec::new();
-    for (part, from) in parts {
-        if let Some(span) = part.span_in(file).filter(|span| span.end > from) {
+    for part in parts {
+        if let Some(span) = part.span_in(file).filter(|span| span.end > part.start) {
             let points = files.points(file, part.partition, span.points)?;
-            let needed = points_from(&points, from);
+            let needed = points_from(&points, part.start);
             ranges.extend(needed.iter().map(|point| point.begin()..point.end()));
         }
     }

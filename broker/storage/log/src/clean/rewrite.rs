@@ -173,7 +173,6 @@ impl Group<'_> {
             self.parts.iter().map(ContinuityCheck::new).collect();
         for file in &self.rewrite.files {
             let parts = self.parts.iter().filter(|part| wanted(part));
-            let parts = parts.map(|part| (part, part.start));
             let ranges = byte_ranges(files, file, parts)?;
             let walk = Walk { files, file, throttle: self.throttle };
             walk.visit(

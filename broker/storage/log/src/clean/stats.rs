@@ -16,8 +16,8 @@ use crate::read::{Span, SpansIn};
 pub(super) struct CleanerView {
     pub(super) files: Vec<SealedFile>,
     pub(super) stats: Vec<FileStats>,
-    /// Compacted partitions that are half new since their last scan, and where the new part begins.
-    pub(super) due: Vec<(PartitionId, Offset)>,
+    /// Compacted partitions that are half new since their last scan.
+    pub(super) due: Vec<PartitionId>,
 }
 
 /// The live bytes of a file.
@@ -37,8 +37,6 @@ struct Due {
     scanned: Option<Offset>,
     all_bytes: u64,
     new_bytes: u64,
-    /// Where the new part begins.
-    begin: Option<Offset>,
 }
 
 impl Cleaner {
@@ -65,10 +63,8 @@ impl Cleaner {
                     keys.add(span);
                 }
             });
-            if let Some(begin) = keys.begin.filter(|_| compacted && keys.is_due()) {
-                // A segment from before the start may have batches that were held at the time.
-                let is_first = keys.scanned.is_none() && !id.topic.is_internal();
-                due.push((id, if is_first { Offset::ZERO } else { begin }));
+            if compacted && keys.is_due() {
+                due.push(id);
             }
         }
         let last = files.len().saturating_sub(1);
@@ -138,23 +134,22 @@ fn file_stats(sealed: &SealedFile, live: Option<Live>, cleanable: bool) -> FileS
 
 impl Due {
     fn after(scanned: Option<Offset>) -> Self {
-        Self { scanned, all_bytes: 0, new_bytes: 0, begin: None }
+        Self { scanned, all_bytes: 0, new_bytes: 0 }
     }
 
     fn add(&mut self, span: &Span) {
         let is_old = match self.scanned {
             Some(end) => span.end <= end,
-            None => self.begin.is_none() && span.file.header.kind == FileKind::Segment,
+            None => self.new_bytes == 0 && span.file.header.kind == FileKind::Segment,
         };
         self.all_bytes += span.bytes;
         if !is_old {
             self.new_bytes += span.bytes;
-            self.begin.get_or_insert(span.base);
         }
     }
 
     /// A scan reads everything, so it waits until half is new.
     fn is_due(&self) -> bool {
-        2 * self.new_bytes >= self.all_bytes
+        self.new_bytes > 0 && 2 * self.new_bytes >= self.all_bytes
     }
 }
