@@ -19,13 +19,17 @@ const HOUR_MS: u64 = 3_600_000;
 const EVENTS_PER_HOUR: u64 = 24;
 const PADDING_BYTES: usize = 2000;
 const QUEUES_PER_DAY: usize = 20;
-/// Small files, so that a day fills some.
+/// The audit log is retained by size, which these runs do not reach. A day of queue changes adds
+/// 48 KiB to it, in files that may be half dead.
+const AUDIT_BYTES_PER_DAY: u64 = 2 * 48 * 1024;
+/// Small files, so that a day fills some. The scrubber would add to the bytes read at startup.
 const CONFIG: &str = "state_history_days = 1\njournal_file_bytes = '1MiB'\nsegment_bytes = '1MiB'\n\
-    state_checkpoint_bytes = '16KiB'\nretention_interval_ms = 50\n";
+    state_checkpoint_bytes = '16KiB'\nretention_interval_ms = 50\nscrub_bytes_per_second = 0\n";
 
 /// The resources of a broker that is about to be killed.
 #[derive(Debug, Clone, Copy)]
 struct Usage {
+    day: u16,
     disk_bytes: u64,
     memory_bytes: u64,
     open_files: u64,
@@ -69,19 +73,19 @@ async fn resources_stay_flat_once_retention_applies() {
             }
             day += 1;
         }
-        let mut usage = measure(&broker).await;
+        let mut usage = measure(&broker, day).await;
         if let Some(baseline) = usages.get(1) {
             // The cleaner and the removal of series run in real time.
-            let what = format!("{usage:?} of day {day} is within {baseline:?}");
+            let what = format!("{usage:?} is within {baseline:?}");
             usage = until(&what, async || {
-                Some(measure(&broker).await).filter(|usage| usage.is_within(baseline))
+                Some(measure(&broker, day).await).filter(|usage| usage.is_within(baseline))
             })
             .await;
         }
         broker.kill().await;
         broker = Broker::start_with(PROGRAM, setup.clone()).await;
         usage.startup_bytes = bytes_read(&broker);
-        eprintln!("day {day}: {usage:?}");
+        eprintln!("{usage:?}");
         assert!(usages.get(1).is_none_or(|baseline| usage.is_within(baseline)), "{usages:?}");
         usages.push(usage);
     }
@@ -93,7 +97,8 @@ impl Usage {
     /// Allows for a quarter more, and for the size of a few files.
     fn is_within(&self, baseline: &Self) -> bool {
         let allowed = |base: u64, slack: u64| base + base / 4 + slack;
-        self.disk_bytes <= allowed(baseline.disk_bytes, 2 << 20)
+        let audit_bytes = u64::from(self.day - baseline.day) * AUDIT_BYTES_PER_DAY;
+        self.disk_bytes <= allowed(baseline.disk_bytes, 2 << 20) + audit_bytes
             && self.memory_bytes <= allowed(baseline.memory_bytes, 0)
             && self.open_files <= allowed(baseline.open_files, 8)
             && self.metric_series <= allowed(baseline.metric_series, 0)
@@ -101,13 +106,14 @@ impl Usage {
     }
 }
 
-async fn measure(broker: &Broker) -> Usage {
+async fn measure(broker: &Broker, day: u16) -> Usage {
     // Modules do not grow, and would hide what does. A file may be removed meanwhile.
     let data = broker.data().path();
     let growing = files(data).into_iter().filter(|path| !path.starts_with(data.join("modules")));
     let blocks = growing
         .filter_map(|path| Some(std::os::unix::fs::MetadataExt::blocks(&fs::metadata(path).ok()?)));
     Usage {
+        day,
         disk_bytes: blocks.sum::<u64>() * 512,
         memory_bytes: memory_of(broker.id()).0,
         open_files: fs::read_dir(format!("/proc/{}/fd", broker.id())).unwrap().count() as u64,
