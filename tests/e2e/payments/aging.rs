@@ -42,7 +42,7 @@ struct Usage {
 #[ignore = "needs npm"]
 async fn resources_stay_flat_once_retention_applies() {
     // The longest window is three days. The last run is the longest, so that a leak in memory shows.
-    let restarts: &[u16] = if soaks() { &[5, 10, 20, 30, 40, 90] } else { &[2, 5, 14] };
+    let restarts: &[u16] = if soaks() { &[5, 10, 20, 30, 40, 90] } else { &[2, 7, 14] };
     let project = Project::build().await;
     let mut clock = ManualClock::at(Timestamp(1_800_000_000_000));
     let config = Some(CONFIG.to_owned());
