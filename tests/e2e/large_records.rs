@@ -250,6 +250,9 @@ async fn the_largest_record_survives_compaction_a_kill_and_a_backup() {
     }
     let setup = Setup { config: config(), data: broker.kill().await, ..Setup::default() };
     let broker = Broker::start_with(PROGRAM, setup).await;
+    // The new value may be in the active file, which is sealed once a commit does not fit.
+    broker.run("topic create later").await.ok();
+    send(&broker, "later", &value[..1_000_000]).await.unwrap();
     let admin = broker.admin().await;
     until("the old value is removed", async || {
         let topic = admin.topic("in".parse().unwrap()).await.unwrap();
