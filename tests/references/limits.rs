@@ -18,7 +18,7 @@ What grows with traffic is limited by a budget in bytes, not by a count. All bud
 - **No topic, deployment or token can exhaust a budget.** Its *share* is four fifths of what the others leave. The topics
   and deployments that a restricted token can make grow together get eight ninths. So give each tenant a token for its own topics.
 - **A budget limits only admission.** At the limit, clients wait or get a retryable error. Nothing that was acknowledged is lost,
-  and a restart with a smaller budget discards nothing. But while more than the whole budget is in use, nobody gets more.
+  and a restart with a smaller budget discards nothing. But while more than the whole budget is in use, no holder can grow.
 - **The broker warns first.** From three quarters of a share, `logmill status` names its holder and the setting, and the
   [metric](metrics.md) `logmill_budget_usage_ratio` is at least 0.75.
 
