@@ -244,18 +244,20 @@ impl Cleaner {
         due: &[PartitionId],
         inputs: &CleanerInputs<'_>,
     ) -> DirtyScan {
-        let readable = view.files.iter().filter(|sealed| !self.is_avoided(&sealed.file));
-        let files: Vec<_> = readable.map(|sealed| Arc::clone(&sealed.file)).collect();
-        let ids = files.iter().map(|file| file.id).collect();
+        let files = view.files.iter().map(|sealed| Arc::clone(&sealed.file));
+        let (avoided, files): (Vec<_>, Vec<_>) = files.partition(|file| self.is_avoided(file));
         let due: HashSet<PartitionId> = due.iter().copied().collect();
+        let parts_in = |files: &[Arc<LogFile>]| {
+            let ids = files.iter().map(|file| file.id).collect();
+            let mut parts = self.parts(&ids, &|id| due.contains(&id));
+            parts.retain(|part| part.compacted);
+            parts
+        };
         DirtyScan {
             visible: Arc::clone(&self.visible),
+            parts: parts_in(&files),
+            avoided: parts_in(&avoided),
             files,
-            parts: self
-                .parts(&ids, &|id| due.contains(&id))
-                .into_iter()
-                .filter(|part| part.compacted)
-                .collect(),
             horizon: self.horizon(inputs),
             keys_bytes_max: self.keys_bytes_max,
         }
@@ -288,7 +290,7 @@ impl Cleaner {
             parts,
             horizon: self.horizon(inputs),
             keys_bytes_max: self.keys_bytes_max,
-            elsewhere: self.keys.clone(),
+            scanned: self.keys.clone(),
         };
         Some(Rewriting { rewrite, removed, records })
     }

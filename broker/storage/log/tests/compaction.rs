@@ -239,6 +239,31 @@ fn a_tombstone_stays_until_every_view_includes_it() {
     assert_eq!(tombstones(&broker), 0);
 }
 
+/// As for closed windows, next to a key that is written once and stays.
+#[test]
+fn a_tombstone_is_removed_although_the_first_file_is_never_rewritten() {
+    let storage = FaultyStorage::new();
+    let mut broker = opened(&storage);
+    let write = |broker: &mut Broker, key: &str, value: Option<&[u8]>| {
+        broker.append(&[(partition(0), vec![record(Some(key), value)])]).unwrap();
+    };
+    write(&mut broker, "pinned", Some(b"1"));
+    (0..100).for_each(|n| write(&mut broker, &format!("kept {n}"), Some(&noise(n, 300))));
+    write(&mut broker, "pinned", None);
+    for hour in 0..20 {
+        for n in 0..100 {
+            write(&mut broker, &format!("{hour} {n}"), Some(&noise(n, 300)));
+            write(&mut broker, &format!("{hour} {n}"), None);
+        }
+        broker.history.now += HOUR;
+        broker.clean().unwrap();
+    }
+    broker.check().unwrap();
+    assert!(tombstones(&broker) < 600, "{} of 2000", tombstones(&broker));
+    let found = broker.found(partition(0));
+    assert!(found.contains_key(&Offset(0)) && found.contains_key(&Offset(101)), "both or neither");
+}
+
 /// The file with the older values can't be cleaned: without tombstones they would reappear.
 #[test]
 fn a_tombstone_stays_while_older_values_do() {

@@ -135,25 +135,16 @@ impl Horizon {
     }
 }
 
-/// What a partition has before the batches that are compacted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Earlier {
-    Nothing,
-    /// No record that the keys of the last scan supersede.
-    Compacted,
-    Unknown,
-}
-
-/// The known newest offsets of a partition's keys.
+/// What is known about the keys of a partition.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LatestKeys<'a> {
     pub(super) partition: PartitionId,
-    /// The newest offsets in the files being rewritten.
-    pub(super) here: &'a KeyMap,
-    /// The newest offsets in other files that were scanned.
-    pub(super) elsewhere: Option<&'a KeyMap>,
-    /// What the partition has before these files.
-    pub(super) earlier: Earlier,
+    /// The keys of the last scan, which has read the partition from its start.
+    pub(super) scanned: Option<&'a KeyMap>,
+    /// The keys in the files being rewritten.
+    pub(super) here: Option<&'a KeyMap>,
+    /// From this offset on, the records that `scanned` supersedes are removed no later than these.
+    pub(super) cleaned_from: Offset,
     pub(super) horizon: &'a Horizon,
 }
 
@@ -209,20 +200,15 @@ impl LatestKeys<'_> {
     fn keeps(&self, envelope: &Envelope, record: &RecordRef<'_>) -> bool {
         let Some(key) = record.key else { return true };
         let offset = RecordBatch::offset_at(envelope.base_offset, record.offset_delta);
-        let here = self.here.newest(self.partition, key);
-        let elsewhere = self.elsewhere.and_then(|keys| keys.newest(self.partition, key));
-        if here.max(elsewhere).is_some_and(|newest| newest > offset) {
+        let mut known = self.scanned.into_iter().chain(self.here);
+        if known.any(|keys| keys.newest(self.partition, key) > Some(offset)) {
             return false;
         }
-        let leaves_no_older_record = here == Some(offset)
-            && match self.earlier {
-                Earlier::Nothing => true,
-                Earlier::Compacted => elsewhere == here,
-                Earlier::Unknown => false,
-            };
+        let leaves_no_older_record =
+            |keys: &KeyMap| keys.is_between(self.partition, key, self.cleaned_from, offset);
         record.value.is_some()
-            || !leaves_no_older_record
             || !self.horizon.have_tombstones_expired(self.partition, envelope)
+            || !self.scanned.is_some_and(leaves_no_older_record)
     }
 }
 
@@ -239,13 +225,19 @@ pub(super) fn collect_keys(
     envelope: &Envelope,
     batch: &RecordBatch,
 ) {
-    if horizon.defers(partition, envelope) || horizon.is_aborted(partition, envelope) {
-        return;
-    }
     let base = envelope.base_offset;
+    if horizon.defers(partition, envelope) {
+        return keys.skip(partition, base);
+    }
+    let supersedes = !horizon.is_aborted(partition, envelope);
     for record in readable(batch).iter().flatten() {
         if let Some(key) = record.key {
-            keys.insert(partition, key, RecordBatch::offset_at(base, record.offset_delta));
+            keys.insert(
+                partition,
+                key,
+                RecordBatch::offset_at(base, record.offset_delta),
+                supersedes,
+            );
         }
     }
 }

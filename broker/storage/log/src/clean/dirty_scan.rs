@@ -11,7 +11,7 @@ use std::sync::Arc;
 use logmill_model::{Envelope, Offset, PartitionId, RecordBatch, Timestamp};
 
 use super::Throttle;
-use super::compact::{Earlier, Horizon, LatestKeys, collect_keys};
+use super::compact::{Horizon, LatestKeys, collect_keys};
 use super::keys::KeyMap;
 use super::part::{Part, byte_ranges};
 use super::walk::Walk;
@@ -26,6 +26,8 @@ pub(super) struct DirtyScan {
     pub(super) files: Vec<Arc<LogFile>>,
     /// Compacted partitions with all their sealed batches.
     pub(super) parts: Vec<Part>,
+    /// Their batches in files that cannot be read.
+    pub(super) avoided: Vec<Part>,
     pub(super) horizon: Horizon,
     pub(super) keys_bytes_max: usize,
 }
@@ -44,8 +46,10 @@ pub(super) struct DirtyScanResult {
 impl DirtyScan {
     pub(super) fn run(self, throttle: &Throttle) -> Result<DirtyScanResult, Error> {
         let mut keys = KeyMap::new(self.keys_bytes_max);
+        self.avoided.iter().for_each(|part| keys.skip(part.partition, part.spans[0].base));
         let mut tombstones: HashMap<PartitionId, Timestamp> = HashMap::new();
-        self.visit(throttle, &mut |_, partition, envelope, batch| {
+        self.visit(throttle, &mut |part, _, envelope, batch| {
+            let partition = part.partition;
             collect_keys(&mut keys, &self.horizon, partition, envelope, batch);
             if let Entry::Vacant(oldest) = tombstones.entry(partition)
                 && self.horizon.awaits_expiry(partition, envelope, batch)
@@ -54,15 +58,18 @@ impl DirtyScan {
             }
         })?;
         let mut superseded: HashMap<(u64, PartitionId), u64> = HashMap::new();
-        self.visit(throttle, &mut |file, partition, envelope, batch| {
-            let here = &keys;
-            let horizon = &self.horizon;
-            let earlier = Earlier::Nothing;
-            let known = LatestKeys { partition, here, elsewhere: None, earlier, horizon };
+        self.visit(throttle, &mut |part, span, envelope, batch| {
+            let known = LatestKeys {
+                partition: part.partition,
+                scanned: Some(&keys),
+                here: None,
+                cleaned_from: part.cleaned_from(span),
+                horizon: &self.horizon,
+            };
             // If only a sample of the keys is known, extrapolate from it.
             let bytes =
                 known.superseded_bytes(envelope, batch).saturating_mul(keys.sample_interval());
-            *superseded.entry((file, partition)).or_default() += bytes;
+            *superseded.entry((span.file.id, part.partition)).or_default() += bytes;
         })?;
         let is_scanned = |part: &Part, span: &Span| !self.horizon.defers_span(part.partition, span);
         let end = |part: &Part| {
@@ -77,24 +84,22 @@ impl DirtyScan {
     fn visit(
         &self,
         throttle: &Throttle,
-        visit: &mut dyn FnMut(u64, PartitionId, &Envelope, &RecordBatch),
+        visit: &mut dyn FnMut(&Part, &Span, &Envelope, &RecordBatch),
     ) -> Result<(), Error> {
         let files = &self.visible.files;
-        let starts: HashMap<PartitionId, Offset> =
-            self.parts.iter().map(|part| (part.partition, part.start)).collect();
         for file in &self.files {
+            let spans: HashMap<PartitionId, (&Part, &Span)> = (self.parts.iter())
+                .filter_map(|part| Some((part.partition, (part, part.span_in(file)?))))
+                .collect();
             let ranges = byte_ranges(files, file, self.parts.iter())?;
             let walk = Walk { files, file, throttle };
-            walk.visit(
-                &ranges,
-                &|partition| starts.contains_key(&partition),
-                &mut |row, batch| {
-                    if row.envelope.end_offset() > starts[&row.partition] {
-                        visit(file.id, row.partition, &row.envelope, &batch);
-                    }
-                    Ok(())
-                },
-            )?;
+            walk.visit(&ranges, &|partition| spans.contains_key(&partition), &mut |row, batch| {
+                let (part, span) = spans[&row.partition];
+                if row.envelope.end_offset() > part.start {
+                    visit(part, span, &row.envelope, &batch);
+                }
+                Ok(())
+            })?;
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use logmill_model::{Offset, PartitionId, Timestamp};
 
-use super::compact::{Earlier, Horizon, LatestKeys, collect_keys};
+use super::compact::{Horizon, LatestKeys, collect_keys};
 use super::keys::KeyMap;
 use super::lag::{Checked, LagTracker};
 use crate::{LogHost, StoredBatch, TimeCorrections};
@@ -52,6 +52,12 @@ impl KeyCompaction {
         true
     }
 
+    /// One in this many keys is tracked, so a pass removes that part of the superseded records.
+    #[must_use]
+    pub fn sample_interval(&self) -> u64 {
+        self.keys.sample_interval()
+    }
+
     /// What is known about lags once these keys are applied. `ends` has the offset up to which the
     /// batches of each partition were added.
     #[must_use]
@@ -78,10 +84,13 @@ impl KeyCompaction {
         if envelope.csn > self.horizon.synced {
             return Some(StoredBatch { partition, envelope, batch });
         }
-        let here = &self.keys;
-        let horizon = &self.horizon;
-        let earlier = if from_first { Earlier::Nothing } else { Earlier::Unknown };
-        let known = LatestKeys { partition, here, elsewhere: None, earlier, horizon };
+        let known = LatestKeys {
+            partition,
+            scanned: Some(&self.keys),
+            here: None,
+            cleaned_from: if from_first { Offset::ZERO } else { envelope.base_offset },
+            horizon: &self.horizon,
+        };
         known.compact(envelope, batch, end)
     }
 }

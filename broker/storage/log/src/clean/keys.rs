@@ -1,4 +1,4 @@
-//! The newest offset of each key, in bounded memory.
+//! The oldest and newest offset of each key, in bounded memory.
 //!
 //! A key is identified by a 128-bit keyed hash, so clients cannot provoke collisions. When the map
 //! is full, it drops half of the key space, selected by one bit of the hash. Lookups then remain
@@ -12,15 +12,24 @@ use logmill_model::{Offset, PartitionId};
 
 /// The size of a key while the table grows: entry and control byte at a load of at least 7/16, and
 /// the table of half the size that it grows from.
-const KEY_BYTES: usize = 25 * 16 / 7 * 3 / 2;
+const KEY_BYTES: usize = 33 * 16 / 7 * 3 / 2;
 
-/// Two byte arrays, so that an entry takes 24 bytes instead of 32.
 type KeyHash = [[u8; 8]; 2];
 
-/// The newest offsets of keys in any number of partitions.
+/// Where the records of a key are.
+#[derive(Debug, Clone, Copy)]
+struct Offsets {
+    oldest: Offset,
+    /// Zero while no record supersedes others.
+    newest: Offset,
+}
+
+/// The offsets of keys in any number of partitions.
 #[derive(Debug)]
 pub(crate) struct KeyMap {
-    newest: HashMap<KeyHash, [u8; 8], BuildHasherDefault<FirstHalf>>,
+    offsets: HashMap<KeyHash, Offsets, BuildHasherDefault<FirstHalf>>,
+    /// The first offset of each partition whose key was not added.
+    gaps: HashMap<PartitionId, Offset>,
     hashers: [RandomState; 2],
     keys_max: usize,
     /// Only hashes whose second half has zeros in these bits are kept.
@@ -30,7 +39,8 @@ pub(crate) struct KeyMap {
 impl KeyMap {
     pub(crate) fn new(bytes_max: usize) -> Self {
         Self {
-            newest: HashMap::default(),
+            offsets: HashMap::default(),
+            gaps: HashMap::new(),
             hashers: [RandomState::new(), RandomState::new()],
             keys_max: (bytes_max / KEY_BYTES).max(1),
             left_out: 0,
@@ -41,18 +51,29 @@ impl KeyMap {
         self.hashers.each_ref().map(|hasher| hasher.hash_one((partition, key)).to_le_bytes())
     }
 
-    /// Adds a record. Records of a partition come in the order of their offsets.
-    pub(crate) fn insert(&mut self, partition: PartitionId, key: &[u8], offset: Offset) {
-        let hash = self.hash(partition, key);
+    /// Adds a record, and whether it supersedes older ones. Records of a partition come in the
+    /// order of their offsets.
+    pub(crate) fn insert(&mut self, id: PartitionId, key: &[u8], offset: Offset, supersedes: bool) {
+        let hash = self.hash(id, key);
         while self.keeps(&hash) {
-            if self.newest.len() < self.keys_max || self.newest.contains_key(&hash) {
-                self.newest.insert(hash, offset.0.to_le_bytes());
+            if self.offsets.len() < self.keys_max || self.offsets.contains_key(&hash) {
+                let first = Offsets { oldest: offset, newest: Offset::ZERO };
+                let offsets = self.offsets.entry(hash).or_insert(first);
+                if supersedes {
+                    offsets.newest = offset;
+                }
                 return;
             }
             self.left_out = self.left_out << 1 | 1;
             let left_out = self.left_out;
-            self.newest.retain(|hash, _| u64::from_le_bytes(hash[1]) & left_out == 0);
+            self.offsets.retain(|hash, _| u64::from_le_bytes(hash[1]) & left_out == 0);
         }
+    }
+
+    /// Notes that records from `offset` on are omitted, so that they may have any key.
+    pub(crate) fn skip(&mut self, partition: PartitionId, offset: Offset) {
+        let gap = self.gaps.entry(partition).or_insert(offset);
+        *gap = offset.min(*gap);
     }
 
     fn keeps(&self, hash: &KeyHash) -> bool {
@@ -61,8 +82,20 @@ impl KeyMap {
 
     /// The newest offset of a key; `None` when it is unknown.
     pub(crate) fn newest(&self, partition: PartitionId, key: &[u8]) -> Option<Offset> {
-        let offset = self.newest.get(&self.hash(partition, key))?;
-        Some(Offset(u64::from_le_bytes(*offset)))
+        Some(self.offsets.get(&self.hash(partition, key))?.newest)
+    }
+
+    /// Whether a key is known to have no record before `first`, and its newest at `last`.
+    pub(crate) fn is_between(
+        &self,
+        id: PartitionId,
+        key: &[u8],
+        first: Offset,
+        last: Offset,
+    ) -> bool {
+        let offsets = self.offsets.get(&self.hash(id, key));
+        offsets.is_some_and(|offsets| offsets.oldest >= first && offsets.newest == last)
+            && self.gaps.get(&id).is_none_or(|gap| *gap > last)
     }
 
     /// The sampling interval: one in this many keys is tracked.
@@ -106,9 +139,9 @@ mod tests {
     fn the_newest_offset_of_each_key_is_known() {
         let mut keys = KeyMap::new(1 << 20);
         for offset in 0..1000_u64 {
-            keys.insert(partition(0), &(offset % 100).to_le_bytes(), Offset(offset));
+            keys.insert(partition(0), &(offset % 100).to_le_bytes(), Offset(offset), true);
         }
-        keys.insert(partition(1), &7_u64.to_le_bytes(), Offset(3));
+        keys.insert(partition(1), &7_u64.to_le_bytes(), Offset(3), true);
         for key in 0..100_u64 {
             assert_eq!(keys.newest(partition(0), &key.to_le_bytes()), Some(Offset(900 + key)));
         }
@@ -118,10 +151,25 @@ mod tests {
     }
 
     #[test]
+    fn an_aborted_or_omitted_record_counts_as_an_older_one() {
+        let mut keys = KeyMap::new(1 << 20);
+        keys.insert(partition(0), b"key", Offset(3), false);
+        keys.insert(partition(0), b"key", Offset(7), true);
+        keys.insert(partition(0), b"key", Offset(8), false);
+        let is_from =
+            |keys: &KeyMap, first| keys.is_between(partition(0), b"key", Offset(first), Offset(7));
+        assert!(is_from(&keys, 3) && !is_from(&keys, 4));
+        keys.skip(partition(0), Offset(9));
+        assert!(is_from(&keys, 3));
+        keys.skip(partition(0), Offset(1));
+        assert!(!is_from(&keys, 3));
+    }
+
+    #[test]
     fn with_too_many_keys_some_are_known_and_none_are_wrong() {
         let mut keys = KeyMap::new(64 * KEY_BYTES);
         for offset in 0..3000_u64 {
-            keys.insert(partition(0), &(offset % 1000).to_le_bytes(), Offset(offset));
+            keys.insert(partition(0), &(offset % 1000).to_le_bytes(), Offset(offset), true);
         }
         let known: Vec<u64> = (0..1000_u64)
             .filter(|key| match keys.newest(partition(0), &key.to_le_bytes()) {
@@ -134,6 +182,6 @@ mod tests {
             .collect();
         assert!((8..=64).contains(&known.len()), "{} known", known.len());
         assert!(keys.sample_interval() >= 16 && keys.sample_interval().is_power_of_two());
-        assert!(keys.newest.capacity() * 25 <= 64 * KEY_BYTES);
+        assert!(keys.offsets.capacity() * 33 <= 64 * KEY_BYTES);
     }
 }

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use logmill_model::internal::SegmentsRecord;
 use logmill_model::{Offset, PartitionId, Timestamp};
 
-use super::compact::Earlier;
 use super::dirty_scan::DirtyScanResult;
 use super::job::Task;
 use super::lag::Checked;
@@ -38,6 +37,12 @@ pub(super) struct LagPass {
 }
 
 impl LagPass {
+    fn mark(&self, parts: &mut [Part]) {
+        for part in parts {
+            part.is_cleaned_in_order = self.partitions.contains_key(&part.partition);
+        }
+    }
+
     pub(super) fn apply_scan(&mut self, scan: &DirtyScanResult) {
         let has_all_keys = scan.keys.sample_interval() == 1;
         let checked = |(partition, end): &(PartitionId, Offset)| {
@@ -101,7 +106,9 @@ impl Cleaner {
             if pass.rolls == 0 && partitions.any(|partition| partition.has_active_batches()) {
                 return self.roll(pass);
             }
-            return Some(Task::Scan(self.scan(view, &ids, inputs)));
+            let mut scan = self.scan(view, &ids, inputs);
+            pass.mark(&mut scan.parts);
+            return Some(Task::Scan(scan));
         }
         let needs_rewrite = |at: &usize| {
             let (file, stats) = (view.files[*at].file.id, &view.stats[*at]);
@@ -120,14 +127,7 @@ impl Cleaner {
         let run = joined(&view.stats, at..at + 1, bounds);
         let files = view.files[run].iter().map(|sealed| Arc::clone(&sealed.file)).collect();
         let mut rewriting = self.rewriting(files, inputs)?;
-        for part in &mut rewriting.rewrite.parts {
-            if part.earlier == Earlier::Unknown
-                && pass.partitions.contains_key(&part.partition)
-                && self.was_scanned_before(part)
-            {
-                part.earlier = Earlier::Compacted;
-            }
-        }
+        pass.mark(&mut rewriting.rewrite.parts);
         Some(Task::Rewrite(rewriting))
     }
 
@@ -137,17 +137,6 @@ impl Cleaner {
         pass.rolls += 1;
         let records = vec![SegmentsRecord::Removed(Some(self.removed.clone()))];
         (pass.rolls <= ROLLS_MAX).then(|| Task::Roll(Arc::clone(&self.queue), records))
-    }
-
-    /// Whether the scan has read all files of a partition before this part.
-    fn was_scanned_before(&self, part: &Part) -> bool {
-        let Some(first) = part.spans.first() else { return false };
-        let Some(partition) = self.visible.partition(part.partition) else { return false };
-        let mut earlier = Vec::new();
-        partition.visit_spans(|span, _| {
-            earlier.extend((span.base < first.base).then(|| Arc::clone(&span.file)));
-        });
-        !earlier.iter().any(|file| self.is_avoided(file))
     }
 
     fn finish_pass(&mut self, pass: &LagPass) {

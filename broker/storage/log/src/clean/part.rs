@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use logmill_model::{Envelope, Offset, PartitionId};
 
-use super::compact::Earlier;
 use super::walk::joined;
 use crate::Error;
 use crate::files::{Files, LogFile};
@@ -21,8 +20,8 @@ pub(super) struct Part {
     pub(super) start: Offset,
     /// The partition's end offset.
     pub(super) end: Offset,
-    /// What the partition has before these spans.
-    pub(super) earlier: Earlier,
+    /// Whether a [pass](super::lag_pass) removes its superseded records in the order of the files.
+    pub(super) is_cleaned_in_order: bool,
     /// Whether only the last value of each key is needed.
     pub(super) compacted: bool,
 }
@@ -46,7 +45,12 @@ impl Part {
         })
     }
 
-    fn span_in(&self, file: &LogFile) -> Option<&Span> {
+    /// The offset from which superseded records are gone after a rewrite that begins with this span.
+    pub(super) fn cleaned_from(&self, first: &Span) -> Offset {
+        if self.is_cleaned_in_order { Offset::ZERO } else { first.base }
+    }
+
+    pub(super) fn span_in(&self, file: &LogFile) -> Option<&Span> {
         self.spans.iter().find(|span| span.file.id == file.id)
     }
 }

@@ -34,8 +34,8 @@ pub(super) struct Rewrite {
     pub(super) parts: Vec<Part>,
     pub(super) horizon: Horizon,
     pub(super) keys_bytes_max: usize,
-    /// Keys with newer values in other files.
-    pub(super) elsewhere: Option<Arc<KeyMap>>,
+    /// The keys of the last scan.
+    pub(super) scanned: Option<Arc<KeyMap>>,
 }
 
 #[derive(Debug)]
@@ -139,9 +139,9 @@ impl Group<'_> {
         }
         let known = LatestKeys {
             partition,
-            here,
-            elsewhere: self.rewrite.elsewhere.as_deref(),
-            earlier: part.earlier,
+            scanned: self.rewrite.scanned.as_deref(),
+            here: Some(here),
+            cleaned_from: part.cleaned_from(&part.spans[0]),
             horizon: &self.rewrite.horizon,
         };
         known.compact(envelope, batch, part.end)

@@ -4,7 +4,6 @@ use std::collections::{HashMap, HashSet};
 
 use logmill_model::{Offset, PartitionId};
 
-use super::compact::Earlier;
 use super::part::Part;
 use super::plan::FileStats;
 use super::{Cleaner, CleanerInputs};
@@ -98,11 +97,18 @@ impl Cleaner {
     ) -> Vec<Part> {
         let mut parts: Vec<Part> = Vec::new();
         for (partition, state) in self.visible.all_partitions() {
-            let SpansIn { spans, start, from_first } = state.spans_in(files);
+            let SpansIn { spans, start } = state.spans_in(files);
             if !spans.is_empty() {
                 let compacted = is_compacted(partition);
-                let earlier = if from_first { Earlier::Nothing } else { Earlier::Unknown };
-                parts.push(Part { partition, spans, start, end: state.end(), earlier, compacted });
+                let end = state.end();
+                parts.push(Part {
+                    partition,
+                    spans,
+                    start,
+                    end,
+                    is_cleaned_in_order: false,
+                    compacted,
+                });
             }
         }
         parts.sort_unstable_by_key(|part| part.partition);

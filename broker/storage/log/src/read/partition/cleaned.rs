@@ -12,8 +12,6 @@ use crate::read::span::Span;
 pub(crate) struct SpansIn {
     pub(crate) spans: Vec<Span>,
     pub(crate) start: Offset,
-    /// Whether the partition has nothing before these spans.
-    pub(crate) from_first: bool,
 }
 
 impl Partition {
@@ -44,11 +42,7 @@ impl Partition {
     pub(crate) fn spans_in(&self, files: &HashSet<u64>) -> SpansIn {
         let state = self.state.read();
         let is_in = |span: &&Span| files.contains(&span.file.id);
-        SpansIn {
-            from_first: state.spans.front().is_some_and(|first| is_in(&first)),
-            spans: state.spans.iter().filter(is_in).cloned().collect(),
-            start: state.start,
-        }
+        SpansIn { spans: state.spans.iter().filter(is_in).cloned().collect(), start: state.start }
     }
 
     /// Replaces the spans of these files with that of their segment. Offsets trimmed meanwhile stay
