@@ -97,8 +97,10 @@ pub struct Cleaner {
     scanned: HashMap<PartitionId, Offset>,
     /// Superseded bytes found by scans, by file and partition.
     superseded: HashMap<(u64, PartitionId), u64>,
-    /// The newest offsets of the keys collected by the last scan.
+    /// The keys that the last scan has collected.
     keys: Option<Arc<KeyMap>>,
+    /// The partitions of those keys.
+    keyed: HashSet<PartitionId>,
     /// Partitions with more keys than fit into the last scan.
     partial: Vec<PartitionId>,
     /// Whether a rewrite was done since the cleaner was last idle.
@@ -145,6 +147,7 @@ impl Cleaner {
             scanned: HashMap::new(),
             superseded: HashMap::new(),
             keys: None,
+            keyed: HashSet::new(),
             partial: Vec::new(),
             has_rewritten: false,
             has_max_lags: false,
@@ -165,6 +168,7 @@ impl Cleaner {
             if task.is_none() && self.needs_another_scan() { self.next_task(inputs) } else { task };
         if task.is_none() {
             self.keys = None;
+            self.keyed.clear();
         }
         task.map(Job)
     }
@@ -183,12 +187,20 @@ impl Cleaner {
         if may_compact_overdue && let Some(task) = self.lag_task(&view, inputs, bounds) {
             return Some(task);
         }
-        // A scan precedes a rewrite, which can then omit superseded records. The results of the
-        // last scan are used before the next scan runs.
-        let scans_first = !view.due.is_empty() && (self.keys.is_none() || planned.is_none());
+        // A rewrite omits only what it has the keys for, so a scan precedes it. The keys of the last
+        // scan are used before the next one runs.
+        let scans_first = match planned {
+            Some(_) if self.keys.is_some() || view.due.is_empty() => {
+                view.wasteful.iter().any(|id| !self.keyed.contains(id))
+            }
+            _ => !view.due.is_empty(),
+        };
         match planned {
             Some(Planned::Drop(files)) => Some(Task::Drop(self.dropping(&view, &files))),
-            _ if scans_first => Some(Task::Scan(self.scan(&view, &view.due, inputs))),
+            _ if scans_first => {
+                let ids = [&view.due[..], &view.wasteful].concat();
+                Some(Task::Scan(self.scan(&view, &ids, inputs)))
+            }
             Some(Planned::Rewrite(run)) => {
                 let files = view.files[run].iter().map(|sealed| Arc::clone(&sealed.file)).collect();
                 self.rewriting(files, inputs).map(Task::Rewrite)
@@ -366,8 +378,9 @@ impl Cleaner {
         self.scanned.extend(ends);
         self.partial.retain(|partition| !partitions.contains(partition));
         if keys.sample_interval() > 1 {
-            self.partial.extend(partitions);
+            self.partial.extend(&partitions);
         }
+        self.keyed = partitions;
         self.keys = Some(keys);
     }
 

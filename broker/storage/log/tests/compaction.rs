@@ -264,6 +264,28 @@ fn a_tombstone_is_removed_although_the_first_file_is_never_rewritten() {
     assert!(found.contains_key(&Offset(0)) && found.contains_key(&Offset(101)), "both or neither");
 }
 
+/// Each partition has a small part of each file, and is due for a scan at another time.
+#[test]
+fn partitions_that_share_their_files_stay_compact() {
+    const PARTITIONS: u32 = 24;
+    const KEYS: u64 = 30;
+    let storage = FaultyStorage::new();
+    let indexes = Vec::from_iter(0..PARTITIONS);
+    let mut broker = Broker::open(&storage, settings(), compacted(&indexes)).unwrap();
+    for n in 0..30 * KEYS {
+        let update = |index: u32| {
+            let key = (n % (KEYS + u64::from(index))).to_string();
+            (partition(index), vec![record(Some(&key), Some(&noise(n, 300)))])
+        };
+        broker.append(&Vec::from_iter((0..PARTITIONS).map(update))).unwrap();
+        broker.clean().unwrap();
+    }
+    broker.check().unwrap();
+    let live: u64 = (0..PARTITIONS).map(|index| KEYS + u64::from(index)).sum();
+    let kept: usize = (0..PARTITIONS).map(|index| broker.count(partition(index))).sum();
+    assert!(kept as u64 <= 4 * live, "{kept} records for {live} keys");
+}
+
 /// The file with the older values can't be cleaned: without tombstones they would reappear.
 #[test]
 fn a_tombstone_stays_while_older_values_do() {

@@ -59,7 +59,7 @@ impl FileStats {
         self.bytes.saturating_sub(self.dead_bytes)
     }
 
-    fn is_half_dead(&self) -> bool {
+    pub(super) fn is_half_dead(&self) -> bool {
         self.cleanable && self.dead_bytes > self.live_bytes()
     }
 }

@@ -17,6 +17,9 @@ pub(super) struct CleanerView {
     pub(super) stats: Vec<FileStats>,
     /// Compacted partitions that are half new since their last scan.
     pub(super) due: Vec<PartitionId>,
+    /// Compacted partitions of which a rewrite of the half-dead files would remove a quarter, if it
+    /// had their keys.
+    pub(super) wasteful: Vec<PartitionId>,
 }
 
 /// The live bytes of a file.
@@ -48,6 +51,7 @@ impl Cleaner {
         let horizon = self.horizon(inputs);
         let mut live: HashMap<u64, Live> = HashMap::new();
         let mut due = Vec::new();
+        let mut sizes = HashMap::new();
         for (id, partition) in self.visible.all_partitions() {
             let compacted = (inputs.is_compacted)(id);
             let mut keys = Due::after(self.scanned.get(&id).copied());
@@ -62,8 +66,9 @@ impl Cleaner {
                     keys.add(span);
                 }
             });
-            if compacted && keys.is_due() {
-                due.push(id);
+            if compacted {
+                sizes.insert(id, keys.all_bytes);
+                due.extend(keys.is_due().then_some(id));
             }
         }
         let last = files.len().saturating_sub(1);
@@ -74,8 +79,26 @@ impl Cleaner {
             let corrects_time = self.visible.times.is_made_by(sealed.file.header.first);
             FileStats { corrects_time, ..file_stats(sealed, live.copied(), cleanable) }
         };
-        let stats = files.iter().enumerate().map(stats_for).collect();
-        CleanerView { files, stats, due }
+        let stats: Vec<FileStats> = files.iter().enumerate().map(stats_for).collect();
+        let half_dead = files.iter().zip(&stats).filter(|(_, stats)| stats.is_half_dead());
+        let half_dead = half_dead.map(|(sealed, _)| sealed.file.id).collect();
+        let wasteful = self.wasteful(&half_dead, &sizes);
+        CleanerView { files, stats, due, wasteful }
+    }
+
+    /// The partitions that have a quarter of their size as superseded records in these files.
+    fn wasteful(
+        &self,
+        files: &HashSet<u64>,
+        sizes: &HashMap<PartitionId, u64>,
+    ) -> Vec<PartitionId> {
+        let mut waste: HashMap<PartitionId, u64> = HashMap::new();
+        for ((_, id), bytes) in self.superseded.iter().filter(|((file, _), _)| files.contains(file))
+        {
+            *waste.entry(*id).or_default() += bytes;
+        }
+        waste.retain(|id, bytes| sizes.get(id).is_some_and(|size| *bytes > size / 4));
+        waste.into_keys().collect()
     }
 
     fn is_cleanable(&self, file: &LogFile, inputs: &CleanerInputs<'_>) -> bool {
