@@ -181,6 +181,7 @@ impl Lane {
     /// Takes the most urgent action. Breaks when the lane must exit.
     async fn step(&mut self) -> ControlFlow<()> {
         align_keys(&mut self.drivers);
+        self.drivers[0].account.held_bytes = self.store.due.charge_held();
         self.drivers.iter_mut().for_each(LaneDriver::charge);
         if self.has_next_run() {
             let flow = self.handle_or_finish().await;
@@ -333,10 +334,7 @@ impl Lane {
 
     /// Waits for new records, if there is room for them, or until there may be other work.
     async fn wait_for_records(&mut self) {
-        let held =
-            "too many due timers wait for the parked records of their keys; new records wait";
-        let held = self.store.due.is_held_full().then(|| held.to_owned());
-        if let Some(why) = self.drivers.describe_limit().or(held) {
+        if let Some(why) = self.drivers.describe_limit() {
             self.home().status.report(Some(why.into()));
         }
         let room = self.drivers.iter().find_map(LaneDriver::next_room_check);
@@ -404,7 +402,7 @@ impl Lane {
         if let Some((input, lost)) = self.accepted_loss(&due) {
             self.drivers[input].delivery.skip_lost(lost);
             // A skipped record may have held entries.
-            self.store.due.release(|key_hash| self.drivers.blocks(key_hash));
+            self.store.due.release(None, |key_hash| self.drivers.blocks(key_hash));
             return self.commit(RunResult::default()).await;
         }
         self.wait_for_flush().await?;

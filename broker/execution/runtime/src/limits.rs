@@ -120,7 +120,7 @@ pub(crate) const STATE_TABLE_IDLE_BYTES: usize = 256 << 10;
 pub(crate) const SCAN_PAGE_BYTES: usize = 1 << 20;
 /// Bytes of the index by due time that a lane keeps in memory for each clock.
 pub(crate) const DUE_WINDOW_BYTES: usize = 1 << 20;
-/// Bytes of the index that a lane keeps for due entries whose keys are parked. Then new records wait.
+/// Bytes of due entries that one run sets aside behind parked records, and that a replay does to find those of one key.
 pub(crate) const DUE_HELD_BYTES: usize = 4 << 20;
 /// Timers in a row that may each set the next to a time that has already passed.
 pub(crate) const TIMER_DEPTH_MAX: u32 = 65_536;

@@ -43,7 +43,7 @@ pub use changes::DeliveryChanges;
 pub use dead_letter::{DeadLetterOrigin, FailedRecord, RecordWrite};
 pub use expiry::ExpiryPolicy;
 pub use key_runs::NextOfKey;
-pub use lane::{InputOffset, LaneDelivery, align_keys};
+pub use lane::{InputOffset, LaneDelivery, align_keys, take_freed_keys};
 pub use parked::ordering_key;
 pub use redrive::{RedriveCandidate, RedriveOutcome};
 

@@ -586,7 +586,7 @@ impl Calls {
 
     /// The first timer that is due by these clocks and whose key is not `held`. It stays in the state until it fires.
     pub(super) fn next_timer(&mut self, clocks: Clocks, held: &HeldKeys) -> Result<Option<Timer>> {
-        self.store.state.due.release(|key| held.get(&key).is_some());
+        self.store.state.due.release(None, |key| held.get(&key).is_some());
         self.expire_until_timer(|state| {
             state.next_due(clocks, |key| Some(key_hash(key)).filter(|key| held.get(key).is_some()))
         })

@@ -37,24 +37,28 @@ pub(crate) struct LaneDriver {
     pub(crate) redrives: RedriveInbox,
     pub(crate) status: SharedStatus,
     pub(crate) stop: CancellationToken,
-    account: DeliveryAccount,
+    pub(super) account: DeliveryAccount,
     ends: watch::Receiver<Offset>,
     clock_gains: watch::Receiver<()>,
 }
 
 /// The part of the memory budget that the parked and leased records of one partition use.
-pub struct DeliveryAccount(Account);
+pub struct DeliveryAccount {
+    account: Account,
+    /// The memory of the due entries that wait for its lane's parked records, in bytes.
+    pub(super) held_bytes: u64,
+}
 
 impl DeliveryAccount {
     pub fn new(db: &Database, deployment: &DeploymentName) -> Self {
         let holder = Holder::Deployment(deployment.clone());
-        Self(db.account(BudgetKind::Delivery, holder))
+        Self { account: db.account(BudgetKind::Delivery, holder), held_bytes: 0 }
     }
 
     /// Charges the memory of a delivery, and limits its growth to the room that is left.
     pub fn charge(&mut self, delivery: &mut Delivery) {
-        self.0.set(delivery.memory_bytes());
-        delivery.set_room(self.0.room());
+        self.account.set(delivery.memory_bytes() + self.held_bytes);
+        delivery.set_room(self.account.room());
     }
 }
 

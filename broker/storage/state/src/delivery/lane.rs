@@ -183,6 +183,15 @@ pub fn align_keys<D: AsRef<Delivery> + AsMut<Delivery>>(inputs: &mut [D]) {
     }
 }
 
+/// The keys that may have stopped [blocking](LaneDelivery::blocks) since the last call, in a lane without leases.
+/// `None` if any key may have.
+pub fn take_freed_keys<D: AsMut<Delivery>>(inputs: &mut [D]) -> Option<Vec<u64>> {
+    let take = |input: &mut D| input.as_mut().parked.freed_keys.replace(Vec::new());
+    let freed: Vec<Option<Vec<u64>>> = inputs.iter_mut().map(take).collect();
+    let freed = freed.into_iter().collect::<Option<Vec<_>>>()?.concat();
+    (!freed.contains(&UNKNOWN_KEY)).then_some(freed)
+}
+
 /// The parked records that share the key of a parked one, in order.
 fn queue_of<D: AsRef<Delivery>>(
     inputs: &[D],

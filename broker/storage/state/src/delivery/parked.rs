@@ -38,6 +38,8 @@ pub(super) struct ParkedQueue {
     clocks: [ChunkMap<Timestamp, u64>; 3],
     /// Tracked from the first call of [`take_changed_keys`](Self::take_changed_keys).
     changed_keys: Option<Vec<u64>>,
+    /// The keys of removed records. Tracked from the first call of [`take_freed_keys`](super::take_freed_keys).
+    pub(super) freed_keys: Option<Vec<u64>>,
 }
 
 impl ParkedQueue {
@@ -54,6 +56,7 @@ impl ParkedQueue {
             last_sequence: 0,
             clocks: Default::default(),
             changed_keys: None,
+            freed_keys: None,
         }
     }
 
@@ -101,6 +104,7 @@ impl ParkedQueue {
         for (clock, time) in self.clocks.iter_mut().zip(clock_times(&record)) {
             clock.decrement(&time);
         }
+        self.freed_keys.iter_mut().for_each(|freed| freed.push(key));
         Some(record)
     }
 

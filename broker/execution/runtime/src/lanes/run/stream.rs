@@ -7,7 +7,9 @@ use logmill_model::{
     BatchBuilder, Clocks, EventTime, LogLevel, Offset, PartitionId, RecordParts, RecordView, Timer,
     Timestamp,
 };
-use logmill_state::delivery::{Delivery, LaneDelivery as _, Settlement, align_keys, ordering_key};
+use logmill_state::delivery::{
+    Delivery, LaneDelivery as _, Settlement, align_keys, ordering_key, take_freed_keys,
+};
 use logmill_state::internal::{
     Arrival, Delay, ParkedRecord, StateKey, StreamDecisions, StreamProgress,
 };
@@ -253,7 +255,8 @@ impl Run {
     pub(super) fn release_entries(&mut self) {
         if let Some(stream) = &mut self.stream {
             stream.firing_before = None;
-            self.store.state.due.release(|key_hash| self.deliveries.blocks(key_hash));
+            let freed = take_freed_keys(&mut self.deliveries);
+            self.store.state.due.release(freed, |key_hash| self.deliveries.blocks(key_hash));
         }
     }
 

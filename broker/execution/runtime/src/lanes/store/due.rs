@@ -8,10 +8,11 @@
 //! A timeout moves later with each record of its key. Such a *postponed* entry stays filed under its
 //! old time until a clock passes that time, or the run ends.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use logmill_model::{Clocks, Due, Entry, TimeDomain, Timer, Timestamp};
+use itertools::Itertools as _;
+use logmill_model::{ChunkMap, Clocks, Due, Entry, TimeDomain, Timer, Timestamp};
 use logmill_state::internal::{DueTime, StateKey, StoredEntry};
 use logmill_state::store::InlineKey;
 
@@ -22,17 +23,31 @@ use crate::limits::{DUE_HELD_BYTES, DUE_WINDOW_BYTES};
 const REFILL_MAX: usize = 1024;
 /// The memory of an index key besides the key of its entry.
 const KEY_OVERHEAD_BYTES: usize = 74;
+/// What a held one takes in addition.
+const HELD_OVERHEAD_BYTES: usize = 64;
 
 /// The beginning of a lane's index by due time. The default value has read nothing yet.
 #[derive(Default)]
 pub struct DueEntries {
     /// By [`TimeDomain`].
     windows: [Window; 2],
-    /// The index keys of held entries by the hash of their parked key. Some may be obsolete.
-    held: HashMap<u64, BTreeSet<IndexKey>>,
-    held_bytes: usize,
+    held: Held,
     /// Whether the state may list timers that a repair has armed again; `None` until that is read.
     pub(super) has_rearmed: Option<bool>,
+}
+
+/// The index keys of held entries. Some may be obsolete.
+#[derive(Default)]
+struct Held {
+    /// With the hash of their parked key.
+    keys: BTreeSet<(u64, IndexKey)>,
+    /// The number of those keys for each due time, by [`TimeDomain`].
+    times: [ChunkMap<Timestamp, u64>; 2],
+    /// The hashes that were added since the last release. They may have no parked record.
+    added: Vec<u64>,
+    bytes: usize,
+    /// The size at which the current run ends.
+    bytes_max: Option<usize>,
 }
 
 /// All index keys of one clock up to `end`, except those of held entries.
@@ -100,7 +115,7 @@ impl DueEntries {
     pub(super) fn postpone(&mut self, filed: Option<DueTime>, due: Option<DueTime>) -> bool {
         let Some(((domain, filed), due)) = filed.zip(due) else { return false };
         // A held entry is in no window, so nothing would lead back to it.
-        if due.0 != domain || due.1 <= filed || !self.held.is_empty() {
+        if due.0 != domain || due.1 <= filed || !self.held.keys.is_empty() {
             return false;
         }
         let earliest = self.window(domain).postponed.get_or_insert(filed);
@@ -131,30 +146,70 @@ impl DueEntries {
 
     /// The `clocks`, held back to the earliest due times.
     pub(crate) fn settled_clocks(&self, clocks: Clocks) -> Clocks {
-        let held = self.held.values().flat_map(first_of_each).flatten();
-        held.fold(self.swept_clocks(clocks), |clocks, key| clocks.held_at(key.domain, key.at))
+        let held = TimeDomain::ALL.into_iter().zip(&self.held.times);
+        let held = held.filter_map(|(domain, times)| Some((domain, *times.first_key()?)));
+        held.fold(self.swept_clocks(clocks), |clocks, (domain, at)| clocks.held_at(domain, at))
     }
 
-    /// Whether no more entries should be held.
+    /// Returns the memory of the held entries in bytes, to be charged before a run adds more.
+    pub(crate) fn charge_held(&mut self) -> u64 {
+        self.held.bytes_max = Some(self.held.bytes + DUE_HELD_BYTES);
+        self.held.bytes as u64
+    }
+
+    /// Whether no more entries should be held until they are [charged](Self::charge_held).
     pub(crate) fn is_held_full(&self) -> bool {
-        self.held_bytes >= DUE_HELD_BYTES
+        self.held.bytes_max.is_some_and(|max| self.held.bytes >= max)
     }
 
-    /// Returns the entries of the key hashes that are not `is_parked` to the other due entries.
-    pub fn release(&mut self, is_parked: impl Fn(u64) -> bool) {
-        let released: Vec<_> = self.held.extract_if(|key_hash, _| !is_parked(*key_hash)).collect();
-        for key in released.into_iter().flat_map(|(_, keys)| keys) {
-            self.held_bytes -= size(&key);
-            self.window(key.domain).insert(key);
+    /// Returns the entries of the key hashes that are not `is_parked` to the other due entries. `freed` has
+    /// the hashes that have lost a parked record since the last call; `None` checks all.
+    pub fn release(&mut self, freed: Option<Vec<u64>>, is_parked: impl Fn(u64) -> bool) {
+        let mut hashes = std::mem::take(&mut self.held.added);
+        match freed {
+            Some(freed) => hashes.extend(freed),
+            None => hashes = self.held.keys.iter().map(|(hash, _)| *hash).dedup().collect(),
+        }
+        for hash in hashes.into_iter().filter(|hash| !is_parked(*hash)) {
+            while let Some(key) = self.held.first_from(hash, TimeDomain::ALL[0]).cloned() {
+                self.held.remove(hash, &key);
+                self.window(key.domain).insert(key);
+            }
         }
     }
 
     fn hold(&mut self, key_hash: u64, key: IndexKey) {
         self.window(key.domain).remove(&key);
-        let bytes = size(&key);
-        if self.held.entry(key_hash).or_default().insert(key) {
-            self.held_bytes += bytes;
+        self.held.insert(key_hash, key);
+    }
+}
+
+impl Held {
+    fn insert(&mut self, hash: u64, key: IndexKey) {
+        let (bytes, domain, at) = (size(&key), key.domain, key.at);
+        if self.keys.insert((hash, key)) {
+            self.bytes += bytes + HELD_OVERHEAD_BYTES;
+            self.times[domain as usize].increment(&at);
+            self.added.push(hash);
         }
+    }
+
+    fn remove(&mut self, hash: u64, key: &IndexKey) {
+        if self.keys.remove(&(hash, key.clone())) {
+            self.bytes -= size(key) + HELD_OVERHEAD_BYTES;
+            self.times[key.domain as usize].decrement(&key.at);
+        }
+    }
+
+    /// The first index key of a hash on this clock, or on a later one if it has none.
+    fn first_from(&self, hash: u64, domain: TimeDomain) -> Option<&IndexKey> {
+        let from = (hash, IndexKey::new((domain, Timestamp::ZERO), &[]));
+        self.keys.range(from..).next().filter(|(found, _)| *found == hash).map(|(_, key)| key)
+    }
+
+    /// The first index key of a hash that is due.
+    fn first_due(&self, hash: u64, clocks: Clocks) -> Option<&IndexKey> {
+        earliest_due(TimeDomain::ALL.map(|domain| self.first_from(hash, domain)), clocks)
     }
 }
 
@@ -240,13 +295,11 @@ impl StateBuffer {
             }
         }
         // An entry that was already held may precede it.
-        while let Some(keys) = self.due.held.get(&key_hash) {
-            let Some(index) = earliest_due(first_of_each(keys), clocks).cloned() else { break };
+        while let Some(index) = self.due.held.first_due(key_hash, clocks).cloned() {
             if let Some(entry) = self.load(&index)? {
                 return Ok(Some(entry));
             }
-            self.due.held.entry(key_hash).or_default().remove(&index);
-            self.due.held_bytes -= size(&index);
+            self.due.held.remove(key_hash, &index);
         }
         Ok(None)
     }
@@ -260,7 +313,7 @@ impl StateBuffer {
         until: Option<&Timer>,
         key_hash_of: impl Fn(&[u8]) -> u64,
     ) -> Result<Option<DueEntry>, ReadError> {
-        if self.due.held.is_empty() && !self.due.has_due(clocks) && !self.due.needs_refill() {
+        if self.due.held.keys.is_empty() && !self.due.has_due(clocks) && !self.due.needs_refill() {
             return Ok(None);
         }
         let prefix = StateKey::entry(key, "");
@@ -275,7 +328,7 @@ impl StateBuffer {
                     first = Some(index);
                     break;
                 }
-                if self.due.is_held_full() {
+                if self.due.held.bytes >= DUE_HELD_BYTES {
                     self.visit_entries(key, |entry, stored| {
                         let index =
                             stored.due.map(|due| IndexKey::new((due.domain, due.at), entry));
@@ -286,20 +339,14 @@ impl StateBuffer {
                 self.due.hold(key_hash_of(&record_key(&index)), index);
             }
             let key_hash = key_hash_of(key);
-            let held = self
-                .due
-                .held
-                .get(&key_hash)
-                .and_then(|keys| earliest_due(first_of_each(keys), clocks));
+            let held = self.due.held.first_due(key_hash, clocks);
             let first = earliest_due([first.as_ref(), held], clocks).cloned();
             let Some(index) = first.filter(is_reached) else { return Ok(None) };
             if let Some(entry) = self.load(&index)? {
                 return Ok(Some(entry));
             }
             self.due.window(index.domain).remove(&index);
-            if self.due.held.get_mut(&key_hash).is_some_and(|keys| keys.remove(&index)) {
-                self.due.held_bytes -= size(&index);
-            }
+            self.due.held.remove(key_hash, &index);
         }
     }
 
@@ -406,11 +453,6 @@ pub fn to_timer(entry_key: &[u8], stored: StoredEntry) -> Option<Timer> {
     let StateKey::Entry { key, name } = StateKey::decode(entry_key)? else { return None };
     let entry = Entry { name: name.to_owned(), value };
     Some(Timer { key: key.into(), entry, domain, at, hops, depth })
-}
-
-/// The first index key of each clock, or of a later one if it has none.
-fn first_of_each(keys: &BTreeSet<IndexKey>) -> [Option<&IndexKey>; 2] {
-    TimeDomain::ALL.map(|domain| keys.range(IndexKey::new((domain, Timestamp::ZERO), &[])..).next())
 }
 
 /// Of these index keys, the first by time, key and name among those that are due.

@@ -213,3 +213,75 @@ async fn an_idle_lane_has_no_deadline_before_its_timer() {
     drop(lane);
     bench.close().await;
 }
+
+/// A record at time 1 sets a timer with a long name. One at time 2 calls a provider that is down for an hour.
+#[derive(Clone, Copy)]
+struct Outage;
+
+impl Fake for Outage {
+    fn handle(
+        &mut self,
+        message: &Message,
+        state: &mut dyn StateBackend,
+    ) -> Result<Called, Failure> {
+        Ok(Called::Verdict(match state.event_time().0 {
+            1 => {
+                state.set_entry(&"t".repeat(1000), b"", due(10, true)).unwrap();
+                Verdict::Done(vec![])
+            }
+            2 if message.attempt == 1 => {
+                Verdict::Retry(RetryRequest { after_ms: Some(3_600_000), reason: "down".into() })
+            }
+            2 => Verdict::Done(vec![]),
+            _ => Verdict::Done(vec![Output::default()]),
+        }))
+    }
+
+    fn on_timer(&mut self, _: &Timer, _: u32, _: &mut dyn StateBackend) -> Result<Called, Failure> {
+        Ok(Called::Verdict(Verdict::Done(vec![Output::default()])))
+    }
+}
+
+impl HandlerFactory for Outage {
+    fn instantiate(&self, _: CallContext<'_>) -> Result<Box<dyn Handler>, Failure> {
+        Ok(Box::new(*self))
+    }
+}
+
+#[tokio::test]
+async fn timers_behind_parked_records_are_charged_and_do_not_stop_other_keys() {
+    const KEYS: usize = 5000;
+    let clock = logmill_state::testing::MockClock::new();
+    let budgets = logmill_state::budget::Budgets::default();
+    let time = logmill_state::clock::Clock::new(Box::new(clock.clone()));
+    let bench = Bench::open_with(&MemoryStore::default(), time, budgets.clone());
+    let bench = Bench { order: Order::Key, run_records: 1000, ..bench };
+    prepare_inputs(&bench).await;
+    let record = |key: usize, time| Record {
+        key: Some(key.to_string().into()),
+        create_ts: Timestamp(time),
+        ..Record::default()
+    };
+    for time in [1, 2] {
+        bench.append(SOURCE, &Vec::from_iter((0..KEYS).map(|key| record(key, time)))).await;
+    }
+    for source in [SOURCE, MORE, SOURCE, MORE] {
+        bench.append(source, &[record(KEYS, 100)]).await;
+    }
+    let mut lane = stream_lane(&bench, Outage);
+    assert!(lane.recover().await.is_continue());
+    for (outputs, is_charged) in [(4, true), (4 + KEYS, false)] {
+        soon(async {
+            while lane.has_next_run() || lane.has_pending_commits() {
+                assert!(Box::pin(lane.step()).await.is_continue());
+            }
+        })
+        .await;
+        assert_eq!(bench.read(OUT).len(), outputs);
+        let (used_bytes, _) = budgets.total(logmill_model::BudgetKind::Delivery);
+        assert_eq!(used_bytes > 1000 * KEYS as u64, is_charged, "{used_bytes}");
+        clock.advance(3_600_000);
+    }
+    drop(lane);
+    bench.close().await;
+}
