@@ -164,6 +164,22 @@ async fn the_largest_record_is_routed_filtered_delayed_and_copied() {
 }
 
 #[tokio::test]
+async fn two_routers_pass_on_a_large_record() {
+    let component = guest("scripted").await;
+    let broker = start(Setup::default()).await;
+    for name in ["a", "b"] {
+        let flags = format!("--on in --out {name} {LIMITS}");
+        broker.deploy(name, World::Router, &component, &flags).await;
+        broker.running(name).await;
+    }
+    let value = &largest("0 later 1")[..10_000_000];
+    broker.produce("in", &[value]).await;
+    for name in ["a", "b"] {
+        assert_values(&broker, name, &[value]).await;
+    }
+}
+
+#[tokio::test]
 async fn the_largest_record_is_dead_lettered_replayed_and_redriven() {
     let component = guest("scripted").await;
     let broker = start(Setup::default()).await;

@@ -19,7 +19,7 @@ pub const SHARED_BATCH_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Largest encoded batch, in bytes. Both limits apply to the batch as sent and as decompressed, so
 /// reading one takes at most twice this memory.
 pub const BATCH_BYTES_MAX: usize = RECORD_BYTES_MAX + 1024 * 1024;
-/// The size that the writers of commits plan for, in bytes, without the [excess](excess_bytes) of large records.
+/// The size that the writers of commits plan for, in bytes, without the [excess](OutputBytes) of large records.
 pub const COMMIT_BYTES: usize = 8 * 1024 * 1024;
 /// Largest commit, in bytes: its batches, the table of its appends and its header. It has room for the
 /// largest record and a copy of it.
@@ -87,10 +87,37 @@ pub const MODULE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Prefixes of header names that are reserved for the broker.
 pub const RESERVED_HEADER_PREFIXES: [&str; 2] = ["dlq-", "logmill-"];
 
-/// The bytes of a record of this size that do not count toward a limit on outputs or copies, so that a limit
-/// which admits an ordinary record admits any.
-pub const fn excess_bytes(record_bytes: usize) -> usize {
-    record_bytes.saturating_sub(VALUE_BYTES_DEFAULT)
+/// The size of records as limits on outputs count it, so that a limit which admits an ordinary record admits any.
+///
+/// What a record has beyond [`VALUE_BYTES_DEFAULT`] is its *excess*. That is not counted, up to the excess of the
+/// largest possible record for all together.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct OutputBytes {
+    total: usize,
+    excess: usize,
+}
+
+impl OutputBytes {
+    const EXCESS_MAX: usize = RECORD_BYTES_MAX + BROKER_HEADER_BYTES_MAX - VALUE_BYTES_DEFAULT;
+
+    /// Adds a record of this size.
+    #[inline]
+    pub const fn add(&mut self, bytes: usize) {
+        self.total += bytes;
+        self.excess += bytes.saturating_sub(VALUE_BYTES_DEFAULT);
+    }
+
+    /// The size of all records.
+    #[inline]
+    pub const fn total(self) -> usize {
+        self.total
+    }
+
+    /// The part of it that counts toward a limit.
+    #[inline]
+    pub fn counted(self) -> usize {
+        self.total - self.excess.min(Self::EXCESS_MAX)
+    }
 }
 
 /// Largest encoded batch of this many records, in bytes.

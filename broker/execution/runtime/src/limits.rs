@@ -139,8 +139,8 @@ pub const CLAIMS_CALL_BYTES_MAX: usize = 1 << 20;
 /// Requests that may wait for one deployment to process a record.
 pub(crate) const STATE_WAITERS_MAX: usize = 1024;
 
-/// Bytes of outputs of all routers for one batch, without the [excess](logmill_model::limits::excess_bytes) of the
-/// largest.
+/// Bytes of outputs of all routers for one batch, without the [excess](logmill_model::limits::OutputBytes) of
+/// large ones.
 pub const ROUTE_BYTES_MAX: usize = 4 << 20;
 /// The most bytes and appends of a commit whose copies are not deferred. The rest of the commit is left for its
 /// table, the headers of its batches, cursors and decisions.

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use logmill_model::limits::{BATCH_RECORDS_MAX, DETAIL_BYTES_MAX, excess_bytes};
+use logmill_model::limits::{BATCH_RECORDS_MAX, DETAIL_BYTES_MAX, OutputBytes};
 use logmill_model::{
     BatchBuilder, Due, FailureReason, HeaderRef, HeaderRole, HttpHeaderValue, HttpOutput, LogLevel,
     Output, OutputRef, RECORD_OVERHEAD_BYTES, RecordParts, RecordView, RetryRequest, TimeDomain,
@@ -66,26 +66,6 @@ pub(crate) fn outputs(
     Ok(outputs.finish())
 }
 
-/// The size of records as the output limit counts it: without the [excess](excess_bytes) of the largest.
-#[derive(Debug, Default, Clone, Copy)]
-pub(crate) struct OutputBytes {
-    total: usize,
-    largest: usize,
-}
-
-impl OutputBytes {
-    #[inline]
-    pub(crate) fn add(&mut self, bytes: usize) {
-        self.total += bytes;
-        self.largest = self.largest.max(bytes);
-    }
-
-    #[inline]
-    pub(crate) fn get(self) -> u64 {
-        (self.total - excess_bytes(self.largest)) as u64
-    }
-}
-
 /// The outputs of one attempt: no more than fit a batch, whose records have at most `bytes_max` bytes
 /// together. Empty outputs count too.
 pub(crate) struct Outputs<'a> {
@@ -111,7 +91,7 @@ impl<'a> Outputs<'a> {
         }
         let topic_bytes = output.topic.map_or(0, str::len);
         self.bytes.add(BatchBuilder::encoded_bytes(&output.record) + topic_bytes);
-        let (bytes, bytes_max) = (self.bytes.get(), self.bytes_max);
+        let (bytes, bytes_max) = (self.bytes.counted() as u64, self.bytes_max);
         if bytes > bytes_max {
             let what = format!("{bytes} bytes of output or more, its limit is {bytes_max}");
             return Err(too_large(what));

@@ -270,7 +270,7 @@ fn check_size(reason: FailureReason, what: &str, bytes: usize, max: usize) -> Re
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     outputs: Vec<Output>,
-    bytes: from_guest::OutputBytes,
+    bytes: logmill_model::limits::OutputBytes,
     bytes_max: u64,
 }
 
@@ -278,12 +278,12 @@ impl Requests {
     #[inline]
     pub(crate) fn clear(&mut self) {
         self.outputs = Vec::new();
-        self.bytes = from_guest::OutputBytes::default();
+        self.bytes = logmill_model::limits::OutputBytes::default();
     }
 
     /// What the requests leave of the output limit, in bytes.
     pub(crate) fn bytes_left(&self) -> u64 {
-        self.bytes_max.saturating_sub(self.bytes.get())
+        self.bytes_max.saturating_sub(self.bytes.counted() as u64)
     }
 
     /// Completes the verdict on the record `input`: in a `done`, copied headers regain their roles, and the
@@ -310,7 +310,7 @@ impl http::Host for Host {
         let output = from_guest::request(request).into_output();
         let Requests { outputs, bytes, bytes_max } = &mut self.requests;
         bytes.add(from_guest::bytes_of(&output));
-        if bytes.get() > *bytes_max || outputs.len() == BATCH_RECORDS_MAX {
+        if bytes.counted() as u64 > *bytes_max || outputs.len() == BATCH_RECORDS_MAX {
             let detail = format!("sends more HTTP requests than its limit of {bytes_max} bytes");
             return Err(failure::lost(FailureReason::OutputLimit, detail).into());
         }

@@ -17,8 +17,8 @@ pub struct Limits {
     pub deadline_ms: u64,
     /// CPU time of instantiation and `init` together, in milliseconds.
     pub init_deadline_ms: u64,
-    /// Output of a call, in bytes: keys, values, headers, names and reasons. The largest output and the largest
-    /// HTTP request count without their [excess](logmill_model::limits::excess_bytes).
+    /// Output of a call, in bytes: keys, values, headers, names and reasons. Large outputs and
+    /// HTTP requests count without their [excess](logmill_model::limits::OutputBytes).
     pub output_bytes: u64,
     /// Log output of a call, in bytes. The excess is dropped with a warning.
     pub log_bytes: u64,

@@ -382,9 +382,7 @@ pub struct BatchAccumulator {
     /// The sources of the delayed records.
     pub delayed_sources: Vec<RecordIndex>,
     records: usize,
-    bytes: usize,
-    /// The size of the largest record, in bytes.
-    largest: usize,
+    bytes: limits::OutputBytes,
     /// The size at which a small record begins a new batch.
     batch_bytes_max: Option<usize>,
     /// Whether the records join a Kafka transaction, whose copies cannot be forwarded to another shard.
@@ -507,8 +505,7 @@ impl BatchAccumulator {
     #[inline]
     fn count(&mut self, record_bytes: usize) {
         self.records += 1;
-        self.bytes += record_bytes;
-        self.largest = self.largest.max(record_bytes);
+        self.bytes.add(record_bytes);
     }
 
     /// The number of batches so far.
@@ -523,12 +520,12 @@ impl BatchAccumulator {
 
     /// Size of the records so far, in bytes.
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes.total()
     }
 
-    /// The [excess](limits::excess_bytes) of the largest record so far, in bytes.
-    pub fn excess_bytes(&self) -> usize {
-        limits::excess_bytes(self.largest)
+    /// The part of that size that [counts](limits::OutputBytes) toward a limit on outputs.
+    pub fn counted_bytes(&self) -> usize {
+        self.bytes.counted()
     }
 
     /// Returns the appends, ordered by first record, with delayed records last.

@@ -213,7 +213,7 @@ fn check_limits(
     started: Instant,
     outputs: &BatchAccumulator,
 ) -> Result<(), Error> {
-    if outputs.bytes() - outputs.excess_bytes() > ROUTE_BYTES_MAX {
+    if outputs.counted_bytes() > ROUTE_BYTES_MAX {
         let detail = format!("more than {ROUTE_BYTES_MAX} bytes for one batch");
         return Err(rejected(router, index, "output-limit", detail));
     }
