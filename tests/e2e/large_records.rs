@@ -68,6 +68,10 @@ async fn a_topic_limits_the_values_of_its_producers() {
     assert_eq!(error.code(), Some(ErrorCode::RecordTooLarge));
     assert!(error.to_string().contains("raise the topic's max-record-size"), "{error}");
     assert_eq!(post(&broker, "t", "application/x-ndjson", &line).await, 413);
+    let token = format!("Bearer {}", broker.token());
+    let headers = [("authorization", token.as_str())];
+    let response = http(&broker, "POST /topics/t/records", &headers, larger.as_bytes()).await;
+    assert!(response.body.contains("max-record-size"), "{}", response.body);
     assert_eq!(kafka.produce("t", &kafka::record(&larger, &[])).await, MESSAGE_TOO_LARGE);
 
     let set = fields().i32(1).raw(&[2]).string("t").i32(1).string("max.message.bytes");

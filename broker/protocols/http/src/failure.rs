@@ -30,6 +30,12 @@ impl Failure {
         Fault::bad_request(text).into()
     }
 
+    /// Adds a hint to its text.
+    pub(crate) fn with_hint(mut self, hint: &str) -> Self {
+        self.fault.text = format!("{}; {hint}", self.fault.text);
+        self
+    }
+
     /// Returns the HTTP status.
     pub(crate) fn status(&self) -> StatusCode {
         self.status
