@@ -24,7 +24,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use logmill_log::{Durability, LogWriter, StoredBatch};
 use logmill_model::{
     CommitClass, Csn, Epoch, Offset, PartitionId, ProducerIdentity, ProducerName, Timestamp,
@@ -113,10 +112,8 @@ impl Sequencer {
         permit: CommitPermit,
         commit: Commit,
     ) -> Result<CommitHandle, Error> {
-        let CommitPermit(mut permit) = permit;
-        let needed =
-            permits(commit.batch_bytes(), PROPOSALS_BYTES_MAX).min(permit.num_permits() as u32);
-        drop(permit.split(permit.num_permits() - needed as usize));
+        let mut permit = permit.shrink_to(&commit);
+        let needed = permit.num_permits() as u32;
         let proposal = match Proposal::new(commit) {
             Ok(proposal) => proposal,
             Err(rejection) => return Ok(CommitHandle::rejected(rejection)),
@@ -150,7 +147,12 @@ impl Sequencer {
         permit: CommitPermit,
         commit: Commit,
     ) -> Result<CommitHandle, Error> {
-        self.propose_in(permit, commit).now_or_never().expect("internal topics get no copies")
+        debug_assert!(commit.appends.iter().all(|append| append.partition.topic.is_internal()));
+        let permit = permit.shrink_to(&commit);
+        match Proposal::new(commit) {
+            Ok(proposal) => self.with_order(|order| self.sequence(order, proposal, permit)),
+            Err(rejection) => Ok(CommitHandle::rejected(rejection)),
+        }
     }
 
     fn sequence(
@@ -168,15 +170,19 @@ impl Sequencer {
             return handle;
         }
         let (reply, finished) = CommitHandle::new();
-        let plan = CopyPlan::decode_all(&plan).ok().and_then(|mut plans| plans.pop());
-        self.write_copies(plan.expect("the commit has encoded one plan"), Some((handle, reply)));
+        // The writer decodes the plan as recovery would, outside the lock.
+        let decode = move || {
+            let plan = CopyPlan::decode_all(&plan).ok().and_then(|mut plans| plans.pop());
+            plan.expect("the commit has encoded one plan")
+        };
+        self.write_copies(decode, Some((handle, reply)));
         finished
     }
 
     /// Writes the copies of a plan in the background.
     pub(crate) fn write_copies(
         &self,
-        plan: CopyPlan,
+        plan: impl FnOnce() -> CopyPlan + Send + 'static,
         reply: Option<(CommitHandle, OutcomeSender)>,
     ) {
         CopyWriter { order: Arc::downgrade(&self.order), bytes: Arc::clone(&self.bytes), reply }
@@ -283,6 +289,15 @@ async fn reserve(bytes: &Arc<Semaphore>, permits: u32) -> Result<CommitPermit, E
 
 /// A reservation of in-flight bytes.
 pub struct CommitPermit(OwnedSemaphorePermit);
+
+impl CommitPermit {
+    /// Releases the part that a commit does not need.
+    fn shrink_to(mut self, commit: &Commit) -> OwnedSemaphorePermit {
+        let needed = permits(commit.batch_bytes(), PROPOSALS_BYTES_MAX) as usize;
+        drop(self.0.split(self.0.num_permits().saturating_sub(needed)));
+        self.0
+    }
+}
 
 /// The permits of a commit in a budget of `total` bytes. One that exceeds the budget takes all of it.
 fn permits(batch_bytes: usize, total: usize) -> u32 {

@@ -148,7 +148,7 @@ impl Database {
         let keys = Arc::clone(&validator.keys);
         let validator = validator.in_shard(recovered.shard);
         let sequencer = Sequencer::new(validator, writer, shared_views, epoch, clock.clone());
-        plans.into_iter().for_each(|plan| sequencer.write_copies(plan, None));
+        plans.into_iter().for_each(|plan| sequencer.write_copies(|| plan, None));
         let db = Arc::new(Self {
             log,
             views,

@@ -241,9 +241,11 @@ pub(super) struct CopyWriter {
 }
 
 impl CopyWriter {
-    pub(super) fn spawn(mut self, plan: CopyPlan) {
+    pub(super) fn spawn(mut self, plan: impl FnOnce() -> CopyPlan + Send + 'static) {
         logmill_log::spawn_logged("deferred copies", async move {
-            self.write(plan).await;
+            if let Ok(plan) = tokio::task::spawn_blocking(plan).await {
+                self.write(plan).await;
+            }
             self.reply().await;
         });
     }
