@@ -31,7 +31,7 @@ pub struct Settings {
     /// leaves more disk bandwidth to producers and readers.
     pub cleaner_bytes_per_second: u64,
     /// How much memory the cleaner uses for keys of compacted partitions, in bytes. With less, many
-    /// keys need more passes.
+    /// keys need more passes. By default, it is 1/32 of the memory, from 64 MiB to 2 GiB.
     pub compaction_bytes: usize,
     /// How long tombstones are retained, so that readers see them.
     pub tombstones_kept: Duration,
@@ -66,7 +66,8 @@ impl Default for Settings {
             points_cache_bytes: 16 * 1024 * 1024,
             segment_bytes: 512 * 1024 * 1024,
             cleaner_bytes_per_second: 64 * 1024 * 1024,
-            compaction_bytes: 64 * 1024 * 1024,
+            compaction_bytes: (logmill_platform::current().memory_bytes() / 32)
+                .clamp(64 << 20, 2 << 30) as usize,
             tombstones_kept: Duration::from_secs(24 * 3600),
             scrub_bytes_per_second: 8 * 1024 * 1024,
             checkpoint_after: Duration::from_millis(25),

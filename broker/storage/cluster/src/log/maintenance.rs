@@ -31,8 +31,6 @@ use super::{Shared, failed};
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Number of entries between producer checkpoints. A failover replays the later entries.
 const CHECKPOINT_ENTRIES: u64 = 50_000;
-/// Memory budget for the keys of compacted partitions.
-const KEYS_BYTES_MAX: usize = 64 << 20;
 /// Minimum interval between key compactions.
 const COMPACT_KEYS_EVERY: Duration = Duration::from_secs(60);
 /// Less new data than this in compacted partitions waits for [`COMPACT_LITTLE_EVERY`].
@@ -108,6 +106,8 @@ struct Progress {
     keys_read_at: u64,
     /// Whether a minimum lag or an open transaction kept some keys from being read.
     has_unread_keys: bool,
+    /// One in this many keys fit in memory then.
+    sample_interval: u64,
     lags: LagTracker,
     /// When a flush was last considered.
     flush_checked: Instant,
@@ -120,6 +120,7 @@ impl SlateMaintenance {
             keys_read: now,
             keys_read_at: 0,
             has_unread_keys: false,
+            sample_interval: 1,
             lags: LagTracker::default(),
             flush_checked: now,
         };
@@ -164,6 +165,7 @@ impl SlateMaintenance {
 
     /// Key compaction reads and rewrites all compacted partitions, so it runs when they have grown
     /// by half, or after a time that is proportional to their size. A maximum lag shortens that.
+    /// If only a part of the keys fits in memory, it runs that much more often.
     fn is_key_compaction_due(&self, host: &dyn LogHost, progress: &Progress) -> bool {
         let shared = &self.log.0;
         let new = shared.partitions.appended_bytes(Slice::COMPACTED) - progress.keys_read_at;
@@ -179,7 +181,7 @@ impl SlateMaintenance {
         let paced = Duration::from_secs(stored / REWRITE_BYTES_PER_SECOND);
         let interval = if new < NEW_BYTES_MIN {
             paced.max(COMPACT_LITTLE_EVERY)
-        } else if new < stored / 3 {
+        } else if new < stored / 3 / progress.sample_interval {
             paced.max(COMPACT_KEYS_EVERY)
         } else {
             COMPACT_KEYS_EVERY
@@ -199,7 +201,9 @@ impl SlateMaintenance {
     async fn compact_keys(&self, host: &dyn LogHost, progress: &mut Progress) -> Result<(), Error> {
         let shared = &self.log.0;
         let appended = shared.partitions.appended_bytes(Slice::COMPACTED);
-        let mut keys = KeyCompaction::new(host, &shared.times, KEYS_BYTES_MAX, TOMBSTONES_KEPT);
+        // A broker may own several shards.
+        let bytes_max = (logmill_platform::current().memory_bytes() / 128).clamp(64 << 20, 1 << 30);
+        let mut keys = KeyCompaction::new(host, &shared.times, bytes_max as usize, TOMBSTONES_KEPT);
         // A backup that starts after this check includes all entries that `keys` accepts.
         if shared.is_copying.load(Ordering::Acquire) {
             progress.keys_read = Instant::now();
@@ -209,6 +213,7 @@ impl SlateMaintenance {
         // Only tables are rewritten.
         shared.flush_memtable().await.map_err(|error| failed("write to", &shared.place, &error))?;
         progress.lags = keys.lags(&ends);
+        progress.sample_interval = keys.sample_interval();
         progress.has_unread_keys =
             ends.iter().any(|(id, end)| !id.topic.is_internal() && *end < self.log.end_offset(*id));
         *self.compactions.keys.write() = Some(Arc::new(keys));
