@@ -10,6 +10,8 @@ use crate::repository;
 
 /// The environment variable with the directory in which a test broker keeps compiled code.
 pub const CODE_VARIABLE: &str = "HARNESS_CODE_CACHE";
+/// The variable that gives a test's broker the size of each cache of its log, in bytes.
+pub const LOG_BYTES_VARIABLE: &str = "HARNESS_LOG_CACHE_BYTES";
 
 /// The target directory of module builds. The builder also chooses it for the repository's own modules.
 #[must_use]

@@ -14,6 +14,8 @@ type WrapStorage = Arc<dyn Fn(Arc<dyn Storage>) -> Arc<dyn Storage> + Send + Syn
 #[derive(Clone, Default)]
 pub struct Hooks {
     pub(crate) storage: Option<WrapStorage>,
+    /// The settings of the log that the configuration does not have.
+    pub(crate) log: logmill_log::Settings,
     pub(crate) clock: Option<Clock>,
     pub(crate) before_call: Option<BeforeCall>,
     pub(crate) before_lane_poll: Option<Arc<dyn Fn() + Send + Sync>>,
@@ -30,6 +32,13 @@ impl Hooks {
         wrap: impl Fn(Arc<dyn Storage>) -> Arc<dyn Storage> + Send + Sync + 'static,
     ) -> Self {
         Self { storage: Some(Arc::new(wrap)), ..self }
+    }
+
+    /// Sets the size of each cache of the log, in bytes, so that a test can tell a leak from a cache that fills.
+    #[must_use]
+    pub fn with_log_caches(mut self, bytes: usize) -> Self {
+        (self.log.tail_bytes, self.log.points_cache_bytes) = (bytes, bytes);
+        self
     }
 
     /// Replaces the engine's clock, so that a test can open stored data at the time it was written.

@@ -46,7 +46,10 @@ async fn resources_stay_flat_once_retention_applies() {
     let project = Project::build().await;
     let mut clock = ManualClock::at(Timestamp(1_800_000_000_000));
     let config = Some(CONFIG.to_owned());
-    let setup = Setup { config, variables: vec![clock.variable()], ..Setup::default() }.with_amqp();
+    // Caches of the default size would take months to fill.
+    let caches = (logmill_tests::caches::LOG_BYTES_VARIABLE.to_owned(), (1 << 20).to_string());
+    let setup =
+        Setup { config, variables: vec![clock.variable(), caches], ..Setup::default() }.with_amqp();
     let mut broker = Broker::start_with(PROGRAM, setup.clone()).await;
     let provider = Box::pin(deploy(&project, &broker)).await;
     Box::pin(pipeline::deploy(&broker, &["events"], "1s", "")).await;

@@ -24,6 +24,9 @@ fn main() -> ExitCode {
     if let Some(dir) = std::env::var_os(logmill_tests::caches::CODE_VARIABLE) {
         hooks = hooks.with_shared_code_cache(dir.into());
     }
+    if let Ok(bytes) = std::env::var(logmill_tests::caches::LOG_BYTES_VARIABLE) {
+        hooks = hooks.with_log_caches(bytes.parse().expect("the size is a number"));
+    }
     if let Ok(millis) = std::env::var(logmill_tests::START_TIME_VARIABLE) {
         let origin = Timestamp(millis.parse().expect("the start time is a number"));
         hooks = hooks
