@@ -21,10 +21,10 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::budget::{Account, Budgets, Holder};
 use crate::fingerprints::Fingerprint;
-use crate::internal::{KeyPage, ResourceName, StoredKey};
+use crate::internal::{KeyPage, RecordPosition, ResourceName, StoredKey};
 use crate::limits::UNSAVED_BYTES;
 use list::KeyList;
-use table::KeyTable;
+use table::{KeyTable, PREFETCH_BUCKETS};
 
 pub use table::KEY_BYTES;
 
@@ -158,6 +158,23 @@ impl KeyWindow {
     /// The key with this fingerprint, if it is taken at `now`.
     pub fn get(&self, key: Fingerprint, now: Timestamp) -> Option<StoredKey> {
         self.state.lock().table.get(key, now)
+    }
+
+    /// The record of each of these keys that is taken at `now`. Faster than single lookups.
+    pub(crate) fn get_all(
+        &self,
+        keys: impl Iterator<Item = Fingerprint>,
+        now: Timestamp,
+    ) -> Vec<Option<RecordPosition>> {
+        let table = &self.state.lock().table;
+        let keys = Vec::from_iter(keys);
+        let mut found = Vec::with_capacity(keys.len());
+        // The addresses of a whole batch would not fit in the CPU's translation cache.
+        for group in keys.chunks(PREFETCH_BUCKETS) {
+            table.prefetch(group.iter().copied());
+            found.extend(group.iter().map(|key| Some(table.get(*key, now)?.record)));
+        }
+        found
     }
 
     /// Makes the next lookups of these keys faster. With millions of keys, each waits for main memory.

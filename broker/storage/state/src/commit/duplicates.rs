@@ -38,9 +38,13 @@ impl CommitValidator {
             ends.push(end);
             let mut classified = Classified::default();
             if let Some((BatchKeys { keys, .. }, window)) = self.keys_and_window(append) {
-                window.prefetch(keys.iter().map(|(_, key)| (*key).into()));
-                classified = self.classify(append, &[], end, time);
-                if !classified.new.is_empty() && classified.new.len() as u64 > window.room(time) {
+                let room = window.room(time);
+                // A batch that fits and begins with a new key is stored, whatever its other keys are.
+                let is_taken = |(_, key): &(u32, u128)| window.get((*key).into(), time).is_some();
+                if keys.len() as u64 > room || keys.first().is_some_and(is_taken) {
+                    classified = self.classify(append, &[], end, time);
+                }
+                if classified.new.len() as u64 > room {
                     return Err(Rejection::TooManyKeys);
                 }
             }
@@ -80,10 +84,11 @@ impl CommitValidator {
             return classified;
         };
         let mut in_batch = HashMap::with_capacity(keys.len());
-        for &(index, key) in keys {
+        let taken = window.get_all(keys.iter().map(|(_, key)| (*key).into()), time);
+        for (&(index, key), taken) in keys.iter().zip(taken) {
             let Err(earlier_orphans) = orphans.binary_search(&index) else { continue };
-            let first = match (window.get(key.into(), time), in_batch.entry(key)) {
-                (Some(first), _) => first.record,
+            let first = match (taken, in_batch.entry(key)) {
+                (Some(first), _) => first,
                 (None, Entry::Occupied(first)) => *first.get(),
                 (None, Entry::Vacant(vacant)) => {
                     let skipped = (earlier_orphans + classified.duplicates.len()) as u64;

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use futures_util::future::try_join;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use logmill_catalog::Catalog;
 use logmill_log::{Log, StoredBatch};
@@ -95,19 +96,24 @@ impl Recovery<'_> {
         let since = self.now.minus_ms(list.window_ms);
         let mut saved_until = since;
         let mut reader = self.reader(self.window.pages, since).await?;
-        while let Some(batches) = reader.next().await? {
-            for stored in &batches {
-                for KeyPage { keys, is_complete } in pages(stored)? {
-                    for key in keys {
-                        if list.is_within(key.time, self.now) {
-                            list.push(key, Address::NONE);
-                        }
-                    }
-                    if is_complete {
-                        saved_until = stored.envelope.append_ts;
+        let mut add = |stored: &StoredBatch| {
+            for KeyPage { keys, is_complete } in pages(stored)? {
+                for key in keys {
+                    if list.is_within(key.time, self.now) {
+                        list.push(key, Address::NONE);
                     }
                 }
+                if is_complete {
+                    saved_until = stored.envelope.append_ts;
+                }
             }
+            Ok(())
+        };
+        let mut next = reader.next().await?;
+        while let Some(batches) = next {
+            // The disk reads the next pages meanwhile.
+            let added = async { batches.iter().try_for_each(&mut add) };
+            (next, ()) = try_join(reader.next(), added).await?;
         }
         // The sources have the keys of lost pages, unless retention has removed them.
         let is_whole =

@@ -22,7 +22,7 @@ const SEGMENT_BUCKETS: usize = 1 << 16;
 /// Buckets that one expiry merges: a few milliseconds of work.
 const MERGES_MAX: usize = 1 << 14;
 /// Buckets whose reads from main memory overlap.
-const PREFETCH_BUCKETS: usize = 64;
+pub(super) const PREFETCH_BUCKETS: usize = 64;
 
 /// The keys of one window, by fingerprint.
 #[derive(Debug)]
