@@ -272,18 +272,20 @@ fn partitions_that_share_their_files_stay_compact() {
     let storage = FaultyStorage::new();
     let indexes = Vec::from_iter(0..PARTITIONS);
     let mut broker = Broker::open(&storage, settings(), compacted(&indexes)).unwrap();
-    for n in 0..30 * KEYS {
+    let live: u64 = (0..PARTITIONS).map(|index| KEYS + u64::from(index)).sum();
+    for n in 0..50 * KEYS {
         let update = |index: u32| {
             let key = (n % (KEYS + u64::from(index))).to_string();
             (partition(index), vec![record(Some(&key), Some(&noise(n, 300)))])
         };
         broker.append(&Vec::from_iter((0..PARTITIONS).map(update))).unwrap();
         broker.clean().unwrap();
+        if n % KEYS == 0 {
+            let kept: usize = (0..PARTITIONS).map(|index| broker.count(partition(index))).sum();
+            assert!(kept as u64 <= 4 * live, "{kept} records for {live} keys after {n} rounds");
+        }
     }
     broker.check().unwrap();
-    let live: u64 = (0..PARTITIONS).map(|index| KEYS + u64::from(index)).sum();
-    let kept: usize = (0..PARTITIONS).map(|index| broker.count(partition(index))).sum();
-    assert!(kept as u64 <= 4 * live, "{kept} records for {live} keys");
 }
 
 /// The file with the older values can't be cleaned: without tombstones they would reappear.

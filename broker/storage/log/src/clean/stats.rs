@@ -17,8 +17,8 @@ pub(super) struct CleanerView {
     pub(super) stats: Vec<FileStats>,
     /// Compacted partitions that are half new since their last scan.
     pub(super) due: Vec<PartitionId>,
-    /// Compacted partitions of which a rewrite of the half-dead files would remove a quarter, if it
-    /// had their keys.
+    /// Compacted partitions that have a quarter of their size as superseded records in half-dead
+    /// files. Those are worth another scan.
     pub(super) wasteful: Vec<PartitionId>,
 }
 
@@ -52,15 +52,17 @@ impl Cleaner {
         let mut live: HashMap<u64, Live> = HashMap::new();
         let mut due = Vec::new();
         let mut sizes = HashMap::new();
+        let mut superseded = Vec::new();
         for (id, partition) in self.visible.all_partitions() {
             let compacted = (inputs.is_compacted)(id);
             let mut keys = Due::after(self.scanned.get(&id).copied());
             partition.visit_spans(|span, start| {
-                let superseded = self.superseded.get(&(span.file.id, id)).copied().unwrap_or(0);
                 let bytes = span.bytes_from(start);
                 let file = live.entry(span.file.id).or_default();
-                file.needed += if compacted { bytes.saturating_sub(superseded) } else { bytes };
+                file.needed += bytes;
                 file.most += span.bytes;
+                let found = self.superseded.get(&(span.file.id, id)).filter(|_| compacted);
+                superseded.extend(found.map(|found| (span.file.id, id, bytes.min(*found))));
                 let stays = horizon.defers_span(id, span);
                 if !stays && !avoided.contains(&span.file.id) {
                     keys.add(span);
@@ -71,6 +73,33 @@ impl Cleaner {
                 due.extend(keys.is_due().then_some(id));
             }
         }
+        let possible = self.stats(&files, live.clone(), superseded.iter(), inputs);
+        let half_dead = files.iter().zip(&possible).filter(|(_, stats)| stats.is_half_dead());
+        let half_dead: HashSet<u64> = half_dead.map(|(sealed, _)| sealed.file.id).collect();
+        let mut waste: HashMap<PartitionId, u64> = HashMap::new();
+        for (_, id, bytes) in superseded.iter().filter(|(file, ..)| half_dead.contains(file)) {
+            *waste.entry(*id).or_default() += bytes;
+        }
+        waste.retain(|id, bytes| *bytes > sizes[id] / 4);
+        // A rewrite omits only the records whose keys it has.
+        let removable = superseded
+            .iter()
+            .filter(|(_, id, _)| self.keyed.contains(id) || waste.contains_key(id));
+        let stats = self.stats(&files, live, removable, inputs);
+        CleanerView { files, stats, due, wasteful: waste.into_keys().collect() }
+    }
+
+    /// The statistics of files if these bytes of a file and partition count as dead.
+    fn stats<'a>(
+        &self,
+        files: &[SealedFile],
+        mut live: HashMap<u64, Live>,
+        superseded: impl Iterator<Item = &'a (u64, PartitionId, u64)>,
+        inputs: &CleanerInputs<'_>,
+    ) -> Vec<FileStats> {
+        for (file, _, bytes) in superseded {
+            live.entry(*file).and_modify(|file| file.needed -= bytes);
+        }
         let last = files.len().saturating_sub(1);
         let stats_for = |(at, sealed): (usize, &SealedFile)| {
             let live = live.get(&sealed.file.id);
@@ -79,26 +108,7 @@ impl Cleaner {
             let corrects_time = self.visible.times.is_made_by(sealed.file.header.first);
             FileStats { corrects_time, ..file_stats(sealed, live.copied(), cleanable) }
         };
-        let stats: Vec<FileStats> = files.iter().enumerate().map(stats_for).collect();
-        let half_dead = files.iter().zip(&stats).filter(|(_, stats)| stats.is_half_dead());
-        let half_dead = half_dead.map(|(sealed, _)| sealed.file.id).collect();
-        let wasteful = self.wasteful(&half_dead, &sizes);
-        CleanerView { files, stats, due, wasteful }
-    }
-
-    /// The partitions that have a quarter of their size as superseded records in these files.
-    fn wasteful(
-        &self,
-        files: &HashSet<u64>,
-        sizes: &HashMap<PartitionId, u64>,
-    ) -> Vec<PartitionId> {
-        let mut waste: HashMap<PartitionId, u64> = HashMap::new();
-        for ((_, id), bytes) in self.superseded.iter().filter(|((file, _), _)| files.contains(file))
-        {
-            *waste.entry(*id).or_default() += bytes;
-        }
-        waste.retain(|id, bytes| sizes.get(id).is_some_and(|size| *bytes > size / 4));
-        waste.into_keys().collect()
+        files.iter().enumerate().map(stats_for).collect()
     }
 
     fn is_cleanable(&self, file: &LogFile, inputs: &CleanerInputs<'_>) -> bool {
