@@ -85,9 +85,13 @@ async fn resources_stay_flat_once_retention_applies() {
             })
             .await;
         }
-        broker.kill().await;
-        broker = Broker::start_with(PROGRAM, setup.clone()).await;
-        usage.startup_bytes = bytes_read(&broker);
+        // The least of several, since a broker that is ready goes on to read its modules.
+        usage.startup_bytes = u64::MAX;
+        for _ in 0..3 {
+            broker.kill().await;
+            broker = Broker::start_with(PROGRAM, setup.clone()).await;
+            usage.startup_bytes = usage.startup_bytes.min(bytes_read(&broker));
+        }
         eprintln!("{usage:?}");
         assert!(usages.get(1).is_none_or(|baseline| usage.is_within(baseline)), "{usages:?}");
         usages.push(usage);
