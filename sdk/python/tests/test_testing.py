@@ -119,7 +119,7 @@ def test_a_module_cannot_catch_a_limit() -> None:
         return Done()
 
     assert failure_of(handle).reason == "state-limit"
-    output = Output(bytes(3 << 20))
+    output = Output(bytes(11 << 20))
     assert failure_of(lambda _: Done(output, output)).reason == "output-limit"
 
 

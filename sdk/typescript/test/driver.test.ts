@@ -131,7 +131,7 @@ test("a module cannot catch a limit", async () => {
     return Verdict.done();
   });
   expect(result.reason).toBe("state-limit");
-  const output = { value: new Uint8Array(3 << 20) };
+  const output = { value: new Uint8Array(11 << 20) };
   expect((await failure(() => Verdict.done(output, output))).reason).toBe("output-limit");
 });
 

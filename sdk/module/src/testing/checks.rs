@@ -11,8 +11,9 @@ use crate::{Header, Output, Retry, Verdict};
 const CALL_BYTES_MAX: usize = 4 << 20;
 /// Applies to the outputs and to the requests of a call separately.
 const CALL_RECORDS_MAX: usize = 65_536;
-/// The most that the largest output, and the largest request, count toward the bytes of a call.
+/// What a large output or request counts toward a call, and what all may have beyond that.
 const COUNTED_BYTES_MAX: usize = 1 << 20;
+const EXCESS_BYTES_MAX: usize = (16 << 20) + (64 << 10);
 const VALUE_BYTES_MAX: usize = 16 << 20;
 const METADATA_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 const RECORD_OVERHEAD_BYTES: usize = 28;
@@ -203,8 +204,8 @@ fn check_totals(outputs: &[Output], requests: &[Request]) -> Result<(), Failure>
 }
 
 fn counted_bytes(sizes: impl Iterator<Item = usize> + Clone) -> usize {
-    let largest = sizes.clone().max().unwrap_or(0);
-    sizes.sum::<usize>() - largest.saturating_sub(COUNTED_BYTES_MAX)
+    let excess: usize = sizes.clone().map(|size| size.saturating_sub(COUNTED_BYTES_MAX)).sum();
+    sizes.sum::<usize>() - excess.min(EXCESS_BYTES_MAX)
 }
 
 fn check_record(bytes: usize, value_bytes: usize, headers: usize) -> Result<(), Problem> {

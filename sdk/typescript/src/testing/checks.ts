@@ -11,8 +11,9 @@ import { parseDurationMs, parseTimeMs } from "./times.js";
 const CALL_BYTES_MAX = 4 << 20;
 /** Applies to the outputs and to the requests of a call separately. */
 const CALL_RECORDS_MAX = 65_536;
-/** The most that the largest output, and the largest request, count toward the bytes of a call. */
+/** What a large output or request counts toward a call, and what all may have beyond that. */
 const COUNTED_BYTES_MAX = 1 << 20;
+const EXCESS_BYTES_MAX = (16 << 20) + (64 << 10);
 const VALUE_BYTES_MAX = 16 << 20;
 const METADATA_BYTES_MAX = (1 << 20) + (64 << 10);
 const RECORD_OVERHEAD_BYTES = 28;
@@ -115,8 +116,8 @@ function checkTotals(
 }
 
 function countedBytes(sizes: readonly number[]): number {
-  const largest = sizes.reduce((max, size) => Math.max(max, size), COUNTED_BYTES_MAX);
-  return sizes.reduce((sum, size) => sum + size, 0) - (largest - COUNTED_BYTES_MAX);
+  const excess = sizes.reduce((sum, size) => sum + Math.max(size - COUNTED_BYTES_MAX, 0), 0);
+  return sizes.reduce((sum, size) => sum + size, 0) - Math.min(excess, EXCESS_BYTES_MAX);
 }
 
 function outputProblem(output: CheckedOutput, context: Context): string | undefined {

@@ -12,7 +12,7 @@
 //! | `ID random [BYTES]` | requests this many random bytes at once (default 4 GB) | `trap` |
 //! | `ID grow [MIB]` | allocates this much memory (default: unbounded) | `memory` |
 //! | `ID leak [MIB]` | never frees this much memory (default 1) | |
-//! | `ID giant [BYTES]` | one output of this size (default: two of 3.2 MB) | `output-limit`, `invalid-output` |
+//! | `ID giant [BYTES]` | one output of this size (default: five of 1 MB) | `output-limit`, `invalid-output` |
 //! | `ID outputs [N]` | this many empty outputs (default 200,000) | `output-limit` |
 //! | `ID reserved` | an output with a reserved header | `invalid-output` |
 //! | `ID elsewhere` | an output to a topic that is not granted | `not-granted` |
@@ -60,8 +60,8 @@ fn misbehave(verb: &str, number: Option<usize>, attempt: u32) -> Result<Vec<Outp
         "grow" => drop(black_box(hoard(number.unwrap_or(usize::MAX)))),
         "leak" => std::mem::forget(hoard(number.unwrap_or(1))),
         "giant" => {
-            let output = Output::new().value(vec![b'x'; number.unwrap_or(3_200_000)]);
-            return Ok(vec![output; if number.is_some() { 1 } else { 2 }]);
+            let output = Output::new().value(vec![b'x'; number.unwrap_or(1_000_000)]);
+            return Ok(vec![output; if number.is_some() { 1 } else { 5 }]);
         }
         "outputs" => return Ok(vec![Output::new(); number.unwrap_or(200_000)]),
         "reserved" => return Ok(vec![Output::new().header("dlq-reason", "none")]),

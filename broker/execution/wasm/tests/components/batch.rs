@@ -374,7 +374,7 @@ fn outputs_have_the_limits_of_a_single_call() {
     // Zeros are outputs of 16 bytes, or headers of 8.
     let endless_headers = store(&[&[0_u8][..], &[0xff; 16]].concat());
     for (code, expected) in [
-        (settle_two(3_200_000), "its limit is 4194304"),
+        (settle_two(10_700_000), "its limit is 4194304"),
         (settle_stored(1 + 16 * 65_537), "returned 65537 outputs, its limit is 65536"),
         (settle_stored((21 << 20) + 1), "passed more than its limit of output at once"),
         (

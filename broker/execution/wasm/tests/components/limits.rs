@@ -249,10 +249,10 @@ fn outputs_beyond_the_limit_are_a_violation() {
 }
 
 #[test]
-fn the_largest_output_counts_at_most_one_mebibyte() {
-    assert!(guest(&outputs(2, 3_000_000), limits()).handle().is_ok());
+fn a_large_output_counts_one_mebibyte() {
+    assert!(guest(&outputs(4, 3_000_000), limits()).handle().is_ok());
     assert_eq!(
-        guest(&outputs(2, 3_200_000), limits()).failure().reason,
+        guest(&outputs(5, 3_000_000), limits()).failure().reason,
         FailureReason::OutputLimit
     );
 }

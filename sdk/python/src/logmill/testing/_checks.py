@@ -15,8 +15,9 @@ from ._times import parse_duration_ms, parse_time_ms
 _CALL_BYTES_MAX = 4 << 20
 # Applies to the outputs and to the requests of a call separately.
 _CALL_RECORDS_MAX = 65_536
-# The most that the largest output, and the largest request, count toward the bytes of a call.
+# What a large output or request counts toward a call, and what all may have beyond that.
 _COUNTED_BYTES_MAX = 1 << 20
+_EXCESS_BYTES_MAX = (16 << 20) + (64 << 10)
 _VALUE_BYTES_MAX = 16 << 20
 _METADATA_BYTES_MAX = (1 << 20) + (64 << 10)
 _RECORD_OVERHEAD_BYTES = 28
@@ -130,7 +131,8 @@ def _check_totals(outputs: Sequence[Output], requests: Sequence[Request]) -> Fai
 
 
 def _counted_bytes(sizes: Sequence[int]) -> int:
-    return sum(sizes) - max(max(sizes, default=0) - _COUNTED_BYTES_MAX, 0)
+    excess = sum(max(size - _COUNTED_BYTES_MAX, 0) for size in sizes)
+    return sum(sizes) - min(excess, _EXCESS_BYTES_MAX)
 
 
 def _size_problem(output: Output, headers: Sequence[_Header]) -> str | None:
