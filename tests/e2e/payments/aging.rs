@@ -101,13 +101,13 @@ async fn resources_stay_flat_once_retention_applies() {
 }
 
 impl Usage {
-    /// Allows for a quarter more, and for the size of a few files.
+    /// Allows for a quarter more, for a few files, and for the files of the audit log.
     fn is_within(&self, baseline: &Self) -> bool {
         let allowed = |base: u64, slack: u64| base + base / 4 + slack;
         let audit_bytes = u64::from(self.day - baseline.day) * AUDIT_BYTES_PER_DAY;
         self.disk_bytes <= allowed(baseline.disk_bytes, 2 << 20) + audit_bytes
             && self.memory_bytes <= allowed(baseline.memory_bytes, 0)
-            && self.open_files <= allowed(baseline.open_files, 8)
+            && self.open_files <= allowed(baseline.open_files, 8) + audit_bytes / (1 << 20)
             && self.metric_series <= allowed(baseline.metric_series, 0)
             && self.startup_bytes <= allowed(baseline.startup_bytes, 2 << 20)
     }
