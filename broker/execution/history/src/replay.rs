@@ -17,6 +17,7 @@ mod lane;
 pub mod module_test;
 mod order;
 mod placement;
+mod records;
 mod remaining;
 mod repair;
 mod retried;
@@ -29,31 +30,31 @@ mod written;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use logmill_model::{CommitClass, ConsumerSpec, ModuleDigest, TopicName};
+use logmill_model::{ConsumerSpec, ModuleDigest, TopicName};
 use logmill_runtime::lanes::status::SharedStatus;
 use logmill_runtime::rules::wait::{FormatReason, WaitReason};
 use logmill_runtime::supervisor::Supervisor;
-use logmill_state::Commit;
 use logmill_state::database::Database;
-use logmill_state::internal::{ReplayRecord, ReplaysRecord, VersionRecord};
+use logmill_state::internal::VersionRecord;
 use logmill_wasm::CancelFlag;
 use logmill_wire::{ReplayId, ReplayState, WaitingReplay};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-use crate::limits::REPLAYS_KEPT;
-use crate::{CatalogError, Error, StateError};
+use crate::{Error, StateError};
 use job::Job;
+use records::Records;
 
 /// Starts, describes and controls replays.
 pub struct Replays {
     db: Arc<Database>,
+    records: Records,
     supervisor: Arc<Supervisor>,
     /// Whether a replay creates its shadow topics.
     create_topics: bool,
     running: Mutex<BTreeMap<ReplayId, Running>>,
     /// Locked while a replay is started, paused, resumed, confirmed or canceled.
-    pub control: Arc<tokio::sync::Mutex<()>>,
+    control: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// The handle of a started replay.
@@ -66,7 +67,8 @@ struct Running {
 impl Replays {
     pub fn new(supervisor: Arc<Supervisor>, create_topics: bool) -> Self {
         let (running, control) = Default::default();
-        Self { db: Arc::clone(&supervisor.db), supervisor, create_topics, running, control }
+        let db = Arc::clone(&supervisor.db);
+        Self { records: Records::new(&db), db, supervisor, create_topics, running, control }
     }
 
     /// Resumes the replays that were running when the broker stopped.
@@ -80,7 +82,7 @@ impl Replays {
         let Some(record) = record.filter(|record| is_active(record.state)) else { return };
         let (db, name) = (Arc::clone(&self.db), record.name.clone());
         let job = Job::new(self, id, record);
-        let (stop, status) = (job.stop.clone(), job.status.clone());
+        let (stop, status, records) = (job.stop.clone(), job.status.clone(), self.records.clone());
         let task = tokio::spawn(async move {
             let result = db.catch_panic("replay", Some(&name), job.spawn()).await;
             let failure = match result.unwrap_or_else(|_| Err(rejected(PANICKED))) {
@@ -92,7 +94,7 @@ impl Replays {
                 result => result.err(),
             };
             // If the broker stops first, the replay finishes after the restart.
-            if let Err(error) = end_replay(&db, id, failure.as_ref()).await {
+            if let Err(error) = records.end(id, failure.as_ref()).await {
                 tracing::warn!(replay = %id, %error, "failed to record the end of a replay");
             }
         });
@@ -159,52 +161,4 @@ fn consumer_of(version: &VersionRecord) -> Result<(ModuleDigest, &ConsumerSpec)>
 /// The topic that a shadow replay writes to instead of another one.
 fn shadow_topic(topic: &TopicName, id: ReplayId) -> Result<TopicName> {
     Ok(format!("{topic}.replay-{id}").parse()?)
-}
-
-/// Commits a change to a replay, with the tombstones in `records`, and evicts the oldest replays that are
-/// not spread.
-async fn commit_replay(
-    db: &Database,
-    id: ReplayId,
-    record: ReplayRecord,
-    mut records: Vec<ReplaysRecord>,
-) -> Result<()> {
-    let others = REPLAYS_KEPT - usize::from(record.state.has_ended() && record.shards.is_empty());
-    records.extend(db.views.replays().forget(others));
-    records.push(ReplaysRecord::Replay(id, Some(Box::new(record))));
-    let class = CommitClass::Housekeeping;
-    db.commit(Commit { appends: ReplaysRecord::appends(&records)?, class, ..Commit::default() })
-        .await?;
-    Ok(())
-}
-
-/// Commits a change to a replay, unless it has ended.
-async fn update(db: &Database, id: ReplayId, change: impl FnOnce(&mut ReplayRecord)) -> Result<()> {
-    let Some(before) = db.views.replays().record(id) else { return Ok(()) };
-    let mut record = ReplayRecord::clone(&before);
-    change(&mut record);
-    record.ended_ts = record.state.has_ended().then(|| db.clock.now());
-    // A part that is done can be canceled with the others.
-    match !before.state.has_ended()
-        || (before.state, record.state) == (ReplayState::Done, ReplayState::Canceled)
-    {
-        true => commit_replay(db, id, record, Vec::new()).await,
-        false => Ok(()),
-    }
-}
-
-/// Ends a replay as done or as failed.
-async fn end_replay(db: &Database, id: ReplayId, failure: Option<&Error>) -> Result<()> {
-    let end = |record: &mut ReplayRecord| {
-        record.state = if failure.is_some() { ReplayState::Failed } else { ReplayState::Done };
-        record.earliest_start = failure.and_then(Error::earliest_start);
-        record.reason = failure.map(|error| match error {
-            Error::Catalog(CatalogError::UnknownDeployment(_)) => {
-                "its deployment was deleted".into()
-            }
-            Error::ReplayRejected(why) => why.clone(),
-            error => error.log_and_redact(),
-        });
-    };
-    update(db, id, end).await
 }

@@ -11,14 +11,19 @@ use std::time::Duration;
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{JournalStore, LogStore, MemoryStore, OpenLog, Settings, StoredBatch};
 use logmill_model::{
-    Csn, DeploymentId, Envelope, Offset, PartitionId, Record, RecordBatch, Timestamp, TopicId,
+    Csn, DeploymentId, DeploymentName, DeploymentSpec, Envelope, ModuleDigest, ModuleLimits,
+    Offset, PartitionId, Record, RecordBatch, Timestamp, TopicId, World,
 };
+use logmill_wire::{ReplayBaseline, ReplayMode, ReplayState};
 use tokio::runtime::Builder;
 
 use crate::Error;
 use crate::budget::Budgets;
 use crate::clock::{BootId, TimeSource};
-use crate::internal::{RepairPhase, RepairRecord, ReplaysRecord};
+use crate::internal::{
+    RecordedOrder, RepairPhase, RepairRecord, ReplayRange, ReplayRecord, ReplayedVersion,
+    ReplaysRecord, VersionRecord,
+};
 use crate::recovery::{RecoveredState, recover};
 
 /// Waits for a future that needs no other task, with or without a runtime around it.
@@ -46,6 +51,39 @@ pub fn stored_batch(base_offset: Offset, batch: RecordBatch) -> StoredBatch {
         transaction: None,
     };
     StoredBatch { partition: PartitionId::new(TopicId(32), 0), envelope, batch }
+}
+
+/// A replay of the offsets 10 to 20 of a partition.
+pub fn replay(state: ReplayState, mode: ReplayMode) -> ReplayRecord {
+    let name: DeploymentName = "m".parse().expect("a valid name");
+    let settings = DeploymentSpec::new(&name, World::Consumer);
+    let digest = Some(ModuleDigest([7; 32]));
+    let created_ts = Timestamp(0);
+    let version = VersionRecord { digest, settings, created_ts, note: None, records: 0 };
+    let limits = ModuleLimits::default();
+    let source = PartitionId::new(TopicId(32), 0);
+    ReplayRecord {
+        rate_shares: None,
+        shards: Vec::new(),
+        deployment: DeploymentId(3),
+        name,
+        mode,
+        compare: ReplayBaseline::Recorded,
+        rate: None,
+        version: ReplayedVersion { number: 1, is_candidate: false, limits, version },
+        baseline: None,
+        ranges: vec![ReplayRange { source, from: Offset(10), to: Offset(20) }],
+        removed: Vec::new(),
+        order: RecordedOrder::default(),
+        moved_by: None,
+        earliest_start: None,
+        repair: None,
+        choices: None,
+        created_ts,
+        state,
+        reason: None,
+        ended_ts: None,
+    }
 }
 
 /// The record in `_replays` of a repair with two pages. The offset of the first is also its ID.

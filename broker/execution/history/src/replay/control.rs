@@ -20,7 +20,7 @@ use logmill_wire::{
 use tokio::sync::MutexGuard;
 
 use super::repair::{bounded, has_state};
-use super::{Replays, Result, is_active, order, placement, rejected, shadow_topic, update};
+use super::{Replays, Result, is_active, order, placement, rejected, shadow_topic};
 use crate::limits::REPLAYS_RUNNING_MAX;
 use crate::{CatalogError, Error, StateError};
 
@@ -74,7 +74,7 @@ impl Replays {
         if let Some((other, ..)) = unfinished {
             self.set_state(other, ReplayState::Canceled).await?;
         }
-        super::commit_replay(db, id, record, evicted).await?;
+        self.records.commit(id, record, evicted).await?;
         self.start(id);
         self.describe(id, false)
     }
@@ -493,13 +493,8 @@ impl Replays {
         let ids = replays.all().filter(|(_, record, _)| record.deployment == deployment);
         for (id, name) in ids.map(|(id, record, _)| (id, record.name.clone())).collect::<Vec<_>>() {
             self.stop(id).await;
-            let ended = super::end_replay(
-                &self.db,
-                id,
-                Some(&CatalogError::UnknownDeployment(name).into()),
-            )
-            .await;
-            if let Err(error) = ended {
+            let deleted = CatalogError::UnknownDeployment(name).into();
+            if let Err(error) = self.records.end(id, Some(&deleted)).await {
                 tracing::warn!(replay = %id, %error, "failed to stop a replay");
             }
         }
@@ -536,7 +531,7 @@ impl Replays {
 
     async fn set_state(&self, id: ReplayId, state: ReplayState) -> Result<()> {
         self.stop(id).await;
-        let committed = update(&self.db, id, |record| record.state = state).await;
+        let committed = self.records.update(id, |record| record.state = state).await;
         self.start(id);
         committed
     }
@@ -552,7 +547,7 @@ impl Replays {
         replay.objection(choices).map_or(Ok(()), |why| Err(rejected(why)))?;
         if replay.state == ReplayState::Ready {
             let confirmed = (ReplayState::Applying, Some(choices));
-            update(&self.db, id, |record| (record.state, record.choices) = confirmed).await?;
+            self.records.update(id, |record| (record.state, record.choices) = confirmed).await?;
         }
         self.describe(id, false)
     }

@@ -37,6 +37,7 @@ use super::claims::{Owners, ReplayClaims};
 use super::events::Selection;
 use super::history::History;
 use super::lane::LaneReplay;
+use super::records::Records;
 use super::runner::Runner;
 use super::survey::Survey;
 use super::unsent::must_wait;
@@ -54,6 +55,7 @@ pub(super) struct Job {
     /// As it was when the job began.
     pub(super) record: Arc<ReplayRecord>,
     pub(super) db: Arc<Database>,
+    pub(super) records: Records,
     pub(super) supervisor: Arc<Supervisor>,
     pub(super) control: Arc<tokio::sync::Mutex<()>>,
     pub(super) runtime: Handle,
@@ -87,6 +89,7 @@ impl Job {
             store: Arc::new(DeploymentStore::new(record.deployment)),
             record,
             db: Arc::clone(&replays.db),
+            records: replays.records.clone(),
             supervisor: Arc::clone(&replays.supervisor),
             control: Arc::clone(&replays.control),
             runtime: Handle::current(),

@@ -33,7 +33,7 @@ use super::job::{Job, SLEEP, Version};
 use super::lane::LaneReplay;
 use super::survey::{LaneSurvey, Survey};
 use super::unsent::Unsent;
-use super::{Result, end_replay, rejected, update};
+use super::{Result, rejected};
 use crate::limits::{REPAIR_CONFIRM_WAIT, REPAIR_LAST_ROUND_RECORDS, REPAIR_ROUNDS_MAX};
 use crate::{Error, StateError};
 use amendments::{Findings, Pages, RepairEntry};
@@ -93,7 +93,7 @@ pub(super) fn run(job: &Job, is_exclusive: bool) -> Result<()> {
             let is_needed = *differences > 0 || summary.counts != RepairCounts::default();
             let state = if is_needed { ReplayState::Ready } else { ReplayState::Running };
             let found = (state, Some(summary.clone()));
-            job.wait(update(&job.db, job.id, |record| (record.state, record.repair) = found))?;
+            job.wait(job.records.update(job.id, |record| (record.state, record.repair) = found))?;
             if !is_needed {
                 return Ok(());
             }
@@ -135,7 +135,7 @@ fn await_confirmation(job: &Job) -> Result<RepairChoices> {
         }
         if Instant::now() > deadline {
             let failure = rejected("it was not confirmed within an hour");
-            job.wait(end_replay(&job.db, job.id, Some(&failure)))?;
+            job.wait(job.records.end(job.id, Some(&failure)))?;
             return Err(failure);
         }
         drop(control);

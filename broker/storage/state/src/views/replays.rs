@@ -220,44 +220,11 @@ impl View for Replays {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::{DeploymentSpec, ModuleDigest, ModuleLimits, Timestamp, TopicId, World};
-    use logmill_wire::{ReplayBaseline, ReplayMode, ReplayState};
+    use logmill_model::Timestamp;
+    use logmill_wire::{ReplayMode, ReplayState};
 
     use super::*;
-    use crate::internal::{RecordedOrder, ReplayRange, ReplayedVersion, VersionRecord};
-
-    const SOURCE: PartitionId = PartitionId::new(TopicId(32), 0);
-
-    fn replay(state: ReplayState, mode: ReplayMode) -> ReplayRecord {
-        let name: logmill_model::DeploymentName = "m".parse().unwrap();
-        let settings = DeploymentSpec::new(&name, World::Consumer);
-        let digest = Some(ModuleDigest([7; 32]));
-        let created_ts = Timestamp(0);
-        let version = VersionRecord { digest, settings, created_ts, note: None, records: 0 };
-        let limits = ModuleLimits::default();
-        ReplayRecord {
-            rate_shares: None,
-            shards: Vec::new(),
-            deployment: DeploymentId(3),
-            name,
-            mode,
-            compare: ReplayBaseline::Recorded,
-            rate: None,
-            version: ReplayedVersion { number: 1, is_candidate: false, limits, version },
-            baseline: None,
-            ranges: vec![ReplayRange { source: SOURCE, from: Offset(10), to: Offset(20) }],
-            removed: Vec::new(),
-            order: RecordedOrder::default(),
-            moved_by: None,
-            earliest_start: None,
-            repair: None,
-            choices: None,
-            created_ts,
-            state,
-            reason: None,
-            ended_ts: None,
-        }
-    }
+    use crate::testing::replay;
 
     fn fold(replays: &mut Replays, record: ReplaysRecord) {
         replays.fold(AppendPoint { offset: Offset(0), time: Timestamp(0) }, record);

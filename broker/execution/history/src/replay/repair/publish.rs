@@ -65,7 +65,7 @@ pub(super) fn publish(job: &Job, mut repair: RepairRecord) -> Result<()> {
             // This output alone is never accepted. Its correction says that it was not emitted.
             Err(Error::State(StateError::Rejected(rejection))) if is_permanent(&rejection) => {
                 tracing::warn!(replay = %job.id, %rejection, "an output of a repair is only a correction");
-                job.wait(crate::replay::update(&job.db, job.id, |record| {
+                job.wait(job.records.update(job.id, |record| {
                     record.repair.get_or_insert_default().counts.not_accepted += u64::from(emits)
                 }))?;
                 job.outcomes_max.store(1, Relaxed);

@@ -1,0 +1,114 @@
+//! Commits the records of replays.
+
+use std::sync::Arc;
+
+use logmill_model::CommitClass;
+use logmill_state::Commit;
+use logmill_state::database::Database;
+use logmill_state::internal::{ReplayRecord, ReplaysRecord};
+use logmill_wire::{ReplayId, ReplayState};
+use tokio::sync::Mutex;
+
+use super::Result;
+use crate::limits::REPLAYS_KEPT;
+use crate::{CatalogError, Error};
+
+/// Both a replay's thread and requests change its record. Clones share their lock.
+#[derive(Clone)]
+pub(super) struct Records {
+    db: Arc<Database>,
+    /// Locked from reading a record until its change is in the views.
+    updating: Arc<Mutex<()>>,
+}
+
+impl Records {
+    pub(super) fn new(db: &Arc<Database>) -> Self {
+        Self { db: Arc::clone(db), updating: Arc::default() }
+    }
+
+    /// Commits a replay, with the tombstones in `records`, and evicts the oldest replays that are not spread.
+    pub(super) async fn commit(
+        &self,
+        id: ReplayId,
+        record: ReplayRecord,
+        mut records: Vec<ReplaysRecord>,
+    ) -> Result<()> {
+        let others =
+            REPLAYS_KEPT - usize::from(record.state.has_ended() && record.shards.is_empty());
+        records.extend(self.db.views.replays().forget(others));
+        records.push(ReplaysRecord::Replay(id, Some(Box::new(record))));
+        let (appends, class) = (ReplaysRecord::appends(&records)?, CommitClass::Housekeeping);
+        self.db.commit(Commit { appends, class, ..Commit::default() }).await?;
+        Ok(())
+    }
+
+    /// Commits a change to a replay, unless it has ended.
+    pub(super) async fn update(
+        &self,
+        id: ReplayId,
+        change: impl FnOnce(&mut ReplayRecord),
+    ) -> Result<()> {
+        let _updating = self.updating.lock().await;
+        let Some(before) = self.db.views.replays().record(id) else { return Ok(()) };
+        let mut record = ReplayRecord::clone(&before);
+        change(&mut record);
+        record.ended_ts = record.state.has_ended().then(|| self.db.clock.now());
+        // A part that is done can be canceled with the others.
+        match !before.state.has_ended()
+            || (before.state, record.state) == (ReplayState::Done, ReplayState::Canceled)
+        {
+            true => self.commit(id, record, Vec::new()).await,
+            false => Ok(()),
+        }
+    }
+
+    /// Ends a replay as done or as failed.
+    pub(super) async fn end(&self, id: ReplayId, failure: Option<&Error>) -> Result<()> {
+        let end = |record: &mut ReplayRecord| {
+            record.state = if failure.is_some() { ReplayState::Failed } else { ReplayState::Done };
+            record.earliest_start = failure.and_then(Error::earliest_start);
+            record.reason = failure.map(|error| match error {
+                Error::Catalog(CatalogError::UnknownDeployment(_)) => {
+                    "its deployment was deleted".into()
+                }
+                Error::ReplayRejected(why) => why.clone(),
+                error => error.log_and_redact(),
+            });
+        };
+        self.update(id, end).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use logmill_log::MemoryStore;
+    use logmill_state::clock::Clock;
+    use logmill_state::testing::{Disk as _, replay};
+    use logmill_wire::ReplayMode;
+
+    use super::*;
+    use crate::replay::rejected;
+
+    #[tokio::test]
+    async fn a_confirmation_does_not_revive_a_repair_that_is_failing() {
+        let store = MemoryStore::default();
+        let (log, state) = store.open_log().unwrap();
+        let db = Database::start(log, state, Clock::machine(), Duration::MAX, None).db;
+        let (records, id) = (Records::new(&db), ReplayId(1));
+        let ready = replay(ReplayState::Ready, ReplayMode::Repair);
+        records.commit(id, ready, Vec::new()).await.unwrap();
+
+        store.log.hold();
+        let failure = rejected("outdated");
+        let (ended, confirmed, ()) = tokio::join!(
+            biased;
+            records.end(id, Some(&failure)),
+            records.update(id, |record| record.state = ReplayState::Applying),
+            async { store.log.release() },
+        );
+        ended.and(confirmed).unwrap();
+        assert_eq!(db.views.replays().record(id).unwrap().state, ReplayState::Failed);
+    }
+}
