@@ -136,6 +136,19 @@ impl<K: Ord + Clone, V: Clone> ChunkMap<K, V> {
     pub fn first_key(&self) -> Option<&K> {
         Some(&self.chunks.as_ref()?.first_key_value()?.1[0].0)
     }
+
+    /// Its keys that `other` lacks, in order. It skips the chunks that they share, so a clone with few changes is
+    /// fast to compare.
+    pub fn difference<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a K> {
+        let theirs = other.chunks.as_ref();
+        let ours = self.chunks.as_ref().filter(|ours| !is_shared(ours, theirs));
+        let chunks = ours.into_iter().flat_map(|ours| ours.iter());
+        let changed = chunks.filter(move |(bound, chunk)| {
+            !is_shared(chunk, theirs.and_then(|theirs| theirs.get(*bound)))
+        });
+        let keys = changed.flat_map(|(_, chunk)| chunk.iter().map(|(key, _)| key));
+        keys.filter(|key| other.get(key).is_none())
+    }
 }
 
 /// The methods of a multiset.
@@ -157,6 +170,10 @@ impl<K: Ord + Clone> ChunkMap<K, u64> {
             _ => _ = self.remove(key),
         }
     }
+}
+
+fn is_shared<T>(one: &Arc<T>, other: Option<&Arc<T>>) -> bool {
+    other.is_some_and(|other| Arc::ptr_eq(one, other))
 }
 
 fn search<K: Ord, V>(entries: &[(K, V)], key: &K) -> Result<usize, usize> {
@@ -243,6 +260,8 @@ mod tests {
                     }
                 }
                 prop_assert!(map_before.range(..).eq(&model_before));
+                let removed = model_before.keys().filter(|key| !model.contains_key(key));
+                prop_assert!(map_before.difference(&map).eq(removed));
                 prop_assert_eq!((map.len(), map.first_key()), (model.len(), model.keys().next()));
                 prop_assert!(map.range(count..count + from).eq(model.range(count..count + from)));
                 let after = (Bound::Excluded(from), Bound::Unbounded);

@@ -68,6 +68,8 @@ pub(super) struct Calls {
     next: usize,
     /// The records and timers that the lane will attempt again.
     open: SpillMap<Open>,
+    /// The keys that were held in the last search for a timer.
+    held: HeldKeys,
     current: Option<Current>,
     /// The outcomes that have not been taken, and the size of their outputs.
     settled: VecDeque<Settled>,
@@ -164,6 +166,7 @@ impl Runner {
             steps: Arc::default(),
             next: 0,
             open: job.map_or_else(SpillMap::default, |job| SpillMap::new(&job.db)),
+            held: HeldKeys::default(),
             current: None,
             settled: VecDeque::new(),
             settled_bytes: 0,
@@ -586,7 +589,9 @@ impl Calls {
 
     /// The first timer that is due by these clocks and whose key is not `held`. It stays in the state until it fires.
     pub(super) fn next_timer(&mut self, clocks: Clocks, held: &HeldKeys) -> Result<Option<Timer>> {
-        self.store.state.due.release(None, |key| held.get(&key).is_some());
+        let freed = self.held.difference(held).copied().collect();
+        self.store.state.due.release(Some(freed), |key| held.get(&key).is_some());
+        self.held.clone_from(held);
         self.expire_until_timer(|state| {
             state.next_due(clocks, |key| Some(key_hash(key)).filter(|key| held.get(key).is_some()))
         })
