@@ -58,7 +58,7 @@ pub use format::fuzzing;
 pub use format::{CLUSTER_FILE, FORMAT_VERSION, FormatMismatch, entry_bytes, require_json_format};
 pub use journal::preallocate::OnDiskLevel;
 pub use objects::{MemoryObjects, ObjectFiles, Objects};
-pub use on_panic::{EssentialTasks, OnPanic, spawn_logged};
+pub use on_panic::{EssentialTasks, OnPanic, run_blocking, spawn_logged};
 pub use read::{ByteLimit, JournalLog, TimeCorrections};
 pub use recover::expected::{ExpectedEntry, ExpectedState};
 pub use recover::{Opened, Repairs, has_journal, open, open_expecting, require_journal};

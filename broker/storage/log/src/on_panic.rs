@@ -1,7 +1,9 @@
 //! Guards for work that must not end unnoticed.
 
+use std::panic::resume_unwind;
+
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::TaskFuture;
 
@@ -47,6 +49,16 @@ pub fn spawn_logged(
     future: impl Future<Output = ()> + Send + 'static,
 ) -> JoinHandle<()> {
     spawn_guarded(task, Box::pin(future), Box::new(|| ()))
+}
+
+/// Runs work on the blocking thread pool, and passes on its panic. `None` if the runtime is shutting down.
+pub async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    match spawn_blocking(work).await {
+        Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
+        result => result.ok(),
+    }
 }
 
 fn spawn_guarded(

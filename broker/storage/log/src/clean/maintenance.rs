@@ -7,7 +7,6 @@
 //! So the cleaner can continue after a panic in the first step. After one in the others, only
 //! recovery knows which files are current.
 
-use std::panic::resume_unwind;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +15,6 @@ use std::time::{Duration, Instant};
 use logmill_model::{DiskLevel, as_ms};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -24,7 +22,7 @@ use super::{Cleaned, Cleaner, CleanerInputs, Job, Report, Throttle};
 use crate::journal::preallocate::FilePool;
 use crate::{
     CleanerStats, Error, LogHost, LogMaintenance, MaintenanceTask, NotCommitted, OnPanic, Scrubber,
-    Settings,
+    Settings, run_blocking,
 };
 
 /// How often the cleaner looks for work.
@@ -243,12 +241,4 @@ fn plan(cleaner: &Mutex<Cleaner>, host: &dyn LogHost) -> Option<Job> {
         is_compacted: &*host.compacted(),
         rules: host.compaction_rules(),
     })
-}
-
-/// Runs work on the blocking thread pool, and passes on its panic. `None` if the runtime is shutting down.
-async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    match spawn_blocking(work).await {
-        Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
-        result => result.ok(),
-    }
 }

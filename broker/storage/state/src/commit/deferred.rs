@@ -13,7 +13,7 @@ use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use logmill_log::Log;
+use logmill_log::{Log, run_blocking};
 use logmill_model::{CommitClass, Offset, PartitionId, RecordBatch, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -241,9 +241,10 @@ pub(super) struct CopyWriter {
 }
 
 impl CopyWriter {
+    /// After a panic, the proposer's outcome is unknown.
     pub(super) fn spawn(mut self, plan: impl FnOnce() -> CopyPlan + Send + 'static) {
         logmill_log::spawn_logged("deferred copies", async move {
-            if let Ok(plan) = tokio::task::spawn_blocking(plan).await {
+            if let Some(plan) = run_blocking(plan).await {
                 self.write(plan).await;
             }
             self.reply().await;
@@ -255,7 +256,7 @@ impl CopyWriter {
         let mut in_flight = VecDeque::<CommitHandle>::new();
         loop {
             let take = move || (Step::take(&mut plan), plan);
-            let (step, rest) = tokio::task::spawn_blocking(take).await.ok()?;
+            let (step, rest) = run_blocking(take).await?;
             plan = rest;
             self.wait_for_space().await?;
             let CommitPermit(permit) =
