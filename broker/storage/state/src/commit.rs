@@ -142,15 +142,21 @@ impl Sequencer {
 
     /// Like [`propose_in`](Self::propose_in), for a commit that appends only to internal topics and ends no
     /// transaction, and so never waits.
+    ///
+    /// # Panics
+    /// If the commit would have to wait.
     pub fn propose_internal_in(
         &self,
         permit: CommitPermit,
         commit: Commit,
     ) -> Result<CommitHandle, Error> {
-        debug_assert!(commit.appends.iter().all(|append| append.partition.topic.is_internal()));
         let permit = permit.shrink_to(&commit);
         match Proposal::new(commit) {
-            Ok(proposal) => self.with_order(|order| self.sequence(order, proposal, permit)),
+            Ok(proposal) => self.with_order(|order| {
+                let must_wait = order.must_wait(&proposal, &mut None).is_some();
+                assert!(!must_wait, "internal topics get no copies");
+                self.sequence(order, proposal, permit)
+            }),
             Err(rejection) => Ok(CommitHandle::rejected(rejection)),
         }
     }
