@@ -94,7 +94,7 @@ pub(crate) async fn start(settings: Settings, mode: Mode, hooks: &Hooks) -> Resu
         segment_bytes: settings.segment_bytes.as_u64(),
         cleaner_bytes_per_second: settings.cleaner_bytes_per_second.as_u64(),
         scrub_bytes_per_second: settings.scrub_bytes_per_second.as_u64(),
-        ..hooks.log.clone()
+        ..hooks.log.clone().unwrap_or_default()
     };
     let storage: Arc<dyn Storage> = Arc::new(storage);
     let storage = match &hooks.storage {

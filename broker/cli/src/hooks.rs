@@ -14,8 +14,8 @@ type WrapStorage = Arc<dyn Fn(Arc<dyn Storage>) -> Arc<dyn Storage> + Send + Syn
 #[derive(Clone, Default)]
 pub struct Hooks {
     pub(crate) storage: Option<WrapStorage>,
-    /// The settings of the log that the configuration does not have.
-    pub(crate) log: logmill_log::Settings,
+    /// Replaces the defaults for the settings of the log that the configuration does not have.
+    pub(crate) log: Option<logmill_log::Settings>,
     pub(crate) clock: Option<Clock>,
     pub(crate) before_call: Option<BeforeCall>,
     pub(crate) before_lane_poll: Option<Arc<dyn Fn() + Send + Sync>>,
@@ -37,7 +37,8 @@ impl Hooks {
     /// Sets the size of each cache of the log, in bytes, so that a test can tell a leak from a cache that fills.
     #[must_use]
     pub fn with_log_caches(mut self, bytes: usize) -> Self {
-        (self.log.tail_bytes, self.log.points_cache_bytes) = (bytes, bytes);
+        let log = self.log.get_or_insert_default();
+        (log.tail_bytes, log.points_cache_bytes) = (bytes, bytes);
         self
     }
 
