@@ -16,8 +16,7 @@ async fn a_canceled_call_costs_no_attempt_and_the_records_before_it_are_committe
     let counted = Arc::clone(&calls);
     let handlers = claiming(move |_, message| {
         assert_eq!(message.attempt, 1);
-        counted.fetch_add(1, Ordering::Relaxed);
-        if message.offset == Some(Offset(2)) && !canceled.is_canceled() {
+        if counted.fetch_add(1, Ordering::Relaxed) == 2 {
             while !canceled.is_canceled() {
                 std::thread::yield_now();
             }
