@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use logmill_client::{Admin, Client, ConnectOptions};
+use logmill_client::{Admin, Client, ConnectOptions, ConnectTarget};
 
 use crate::{Hooks, Output, Result};
 
@@ -42,7 +42,8 @@ impl Session {
 
     /// Returns the connection options for the `--connect` or discovered broker.
     pub(crate) fn discover(&self) -> Result<ConnectOptions, logmill_client::Error> {
-        ConnectOptions::discover_with_ca(self.connect.as_deref(), self.ca.as_deref())
+        let (connect, ca) = (self.connect.clone(), self.ca.clone());
+        ConnectOptions::discover_with(&ConnectTarget { connect, ca, ..ConnectTarget::default() })
     }
 
     /// The client for control requests.

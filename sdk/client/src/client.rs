@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use logmill_model::{ShardId, TopicName};
-use logmill_wire::{BrokerName, Welcome};
+use logmill_wire::{BrokerName, DeploymentDescription, Welcome};
 use parking_lot::Mutex;
 use quinn::{Connection, VarInt};
 use tokio::sync::SetOnce;
@@ -16,8 +16,8 @@ use tokio::time::{Instant, timeout};
 use crate::link::{FIRST_RESPONSE_TIMEOUT, Link};
 use crate::retry::Retry;
 use crate::{
-    Admin, ConnectOptions, Error, Producer, ProducerOptions, SubscribeOptions, Subscriber, Worker,
-    WorkerOptions,
+    Admin, ConnectOptions, DeadLetterReader, Error, Producer, ProducerOptions, SubscribeOptions,
+    Subscriber, Worker, WorkerOptions,
 };
 
 /// A connection to a broker. Cheap to clone; producers and subscribers keep the connection open.
@@ -164,6 +164,17 @@ impl Client {
     /// [`Error::Disconnected`].
     pub async fn subscribe(&self, options: SubscribeOptions) -> Result<Subscriber, Error> {
         Subscriber::open(self, options).await
+    }
+
+    /// Reads the dead letters that a [deployment](Admin::deployment) has now, with their records.
+    ///
+    /// # Errors
+    /// As [`subscribe`](Self::subscribe). A missing dead-letter topic counts as empty.
+    pub async fn dead_letters(
+        &self,
+        deployment: &DeploymentDescription,
+    ) -> Result<DeadLetterReader, Error> {
+        DeadLetterReader::open(self, deployment).await
     }
 
     /// Creates a worker that processes the records of a queue.

@@ -1,9 +1,9 @@
 //! Finds the broker if no address is given.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use crate::runtime_dir::{connection_files, may_listen, runtime_dir};
-use crate::{ConnectOptions, ConnectionFile, Error, Trust};
+use crate::{ConnectOptions, ConnectionFile, Error, Fingerprint, Trust};
 
 const CONNECT: &str = "LOGMILL_CONNECT";
 const TOKEN: &str = "LOGMILL_TOKEN";
@@ -11,8 +11,23 @@ const CA: &str = "LOGMILL_CA";
 const FINGERPRINT: &str = "LOGMILL_FINGERPRINT";
 const SCHEME: &str = "quic://";
 
+/// Settings for [`ConnectOptions::discover_with`]. Each that is None comes from the environment.
+#[derive(derive_more::Debug, Clone, Default)]
+pub struct ConnectTarget {
+    /// A connection file, a broker's data directory, or `quic://HOST:PORT`, in place of `LOGMILL_CONNECT`.
+    pub connect: Option<String>,
+    /// The token, in place of `LOGMILL_TOKEN` and of the one in a connection file.
+    #[debug(skip)]
+    pub token: Option<String>,
+    /// A PEM file with the trusted authorities, in place of `LOGMILL_CA`.
+    pub ca: Option<PathBuf>,
+    /// The fingerprint of the broker's certificate, in place of `LOGMILL_FINGERPRINT`.
+    pub fingerprint: Option<String>,
+}
+
 /// The environment in which to search for a broker.
 struct Discovery<'a> {
+    target: &'a ConnectTarget,
     variable: &'a dyn Fn(&str) -> Option<String>,
     dir: Option<PathBuf>,
     runtime_dir: PathBuf,
@@ -33,27 +48,40 @@ impl ConnectOptions {
     /// [`Error::NoBroker`], [`Error::BrokerStopped`], [`Error::ConnectionFile`],
     /// [`Error::Options`], also if several brokers are running.
     pub fn discover(connect: Option<&str>) -> Result<Self, Error> {
-        Self::discover_with_ca(connect, None)
+        let connect = connect.map(str::to_owned);
+        Self::discover_with(&ConnectTarget { connect, ..ConnectTarget::default() })
     }
 
-    /// Like [`discover`](Self::discover), with a PEM file that replaces that of `LOGMILL_CA`.
+    /// Like [`discover`](Self::discover), with settings that replace those of the environment.
     ///
     /// # Errors
     /// As [`discover`](Self::discover).
-    pub fn discover_with_ca(connect: Option<&str>, ca: Option<&Path>) -> Result<Self, Error> {
+    pub fn discover_with(target: &ConnectTarget) -> Result<Self, Error> {
         let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         let dir = std::env::current_dir().ok();
-        Discovery { variable: &variable, dir, runtime_dir: runtime_dir() }.find(connect, ca)
+        Discovery { target, variable: &variable, dir, runtime_dir: runtime_dir() }.find()
     }
 }
 
 impl Discovery<'_> {
-    fn find(&self, connect: Option<&str>, ca: Option<&Path>) -> Result<ConnectOptions, Error> {
-        let options = self.find_broker(connect)?;
-        match ca.map(Path::to_owned).or_else(|| (self.variable)(CA).map(PathBuf::from)) {
+    fn find(&self) -> Result<ConnectOptions, Error> {
+        let ConnectTarget { connect, token, ca, fingerprint } = self.target;
+        let mut options = self.find_broker(connect.as_deref())?;
+        options.has_own_token = token.is_some();
+        if let Some(fingerprint) = fingerprint
+            && options.fingerprint() != Some(fingerprint.parse::<Fingerprint>()?.to_string())
+        {
+            let text = format!("the certificate in {} is not {fingerprint}", options.origin);
+            return Err(Error::Options(text));
+        }
+        match ca.clone().or_else(|| (self.variable)(CA).map(PathBuf::from)) {
             Some(path) => options.trust_ca_file(&path),
             None => Ok(options),
         }
+    }
+
+    fn token(&self) -> Option<String> {
+        self.target.token.clone().or_else(|| (self.variable)(TOKEN))
     }
 
     fn find_broker(&self, connect: Option<&str>) -> Result<ConnectOptions, Error> {
@@ -101,12 +129,12 @@ impl Discovery<'_> {
         if address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
             return Err(Error::Options(format!("{target} has no port; use quic://HOST:PORT")));
         }
-        let token = (self.variable)(TOKEN).ok_or_else(|| {
+        let token = self.token().ok_or_else(|| {
             Error::Options(format!(
                 "cannot connect to {target}: no token; set {TOKEN} to one that the broker accepts"
             ))
         })?;
-        let trust = match (self.variable)(FINGERPRINT) {
+        let trust = match self.target.fingerprint.clone().or_else(|| (self.variable)(FINGERPRINT)) {
             Some(fingerprint) => Trust::Fingerprint(fingerprint.parse()?),
             None => Trust::System,
         };
@@ -114,7 +142,8 @@ impl Discovery<'_> {
     }
 
     fn resolve_file(&self, mut file: ConnectionFile) -> Result<ConnectOptions, Error> {
-        let from_environment = (self.variable)(TOKEN);
+        file.token = self.target.token.clone().or(file.token);
+        let from_environment = self.token();
         if file.token.is_some() && from_environment.is_some() && file.token != from_environment {
             tracing::warn!(
                 "{TOKEN} is ignored because {} has a token; to use it, connect to {SCHEME}{} with {FINGERPRINT}={}",
@@ -148,6 +177,7 @@ mod tests {
     use std::collections::HashMap;
     use std::fs;
     use std::net::UdpSocket;
+    use std::path::Path;
 
     use super::*;
     use crate::Fingerprint;
@@ -170,8 +200,19 @@ mod tests {
         let variables: HashMap<_, _> = variables.iter().copied().collect();
         let variable = |name: &str| variables.get(name).map(|value| (*value).to_owned());
         let runtime_dir = variable("XDG_RUNTIME_DIR").unwrap_or_default().into();
-        Discovery { variable: &variable, dir: Some(dir.to_owned()), runtime_dir }
-            .find(connect, None)
+        let target = &ConnectTarget { connect: connect.map(str::to_owned), ..Default::default() };
+        Discovery { target, variable: &variable, dir: Some(dir.to_owned()), runtime_dir }.find()
+    }
+
+    #[test]
+    fn a_given_token_replaces_that_of_the_file_also_after_a_reconnect() {
+        let root = tempfile::tempdir().unwrap();
+        let file = root.path().join("connection.json");
+        write_file(&file, "broker:1");
+        let (connect, token) = (Some(file.display().to_string()), Some("restricted".to_owned()));
+        let target = ConnectTarget { connect, token, ..Default::default() };
+        let options = ConnectOptions::discover_with(&target).unwrap();
+        assert_eq!([&options.token, &options.reloaded().token], ["restricted"; 2]);
     }
 
     /// Removes one location after another; the next one is found.

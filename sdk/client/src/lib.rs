@@ -42,6 +42,7 @@ mod admin;
 mod client;
 mod clock;
 mod connection_file;
+mod dead_letters;
 mod discover;
 mod error;
 #[cfg(test)]
@@ -70,6 +71,8 @@ pub use admin::{Admin, AwsToken, LogQuery};
 pub use bytes::Bytes;
 pub use client::Client;
 pub use connection_file::ConnectionFile;
+pub use dead_letters::{DeadLetterEntry, DeadLetterReader};
+pub use discover::ConnectTarget;
 pub use error::Error;
 pub use fingerprint::Fingerprint;
 /// All domain types. The commonly used ones are also at the root of this crate.

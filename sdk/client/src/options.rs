@@ -64,6 +64,8 @@ pub struct ConnectOptions {
     pub(crate) server_name: Option<String>,
     pub(crate) trust: Trust,
     pub(crate) token: String,
+    /// Whether the token stays if the connection file has another.
+    pub(crate) has_own_token: bool,
     pub(crate) client_name: String,
     pub(crate) timeout: Duration,
     pub(crate) retry_for: Duration,
@@ -86,6 +88,7 @@ impl ConnectOptions {
             server_name: None,
             trust,
             token: token.into(),
+            has_own_token: false,
             client_name: concat!("logmill-client/", env!("CARGO_PKG_VERSION")).to_owned(),
             timeout: TIMEOUT,
             retry_for: RETRY_FOR,
@@ -148,6 +151,12 @@ impl ConnectOptions {
         self.data.as_deref()
     }
 
+    /// The connection file that the address comes from, if any.
+    #[must_use]
+    pub fn file(&self) -> Option<&Path> {
+        self.file.as_deref()
+    }
+
     /// A sign-in link to the broker's console. The token is in the URL fragment, which browsers do
     /// not send. None without a connection file.
     #[must_use]
@@ -174,7 +183,8 @@ impl ConnectOptions {
             Trust::Roots(_) if file.server_name.is_some() => self.trust.clone(),
             _ => file.trust(),
         };
-        let token = file.token.unwrap_or_else(|| self.token.clone());
+        let token =
+            file.token.filter(|_| !self.has_own_token).unwrap_or_else(|| self.token.clone());
         let ConnectionFile { address, server_name, .. } = file;
         Self { address, server_name, trust, token, ..self.clone() }
     }

@@ -244,8 +244,14 @@ impl Subscriber {
 
     /// Closes the subscription. A group member first commits the processed records, unless it
     /// commits manually, and leaves the group so that the other members take over immediately.
-    pub async fn close(mut self) {
+    pub async fn close(self) {
         self.finish();
+        self.abandon().await;
+    }
+
+    /// Like [`close`](Self::close), but the last returned record or batch does not count as processed, so a group
+    /// reads it again. Use it when processing has failed.
+    pub async fn abandon(mut self) {
         if let Some(mut membership) = self.membership.take() {
             membership.progress.close();
             // Fails if the task panicked, which is already logged.

@@ -16,8 +16,6 @@ use logmill_model::FailureReason;
 
 use crate::{Result, Session};
 
-pub(crate) use dead_letters::{DeadLetterEntry, DeadLetterPages};
-
 /// List, redrive, edit and purge dead letters
 #[derive(Debug, Subcommand)]
 #[command(

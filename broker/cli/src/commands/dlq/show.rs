@@ -1,11 +1,11 @@
 //! `logmill dlq show`: prints dead letters with their causes.
 
-use logmill_client::ConsumedRecord;
+use logmill_client::{ConsumedRecord, DeadLetterEntry};
 use logmill_model::{DeadLetter, DeploymentName, LaterFailure};
 use logmill_wire::DeadLetterStatus;
 
 use super::dead_letters::require_topic;
-use super::{DeadLetterEntry, DeadLetterPages, reasons};
+use super::reasons;
 use crate::quantity::{counted, format_time};
 use crate::record_json::PositionedRecord;
 use crate::{Output, Result, Session, record_text};
@@ -35,7 +35,7 @@ impl Args {
         let deployment = client.admin().deployment(self.name.clone()).await?;
         Box::pin(require_topic(&client.admin(), &deployment)).await?;
         let topic = deployment.dlq().to_string();
-        let mut dead_letters = DeadLetterPages::open(&client, &deployment).await?;
+        let mut dead_letters = client.dead_letters(&deployment).await?;
         let mut rest = self.max.unwrap_or(usize::MAX);
         while rest > 0 {
             let Some(dead_letter) = dead_letters.next().await? else { break };
