@@ -1042,7 +1042,13 @@ async fn the_broker_checks_the_owner_with_each_change_and_deletion() {
     let webhook =
         ops::TopicWebhook { topic: events(), webhook: None, confirmed: true, owner: owner() };
     let rights = Rights::new([Right::Consume], "*".parse().unwrap());
-    let token = ops::TokenAlter { name: worker(), rights, remove_aws: false, owner: owner() };
+    let token = ops::TokenAlter {
+        name: worker(),
+        rights,
+        read_state: Vec::new(),
+        remove_aws: false,
+        owner: owner(),
+    };
     for error in [
         admin.call(alter(None)).await.unwrap_err(),
         admin.call(alter(Some(2))).await.unwrap_err(),
@@ -1146,6 +1152,23 @@ async fn changes_that_may_lose_records_or_reject_clients_need_confirmation() {
     let applied = project.run(&broker, "apply").await.ok();
     let is_masked = !applied.stdout.contains("hunter") && !applied.stdout.contains("/hook");
     assert!(is_masked && applied.stdout.contains("(new path or query)"), "{applied}");
+}
+
+#[tokio::test]
+async fn a_token_that_reads_state_follows_the_topics_of_its_module() {
+    let broker = Broker::start(PROGRAM).await;
+    let token = "[[token]]\nname = 'web'\nread_state = ['m']\n";
+    let declared =
+        |out: &str| module("m", "consumer", &format!("on = ['in'], out = [{out}]")) + token;
+    let project = Project::new(&declared("'a'")).await;
+    project.run(&broker, "apply").await.ok();
+    project.assert_applied(&broker, "").await;
+
+    project.declare(&declared("'a', 'b'"));
+    let applied = project.run(&broker, "apply --yes -o json").await.ok();
+    assert_eq!(steps(&applied), ["change module m", "change token web"]);
+    let listed = broker.run("token ls").await.ok().stdout;
+    assert!(listed.contains("read-state:topic:b"), "{listed}");
 }
 
 #[tokio::test]

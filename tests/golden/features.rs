@@ -182,6 +182,7 @@ async fn add_owned_resources(broker: &Broker) {
     let token = ops::TokenCreate {
         name: "owned".parse().unwrap(),
         rights: Rights::new([Right::Produce], "owned".parse().unwrap()),
+        read_state: Vec::new(),
         ttl_ms: None,
         aws: false,
         replace: false,

@@ -59,6 +59,7 @@ impl Credentials {
         data: PathBuf,
     ) -> ConnectionFile {
         ConnectionFile {
+            incremental_builds: false,
             address,
             http,
             kafka,

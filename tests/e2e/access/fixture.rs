@@ -57,6 +57,7 @@ impl Principal {
         let create = ops::TokenCreate {
             name: name.parse().unwrap(),
             rights,
+            read_state: Vec::new(),
             ttl_ms: None,
             aws: true,
             replace: false,

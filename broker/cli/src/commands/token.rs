@@ -7,7 +7,8 @@ use itertools::Itertools as _;
 use logmill_build::values::parse_byte_rate;
 use logmill_client::ops;
 use logmill_model::{
-    ForeignName, Grant, Quotas, Right, Rights, TokenDescription, TokenName, TopicPattern,
+    DeploymentName, ForeignName, Grant, Quotas, Right, Rights, TokenDescription, TokenName,
+    TopicPattern,
 };
 
 use crate::confirm::ConfirmFlag;
@@ -28,6 +29,7 @@ pub(crate) enum Commands {
     /// Create a token, and print its secret once
     #[command(after_help = "Example:\n  \
         logmill token create shop --allow produce --allow consume --topic 'orders.*'\n  \
+        logmill token create dashboard --read-state visits\n  \
         logmill token create anonymous --allow consume --topic 'public.*'\n  \
         logmill token create mailer --allow admin --topic 'mails*' --aws")]
     Create {
@@ -75,7 +77,7 @@ pub(crate) enum Commands {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(group(ArgGroup::new("granted").args(["allow", "grant"]).required(true).multiple(true)))]
+#[command(group(ArgGroup::new("granted").args(["allow", "grant", "read_state"]).required(true).multiple(true)))]
 pub(crate) struct RightsFlags {
     /// Right on the topics of --topic: produce, consume, read-state, monitor, deploy or admin (all of them); may be repeated
     #[arg(long, value_name = "RIGHT")]
@@ -89,6 +91,11 @@ pub(crate) struct RightsFlags {
     /// kind. It still needs the right on their topics.
     #[arg(long, value_name = "RIGHT:KIND:PATTERN")]
     grant: Vec<Grant>,
+    /// Allow reading the state of this module; may be repeated
+    ///
+    /// It grants `read-state` on the module, and on the topics that the module uses now.
+    #[arg(long, value_name = "MODULE")]
+    read_state: Vec<DeploymentName>,
     /// Throttle producing and consuming to this rate each, per broker, e.g. 10MiB
     #[arg(long, value_name = "B", value_parser = parse_byte_rate)]
     max_bytes_per_second: Option<NonZeroU64>,
@@ -195,6 +202,7 @@ impl Commands {
             Self::Create { name, rights, expires, replace, aws } => {
                 let create = ops::TokenCreate {
                     name,
+                    read_state: rights.read_state.clone(),
                     rights: rights.into(),
                     ttl_ms: expires,
                     aws,
@@ -218,12 +226,15 @@ impl Commands {
             Self::Alter { name, rights, confirm } => {
                 let alter = ops::TokenAlter {
                     name: name.clone(),
+                    read_state: rights.read_state.clone(),
                     rights: rights.into(),
                     remove_aws: false,
                     owner: None,
                 };
                 warn_of_unescaped_patterns(&alter.rights);
-                let grants = format_grants(&alter.rights);
+                let state = alter.read_state.iter().map(|name| format!("(the state of {name})"));
+                let grants =
+                    alter.rights.all_grants().map(|grant| grant.to_string()).chain(state).join(" ");
                 let quotas = format_quotas(&alter.rights.quotas);
                 let quotas = if quotas.is_empty() { "none" } else { &quotas };
                 confirm.destroy(&session.admin().await?, alter).await?;

@@ -614,6 +614,49 @@ impl fmt::Display for MissingGrants {
     }
 }
 
+/// Adds the `read-state` grants that reading the state of these modules requires now, each on one name.
+///
+/// # Errors
+/// [`Error::UnknownDeployment`]; [`Error::InvalidChange`] if one is not a consumer, or needs a wider grant.
+pub(crate) fn with_state_grants(
+    catalog: &Catalog,
+    rights: &Rights,
+    modules: &[DeploymentName],
+) -> Result<Rights, Error> {
+    let missing = |rights: &Rights, name| {
+        let token = Token::transient(TokenName::anonymous(), rights.clone());
+        Principal::Token(token).missing_state_grants(catalog, name)
+    };
+    let mut rights = rights.clone();
+    for name in modules {
+        catalog.existing(name)?;
+        if catalog.settings(name).is_none_or(|settings| settings.consumer().is_none()) {
+            return Err(Error::InvalidChange(format!(
+                "{name} is not a consumer, so it has no state"
+            )));
+        }
+        // Without it, the names of deployments may be unrestricted, and none of them missing.
+        let own: Grant =
+            format!("{}:{}:{name}", Right::ReadState, ResourceKind::Deployment).parse()?;
+        if !rights.grants.contains(&own) {
+            rights.grants.push(own);
+        }
+        let grants = missing(&rights, name).grants;
+        let is_narrow =
+            |grant: &&String| grant.starts_with(Right::ReadState.as_str()) && !grant.ends_with('*');
+        for grant in grants.iter().filter(is_narrow) {
+            rights.grants.push(grant.parse()?);
+        }
+        let missing = missing(&rights, name);
+        if !missing.is_empty() {
+            return Err(Error::InvalidChange(format!(
+                "reading the state of {name} allows access to more than that state; grant it explicitly ({missing})"
+            )));
+        }
+    }
+    Ok(rights)
+}
+
 /// A token that a client has presented.
 #[derive(Debug, Clone)]
 pub struct Token {

@@ -371,6 +371,9 @@ operations! {
         /// The token's grants and quotas.
         #[serde(flatten)]
         pub rights: Rights,
+        /// The modules whose state it may read. The broker adds the grants that they need now.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub read_state: Vec<DeploymentName>,
         /// Time to live, in milliseconds; the token never expires if absent.
         #[serde(rename = "lasts_ms", default)]
         pub ttl_ms: Option<u64>,
@@ -402,6 +405,9 @@ operations! {
         /// Its new grants and quotas.
         #[serde(flatten)]
         pub rights: Rights,
+        /// The modules whose state it may read. The broker adds the grants that they need now.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub read_state: Vec<DeploymentName>,
         /// Whether to also revoke its AWS access key, if it has one.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub remove_aws: bool,

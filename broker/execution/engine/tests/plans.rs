@@ -255,6 +255,7 @@ async fn a_token_is_compared_by_its_grants_and_changed_in_place() {
                 grants: vec![grant.parse().unwrap()],
                 ..Rights::new([], "*".parse().unwrap())
             },
+            read_state: Vec::new(),
             ttl_ms: None,
             aws,
             replace: false,
@@ -266,6 +267,7 @@ async fn a_token_is_compared_by_its_grants_and_changed_in_place() {
         hash: Some([1; 32]),
         scram: None,
         rights,
+        read_state: Vec::new(),
         ttl_ms: None,
         access_key: Some(AccessKey { id: "id".to_owned(), secret: Secret::new("key") }),
         replace: false,

@@ -49,6 +49,7 @@ impl Fixture {
         let create = ops::TokenCreate {
             name: name.parse().unwrap(),
             rights,
+            read_state: Vec::new(),
             ttl_ms: None,
             aws: false,
             replace: false,

@@ -106,7 +106,7 @@ impl Handler for ops::AuditLs {
 
 /// Makes the secrets of a token, and the command that stores it.
 pub(super) fn new_token(request: ops::TokenCreate) -> Result<(Command, ops::CreatedToken)> {
-    let ops::TokenCreate { name, rights, ttl_ms, aws, replace, owner } = request;
+    let ops::TokenCreate { name, rights, read_state, ttl_ms, aws, replace, owner } = request;
     check_token_name(&name)?;
     let random = || {
         random_token()
@@ -122,8 +122,17 @@ pub(super) fn new_token(request: ops::TokenCreate) -> Result<(Command, ops::Crea
     let access_key = key
         .clone()
         .map(|(id, secret)| logmill_engine::AccessKey { id, secret: Secret::new(secret) });
-    let new =
-        NewToken { name: name.clone(), hash, scram, rights, ttl_ms, access_key, replace, owner };
+    let new = NewToken {
+        name: name.clone(),
+        hash,
+        scram,
+        rights,
+        read_state,
+        ttl_ms,
+        access_key,
+        replace,
+        owner,
+    };
 
     let (access_key, secret_key) = key.unzip();
     Ok((

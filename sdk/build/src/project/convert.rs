@@ -236,6 +236,7 @@ impl Token {
         Self {
             name,
             grants: allowed.chain(rights.grants.iter().cloned()).collect(),
+            read_state: Vec::new(),
             max_bytes_per_second: rights.quotas.bytes_per_second,
             max_deployments: rights.quotas.deployments,
             max_module_memory: rights.quotas.module_memory_bytes,

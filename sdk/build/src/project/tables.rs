@@ -351,14 +351,17 @@ table! {
 
 table! {
     /// An access token, as `logmill token create` configures it. Its secret is never in the file.
-    Token {
+    Token checked by Token::conflict {
         /// The name of the token: 1 to 100 characters from `A-Z a-z 0-9 . _ -`. The token `"anonymous"` applies to
         /// clients without a token.
         "name" name: TokenName;
         /// Its rights as `RIGHT:KIND:PATTERN`, such as `["produce:topic:orders.*"]`. The rights are `produce`,
         /// `consume`, `read-state`, `monitor`, `deploy` and `admin`. The kinds are `topic`, `group`, `deployment` and `producer`.
-        /// A token needs at least one `topic` grant.
-        "grants" grants: Vec<Grant>;
+        /// A token needs at least one `topic` grant, or `read_state`. Default: none.
+        "grants" grants: Vec<Grant> = Vec::new();
+        /// The modules whose state it may read. Each apply grants `read-state` on them, and on the topics that they use.
+        /// Default: none.
+        "read_state" read_state: Vec<DeploymentName> = Vec::new();
         /// Throttles producing and consuming to this size per second each, per broker, such as `"10MiB"`.
         /// Default: no limit.
         "max_bytes_per_second" max_bytes_per_second: Option<NonZeroU64> as Option<ByteRate> = None;
@@ -501,6 +504,13 @@ table! {
 impl Topic {
     fn conflict(&self) -> Option<String> {
         self.policy().check().err().map(|error| error.to_string())
+    }
+}
+
+impl Token {
+    fn conflict(&self) -> Option<String> {
+        let what = "the token has no rights; add `grants` or `read_state`";
+        (self.grants.is_empty() && self.read_state.is_empty()).then(|| what.to_owned())
     }
 }
 

@@ -36,6 +36,7 @@ impl Admin {
         let request = ops::TokenCreate {
             name,
             rights,
+            read_state: Vec::new(),
             ttl_ms: ttl.map(as_ms),
             aws: false,
             replace,
@@ -58,6 +59,7 @@ impl Admin {
         let request = ops::TokenCreate {
             name,
             rights,
+            read_state: Vec::new(),
             ttl_ms: ttl.map(as_ms),
             aws: true,
             replace,

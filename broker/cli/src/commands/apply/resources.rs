@@ -288,6 +288,7 @@ fn token(token: &file::Token) -> Converted {
     let request = ops::TokenCreate {
         name: token.name.clone(),
         rights: token.rights(),
+        read_state: token.read_state.clone(),
         ttl_ms: token.expires_ms,
         aws: token.aws,
         replace: false,

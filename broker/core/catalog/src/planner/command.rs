@@ -199,12 +199,17 @@ impl Planner<'_> {
             Change::TokenAlter(change) => self.alter_token(
                 &change.name,
                 &change.rights,
+                &change.read_state,
                 change.remove_aws.then_some(false),
                 change.owner.as_ref(),
             ),
-            Change::TokenDefine(spec) => {
-                self.alter_token(&spec.name, &spec.rights, Some(spec.aws), spec.owner.as_ref())
-            }
+            Change::TokenDefine(spec) => self.alter_token(
+                &spec.name,
+                &spec.rights,
+                &spec.read_state,
+                Some(spec.aws),
+                spec.owner.as_ref(),
+            ),
             Change::TokenRevoke(request) => {
                 self.revoke_token(&request.name, request.owner.as_ref())
             }

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use logmill_model::internal::{AccessKeyRecord, ScramVerifiers, TokenRecord};
-use logmill_model::{Owner, Quotas, Right, Rights, Secret, TokenName};
+use logmill_model::{DeploymentName, Owner, Quotas, Right, Rights, Secret, TokenName};
 use logmill_wire::ImpactKind;
 
 use crate::Error;
 use crate::planner::Planner;
+use crate::principal::with_state_grants;
 use crate::settings::previous::{changes, join_sorted, present};
 use crate::settings::{check_owner, require_owner};
 
@@ -23,6 +24,8 @@ pub struct NewToken {
     pub scram: Option<Box<ScramVerifiers>>,
     /// The token's rights.
     pub rights: Rights,
+    /// The modules whose state it may read in addition.
+    pub read_state: Vec<DeploymentName>,
     /// When it expires, in milliseconds from now, if ever.
     pub ttl_ms: Option<u64>,
     /// The access key for AWS-style request signing.
@@ -66,7 +69,8 @@ impl Planner<'_> {
 
     /// Creates a token, or replaces that of the same name.
     pub(super) fn create_token(&mut self, new: &NewToken) -> Result<(), Error> {
-        let NewToken { name, hash, scram, rights, ttl_ms, access_key, owner, .. } = new.clone();
+        let NewToken { name, hash, scram, ttl_ms, access_key, owner, .. } = new.clone();
+        let rights = with_state_grants(&self.catalog, &new.rights, &new.read_state)?;
         check_new(&name, access_key.is_some(), ttl_ms)?;
         let seal = |AccessKey { id, secret }| {
             self.facts
@@ -94,11 +98,13 @@ impl Planner<'_> {
         &mut self,
         name: &TokenName,
         rights: &Rights,
+        read_state: &[DeploymentName],
         aws: Option<bool>,
         owner: Option<&Owner>,
     ) -> Result<(), Error> {
         let token = self.token(name)?;
         check_owner(format_args!("token {name}"), token.owner.as_ref(), owner)?;
+        let rights = &with_state_grants(&self.catalog, rights, read_state)?;
         let has_key = token.access_key.is_some();
         let aws = aws.unwrap_or(has_key);
         if aws && !has_key {

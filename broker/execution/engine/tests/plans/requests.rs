@@ -97,6 +97,7 @@ fn token(name: &str) -> Command {
         hash: Some(hash),
         scram: None,
         rights: Rights::all(),
+        read_state: Vec::new(),
         ttl_ms: None,
         access_key: None,
         replace: false,
@@ -187,6 +188,7 @@ fn commands(digest: ModuleDigest) -> impl Strategy<Value = Command> {
                 ops::TokenAlter {
                     name: id.parse().unwrap(),
                     rights,
+                    read_state: Vec::new(),
                     remove_aws: false,
                     owner: None,
                 }

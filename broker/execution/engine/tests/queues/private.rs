@@ -15,6 +15,7 @@ async fn create_token(bench: &Bench, name: &str, hash: u8, ttl_ms: Option<u64>) 
         hash: Some([hash; 32]),
         scram: None,
         rights: Rights::new([Right::Produce], TopicPattern::all()),
+        read_state: Vec::new(),
         ttl_ms,
         access_key: None,
         replace: false,

@@ -224,6 +224,7 @@ mod tests {
         let create = ops::TokenCreate {
             name: "app".parse().unwrap(),
             rights: Rights::new([Right::Produce], "*".parse().unwrap()),
+            read_state: Vec::new(),
             ttl_ms: None,
             aws: false,
             replace: false,
