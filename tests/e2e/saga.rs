@@ -63,9 +63,8 @@ fn expected() -> BTreeMap<String, Vec<String>> {
 async fn stock(broker: &Broker) -> BTreeMap<String, String> {
     let args = ["module", "state", "stock", "ls", "-o", "json"];
     let entries: Vec<Value> = broker.logmill(&args).await.ok().json();
-    let pair = |entry: &Value| {
-        (entry["key"].as_str().unwrap().to_owned(), entry["value"].as_str().unwrap().to_owned())
-    };
+    let pair =
+        |entry: &Value| (entry["key"].as_str().unwrap().to_owned(), entry["value"].to_string());
     entries.iter().map(pair).collect()
 }
 

@@ -18,6 +18,8 @@ struct Entry {
     partition: u32,
     key: String,
     value: Value,
+    #[serde(default, rename = "raw")]
+    _is_raw: bool,
 }
 
 fn entry(topic: &str, partition: u32, key: &str, value: impl Into<Value>) -> String {
@@ -72,7 +74,7 @@ async fn a_count_continues_after_failures_a_restart_and_a_kill() {
     // Partitions have their own keys, so both have an `a 1`.
     let expected = [("a -", 1), ("a 1", 2), ("a 2", 2), ("b -", 1), ("b 1", 2)];
     assert_eq!(output_counts, expected.map(|(output, times)| (output.to_owned(), times)).into());
-    let all = [entry("in", 0, "a", "2"), entry("in", 0, "b", "1"), entry("in", 1, "a", "1")];
+    let all = [entry("in", 0, "a", 2), entry("in", 0, "b", 1), entry("in", 1, "a", 1)];
     assert_eq!(state(&broker, "ls").await, all);
 
     let (_, _, data) = broker.terminate().await;
@@ -84,7 +86,7 @@ async fn a_count_continues_after_failures_a_restart_and_a_kill() {
     let broker = Broker::start_on(PROGRAM, &data).await;
     produce(&broker, "in", 0, &["12 count a"]).await;
     broker.settled("r").await;
-    assert_eq!(state(&broker, "get a --partition 0").await, [entry("in", 0, "a", "4")]);
+    assert_eq!(state(&broker, "get a --partition 0").await, [entry("in", 0, "a", 4)]);
     broker.run("module pause r").await.ok();
     assert_eq!(
         state(&broker, "get a").await.len(),
@@ -113,12 +115,12 @@ async fn state_is_listed_by_lane_and_page() {
     let all = state(&broker, "ls").await;
     assert_eq!(all.len(), 2504);
     let expected: Vec<String> =
-        (0..2500).map(|at| entry("a", 1, &format!("k{at:04}"), "1")).collect();
+        (0..2500).map(|at| entry("a", 1, &format!("k{at:04}"), 1)).collect();
     assert_eq!(all[..2500], expected);
     let larges = state(&broker, "ls --topic b --partition 0").await;
     assert_eq!(larges, all[2500..2503]);
     assert!(larges.iter().all(|line| line.len() > 900_000));
-    let k7 = [entry("a", 1, "k0007", "1"), entry("b", 1, "k0007", "1")];
+    let k7 = [entry("a", 1, "k0007", 1), entry("b", 1, "k0007", 1)];
     assert_eq!(state(&broker, "get k0007").await, k7);
     assert_eq!(state(&broker, "get k0007 --topic b").await, k7[1..]);
     let printed = broker.run("module state r get k0007").await.ok();
@@ -143,12 +145,12 @@ async fn a_new_lane_does_not_inherit_the_state_of_a_removed_one() {
     let both = "--on a --on b --out out --from earliest";
     broker.deploy("r", World::Consumer, &component, both).await;
     broker.settled("r").await;
-    let count_in = |topic: &str, count: &str| entry(topic, 0, "n", count);
-    assert_eq!(state(&broker, "ls").await, [count_in("a", "2"), count_in("b", "2")]);
+    let count_in = |topic: &str, count: u64| entry(topic, 0, "n", count);
+    assert_eq!(state(&broker, "ls").await, [count_in("a", 2), count_in("b", 2)]);
     // It reads from the beginning again.
-    for (restart, count) in [(false, "3"), (true, "4")] {
+    for (restart, count) in [(false, 3), (true, 4)] {
         broker.deploy("r", World::Consumer, &component, "--on a --yes").await;
-        assert_eq!(state(&broker, "ls").await, [count_in("a", "2")]);
+        assert_eq!(state(&broker, "ls").await, [count_in("a", 2)]);
         if restart {
             let data = broker.kill().await;
             broker = Broker::start_on(PROGRAM, &data).await;
@@ -157,7 +159,7 @@ async fn a_new_lane_does_not_inherit_the_state_of_a_removed_one() {
         broker.running("r").await;
         produce(&broker, "b", 0, &["2 count n"]).await;
         broker.settled("r").await;
-        assert_eq!(state(&broker, "ls").await, [count_in("a", "2"), count_in("b", count)]);
+        assert_eq!(state(&broker, "ls").await, [count_in("a", 2), count_in("b", count)]);
     }
     // Nor does a new deployment with the name of a deleted one.
     broker.run("module delete r --yes").await.ok();
@@ -212,9 +214,9 @@ async fn a_reset_keeps_the_state_unless_it_forgets_it() {
     broker.deploy("r", World::Consumer, &component, flags).await;
     broker.settled("r").await;
     for (flags, counts) in [
-        ("--to earliest", ["4", "4"]),
-        ("--to earliest --partition 1 --forget-state", ["4", "2"]),
-        ("--to earliest --forget-state", ["2", "2"]),
+        ("--to earliest", [4, 4]),
+        ("--to earliest --partition 1 --forget-state", [4, 2]),
+        ("--to earliest --forget-state", [2, 2]),
     ] {
         let line = format!("module reset r --yes {flags}");
         let report = broker.logmill(&line.split(' ').collect::<Vec<_>>()).await.ok().stdout;
@@ -231,5 +233,5 @@ async fn a_reset_keeps_the_state_unless_it_forgets_it() {
         );
     }
     let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
-    assert_eq!(state(&broker, "ls").await, [entry("in", 0, "n", "2"), entry("in", 1, "n", "2")]);
+    assert_eq!(state(&broker, "ls").await, [entry("in", 0, "n", 2), entry("in", 1, "n", 2)]);
 }

@@ -44,7 +44,7 @@ fn keys(values: &[StateValue]) -> Vec<&str> {
 #[tokio::test]
 async fn keys_and_prefixes_are_read_through_every_interface() {
     let broker = start(&["0 count eu/é", "1 count eu/b", "2 count eu/b", "3 count us"]).await;
-    let line = json!({"topic": "in", "partition": 0, "key": "eu/é", "value": "1"});
+    let line = json!({"topic": "in", "partition": 0, "key": "eu/é", "value": 1});
     assert_eq!(get(&broker, "/modules/r/state/eu%2F%C3%A9").await.json::<Value>(200), [line]);
     get(&broker, "/modules/r/state/eu").await.rejected(404, "unknown key");
     get(&broker, "/modules/r/state/%FF").await.rejected(404, "unknown key");
@@ -88,7 +88,7 @@ async fn a_query_loads_the_state_of_a_paused_deployment() {
         Some(get(&broker, "/modules/r/state/a").await).filter(|response| response.status != 503)
     })
     .await;
-    assert_eq!(response.json::<Value>(200)[0]["value"], "1");
+    assert_eq!(response.json::<Value>(200)[0]["value"], 1);
 }
 
 #[tokio::test]
@@ -106,7 +106,7 @@ async fn a_read_waits_until_a_record_is_processed() {
         broker.run("module resume r")
     );
     resumed.ok();
-    assert_eq!(response.json::<Value>(200)[0]["value"], "2");
+    assert_eq!(response.json::<Value>(200)[0]["value"], 2);
 
     for (query, status, expected) in [
         ("processed=out/0@0", 400, "topic out is not a source of r"),
@@ -126,7 +126,7 @@ async fn a_read_fails_while_the_awaited_record_is_a_dead_letter() {
         get(&broker, &format!("/modules/r/state/a?processed=in/0@{offset}")).await
     };
     for offset in [0, 2] {
-        assert_eq!(read(offset).await.json::<Value>(200)[0]["value"], "1");
+        assert_eq!(read(offset).await.json::<Value>(200)[0]["value"], 1);
     }
     let failure = "r has dead-lettered in/0@1 (reason: rejected)";
     read(1).await.rejected(422, failure);
@@ -137,7 +137,7 @@ async fn a_read_fails_while_the_awaited_record_is_a_dead_letter() {
     std::fs::write(value.path(), "1 count a").unwrap();
     broker.run(&format!("dlq edit r 0 --value-file {}", value.path().display())).await.ok();
     broker.run("dlq redrive r").await.ok();
-    assert_eq!(read(1).await.json::<Value>(200)[0]["value"], "2");
+    assert_eq!(read(1).await.json::<Value>(200)[0]["value"], 2);
 
     // The source still has the value that fails.
     broker.run("module reset r --to earliest --forget-state --yes").await.ok();
@@ -153,11 +153,11 @@ async fn a_read_fails_if_the_awaited_record_was_skipped() {
     deploy(&broker, "late", "--on in --out out --from latest").await;
     broker.run("module pause r").await.ok();
     broker.produce("in", &["1 count a"]).await;
-    assert_eq!(read("late", 1).await.json::<Value>(200)[0]["value"], "1");
+    assert_eq!(read("late", 1).await.json::<Value>(200)[0]["value"], 1);
     read("late", 0).await.rejected(422, "late has skipped in/0@0");
 
     broker.run("module reset r --to latest --yes").await.ok();
-    assert_eq!(read("r", 0).await.json::<Value>(200)[0]["value"], "1");
+    assert_eq!(read("r", 0).await.json::<Value>(200)[0]["value"], 1);
     read("r", 1).await.rejected(422, "r has skipped in/0@1");
     broker.run("module reset r --to latest --forget-state --yes").await.ok();
     read("r", 0).await.rejected(422, "r has skipped in/0@0");
@@ -226,6 +226,6 @@ async fn queries_reach_the_owner_of_the_deployment() {
 
     for broker in cluster.brokers.values() {
         let response = get(broker, "/modules/r/state/a?processed=in/0@0").await;
-        assert_eq!(response.json::<Value>(200)[0]["value"], "1");
+        assert_eq!(response.json::<Value>(200)[0]["value"], 1);
     }
 }

@@ -48,7 +48,7 @@ pub(super) async fn streams_continue(broker: &Broker, manifest: &Manifest) {
     let get = async |path: &str| {
         http(broker, &format!("GET {path}"), &[("authorization", &bearer)], b"").await
     };
-    assert_eq!(get("/modules/streamer/state/k?entry=n").await.json::<Value>(200)[0]["value"], "2");
+    assert_eq!(get("/modules/streamer/state/k?entry=n").await.json::<Value>(200)[0]["value"], 2);
     for path in ["/modules/counter/state", "/topics/streamed/records"] {
         assert_eq!(get(path).await.status, 403, "{path}");
     }

@@ -98,7 +98,7 @@ async fn entries_are_scanned_expired_and_queried_by_key() {
     let (response, resumed) = tokio::join!(get(&fixture, &path), fixture.run("module resume s"));
     resumed.ok();
     let timer = json!({
-        "lane": 0, "key": "k", "name": "t", "value": "say due",
+        "lane": 0, "key": "k", "name": "t", "value": "say due", "raw": true,
         "due": {"time": "event", "at_ts": 500, "timer": true},
     });
     assert_eq!(response.json::<Value>(200), [timer]);
@@ -124,7 +124,7 @@ async fn a_query_names_lanes_by_number_and_selects_them_by_source() {
     fixture.deploy_script("--on a b").await;
     let key = find_key(|key| Partitioner::Murmur2.partition(key, 4) == 3);
     fixture.ask("b", record(&key, "count n")).await;
-    let entry = json!({"lane": 1, "key": key, "name": "n", "value": "1"});
+    let entry = json!({"lane": 1, "key": key, "name": "n", "value": 1});
     for (query, is_selected) in [
         ("topic=a", true),
         ("partition=1", true),

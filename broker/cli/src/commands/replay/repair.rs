@@ -205,7 +205,7 @@ fn description_json(replay: &ReplayDescription) -> Value {
 
 pub(super) fn summary_json(summary: &RepairSummary) -> Value {
     let example = |StateDifference { before, after, truncated }: &StateDifference| {
-        let [before, after] = [before, after].map(|side| side.as_ref().map(StateJson::from));
+        let [before, after] = [before, after].map(|side| side.as_ref().map(StateJson::exact));
         json!({"before": before, "after": after, "truncated": truncated})
     };
     let mut object = json!(summary);

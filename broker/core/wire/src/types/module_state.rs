@@ -7,6 +7,7 @@ use bytes::Bytes;
 use derive_more::Display;
 use logmill_model::{DeploymentName, Due, Offset, TimeDomain, Timestamp, TopicName};
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use serde_with::skip_serializing_none;
 
 use crate::BytesJson;
@@ -113,7 +114,8 @@ pub struct StateValue {
     pub due: Option<Due>,
 }
 
-/// A [`StateValue`] as the HTTP API and the command line print it.
+/// A [`StateValue`] as the HTTP API and the command line print it. A value that is JSON appears as such, with all
+/// its digits. Any other has the form of [`BytesJson`], and `"raw":true`.
 #[skip_serializing_none]
 #[derive(Debug, Serialize)]
 pub struct StateJson<'a> {
@@ -121,8 +123,17 @@ pub struct StateJson<'a> {
     lane: &'a StateLane,
     key: BytesJson,
     name: Option<&'a str>,
-    value: BytesJson,
+    value: ValueJson,
+    /// Set if a value that would be shown as JSON is not JSON.
+    raw: Option<bool>,
     due: Option<DueJson>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+enum ValueJson {
+    Json(Box<RawValue>),
+    Bytes(BytesJson),
 }
 
 #[derive(Debug, Serialize)]
@@ -133,12 +144,26 @@ struct DueJson {
 }
 
 impl<'a> From<&'a StateValue> for StateJson<'a> {
-    fn from(StateValue { lane, key, name, value, due }: &'a StateValue) -> Self {
+    fn from(found: &'a StateValue) -> Self {
+        let json = serde_json::from_slice::<&RawValue>(&found.value).ok();
+        // JSON has line breaks only between its tokens.
+        let line = json.map(|json| json.get().replace(['\n', '\r'], ""));
+        match line.and_then(|line| RawValue::from_string(line).ok()) {
+            Some(json) => Self { value: ValueJson::Json(json), ..Self::exact(found) },
+            None => Self { raw: Some(true), ..Self::exact(found) },
+        }
+    }
+}
+
+impl<'a> StateJson<'a> {
+    /// Shows any value as bytes, for comparing it.
+    pub fn exact(StateValue { lane, key, name, value, due }: &'a StateValue) -> Self {
         Self {
             lane,
             key: BytesJson(key.clone()),
             name: name.as_deref(),
-            value: BytesJson(value.clone()),
+            value: ValueJson::Bytes(BytesJson(value.clone())),
+            raw: None,
             due: due.map(|due| DueJson { time: due.domain, at_ts: due.at, timer: due.is_timer }),
         }
     }
@@ -189,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_and_values_print_as_those_of_a_record_do() {
+    fn a_value_prints_as_json_or_else_as_that_of_a_record() {
         let line = |value: &StateValue| serde_json::to_string(&StateJson::from(value)).unwrap();
         let mut value = StateValue {
             lane: StateLane::Partition { topic: "t".parse().unwrap(), partition: 3 },
@@ -198,7 +223,9 @@ mod tests {
             value: "v".into(),
             due: None,
         };
-        assert_eq!(line(&value), r#"{"topic":"t","partition":3,"key":"k","value":"v"}"#);
+        assert_eq!(line(&value), r#"{"topic":"t","partition":3,"key":"k","value":"v","raw":true}"#);
+        value.value = "{\n\"n\": 0.10000000000000000000001\n}\n".into();
+        assert!(line(&value).ends_with(r#""value":{"n": 0.10000000000000000000001}}"#));
         value.lane = StateLane::Stream { lane: 3 };
         value.key = Bytes::from_static(&[0xff]);
         value.value = Bytes::from_static(&[0xff]);
@@ -206,7 +233,7 @@ mod tests {
         value.due = Some(Due { domain: TimeDomain::Event, at: Timestamp(5), is_timer: true });
         let expected = concat!(
             r#"{"lane":3,"key":{"base64":"/w=="},"name":"n","#,
-            r#""value":{"base64":"/w=="},"due":{"time":"event","at_ts":5,"timer":true}}"#
+            r#""value":{"base64":"/w=="},"raw":true,"due":{"time":"event","at_ts":5,"timer":true}}"#
         );
         assert_eq!(line(&value), expected);
     }

@@ -120,6 +120,7 @@ fn state_value() -> ObjectBuilder {
         .property("time", string().enum_values(Some(["processing", "event"])))
         .property("at_ts", create_time())
         .property("timer", typed(Type::Boolean));
+    let value = "The value, if it is JSON. Otherwise its text or `base64`, in the form of a key.";
     let text = "A value of a module's state, or an entry of a stream module's record key.";
     object(text, &["key", "value"])
         .property("topic", string().description(Some(topic)))
@@ -127,7 +128,14 @@ fn state_value() -> ObjectBuilder {
         .property("lane", integer().description(Some(lane)))
         .property("key", named(BYTES))
         .property("name", string().description(Some("The name of an entry.")))
-        .property("value", named(BYTES))
+        .property(
+            "value",
+            ObjectBuilder::new().schema_type(SchemaType::AnyValue).description(Some(value)),
+        )
+        .property(
+            "raw",
+            typed(Type::Boolean).description(Some("Present if the value is not JSON.")),
+        )
         .property("due", due)
 }
 
