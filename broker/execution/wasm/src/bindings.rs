@@ -11,6 +11,7 @@ wasmtime::component::bindgen!({
         world worlds {
             include logmill:module/stream-module@0.1.1;
             include logmill:module/batch-calls@0.1.1;
+            include logmill:module/source-loading@0.1.1;
             import logmill:module/settlement@0.1.1;
             include logmill:module/router-module@0.1.1;
             include logmill:module/filter-module@0.1.1;

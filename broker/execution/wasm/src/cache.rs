@@ -9,6 +9,9 @@
 //! | 8..40 | SHA-256 of the rest |
 //! | 40.. | the serialized component |
 //!
+//! The code of a module with a source section is named by the digest of the bytes before that section. The module's
+//! own name is a symbolic link to it.
+//!
 //! The cache is disposable: missing, torn or outdated files are recompiled. Nothing is synced, and
 //! I/O errors after startup never stop the broker.
 //!
@@ -16,11 +19,10 @@
 //! an unfinished file that the holder finds is left from a crash. Reading needs no lock.
 
 use std::collections::HashSet;
-use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::hash::{Hash, Hasher};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -34,6 +36,8 @@ use crate::deserialize::Serialized;
 
 const MAGIC: &[u8; 8] = b"LMCODE01";
 const HEADER_BYTES: usize = 40;
+/// What a link counts towards the size of the cache.
+const FILE_BYTES_MIN: u64 = 4096;
 const EXTENSION: &str = "code";
 const UNFINISHED: &str = "unfinished";
 
@@ -89,15 +93,32 @@ impl Cache {
         self.evict();
     }
 
+    /// Records that a module uses the code that is stored under another digest.
+    pub(crate) fn link(&self, module: ModuleDigest, code: ModuleDigest) {
+        match self.locked(|| symlink(self.name(code), self.path(module))) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+                tracing::warn!(dir = %self.dir.display(), "failed to link cached code: {error}");
+            }
+            _ => self.evict(),
+        }
+    }
+
     /// Removes the code of all modules but these.
     pub(crate) fn keep_only(&self, kept: &HashSet<ModuleDigest>) {
-        if let Err(error) = self.locked(|| remove_others(&self.dir, kept)) {
+        let linked =
+            kept.iter().filter_map(|module| digest_of(&self.path(*module).read_link().ok()?));
+        let remove = || remove_others(&self.dir, &linked.chain(kept.iter().copied()).collect());
+        if let Err(error) = self.locked(remove) {
             tracing::warn!(dir = %self.dir.display(), "failed to remove unused code: {error}");
         }
     }
 
     fn path(&self, digest: ModuleDigest) -> PathBuf {
-        self.dir.join(format!("{digest}-{}.{EXTENSION}", self.compiler))
+        self.dir.join(self.name(digest))
+    }
+
+    fn name(&self, digest: ModuleDigest) -> String {
+        format!("{digest}-{}.{EXTENSION}", self.compiler)
     }
 
     fn locked(&self, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
@@ -163,12 +184,14 @@ fn write_atomically(path: &Path, code: &[u8]) -> io::Result<()> {
     fs::rename(&unfinished, path)
 }
 
+fn digest_of(file: &Path) -> Option<ModuleDigest> {
+    file.file_name()?.to_str()?.split_once('-')?.0.parse().ok()
+}
+
 fn remove_others(dir: &Path, kept: &HashSet<ModuleDigest>) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
-        let name = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
-        let digest = name.split_once('-').and_then(|(digest, _)| digest.parse().ok());
-        if digest.is_some_and(|digest| !kept.contains(&digest)) {
+        if digest_of(&path).is_some_and(|digest| !kept.contains(&digest)) {
             fs::remove_file(&path)?;
         }
     }
@@ -186,7 +209,7 @@ fn remove_oldest(dir: &Path, bytes_max: u64) -> io::Result<()> {
         } else if extension == EXTENSION {
             let metadata = entry.metadata()?;
             let used = metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH);
-            files.push((used, metadata.len(), path));
+            files.push((used, metadata.len().max(FILE_BYTES_MIN), path));
         }
     }
     files.sort();

@@ -5,7 +5,7 @@ use logmill_model::limits::MODULE_BYTES_MAX;
 
 use crate::Error;
 use crate::imports::Interface;
-use crate::inspect::{Surface, inspect};
+use crate::inspect::{SourceSection, Surface, inspect};
 
 /// The exports and imports of a component.
 pub(crate) struct Exports {
@@ -14,6 +14,7 @@ pub(crate) struct Exports {
     pub extensions: Extensions,
     /// The interfaces it imports, as `package:name/interface@version`.
     pub imports: Vec<String>,
+    pub source: Option<SourceSection>,
 }
 
 /// The optional interfaces that a consumer exports.
@@ -52,7 +53,7 @@ pub(crate) fn check(bytes: &[u8]) -> Result<Exports, Error> {
     check_state(&surface, &worlds)?;
     let extensions = extensions(&surface, &worlds)?;
     let imports = surface.imports.into_iter().map(|import| import.name).collect();
-    Ok(Exports { worlds, extensions, imports })
+    Ok(Exports { worlds, extensions, imports, source: surface.source })
 }
 
 /// Finds the optional exports, and checks that no interface lacks one that it depends on.

@@ -50,29 +50,43 @@ impl Compiler {
 
     pub(crate) fn compile(&self, shared: &Shared, bytes: &[u8]) -> Result<Code, Error> {
         let exports = check(bytes)?;
-        let digest = ModuleDigest(Sha256::digest(bytes).into());
-        let began = Instant::now();
-        let (component, compile_ms) = match self.cached(&shared.engine, digest) {
-            Some(component) => (component, 0),
-            None => {
-                let _one_at_a_time = self.busy.lock();
-                // The previous holder of the lock may have compiled the same module.
-                match self.cached(&shared.engine, digest) {
-                    Some(component) => (component, 0),
-                    None => {
-                        let component = self.compile_uncached(&shared.engine, digest, bytes)?;
-                        (component, logmill_model::as_ms(began.elapsed()).max(1))
-                    }
-                }
-            }
-        };
+        let (code, rest) =
+            bytes.split_at(exports.source.map_or(bytes.len(), |source| source.start));
+        let hasher = Sha256::new_with_prefix(code);
+        let code_digest = ModuleDigest(hasher.clone().finalize().into());
+        let digest = ModuleDigest(hasher.chain_update(rest).finalize().into());
+        let (component, compile_ms) = self.load_or_compile(&shared.engine, code_digest, code)?;
+        if let Some(cache) = self.cache.as_ref().filter(|_| digest != code_digest) {
+            cache.link(digest, code_digest);
+        }
         let pre = link(shared, &component, &exports)?;
+        let Exports { worlds, extensions, imports, source } = exports;
+        let source = source.map(|source| bytes[source.content..].into());
         let bytes = bytes.len() as u64;
-        let Exports { worlds, extensions, imports } = exports;
         let is_stream = extensions.timers;
         let description =
             ModuleDescription { digest, bytes, worlds, is_stream, imports, compile_ms };
-        Ok(Code { description, extensions, pre })
+        Ok(Code { description, extensions, pre, source })
+    }
+
+    /// Also returns the time that compiling has taken in milliseconds, which is 0 for cached code.
+    fn load_or_compile(
+        &self,
+        engine: &Engine,
+        digest: ModuleDigest,
+        bytes: &[u8],
+    ) -> Result<(Component, u64), Error> {
+        let began = Instant::now();
+        if let Some(component) = self.cached(engine, digest) {
+            return Ok((component, 0));
+        }
+        let _one_at_a_time = self.busy.lock();
+        // The previous holder of the lock may have compiled the same module.
+        if let Some(component) = self.cached(engine, digest) {
+            return Ok((component, 0));
+        }
+        let component = self.compile_uncached(engine, digest, bytes)?;
+        Ok((component, logmill_model::as_ms(began.elapsed()).max(1)))
     }
 
     pub(crate) fn is_cached(&self, digest: ModuleDigest) -> bool {

@@ -1,5 +1,7 @@
 //! Implements the imports of a guest, except WASI and those of the batch call.
 
+use std::sync::Arc;
+
 use logmill_model::limits::{
     BATCH_RECORDS_MAX, CLAIM_KEY_BYTES_MAX, ENTRY_KEY_BYTES_MAX, SCAN_ENTRIES_MAX,
     STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX,
@@ -10,7 +12,7 @@ use logmill_model::{
 
 use crate::batch::Batch;
 use crate::bindings::logmill::module::{
-    clock, http, idempotency, keyed, log, random, state, tables, types,
+    clock, http, idempotency, keyed, log, random, source, state, tables, types,
 };
 use crate::budget::Budget;
 use crate::instance::Interrupt;
@@ -45,6 +47,8 @@ pub(crate) struct Host {
     pub batch: Option<Batch>,
     /// Created when the guest first uses WASI, so that other guests don't pay for it.
     pub wasi: Option<Box<Wasi>>,
+    /// The module's source code, until the guest has read it.
+    pub source: Option<Arc<[u8]>>,
 }
 
 impl Host {
@@ -61,6 +65,7 @@ impl Host {
             requests: Requests { bytes_max: limits.output_bytes, ..Requests::default() },
             batch: None,
             wasi: None,
+            source: None,
         }
     }
 
@@ -163,6 +168,13 @@ impl clock::Host for Host {
 impl random::Host for Host {
     fn bytes(&mut self, count: u32) -> wasmtime::Result<Vec<u8>> {
         self.random_bytes(u64::from(count))
+    }
+}
+
+impl source::Host for Host {
+    fn read(&mut self) -> wasmtime::Result<Vec<u8>> {
+        let detail = "calls `source.read` twice, or without a section `logmill:source`";
+        Ok(self.source.take().ok_or_else(|| failure::misuse(detail.to_owned()))?.to_vec())
     }
 }
 

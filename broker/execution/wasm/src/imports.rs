@@ -11,11 +11,11 @@ const PACKAGE: &str = "logmill:module";
 pub(crate) const EXPORTS: &str =
     "logmill:module/consumer@0.1.1, logmill:module/router@0.1.1, logmill:module/filter@0.1.1";
 /// The allowed imports, formatted for error messages.
-pub(crate) const IMPORTS: &str = "logmill:module/{log, clock, random}@0.1, for consumers also {state, idempotency, http, batch-source}, for stream modules also {keyed, tables}, and WASI 0.2's io, clocks, random, cli, filesystem and sockets";
+pub(crate) const IMPORTS: &str = "logmill:module/{log, clock, random, source}@0.1, for consumers also {state, idempotency, http, batch-source}, for stream modules also {keyed, tables}, and WASI 0.2's io, clocks, random, cli, filesystem and sockets";
 
 /// The interfaces that any component may import. Those of batch calls are among them so that a consumer that
 /// takes batches can share its component with a router or filter.
-const OWN: [&str; 6] = ["types", "log", "clock", "random", "batch-source", "settlement"];
+const OWN: [&str; 7] = ["types", "log", "clock", "random", "source", "batch-source", "settlement"];
 /// Interfaces for consumers only.
 const STATE: [&str; 5] = ["state", "idempotency", "http", "keyed", "tables"];
 /// The implemented interfaces of WASI 0.2.

@@ -12,6 +12,10 @@ use wasmparser::{
 
 use crate::Error;
 
+/// The size of the magic number and the version.
+const PREAMBLE_BYTES: usize = 8;
+/// The name of the custom section that the interface `source` reads.
+const SOURCE_SECTION: &str = "logmill:source";
 /// Maximum size of a function body: CPython's interpreter loop has a fifth of this.
 const FUNCTION_BYTES_MAX: usize = 2 << 20;
 /// Maximum functions: CPython with its standard library has a fifteenth of this.
@@ -28,6 +32,16 @@ pub(crate) struct Surface {
     pub exports: Vec<String>,
     /// Its imports.
     pub imports: Vec<Import>,
+    pub source: Option<SourceSection>,
+}
+
+/// The last section of a component, if that has its source code.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SourceSection {
+    /// The position of its header. The bytes before it are a component too.
+    pub start: usize,
+    /// The position of its content, which extends to the end.
+    pub content: usize,
 }
 
 /// An import of a component.
@@ -44,8 +58,23 @@ pub(crate) struct Import {
 /// [`Error::CoreModule`], [`Error::Invalid`] if the sections are truncated, [`Error::TooComplex`].
 pub(crate) fn inspect(bytes: &[u8]) -> Result<Surface, Error> {
     let mut walk = Walk::default();
+    let mut start = PREAMBLE_BYTES;
     for payload in Parser::new(0).parse_all(bytes) {
-        walk.step(payload.map_err(invalid)?)?;
+        let payload = payload.map_err(invalid)?;
+        if let Some((_, content)) = payload.as_section().filter(|_| walk.levels.len() == 1) {
+            if let Payload::CustomSection(section) = &payload
+                && section.name() == SOURCE_SECTION
+            {
+                if content.end != bytes.len() {
+                    return Err(Error::Invalid(format!(
+                        "{SOURCE_SECTION} must be the last section"
+                    )));
+                }
+                walk.surface.source = Some(SourceSection { start, content: section.data_offset() });
+            }
+            start = content.end;
+        }
+        walk.step(payload)?;
     }
     Ok(walk.surface)
 }

@@ -128,6 +128,7 @@ impl Instance {
     ) -> Result<Self, Failure> {
         let InstanceOptions { world, limits, config, cancel } = options;
         let mut store = new_store(shared, &limits, cancel.clone());
+        store.data_mut().source.clone_from(&code.source);
         let config = to_guest::config(config);
         let started = run(shared, &mut store, limits.init_deadline_ms, call, |store| {
             let instance = code.pre.instantiate(&mut *store)?;

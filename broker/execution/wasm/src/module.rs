@@ -24,6 +24,8 @@ pub(crate) struct Code {
     pub description: ModuleDescription,
     pub extensions: Extensions,
     pub pre: InstancePre<Host>,
+    /// What the interface `source` returns.
+    pub source: Option<Arc<[u8]>>,
 }
 
 impl Module {
@@ -36,7 +38,8 @@ impl Module {
     /// The memory that its compiled code and data use, in bytes.
     pub fn code_bytes(&self) -> u64 {
         let image = self.code.pre.component().image_range();
-        (image.end.addr() - image.start.addr()) as u64
+        let source = self.code.source.as_ref().map_or(0, |source| source.len());
+        (image.end.addr() - image.start.addr() + source) as u64
     }
 
     /// The number of its linear memories. The initial content of each may take a file descriptor.

@@ -259,9 +259,11 @@ fn a_truncated_component_is_invalid() {
     assert!(matches!(rejected(b"\0asm\x07\0\0\0"), Error::Invalid(_)));
     // No damaged byte may cause a panic.
     let mut damaged = whole.clone();
+    // The shared one compiles one component at a time, so the other tests would wait.
+    let runtime = logmill_wasm::Runtime::new(Default::default()).unwrap();
     for at in (8..whole.len()).step_by(5) {
         damaged[at] ^= 0x55;
-        let _ = runtime().compile(&damaged);
+        let _ = runtime.compile(&damaged);
         damaged[at] = whole[at];
     }
 }
