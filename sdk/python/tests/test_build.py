@@ -1,9 +1,11 @@
 """The builder up to componentize-py. Each case has a process, since it imports the project."""
 
 import json
+import marshal
 import os
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -74,8 +76,9 @@ def run(tmp_path: Path, files: dict[str, str], *arguments: str) -> subprocess.Co
         (
             "def f():\n import pydantic",
             "pydantic-core (required by pydantic) needs the native extension pydantic_core._core, "
-            "which cannot run in WebAssembly; use a dataclass with message.json(MyClass), or "
-            "pydantic<2 (imported by app.py:2)",
+            "which cannot run in WebAssembly; use pydantic<2 or a dataclass with "
+            "message.json(MyClass), or put its wheel for WASI into the directory wasi-wheels "
+            "(imported by app.py:2)",
         ),
         ("import logmill\nlogmill.state.get('a')", "not at import"),
         ("", "app.py defines no subclass of Consumer"),
@@ -146,7 +149,7 @@ def test_only_what_the_entry_may_use_is_staged(tmp_path: Path) -> None:
     assert tmp_path / "site-packages/fast/a.py" in inputs
     assert {"module.wit", "_verdict.py"} <= {path.name for path in inputs}
     assert not list(stage.rglob("*.so"))
-    plan = json.loads((stage / "plan.json").read_text())
+    plan = marshal.loads((stage / "source").read_bytes())
     assert plan["module"] == "shop.app"
     assert {"shop.lazy", "csv"} <= set(plan["preload"])
 
@@ -248,3 +251,27 @@ def test_the_inputs_cover_the_directories_of_a_local_dependency(tmp_path: Path) 
     result = run(tmp_path, files, "-c", PREPARE, "app.py", str(tmp_path / "stage"))
     inputs = set(map(Path, result.stdout.splitlines()))
     assert {local, local / "lib/empty", local / "lib/__init__.py"} <= inputs, result.stderr
+
+
+@pytest.mark.parametrize(
+    ("name", "error"),
+    [
+        ("pydantic_core-1-cp314-cp314-wasi_0_0_0_wasm32", None),
+        ("pydantic_core-2-cp314-cp314-wasi_0_0_0_wasm32", 'add "pydantic-core==2"'),
+        ("pydantic_core-1-cp312-cp312-wasi_0_0_0_wasm32", "is not for Python 3.14 on WASI"),
+        ("pydantic_core-1-cp314-cp314-pyodide_2026_0_wasm32", "is not for Python 3.14 on WASI"),
+        ("other-1-cp314-cp314-wasi_0_0_0_wasm32", "which the project does not require"),
+    ],
+)
+def test_a_wasi_wheel_replaces_a_dependency(tmp_path: Path, name: str, error: str | None) -> None:
+    wheel = tmp_path / f"app/wasi-wheels/{name}.whl"
+    wheel.parent.mkdir(parents=True)
+    with zipfile.ZipFile(wheel, "w") as archive:
+        archive.writestr("pydantic_core/_core.cpython-314-wasm32-wasi.so", "")
+    result = run(tmp_path, {"app.py": MODULE}, "-c", PREPARE, "app.py", str(tmp_path / "stage"))
+    if error:
+        assert error in result.stderr
+        return
+    assert str(wheel) in result.stdout.splitlines()
+    staged = (tmp_path / "stage/site-packages/pydantic_core").iterdir()
+    assert [file.name for file in staged] == ["_core.cpython-314-wasm32-wasi.so"]

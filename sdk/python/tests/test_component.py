@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 
+from native import add_native_dependency
+
 pytestmark = pytest.mark.component
 
 PROBE = Path(__file__).parent / "probe"
@@ -40,6 +42,8 @@ VALUES = {
     # More blocks of each size than the allocator keeps, and sizes beyond those that it keeps.
     "all(each.count(n) == size for size in range(600) "
     "for n, each in enumerate([bytes([n]) * size for n in range(70)]))": "True",
+    "use('tiny.native').__doc__": "from a WASI wheel",
+    "use('lzma').FORMAT_XZ": "1",
     "sys.flags.hash_randomization": "0",
     "use('time').time_ns() // 10**6 == clock.now_ms()": "True",
     "use('random').seed(1) or use('random').random()": "0.13436424411240122",
@@ -56,6 +60,7 @@ ERRORS = {
     "Output(key=1)": "TypeError: key must be str or bytes, got int (probe.py:21)",
     "Drop('\\ud800')": "UnicodeEncodeError",
     "Verdict()": "TypeError: the result of handle must be Done, Retry, DeadLetter or Drop",
+    "use('bz2').compress(b'')": "NotImplementedError: bz2 is not available in a module; use zlib",
     "use('_time_machine')": "ModuleNotFoundError: time-machine needs the native extension",
 }
 OVERSIZED = "state.set('k' * 2000, '')"
@@ -74,7 +79,9 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
     assert program, "set LOGMILL to the path of the logmill program"
     project = tmp_path_factory.mktemp("probe")
     build = [sys.executable, "-m", "logmill.build", "probe.py", "--out", str(project / "m.wasm")]
-    subprocess.run(build, cwd=PROBE, check=True)
+    source = shutil.copytree(PROBE, project / "source")
+    installed = add_native_dependency(source)
+    subprocess.run(build, cwd=source, env={**os.environ, "PYTHONPATH": str(installed)}, check=True)
     (project / "logmill.toml").write_text(
         'name = "probe"\nworld = "consumer"\ncomponent = "m.wasm"\n'
         'input = { file = "input.ndjson", topic = "in", value = "/code" }\n'

@@ -4,6 +4,7 @@
 |---|---|
 | `None`, `bool`, `int`, `float`, `str` | the same; `1` is a `float`, but `1.0` is no `int` |
 | dataclass, `TypedDict` | object; unknown members are ignored |
+| a model of pydantic 1 or 2 | what its own validation and serialization define |
 | `list`, `tuple`, `NamedTuple`, `set`, `frozenset` | array |
 | `dict` | object; keys may also be `int`, `UUID`, `date` or an enum |
 | `datetime`, `date` | RFC 3339 string; a `datetime` needs an offset |
@@ -228,6 +229,10 @@ def _writer(kind: Any) -> _Writer:
             name: item if type(item := getattr(value, name)) in _SCALARS else _to_plain(item)
             for name in names
         }
+    if _is_model(kind):
+        if hasattr(kind, "model_dump_json"):
+            return lambda model: _UNTYPED.decode(model.model_dump_json(by_alias=True))
+        return lambda model: _UNTYPED.decode(model.json(by_alias=True))
     for bases, write in _WRITERS:
         if issubclass(kind, bases):
             return write
@@ -248,7 +253,7 @@ def _write_mapping(value: Mapping[object, object]) -> object:
     return members
 
 
-def _sort_key(plain: object) -> str:
+def _to_text(plain: object) -> str:
     return "".join(_ENCODER(plain, 0))
 
 
@@ -265,7 +270,7 @@ _WRITERS: list[tuple[type | tuple[type, ...], _Writer]] = [
     (Enum, lambda member: _to_plain(member.value)),
     (date, _write_time),
     ((Decimal, UUID), str),
-    ((set, frozenset), lambda items: sorted(_write_array(items), key=_sort_key)),
+    ((set, frozenset), lambda items: sorted(_write_array(items), key=_to_text)),
     # These convert an instance of a subclass, whatever that overrides.
     (str, str.__str__),
     (int, int.__int__),
@@ -334,6 +339,8 @@ def _new_reader(hint: Any) -> _Reader:
     if isinstance(hint, type):
         if issubclass(hint, Enum):
             return _choice_reader(tuple(hint))
+        if _is_model(hint):
+            return _model_reader(hint)
         if dataclasses.is_dataclass(hint) or hasattr(hint, "__required_keys__"):
             return _object_reader(hint)
         if issubclass(hint, tuple) and hasattr(hint, "_fields"):
@@ -519,6 +526,30 @@ def _object_reader(kind: Any) -> _Reader:
             return kind(**found)
         except ValueError as error:  # From `__post_init__`.
             raise DecodeError(str(error)) from error
+
+    return read
+
+
+def _is_model(kind: type) -> bool:
+    return any(
+        base.__name__ == "BaseModel" and base.__module__.startswith("pydantic.")
+        for base in kind.__mro__
+    )
+
+
+def _model_reader(kind: Any) -> _Reader:
+    def read(value: object) -> object:
+        try:
+            # Version 2 has its own rules for JSON, such as a string for a strict `datetime`.
+            if hasattr(kind, "model_validate_json"):
+                return kind.model_validate_json(_to_text(value))
+            return kind.parse_raw(_to_text(value))
+        except ValueError as error:
+            first: Any = {"loc": (), "msg": error}
+            if hasattr(error, "errors"):
+                first = error.errors()[0]
+            steps = (f"[{step}]" if isinstance(step, int) else f".{step}" for step in first["loc"])
+            raise DecodeError(str(first["msg"]), "".join(steps)) from error
 
     return read
 

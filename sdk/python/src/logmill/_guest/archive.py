@@ -12,7 +12,7 @@ import warnings
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
-from importlib.machinery import ModuleSpec
+from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec
 from types import CodeType, ModuleType
 from typing import IO, Any
 
@@ -29,9 +29,7 @@ class Archive:
         self.code: dict[str, bytes] = {}
         self.directories: dict[str, list[str]] = {}
 
-    def add_tree(
-        self, root: str, *, skip: frozenset[str] = frozenset(), is_authors: bool = False
-    ) -> None:
+    def add_tree(self, root: str, *, skip: frozenset[str] = frozenset()) -> None:
         """Adds all files below `root`, except for those whose relative path is in `skip`."""
         for directory, children, names in os.walk(root):
             inside = directory[len(root) + 1 :]
@@ -40,8 +38,21 @@ class Archive:
                 found[:] = sorted(name for name in kept if name != "__pycache__")
             self.directories[directory] = sorted(children + names)
             for name in names:
-                relative = posixpath.join(inside, name) if is_authors else None
-                self._add_file(f"{directory}/{name}", relative)
+                with open(f"{directory}/{name}", "rb") as file:
+                    # An extension is linked into the component, and needs only its name here.
+                    data = b"" if name.endswith(EXTENSION_SUFFIXES[0]) else file.read()
+                self._add_file(f"{directory}/{name}", data, None)
+
+    def add_project(self, root: str, files: dict[str, bytes]) -> None:
+        """Adds the author's files, by their relative paths. Traces show their source lines."""
+        listed: dict[str, set[str]] = {root: set()}
+        for name, data in files.items():
+            path = f"{root}/{name}"
+            self._add_file(path, data, name)
+            while path != root:
+                path, child = posixpath.split(path)
+                listed.setdefault(path, set()).add(child)
+        self.directories |= {directory: sorted(names) for directory, names in listed.items()}
 
     def install(self) -> None:
         """Serves all imports from the archive's directories from now on."""
@@ -55,9 +66,7 @@ class Archive:
         except KeyError:
             raise FileNotFoundError(f"the component has no file {path}") from None
 
-    def _add_file(self, path: str, authors_name: str | None) -> None:
-        with open(path, "rb") as file:
-            data = file.read()
+    def _add_file(self, path: str, data: bytes, authors_name: str | None) -> None:
         if path.endswith(".py"):
             try:
                 with warnings.catch_warnings():
@@ -86,9 +95,20 @@ class _Finder:
 
     def find_spec(self, fullname: str, target: ModuleType | None = None) -> ModuleSpec | None:
         base = f"{self._path}/{fullname.rpartition('.')[2]}"
-        for path, locations in ((f"{base}/__init__.py", [base]), (f"{base}.py", None)):
+        native = base + EXTENSION_SUFFIXES[0]
+        for path, locations in (
+            (f"{base}/__init__.py", [base]),
+            (native, None),
+            (f"{base}.py", None),
+        ):
             if path in self._archive.code or path in self._archive.files:
-                spec = ModuleSpec(fullname, _Loader(self._archive, path), origin=path)
+                is_native = path == native
+                loader = (
+                    ExtensionFileLoader(fullname, path)
+                    if is_native
+                    else _Loader(self._archive, path)
+                )
+                spec = ModuleSpec(fullname, loader, origin=path)
                 spec.submodule_search_locations = locations
                 spec.has_location = True
                 return spec

@@ -24,11 +24,15 @@ _settle = interface("batch_source").settle
 class Exports:
     """Implements all exported interfaces. componentize-py creates one object for each function."""
 
+    load: Any = None
+    """Sets `module_class`, unless the build has."""
     module_class: Any = None
     module: Any = None
 
     def init(self, config: list[tuple[str, str]]) -> None:
         _host.current = _broker
+        if Exports.load:
+            _attempt(None, Exports.load)
         stdlib.start()
         create = Exports.module_class
         Exports.module = _attempt(create.__init__, lambda: create(Config(config)))

@@ -1,21 +1,28 @@
-"""Loads the module from the directory that `logmill.build` has prepared."""
+"""Loads the module from the directory that `logmill.build` has prepared. In an incremental build,
+that has no project, and `init` loads it from the component's source section.
+"""
 
 import gc
 import importlib
 import json
+import marshal
 import os
 import sys
 import warnings
+from contextlib import suppress
 
 from .._trace import Trace
 from . import stdlib
 from .archive import Archive
+from .broker import interface
 from .exports import Exports
+from .files import mounted
 
 Consumer = Timers = BatchHandler = Router = Filter = Exports
 
 _SITE_PACKAGES = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
 _STAGE = os.path.dirname(_SITE_PACKAGES)
+_PROJECT = f"{_STAGE}/project"
 # Tools and user interfaces, which cannot work in a component.
 _UNUSABLE = frozenset(
     {"_pyrepl", "curses", "ensurepip", "idlelib", "pydoc_data", "site-packages", "test", "tkinter"}
@@ -40,22 +47,43 @@ def _load() -> None:
     archive = Archive(stdlib.importing)
     archive.add_tree(os.path.dirname(warnings.__file__), skip=_UNUSABLE)
     archive.add_tree(_SITE_PACKAGES, skip=frozenset({"logmill"}))
-    archive.add_tree(f"{_STAGE}/project", is_authors=True)
     archive.install()
-    sys.path[:] = [
-        *(os.path.normpath(f"{_STAGE}/project/{path}") for path in plan["paths"]),
-        os.path.dirname(warnings.__file__),
-        _SITE_PACKAGES,
-    ]
+    sys.path[:] = [os.path.dirname(warnings.__file__), _SITE_PACKAGES]
     sys.meta_path.append(_UnavailableModules(plan["unavailable"]))
     stdlib.install()
-    os.chdir(f"{_STAGE}/project")
-    Exports.module_class = getattr(importlib.import_module(plan["module"]), plan["class"])
-    for name, location in plan["preload"].items():
+    if os.path.exists(f"{_STAGE}/source"):
+        os.chdir(_PROJECT)
+        with open(f"{_STAGE}/source", "rb") as source:
+            _load_project(archive, source.read())
+        return
+    for name in plan["libraries"]:
+        # This only saves time. Importing the project reports a failure.
+        with suppress(Exception):
+            importlib.import_module(name)
+    read_source = interface("source").read
+
+    def load_project() -> None:
+        with mounted(archive, _PROJECT):
+            _load_project(archive, read_source())
+
+    Exports.load = load_project
+    _end_loading()
+
+
+def _load_project(archive: Archive, source: bytes) -> None:
+    project = marshal.loads(source)
+    archive.add_project(_PROJECT, project["files"])
+    sys.path[:0] = (os.path.normpath(f"{_PROJECT}/{path}") for path in project["paths"])
+    Exports.module_class = getattr(importlib.import_module(project["module"]), project["class"])
+    for name, location in project["preload"].items():
         try:
             importlib.import_module(name)
         except ImportError as error:
             raise ImportError(f"{error} ({location})") from None
+    _end_loading()
+
+
+def _end_loading() -> None:
     stdlib.end_call()
     # The collector would otherwise write to all objects of the snapshot, in each instance.
     gc.collect()
@@ -66,5 +94,5 @@ try:
     _load()
 except BaseException as error:
     with open(f"{_STAGE}/error.txt", "w", encoding="utf-8") as report:
-        report.write(Trace(error, root=f"{_STAGE}/project").brief())
+        report.write(Trace(error, root=_PROJECT).brief())
     raise

@@ -1,4 +1,4 @@
-"""Connects `random`, `logging` and `print` to the current call."""
+"""Connects `random`, `logging` and `print` to the current call, and replaces missing codecs."""
 
 import codecs
 import io
@@ -7,7 +7,8 @@ import random
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from types import ModuleType
+from typing import Any, NoReturn
 
 from .. import _entropy, _host, log
 from .._convert import to_random_count
@@ -112,6 +113,30 @@ class _Lines(io.TextIOBase):
             log.write(self._level, line)
 
 
+def _missing_codec(name: str, functions: str, **others: object) -> ModuleType:
+    """The native part of a compression module. Libraries import those, whichever codec they use."""
+
+    def fail(*arguments: object, **options: object) -> NoReturn:
+        raise NotImplementedError(f"{name} is not available in a module; use zlib or gzip")
+
+    module = ModuleType(f"_{name}")
+    vars(module).update(dict.fromkeys(functions.split(), fail), **others)
+    return module
+
+
+_MISSING_CODECS = (
+    _missing_codec("bz2", "BZ2Compressor BZ2Decompressor"),
+    _missing_codec(
+        "lzma",
+        "LZMACompressor LZMADecompressor is_check_supported "
+        "_encode_filter_properties _decode_filter_properties",
+        LZMAError=type("LZMAError", (Exception,), {}),
+        FORMAT_AUTO=0,
+        FORMAT_XZ=1,
+        FORMAT_ALONE=2,
+        FORMAT_RAW=3,
+    ),
+)
 _generator = _CallRandom(0)
 _streams = (_Lines(Level.INFO), _Lines(Level.WARN))
 _import_sources: list[random.Random] = []
@@ -123,6 +148,7 @@ _has_written = False
 def install() -> None:
     """Call it before the author's code is imported."""
     _entropy.redirect(_urandom)
+    sys.modules.update({module.__name__: module for module in _MISSING_CODECS})
     for name in random.__all__:
         if isinstance(getattr(getattr(random, name), "__self__", None), random.Random):
             setattr(random, name, getattr(_generator, name))

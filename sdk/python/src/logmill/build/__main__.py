@@ -1,6 +1,9 @@
-"""The command line of the builder. The working directory is the package root."""
+"""The command line of the builder. The working directory is the package root. With
+`LOGMILL_BASE_DIR`, the build is incremental.
+"""
 
 import argparse
+import os
 import sys
 import tempfile
 from importlib.metadata import version
@@ -36,7 +39,7 @@ def _build(entry: str, out: Path, inputs_file: Path | None) -> None:
             'the build tools are missing; add "logmill-module[build]" to the dependency group '
             "`dev` in pyproject.toml"
         )
-    from ._component import componentize
+    from ._component import build_incrementally, componentize
     from ._patch import COMPONENTIZE_PY
     from ._stage import prepare
 
@@ -46,8 +49,9 @@ def _build(entry: str, out: Path, inputs_file: Path | None) -> None:
             f"run: pip install componentize-py=={COMPONENTIZE_PY}"
         )
     with tempfile.TemporaryDirectory(prefix="logmill-build-") as directory:
-        stage = prepare(root, entry, Path(directory).resolve())
-        componentize(stage, out)
+        bases = os.environ.get("LOGMILL_BASE_DIR")
+        stage = prepare(root, entry, Path(directory).resolve(), is_incremental=bool(bases))
+        out.write_bytes(build_incrementally(stage, root / bases) if bases else componentize(stage))
     sys.stderr.write(stage.note)
     if inputs_file:
         lines = "".join(f"{path}\n" for path in sorted(stage.inputs))

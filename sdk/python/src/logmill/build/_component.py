@@ -7,7 +7,7 @@ from pathlib import Path
 
 from . import BuildError
 from ._library import library
-from ._patch import free_passed_bytes
+from ._patch import free_passed_bytes, sized
 from ._stage import Stage
 
 # Runs in the stage, whose root is the first entry of the guest's `sys.path`.
@@ -19,7 +19,25 @@ from logmill._guest.main import BatchHandler, Consumer, Filter, Router, Timers
 """
 
 
-def componentize(stage: Stage, out: os.PathLike[str]) -> None:
+def build_incrementally(stage: Stage, bases: Path) -> bytes:
+    """Appends the section of the WIT interface `source` to a *base*: a cached component that has
+    everything but the project.
+    """
+    path = bases / f"base-{stage.key}.wasm"
+    try:
+        # The least recently modified files of the directory are evicted.
+        os.utime(path)
+        base = path.read_bytes()
+    except FileNotFoundError:
+        base = componentize(stage)
+        bases.mkdir(parents=True, exist_ok=True)
+        unfinished = path.with_suffix(f".{os.getpid()}")
+        unfinished.write_bytes(base)
+        unfinished.replace(path)
+    return base + b"\0" + sized(sized(b"logmill:source") + stage.source)
+
+
+def componentize(stage: Stage) -> bytes:
     directory = stage.directory
     (directory / "_logmill_entry.py").write_text(_ENTRY, encoding="utf-8")
     (directory / "configure.cpython-314-wasm32-wasi.so").write_bytes(library())
@@ -42,4 +60,4 @@ def componentize(stage: Stage, out: os.PathLike[str]) -> None:
         )
     if result.returncode != 0:
         raise BuildError(f"componentize-py failed:\n{result.stderr.strip()[-2000:]}")
-    Path(out).write_bytes(free_passed_bytes((directory / "module.wasm").read_bytes()))
+    return free_passed_bytes((directory / "module.wasm").read_bytes())

@@ -11,9 +11,9 @@ from typing import Any
 
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
-from packaging.version import InvalidVersion
+from packaging.version import InvalidVersion, Version
 
-from . import BuildError
+from . import BuildError, _wheels
 from ._files import is_native, is_test, tree, walk
 
 if sys.version_info >= (3, 11):
@@ -37,7 +37,7 @@ _COMPONENT = {
 }
 _TARGET = f"Python {_COMPONENT['python_version']} on {_COMPONENT['sys_platform']}"
 
-_VALIDATION = "a dataclass with message.json(MyClass), or pydantic<2"
+_VALIDATION = "pydantic<2 or a dataclass with message.json(MyClass)"
 _JSON = "logmill.json or the standard json"
 _NUMBERS = "the standard math, statistics and array"
 _ALTERNATIVES = {
@@ -62,9 +62,11 @@ class Dependencies:
     native: dict[str, str] = field(default_factory=dict)
     """The error for each module that is a native extension."""
     host_files: dict[str, Path] = field(default_factory=dict)
-    """Those that only this interpreter requires, such as backports. It needs them for importing."""
+    """Those that only this interpreter needs for importing: backports, and what wheels replace."""
     host_only: dict[str, str] = field(default_factory=dict)
-    """The error for each of their top-level modules."""
+    """The error for each top-level module of those that the component lacks."""
+    wheels: list[Path] = field(default_factory=list)
+    """The WASI wheels of the project."""
     inputs: set[Path] = field(default_factory=set)
     """The files, and the directories in which a new file would become one of them."""
 
@@ -86,20 +88,31 @@ def collect(manifest: Path) -> Dependencies:
     declared, sources = _read(manifest)
     required = _resolve(declared, _COMPONENT)
     sources |= {each.name for each in required if each.requirement.url}
-    found = Dependencies()
+    wheels_directory = manifest.parent / _wheels.DIRECTORY
+    wheels = _wheels.find(wheels_directory)
+    found = Dependencies(inputs={wheels_directory})
     seen = set()
     for each in required:
         distribution = _check(each, sources)
         if each.name in seen:
             continue
         seen.add(each.name)
+        if each.name in wheels:
+            found.wheels.append(_check_wheel(each, distribution, *wheels[each.name]))
+            found.host_files.update(_files(distribution, set()))
+            continue
         for inside, path in _files(distribution, found.inputs).items():
             if is_native(path):
                 module = inside.partition(".")[0].replace("/", ".")
                 found.native[module] = _native_problem(module, each)
             else:
                 found.files[inside] = path
-    found.inputs.update(found.files.values())
+    if unused := sorted(wheels.keys() - seen):
+        raise BuildError(
+            f"{_wheels.DIRECTORY} has a wheel of {unused[0]}, which the project does not require; "
+            "add it to `dependencies` in pyproject.toml, or remove the wheel"
+        )
+    found.inputs.update(found.files.values(), found.wheels)
     for each in _resolve(declared, {}):
         if each.distribution and each.name not in seen:
             seen.add(each.name)
@@ -182,6 +195,18 @@ def _check(required: _Required, sources: set[str]) -> metadata.Distribution:
     return distribution
 
 
+def _check_wheel(
+    required: _Required, installed: metadata.Distribution, version: Version, wheel: Path
+) -> Path:
+    """Unit tests and the builder's import use the installed version instead."""
+    if Version(installed.version).public != version.public:
+        raise BuildError(
+            f"{required} has version {installed.version}, but {_wheels.DIRECTORY}/{wheel.name} has "
+            f'{version}; add "{required.name}=={version.public}" to `dependencies`'
+        )
+    return wheel
+
+
 def _satisfies(distribution: metadata.Distribution, requirement: Requirement) -> bool:
     try:
         return requirement.specifier.contains(distribution.version, prereleases=True)
@@ -243,5 +268,5 @@ def _native_problem(module: str, required: _Required) -> str:
     alternative = _ALTERNATIVES.get(required.name, "a package in pure Python")
     return (
         f"{required} needs the native extension {module}, which cannot run in WebAssembly; "
-        f"use {alternative}"
+        f"use {alternative}, or put its wheel for WASI into the directory {_wheels.DIRECTORY}"
     )

@@ -32,6 +32,8 @@ class Project:
     module_class: type[Module]
     preload: dict[str, str]
     """What its functions import unconditionally, each with the `file:line` of one import."""
+    libraries: list[str]
+    """The modules of dependencies and the standard library that it has imported directly."""
     files: set[Path]
     watched: set[Path]
     """The directories and missing paths at which a new file would become part of the component."""
@@ -95,7 +97,24 @@ def load(root: Path, entry: str, packages: list[Path], native: dict[str, str]) -
         for path in missing | accesses.listed
         if path.is_relative_to(root) and "__pycache__" not in path.parts
     )
-    return Project(paths, name, class_name, getattr(module, class_name), preload, files, watched)
+    module_class = getattr(module, class_name)
+    return Project(paths, name, class_name, module_class, preload, _libraries(root), files, watched)
+
+
+def _libraries(root: Path) -> list[str]:
+    own = _own_modules(root)
+    tops = {module.__name__.partition(".")[0] for module in own}
+    imports = (each for module in own for each in _imports(_file_of(module)))
+    names = (
+        name
+        for each in imports
+        for name in (each.module, *(f"{each.module}.{child}" for child in each.names))
+    )
+    return [
+        name
+        for name in dict.fromkeys(names)
+        if name in sys.modules and name.partition(".")[0] not in tops
+    ]
 
 
 def _isolate(paths: list[Path], packages: list[Path]) -> None:

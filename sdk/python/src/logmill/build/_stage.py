@@ -2,19 +2,23 @@
 
 | path | contents |
 |---|---|
-| `project/` | the project's files |
+| `project/` | the project's files, unless the build is incremental |
+| `source` | likewise, those files and what to import from them, as `marshal` data |
 | `site-packages/` | its dependencies, and the SDK |
 | `wit/` | the WIT package, and the world `python-module` |
-| `plan.json` | what `logmill._guest.main` imports |
+| `plan.json` | the libraries to import, and the errors for those that are unavailable |
 """
 
+import hashlib
 import json
+import marshal
+import sys
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
 from .._module import Consumer, Filter, Module, Router, StreamModule
-from . import BuildError, _dependencies, _project
+from . import BuildError, _dependencies, _project, _wheels
 from ._files import copy, describe_data, is_hidden, walk
 
 _SDK = Path(__file__).parent.parent
@@ -31,36 +35,70 @@ class Stage:
     """
     note: str
     """Lines for the author, about the project's data files."""
+    source: bytes
+    key: str
+    """In an incremental build, stages with the same key can share their component."""
 
 
-def prepare(root: Path, entry: str, directory: Path) -> Stage:
+def prepare(root: Path, entry: str, directory: Path, *, is_incremental: bool = False) -> Stage:
     manifest = root / "pyproject.toml"
     site_packages = directory / "site-packages"
     dependencies = _dependencies.collect(manifest)
-    copy(dependencies.files, site_packages)
     with tempfile.TemporaryDirectory(prefix="logmill-host-") as host_packages:
+        copy(dependencies.files, site_packages)
         copy(dependencies.host_files, Path(host_packages))
         packages = [site_packages, Path(host_packages)]
         project = _project.load(root, entry, packages, dependencies.native)
-    copy({file.relative_to(root).as_posix(): file for file in project.files}, directory / "project")
+    for wheel in dependencies.wheels:
+        _wheels.unpack(wheel, site_packages)
+    files = {file.relative_to(root).as_posix(): file for file in sorted(project.files)}
     # An installer may have linked these files to a cache in a hidden directory.
     sdk = {file.relative_to(_SDK).as_posix(): file for file in walk(_SDK, is_hidden)}
     wit = {file.name: file for file in walk(_WIT, is_hidden)}
     runtime = {name: sdk[name] for name in sdk if not name.startswith(("build/", "testing/"))}
     copy(runtime, site_packages / "logmill")
-    plan = {
+    copy(wit, directory / "wit")
+    worlds = _worlds(project.module_class) + ["source-loading"] * is_incremental
+    includes = "".join(f"include {world}; " for world in worlds)
+    (directory / "wit/python.wit").write_text(f"world python-module {{ {includes}}}\n")
+    source = _encode_source(root, project, files)
+    unavailable = dependencies.host_only | dependencies.native
+    key = _key(directory, project, unavailable) if is_incremental else ""
+    plan = {"libraries": project.libraries, "unavailable": unavailable}
+    (directory / "plan.json").write_text(json.dumps(plan), encoding="utf-8")
+    if not is_incremental:
+        copy(files, directory / "project")
+        (directory / "source").write_bytes(source)
+    inputs = {manifest, *project.files, *dependencies.inputs, *sdk.values(), *wit.values()}
+    note = describe_data(project.files, root)
+    return Stage(directory, inputs | project.watched, note, source, key)
+
+
+def _encode_source(root: Path, project: _project.Project, files: dict[str, Path]) -> bytes:
+    source = {
+        "files": {name: file.read_bytes() for name, file in files.items()},
         "paths": [path.relative_to(root).as_posix() for path in project.paths],
         "module": project.module,
         "class": project.class_name,
         "preload": project.preload,
-        "unavailable": dependencies.host_only | dependencies.native,
     }
-    (directory / "plan.json").write_text(json.dumps(plan), encoding="utf-8")
-    copy(wit, directory / "wit")
-    includes = "".join(f"include {world}; " for world in _worlds(project.module_class))
-    (directory / "wit/python.wit").write_text(f"world python-module {{ {includes}}}\n")
-    inputs = {manifest, *project.files, *dependencies.inputs, *sdk.values(), *wit.values()}
-    return Stage(directory, inputs | project.watched, describe_data(project.files, root))
+    # Later versions depend on reference counts.
+    return marshal.dumps(source, 2)
+
+
+def _key(directory: Path, project: _project.Project, unavailable: dict[str, str]) -> str:
+    """It omits the libraries to import, since any others are imported in `init`."""
+    own = {each.stem for path in project.paths for each in path.iterdir()}
+    installed = {each.stem for each in (directory / "site-packages").iterdir()}
+    # A library that is already imported would take precedence over the project's module.
+    shadowed = sorted(own & (installed | sys.stdlib_module_names))
+    digest = hashlib.sha256(repr((shadowed, unavailable)).encode())
+    for root in (directory, _SDK / "build"):
+        for file in sorted(path for path in root.rglob("*") if path.is_file()):
+            if file.suffix != ".pyc":
+                content = file.read_bytes()
+                digest.update(f"{file.relative_to(root)} {len(content)} ".encode() + content)
+    return digest.hexdigest()[:32]
 
 
 def _worlds(module: type[Module]) -> list[str]:

@@ -1,0 +1,121 @@
+"""Serves the archive as a file system while `init` imports the project.
+
+In a full build, the project is imported when the component is made, and can read the real files.
+"""
+
+import builtins
+import errno
+import io
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import IO, Any
+
+from .archive import Archive
+
+
+class _Files:
+    def __init__(self, archive: Archive) -> None:
+        self._archive = archive
+
+    def stat(self, path: Any, **options: object) -> os.stat_result:
+        name = self._find(path)
+        if name in self._archive.directories:
+            return os.stat_result((stat.S_IFDIR | 0o555, *[0] * 9))
+        size = len(self._archive.read(name)) if name in self._archive.files else 0
+        return os.stat_result((stat.S_IFREG | 0o444, 0, 0, 1, 0, 0, size, 0, 0, 0))
+
+    def open(
+        self, file: Any, mode: str = "r", buffering: int = -1, *args: Any, **options: Any
+    ) -> IO[Any]:
+        if set(mode) - set("rbt"):
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS), file)
+        data = io.BytesIO(self._archive.read(self._find(file)))
+        data.name = os.fspath(file)
+        return data if "b" in mode else io.TextIOWrapper(data, *args, **options)
+
+    def listdir(self, path: Any = ".") -> list[str]:
+        names = self._archive.directories.get(self._find(path))
+        if names is None:
+            raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)
+        return list(names)
+
+    def scandir(self, path: Any = ".") -> "_Entries":
+        return _Entries([_Entry(os.path.join(path, name)) for name in self.listdir(path)])
+
+    def _find(self, path: Any) -> str:
+        name, archive = os.path.abspath(os.fsdecode(path)), self._archive
+        if name in archive.files or name in archive.code or name in archive.directories:
+            return name
+        # The ancestors of the archive's directories, for resolving a path.
+        if any(each.startswith(name.rstrip("/") + "/") for each in archive.directories):
+            archive.directories[name] = []
+            return name
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
+
+
+class _Entry:
+    """An `os.DirEntry`."""
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self.name = os.path.basename(path)
+
+    def __fspath__(self) -> str:
+        return self.path
+
+    def stat(self, **options: object) -> os.stat_result:
+        return os.stat(self.path)
+
+    def is_dir(self, **options: object) -> bool:
+        return stat.S_ISDIR(self.stat().st_mode)
+
+    def is_file(self, **options: object) -> bool:
+        return not self.is_dir()
+
+    def is_symlink(self) -> bool:
+        return False
+
+    is_junction = is_symlink
+
+
+class _Entries:
+    """The result of `os.scandir`."""
+
+    def __init__(self, entries: list[_Entry]) -> None:
+        self._entries = iter(entries)
+
+    def __iter__(self) -> "_Entries":
+        return self
+
+    def __next__(self) -> _Entry:
+        return next(self._entries)
+
+    def close(self, *exception: object) -> None:
+        pass
+
+    __enter__, __exit__ = __iter__, close
+
+
+@contextmanager
+def mounted(archive: Archive, directory: str) -> Iterator[None]:
+    """`directory` is the working directory."""
+    files = _Files(archive)
+    replacements: dict[tuple[object, str], object] = {
+        (builtins, "open"): files.open,
+        (io, "open"): files.open,
+        (os, "stat"): files.stat,
+        (os, "lstat"): files.stat,
+        (os, "listdir"): files.listdir,
+        (os, "scandir"): files.scandir,
+        (os, "getcwd"): lambda: directory,
+    }
+    originals = {place: getattr(*place) for place in replacements}
+    try:
+        for place, replacement in replacements.items():
+            setattr(*place, replacement)
+        yield
+    finally:
+        for place, original in originals.items():
+            setattr(*place, original)
