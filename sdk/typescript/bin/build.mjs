@@ -3,7 +3,8 @@
  * Builds a module as a WebAssembly component. The working directory is the package root.
  *
  * It bundles the entry, loads the bundle in Node to find the kind of module, and puts it into a
- * component together with a JavaScript engine. It does not check types.
+ * component together with a JavaScript engine. It does not check types. With `LOGMILL_BASE_DIR`, the
+ * build is incremental.
  */
 
 import { mkdir, writeFile } from "node:fs/promises";
@@ -11,7 +12,8 @@ import { dirname } from "node:path";
 import { parseArgs } from "node:util";
 
 import { bundle } from "./bundle.mjs";
-import { componentize } from "./componentize.mjs";
+import { componentize, toScript } from "./componentize.mjs";
+import { buildIncrementally } from "./incremental.mjs";
 import { Inputs } from "./inputs.mjs";
 import { inspect } from "./inspect.mjs";
 import { BuildError } from "./project.mjs";
@@ -50,10 +52,14 @@ try {
     () => inputs && write(inputs, used.format()),
   );
   const kind = await inspect(
-    bundled.code,
+    bundled,
     name === "default" ? `the default export of ${file}` : `${file}:${name}`,
   );
-  await write(out, await componentize(bundled, kind));
+  const bases = process.env.LOGMILL_BASE_DIR;
+  const component = bases
+    ? buildIncrementally(bundled, kind, bases)
+    : componentize(toScript(bundled), bundled.map, kind);
+  await write(out, await component);
   if (bundled.note) console.error(bundled.note);
 } catch (error) {
   console.error(error instanceof BuildError ? `error: ${error.message}` : error);

@@ -1,10 +1,12 @@
 /** Bundles the entry, its dependencies and the SDK's runtime into one script. */
 
 import { existsSync } from "node:fs";
+import { readFile } from "node:fs/promises";
 import { isBuiltin } from "node:module";
 import { join, relative, resolve } from "node:path";
 
 import { findUndeclared } from "./dependencies.mjs";
+import { findIntl } from "./intl.mjs";
 import { createLineMap } from "./lines.mjs";
 import {
   BuildError,
@@ -12,17 +14,20 @@ import {
   SDK,
   SDK_CODE,
   ancestors,
+  findPackage,
   importTool,
   isInstalled,
   packageOf,
 } from "./project.mjs";
-import { findUnsupported } from "./unsupported.mjs";
+import { listProperties } from "./properties.mjs";
 
 /** @import * as Esbuild from "esbuild" */
 /** @typedef {Awaited<ReturnType<typeof bundle>>} Bundle */
 
 export const BUNDLE = "logmill-bundle.js";
 const GENERATED = "logmill-entry";
+/** @type {Esbuild.BuildOptions} */
+const POLYFILLS = { format: "iife", minify: true, keepNames: false, sourcemap: false };
 const ERRORS_MAX = 5;
 const LISTED_MAX = 30;
 /** Names that are usual for secrets. A test compares this with the pattern of the Python builder. */
@@ -36,15 +41,15 @@ const PRIVATE_NAME = new RegExp(String.raw`^(\.(?!\.$).*|${SECRET_NAME})$`, "i")
 /** @type {[RegExp, string][]} */
 const ALTERNATIVES = [
   [/^crypto/, "use the global crypto (crypto.subtle, crypto.randomUUID), or @noble/hashes"],
-  [/^(fs|path)/, "a module has no files; import the data as JSON, or use the config or a table"],
+  [/^fs/, "a module has no files; import the data as JSON, or use the config or a table"],
   [/^(http|net|tls|dns|dgram)/, "a module has no sockets; use http from @logmill/module"],
-  [/^(buffer|string_decoder)/, "use Uint8Array, TextEncoder, TextDecoder, atob and btoa"],
-  [/^(url|querystring)/, "use the globals URL and URLSearchParams"],
-  [/^zlib/, "use fflate"],
-  [/^stream/, "use the globals ReadableStream and TransformStream"],
   [/^(process|os)/, "a module has no environment; use this.config"],
   [/^timers/, "use Verdict.retry, deliverAtMs or the timers of a StreamModule"],
 ];
+/** The package with browser versions of Node's built-ins, and those of them that only compute. */
+const NODE_LIBS = "@jspm/core";
+const COMPUTING =
+  /^(node:)?(assert|buffer|events|path|punycode|querystring|stream|string_decoder|url|util|zlib)$/;
 const PORTABLE = "use a package that runs in browsers";
 const ADDON_LOADERS = /^(bindings|node-gyp-build(-optional-packages)?|(@mapbox\/)?node-pre-gyp)$/;
 
@@ -58,8 +63,8 @@ const ADDON_ALTERNATIVES = {
 };
 
 /**
- * Marks what only Node can run as external, and collects the reasons. The metafile then shows which of
- * the author's files leads to it.
+ * Supplies the built-ins that only compute. Marks the rest of what needs Node as external, and collects the
+ * reasons. The metafile then shows which of the author's files leads to it.
  *
  * @param {Map<string, { text: string, isAddon: boolean }>} rejected by importing file
  * @returns {Esbuild.Plugin}
@@ -72,6 +77,15 @@ function rejectNodeOnly(rejected) {
       build.onResolve({ filter: /^@logmill\/module$/ }, () =>
         build.resolve("./index.js", { resolveDir: SDK_CODE, kind: "import-statement" }),
       );
+      // Its `process` reads this at the top level. A global would mislead other packages.
+      build.onLoad({ filter: /[\\/]@jspm[\\/]core[\\/]/, namespace: "file" }, async ({ path }) => ({
+        contents: `const navigator = { language: "en-US" }; ${await readFile(path, "utf8")}`,
+      }));
+      // In CommonJS, a built-in is its default export, which may be a function.
+      build.onLoad({ filter: /./, namespace: NODE_LIBS }, ({ path }) => ({
+        contents: `module.exports = require("${NODE_LIBS}/nodelibs/${path}").default;`,
+        resolveDir: ROOT,
+      }));
       build.onResolve(
         { filter: /^[^.]|\.node$/ },
         async ({ path, importer, resolveDir, kind, pluginData }) => {
@@ -87,16 +101,22 @@ function rejectNodeOnly(rejected) {
             });
             if (found.errors.length === 0) return undefined;
           }
+          const name = path.replace("node:", "");
+          if (COMPUTING.test(path) && findPackage(NODE_LIBS)) {
+            if (kind === "require-call") return { path: name, namespace: NODE_LIBS };
+            return build.resolve(`${NODE_LIBS}/nodelibs/${name}`, { resolveDir: ROOT, kind });
+          }
           const owner = packageOf(importer);
           const who = owner ? `the package ${owner.name}` : relative(ROOT, importer);
-          const alternative = ALTERNATIVES.find(([pattern]) =>
-            pattern.test(path.replace("node:", "")),
-          );
+          const alternative = ALTERNATIVES.find(([pattern]) => pattern.test(name));
           if (isAddon || (owner && existsSync(join(owner.directory, "binding.gyp")))) {
             const advice =
               ADDON_ALTERNATIVES[owner?.name ?? ""] ?? "use a package in pure JavaScript";
             const text = `${who} loads a native addon${path.endsWith(".node") ? ` (${path})` : ""}, which a module cannot run; ${advice}`;
             rejected.set(importer, { text, isAddon: true });
+          } else if (COMPUTING.test(path)) {
+            const text = `${who} imports a Node built-in that needs a polyfill in a module; run: npm install ${NODE_LIBS}`;
+            if (!rejected.has(importer)) rejected.set(importer, { text, isAddon: false });
           } else if (!rejected.has(importer)) {
             const advice = owner
               ? [PORTABLE, alternative?.[1]].filter(Boolean).join(", or: ")
@@ -171,7 +191,8 @@ function toError(texts) {
 }
 
 /**
- * Returns a script without imports or exports, which sets `$logmill.runtime` and `$logmill.module`.
+ * Returns two scripts without imports or exports. The `polyfills` run first, and the `code` sets
+ * `$logmill.runtime` and `$logmill.module`.
  *
  * @param {string} file relative to the package root
  * @param {string} name of the export
@@ -181,29 +202,66 @@ export async function bundle(file, name, observer) {
   if (!existsSync(resolve(ROOT, file))) throw new BuildError(`the entry ${file} does not exist`);
   /** @type {typeof Esbuild} */
   const esbuild = await importTool("esbuild");
-  /** @type {Parameters<typeof rejectNodeOnly>[0]} */
-  const rejected = new Map();
-  const contents = `
+  const entry = `
     import ${JSON.stringify(join(SDK_CODE, "runtime", "start.js"))};
     import { ${JSON.stringify(name)} as Module } from ${JSON.stringify(resolve(ROOT, file))};
     $logmill.module = Module;`;
+  const { script, sourceMap, metafile, warnings } = await link(esbuild, entry, observer);
+  const undeclared = findUndeclared(metafile);
+  if (undeclared.length > 0) throw toError([...new Set(undeclared)].sort());
+  const note = describeData(metafile);
+  const intl = await findIntl(esbuild, script, sourceMap, sourceName);
+  if (intl.errors.length > 0) throw toError(intl.errors);
+  for (const warning of [...warnings.map(formatMessage), ...intl.warnings]) {
+    console.error(`warning: ${warning}`);
+  }
+  const imports = intl.imports.map((path) => `import ${JSON.stringify(path)};`).join("");
+  const polyfills = imports && (await link(esbuild, imports, observer, POLYFILLS)).script;
+  const map = { bundle: BUNDLE, ...createLineMap(JSON.parse(sourceMap), sourceName) };
+  const shared = JSON.stringify({ map, properties: listProperties(polyfills + script) });
+  return { polyfills, code: `const $logmill = ${shared};\n${script}`, map, note };
+}
+
+/**
+ * Returns a bundle as the source of a function, which passes `$logmill` to its argument before it runs the rest.
+ * It adds no line, so that the line map applies.
+ *
+ * @param {string} code
+ */
+export function toFunction(code) {
+  return `async ($share) => { "use strict"; ${code.replace("\n", " $share($logmill);\n")}\n}`;
+}
+
+/**
+ * Runs esbuild.
+ *
+ * @param {typeof Esbuild} esbuild
+ * @param {string} contents the first file
+ * @param {Esbuild.Plugin} observer
+ * @param {Esbuild.BuildOptions} [options]
+ */
+async function link(esbuild, contents, observer, options) {
+  /** @type {Parameters<typeof rejectNodeOnly>[0]} */
+  const rejected = new Map();
   const result = await esbuild
     .build({
       stdin: { contents, resolveDir: ROOT, sourcefile: GENERATED },
       absWorkingDir: ROOT,
       outfile: BUNDLE,
-      write: false,
       bundle: true,
       format: "esm",
       // The engine has the APIs of a web worker, but no DOM.
       platform: "browser",
       conditions: ["worker", "module"],
       target: "es2022",
+      supported: { "regexp-unicode-property-escapes": false },
       define: { "process.env.NODE_ENV": '"production"', "import.meta": "{}" },
       keepNames: true,
       legalComments: "none",
       sourcemap: "external",
       sourcesContent: false,
+      ...options,
+      write: false,
       metafile: true,
       logLevel: "silent",
       plugins: [observer, rejectNodeOnly(rejected)],
@@ -221,19 +279,10 @@ export async function bundle(file, name, observer) {
   const reasons = [...rejected].filter(([, { isAddon }]) => isAddon === hasAddon);
   const texts = reasons.map(([path, { text }]) => withImporter(text, path, result.metafile));
   if (texts.length > 0) throw toError([...new Set(texts)].sort());
-  const undeclared = findUndeclared(result.metafile);
-  if (undeclared.length > 0) throw toError([...new Set(undeclared)].sort());
-  const note = describeData(result.metafile);
-  for (const warning of result.warnings) console.error(`warning: ${formatMessage(warning)}`);
-
   const [sourceMap = "", script = ""] = [".map", ".js"].map(
     (end) => result.outputFiles.find(({ path }) => path.endsWith(end))?.text,
   );
-  const unsupported = await findUnsupported(esbuild, script, sourceMap, sourceName);
-  if (unsupported.errors.length > 0) throw toError(unsupported.errors);
-  for (const warning of unsupported.warnings) console.error(`warning: ${warning}`);
-  const map = { bundle: BUNDLE, ...createLineMap(JSON.parse(sourceMap), sourceName) };
-  return { code: `const $logmill = { map: ${JSON.stringify(map)} };\n${script}`, map, note };
+  return { script, sourceMap, metafile: result.metafile, warnings: result.warnings };
 }
 
 /**

@@ -14,23 +14,30 @@ import { BuildError, TOOLS, WIT, findTool, importTool } from "./project.mjs";
 
 const TOOL = "@bytecodealliance/componentize-js";
 
-/** Connects a bundle to the bindings. It follows the bundle, whose lines must not move. */
-const CONNECT = `
-const $logmill_connect = (core) => $logmill.runtime.createExports($logmill.module, core);
-export { $logmill_connect as connect };
-`;
+/**
+ * Connects a bundle to the bindings. Its lines must not move, so everything else follows it.
+ *
+ * @param {Bundle} bundle
+ */
+export function toScript({ polyfills, code }) {
+  return `$logmill_polyfill(); ${code}
+    function $logmill_polyfill() { ${polyfills} }
+    const $logmill_connect = (core) => $logmill.runtime.createExports($logmill.module, core);
+    export { $logmill_connect as connect };`;
+}
 
 /**
- * The WIT package, with a world that adds the batch call to that of a consumer or stream module.
+ * The WIT package, with a world for the kind of module and its additions.
  *
  * @param {Kind} kind
+ * @param {string[]} additions
  */
-async function createWorld(kind) {
+async function createWorld(kind, additions) {
   const wit = await readFile(join(WIT, "module.wit"), "utf8");
-  const base = `${kind}-module`;
-  if (kind === "router" || kind === "filter") return { name: base, wit };
-  const name = `batched-${base}`;
-  return { name, wit: `${wit}\nworld ${name} { include ${base}; include batch-calls; }\n` };
+  const batches = kind === "router" || kind === "filter" ? [] : ["batch-calls"];
+  const includes = [`${kind}-module`, ...batches, ...additions].map((name) => `include ${name};`);
+  const name = "javascript-module";
+  return { name, wit: `${wit}\nworld ${name} { ${includes.join(" ")} }\n` };
 }
 
 /**
@@ -56,11 +63,13 @@ function explain(message, map) {
 }
 
 /**
- * @param {Bundle} bundle
+ * @param {string} script exports `connect`
+ * @param {Bundle["map"]} map
  * @param {Kind} kind
+ * @param {string[]} additions further worlds
  * @returns {Promise<Uint8Array>}
  */
-export async function componentize({ code, map }, kind) {
+export async function componentize(script, map, kind, additions = []) {
   const tool = await importTool(TOOL);
   const engine = patchEngine(
     await readFile(join(findTool(TOOL), "lib", "starlingmonkey_embedding.wasm")),
@@ -74,8 +83,8 @@ export async function componentize({ code, map }, kind) {
   const directory = await realpath(await mkdtemp(join(tmpdir(), "logmill-")));
   try {
     const sourcePath = join(directory, BUNDLE);
-    await writeFile(sourcePath, code + CONNECT);
-    const world = await createWorld(kind);
+    await writeFile(sourcePath, script);
+    const world = await createWorld(kind, additions);
     const witPath = join(directory, "module.wit");
     await writeFile(witPath, world.wit);
     const enginePath = join(directory, "engine.wasm");

@@ -1,6 +1,7 @@
 /** Finds imports of packages that are installed only because another package depends on them. */
 
 import { existsSync, readFileSync, realpathSync } from "node:fs";
+import { isBuiltin } from "node:module";
 import { dirname, join, relative, resolve } from "node:path";
 
 import { ROOT, ancestors, isInstalled, packageName, packageOf } from "./project.mjs";
@@ -50,6 +51,8 @@ export function findUndeclared(metafile) {
     return imports.flatMap(({ path, original = path, external }) => {
       const written = packageName(original);
       if (external || path.startsWith("(disabled):") || declared.has(written)) return [];
+      // The builder has chosen the polyfill, or generated the importer.
+      if (isBuiltin(original) || !existsSync(importer)) return [];
       // An alias or a relative path may lead to a source of the project, or into a package.
       const isPackage =
         /^[^./]/.test(written) && isInPackage(resolve(ROOT, path), written, directory);

@@ -4,7 +4,7 @@ import { once } from "node:events";
 import { runInThisContext } from "node:vm";
 import { Worker, isMainThread, parentPort, workerData } from "node:worker_threads";
 
-import { BUNDLE } from "./bundle.mjs";
+import { BUNDLE, toFunction } from "./bundle.mjs";
 import { BuildError } from "./project.mjs";
 
 /** @typedef {"consumer" | "stream" | "router" | "filter"} Kind */
@@ -22,12 +22,12 @@ const NODE_ONLY = [
 ];
 
 /**
- * @param {string} code
+ * @param {{ polyfills: string, code: string }} bundle
  * @param {string} what describes the export
  * @returns {Promise<Kind>}
  */
-export async function inspect(code, what) {
-  const worker = new Worker(new URL(import.meta.url), { workerData: { code, what } });
+export async function inspect({ polyfills, code }, what) {
+  const worker = new Worker(new URL(import.meta.url), { workerData: { polyfills, code, what } });
   const timer = setTimeout(() => worker.terminate(), LOAD_MS_MAX);
   try {
     const exited = once(worker, "exit").then(() => [
@@ -42,8 +42,8 @@ export async function inspect(code, what) {
   }
 }
 
-/** @param {{ code: string, what: string }} task */
-async function load({ code, what }) {
+/** @param {{ polyfills: string, code: string, what: string }} task */
+async function load({ polyfills, code, what }) {
   /** @type {any} */
   let shared;
   /** @param {unknown} thrown */
@@ -57,9 +57,8 @@ async function load({ code, what }) {
   for (const name of NODE_ONLY) Reflect.deleteProperty(globalThis, name);
   Error.stackTraceLimit = 100;
   try {
-    // The wrapper adds no line, so that the line map applies.
-    const source = `async ($share) => { "use strict"; ${code.replace("\n", " $share($logmill);\n")}\n}`;
-    await runInThisContext(source, { filename: BUNDLE })(
+    runInThisContext(polyfills);
+    await runInThisContext(toFunction(code), { filename: BUNDLE })(
       (/** @type {unknown} */ value) => (shared = value),
     );
   } catch (thrown) {

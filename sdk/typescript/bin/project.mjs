@@ -29,15 +29,20 @@ export function ancestors(directory) {
 }
 
 /**
- * Finds a tool in the project. A plain import would search from the SDK, which may be a link to a
- * directory outside the project.
+ * Finds the directory of a package in the project. A plain import would search from the SDK, which may
+ * be a link to a directory outside the project.
  *
- * @param {keyof typeof TOOLS} name
+ * @param {string} name
  */
-export function findTool(name) {
-  const directory = ancestors(ROOT)
+export function findPackage(name) {
+  return ancestors(ROOT)
     .map((parent) => join(parent, "node_modules", name))
     .find((candidate) => existsSync(join(candidate, "package.json")));
+}
+
+/** @param {keyof typeof TOOLS} name */
+export function findTool(name) {
+  const directory = findPackage(name);
   if (!directory) {
     throw new BuildError(
       `${name} is not installed; run: npm install --save-dev --save-exact ${name}@${TOOLS[name]}`,

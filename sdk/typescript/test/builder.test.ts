@@ -10,6 +10,8 @@ import { afterEach, expect, onTestFinished, test } from "vitest";
 
 import { SECRET_NAME } from "../bin/bundle.mjs";
 import { patchEngine } from "../bin/engine.mjs";
+import { listProperties } from "../bin/properties.mjs";
+import { expand } from "../src/runtime/regexp.js";
 
 const SDK = fileURLToPath(new URL("..", import.meta.url));
 const LINK = "node_modules/@logmill/module";
@@ -136,25 +138,38 @@ test("the inputs cover the files that would change the bundle if they were added
   for (const directory of [root, join(root, "src")]) expect(inputs).not.toContain(directory);
 });
 
-test("Intl and constructed property escapes are warnings, in the project's own code only", () => {
+test("a missing member of Intl is a warning, in the project's own code only", () => {
   const root = createProject({
     ...DECLARES_DEP,
-    "index.ts": String.raw`import "dep"; import "./guarded.js"; import "./harmless.js";
+    "index.ts": `import "dep"; import "./guarded.js"; import "./harmless.js";
       globalThis.a = () => new Intl.NumberFormat("en");
-      globalThis.b = () => new RegExp("\\p{L}", "u");
-      globalThis.c = () => /[\p{L}]/v;
+      globalThis.b = () => new Intl.Collator("en");
       ${CONSUMER}`,
     "guarded.ts": 'globalThis.d = () => typeof Intl === "object" && Intl.Collator;',
-    "harmless.ts": String.raw`// Intl.Collator, /\p{L}/u
-      globalThis.e = (a: Intl.Collator) => ["Intl.Collator", a.Intl, /\\p{2}/u, /\p{L}/];
+    "harmless.ts": `// Intl.Collator
+      globalThis.e = (a: Intl.Collator) => ["Intl.Collator", a.Intl];
       globalThis.f = (Intl) => Intl.name;`,
-    "node_modules/dep/index.js": String.raw`globalThis.g = () => [Intl.Collator, RegExp("\\p{L}", "u")];`,
+    "node_modules/dep/index.js": "globalThis.g = () => [Intl.Collator, Intl.DateTimeFormat()];",
   });
   expect(build(root).stderr.trimEnd().split("\n")).toEqual([
-    expect.stringMatching(/^warning: index\.ts:2: Intl is not available.*locale data$/),
-    expect.stringMatching(/^warning: index\.ts:3: .*list the characters instead/),
-    expect.stringMatching(/^warning: index\.ts:4: .*list the characters instead/),
+    expect.stringMatching(/^warning: index\.ts:2: .*npm install .* @formatjs\/intl-numberformat$/),
+    expect.stringMatching(/^warning: index\.ts:3: Intl.Collator is not available.*locale data$/),
   ]);
+});
+
+test.each([
+  [String.raw`^\p{Lu}\P{L}*$`, "u"],
+  [String.raw`[^\p{Script=Greek}\d\]]\\?\p{Emoji_Presentation}`, "u"],
+  [String.raw`[[\P{ASCII}]\p{N}`, "u"],
+  [String.raw`[\p{L}--[\p{Ll}a]]`, "v"],
+])("the escapes of %s match the same without the engine's support", (pattern, flags) => {
+  const expanded = expand(pattern, flags, listProperties(pattern));
+  expect(expanded).not.toMatch(/\\p\{/i);
+  for (const text of ["Ž1", "ž1", "Až", "α😀", "a😀", "]😀", "[7", "a7", "\ud800٣", "𝒜"]) {
+    expect(new RegExp(expanded, flags).test(text), text).toBe(
+      new RegExp(pattern, flags).test(text),
+    );
+  }
 });
 
 test("the project's sources may import only declared packages", () => {
@@ -217,9 +232,18 @@ test.each<[string, Record<string, string>, string | RegExp]>([
     /^error: the module fails to load: ReferenceError: process is not defined \(index\.ts:3\)\n {4}at f \(node_modules\/dep\/index\.js:2\)\n/,
   ],
   [
-    "a Unicode property escape",
-    { "index.ts": `type A = 1;\nglobalThis.f = () => [/\\p{L}/u,\n/["\\P{L}]/gu];\n${CONSUMER}` },
-    /^error: index\.ts:2: .*list the characters instead.*\nerror: index\.ts:3: .*\n$/,
+    "a time zone in a dependency",
+    {
+      "index.ts": `import "dep";\n${CONSUMER}`,
+      ...DECLARES_DEP,
+      "node_modules/dep/index.js": 'try { new Intl.DateTimeFormat("en", { timeZone }); } catch {}',
+    },
+    /^error: node_modules\/dep\/index\.js:1: .*npm install .* @formatjs\/intl-datetimeformat\n$/,
+  ],
+  [
+    "a built-in without its polyfill",
+    { "index.ts": `import "node:buffer";\n${CONSUMER}` },
+    /^error: index\.ts imports .*npm install @jspm\/core\n$/,
   ],
   [
     "random bytes at the top level",

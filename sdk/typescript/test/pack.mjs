@@ -23,7 +23,7 @@ const staged = mkdtempSync(join(tmpdir(), "logmill-pack-"));
 try {
   const options =
     "--strict --declaration --skipLibCheck --target es2022 --lib es2023,webworker --module nodenext";
-  const entries = ["index.ts", "testing.ts", "runtime/start.ts"].map((name) =>
+  const entries = ["index.ts", "testing.ts", "runtime/start.ts", "runtime/intl.ts"].map((name) =>
     join(sdk, "src", name),
   );
   const tsc = [

@@ -13,7 +13,7 @@ function withoutLocale<This>(
     if (args[localeIndex] !== undefined || args[localeIndex + 1] !== undefined) {
       throw new Error(
         `${name} with a locale or options is not available in a module; ` +
-          "omit them, or use a package that includes its locale data",
+          "omit them, or use Intl",
       );
     }
     return method(this, args[0]);

@@ -8,13 +8,15 @@ import { createExports } from "./component.js";
 import { replaceGlobals } from "./globals.js";
 import { type LineMap, createLocator } from "./lines.js";
 import { trackRejections } from "./promises.js";
+import { type Properties, addPropertyEscapes } from "./regexp.js";
 import { describe, parseStack, setLocator } from "./trace.js";
 
 /** Defined by the builder, on the first line of the bundle. */
-declare const $logmill: { map: LineMap; runtime?: object };
+declare const $logmill: { map: LineMap; properties: Properties; runtime?: object };
 
 setLocator(createLocator($logmill.map));
 replaceGlobals();
+if (Object.keys($logmill.properties).length > 0) addPropertyEscapes($logmill.properties);
 mapStacks();
 trackRejections();
 $logmill.runtime = { createExports, describe, kindOf };

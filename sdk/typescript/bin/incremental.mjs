@@ -1,0 +1,104 @@
+/**
+ * Builds a component from a cached *base*: the engine and the polyfills with a loader, which evaluates the bundle in `init`. The
+ * bundle is the section `logmill:source` of `wit/module.wit`.
+ */
+
+import { createHash } from "node:crypto";
+import { mkdir, readFile, rename, utimes, writeFile } from "node:fs/promises";
+import { join } from "node:path";
+
+import { BUNDLE, toFunction } from "./bundle.mjs";
+import { componentize } from "./componentize.mjs";
+import { ownFiles } from "./project.mjs";
+
+/** @import { Bundle } from "./bundle.mjs" */
+/** @import { Kind } from "./inspect.mjs" */
+
+const SECTION = "logmill:source";
+
+/**
+ * The script of a base, which runs in the engine. Its only export is `init`, which adds the others.
+ *
+ * @param {import("../src/runtime/core.js").Core & { source: { read(): number } }} core
+ */
+function connect(core) {
+  /** @type {any} */
+  let shared;
+  const exports = {
+    /** @type {(config: number, count: number, result: number) => void} */
+    init(config, count, result) {
+      /** @type {unknown[]} */
+      let thrown = [new Error("its top level does not finish")];
+      load()
+        .then(() => void Object.assign(exports, shared.runtime.createExports(shared.module, core)))
+        .then(
+          () => (thrown = []),
+          (error) => (thrown = [error]),
+        );
+      core.runEventLoop();
+      if (thrown.length === 0) return exports.init(config, count, result);
+      const detail = shared?.runtime?.describe(thrown[0]).detail ?? thrown[0];
+      const text = new TextEncoder().encode(`the module fails to load: ${detail}`);
+      const address = core.realloc(0, 0, 1, text.length);
+      new Uint8Array(core.memory.buffer).set(text, address);
+      new Uint32Array(core.memory.buffer, result, 3).set([1, address, text.length]);
+    },
+  };
+  async function load() {
+    const list = core.source.read();
+    const [address = 0, length] = new Uint32Array(core.memory.buffer, list, 2);
+    const source = new TextDecoder().decode(new Uint8Array(core.memory.buffer, address, length));
+    core.free(address);
+    core.free(list);
+    await (0, eval)(source)((/** @type {unknown} */ value) => (shared = value));
+  }
+  return exports;
+}
+
+/**
+ * @param {Bundle} bundle
+ * @param {Kind} kind
+ * @param {string} directory has the bases
+ */
+export async function buildIncrementally({ polyfills, code, map }, kind, directory) {
+  const hash = createHash("sha256").update(kind).update(polyfills);
+  for (const file of ownFiles()) hash.update(await readFile(file));
+  const path = join(directory, `base-${hash.digest("hex").slice(0, 32)}.wasm`);
+  const base = await readBase(path).catch(async () => {
+    const built = await componentize(`${polyfills}\nexport ${connect}`, map, kind, [
+      "source-loading",
+    ]);
+    await mkdir(directory, { recursive: true });
+    await writeFile(`${path}.${process.pid}`, built);
+    await rename(`${path}.${process.pid}`, path);
+    return built;
+  });
+  const source = Buffer.from(`${toFunction(code)}\n//# sourceURL=${BUNDLE}`);
+  return Buffer.concat([
+    base,
+    Buffer.of(0),
+    sized(Buffer.concat([sized(Buffer.from(SECTION)), source])),
+  ]);
+}
+
+/**
+ * The least recently modified files of the directory are evicted.
+ *
+ * @param {string} path
+ */
+async function readBase(path) {
+  await utimes(path, new Date(), new Date());
+  return readFile(path);
+}
+
+/**
+ * Prefixes bytes with their length in LEB128.
+ *
+ * @param {Buffer} bytes
+ */
+function sized(bytes) {
+  const prefix = [];
+  let rest = bytes.length;
+  for (; rest >= 0x80; rest >>>= 7) prefix.push((rest & 0x7f) | 0x80);
+  return Buffer.concat([Buffer.of(...prefix, rest), bytes]);
+}
