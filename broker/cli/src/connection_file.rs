@@ -68,6 +68,7 @@ mod tests {
             server_name: None,
             token: Some("t".into()),
             data: "/d".into(),
+            incremental_builds: false,
         }
     }
 

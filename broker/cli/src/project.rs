@@ -9,10 +9,11 @@ use std::str::FromStr;
 use anyhow::{Context as _, anyhow, bail};
 use logmill_build::project::{DEFAULT_ENVIRONMENT, Input, Module, Source};
 use logmill_build::{Built, Options, Progress, Project};
+use logmill_client::ConnectionFile;
 use logmill_model::{DeploymentPatch, EnvironmentName, Header, TopicName};
 
 use crate::mapping::{LineFormat, Mapping};
-use crate::{Result, terminal, usage};
+use crate::{Result, Session, terminal, usage};
 
 /// The flag of every command that deploys from a project file.
 #[derive(Debug, Clone, clap::Args)]
@@ -32,6 +33,20 @@ impl EnvironmentFlag {
             }
             (None, None) => Ok(DEFAULT_ENVIRONMENT.parse()?),
         }
+    }
+}
+
+/// The flag of the commands that build incrementally.
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(crate) struct BuildFlag {
+    /// Build Python and TypeScript modules as for production, which takes much longer after an edit
+    #[arg(long)]
+    full_build: bool,
+}
+
+impl BuildFlag {
+    pub(crate) fn is_incremental(self) -> bool {
+        !self.full_build
     }
 }
 
@@ -137,9 +152,20 @@ pub(crate) struct Builds {
     components: Vec<((PathBuf, Source), Built)>,
     /// Includes those of failed builds.
     pub(crate) inputs: Inputs,
+    is_incremental: bool,
 }
 
 impl Builds {
+    pub(crate) fn new(is_incremental: bool) -> Self {
+        Self { is_incremental, ..Self::default() }
+    }
+
+    /// Builds as the broker of a session does if that is `logmill dev`, and otherwise for production.
+    pub(crate) fn for_broker(session: &Session) -> Result<Self> {
+        let file = session.discover()?.file().map(ConnectionFile::load).transpose()?;
+        Ok(Self::new(file.is_some_and(|file| file.incremental_builds)))
+    }
+
     /// Like [`component`], unless the same source was built before.
     pub(crate) async fn component(&mut self, module: &Module) -> Result<Built> {
         // If the directory is missing, the build reports that.
@@ -149,8 +175,8 @@ impl Builds {
             component.check_world(module)?;
             return Ok(component.clone());
         }
-        let module = module.clone();
-        let (built, inputs) = tokio::task::spawn_blocking(move || build(&module))
+        let (module, is_incremental) = (module.clone(), self.is_incremental);
+        let (built, inputs) = tokio::task::spawn_blocking(move || build(&module, is_incremental))
             .await
             .context("the build was canceled")?;
         self.inputs.merge(inputs);
@@ -165,20 +191,22 @@ pub(crate) async fn component(module: &Module) -> Result<Built> {
     Builds::default().component(module).await
 }
 
-fn build(module: &Module) -> (Result<Built>, Inputs) {
+fn build(module: &Module, incremental: bool) -> (Result<Built>, Inputs) {
     let title = format!("building {}", module.name);
-    with_progress(title, |options| logmill_build::build_module(module, options))
+    with_progress(title, |options| {
+        logmill_build::build_module(module, &Options { incremental, ..options })
+    })
 }
 
 /// Installs what a module in Python, TypeScript or JavaScript needs, and shows the progress on a terminal.
 pub(crate) fn install_dependencies(module: &Module) -> Result<()> {
     let title = format!("preparing {}", module.name);
-    with_progress(title, |options| logmill_build::install_dependencies(module, options)).0
+    with_progress(title, |options| logmill_build::install_dependencies(module, &options)).0
 }
 
 fn with_progress<T>(
     title: String,
-    work: impl FnOnce(&Options<'_>) -> Result<T, logmill_build::Error>,
+    work: impl FnOnce(Options<'_>) -> Result<T, logmill_build::Error>,
 ) -> (Result<T>, Inputs) {
     let inputs = RefCell::new(Inputs::default());
     let spinner = terminal::spinner("{spinner} {prefix} {wide_msg:.dim}");
@@ -195,7 +223,7 @@ fn with_progress<T>(
         }
     };
     let options = Options { may_install: &may_install, progress: &progress, ..Options::default() };
-    let result = work(&options);
+    let result = work(options);
     spinner.finish_and_clear();
     (result.map_err(failure), inputs.take())
 }

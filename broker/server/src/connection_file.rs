@@ -34,6 +34,9 @@ pub struct ConnectionFile {
     pub token: Option<String>,
     /// The data directory, for programs on the same machine.
     pub data: PathBuf,
+    /// Whether commands that find the broker through this file build modules incrementally. Only `logmill dev` sets it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub incremental_builds: bool,
 }
 
 impl ConnectionFile {
@@ -91,6 +94,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("connection.json");
         let mut file = ConnectionFile {
+            incremental_builds: false,
             address: reachable("0.0.0.0:7".parse().unwrap()),
             http: reachable("[::]:8".parse().unwrap()),
             kafka: None,

@@ -32,6 +32,9 @@ pub struct Options<'a> {
     pub target_dir: Option<PathBuf>,
     /// The `PATH` in which Python, Node.js and npm are found. None: that of this process.
     pub search_path: Option<OsString>,
+    /// Whether a module with an `entry` loads its source in `init`, on top of an interpreter with its dependencies
+    /// that is built once. An edit then builds in a moment, but each instance starts more slowly. Default: no.
+    pub incremental: bool,
     /// Whether anything may be installed. Default: yes, unless [`NO_INSTALL_VARIABLE`] is `1`.
     pub install: bool,
     /// Called with the command before packages are installed system-wide. Default: prints the
@@ -53,6 +56,7 @@ impl Default for Options<'_> {
         Self {
             target_dir: None,
             search_path: None,
+            incremental: false,
             install: std::env::var_os(NO_INSTALL_VARIABLE).is_none_or(|value| value != "1"),
             may_install: &announce_installation,
             progress: &|_| (),

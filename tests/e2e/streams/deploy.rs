@@ -170,6 +170,16 @@ async fn all_missing_grants_for_state_are_listed_without_revealing_topics() {
     let flags = format!("--grant {}", grants.replace(' ', " --grant "));
     broker.running("s").await;
     broker.with_token("reader", &flags).await.run(read).await.ok();
+
+    // One flag grants exactly these.
+    broker.with_token("short", "--read-state s").await.run(read).await.ok();
+    let tokens = broker.admin().await.tokens().await.unwrap();
+    let [reader, short] = ["reader", "short"]
+        .map(|name| &tokens.iter().find(|token| token.name.as_str() == name).unwrap().rights);
+    assert_eq!(short, reader);
+    broker.run("token create other2 --read-state none").await.rejected(1, "unknown deployment");
+    broker.run("queue create q --on in").await.ok();
+    broker.run("token create other2 --read-state q").await.rejected(1, "has no state");
 }
 
 #[tokio::test]

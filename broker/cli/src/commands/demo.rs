@@ -21,7 +21,6 @@ use serde::Serialize;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::broker::{Stop, temporary_dir};
-use crate::commands::dlq::DeadLetterPages;
 use crate::commands::module::deploy::{Flags, deploy};
 use crate::output::row;
 use crate::project;
@@ -196,7 +195,7 @@ impl Demo<'_> {
     ) -> Result<u64> {
         let admin = client.admin();
         let deployment = admin.deployment(name.clone()).await?;
-        let mut dead_letters = DeadLetterPages::open(client, &deployment).await?;
+        let mut dead_letters = client.dead_letters(&deployment).await?;
         let mut offsets: BTreeMap<u32, Vec<Offset>> = BTreeMap::new();
         while let Some(entry) = dead_letters.next().await? {
             if entry.status == DeadLetterStatus::Open && entry.cause.detail.ends_with(BUG) {

@@ -73,6 +73,7 @@ impl Fixture {
             let token = ops::TokenCreate {
                 name: name.parse().unwrap(),
                 rights: Rights::new(allow, "*".parse().unwrap()),
+                read_state: Vec::new(),
                 ttl_ms: None,
                 aws: false,
                 replace: false,
@@ -140,8 +141,15 @@ async fn requests_share_a_commit_only_within_the_quota() {
     let mut rights = Rights::new(vec![Right::Produce], "*".parse().unwrap());
     rights.quotas.bytes_per_second = 1000.try_into().ok();
     let name = "limited".parse().unwrap();
-    let token =
-        ops::TokenCreate { name, rights, ttl_ms: None, aws: false, replace: false, owner: None };
+    let token = ops::TokenCreate {
+        name,
+        rights,
+        read_state: Vec::new(),
+        ttl_ms: None,
+        aws: false,
+        replace: false,
+        owner: None,
+    };
     let operator = &fixture.operator;
     let token = operator.call(token).await.unwrap().token;
     let caller = operator.peer().authenticate(operator.home(), None, &token).await.unwrap();
@@ -283,6 +291,7 @@ async fn a_restricted_token_binds_its_own_topics_whatever_the_name_of_the_bindin
     let create = ops::TokenCreate {
         name: "app".parse().unwrap(),
         rights,
+        read_state: Vec::new(),
         ttl_ms: None,
         aws: false,
         replace: false,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use anyhow::{Context as _, ensure};
-use logmill_client::{Client, ConsumedRecord, SubscribeOptions};
+use logmill_client::{Client, ConsumedRecord, DeadLetterEntry, SubscribeOptions};
 use logmill_model::{
     Counts, DeploymentName, FailureReason, Offset, Record, RecordSource, Timestamp, TopicName,
 };
@@ -12,7 +12,6 @@ use serde::Serialize;
 
 use super::example::delivery_id;
 use crate::Result;
-use crate::commands::dlq::{DeadLetterEntry, DeadLetterPages};
 
 /// The outcomes of all inputs of the consumer.
 #[derive(Debug, Default, Serialize)]
@@ -102,7 +101,7 @@ impl Found {
         client: &Client,
         consumer: &DeploymentDescription,
     ) -> Result<()> {
-        let mut dead_letters = DeadLetterPages::open(client, consumer).await?;
+        let mut dead_letters = client.dead_letters(consumer).await?;
         while let Some(DeadLetterEntry { consumed, cause, status }) = dead_letters.next().await? {
             let RecordSource { topic, partition, offset } = cause.source;
             let input = Input { topic, partition, offset, key: key(&consumed.record) };

@@ -22,7 +22,7 @@ use crate::commands::module::logs::{self, ModuleLog};
 use crate::commands::produce::{Sent, send_all};
 use crate::error::message;
 use crate::input::Records;
-use crate::project::{Builds, ProjectInput};
+use crate::project::{BuildFlag, Builds, ProjectInput};
 use crate::quantity::counted;
 use crate::{Output, Result, Session, terminal};
 
@@ -57,6 +57,7 @@ pub(super) struct Development {
     pub(super) environment: EnvironmentName,
     /// Whether destructive steps are applied.
     pub(super) may_destroy: bool,
+    pub(super) build: BuildFlag,
 }
 
 impl Development {
@@ -68,7 +69,7 @@ impl Development {
     /// Applies the project, and updates the watched files from its builds.
     async fn apply(&self, session: &mut Session, scope: &mut Scope) -> Result<Applied> {
         let started = Scope::now();
-        let mut builds = Builds::default();
+        let mut builds = Builds::new(self.build.is_incremental());
         let result = self.apply_with(session, &mut builds).await;
         scope.update(builds.inputs, started, result.is_ok());
         result
@@ -76,7 +77,7 @@ impl Development {
 
     /// Applies the project as it is now.
     async fn apply_with(&self, session: &mut Session, builds: &mut Builds) -> Result<Applied> {
-        let Self { dir, environment, may_destroy } = self;
+        let Self { dir, environment, may_destroy, .. } = self;
         let declarations = self.load()?;
         let input = Project::new(dir, &declarations).input;
         let input = input.as_ref().map(ProjectInput::new).transpose()?;

@@ -44,6 +44,8 @@ pub(crate) struct Args {
     /// Overwrite the expected results with the actual ones
     #[arg(long)]
     update: bool,
+    #[command(flatten)]
+    build: project::BuildFlag,
 }
 
 impl Args {
@@ -56,7 +58,7 @@ impl Args {
             )));
         };
         let mut modules = Vec::new();
-        let mut builds = project::Builds::default();
+        let mut builds = project::Builds::new(self.build.is_incremental());
         for module in project.modules {
             let component = builds.component(&module).await?;
             modules.push((module, component.content));
@@ -259,7 +261,7 @@ impl<'a> ExpectedLine<'a> {
             result: result.into(),
         });
         let response = response.as_ref().map(ExpectedResult::from);
-        let state = state.as_ref().map(|values| values.iter().map(StateJson::from).collect());
+        let state = state.as_ref().map(|values| values.iter().map(StateJson::exact).collect());
         Self { line, response, records: records.into(), timers: timers.collect(), state }
     }
 }
