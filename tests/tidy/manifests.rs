@@ -217,6 +217,8 @@ pub(crate) fn sdk_versions(repository: &Repository) -> Vec<String> {
     let version = env!("CARGO_PKG_VERSION");
     let expected = [
         ("sdk/python/pyproject.toml", format!("version = \"{version}\"")),
+        ("sdk/bindings/Cargo.toml", format!("version = \"{version}\"")),
+        ("sdk/bindings/node/package.json", format!("  \"version\": \"{version}\",")),
         ("sdk/typescript/package.json", format!("  \"version\": \"{version}\",")),
     ];
     let has_line = |path: &str, line: &str| {

@@ -52,7 +52,8 @@ pub(crate) fn production(text: &str) -> &str {
 
 /// Finds tests that return early, or that are ignored without naming the tool they need.
 pub(crate) fn silent_skips(file: &TextFile) -> Vec<String> {
-    if !file.text.contains("test") {
+    let has = |word| file.text.contains(word);
+    if !has("test") || !(has("return") || has("ignore")) {
         return Vec::new();
     }
     let parsed = match syn::parse_file(&file.text) {
@@ -154,10 +155,11 @@ pub(crate) fn linux_calls(file: &TextFile) -> Vec<String> {
 
 /// Finds sleeps in test code.
 pub(crate) fn find_sleeps(file: &TextFile) -> Vec<String> {
-    let tests_from = if file.path.starts_with("tests/benches/") {
-        // Benchmarks pace their load.
-        None
-    } else if file.is_test() || file.path.starts_with("tests/src/") {
+    // Benchmarks pace their load.
+    if file.path.starts_with("tests/benches/") || !file.text.contains("sleep") {
+        return Vec::new();
+    }
+    let tests_from = if file.is_test() || file.path.starts_with("tests/src/") {
         Some(1)
     } else {
         first_test_line(&file.text)

@@ -1,0 +1,193 @@
+//! The requests to a client.
+
+mod dead_letters;
+mod replays;
+mod state;
+mod subscribe;
+
+use std::collections::BTreeMap;
+use std::num::{NonZeroU32, NonZeroUsize};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use logmill_client::{
+    Bytes, Client, Compression, ConnectOptions, ConnectTarget, DeployRequest, Deployed,
+    DeploymentName, DeploymentPatch, ModuleDigest, OutputGrant, ProducerOptions, ReplayId,
+    ReplayState, StartPosition, TopicDescription, TopicName, TopicPolicy, WorkerOptions,
+};
+use serde::Deserialize;
+
+use crate::handle::Object;
+use crate::producer::Producer;
+use crate::value::map;
+use crate::worker::Worker;
+use crate::{Failure, Result, Value};
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(crate) struct Connect {
+    target: Option<String>,
+    token: Option<String>,
+    ca: Option<PathBuf>,
+    fingerprint: Option<String>,
+    name: String,
+    retry_for_ms: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", rename_all_fields = "camelCase", deny_unknown_fields)]
+pub(crate) enum Request {
+    CreateTopic {
+        name: TopicName,
+        partitions: Option<NonZeroU32>,
+        dedupe_window_ms: Option<u64>,
+    },
+    Topic {
+        name: TopicName,
+    },
+    CreateQueue {
+        name: DeploymentName,
+        on: Vec<TopicName>,
+        start: Option<StartPosition>,
+        max_attempts: Option<u32>,
+    },
+    Producer {
+        topic: TopicName,
+        compression: Option<Codec>,
+        retry_for_ms: Option<u64>,
+    },
+    Subscribe(subscribe::Subscribe),
+    Worker {
+        queue: DeploymentName,
+        concurrency: Option<NonZeroUsize>,
+        lease_ms: Option<u64>,
+        name: Option<String>,
+    },
+    /// The data is the key, or the prefix of the keys.
+    State(state::Read),
+    /// The data is the component.
+    Upload,
+    Deploy(Deploy),
+    DeadLetters {
+        name: DeploymentName,
+    },
+    Redrive(dead_letters::Selection),
+    Purge(dead_letters::Selection),
+    Replay(replays::Start),
+    WaitForReplay {
+        id: ReplayId,
+    },
+    ConfirmRepair(replays::Confirm),
+    CancelReplay {
+        id: ReplayId,
+    },
+    Close,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Codec {
+    None,
+    Lz4,
+    Zstd,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(crate) struct Deploy {
+    name: DeploymentName,
+    digest: ModuleDigest,
+    on: Option<Vec<TopicName>>,
+    out: Option<Vec<String>>,
+    config: Option<BTreeMap<String, String>>,
+    start: Option<StartPosition>,
+    max_attempts: Option<u32>,
+}
+
+pub(crate) async fn connect(options: Connect) -> Result {
+    let Connect { target: connect, token, ca, fingerprint, name, retry_for_ms } = options;
+    let mut options =
+        ConnectOptions::discover_with(&ConnectTarget { connect, token, ca, fingerprint })?;
+    if let Some(limit) = retry_for_ms {
+        options = options.retry_for(Duration::from_millis(limit));
+    }
+    Ok(Object::Client(Client::connect(options.client_name(name)).await?).into())
+}
+
+pub(crate) async fn call(client: Client, request: Request, data: Option<Bytes>) -> Result {
+    let admin = client.admin();
+    Ok(match request {
+        Request::CreateTopic { name, partitions, dedupe_window_ms } => {
+            let policy = TopicPolicy { dedupe_window_ms, ..TopicPolicy::default() };
+            let partitions = partitions.map_or(1, NonZeroU32::get);
+            topic(admin.create_topic_with(name, partitions, policy).await?)
+        }
+        Request::Topic { name } => topic(admin.topic(name).await?),
+        Request::CreateQueue { name, on, start: from, max_attempts } => {
+            let patch = DeploymentPatch { on: Some(on), from, max_attempts, ..Default::default() };
+            deployed(admin.deploy(DeployRequest::queue(name, None, patch)).await?)
+        }
+        Request::Producer { topic, compression, retry_for_ms } => {
+            let default = ProducerOptions::default();
+            let retry_for = retry_for_ms.map_or(default.retry_for, Duration::from_millis);
+            let compression = match compression {
+                None | Some(Codec::None) => Compression::None,
+                Some(Codec::Lz4) => Compression::Lz4,
+                Some(Codec::Zstd) => Compression::Zstd,
+            };
+            Producer::open(client, topic, ProducerOptions { compression, retry_for, ..default })
+                .await?
+        }
+        Request::Subscribe(subscribe) => subscribe.open(&client).await?,
+        Request::Worker { queue, concurrency, lease_ms, name } => {
+            let mut options = WorkerOptions::new(queue);
+            options = with(options, concurrency.map(NonZeroUsize::get), WorkerOptions::concurrency);
+            options = with(options, lease_ms.map(Duration::from_millis), WorkerOptions::lease);
+            Worker::start(&client, with(options, name, WorkerOptions::name))
+        }
+        Request::State(read) => read.open(admin, data).await?,
+        Request::Upload => admin.upload(data.unwrap_or_default()).await?.digest.to_string().into(),
+        Request::Deploy(deploy) => deployed(admin.deploy(deploy.try_into()?).await?),
+        Request::DeadLetters { name } => dead_letters::open(&client, name).await?,
+        Request::Redrive(selection) => selection.redrive(&admin).await?,
+        Request::Purge(selection) => selection.purge(&admin).await?,
+        Request::Replay(start) => replays::describe(admin.replay(start.into()).await?),
+        Request::WaitForReplay { id } => replays::wait(&admin, id).await?,
+        Request::ConfirmRepair(confirm) => confirm.run(&admin).await?,
+        Request::CancelReplay { id } => {
+            replays::describe(admin.set_replay(id, ReplayState::Canceled).await?)
+        }
+        Request::Close => client.close().await.into(),
+    })
+}
+
+/// Applies a method of a builder if its argument is given.
+fn with<B, T>(builder: B, argument: Option<T>, set: impl FnOnce(B, T) -> B) -> B {
+    match argument {
+        Some(argument) => set(builder, argument),
+        None => builder,
+    }
+}
+
+fn topic(topic: TopicDescription) -> Value {
+    let partitions = topic.partitions.iter();
+    let partitions = partitions.map(|range| map! { start: range.start, end: range.end });
+    map! { name: topic.name.as_str(), partitions: Value::list(partitions) }
+}
+
+fn deployed(deployed: Deployed) -> Value {
+    map! { name: deployed.name.as_str(), version: deployed.version }
+}
+
+impl TryFrom<Deploy> for DeployRequest {
+    type Error = Failure;
+
+    fn try_from(deploy: Deploy) -> Result<Self> {
+        let Deploy { name, digest, on, out, config, start: from, max_attempts } = deploy;
+        let parse = |grant: &String| grant.parse::<OutputGrant>().map_err(Failure::invalid);
+        let out = out.map(|grants| grants.iter().map(parse).collect()).transpose()?;
+        let config = config.map(Vec::from_iter);
+        let patch = DeploymentPatch { on, out, config, from, max_attempts, ..Default::default() };
+        Ok(Self { patch, ..Self::new(name, digest) })
+    }
+}

@@ -1,0 +1,80 @@
+//! Lists, redrives and purges dead letters.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::stream::try_unfold;
+use logmill_client::model::limits::DEAD_LETTERS_MAX;
+use logmill_client::{
+    Admin, Client, DeadLetterEntry, DeadLettersMarked, DeploymentName, Error, Offset,
+};
+use serde::Deserialize;
+
+use crate::cursor::Cursor;
+use crate::value::map;
+use crate::{Result, Value};
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Selection {
+    name: DeploymentName,
+    /// Partitions and offsets in the dead-letter topic.
+    positions: BTreeSet<(u32, Offset)>,
+}
+
+pub(super) async fn open(client: &Client, name: DeploymentName) -> Result {
+    let deployment = client.admin().deployment(name).await?;
+    let reading = (client.dead_letters(&deployment).await?, deployment.dlq());
+    let letters = try_unfold(reading, |(mut reader, topic)| async move {
+        let next = reader.next().await?.map(|letter| to_value(topic.as_str(), letter));
+        Ok(next.map(|letter| (letter, (reader, topic))))
+    });
+    Ok(Cursor::stream(letters).into())
+}
+
+fn to_value(topic: &str, DeadLetterEntry { consumed, cause, status }: DeadLetterEntry) -> Value {
+    let source = cause.source;
+    map! {
+        record: Value::record(topic, consumed),
+        deployment: cause.deployment,
+        status: status.to_string(),
+        reason: cause.reason,
+        detail: cause.detail,
+        attempts: cause.attempts,
+        source: map! { topic: source.topic, partition: source.partition, offset: source.offset },
+    }
+}
+
+impl Selection {
+    pub(super) async fn redrive(&self, admin: &Admin) -> Result {
+        self.mark(|partition, offsets| admin.redrive(self.name.clone(), partition, offsets, false))
+            .await
+    }
+
+    pub(super) async fn purge(&self, admin: &Admin) -> Result {
+        self.mark(|partition, offsets| {
+            admin.purge_dead_letters(self.name.clone(), partition, offsets)
+        })
+        .await
+    }
+
+    /// Makes as many requests as the selection needs.
+    async fn mark<F>(&self, request: impl Fn(u32, Vec<Offset>) -> F) -> Result
+    where
+        F: Future<Output = std::result::Result<DeadLettersMarked, Error>>,
+    {
+        let mut partitions = BTreeMap::<u32, Vec<Offset>>::new();
+        for (partition, offset) in &self.positions {
+            partitions.entry(*partition).or_default().push(*offset);
+        }
+        let (mut changed, mut closed) = (0, 0);
+        for (partition, offsets) in partitions {
+            for chunk in offsets.chunks(DEAD_LETTERS_MAX) {
+                let marked = request(partition, chunk.to_vec()).await?;
+                changed += marked.marked;
+                closed += marked.not_open + marked.superseded;
+            }
+        }
+        let open = (self.positions.len() as u64).saturating_sub(changed + closed);
+        Ok(map! { changed: changed, already_closed: closed, still_open: open })
+    }
+}

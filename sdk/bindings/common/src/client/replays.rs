@@ -1,0 +1,93 @@
+//! Starts, awaits and confirms replays.
+
+use std::time::Duration;
+
+use logmill_client::{
+    Admin, DeploymentName, RepairChoices, ReplayDescription, ReplayId, ReplayMode, ReplayRequest,
+    ReplayState, StartPosition,
+};
+use serde::Deserialize;
+
+use crate::value::map;
+use crate::{Result, Value};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Start {
+    name: DeploymentName,
+    start: Option<StartPosition>,
+    end: Option<StartPosition>,
+    #[serde(default)]
+    mode: ReplayMode,
+    version: Option<u32>,
+    rate: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(crate) struct Confirm {
+    id: ReplayId,
+    emit: Option<bool>,
+    #[serde(default)]
+    accept_failures: bool,
+}
+
+impl From<Start> for ReplayRequest {
+    fn from(Start { name, start, end, mode, version, rate }: Start) -> Self {
+        Self {
+            to: end,
+            mode,
+            version,
+            rate,
+            ..Self::new(name, start.unwrap_or(StartPosition::Earliest))
+        }
+    }
+}
+
+impl Confirm {
+    pub(super) async fn run(self, admin: &Admin) -> Result {
+        let Self { id, emit, accept_failures } = self;
+        Ok(describe(admin.confirm_repair(id, RepairChoices { emit, accept_failures }).await?))
+    }
+}
+
+/// Waits until a replay has ended, or needs a decision.
+pub(super) async fn wait(admin: &Admin, id: ReplayId) -> Result {
+    loop {
+        let replay = admin.describe_replay(id, false).await?;
+        if !matches!(replay.state, ReplayState::Running | ReplayState::Applying) {
+            return Ok(describe(replay));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+pub(super) fn describe(replay: ReplayDescription) -> Value {
+    let repair = replay.repair.map(|summary| summary.counts).map(|counts| {
+        map! {
+            keys_added: counts.keys_added,
+            keys_changed: counts.keys_changed,
+            keys_removed: counts.keys_removed,
+            outputs_added: counts.outputs_added,
+            outputs_retracted: counts.outputs_retracted,
+            requests_added: counts.requests_added,
+            requests_retracted: counts.requests_retracted,
+            dead_letters_closed: counts.dead_letters_closed,
+            new_failures: counts.new_failures,
+        }
+    });
+    map! {
+        id: replay.replay.0,
+        name: replay.name.as_str(),
+        mode: replay.mode.to_string(),
+        state: replay.state.to_string(),
+        reason: replay.reason,
+        records: replay.counts.records,
+        skipped: replay.counts.skipped,
+        differences: replay.counts.differences,
+        topics: Value::list(replay.topics.iter().map(|topic| topic.as_str())),
+        repair: repair,
+    }
+}

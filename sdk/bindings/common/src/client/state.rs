@@ -1,0 +1,65 @@
+//! Reads the state of modules.
+
+use std::time::Duration;
+
+use futures::TryStreamExt as _;
+use futures::stream::{iter, try_unfold};
+use logmill_client::{Admin, Bytes, DeploymentName, SourceOffset, StateRequest, StateValue};
+use serde::Deserialize;
+
+use crate::cursor::Cursor;
+use crate::value::map;
+use crate::{Failure, Result, Value};
+
+/// How long a read waits for a record by default, as in the HTTP API.
+const PROCESSED_WAIT: Duration = Duration::from_secs(10);
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(crate) struct Read {
+    name: DeploymentName,
+    /// Whether the result is a cursor over the keys with a prefix, rather than the list for one key.
+    #[serde(default)]
+    scan: bool,
+    entry: Option<String>,
+    entry_prefix: Option<String>,
+    #[serde(default)]
+    unkeyed: bool,
+    processed: Option<SourceOffset>,
+    wait_ms: Option<u64>,
+}
+
+impl Read {
+    pub(super) async fn open(self, admin: Admin, key: Option<Bytes>) -> Result {
+        let Self { name, scan, entry, entry_prefix, unkeyed, processed, wait_ms } = self;
+        if let Some(record) = processed {
+            let wait = wait_ms.map_or(PROCESSED_WAIT, Duration::from_millis);
+            admin.wait_until_processed(name.clone(), record, wait).await?;
+        }
+        let (key, prefix) = if scan { (None, key) } else { (key, None) };
+        let first =
+            StateRequest { key, prefix, entry, entry_prefix, unkeyed, ..StateRequest::new(name) };
+        let pages = try_unfold((admin, Some(first)), |(admin, request)| async move {
+            let Some(request) = request else { return Ok::<_, Failure>(None) };
+            let page = admin.read_state(request.clone()).await?;
+            let next = page.next.map(|after| StateRequest { after: Some(after), ..request });
+            Ok(Some((iter(page.values.into_iter().map(to_value).map(Ok)), (admin, next))))
+        });
+        let values = pages.try_flatten();
+        Ok(if scan {
+            Cursor::stream(values).into()
+        } else {
+            Value::List(values.try_collect().await?)
+        })
+    }
+}
+
+fn to_value(found: StateValue) -> Value {
+    map! {
+        lane: found.lane.to_string(),
+        key: found.key,
+        entry: found.name,
+        value: found.value,
+        due_ms: found.due.map(|due| due.at),
+    }
+}

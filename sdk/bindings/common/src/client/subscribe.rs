@@ -1,0 +1,69 @@
+//! Opens subscriptions.
+
+use std::time::Duration;
+
+use logmill_client::{
+    Client, DeploymentName, GroupName, StartPosition, SubscribeOptions, TopicName,
+};
+use serde::Deserialize;
+
+use super::with;
+use crate::cursor::Cursor;
+use crate::{Failure, Result};
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(crate) struct Subscribe {
+    topic: TopicName,
+    group: Option<GroupName>,
+    #[serde(default)]
+    manual_commit: bool,
+    partition: Option<u32>,
+    start: Option<StartPosition>,
+    end: Option<StartPosition>,
+    #[serde(default)]
+    until_end: bool,
+    #[serde(rename = "where")]
+    expression: Option<String>,
+    filter: Option<DeploymentName>,
+    retry_for_ms: Option<u64>,
+}
+
+impl Subscribe {
+    pub(super) async fn open(self, client: &Client) -> Result {
+        if self.expression.is_some() && self.filter.is_some() {
+            return Err(Failure::invalid("a subscription takes either `where` or `filter`"));
+        }
+        if self.manual_commit && self.group.is_none() {
+            return Err(Failure::invalid("only a group commits offsets; set `group`"));
+        }
+        let mut options = SubscribeOptions::new(self.topic.clone());
+        options = with(options, self.group, SubscribeOptions::group);
+        options = with(options, self.partition, SubscribeOptions::partition);
+        options = with(options, self.start, SubscribeOptions::from);
+        options = with(options, self.expression, SubscribeOptions::matching);
+        options = with(options, self.filter, SubscribeOptions::filter);
+        options = with(
+            options,
+            self.retry_for_ms.map(Duration::from_millis),
+            SubscribeOptions::retry_for,
+        );
+        if self.manual_commit {
+            options = options.manual_commit();
+        }
+        if self.until_end {
+            options = options.until_end();
+        }
+        options = match self.end {
+            None => options,
+            Some(StartPosition::Offset(end)) => options.to(end),
+            Some(StartPosition::Time(end)) => options.to_time(end),
+            Some(end) => {
+                return Err(Failure::invalid(format!(
+                    "`end` must be an offset or a time, got {end}"
+                )));
+            }
+        };
+        Ok(Cursor::records(self.topic, client.subscribe(options).await?).into())
+    }
+}

@@ -1,0 +1,150 @@
+//! A producer whose failures are all reported: by a delivery, or else by the next flush.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use futures::FutureExt as _;
+use logmill_client::{
+    Bytes, Client, DeliveryHandle, Error, Header, Idempotency, ProducerOptions, Record, Timestamp,
+    TopicName,
+};
+use parking_lot::Mutex;
+use serde::Deserialize;
+
+use crate::handle::Object;
+use crate::{Result, Value};
+
+/// The number of failed deliveries that are kept for the next flush, which reports only one.
+const FAILURES_MAX: usize = 1024;
+
+/// A record to send.
+#[derive(Debug, Default)]
+pub struct Outgoing {
+    /// The value; None for a tombstone.
+    pub value: Option<Bytes>,
+    /// The key.
+    pub key: Option<Bytes>,
+    /// The names and values of the headers.
+    pub headers: Vec<(String, Bytes)>,
+    /// The key by which the topic's dedupe window recognizes the record.
+    pub idempotency_key: Option<String>,
+    /// The partition; by default that of the key.
+    pub partition: Option<u32>,
+    /// Milliseconds since 1970; by default the current time.
+    pub create_time_ms: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Request {
+    Flush,
+}
+
+pub(crate) struct Producer {
+    client: Client,
+    topic: Arc<TopicName>,
+    options: ProducerOptions,
+    /// Locked while a record waits for room. The lock is fair, so concurrent calls keep their order.
+    open: tokio::sync::Mutex<logmill_client::Producer>,
+    /// The enqueued records that are in flight, or whose failure is not reported yet, and some that are settled.
+    enqueued: Mutex<Vec<Arc<Delivery>>>,
+}
+
+pub(crate) struct Delivery {
+    topic: Arc<TopicName>,
+    handle: DeliveryHandle,
+    is_reported: AtomicBool,
+}
+
+impl Producer {
+    pub(crate) async fn open(client: Client, topic: TopicName, options: ProducerOptions) -> Result {
+        let open = client.producer_with(topic.clone(), options.clone()).await?.into();
+        let (topic, enqueued) = (Arc::new(topic), Mutex::default());
+        Ok(Object::Producer(Arc::new(Self { client, topic, options, open, enqueued })).into())
+    }
+
+    pub(crate) async fn send(&self, outgoing: Outgoing) -> Result {
+        let ack = self.push(outgoing).await?.wait().await?;
+        Ok(Value::ack(self.topic.as_str(), ack))
+    }
+
+    pub(crate) async fn enqueue(&self, outgoing: Outgoing) -> Result {
+        let (handle, topic) = (self.push(outgoing).await?, Arc::clone(&self.topic));
+        let delivery = Arc::new(Delivery { topic, handle, is_reported: AtomicBool::new(false) });
+        let mut enqueued = self.enqueued.lock();
+        if enqueued.len() == enqueued.capacity() {
+            forget_settled(&mut enqueued);
+            // At least as many records follow before the next pass.
+            let kept = enqueued.len();
+            enqueued.reserve(kept);
+        }
+        enqueued.push(Arc::clone(&delivery));
+        Ok(Object::Delivery(delivery).into())
+    }
+
+    pub(crate) async fn call(&self, Request::Flush: Request) -> Result {
+        // Earlier calls may still wait for room.
+        drop(self.open.lock().await);
+        let enqueued = self.enqueued.lock().clone();
+        for delivery in &enqueued {
+            // Nothing is reported yet, because the flush may be canceled.
+            let _ = delivery.handle.wait().await;
+        }
+        let mut result = Ok(Value::Nothing);
+        for delivery in enqueued.iter().filter(|delivery| !delivery.is_reported.load(Relaxed)) {
+            result = result.and(delivery.ack().await.map(|_| Value::Nothing));
+        }
+        forget_settled(&mut self.enqueued.lock());
+        result
+    }
+
+    async fn push(&self, outgoing: Outgoing) -> Result<DeliveryHandle> {
+        let Outgoing { value, key, headers, idempotency_key, partition, create_time_ms } = outgoing;
+        let key_header = idempotency_key.map(|key| Header::new(Idempotency::HEADER, key));
+        let headers = headers.into_iter().map(|(name, value)| Header::new(name, value));
+        let create_ts = create_time_ms.map_or(Timestamp::ZERO, Timestamp);
+        let record = Record { key, value, headers: headers.chain(key_header).collect(), create_ts };
+        let mut open = self.open.lock().await;
+        match send(&open, partition, record.clone()).await {
+            // The producer has given up during an outage, and has not sent this record.
+            Err(Error::Disconnected { .. }) => {
+                let topic = TopicName::clone(&self.topic);
+                *open = Box::pin(self.client.producer_with(topic, self.options.clone())).await?;
+                Ok(send(&open, partition, record).await?)
+            }
+            sent => Ok(sent?),
+        }
+    }
+}
+
+async fn send(
+    producer: &logmill_client::Producer,
+    partition: Option<u32>,
+    record: Record,
+) -> std::result::Result<DeliveryHandle, Error> {
+    match partition {
+        Some(partition) => producer.send_to(partition, record).await,
+        None => producer.send(record).await,
+    }
+}
+
+fn forget_settled(enqueued: &mut Vec<Arc<Delivery>>) {
+    let mut failures = 0;
+    enqueued.retain(|delivery| match delivery.handle.wait().now_or_never() {
+        None => true,
+        Some(Err(_)) if !delivery.is_reported.load(Relaxed) => {
+            failures += 1;
+            failures <= FAILURES_MAX
+        }
+        Some(_) => false,
+    });
+}
+
+impl Delivery {
+    pub(crate) async fn ack(&self) -> Result {
+        let outcome = self.handle.wait().await;
+        self.is_reported.store(true, Relaxed);
+        Ok(Value::ack(self.topic.as_str(), outcome?))
+    }
+}

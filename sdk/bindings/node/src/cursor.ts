@@ -1,0 +1,69 @@
+/** Asynchronous iterators that read from the broker. */
+
+import { setImmediate } from "node:timers/promises";
+
+import { CALLS_PER_TURN, type Handle, run } from "./native.js";
+import { type Abortable, type Omitted, StoredRecord } from "./types.js";
+import { finish } from "./unfinished.js";
+
+/** Await each call before the next. Leaving a `for await` loop early closes it. */
+export class Cursor<T> implements AsyncIterable<T> {
+  /** @internal */
+  protected readonly handle: Handle;
+  readonly #convert: (item: any) => T;
+  readonly #signal: AbortSignal | undefined;
+  #calls = 0;
+
+  /** @internal */
+  constructor(handle: Handle, convert: (item: any) => T, signal: AbortSignal | undefined) {
+    this.handle = handle;
+    this.#convert = convert;
+    this.#signal = signal;
+  }
+
+  /** The next item, or undefined at the end. An abort loses no item. */
+  async next({ signal = this.#signal }: Abortable = {}): Promise<T | undefined> {
+    if (++this.#calls % CALLS_PER_TURN === 0) await setImmediate();
+    const item = await run(this.handle.next(), signal);
+    return item === undefined ? undefined : this.#convert(item);
+  }
+
+  /** Ends the iteration, also one that is waiting. A member of a group commits and leaves. */
+  close(): Promise<void> {
+    return finish(this.handle, '"close"');
+  }
+
+  [Symbol.asyncIterator](): AsyncIterator<T, undefined> {
+    return {
+      next: () =>
+        this.next().then(
+          (value) =>
+            value === undefined ? { done: true, value: undefined } : { done: false, value },
+          (error) => this.close().then(() => Promise.reject(error)),
+        ),
+      return: () => this.close().then(() => ({ done: true, value: undefined })),
+    };
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+}
+
+/** The records of a topic. Those of one partition are in order. */
+export class Subscription extends Cursor<StoredRecord> {
+  /** @internal */
+  constructor(handle: Handle, signal: AbortSignal | undefined) {
+    super(handle, (fields) => new StoredRecord(fields), signal);
+  }
+
+  /** Commits the group's offsets for all records so far, including the last one. */
+  commit({ signal }: Abortable = {}): Promise<void> {
+    return run(this.handle.call('"commit"'), signal);
+  }
+
+  /** Counts the records that it has skipped so far, because they were removed or unreadable. */
+  omitted(): Promise<Omitted> {
+    return run(this.handle.call('"omitted"'));
+  }
+}

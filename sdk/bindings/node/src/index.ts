@@ -1,0 +1,21 @@
+/**
+ * The Node.js client of Logmill.
+ *
+ * ```ts
+ * const client = await connect();
+ * await (await client.producer("greetings")).send({ value: "hello" });
+ * for await (const record of await client.subscribe("greetings", { untilEnd: true })) {
+ *   console.log(record.text());
+ * }
+ * await client.close();
+ * ```
+ *
+ * @module
+ */
+
+export * from "./client.js";
+export { Cursor, Subscription } from "./cursor.js";
+export { LogmillError } from "./error.js";
+export { Delivery, type Outgoing, Producer } from "./producer.js";
+export * from "./types.js";
+export { type Job, Verdict, Worker, type WorkerOptions } from "./worker.js";

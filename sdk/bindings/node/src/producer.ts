@@ -1,0 +1,98 @@
+/** Sends records. */
+
+import { setImmediate } from "node:timers/promises";
+
+import { CALLS_PER_TURN, type Handle, type Operation, run } from "./native.js";
+import type { Abortable, Ack, Data } from "./types.js";
+import { finish, unfinished } from "./unfinished.js";
+
+/** A record to send. */
+export interface Outgoing {
+  /** Null for a tombstone. */
+  value: Data | null;
+  /** Records with the same key have the same partition, and keep their order. */
+  key?: Data;
+  headers?: Readonly<Record<string, Data>> | Iterable<readonly [name: string, value: Data]>;
+  /** Within the topic's dedupe window, only the first record with this key is stored. */
+  idempotencyKey?: string;
+  partition?: number;
+  /** Milliseconds since 1970; by default the current time. */
+  createTimeMs?: number;
+}
+
+const FIELDS = new Set(["value", "key", "headers", "idempotencyKey", "partition", "createTimeMs"]);
+
+/** The outcome of an enqueued record. */
+export class Delivery {
+  readonly #handle: Handle;
+
+  /** @internal */
+  constructor(handle: Handle) {
+    this.#handle = handle;
+  }
+
+  /** Waits until the record is durable. */
+  async wait({ signal }: Abortable = {}): Promise<Ack> {
+    return toAck(await run(this.#handle.next(), signal));
+  }
+}
+
+/** Sends records to one topic. Concurrent calls share batches, and keep their order. */
+export class Producer {
+  readonly #handle: Handle;
+  readonly #lastCall: { client: Handle; request: string };
+  #calls = 0;
+
+  /** @internal */
+  constructor(client: Handle, handle: Handle) {
+    this.#handle = handle;
+    this.#lastCall = { client, request: '"flush"' };
+  }
+
+  /**
+   * Sends a record, and waits until it is durable. After an abort, it may still be stored: send it
+   * again with its `idempotencyKey`.
+   */
+  async send(record: Outgoing, { signal }: Abortable = {}): Promise<Ack> {
+    return toAck(await run(this.#send(record, true), signal));
+  }
+
+  /**
+   * Like `send`, but waits only for room in the producer's buffer of 16 MiB. A failure is thrown by the
+   * returned delivery, or else by the next `flush`.
+   */
+  async enqueue(record: Outgoing, { signal }: Abortable = {}): Promise<Delivery> {
+    unfinished.set(this.#handle, this.#lastCall);
+    const delivery = new Delivery(await run(this.#send(record, false), signal));
+    if (++this.#calls % CALLS_PER_TURN === 0) await setImmediate();
+    return delivery;
+  }
+
+  /** Waits for the outcome of all enqueued records, and throws the first failure that no delivery has thrown. */
+  flush({ signal }: Abortable = {}): Promise<void> {
+    return finish(this.#handle, this.#lastCall.request, signal);
+  }
+
+  #send(record: Outgoing, isAwaited: boolean): Operation {
+    if (record?.value === undefined) {
+      throw new TypeError("a record needs a value, as in { value: JSON.stringify(order) }");
+    }
+    for (const name in record) {
+      if (!FIELDS.has(name)) throw new TypeError(`a record has no field ${name}`);
+    }
+    const { value, key, headers, idempotencyKey, partition, createTimeMs } = record;
+    checkInteger("partition", partition, 2 ** 32 - 1);
+    checkInteger("createTimeMs", createTimeMs, Number.MAX_SAFE_INTEGER);
+    const pairs = headers && (Symbol.iterator in headers ? [...headers] : Object.entries(headers));
+    return this.#handle.send(isAwaited, value, key, pairs, idempotencyKey, partition, createTimeMs);
+  }
+}
+
+function checkInteger(name: string, value: number | undefined, max: number): void {
+  if (value === undefined || (Number.isInteger(value) && value >= 0 && value <= max)) return;
+  throw new RangeError(`${name} must be an integer between 0 and ${max}, got ${value}`);
+}
+
+function toAck([topic, partition, offset, duplicate, appendTimeMs]: any[]): Ack {
+  return { topic, partition, offset, duplicate, appendTimeMs };
+}

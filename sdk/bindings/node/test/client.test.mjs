@@ -1,0 +1,118 @@
+/** What only Node.js has. `cargo e2e sdk_clients -- --ignored` runs it with a broker. */
+
+import assert from "node:assert/strict";
+import { spawnSync } from "node:child_process";
+import { after, test } from "node:test";
+import { Worker } from "node:worker_threads";
+
+import { LogmillError, connect } from "@logmill/client";
+
+const client = await connect();
+after(() => client.close());
+
+/** @param {string} topic */
+async function values(topic) {
+  const found = [];
+  for await (const record of await client.subscribe(topic, { untilEnd: true }))
+    found.push(record.text());
+  return found;
+}
+
+/** @param {string} name */
+const producerOf = (name) => client.createTopic(name).then(() => client.producer(name));
+
+test("an error has the broker's code and a hint", async () => {
+  const error = await client.topic("missing").catch((/** @type {unknown} */ thrown) => thrown);
+  assert(error instanceof LogmillError);
+  assert.deepEqual(
+    [error.code, error.retryable, error.noSideEffects],
+    ["unknown topic", false, true],
+  );
+  assert.match(error.hint ?? "", /logmill topic/);
+});
+
+test("invalid arguments are rejected", async () => {
+  /** @type {any} */
+  const producer = await producerOf("invalid");
+  await assert.rejects(producer.send("text"), /needs a value/);
+  await assert.rejects(producer.send({ value: { a: 1 } }));
+  await assert.rejects(
+    producer.send({ value: "v", idempotency_key: "k" }),
+    /no field idempotency_key/,
+  );
+  await assert.rejects(producer.send({ value: "v", partition: 0.5 }), RangeError);
+  await assert.rejects(client.subscribe("invalid", { partition: NaN }), RangeError);
+  // @ts-expect-error
+  await assert.rejects(client.subscribe("invalid", { groupId: "g" }), /unknown field `groupId`/);
+  assert.deepEqual(await values("invalid"), []);
+});
+
+test("an aborted read loses no record", async () => {
+  const producer = await producerOf("aborted");
+  const records = await client.subscribe("aborted");
+  for (let index = 0; index < 20; index++) {
+    const stop = new AbortController();
+    const next = records.next(stop);
+    const sent = producer.send({ value: `${index}` });
+    setTimeout(() => stop.abort(), index % 4);
+    const record = await next.catch(() => records.next());
+    assert.equal(record?.text(), `${index}`);
+    await sent;
+  }
+  const waiting = records.next();
+  await records.close();
+  assert.equal(await waiting, undefined);
+});
+
+test("concurrent sends keep their order beyond the buffer", async () => {
+  const producer = await producerOf("ordered");
+  const sent = Array.from({ length: 100 }, (_, index) =>
+    `${index}`.padEnd(index % 2 ? 1 : 500_000),
+  );
+  const acks = await Promise.all(sent.map((value) => producer.send({ value })));
+  assert.deepEqual(
+    acks.map(({ offset }) => offset),
+    [...sent.keys()],
+  );
+});
+
+test("a record whose handling throws is read again by its group", async () => {
+  const producer = await producerOf("thrown");
+  for (const value of ["a", "b"]) await producer.send({ value });
+  await assert.rejects(async () => {
+    for await (const record of await client.subscribe("thrown", { group: "g" })) {
+      if (record.text() === "b") throw new Error("failed");
+    }
+  }, /failed/);
+  const again = await client.subscribe("thrown", { group: "g" });
+  assert.equal((await again.next())?.text(), "b");
+});
+
+test("a process sends its enqueued records before it exits, and reports a failure", async () => {
+  await client.createTopic("exit");
+  /** @param {string} value */
+  const enqueue = (value) => {
+    const script = `import { connect } from "@logmill/client";
+      await (await (await connect()).producer("exit")).enqueue({ value: ${value} });`;
+    const options = { cwd: import.meta.dirname, encoding: /** @type {const} */ ("utf8") };
+    return spawnSync(process.execPath, ["--input-type=module", "-e", script], options);
+  };
+  assert.equal(enqueue('"last"').status, 0);
+  const failed = enqueue('"x".repeat(2 << 20)');
+  assert.deepEqual([failed.status, /record too large/.test(failed.stderr)], [1, true]);
+  assert.deepEqual(await values("exit"), ["last"]);
+});
+
+test("a worker thread has its own client, and may end during a call", async () => {
+  const producer = await producerOf("thread");
+  const script = `import(${JSON.stringify(import.meta.resolve("@logmill/client"))}).then(async ({ connect }) => {
+    for await (const record of await (await connect()).subscribe("thread")) {
+      require("node:worker_threads").parentPort.postMessage(record.text());
+    }
+  });`;
+  const thread = new Worker(script, { eval: true });
+  await producer.send({ value: "first" });
+  assert.equal(await new Promise((resolve) => thread.once("message", resolve)), "first");
+  await thread.terminate();
+  await producer.send({ value: "second" });
+});

@@ -1,0 +1,53 @@
+"""The Python client of Logmill, with blocking calls. `logmill_client.aio` has the same for asyncio.
+
+with logmill_client.connect() as client:
+    client.producer("greetings").send("hello")
+    for record in client.subscribe("greetings", until_end=True):
+        print(record.text())
+"""
+
+from ._blocking import Client, Cursor, Delivery, Producer, Subscription, Worker, connect
+from ._types import (
+    Ack,
+    DeadLetter,
+    Deployed,
+    Error,
+    Job,
+    Marked,
+    Omitted,
+    PartitionRange,
+    Position,
+    Record,
+    Reject,
+    RepairCounts,
+    Replay,
+    Retry,
+    StateValue,
+    Topic,
+)
+
+__all__ = [
+    "Ack",
+    "Client",
+    "Cursor",
+    "DeadLetter",
+    "Delivery",
+    "Deployed",
+    "Error",
+    "Job",
+    "Marked",
+    "Omitted",
+    "PartitionRange",
+    "Position",
+    "Producer",
+    "Record",
+    "Reject",
+    "RepairCounts",
+    "Replay",
+    "Retry",
+    "StateValue",
+    "Subscription",
+    "Topic",
+    "Worker",
+    "connect",
+]

@@ -1,0 +1,58 @@
+"""Collects records in Arrow batches."""
+
+from typing import TYPE_CHECKING
+
+from ._types import Record
+
+if TYPE_CHECKING:
+    import pyarrow
+
+# Far below the 2 GiB of a binary column.
+_BATCH_BYTES = 32 << 20
+
+
+class Batcher:
+    def __init__(self, text: bool, rows_max: int) -> None:
+        try:
+            import pyarrow as pa
+        except ImportError:
+            raise ImportError(
+                'Arrow batches need pyarrow; install "logmill-client[arrow]"'
+            ) from None
+        if rows_max < 1:
+            raise ValueError(f"batch_rows must be at least 1, got {rows_max}")
+        data, time = pa.string() if text else pa.binary(), pa.timestamp("ms", "UTC")
+        header = pa.struct([("name", pa.string()), ("value", pa.binary())])
+        self.schema = pa.schema(
+            {
+                "partition": pa.int32(),
+                "offset": pa.int64(),
+                "key": data,
+                "value": data,
+                "headers": pa.list_(header),
+                "create_time": time,
+                "append_time": time,
+            }
+        )
+        self._rows_max = rows_max
+        self._records: list[Record] = []
+        self._bytes = 0
+
+    def add(self, record: Record) -> bool:
+        """Returns whether the batch is full."""
+        self._records.append(record)
+        self._bytes += len(record.value or b"") + len(record.key or b"")
+        if record.headers:
+            self._bytes += sum(len(name) + len(value) for name, value in record.headers)
+        return len(self._records) >= self._rows_max or self._bytes >= _BATCH_BYTES
+
+    def take(self) -> "list[pyarrow.RecordBatch]":
+        """Returns the batch, unless it is empty."""
+        import pyarrow as pa
+
+        records, self._records, self._bytes = self._records, [], 0
+        if not records:
+            return []
+        _topics, *columns = zip(*records, strict=True)
+        arrays = [pa.array(*each) for each in zip(columns, self.schema.types, strict=True)]
+        return [pa.record_batch(arrays, schema=self.schema)]

@@ -1,0 +1,488 @@
+"""The methods that both forms of the client share. Each returns a call for them to run."""
+
+import atexit
+import json
+import logging
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from datetime import datetime, timedelta, timezone
+from functools import partial
+from inspect import isawaitable
+from traceback import format_exception_only
+from typing import Any, Literal, TypeVar
+
+from . import _native
+from ._native import Handle, Operation
+from ._types import (
+    Ack,
+    Data,
+    DeadLetter,
+    Deployed,
+    Error,
+    Headers,
+    Job,
+    Marked,
+    Omitted,
+    PartitionRange,
+    Position,
+    Record,
+    Reject,
+    RepairCounts,
+    Replay,
+    ReplayMode,
+    Retry,
+    Start,
+    StateValue,
+    Topic,
+)
+
+T = TypeVar("T")
+Call = tuple[Operation, Callable[[Any], T]]
+"""An operation, and the function that converts its result."""
+
+_logger = logging.getLogger("logmill_client")
+_unfinished: dict[Handle, tuple[Handle, str]] = {}
+"""Producers with unflushed records and members of groups, with their client and last request."""
+
+
+@dataclass(frozen=True)
+class Opened:
+    """An object of a client."""
+
+    client: Handle
+    handle: Handle
+
+
+class BaseClient:
+    def __init__(self, handle: Handle) -> None:
+        self._handle = handle
+
+
+class Base:
+    def __init__(self, opened: Opened) -> None:
+        self._client = opened.client
+        self._handle = opened.handle
+
+
+def connect(
+    target: str | os.PathLike[str] | None = None,
+    *,
+    token: str | None = None,
+    ca: str | os.PathLike[str] | None = None,
+    fingerprint: str | None = None,
+    name: str = "logmill-python",
+    retry_for: timedelta | None = None,
+) -> Call[Handle]:
+    """Connects to a broker.
+
+    `target` is `quic://HOST:PORT`, a connection file or a data directory. It, `token`, `ca` and
+    `fingerprint` default to `LOGMILL_CONNECT`, `LOGMILL_TOKEN`, `LOGMILL_CA` and
+    `LOGMILL_FINGERPRINT`. Without any, it finds the broker that `logmill dev` runs. `name` appears
+    in the broker's log. After a lost connection, a request is retried for `retry_for` (30 s).
+    """
+    options = _encode(
+        target=target, token=token, ca=ca, fingerprint=fingerprint, name=name, retryForMs=retry_for
+    )
+    return _native.connect(options), _unchanged
+
+
+def create_topic(
+    self: BaseClient, name: str, *, partitions: int = 1, dedupe_window: timedelta | None = None
+) -> Call[Topic]:
+    """Creates a topic. Within `dedupe_window`, it stores each idempotency key only once."""
+    arguments = {"name": name, "partitions": partitions, "dedupeWindowMs": dedupe_window}
+    return _request(self._handle, "createTopic", **arguments), _to_topic
+
+
+def topic(self: BaseClient, name: str) -> Call[Topic]:
+    """Describes a topic."""
+    return _request(self._handle, "topic", name=name), _to_topic
+
+
+def create_queue(
+    self: BaseClient,
+    name: str,
+    *,
+    on: Sequence[str],
+    start: Start | None = None,
+    max_attempts: int | None = None,
+) -> Call[Deployed]:
+    """Creates a queue of the records of the topics `on`, or changes it."""
+    arguments = {"name": name, "on": on, "start": _position(start), "maxAttempts": max_attempts}
+    return _request(self._handle, "createQueue", **arguments), _to_deployed
+
+
+def producer(
+    self: BaseClient,
+    topic: str,
+    *,
+    compression: Literal["none", "lz4", "zstd"] = "none",
+    retry_for: timedelta | None = None,
+) -> Call[Opened]:
+    """Opens a producer. It resends records after a lost connection, without duplicates, for
+    `retry_for` (2 min).
+    """
+    arguments = {"topic": topic, "compression": compression, "retryForMs": retry_for}
+    return _request(self._handle, "producer", **arguments), partial(Opened, self._handle)
+
+
+def subscribe(
+    self: BaseClient,
+    topic: str,
+    *,
+    group: str | None = None,
+    manual_commit: bool = False,
+    partition: int | None = None,
+    start: Start = "earliest",
+    end: int | datetime | None = None,
+    until_end: bool = False,
+    where: str | None = None,
+    filter: str | None = None,
+    retry_for: timedelta | None = None,
+) -> Call[Opened]:
+    """Reads a topic from `start`, up to but excluding `end`. With `until_end`, it does not wait for
+    new records. `where` is a CEL expression such as `value.amount > 100`, and `filter` names a
+    filter module. After a lost connection, it tries to resume for `retry_for` (2 min).
+
+    The members of a `group` divide the partitions, and resume at its committed offsets. A record
+    counts as processed once you request the next, or call `commit`. Offsets are committed every
+    second and on `close`, unless `manual_commit` is set.
+    """
+
+    def opened(handle: Handle) -> Opened:
+        if group is not None:
+            _unfinished[handle] = (self._handle, '"close"')
+        return Opened(self._handle, handle)
+
+    operation = _request(
+        self._handle,
+        "subscribe",
+        topic=topic,
+        group=group,
+        manualCommit=manual_commit,
+        partition=partition,
+        start=_position(start),
+        end=_position(end),
+        untilEnd=until_end,
+        where=where,
+        filter=filter,
+        retryForMs=retry_for,
+    )
+    return operation, opened
+
+
+def state(
+    self: BaseClient,
+    name: str,
+    key: Data,
+    *,
+    entry: str | None = None,
+    entry_prefix: str | None = None,
+    unkeyed: bool = False,
+    processed: Ack | Position | Record | None = None,
+    wait: timedelta | None = None,
+) -> Call[list[StateValue]]:
+    """Returns the value of a key in each lane of a module that has it. For a stream module, it
+    returns the entries of a record key, unless `unkeyed` is set.
+
+    It first waits until the module has `processed` a record, for `wait` (10 s, at most 30 s).
+    """
+    record = processed and dict(zip(Position._fields, processed, strict=False))
+    operation = _request(
+        self._handle,
+        "state",
+        key,
+        name=name,
+        entry=entry,
+        entryPrefix=entry_prefix,
+        unkeyed=unkeyed,
+        processed=record,
+        waitMs=wait,
+    )
+    return operation, lambda values: list(map(to_state_value, values))
+
+
+def scan_state(
+    self: BaseClient, name: str, prefix: Data | None = None, *, unkeyed: bool = False
+) -> Call[Opened]:
+    """Iterates over a module's state, or its keys with a prefix. The result is not a snapshot."""
+    operation = _request(self._handle, "state", prefix, name=name, scan=True, unkeyed=unkeyed)
+    return operation, partial(Opened, self._handle)
+
+
+def upload(self: BaseClient, component: bytes) -> Call[str]:
+    """Uploads a module, such as one from `logmill module build`, and returns its digest."""
+    return self._handle.call('"upload"', component), _unchanged
+
+
+def deploy(
+    self: BaseClient,
+    name: str,
+    digest: str,
+    *,
+    on: Sequence[str] | None = None,
+    out: Sequence[str] | None = None,
+    config: Mapping[str, str] | None = None,
+    start: Start | None = None,
+    max_attempts: int | None = None,
+) -> Call[Deployed]:
+    """Deploys an uploaded module. A new version keeps the settings that are None."""
+    operation = _request(
+        self._handle,
+        "deploy",
+        name=name,
+        digest=digest,
+        on=on,
+        out=out,
+        config=config,
+        start=_position(start),
+        maxAttempts=max_attempts,
+    )
+    return operation, _to_deployed
+
+
+def dead_letters(self: BaseClient, name: str) -> Call[Opened]:
+    """Iterates over the dead letters that a module or queue has now, including closed ones."""
+    return _request(self._handle, "deadLetters", name=name), partial(Opened, self._handle)
+
+
+def redrive(self: BaseClient, name: str, letters: Iterable[DeadLetter]) -> Call[Marked]:
+    """Sends open dead letters back to their module or queue."""
+    return _mark(self._handle, "redrive", name, letters)
+
+
+def purge(self: BaseClient, name: str, letters: Iterable[DeadLetter]) -> Call[Marked]:
+    """Closes open dead letters. Their records stay in the dead-letter topic."""
+    return _mark(self._handle, "purge", name, letters)
+
+
+def replay(
+    self: BaseClient,
+    name: str,
+    *,
+    mode: ReplayMode = "dry-run",
+    start: Start = "earliest",
+    end: int | datetime | None = None,
+    version: int | None = None,
+    rate: int | None = None,
+) -> Call[Replay]:
+    """Starts to run a module's records through it again, at up to `rate` records per second.
+
+    A `dry-run` only compares the outcomes, and a `shadow` writes them to separate topics. A
+    `repair` changes nothing until it is confirmed.
+    """
+    operation = _request(
+        self._handle,
+        "replay",
+        name=name,
+        mode=mode,
+        start=_position(start),
+        end=_position(end),
+        version=version,
+        rate=rate,
+    )
+    return operation, _to_replay
+
+
+def wait_for_replay(self: BaseClient, id: int) -> Call[Replay]:
+    """Waits until a replay has ended, is paused, or is a repair that awaits its confirmation."""
+    return _request(self._handle, "waitForReplay", id=id), _to_replay
+
+
+def confirm_repair(
+    self: BaseClient, id: int, *, emit: bool | None = None, accept_failures: bool = False
+) -> Call[Replay]:
+    """Starts to apply a repair. With `emit`, records that had no outputs get their new ones."""
+    arguments = {"id": id, "emit": emit, "acceptFailures": accept_failures}
+    return _request(self._handle, "confirmRepair", **arguments), _to_replay
+
+
+def cancel_replay(self: BaseClient, id: int) -> Call[Replay]:
+    """Cancels a replay."""
+    return _request(self._handle, "cancelReplay", id=id), _to_replay
+
+
+def send(
+    self: Base,
+    value: Data | None,
+    *,
+    key: Data | None = None,
+    headers: Headers | None = None,
+    idempotency_key: str | None = None,
+    partition: int | None = None,
+    create_time_ms: int | None = None,
+) -> Call[Ack]:
+    """Sends a record, and waits until it is durable. A `value` of None is a tombstone.
+
+    Records with the same `key` have the same partition and keep their order. If the call is
+    interrupted, the record may still be stored: send it again with its `idempotency_key`.
+    """
+    pairs = _pairs(headers) if headers else None
+    sent = self._handle.send(True, value, key, pairs, idempotency_key, partition, create_time_ms)
+    return sent, to_ack
+
+
+def enqueue(
+    self: Base,
+    value: Data | None,
+    *,
+    key: Data | None = None,
+    headers: Headers | None = None,
+    idempotency_key: str | None = None,
+    partition: int | None = None,
+    create_time_ms: int | None = None,
+) -> Call[Handle]:
+    """Like `send`, but waits only for room in the producer's buffer of 16 MiB. A failure is raised
+    by the returned delivery, or else by the next `flush`.
+    """
+    pairs = _pairs(headers) if headers else None
+    _unfinished[self._handle] = (self._client, '"flush"')
+    sent = self._handle.send(False, value, key, pairs, idempotency_key, partition, create_time_ms)
+    return sent, _unchanged
+
+
+def commit(self: Base) -> Call[None]:
+    """Commits the group's offsets for all records so far, including the last one."""
+    return self._handle.call('"commit"'), _unchanged
+
+
+def omitted(self: Base) -> Call[Omitted]:
+    """Counts the records that it has skipped so far, because they were removed or unreadable."""
+    return self._handle.call('"omitted"'), lambda fields: Omitted(**fields)
+
+
+def worker_request(queue: str, concurrency: int, lease: timedelta | None, name: str | None) -> str:
+    return _encode(
+        worker={"queue": queue, "concurrency": concurrency, "leaseMs": lease, "name": name}
+    )
+
+
+def settle(job: Handle, result: object) -> None:
+    """Settles a job with what its handler has returned or raised. It does not block."""
+    if isawaitable(result):
+        result = TypeError("the handler has returned an awaitable; use logmill_client.aio")
+    if isinstance(result, BaseException):
+        _logger.warning("the handler of a worker has failed", exc_info=result)
+        reason = "".join(format_exception_only(result)).strip()
+        result = Retry(reason.encode(errors="replace").decode())
+    try:
+        if isinstance(result, Retry):
+            _request(job, "retry", reason=result.reason, afterMs=result.after).wait()
+        elif isinstance(result, Reject):
+            _request(job, "reject", reason=result.reason).wait()
+        else:
+            job.call('"done"').wait()
+    except (Error, TypeError):
+        _logger.exception("the handler of a worker has returned %r", result)
+        _request(job, "retry", reason="the handler's result is invalid").wait()
+
+
+def release(job: Handle) -> None:
+    """Returns a job to its queue without counting an attempt. It does not block."""
+    job.call('"release"').wait()
+
+
+@contextmanager
+def finishing(handle: Handle) -> Iterator[None]:
+    """Surrounds a flush or a close. If that is interrupted, closing the client repeats it."""
+    entry = _unfinished.pop(handle, None)
+    try:
+        yield
+    except BaseException:
+        if entry:
+            _unfinished[handle] = entry
+        raise
+
+
+def last_calls(client: Handle | None) -> list[Operation]:
+    """The calls that finish the objects of a client, or of all."""
+    found = [item for item in _unfinished.copy().items() if client in (None, item[1][0])]
+    for handle, _ in found:
+        _unfinished.pop(handle, None)
+    return [handle.call(request) for handle, (_, request) in found]
+
+
+@atexit.register
+def _finish_all() -> None:
+    with ExitStack() as stack:
+        for operation in last_calls(None):
+            stack.callback(operation.wait)
+
+
+os.register_at_fork(after_in_child=_unfinished.clear)
+
+to_ack: Callable[[Any], Ack] = partial(tuple.__new__, Ack)
+to_record: Callable[[Any], Record] = partial(tuple.__new__, Record)
+
+
+def to_job(fields: dict[str, Any]) -> Job:
+    return Job(to_record(fields["record"]), fields["attempt"])
+
+
+def to_state_value(fields: dict[str, Any]) -> StateValue:
+    return StateValue(**fields)
+
+
+def to_dead_letter(fields: dict[str, Any]) -> DeadLetter:
+    fields.update(record=to_record(fields["record"]), source=Position(**fields["source"]))
+    return DeadLetter(**fields)
+
+
+def _to_topic(fields: dict[str, Any]) -> Topic:
+    return Topic(fields["name"], tuple(PartitionRange(**each) for each in fields["partitions"]))
+
+
+def _to_deployed(fields: dict[str, Any]) -> Deployed:
+    return Deployed(**fields)
+
+
+def _to_replay(fields: dict[str, Any]) -> Replay:
+    fields.update(repair=fields["repair"] and RepairCounts(**fields["repair"]))
+    return Replay(**fields)
+
+
+def _unchanged(value: T) -> T:
+    return value
+
+
+def _mark(client: Handle, method: str, name: str, letters: Iterable[DeadLetter]) -> Call[Marked]:
+    positions = []
+    for letter in letters:
+        if letter.deployment != name:
+            raise ValueError(f"a dead letter belongs to {letter.deployment}, not to {name}")
+        positions.append((letter.record.partition, letter.record.offset))
+    return _request(client, method, name=name, positions=positions), lambda fields: Marked(**fields)
+
+
+def _pairs(headers: Headers) -> Sequence[tuple[str, Data]]:
+    return list(headers.items()) if isinstance(headers, Mapping) else headers
+
+
+def _position(position: Start | None) -> str | None:
+    if not isinstance(position, datetime):
+        return None if position is None else str(position)
+    if position.utcoffset() is None:
+        raise ValueError(f"the time {position} needs a time zone, such as timezone.utc")
+    return f"@{position.astimezone(timezone.utc).isoformat(timespec='milliseconds')}"
+
+
+def _request(
+    handle: Handle, method: str, data: Data | None = None, /, **arguments: Any
+) -> Operation:
+    return handle.call(_encode(**{method: arguments}), data)
+
+
+def _encode(**fields: object) -> str:
+    return json.dumps(fields, default=_to_json)
+
+
+def _to_json(value: object) -> object:
+    if isinstance(value, timedelta):
+        return value // timedelta(milliseconds=1)
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    if isinstance(value, Mapping):
+        return dict(value)
+    raise TypeError(f"invalid argument: {value!r}")

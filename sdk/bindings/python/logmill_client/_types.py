@@ -1,0 +1,221 @@
+"""The arguments, results and errors of both forms of the client."""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any, Literal, NamedTuple
+
+Data = str | bytes | bytearray | memoryview
+"""Bytes, or text that is sent as UTF-8."""
+Headers = Mapping[str, Data] | Sequence[tuple[str, Data]]
+Start = Literal["earliest", "latest"] | int | datetime
+"""A position in each partition: an end, an offset, or an append time with a time zone."""
+ReplayMode = Literal["dry-run", "shadow", "repair"]
+
+
+class Error(Exception):
+    """A call has failed. The client has already retried it after a lost connection."""
+
+    def __init__(
+        self,
+        message: str,
+        *,
+        code: str | None,
+        hint: str | None,
+        retryable: bool,
+        no_side_effects: bool,
+    ) -> None:
+        super().__init__(message)
+        self.code = code
+        """The broker's code, such as `unknown topic`. None if the client has found the problem."""
+        self.hint = hint
+        """What to do, or else what the code means."""
+        self.retryable = retryable
+        """Whether the same call may succeed later."""
+        self.no_side_effects = no_side_effects
+        """Whether the call certainly had no effect. Otherwise, a retry may apply it twice."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        fields = ("code", "hint", "retryable", "no_side_effects")
+        return partial(Error, **{name: getattr(self, name) for name in fields}), self.args
+
+
+class Position(NamedTuple):
+    """The position of a record."""
+
+    topic: str
+    partition: int
+    offset: int
+
+
+class Ack(NamedTuple):
+    """A record is durable and readable."""
+
+    topic: str
+    partition: int
+    offset: int
+    duplicate: bool
+    """Whether its idempotency key exists. The position is then that of the existing record."""
+    append_time_ms: int
+
+
+class Record(NamedTuple):
+    """A stored record. Times are milliseconds since 1970."""
+
+    topic: str
+    partition: int
+    offset: int
+    key: bytes | None
+    value: bytes | None
+    """None in a tombstone."""
+    headers: tuple[tuple[str, bytes], ...]
+    create_time_ms: int
+    append_time_ms: int
+
+    def text(self) -> str:
+        """Decodes the value as UTF-8. Raises `ValueError` if it is invalid or missing."""
+        if self.value is None:
+            raise ValueError("the record has no value")
+        return self.value.decode()
+
+    def json(self) -> Any:
+        """Parses the value as JSON. Raises `ValueError` if it is invalid or missing."""
+        return json.loads(self.text())
+
+    def header(self, name: str) -> bytes | None:
+        """The value of the first header with this name."""
+        return next((value for found, value in self.headers if found == name), None)
+
+
+@dataclass(frozen=True)
+class Omitted:
+    """The records that a subscription has not returned, although they may have matched."""
+
+    removed: int
+    """The number of offsets that retention removed before the group read them."""
+    unevaluated: int
+    """The number of records on which `where` failed, for example because they lack a field."""
+    first_error: str | None
+    """The error for the first of those."""
+
+
+@dataclass(frozen=True)
+class PartitionRange:
+    start: int
+    """The offset of the first retained record."""
+    end: int
+    """The offset that the next record gets."""
+
+
+@dataclass(frozen=True)
+class Topic:
+    name: str
+    partitions: tuple[PartitionRange, ...]
+
+
+@dataclass(frozen=True)
+class Deployed:
+    name: str
+    version: int
+
+
+@dataclass(frozen=True)
+class Job:
+    """A record that a worker has leased from a queue."""
+
+    record: Record
+    attempt: int
+    """1 for the first attempt."""
+
+
+@dataclass(frozen=True)
+class Retry:
+    """A handler's result: the attempt has failed. Without `after`, the queue's backoff applies."""
+
+    reason: str
+    after: timedelta | None = None
+
+
+@dataclass(frozen=True)
+class Reject:
+    """A handler's result: the record becomes a dead letter now."""
+
+    reason: str
+
+
+@dataclass(frozen=True)
+class StateValue:
+    """A value of a module's state, or an entry of a stream module's record key."""
+
+    lane: str
+    """`TOPIC/PARTITION`, or for a stream module `lane NUMBER`."""
+    key: bytes
+    entry: str | None
+    """The name of an entry."""
+    value: bytes
+    due_ms: int | None
+    """When an entry fires or expires, in milliseconds since 1970."""
+
+    def json(self) -> Any:
+        """Parses the value as JSON. Raises `ValueError` if it is invalid."""
+        return json.loads(self.value)
+
+
+@dataclass(frozen=True)
+class DeadLetter:
+    record: Record
+    """At its position in the dead-letter topic."""
+    deployment: str
+    status: Literal["open", "redriven", "purged"]
+    reason: str
+    """Such as `rejected`, `retry` or `error`."""
+    detail: str
+    attempts: int
+    source: Position
+    """The record that has failed."""
+
+
+@dataclass(frozen=True)
+class Marked:
+    """The numbers of dead letters by their result in a redrive or purge."""
+
+    changed: int
+    already_closed: int
+    still_open: int
+    """For example because their lane has no room now. `logmill dlq redrive` shows why."""
+
+
+@dataclass(frozen=True)
+class RepairCounts:
+    """What a repair changes."""
+
+    keys_added: int
+    keys_changed: int
+    keys_removed: int
+    outputs_added: int
+    outputs_retracted: int
+    requests_added: int
+    requests_retracted: int
+    dead_letters_closed: int
+    new_failures: int
+
+
+@dataclass(frozen=True)
+class Replay:
+    id: int
+    name: str
+    """The deployment."""
+    mode: ReplayMode
+    state: Literal["running", "paused", "ready", "applying", "done", "canceled", "failed"]
+    """A repair that is `ready` awaits its confirmation."""
+    reason: str | None
+    """Why it has failed."""
+    records: int
+    skipped: int
+    differences: int
+    """The number of records whose outcome differs from the recorded one."""
+    topics: tuple[str, ...]
+    """The topics that it writes to."""
+    repair: RepairCounts | None

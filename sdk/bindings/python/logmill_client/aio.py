@@ -1,0 +1,292 @@
+"""The client for asyncio. Canceling a task cancels its call.
+
+async with await logmill_client.aio.connect() as client:
+    producer = await client.producer("greetings")
+    await producer.send("hello")
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import AsyncExitStack
+from datetime import datetime, timedelta
+from functools import partial, wraps
+from itertools import count
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
+from weakref import WeakKeyDictionary
+
+from . import _calls
+from ._arrow import Batcher
+from ._calls import Base, BaseClient, Call, Opened
+from ._native import Handle, Operation, Wakeups
+from ._types import Ack, DeadLetter, Job, Record, Start, StateValue
+
+if TYPE_CHECKING:
+    import pyarrow
+    from typing_extensions import Self
+
+__all__ = ["Client", "Cursor", "Delivery", "Producer", "Subscription", "Worker", "connect"]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+U = TypeVar("U")
+
+# Calls that never have to wait would keep other tasks from running.
+_CALLS_PER_TURN = 128
+
+
+class _Driver:
+    """Resumes the calls of one event loop."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.wakeups = Wakeups()
+        self.waiting: dict[int, asyncio.Future[None]] = {}
+        loop.add_reader(self.wakeups.fileno(), self._wake)
+
+    def _wake(self) -> None:
+        for token in self.wakeups.take():
+            if (future := self.waiting.get(token)) and not future.done():
+                future.set_result(None)
+
+
+_drivers: WeakKeyDictionary[asyncio.AbstractEventLoop, _Driver] = WeakKeyDictionary()
+_tokens = count()
+_turns = count()
+
+
+async def _run(operation: Operation) -> Any:
+    loop = asyncio.get_running_loop()
+    driver = _drivers.get(loop) or _drivers.setdefault(loop, _Driver(loop))
+    token = next(_tokens) & 0xFFFF_FFFF
+    try:
+        while (result := operation.poll(driver.wakeups, token)) is driver.wakeups:
+            driver.waiting[token] = loop.create_future()
+            await driver.waiting[token]
+        return result
+    finally:
+        operation.cancel()
+        driver.waiting.pop(token, None)
+
+
+def _awaitable(call: Callable[P, Call[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+    return _opening(call, lambda result: result)
+
+
+def _opening(
+    call: Callable[P, Call[T]], create: Callable[[T], U]
+) -> Callable[P, Coroutine[Any, Any, U]]:
+    @wraps(call)
+    async def run(*args: P.args, **kwargs: P.kwargs) -> U:
+        operation, convert = call(*args, **kwargs)
+        result = create(convert(await _run(operation)))
+        # Afterwards, so that concurrent sends keep their order.
+        if next(_turns) % _CALLS_PER_TURN == 0:
+            await asyncio.sleep(0)
+        return result
+
+    return run
+
+
+class Delivery:
+    """The outcome of an enqueued record."""
+
+    __slots__ = ("_handle",)
+
+    def __init__(self, handle: Handle) -> None:
+        self._handle = handle
+
+    async def wait(self) -> Ack:
+        """Waits until the record is durable."""
+        return _calls.to_ack(await _run(self._handle.next()))
+
+
+class Producer(Base):
+    """Sends records to one topic. Tasks may share it. Records keep the order of the calls."""
+
+    send = _awaitable(_calls.send)
+    enqueue = _opening(_calls.enqueue, Delivery)
+
+    async def flush(self) -> None:
+        """Waits for the outcome of all enqueued records, and raises the first failure that no
+        delivery has raised.
+        """
+        with _calls.finishing(self._handle):
+            await _run(self._handle.call('"flush"'))
+
+
+class Cursor(Base, Generic[T]):
+    """An asynchronous iterator that reads from the broker. One task at a time may use it."""
+
+    def __init__(self, opened: Opened, convert: Callable[[Any], T]) -> None:
+        super().__init__(opened)
+        self._convert = convert
+        self._turns = count(1)
+
+    def __aiter__(self) -> "Self":
+        return self
+
+    async def __anext__(self) -> T:
+        item = await self.next()
+        if item is None:
+            raise StopAsyncIteration
+        return item
+
+    async def next(self) -> T | None:
+        """The next item, or None at the end. Canceling it loses no item."""
+        if next(self._turns) % _CALLS_PER_TURN == 0:
+            await asyncio.sleep(0)
+        item = await _run(self._handle.next())
+        return None if item is None else self._convert(item)
+
+    async def close(self) -> None:
+        """Ends the iteration, also in another task. A member of a group commits and leaves."""
+        with _calls.finishing(self._handle):
+            await _run(self._handle.call('"close"'))
+
+    async def __aenter__(self) -> "Self":
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.close()
+
+
+class Subscription(Cursor[Record]):
+    """The records of a topic. Those of one partition are in order."""
+
+    def __init__(self, opened: Opened) -> None:
+        super().__init__(opened, _calls.to_record)
+
+    commit = _awaitable(_calls.commit)
+    omitted = _awaitable(_calls.omitted)
+
+
+class Worker:
+    """Handles the records of a queue, each in a task."""
+
+    def __init__(self, client: Handle, request: str) -> None:
+        self._start = partial(client.call, request)
+        self._running: list[Handle] = []
+        self._is_stopped = False
+
+    async def run(self, handler: Callable[[Job], Awaitable[object]]) -> None:
+        """Calls `handler` for each record, until `stop`. Returning acknowledges the record, unless
+        the result is a `Retry` or a `Reject`. An exception is a failed attempt.
+
+        It ends once the running calls have returned and their results are durable. Canceling it
+        cancels them, and returns their records to the queue.
+        """
+        worker: Handle = self._start().wait()
+        self._running.append(worker)
+        if self._is_stopped:
+            self.stop()
+        tasks: set[asyncio.Task[object]] = set()
+        try:
+            while job := await _run(worker.next()):
+                task = asyncio.create_task(_handle(handler, _calls.to_job(job)))
+                tasks.add(task)
+                task.add_done_callback(tasks.discard)
+                task.add_done_callback(partial(_settle, job["handle"]))
+        finally:
+            self._running.remove(worker)
+            worker.call('"stop"').wait()
+            for task in tasks:
+                task.cancel()
+            while job := await _run(worker.next()):
+                _calls.release(job["handle"])
+
+    def stop(self) -> None:
+        """Makes `run` end."""
+        self._is_stopped = True
+        for worker in self._running:
+            worker.call('"stop"').wait()
+
+
+async def _handle(handler: Callable[[Job], Awaitable[object]], job: Job) -> object:
+    return await handler(job)
+
+
+def _settle(job: Handle, task: asyncio.Task[object]) -> None:
+    if task.cancelled():
+        _calls.release(job)
+    else:
+        _calls.settle(job, task.exception() or task.result())
+
+
+def _state_cursor(opened: Opened) -> Cursor[StateValue]:
+    return Cursor(opened, _calls.to_state_value)
+
+
+def _dead_letter_cursor(opened: Opened) -> Cursor[DeadLetter]:
+    return Cursor(opened, _calls.to_dead_letter)
+
+
+class Client(BaseClient):
+    """A connection to a broker, which reconnects when needed. A forked process needs its own. Each
+    method may raise `logmill_client.Error`.
+    """
+
+    create_topic = _awaitable(_calls.create_topic)
+    topic = _awaitable(_calls.topic)
+    create_queue = _awaitable(_calls.create_queue)
+    producer = _opening(_calls.producer, Producer)
+    subscribe = _opening(_calls.subscribe, Subscription)
+    state = _awaitable(_calls.state)
+    scan_state = _opening(_calls.scan_state, _state_cursor)
+    upload = _awaitable(_calls.upload)
+    deploy = _awaitable(_calls.deploy)
+    dead_letters = _opening(_calls.dead_letters, _dead_letter_cursor)
+    redrive = _awaitable(_calls.redrive)
+    purge = _awaitable(_calls.purge)
+    replay = _awaitable(_calls.replay)
+    wait_for_replay = _awaitable(_calls.wait_for_replay)
+    confirm_repair = _awaitable(_calls.confirm_repair)
+    cancel_replay = _awaitable(_calls.cancel_replay)
+
+    def worker(
+        self,
+        queue: str,
+        *,
+        concurrency: int = 1,
+        lease: timedelta | None = None,
+        name: str | None = None,
+    ) -> Worker:
+        """Creates a worker for a queue. If its process exits, its records are redelivered after
+        `lease` (30 s). `logmill queue pending` shows its `name`.
+        """
+        return Worker(self._handle, _calls.worker_request(queue, concurrency, lease, name))
+
+    async def read_arrow(
+        self,
+        topic: str,
+        *,
+        partition: int | None = None,
+        start: Start = "earliest",
+        end: int | datetime | None = None,
+        where: str | None = None,
+        text: bool = False,
+        batch_rows: int = 65_536,
+    ) -> "AsyncIterator[pyarrow.RecordBatch]":
+        """Yields the batches of `logmill_client.Client.read_arrow`."""
+        batcher = Batcher(text, batch_rows)
+        async with await self.subscribe(
+            topic, partition=partition, start=start, end=end, until_end=True, where=where
+        ) as records:
+            async for record in records:
+                if batcher.add(record):
+                    yield batcher.take()[0]
+        for batch in batcher.take():
+            yield batch
+
+    async def close(self) -> None:
+        """Flushes the producers, leaves the groups, and disconnects."""
+        async with AsyncExitStack() as stack:
+            for operation in [self._handle.call('"close"'), *_calls.last_calls(self._handle)]:
+                stack.push_async_callback(_run, operation)
+
+    async def __aenter__(self) -> "Self":
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.close()
+
+
+connect = _opening(_calls.connect, Client)

@@ -1,0 +1,112 @@
+//! The clients of Rust, Python and Node.js pass the same scenarios, through restarts of the broker.
+//!
+//! A *driver* makes the calls of a scenario with one client. Calls and results are JSON.
+
+mod rust;
+mod scenarios;
+
+use std::path::PathBuf;
+use std::process::Stdio;
+
+use logmill_tests::{
+    Broker, CommandResult, DataDir, repository, require, require_python, search_path, within,
+};
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
+
+use crate::PROGRAM;
+
+#[tokio::test]
+async fn the_rust_client_passes_the_scenarios() {
+    let broker = Broker::start(PROGRAM).await;
+    let driver = Driver::Rust(Box::new(rust::Calls::new(broker.client().await)));
+    scenarios::run(broker, driver).await;
+}
+
+#[tokio::test]
+#[ignore = "needs python3"]
+async fn the_blocking_python_client_passes_the_scenarios() {
+    let broker = Broker::start(PROGRAM).await;
+    let driver = Driver::start(python(broker.data()).arg("driver.py"));
+    scenarios::run(broker, driver).await;
+}
+
+#[tokio::test]
+#[ignore = "needs python3"]
+async fn the_asyncio_client_passes_the_scenarios() {
+    let broker = Broker::start(PROGRAM).await;
+    let driver = Driver::start(python(broker.data()).args(["driver.py", "asyncio"]));
+    scenarios::run(broker, driver).await;
+}
+
+#[tokio::test]
+#[ignore = "needs node"]
+async fn the_node_client_passes_the_scenarios() {
+    let broker = Broker::start(PROGRAM).await;
+    let driver = Driver::start(node(broker.data()).arg("driver.mjs"));
+    scenarios::run(broker, driver).await;
+}
+
+#[tokio::test]
+#[ignore = "needs python3"]
+async fn the_python_client_passes_its_own_tests() {
+    let broker = Broker::start(PROGRAM).await;
+    let arguments = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "--import-mode=importlib"];
+    let mut pytest = python(broker.data());
+    CommandResult::run(pytest.args(arguments).env("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1"), b"")
+        .await
+        .ok();
+}
+
+#[tokio::test]
+#[ignore = "needs node"]
+async fn the_node_client_passes_its_own_tests() {
+    let broker = Broker::start(PROGRAM).await;
+    CommandResult::run(node(broker.data()).args(["--test", "client.test.mjs"]), b"").await.ok();
+}
+
+/// The interpreter, with the client's wheel installed.
+fn python(data: &DataDir) -> Command {
+    let mut python = command(require_python("logmill_client"), "python/tests", data);
+    python.env("PYTHONDONTWRITEBYTECODE", "1");
+    python
+}
+
+fn node(data: &DataDir) -> Command {
+    command(require("node"), "node/test", data)
+}
+
+fn command(program: PathBuf, dir: &str, data: &DataDir) -> Command {
+    let mut command = Command::new(program);
+    command.current_dir(repository().join("sdk/bindings").join(dir)).kill_on_drop(true);
+    command.env("LOGMILL_CONNECT", data.path()).env("PATH", search_path());
+    command
+}
+
+enum Driver {
+    Rust(Box<rust::Calls>),
+    Process(Box<(Child, Lines<BufReader<ChildStdout>>)>),
+}
+
+impl Driver {
+    fn start(command: &mut Command) -> Self {
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        Self::Process(Box::new((child, lines)))
+    }
+
+    async fn call(&mut self, request: &Value) -> Value {
+        let result = Box::pin(async {
+            let (child, lines) = match self {
+                Self::Rust(calls) => return calls.call(request).await,
+                Self::Process(process) => &mut **process,
+            };
+            let line = format!("{request}\n");
+            child.stdin.as_mut().unwrap().write_all(line.as_bytes()).await.unwrap();
+            let response = lines.next_line().await.unwrap().expect("the driver is running");
+            serde_json::from_str(&response).unwrap()
+        });
+        within(&format!("the call {} returns", request["call"]), result).await
+    }
+}
