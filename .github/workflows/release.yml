@@ -71,10 +71,18 @@ jobs:
           mkdir "$NAME"
           cp -r "$RUNNER_TEMP/installed/bin/logmill" LICENSE README.md broker/deploy "$NAME"
           tar -czf "$NAME.tar.gz" "$NAME"
+      - name: Build the wheels and npm packages
+        run: |
+          pipx install "$(grep '^maturin==' tests/tools/requirements.txt)"
+          sdk/package clients .
+          sdk/package binary . "$RUNNER_TEMP/installed/bin/logmill"
       - uses: actions/upload-artifact@v4
         with:
           name: binary-${{ matrix.arch }}
-          path: logmill-*.tar.gz
+          path: |
+            logmill-*.tar.gz
+            logmill*.whl
+            logmill*.tgz
           if-no-files-found: error
 
   image:
@@ -130,6 +138,6 @@ jobs:
           docker buildx imagetools create --tag "$IMAGE" "$IMAGE-amd64" "$IMAGE-arm64"
       - name: Draft the release
         run: |
-          sha256sum logmill-*.tar.gz logmill_module-*.whl logmill-module-*.tgz > SHA256SUMS
+          sha256sum logmill-*.tar.gz logmill*.whl logmill*.tgz > SHA256SUMS
           gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "Logmill ${GITHUB_REF_NAME#v}" \
-            --notes "Image: \`$IMAGE\`" logmill-*.tar.gz logmill_module-*.whl logmill-module-*.tgz SHA256SUMS
+            --notes "Image: \`$IMAGE\`" logmill-*.tar.gz logmill*.whl logmill*.tgz SHA256SUMS

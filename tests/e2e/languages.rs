@@ -1,32 +1,45 @@
 //! Modules in Python, TypeScript and JavaScript: new projects and the examples.
 //!
-//! A component takes about a minute to build and compile, so each language builds one, unless `LOGMILL_SOAK` is set.
-//! The unit tests of the examples run in `.ci/sdks`.
+//! The new projects use `logmill` from its wheel or npm package, without Rust. A component takes about a minute to
+//! build and compile, so each language builds one, unless `LOGMILL_SOAK` is set: TypeScript in full, and the others
+//! incrementally. The unit tests of the examples run in `.ci/sdks`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
 use logmill_tests::expected::{Expected, outputs};
 use logmill_tests::{
-    Broker, CommandResult, Setup, caches, example, read_all, require, search_path, soaks, text,
+    Broker, CommandResult, Connector, example, read_all, repository, require, search_path, soaks,
+    text, until,
 };
 use serde_json::Value;
 use tempfile::TempDir;
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 
 use crate::PROGRAM;
 
 /// Extends the consumer template. For the value `probe`, it outputs the time and two random values.
 const PYTHON_PROBE: &str = r#"
-import csv, random, time, uuid
+import csv, io, random, time, uuid
 from datetime import datetime, timedelta
+from pathlib import Path
 from zoneinfo import ZoneInfo
 
-from logmill import Done, Output
+import fastavro, pydantic
+from logmill import Done, Output, json
 
 from app import Greeter
+
+# The import can read the project's files.
+assert open("input.ndjson").read() == (Path(__file__).resolve().parent / "input.ndjson").read_text()
+assert [file.name for file in Path(__file__).parent.glob("prob?.py")] == ["probe.py"]
+
+class Order(pydantic.BaseModel):
+    cents: pydantic.PositiveInt
 
 class Probe(Greeter):
     def handle(self, message):
@@ -37,6 +50,10 @@ class Probe(Greeter):
         assert summer.utcoffset() == timedelta(hours=2)
         assert "\u010d".encode("cp1250") == b"\xe8"
         assert list(csv.reader(['a,"b,c"'])) == [["a", "b,c"]]
+        avro = io.BytesIO()
+        fastavro.writer(avro, {"type": "long"}, [7], codec="deflate")
+        assert list(fastavro.reader(io.BytesIO(avro.getvalue()))) == [7]
+        assert json.encode(json.decode('{"cents": "5"}', Order), Order) == b'{"cents":5}'
         print("handled")
         return Done(Output(f"{time.time_ns() // 1000000} {uuid.uuid4()} {random.random()}"))
 "#;
@@ -54,6 +71,25 @@ export class Probe extends Greeter {
     return Verdict.done({ value: `${Date.now()} ${crypto.randomUUID()} ${Math.random()}` });
   }
 }
+"#;
+
+/// Libraries that need `Intl`, Unicode property escapes or built-ins of Node.js. It runs at the top level.
+const NODE_LIBRARIES: &str = r#"
+import assert from "node:assert";
+import { TZDate } from "@date-fns/tz";
+import Ajv from "ajv";
+import avro from "avsc";
+import { DateTime } from "luxon";
+
+const summer = Date.UTC(2030, 6, 1, 12);
+assert.strictEqual(new TZDate(summer, "America/New_York").getHours(), 8);
+const winter = DateTime.fromMillis(summer, { zone: "Europe/Vienna" }).plus({ months: 6 });
+assert.strictEqual(winter.toFormat("cccc HH:mm ZZ"), "Wednesday 14:00 +01:00");
+assert.throws(() => winter.setLocale("de").toFormat("cccc"), /has no data for de/);
+const isName = new Ajv().compile({ type: "string", pattern: "^\\p{Lu}[^\\P{Ll}]+$" });
+assert.deepStrictEqual(["Žofie", "žofie", "Z1"].map((name) => isName(name)), [true, false, false]);
+const type = avro.Type.forSchema({ type: "array", items: "string" });
+assert.deepStrictEqual(type.fromBuffer(type.toBuffer(["é"])), ["é"]);
 "#;
 
 /// The project's test runner bundles the SDK, whose frames must still be told from the author's.
@@ -77,10 +113,11 @@ async fn new_python_projects_pass_their_tests_and_deploy() {
     let project = Project::new("python").await;
     project.shell(".venv/bin/python -m pip install --quiet mypy==2.5.0").await;
     project.check_kinds(&[".venv/bin/pytest", ".venv/bin/mypy --strict app.py test_app.py"]).await;
+    let libraries = r#"dependencies = ["fastavro==1.12.1", "pydantic==1.10.24", "#;
+    project.edit("pyproject.toml", "dependencies = [", libraries);
     project.check_probe("app.py", "probe.py", PYTHON_PROBE).await;
 
-    project.edit("pyproject.toml", "dependencies = [", r#"dependencies = ["pydantic==2.11.7", "#);
-    project.edit("probe.py", "import csv", "import pydantic, csv");
+    project.edit("pyproject.toml", "pydantic==1.10.24", "pydantic==2.11.7");
     let failed = project.logmill("module build .").await;
     assert_eq!(failed.code, Some(1), "{failed}");
     for part in ["pydantic", "needs the native extension", "dataclass", "probe.py does not build"] {
@@ -98,6 +135,16 @@ async fn new_typescript_projects_pass_their_tests_and_deploy() {
     require("npm");
     let project = Project::new("ts").await;
     project.check_kinds(&["npm test", "npm run typecheck"]).await;
+    let install = "npm install --no-audit --no-fund --save-exact";
+    project.shell(&format!("{install} @date-fns/tz@1.5.0 ajv@8.21.0 avsc@5.7.9 luxon@3.7.2")).await;
+    fs::write(project.dir.join("src/libraries.js"), NODE_LIBRARIES).unwrap();
+    project.edit("src/index.ts", "import ", "import \"./libraries.js\"; import ");
+    let polyfills = "intl-getcanonicallocales@4.0.1 intl-locale@5.6.0 intl-pluralrules@7.2.1 \
+                     intl-numberformat@10.2.1 intl-datetimeformat@8.2.2";
+    let failed = project.logmill("module build .").await;
+    assert!(failed.stderr.contains("needs a polyfill in a module; run: npm install"), "{failed}");
+    project.shell(&format!("{install} {}", polyfills.replace("intl-", "@formatjs/intl-"))).await;
+    project.edit("logmill.toml", "[deploy]\n", "[deploy]\nmemory = \"128MiB\"\n");
     project.check_probe("src/index.ts", "src/probe.ts", NODE_PROBE).await;
 }
 
@@ -115,37 +162,62 @@ async fn new_javascript_projects_pass_their_tests_and_deploy() {
     }
 }
 
-/// A new project named `m`, with a cache of its own.
+/// A new project named `m`, with its own installation of `logmill` and its own cache.
 struct Project {
     lang: &'static str,
     dir: PathBuf,
-    cache: PathBuf,
-    _parent: TempDir,
+    parent: TempDir,
 }
 
 impl Project {
     async fn new(lang: &'static str) -> Self {
         let parent = tempfile::tempdir().unwrap();
-        let created = PROGRAM.run_in(parent.path(), &["module", "new", "m", "--lang", lang]).await;
-        let created = created.ok();
+        let mut project = Self { lang, dir: parent.path().to_owned(), parent };
+        fs::create_dir(project.dir.join("no-rust")).unwrap();
+        for program in ["cargo", "rustc", "rustup"] {
+            symlink("/bin/false", project.dir.join("no-rust").join(program)).unwrap();
+        }
+        let install = match lang {
+            "python" => "python3 -m venv tool && tool/bin/pip install -q --no-index packages/*.whl",
+            _ => "npm install --global --prefix tool --offline ./packages/*.tgz",
+        };
+        let (script, program) = (repository().join("sdk/package"), PROGRAM.path());
+        let package = format!("{script:?} binary packages {program:?} --debug");
+        project.shell(&format!("{package} && {install} && rm -r packages")).await;
+
+        let created = project.logmill(&format!("module new m --lang {lang}")).await.ok();
         assert!(created.stderr.contains("installing the toolchain"), "{created}");
         assert!(!created.stderr.contains("warning"), "{created}");
-        let dir = parent.path().join("m");
-        Self { lang, dir, cache: parent.path().join("cache"), _parent: parent }
+        project.dir.push("m");
+        project
+    }
+
+    fn path(&self) -> OsString {
+        let own = ["no-rust", "tool/bin"].map(|dir| self.parent.path().join(dir));
+        std::env::join_paths(own.into_iter().chain(std::env::split_paths(&search_path()))).unwrap()
+    }
+
+    fn command(&self, line: &str) -> Command {
+        // The wrapper leaves out its last argument, which is the tests' own program.
+        let mut command = PROGRAM.wrapped(&["sh".to_owned(), "-c".to_owned(), line.to_owned()]);
+        command.current_dir(&self.dir).env("PATH", self.path());
+        command.env("XDG_CACHE_HOME", self.parent.path().join("cache"));
+        // Python would use the cached bytecode of a file with the same size and time in seconds.
+        command.env("PYTHONDONTWRITEBYTECODE", "1");
+        command
     }
 
     async fn logmill(&self, line: &str) -> CommandResult {
-        let mut command = PROGRAM.command();
-        command.args(line.split(' ')).current_dir(&self.dir).env("XDG_CACHE_HOME", &self.cache);
-        CommandResult::run(&mut command, b"").await
+        CommandResult::run(&mut self.command(&format!("exec logmill {line}")), b"").await
     }
 
     async fn shell(&self, line: &str) {
-        let mut command = Command::new("sh");
-        command.args(["-c", line]).current_dir(&self.dir).env("PATH", search_path());
-        // Python would use the cached bytecode of a file with the same size and time in seconds.
-        command.env("PYTHONDONTWRITEBYTECODE", "1").kill_on_drop(true);
-        CommandResult::run(&mut command, b"").await.ok();
+        CommandResult::run(&mut self.command(line), b"").await.ok();
+    }
+
+    /// The flag of `dev` and `module test`.
+    fn build_flag(&self) -> &str {
+        if self.lang == "ts" { "--full-build" } else { "" }
     }
 
     fn edit(&self, file: &str, from: &str, to: &str) {
@@ -171,56 +243,72 @@ impl Project {
             }
             if soaks() {
                 self.logmill("module test .").await.ok();
-                self.deploy().await;
+                drop(self.deploy().await);
             }
         }
     }
 
-    /// Deploys it on a new broker, which uses the code that `module test` has compiled.
-    async fn deploy(&self) -> Broker {
-        let code = self.cache.join("logmill/compiled").display().to_string();
-        let variables = vec![(caches::CODE_VARIABLE.to_owned(), code)];
-        let broker = Broker::start_with(PROGRAM, Setup { variables, ..Setup::default() }).await;
-        let data = broker.data().path().display();
-        self.logmill(&format!("module deploy . --connect {data}")).await.ok();
+    /// Deploys it on a new `logmill dev`, which uses the code that `module test` has compiled.
+    async fn deploy(&self) -> (Connector, Child) {
+        let file = self.dir.join(".logmill/connection.json");
+        drop(fs::remove_file(&file));
+        let mut dev = self.command(&format!("exec logmill dev {}", self.build_flag()));
+        let dev = dev.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
+        until("the broker is ready", async || file.exists().then_some(())).await;
+        self.logmill("module deploy .").await.ok();
+        let broker = Connector::new(PROGRAM, &file);
         broker.running("m").await;
-        broker
+        (broker, dev)
     }
 
-    /// Tests and deploys the consumer as the base class of a probe.
+    /// Tests, edits and deploys the consumer as the base class of a probe.
     async fn check_probe(&self, template: &str, file: &str, source: &str) {
-        fs::write(self.dir.join(file), source).unwrap();
+        let is_incremental = self.build_flag().is_empty();
+        let first =
+            if is_incremental { source.replace("handled", "unedited") } else { source.into() };
+        fs::write(self.dir.join(file), first).unwrap();
         self.edit("logmill.toml", template, &format!("{file}:Probe"));
-        let tested = self.logmill("module test .").await.ok();
+        let test = format!("module test . {}", self.build_flag());
+        let tested = self.logmill(&test).await.ok();
         assert!(tested.stdout.contains("3 results as expected"), "{tested}");
-        assert!(!tested.stderr.contains("updating"), "{tested}");
 
         // A build or a compilation replaces its file in the cache.
-        let cached = || {
-            ["guests/packages", "compiled"].map(|dir| inodes(&self.cache.join("logmill").join(dir)))
-        };
+        let cache = self.parent.path().join("cache/logmill");
+        let cached = || ["guests/packages", "compiled"].map(|dir| inodes(&cache.join(dir)));
         let before = cached();
         assert!(before.iter().all(|files| !files.is_empty()), "{before:?}");
-        assert_eq!(self.logmill("module test .").await.ok().stderr, "");
-        let checked: Value = self.logmill("module check . -o json").await.ok().json_line();
-        assert_eq!(checked["compile_ms"], 0);
+        assert_eq!(self.logmill(&test).await.ok().stderr, "");
         assert_eq!(cached(), before);
 
-        let broker = self.deploy().await;
+        // An edit builds no interpreter, and compiles nothing.
+        fs::write(self.dir.join(file), source).unwrap();
+        let (broker, _dev) = self.deploy().await;
+        let interpreters = |[mut built, compiled]: [BTreeMap<PathBuf, u64>; 2]| {
+            built.retain(|path, _| !path.to_str().unwrap().contains("-incremental."));
+            [built, compiled]
+        };
+        assert_eq!(interpreters(cached()), interpreters(before));
+
         assert_host_functions_work(&broker).await;
+        self.shell("logmill produce m.in Ada").await;
+        broker.run("module resume m").await.ok();
+        broker.settled("m").await;
+        assert!(self.logmill("consume m.out").await.ok().stdout.contains("Ada"));
         if self.lang != "python" {
             assert_an_unhandled_rejection_fails(&broker, file).await;
         }
     }
 }
 
+/// Those of the regular files.
 fn inodes(dir: &Path) -> BTreeMap<PathBuf, u64> {
     let files = fs::read_dir(dir).unwrap().map(Result::unwrap);
+    let files = files.filter(|file| file.file_type().unwrap().is_file());
     files.map(|file| (file.path(), file.metadata().unwrap().ino())).collect()
 }
 
 /// The deployed probe has a clock, random numbers and a log.
-async fn assert_host_functions_work(broker: &Broker) {
+async fn assert_host_functions_work(broker: &Connector) {
     for _instance in 0..2 {
         broker.run("module resume m").await.ok();
         broker.produce("m.in", &["probe", "probe"]).await;
@@ -244,8 +332,7 @@ async fn assert_host_functions_work(broker: &Broker) {
 }
 
 /// Only the changed engine reports it, so no unit test can cover this.
-async fn assert_an_unhandled_rejection_fails(broker: &Broker, file: &str) {
-    broker.run("module resume m").await.ok();
+async fn assert_an_unhandled_rejection_fails(broker: &Connector, file: &str) {
     broker.produce("m.in", &["forget"]).await;
     broker.described("m", |module| module.counts.dead_lettered == 1).await;
     let shown = broker.run("dlq show m").await.ok().stdout;
