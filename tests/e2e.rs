@@ -66,6 +66,7 @@ mod e2e {
     mod platform;
     mod pointers;
     mod positions;
+    mod postgres;
     mod python;
     mod queue_operations;
     mod queues;
@@ -80,6 +81,7 @@ mod e2e {
     mod saga;
     mod scenarios;
     mod schedules;
+    mod sdk_clients;
     mod shards;
     mod sns;
     mod spread;

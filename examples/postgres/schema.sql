@@ -1,0 +1,24 @@
+-- The application inserts an event in the transaction that changes its own tables.
+CREATE TABLE outbox (
+    id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    -- Unlike the ID, it is not reused after the database is restored or created again.
+    idempotency_key uuid NOT NULL DEFAULT gen_random_uuid(),
+    key text NOT NULL,
+    payload jsonb NOT NULL
+);
+
+-- The sink's rows. Nothing here would reject a duplicate.
+CREATE TABLE events (
+    id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    key text,
+    payload jsonb
+);
+
+-- How far each program has got in each partition.
+CREATE TABLE logmill_offsets (
+    program text,
+    topic text,
+    partition integer,
+    next_offset bigint NOT NULL,
+    PRIMARY KEY (program, topic, partition)
+);
