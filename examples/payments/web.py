@@ -3,7 +3,8 @@
     GET  /CUSTOMER   returns the balance
     POST /CUSTOMER   places the order in the body, and returns the balance that includes it
 
-It authenticates to the broker with the token in WEB_TOKEN. It does not authenticate its users.
+It finds the broker as `logmill` does, and uses the token in WEB_TOKEN. It does not authenticate its
+users.
 """
 
 import argparse
@@ -11,35 +12,26 @@ import json
 import os
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
-from urllib.error import HTTPError
-from urllib.parse import quote, unquote, urlencode
-from urllib.request import Request, urlopen
+from urllib.parse import unquote
 
-BROKER_URL = os.environ.get("BROKER_URL", "http://127.0.0.1:7461")
-TOKEN = os.environ["WEB_TOKEN"]
-
+import logmill_client
+from logmill_client import Ack
 
 # ANCHOR: broker
-def place_order(customer: str, order: dict[str, Any]) -> str:
-    """Appends an order, once per ID, and returns the position of its record."""
-    query = {"key": customer, "header": f"idempotency-key={order['id']}"}
-    record = json.loads(call("/topics/orders/records", query, json.dumps(order).encode()))
-    return f"{record['topic']}/{record['partition']}@{record['offset']}"
+client = logmill_client.connect(token=os.environ["WEB_TOKEN"])
+orders = client.producer("orders")
 
 
-def read_balance(customer: str, after: str | None = None) -> int:
-    """Returns a balance in cents, once the module has processed the record at `after`."""
-    query = {"entry-prefix": "balance", **({"processed": after} if after else {})}
-    entry = call(f"/modules/billing/state/{quote(customer, safe='')}", query)
-    return int(json.loads(entry)["value"]) if entry else 0
+def place_order(customer: str, order: dict[str, Any]) -> Ack:
+    """Appends an order, once per ID."""
+    return orders.send(json.dumps(order), key=customer, idempotency_key=str(order["id"]))
+
+
+def read_balance(customer: str, after: Ack | None = None) -> int:
+    """Returns a balance in cents, once the module has processed the record of `after`."""
+    entries = client.state("billing", customer, entry="balance", processed=after)
+    return int(entries[0].json()) if entries else 0
     # ANCHOR_END: broker
-
-
-def call(path: str, query: dict[str, str], body: bytes | None = None) -> bytes:
-    headers = {"authorization": f"Bearer {TOKEN}", "content-type": "application/json"}
-    request = Request(f"{BROKER_URL}{path}?{urlencode(query)}", body, headers)
-    with urlopen(request, timeout=30) as response:
-        return bytes(response.read())
 
 
 class Shop(BaseHTTPRequestHandler):
@@ -58,10 +50,10 @@ class Shop(BaseHTTPRequestHandler):
     def show_balance(self, order: dict[str, Any] | None) -> None:
         customer = unquote(self.path.removeprefix("/"))
         try:
-            position = place_order(customer, order) if order else None
-            balance = read_balance(customer, after=position)
-        except HTTPError as error:
-            self.respond(error.code, json.load(error))
+            ack = place_order(customer, order) if order else None
+            balance = read_balance(customer, after=ack)
+        except logmill_client.Error as error:
+            self.respond(503 if error.retryable else 500, {"code": error.code, "error": str(error)})
         else:
             self.respond(200, {"customer": customer, "balance": balance})
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use logmill_tests::pages::{self, Environment, Failure, Page};
-use logmill_tests::{DEADLINE, repository, require, require_python, search_path, soaks};
+use logmill_tests::{DEADLINE, repository, require, require_python, search_path};
 
 use crate::PROGRAM;
 
@@ -52,16 +52,14 @@ fn tutorial() {
     run_page("broker/docs/tutorial.md");
 }
 
-/// Follows the Python tabs. The bug and its repair take two more components, so only a soak run includes them.
+/// Follows the Python tabs.
 #[test]
 #[ignore = "needs python3 and curl"]
 fn payments_tutorial() {
-    require("python3");
+    require_python("logmill_client");
     require("curl");
     let path = "broker/docs/tutorial-payments.md";
-    let whole = fs::read_to_string(repository().join(path)).unwrap();
-    let (before_bug, _) = whole.split_once("## 5. Ship a bug").unwrap();
-    let markdown = if soaks() { whole.as_str() } else { before_bug };
+    let markdown = &fs::read_to_string(repository().join(path)).unwrap();
 
     // The page starts in a clone. It edits the example, so that is a copy, without installed tools.
     let root = tempfile::tempdir().unwrap();

@@ -137,7 +137,12 @@ impl Project {
             Self { dir: example("payments/typescript"), scratch: tempfile::tempdir().unwrap() };
         BUILT
             .get_or_init(|| async {
-                CommandResult::run(&mut project.logmill(&["module", "test", "."]), b"").await.ok();
+                CommandResult::run(
+                    &mut project.logmill(&["module", "test", ".", "--full-build"]),
+                    b"",
+                )
+                .await
+                .ok();
             })
             .await;
         project
@@ -219,6 +224,7 @@ fn script(broker: &Connector, name: &str, args: &[&str]) -> Command {
     let mut command = Command::new(require("python3"));
     command.arg(example("payments").join(name)).args(args).kill_on_drop(true);
     command.env("BROKER_URL", format!("http://{address}")).env("no_proxy", "*");
+    command.env("LOGMILL_CONNECT", &broker.connection().path);
     command
 }
 

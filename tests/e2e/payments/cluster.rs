@@ -213,7 +213,7 @@ async fn outcome(broker: &Broker, provider: &Receiver) -> Outcome {
         )
         .await;
         let entry: Value = serde_json::from_str(&entry).unwrap();
-        balances.push(entry["value"].as_str().unwrap().parse().unwrap());
+        balances.push(entry["value"].as_i64().unwrap());
     }
     let requests = provider.received(ORDERS).await;
     let by_key =
