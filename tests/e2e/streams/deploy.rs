@@ -180,6 +180,13 @@ async fn all_missing_grants_for_state_are_listed_without_revealing_topics() {
     broker.run("token create other2 --read-state none").await.rejected(1, "unknown deployment");
     broker.run("queue create q --on in").await.ok();
     broker.run("token create other2 --read-state q").await.rejected(1, "has no state");
+
+    // It takes no other right away.
+    let both = broker.with_token("both", "--allow consume --topic in --read-state s").await;
+    both.run(read).await.ok();
+    both.run("queue receive q").await.ok();
+    let deployer = "token create other2 --allow deploy --topic other --read-state s";
+    broker.run(deployer).await.rejected(1, "first name all its deployments");
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ use itertools::Itertools as _;
 use logmill_model::internal::TokenRecord;
 use logmill_model::{
     DeploymentName, DeploymentSpec, ExchangeRef, ForeignName, Grant, PrivateName, ResourceKind,
-    Right, Rights, Timestamp, TokenName, TopicName,
+    Right, Rights, Timestamp, TokenName, TopicName, TopicPattern,
 };
 use logmill_wire::CronEntry;
 
@@ -628,6 +628,17 @@ pub(crate) fn with_state_grants(
         Principal::Token(token).missing_state_grants(catalog, name)
     };
     let mut rights = rights.clone();
+    // The first grant on a deployment restricts the deployments of all other rights too.
+    if !modules.is_empty() && !rights.restricts(ResourceKind::Deployment) {
+        if rights.has(Right::Deploy) {
+            return Err(Error::InvalidChange(
+                "a token that may deploy reads the state of the modules on its topics; for others, first name all its deployments, as in deploy:deployment:billing.*".into(),
+            ));
+        }
+        if rights.has(Right::Consume) {
+            rights.grants.push(Grant::on_deployments(Right::Consume, TopicPattern::all()));
+        }
+    }
     for name in modules {
         catalog.existing(name)?;
         if catalog.settings(name).is_none_or(|settings| settings.consumer().is_none()) {
@@ -636,8 +647,7 @@ pub(crate) fn with_state_grants(
             )));
         }
         // Without it, the names of deployments may be unrestricted, and none of them missing.
-        let own: Grant =
-            format!("{}:{}:{name}", Right::ReadState, ResourceKind::Deployment).parse()?;
+        let own = Grant::on_deployments(Right::ReadState, name.as_str().parse()?);
         if !rights.grants.contains(&own) {
             rights.grants.push(own);
         }

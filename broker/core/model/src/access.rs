@@ -69,6 +69,11 @@ impl Grant {
         Self { right, kind: ResourceKind::Topic, pattern }
     }
 
+    /// A right on the deployments that match a pattern.
+    pub fn on_deployments(right: Right, pattern: TopicPattern) -> Self {
+        Self { right, kind: ResourceKind::Deployment, pattern }
+    }
+
     /// The names that it covers.
     pub fn pattern(&self) -> &TopicPattern {
         &self.pattern
@@ -181,9 +186,12 @@ impl Rights {
 
     /// Whether a name is allowed, regardless of the topics that it uses.
     pub fn allows_name(&self, right: Right, kind: ResourceKind, name: &str) -> bool {
-        let is_restricted =
-            kind == ResourceKind::Topic || self.grants.iter().any(|grant| grant.kind == kind);
-        !is_restricted || self.patterns(right, kind).any(|pattern| pattern.matches(name))
+        !self.restricts(kind) || self.patterns(right, kind).any(|pattern| pattern.matches(name))
+    }
+
+    /// Whether a name of this kind needs a grant that matches it.
+    pub fn restricts(&self, kind: ResourceKind) -> bool {
+        kind == ResourceKind::Topic || self.grants.iter().any(|grant| grant.kind == kind)
     }
 
     /// Whether this right is granted on all topics.

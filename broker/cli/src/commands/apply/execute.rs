@@ -135,13 +135,9 @@ async fn took_effect(admin: &Admin, step: &Step<'_>) -> Result<bool> {
     };
     let found = tokens.iter().find(|token| token.name.as_str() == step.name);
     Ok(match (&step.change, found) {
-        (Change::TokenDefine(declared), Some(found)) => {
-            let mut rights = found.rights.clone();
-            // The broker has appended the grants for these.
-            if !declared.read_state.is_empty() {
-                rights.grants.truncate(declared.rights.grants.len());
-            }
-            rights == declared.rights && found.aws == declared.aws
+        // Only the broker knows the grants that `read_state` stands for.
+        (Change::TokenDefine(declared), Some(found)) if declared.read_state.is_empty() => {
+            found.rights == declared.rights && found.aws == declared.aws
         }
         (Change::TokenRevoke(_), None) => true,
         _ => false,
