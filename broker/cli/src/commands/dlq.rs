@@ -5,8 +5,8 @@ mod edit;
 mod ls;
 mod partial;
 mod purge;
+mod rate;
 mod redrive;
-mod retry;
 mod selection;
 mod show;
 

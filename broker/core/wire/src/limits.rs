@@ -36,6 +36,8 @@ pub const LOG_LINES_MAX: u32 = 1000;
 pub const STATE_ENTRIES_MAX: u32 = 1000;
 /// Maximum wait for the outcome of a record, in milliseconds.
 pub const STATE_WAIT_MS_MAX: u64 = 30_000;
+/// How long clients wait for that by default, in milliseconds.
+pub const STATE_WAIT_MS_DEFAULT: u64 = 10_000;
 /// Maximum credit of a subscription, in bytes; larger ones are reduced to it.
 pub const CREDIT_BYTES_MAX: u64 = 64 * 1024 * 1024;
 

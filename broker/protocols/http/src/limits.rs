@@ -21,6 +21,4 @@ pub(crate) const LIVE_PAGES_MAX: usize = 100;
 pub(crate) const HTTP_RESPONSE_RECORDS: (usize, usize) = (10_000, 1000);
 /// How long a request may wait for records.
 pub(crate) const HTTP_WAIT_MAX: Duration = Duration::from_secs(60);
-/// How long a read of module state waits for a record by default, in milliseconds.
-pub(crate) const STATE_WAIT_MS_DEFAULT: u64 = 10_000;
 const _: () = assert!(HTTP_RECORDS_BYTES_MAX <= COMMIT_BYTES / 2);

@@ -10,6 +10,7 @@ use axum::response::{AppendHeaders, IntoResponse as _, Response};
 use bytes::Bytes;
 use logmill_model::DeploymentName;
 use logmill_service::{Caller, Permission, ops};
+use logmill_wire::limits::STATE_WAIT_MS_DEFAULT;
 use logmill_wire::{
     ErrorCode, Fault, Operation as _, SourceOffset, StateJson, StatePage, StateRequest,
 };
@@ -18,7 +19,6 @@ use percent_encoding::percent_decode_str;
 use crate::Failure;
 use crate::body::charged;
 use crate::client::Visitor;
-use crate::limits::STATE_WAIT_MS_DEFAULT;
 use crate::openapi::Routes;
 use crate::queues::duration;
 use crate::records::{number, parameters};

@@ -1,15 +1,20 @@
 //! Listing, redriving, purging and editing dead letters.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 use logmill_model::{DeploymentName, Offset};
 use logmill_wire::{
-    DeadLetterEdit, DeadLettersMarked, DeadLettersPage, Mode, Response, Upload, ops,
+    DeadLetterEdit, DeadLettersMarked, DeadLettersPage, ErrorCode, Mode, Response, Upload, ops,
 };
 
-use super::{Admin, unexpected_response};
+use super::{Admin, Control, unexpected_response};
 use crate::Error;
+
+/// The attempts of a change that conflicts with others, and the delay between them.
+const CONFLICT_ATTEMPTS: usize = 100;
+const CONFLICT_WAIT: Duration = Duration::from_millis(50);
 
 impl Admin {
     /// Lists a deployment's dead letters in a range of one partition of its dead-letter topic,
@@ -35,7 +40,7 @@ impl Admin {
     ///
     /// # Errors
     /// [`Error::Rejected`]: unknown deployment, unknown partition, disk full; overloaded if other
-    /// requests change dead letters at the same time.
+    /// requests keep changing dead letters for 5 s.
     pub async fn redrive(
         &self,
         name: DeploymentName,
@@ -44,7 +49,8 @@ impl Admin {
         dry_run: bool,
     ) -> Result<DeadLettersMarked, Error> {
         let mode = if dry_run { Mode::DryRun } else { Mode::default() };
-        self.call(ops::DlqRedrive { name, partition, offsets, mode, force: false }).await
+        self.mark_dead_letters(ops::DlqRedrive { name, partition, offsets, mode, force: false })
+            .await
     }
 
     /// Purges open dead letters, at most 256 per call. The records stay in their topic.
@@ -57,7 +63,28 @@ impl Admin {
         partition: u32,
         offsets: Vec<Offset>,
     ) -> Result<DeadLettersMarked, Error> {
-        self.call(ops::DlqPurge { name, partition, offsets }).await
+        self.mark_dead_letters(ops::DlqPurge { name, partition, offsets }).await
+    }
+
+    /// Runs a redrive or purge with all its options, and repeats it while it conflicts with another.
+    ///
+    /// # Errors
+    /// As [`redrive`](Self::redrive).
+    pub async fn mark_dead_letters(
+        &self,
+        operation: impl Control<Response = DeadLettersMarked> + Clone,
+    ) -> Result<DeadLettersMarked, Error> {
+        for _ in 1..CONFLICT_ATTEMPTS {
+            match self.call(operation.clone()).await {
+                Err(error)
+                    if error.is_retryable() && error.code() == Some(ErrorCode::Overloaded) =>
+                {
+                    self.client.sleep_unless_closed(CONFLICT_WAIT).await?;
+                }
+                done => return done,
+            }
+        }
+        self.call(operation).await
     }
 
     /// Replaces an open dead letter with a copy that has another value. Returns the offset of the

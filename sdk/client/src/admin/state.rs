@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::stream::{BoxStream, iter, try_unfold};
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use logmill_model::{DeploymentName, as_ms};
 use logmill_wire::{SourceOffset, StatePage, StateRequest, StateValue, ops};
 
@@ -29,11 +31,11 @@ impl Admin {
         key: impl AsRef<[u8]>,
     ) -> Result<Vec<StateValue>, Error> {
         let key = Some(Bytes::copy_from_slice(key.as_ref()));
-        self.all_pages(StateRequest { key, ..StateRequest::new(name) }).await
+        self.state_values(StateRequest { key, ..StateRequest::new(name) }).try_collect().await
     }
 
     /// Like [`state`](Self::state), for all keys that begin with `prefix`. It collects all pages in memory;
-    /// use [`read_state`](Self::read_state) for large results.
+    /// use [`state_values`](Self::state_values) for large results.
     ///
     /// # Errors
     /// As [`read_state`](Self::read_state).
@@ -43,7 +45,22 @@ impl Admin {
         prefix: impl AsRef<[u8]>,
     ) -> Result<Vec<StateValue>, Error> {
         let prefix = Some(Bytes::copy_from_slice(prefix.as_ref()));
-        self.all_pages(StateRequest { prefix, ..StateRequest::new(name) }).await
+        self.state_values(StateRequest { prefix, ..StateRequest::new(name) }).try_collect().await
+    }
+
+    /// The values of all pages from that of `request` on, with one page in memory at a time. Its errors are
+    /// those of [`read_state`](Self::read_state).
+    pub fn state_values(
+        &self,
+        request: StateRequest,
+    ) -> BoxStream<'static, Result<StateValue, Error>> {
+        let pages = try_unfold((self.clone(), Some(request)), |(admin, request)| async move {
+            let Some(request) = request else { return Ok::<_, Error>(None) };
+            let page = admin.read_state(request.clone()).await?;
+            let next = page.next.map(|after| StateRequest { after: Some(after), ..request });
+            Ok(Some((iter(page.values).map(Ok), (admin, next))))
+        });
+        pages.try_flatten().boxed()
     }
 
     /// Reads a page of a module's state: at most 1000 values, and about 1 MiB. Each page is current when
@@ -104,15 +121,5 @@ impl Admin {
         timeout: Duration,
     ) -> Result<(), Error> {
         self.call(ops::StateWait { name, record, wait_ms: as_ms(timeout) }).await
-    }
-
-    async fn all_pages(&self, mut request: StateRequest) -> Result<Vec<StateValue>, Error> {
-        let mut values = Vec::new();
-        loop {
-            let page = self.read_state(request.clone()).await?;
-            values.extend(page.values);
-            let Some(next) = page.next else { return Ok(values) };
-            request.after = Some(next);
-        }
     }
 }

@@ -5,7 +5,6 @@ use logmill_model::{DeploymentName, limits::DEAD_LETTERS_MAX};
 use serde::Serialize;
 
 use super::partial::{until_interrupted, with_progress};
-use super::retry::retry_conflicts;
 use super::selection::{Filter, Selection};
 use crate::confirm::ConfirmFlag;
 use crate::{Result, Session, terminal};
@@ -51,10 +50,8 @@ impl Args {
                 let offsets: Vec<Offset> =
                     dead_letters.iter().map(|summary| summary.offset).collect();
                 for chunk in offsets.chunks(DEAD_LETTERS_MAX) {
-                    let marked = retry_conflicts(async || {
-                        admin.purge_dead_letters(name.clone(), partition, chunk.to_vec()).await
-                    })
-                    .await?;
+                    let marked =
+                        admin.purge_dead_letters(name.clone(), partition, chunk.to_vec()).await?;
                     purged += marked.marked;
                     not_open += marked.not_open;
                     progress.set_position(purged);

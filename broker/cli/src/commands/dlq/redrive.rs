@@ -20,7 +20,7 @@ use serde::Serialize;
 use tokio::time::sleep;
 
 use super::partial::{until_interrupted, with_progress};
-use super::retry::{Rate, retry_conflicts};
+use super::rate::Rate;
 use super::selection::{Filter, Selection};
 use crate::quantity::parse_rate;
 use crate::{Output, Result, Session, terminal};
@@ -205,18 +205,14 @@ impl Work {
             return Ok(DeadLettersMarked::default());
         }
         let Self { admin, name, force, report, .. } = &*self;
-        let offsets: Vec<Offset> = chunk.iter().map(|dead_letter| dead_letter.offset).collect();
-        let marked = retry_conflicts(async || {
-            let redrive = ops::DlqRedrive {
-                name: name.clone(),
-                partition,
-                offsets: offsets.clone(),
-                mode: if report.dry_run { Mode::DryRun } else { Mode::default() },
-                force: *force,
-            };
-            admin.call(redrive).await
-        })
-        .await?;
+        let redrive = ops::DlqRedrive {
+            name: name.clone(),
+            partition,
+            offsets: chunk.iter().map(|dead_letter| dead_letter.offset).collect(),
+            mode: if report.dry_run { Mode::DryRun } else { Mode::default() },
+            force: *force,
+        };
+        let marked = admin.mark_dead_letters(redrive).await?;
         self.rate.count(marked.marked);
         self.report.add(&marked);
         self.progress.set_position(self.report.redriven);

@@ -3,13 +3,12 @@
 use logmill_model::format_duration;
 use logmill_model::limits::DEPLOYMENT_NAME_BYTES_MAX;
 use logmill_wire::ErrorCode;
-use logmill_wire::limits::{STATE_ENTRIES_MAX, STATE_WAIT_MS_MAX};
+use logmill_wire::limits::{STATE_ENTRIES_MAX, STATE_WAIT_MS_DEFAULT, STATE_WAIT_MS_MAX};
 use serde_json::json;
 use utoipa::openapi::Type;
 use utoipa::openapi::path::{OperationBuilder, ParameterBuilder};
 
 use super::{NEXT, TAG};
-use crate::limits::STATE_WAIT_MS_DEFAULT;
 use crate::openapi::describe::{
     Cause, NDJSON, content, guarded, operation, path, query, response, response_header,
 };

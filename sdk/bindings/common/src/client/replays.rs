@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use logmill_client::{
     Admin, DeploymentName, RepairChoices, ReplayDescription, ReplayId, ReplayMode, ReplayRequest,
-    ReplayState, StartPosition,
+    StartPosition,
 };
 use serde::Deserialize;
 
@@ -57,7 +57,7 @@ impl Confirm {
 pub(super) async fn wait(admin: &Admin, id: ReplayId) -> Result {
     loop {
         let replay = admin.describe_replay(id, false).await?;
-        if !matches!(replay.state, ReplayState::Running | ReplayState::Applying) {
+        if !replay.state.is_working() {
             return Ok(describe(replay));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -3,16 +3,13 @@
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use futures::stream::{iter, try_unfold};
+use logmill_client::wire::limits::STATE_WAIT_MS_DEFAULT;
 use logmill_client::{Admin, Bytes, DeploymentName, SourceOffset, StateRequest, StateValue};
 use serde::Deserialize;
 
 use crate::cursor::Cursor;
 use crate::value::map;
 use crate::{Failure, Result, Value};
-
-/// How long a read waits for a record by default, as in the HTTP API.
-const PROCESSED_WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -33,19 +30,13 @@ impl Read {
     pub(super) async fn open(self, admin: Admin, key: Option<Bytes>) -> Result {
         let Self { name, scan, entry, entry_prefix, unkeyed, processed, wait_ms } = self;
         if let Some(record) = processed {
-            let wait = wait_ms.map_or(PROCESSED_WAIT, Duration::from_millis);
+            let wait = Duration::from_millis(wait_ms.unwrap_or(STATE_WAIT_MS_DEFAULT));
             admin.wait_until_processed(name.clone(), record, wait).await?;
         }
         let (key, prefix) = if scan { (None, key) } else { (key, None) };
         let first =
             StateRequest { key, prefix, entry, entry_prefix, unkeyed, ..StateRequest::new(name) };
-        let pages = try_unfold((admin, Some(first)), |(admin, request)| async move {
-            let Some(request) = request else { return Ok::<_, Failure>(None) };
-            let page = admin.read_state(request.clone()).await?;
-            let next = page.next.map(|after| StateRequest { after: Some(after), ..request });
-            Ok(Some((iter(page.values.into_iter().map(to_value).map(Ok)), (admin, next))))
-        });
-        let values = pages.try_flatten();
+        let values = admin.state_values(first).map_ok(to_value).err_into::<Failure>();
         Ok(if scan {
             Cursor::stream(values).into()
         } else {

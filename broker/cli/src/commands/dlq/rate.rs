@@ -1,32 +1,10 @@
-//! Retries changes that conflict with others, and limits the rate of redrives.
+//! Limits the rate of redrives.
 
 use std::time::Duration;
 
-use logmill_client::{DeadLettersMarked, Error, ErrorCode};
 use tokio::time::{Instant, sleep};
 
-use crate::Result;
 use crate::commands::bench::Pace;
-
-/// Maximum attempts of a change that conflicts with others.
-const TRIES_MAX: usize = 100;
-/// Delay between attempts.
-const WAIT: Duration = Duration::from_millis(50);
-
-/// Retries a request until it no longer conflicts with another dead-letter change.
-pub(super) async fn retry_conflicts(
-    mut request: impl AsyncFnMut() -> Result<DeadLettersMarked, Error>,
-) -> Result<DeadLettersMarked> {
-    for _ in 1..TRIES_MAX {
-        match request().await {
-            Err(error) if error.is_retryable() && error.code() == Some(ErrorCode::Overloaded) => {
-                sleep(WAIT).await;
-            }
-            done => return Ok(done?),
-        }
-    }
-    Ok(request().await?)
-}
 
 /// A rate limit.
 #[derive(Debug)]
