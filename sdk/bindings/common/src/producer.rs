@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 
 use crate::handle::Object;
-use crate::{Result, Value};
+use crate::{Failure, Result, Value};
 
 /// The number of failed deliveries that are kept for the next flush, which reports only one.
 const FAILURES_MAX: usize = 1024;
@@ -101,6 +101,13 @@ impl Producer {
 
     async fn push(&self, outgoing: Outgoing) -> Result<DeliveryHandle> {
         let Outgoing { value, key, headers, idempotency_key, partition, create_time_ms } = outgoing;
+        if idempotency_key.is_some() && headers.iter().any(|(name, _)| name == Idempotency::HEADER)
+        {
+            return Err(Failure::invalid(format!(
+                "the record would have two idempotency keys; remove the header {}",
+                Idempotency::HEADER
+            )));
+        }
         let key_header = idempotency_key.map(|key| Header::new(Idempotency::HEADER, key));
         let headers = headers.into_iter().map(|(name, value)| Header::new(name, value));
         let create_ts = create_time_ms.map_or(Timestamp::ZERO, Timestamp);

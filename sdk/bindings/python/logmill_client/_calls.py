@@ -65,6 +65,11 @@ class Base:
         self._client = opened.client
         self._handle = opened.handle
 
+    def _mark_unflushed(self, delivery: Handle) -> Handle:
+        """Follows an `enqueue`. Before it, the flush of another thread could remove the mark."""
+        _unfinished[self._handle] = (self._client, '"flush"')
+        return delivery
+
 
 def connect(
     target: str | os.PathLike[str] | None = None,
@@ -338,9 +343,8 @@ def enqueue(
     by the returned delivery, or else by the next `flush`.
     """
     pairs = _pairs(headers) if headers else None
-    _unfinished[self._handle] = (self._client, '"flush"')
     sent = self._handle.send(False, value, key, pairs, idempotency_key, partition, create_time_ms)
-    return sent, _unchanged
+    return sent, self._mark_unflushed
 
 
 def commit(self: Base) -> Call[None]:
