@@ -36,6 +36,7 @@ from app import Greeter
 
 # The import can read the project's files.
 assert open("input.ndjson").read() == (Path(__file__).resolve().parent / "input.ndjson").read_text()
+assert "class Greeter" in Path("app.py").read_text()
 assert [file.name for file in Path(__file__).parent.glob("prob?.py")] == ["probe.py"]
 
 class Order(pydantic.BaseModel):
@@ -113,11 +114,11 @@ async fn new_python_projects_pass_their_tests_and_deploy() {
     let project = Project::new("python").await;
     project.shell(".venv/bin/python -m pip install --quiet mypy==2.5.0").await;
     project.check_kinds(&[".venv/bin/pytest", ".venv/bin/mypy --strict app.py test_app.py"]).await;
-    let libraries = r#"dependencies = ["fastavro==1.12.1", "pydantic==1.10.24", "#;
+    let libraries = r#"dependencies = ["fastavro==1.12.1", "pydantic==1.10.26", "#;
     project.edit("pyproject.toml", "dependencies = [", libraries);
     project.check_probe("app.py", "probe.py", PYTHON_PROBE).await;
 
-    project.edit("pyproject.toml", "pydantic==1.10.24", "pydantic==2.11.7");
+    project.edit("pyproject.toml", "pydantic==1.10.26", "pydantic==2.11.7");
     let failed = project.logmill("module build .").await;
     assert_eq!(failed.code, Some(1), "{failed}");
     for part in ["pydantic", "needs the native extension", "dataclass", "probe.py does not build"] {

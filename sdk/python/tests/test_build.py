@@ -50,7 +50,8 @@ def write(directory: Path, files: dict[str, str]) -> None:
 
 def run(tmp_path: Path, files: dict[str, str], *arguments: str) -> subprocess.CompletedProcess[str]:
     for name, (requires, contents) in NATIVE.items():
-        metadata = f"Name: {name}\nVersion: 1\n" + (requires and f"Requires-Dist: {requires}\n")
+        metadata = f"Name: {name}\nVersion: {2 if name == 'pydantic' else 1}\n"
+        metadata += requires and f"Requires-Dist: {requires}\n"
         record = "".join(f"{file},,\n" for file in contents)
         info = {f"{name}-1.dist-info/METADATA": metadata, f"{name}-1.dist-info/RECORD": record}
         write(tmp_path / "site-packages", contents | info)
@@ -93,6 +94,12 @@ def test_a_mistake_is_a_short_error(tmp_path: Path, source: str, error: str) -> 
     assert error in result.stderr
     assert str(tmp_path) not in result.stderr
     assert len(result.stderr.splitlines()) <= 4
+
+
+def test_a_library_that_predates_the_python_of_a_component_is_rejected(tmp_path: Path) -> None:
+    old = {"../site-packages/pydantic-1.dist-info/METADATA": "Name: pydantic\nVersion: 1.10.24\n"}
+    result = run(tmp_path, {"app.py": MODULE, **old}, "-c", PREPARE, "app.py", "../stage")
+    assert 'add "pydantic>=1.10.25" to `dependencies`' in result.stderr
 
 
 @pytest.mark.parametrize("name", [".env", "prod.env", ".secrets/token", "server.key"])

@@ -76,11 +76,10 @@ class Archive:
                 pass  # It is kept as a file, and importing it reports the error.
             else:
                 self.code[path] = zlib.compress(marshal.dumps(code))
-                if authors_name:
-                    lines = importlib.util.decode_source(data).split("\n")
-                    lines = [f"{line}\n" for line in lines]
-                    linecache.cache[authors_name] = (len(data), None, lines, authors_name)
-                return
+                if not authors_name:
+                    return
+                lines = [f"{line}\n" for line in importlib.util.decode_source(data).split("\n")]
+                linecache.cache[authors_name] = (len(data), None, lines, authors_name)
         self.files[path] = zlib.compress(data)
 
 

@@ -37,6 +37,9 @@ _COMPONENT = {
 }
 _TARGET = f"Python {_COMPONENT['python_version']} on {_COMPONENT['sys_platform']}"
 
+# Older versions import on this Python without an error, but do not work: models have no fields.
+_VERSIONS_MIN = {"pydantic": Version("1.10.25")}
+
 _VALIDATION = "pydantic<2 or a dataclass with message.json(MyClass)"
 _JSON = "logmill.json or the standard json"
 _NUMBERS = "the standard math, statistics and array"
@@ -180,6 +183,11 @@ def _check(required: _Required, sources: set[str]) -> metadata.Distribution:
             f"Environment markers apply to {_TARGET} in the component, and to this machine when "
             f'installing. Add "{name}{extras}{source}" to the dependency group `dev` in '
             "pyproject.toml, and remove any requirement that contradicts it."
+        )
+    if name in _VERSIONS_MIN and Version(distribution.version) < _VERSIONS_MIN[name]:
+        raise BuildError(
+            f"{required} has version {distribution.version}, which does not work with {_TARGET}; "
+            f'add "{name}>={_VERSIONS_MIN[name]}" to `dependencies`'
         )
     origin = _origin(distribution)
     if origin and name not in sources:
