@@ -5,7 +5,7 @@ mod steps;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use itertools::Itertools as _;
@@ -25,8 +25,10 @@ use steps::Steps;
 
 /// Maximum differences, and maximum failures, shown per module.
 const SHOWN_MAX: usize = 10;
-/// Maximum input lines that are also processed by a fresh instance, to check determinism.
-const FRESH_MAX: u64 = 100;
+/// The first input lines are also processed by fresh instances, to check determinism: at least and at most these many.
+const FRESH_LINES: (u64, u64) = (5, 100);
+/// The time for that in an incremental build, whose instances each load the source.
+const FRESH_TIME: Duration = Duration::from_secs(1);
 
 /// Run a directory's modules on its input, and compare the results with the expected ones
 ///
@@ -58,7 +60,8 @@ impl Args {
             )));
         };
         let mut modules = Vec::new();
-        let mut builds = project::Builds::new(self.build.is_incremental());
+        let is_incremental = self.build.is_incremental();
+        let mut builds = project::Builds::new(is_incremental);
         for module in project.modules {
             let component = builds.component(&module).await?;
             modules.push((module, component.content));
@@ -71,8 +74,11 @@ impl Args {
                 .collect::<Result<Vec<_>>>()?;
             let mut used = modules.iter().map(prepare).collect::<Result<Vec<_>>>()?;
             let mut fresh = modules.iter().map(prepare).collect::<Result<Vec<_>>>()?;
-            let outcome = run::run(&mut used, &steps, false)
-                .and_then(|()| run::run(&mut fresh, &steps, true));
+            let outcome = run::run(&mut used, &steps, false, |_| true).and_then(|_| {
+                let (started, (min, max)) = (Instant::now(), FRESH_LINES);
+                let has_time = || !is_incremental || started.elapsed() < FRESH_TIME;
+                run::run(&mut fresh, &steps, true, |line| line <= min || line <= max && has_time())
+            });
             Ok((used, fresh, outcome))
         };
         let (used, fresh, outcome) =
@@ -82,7 +88,7 @@ impl Args {
                 show_failures(&mut session.output, tested, |_| true)?;
             }
         }
-        outcome?;
+        let last_fresh = outcome?;
         let mut failed = Vec::new();
         for (used, fresh) in used.into_iter().zip(fresh) {
             let name = used.module.name.clone();
@@ -92,7 +98,7 @@ impl Args {
             }
             let same =
                 |(line, result): (&u64, &LineResult)| fresh.results.get(line) == Some(result);
-            if let Some((line, _)) = used.results.range(..=FRESH_MAX).find(|entry| !same(*entry)) {
+            if let Some((line, _)) = used.results.range(..=last_fresh).find(|entry| !same(*entry)) {
                 failed.push(format!(
                     "{name} is not deterministic: a fresh instance returns a different result on line {line}; keep data in module state instead of instance memory"
                 ));

@@ -9,7 +9,6 @@ use logmill_engine::{ModuleTest, TestResponse, TestedRecord, TestedTimer};
 use logmill_model::{Failure, Record, Timestamp, TopicName};
 use logmill_wire::StateValue;
 
-use super::FRESH_MAX;
 use super::steps::{Advance, Keys, Step, Steps, Target};
 use crate::Result;
 
@@ -54,8 +53,14 @@ struct Run<'a> {
     timers: u64,
 }
 
-/// Runs the steps. If `is_fresh`, only the first lines run, and each call gets a new instance.
-pub(super) fn run(modules: &mut [Tested], steps: &Steps, is_fresh: bool) -> Result<()> {
+/// Runs the steps while `continues` holds for their line, and returns the last line. If `is_fresh`, each call gets a new
+/// instance.
+pub(super) fn run(
+    modules: &mut [Tested],
+    steps: &Steps,
+    is_fresh: bool,
+    continues: impl Fn(u64) -> bool,
+) -> Result<u64> {
     if let Some(topic) = &steps.input_topic {
         ensure!(
             modules.iter().any(|module| module.test.reads(topic)),
@@ -65,11 +70,11 @@ pub(super) fn run(modules: &mut [Tested], steps: &Steps, is_fresh: bool) -> Resu
     }
     let queue = VecDeque::new();
     let mut run = Run { modules, is_fresh, now: ModuleTest::START, queue, line: 0, timers: 0 };
-    for (line, step) in steps.lines.iter().take_while(|(line, _)| !is_fresh || *line <= FRESH_MAX) {
+    for (line, step) in steps.lines.iter().take_while(|(line, _)| continues(*line)) {
         (run.line, run.timers) = (*line, 0);
         run.step(step).with_context(|| format!("{}, line {line}", steps.file.display()))?;
     }
-    Ok(())
+    Ok(run.line)
 }
 
 impl Run<'_> {
