@@ -22,7 +22,9 @@ const DECLARES_DEP = { "package.json": '{ "type": "module", "dependencies": { "d
 const COMPONENTIZE = {
   [`${TOOL}/package.json`]: '{ "main": "index.mjs" }',
   [`${TOOL}/index.mjs`]: `import { readFileSync } from "node:fs";
-    export const componentize = ({ worldName, sourcePath }) => ({ component: worldName + "\\n" + readFileSync(sourcePath) });`,
+    export const componentize = ({ witPath, sourcePath }) => ({
+      component: readFileSync(witPath, "utf8").match(/{ (include .*;) }\\n$/)[1] + "\\n" + readFileSync(sourcePath),
+    });`,
 };
 
 function link(target: string, path: string): void {
@@ -73,7 +75,7 @@ test("a named export selects the world, and the inputs are the files that were r
     "node_modules/dep/index.js": "globalThis.dep = 1;",
   });
   const { component, inputs } = build(root, "index.ts:Ledger");
-  expect(component).toMatch(/^batched-stream-module\n/);
+  expect(component).toMatch(/^include stream-module; include batch-calls;\n/);
   expect(component).not.toContain(root);
   const own = ["base.json", "index.ts", "ledger.ts", "package.json", "tsconfig.json"];
   const installed = [`${LINK}/package.json`, "node_modules/dep/index.js"];
@@ -296,7 +298,7 @@ test("a vendored SDK builds", () => {
     }
     link(join(root, "vendor"), join(root, LINK));
   });
-  expect(build(root).component).toMatch(/^batched-consumer-module\n/);
+  expect(build(root).component).toMatch(/^include consumer-module; include batch-calls;\n/);
 });
 
 test("the tarball installs, builds, has types and runs in plain Node", () => {
@@ -312,7 +314,9 @@ test("the tarball installs, builds, has types and runs in plain Node", () => {
       { cwd: root },
     );
   });
-  expect(build(root, "index.js").component).toMatch(/^batched-consumer-module\n/);
+  expect(build(root, "index.js").component).toMatch(
+    /^include consumer-module; include batch-calls;\n/,
+  );
   expect(execFileSync(process.execPath, ["check.js"], { cwd: root, encoding: "utf8" })).toBe(
     "done\n",
   );
