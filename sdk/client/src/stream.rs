@@ -1,12 +1,18 @@
 //! Frames over a QUIC stream, in both directions.
 
+use std::pin::pin;
+use std::time::Duration;
+
 use bytes::Bytes;
 use logmill_wire::{Accepts, Decoded, Decoder, Frame, FrameBuffer, Message, StreamKind};
 use quinn::{Connection, RecvStream, SendStream, VarInt};
+use tokio::time::timeout;
 
 use crate::Error;
 
 const READ_BYTES_MAX: usize = 1024 * 1024;
+/// The time after which a wait for a free stream is logged.
+const STREAM_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Opens a stream with its first message.
 pub(crate) async fn open(
@@ -16,7 +22,16 @@ pub(crate) async fn open(
 ) -> Result<(FrameWriter, FrameReader), Error> {
     // The message may exceed its size limit.
     let bytes = message.to_bytes().map_err(|error| Error::Options(error.to_string()))?;
-    let (send, receive) = connection.open_bi().await?;
+    let mut opening = pin!(connection.open_bi());
+    let (send, receive) = match timeout(STREAM_PATIENCE, &mut opening).await {
+        Ok(opened) => opened?,
+        Err(_) => {
+            tracing::warn!(
+                "waiting for a free stream: each producer, subscription and request takes one; reuse producers, or use another client"
+            );
+            opening.await?
+        }
+    };
     let mut writer = FrameWriter::new(send);
     let reader = FrameReader::new(receive, Accepts::REPLY);
     match writer.send(&Frame::Open(kind, bytes)).await {

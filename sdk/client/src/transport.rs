@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{
-    ClientConfig, Endpoint, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TokioRuntime,
-    TransportConfig, VarInt,
+    ClientConfig, ConnectionId, Endpoint, EndpointConfig, IdleTimeout, MtuDiscoveryConfig,
+    TokioRuntime, TransportConfig, VarInt,
 };
 
 use crate::Error;
@@ -30,6 +30,14 @@ const LOOPBACK_MTU: u16 = 4096;
 
 const _: () = assert!(STREAM_WINDOW_BYTES < WINDOW_BYTES);
 const _: () = assert!(KEEP_ALIVE.as_secs() * 2 < IDLE_TIMEOUT.as_secs());
+
+/// From the operating system. Forked processes would get the same IDs from a generator in memory.
+pub(crate) fn random_id() -> [u8; 16] {
+    let mut id = [0; 16];
+    let source = rustls::crypto::ring::default_provider().secure_random;
+    source.fill(&mut id).expect("TLS needs the same source of random bytes");
+    id
+}
 
 fn is_loopback(remote: SocketAddr) -> bool {
     remote.ip().to_canonical().is_loopback()
@@ -77,5 +85,6 @@ pub(crate) fn client_config(
     }
     let mut config = ClientConfig::new(Arc::new(crypto));
     config.transport_config(Arc::new(transport));
+    config.initial_dst_cid_provider(Arc::new(|| ConnectionId::new(&random_id())));
     Ok(config)
 }

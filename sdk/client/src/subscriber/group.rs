@@ -7,8 +7,6 @@
 mod reading;
 
 use std::collections::BTreeMap;
-use std::collections::hash_map::RandomState;
-use std::hash::BuildHasher as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -205,9 +203,7 @@ pub(super) struct Member {
 
 impl Member {
     pub(super) fn new(client: &Client, group: &GroupName, topic: &TopicName) -> Self {
-        // Random, and unique among the members.
-        let random = [RandomState::new(), RandomState::new()].map(|state| state.hash_one(0));
-        let id = format!("{:016x}{:016x}", random[0], random[1]);
+        let id = format!("{:032x}", u128::from_le_bytes(crate::transport::random_id()));
         Self { client: client.clone(), group: group.clone(), id, topic: topic.clone() }
     }
 
