@@ -185,8 +185,10 @@ async fn all_missing_grants_for_state_are_listed_without_revealing_topics() {
     let both = broker.with_token("both", "--allow consume --topic in --read-state s").await;
     both.run(read).await.ok();
     both.run("queue receive q").await.ok();
-    let deployer = "token create other2 --allow deploy --topic other --read-state s";
-    broker.run(deployer).await.rejected(1, "first name all its deployments");
+    for right in ["deploy", "read-state"] {
+        let line = format!("token create other2 --allow {right} --topic other --read-state s");
+        broker.run(&line).await.rejected(1, "first name all its deployments");
+    }
 }
 
 #[tokio::test]

@@ -630,9 +630,9 @@ pub(crate) fn with_state_grants(
     let mut rights = rights.clone();
     // The first grant on a deployment restricts the deployments of all other rights too.
     if !modules.is_empty() && !rights.restricts(ResourceKind::Deployment) {
-        if rights.has(Right::Deploy) {
+        if rights.has(Right::ReadState) {
             return Err(Error::InvalidChange(
-                "a token that may deploy reads the state of the modules on its topics; for others, first name all its deployments, as in deploy:deployment:billing.*".into(),
+                "the token reads the state of all modules on its topics; to add others, first name all its deployments, as in read-state:deployment:billing.*".into(),
             ));
         }
         if rights.has(Right::Consume) {
