@@ -8,6 +8,7 @@ mod subscribe;
 use std::collections::BTreeMap;
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use logmill_client::{
@@ -18,7 +19,9 @@ use logmill_client::{
 use serde::Deserialize;
 
 use crate::handle::Object;
+use crate::operation::process;
 use crate::producer::Producer;
+use crate::unfinished::Owner;
 use crate::value::map;
 use crate::worker::Worker;
 use crate::{Failure, Result, Value};
@@ -32,6 +35,8 @@ pub(crate) struct Connect {
     fingerprint: Option<String>,
     name: String,
     retry_for_ms: Option<u64>,
+    #[serde(default)]
+    scope: u32,
 }
 
 #[derive(Deserialize)]
@@ -105,16 +110,23 @@ pub(crate) struct Deploy {
 }
 
 pub(crate) async fn connect(options: Connect) -> Result {
-    let Connect { target: connect, token, ca, fingerprint, name, retry_for_ms } = options;
+    static CLIENTS: AtomicU64 = AtomicU64::new(0);
+    let Connect { target: connect, token, ca, fingerprint, name, retry_for_ms, scope } = options;
     let mut options =
         ConnectOptions::discover_with(&ConnectTarget { connect, token, ca, fingerprint })?;
     if let Some(limit) = retry_for_ms {
         options = options.retry_for(Duration::from_millis(limit));
     }
-    Ok(Object::Client(Client::connect(options.client_name(name)).await?).into())
+    let owner = Owner { scope, client: CLIENTS.fetch_add(1, Ordering::Relaxed) };
+    Ok(Object::Client(Client::connect(options.client_name(name)).await?, owner).into())
 }
 
-pub(crate) async fn call(client: Client, request: Request, data: Option<Bytes>) -> Result {
+pub(crate) async fn call(
+    client: Client,
+    owner: Owner,
+    request: Request,
+    data: Option<Bytes>,
+) -> Result {
     let admin = client.admin();
     Ok(match request {
         Request::CreateTopic { name, partitions, dedupe_window_ms } => {
@@ -135,10 +147,15 @@ pub(crate) async fn call(client: Client, request: Request, data: Option<Bytes>) 
                 Some(Codec::Lz4) => Compression::Lz4,
                 Some(Codec::Zstd) => Compression::Zstd,
             };
-            Producer::open(client, topic, ProducerOptions { compression, retry_for, ..default })
-                .await?
+            Producer::open(
+                client,
+                owner,
+                topic,
+                ProducerOptions { compression, retry_for, ..default },
+            )
+            .await?
         }
-        Request::Subscribe(subscribe) => subscribe.open(&client).await?,
+        Request::Subscribe(subscribe) => subscribe.open(&client, owner).await?,
         Request::Worker { queue, concurrency, lease_ms, name } => {
             let mut options = WorkerOptions::new(queue);
             options = with(options, concurrency.map(NonZeroUsize::get), WorkerOptions::concurrency);
@@ -157,7 +174,11 @@ pub(crate) async fn call(client: Client, request: Request, data: Option<Bytes>) 
         Request::CancelReplay { id } => {
             replays::describe(admin.set_replay(id, ReplayState::Canceled).await?)
         }
-        Request::Close => client.close().await.into(),
+        Request::Close => {
+            let finished = process()?.unfinished.finish(|other| other == owner).await;
+            client.close().await;
+            finished?
+        }
     })
 }
 
@@ -172,7 +193,11 @@ fn with<B, T>(builder: B, argument: Option<T>, set: impl FnOnce(B, T) -> B) -> B
 fn topic(topic: TopicDescription) -> Value {
     let partitions = topic.partitions.iter();
     let partitions = partitions.map(|range| map! { start: range.start, end: range.end });
-    map! { name: topic.name.as_str(), partitions: Value::list(partitions) }
+    map! {
+        name: topic.name.as_str(),
+        partitions: Value::list(partitions),
+        dedupe_window_ms: topic.policy.dedupe_window_ms,
+    }
 }
 
 fn deployed(deployed: Deployed) -> Value {

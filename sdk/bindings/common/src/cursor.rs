@@ -9,6 +9,7 @@ use serde::Deserialize;
 use tokio::sync::{Mutex, MutexGuard, SetOnce};
 
 use crate::handle::Object;
+use crate::operation::process;
 use crate::value::map;
 use crate::{Failure, Result, Value};
 
@@ -20,7 +21,10 @@ pub(crate) enum Request {
     Close,
 }
 
-pub(crate) struct Cursor {
+/// Dropping it closes it.
+pub(crate) struct Cursor(pub(crate) Arc<Reading>);
+
+pub(crate) struct Reading {
     /// None once it is closed.
     source: Mutex<Option<Source>>,
     /// Ends a call of `next` that is waiting.
@@ -49,11 +53,11 @@ impl Cursor {
     }
 
     fn new(source: Source) -> Self {
-        Self { source: Mutex::new(Some(source)), is_closed: SetOnce::new() }
+        Self(Arc::new(Reading { source: Mutex::new(Some(source)), is_closed: SetOnce::new() }))
     }
 
     pub(crate) async fn next(&self) -> Result {
-        if self.is_closed.initialized() {
+        if self.0.is_closed.initialized() {
             return Ok(Value::Nothing);
         }
         let mut source = self.lock()?;
@@ -69,7 +73,7 @@ impl Cursor {
         tokio::select! {
             biased;
             next = next => Ok(next.transpose()?.into()),
-            _ = self.is_closed.wait() => Ok(Value::Nothing),
+            _ = self.0.is_closed.wait() => Ok(Value::Nothing),
         }
     }
 
@@ -86,23 +90,37 @@ impl Cursor {
                     first_error: unevaluated.map(|records| records.first_error.as_str()),
                 })
             }
-            Request::Close => {
-                // This fails if it was closed before.
-                let _ = self.is_closed.set(());
-                let mut source = self.source.lock().await;
-                // The language may be closing it because the last record has raised an exception.
-                if let Some(Source::Records(_, subscriber)) = source.take() {
-                    subscriber.abandon().await;
-                }
-                Ok(Value::Nothing)
-            }
+            Request::Close => Ok(self.0.close().await.into()),
         }
     }
 
     /// A second call could mark the record of the first as processed, or wait for it without end.
     fn lock(&self) -> Result<MutexGuard<'_, Option<Source>>> {
         let busy = "another call is in progress; read and commit in one thread or task";
-        self.source.try_lock().map_err(|_| Failure::invalid(busy))
+        self.0.source.try_lock().map_err(|_| Failure::invalid(busy))
+    }
+}
+
+impl Drop for Cursor {
+    fn drop(&mut self) {
+        // Without a runtime, there would be no cursor.
+        if let Ok(process) = process() {
+            let reading = Arc::clone(&self.0);
+            process.runtime.spawn(async move { reading.close().await });
+        }
+    }
+}
+
+impl Reading {
+    /// A member of a group commits and leaves. A concurrent call waits for that too.
+    pub(crate) async fn close(&self) {
+        // This fails if it was closed before.
+        let _ = self.is_closed.set(());
+        let mut source = self.source.lock().await;
+        // The language may be closing it because the last record has raised an exception.
+        if let Some(Source::Records(_, subscriber)) = source.take() {
+            subscriber.abandon().await;
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use crate::value::map;
 
 /// Why an operation failed.
 #[derive(Debug, Clone)]
-pub struct Failure(Error);
+pub struct Failure(pub(crate) Error);
 
 impl Failure {
     /// An argument is invalid, or an object is used in a wrong way.

@@ -6,7 +6,9 @@ use logmill_client::{Bytes, Client};
 use serde::de::DeserializeOwned;
 
 use crate::cursor::Cursor;
+use crate::operation::process;
 use crate::producer::{Delivery, Producer};
+use crate::unfinished::Owner;
 use crate::worker::{Job, Worker};
 use crate::{Failure, Operation, Outgoing, Result, Value, client};
 
@@ -23,7 +25,7 @@ pub struct Handle {
 
 #[derive(Clone)]
 pub(crate) enum Object {
-    Client(Client),
+    Client(Client, Owner),
     Producer(Arc<Producer>),
     Delivery(Arc<Delivery>),
     Cursor(Arc<Cursor>),
@@ -43,14 +45,22 @@ impl Handle {
         Operation::new(async move { client::connect(parse(&options)?).await })
     }
 
+    /// Flushes the producers and closes the group members of all clients that have connected with this `scope`. Call it
+    /// before exiting. It is ready at once if there is nothing to do.
+    pub fn finish_all(scope: u32) -> Operation {
+        Operation::new(
+            async move { process()?.unfinished.finish(|owner| owner.scope == scope).await },
+        )
+    }
+
     /// Makes a request. `data` is its binary argument, such as a key or a module.
     pub fn call(&self, request: String, data: Option<Bytes>) -> Operation {
         let object = self.object();
         Operation::new(async move {
             match object? {
                 // Boxed, because it is much larger than the others.
-                Object::Client(client) => {
-                    Box::pin(client::call(client, parse(&request)?, data)).await
+                Object::Client(client, owner) => {
+                    Box::pin(client::call(client, owner, parse(&request)?, data)).await
                 }
                 Object::Producer(producer) => producer.call(parse(&request)?).await,
                 Object::Cursor(cursor) => cursor.call(parse(&request)?).await,
@@ -66,10 +76,7 @@ impl Handle {
         let object = self.object();
         Operation::new(async move {
             let Object::Producer(producer) = object? else { return Err(unsupported()) };
-            match is_awaited {
-                true => producer.send(outgoing).await,
-                false => producer.enqueue(outgoing).await,
-            }
+            producer.send(outgoing, is_awaited).await
         })
     }
 
@@ -82,7 +89,7 @@ impl Handle {
                 Object::Cursor(cursor) => cursor.next().await,
                 Object::Worker(worker) => worker.jobs.next().await,
                 Object::Delivery(delivery) => delivery.ack().await,
-                Object::Client(_) | Object::Producer(_) | Object::Job(_) => Err(unsupported()),
+                Object::Client(..) | Object::Producer(_) | Object::Job(_) => Err(unsupported()),
             }
         })
     }

@@ -15,6 +15,7 @@ mod failure;
 mod handle;
 mod operation;
 mod producer;
+mod unfinished;
 mod value;
 mod wakeups;
 mod worker;

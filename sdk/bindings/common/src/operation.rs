@@ -6,23 +6,24 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 
+use crate::unfinished::Unfinished;
 use crate::{Failure, Result};
 
 /// A call in progress. It does nothing until it is polled, and dropping it cancels it.
 pub struct Operation {
     /// None once it has ended.
     future: Option<BoxFuture<'static, Result>>,
-    runtime: Result<&'static Runtime>,
+    process: Result<&'static Process>,
 }
 
 impl Operation {
     pub(crate) fn new(future: impl Future<Output = Result> + Send + 'static) -> Self {
-        Self { future: Some(Box::pin(future)), runtime: runtime() }
+        Self { future: Some(Box::pin(future)), process: process() }
     }
 
     /// Returns the result, or arranges for `waker` to be called, on any thread, when it should be polled again.
     pub fn poll(&mut self, waker: &Waker) -> Poll<Result> {
-        let _entered = self.runtime.clone()?.enter();
+        let _entered = self.process.clone()?.runtime.enter();
         let future = self.future.as_mut().ok_or_else(|| Failure::invalid("the call has ended"))?;
         let polled = future.as_mut().poll(&mut Context::from_waker(waker));
         if polled.is_ready() {
@@ -37,12 +38,18 @@ impl Operation {
     }
 }
 
-/// The runtime of this process. A forked one gets its own, since it inherits no threads.
-fn runtime() -> Result<&'static Runtime> {
-    static STARTED: Mutex<Option<(u32, &Runtime)>> = Mutex::new(None);
-    let (mut started, process) = (STARTED.lock(), std::process::id());
-    if let Some((_, runtime)) = started.filter(|(owner, _)| *owner == process) {
-        return Ok(runtime);
+/// What the clients of a process share.
+pub(crate) struct Process {
+    pub(crate) runtime: Runtime,
+    pub(crate) unfinished: Unfinished,
+}
+
+/// A forked process gets its own, since it inherits no threads.
+pub(crate) fn process() -> Result<&'static Process> {
+    static STARTED: Mutex<Option<(u32, &Process)>> = Mutex::new(None);
+    let (mut started, id) = (STARTED.lock(), std::process::id());
+    if let Some((_, process)) = started.filter(|(owner, _)| *owner == id) {
+        return Ok(process);
     }
     let warnings = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN);
     // This fails after a fork, which keeps the subscriber.
@@ -51,5 +58,6 @@ fn runtime() -> Result<&'static Runtime> {
         Builder::new_multi_thread().worker_threads(1).thread_name("logmill").enable_all().build();
     let runtime =
         built.map_err(|error| Failure::invalid(format!("failed to start a thread: {error}")))?;
-    Ok(started.insert((process, Box::leak(Box::new(runtime)))).1)
+    let process = Process { runtime, unfinished: Unfinished::default() };
+    Ok(started.insert((id, Box::leak(Box::new(process)))).1)
 }

@@ -13,6 +13,8 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 
 use crate::handle::Object;
+use crate::operation::process;
+use crate::unfinished::{Owner, Work, push_pruning};
 use crate::{Failure, Result, Value};
 
 /// The number of failed deliveries that are kept for the next flush, which reports only one.
@@ -47,9 +49,12 @@ pub(crate) struct Producer {
     options: ProducerOptions,
     /// Locked while a record waits for room. The lock is fair, so concurrent calls keep their order.
     open: tokio::sync::Mutex<logmill_client::Producer>,
-    /// The enqueued records that are in flight, or whose failure is not reported yet, and some that are settled.
-    enqueued: Mutex<Vec<Arc<Delivery>>>,
+    sent: Arc<Deliveries>,
 }
+
+/// The records that are in flight, or whose failure is not reported yet, and some that are settled.
+#[derive(Default)]
+pub(crate) struct Deliveries(Mutex<Vec<Arc<Delivery>>>);
 
 pub(crate) struct Delivery {
     topic: Arc<TopicName>,
@@ -58,49 +63,92 @@ pub(crate) struct Delivery {
 }
 
 impl Producer {
-    pub(crate) async fn open(client: Client, topic: TopicName, options: ProducerOptions) -> Result {
+    pub(crate) async fn open(
+        client: Client,
+        owner: Owner,
+        topic: TopicName,
+        options: ProducerOptions,
+    ) -> Result {
         let open = client.producer_with(topic.clone(), options.clone()).await?.into();
-        let (topic, enqueued) = (Arc::new(topic), Mutex::default());
-        Ok(Object::Producer(Arc::new(Self { client, topic, options, open, enqueued })).into())
+        let (topic, sent) = (Arc::new(topic), Arc::default());
+        let producer = Arc::new(Self { client, topic, options, open, sent });
+        let work = Work::Sending(Arc::downgrade(&producer), Arc::clone(&producer.sent));
+        process()?.unfinished.add(owner, work);
+        Ok(Object::Producer(producer).into())
     }
 
-    pub(crate) async fn send(&self, outgoing: Outgoing) -> Result {
-        let ack = self.push(outgoing).await?.wait().await?;
-        Ok(Value::ack(self.topic.as_str(), ack))
-    }
-
-    pub(crate) async fn enqueue(&self, outgoing: Outgoing) -> Result {
-        let (handle, topic) = (self.push(outgoing).await?, Arc::clone(&self.topic));
-        let delivery = Arc::new(Delivery { topic, handle, is_reported: AtomicBool::new(false) });
-        let mut enqueued = self.enqueued.lock();
-        if enqueued.len() == enqueued.capacity() {
-            forget_settled(&mut enqueued);
-            // At least as many records follow before the next pass.
-            let kept = enqueued.len();
-            enqueued.reserve(kept);
-        }
-        enqueued.push(Arc::clone(&delivery));
-        Ok(Object::Delivery(delivery).into())
+    pub(crate) async fn send(&self, outgoing: Outgoing, is_awaited: bool) -> Result {
+        let (partition, record) = (outgoing.partition, outgoing.try_into()?);
+        let mut open = self.open.lock().await;
+        let handle = self.push(&mut open, partition, record).await?;
+        let (topic, is_reported) = (Arc::clone(&self.topic), AtomicBool::new(is_awaited));
+        let delivery = Arc::new(Delivery { topic, handle, is_reported });
+        push_pruning(&mut self.sent.0.lock(), Arc::clone(&delivery), forget_settled);
+        drop(open);
+        if is_awaited { delivery.ack().await } else { Ok(Object::Delivery(delivery).into()) }
     }
 
     pub(crate) async fn call(&self, Request::Flush: Request) -> Result {
+        self.flush().await
+    }
+
+    pub(crate) async fn flush(&self) -> Result {
         // Earlier calls may still wait for room.
         drop(self.open.lock().await);
-        let enqueued = self.enqueued.lock().clone();
-        for delivery in &enqueued {
+        self.sent.flush().await
+    }
+
+    async fn push(
+        &self,
+        open: &mut logmill_client::Producer,
+        partition: Option<u32>,
+        record: Record,
+    ) -> Result<DeliveryHandle> {
+        match send(open, partition, record.clone()).await {
+            // The producer has given up during an outage, and has not sent this record.
+            Err(Error::Disconnected { .. }) => {
+                let topic = TopicName::clone(&self.topic);
+                *open = Box::pin(self.client.producer_with(topic, self.options.clone())).await?;
+                Ok(send(open, partition, record).await?)
+            }
+            sent => Ok(sent?),
+        }
+    }
+}
+
+impl Deliveries {
+    pub(crate) async fn flush(&self) -> Result {
+        let sent = self.0.lock().clone();
+        for delivery in &sent {
             // Nothing is reported yet, because the flush may be canceled.
             let _ = delivery.handle.wait().await;
         }
         let mut result = Ok(Value::Nothing);
-        for delivery in enqueued.iter().filter(|delivery| !delivery.is_reported.load(Relaxed)) {
+        for delivery in sent.iter().filter(|delivery| !delivery.is_reported.load(Relaxed)) {
             result = result.and(delivery.ack().await.map(|_| Value::Nothing));
         }
-        forget_settled(&mut self.enqueued.lock());
+        forget_settled(&mut self.0.lock());
         result
     }
 
-    async fn push(&self, outgoing: Outgoing) -> Result<DeliveryHandle> {
-        let Outgoing { value, key, headers, idempotency_key, partition, create_time_ms } = outgoing;
+    /// Whether all are settled. No flush follows then, so it logs a failure that is not reported.
+    pub(crate) fn forget(&self) -> bool {
+        let Some(flushed) = self.flush().now_or_never() else { return false };
+        if let Err(failure) = flushed {
+            tracing::warn!(
+                "a producer was dropped without a flush, and a record has failed: {}",
+                failure.0
+            );
+        }
+        true
+    }
+}
+
+impl TryFrom<Outgoing> for Record {
+    type Error = Failure;
+
+    fn try_from(outgoing: Outgoing) -> Result<Self> {
+        let Outgoing { value, key, headers, idempotency_key, create_time_ms, .. } = outgoing;
         if idempotency_key.is_some() && headers.iter().any(|(name, _)| name == Idempotency::HEADER)
         {
             return Err(Failure::invalid(format!(
@@ -111,17 +159,7 @@ impl Producer {
         let key_header = idempotency_key.map(|key| Header::new(Idempotency::HEADER, key));
         let headers = headers.into_iter().map(|(name, value)| Header::new(name, value));
         let create_ts = create_time_ms.map_or(Timestamp::ZERO, Timestamp);
-        let record = Record { key, value, headers: headers.chain(key_header).collect(), create_ts };
-        let mut open = self.open.lock().await;
-        match send(&open, partition, record.clone()).await {
-            // The producer has given up during an outage, and has not sent this record.
-            Err(Error::Disconnected { .. }) => {
-                let topic = TopicName::clone(&self.topic);
-                *open = Box::pin(self.client.producer_with(topic, self.options.clone())).await?;
-                Ok(send(&open, partition, record).await?)
-            }
-            sent => Ok(sent?),
-        }
+        Ok(Self { key, value, headers: headers.chain(key_header).collect(), create_ts })
     }
 }
 

@@ -17,6 +17,12 @@ pub fn connect(options: String) -> Operation {
     Operation(bindings::Handle::connect(options))
 }
 
+/// See [`bindings::Handle::finish_all`].
+#[napi]
+pub fn finish_all(scope: u32) -> Operation {
+    Operation(bindings::Handle::finish_all(scope))
+}
+
 /// See [`bindings::Handle`].
 #[napi]
 pub struct Handle(bindings::Handle);

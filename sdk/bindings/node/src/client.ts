@@ -1,7 +1,9 @@
 /** The connection to a broker. */
 
+import { threadId } from "node:worker_threads";
+
 import { Cursor, Subscription } from "./cursor.js";
-import { type Handle, addon, encode, run } from "./native.js";
+import { type Handle, addon, checked, encode, run, signalOf } from "./native.js";
 import { Producer } from "./producer.js";
 import {
   type Abortable,
@@ -17,7 +19,6 @@ import {
   StoredRecord,
   type Topic,
 } from "./types.js";
-import { finishAll, unfinished } from "./unfinished.js";
 import { Worker, type WorkerOptions } from "./worker.js";
 
 export interface ConnectOptions extends Abortable {
@@ -132,9 +133,13 @@ export interface RepairOptions extends Abortable {
 
 type Options = Abortable & { start?: Start; end?: Start };
 
+// A failure is an unhandled rejection.
+process.on("beforeExit", () => void run(addon.finishAll(threadId)));
+
 /** Connects to a broker. */
-export async function connect({ signal, ...options }: ConnectOptions = {}): Promise<Client> {
-  const request = encode({ ...options, name: options.name ?? "logmill-node" });
+export async function connect(options: ConnectOptions = {}): Promise<Client> {
+  const { signal, name = "logmill-node", ...others } = checked(options);
+  const request = encode({ ...others, name, scope: threadId });
   return new Client(await run(addon.connect(request), signal));
 }
 
@@ -163,19 +168,18 @@ export class Client {
 
   /** Opens a producer. */
   async producer(topic: string, options: ProducerOptions = {}): Promise<Producer> {
-    return new Producer(this.#handle, await this.#call("producer", { topic }, options));
+    return new Producer(await this.#call("producer", { topic }, options));
   }
 
   /** Reads a topic. */
   async subscribe(topic: string, options: SubscribeOptions = {}): Promise<Subscription> {
     const handle = await this.#call("subscribe", { topic }, options);
-    if (options.group) unfinished.set(handle, { client: this.#handle, request: '"close"' });
     return new Subscription(handle, options.signal);
   }
 
   /** Creates a worker for a queue. */
   worker(queue: string, options: WorkerOptions = {}): Worker {
-    return new Worker(() => this.#call("worker", { ...options, queue }, {}));
+    return new Worker(() => this.#call("worker", { queue }, options as object));
   }
 
   /**
@@ -207,8 +211,8 @@ export class Client {
   }
 
   /** Uploads a module, such as one from `logmill module build`, and returns its digest. */
-  async upload(component: Uint8Array, { signal }: Abortable = {}): Promise<string> {
-    return run(this.#handle.call('"upload"', component), signal);
+  async upload(component: Uint8Array, options: Abortable = {}): Promise<string> {
+    return run(this.#handle.call('"upload"', component), signalOf(options));
   }
 
   /** Deploys an uploaded module. */
@@ -264,7 +268,7 @@ export class Client {
 
   /** Flushes the producers, leaves the groups, and disconnects. */
   close(): Promise<void> {
-    return finishAll(this.#handle).finally(() => run(this.#handle.call('"close"')));
+    return run(this.#handle.call('"close"'));
   }
 
   [Symbol.asyncDispose](): Promise<void> {
@@ -273,7 +277,7 @@ export class Client {
 
   /** The addon rejects options that the method does not have. */
   async #call(method: string, fields: object, options: Options, data?: Data): Promise<any> {
-    const { signal, start, end, ...others } = options;
+    const { signal, start, end, ...others } = checked(options);
     const request = { ...others, ...fields, start: toPosition(start), end: toPosition(end) };
     return run(this.#handle.call(encode({ [method]: request }), data), signal);
   }

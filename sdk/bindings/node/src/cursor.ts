@@ -2,9 +2,8 @@
 
 import { setImmediate } from "node:timers/promises";
 
-import { CALLS_PER_TURN, type Handle, run } from "./native.js";
+import { CALLS_PER_TURN, type Handle, run, signalOf } from "./native.js";
 import { type Abortable, type Omitted, StoredRecord } from "./types.js";
-import { finish } from "./unfinished.js";
 
 /** Await each call before the next. Leaving a `for await` loop early closes it. */
 export class Cursor<T> implements AsyncIterable<T> {
@@ -22,7 +21,8 @@ export class Cursor<T> implements AsyncIterable<T> {
   }
 
   /** The next item, or undefined at the end. An abort loses no item. */
-  async next({ signal = this.#signal }: Abortable = {}): Promise<T | undefined> {
+  async next(options: Abortable = {}): Promise<T | undefined> {
+    const signal = signalOf(options) ?? this.#signal;
     if (++this.#calls % CALLS_PER_TURN === 0) await setImmediate();
     const item = await run(this.handle.next(), signal);
     return item === undefined ? undefined : this.#convert(item);
@@ -30,7 +30,7 @@ export class Cursor<T> implements AsyncIterable<T> {
 
   /** Ends the iteration, also one that is waiting. A member of a group commits and leaves. */
   close(): Promise<void> {
-    return finish(this.handle, '"close"');
+    return run(this.handle.call('"close"'));
   }
 
   [Symbol.asyncIterator](): AsyncIterator<T, undefined> {
@@ -58,8 +58,8 @@ export class Subscription extends Cursor<StoredRecord> {
   }
 
   /** Commits the group's offsets for all records so far, including the last one. */
-  commit({ signal }: Abortable = {}): Promise<void> {
-    return run(this.handle.call('"commit"'), signal);
+  async commit(options: Abortable = {}): Promise<void> {
+    return run(this.handle.call('"commit"'), signalOf(options));
   }
 
   /** Counts the records that it has skipped so far, because they were removed or unreadable. */

@@ -5,7 +5,7 @@ import { createRequire } from "node:module";
 import { fileURLToPath } from "node:url";
 
 import { LogmillError } from "./error.js";
-import type { Data } from "./types.js";
+import type { Abortable, Data } from "./types.js";
 
 export interface Handle {
   call(request: string, data?: Data): Operation;
@@ -32,6 +32,7 @@ interface Wakeups {
 
 interface Addon {
   connect(options: string): Operation;
+  finishAll(scope: number): Operation;
   Wakeups: new (notify: () => void) => Wakeups;
 }
 
@@ -98,4 +99,18 @@ export function encode(request: unknown): string {
     if (typeof value !== "number" || Number.isSafeInteger(value)) return value;
     throw new RangeError(`${name} must be an integer, got ${value}`);
   });
+}
+
+/** Returns the signal of a call that has no other options. */
+export function signalOf(options: Abortable): AbortSignal | undefined {
+  for (const name of Object.keys(checked(options))) {
+    if (name !== "signal") throw new TypeError(`this call has no option ${name}`);
+  }
+  return options.signal;
+}
+
+/** Destructuring would accept a number as options, and so ignore it. */
+export function checked<T extends object>(options: T): T {
+  if (typeof options === "object") return options;
+  throw new TypeError(`the options must be an object, got ${options}`);
 }

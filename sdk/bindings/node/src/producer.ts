@@ -2,9 +2,8 @@
 
 import { setImmediate } from "node:timers/promises";
 
-import { CALLS_PER_TURN, type Handle, type Operation, run } from "./native.js";
+import { CALLS_PER_TURN, type Handle, type Operation, run, signalOf } from "./native.js";
 import type { Abortable, Ack, Data } from "./types.js";
-import { finish, unfinished } from "./unfinished.js";
 
 /** A record to send. */
 export interface Outgoing {
@@ -32,45 +31,42 @@ export class Delivery {
   }
 
   /** Waits until the record is durable. */
-  async wait({ signal }: Abortable = {}): Promise<Ack> {
-    return toAck(await run(this.#handle.next(), signal));
+  async wait(options: Abortable = {}): Promise<Ack> {
+    return toAck(await run(this.#handle.next(), signalOf(options)));
   }
 }
 
 /** Sends records to one topic. Concurrent calls share batches, and keep their order. */
 export class Producer {
   readonly #handle: Handle;
-  readonly #lastCall: { client: Handle; request: string };
   #calls = 0;
 
   /** @internal */
-  constructor(client: Handle, handle: Handle) {
+  constructor(handle: Handle) {
     this.#handle = handle;
-    this.#lastCall = { client, request: '"flush"' };
   }
 
   /**
    * Sends a record, and waits until it is durable. After an abort, it may still be stored: send it
    * again with its `idempotencyKey`.
    */
-  async send(record: Outgoing, { signal }: Abortable = {}): Promise<Ack> {
-    return toAck(await run(this.#send(record, true), signal));
+  async send(record: Outgoing, options: Abortable = {}): Promise<Ack> {
+    return toAck(await run(this.#send(record, true), signalOf(options)));
   }
 
   /**
    * Like `send`, but waits only for room in the producer's buffer of 16 MiB. A failure is thrown by the
    * returned delivery, or else by the next `flush`.
    */
-  async enqueue(record: Outgoing, { signal }: Abortable = {}): Promise<Delivery> {
-    unfinished.set(this.#handle, this.#lastCall);
-    const delivery = new Delivery(await run(this.#send(record, false), signal));
+  async enqueue(record: Outgoing, options: Abortable = {}): Promise<Delivery> {
+    const delivery = new Delivery(await run(this.#send(record, false), signalOf(options)));
     if (++this.#calls % CALLS_PER_TURN === 0) await setImmediate();
     return delivery;
   }
 
   /** Waits for the outcome of all enqueued records, and throws the first failure that no delivery has thrown. */
-  flush({ signal }: Abortable = {}): Promise<void> {
-    return finish(this.#handle, this.#lastCall.request, signal);
+  async flush(options: Abortable = {}): Promise<void> {
+    return run(this.#handle.call('"flush"'), signalOf(options));
   }
 
   #send(record: Outgoing, isAwaited: boolean): Operation {

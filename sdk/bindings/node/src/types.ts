@@ -84,6 +84,7 @@ export interface Topic {
   readonly name: string;
   /** For each, the offset of the first retained record, and the one that the next record gets. */
   readonly partitions: readonly { readonly start: number; readonly end: number }[];
+  readonly dedupeWindowMs: number | undefined;
 }
 
 export interface Deployed {

@@ -2,7 +2,7 @@
 
 import { inspect } from "node:util";
 
-import { type Handle, encode, run } from "./native.js";
+import { type Handle, encode, run, signalOf } from "./native.js";
 import { StoredRecord } from "./types.js";
 
 /** A record that a worker has leased from a queue. */
@@ -57,8 +57,10 @@ export class Worker {
    */
   async run(
     handler: (job: Job) => unknown,
-    { signal }: { signal?: AbortSignal } = {},
+    options: { signal?: AbortSignal } = {},
   ): Promise<void> {
+    if (typeof handler !== "function") throw new TypeError("the handler must be a function");
+    const signal = signalOf(options);
     if (signal?.aborted) return;
     const worker = await this.#start();
     const stop = () => void run(worker.call('"stop"'));

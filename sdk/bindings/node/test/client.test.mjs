@@ -40,6 +40,11 @@ test("invalid arguments are rejected", async () => {
     producer.send({ value: "v", idempotency_key: "k" }),
     /no field idempotency_key/,
   );
+  await assert.rejects(producer.send({ value: "v" }, { idempotencyKey: "k" }), /no option/);
+  // @ts-expect-error
+  await assert.rejects(client.createTopic("six", 6), /must be an object/);
+  // @ts-expect-error
+  await assert.rejects(client.worker("q").run(), /must be a function/);
   await assert.rejects(producer.send({ value: "v", partition: 0.5 }), RangeError);
   await assert.rejects(client.subscribe("invalid", { partition: NaN }), RangeError);
   // @ts-expect-error
@@ -74,6 +79,18 @@ test("concurrent sends keep their order beyond the buffer", async () => {
     acks.map(({ offset }) => offset),
     [...sent.keys()],
   );
+});
+
+test("closing waits for the sends and flushes in progress", async () => {
+  await client.createTopic("closing");
+  const own = await connect();
+  const [first, second] = [await own.producer("closing"), await own.producer("closing")];
+  const value = "x".repeat(20_000);
+  for (let index = 0; index < 200; index++) await first.enqueue({ value });
+  const pending = [first.flush(), ...Array.from({ length: 200 }, () => second.send({ value }))];
+  await own.close();
+  await Promise.all(pending);
+  assert.equal((await client.topic("closing")).partitions[0]?.end, 400);
 });
 
 test("a record whose handling throws is read again by its group", async () => {

@@ -1,14 +1,20 @@
 """Collects records in Arrow batches."""
 
+import warnings
 from typing import TYPE_CHECKING
 
-from ._types import Record
+from ._types import Omitted, Record
 
 if TYPE_CHECKING:
     import pyarrow
 
 # Far below the 2 GiB of a binary column.
 _BATCH_BYTES = 32 << 20
+
+
+def warn_if_incomplete(omitted: Omitted) -> None:
+    if omitted.removed or omitted.unevaluated:
+        warnings.warn(f"the batches lack records: {omitted}", RuntimeWarning, stacklevel=3)
 
 
 class Batcher:

@@ -2,14 +2,13 @@
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from datetime import datetime, timedelta
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from . import _calls
-from ._arrow import Batcher
-from ._calls import Base, BaseClient, Call, Opened
+from ._arrow import Batcher, warn_if_incomplete
+from ._calls import Base, Call
 from ._native import Handle
 from ._types import Ack, DeadLetter, Job, Record, Start, StateValue
 
@@ -63,15 +62,14 @@ class Producer(Base):
         """Waits for the outcome of all enqueued records, and raises the first failure that no
         delivery has raised. Raises `TimeoutError` after `timeout` seconds.
         """
-        with _calls.finishing(self._handle):
-            self._handle.call('"flush"').wait(timeout)
+        self._handle.call('"flush"').wait(timeout)
 
 
 class Cursor(Base, Generic[T]):
     """An iterator that reads from the broker. One thread at a time may use it."""
 
-    def __init__(self, opened: Opened, convert: Callable[[Any], T]) -> None:
-        super().__init__(opened)
+    def __init__(self, handle: Handle, convert: Callable[[Any], T]) -> None:
+        super().__init__(handle)
         self._convert = convert
 
     def __iter__(self) -> "Self":
@@ -92,8 +90,7 @@ class Cursor(Base, Generic[T]):
 
     def close(self) -> None:
         """Ends the iteration, also in another thread. A member of a group commits and leaves."""
-        with _calls.finishing(self._handle):
-            self._handle.call('"close"').wait()
+        self._handle.call('"close"').wait()
 
     def __enter__(self) -> "Self":
         return self
@@ -105,8 +102,8 @@ class Cursor(Base, Generic[T]):
 class Subscription(Cursor[Record]):
     """The records of a topic. Those of one partition are in order."""
 
-    def __init__(self, opened: Opened) -> None:
-        super().__init__(opened, _calls.to_record)
+    def __init__(self, handle: Handle) -> None:
+        super().__init__(handle, _calls.to_record)
 
     commit = _blocking(_calls.commit)
     omitted = _blocking(_calls.omitted)
@@ -159,15 +156,15 @@ def _handle(handler: Callable[[Job], object], job: dict[str, Any]) -> None:
     _calls.settle(job["handle"], result)
 
 
-def _state_cursor(opened: Opened) -> Cursor[StateValue]:
-    return Cursor(opened, _calls.to_state_value)
+def _state_cursor(handle: Handle) -> Cursor[StateValue]:
+    return Cursor(handle, _calls.to_state_value)
 
 
-def _dead_letter_cursor(opened: Opened) -> Cursor[DeadLetter]:
-    return Cursor(opened, _calls.to_dead_letter)
+def _dead_letter_cursor(handle: Handle) -> Cursor[DeadLetter]:
+    return Cursor(handle, _calls.to_dead_letter)
 
 
-class Client(BaseClient):
+class Client(Base):
     """A connection to a broker, which reconnects when needed. Threads may share it, but a forked
     process needs its own. Each method may raise `Error`.
     """
@@ -231,6 +228,7 @@ class Client(BaseClient):
                 for record in records:
                     if batcher.add(record):
                         yield from batcher.take()
+                warn_if_incomplete(records.omitted())
             yield from batcher.take()
 
         from pyarrow import RecordBatchReader
@@ -239,9 +237,7 @@ class Client(BaseClient):
 
     def close(self) -> None:
         """Flushes the producers, leaves the groups, and disconnects."""
-        with ExitStack() as stack:
-            for operation in [self._handle.call('"close"'), *_calls.last_calls(self._handle)]:
-                stack.callback(operation.wait)
+        self._handle.call('"close"').wait()
 
     def __enter__(self) -> "Self":
         return self

@@ -4,11 +4,10 @@ import atexit
 import json
 import logging
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+import sys
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta, timezone
-from functools import partial
+from functools import cache, partial
 from inspect import isawaitable
 from traceback import format_exception_only
 from typing import Any, Literal, TypeVar
@@ -43,32 +42,11 @@ Call = tuple[Operation, Callable[[Any], T]]
 """An operation, and the function that converts its result."""
 
 _logger = logging.getLogger("logmill_client")
-_unfinished: dict[Handle, tuple[Handle, str]] = {}
-"""Producers with unflushed records and members of groups, with their client and last request."""
-
-
-@dataclass(frozen=True)
-class Opened:
-    """An object of a client."""
-
-    client: Handle
-    handle: Handle
-
-
-class BaseClient:
-    def __init__(self, handle: Handle) -> None:
-        self._handle = handle
 
 
 class Base:
-    def __init__(self, opened: Opened) -> None:
-        self._client = opened.client
-        self._handle = opened.handle
-
-    def _mark_unflushed(self, delivery: Handle) -> Handle:
-        """Follows an `enqueue`. Before it, the flush of another thread could remove the mark."""
-        _unfinished[self._handle] = (self._client, '"flush"')
-        return delivery
+    def __init__(self, handle: Handle) -> None:
+        self._handle = handle
 
 
 def connect(
@@ -90,24 +68,25 @@ def connect(
     options = _encode(
         target=target, token=token, ca=ca, fingerprint=fingerprint, name=name, retryForMs=retry_for
     )
+    _finish_at_exit(os.getpid())
     return _native.connect(options), _unchanged
 
 
 def create_topic(
-    self: BaseClient, name: str, *, partitions: int = 1, dedupe_window: timedelta | None = None
+    self: Base, name: str, *, partitions: int = 1, dedupe_window: timedelta | None = None
 ) -> Call[Topic]:
     """Creates a topic. Within `dedupe_window`, it stores each idempotency key only once."""
     arguments = {"name": name, "partitions": partitions, "dedupeWindowMs": dedupe_window}
     return _request(self._handle, "createTopic", **arguments), _to_topic
 
 
-def topic(self: BaseClient, name: str) -> Call[Topic]:
+def topic(self: Base, name: str) -> Call[Topic]:
     """Describes a topic."""
     return _request(self._handle, "topic", name=name), _to_topic
 
 
 def create_queue(
-    self: BaseClient,
+    self: Base,
     name: str,
     *,
     on: Sequence[str],
@@ -120,21 +99,21 @@ def create_queue(
 
 
 def producer(
-    self: BaseClient,
+    self: Base,
     topic: str,
     *,
     compression: Literal["none", "lz4", "zstd"] = "none",
     retry_for: timedelta | None = None,
-) -> Call[Opened]:
+) -> Call[Handle]:
     """Opens a producer. It resends records after a lost connection, without duplicates, for
     `retry_for` (2 min).
     """
     arguments = {"topic": topic, "compression": compression, "retryForMs": retry_for}
-    return _request(self._handle, "producer", **arguments), partial(Opened, self._handle)
+    return _request(self._handle, "producer", **arguments), _unchanged
 
 
 def subscribe(
-    self: BaseClient,
+    self: Base,
     topic: str,
     *,
     group: str | None = None,
@@ -146,7 +125,7 @@ def subscribe(
     where: str | None = None,
     filter: str | None = None,
     retry_for: timedelta | None = None,
-) -> Call[Opened]:
+) -> Call[Handle]:
     """Reads a topic from `start`, up to but excluding `end`. With `until_end`, it does not wait for
     new records. `where` is a CEL expression such as `value.amount > 100`, and `filter` names a
     filter module. After a lost connection, it tries to resume for `retry_for` (2 min).
@@ -155,12 +134,6 @@ def subscribe(
     counts as processed once you request the next, or call `commit`. Offsets are committed every
     second and on `close`, unless `manual_commit` is set.
     """
-
-    def opened(handle: Handle) -> Opened:
-        if group is not None:
-            _unfinished[handle] = (self._handle, '"close"')
-        return Opened(self._handle, handle)
-
     operation = _request(
         self._handle,
         "subscribe",
@@ -175,11 +148,11 @@ def subscribe(
         filter=filter,
         retryForMs=retry_for,
     )
-    return operation, opened
+    return operation, _unchanged
 
 
 def state(
-    self: BaseClient,
+    self: Base,
     name: str,
     key: Data,
     *,
@@ -210,20 +183,20 @@ def state(
 
 
 def scan_state(
-    self: BaseClient, name: str, prefix: Data | None = None, *, unkeyed: bool = False
-) -> Call[Opened]:
+    self: Base, name: str, prefix: Data | None = None, *, unkeyed: bool = False
+) -> Call[Handle]:
     """Iterates over a module's state, or its keys with a prefix. The result is not a snapshot."""
     operation = _request(self._handle, "state", prefix, name=name, scan=True, unkeyed=unkeyed)
-    return operation, partial(Opened, self._handle)
+    return operation, _unchanged
 
 
-def upload(self: BaseClient, component: bytes) -> Call[str]:
+def upload(self: Base, component: bytes) -> Call[str]:
     """Uploads a module, such as one from `logmill module build`, and returns its digest."""
     return self._handle.call('"upload"', component), _unchanged
 
 
 def deploy(
-    self: BaseClient,
+    self: Base,
     name: str,
     digest: str,
     *,
@@ -248,23 +221,23 @@ def deploy(
     return operation, _to_deployed
 
 
-def dead_letters(self: BaseClient, name: str) -> Call[Opened]:
+def dead_letters(self: Base, name: str) -> Call[Handle]:
     """Iterates over the dead letters that a module or queue has now, including closed ones."""
-    return _request(self._handle, "deadLetters", name=name), partial(Opened, self._handle)
+    return _request(self._handle, "deadLetters", name=name), _unchanged
 
 
-def redrive(self: BaseClient, name: str, letters: Iterable[DeadLetter]) -> Call[Marked]:
+def redrive(self: Base, name: str, letters: Iterable[DeadLetter]) -> Call[Marked]:
     """Sends open dead letters back to their module or queue."""
     return _mark(self._handle, "redrive", name, letters)
 
 
-def purge(self: BaseClient, name: str, letters: Iterable[DeadLetter]) -> Call[Marked]:
+def purge(self: Base, name: str, letters: Iterable[DeadLetter]) -> Call[Marked]:
     """Closes open dead letters. Their records stay in the dead-letter topic."""
     return _mark(self._handle, "purge", name, letters)
 
 
 def replay(
-    self: BaseClient,
+    self: Base,
     name: str,
     *,
     mode: ReplayMode = "dry-run",
@@ -291,20 +264,20 @@ def replay(
     return operation, _to_replay
 
 
-def wait_for_replay(self: BaseClient, id: int) -> Call[Replay]:
+def wait_for_replay(self: Base, id: int) -> Call[Replay]:
     """Waits until a replay has ended, is paused, or is a repair that awaits its confirmation."""
     return _request(self._handle, "waitForReplay", id=id), _to_replay
 
 
 def confirm_repair(
-    self: BaseClient, id: int, *, emit: bool | None = None, accept_failures: bool = False
+    self: Base, id: int, *, emit: bool | None = None, accept_failures: bool = False
 ) -> Call[Replay]:
     """Starts to apply a repair. With `emit`, records that had no outputs get their new ones."""
     arguments = {"id": id, "emit": emit, "acceptFailures": accept_failures}
     return _request(self._handle, "confirmRepair", **arguments), _to_replay
 
 
-def cancel_replay(self: BaseClient, id: int) -> Call[Replay]:
+def cancel_replay(self: Base, id: int) -> Call[Replay]:
     """Cancels a replay."""
     return _request(self._handle, "cancelReplay", id=id), _to_replay
 
@@ -344,7 +317,7 @@ def enqueue(
     """
     pairs = _pairs(headers) if headers else None
     sent = self._handle.send(False, value, key, pairs, idempotency_key, partition, create_time_ms)
-    return sent, self._mark_unflushed
+    return sent, _unchanged
 
 
 def commit(self: Base) -> Call[None]:
@@ -367,6 +340,8 @@ def settle(job: Handle, result: object) -> None:
     """Settles a job with what its handler has returned or raised. It does not block."""
     if isawaitable(result):
         result = TypeError("the handler has returned an awaitable; use logmill_client.aio")
+    if isinstance(result, Generator):
+        result = TypeError("the handler has returned a generator, which nothing runs")
     if isinstance(result, BaseException):
         _logger.warning("the handler of a worker has failed", exc_info=result)
         reason = "".join(format_exception_only(result)).strip()
@@ -388,34 +363,17 @@ def release(job: Handle) -> None:
     job.call('"release"').wait()
 
 
-@contextmanager
-def finishing(handle: Handle) -> Iterator[None]:
-    """Surrounds a flush or a close. If that is interrupted, closing the client repeats it."""
-    entry = _unfinished.pop(handle, None)
-    try:
-        yield
-    except BaseException:
-        if entry:
-            _unfinished[handle] = entry
-        raise
-
-
-def last_calls(client: Handle | None) -> list[Operation]:
-    """The calls that finish the objects of a client, or of all."""
-    found = [item for item in _unfinished.copy().items() if client in (None, item[1][0])]
-    for handle, _ in found:
-        _unfinished.pop(handle, None)
-    return [handle.call(request) for handle, (_, request) in found]
-
-
-@atexit.register
 def _finish_all() -> None:
-    with ExitStack() as stack:
-        for operation in last_calls(None):
-            stack.callback(operation.wait)
+    _native.finish_all().wait()
 
 
-os.register_at_fork(after_in_child=_unfinished.clear)
+@cache
+def _finish_at_exit(_process: int) -> None:
+    atexit.register(_finish_all)
+    # The forked processes of `multiprocessing` skip `atexit`.
+    if util := sys.modules.get("multiprocessing.util"):
+        util.Finalize(None, _finish_all, exitpriority=0)
+
 
 to_ack: Callable[[Any], Ack] = partial(tuple.__new__, Ack)
 to_record: Callable[[Any], Record] = partial(tuple.__new__, Record)
@@ -435,7 +393,8 @@ def to_dead_letter(fields: dict[str, Any]) -> DeadLetter:
 
 
 def _to_topic(fields: dict[str, Any]) -> Topic:
-    return Topic(fields["name"], tuple(PartitionRange(**each) for each in fields["partitions"]))
+    fields.update(partitions=tuple(PartitionRange(**each) for each in fields["partitions"]))
+    return Topic(**fields)
 
 
 def _to_deployed(fields: dict[str, Any]) -> Deployed:

@@ -6,6 +6,7 @@ from typing import Any, final
 from ._types import Data
 
 def connect(options: str) -> Operation: ...
+def finish_all() -> Operation: ...
 
 @final
 class Handle:

@@ -113,6 +113,7 @@ class PartitionRange:
 class Topic:
     name: str
     partitions: tuple[PartitionRange, ...]
+    dedupe_window_ms: int | None
 
 
 @dataclass(frozen=True)

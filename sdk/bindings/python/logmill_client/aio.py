@@ -7,7 +7,6 @@ async with await logmill_client.aio.connect() as client:
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import AsyncExitStack
 from datetime import datetime, timedelta
 from functools import partial, wraps
 from itertools import count
@@ -15,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary
 
 from . import _calls
-from ._arrow import Batcher
-from ._calls import Base, BaseClient, Call, Opened
+from ._arrow import Batcher, warn_if_incomplete
+from ._calls import Base, Call
 from ._native import Handle, Operation, Wakeups
 from ._types import Ack, DeadLetter, Job, Record, Start, StateValue
 
@@ -109,15 +108,14 @@ class Producer(Base):
         """Waits for the outcome of all enqueued records, and raises the first failure that no
         delivery has raised.
         """
-        with _calls.finishing(self._handle):
-            await _run(self._handle.call('"flush"'))
+        await _run(self._handle.call('"flush"'))
 
 
 class Cursor(Base, Generic[T]):
     """An asynchronous iterator that reads from the broker. One task at a time may use it."""
 
-    def __init__(self, opened: Opened, convert: Callable[[Any], T]) -> None:
-        super().__init__(opened)
+    def __init__(self, handle: Handle, convert: Callable[[Any], T]) -> None:
+        super().__init__(handle)
         self._convert = convert
         self._turns = count(1)
 
@@ -139,8 +137,7 @@ class Cursor(Base, Generic[T]):
 
     async def close(self) -> None:
         """Ends the iteration, also in another task. A member of a group commits and leaves."""
-        with _calls.finishing(self._handle):
-            await _run(self._handle.call('"close"'))
+        await _run(self._handle.call('"close"'))
 
     async def __aenter__(self) -> "Self":
         return self
@@ -152,8 +149,8 @@ class Cursor(Base, Generic[T]):
 class Subscription(Cursor[Record]):
     """The records of a topic. Those of one partition are in order."""
 
-    def __init__(self, opened: Opened) -> None:
-        super().__init__(opened, _calls.to_record)
+    def __init__(self, handle: Handle) -> None:
+        super().__init__(handle, _calls.to_record)
 
     commit = _awaitable(_calls.commit)
     omitted = _awaitable(_calls.omitted)
@@ -211,15 +208,15 @@ def _settle(job: Handle, task: asyncio.Task[object]) -> None:
         _calls.settle(job, task.exception() or task.result())
 
 
-def _state_cursor(opened: Opened) -> Cursor[StateValue]:
-    return Cursor(opened, _calls.to_state_value)
+def _state_cursor(handle: Handle) -> Cursor[StateValue]:
+    return Cursor(handle, _calls.to_state_value)
 
 
-def _dead_letter_cursor(opened: Opened) -> Cursor[DeadLetter]:
-    return Cursor(opened, _calls.to_dead_letter)
+def _dead_letter_cursor(handle: Handle) -> Cursor[DeadLetter]:
+    return Cursor(handle, _calls.to_dead_letter)
 
 
-class Client(BaseClient):
+class Client(Base):
     """A connection to a broker, which reconnects when needed. A forked process needs its own. Each
     method may raise `logmill_client.Error`.
     """
@@ -273,14 +270,13 @@ class Client(BaseClient):
             async for record in records:
                 if batcher.add(record):
                     yield batcher.take()[0]
+            warn_if_incomplete(await records.omitted())
         for batch in batcher.take():
             yield batch
 
     async def close(self) -> None:
         """Flushes the producers, leaves the groups, and disconnects."""
-        async with AsyncExitStack() as stack:
-            for operation in [self._handle.call('"close"'), *_calls.last_calls(self._handle)]:
-                stack.push_async_callback(_run, operation)
+        await _run(self._handle.call('"close"'))
 
     async def __aenter__(self) -> "Self":
         return self

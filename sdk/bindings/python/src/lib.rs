@@ -20,12 +20,17 @@ const SIGNAL_CHECK: Duration = Duration::from_millis(50);
 #[pymodule]
 mod _native {
     #[pymodule_export]
-    use super::{Handle, Operation, Wakeups, connect};
+    use super::{Handle, Operation, Wakeups, connect, finish_all};
 }
 
 #[pyfunction]
 fn connect(options: String) -> Operation {
     bindings::Handle::connect(options).into()
+}
+
+#[pyfunction]
+fn finish_all() -> Operation {
+    bindings::Handle::finish_all(0).into()
 }
 
 #[pyclass(frozen)]

@@ -187,6 +187,46 @@ def test_a_forked_process_needs_its_own_client(
     assert values(client, topic) == ["own"]
 
 
+def test_forked_processes_divide_a_group_and_flush_at_exit(client: Client, topic: str) -> None:
+    script = """
+import multiprocessing
+fork = multiprocessing.get_context("fork")
+parent, members = logmill_client.connect(), fork.Barrier(3)
+def child():
+    client = logmill_client.connect()
+    with client.subscribe(topic, group=topic) as records:
+        if members.wait(60) == 0:
+            client.producer(topic).send("one")
+        try:
+            records.next(timeout=2)
+            records.commit()
+            print("read")
+        except TimeoutError:
+            pass
+        members.wait(60)
+    producer = client.producer(topic + ".out")
+    for _ in range(500): producer.enqueue(bytes(4096))
+children = [fork.Process(target=child) for _ in range(3)]
+for each in children: each.start()
+for each in children: each.join()
+"""
+    client.create_topic(f"{topic}.out")
+    output, errors = start(script, topic).communicate()
+    assert output.count("read") <= 1, errors
+    assert client.topic(f"{topic}.out").partitions[0].end == 1500, errors
+
+
+def test_dropping_an_object_releases_it(client: Client, topic: str) -> None:
+    # More than a connection has streams.
+    for _ in range(300):
+        client.producer(topic).enqueue("a").wait()
+    for _record in client.subscribe(topic, group=topic):
+        break
+    again = client.subscribe(topic, group=topic).next(timeout=60)
+    assert again
+    assert again.offset == 0
+
+
 def test_a_range_is_read_as_arrow_batches(client: Client, topic: str, producer: Producer) -> None:
     import duckdb
 
@@ -205,6 +245,8 @@ def test_a_range_is_read_as_arrow_batches(client: Client, topic: str, producer: 
         "headers": [{"name": "h", "value": b"v"}],
         "create_time": datetime.fromtimestamp(1, timezone.utc),
     }
+    with pytest.warns(RuntimeWarning, match="lack records"):
+        client.read_arrow(topic, where="value.missing > 1").read_all()
     records = client.read_arrow(topic, text=True)
     total = duckdb.from_arrow(records).aggregate("sum((value ->> 'n')::int), count(*)")
     assert total.fetchall() == [(45, 11)]

@@ -1,5 +1,6 @@
 //! Opens subscriptions.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_client::{
@@ -9,6 +10,8 @@ use serde::Deserialize;
 
 use super::with;
 use crate::cursor::Cursor;
+use crate::operation::process;
+use crate::unfinished::{Owner, Work};
 use crate::{Failure, Result};
 
 #[derive(Deserialize)]
@@ -30,13 +33,14 @@ pub(crate) struct Subscribe {
 }
 
 impl Subscribe {
-    pub(super) async fn open(self, client: &Client) -> Result {
+    pub(super) async fn open(self, client: &Client, owner: Owner) -> Result {
         if self.expression.is_some() && self.filter.is_some() {
             return Err(Failure::invalid("a subscription takes either `where` or `filter`"));
         }
         if self.manual_commit && self.group.is_none() {
             return Err(Failure::invalid("only a group commits offsets; set `group`"));
         }
+        let is_member = self.group.is_some();
         let mut options = SubscribeOptions::new(self.topic.clone());
         options = with(options, self.group, SubscribeOptions::group);
         options = with(options, self.partition, SubscribeOptions::partition);
@@ -64,6 +68,10 @@ impl Subscribe {
                 )));
             }
         };
-        Ok(Cursor::records(self.topic, client.subscribe(options).await?).into())
+        let cursor = Cursor::records(self.topic, client.subscribe(options).await?);
+        if is_member {
+            process()?.unfinished.add(owner, Work::Reading(Arc::clone(&cursor.0)));
+        }
+        Ok(cursor.into())
     }
 }
