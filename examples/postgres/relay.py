@@ -62,6 +62,8 @@ def delete_sent_rows(database: Database, client: Client, topic: str) -> None:
 
 def main(topic: str) -> None:
     with psycopg.connect(autocommit=True) as database, connect(name="relay") as client:
+        if not client.topic(topic).dedupe_window_ms:
+            sys.exit(f"the topic {topic} needs a dedupe window")
         # A second relay waits here, and takes over when the first one exits.
         database.execute("SELECT pg_advisory_lock(hashtext('logmill relay'))")
         delete_sent_rows(database, client, topic)

@@ -4,7 +4,9 @@ CREATE TABLE outbox (
     -- Unlike the ID, it is not reused after the database is restored or created again.
     idempotency_key uuid NOT NULL DEFAULT gen_random_uuid(),
     key text NOT NULL,
-    payload jsonb NOT NULL
+    payload jsonb NOT NULL,
+    -- The topic would reject a larger record, and later ones would overtake it.
+    CHECK (octet_length(key) + octet_length(payload::text) <= 1000000)
 );
 
 -- The sink's rows. Nothing here would reject a duplicate.

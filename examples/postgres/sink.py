@@ -23,7 +23,7 @@ async def store(database: Database, records: list[Record]) -> None:
     async with database.transaction(), database.cursor() as cursor:
         await cursor.executemany(
             "INSERT INTO events (key, payload) VALUES (convert_from(%s, 'UTF8'), %s::jsonb)",
-            [(record.key, record.value and record.text()) for record in records],
+            [(record.key, record.text() if record.value else None) for record in records],
         )
         await cursor.execute(
             """INSERT INTO logmill_offsets VALUES ('sink', %s, %s, %s)
