@@ -27,7 +27,7 @@ def rates(setup, script, client):
     """Records per second, by phase."""
     with setup.serve() as broker:
         broker.run("topic", "create", "t", "--partitions", 1)
-        command = [*script, client, broker.connection["kafka"], str(RECORDS)]
+        command = [*script, client, broker.connection["kafka"], str(RECORDS), broker.connection["token"]]
         done = subprocess.run(command, env=broker.environment, check=True, stdout=subprocess.PIPE)
     result = json.loads(done.stdout)
     verify("bytes consumed", result.pop("bytes"), RECORDS * 1024)

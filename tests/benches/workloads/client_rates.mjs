@@ -1,4 +1,4 @@
-/** One round of `clients.py` in Node.js: `client_rates.mjs logmill|kafka KAFKA_ADDRESS RECORDS`. */
+/** One round of `clients.py` in Node.js: `client_rates.mjs logmill|kafka KAFKA_ADDRESS RECORDS TOKEN`. */
 
 import { createRequire } from "node:module";
 
@@ -29,7 +29,8 @@ async function logmill() {
 }
 
 async function kafka() {
-  const client = new Kafka({ brokers: [address], logLevel: logLevel.ERROR });
+  const sasl = { mechanism: "plain", username: "admin", password: process.argv[5] };
+  const client = new Kafka({ brokers: [address], sasl, logLevel: logLevel.ERROR });
   const producer = client.producer({ idempotent: true, createPartitioner: Partitioners.DefaultPartitioner });
   await producer.connect();
   // It can consume only in a group. Joining is not measured.

@@ -1,4 +1,4 @@
-"""One round of `clients.py` in Python: `client_rates.py logmill|kafka KAFKA_ADDRESS RECORDS`."""
+"""One round of `clients.py` in Python: `client_rates.py logmill|kafka KAFKA_ADDRESS RECORDS TOKEN`."""
 
 import json
 import sys
@@ -25,7 +25,8 @@ def logmill():
 
 
 def kafka():
-    settings = {"bootstrap.servers": address}
+    settings = {"bootstrap.servers": address, "security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"}
+    settings |= {"sasl.username": "admin", "sasl.password": sys.argv[4]}
     # The same buffer as in Logmill's client. By default, the consumer pauses for a second when its own is full.
     producer = confluent_kafka.Producer({**settings, "enable.idempotence": True, "queue.buffering.max.kbytes": 16384})
     consumer = confluent_kafka.Consumer({**settings, "group.id": "unused", "fetch.queue.backoff.ms": 1})

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt as _};
+use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use logmill_client::{Subscriber, TopicName};
 use serde::Deserialize;
 use tokio::sync::{Mutex, MutexGuard, SetOnce};
@@ -32,7 +32,12 @@ pub(crate) struct Reading {
 }
 
 enum Source {
-    Records(TopicName, Box<Subscriber>),
+    Records {
+        topic: TopicName,
+        subscriber: Box<Subscriber>,
+        /// A member reads one record at a time, because that marks the previous one as processed.
+        is_member: bool,
+    },
     /// A stream keeps its work in progress if `next` is canceled.
     Stream(BoxStream<'static, Result>),
 }
@@ -44,8 +49,13 @@ impl From<Cursor> for Value {
 }
 
 impl Cursor {
-    pub(crate) fn records(topic: TopicName, subscriber: Subscriber) -> Self {
-        Self::new(Source::Records(topic, Box::new(subscriber)))
+    pub(crate) fn records(topic: TopicName, subscriber: Subscriber, is_member: bool) -> Self {
+        Self::new(Source::Records { topic, subscriber: Box::new(subscriber), is_member })
+    }
+
+    /// Each result is a list of one item.
+    pub(crate) fn items(items: impl Stream<Item = Result> + Send + 'static) -> Self {
+        Self::stream(items.map_ok(|item| Value::List(vec![item])))
     }
 
     pub(crate) fn stream(stream: impl Stream<Item = Result> + Send + 'static) -> Self {
@@ -63,9 +73,16 @@ impl Cursor {
         let mut source = self.lock()?;
         let next = async {
             match source.as_mut()? {
-                Source::Records(topic, subscriber) => {
-                    let next = subscriber.next().await?.map_err(Failure::from);
-                    Some(next.map(|record| Value::record(topic.as_str(), record)))
+                Source::Records { topic, subscriber, is_member } => {
+                    let convert = |record| Value::record(topic.as_str(), record);
+                    let records = match is_member {
+                        true => subscriber.next().await?.map(|record| vec![convert(record)]),
+                        false => subscriber
+                            .next_batch()
+                            .await?
+                            .map(|batch| batch.records().map(convert).collect()),
+                    };
+                    Some(records.map(Value::List).map_err(Failure::from))
                 }
                 Source::Stream(stream) => stream.next().await,
             }
@@ -118,7 +135,7 @@ impl Reading {
         let _ = self.is_closed.set(());
         let mut source = self.source.lock().await;
         // The language may be closing it because the last record has raised an exception.
-        if let Some(Source::Records(_, subscriber)) = source.take() {
+        if let Some(Source::Records { subscriber, .. }) = source.take() {
             subscriber.abandon().await;
         }
     }
@@ -126,7 +143,7 @@ impl Reading {
 
 fn subscriber(source: &mut Option<Source>) -> Result<&mut Subscriber> {
     match source {
-        Some(Source::Records(_, subscriber)) => Ok(subscriber),
+        Some(Source::Records { subscriber, .. }) => Ok(subscriber),
         _ => Err(Failure::invalid("the subscription is closed")),
     }
 }

@@ -6,7 +6,7 @@ use logmill_client::{Bytes, Client};
 use serde::de::DeserializeOwned;
 
 use crate::cursor::Cursor;
-use crate::operation::process;
+use crate::operation::{Origin, process};
 use crate::producer::{Delivery, Producer};
 use crate::unfinished::Owner;
 use crate::worker::{Job, Worker};
@@ -19,8 +19,8 @@ use crate::{Failure, Operation, Outgoing, Result, Value, client};
 /// rejected.
 pub struct Handle {
     object: Object,
-    /// The ID of the process that has its connection.
-    process: u32,
+    /// Only the process that has created it has its connection.
+    origin: Origin,
 }
 
 #[derive(Clone)]
@@ -35,7 +35,7 @@ pub(crate) enum Object {
 
 impl From<Object> for Value {
     fn from(object: Object) -> Self {
-        Self::Handle(Handle { object, process: std::process::id() })
+        Self::Handle(Handle { object, origin: Origin::default() })
     }
 }
 
@@ -80,8 +80,8 @@ impl Handle {
         })
     }
 
-    /// Waits for the next item of a cursor or a worker, which is [nothing](Value::Nothing) at the end, or for the ack of
-    /// a delivery. Canceling it loses no item.
+    /// Waits for a list of the next items of a cursor, the next job of a worker, or the ack of a delivery. At the end, it
+    /// results in [nothing](Value::Nothing). Canceling it loses no item.
     pub fn next(&self) -> Operation {
         let object = self.object();
         Operation::new(async move {
@@ -95,7 +95,7 @@ impl Handle {
     }
 
     fn object(&self) -> Result<Object> {
-        if self.process == std::process::id() {
+        if self.origin.is_this_process() {
             return Ok(self.object.clone());
         }
         Err(Failure::invalid("the client belongs to another process; connect after the fork"))
@@ -105,7 +105,7 @@ impl Handle {
 impl Drop for Handle {
     fn drop(&mut self) {
         // Its destructor could wait for a lock of a thread that the fork has not copied.
-        if self.process != std::process::id() {
+        if !self.origin.is_this_process() {
             std::mem::forget(self.object.clone());
         }
     }

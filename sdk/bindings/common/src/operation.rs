@@ -38,6 +38,16 @@ impl Operation {
     }
 }
 
+/// The process that has created this value.
+#[derive(Default)]
+pub(crate) struct Origin(forkguard::Guard);
+
+impl Origin {
+    pub(crate) fn is_this_process(&self) -> bool {
+        !self.0.clone().detected_fork()
+    }
+}
+
 /// What the clients of a process share.
 pub(crate) struct Process {
     pub(crate) runtime: Runtime,
@@ -46,9 +56,9 @@ pub(crate) struct Process {
 
 /// A forked process gets its own, since it inherits no threads.
 pub(crate) fn process() -> Result<&'static Process> {
-    static STARTED: Mutex<Option<(u32, &Process)>> = Mutex::new(None);
-    let (mut started, id) = (STARTED.lock(), std::process::id());
-    if let Some((_, process)) = started.filter(|(owner, _)| *owner == id) {
+    static STARTED: Mutex<Option<(Origin, &Process)>> = Mutex::new(None);
+    let mut started = STARTED.lock();
+    if let Some((_, process)) = started.as_ref().filter(|(origin, _)| origin.is_this_process()) {
         return Ok(process);
     }
     let warnings = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN);
@@ -59,5 +69,5 @@ pub(crate) fn process() -> Result<&'static Process> {
     let runtime =
         built.map_err(|error| Failure::invalid(format!("failed to start a thread: {error}")))?;
     let process = Process { runtime, unfinished: Unfinished::default() };
-    Ok(started.insert((id, Box::leak(Box::new(process)))).1)
+    Ok(started.insert((Origin::default(), Box::leak(Box::new(process)))).1)
 }

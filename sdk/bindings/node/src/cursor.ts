@@ -11,6 +11,8 @@ export class Cursor<T> implements AsyncIterable<T> {
   protected readonly handle: Handle;
   readonly #convert: (item: any) => T;
   readonly #signal: AbortSignal | undefined;
+  /** The items that have arrived, with the next one last. */
+  #ready: unknown[] = [];
   #calls = 0;
 
   /** @internal */
@@ -24,12 +26,18 @@ export class Cursor<T> implements AsyncIterable<T> {
   async next(options: Abortable = {}): Promise<T | undefined> {
     const signal = signalOf(options) ?? this.#signal;
     if (++this.#calls % CALLS_PER_TURN === 0) await setImmediate();
-    const item = await run(this.handle.next(), signal);
-    return item === undefined ? undefined : this.#convert(item);
+    signal?.throwIfAborted();
+    while (this.#ready.length === 0) {
+      const items: unknown[] | undefined = await run(this.handle.next(), signal);
+      if (items === undefined) return undefined;
+      this.#ready = items.reverse().concat(this.#ready);
+    }
+    return this.#convert(this.#ready.pop());
   }
 
   /** Ends the iteration, also one that is waiting. A member of a group commits and leaves. */
   close(): Promise<void> {
+    this.#ready = [];
     return run(this.handle.call('"close"'));
   }
 

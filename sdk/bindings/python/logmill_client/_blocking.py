@@ -1,5 +1,6 @@
 """The client with blocking calls. They release the GIL, and Ctrl-C interrupts them."""
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta
@@ -71,25 +72,32 @@ class Cursor(Base, Generic[T]):
     def __init__(self, handle: Handle, convert: Callable[[Any], T]) -> None:
         super().__init__(handle)
         self._convert = convert
+        self._ready: deque[T] = deque()
 
     def __iter__(self) -> "Self":
         return self
 
     def __next__(self) -> T:
-        item = self._handle.next().wait()
+        item = self.next()
         if item is None:
             raise StopIteration
-        return self._convert(item)
+        return item
 
     def next(self, timeout: float | None = None) -> T | None:
         """The next item, or None at the end. Raises `TimeoutError` after `timeout` seconds, and
         loses no item then.
         """
-        item = self._handle.next().wait(timeout)
-        return None if item is None else self._convert(item)
+        ready = self._ready
+        while not ready:
+            items = self._handle.next().wait(timeout)
+            if items is None:
+                return None
+            ready += map(self._convert, items)
+        return ready.popleft()
 
     def close(self) -> None:
         """Ends the iteration, also in another thread. A member of a group commits and leaves."""
+        self._ready = deque()
         self._handle.call('"close"').wait()
 
     def __enter__(self) -> "Self":

@@ -6,6 +6,7 @@ async with await logmill_client.aio.connect() as client:
 """
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from datetime import datetime, timedelta
 from functools import partial, wraps
@@ -117,6 +118,7 @@ class Cursor(Base, Generic[T]):
     def __init__(self, handle: Handle, convert: Callable[[Any], T]) -> None:
         super().__init__(handle)
         self._convert = convert
+        self._ready: deque[T] = deque()
         self._turns = count(1)
 
     def __aiter__(self) -> "Self":
@@ -132,11 +134,17 @@ class Cursor(Base, Generic[T]):
         """The next item, or None at the end. Canceling it loses no item."""
         if next(self._turns) % _CALLS_PER_TURN == 0:
             await asyncio.sleep(0)
-        item = await _run(self._handle.next())
-        return None if item is None else self._convert(item)
+        ready = self._ready
+        while not ready:
+            items = await _run(self._handle.next())
+            if items is None:
+                return None
+            ready += map(self._convert, items)
+        return ready.popleft()
 
     async def close(self) -> None:
         """Ends the iteration, also in another task. A member of a group commits and leaves."""
+        self._ready = deque()
         await _run(self._handle.call('"close"'))
 
     async def __aenter__(self) -> "Self":

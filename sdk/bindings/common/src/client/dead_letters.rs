@@ -28,7 +28,7 @@ pub(super) async fn open(client: &Client, name: DeploymentName) -> Result {
         let next = reader.next().await?.map(|letter| to_value(topic.as_str(), letter));
         Ok(next.map(|letter| (letter, (reader, topic))))
     });
-    Ok(Cursor::stream(letters).into())
+    Ok(Cursor::items(letters).into())
 }
 
 fn to_value(topic: &str, DeadLetterEntry { consumed, cause, status }: DeadLetterEntry) -> Value {

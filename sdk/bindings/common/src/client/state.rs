@@ -38,7 +38,7 @@ impl Read {
             StateRequest { key, prefix, entry, entry_prefix, unkeyed, ..StateRequest::new(name) };
         let values = admin.state_values(first).map_ok(to_value).err_into::<Failure>();
         Ok(if scan {
-            Cursor::stream(values).into()
+            Cursor::items(values).into()
         } else {
             Value::List(values.try_collect().await?)
         })

@@ -68,7 +68,7 @@ impl Subscribe {
                 )));
             }
         };
-        let cursor = Cursor::records(self.topic, client.subscribe(options).await?);
+        let cursor = Cursor::records(self.topic, client.subscribe(options).await?, is_member);
         if is_member {
             process()?.unfinished.add(owner, Work::Reading(Arc::clone(&cursor.0)));
         }
