@@ -78,7 +78,7 @@ class Cursor(Base, Generic[T]):
         return self
 
     def __next__(self) -> T:
-        item = self.next()
+        item = self._ready.popleft() if self._ready else self.next()
         if item is None:
             raise StopIteration
         return item
