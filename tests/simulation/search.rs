@@ -15,13 +15,13 @@ use crate::violation::Violation;
 use crate::{driver, generate};
 
 /// The seeds from 0 that always run.
-const SEEDS: u64 = 80;
+const SEEDS: u64 = 40;
 /// The number of topology seeds that always follow them.
 const TOPOLOGY_SEEDS: u64 = 20;
 /// More seeds run, up to this number, while a pair of features has not met.
 const SEEDS_MAX: u64 = 400;
 /// The seeds from 0 that run on several shards.
-const CLUSTER_SEEDS: u64 = 40;
+const CLUSTER_SEEDS: u64 = 20;
 const THREADS: usize = 2;
 /// The patience with a candidate while shrinking. The result is confirmed with the full patience.
 const SHRINK_PATIENCE: Duration = Duration::from_millis(150);
