@@ -55,10 +55,7 @@ export class Worker {
    *
    * It resolves once the running calls have returned and their results are durable.
    */
-  async run(
-    handler: (job: Job) => unknown,
-    options: { signal?: AbortSignal } = {},
-  ): Promise<void> {
+  async run(handler: (job: Job) => unknown, options: { signal?: AbortSignal } = {}): Promise<void> {
     if (typeof handler !== "function") throw new TypeError("the handler must be a function");
     const signal = signalOf(options);
     if (signal?.aborted) return;
