@@ -84,7 +84,7 @@ fn invalid_structure_is_located() {
             ("", "topic = [»1]", "expected a table"),
             (TOPIC, "»[[queue]]\nname = 'q'", "missing key `on`"),
             (TOPIC, "  »partition = 1", "the keys are name, partitions,"),
-            (TOKEN, "grants = »[]", "must not be empty"),
+            ("", "»[[token]]\nname = 'k'\ngrants = []", "the token has no rights"),
             (TOKEN, "grants = »'admin:topic:*'", "expected a list"),
             (BINDING, "headers = [»['a']]", "[NAME, VALUE]"),
             (CRON, "key = { base64 = '', »hex = '' }", "unknown key `hex`"),
