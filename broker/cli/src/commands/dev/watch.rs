@@ -17,8 +17,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const FILES_MAX: usize = 10_000;
 /// Build output and third-party directories.
 const IGNORED: [&str; 5] = ["target", "node_modules", "vendor", "__pycache__", "package-lock.json"];
-/// The endings of other build output.
-const IGNORED_SUFFIXES: [&str; 3] = [".wasm", ".egg-info", ".tsbuildinfo"];
+/// The endings of other build output, and of logs, which may be that of this command.
+const IGNORED_SUFFIXES: [&str; 5] = [".wasm", ".egg-info", ".tsbuildinfo", ".log", ".out"];
 
 type Files = BTreeMap<PathBuf, State>;
 
@@ -169,6 +169,7 @@ mod tests {
             "target/x",
             ".venv/y",
             "module.wasm",
+            "dev.log",
             "vendor/z",
             "node_modules/a/b.js",
             "src/__pycache__/a.pyc",
