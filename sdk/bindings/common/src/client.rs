@@ -112,6 +112,10 @@ pub(crate) struct Deploy {
 pub(crate) async fn connect(options: Connect) -> Result {
     static CLIENTS: AtomicU64 = AtomicU64::new(0);
     let Connect { target: connect, token, ca, fingerprint, name, retry_for_ms, scope } = options;
+    // The default could be the token of an administrator.
+    if token.as_ref().is_some_and(|token| token.trim().is_empty()) {
+        return Err(Failure::invalid("the token is empty"));
+    }
     let mut options =
         ConnectOptions::discover_with(&ConnectTarget { connect, token, ca, fingerprint })?;
     if let Some(limit) = retry_for_ms {

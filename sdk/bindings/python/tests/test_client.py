@@ -55,6 +55,8 @@ def test_invalid_arguments_are_rejected(client: Client, topic: str, producer: Pr
     wrong: Any = {"a": 1}
     with pytest.raises(TypeError, match=r"json\.dumps"):
         producer.send(wrong)
+    with pytest.raises(Error, match="token is empty"):
+        connect(token="")
     with pytest.raises(Error, match="two idempotency keys"):
         producer.send("", headers={"idempotency-key": "a"}, idempotency_key="b")
     with pytest.raises(ValueError, match="time zone"):
