@@ -287,14 +287,15 @@ mod tests {
 
     #[test]
     fn the_schema_of_a_state_value_has_its_fields() {
-        let print = |lane: StateLane, name: Option<String>, due: Option<Due>| {
-            let value = StateValue { lane, key: "k".into(), name, value: "v".into(), due };
-            json!(StateJson::from(&value))
-        };
+        let print =
+            |lane: StateLane, name: Option<String>, value: &'static str, due: Option<Due>| {
+                let value = StateValue { lane, key: "k".into(), name, value: value.into(), due };
+                json!(StateJson::from(&value))
+            };
         let due = Due { domain: TimeDomain::Event, at: Timestamp(1), is_timer: true };
-        let entry = print(StateLane::Stream { lane: 0 }, Some("n".to_owned()), Some(due));
+        let entry = print(StateLane::Stream { lane: 0 }, Some("n".to_owned()), "text", Some(due));
         let lane = StateLane::Partition { topic: "t".parse().unwrap(), partition: 0 };
-        let plain = print(lane, None, None);
+        let plain = print(lane, None, "1", None);
         let schema = json!(state_value().build());
         assert_eq!(keys(&schema["properties"]), &keys(&entry) | &keys(&plain));
         let required: BTreeSet<String> =
