@@ -12,9 +12,11 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use logmill_model::{Header, Record, SnsMessageType, SnsSubscriber, as_uuid, sns_header};
 use logmill_state::secrets_key::Secrets;
+use quick_cache::sync::Cache;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
+use crate::limits::SNS_SIGNATURES_MAX;
 use crate::{Error, StateError};
 pub use signer::SigningCertificate;
 use signer::{KeyError, Signer};
@@ -24,7 +26,12 @@ use signer::{KeyError, Signer};
 pub struct Notifications {
     secrets: Secrets,
     signer: Arc<OnceLock<DerivedSigner>>,
+    /// Recent signatures in base64, which all subscribers of a message share: the signed text does not name them.
+    signatures: Arc<Cache<SignedText, Option<String>>>,
 }
+
+/// Whether a signature uses SHA-256, and the SHA-256 of its text.
+type SignedText = (bool, [u8; 32]);
 
 /// None without a secrets key.
 type DerivedSigner = Result<Option<Signer>, Arc<KeyError>>;
@@ -87,7 +94,8 @@ struct Attribute {
 
 impl Notifications {
     pub fn new(secrets: Secrets) -> Self {
-        Self { secrets, signer: Arc::default() }
+        let signatures = Arc::new(Cache::new(SNS_SIGNATURES_MAX));
+        Self { secrets, signer: Arc::default(), signatures }
     }
 
     /// The certificate that verifies signatures; None without a secrets key. The first use of the key
@@ -111,6 +119,17 @@ impl Notifications {
         url: &str,
         identity: &str,
     ) -> Result<Notification, Error> {
+        self.render_as(subscriber, record, url, identity, true).await
+    }
+
+    async fn render_as(
+        &self,
+        subscriber: &SnsSubscriber,
+        record: &Record,
+        url: &str,
+        identity: &str,
+        may_sign: bool,
+    ) -> Result<Notification, Error> {
         let kind = message_type(record);
         let id = message_id(record, identity);
         if subscriber.is_raw && kind == SnsMessageType::Notification {
@@ -119,18 +138,8 @@ impl Notifications {
         let mut envelope = Envelope::new(subscriber, record, url, id.clone());
         let is_sha256 = text(record, sns_header::SIGNATURE_VERSION).as_deref() == Some("2");
         // AWS does not sign the messages of FIFO topics.
-        if envelope.sequence_number.is_none() {
-            let signed = envelope.signed_text();
-            let url = url.to_owned();
-            let sign = move |signer: Option<&Signer>| {
-                let Some(signer) = signer else { return Ok(None) };
-                Ok(Some(Signature {
-                    version: if is_sha256 { "2" } else { "1" },
-                    base64: BASE64_STANDARD.encode(signer.sign(signed.as_bytes(), is_sha256)?),
-                    certificate_url: format!("{url}/{}", signer.certificate.file_name),
-                }))
-            };
-            envelope.signature = self.with_signer(sign).await?;
+        if may_sign && envelope.sequence_number.is_none() {
+            envelope.signature = self.sign(envelope.signed_text(), is_sha256, url).await?;
         }
         let body = serde_json::to_vec(&envelope).expect("it consists of strings");
         Ok(Notification { kind, id, is_raw: false, body: body.into() })
@@ -147,14 +156,35 @@ impl Notifications {
         url: &str,
         identity: &str,
     ) -> Result<Option<Notification>, Error> {
-        let (subscriber, renderer) = if let Some(subscriber) = SnsSubscriber::from_record(record) {
-            (subscriber, self.clone())
+        let (subscriber, may_sign) = if let Some(subscriber) = SnsSubscriber::from_record(record) {
+            (subscriber, true)
         } else if let Some(subscriber) = SnsSubscriber::from_edited(record) {
-            (subscriber, Self::new(Secrets(None)))
+            (subscriber, false)
         } else {
             return Ok(None);
         };
-        renderer.render(&subscriber, record, url, identity).await.map(Some)
+        self.render_as(&subscriber, record, url, identity, may_sign).await.map(Some)
+    }
+
+    /// Signs a text, or waits for the subscriber that has asked first. None without a secrets key.
+    async fn sign(
+        &self,
+        text: String,
+        is_sha256: bool,
+        url: &str,
+    ) -> Result<Option<Signature>, Error> {
+        let key = (is_sha256, Sha256::digest(&text).into());
+        let sign = self.with_signer(move |signer| {
+            let signature = signer.map(|signer| signer.sign(text.as_bytes(), is_sha256));
+            Ok(signature.transpose()?.map(|bytes| BASE64_STANDARD.encode(bytes)))
+        });
+        let base64 = self.signatures.get_or_insert_async(&key, sign).await?;
+        let signer = self.signer.get().and_then(|derived| derived.as_ref().ok()?.as_ref());
+        Ok(base64.zip(signer).map(|(base64, signer)| Signature {
+            version: if is_sha256 { "2" } else { "1" },
+            base64,
+            certificate_url: format!("{url}/{}", signer.certificate.file_name),
+        }))
     }
 
     /// Runs on a blocking thread, since a signature takes milliseconds.
@@ -162,7 +192,7 @@ impl Notifications {
         &self,
         work: impl FnOnce(Option<&Signer>) -> Result<T, KeyError> + Send + 'static,
     ) -> Result<T, Error> {
-        let Self { secrets, signer } = self.clone();
+        let Self { secrets, signer, .. } = self.clone();
         let task = tokio::task::spawn_blocking(move || {
             let derive = || secrets.0.as_deref().map(Signer::derive).transpose().map_err(Arc::new);
             match signer.get_or_init(derive) {
@@ -310,6 +340,22 @@ mod tests {
         assert_eq!(envelope["Message"], "new");
         assert_eq!(envelope["TopicArn"], TOPIC);
         assert_eq!(envelope.get("Signature"), None);
+    }
+
+    #[tokio::test]
+    async fn the_subscribers_of_a_message_share_its_signature() {
+        let notifications = Notifications::new(Secrets(Some(Arc::new(SecretsKey::new(&[7; 32])))));
+        let mut signatures = Vec::new();
+        for (subscription, value) in [(1, "a"), (2, "a"), (2, "b")] {
+            let mark = format!("sns http envelope {TOPIC}:{subscription}");
+            let subscriber = SnsSubscriber::parse(&mark).unwrap();
+            let record = Record { value: Some(value.into()), ..Record::default() };
+            let rendered = notifications.render(&subscriber, &record, "http://h/sns", "0").await;
+            let envelope: Value = serde_json::from_slice(&rendered.unwrap().body).unwrap();
+            signatures.push(envelope["Signature"].as_str().unwrap().to_owned());
+        }
+        assert!(signatures[0] == signatures[1] && signatures[1] != signatures[2]);
+        assert_eq!(notifications.signatures.len(), 2);
     }
 
     #[tokio::test]
