@@ -229,6 +229,20 @@ async fn a_dead_letter_that_was_delayed_can_be_moved_to_a_queue_that_was_created
 }
 
 #[tokio::test]
+async fn each_message_has_a_sender() {
+    let broker = Broker::start(PROGRAM).await;
+    let shop = broker.with_token("shop", "--allow produce").await;
+    for queue in ["sent", "produced"] {
+        call(&broker, "CreateQueue", json!({"QueueName": queue})).await;
+    }
+    call(&shop, "SendMessage", json!({"QueueUrl": "sent", "MessageBody": "m"})).await;
+    broker.produce("produced", &["m"]).await;
+    for (queue, sender) in [("sent", "shop"), ("produced", "000000000000")] {
+        assert_eq!(receive_and_fail(&broker, queue).await["Attributes"]["SenderId"], sender);
+    }
+}
+
+#[tokio::test]
 async fn a_fifo_queue_that_is_created_again_deduplicates_only_its_own_messages() {
     let broker = Broker::start(PROGRAM).await;
     let create = json!({"QueueName": "q.fifo", "Attributes": {"FifoQueue": "true"}});

@@ -6,6 +6,7 @@
 //! | group | key |
 //! | attributes | headers, see `attributes.rs` |
 //! | deduplication id | header `idempotency-key` |
+//! | the name of its sender's token | header `sqs-sender` |
 
 use std::collections::BTreeMap;
 
@@ -23,11 +24,13 @@ use serde::{Deserialize, Serialize};
 use crate::attributes::{self, Attribute, AttributeJson, MESSAGE_ID, TRACE, TRACE_ATTRIBUTE};
 use crate::checksum;
 use crate::notifications::SENDER;
-use crate::settings::{Queue, arn};
-use crate::{Error, Kind};
+use crate::settings::{ACCOUNT, Queue, arn};
+use crate::{Client, Error, Kind};
 
 /// Maximum length of a group ID or deduplication ID.
 const ID_BYTES_MAX: usize = 128;
+/// The header with the `SenderId`.
+const SENDER_HEADER: &str = "sqs-sender";
 
 /// A message to send, alone or in a batch.
 #[derive(Debug, Default, Deserialize)]
@@ -66,7 +69,7 @@ impl NewMessage {
     pub(crate) fn into_record(
         self,
         queue: &Queue,
-        now: Timestamp,
+        client: &Client,
     ) -> Result<(Record, Sent), Error> {
         check_body(&self.message_body)?;
         let (group, duplicate_id) = self.ids(queue)?;
@@ -89,8 +92,10 @@ impl NewMessage {
         let mut headers = attributes::to_headers(&attributes);
         headers.extend(system.into_values().map(|attribute| Header::new(TRACE, attribute.value)));
         headers.extend(duplicate_id.map(|id| Header::new(Idempotency::HEADER, id)));
+        headers.push(Header::new(SENDER_HEADER, client.caller.principal().name().to_owned()));
         let value = Some(self.message_body.into());
-        let record = Record { key: group.map(Bytes::from), value, headers, create_ts: now };
+        let record =
+            Record { key: group.map(Bytes::from), value, headers, create_ts: client.now() };
         Ok((record, sent))
     }
 
@@ -311,6 +316,10 @@ impl Received<'_> {
         let first_receive = first_failed_ts.map_or(self.now, |failed| {
             Timestamp(failed.0.saturating_sub(self.visibility_ms)).max(*append_ts)
         });
+        let sender = match SnsSubscriber::from_record(record) {
+            Some(_) => SENDER.to_owned(),
+            None => record.control(SENDER_HEADER).map_or_else(|| ACCOUNT.to_owned(), text),
+        };
         let all = [
             ("SentTimestamp", Some(append_ts.0.to_string())),
             ("ApproximateReceiveCount", Some(attempt.to_string())),
@@ -319,7 +328,7 @@ impl Received<'_> {
             ("MessageDeduplicationId", duplicate_id),
             ("SequenceNumber", is_fifo.then(|| sequence_number(*offset))),
             (TRACE_ATTRIBUTE, record.control(TRACE).map(text)),
-            ("SenderId", SnsSubscriber::from_record(record).map(|_| SENDER.to_owned())),
+            ("SenderId", Some(sender)),
             ("DeadLetterQueueSourceArn", source),
         ];
         let all = all.into_iter().filter_map(|(name, value)| Some((name, value?)));
