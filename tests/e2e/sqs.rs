@@ -555,6 +555,26 @@ async fn a_fifo_receive_returns_ten_messages_of_a_group_and_blocks_it() {
 }
 
 #[tokio::test]
+async fn a_visibility_change_in_a_fifo_queue_affects_only_its_message() {
+    let broker = Broker::start(PROGRAM).await;
+    let create = json!({"QueueName": "q.fifo", "Attributes":
+        {"FifoQueue": "true", "ContentBasedDeduplication": "true", "VisibilityTimeout": "600"}});
+    call(&broker, "CreateQueue", create).await;
+    for body in ["a", "b"] {
+        let send = json!({"QueueUrl": "q.fifo", "MessageBody": body, "MessageGroupId": "g"});
+        call(&broker, "SendMessage", send).await;
+    }
+    let (_, entries) = receive_ten(&broker, "q.fifo", 10).await;
+    for (entry, body) in entries.iter().zip(["a", "b"]) {
+        let change = json!({"QueueUrl": "q.fifo", "Entries": [entry]});
+        call(&broker, "ChangeMessageVisibilityBatch", change).await;
+        let (received, again) = receive_ten(&broker, "q.fifo", 10).await;
+        assert_eq!(received, [body]);
+        call(&broker, "DeleteMessageBatch", json!({"QueueUrl": "q.fifo", "Entries": again})).await;
+    }
+}
+
+#[tokio::test]
 async fn a_fifo_queue_with_a_delay_keeps_order_and_deduplicates() {
     let broker = Broker::start(PROGRAM).await;
     let create = json!({"QueueName": "q.fifo", "Attributes":

@@ -72,17 +72,6 @@ impl Deployment {
         let last = entry.tickets.last().filter(|_| entry.leased_until_ms.is_some());
         last.map(|ticket| &self.tickets[*ticket])
     }
-
-    /// Releases the later records of a record's key run, unless their leases end before `from_ms`.
-    fn release_rest(&mut self, lane: LaneId, offset: u64, from_ms: u64) {
-        // Only the records of one run are leased while their key is blocked.
-        let rest = self.rivals(lane, offset);
-        let rest =
-            rest.filter(|(at, other)| *at > offset && other.leased_until_ms >= Some(from_ms));
-        for at in rest.map(|(at, _)| at).collect::<Vec<_>>() {
-            self.lane(lane).pending.get_mut(&at).unwrap().leased_until_ms = None;
-        }
-    }
 }
 
 impl Model {
@@ -110,6 +99,8 @@ impl Model {
             "a queue delivers only selected records",
             "{name}: {value}"
         );
+        let entry = &queue.lanes[&lane].pending[&offset];
+        let has_left_run = !entry.tickets.is_empty() && entry.redriven.is_none();
         let mut leased = Vec::new();
         for (at, other) in queue.rivals(lane, offset) {
             match queue.ticket(other) {
@@ -118,6 +109,7 @@ impl Model {
                 {
                     self.exercised.mark(queue.spec.on, Feature::KeyRuns);
                 }
+                Some(_) if at > offset && has_left_run => {}
                 Some(_) => leased.push((at, other)),
                 None => {}
             }
@@ -174,8 +166,11 @@ impl Model {
         let mut missed = BTreeSet::new();
         for Ticket { lane, offset, .. } in tickets {
             let next = queue.rivals(*lane, *offset).find(|(at, _)| at > offset);
-            let next = next.filter(|(_, next)| {
+            let next = next.filter(|(at, next)| {
+                let mut later = queue.rivals(*lane, *at).filter(|(other, _)| other > at);
+                let is_last = later.all(|(_, other)| other.leased_until_ms.is_none());
                 next.leased_until_ms.is_none()
+                    && (next.redriven.is_none() || is_last)
                     && next.due_ms <= self.now_ms
                     && self.is_deliverable(queue, next)
             });
@@ -252,10 +247,7 @@ impl Model {
             return Ok(());
         };
         match (outcome, answer) {
-            (Some(SettleOutcome::Done), Answer::Release) => {
-                entry.leased_until_ms = None;
-                queue.release_rest(lane, offset, 0);
-            }
+            (Some(SettleOutcome::Done), Answer::Release) => entry.leased_until_ms = None,
             (Some(SettleOutcome::Done), Answer::Extend) => {
                 entry.leased_until_ms = Some(self.now_ms + LEASE_MS)
             }
@@ -344,8 +336,8 @@ impl Model {
         Ok(if attempt.entry.redriven.is_some() { Outcome::Rejected } else { Outcome::Dropped })
     }
 
-    pub(super) fn end_lease(&mut self, attempt: &Attempt<'_>) -> Checked<Outcome> {
-        let Attempt { name, lane, offset, entry, .. } = attempt;
+    pub(super) fn end_lease(&self, attempt: &Attempt<'_>) -> Checked<Outcome> {
+        let entry = &attempt.entry;
         let has_expired = entry.leased_until_ms.is_some_and(|until| until < self.now_ms);
         ensure!(
             entry.answer.is_some() || has_expired,
@@ -356,9 +348,6 @@ impl Model {
         if entry.answer == Some(Answer::Ack) {
             return Ok(Outcome::Done);
         }
-        // Leases that expire together each cost an attempt.
-        let from_ms = if entry.answer.is_some() { 0 } else { self.now_ms };
-        self.deployments.get_mut(*name).unwrap().release_rest(*lane, *offset, from_ms);
         Ok(if entry.answer == Some(Answer::Reject) { Outcome::Rejected } else { Outcome::Failed })
     }
 

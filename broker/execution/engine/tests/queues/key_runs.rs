@@ -34,18 +34,24 @@ async fn a_key_stays_blocked_until_its_whole_run_is_settled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_rest_of_a_run_returns_in_order_if_a_record_fails() {
-    let bench = Bench::new(ordered()).await;
+async fn a_record_of_a_run_returns_alone_once_no_earlier_one_is_leased() {
+    let mut request = ordered();
+    request.patch.max_attempts = Some(5);
+    let mut bench = Bench::new(request).await;
     bench.produce(&["a", "a", "a", "a"]).await;
     let run = receive(&bench, 3).await;
     assert_eq!(bench.answer(run[1], retry()).await, Done);
     assert_eq!(receive(&bench, 10).await, [], "the first record is still leased");
     assert_eq!(bench.answer(run[0], Disposition::Ack).await, Done);
+    bench.restart().await;
     let again = receive(&bench, 10).await;
-    assert_eq!(attempts(&again), [(1, 2), (2, 1), (3, 1)]);
-    assert_eq!(bench.answer(again[0], Disposition::Ack).await, Done);
+    assert_eq!(attempts(&again), [(1, 2)], "the third record is still leased");
+    let extend = Disposition::Extend { lease_ms: 2 * LEASE_MS };
+    assert_eq!(bench.answer(run[2], extend).await, Done);
     bench.mock_clock.advance(LEASE_MS);
-    assert_eq!(attempts(&receive(&bench, 10).await), [(2, 2), (3, 2)]);
+    assert_eq!(attempts(&receive(&bench, 10).await), [(1, 3)]);
+    bench.mock_clock.advance(LEASE_MS);
+    assert_eq!(attempts(&receive(&bench, 10).await), [(1, 4), (2, 2), (3, 1)]);
     bench.engine.shutdown().await.unwrap();
 }
 

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 
 use logmill_model::{Offset, Timestamp};
-use logmill_state::delivery::{AttemptResult, NextOfKey};
+use logmill_state::delivery::NextOfKey;
 
 use super::lane::QueueLane;
 use super::{Leased, QueuedRecord, Receive};
@@ -97,21 +97,6 @@ impl QueueLane {
                 self.read_failed(offset, &error);
                 Break(())
             }
-        }
-    }
-
-    /// The records that must not stay with a worker if this one fails, each with its lease.
-    pub(super) fn rest_of_run(&self, lease: u64, offset: Offset) -> Vec<(u64, Offset)> {
-        let rest = self.driver.delivery.rest_of_run(lease, offset);
-        rest.into_iter().map(|later| (lease, later)).collect()
-    }
-
-    /// Releases those of the records that are still leased, without counting an attempt. A request
-    /// does this last, because it may settle them itself.
-    pub(super) async fn release_rest(&mut self, rest: Vec<(u64, Offset)>) {
-        for (lease, offset) in rest {
-            self.driver.delivery.settle_leased(lease, offset, AttemptResult::Released);
-            self.commit_changes_if_full().await;
         }
     }
 }

@@ -39,7 +39,6 @@ impl QueueLane {
         position: RetryPosition,
     ) -> Vec<SettleOutcome> {
         let mut outcomes = Vec::with_capacity(answers.len());
-        let mut rest = Vec::new();
         for (LeaseId { mut lease, offset, .. }, answer) in answers {
             self.commit_changes_if_full().await;
             let now = self.driver.db.clock.now();
@@ -67,20 +66,12 @@ impl QueueLane {
                 }
                 Disposition::Reject { reason } => (failed(FailureReason::Rejected, None), reason),
             };
-            let later = match result {
-                AttemptResult::Done { .. } => Vec::new(),
-                _ => self.rest_of_run(lease, offset),
-            };
             let outcome = self.settle_as(lease, offset, result, detail, is_late).await;
-            if outcome == SettleOutcome::Done {
-                rest.extend(later);
-                if is_retry && position == RetryPosition::Back {
-                    self.driver.delivery.move_to_back(offset, self.driver.source.end());
-                }
+            if outcome == SettleOutcome::Done && is_retry && position == RetryPosition::Back {
+                self.driver.delivery.move_to_back(offset, self.driver.source.end());
             }
             outcomes.push(outcome);
         }
-        self.release_rest(rest).await;
         outcomes
     }
 
@@ -205,19 +196,13 @@ impl QueueLane {
         });
         let expired: Vec<_> = first.into_iter().chain(others).take(max).collect();
         for (lease, offset) in expired {
-            let mut rest = self.rest_of_run(lease, offset);
-            // Those that have expired as well are failed attempts.
-            rest.retain(|(_, later)| self.driver.delivery.lease_end(lease, *later) > Some(now));
             let (reason, after_ms, detail) = match self.driver.delivery.session_of(offset) {
                 Some(_) => (FailureReason::Retry, Some(0), SESSION_ENDED),
                 None => (FailureReason::Deadline, None, LEASE_EXPIRED),
             };
             let result = failed(reason, after_ms);
             // On error, the record keeps its lease until its dead letter can be written.
-            let outcome = self.settle(lease, offset, result, detail.to_owned()).await;
-            if outcome == SettleOutcome::Done {
-                self.release_rest(rest).await;
-            }
+            self.settle(lease, offset, result, detail.to_owned()).await;
             self.commit_changes_if_full().await;
         }
         Continue(())

@@ -1,7 +1,7 @@
 //! Key runs: consecutive records of one key in one lease, for a worker that processes them in order.
 //!
-//! The key stays blocked until none of them is leased. Those without an outcome are then delivered
-//! again by offset, like all parked records of a key.
+//! As in an SQS FIFO queue, each record keeps its own lease. One that returns is delivered again once no earlier
+//! record of its key is leased, and new records wait until none is.
 
 use logmill_model::{Offset, Order, Timestamp};
 
@@ -23,9 +23,18 @@ impl Delivery {
     /// Finds the record that may join `first` in its lease.
     pub fn next_of_key(&self, id: u64, first: Offset, now: Timestamp) -> NextOfKey {
         let Some(key) = self.ordered_key(id, first) else { return NextOfKey::Unavailable };
+        let is_own = |leased: Offset| self.leased_record(id, leased).is_some();
         match self.parked.first_parked(key) {
-            Some((due, offset)) if due <= now => NextOfKey::Parked(offset),
-            None if self.policy.order == Order::Partition || self.has_room() => NextOfKey::New,
+            Some((due, offset))
+                if due <= now && self.parked.blocking_leases(key, offset).all(is_own) =>
+            {
+                NextOfKey::Parked(offset)
+            }
+            None if (self.policy.order == Order::Partition || self.has_room())
+                && self.parked.leased_with_key(key, Offset::ZERO).all(is_own) =>
+            {
+                NextOfKey::New
+            }
             _ => NextOfKey::Unavailable,
         }
     }
@@ -33,13 +42,6 @@ impl Delivery {
     /// Whether a new record is ordered after the leased record `first`.
     pub fn has_key_of(&self, id: u64, first: Offset, offset: Offset, info: RecordInfo) -> bool {
         self.ordered_key(id, first) == Some(self.parked.key_of(offset, &ParkedRecord::from(info)))
-    }
-
-    /// The later records of the same key in a record's lease.
-    pub fn rest_of_run(&self, id: u64, offset: Offset) -> Vec<Offset> {
-        let Some(key) = self.ordered_key(id, offset) else { return Vec::new() };
-        let later = self.parked.leased_with_key(key, offset.next());
-        later.take_while(|later| self.leased_record(id, *later).is_some()).collect()
     }
 
     /// The key that orders a leased record; `None` without an order.

@@ -1,6 +1,6 @@
 //! Parked records, which wait for a retry or for an earlier record with their key. To preserve
-//! order, only the first record of each key is ever due, and none while a record with that key is
-//! leased.
+//! order, only the first record of each key is ever due, and only if no leased record
+//! [blocks](ParkedQueue::blocking_leases) it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -80,7 +80,7 @@ impl ParkedQueue {
         }
         keys.sort_unstable();
         let firsts = keys.iter().dedup_by(|one, other| one.0 == other.0);
-        let firsts = firsts.filter(|(key, ..)| !self.is_leased(*key));
+        let firsts = firsts.filter(|(key, offset, _)| !self.waits_for_lease(*key, *offset));
         self.due = firsts.map(|(_, offset, due_at)| (*due_at, *offset)).collect();
         self.keys = keys.into_iter().map(|(key, offset, _)| (key, offset)).collect();
     }
@@ -225,6 +225,25 @@ impl ParkedQueue {
         !self.leased_keys.is_empty() && self.leased_with_key(key, Offset::ZERO).next().is_some()
     }
 
+    /// The leased records that a parked one waits for: those with its key, except for the rest of a key run that it
+    /// has left.
+    pub(super) fn blocking_leases(
+        &self,
+        key: u64,
+        offset: Offset,
+    ) -> impl Iterator<Item = Offset> + '_ {
+        let has_left_run = move || {
+            let record = self.records.get(offset);
+            record.is_some_and(|record| record.ended_leases.is_some() && record.place.is_none())
+        };
+        let leased = self.leased_with_key(key, Offset::ZERO);
+        leased.take_while(move |leased| *leased < offset || !has_left_run())
+    }
+
+    fn waits_for_lease(&self, key: u64, offset: Offset) -> bool {
+        !self.leased_keys.is_empty() && self.blocking_leases(key, offset).next().is_some()
+    }
+
     pub(super) fn key_of(&self, offset: Offset, record: &ParkedRecord) -> u64 {
         match self.order {
             Order::Partition | Order::Key => ordering_key(self.order, record.key),
@@ -251,7 +270,7 @@ impl ParkedQueue {
     /// The next deliverable record of a key.
     fn first_of(&self, key: u64) -> Option<First> {
         let offset = self.offsets_with_key(key, Offset::ZERO).next()?;
-        let record = self.records.get(offset).filter(|_| !self.is_leased(key))?;
+        let record = self.records.get(offset).filter(|_| !self.waits_for_lease(key, offset))?;
         Some((due_at(record), position(offset, record)))
     }
 
