@@ -108,6 +108,22 @@ async fn a_purge_keeps_the_delayed_records_of_a_group_on_another_broker() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_purged_message_can_be_sent_again_to_a_fifo_queue_of_another_shard() {
+    let cluster = start_three_shards().await;
+    let broker = &cluster.brokers[&cluster.owner_of(2).await];
+    broker.run("topic create q.fifo --shard-offset 2 --dedupe-window 5m").await.ok();
+    let call = async |operation, body| sqs(broker, operation, &body).await.json::<Value>(200);
+    call("CreateQueue", json!({"QueueName": "q.fifo", "Attributes": {"FifoQueue": "true"}})).await;
+    for body in ["a", "b"] {
+        let send = json!({"QueueUrl": "q.fifo", "MessageBody": body,
+            "MessageGroupId": "g", "MessageDeduplicationId": "id"});
+        call("SendMessage", send).await;
+        call("PurgeQueue", json!({"QueueUrl": "q.fifo"})).await;
+    }
+    assert_eq!(broker.values("q.fifo").await, ["a", "b"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn groups_and_tokens_apply_to_all_shards() {
     let cluster = start_three_shards().await;
     let broker = &cluster.brokers[&0];

@@ -229,6 +229,26 @@ async fn a_dead_letter_that_was_delayed_can_be_moved_to_a_queue_that_was_created
 }
 
 #[tokio::test]
+async fn a_fifo_queue_deduplicates_only_the_messages_since_its_last_purge() {
+    let broker = Broker::start(PROGRAM).await;
+    let create = json!({"QueueName": "q.fifo", "Attributes": {"FifoQueue": "true"}});
+    call(&broker, "CreateQueue", create).await;
+    let bodies = ["m1", "m2", "m3"];
+    for body in bodies {
+        for body in [body, "duplicate"] {
+            let send = json!({"QueueUrl": "q.fifo", "MessageBody": body,
+                "MessageGroupId": "g", "MessageDeduplicationId": "id"});
+            call(&broker, "SendMessage", send).await;
+        }
+        let received = receive_and_fail(&broker, "q.fifo").await;
+        assert_eq!(received["Body"], body);
+        assert_eq!(received["Attributes"]["MessageDeduplicationId"], "id");
+        call(&broker, "PurgeQueue", json!({"QueueUrl": "q.fifo"})).await;
+    }
+    assert_eq!(broker.values("q.fifo").await, bodies);
+}
+
+#[tokio::test]
 async fn each_message_has_a_sender() {
     let broker = Broker::start(PROGRAM).await;
     let shop = broker.with_token("shop", "--allow produce").await;

@@ -26,6 +26,8 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
     for name in ["acme.slow", "acme.target"] {
         call("CreateQueue", json!({"QueueName": name})).await;
     }
+    call("CreateQueue", json!({"QueueName": "acme.fifo", "Attributes": {"FifoQueue": "true"}}))
+        .await;
     broker.produce("acme.slow", &["acme-payload"; 100]).await;
     let slow = json!({"SourceArn": "acme.slow", "DestinationArn": "acme.target", "MaxNumberOfMessagesPerSecond": 1});
     let task = call("StartMessageMoveTask", slow).await;
@@ -79,6 +81,8 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         new("TagQueue", json!({"Tags": {"team": "a"}}), "module.deploy"),
         new("UntagQueue", json!({"TagKeys": ["team"]}), "module.deploy"),
         new("PurgeQueue", json!({}), "queue.purge"),
+        queue("PurgeQueue", "acme.fifo", json!({}), "queue.note-purge")
+            .audited_as(&["queue.purge", "queue.note-purge"]),
         row("StartMessageMoveTask", moved, "queue.open"),
         new("DeleteQueue", json!({}), "module.delete").audited_as(&["module.delete"]),
         unsupported("AddPermission"),

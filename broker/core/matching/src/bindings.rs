@@ -124,8 +124,8 @@ pub trait Routes {
         None
     }
 
-    /// When the last queue of a topic was deleted, whose idempotency keys must not drop the copies for a later one.
-    fn queue_deleted_ts(&self, _topic: &TopicName) -> Option<Timestamp> {
+    /// When a queue of a topic was last deleted or purged. Its idempotency keys must not drop later copies.
+    fn queue_emptied_ts(&self, _topic: &TopicName) -> Option<Timestamp> {
         None
     }
 
@@ -321,7 +321,7 @@ fn headers_for(
     let group = record.key.filter(|_| binding.needs_queue);
     let scoped = group.and_then(|group| key_in_queue(routes, to, group, key));
     let mut own = scoped.unwrap_or_else(|| key.to_vec());
-    if let Some(time) = routes.queue_deleted_ts(to) {
+    if let Some(time) = routes.queue_emptied_ts(to) {
         own.extend_from_slice(format!("{}{}", Idempotency::AFTER, time.0).as_bytes());
     }
     if own == key { headers } else { headers.with_idempotency_key(own) }

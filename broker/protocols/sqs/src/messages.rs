@@ -17,7 +17,7 @@ use logmill_model::{
     DeadLetter, DedupeScope, Header, Idempotency, Offset, Record, RecordOrigin, SnsSubscriber,
     Timestamp, as_uuid,
 };
-use logmill_service::QueuedRecord;
+use logmill_service::{Queue as Handle, QueuedRecord};
 use ring::digest;
 use serde::{Deserialize, Serialize};
 
@@ -68,11 +68,12 @@ impl NewMessage {
     /// Validates the message, and returns its record and a partial response.
     pub(crate) fn into_record(
         self,
+        handle: &Handle,
         queue: &Queue,
         client: &Client,
     ) -> Result<(Record, Sent), Error> {
         check_body(&self.message_body)?;
-        let (group, duplicate_id) = self.ids(queue)?;
+        let (group, duplicate_id) = self.ids(handle, queue)?;
         let attributes = attributes::parse(self.message_attributes)?;
         let system = system_attributes(self.message_system_attributes)?;
         let size_of = |(name, attribute): (&String, &Attribute)| attribute.bytes(name);
@@ -100,7 +101,11 @@ impl NewMessage {
     }
 
     /// Returns the group ID and the idempotency key.
-    fn ids(&self, queue: &Queue) -> Result<(Option<String>, Option<String>), Error> {
+    fn ids(
+        &self,
+        handle: &Handle,
+        queue: &Queue,
+    ) -> Result<(Option<String>, Option<String>), Error> {
         let group = self.message_group_id.clone();
         let id = self.message_deduplication_id.clone();
         check_message_id("MessageGroupId", group.as_deref())?;
@@ -127,8 +132,7 @@ impl NewMessage {
             queue.settings.queue().is_some_and(|queue| queue.dedupe_scope == DedupeScope::Key);
         let scope = is_per_group.then_some(group.as_str());
         let id = Idempotency::key_in_queue(scope, &id);
-        // The topic may still remember the keys of a deleted queue.
-        let id = match queue.settings.queue().and_then(|queue| queue.predecessor_deleted_ts) {
+        let id = match handle.emptied_ts() {
             Some(time) => format!("{id}{}{}", Idempotency::AFTER, time.0),
             None => id,
         };

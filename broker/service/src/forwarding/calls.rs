@@ -30,7 +30,7 @@ use crate::authentication::Proof;
 use crate::caller::Caller;
 use crate::handlers::dead_letters::DlqEdit;
 use crate::handlers::lanes::{CheckReset, LogPart, PollPart, Watch};
-use crate::handlers::queues::{QueuePurge, QueueRedrive};
+use crate::handlers::queues::{QueueNotePurge, QueuePurge, QueueRedrive};
 use crate::handlers::topics::TopicAutoCreate;
 use crate::handles::queue::QueueStats;
 use crate::handles::writer::{Published, SentBatches};
@@ -153,6 +153,7 @@ calls! {
     Watch: watch(queue: DeploymentName) -> () = caller.call(Watch(queue)).await;
     Stats: stats(queue: DeploymentName) -> QueueStats = caller.queue(queue, None)?.local_stats().await;
     Purge: purge(name: DeploymentName) -> () = caller.call(QueuePurge { name }).await;
+    NotePurge: note_purge(name: DeploymentName) -> () = caller.call(QueueNotePurge(name)).await;
     Redrive: redrive(redrive: ops::DlqRedrive) -> DeadLettersMarked = caller.call(QueueRedrive(redrive)).await;
     CheckReset: check_reset(reset: ResetRequest) -> () = caller.call(CheckReset(reset)).await;
     /// Reads a module's log without waiting, and numbers its future lines from `floor` at least. Also returns a

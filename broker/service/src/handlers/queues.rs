@@ -12,7 +12,7 @@ use logmill_wire::{
 use serde_json::json;
 
 use super::{Result, list, parameters, report_all};
-use crate::caller::{Caller, Context, Cost, Handler};
+use crate::caller::{Caller, Context, Cost, Handler, Scope};
 use crate::permission::Permission;
 
 /// Settles leases and leases new records, within the caller's quota.
@@ -237,6 +237,23 @@ impl Handler for QueuePurge {
             mode: Mode::Force,
         };
         cx.engine().cursors().reset(reset).await.map(drop)
+    }
+}
+
+/// Follows a [`QueuePurge`] in the controller shard, so that a purged message can be sent again.
+#[derive(Debug, Clone)]
+pub(crate) struct QueueNotePurge(pub(crate) DeploymentName);
+operation!("queue.note-purge" QueueNotePurge -> (), Admin);
+
+impl Handler for QueueNotePurge {
+    const SCOPE: Scope = Scope::Controller;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Queue(Right::Admin, &self.0)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().queues().note_purge(&self.0).await
     }
 }
 

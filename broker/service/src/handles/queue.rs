@@ -89,6 +89,14 @@ impl Caller {
         }
     }
 
+    /// Makes the later messages of a purged queue no duplicates of the earlier ones.
+    ///
+    /// # Errors
+    /// Forbidden; not owner or unknown, if the controller shard is unavailable.
+    pub async fn forget_deduplication_ids(&self, name: DeploymentName) -> Result<()> {
+        self.call_shard(logmill_model::ShardId::CONTROLLER, &Call::note_purge(name)).await
+    }
+
     /// The queues of all shards on which it has any right, with their settings.
     ///
     /// # Errors
@@ -269,6 +277,16 @@ impl Queue {
             .ok()
             .and_then(|topic| self.cx.engine().topics().id(&topic).ok())
             .unwrap_or_default()
+    }
+
+    /// When it was last purged or replaced. Its deduplication IDs end with this time, since its topic may still
+    /// remember the earlier ones.
+    #[must_use]
+    pub fn emptied_ts(&self) -> Option<Timestamp> {
+        let topic = self.settings.on.first();
+        let topic = topic.and_then(|topic| self.cx.engine().topics().record(topic).ok());
+        let replaced_ts = self.settings.queue().and_then(|queue| queue.predecessor_deleted_ts);
+        topic.and_then(|topic| topic.queue_purged_ts).max(replaced_ts)
     }
 
     fn parts(&self) -> Option<Parts> {

@@ -1,6 +1,6 @@
 //! Everything that can be asked of the planner.
 
-use logmill_model::internal::DeploymentRecord;
+use logmill_model::internal::{DeploymentRecord, TopicRecord};
 use logmill_model::{
     DeploymentId, DeploymentName, DeploymentSpec, DesiredState, PartitionId, Timestamp, TopicName,
 };
@@ -67,6 +67,8 @@ pub enum Maintenance {
     Pause(u32, String),
     /// Notes that the auto-delete queue with this ID has had a session.
     NoteSession(DeploymentId),
+    /// Notes in the topics of a queue that it was purged at this time.
+    NotePurge(Timestamp),
     /// Deletes a queue if its lifetime is over.
     EndQueue,
     /// Deletes a subscription if it was not confirmed by this time.
@@ -231,6 +233,17 @@ impl Planner<'_> {
                     name,
                     DeploymentRecord { had_session: true, ..DeploymentRecord::clone(&record) },
                 );
+                Ok(())
+            }
+            Maintenance::NotePurge(now) => {
+                let sources = self.catalog.settings(name).map(|queue| queue.on.clone());
+                for source in sources.unwrap_or_default() {
+                    let Some(topic) = self.catalog.topic(&source) else { continue };
+                    let mut topic = TopicRecord::clone(topic);
+                    let last = topic.queue_purged_ts.max(topic.queue_deleted_ts);
+                    topic.queue_purged_ts = Some(*now).max(last.map(|last| last.plus_ms(1)));
+                    self.put_topic(&source, topic);
+                }
                 Ok(())
             }
             Maintenance::EndSubscription(now)

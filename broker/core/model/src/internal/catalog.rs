@@ -43,6 +43,8 @@ pub struct TopicRecord {
     /// When a queue of its name was last deleted with its messages. A new one skips the records up to this
     /// time, which are exactly those that were committed before the deletion.
     pub queue_deleted_ts: Option<Timestamp>,
+    /// When a queue on it was last purged, while it had a dedupe window. Later messages are no duplicates of earlier ones.
+    pub queue_purged_ts: Option<Timestamp>,
     /// When the broker deletes it.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub lifetime: TopicLifetime,
@@ -87,6 +89,7 @@ impl TopicRecord {
             earlier_partitions: Vec::new(),
             requested_partitions: None,
             queue_deleted_ts: None,
+            queue_purged_ts: None,
             lifetime: TopicLifetime::default(),
             exchange: None,
             owner: None,

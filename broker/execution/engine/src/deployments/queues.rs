@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_catalog::limits::LEASE_MS_RANGE;
+use logmill_catalog::planner::Maintenance;
 use logmill_catalog::planner::declarations::{require_connection, require_queue};
 use logmill_model::{
     Backoff, DeploymentName, DeploymentSpec, LaneId, Offset, RecordBatch, Right, StartPosition,
@@ -166,6 +167,14 @@ impl Queues {
             })?;
         }
         Ok(skipped)
+    }
+
+    /// In the controller shard: makes the later messages of a queue no duplicates of the earlier ones.
+    ///
+    /// # Errors
+    /// As a change of the catalog.
+    pub async fn note_purge(&self, name: &DeploymentName) -> Result<(), Error> {
+        self.executor.maintain(name, Maintenance::NotePurge(self.db.now())).await.map(drop)
     }
 
     /// Counts the records that are in a queue's topics, but whose delay has not passed. If only some records

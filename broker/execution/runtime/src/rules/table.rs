@@ -281,9 +281,10 @@ impl Routes for RoutingTable {
         self.policies.restriction(topic, queue, sns_topic?)
     }
 
-    fn queue_deleted_ts(&self, topic: &TopicName) -> Option<Timestamp> {
+    fn queue_emptied_ts(&self, topic: &TopicName) -> Option<Timestamp> {
         let topic = self.catalog.topic(topic)?;
-        topic.policy.dedupe_window_ms.and(topic.queue_deleted_ts)
+        topic.policy.dedupe_window_ms?;
+        topic.queue_deleted_ts.max(topic.queue_purged_ts)
     }
 
     fn deduplicates_per_group(&self, topic: &TopicName) -> bool {

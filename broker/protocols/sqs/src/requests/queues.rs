@@ -290,7 +290,11 @@ pub(crate) async fn delete(client: Client, request: QueueRequest) -> Result<(), 
 /// Skips all messages, including those in flight.
 pub(crate) async fn purge(client: &Client, request: QueueRequest) -> Result<(), Error> {
     let (_, queue) = client.queue(&request.queue_url, Right::Admin)?;
-    Ok(client.caller.purge_queue(queue.name).await?)
+    client.caller.purge_queue(queue.name.clone()).await?;
+    if queue.is_fifo() {
+        client.caller.forget_deduplication_ids(queue.name).await?;
+    }
+    Ok(())
 }
 
 pub(crate) fn url(client: &Client, request: Named) -> Result<Address, Error> {

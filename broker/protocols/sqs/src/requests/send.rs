@@ -15,7 +15,7 @@ const BATCH_BYTES_MAX: usize = 1_048_576;
 pub(crate) async fn one(client: &Client, message: NewMessage) -> Result<Sent, Error> {
     let (handle, queue) = client.queue(&message.queue_url, Right::Produce)?;
     let delay = delay_seconds(&queue, &message)?;
-    let new = message.into_record(&queue, client)?;
+    let new = message.into_record(&handle, &queue, client)?;
     if delay > 0 {
         return super::delay::delay(&handle, &queue, new.0, new.1, delay).await;
     }
@@ -42,7 +42,7 @@ pub(crate) async fn batch(
     for entry in entries {
         let id = entry.id.clone();
         let delay = delay_seconds(&queue, &entry);
-        match delay.and_then(|seconds| Ok((seconds, entry.into_record(&queue, client)?))) {
+        match delay.and_then(|seconds| Ok((seconds, entry.into_record(&handle, &queue, client)?))) {
             Ok((0, new)) => messages.push(new),
             Ok(new) => later.push(new),
             Err(error) => results.add(id, Err(error)),
