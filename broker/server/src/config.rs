@@ -43,7 +43,7 @@ pub struct Config {
     pub listen: SocketAddr,
     /// The TCP address for the HTTP and SQS APIs, the console and monitoring, as `IP:PORT`; port 0
     /// chooses a free port. On an address other than loopback, all paths except `/healthz`,
-    /// `/readyz` and `/metrics` require TLS (`tls_cert` and `tls_key`) or `http_behind_proxy`.
+    /// `/readyz` and `/metrics` require TLS (`tls_cert` and `tls_key`), `http_behind_proxy` or `allow_plaintext`.
     pub http: SocketAddr,
     /// The access that the web console allows: `full`, `read-only` or `off`. If unset, local users
     /// have full access and remote users have read-only access. The rights of their tokens always
@@ -53,14 +53,17 @@ pub struct Config {
     /// Whether a TLS-terminating proxy is in front of the HTTP address. If true, requests need no
     /// TLS and may name any host.
     pub http_behind_proxy: bool,
+    /// Whether all TCP listeners accept clients without TLS on any address. Only for a private network, such as that of
+    /// a Compose file: anyone who can read its traffic gets tokens and records. Clients still authenticate.
+    pub allow_plaintext: bool,
     /// The TCP address for Kafka clients, as `IP:PORT`, or `off`; port 0 chooses a free port. An
-    /// address other than loopback has the same requirements as for `listen`.
+    /// address other than loopback requires `token_file`, and either `tls_cert` and `tls_key` or `allow_plaintext`.
     #[schemars(with = "String")]
     pub kafka: ListenAddress,
     /// The `HOST:PORT` advertised to Kafka clients, if it differs from their bootstrap address.
     pub kafka_advertise: Option<String>,
     /// The TCP address for AMQP 0-9-1 clients, as `IP:PORT`, or `off`; port 0 chooses a free port. An
-    /// address other than loopback has the same requirements as for `listen`.
+    /// address other than loopback requires `token_file`, and either `tls_cert` and `tls_key` or `allow_plaintext`.
     #[schemars(with = "String")]
     pub amqp: ListenAddress,
     /// The host advertised to clients and to the other brokers of a cluster. If unset, it is the
@@ -201,6 +204,7 @@ impl Config {
             http: address(7461),
             console: None,
             http_behind_proxy: false,
+            allow_plaintext: false,
             kafka: ListenAddress::At(address(7462)),
             kafka_advertise: None,
             amqp: ListenAddress::Off,
@@ -272,6 +276,28 @@ impl Config {
             return Ok(());
         }
         Err(Error::Config(format!("default_partitions must be from 1 to {PARTITIONS_MAX}")))
+    }
+
+    /// Requires tokens and a certificate that the operator has chosen, if other machines can connect.
+    fn check_public_listeners(&self) -> Result<(), Error> {
+        let tcp = [self.kafka, self.amqp].into_iter().filter_map(ListenAddress::address);
+        let listeners = [(self.listen, false)].into_iter().chain(tcp.map(|at| (at, true)));
+        for (address, is_tcp) in listeners.filter(|(address, _)| !address.ip().is_loopback()) {
+            let lacks_tls = self.certificate().is_none() && !(is_tcp && self.allow_plaintext);
+            let certificate = lacks_tls.then_some("--tls-cert FILE --tls-key FILE");
+            let tokens = self.token_file.is_none().then_some("--token-file FILE");
+            let missing = Vec::from_iter([certificate, tokens].into_iter().flatten()).join(" ");
+            if !missing.is_empty() {
+                let alternative = match lacks_tls && is_tcp {
+                    true => "; on a private network, --allow-plaintext replaces the certificate",
+                    false => "",
+                };
+                return Err(Error::Config(format!(
+                    "cannot listen on {address}: other machines can reach it; add {missing}, or listen on 127.0.0.1{alternative}"
+                )));
+            }
+        }
+        Ok(())
     }
 
     fn check_store(&self) -> Result<(), Error> {
@@ -414,21 +440,7 @@ impl Settings {
         config.check_default_partitions()?;
         config.proxy()?;
         config.check_store()?;
-        let addresses = [Some(config.listen), config.kafka.address(), config.amqp.address()];
-        let public = addresses.into_iter().flatten().find(|address| !address.ip().is_loopback());
-        if let Some(public) = public {
-            let certificate =
-                config.certificate().is_none().then_some("--tls-cert FILE --tls-key FILE");
-            let tokens = config.token_file.is_none().then_some("--token-file FILE");
-            let missing: Vec<&str> = [certificate, tokens].into_iter().flatten().collect();
-            if !missing.is_empty() {
-                return Err(Error::Config(format!(
-                    "cannot listen on {}: other machines can reach it; add {}, or listen on 127.0.0.1",
-                    public,
-                    missing.join(" ")
-                )));
-            }
-        }
+        config.check_public_listeners()?;
         let too_small = |key: &str, min: &dyn Display| {
             Err(Error::Config(format!("{key} is too small; set it to {min} or more")))
         };

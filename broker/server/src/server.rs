@@ -217,6 +217,7 @@ impl Bound {
             tls: tls.subscribe(),
             exposure: Exposure {
                 is_behind_proxy: settings.http_behind_proxy,
+                allows_plaintext: settings.allow_plaintext,
                 has_certificate: settings.certificate().is_some(),
             },
             console: settings.console,
@@ -292,14 +293,21 @@ fn listen(
     connection.write(&settings.data.join(CONNECTION_FILE))?;
     let endpoint = transport::endpoint(tls, &secret, socket, address)
         .map_err(|cause| Error::Listen { address, cause })?;
-    let service = Arc::new(Service::new(
+    let mut service = Service::new(
         logmill_service::admission::connections_max(
             settings.connections_max.map(|max| max as usize),
         ),
         settings.half_memory(),
         phase,
         cluster,
-    ));
+    );
+    service.allows_plaintext = settings.allow_plaintext;
+    if settings.allow_plaintext {
+        tracing::warn!(
+            "allow_plaintext is set: anyone who can read the traffic of clients without TLS gets their tokens and records"
+        );
+    }
+    let service = Arc::new(service);
     service.set_operator_tokens(credentials.tokens.hashes);
     if let Some(link) = &link {
         service.set_links(Arc::new(QuicLinks::new(endpoint.clone(), link.secret.clone())));

@@ -45,6 +45,8 @@ pub enum NotReady {
 pub struct Service {
     /// The slots for connections of all protocols.
     pub admission: Admission,
+    /// Whether TCP clients need no TLS on any address. False by default.
+    pub allows_plaintext: bool,
     pub(crate) operator_tokens: watch::Sender<Vec<TokenHash>>,
     pub(crate) validator: BatchValidator,
     /// Permits to compile modules.
@@ -80,6 +82,7 @@ impl Service {
     ) -> Self {
         Self {
             admission: Admission::new(connections_max),
+            allows_plaintext: false,
             operator_tokens: watch::Sender::default(),
             validator: BatchValidator::default(),
             compiling: Semaphore::new(limits::COMPILING_MAX),

@@ -1,7 +1,7 @@
 //! The listener of the protocols that authenticate a TCP connection once: Kafka and AMQP.
 //!
-//! TLS is optional on loopback and required elsewhere. An unauthenticated client has a deadline, and can
-//! be evicted by newer connections. Once authenticated, it shares connection slots and memory with clients
+//! TLS is optional on loopback and required elsewhere, unless the operator allows plaintext. An unauthenticated client
+//! has a deadline, and can be evicted by newer connections. Once authenticated, it shares connection slots and memory with clients
 //! of other protocols.
 
 use std::fmt::Display;
@@ -62,7 +62,7 @@ pub enum AdmissionError {
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The connection has no TLS, and is not on loopback.
-    #[error("TLS is required; {0}")]
+    #[error("TLS is required; {0}, or use `logmill serve --allow-plaintext`")]
     TlsRequired(&'static str),
     /// [`AUTHENTICATION_DEADLINE`](limits::AUTHENTICATION_DEADLINE) has passed.
     #[error("the client did not authenticate in time")]
@@ -197,7 +197,9 @@ pub async fn listen<S, F, E>(
             let Some(accepted) = visitor.unless_displaced(accepting).await else { return };
             let reason = match accepted {
                 Ok(None) => return,
-                Ok(Some(client)) if lacks_required_tls(client.origin) => {
+                Ok(Some(client))
+                    if lacks_required_tls(client.origin, client.service.allows_plaintext) =>
+                {
                     AdmissionError::TlsRequired(tls_hint).to_string()
                 }
                 Ok(Some(client)) => match visitor.unless_displaced(Box::pin(serve(client))).await {
@@ -218,8 +220,8 @@ pub async fn listen<S, F, E>(
 }
 
 /// Whether a client must be rejected before it sends credentials. This also applies to tunneled clients.
-fn lacks_required_tls(origin: Origin) -> bool {
-    !origin.is_tls && !origin.is_loopback
+fn lacks_required_tls(origin: Origin, allows_plaintext: bool) -> bool {
+    !origin.is_tls && !origin.is_loopback && !allows_plaintext
 }
 
 async fn accept(
@@ -318,7 +320,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plaintext_is_accepted_only_on_loopback() {
+    fn plaintext_is_accepted_only_on_loopback_unless_it_is_allowed() {
         // The address that the client has connected to decides, and not its own.
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
         for (is_tls, is_loopback, is_rejected) in
@@ -326,7 +328,12 @@ mod tests {
         {
             for hops in [0, 1] {
                 let origin = Origin { address, is_loopback, is_tls, hops };
-                assert_eq!(lacks_required_tls(origin), is_rejected, "{is_tls} {is_loopback}");
+                assert_eq!(
+                    lacks_required_tls(origin, false),
+                    is_rejected,
+                    "{is_tls} {is_loopback}"
+                );
+                assert!(!lacks_required_tls(origin, true));
             }
         }
     }

@@ -23,6 +23,8 @@ pub struct Exposure {
     pub is_behind_proxy: bool,
     /// The operator provided the certificate, so clients can verify it.
     pub has_certificate: bool,
+    /// The network is private, so no request needs TLS.
+    pub allows_plaintext: bool,
 }
 
 /// Transport properties of a connection.
@@ -68,15 +70,16 @@ pub(super) fn visitor(started: &Started, request: &Request) -> Result<Visitor, F
 fn check_access(arrival: Arrival, exposure: Exposure, headers: &HeaderMap) -> Result<(), Fault> {
     let deny = |text: String| Err(Fault::new(ErrorCode::Forbidden, text));
     let Arrival { is_loopback, is_tls } = arrival;
-    let Exposure { is_behind_proxy, has_certificate } = exposure;
-    let is_private = is_loopback || is_behind_proxy || (is_tls && has_certificate);
+    let Exposure { is_behind_proxy, has_certificate, allows_plaintext } = exposure;
+    let is_private =
+        is_loopback || is_behind_proxy || allows_plaintext || (is_tls && has_certificate);
     if !is_private {
         let hint = match has_certificate {
             true => "use https://",
             false => "start the broker with --tls-cert FILE --tls-key FILE --token-file FILE",
         };
         return deny(format!(
-            "request denied: remote clients must use TLS for this path; {hint}, or with --http-behind-proxy if a proxy terminates TLS"
+            "request denied: remote clients must use TLS for this path; {hint}, or with --http-behind-proxy if a proxy terminates TLS, or with --allow-plaintext on a private network"
         ));
     }
     let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
@@ -127,7 +130,8 @@ mod tests {
 
     use super::*;
 
-    const DIRECT: Exposure = Exposure { is_behind_proxy: false, has_certificate: false };
+    const DIRECT: Exposure =
+        Exposure { is_behind_proxy: false, has_certificate: false, allows_plaintext: false };
     const PLAIN: Arrival = Arrival { is_loopback: true, is_tls: false };
 
     fn headers(all: &[(HeaderName, &str)]) -> HeaderMap {
@@ -196,9 +200,23 @@ mod tests {
             (false, true, false, true),
         ] {
             let arrival = Arrival { is_loopback: false, is_tls };
-            let checked =
-                check_access(arrival, Exposure { is_behind_proxy, has_certificate }, &headers);
+            let checked = check_access(
+                arrival,
+                Exposure { is_behind_proxy, has_certificate, ..DIRECT },
+                &headers,
+            );
             assert_eq!(checked.is_ok(), is_served, "{checked:?}");
         }
+    }
+
+    #[test]
+    fn allowing_plaintext_admits_remote_clients_but_no_foreign_pages() {
+        let exposure = Exposure { allows_plaintext: true, ..DIRECT };
+        let remote = Arrival { is_loopback: false, is_tls: false };
+        let mut headers = HeaderMap::from_iter([(HOST, "broker:7461".parse().unwrap())]);
+        assert!(check_access(remote, exposure, &headers).is_ok());
+        assert!(check_access(PLAIN, exposure, &headers).is_err());
+        headers.insert(ORIGIN, "http://other.example".parse().unwrap());
+        assert!(check_access(remote, exposure, &headers).is_err());
     }
 }

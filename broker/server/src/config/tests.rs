@@ -208,6 +208,22 @@ fn listening_beyond_loopback_needs_a_certificate_and_tokens() {
 }
 
 #[test]
+fn allowing_plaintext_replaces_the_certificate_of_tcp_listeners_but_not_their_tokens() {
+    let public = "0.0.0.0:5672".parse().unwrap();
+    let config = Config {
+        amqp: ListenAddress::At(public),
+        allow_plaintext: true,
+        token_file: Some("tokens".into()),
+        ..Config::new("data".into())
+    };
+    let error = |config| Settings::check(config).unwrap_err().to_string();
+    assert!(error(Config { token_file: None, ..config.clone() }).contains("add --token-file"));
+    assert!(error(Config { listen: public, ..config.clone() }).contains("add --tls-cert"));
+    assert!(error(Config { allow_plaintext: false, ..config.clone() }).contains("--allow-plain"));
+    assert!(Settings::check(config).is_ok());
+}
+
+#[test]
 fn a_certificate_without_its_key_is_rejected() {
     assert!(local("tls_cert = \"c\"").unwrap_err().contains("tls_key"));
     assert!(local("tls_key = \"k\"").unwrap_err().contains("tls_cert"));

@@ -44,6 +44,15 @@ pub(super) struct Flags {
         default_missing_value = "true"
     )]
     http_behind_proxy: Option<bool>,
+    /// Accept HTTP, Kafka and AMQP clients without TLS on any address; only for a private network
+    #[arg(
+        long,
+        value_name = "true|false",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
+    allow_plaintext: Option<bool>,
     /// Address for Kafka clients, or off [default: 127.0.0.1:7462]
     #[arg(long, value_name = "A:P|off")]
     kafka: Option<ListenAddress>,
