@@ -88,7 +88,7 @@ impl Context {
     /// The message that replaces that of an error; None if it names no hidden topic or deployment.
     pub(crate) fn redacted_text(&self, error: &Error) -> Option<String> {
         match error {
-            Error::State(StateError::TopicFull { topic, .. }) => (!self.principal().sees(topic)).then(|| {
+            Error::State(StateError::TopicFull { topic, .. } | StateError::QueueFull { topic, .. }) => (!self.principal().sees(topic)).then(|| {
                 "topic full: the records are routed to a topic that is full; ask an administrator to raise its limit".to_owned()
             }),
             Error::Catalog(CatalogError::TopicInUse { topic, deployment }) => self.hides(deployment).then(|| {

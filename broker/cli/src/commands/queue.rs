@@ -8,8 +8,9 @@ use clap::Subcommand;
 use logmill_build::values::{parse_count, parse_idle};
 use logmill_client::{Admin, ConsumedRecord, LeasedRecord};
 use logmill_model::{
-    Backoff, DeadLetterRoute, DeploymentName, DeploymentPatch, FailureAction, Offset, Order,
-    RecordSelection, RouteTarget, StartPosition, Timestamp, TopicName, Update, World,
+    Backoff, DeadLetterRoute, DeliverySpec, DeploymentName, DeploymentPatch, FailureAction, Offset,
+    Order, Overflow, RecordSelection, RouteTarget, StartPosition, Timestamp, TopicName, Update,
+    World,
 };
 use logmill_wire::ops::{self, LeaseFilter, PendingLease, PendingPage};
 use logmill_wire::{
@@ -154,6 +155,24 @@ pub(crate) struct Create {
     /// Remove --ttl from an existing queue
     #[arg(long, conflicts_with = "ttl")]
     no_ttl: bool,
+    /// Deliver records with a higher header `priority` first, up to this one; 0 ignores priorities
+    #[arg(long, value_name = "N")]
+    max_priority: Option<u8>,
+    /// Records that may wait in each partition, or unlimited [default: unlimited]
+    #[arg(long, value_name = "N", value_parser = parse_count)]
+    max_length: Option<u32>,
+    /// At --max-length, fail the first record or reject new ones [default: drop-head]
+    #[arg(long, value_name = "drop-head|reject-publish|reject-publish-dlx")]
+    overflow: Option<Overflow>,
+    /// Give records to one worker at a time
+    #[arg(
+        long,
+        value_name = "true|false",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
+    single_active_consumer: Option<bool>,
     /// Delete the queue, and the topics that this command creates, after this time without workers
     #[arg(long, value_name = "D|never", value_parser = parse_idle)]
     expires: Option<u64>,
@@ -316,6 +335,12 @@ impl Create {
                 .map(|route| Update::Set(route.into()))
                 .or_else(|| self.no_route.then_some(Update::Clear)),
             ttl_ms: self.ttl.map(Update::Set).or_else(|| self.no_ttl.then_some(Update::Clear)),
+            max_priority: self.max_priority,
+            max_length: self
+                .max_length
+                .map(|max| (max != DeliverySpec::UNLIMITED).then_some(max.into()).into()),
+            overflow: self.overflow,
+            single_active_consumer: self.single_active_consumer,
             expires_ms: self.expires.map(|ms| (ms > 0).then_some(ms).into()),
             dlq,
             selection,

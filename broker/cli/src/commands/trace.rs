@@ -239,7 +239,7 @@ fn format_attempt(
     let outcome = format_outcome(verdict, reason);
     let redriven = if is_redriven { " (redriven)" } else { "" };
     match reason {
-        Some(FailureReason::Expired) => format!("{redriven}: {outcome}"),
+        Some(reason) if reason.is_undelivered() => format!("{redriven}: {outcome}"),
         _ if attempt == TracedAttempt::LATE_ACK => format!("{redriven}: {outcome} (late ack)"),
         _ => format!(" attempt {attempt}{redriven}: {outcome}"),
     }

@@ -395,6 +395,12 @@ fn check_queue(name: &DeploymentName, queue: &QueueSpec, catalog: &Catalog) -> R
     if let Some(bytes) = queue.max_message_bytes.filter(|bytes| !MESSAGE_BYTES.contains(bytes)) {
         return Err(rejected(format!("message size must be between 1 KiB and 1 MiB, got {bytes}")));
     }
+    // Any token can create such a queue, and bind it to what it may consume.
+    if queue.rejects_at().is_some() && logmill_model::PrivateName::parse(name.as_str()).is_some() {
+        return Err(rejected(
+            "a private queue cannot reject records; give it a name, or use drop-head",
+        ));
+    }
     if let Some(policy) = &queue.policy {
         QueuePolicy::parse(policy, name.as_str())
             .map_err(|why| rejected(format!("invalid policy: {why}")))?;

@@ -22,6 +22,8 @@ pub enum DeathReason {
     Expired,
     /// Its last attempt failed.
     DeliveryLimit,
+    /// The queue was full.
+    Maxlen,
 }
 
 impl DeathReason {
@@ -31,6 +33,7 @@ impl DeathReason {
             Self::Rejected => "rejected",
             Self::Expired => "expired",
             Self::DeliveryLimit => "delivery_limit",
+            Self::Maxlen => "maxlen",
         }
     }
 }
@@ -40,6 +43,7 @@ impl From<FailureReason> for DeathReason {
         match reason {
             FailureReason::Rejected => Self::Rejected,
             FailureReason::Expired => Self::Expired,
+            FailureReason::Overflow => Self::Maxlen,
             _ => Self::DeliveryLimit,
         }
     }

@@ -17,7 +17,7 @@ use crate::duration::{format_duration, parse_duration};
 use crate::{Error, TopicName, named_enum};
 
 pub use patch::{DeploymentPatch, InapplicableSetting, Update};
-pub use queue::{DedupeScope, QueueLifetime, QueueSpec};
+pub use queue::{DedupeScope, Overflow, QueueLifetime, QueueSpec};
 pub use references::Reference;
 pub use route::{DeadLetterRoute, OnFailure, RouteTarget};
 pub use spec::{Annotations, ConsumerSpec, DeliverySpec, DeploymentKind, DeploymentSpec};

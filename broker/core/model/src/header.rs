@@ -89,6 +89,10 @@ impl Header {
     pub const AMQP_EXCHANGE: &str = "amqp-exchange";
     /// Repeated with the name of each header of an AMQP message that has no text, such as an array.
     pub const AMQP_OPAQUE: &str = "amqp-opaque";
+    /// The header with the priority of an AMQP message, unless that is 0.
+    pub const AMQP_PRIORITY: &str = "amqp-priority";
+    /// The header with the [priority](crate::Record::priority) of any other record. It is data to all other readers.
+    pub const PRIORITY: &str = "priority";
     /// The header of a delayed SQS message that names the topic it was sent to.
     pub const SQS_DELAYED_FOR: &str = "sqs-delayed-for";
 
@@ -214,7 +218,13 @@ fn is_protocol_name(name: &str) -> bool {
 
 /// Not the whole prefix: an application's own headers may have it too.
 fn is_amqp_name(name: &str) -> bool {
-    [Header::AMQP_PROPERTIES, Header::AMQP_EXCHANGE, Header::AMQP_OPAQUE].contains(&name)
+    matches!(
+        name,
+        Header::AMQP_PROPERTIES
+            | Header::AMQP_EXCHANGE
+            | Header::AMQP_OPAQUE
+            | Header::AMQP_PRIORITY
+    )
 }
 
 fn is_reserved(name: &str) -> bool {

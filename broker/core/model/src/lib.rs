@@ -80,8 +80,8 @@ pub use deaths::{DeadRecord, Death, DeathHistory, DeathReason, RouteEnd};
 pub use deployment::{
     Annotations, Backoff, ConsumerSpec, Counts, DeadLetterRoute, DedupeScope, DeliverySpec,
     DeploymentKind, DeploymentPatch, DeploymentSpec, DesiredState, FailureAction,
-    InapplicableSetting, LimitsChange, ModuleLimits, OnFailure, Order, OutputGrant, QueueLifetime,
-    QueueSpec, Reference, RouteTarget, Unrouted, Update,
+    InapplicableSetting, LimitsChange, ModuleLimits, OnFailure, Order, OutputGrant, Overflow,
+    QueueLifetime, QueueSpec, Reference, RouteTarget, Unrouted, Update,
 };
 pub use disk::{BackupReport, CommitClass, DiskLevel, DiskUsage};
 pub use duration::{as_ms, format_duration, parse_duration};

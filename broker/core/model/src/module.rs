@@ -213,6 +213,15 @@ named_enum! {
         InvalidRecord = "invalid-record",
         /// The record's TTL expired before the module could handle it.
         Expired = "expired",
+        /// The record's queue had more than its maximum length.
+        Overflow = "overflow",
+    }
+}
+
+impl FailureReason {
+    /// Whether the broker has given the record up without passing it to a module or worker.
+    pub fn is_undelivered(self) -> bool {
+        matches!(self, Self::Expired | Self::Overflow)
     }
 }
 

@@ -29,6 +29,15 @@ impl Record {
     pub fn control(&self, name: &str) -> Option<&Bytes> {
         self.headers.iter().find(|header| header.is_control(name)).map(|header| &header.value)
     }
+
+    /// Its priority in a queue that has priorities: the property of an AMQP message, or else the header `priority`.
+    /// A number above 255 counts as 255, and anything other than a whole number as 0.
+    pub fn priority(&self) -> u8 {
+        let is_amqp = self.control(Header::AMQP_PROPERTIES).is_some();
+        let value = self.control(if is_amqp { Header::AMQP_PRIORITY } else { Header::PRIORITY });
+        let number = value.and_then(|value| str::from_utf8(value).ok()?.parse::<u64>().ok());
+        number.map_or(0, |number| u8::try_from(number).unwrap_or(u8::MAX))
+    }
 }
 
 /// Read access to a record, whether it is owned, borrowed or still encoded.

@@ -18,6 +18,7 @@ use tempfile::TempDir;
 use crate::harness::changes::Changes;
 use crate::harness::{options, topic, until};
 
+mod bounds;
 mod chains;
 mod dropping;
 mod idle;

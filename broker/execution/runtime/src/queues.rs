@@ -12,6 +12,8 @@ mod expired;
 mod key_runs;
 pub(crate) mod lane;
 mod last_failures;
+mod overflow;
+mod priorities;
 mod records;
 pub(crate) mod routed;
 mod selected;
@@ -65,6 +67,8 @@ pub enum QueueRequest {
     Watch,
     /// Skips the records that are not leased, and replies with their number.
     SkipWaiting(oneshot::Sender<u64>),
+    /// Routes records that the queue has rejected because it was full.
+    Overflowed(Vec<Record>),
     /// Workers' verdicts on leased records.
     Disposition(Vec<(LeaseId, Disposition)>, RetryPosition, oneshot::Sender<Vec<SettleOutcome>>),
     /// Results of the broker's own sender.
@@ -77,7 +81,8 @@ pub enum RetryPosition {
     /// Ahead of the records that were never delivered.
     #[default]
     Front,
-    /// Behind the records that are waiting in its partition. An ordered queue uses `Front` instead.
+    /// Behind the records that are waiting in its partition. A queue with an order or with priorities uses `Front`
+    /// instead.
     Back,
 }
 
@@ -203,6 +208,12 @@ pub struct Leasing {
     pub(crate) ttl_ms: Option<u64>,
     /// Where failed records go, instead of the dead-letter topic.
     pub(crate) route: Option<Arc<DeadLetterRoute>>,
+    /// The highest priority; 0 if it has none.
+    pub(crate) max_priority: u8,
+    /// The number of waiting records beyond which the first ones are given up.
+    pub(crate) drops_beyond: Option<u64>,
+    /// Whether polls wait while a record is leased or a session consumes.
+    pub(crate) is_single_active: bool,
     /// A paused queue leases no records, but still settles leased ones.
     pub(crate) is_paused: bool,
     /// Notified when a lane that could not satisfy a worker has records again.

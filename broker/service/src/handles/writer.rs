@@ -60,6 +60,9 @@ pub struct Published {
     /// Whether its topic is route-only, and it reached no storing topic: see [`Ack::unrouted`].
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub is_unrouted: bool,
+    /// Whether a full queue has rejected it: see [`Ack::overflowed`].
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub has_overflowed: bool,
 }
 
 /// The outcome for durable records.
@@ -75,6 +78,8 @@ pub enum Stored {
         has_arrived: bool,
         /// The ascending indexes in the input of those that reached no storing topic.
         unrouted: Vec<usize>,
+        /// The same for those that a full queue has rejected.
+        overflowed: Vec<usize>,
     },
 }
 
@@ -85,6 +90,15 @@ impl Stored {
         match self {
             Self::At(published) => published.get(index).is_some_and(|record| record.is_unrouted),
             Self::Forwarded { unrouted, .. } => unrouted.binary_search(&index).is_ok(),
+        }
+    }
+
+    /// Whether a full queue has rejected the record at this index of the input. Other queues may have it.
+    #[must_use]
+    pub fn has_overflowed(&self, index: usize) -> bool {
+        match self {
+            Self::At(published) => published.get(index).is_some_and(|record| record.has_overflowed),
+            Self::Forwarded { overflowed, .. } => overflowed.binary_search(&index).is_ok(),
         }
     }
 }
@@ -135,6 +149,9 @@ impl Context {
         received: Instant,
     ) -> Result<(Vec<Ack>, bool), Error> {
         let acks = (&mut durable).await?;
+        if acks.iter().any(|ack| !ack.overflowed.is_empty()) {
+            Box::pin(self.engine().topics().route_overflowed(&mut durable)).await;
+        }
         if durable.queued().is_empty() {
             return Ok((acks, true));
         }
@@ -522,7 +539,8 @@ impl TopicWriter {
             metrics::acked(cx.caller.peer().protocol, acks.len(), received.elapsed());
             let (_, queued) = in_input_order(indexes, positions(&acks, &sizes));
             let unrouted = (0..queued.len()).filter(|index| queued[*index].is_unrouted).collect();
-            Ok(Stored::Forwarded { records: queued.len(), has_arrived, unrouted })
+            let overflowed = (0..queued.len()).filter(|at| queued[*at].has_overflowed).collect();
+            Ok(Stored::Forwarded { records: queued.len(), has_arrived, unrouted, overflowed })
         });
         Ok((is_sequenced, storing))
     }
@@ -612,11 +630,19 @@ fn positions(acks: &[Ack], sizes: &[(u32, u32)]) -> Vec<Published> {
                     offset: original.offset,
                     append_ts: None,
                     is_unrouted: false,
+                    has_overflowed: false,
                 });
             } else {
                 let append_ts = Some(ack.append_ts);
                 let is_unrouted = ack.unrouted.binary_search(&in_batch).is_ok();
-                published.push(Published { partition, offset, append_ts, is_unrouted });
+                let has_overflowed = ack.overflowed.binary_search(&in_batch).is_ok();
+                published.push(Published {
+                    partition,
+                    offset,
+                    append_ts,
+                    is_unrouted,
+                    has_overflowed,
+                });
                 offset = offset.next();
             }
         }
@@ -664,6 +690,14 @@ impl Batches {
     pub fn set_direct(&mut self) {
         for produce in &mut self.batches {
             produce.is_direct = true;
+        }
+    }
+
+    /// Makes a full queue [miss](Stored::has_overflowed) the records, instead of failing them all. Only for a caller
+    /// that splits them when a topic is full.
+    pub fn skip_full_queues(&mut self) {
+        for produce in &mut self.batches {
+            produce.skips_full_queues = true;
         }
     }
 
@@ -717,6 +751,7 @@ mod tests {
             is_duplicate: false,
             duplicates: Vec::new(),
             unrouted: vec![0, 2],
+            overflowed: Vec::new(),
         };
         let published = positions(&[ack], &[(0, 3)]);
         let unrouted: Vec<bool> = published.iter().map(|record| record.is_unrouted).collect();

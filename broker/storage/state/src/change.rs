@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use logmill_model::{
-    BatchKeys, CommitClass, Csn, DeploymentName, DuplicateRecord, Epoch, Offset, OutputSources,
-    PartitionId, ProducerIdentity, ProducerStamp, RecordBatch, SequencedBatch, Timestamp, TopicId,
-    TransactionRole,
+    BatchKeys, CommitClass, Csn, DeploymentId, DeploymentName, DuplicateRecord, Epoch, LaneId,
+    Offset, OutputSources, PartitionId, ProducerIdentity, ProducerStamp, RecordBatch,
+    SequencedBatch, Timestamp, TopicId, TransactionRole,
 };
 
 use crate::internal::CopyRun;
@@ -49,6 +49,8 @@ pub struct Append {
     /// If set, the append is also omitted if the queue of its topic was deleted in the meantime. The value is the
     /// topic's `queue_deleted_ts` as the proposer has seen it, or zero if it had none.
     pub ends_with_queue: Option<Timestamp>,
+    /// What happens if a queue on its topic is full.
+    pub on_full_queue: OnFullQueue,
     /// See [`Envelope::awaits_routing`](logmill_model::Envelope::awaits_routing).
     pub awaits_routing: bool,
     /// See [`Envelope::watermark`](logmill_model::Envelope::watermark).
@@ -62,6 +64,18 @@ pub struct Append {
     /// Set if later entries [write these copies](crate::commit::deferred). The batch then only spans their
     /// offsets, and the commit has their originals for `_copies`.
     pub deferred: Option<Vec<CopyRun>>,
+}
+
+/// What happens to an append if a queue on its topic has reached the length at which it rejects records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OnFullQueue {
+    /// The commit is rejected. Until then, any batch is accepted, so the queue may exceed its length by one commit.
+    Reject,
+    /// The commit goes on without it. It is rejected only if the queue has room for a part of the batch, so that
+    /// its proposer can split that.
+    Omit,
+    /// The sequencer has found this queue full, and omits the append.
+    Omitted(DeploymentId),
 }
 
 impl Append {
@@ -80,6 +94,7 @@ impl Append {
             sources,
             ends_with_topic: false,
             ends_with_queue: None,
+            on_full_queue: OnFullQueue::Reject,
             awaits_routing: false,
             watermark: None,
             copied_from,
@@ -142,8 +157,19 @@ pub struct Committed {
     /// of its append. An append without any records left has no batch.
     pub duplicates: Vec<(usize, DuplicateRecord)>,
     /// The ascending indices of the appends that were left out, because their [topic](Append::ends_with_topic)
-    /// or [queue](Append::ends_with_queue) was deleted.
+    /// or [queue](Append::ends_with_queue) was deleted, or a queue was full.
     pub omitted: Vec<usize>,
+    /// Those that a [full queue](OnFullQueue::Omit) has left out.
+    pub overflowed: Vec<Overflowed>,
+}
+
+/// An append that was left out because a queue was full.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Overflowed {
+    /// Its index in the commit.
+    pub append: usize,
+    /// The queue and the partition.
+    pub lane: LaneId,
 }
 
 /// Why a commit was not sequenced. It had no effect.
@@ -199,6 +225,14 @@ pub enum Rejection {
         /// Its size, including batches in flight.
         bytes: u64,
         /// Its topic's `retention_bytes`.
+        max: u64,
+    },
+    /// A queue that rejects records at its maximum length has no room in this partition.
+    #[error("a queue on partition {partition} has reached its maximum length of {max}")]
+    QueueFull {
+        /// The partition.
+        partition: PartitionId,
+        /// The queue's maximum length.
         max: u64,
     },
     /// Every append with a producer's stamp is a duplicate. Has their outcomes, in the order of the

@@ -8,6 +8,7 @@
 //! **The sequencer never reads from or waits for a disk.** Proposers therefore sequence their
 //! commits inline, within microseconds, instead of waking a thread.
 
+mod bounded_queues;
 mod capacity;
 pub mod deferred;
 mod duplicates;
@@ -224,7 +225,10 @@ impl Sequencer {
 
     /// The bytes by which a partition is below its limit, or the rejection of an append if it is full.
     pub fn room(&self, partition: PartitionId) -> Result<Result<u64, Rejection>, Error> {
-        self.with_order(|order| order.capacity.room(order.validator.catalog(), partition))
+        self.with_order(|order| {
+            order.check_queue_room(partition)?;
+            order.capacity.room(order.validator.catalog(), partition)
+        })
     }
 
     /// The size of a forwarding queue whose topic has a limit. That includes batches in flight, and forwarded ones
@@ -330,7 +334,7 @@ impl CommitOrder {
     /// Returns None unless the commit was sequenced, and otherwise its batches for `_copies`.
     fn propose(
         &mut self,
-        proposal: Proposal,
+        mut proposal: Proposal,
         reply: OutcomeSender,
         permit: OwnedSemaphorePermit,
     ) -> Option<Vec<StoredBatch>> {
@@ -341,7 +345,7 @@ impl CommitOrder {
         }
         self.save_keys(self.validator.windows_before(&proposal));
         let depends_on = self.validator.last_csn();
-        let validated = match self.check_space(&proposal.commit) {
+        let validated = match self.check_space(&mut proposal.commit) {
             Ok(()) => self.validator.validate(proposal, self.clock.now()),
             // A duplicate needs no space.
             Err(full) => match self.validator.check_producers(&proposal.commit, self.clock.now()) {
@@ -388,11 +392,12 @@ impl CommitOrder {
         }
     }
 
-    fn check_space(&self, commit: &Commit) -> Result<(), Rejection> {
+    fn check_space(&self, commit: &mut Commit) -> Result<(), Rejection> {
         if !self.journal.disk_level().admits(commit.class) {
             return Err(Rejection::DiskFull);
         }
-        self.capacity.check(self.validator.catalog(), commit)
+        self.capacity.check(self.validator.catalog(), commit)?;
+        self.limit_queues(&mut commit.appends)
     }
 
     fn register(
@@ -447,7 +452,7 @@ impl CommitOrder {
         reply: OutcomeSender,
         permit: Option<OwnedSemaphorePermit>,
     ) {
-        let Sequenced { entry, internal, bases, duplicates, omitted } = sequenced;
+        let Sequenced { entry, internal, bases, duplicates, omitted, overflowed } = sequenced;
         let committed = Committed {
             csn: entry.csn,
             epoch: self.epoch,
@@ -455,6 +460,7 @@ impl CommitOrder {
             base_offsets: bases,
             duplicates,
             omitted,
+            overflowed,
         };
         self.grown += entry.appends.iter().map(StoredBatch::bytes).sum::<usize>();
         let ends: Vec<(PartitionId, Offset)> = entry

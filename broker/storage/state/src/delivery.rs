@@ -65,6 +65,15 @@ pub struct DeliveryPolicy {
 pub struct RecordInfo {
     /// A hash of the record's key, never 0. Unique for a record without a key.
     pub key: u64,
+    /// See [`ParkedRecord::priority`].
+    pub priority: u8,
+}
+
+impl RecordInfo {
+    /// A record without a priority.
+    pub fn new(key: u64) -> Self {
+        Self { key, priority: 0 }
+    }
 }
 
 /// Whether a new record may be handled now.
@@ -275,7 +284,7 @@ impl Delivery {
         self.parked.due_records(now, max)
     }
 
-    /// The first due records by offset, however long each has been due, and then those that were
+    /// The first due records by priority and offset, however long each has been due, and then those that were
     /// [moved to the back](Self::move_to_back). At most one of each key.
     pub fn oldest_due_records(&mut self, now: Timestamp, max: usize) -> VecDeque<Offset> {
         self.parked.oldest_due_records(now, max)
@@ -363,6 +372,11 @@ impl Delivery {
         (self.parked.len() + self.leases.len()) as u64
     }
 
+    /// How many records are not leased and have no outcome, if the source ends here.
+    pub fn waiting_records(&self, end: Offset) -> u64 {
+        self.parked.len() as u64 + self.cursor.next.distance_to(end)
+    }
+
     /// Whether new records may be handled.
     pub fn has_room(&self) -> bool {
         std::slice::from_ref(self).has_room()
@@ -386,8 +400,8 @@ impl Delivery {
 }
 
 impl From<RecordInfo> for ParkedRecord {
-    fn from(RecordInfo { key }: RecordInfo) -> Self {
-        Self::new(key)
+    fn from(RecordInfo { key, priority }: RecordInfo) -> Self {
+        Self { priority, ..Self::new(key) }
     }
 }
 

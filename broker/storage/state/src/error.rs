@@ -114,6 +114,16 @@ pub enum Error {
         /// Whether waiting may free space: the topic has a retention time, or removes processed records.
         frees_space: bool,
     },
+    /// A queue on the topic has reached the length at which it rejects records. Nothing was written.
+    #[error(
+        "topic full: a queue on {topic} has reached its maximum length of {max}; wait for its workers, or raise the limit with `logmill queue create QUEUE --max-length N`"
+    )]
+    QueueFull {
+        /// The topic.
+        topic: TopicName,
+        /// The queue's maximum length, in records per partition.
+        max: u64,
+    },
     /// The commit was rejected. Nothing was written.
     #[error(transparent)]
     Rejected(Rejection),
@@ -253,6 +263,7 @@ impl Error {
                 | Self::OutputsPending
                 | Self::StateNotReady(_)
                 | Self::TopicFull { .. }
+                | Self::QueueFull { .. }
                 | Self::DiskFull
                 | Self::DeliveryMemory
                 | Self::StateUnavailable(_)
@@ -309,7 +320,7 @@ impl From<Error> for Fault {
             Error::NoController => ErrorCode::NotOwner,
             Error::UnknownPartition { .. } => ErrorCode::UnknownPartition,
             Error::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
-            Error::TopicFull { .. } => ErrorCode::TopicFull,
+            Error::TopicFull { .. } | Error::QueueFull { .. } => ErrorCode::TopicFull,
             Error::OutputsPending
             | Error::StateNotReady(_)
             | Error::StateUnavailable(_)
@@ -350,7 +361,7 @@ fn rejection_code(rejection: &Rejection) -> ErrorCode {
     match rejection {
         Rejection::NoSuchPartition(_) => ErrorCode::UnknownPartition,
         Rejection::NoSuchDeployment(_) => ErrorCode::UnknownDeployment,
-        Rejection::Full { .. } => ErrorCode::TopicFull,
+        Rejection::Full { .. } | Rejection::QueueFull { .. } => ErrorCode::TopicFull,
         Rejection::EndMoved { partition, .. } if !partition.topic.is_internal() => {
             ErrorCode::EndMoved
         }

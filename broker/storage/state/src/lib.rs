@@ -32,8 +32,8 @@ pub mod testing;
 pub mod views;
 
 pub use change::{
-    Append, Commit, Committed, Outcome, Precondition, Rejection, Revision, RevisionKey,
-    TransactionError,
+    Append, Commit, Committed, OnFullQueue, Outcome, Overflowed, Precondition, Rejection, Revision,
+    RevisionKey, TransactionError,
 };
 pub use corrupt::CorruptRange;
 pub use error::Error;

@@ -150,11 +150,16 @@ impl Views {
 
     /// Converts a rejection to an error that names the topic.
     pub fn to_error(&self, rejection: Rejection) -> Error {
-        let Rejection::Full { partition, bytes, max } = rejection else { return rejection.into() };
+        let (partition, bytes, max) = match rejection {
+            Rejection::Full { partition, bytes, max } => (partition, Some(bytes), max),
+            Rejection::QueueFull { partition, max } => (partition, None, max),
+            other => return other.into(),
+        };
         let catalog = self.catalog();
         let Some(topic) = catalog.topic_name(partition.topic).cloned() else {
             return Rejection::NoSuchPartition(partition).into();
         };
+        let Some(bytes) = bytes else { return Error::QueueFull { topic, max } };
         let policy = catalog.topic(&topic).map(|record| record.policy).unwrap_or_default();
         let frees_space = policy.retention_time_ms.is_some() || policy.remove_processed;
         Error::TopicFull { topic, partition: partition.index, bytes, max, frees_space }

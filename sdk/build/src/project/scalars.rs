@@ -10,9 +10,9 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use logmill_model::{
     Backoff, CronName, DedupeScope, DedupeWindow, DeliverySpec, DeploymentName, EventTime,
     ExchangeKind, FailureAction, FilterPolicyScope, Grant, Idempotency, IdempotencyScope,
-    KafkaChange, KafkaSettings, MisplacedKeys, OnExpired, OnFull, Order, OutputGrant, Pointer,
-    ProjectName, RetentionLimit, SnsSubscriber, StartPosition, TokenName, TopicName, Unrouted,
-    WebhookScheme, World, format_duration, limits,
+    KafkaChange, KafkaSettings, MisplacedKeys, OnExpired, OnFull, Order, OutputGrant, Overflow,
+    Pointer, ProjectName, RetentionLimit, SnsSubscriber, StartPosition, TokenName, TopicName,
+    Unrouted, WebhookScheme, World, format_duration, limits,
 };
 use serde_json::{Value as Json, json};
 use toml_edit::Item;
@@ -64,6 +64,7 @@ scalars! {
     u32, INTEGER, "a whole number", |text| number(text, 0, u32::MAX);
     u64, INTEGER, "a whole number", |text| number(text, 0, u64::MAX);
     u16, INTEGER, "a whole number", |text| number(text, 0, u16::MAX);
+    u8, INTEGER, "a whole number", |text| number(text, 0, u8::MAX);
     TopicName, TEXT, "a topic name";
     DeploymentName, TEXT, "a deployment name";
     CronName, TEXT, "the name of a cron entry";
@@ -72,6 +73,7 @@ scalars! {
     Order, TEXT, "partition, key or none";
     OnFull, TEXT, "drop-oldest or reject";
     OnExpired, TEXT, "drop or dead-letter";
+    Overflow, TEXT, "drop-head, reject-publish or reject-publish-dlx";
     DedupeScope, TEXT, "queue or key";
     ExchangeKind, TEXT, "direct, fanout, topic or headers";
     SubscriptionArn => SnsSubscriber, TEXT, "the ARN of a subscription",

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use logmill_model::{
     Backoff, CronName, DedupeScope, DeploymentName, EventTime, ExchangeKind, FailureAction,
     FilterPolicyScope, Grant, Idempotency, IdempotencyScope, KafkaSettings, MisplacedKeys,
-    OnExpired, OnFull, Order, OutputGrant, Pointer, SnsSubscriber, StartPosition, TokenName,
-    TopicName, Unrouted, WebhookScheme, World,
+    OnExpired, OnFull, Order, OutputGrant, Overflow, Pointer, SnsSubscriber, StartPosition,
+    TokenName, TopicName, Unrouted, WebhookScheme, World,
 };
 
 use super::form::{self, Form, Located, or, table};
@@ -179,6 +179,16 @@ table! {
         "route_alias" route_alias: Option<String> = None;
         /// Expires records this long after their append, for this queue only, such as `"30s"`. Default: never.
         "ttl" ttl_ms: Option<u64> as Option<Millis> = None;
+        /// Delivers the records with a higher priority first, from 0 up to this one, which is at most 255. Default: `0`,
+        /// which ignores priorities.
+        "max_priority" max_priority: Option<u8> = None;
+        /// The number of records that may wait in each partition. Default: no limit.
+        "max_length" max_length: Option<u64> = None;
+        /// At `max_length`, `"drop-head"` fails the first record, and `"reject-publish"` rejects new ones.
+        /// `"reject-publish-dlx"` also routes the rejected messages of AMQP clients. Default: `"drop-head"`.
+        "overflow" overflow: Option<Overflow> = None;
+        /// Whether only one worker at a time gets records. Default: `false`.
+        "single_active_consumer" single_active_consumer: Option<bool> = None;
         /// Deletes the queue after this time without workers, at least `"1s"`. Default: never.
         "expires" expires_ms: Option<u64> as Option<Millis> = None;
         /// `true` pauses the queue, and `false` resumes it. Default: it starts running, and a later pause is kept.

@@ -12,7 +12,7 @@ use logmill_model::internal::{
 };
 use logmill_model::{
     DeploymentId, DeploymentName, DeploymentSpec, ExchangeRef, OnFull, PrivateName,
-    SubscriptionState, TopicName, World,
+    SubscriptionState, TopicId, TopicName, World,
 };
 
 use super::Catalog;
@@ -100,6 +100,8 @@ pub(super) struct Index {
     users: NestedMap<(Role, TopicName), DeploymentName, Arc<VersionRecord>>,
     /// The exchanges, by each candidate for their alternate.
     alternates: NestedMap<TopicName, TopicName, ()>,
+    /// The queues that make a topic reject records, each with the length at which it does.
+    bounded_queues: NestedMap<TopicName, DeploymentId, u64>,
     deployment_names: SharedMap<DeploymentId, DeploymentName>,
     deployments: NestedMap<DeploymentSet, DeploymentName, Arc<DeploymentRecord>>,
     topics: NestedMap<TopicSet, TopicName, Arc<TopicRecord>>,
@@ -168,6 +170,11 @@ impl Catalog {
             for reference in references(settings).into_iter().chain(corrections) {
                 self.index.users.set_in(&reference, name, is_added.then(|| Arc::clone(&version)));
             }
+            if let Some(max) = settings.queue().and_then(|queue| queue.rejects_at()) {
+                for topic in &settings.on {
+                    self.index.bounded_queues.set_in(topic, &record.id, is_added.then_some(max));
+                }
+            }
             if settings.queue_lifetime().is_limited()
                 || settings
                     .subscription()
@@ -192,6 +199,18 @@ impl Catalog {
     ) -> impl Iterator<Item = User<'a>> + use<'a> {
         let users = self.index.users.iter_in(&(role, topic.clone()));
         users.map(|(name, version)| (name, &version.settings))
+    }
+
+    /// The queues that make a topic reject records, each with the length at which it does.
+    pub fn bounded_queues(&self, topic: TopicId) -> impl Iterator<Item = (DeploymentId, u64)> {
+        let all = Some(&self.index.bounded_queues).filter(|all| !all.is_empty());
+        let queues = all.and_then(|all| all.get(self.topic_name(topic)?));
+        queues.into_iter().flat_map(|queues| queues.iter()).map(|(id, max)| (*id, *max))
+    }
+
+    /// Whether a topic rejects records at some size, or at some length of a queue.
+    pub fn can_be_full(&self, topic: TopicId) -> bool {
+        self.full_at_bytes(topic).is_some() || self.bounded_queues(topic).next().is_some()
     }
 
     /// Whether any deployment uses a topic in this role.

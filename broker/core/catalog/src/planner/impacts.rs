@@ -388,6 +388,14 @@ impl Planner<'_> {
                 format!("shorten the TTL of {name}, and expire its older records"),
             );
         }
+        let drops_beyond = |settings: &DeploymentSpec| settings.queue()?.drops_beyond();
+        if is_lower(drops_beyond(after), drops_beyond(before)) {
+            self.impact(
+                SkipsRecords,
+                name,
+                format!("lower the maximum length of {name}, and give up its first records"),
+            );
+        }
         if !after.selection().selects_all() && after.selection() != before.selection() {
             self.impact(SkipsRecords, name, format!("replace the selection of {name}, and drop the waiting records that the new one does not match, as they become due"));
         }

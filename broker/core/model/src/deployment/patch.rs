@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Annotations, Backoff, DeadLetterRoute, DedupeScope, DeploymentKind, DeploymentName,
     DeploymentSpec, EventTime, FailureAction, Idempotency, IdempotencyScope, MisplacedKeys,
-    ModuleLimits, OnFailure, Order, OutputGrant, RecordConditions, RecordSelection,
+    ModuleLimits, OnFailure, Order, OutputGrant, Overflow, RecordConditions, RecordSelection,
     SnsSubscription, StartPosition, TopicName, Unrouted, WebhookSettings, World,
 };
 
@@ -181,6 +181,14 @@ settings! {
     delay_ms: u64, "a delay" => self.spec.queue_mut()?.delay_ms;
     /// See [`QueueSpec::default_delay_ms`](crate::QueueSpec::default_delay_ms).
     default_delay_ms: u64, "a default delay" => self.spec.queue_mut()?.default_delay_ms;
+    /// See [`QueueSpec::max_priority`](crate::QueueSpec::max_priority).
+    max_priority: u8, "--max-priority" => self.spec.queue_mut()?.max_priority;
+    /// See [`QueueSpec::max_length`](crate::QueueSpec::max_length).
+    max_length: Update<u64>, "--max-length" in Option<u64> => self.spec.queue_mut()?.max_length;
+    /// See [`QueueSpec::overflow`](crate::QueueSpec::overflow).
+    overflow: Overflow, "--overflow" => self.spec.queue_mut()?.overflow;
+    /// See [`QueueSpec::single_active_consumer`](crate::QueueSpec::single_active_consumer).
+    single_active_consumer: bool, "--single-active-consumer" => self.spec.queue_mut()?.single_active_consumer;
     /// How long a queue may be unused, in milliseconds; at least 1,000.
     expires_ms: Update<u64>, "--expires" in Option<u64> => self.spec.queue_mut()?.lifetime.expires_ms;
     /// Whether a queue is deleted after its last session.

@@ -30,6 +30,17 @@ pub struct QueueSpec {
     /// queue applies it to the messages of SNS and AMQP.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub default_delay_ms: u64,
+    /// The highest [priority](crate::Record::priority) that it distinguishes. With 0, it ignores priorities.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub max_priority: u8,
+    /// How many records may wait in each partition. Leased ones do not count.
+    pub max_length: Option<u64>,
+    /// What happens at that length.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub overflow: Overflow,
+    /// Whether only one worker at a time gets records: the oldest session that consumes, or else one poll.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub single_active_consumer: bool,
     /// When the broker deletes it.
     #[serde(flatten)]
     pub lifetime: QueueLifetime,
@@ -61,6 +72,9 @@ impl QueueSpec {
             ("ttl", self.ttl_ms.map(format_duration)),
             ("delay", delay(self.delay_ms)),
             ("default delay", delay(self.default_delay_ms)),
+            ("max priority", (self.max_priority > 0).then(|| self.max_priority.to_string())),
+            ("max length", self.max_length.map(|max| format!("{max}, then {}", self.overflow))),
+            ("single consumer", yes(self.single_active_consumer)),
             ("max size", self.max_message_bytes.map(|bytes| format!("{bytes} bytes"))),
             ("dedupe by key", yes(self.dedupe_scope == DedupeScope::Key)),
             ("policy", self.policy.clone()),
@@ -69,6 +83,16 @@ impl QueueSpec {
             ("expires", self.lifetime.expires_ms.map(format_duration)),
         ];
         all.into_iter().filter_map(|(name, text)| Some((name, text?)))
+    }
+
+    /// The length beyond which it gives up its first records.
+    pub fn drops_beyond(&self) -> Option<u64> {
+        self.max_length.filter(|_| self.overflow == Overflow::DropHead)
+    }
+
+    /// The length at which its topics reject records.
+    pub fn rejects_at(&self) -> Option<u64> {
+        self.max_length.filter(|_| self.overflow != Overflow::DropHead)
     }
 
     /// The defaults, given those of a consumer.
@@ -84,6 +108,10 @@ impl QueueSpec {
             ttl_ms: None,
             delay_ms: 0,
             default_delay_ms: 0,
+            max_priority: 0,
+            max_length: None,
+            overflow: Overflow::default(),
+            single_active_consumer: false,
             lifetime: QueueLifetime::default(),
             policy: None,
             max_message_bytes: None,
@@ -102,6 +130,20 @@ named_enum! {
         Queue = "queue",
         /// Those with the same key, which is their message group.
         Key = "key",
+    }
+}
+
+named_enum! {
+    /// What a queue does at its maximum length. The modes are those of RabbitMQ's `x-overflow`.
+    #[derive(Default)]
+    Overflow as "overflow" {
+        /// The record that it would deliver next fails with the reason `overflow`.
+        #[default]
+        DropHead = "drop-head",
+        /// New records are rejected.
+        RejectPublish = "reject-publish",
+        /// The same, and its route gets those that their producer does not send again.
+        RejectPublishDlx = "reject-publish-dlx",
     }
 }
 

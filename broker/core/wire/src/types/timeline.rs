@@ -382,7 +382,7 @@ impl TimelineKind {
             Self::Record { record, .. } => format!("record in {}", record.topic),
             Self::Attempt { deployment, version, attempt, verdict, reason, .. } => {
                 let number = match (*attempt, *reason) {
-                    (_, Some(FailureReason::Expired)) => String::new(),
+                    (_, Some(reason)) if reason.is_undelivered() => String::new(),
                     (TracedAttempt::LATE_ACK, _) => " late ack".to_owned(),
                     (attempt, _) => format!(" attempt {attempt}"),
                 };

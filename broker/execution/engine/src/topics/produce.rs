@@ -1,5 +1,6 @@
 //! Produces batches: commits the records of a client together with the outputs of the topic's routers and bindings.
 
+mod overflow;
 mod route;
 mod together;
 mod traced;
@@ -35,6 +36,7 @@ use crate::RuntimeError;
 use crate::limits::TRANSACTIONAL_PRODUCER;
 use crate::topics::Topics;
 use crate::{CatalogError, Error, StateError};
+use overflow::QueueOverflow;
 use route::Route;
 use traced::TracedProduce;
 
@@ -68,6 +70,10 @@ pub struct Produce {
     /// Whether the broker moves the records from another topic, so that the
     /// [size limit](logmill_model::TopicPolicy::max_record_bytes) of this one does not apply.
     pub is_moved: bool,
+    /// Whether a full queue only [misses](Ack::overflowed) the records, as in RabbitMQ, and does not fail the commit.
+    /// The caller must split a batch that is still rejected. It has no effect if the topic has a router, or both
+    /// stores and copies its records. The same for all batches of a commit.
+    pub skips_full_queues: bool,
 }
 
 impl Produce {
@@ -84,6 +90,7 @@ impl Produce {
             indexes: Vec::new(),
             is_direct: false,
             is_moved: false,
+            skips_full_queues: false,
         }
     }
 }
@@ -108,6 +115,8 @@ pub struct Ack {
     /// route-only. A delayed output and a copy that a dedupe window drops count as stored, but not a copy that is omitted because its topic or queue was deleted meanwhile.
     /// For a duplicate batch, the current routers and bindings decide.
     pub unrouted: Vec<u32>,
+    /// The ascending indices of the records that a [full queue](Produce::skips_full_queues) has rejected.
+    pub overflowed: Vec<u32>,
 }
 
 /// Resolves when produced batches are durable, with an ack for each. Dropping it does not cancel their commit.
@@ -120,6 +129,8 @@ pub struct Producing {
     /// Their topic, and its ID unless there are none.
     topic: (TopicName, Option<TopicId>),
     reach: Reach,
+    /// Set if full queues may miss records.
+    overflow: Option<Box<QueueOverflow>>,
     /// The index, queue and number of offsets of each append for another shard.
     remote: Vec<(usize, PartitionId, u64)>,
     queued: Vec<Queued>,
@@ -167,6 +178,10 @@ impl Future for Producing {
             };
             self.queued = self.remote.iter().map(queued).collect();
         }
+        let Self { overflow, reach, .. } = &mut *self;
+        if let (Outcome::Committed(committed), Some(overflow)) = (&outcome, overflow) {
+            overflow.find_missed(&committed.overflowed, reach);
+        }
         let (name, id) = &self.topic;
         let unrouted = match &outcome {
             Outcome::Committed(committed) => self.reach.unrouted(&committed.omitted),
@@ -184,6 +199,9 @@ impl Future for Producing {
             outcome => outcome_to_acks(outcome, self.count, &self.views, self.epoch),
         };
         let mut result = result.map(|acks| with_unrouted(acks, &unrouted));
+        if let (Ok(acks), Some(overflow)) = (&mut result, &self.overflow) {
+            overflow.report(acks);
+        }
         if let (Ok(acks), Some(parts)) = (&mut result, &self.parts) {
             *acks = parts.iter().map(|part| part.ack(acks)).collect();
         }
@@ -212,6 +230,8 @@ struct Draft {
     decompressed_bytes: usize,
     /// See [`Produce::is_direct`].
     is_direct: bool,
+    /// See [`Produce::skips_full_queues`].
+    skips_full_queues: bool,
     routers: Vec<Router>,
     order: InputOrder,
     /// The records for which a router has a delayed output.
@@ -323,12 +343,15 @@ impl Topics {
                 }
                 None => None,
             };
+            let originals = draft.skips_full_queues.then(|| QueueOverflow::new(&batches));
             self.route(&mut draft, topic, batches).await?;
             if let Source::Schedule(others) = source {
                 draft.commit.appends.extend(others);
             }
             let (_copying, reach) = self.copy(&mut draft, &table, topic).await?;
-            self.sequence(draft, topic, reach, traced).await
+            let overflow = originals
+                .and_then(|all| all.allow(&table.catalog, topic, &mut draft.commit.appends));
+            Ok(Producing { overflow, ..self.sequence(draft, topic, reach, traced).await? })
         })
     }
 
@@ -345,7 +368,10 @@ impl Topics {
             batches.iter().any(|produce| produce.is_direct) && !catalog.is_route_only(topic);
         let routers =
             if is_direct { Vec::new() } else { self.supervisor.routers_of(table, topic)? };
-        let mut draft = Draft { count: batches.len(), is_direct, routers, ..Draft::default() };
+        let skips_full_queues =
+            routers.is_empty() && batches.iter().any(|produce| produce.skips_full_queues);
+        let count = batches.len();
+        let mut draft = Draft { count, is_direct, skips_full_queues, routers, ..Draft::default() };
         for produce in batches {
             draft.transaction = self.transaction_of(produce)?;
         }
@@ -465,6 +491,7 @@ impl Topics {
             parts: None,
             topic: (topic.clone(), id),
             reach,
+            overflow: None,
             remote,
             queued: Vec::new(),
             traced,
@@ -529,8 +556,10 @@ fn outcome_to_acks(
         Outcome::Rejected(Rejection::DuplicateKeys { csn, time, ends, duplicates }) => {
             count_duplicates(&duplicates);
             let base_offsets = ends;
-            let omitted = Vec::new();
-            Ok(acks(&Committed { csn, epoch, time, base_offsets, duplicates, omitted }, count))
+            let (omitted, overflowed) = Default::default();
+            let none =
+                Committed { csn, epoch, time, base_offsets, duplicates, omitted, overflowed };
+            Ok(acks(&none, count))
         }
         Outcome::Rejected(rejection) => Err(views.to_error(rejection).into()),
         Outcome::Unknown => Err(StateError::Unknown.into()),
@@ -571,7 +600,7 @@ async fn keys_of(
 
 /// The acks of a commit's first appends.
 fn acks(committed: &Committed, count: usize) -> Vec<Ack> {
-    let Committed { csn, epoch, time, base_offsets, duplicates, omitted: _ } = committed;
+    let Committed { csn, epoch, time, base_offsets, duplicates, .. } = committed;
     let duplicates_of = |number| {
         let matching = duplicates.iter().filter(move |(append, _)| *append == number);
         matching.map(|(_, duplicate)| *duplicate).collect()
@@ -579,6 +608,7 @@ fn acks(committed: &Committed, count: usize) -> Vec<Ack> {
     let ack = |(number, base_offset): (usize, &Offset)| Ack {
         duplicates: duplicates_of(number),
         unrouted: Vec::new(),
+        overflowed: Vec::new(),
         base_offset: *base_offset,
         append_ts: *time,
         csn: *csn,
@@ -600,8 +630,17 @@ impl Ack {
 
     fn from_original(original: SequencedBatch, epoch: Epoch) -> Self {
         let SequencedBatch { base_offset, append_ts, csn, duplicates, .. } = original;
-        let unrouted = Vec::new();
-        Self { base_offset, append_ts, csn, epoch, is_duplicate: true, duplicates, unrouted }
+        let (unrouted, overflowed) = Default::default();
+        Self {
+            base_offset,
+            append_ts,
+            csn,
+            epoch,
+            is_duplicate: true,
+            duplicates,
+            unrouted,
+            overflowed,
+        }
     }
 }
 

@@ -416,5 +416,5 @@ impl Times {
 }
 
 pub(crate) fn record_info(offset: Offset, record: &impl RecordView) -> RecordInfo {
-    RecordInfo { key: key_hash(record.key(), offset) }
+    RecordInfo::new(key_hash(record.key(), offset))
 }

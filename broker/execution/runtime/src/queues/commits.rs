@@ -76,7 +76,7 @@ impl QueueLane {
             return Continue(());
         }
         let mut next = std::mem::take(&mut self.next_commit);
-        if !self.driver.delivery.has_changes() {
+        if !self.driver.delivery.has_changes() && self.writes.batches() == 0 {
             // A commit in the middle of a request has taken its changes, but not its reply.
             if let Some(newest) = self.commits.newest_mut() {
                 next.defer_changes(newest);
@@ -106,6 +106,15 @@ impl QueueLane {
         self.commits.propose(contents, replies).await.map_or(Break(()), Continue)?;
         if is_awaited {
             self.commits.report_backlog();
+        }
+        Continue(())
+    }
+
+    /// Commits in the middle of a step that changes many parked or leased records. Breaks at shutdown.
+    pub(super) async fn commit_if_changes_fill(&mut self) -> ControlFlow<()> {
+        if self.driver.delivery.is_commit_full() {
+            Box::pin(self.commit()).await?;
+            self.driver.charge();
         }
         Continue(())
     }

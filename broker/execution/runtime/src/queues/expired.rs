@@ -161,7 +161,7 @@ impl QueueLane {
             let Some(failure) = failure else { continue };
             lease = lease.or_else(|| self.driver.delivery.new_lease(now));
             let Some(id) = lease else { break };
-            let info = record.info(self.driver.spec.policy.order);
+            let info = self.info(&record);
             self.driver.delivery.lease(Lease::own(id, now), record.offset, || info);
             self.must_commit = true;
             let outcome = self.settle_expired(policy, id, record.offset, failure).await;
@@ -185,7 +185,7 @@ impl QueueLane {
             if record.offset >= offset {
                 return Some(record);
             }
-            let info = record.info(self.driver.spec.policy.order);
+            let info = self.info(&record);
             let due = self.due_at(&record);
             if !self.driver.delivery.pass_over(record.offset, info, now, due) {
                 return None;

@@ -51,7 +51,7 @@ impl QueueLane {
     /// the caller should try again. Breaks if there is none.
     async fn begin_run(&mut self, filling: &mut Filling) -> ControlFlow<(), Option<QueuedRecord>> {
         filling.scanned += 1;
-        if let Some(offset) = self.driver.delivery.due_records(filling.now, 1).pop_first() {
+        if let Some(offset) = self.due_records(false, filling.now, 1).pop_front() {
             return self.read_parked(offset).await;
         }
         self.admit_new(filling.now).await
@@ -72,7 +72,7 @@ impl QueueLane {
                 NextOfKey::New => {}
             }
             let Some(record) = self.next_new(now).await else { break };
-            let info = record.info(self.driver.spec.policy.order);
+            let info = self.info(&record);
             let delivery = &mut self.driver.delivery;
             if delivery.has_key_of(lease, first, record.offset, info) {
                 return Continue(Some(record));

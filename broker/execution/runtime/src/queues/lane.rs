@@ -86,6 +86,12 @@ pub(crate) struct QueueLane {
     delayed_until: Option<Timestamp>,
     /// Whether a worker polled and got no record.
     is_awaited: bool,
+    /// Whether a poll got none because [another worker is active](Self::excludes_polls).
+    has_standby: bool,
+    /// Changes with the source, for a lane that ranks or drops records as they arrive.
+    arrivals: Option<watch::Receiver<Offset>>,
+    /// No excess record is given up before this time, after one could not be.
+    pub(super) drop_at: Instant,
     /// The source's start offset at the last receive.
     start: Offset,
     /// The source's end offset when the lane started, for example after a pause or a seek.
@@ -104,7 +110,9 @@ impl QueueLane {
             driver.delivery.release_all();
         }
         let sessions = leasing.sessions.subscribe();
+        let needs_arrivals = leasing.max_priority > 0 || leasing.drops_beyond.is_some();
         Self {
+            arrivals: needs_arrivals.then(|| driver.db.views.watch(driver.id.source)),
             commits: CommitPipeline::new(&driver.db, rules, driver.id, &driver.spec.deployment),
             initial_end: driver.source.end(),
             rest: Rest::new(&driver),
@@ -132,6 +140,8 @@ impl QueueLane {
             dispatcher: Dispatcher::default(),
             delayed_until: None,
             is_awaited: true,
+            has_standby: false,
+            drop_at: Instant::now(),
             start: Offset::ZERO,
         }
     }
@@ -167,6 +177,7 @@ impl QueueLane {
     async fn handle_event(&mut self) -> ControlFlow<()> {
         self.driver.charge();
         self.drop_unselected().await;
+        self.arrange().await?;
         self.commit().await?;
         self.sweep().await?;
         self.announce();
@@ -181,6 +192,9 @@ impl QueueLane {
         }
         self.driver.charge();
         self.expire(QUEUE_STEP_MAX).await?;
+        if matches!(event, Event::Own(_) | Event::Due) {
+            self.arrange().await?;
+        }
         let mut done = 0;
         match event {
             Event::Own(Some(first)) => done = self.step(first).await,
@@ -208,6 +222,20 @@ impl QueueLane {
         Continue(())
     }
 
+    /// Applies the priorities and the maximum length to the records that have arrived or returned. Breaks at shutdown.
+    async fn arrange(&mut self) -> ControlFlow<()> {
+        let Some(arrivals) = &mut self.arrivals else { return Continue(()) };
+        arrivals.mark_unchanged();
+        Box::pin(self.rank_new()).await?;
+        Box::pin(self.drop_excess()).await
+    }
+
+    /// Whether polls must wait, because the queue has a single active consumer, and that is another worker.
+    fn excludes_polls(&self) -> bool {
+        self.leasing.is_single_active
+            && (self.driver.delivery.has_leases() || self.sessions.borrow().has_consumers())
+    }
+
     /// Processes as many worker requests as fit in one commit. Returns their number plus that of their records.
     async fn step(&mut self, first: QueueRequest) -> usize {
         let mut next = Some(first);
@@ -215,6 +243,13 @@ impl QueueLane {
         while let Some(request) = next {
             match request {
                 QueueRequest::Receive(wanted) if wanted.reply.is_closed() => {}
+                QueueRequest::Receive(wanted)
+                    if wanted.session().is_none() && self.excludes_polls() =>
+                {
+                    done += 1;
+                    self.has_standby = true;
+                    self.next_commit.leased.push((wanted.reply, Leased::default()));
+                }
                 QueueRequest::Receive(wanted) => {
                     if self.would_overtake(&wanted) {
                         self.serve_sessions(QUEUE_STEP_MAX.saturating_sub(done)).await;
@@ -250,8 +285,14 @@ impl QueueLane {
                     self.release(unsent);
                 }
                 QueueRequest::Watch => {
-                    self.is_awaited = true;
+                    let excludes_polls = self.excludes_polls();
+                    self.has_standby |= excludes_polls;
+                    self.is_awaited |= !excludes_polls;
                     done += 1;
+                }
+                QueueRequest::Overflowed(records) => {
+                    done += 1 + records.len();
+                    Box::pin(self.route_overflowed(records)).await;
                 }
                 QueueRequest::SkipWaiting(reply) => {
                     // The parked records may fill the commit.
@@ -308,6 +349,10 @@ impl QueueLane {
         if self.leasing.is_paused || self.paused_until.is_some() {
             return false;
         }
+        // The records of the previous consumer must return before its successor gets later ones.
+        if self.leasing.is_single_active && self.sessions.has_changed().unwrap_or(false) {
+            return false;
+        }
         if !self.driver.db.space_level().admits(CommitClass::Progress) {
             self.pause_for("disk full".to_owned().into());
             return false;
@@ -319,8 +364,21 @@ impl QueueLane {
         true
     }
 
-    /// Leases records to a worker: due retries first, then new records. A session gets retries in the order
-    /// of their positions, and other workers get those that have been due the longest.
+    /// The parked records to lease next: by their positions for a session or with priorities, and otherwise those
+    /// that have been due the longest.
+    pub(super) fn due_records(
+        &mut self,
+        is_session: bool,
+        now: Timestamp,
+        max: usize,
+    ) -> VecDeque<Offset> {
+        match is_session || self.leasing.max_priority > 0 {
+            true => self.driver.delivery.oldest_due_records(now, max),
+            false => self.driver.delivery.due_records(now, max).into_iter().collect(),
+        }
+    }
+
+    /// Leases records to a worker: due retries first, then new records.
     async fn receive(&mut self, wanted: &Receive) -> Leased {
         if !self.prepare_lease() {
             return Leased::default();
@@ -337,15 +395,7 @@ impl QueueLane {
         let mut leased = Leased { id, since: now, until, records: Vec::new() };
         match wanted.mode {
             ReceiveMode::Default => {
-                let due = match wanted.session() {
-                    Some(_) => self.driver.delivery.oldest_due_records(now, wanted.records_max),
-                    None => self
-                        .driver
-                        .delivery
-                        .due_records(now, wanted.records_max)
-                        .into_iter()
-                        .collect(),
-                };
+                let due = self.due_records(wanted.session().is_some(), now, wanted.records_max);
                 self.fill(wanted, due, &mut leased, now).await;
             }
             ReceiveMode::KeyRuns => self.fill_key_runs(wanted, &mut leased, now).await,
@@ -430,8 +480,8 @@ impl QueueLane {
         now: Timestamp,
     ) -> ControlFlow<(), Option<QueuedRecord>> {
         let Some(record) = self.next_new(now).await else { return Break(()) };
-        let order = self.driver.spec.policy.order;
-        match self.driver.delivery.admit(record.offset, || record.info(order)) {
+        let info = self.info(&record);
+        match self.driver.delivery.admit(record.offset, || info) {
             Admission::Now => Continue(Some(record)),
             Admission::Later => Continue(None),
             Admission::Full => Break(()),
@@ -446,7 +496,7 @@ impl QueueLane {
             let record = self.read_new().await?;
             self.delayed_until = Some(self.due_at(&record)).filter(|due| *due > now);
             let Some(due) = self.delayed_until else { return Some(record) };
-            let info = record.info(Order::None);
+            let info = self.info(&record);
             if !(may_pass && self.driver.delivery.pass_over(record.offset, info, now, due)) {
                 break;
             }
@@ -504,7 +554,7 @@ impl QueueLane {
         bytes: &mut usize,
         mut record: QueuedRecord,
     ) -> bool {
-        let info = record.info(self.driver.spec.policy.order);
+        let info = self.info(&record);
         let size = BatchBuilder::encoded_bytes(&record.record);
         if !leased.records.is_empty() && *bytes + size > wanted.bytes_max {
             return false;
@@ -540,6 +590,10 @@ impl QueueLane {
 
     /// Wakes waiting workers if a record may be available.
     fn announce(&mut self) {
+        if self.has_standby && !self.excludes_polls() {
+            self.has_standby = false;
+            self.is_awaited = true;
+        }
         if self.is_awaited && self.can_deliver() && self.has_available() {
             self.is_awaited = false;
             self.leasing.available.send_replace(());
@@ -579,10 +633,19 @@ impl QueueLane {
                 request = request => Some(request),
             }
         };
+        let arrival = async {
+            if let Some(arrivals) = &mut self.arrivals
+                && arrivals.changed().await.is_ok()
+            {
+                return;
+            }
+            pending().await
+        };
         let event = tokio::select! {
             biased;
             event = self.driver.next_event(wants_records, timer, own) => event,
             () = self.rest.interrupted() => Event::Due,
+            () = arrival => Event::Due,
         };
         if has_session_ended {
             self.expire_sessions();
@@ -640,14 +703,17 @@ impl QueueLane {
         self.is_corrupt = false;
         self.driver.status.report(Some(why));
     }
-}
 
-impl QueuedRecord {
-    pub(super) fn info(&self, order: Order) -> RecordInfo {
-        match order {
+    /// The metadata with which a record is parked or leased.
+    pub(super) fn info(&self, queued: &QueuedRecord) -> RecordInfo {
+        let info = match self.driver.spec.policy.order {
             // The key is irrelevant without ordering.
-            Order::None => RecordInfo { key: 1 },
-            _ => record_info(self.offset, &self.record),
+            Order::None => RecordInfo::new(1),
+            _ => record_info(queued.offset, &queued.record),
+        };
+        match self.leasing.max_priority {
+            0 => info,
+            max => RecordInfo { priority: queued.record.priority().min(max), ..info },
         }
     }
 }

@@ -122,7 +122,7 @@ impl QueueLane {
         // A loop through a rejection needs a worker, and the death history breaks loops of expiries.
         let hops = match reason {
             DeathReason::Rejected | DeathReason::Expired => 0,
-            DeathReason::DeliveryLimit => stored.hops.saturating_add(1),
+            DeathReason::DeliveryLimit | DeathReason::Maxlen => stored.hops.saturating_add(1),
         };
         let write = RecordWrite::new(topic, record, hops);
         Ok(match self.commits.rules.missing_copy(&write).await? {

@@ -3,7 +3,7 @@
 //! A lease stores the ID of its session, and a lane ends each lease whose session is not open. That one
 //! rule covers a closed session, a start and a failover, and leaves a redeploy without effect.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use logmill_model::{DeploymentName, Offset, PartitionId, Timestamp};
 use tokio::sync::watch;
@@ -31,12 +31,14 @@ pub struct Sessions {
     deletion: watch::Sender<bool>,
 }
 
-/// Its watchers are notified when a session ends, and when the queue is deleted.
+/// Its watchers are notified when a session ends or becomes passive, and when the queue is deleted.
 #[derive(Default)]
 pub(crate) struct SessionsState {
     open: BTreeSet<u64>,
     /// The open sessions that are not passive.
     consumers: BTreeMap<u64, FreeCredit>,
+    /// Their IDs, oldest first.
+    seniority: VecDeque<u64>,
     /// Whether the one consumer is exclusive.
     is_exclusive: bool,
     /// Whether it has had a consumer since the shard was opened, while it was auto-delete.
@@ -55,6 +57,10 @@ impl SessionsState {
 
     pub(super) fn is_consumer(&self, id: u64) -> bool {
         self.consumers.contains_key(&id)
+    }
+
+    pub(super) fn has_consumers(&self) -> bool {
+        !self.consumers.is_empty()
     }
 
     /// The free credit that the consumers already had when a record became readable, in records.
@@ -105,12 +111,14 @@ impl SessionsState {
         }
         self.open.insert(id);
         self.consumers.insert(id, FreeCredit::new(ends));
+        self.seniority.push_back(id);
         self.is_exclusive = is_exclusive;
         Ok(())
     }
 
     fn remove_consumer(&mut self, id: u64) {
         if self.consumers.remove(&id).is_some() {
+            self.seniority.retain(|other| *other != id);
             self.is_exclusive = false;
         }
     }
@@ -200,7 +208,15 @@ impl Sessions {
     }
 
     pub fn make_passive(&self, id: u64) {
-        self.update(|state| state.remove_consumer(id));
+        self.state.send_modify(|state| state.remove_consumer(id));
+    }
+
+    /// Waits until no older session consumes. A passive session does not wait.
+    pub async fn wait_until_oldest(&self, id: u64) {
+        let is_oldest =
+            |state: &SessionsState| !state.is_consumer(id) || state.seniority.front() == Some(&id);
+        // This handle keeps the channel open.
+        let _ = self.state.subscribe().wait_for(is_oldest).await;
     }
 
     pub fn is_open(&self, id: u64) -> bool {

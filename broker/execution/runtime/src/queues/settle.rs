@@ -39,8 +39,10 @@ impl QueueLane {
         position: RetryPosition,
     ) -> Vec<SettleOutcome> {
         let mut outcomes = Vec::with_capacity(answers.len());
+        let moves_back = position == RetryPosition::Back && self.leasing.max_priority == 0;
         for (LeaseId { mut lease, offset, .. }, answer) in answers {
-            self.commit_changes_if_full().await;
+            // At shutdown, the lane stops after this step.
+            let _ = self.commit_if_changes_fill().await;
             let now = self.driver.db.clock.now();
             let failed = |reason, after_ms| AttemptResult::Failed { reason, at: now, after_ms };
             let is_late = self.driver.delivery.leased_record(lease, offset).is_none();
@@ -67,7 +69,7 @@ impl QueueLane {
                 Disposition::Reject { reason } => (failed(FailureReason::Rejected, None), reason),
             };
             let outcome = self.settle_as(lease, offset, result, detail, is_late).await;
-            if outcome == SettleOutcome::Done && is_retry && position == RetryPosition::Back {
+            if outcome == SettleOutcome::Done && is_retry && moves_back {
                 self.driver.delivery.move_to_back(offset, self.driver.source.end());
             }
             outcomes.push(outcome);
@@ -102,18 +104,10 @@ impl QueueLane {
         added.expect("the topic existed just before, or the commit is rejected")
     }
 
-    async fn commit_if_full(&mut self) {
+    pub(super) async fn commit_if_full(&mut self) {
         if self.commits.fan_out().fills(&self.writes, QUEUE_WRITES_BYTES) {
             // At shutdown, the lane stops after this step.
             let _ = self.commit().await;
-        }
-    }
-
-    /// Commits in the middle of a step that changes many parked or leased records.
-    pub(super) async fn commit_changes_if_full(&mut self) {
-        if self.driver.delivery.is_commit_full() {
-            // At shutdown, the lane stops after this step.
-            let _ = Box::pin(self.commit()).await;
         }
     }
 
@@ -160,6 +154,12 @@ impl QueueLane {
             );
             return Err(WaitReason::for_topic(name, text));
         }
+        if catalog.bounded_queues(topic.id).next().is_some() {
+            for partition in topic.local_partitions() {
+                let room = self.driver.db.sequencer.room(partition).map_err(Error::from)?;
+                room.map_err(|full| self.driver.db.views.to_error(full))?;
+            }
+        }
         Ok(())
     }
 
@@ -203,7 +203,7 @@ impl QueueLane {
             let result = failed(reason, after_ms);
             // On error, the record keeps its lease until its dead letter can be written.
             self.settle(lease, offset, result, detail.to_owned()).await;
-            self.commit_changes_if_full().await;
+            self.commit_if_changes_fill().await?;
         }
         Continue(())
     }
@@ -268,7 +268,7 @@ impl QueueLane {
                 };
                 let failure = failure.insert(self.report_failure(offset, attempt, reason, detail));
                 if let Some(Settlement::DeadLetter(failed)) = &settlement {
-                    // An expiry is not an attempt.
+                    // An expiry or an overflow is not an attempt.
                     attempt = failed.attempts.max(1);
                     dead_letter = prepared
                         .and_then(|letter| self.dead_letter(offset, letter, failure, failed));

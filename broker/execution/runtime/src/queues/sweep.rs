@@ -88,7 +88,10 @@ impl QueueLane {
         let delivery = &self.driver.delivery;
         let is_at_record =
             self.records_at == Some(delivery.cursor().next) || !self.driver.has_unread();
-        self.leasing.is_paused || (is_at_record && self.expiries.is_settled(now))
+        self.leasing.is_paused
+            || (is_at_record
+                && self.expiries.is_settled(now)
+                && self.excess(self.driver.source.end()) == 0)
     }
 
     /// Moves the cursor past a bounded number of batches without records, such as markers and aborted

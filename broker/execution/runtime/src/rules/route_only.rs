@@ -96,6 +96,11 @@ impl Reach {
         self.records.iter().copied().filter(|record| !reached.contains(record)).collect()
     }
 
+    /// The records that may be unrouted, and have a copy in the append at this index.
+    pub fn copied_to(&self, append: usize) -> impl Iterator<Item = RecordIndex> {
+        self.copied.iter().filter(move |(_, copy)| *copy == append).map(|(record, _)| *record)
+    }
+
     /// Counts the records that its commit has left in no topic.
     pub fn count_unrouted(&self, committed: &Committed) {
         count_unrouted(self.unrouted(&committed.omitted).len());

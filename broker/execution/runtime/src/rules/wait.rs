@@ -98,9 +98,9 @@ impl From<&Error> for WaitReason {
             Error::RouterNotReady { deployment, .. } => {
                 Some(BlockedBy::Binding(deployment.clone()))
             }
-            Error::State(StateError::TopicFull { topic, .. }) => {
-                Some(BlockedBy::Topic(topic.clone()))
-            }
+            Error::State(
+                StateError::TopicFull { topic, .. } | StateError::QueueFull { topic, .. },
+            ) => Some(BlockedBy::Topic(topic.clone())),
             _ => None,
         };
         Self { text: error.to_string(), redacted: error.redacted(), blocked_by }

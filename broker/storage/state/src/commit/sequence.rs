@@ -2,18 +2,18 @@
 
 use logmill_log::{NewEntry, StoredBatch};
 use logmill_model::{
-    Csn, DuplicateRecord, Envelope, Offset, PartitionId, ProducerIdentity, ProducerStamp,
+    Csn, DuplicateRecord, Envelope, LaneId, Offset, PartitionId, ProducerIdentity, ProducerStamp,
     RecordBatch, RecordIndex, SequencedBatch, Timestamp, TopicId,
 };
 
 use super::duplicates::{Classified, add_to_decisions};
 use super::register;
 use super::validator::{CommitValidator, Sequenced};
-use crate::Append;
 use crate::internal::{CopyRun, DeferredBatch};
 use crate::limits::KEPT_DUPLICATES_MAX;
 use crate::views::table::{InternalAppend, InternalRecords};
 use crate::views::view::AppendPoint;
+use crate::{Append, OnFullQueue, Overflowed};
 
 /// An entry under construction.
 #[derive(Default)]
@@ -49,7 +49,12 @@ impl CommitValidator {
                 appends.iter().map(|append| (append.partition, append.batch.record_count()));
             placed.proposed.extend(counts);
         }
-        for append in appends {
+        let mut overflowed = Vec::new();
+        for (number, append) in appends.into_iter().enumerate() {
+            if let OnFullQueue::Omitted(deployment) = append.on_full_queue {
+                let lane = LaneId { deployment, source: append.partition };
+                overflowed.push(Overflowed { append: number, lane });
+            }
             self.place(append, csn, time, &mut placed);
         }
         let sequences = placed.producers.iter().map(|(id, at)| self.producers.sequences(*id, *at));
@@ -93,7 +98,7 @@ impl CommitValidator {
         self.resume_after(csn, time);
         let Placed { appends, bases, duplicates, omitted, .. } = placed;
         let entry = NewEntry { csn, time, appends };
-        Sequenced { entry, internal: placed_internal, bases, duplicates, omitted }
+        Sequenced { entry, internal: placed_internal, bases, duplicates, omitted, overflowed }
     }
 
     fn place(&mut self, append: Append, csn: Csn, append_ts: Timestamp, placed: &mut Placed) {
@@ -117,14 +122,13 @@ impl CommitValidator {
             hops,
             keys,
             sources,
-            ends_with_topic: _,
             ends_with_queue,
             awaits_routing,
             watermark,
-            copied_from: _,
             origin,
             transaction,
             deferred,
+            ..
         } = append;
         let count = batch.last_delta().saturating_add(1);
         let rewritten = !duplicates.is_empty();

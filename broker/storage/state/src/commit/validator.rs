@@ -21,7 +21,9 @@ use crate::limits::DELETED_TOPICS_MAX;
 use crate::views::producers::{Producers, SequenceCheck};
 use crate::views::table::{InternalAppend, InternalRecords};
 use crate::views::transactions::Participants;
-use crate::{Append, Commit, Precondition, Rejection, Revision, RevisionKey};
+use crate::{
+    Append, Commit, OnFullQueue, Overflowed, Precondition, Rejection, Revision, RevisionKey,
+};
 
 /// The ends of all partitions, the revisions of all cursors, and the catalog, as sequenced.
 #[derive(Debug)]
@@ -51,8 +53,9 @@ pub struct Sequenced {
     /// The records left out because their idempotency keys exist, each with the index of its
     /// append.
     pub duplicates: Vec<(usize, DuplicateRecord)>,
-    /// The ascending indices of the appends left out because their topic or queue was deleted.
+    /// The ascending indices of the appends that are [left out](CommitValidator::omits).
     pub(crate) omitted: Vec<usize>,
+    pub(crate) overflowed: Vec<Overflowed>,
 }
 
 /// The state before the first commit.
@@ -274,7 +277,7 @@ impl CommitValidator {
         self.ends.get(&partition).ok_or(Rejection::NoSuchPartition(partition))
     }
 
-    /// Whether an append is left out of its entry, because its topic or queue was deleted.
+    /// Whether an append is left out of its entry, because its topic or queue was deleted, or its queue is full.
     pub(super) fn omits(&self, append: &Append) -> bool {
         let topic = append.partition.topic;
         let has_lost_queue = append.ends_with_queue.is_some_and(|seen| {
@@ -282,6 +285,7 @@ impl CommitValidator {
             record.and_then(|record| record.queue_deleted_ts).is_some_and(|last| last != seen)
         });
         has_lost_queue
+            || matches!(append.on_full_queue, OnFullQueue::Omitted(_))
             || (append.ends_with_topic
                 && !self.ends.contains_key(&append.partition)
                 && self.deleted.contains(&topic))

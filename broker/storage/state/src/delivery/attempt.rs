@@ -67,7 +67,10 @@ impl AttemptResult {
 
 fn count_failure(counts: &mut Counts, reason: FailureReason) {
     match reason {
-        FailureReason::Rejected | FailureReason::Retry | FailureReason::Expired => {}
+        FailureReason::Rejected
+        | FailureReason::Retry
+        | FailureReason::Expired
+        | FailureReason::Overflow => {}
         FailureReason::Error | FailureReason::MissingKey | FailureReason::InvalidRecord => {
             counts.errors += 1;
         }
@@ -97,8 +100,7 @@ impl DeliveryPolicy {
             record.and_then(|record| record.failed.as_deref()).filter(|failed| failed.attempts > 0);
         let crashes =
             record.filter(|_| reason == FailureReason::Crash).map_or(0, |record| record.crashes);
-        // An expired record is not handled again.
-        let this = u32::from(reason != FailureReason::Expired);
+        let this = u32::from(!reason.is_undelivered());
         let attempts =
             before.map_or(0, |failed| failed.attempts).saturating_add(crashes).saturating_add(this);
         let wait_ms = || self.backoff.wait_ms(attempts, mix(self.seed, offset.0, attempts));
@@ -108,10 +110,8 @@ impl DeliveryPolicy {
             last_failed_ts: at,
             retry_at: at.plus_ms(after_ms.unwrap_or_else(wait_ms)),
         };
-        let is_permanent = matches!(
-            reason,
-            FailureReason::Rejected | FailureReason::Crash | FailureReason::Expired
-        );
+        let is_permanent = reason.is_undelivered()
+            || matches!(reason, FailureReason::Rejected | FailureReason::Crash);
         Some((failed, is_permanent || attempts >= self.max_attempts))
     }
 }

@@ -71,7 +71,7 @@ impl ParkedQueue {
                 record.failed.iter_mut().for_each(|failed| failed.retry_at = due_at);
                 self.records.insert(offset, record);
             }
-            self.count(offset, record);
+            self.count(record);
             keys.push((self.key_of(offset, record), offset, due_at));
         }
         if self.order != Order::None {
@@ -88,7 +88,7 @@ impl ParkedQueue {
     /// Adds a record that is not in the queue yet.
     pub(super) fn insert(&mut self, offset: Offset, record: ParkedRecord) {
         let key = self.key_of(offset, &record);
-        self.count(offset, &record);
+        self.count(&record);
         self.update(key, |queue| {
             queue.keys.insert((key, offset), ());
             queue.records.insert(offset, record);
@@ -109,8 +109,8 @@ impl ParkedQueue {
     }
 
     /// Accounts for the position and the clocks of a record that is added.
-    fn count(&mut self, offset: Offset, record: &ParkedRecord) {
-        self.last_sequence = self.last_sequence.max(position(offset, record).0);
+    fn count(&mut self, record: &ParkedRecord) {
+        self.last_sequence = self.last_sequence.max(sequence(record));
         for (clock, time) in self.clocks.iter_mut().zip(clock_times(record)) {
             clock.increment(&time);
         }
@@ -329,9 +329,13 @@ fn clock_times(record: &ParkedRecord) -> impl Iterator<Item = Timestamp> {
     clocks.flat_map(|at| [at.processing, at.get(TimeDomain::Processing), at.watermark])
 }
 
-/// Orders records by offset, followed by those that were moved to the back.
+/// Orders records by priority. Within one, they are ordered by offset, followed by those that were moved to the back.
 fn position(offset: Offset, record: &ParkedRecord) -> (u64, Offset) {
-    (record.requeued.as_ref().map_or(0, |requeued| requeued.sequence), offset)
+    ((u64::from(u8::MAX - record.priority) << 56) | sequence(record), offset)
+}
+
+fn sequence(record: &ParkedRecord) -> u64 {
+    record.requeued.as_ref().map_or(0, |requeued| requeued.sequence)
 }
 
 /// When a record is due once it is the first of its key.

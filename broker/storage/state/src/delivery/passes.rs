@@ -138,7 +138,7 @@ mod tests {
     const DONE: AttemptResult = AttemptResult::Done { outputs: 0 };
 
     fn info() -> RecordInfo {
-        RecordInfo { key: 1 }
+        RecordInfo::new(1)
     }
 
     /// A lane that has passed four records.

@@ -69,7 +69,7 @@ impl Delivery {
             if !self.may_park() {
                 return RedriveOutcome::NoRoom(describe_parked(std::slice::from_ref(self)));
             }
-            let record = ParkedRecord::from(RecordInfo { key });
+            let record = ParkedRecord::from(RecordInfo::new(key));
             self.park(source, ParkedRecord { place: Some(Box::new(position)), ..record });
             RedriveOutcome::Accepted
         });

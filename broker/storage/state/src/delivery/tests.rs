@@ -43,7 +43,7 @@ fn new_cursors(next: u64) -> Cursors {
 }
 
 fn info() -> RecordInfo {
-    RecordInfo { key: 1 }
+    RecordInfo::new(1)
 }
 
 fn failed(at: u64) -> AttemptResult {
@@ -340,7 +340,7 @@ struct World {
 
 impl World {
     fn info(&self, at: usize) -> RecordInfo {
-        RecordInfo { key: self.model.records[at].key }
+        RecordInfo::new(self.model.records[at].key)
     }
 
     fn settle(&mut self, at: usize, result: AttemptResult) {
@@ -447,7 +447,7 @@ impl World {
         if self.model.records[at].state != State::DeadLetter {
             return;
         }
-        let RecordInfo { key } = self.info(at);
+        let RecordInfo { key, .. } = self.info(at);
         let candidate = RedriveCandidate {
             source: Offset(at as u64),
             position: POSITION,

@@ -203,6 +203,9 @@ pub struct ParkedRecord {
     /// How often the process crashed while the record was handled in isolation.
     #[serde(default, skip_serializing_if = "is_default")]
     pub crashes: u32,
+    /// Its priority, in a queue that has priorities. Higher ones are delivered first.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub priority: u8,
     /// Where to read the record if not from its source: the dead letter of a redriven record.
     pub place: Option<Box<RecordPosition>>,
     /// Its leases that ended without an outcome, since it was last fetched or redriven.
@@ -247,6 +250,7 @@ impl ParkedRecord {
             key,
             failed: None,
             crashes: 0,
+            priority: 0,
             place: None,
             ended_leases: None,
             arrival: None,
@@ -268,6 +272,7 @@ impl ParkedRecord {
     fn has_history(&self) -> bool {
         self.failed.is_some()
             || self.crashes > 0
+            || self.priority > 0
             || self.place.is_some()
             || self.ended_leases.is_some()
     }

@@ -15,10 +15,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Polled, Queues, check};
-#[cfg(doc)]
-use crate::RuntimeError;
 use crate::limits::QUEUE_FREE_CREDIT_MAX;
-use crate::{CatalogError, Error, OwnerConnection, Principal, StateError};
+use crate::{CatalogError, Error, OwnerConnection, Principal, RuntimeError, StateError};
 
 /// Limits the records that a session has received and not settled. The default allows none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -96,6 +94,11 @@ impl Queues {
         self.require_one_shard(name)?;
         let sessions = self.queue(name).await?.sessions.clone();
         require_connection(&self.db.views.catalog(), name, connection.map(OwnerConnection::id))?;
+        if role == SessionRole::Exclusive && self.has_single_consumer(name) {
+            let why =
+                format!("queue {name} has a single active consumer, so none can be exclusive");
+            return Err(RuntimeError::ConsumerConflict(why).into());
+        }
         let id = u64::from_be_bytes(random_bytes()?);
         sessions.open(name, id, role, self.partition_ends(name))?;
         let session = Session {
@@ -140,6 +143,12 @@ impl Queues {
         session.check_queue()
     }
 
+    fn has_single_consumer(&self, name: &DeploymentName) -> bool {
+        let catalog = self.db.views.catalog();
+        let queue = catalog.settings(name).and_then(DeploymentSpec::queue);
+        queue.is_some_and(|queue| queue.single_active_consumer)
+    }
+
     fn partition_ends(&self, name: &DeploymentName) -> PartitionEnds {
         let catalog = self.db.views.catalog();
         let sources =
@@ -165,7 +174,8 @@ impl Session {
     /// records of such a call return to the queue.
     ///
     /// Retries come first, by offset, unless they went to the [back](RetryPosition::Back).
-    /// On a queue with one partition, the sessions that wait get records round-robin.
+    /// On a queue with one partition, the sessions that wait get records round-robin. With a single active
+    /// consumer, only the oldest gets any.
     ///
     /// # Errors
     /// [`CatalogError::UnknownDeployment`] once its queue is deleted; [`Error::QueueRejected`],
@@ -181,9 +191,12 @@ impl Session {
         check(&poll)?;
         self.check_queue()?;
         self.sessions.touch(self.queues.db.clock.now());
-        self.set_credit(credit);
         let until = Instant::now() + Duration::from_millis(wait_ms);
         let ready = async {
+            if self.queues.has_single_consumer(&self.name) {
+                self.sessions.wait_until_oldest(self.id).await;
+            }
+            self.set_credit(credit);
             let receiving = self.receiving.lock().await;
             let mut unsettled = self.unsettled.subscribe();
             // The session keeps the channel open.

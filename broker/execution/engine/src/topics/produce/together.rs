@@ -29,6 +29,7 @@ impl Part {
                 .map(|record| DuplicateRecord { index: record.index - start, ..*record })
                 .collect(),
             unrouted: unrouted.map(|index| index - start).collect(),
+            overflowed: Vec::new(),
             ..*whole
         }
     }
@@ -46,7 +47,7 @@ impl Topics {
     ) -> Option<Producing> {
         // Routers and bindings would report their failures twice. A size limit, which their destinations may also have,
         // is checked once per commit.
-        let is_limited = self.db.topic(topic).ok()?.policy.full_at_bytes().is_some();
+        let is_limited = self.db.views.catalog().can_be_full(self.db.topic(topic).ok()?.id);
         if is_limited || !self.only_stores(topic) || !can_share_commit(batches) {
             return None;
         }
@@ -72,6 +73,7 @@ fn can_share_commit(batches: &[Produce]) -> bool {
             indexes,
             is_direct: false,
             is_moved: false,
+            skips_full_queues: false,
         } = produce
         else {
             return false;

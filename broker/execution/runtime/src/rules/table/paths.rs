@@ -100,8 +100,7 @@ impl RoutingTable {
         cached(&self.paths.limiting, source, || {
             let limiting = self.reachable(source).into_iter().filter(|name| {
                 let topic = self.catalog.topic(name);
-                topic
-                    .is_none_or(|topic| topic.policy.full_at_bytes().is_some() || !topic.is_local())
+                topic.is_none_or(|topic| self.catalog.can_be_full(topic.id) || !topic.is_local())
             });
             std::iter::once(source).chain(limiting).cloned().collect()
         })

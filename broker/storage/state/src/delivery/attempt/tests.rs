@@ -18,7 +18,7 @@ fn record(attempts: u32, crashes: u32) -> ParkedRecord {
     let retry_at = Timestamp(30);
     let failed = FailedAttempts { attempts, first_failed_ts, last_failed_ts, retry_at };
     let failed = (attempts > 0).then_some(failed);
-    ParkedRecord { failed: failed.map(Box::new), crashes, ..RecordInfo { key: 1 }.into() }
+    ParkedRecord { failed: failed.map(Box::new), crashes, ..RecordInfo::new(1).into() }
 }
 
 fn failed(reason: FailureReason) -> AttemptResult {
@@ -38,7 +38,7 @@ fn only_a_failure_costs_an_attempt() {
 #[test]
 fn every_failure_is_retried_until_the_attempts_run_out_unless_it_is_permanent() {
     for reason in FailureReason::ALL {
-        let is_expired = reason == FailureReason::Expired;
+        let is_expired = matches!(reason, FailureReason::Expired | FailureReason::Overflow);
         let is_permanent =
             is_expired || matches!(reason, FailureReason::Rejected | FailureReason::Crash);
         for (before, max_attempts, is_last) in

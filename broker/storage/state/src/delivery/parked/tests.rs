@@ -15,7 +15,7 @@ fn failed(retry_at: u64) -> Option<FailedAttempts> {
 }
 
 fn record(key: u64, failed: Option<FailedAttempts>) -> ParkedRecord {
-    ParkedRecord { failed: failed.map(Box::new), ..RecordInfo { key }.into() }
+    ParkedRecord { failed: failed.map(Box::new), ..RecordInfo::new(key).into() }
 }
 
 fn queue(order: Order, records: &[(u64, ParkedRecord)]) -> ParkedQueue {

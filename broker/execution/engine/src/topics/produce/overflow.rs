@@ -1,0 +1,103 @@
+//! Lets produced records [miss a full queue](Produce::skips_full_queues), and still reach the others.
+
+use logmill_catalog::Catalog;
+use logmill_model::{LaneId, Overflow, Record, RecordBatch, RecordIndex, TopicName};
+use logmill_runtime::queues::QueueRequest;
+use logmill_runtime::rules::route_only::Reach;
+use logmill_state::{Append, OnFullQueue, Overflowed};
+
+use super::{Ack, Produce, Producing};
+use crate::topics::Topics;
+
+/// The batches of a producer, and which of their records each full queue has missed.
+pub(super) struct QueueOverflow {
+    batches: Vec<RecordBatch>,
+    missed: Vec<(LaneId, Vec<RecordIndex>)>,
+}
+
+impl QueueOverflow {
+    pub(super) fn new(batches: &[Produce]) -> Self {
+        let batches = batches.iter().map(|produce| produce.batch.clone()).collect();
+        Self { batches, missed: Vec::new() }
+    }
+
+    /// Lets the sequencer omit the appends for full queues. None if no queue can be full, or if the topic stores records
+    /// that have copies, whose origins are not tracked.
+    pub(super) fn allow(
+        self,
+        catalog: &Catalog,
+        topic: &TopicName,
+        appends: &mut [Append],
+    ) -> Option<Box<Self>> {
+        if appends.len() > self.batches.len() && !catalog.is_route_only(topic) {
+            return None;
+        }
+        let mut is_bounded = false;
+        for append in appends {
+            if catalog.bounded_queues(append.partition.topic).next().is_some() {
+                append.on_full_queue = OnFullQueue::Omit;
+                is_bounded = true;
+            }
+        }
+        is_bounded.then(|| Box::new(self))
+    }
+
+    pub(super) fn find_missed(&mut self, overflowed: &[Overflowed], reach: &Reach) {
+        for &Overflowed { append, lane } in overflowed {
+            let records = match self.batches.get(append) {
+                Some(own) => {
+                    (0..own.record_count()).map(|index| RecordIndex { append, index }).collect()
+                }
+                None => reach.copied_to(append).collect(),
+            };
+            self.missed.push((lane, records));
+        }
+    }
+
+    pub(super) fn report(&self, acks: &mut [Ack]) {
+        for record in self.missed.iter().flat_map(|(_, records)| records) {
+            acks[record.append].overflowed.push(record.index);
+        }
+        for Ack { overflowed, .. } in acks {
+            overflowed.sort_unstable();
+            overflowed.dedup();
+        }
+    }
+
+    /// The records at these ascending indices.
+    fn records(&self, indices: &[RecordIndex]) -> Vec<Record> {
+        let mut found = Vec::new();
+        for (append, batch) in self.batches.iter().enumerate() {
+            let Ok(records) = batch.decompressed() else { continue };
+            for record in &records {
+                let index = RecordIndex { append, index: record.offset_delta };
+                if indices.binary_search(&index).is_ok() {
+                    found.push(record.to_record(records.bytes()));
+                }
+            }
+        }
+        found
+    }
+}
+
+impl Topics {
+    /// Passes the records that full queues have missed in a durable commit to those queues that route them. They are
+    /// lost if the queue stops first; their producer must treat them as not stored.
+    pub async fn route_overflowed(&self, produced: &mut Producing) {
+        let Some(mut overflow) = produced.overflow.take() else { return };
+        let catalog = self.db.views.catalog();
+        for (lane, mut missed) in std::mem::take(&mut overflow.missed) {
+            let Some(name) = catalog.deployment_name(lane.deployment) else { continue };
+            let settings = catalog.settings(name).and_then(|settings| settings.queue());
+            if settings.is_none_or(|queue| queue.overflow != Overflow::RejectPublishDlx) {
+                continue;
+            }
+            let queue = self.supervisor.get(name).and_then(|running| running.queue());
+            let requests = queue.iter().flat_map(|queue| &queue.lanes).find(|(id, _)| *id == lane);
+            if let Some((_, requests)) = requests {
+                missed.sort_unstable();
+                let _ = requests.send(QueueRequest::Overflowed(overflow.records(&missed))).await;
+            }
+        }
+    }
+}
