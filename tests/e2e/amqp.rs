@@ -8,6 +8,7 @@ mod hostile;
 mod interop;
 mod kept_topics;
 mod lifetimes;
+mod queue_arguments;
 mod rights;
 mod routing;
 

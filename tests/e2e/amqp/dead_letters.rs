@@ -8,7 +8,7 @@ use logmill_tests::amqp::{
 use super::{enqueue, ready, start};
 
 /// The entries of `x-death`, as `QUEUE REASON COUNT EXCHANGE/KEY`.
-fn deaths(message: &Message) -> Vec<String> {
+pub(super) fn deaths(message: &Message) -> Vec<String> {
     let entries = message.header("x-death").expect("x-death").as_array().unwrap();
     let summarize = |entry: &AMQPValue| {
         let entry = entry.as_field_table().unwrap().inner();

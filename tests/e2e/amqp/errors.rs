@@ -109,10 +109,8 @@ async fn an_unsupported_feature_is_named() {
     let (_broker, mut client) = start().await;
     assert_names(&client.rejected(tx::Select {}).await, "transaction");
     for (name, value, feature) in [
-        ("x-max-priority", AMQPValue::LongInt(10), "x-max-priority"),
-        ("x-max-length", AMQPValue::LongInt(10), "x-max-length"),
         ("x-max-length-bytes", AMQPValue::LongInt(10), "x-max-length-bytes"),
-        ("x-single-active-consumer", AMQPValue::Boolean(true), "x-single-active-consumer"),
+        ("x-max-age", string("7D"), "x-max-age"),
         ("x-queue-type", string("stream"), "stream"),
     ] {
         assert_names(&client.rejected(durable("q", &[(name, value)])).await, feature);

@@ -422,6 +422,9 @@ async fn a_redeclaration_is_compared_with_the_effective_settings() {
         ("x-message-ttl", number(1000), number(5000), "--ttl 5s"),
         ("x-delivery-limit", number(1), number(6), "--max-attempts 7"),
         ("x-expires", number(3_600_000), number(7_200_000), "--expires 2h"),
+        ("x-max-priority", number(5), number(9), "--max-priority 9"),
+        ("x-max-length", number(5), number(9), "--max-length 9"),
+        ("x-overflow", string("drop-head"), string("reject-publish"), "--overflow reject-publish"),
         ("x-dead-letter-exchange", string("x"), string("y"), "--route-to exchange..y"),
     ];
     for (name, before, after, flags) in changes {

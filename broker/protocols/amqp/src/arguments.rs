@@ -1,7 +1,7 @@
 //! Translates the arguments of queues, exchanges, bindings and consumers. Pure.
 //!
-//! An argument whose name starts with `x-` is either honored or rejected. Other arguments belong to the
-//! application, and have no effect.
+//! An argument that RabbitMQ defines is either honored or rejected. Other arguments belong to the application, and
+//! have no effect. Those of a queue or exchange are kept with it if their names start with `x-`.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -12,8 +12,8 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use logmill_model::limits::VALUE_BYTES_MAX;
 use logmill_model::{
     Annotations, Backoff, DeadLetterRoute, DeliverySpec, DeploymentSpec, Exchange, ExchangeKind,
-    ExchangeRef, FailureAction, ForeignName, ModuleLimits, RecordConditions, RouteTarget, Update,
-    World,
+    ExchangeRef, FailureAction, ForeignName, ModuleLimits, Overflow, RecordConditions, RouteTarget,
+    TopicLabels, Update, World,
 };
 use logmill_service::QueueDeclaration;
 
@@ -32,23 +32,16 @@ const DURABLE: &str = "amqp.durable";
 pub(crate) const QUORUM: &str = "amqp-quorum";
 /// The annotation with a queue's `x-consumer-timeout`. As in RabbitMQ 3.13, a redeclaration need not repeat it.
 const CONSUMER_TIMEOUT: &str = "amqp-consumer-timeout-ms";
-/// The name prefixes of RabbitMQ's queue arguments.
-const QUEUE_ARGUMENTS: [&str; 16] = [
-    "x-consumer-timeout",
-    "x-dead-letter-",
-    "x-delivery-limit",
-    "x-expires",
-    "x-ha-policy",
+/// The prefix of the annotations and labels with the arguments that RabbitMQ does not define.
+const UNKNOWN_PREFIX: &str = "amqp.argument.";
+/// The name prefixes of the arguments of queues and consumers that RabbitMQ defines, and Logmill lacks.
+const UNSUPPORTED: [&str; 7] = [
+    "x-credit",
+    "x-delayed-retry-",
     "x-initial-cluster-size",
     "x-max-age",
-    "x-max-in-memory-",
-    "x-max-length",
-    "x-max-priority",
-    "x-message-ttl",
-    "x-overflow",
-    "x-queue-",
-    "x-quorum-",
-    "x-single-active-consumer",
+    "x-max-length-bytes",
+    "x-priority",
     "x-stream-",
 ];
 /// The shortest idle time that a queue can have, in milliseconds. RabbitMQ also promises only a minimum.
@@ -171,22 +164,29 @@ where
     number.filter(|number| range.contains(number)).ok_or_else(expected)
 }
 
-/// Checks the arguments of an exchange, and returns the name of its alternate exchange.
+fn is_unsupported(name: &str) -> bool {
+    UNSUPPORTED.iter().any(|start| name.starts_with(start))
+}
+
+/// The annotation or label that keeps an argument without effect. A value without a text is empty.
+fn kept(name: &str, value: &AMQPValue) -> Option<(String, String)> {
+    let text = readable(value).map(|(bytes, _)| String::from_utf8_lossy(&bytes).into_owned());
+    name.starts_with("x-").then(|| (format!("{UNKNOWN_PREFIX}{name}"), text.unwrap_or_default()))
+}
+
+/// The name of an exchange's alternate exchange. RabbitMQ defines no other argument for these types.
 pub(crate) fn alternate_exchange(arguments: &FieldTable) -> Result<Option<&str>> {
-    let mut alternate = None;
-    for (name, value) in arguments.inner() {
-        match name.as_str() {
-            name @ "alternate-exchange" => match text(name, value)? {
-                "" => return Err(invalid(name, "an exchange other than the default one")),
-                exchange => alternate = Some(exchange),
-            },
-            // They have no effect on an exchange in RabbitMQ either. MassTransit sends them.
-            name if QUEUE_ARGUMENTS.iter().any(|start| name.starts_with(start)) => {}
-            name if name.starts_with("x-") => return Err(unsupported_argument(name)),
-            _ => {}
-        }
+    const NAME: &str = "alternate-exchange";
+    match arguments.inner().get(NAME).map(|value| text(NAME, value)).transpose()? {
+        Some("") => Err(invalid(NAME, "an exchange other than the default one")),
+        alternate => Ok(alternate),
     }
-    Ok(alternate)
+}
+
+/// The labels that keep the other arguments of an exchange.
+pub(crate) fn exchange_labels(arguments: &FieldTable) -> TopicLabels {
+    let all = arguments.inner().iter();
+    TopicLabels(all.filter_map(|(name, value)| kept(name.as_str(), value)).collect())
 }
 
 fn consumer_timeout_from_ms(ms: u64) -> Duration {
@@ -204,12 +204,10 @@ pub(crate) fn consumer_timeout(arguments: &FieldTable) -> Result<Option<Duration
     for (name, value) in arguments.inner() {
         match name.as_str() {
             "x-priority" if as_integer(value) == Some(0) => {}
-            // A failover closes the connection.
-            "x-cancel-on-ha-failover" => {}
             name @ "x-consumer-timeout" => {
                 timeout = Some(consumer_timeout_from_ms(number(name, value, 0..=u64::MAX)?));
             }
-            name if name.starts_with("x-") => return Err(unsupported_argument(name)),
+            name if is_unsupported(name) => return Err(unsupported_argument(name)),
             _ => {}
         }
     }
@@ -248,6 +246,7 @@ pub(crate) fn queue_declaration(
                 let ms = number(argument, value, 1..=EXPIRY_MS_MAX)?;
                 patch.expires_ms = Some(Update::Set(ms.max(EXPIRES_MS_MIN)));
             }
+            "x-delivery-limit" if as_integer(value).is_some_and(|limit| limit < 0) => {}
             "x-delivery-limit" => {
                 let limit = number(argument, value, 0..=DELIVERY_LIMIT_MAX)?;
                 max_attempts = limit + 1;
@@ -261,7 +260,24 @@ pub(crate) fn queue_declaration(
             "x-queue-type" if text(argument, value)? == "quorum" => {
                 annotate(QUORUM, "true".to_owned());
             }
-            _ => check_without_effect(argument, value)?,
+            "x-max-priority" => patch.max_priority = Some(number(argument, value, 0..=u8::MAX)?),
+            "x-max-length" => {
+                patch.max_length = Some(Update::Set(number(argument, value, 0..=u64::MAX)?));
+            }
+            "x-overflow" => {
+                let modes = || invalid(argument, "drop-head, reject-publish or reject-publish-dlx");
+                patch.overflow = Some(text(argument, value)?.parse().map_err(|_| modes())?);
+            }
+            "x-single-active-consumer" => {
+                let flag = value.as_bool().ok_or_else(|| invalid(argument, "a boolean"))?;
+                patch.single_active_consumer = Some(flag);
+            }
+            _ if is_always_met(argument, value)? => {}
+            _ => {
+                if let Some((name, text)) = kept(argument, value) {
+                    annotate(&name, text);
+                }
+            }
         }
     }
     match (exchange, key) {
@@ -281,32 +297,33 @@ pub(crate) fn queue_declaration(
     Ok(queue)
 }
 
-/// Accepts a queue argument that requests behavior which every queue already has.
-fn check_without_effect(name: &str, value: &AMQPValue) -> Result<()> {
+/// Whether a queue argument requests behavior which every queue already has. False if RabbitMQ does not define it.
+fn is_always_met(name: &str, value: &AMQPValue) -> Result<bool> {
     let allowed: &[&str] = match name {
         "x-queue-type" if text(name, value)? == "stream" => {
             return Err(unsupported_argument("x-queue-type=stream"));
         }
         "x-queue-type" => &["classic", "quorum"],
-        // There is no length limit at which it would apply.
-        "x-overflow" => &["drop-head", "reject-publish", "reject-publish-dlx"],
         "x-dead-letter-strategy" => &["at-most-once", "at-least-once"],
         "x-queue-mode" => &["default", "lazy"],
-        "x-single-active-consumer" if *value == AMQPValue::Boolean(false) => return Ok(()),
         // These tune RabbitMQ's storage and replication.
-        "x-queue-version" => return number(name, value, 1..=2_i64).map(drop),
-        "x-quorum-initial-group-size" => return number(name, value, 1..=i64::MAX).map(drop),
-        "x-max-in-memory-length" | "x-max-in-memory-bytes" => {
-            return number(name, value, 0..=i64::MAX).map(drop);
+        "x-queue-version" => return number(name, value, 1..=2_i64).map(|_| true),
+        "x-quorum-initial-group-size" | "x-quorum-target-group-size" => {
+            return number(name, value, 1..=i64::MAX).map(|_| true);
         }
-        "x-queue-master-locator" | "x-queue-leader-locator" => return text(name, value).map(drop),
-        // RabbitMQ no longer reads it.
-        "x-ha-policy" => return Ok(()),
-        _ if name.starts_with("x-") => return Err(unsupported_argument(name)),
-        _ => return Ok(()),
+        "x-max-in-memory-length" | "x-max-in-memory-bytes" => {
+            return number(name, value, 0..=i64::MAX).map(|_| true);
+        }
+        "x-queue-master-locator" | "x-queue-leader-locator" => {
+            return text(name, value).map(|_| true);
+        }
+        // It belongs to a consumer.
+        "x-priority" => return Ok(false),
+        _ if is_unsupported(name) => return Err(unsupported_argument(name)),
+        _ => return Ok(false),
     };
     if allowed.contains(&text(name, value)?) {
-        return Ok(());
+        return Ok(true);
     }
     Err(invalid(name, &allowed.join(" or ")))
 }
@@ -334,12 +351,20 @@ pub(crate) fn check_queue(
         let lifetime = settings.queue_lifetime();
         let attempts = settings.delivery().map(|delivery| delivery.max_attempts);
         let attempts = attempts.filter(|max| *max != DeliverySpec::UNLIMITED);
+        let queue = settings.queue();
+        let priority = queue.map(|queue| queue.max_priority).filter(|max| *max > 0);
+        let overflow = queue.map(|queue| queue.overflow).filter(|mode| *mode != Overflow::DropHead);
+        let is_single = queue.is_some_and(|queue| queue.single_active_consumer);
         [
             ("durable", settings.annotations.get(DURABLE).filter(|_| !is_foreign).cloned()),
             ("auto_delete", lifetime.auto_delete.then(|| "true".to_owned())),
             ("x-message-ttl", settings.queue_ttl_ms().map(|ms| ms.to_string())),
             ("x-expires", lifetime.expires_ms.map(|ms| ms.to_string())),
             ("x-delivery-limit", attempts.map(|max| max.saturating_sub(1).to_string())),
+            ("x-max-priority", priority.map(|max| max.to_string())),
+            ("x-max-length", queue.and_then(|queue| queue.max_length).map(|max| max.to_string())),
+            ("x-overflow", overflow.map(|mode| mode.to_string())),
+            ("x-single-active-consumer", is_single.then(|| "true".to_owned())),
             (
                 "x-dead-letter-exchange",
                 route.map(|route| exchange_name(namespace, route, exchange)),
@@ -462,7 +487,7 @@ mod tests {
 
     #[test]
     fn unsupported_arguments_are_rejected_by_name() {
-        for name in ["x-max-priority", "x-max-length", "x-single-active-consumer"] {
+        for name in ["x-max-length-bytes", "x-max-age", "x-stream-max-segment-size-bytes"] {
             let error = declare(&[(name, AMQPValue::LongInt(1))]).unwrap_err();
             assert!(error.to_string().contains(name), "{error}");
         }
@@ -472,14 +497,16 @@ mod tests {
     }
 
     #[test]
-    fn an_exchange_accepts_the_arguments_of_queues_but_not_those_of_plugins() {
-        let is_accepted = |name: &str| alternate_exchange(&table(&[(name, string("1"))])).is_ok();
-        for name in ["x-expires", "x-message-ttl", "x-queue-type", "x-max-length-bytes"] {
-            assert!(is_accepted(name), "{name}");
-        }
-        for name in ["x-delayed-type", "x-cache-size", "x-max-hops"] {
-            assert!(!is_accepted(name), "{name}");
-        }
+    fn unknown_arguments_are_kept() {
+        let arguments =
+            [("x-team", string("shop")), ("x-n", AMQPValue::LongInt(1)), ("y", string(""))];
+        let expected = [("amqp.argument.x-n", "1"), ("amqp.argument.x-team", "shop")]
+            .map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let mut annotations = declared_settings(&declare(&arguments).unwrap()).annotations;
+        annotations.retain(|name, _| ![NAME, DURABLE].contains(&name.as_str()));
+        assert_eq!(annotations, expected.clone().into());
+        assert_eq!(exchange_labels(&table(&arguments)).0, expected.into());
+        assert_eq!(consumer_timeout(&table(&arguments)), Ok(None));
     }
 
     #[test]
@@ -494,7 +521,7 @@ mod tests {
     fn numbers_out_of_range_are_rejected_by_name() {
         let with = |name: &str, number: i64| declare(&[(name, AMQPValue::LongLongInt(number))]);
         for (name, max) in [
-            ("x-delivery-limit", 9999),
+            ("x-max-priority", 255),
             ("x-message-ttl", 315_360_000_000),
             ("x-expires", 315_360_000_000),
             ("x-queue-version", 2),
@@ -506,6 +533,9 @@ mod tests {
             }
         }
         assert_eq!(with("x-delivery-limit", 9999).unwrap().patch.max_attempts, Some(10_000));
+        assert!(with("x-delivery-limit", 10_000).is_err());
+        let unlimited = with("x-delivery-limit", -1).unwrap().patch.max_attempts;
+        assert_eq!(unlimited, Some(DeliverySpec::UNLIMITED));
         // With the first attempt, this is the value for unlimited attempts.
         assert!(with("x-delivery-limit", i64::from(u32::MAX) - 1).is_err());
         assert!(with("x-queue-master-locator", 1).is_err());

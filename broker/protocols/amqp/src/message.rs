@@ -9,6 +9,7 @@
 //! | a header with a simple value | also a data header with its text, and one with its type as in SQS |
 //! | any other header | also its name in a header `amqp-opaque` |
 //! | `expiration` | also the control header `ttl` |
+//! | `priority` | also the header `amqp-priority`, unless it is 0 |
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -21,7 +22,7 @@ use logmill_model::{DeathHistory, Header, HeaderRole, Record, TTL_HEADER, Timest
 use crate::error::{Code, Error, Result};
 use crate::frame::{check_name, short};
 use crate::properties::{
-    self, DELIVERY_MODE, EXPIRATION, Field, HEADERS, Properties, REPLY_TO, USER_ID,
+    self, DELIVERY_MODE, EXPIRATION, Field, HEADERS, PRIORITY, Properties, REPLY_TO, USER_ID,
 };
 use crate::{deaths, limits};
 
@@ -76,6 +77,9 @@ impl Message<'_> {
             let text = || format!("invalid expiration '{}'", expiration.escape_ascii());
             let ms = ms.ok_or_else(|| Code::PreconditionFailed.error(text()))?;
             headers.push(Header::new(TTL_HEADER, ms.to_string()));
+        }
+        if let Some(&[priority @ 1..=u8::MAX]) = properties.0[PRIORITY] {
+            headers.push(Header::new(Header::AMQP_PRIORITY, priority.to_string()));
         }
         let stored = if properties.0[REPLY_TO] == Some(DIRECT_REPLY_TO.as_bytes()) {
             let missing = || Code::PreconditionFailed.error("fast reply consumer does not exist");

@@ -16,6 +16,8 @@ pub const COUNT: usize = 14;
 pub const HEADERS: usize = 2;
 /// The position of the delivery mode.
 pub const DELIVERY_MODE: usize = 3;
+/// The position of the priority.
+pub const PRIORITY: usize = 4;
 /// The position of the address for replies.
 pub const REPLY_TO: usize = 6;
 /// The position of the TTL.

@@ -81,6 +81,8 @@ struct Publication {
 enum Outcome {
     Stored,
     Unroutable,
+    /// A full queue has rejected it. As in RabbitMQ, only a `basic.nack` reports that.
+    Overflowed,
     Rejected(Error),
 }
 
@@ -149,6 +151,7 @@ impl Group {
     async fn submit(&self, (start, end): (usize, usize)) -> Result<Storing, Fault> {
         let mut batches =
             Batches::new(&self.records[start..end], None, self.destination.partitions)?;
+        batches.skip_full_queues();
         if self.is_direct {
             batches.set_direct();
         }
@@ -191,8 +194,8 @@ fn choose_recovery(fault: &Fault, messages: usize, can_nack: bool, is_overdue: b
             Recovery::Unroutable
         }
         ErrorCode::DiskFull => Recovery::Block,
-        ErrorCode::TopicFull if !can_nack => Recovery::Block,
         ErrorCode::TopicFull if messages > 1 => Recovery::Split,
+        ErrorCode::TopicFull if !can_nack => Recovery::Block,
         ErrorCode::TopicFull => Recovery::Reject,
         _ if fault.retryable && !is_overdue => Recovery::Retry,
         _ if messages > 1 => Recovery::Split,
@@ -363,7 +366,9 @@ impl Connection {
         self.verify_unroutable(&mut completed.messages).await;
         self.fail_unconfirmed(&completed.messages);
         let mut out = Vec::new();
-        let is_acked = |message: &Publication| !matches!(message.outcome, Outcome::Rejected(_));
+        let is_acked = |message: &Publication| {
+            matches!(message.outcome, Outcome::Stored | Outcome::Unroutable)
+        };
         for run in
             completed.messages.chunk_by(|a, b| a.channel == b.channel && is_acked(a) == is_acked(b))
         {
@@ -440,9 +445,12 @@ impl Connection {
             let fault = match result {
                 Ok(stored) => {
                     for (index, at) in members.iter().enumerate() {
-                        let is_unrouted = stored.is_unrouted(index);
-                        messages[*at].outcome =
-                            if is_unrouted { Outcome::Unroutable } else { Outcome::Stored };
+                        let outcome = &mut messages[*at].outcome;
+                        if stored.has_overflowed(index) {
+                            *outcome = Outcome::Overflowed;
+                        } else if !stored.is_unrouted(index) {
+                            *outcome = Outcome::Stored;
+                        }
                     }
                     continue;
                 }
@@ -500,6 +508,8 @@ mod tests {
             (ErrorCode::DiskFull, 2, true, true, Recovery::Block),
             (ErrorCode::TopicFull, 1, false, true, Recovery::Block),
             (ErrorCode::TopicFull, 1, true, false, Recovery::Reject),
+            // A queue may have room for some of them.
+            (ErrorCode::TopicFull, 2, false, false, Recovery::Split),
             (ErrorCode::RouterNotReady, 2, false, false, Recovery::Retry),
             (ErrorCode::RouterNotReady, 1, false, true, Recovery::Reject),
             (ErrorCode::RouterRejected, 2, true, false, Recovery::Split),

@@ -6,8 +6,7 @@
 
 use amq_protocol::protocol::exchange;
 use logmill_model::{
-    Exchange, ExchangeKind, ExchangeRef, ForeignName, Right, TopicLabels, TopicLifetime, TopicName,
-    TopicPolicy,
+    Exchange, ExchangeKind, ExchangeRef, ForeignName, Right, TopicLifetime, TopicName, TopicPolicy,
 };
 use logmill_service::{DeclaredTopics, ErrorCode, unless_missing};
 
@@ -147,7 +146,7 @@ impl VirtualHost {
                 let declared = self.topology.declare_topic(
                     &topic,
                     TopicPolicy::for_exchange(),
-                    TopicLabels::default(),
+                    arguments::exchange_labels(&declare.arguments),
                     Some(received.clone()),
                 );
                 let Some(existing) = Box::pin(declared).await? else { return Ok(()) };
