@@ -158,3 +158,37 @@ async fn an_ack_frees_credit_for_the_message_that_is_published_next() {
         client.replace_channel().await;
     }
 }
+
+#[tokio::test]
+async fn cc_and_bcc_route_a_message_once_to_each_queue_and_also_its_dead_letter() {
+    let (_broker, mut client) = start().await;
+    let keys = |keys: &[&str]| {
+        AMQPValue::FieldArray(Vec::from_iter(keys.iter().map(|key| string(key))).into())
+    };
+    let dlx = || ("x-dead-letter-exchange", string("amq.direct"));
+    client.call(durable("a", &[])).await;
+    client.call(durable("b", &[dlx()])).await;
+    client.call(durable("c", &[dlx(), ("x-dead-letter-routing-key", string("other"))])).await;
+    for (queue, key) in [("a", "a"), ("a", "b"), ("b", "b"), ("c", "c")] {
+        client.call(binding(queue, "amq.topic", &format!("#.{key}"))).await;
+    }
+    for (queue, key) in [("dead", "c"), ("rekeyed", "other")] {
+        client.call(durable(queue, &[])).await;
+        client.call(binding(queue, "amq.direct", key)).await;
+    }
+    let cc = || ("CC", keys(&["b", "a", "missing"]));
+    for exchange in ["amq.topic", ""] {
+        let properties = persistent().with_headers(table(&[cc(), ("BCC", keys(&["c"]))]));
+        client.publish_with(route(exchange, "a"), properties, "m").await;
+        assert_eq!(client.drain("a").await, ["m"]);
+        for (queue, dead, has_cc) in [("b", "dead", true), ("c", "rekeyed", false)] {
+            let message = client.get(queue).await;
+            assert_eq!(message.routing_key, "a");
+            assert_eq!(message.properties, persistent().with_headers(table(&[cc()])));
+            reject(&mut client, &message);
+            let letter = client.get(dead).await;
+            assert_eq!(letter.header("CC").is_some(), has_cc);
+            assert!(client.drain("dead").await.is_empty());
+        }
+    }
+}

@@ -129,14 +129,11 @@ async fn an_unsupported_feature_is_named() {
         ("x-message-ttl", AMQPValue::LongLongInt(1000 << 27)),
     ];
     client.call(durable("q", &accepted)).await;
-    let copies = |name: &str| {
-        let keys = AMQPValue::FieldArray(vec![string("other")].into());
-        persistent().with_headers(table(&[(name, keys)]))
-    };
+    let cc = |value| persistent().with_headers(table(&[("CC", value)]));
     for (method, properties, bytes, feature) in [
         (basic::Publish { immediate: true, ..route("", "q") }, persistent(), 1, "immediate"),
-        (route("", "q"), copies("CC"), 1, "CC"),
-        (route("", "q"), copies("BCC"), 1, "BCC"),
+        (route("", "q"), cc(string("other")), 1, "CC"),
+        (route("", "q"), cc(AMQPValue::FieldArray(vec![string("r")].into())), 9 << 20, "CC"),
         (route("", "q"), persistent(), (16 << 20) + 1, "size"),
     ] {
         client.writer.publish(client.channel, method, properties, &vec![0; bytes]);

@@ -447,7 +447,7 @@ fn next_topics<'a>(
 ) -> Vec<Step<'a>> {
     let mut next: Vec<Step<'a>> = Vec::new();
     let Some(bindings) = routes.bindings(topic) else { return next };
-    for (name, binding) in bindings.candidates(input.record.key.unwrap_or_default()) {
+    for (name, binding) in bindings.candidates(input) {
         let binding: &'a Binding = binding;
         let matched = binding.matcher.matches(topic.as_str(), input);
         if matches!(matched, Ok(false)) {

@@ -22,6 +22,7 @@ use crate::limits::JSON_ELEMENTS_MAX;
 /// A record to match. Each field is converted lazily, and only once.
 pub struct MatchInput<'r> {
     pub(super) record: RecordRef<'r>,
+    further_keys: OnceLock<Vec<&'r [u8]>>,
     key: OnceLock<Box<dyn Val + 'r>>,
     value: OnceLock<Box<dyn Val + 'r>>,
     headers: OnceLock<Box<dyn Val + 'r>>,
@@ -56,6 +57,7 @@ impl<'r> MatchInput<'r> {
     pub fn new(record: RecordRef<'r>) -> Self {
         Self {
             record,
+            further_keys: OnceLock::new(),
             key: OnceLock::new(),
             value: OnceLock::new(),
             headers: OnceLock::new(),
@@ -73,6 +75,19 @@ impl<'r> MatchInput<'r> {
         let mut input = Self::new(copy);
         input.original = Some(original);
         input
+    }
+
+    /// The keys that literal keys and patterns are compared with: the record's, and any
+    /// [further ones](Header::AMQP_ROUTING_KEY).
+    pub(super) fn routing_keys(&self) -> impl Iterator<Item = Option<&'r [u8]>> {
+        let further = self.further_keys.get_or_init(|| {
+            let headers = self.record.headers_with_roles();
+            let keys = headers.filter(|(role, name, _)| {
+                *role == HeaderRole::Native && *name == Header::AMQP_ROUTING_KEY
+            });
+            keys.map(|(.., key)| key).collect()
+        });
+        std::iter::once(self.record.key).chain(further.iter().copied().map(Some))
     }
 
     /// A string; bytes if it isn't UTF-8; null if there is none.

@@ -121,11 +121,11 @@ impl Matcher {
 
     /// Whether all conditions hold for a record of this topic.
     pub(crate) fn matches(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, OverBudget> {
-        let key = input.record.key;
-        if self.key.as_ref().is_some_and(|wanted| wanted.as_bytes() != key.unwrap_or_default())
-            || self.pattern.as_ref().is_some_and(|pattern| !pattern.matches(key))
-            || !self.has_headers(input)
-        {
+        let has_key = input.routing_keys().any(|key| {
+            self.key.as_ref().is_none_or(|wanted| wanted.as_bytes() == key.unwrap_or_default())
+                && self.pattern.as_ref().is_none_or(|pattern| pattern.matches(key))
+        });
+        if !has_key || !self.has_headers(input) {
             return Ok(false);
         }
         let by_policy =

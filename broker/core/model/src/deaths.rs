@@ -218,6 +218,7 @@ impl DeadRecord<'_> {
         routed.headers.push(Header::new(DeathHistory::HEADER, encoded));
         if let Some(key) = &route.key {
             routed.key = Some(key.clone().into());
+            routed.headers.retain(|header| !header.is_control(Header::AMQP_ROUTING_KEY));
         }
         Ok(routed)
     }

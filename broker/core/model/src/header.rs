@@ -89,6 +89,9 @@ impl Header {
     pub const AMQP_EXCHANGE: &str = "amqp-exchange";
     /// Repeated with the name of each header of an AMQP message that has no text, such as an array.
     pub const AMQP_OPAQUE: &str = "amqp-opaque";
+    /// Repeated with each further routing key of an AMQP message, from its `CC` and `BCC`. Bindings match them like
+    /// the record's key.
+    pub const AMQP_ROUTING_KEY: &str = "amqp-routing-key";
     /// The header with the priority of an AMQP message, unless that is 0.
     pub const AMQP_PRIORITY: &str = "amqp-priority";
     /// The header with the [priority](crate::Record::priority) of any other record. It is data to all other readers.
@@ -224,6 +227,7 @@ fn is_amqp_name(name: &str) -> bool {
             | Header::AMQP_EXCHANGE
             | Header::AMQP_OPAQUE
             | Header::AMQP_PRIORITY
+            | Header::AMQP_ROUTING_KEY
     )
 }
 

@@ -5,17 +5,23 @@ use logmill_model::{Death, DeathHistory};
 
 use crate::properties::{Field, as_integer, encode_field, text};
 
-/// Encodes a message's headers with its history. `exchange` is the one that it was published to.
+/// The header with further routing keys.
+pub(crate) const CC: &[u8] = b"CC";
+
+/// Encodes a message's headers with its history. `exchange` is the one that it was published to. Unless it
+/// `keeps_keys`, a dead-letter routing key has replaced those in its `CC`.
 ///
 /// If a client has published it again with its `x-death`, the counts continue.
 pub(crate) fn with_history(
     fields: &[Field<'_>],
     history: &DeathHistory,
     exchange: &str,
+    keeps_keys: bool,
 ) -> Vec<u8> {
     let mut table = Vec::new();
     let mut earlier: Vec<AMQPValue> = Vec::new();
-    for field in fields {
+    let cc = fields.iter().find(|field| field.name == CC).and_then(|field| field.value.as_array());
+    for field in fields.iter().filter(|field| keeps_keys || field.name != CC) {
         if field.name != DeathHistory::X_DEATH.as_bytes() {
             table.extend_from_slice(field.encoded);
         } else if let AMQPValue::FieldArray(entries) = &field.value {
@@ -29,7 +35,8 @@ pub(crate) fn with_history(
                 && get(entry, "reason") == Some(&text(death.reason.as_str()))
         });
         let before = same.and_then(|at| as_integer(get(&earlier.remove(at), "count")?));
-        entries.push(entry(death, before.unwrap_or(0), exchange));
+        let cc = cc.filter(|_| death.key == history.first.key).map(|keys| keys.as_slice());
+        entries.push(entry(death, before.unwrap_or(0), exchange, cc.unwrap_or_default()));
     }
     entries.extend(earlier);
     table.extend(
@@ -48,7 +55,7 @@ fn get<'a>(entry: &'a AMQPValue, name: &str) -> Option<&'a AMQPValue> {
     if let AMQPValue::FieldTable(table) = entry { table.inner().get(name) } else { None }
 }
 
-fn entry(death: &Death, count_before: i64, exchange: &str) -> AMQPValue {
+fn entry(death: &Death, count_before: i64, exchange: &str, cc: &[AMQPValue]) -> AMQPValue {
     let mut table = FieldTable::default();
     let count = count_before.saturating_add_unsigned(death.count);
     table.insert("count".into(), AMQPValue::LongLongInt(count));
@@ -56,7 +63,8 @@ fn entry(death: &Death, count_before: i64, exchange: &str) -> AMQPValue {
     table.insert("queue".into(), text(&death.queue));
     table.insert("time".into(), AMQPValue::Timestamp(death.time.0 / 1000));
     table.insert("exchange".into(), text(death.exchange.as_deref().unwrap_or(exchange)));
-    table.insert("routing-keys".into(), AMQPValue::FieldArray(vec![text(&death.key)].into()));
+    let keys = [&[text(&death.key)], cc].concat();
+    table.insert("routing-keys".into(), AMQPValue::FieldArray(keys.into()));
     if let Some(ms) = death.ttl_ms {
         table.insert("original-expiration".into(), text(ms.to_string()));
     }
@@ -90,8 +98,8 @@ mod tests {
         };
         let deaths = vec![first.clone()];
         let history = DeathHistory { exchange: "dlx".to_owned(), first, deaths };
-        let once = with_history(&[], &history, "x");
-        let twice = with_history(&fields(&once), &history, "y");
+        let once = with_history(&[], &history, "x", true);
+        let twice = with_history(&fields(&once), &history, "y", true);
         let twice = fields(&twice);
         assert_eq!((twice.len(), &twice[0].value), (4, &text("x")));
         let AMQPValue::FieldArray(entries) = &twice[3].value else { panic!("{twice:?}") };

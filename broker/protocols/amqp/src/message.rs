@@ -9,6 +9,7 @@
 //! | a header with a simple value | also a data header with its text, and one with its type as in SQS |
 //! | any other header | also its name in a header `amqp-opaque` |
 //! | `expiration` | also the control header `ttl` |
+//! | each key in `CC` and `BCC` | also a header `amqp-routing-key`. `BCC` is removed from the properties |
 //! | `priority` | also the header `amqp-priority`, unless it is 0 |
 
 use std::borrow::Cow;
@@ -16,10 +17,11 @@ use std::collections::HashSet;
 
 use amq_protocol::types::{AMQPValue, ShortString};
 use bytes::Bytes;
-use logmill_model::limits::VALUE_BYTES_MAX;
+use logmill_model::limits::{HEADERS_MAX, VALUE_BYTES_MAX};
 use logmill_model::{DeathHistory, Header, HeaderRole, Record, TTL_HEADER, Timestamp};
 
-use crate::error::{Code, Error, Result};
+use crate::deaths::CC;
+use crate::error::{Code, Result};
 use crate::frame::{check_name, short};
 use crate::properties::{
     self, DELIVERY_MODE, EXPIRATION, Field, HEADERS, PRIORITY, Properties, REPLY_TO, USER_ID,
@@ -29,6 +31,8 @@ use crate::{deaths, limits};
 /// The pseudo-queue of direct reply-to.
 pub(crate) const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
 const PROPERTIES: &str = Header::AMQP_PROPERTIES;
+/// Like [`CC`], but consumers do not see it.
+const BCC: &[u8] = b"BCC";
 const DELIVERY_COUNT: &str = "x-delivery-count";
 /// The header with a record's key, if that is not a valid routing key.
 const FULL_KEY: &str = "x-logmill-key";
@@ -60,8 +64,10 @@ impl Message<'_> {
         let malformed = || Code::BadFrame.error("the properties of a message are malformed");
         let mut properties = Properties::parse(&self.properties).ok_or_else(malformed)?;
         let mut headers = Vec::new();
-        for field in properties.headers().ok_or_else(malformed)? {
-            add_readable(&mut headers, &field)?;
+        let fields = properties.headers().ok_or_else(malformed)?;
+        for field in &fields {
+            add_routing_keys(&mut headers, field)?;
+            add_readable(&mut headers, field);
         }
         if let Some(user) = properties.0[USER_ID].filter(|user| *user != publisher.user.as_bytes())
         {
@@ -81,12 +87,20 @@ impl Message<'_> {
         if let Some(&[priority @ 1..=u8::MAX]) = properties.0[PRIORITY] {
             headers.push(Header::new(Header::AMQP_PRIORITY, priority.to_string()));
         }
-        let stored = if properties.0[REPLY_TO] == Some(DIRECT_REPLY_TO.as_bytes()) {
+        let published = properties;
+        if properties.0[REPLY_TO] == Some(DIRECT_REPLY_TO.as_bytes()) {
             let missing = || Code::PreconditionFailed.error("fast reply consumer does not exist");
             properties.0[REPLY_TO] = Some(publisher.reply_queue.ok_or_else(missing)?.as_bytes());
-            Bytes::from(properties.encode())
-        } else {
-            self.properties.clone()
+        }
+        let visible: Vec<u8>;
+        if fields.iter().any(|field| field.name == BCC) {
+            let others = fields.iter().filter(|field| field.name != BCC);
+            visible = others.flat_map(|field| field.encoded).copied().collect();
+            properties.0[HEADERS] = Some(&visible);
+        }
+        let stored = match properties == published {
+            true => self.properties.clone(),
+            false => properties.encode().into(),
         };
         headers.push(Header::new(PROPERTIES, stored));
         if !self.exchange.is_empty() {
@@ -106,12 +120,35 @@ pub(crate) fn check_size(bytes: u64) -> Result<()> {
         .error(format!("message size {bytes} is larger than max size {VALUE_BYTES_MAX}")))
 }
 
-/// Adds the form of a header that modules, bindings and other protocols can read, or else its name.
-fn add_readable(headers: &mut Vec<Header>, field: &Field<'_>) -> Result<()> {
-    let Ok(name) = str::from_utf8(field.name) else { return Ok(()) };
-    if matches!(name, "CC" | "BCC") {
-        return Err(Error::unsupported("the headers CC and BCC"));
+/// Adds the keys in `CC` or `BCC`. As in RabbitMQ, only the strings of the array count.
+fn add_routing_keys(headers: &mut Vec<Header>, field: &Field<'_>) -> Result<()> {
+    if ![CC, BCC].contains(&field.name) {
+        return Ok(());
     }
+    let keys = field.value.as_array().ok_or_else(|| {
+        let name = field.name.escape_ascii();
+        Code::PreconditionFailed.error(format!("invalid header '{name}': must be an array"))
+    })?;
+    for key in keys.as_slice().iter().filter_map(AMQPValue::as_long_string) {
+        if headers.len() >= HEADERS_MAX {
+            return Err(Code::PreconditionFailed.error(format!(
+                "a message must have at most {HEADERS_MAX} headers and routing keys"
+            )));
+        }
+        headers.push(Header::new(Header::AMQP_ROUTING_KEY, key.as_bytes().to_vec()));
+    }
+    Ok(())
+}
+
+/// The keys of a message besides its routing key.
+pub(crate) fn further_keys(record: &Record) -> impl Iterator<Item = &[u8]> {
+    let keys = record.headers.iter().filter(|header| header.is_control(Header::AMQP_ROUTING_KEY));
+    keys.map(|header| &header.value[..])
+}
+
+/// Adds the form of a header that modules, bindings and other protocols can read, or else its name.
+fn add_readable(headers: &mut Vec<Header>, field: &Field<'_>) {
+    let Some(name) = str::from_utf8(field.name).ok().filter(|_| field.name != BCC) else { return };
     if matches!(field.value, AMQPValue::Void) {
         headers.push(Header::null(name));
     } else if let Some((value, data_type)) = readable(&field.value) {
@@ -120,7 +157,6 @@ fn add_readable(headers: &mut Vec<Header>, field: &Field<'_>) -> Result<()> {
     } else {
         headers.push(Header::new(Header::AMQP_OPAQUE, name.to_owned()));
     }
-    Ok(())
 }
 
 /// The text of a simple value, and its type unless it is a string.
@@ -222,13 +258,13 @@ fn render_properties<'a>(
     if history.is_some() {
         properties.0[EXPIRATION] = None;
     }
-    let mut table = encode_published(&fields, history, exchange, delivery_count);
+    let mut table = encode_published(record, &fields, history, exchange, delivery_count);
     let (mut fitting, omitted) = encode_added(&added, TABLE_BYTES_MAX.saturating_sub(table.len()));
     if omitted > 0 {
         // A client may have published the count of an earlier delivery.
         fields.retain(|field| field.name != OMITTED_HEADERS.as_bytes());
         fitting.retain(|(name, _)| *name != OMITTED_HEADERS);
-        table = encode_published(&fields, history, exchange, delivery_count);
+        table = encode_published(record, &fields, history, exchange, delivery_count);
         let count = AMQPValue::LongLongInt(omitted);
         table.extend(properties::encode_field(OMITTED_HEADERS, &count).unwrap_or_default());
     }
@@ -240,13 +276,17 @@ fn render_properties<'a>(
 
 /// Encodes the published headers of a message, with those that RabbitMQ adds.
 fn encode_published(
+    record: &Record,
     fields: &[Field<'_>],
     history: Option<&DeathHistory>,
     exchange: &str,
     delivery_count: Option<u32>,
 ) -> Vec<u8> {
     let mut table = match history {
-        Some(history) => deaths::with_history(fields, history, exchange),
+        Some(history) => {
+            let keeps_keys = further_keys(record).next().is_some();
+            deaths::with_history(fields, history, exchange, keeps_keys)
+        }
         None => fields.iter().flat_map(|field| field.encoded).copied().collect(),
     };
     if let Some(count) = delivery_count {
@@ -342,7 +382,7 @@ mod tests {
             (with(USER_ID, b"you"), Code::PreconditionFailed),
             (with(EXPIRATION, b"-1"), Code::PreconditionFailed),
             (with(REPLY_TO, DIRECT_REPLY_TO.as_bytes()), Code::PreconditionFailed),
-            (with(HEADERS, b"\x02CCA\0\0\0\0"), Code::NotImplemented),
+            (with(HEADERS, b"\x02CCS\0\0\0\0"), Code::PreconditionFailed),
             (with(HEADERS, b"\x01a?"), Code::BadFrame),
         ] {
             assert_eq!(publish(&sent, None).unwrap_err().code, code);

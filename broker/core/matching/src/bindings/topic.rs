@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use itertools::Itertools as _;
 use logmill_model::{DeploymentName, TopicName, Unrouted};
 
 use super::{Binding, NamedBinding};
+use crate::MatchInput;
 use crate::key_index::KeyIndex;
 use crate::shared_map::{Counts, SharedMap};
 
@@ -52,9 +54,15 @@ impl TopicBindings {
         self.all.iter()
     }
 
-    /// Those that may match a record with this key.
-    pub(super) fn candidates(&self, key: &[u8]) -> Vec<NamedBinding<'_>> {
-        self.by_key.candidates(key)
+    /// Those that may match a record.
+    pub(super) fn candidates(&self, input: &MatchInput<'_>) -> Vec<NamedBinding<'_>> {
+        let by_key =
+            input.routing_keys().map(|key| self.by_key.candidates(key.unwrap_or_default()));
+        let union = by_key.reduce(|all, more| {
+            let merged = all.into_iter().merge_by(more, |left, right| left.0 < right.0);
+            merged.dedup_by(|left, right| left.0 == right.0).collect()
+        });
+        union.unwrap_or_default()
     }
 
     /// Those that reject unrouted records, or have an alternate for them.
@@ -67,7 +75,7 @@ impl TopicBindings {
         self.with_unrouted_policy().filter_map(|(_, binding)| binding.unrouted.alternate())
     }
 
-    /// An upper bound for the copies that they make of a record that matches.
+    /// An upper bound for the copies that they make of a record with one routing key.
     pub fn copies_max(&self) -> usize {
         let by_key = self.by_key.matches_max() * self.widths.largest();
         by_key.min(self.outputs.size() + self.marked_widths.total())

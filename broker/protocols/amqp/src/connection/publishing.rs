@@ -10,12 +10,14 @@
 //! - The service rejects a commit only when it is submitted, never while it is in flight. A rejected commit is
 //!   retried or bisected before the next one is submitted, so no later message overtakes it.
 
+use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, basic, connection};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use logmill_model::limits::VALUE_BYTES_MAX;
 use logmill_model::{BatchBuilder, Record, TopicName};
 use logmill_service::{Batches, ErrorCode, Fault, MemoryPermit, Stored, Storing};
 use tokio::time::{Instant, sleep};
@@ -86,6 +88,19 @@ enum Outcome {
     Rejected(Error),
 }
 
+impl Outcome {
+    /// Adds the result for one of a message's addresses. A failure of any counts.
+    fn add(&mut self, stored: &Stored, index: usize) {
+        match self {
+            Self::Stored | Self::Unroutable if stored.has_overflowed(index) => {
+                *self = Self::Overflowed
+            }
+            Self::Unroutable if !stored.is_unrouted(index) => *self = Self::Stored,
+            _ => {}
+        }
+    }
+}
+
 /// The records of one commit.
 struct Group {
     /// The index of its address.
@@ -119,10 +134,9 @@ impl Batch {
             || self.groups.len() >= limits::BUFFERED_DESTINATIONS_MAX
     }
 
-    fn push(&mut self, address: usize, record: Record, publication: Publication) {
+    /// Adds the record of the message at `index` for one of its addresses.
+    fn push(&mut self, address: usize, record: Record, index: usize) {
         self.bytes += BatchBuilder::encoded_bytes(&record) + MESSAGE_OVERHEAD_BYTES;
-        let index = self.messages.len();
-        self.messages.push(publication);
         let Some(destination) = &self.addresses[address].destination else { return };
         // A message may overtake only those with which it cannot share a queue.
         let sole_topic = |address: usize| self.addresses[address].sole_topic.as_ref();
@@ -263,22 +277,6 @@ impl Connection {
         let properties = header.map(|(_, properties)| properties).unwrap_or_default();
         let message = Message { exchange, routing_key, properties, body: body.into() };
         let record = message.into_record(&publisher)?;
-        let queue = if exchange.is_empty() { routing_key } else { "" };
-        let addresses = &mut self.batch.addresses;
-        let known =
-            addresses.iter().position(|known| known.exchange == exchange && known.queue == queue);
-        let address = known.unwrap_or(addresses.len());
-        if known.is_none() {
-            let destination = self.host.destination(exchange, queue)?;
-            let direct = destination.as_ref().filter(|_| exchange.is_empty());
-            let sole_topic = direct.and_then(|direct| direct.writer.sole_destination());
-            addresses.push(Address {
-                exchange: exchange.to_owned(),
-                queue: queue.to_owned(),
-                destination,
-                sole_topic,
-            });
-        }
         channel.published = channel.published.map(|count| count + 1);
         let publication = Publication {
             channel: number,
@@ -287,8 +285,46 @@ impl Connection {
             is_too_large: false,
             outcome: Outcome::Unroutable,
         };
-        self.batch.push(address, record, publication);
+        let address = self.address(exchange, if exchange.is_empty() { routing_key } else { "" })?;
+        // Any other exchange finds the queues of all keys with its bindings.
+        let mut further = BTreeSet::new();
+        for key in message::further_keys(&record).filter(|_| exchange.is_empty()) {
+            if let Ok(queue) = str::from_utf8(key) {
+                further.insert(self.address(exchange, queue)?);
+            }
+        }
+        further.remove(&address);
+        if !further.is_empty() {
+            let bytes = (further.len() + 1) * BatchBuilder::encoded_bytes(&record);
+            if bytes > VALUE_BYTES_MAX {
+                return Err(Code::PreconditionFailed.error(format!(
+                    "the copies for CC and BCC have {bytes} bytes, more than {VALUE_BYTES_MAX}; publish to a named exchange"
+                )));
+            }
+        }
+        let index = self.batch.messages.len();
+        self.batch.messages.push(publication);
+        for address in further {
+            self.batch.push(address, record.clone(), index);
+        }
+        self.batch.push(address, record, index);
         Ok(())
+    }
+
+    /// The index of an address in the batch.
+    fn address(&mut self, exchange: &str, queue: &str) -> Result<usize> {
+        let addresses = &mut self.batch.addresses;
+        let known =
+            addresses.iter().position(|known| known.exchange == exchange && known.queue == queue);
+        if let Some(known) = known {
+            return Ok(known);
+        }
+        let destination = self.host.destination(exchange, queue)?;
+        let direct = destination.as_ref().filter(|_| exchange.is_empty());
+        let sole_topic = direct.and_then(|direct| direct.writer.sole_destination());
+        let (exchange, queue) = (exchange.to_owned(), queue.to_owned());
+        addresses.push(Address { exchange, queue, destination, sole_topic });
+        Ok(addresses.len() - 1)
     }
 
     /// Waits for the memory of the incomplete messages.
@@ -445,12 +481,7 @@ impl Connection {
             let fault = match result {
                 Ok(stored) => {
                     for (index, at) in members.iter().enumerate() {
-                        let outcome = &mut messages[*at].outcome;
-                        if stored.has_overflowed(index) {
-                            *outcome = Outcome::Overflowed;
-                        } else if !stored.is_unrouted(index) {
-                            *outcome = Outcome::Stored;
-                        }
+                        messages[*at].outcome.add(&stored, index);
                     }
                     continue;
                 }
