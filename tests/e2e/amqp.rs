@@ -2,6 +2,7 @@
 
 mod connections;
 mod dead_letters;
+mod definitions;
 mod delivery;
 mod errors;
 mod hostile;

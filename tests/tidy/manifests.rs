@@ -148,6 +148,7 @@ const EDGES: [(&str, &[&str]); 26] = [
             "logmill-cluster",
             "logmill-wasm",
             "logmill-engine",
+            "logmill-amqp",
             "logmill-server",
             "logmill-client",
             "logmill-build",

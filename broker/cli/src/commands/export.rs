@@ -1,10 +1,11 @@
-//! `logmill export`: writes the resources of a broker as a project file.
+//! `logmill export`: writes the resources of a broker, or of RabbitMQ's definitions, as a project file.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use itertools::Itertools as _;
+use logmill_amqp::ConvertedTopic;
 use logmill_build::project::{
     Cron, DEFAULT_ENVIRONMENT, Declarations, ExportedDeployment, FILE, Token, Topic,
 };
@@ -13,8 +14,8 @@ use logmill_client::{Admin, Error, ErrorCode, ops};
 use logmill_engine::clock::Clock;
 use logmill_model::internal::needs_controller;
 use logmill_model::{
-    DeploymentKind, DeploymentPatch, DeploymentSpec, HeaderRole, PrivateName, ProjectName,
-    StartPosition, Timestamp, TokenDescription, TopicName, World,
+    DeploymentKind, DeploymentPatch, DeploymentSpec, HeaderRole, ModuleLimits, PrivateName,
+    ProjectName, StartPosition, Timestamp, TokenDescription, TopicName, World,
 };
 use logmill_wire::{CronEntry, DeploymentDescription, DeploymentStatus, Mode, TopicDescription};
 
@@ -31,7 +32,9 @@ const DEFAULT_PROJECT: &str = "exported";
 /// may see, but no records, positions or secrets. `logmill apply` creates them on another broker. A
 /// secret becomes a reference to an environment variable.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  logmill export\n  logmill export --dir shop --project shop")]
+#[command(
+    after_help = "Example:\n  logmill export\n  logmill export --dir shop --project shop\n  logmill export --rabbitmq definitions.json"
+)]
 pub(crate) struct Args {
     /// Write the file and the components of the modules to this directory
     #[arg(long, value_name = "DIR")]
@@ -39,16 +42,50 @@ pub(crate) struct Args {
     /// Name of the project [default: the one that owns resources if there is only one, or "exported"]
     #[arg(long, value_name = "NAME")]
     project: Option<ProjectName>,
+    /// Convert the exchanges, queues, bindings and policies in this file of `rabbitmqctl export_definitions`,
+    /// instead of reading a broker
+    #[arg(long, value_name = "FILE")]
+    rabbitmq: Option<PathBuf>,
     #[command(flatten)]
     confirm: ConfirmFlag,
 }
 
 impl Args {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
-        let admin = session.admin().await?;
-        let mut live = Box::pin(Live::read(&admin)).await?;
         let mut export = Export::default();
-        if !Box::pin(is_administrator(&admin)).await? {
+        let (text, components) = match &self.rabbitmq {
+            Some(path) => (export.convert(path, self.project.as_ref())?, Vec::new()),
+            None => Box::pin(self.read_broker(&session.admin().await?, &mut export)).await?,
+        };
+        let variables = Vec::from_iter(export.variables.keys());
+        if let Some(dir) = &self.dir {
+            let mut files = components;
+            files.push((dir.join(FILE), text.into_bytes()));
+            write(&files, self.confirm)?;
+            let paths = Vec::from_iter(files.iter().map(|(path, _)| path));
+            let lines = paths.iter().map(|path| format!("wrote {}", path.display())).join("\n");
+            let object = serde_json::json!({"files": paths, "variables": variables});
+            session.output.show_lines(&object, lines)?;
+        } else {
+            session.output.json(&serde_json::json!({"toml": text, "variables": variables}))?;
+            session.output.verbatim(&text)?;
+        }
+        session.output.flush()?;
+        for (variable, secret) in &export.variables {
+            terminal::note(&format!("set the variable {variable} to {secret}"));
+        }
+        export.notes.iter().for_each(|note| terminal::note(note));
+        Ok(())
+    }
+
+    /// Returns the text of the project file. With a directory, also the path and the content of each component.
+    async fn read_broker(
+        &self,
+        admin: &Admin,
+        export: &mut Export,
+    ) -> Result<(String, Vec<(PathBuf, Vec<u8>)>)> {
+        let mut live = Box::pin(Live::read(admin)).await?;
+        if !Box::pin(is_administrator(admin)).await? {
             export.omit(
                 "the resources that this token may not see or manage; only the export of an administrator is complete",
             );
@@ -62,36 +99,19 @@ impl Args {
         if remove_subscriptions(&mut live) {
             export.omit("the HTTP subscriptions of SNS topics, which hold secrets; subscribe their endpoints again");
         }
-        let text = export.file(&live, self.project, Clock::machine().now())?;
-        let modules = live.deployments.iter().filter_map(|module| Some((module, module.digest?)));
-        let modules: Vec<_> = modules.collect();
-        let variables = Vec::from_iter(export.variables.keys());
-        if let Some(dir) = &self.dir {
-            let mut files = Vec::new();
-            for (module, digest) in modules {
-                let component = Box::pin(admin.download(module.name.clone(), digest)).await?;
-                files.push((dir.join(component_path(module)), component.to_vec()));
-            }
-            files.push((dir.join(FILE), text.into_bytes()));
-            write(&files, self.confirm)?;
-            let paths = Vec::from_iter(files.iter().map(|(path, _)| path));
-            let lines = paths.iter().map(|path| format!("wrote {}", path.display())).join("\n");
-            let object = serde_json::json!({"files": paths, "variables": variables});
-            session.output.show_lines(&object, lines)?;
-        } else {
-            session.output.json(&serde_json::json!({"toml": text, "variables": variables}))?;
-            session.output.verbatim(&text)?;
-            if !modules.is_empty() {
+        let text = export.file(&live, self.project.clone(), Clock::machine().now())?;
+        let mut components = Vec::new();
+        for module in &live.deployments {
+            let Some(digest) = module.digest else { continue };
+            let Some(dir) = &self.dir else {
                 let note = "the components of the modules are not included; --dir writes them too";
                 export.notes.push(note.to_owned());
-            }
+                break;
+            };
+            let component = Box::pin(admin.download(module.name.clone(), digest)).await?;
+            components.push((dir.join(component_path(module)), component.to_vec()));
         }
-        session.output.flush()?;
-        for (variable, secret) in &export.variables {
-            terminal::note(&format!("set the variable {variable} to {secret}"));
-        }
-        export.notes.iter().for_each(|note| terminal::note(note));
-        Ok(())
+        Ok((text, components))
     }
 }
 
@@ -188,7 +208,7 @@ fn component_path(module: &DeploymentDescription) -> PathBuf {
     Path::new("modules").join(format!("{}.wasm", module.name))
 }
 
-/// Converts resources to declarations. Pure.
+/// Converts resources to declarations.
 #[derive(Default)]
 struct Export {
     declarations: Declarations,
@@ -235,12 +255,48 @@ impl Export {
             text.push_str(&format!("\n# The {why}.\n[env.{name:?}]\n"));
             self.notes.push(format!("the {why}"));
         }
-        if let Err(error) =
-            Declarations::parse(&text, Path::new(""), DEFAULT_ENVIRONMENT, &|_| None)
+        self.check(&text);
+        Ok(text)
+    }
+
+    /// Returns the text of the project file for RabbitMQ's definitions.
+    fn convert(&mut self, path: &Path, project: Option<&ProjectName>) -> Result<String> {
+        let json = std::fs::read(path).and_then(logmill_model::decode_text);
+        let json = json.with_context(|| format!("cannot read {}", path.display()))?;
+        let topology = logmill_amqp::convert_definitions(&json).with_context(|| {
+            format!("{} is not a file of `rabbitmqctl export_definitions`", path.display())
+        })?;
+        self.declarations.project =
+            Some(project.map_or(DEFAULT_PROJECT, ProjectName::as_str).into());
+        for ConvertedTopic { name, policy, exchange, labels } in topology.topics {
+            let exchange = exchange.map(Into::into);
+            let labels = (!labels.is_empty()).then_some(labels);
+            // AMQP clients use only shard 0.
+            let spread = (!needs_controller(&name, &policy)).then_some(false);
+            let topic = Topic { exchange, labels, spread, ..Topic::new(name, 1, &policy) };
+            self.declarations.topics.push(topic.into());
+        }
+        for (name, spec) in &topology.deployments {
+            self.declarations.add_deployment(ExportedDeployment {
+                name,
+                spec,
+                limits: ModuleLimits::default(),
+                paused: false,
+                component: Path::new(""),
+                secret: &|_| unreachable!("only webhooks have secrets"),
+            });
+        }
+        topology.omitted.iter().for_each(|what| self.omit(what));
+        let text = self.declarations.to_toml();
+        self.check(&text);
+        Ok(text)
+    }
+
+    fn check(&mut self, text: &str) {
+        if let Err(error) = Declarations::parse(text, Path::new(""), DEFAULT_ENVIRONMENT, &|_| None)
         {
             self.notes.push(format!("correct the file before you apply it: {error}"));
         }
-        Ok(text)
     }
 
     fn add_topic(&mut self, topic: &TopicDescription) {

@@ -336,6 +336,11 @@ pub(crate) fn declared_settings(queue: &QueueDeclaration) -> DeploymentSpec {
     settings
 }
 
+/// Lets clients redeclare a queue without its arguments, as they can one that was not created over AMQP.
+pub(crate) fn forget_declaration(settings: &mut DeploymentSpec) {
+    settings.annotations.retain(|name, _| name != NAME && name != DURABLE);
+}
+
 /// Compares the redeclaration of a queue with its settings, which other interfaces can change. If the queue was not
 /// created over AMQP, the declaration may omit arguments, and have either value of `durable`.
 pub(crate) fn check_queue(

@@ -108,7 +108,7 @@ impl Code {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Error {
     pub(crate) code: Code,
-    text: String,
+    pub(crate) text: String,
     /// The class ID and method ID of the method that caused the error, or zeros.
     method: (u16, u16),
     /// Whether the error closes the connection, and not only a channel.

@@ -10,6 +10,7 @@
 //! | deliveries and their tags | `consumer.rs`, `unacked.rs` |
 //! | exchanges, queues and bindings | `topology.rs`, `topology/`, `arguments.rs` |
 //! | conversion between messages and records | `message.rs`, `deaths.rs` |
+//! | conversion of RabbitMQ's `definitions.json` | `definitions.rs` |
 
 #![forbid(unsafe_code)]
 
@@ -17,6 +18,7 @@ mod arguments;
 mod connection;
 mod consumer;
 mod deaths;
+mod definitions;
 mod error;
 mod frame;
 mod handshake;
@@ -29,4 +31,5 @@ mod unacked;
 
 use logmill_headers::amqp_properties as properties;
 
+pub use definitions::{ConvertedTopic, Topology, convert_definitions};
 pub use listener::{Closed, serve, serve_client};

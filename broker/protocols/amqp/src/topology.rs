@@ -28,6 +28,11 @@ pub(crate) struct VirtualHost {
     native_exchanges: BTreeSet<String>,
 }
 
+/// The part that a virtual host adds to names.
+pub(crate) fn namespace(virtual_host: &str) -> &str {
+    if virtual_host == "/" { "" } else { virtual_host }
+}
+
 /// Generates a random name with this prefix.
 pub(crate) fn unique_name(prefix: &str) -> Result<String> {
     Ok([prefix, &random_token()?[..32]].concat())
@@ -44,10 +49,9 @@ fn reserved(kind: &str, name: &str) -> Error {
 
 impl VirtualHost {
     pub(crate) fn open(caller: Caller, name: String) -> Result<Self> {
-        let namespace = if name == "/" { String::new() } else { name.clone() };
         Ok(Self {
+            namespace: namespace(&name).to_owned(),
             name,
-            namespace,
             topology: caller.topology()?,
             caller,
             native_exchanges: BTreeSet::new(),

@@ -1,12 +1,11 @@
 //! Creates and removes bindings.
 
 use amq_protocol::types::FieldTable;
-use logmill_model::{ForeignName, RecordConditions, Right, TopicName};
+use logmill_model::{ExchangeKind, ForeignName, RecordConditions, Right, TopicName};
 use logmill_service::{Binding, BindingEnds, Caller, Command, ErrorCode};
 use logmill_wire::Mode;
 
 use super::VirtualHost;
-use super::exchanges::FoundExchange;
 use crate::arguments::{PREFIX, conditions};
 use crate::error::{Code, Result};
 use crate::properties::encode_field;
@@ -24,6 +23,36 @@ pub(crate) struct Route<'a> {
 pub(crate) enum Target<'a> {
     Queue(&'a str),
     Exchange(&'a str),
+}
+
+impl Route<'_> {
+    /// Its binding between these topics, if the source is an exchange of this `kind`.
+    pub(crate) fn binding(
+        &self,
+        namespace: &str,
+        source: TopicName,
+        kind: ExchangeKind,
+        destination: TopicName,
+    ) -> Result<Binding> {
+        let (Target::Queue(target) | Target::Exchange(target)) = self.target;
+        let mut encoded = Vec::new();
+        for (name, value) in self.arguments.inner() {
+            let invalid = || Code::PreconditionFailed.error(format!("invalid arg '{name}'"));
+            encoded.extend(encode_field(name.as_str(), value).ok_or_else(invalid)?);
+        }
+        let [from, to, key] = [source.as_str(), destination.as_str(), self.key].map(str::as_bytes);
+        let name = ForeignName::Binding(&[from, to, key, encoded.as_slice()]).deployment(namespace);
+        let annotations =
+            [("source", self.source), ("destination", target), ("routing_key", self.key)]
+                .map(|(name, value)| (format!("{PREFIX}{name}"), value.to_owned()));
+        Ok(Binding {
+            conditions: conditions(kind, self.key, self.arguments)?,
+            queue: matches!(self.target, Target::Queue(_))
+                .then(|| ForeignName::Queue(target).deployment(namespace)),
+            annotations: annotations.into(),
+            ..Binding::new(name, source, destination)
+        })
+    }
 }
 
 impl VirtualHost {
@@ -45,40 +74,14 @@ impl VirtualHost {
             source_kind: source.declared.as_ref().map(|found| found.kind),
             queue,
         };
-        Ok((self.binding_between(source, destination, route)?, ends))
+        Ok((route.binding(&self.namespace, source.topic, source.kind, destination)?, ends))
     }
 
     /// A binding to a missing queue. It remains if a project owns it, for example.
     async fn leftover_binding(&self, route: &Route<'_>, queue: &str) -> Result<Binding> {
         let source = self.exchange(route.source, Some(Right::Consume)).await?;
-        self.binding_between(source, ForeignName::Queue(queue).topic(&self.namespace), route)
-    }
-
-    fn binding_between(
-        &self,
-        source: FoundExchange,
-        destination: TopicName,
-        route: &Route<'_>,
-    ) -> Result<Binding> {
-        let (Target::Queue(target) | Target::Exchange(target)) = route.target;
-        let mut encoded = Vec::new();
-        for (name, value) in route.arguments.inner() {
-            let invalid = || Code::PreconditionFailed.error(format!("invalid arg '{name}'"));
-            encoded.extend(encode_field(name.as_str(), value).ok_or_else(invalid)?);
-        }
-        let [from, to, key] =
-            [source.topic.as_str(), destination.as_str(), route.key].map(str::as_bytes);
-        let name =
-            ForeignName::Binding(&[from, to, key, encoded.as_slice()]).deployment(&self.namespace);
-        let annotations =
-            [("source", route.source), ("destination", target), ("routing_key", route.key)]
-                .map(|(name, value)| (format!("{PREFIX}{name}"), value.to_owned()));
-        Ok(Binding {
-            conditions: conditions(source.kind, route.key, route.arguments)?,
-            queue: matches!(route.target, Target::Queue(_)).then(|| self.queue_name(target)),
-            annotations: annotations.into(),
-            ..Binding::new(name, source.topic, destination)
-        })
+        let destination = ForeignName::Queue(queue).topic(&self.namespace);
+        route.binding(&self.namespace, source.topic, source.kind, destination)
     }
 
     pub(crate) async fn bind(&self, route: &Route<'_>) -> Result<()> {
