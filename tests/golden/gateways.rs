@@ -178,6 +178,8 @@ async fn add_pending_notification(broker: &Broker, store: Store) -> Value {
 /// A dead letter that awaits its TTL, an unacknowledged message, and one with typed properties.
 async fn add_messages(client: &mut Connection) {
     declare(client).await;
+    client.publish("", "ranked", "low").await;
+    client.publish_with(route("", "ranked"), typed_properties(), "high").await;
     client.publish("shop", "a.*", "rejected").await;
     let delivery_tag = client.get(WORK).await.tag;
     client.send(basic::Reject { delivery_tag, requeue: false });

@@ -158,6 +158,9 @@ async fn messages_are_delivered(client: &mut Connection) {
     let deaths = returned.header("x-death").unwrap().as_array().unwrap();
     let deaths: Vec<_> = deaths.as_slice().iter().map(summarize).collect();
     assert_eq!(deaths, [["wait", "expired", "retry"], [WORK, "rejected", "shop"]]);
+
+    assert!(!client.try_publish(route("", "ranked"), typed_properties(), b"full").await.unwrap());
+    assert_eq!(client.drain("ranked").await, ["high", "low"]);
 }
 
 async fn temporary_queues_have_ended(broker: &Broker, client: &mut Connection) {

@@ -68,6 +68,13 @@ pub async fn declare(client: &mut Connection) {
     client.call(durable("wait", &back_to_work)).await;
     let limit = ("x-delivery-limit", AMQPValue::LongInt(5));
     client.call(durable("unrouted", &[("x-queue-type", string("quorum")), limit])).await;
+    let ranked = [
+        ("x-max-priority", AMQPValue::LongInt(5)),
+        ("x-max-length", AMQPValue::LongInt(2)),
+        ("x-overflow", string("reject-publish")),
+        ("x-single-active-consumer", AMQPValue::Boolean(true)),
+    ];
+    client.call(durable("ranked", &ranked)).await;
 
     client.call(binding(WORK, "shop", "a.*")).await;
     client.call(binding("wait", "retry", "a.#")).await;
