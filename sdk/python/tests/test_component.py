@@ -44,6 +44,9 @@ VALUES = {
     "for n, each in enumerate([bytes([n]) * size for n in range(70)]))": "True",
     "use('tiny.native').__doc__": "from a WASI wheel",
     "use('lzma').FORMAT_XZ": "1",
+    "caught(lambda: use('bz2').compress(b''))[:63]": (
+        "NotImplementedError: bz2 is not available in a module; use zlib"
+    ),
     "sys.flags.hash_randomization": "0",
     "use('time').time_ns() // 10**6 == clock.now_ms()": "True",
     "use('random').seed(1) or use('random').random()": "0.13436424411240122",
@@ -51,6 +54,7 @@ VALUES = {
     r"sys.stdout.buffer.write(b'\xff\n\xc3')": "3",
     "http.post('https://example.com', headers={'a': 'b'}, json=[1])": "None",
 }
+# With OVERSIZED, these are the ten failures that `module test` prints.
 ERRORS = {
     "{}['cents']": "KeyError: 'cents' (probe.py:21)",
     "recurse()": "RecursionError: maximum recursion depth exceeded (probe.py:26)",
@@ -60,7 +64,6 @@ ERRORS = {
     "Output(key=1)": "TypeError: key must be str or bytes, got int (probe.py:21)",
     "Drop('\\ud800')": "UnicodeEncodeError",
     "Verdict()": "TypeError: the result of handle must be Done, Retry, DeadLetter or Drop",
-    "use('bz2').compress(b'')": "NotImplementedError: bz2 is not available in a module; use zlib",
     "use('_time_machine')": "ModuleNotFoundError: time-machine needs the native extension",
 }
 OVERSIZED = "state.set('k' * 2000, '')"

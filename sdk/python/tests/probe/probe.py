@@ -35,3 +35,10 @@ def wrap(order: dict[str, Any]) -> None:
         order["cents"]
     except KeyError as error:
         raise ValueError("invalid order") from error
+
+
+def caught(call: Any) -> str:
+    try:
+        return str(call())
+    except Exception as error:
+        return f"{type(error).__name__}: {error}"
