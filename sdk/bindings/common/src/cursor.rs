@@ -107,7 +107,10 @@ impl Cursor {
                     first_error: unevaluated.map(|records| records.first_error.as_str()),
                 })
             }
-            Request::Close => Ok(self.0.close().await.into()),
+            Request::Close => {
+                self.0.close().await;
+                Ok(().into())
+            }
         }
     }
 

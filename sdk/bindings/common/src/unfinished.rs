@@ -49,7 +49,10 @@ impl Unfinished {
                 Some(producer) => producer.flush().await,
                 None => sent.flush().await,
             },
-            Work::Reading(reading) => Ok(reading.close().await.into()),
+            Work::Reading(reading) => {
+                reading.close().await;
+                Ok(().into())
+            }
         };
         let results = join_all(selected.into_iter().map(finish)).await;
         results.into_iter().try_fold(Value::Nothing, |_, result| result)

@@ -36,7 +36,7 @@ impl Handle {
 
     /// The numbers must be integers in their ranges.
     #[napi]
-    #[expect(clippy::too_many_arguments, reason = "an object for them would cost time per record")]
+    #[allow(clippy::too_many_arguments, reason = "an object for them would cost time per record")]
     pub fn send(
         &self,
         is_awaited: bool,
