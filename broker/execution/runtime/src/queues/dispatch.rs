@@ -3,7 +3,7 @@
 //! A session cannot request more records while its last lease is being committed. If it has credit left,
 //! dispatch pauses briefly for its next request. Otherwise another session would get the rest of a burst.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow::Continue;
 
 use logmill_state::internal::Lessee;
@@ -13,15 +13,21 @@ use super::lane::QueueLane;
 use super::{Leased, Receive};
 use crate::limits::QUEUE_DISPATCH_WAIT;
 
-/// The open sessions that have waited at a lane, by ID.
+/// The open sessions that have waited at a lane. There may be thousands, so no record or request scans them.
 #[derive(Default)]
 pub(super) struct Dispatcher {
     waiters: BTreeMap<u64, Waiter>,
+    /// The sessions that have a request, by position. The first one gets the next record.
+    rotation: BTreeMap<u64, u64>,
+    /// The same sessions, by when their request times out.
+    deadlines: BTreeSet<(Instant, u64)>,
+    /// The sessions without a request, by until when dispatch waits for their next one.
+    expected: BTreeSet<(Instant, u64)>,
     last_position: u64,
 }
 
 struct Waiter {
-    /// Its position in the rotation. The waiting session with the lowest one gets the next record.
+    /// Its position in the rotation.
     position: u64,
     wanted: Option<Receive>,
     /// When its request times out. Without a request, until when dispatch waits for the next one.
@@ -33,6 +39,7 @@ struct Assignment {
     session: u64,
     position: u64,
     wanted: Receive,
+    until: Instant,
     leased: Leased,
     bytes: usize,
     is_full: bool,
@@ -41,31 +48,52 @@ struct Assignment {
 impl Dispatcher {
     /// Registers the request of a session. Its earlier request, if any, was canceled.
     pub(super) fn register(&mut self, session: u64, wanted: Receive, until: Instant) {
-        let position = match self.waiters.get(&session) {
+        let position = match self.remove(session) {
             Some(waiter) => waiter.position,
             None => self.next_position(),
         };
-        self.waiters.insert(session, Waiter { position, wanted: Some(wanted), until });
+        self.insert(session, Waiter { position, wanted: Some(wanted), until });
+    }
+
+    fn insert(&mut self, session: u64, waiter: Waiter) {
+        if waiter.wanted.is_some() {
+            self.rotation.insert(waiter.position, session);
+            self.deadlines.insert((waiter.until, session));
+        } else {
+            self.expected.insert((waiter.until, session));
+        }
+        self.waiters.insert(session, waiter);
+    }
+
+    fn remove(&mut self, session: u64) -> Option<Waiter> {
+        let waiter = self.waiters.remove(&session)?;
+        self.rotation.remove(&waiter.position);
+        self.deadlines.remove(&(waiter.until, session));
+        self.expected.remove(&(waiter.until, session));
+        Some(waiter)
     }
 
     pub(super) fn retain(&mut self, is_open: impl Fn(u64) -> bool) {
-        self.waiters.retain(|session, _| is_open(*session));
+        let closed = self.waiters.keys().copied().filter(|session| !is_open(*session));
+        Vec::from_iter(closed).into_iter().for_each(|session| drop(self.remove(session)));
+    }
+
+    /// The sessions whose next request is still expected, each with until when.
+    fn expected_after(&self, now: Instant) -> impl Iterator<Item = &(Instant, u64)> {
+        self.expected.range((now, u64::MAX)..)
     }
 
     /// Whether to dispatch now: a request is waiting, and it has timed out or no other request is expected.
     pub(super) fn is_ready(&self, now: Instant) -> bool {
-        let is_expected = |waiter: &Waiter| waiter.wanted.is_none() && waiter.until > now;
-        let waiting = self.waiters.values().filter(|waiter| waiter.wanted.is_some());
-        let first_deadline = waiting.map(|waiter| waiter.until).min();
-        first_deadline
-            .is_some_and(|deadline| deadline <= now || !self.waiters.values().any(is_expected))
+        self.deadlines
+            .first()
+            .is_some_and(|(first, _)| *first <= now || self.expected_after(now).next().is_none())
     }
 
     /// When the next request times out, or dispatch stops waiting for an expected one.
     pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
-        let waiters =
-            self.waiters.values().filter(|waiter| waiter.wanted.is_some() || waiter.until > now);
-        waiters.map(|waiter| waiter.until).min()
+        let firsts = [self.deadlines.first(), self.expected_after(now).next()];
+        firsts.into_iter().flatten().map(|(until, _)| *until).min()
     }
 
     fn next_position(&mut self) -> u64 {
@@ -73,36 +101,37 @@ impl Dispatcher {
         self.last_position
     }
 
-    /// Takes the requests that are not canceled, in the order of the rotation.
-    fn take_requests(&mut self, now: Instant) -> Vec<Assignment> {
-        let mut assignments = Vec::new();
-        for (&session, waiter) in &mut self.waiters {
-            let Some(wanted) = waiter.wanted.take() else { continue };
-            if wanted.reply.is_closed() {
-                waiter.until = now;
+    /// The sessions whose request is not canceled, in the order of the rotation.
+    fn requests(&self) -> impl Iterator<Item = (u64, &Receive)> {
+        let wanted = |session: &u64| Some((*session, self.waiters[session].wanted.as_ref()?));
+        self.rotation.values().filter_map(wanted).filter(|(_, wanted)| !wanted.reply.is_closed())
+    }
+
+    /// Takes the first request of the rotation that is not canceled. Its session is unknown until it is inserted again.
+    fn take_request(&mut self, now: Instant) -> Option<Assignment> {
+        loop {
+            let session = *self.rotation.first_key_value()?.1;
+            let Waiter { position, wanted, until } = self.remove(session)?;
+            let Some(wanted) = wanted.filter(|wanted| !wanted.reply.is_closed()) else {
+                self.insert(session, Waiter { position, wanted: None, until: now });
                 continue;
-            }
+            };
             let leased = Leased { until: Lessee::NO_DEADLINE, ..Leased::default() };
-            assignments.push(Assignment {
-                session,
-                position: waiter.position,
-                wanted,
-                leased,
-                bytes: 0,
-                is_full: false,
-            });
+            let (bytes, is_full) = (0, false);
+            return Some(Assignment { session, position, wanted, until, leased, bytes, is_full });
         }
-        assignments.sort_unstable_by_key(|assignment| assignment.position);
-        assignments
     }
 
     /// Sends an empty response to each request that has timed out.
     fn time_out_requests(&mut self, now: Instant) {
-        for waiter in self.waiters.values_mut().filter(|waiter| waiter.until <= now) {
+        while let Some(&(_, session)) = self.deadlines.first().filter(|(until, _)| *until <= now)
+            && let Some(mut waiter) = self.remove(session)
+        {
             if let Some(wanted) = waiter.wanted.take() {
                 // This fails only if the request was canceled.
                 let _ = wanted.reply.send(Leased::default());
             }
+            self.insert(session, waiter);
         }
     }
 }
@@ -111,23 +140,18 @@ impl QueueLane {
     /// Whether a request is from a passive session, while a consumer has credit: it is waiting, or its next
     /// request is expected.
     pub(super) fn would_overtake(&self, wanted: &Receive) -> bool {
-        let now = Instant::now();
         let sessions = self.sessions.borrow();
-        let has_credit = |waiter: &Waiter| match &waiter.wanted {
-            Some(waiting) => !waiting.reply.is_closed(),
-            None => waiter.until > now,
-        };
-        let mut waiters = self.dispatcher.waiters.iter();
+        let waiting = self.dispatcher.requests().map(|(session, _)| session);
+        let expected = self.dispatcher.expected_after(Instant::now()).map(|(_, session)| *session);
         wanted.session().is_some_and(|id| !sessions.is_consumer(id))
-            && waiters.any(|(id, waiter)| sessions.is_consumer(*id) && has_credit(waiter))
+            && waiting.chain(expected).any(|id| sessions.is_consumer(id))
     }
 
     /// Leases up to `max` records to the waiting sessions, and times out the requests that are overdue.
     pub(super) async fn serve_sessions(&mut self, max: usize) {
         let now = Instant::now();
         if self.can_dispatch(now) && self.has_available() && self.prepare_lease() {
-            let mut assignments = self.dispatcher.take_requests(now);
-            self.dispatch(&mut assignments, max).await;
+            let assignments = self.dispatch(max).await;
             self.note_leased();
             for assignment in assignments {
                 self.complete_assignment(assignment).await;
@@ -138,19 +162,29 @@ impl QueueLane {
         self.dispatcher.time_out_requests(now);
     }
 
-    async fn dispatch(&mut self, assignments: &mut [Assignment], max: usize) {
+    async fn dispatch(&mut self, max: usize) -> Vec<Assignment> {
         let now = self.driver.db.clock.now();
-        let credit: usize =
-            assignments.iter().map(|assignment| assignment.wanted.records_max).sum();
-        let mut due = self.driver.delivery.oldest_due_records(now, credit.min(max));
-        let mut rotation: VecDeque<usize> = (0..assignments.len()).collect();
+        let mut due = VecDeque::new();
+        if self.driver.delivery.next_due().is_some_and(|due| due <= now) {
+            let credit = self.dispatcher.requests().take(max).map(|(_, wanted)| wanted.records_max);
+            due = self.driver.delivery.oldest_due_records(now, max.min(credit.sum()));
+        }
+        let mut assignments = Vec::new();
+        // The assignments that have room, in the order of their turns.
+        let mut rotation = VecDeque::new();
+        let mut turn = None;
         for _ in 0..max {
-            if rotation.is_empty() {
-                break;
-            }
+            turn = turn.or_else(|| {
+                // Each request gets a record before any gets a second one.
+                let first = self.dispatcher.take_request(Instant::now());
+                let Some(first) = first else { return rotation.pop_front() };
+                assignments.push(first);
+                Some(assignments.len() - 1)
+            });
+            let Some(at) = turn else { break };
             let Continue(next) = self.next_to_lease(&mut due, now).await else { break };
             let Some(record) = next else { continue };
-            let Some(at) = rotation.pop_front() else { break };
+            turn = None;
             let assignment = &mut assignments[at];
             if assignment.leased.records.is_empty() {
                 let Some(id) = self.driver.delivery.new_lease(now) else {
@@ -171,25 +205,65 @@ impl QueueLane {
                 rotation.push_back(at);
             }
         }
+        assignments
     }
 
     /// Responds to a session after the next commit. If it got no records, its request keeps waiting.
     async fn complete_assignment(&mut self, assignment: Assignment) {
-        let Assignment { session, position, wanted, mut leased, is_full, .. } = assignment;
+        let Assignment { session, position, wanted, until, mut leased, is_full, .. } = assignment;
         if !leased.records.is_empty() {
             leased = self.without_expired(leased).await;
             leased = self.without_unselected(leased).await;
         }
-        let Some(waiter) = self.dispatcher.waiters.get_mut(&session) else {
+        if !self.sessions.borrow().is_open(session) {
             return self.release(leased);
-        };
+        }
         if leased.records.is_empty() {
-            waiter.wanted = Some(wanted);
-            return;
+            let waiter = Waiter { position, wanted: Some(wanted), until };
+            return self.dispatcher.insert(session, waiter);
         }
         let now = Instant::now();
-        waiter.position = position;
-        waiter.until = if is_full { now } else { now + QUEUE_DISPATCH_WAIT };
+        let until = if is_full { now } else { now + QUEUE_DISPATCH_WAIT };
+        self.dispatcher.insert(session, Waiter { position, wanted: None, until });
         self.next_commit.leased.push((wanted.reply, leased));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::sync::oneshot;
+
+    use super::super::ReceiveMode;
+    use super::*;
+
+    fn request() -> (Receive, oneshot::Receiver<Leased>) {
+        let (reply, replied) = oneshot::channel();
+        let (mode, lease_ms, lessee) = (ReceiveMode::Default, None, None);
+        (Receive { records_max: 1, bytes_max: 1, lease_ms, mode, lessee, reply }, replied)
+    }
+
+    #[test]
+    fn requests_are_taken_in_turn_unless_they_are_canceled_closed_or_overdue() {
+        let now = Instant::now();
+        let later = now + Duration::from_secs(1);
+        let mut dispatcher = Dispatcher::default();
+        let mut replies = BTreeMap::new();
+        for (session, until) in
+            [(9, later), (7, later), (8, now), (6, later), (5, later), (9, later)]
+        {
+            let (wanted, replied) = request();
+            dispatcher.register(session, wanted, until);
+            replies.insert(session, replied);
+        }
+        replies.remove(&7);
+        dispatcher.retain(|session| session != 6);
+        dispatcher.time_out_requests(now);
+        assert!(replies.get_mut(&8).unwrap().try_recv().unwrap().records.is_empty());
+        assert_eq!((dispatcher.is_ready(now), dispatcher.next_deadline(now)), (true, Some(later)));
+        let taken = std::iter::from_fn(|| dispatcher.take_request(now));
+        assert_eq!(Vec::from_iter(taken.map(|taken| taken.session)), [9, 5]);
+        assert_eq!((dispatcher.is_ready(now), dispatcher.next_deadline(now)), (false, None));
     }
 }

@@ -3,7 +3,7 @@
 //! A lease stores the ID of its session, and a lane ends each lease whose session is not open. That one
 //! rule covers a closed session, a start and a failover, and leaves a redeploy without effect.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{DeploymentName, Offset, PartitionId, Timestamp};
 use tokio::sync::watch;
@@ -35,10 +35,10 @@ pub struct Sessions {
 #[derive(Default)]
 pub(crate) struct SessionsState {
     open: BTreeSet<u64>,
-    /// The open sessions that are not passive.
-    consumers: BTreeMap<u64, FreeCredit>,
+    /// The open sessions that are not passive, each with its key in `seniority`.
+    consumers: BTreeMap<u64, (u64, FreeCredit)>,
     /// Their IDs, oldest first.
-    seniority: VecDeque<u64>,
+    seniority: BTreeMap<u64, u64>,
     /// Whether the one consumer is exclusive.
     is_exclusive: bool,
     /// Whether it has had a consumer since the shard was opened, while it was auto-delete.
@@ -65,7 +65,7 @@ impl SessionsState {
 
     /// The free credit that the consumers already had when a record became readable, in records.
     pub(super) fn credit_on_arrival(&self, partition: PartitionId, offset: Offset) -> usize {
-        self.consumers.values().map(|credit| credit.on_arrival(partition, offset)).sum()
+        self.consumers.values().map(|(_, credit)| credit.on_arrival(partition, offset)).sum()
     }
 
     fn idle_since(&self) -> Option<Timestamp> {
@@ -110,15 +110,16 @@ impl SessionsState {
             )));
         }
         self.open.insert(id);
-        self.consumers.insert(id, FreeCredit::new(ends));
-        self.seniority.push_back(id);
+        let rank = self.seniority.last_key_value().map_or(0, |(newest, _)| newest + 1);
+        self.consumers.insert(id, (rank, FreeCredit::new(ends)));
+        self.seniority.insert(rank, id);
         self.is_exclusive = is_exclusive;
         Ok(())
     }
 
     fn remove_consumer(&mut self, id: u64) {
-        if self.consumers.remove(&id).is_some() {
-            self.seniority.retain(|other| *other != id);
+        if let Some((rank, _)) = self.consumers.remove(&id) {
+            self.seniority.remove(&rank);
             self.is_exclusive = false;
         }
     }
@@ -153,7 +154,7 @@ impl Sessions {
     /// Notes how many more records a session can take, now that the partitions have these `ends`.
     pub fn set_free_credit(&self, id: u64, records: u32, ends: PartitionEnds) {
         self.update(|state| {
-            if let Some(credit) = state.consumers.get_mut(&id) {
+            if let Some((_, credit)) = state.consumers.get_mut(&id) {
                 credit.set(records, ends);
             }
         });
@@ -213,8 +214,9 @@ impl Sessions {
 
     /// Waits until no older session consumes. A passive session does not wait.
     pub async fn wait_until_oldest(&self, id: u64) {
-        let is_oldest =
-            |state: &SessionsState| !state.is_consumer(id) || state.seniority.front() == Some(&id);
+        let is_oldest = |state: &SessionsState| {
+            !state.is_consumer(id) || state.seniority.values().next() == Some(&id)
+        };
         // This handle keeps the channel open.
         let _ = self.state.subscribe().wait_for(is_oldest).await;
     }
