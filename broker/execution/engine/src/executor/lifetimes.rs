@@ -239,13 +239,16 @@ impl Executor {
     /// The records of a closed session count at once, although its lanes release them a moment later.
     pub(crate) fn count_ready(&self, name: &DeploymentName, id: DeploymentId) -> u64 {
         let running = self.supervisor.get(name);
+        let catalog = self.db.views.catalog();
+        // A lane gives up the excess before it delivers another record.
+        let max = catalog.settings(name).and_then(|settings| settings.queue()?.drops_beyond());
         let mut ready = 0;
         for (lane, cursor) in self.db.views.lanes_of(id) {
             let closed = cursor.leases.sessions().filter(|(session, _)| {
                 running.as_ref().is_none_or(|queue| !queue.sessions.is_open(*session))
             });
             let leased = cursor.leases.len() as u64 - closed.map(|(_, count)| count).sum::<u64>();
-            ready += self.db.lag(lane, &cursor).saturating_sub(leased);
+            ready += self.db.lag(lane, &cursor).saturating_sub(leased).min(max.unwrap_or(u64::MAX));
         }
         ready
     }

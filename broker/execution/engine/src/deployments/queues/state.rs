@@ -58,10 +58,7 @@ impl Queues {
             consumers = running.sessions.consumer_count();
         }
         let id = record.id;
-        // Its lanes give up the excess before they deliver another record.
-        let max = settings.queue().and_then(|queue| queue.drops_beyond()).unwrap_or(u64::MAX);
-        let max = max.saturating_mul(self.db.views.lanes_of(id).len() as u64);
-        let ready = self.executor.count_ready(name, id).min(max);
+        let ready = self.executor.count_ready(name, id);
         Ok(QueueState { id, is_created: false, settings, topic, topic_record, ready, consumers })
     }
 }

@@ -1,7 +1,7 @@
 //! Lets produced records [miss a full queue](Produce::skips_full_queues), and still reach the others.
 
 use logmill_catalog::Catalog;
-use logmill_model::{LaneId, Overflow, Record, RecordBatch, RecordIndex, TopicName};
+use logmill_model::{Error, LaneId, Overflow, Record, RecordBatch, RecordIndex, TopicName};
 use logmill_runtime::queues::QueueRequest;
 use logmill_runtime::rules::route_only::Reach;
 use logmill_state::{Append, OnFullQueue, Overflowed};
@@ -65,10 +65,10 @@ impl QueueOverflow {
     }
 
     /// The records at these ascending indices.
-    fn records(&self, indices: &[RecordIndex]) -> Vec<Record> {
+    fn records(&self, indices: &[RecordIndex]) -> Result<Vec<Record>, Error> {
         let mut found = Vec::new();
         for (append, batch) in self.batches.iter().enumerate() {
-            let Ok(records) = batch.decompressed() else { continue };
+            let records = batch.decompressed()?;
             for record in &records {
                 let index = RecordIndex { append, index: record.offset_delta };
                 if indices.binary_search(&index).is_ok() {
@@ -76,7 +76,7 @@ impl QueueOverflow {
                 }
             }
         }
-        found
+        Ok(found)
     }
 }
 
@@ -94,9 +94,15 @@ impl Topics {
             }
             let queue = self.supervisor.get(name).and_then(|running| running.queue());
             let requests = queue.iter().flat_map(|queue| &queue.lanes).find(|(id, _)| *id == lane);
-            if let Some((_, requests)) = requests {
-                missed.sort_unstable();
-                let _ = requests.send(QueueRequest::Overflowed(overflow.records(&missed))).await;
+            missed.sort_unstable();
+            let is_sent = match (requests, overflow.records(&missed)) {
+                (Some((_, requests)), Ok(records)) => {
+                    requests.send(QueueRequest::Overflowed(records)).await.is_ok()
+                }
+                _ => false,
+            };
+            if !is_sent {
+                tracing::warn!(queue = %name, records = missed.len(), "failed to route the records that a full queue has rejected");
             }
         }
     }
