@@ -61,6 +61,8 @@ pub struct Death {
     pub reason: DeathReason,
     /// How often that happened, at least 1.
     pub count: u64,
+    /// How often the queue had delivered it.
+    pub attempts: u32,
     /// When it happened.
     pub time: Timestamp,
     /// The [target](DeadLetterRoute::target_name) through which the record reached the queue. `None` if it
@@ -94,6 +96,8 @@ pub struct DeadRecord<'a> {
     pub topic: &'a TopicName,
     /// Why the queue gives it up.
     pub reason: DeathReason,
+    /// How often the queue has delivered it.
+    pub attempts: u32,
     /// The current time.
     pub time: Timestamp,
 }
@@ -186,7 +190,7 @@ impl DeadRecord<'_> {
         route: &DeadLetterRoute,
         destination: &TopicName,
     ) -> Result<Record, RouteEnd> {
-        let Self { record, queue, topic, reason, time } = self;
+        let Self { record, queue, topic, reason, attempts, time } = self;
         let before = DeathHistory::from_record(record);
         let key = record.key.clone().unwrap_or_default();
         let death = Death {
@@ -194,6 +198,7 @@ impl DeadRecord<'_> {
             topic: topic.clone(),
             reason,
             count: 1,
+            attempts,
             time,
             exchange: before.as_ref().map(|before| before.exchange.clone()),
             key: key.slice(..key.len().min(DeathHistory::TEXT_BYTES_MAX)),
@@ -239,7 +244,7 @@ mod tests {
         let route = DeadLetterRoute::for_exchange("", queue, "", Some(to));
         let topic = &queue.parse().unwrap();
         let queue = &queue.parse().unwrap();
-        let dead = DeadRecord { record, queue, topic, reason, time: Timestamp(7) };
+        let dead = DeadRecord { record, queue, topic, reason, attempts: 1, time: Timestamp(7) };
         dead.route(&route, &route.topic(None).unwrap())
     }
 
@@ -292,6 +297,7 @@ mod tests {
             topic: "t".repeat(limits::TOPIC_NAME_BYTES_MAX).parse().unwrap(),
             reason: DeliveryLimit,
             count: u64::MAX,
+            attempts: u32::MAX,
             time: Timestamp(u64::MAX),
             exchange: Some(text.clone()),
             key: text.clone().into(),
@@ -305,8 +311,8 @@ mod tests {
 
     #[test]
     fn a_history_has_golden_bytes() {
-        let death: &[u8] = b"\xa8\x65queue\x61a\x65topic\x61a\x66reason\x67expired\x65count\x01\
-            \x64time\x07\x68exchange\xf6\x63key\x40\x66ttl_ms\xf6";
+        let death: &[u8] = b"\xa9\x65queue\x61a\x65topic\x61a\x66reason\x67expired\x65count\x01\
+            \x68attempts\x01\x64time\x07\x68exchange\xf6\x63key\x40\x66ttl_ms\xf6";
         let start: &[u8] = b"\xa3\x68exchange\x60\x65first";
         let golden = [start, death, b"\x66deaths\x81".as_slice(), death].concat();
         let record = die(&Record::default(), "a", Expired, "b").unwrap();

@@ -208,6 +208,8 @@ pub struct Leasing {
     pub(crate) ttl_ms: Option<u64>,
     /// Where failed records go, instead of the dead-letter topic.
     pub(crate) route: Option<Arc<DeadLetterRoute>>,
+    /// Whether the route also takes the expired records.
+    pub(crate) routes_expired: bool,
     /// The highest priority; 0 if it has none.
     pub(crate) max_priority: u8,
     /// The number of waiting records beyond which the first ones are given up.

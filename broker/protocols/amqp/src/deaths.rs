@@ -91,6 +91,7 @@ mod tests {
             topic: "work".parse().unwrap(),
             reason: DeathReason::Rejected,
             count: 2,
+            attempts: 1,
             time: Timestamp(7000),
             exchange: None,
             key: "k".into(),

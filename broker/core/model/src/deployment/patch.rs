@@ -189,6 +189,8 @@ settings! {
     overflow: Overflow, "--overflow" => self.spec.queue_mut()?.overflow;
     /// See [`QueueSpec::single_active_consumer`](crate::QueueSpec::single_active_consumer).
     single_active_consumer: bool, "--single-active-consumer" => self.spec.queue_mut()?.single_active_consumer;
+    /// See [`QueueSpec::drop_expired`](crate::QueueSpec::drop_expired).
+    drop_expired: bool, "dropping expired records" => self.spec.queue_mut()?.drop_expired;
     /// How long a queue may be unused, in milliseconds; at least 1,000.
     expires_ms: Update<u64>, "--expires" in Option<u64> => self.spec.queue_mut()?.lifetime.expires_ms;
     /// Whether a queue is deleted after its last session.

@@ -41,6 +41,9 @@ pub struct QueueSpec {
     /// Whether only one worker at a time gets records: the oldest session that consumes, or else one poll.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub single_active_consumer: bool,
+    /// Whether expired records are dropped although it has a route for failed ones.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub drop_expired: bool,
     /// When the broker deletes it.
     #[serde(flatten)]
     pub lifetime: QueueLifetime,
@@ -75,6 +78,7 @@ impl QueueSpec {
             ("max priority", (self.max_priority > 0).then(|| self.max_priority.to_string())),
             ("max length", self.max_length.map(|max| format!("{max}, then {}", self.overflow))),
             ("single consumer", yes(self.single_active_consumer)),
+            ("drop expired", yes(self.drop_expired)),
             ("max size", self.max_message_bytes.map(|bytes| format!("{bytes} bytes"))),
             ("dedupe by key", yes(self.dedupe_scope == DedupeScope::Key)),
             ("policy", self.policy.clone()),
@@ -112,6 +116,7 @@ impl QueueSpec {
             max_length: None,
             overflow: Overflow::default(),
             single_active_consumer: false,
+            drop_expired: false,
             lifetime: QueueLifetime::default(),
             policy: None,
             max_message_bytes: None,

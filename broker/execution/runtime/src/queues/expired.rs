@@ -280,7 +280,7 @@ impl QueueLane {
     fn expiry_policy(&self) -> Option<ExpiryPolicy> {
         let catalog = self.driver.db.views.catalog();
         let policy = ExpiryPolicy::new(catalog.topic(&self.driver.spec.topic)?);
-        Some(policy.for_queue(self.leasing.ttl_ms, self.leasing.route.is_some()))
+        Some(policy.for_queue(self.leasing.ttl_ms, self.leasing.routes_expired))
     }
 }
 

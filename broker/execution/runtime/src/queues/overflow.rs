@@ -88,7 +88,7 @@ impl QueueLane {
         let offset = self.driver.delivery.cursor().next;
         for record in records {
             let stored = StoredRecord { record, append_ts: None, hops: 0, is_redriven: false };
-            match self.route_failed(&route, &stored, DeathReason::Maxlen).await {
+            match self.route_failed(&route, &stored, DeathReason::Maxlen, 0).await {
                 Ok(Routing::Write(write)) => {
                     self.write_routed(Some(&write), offset);
                     self.commit_if_full().await;

@@ -73,6 +73,7 @@ impl QueueLane {
         route: &DeadLetterRoute,
         stored: &StoredRecord,
         reason: DeathReason,
+        attempts: u32,
     ) -> Result<Routing, WaitReason> {
         let LaneDriver { spec, db, .. } = &self.driver;
         let dead = DeadRecord {
@@ -80,6 +81,7 @@ impl QueueLane {
             queue: &spec.deployment,
             topic: &spec.topic,
             reason,
+            attempts,
             time: db.clock.now(),
         };
         let Some(topic) = self.destination(route, stored.record.key.as_deref()) else {

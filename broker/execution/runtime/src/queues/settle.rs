@@ -350,7 +350,10 @@ impl QueueLane {
         };
         let prepared = match self.leasing.route.clone() {
             Some(route) => {
-                match Box::pin(self.route_failed(&route, &stored, reason.into())).await {
+                let leased = self.driver.delivery.leased_record(lease, offset);
+                let attempts = leased.map_or(1, ParkedRecord::next_attempt)
+                    - u32::from(reason.is_undelivered());
+                match Box::pin(self.route_failed(&route, &stored, reason.into(), attempts)).await {
                     Ok(Routing::Write(write)) => Ok(PreparedLetter::Routed(Some(write))),
                     Ok(Routing::Drop) => Ok(PreparedLetter::Routed(None)),
                     Ok(Routing::Keep(why)) => {

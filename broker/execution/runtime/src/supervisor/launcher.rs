@@ -361,6 +361,8 @@ impl<'a> Launcher<'a> {
             default_delay_ms: queue.map_or(0, |queue| queue.default_delay_ms),
             ttl_ms: self.version.settings.queue_ttl_ms(),
             route: self.version.settings.dead_letter_route().cloned().map(Arc::new),
+            routes_expired: self.version.settings.dead_letter_route().is_some()
+                && queue.is_some_and(|queue| !queue.drop_expired),
             max_priority: queue.map_or(0, |queue| queue.max_priority),
             drops_beyond: queue.and_then(|queue| queue.drops_beyond()),
             is_single_active: queue.is_some_and(|queue| queue.single_active_consumer),
