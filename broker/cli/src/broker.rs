@@ -129,6 +129,7 @@ fn options(settings: &Settings, log: Arc<dyn LogStore>, mode: Mode, hooks: &Hook
         // Loaded by the server.
         secrets_key: None,
         http_client: None,
+        webhook_formats: &[],
         tracer: None,
         before_call: hooks.before_call.clone(),
         before_lane_poll: hooks.before_lane_poll.clone(),

@@ -52,6 +52,7 @@ pub use logmill_engine::{
     QueuedRecord, RemoveIf, RetryPosition, SecretsKey, SessionRole, TransactionRecord,
     TransactionResult, TransactionState, Unavailable, clock, spawn_logged,
 };
+pub use logmill_engine::{BoxError, NamedWebhookFormat, WebhookDelivery, WebhookFormat};
 pub use logmill_engine::{
     GROUP_IDLE_MS, InvalidFilterPolicy, Notification, SigningCertificate, check_filter_policy,
 };

@@ -99,6 +99,12 @@ impl Args {
         if remove_subscriptions(&mut live) {
             export.omit("the HTTP subscriptions of SNS topics, which hold secrets; subscribe their endpoints again");
         }
+        let has_format = |deployment: &mut DeploymentDescription| {
+            deployment.settings.webhook().is_some_and(|target| target.format.is_some())
+        };
+        if live.deployments.extract_if(.., has_format).count() > 0 {
+            export.omit("push subscriptions; create them again with their client");
+        }
         let text = export.file(&live, self.project.clone(), Clock::machine().now())?;
         let mut components = Vec::new();
         for module in &live.deployments {

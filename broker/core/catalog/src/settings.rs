@@ -497,8 +497,8 @@ fn check_delivery(delivery: &DeliverySpec, settings: &DeploymentSpec) -> Result<
         true => (Order::Partition, "key or none"),
         false => (Order::None, "partition or key"),
     };
-    // SNS promises its subscribers no order.
-    if *order == unsupported && settings.sns_subscriber().is_none() {
+    // Other protocols promise their subscribers no order.
+    if *order == unsupported && !settings.webhook().is_some_and(|target| target.is_subscription()) {
         return Err(rejected(format!("the order of a {world} must be {orders}, got {order}")));
     }
     if let Some(dlq) = settings.dlq().filter(|dlq| settings.on.contains(dlq)) {

@@ -35,9 +35,17 @@ pub struct WebhookSettings {
     /// Present if it sends SNS messages.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub sns: Option<Box<SnsWebhook>>,
+    /// The name of the format in which a gateway renders its requests, if they are no Standard Webhooks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub format: Option<String>,
 }
 
 impl WebhookSettings {
+    /// Whether it is a subscription of another protocol, which determines its requests.
+    pub fn is_subscription(&self) -> bool {
+        self.sns.is_some() || self.format.is_some()
+    }
+
     /// How an error names what a private address needs. The SNS API replaces it with its own attribute.
     pub const PRIVATE_GRANT: &str = "a grant with --allow-private";
 }

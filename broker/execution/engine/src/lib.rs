@@ -51,6 +51,7 @@ pub use logmill_runtime::Error as RuntimeError;
 pub use logmill_runtime::lanes::call::BeforeCall;
 pub use logmill_runtime::modules::crash_reports::report_crash;
 pub use logmill_runtime::notifications::{Notification, Notifications, SigningCertificate};
+pub use logmill_runtime::outbox::format::{NamedWebhookFormat, WebhookDelivery, WebhookFormat};
 pub use logmill_runtime::outbox::{BoxError, HttpClient, HttpError, HttpRequest, HttpResponse};
 pub use logmill_runtime::queues::sessions::SessionRole;
 pub use logmill_runtime::queues::{QueuedRecord, RetryPosition};

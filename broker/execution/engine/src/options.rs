@@ -11,6 +11,7 @@ use logmill_runtime::lanes::breaker::PauseRequest;
 use logmill_runtime::modules::in_flight::InFlightFile;
 use logmill_runtime::modules::pool;
 use logmill_runtime::outbox::Outbox;
+use logmill_runtime::outbox::format::NamedWebhookFormat;
 use logmill_runtime::supervisor::LaneServices;
 use logmill_state::budget::Budgets;
 use logmill_state::clock::Clock;
@@ -60,6 +61,8 @@ pub struct Options {
     pub secrets_key: Option<Arc<SecretsKey>>,
     /// Sends outgoing HTTP requests. If `None`, none are sent.
     pub http_client: Option<Arc<dyn HttpClient>>,
+    /// The formats that webhooks can have.
+    pub webhook_formats: &'static [NamedWebhookFormat],
     /// Receives tracing spans. If `None`, tracing is disabled.
     pub tracer: Option<Arc<dyn Tracer>>,
     /// For tests and benchmarks: called before each call of a consumer, on the same thread.
@@ -94,6 +97,7 @@ impl Options {
             cluster: None,
             secrets_key: None,
             http_client: None,
+            webhook_formats: &[],
             tracer: None,
             before_call: None,
             before_lane_poll: None,
@@ -138,6 +142,7 @@ impl Options {
             outbox: Arc::new(Outbox::new(
                 self.http_client.clone(),
                 Secrets(self.secrets_key.clone()),
+                self.webhook_formats,
             )),
             before_call: self.before_call.clone(),
             before_lane_poll: self.before_lane_poll.clone(),

@@ -7,6 +7,7 @@
 
 mod breaker;
 mod cloud_events;
+pub mod format;
 mod gate;
 mod masking;
 pub mod module_requests;
@@ -34,6 +35,7 @@ use tokio::sync::Semaphore;
 
 use crate::limits::SENDING_KIB_MAX;
 use crate::notifications::Notifications;
+use format::NamedWebhookFormat;
 use gate::Hosts;
 
 /// An error that the implementation of an [`HttpClient`] defines.
@@ -124,6 +126,10 @@ pub enum SetupError {
     BadSecret(DeploymentName),
     #[error("only the SNS API can create a webhook that sends SNS messages")]
     NotASubscription,
+    #[error("this broker has no webhook format {0:?}")]
+    UnknownFormat(String),
+    #[error(transparent)]
+    Format(BoxError),
     #[error("its key is missing; deploy it again")]
     NoKey,
 }
@@ -133,16 +139,21 @@ pub struct Outbox {
     client: Option<Arc<dyn HttpClient>>,
     secrets: Secrets,
     pub notifications: Notifications,
+    formats: &'static [NamedWebhookFormat],
     hosts: Hosts,
     /// A permit for each KiB of records that are being sent.
     memory: Arc<Semaphore>,
 }
 
 impl Outbox {
-    pub fn new(client: Option<Arc<dyn HttpClient>>, secrets: Secrets) -> Self {
+    pub fn new(
+        client: Option<Arc<dyn HttpClient>>,
+        secrets: Secrets,
+        formats: &'static [NamedWebhookFormat],
+    ) -> Self {
         let memory = Arc::new(Semaphore::new(SENDING_KIB_MAX as usize));
         let notifications = Notifications::new(secrets.clone());
-        Self { client, secrets, notifications, hosts: Hosts::default(), memory }
+        Self { client, secrets, notifications, formats, hosts: Hosts::default(), memory }
     }
 
     fn client(&self) -> Result<Arc<dyn HttpClient>, SetupError> {

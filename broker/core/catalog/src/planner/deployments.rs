@@ -162,7 +162,7 @@ impl Planner<'_> {
     ) -> Result<(), Error> {
         self.facts.check_requests(name, settings).map_err(rejected)?;
         // The changes of other webhooks check this when they set the URL.
-        let subscriber = settings.webhook().filter(|_| settings.sns_subscriber().is_some());
+        let subscriber = settings.webhook().filter(|target| target.is_subscription());
         subscriber.map_or(Ok(()), |webhook| {
             self.facts.check_url(&webhook.url, webhook.allow_private).map_err(rejected)
         })

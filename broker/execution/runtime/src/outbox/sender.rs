@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::breaker::Waits;
+use super::format::WebhookDelivery;
 use super::gate::Gate;
 use super::masking::mask;
 use super::module_requests::{ModuleRequests, reply};
@@ -243,7 +244,8 @@ impl Sender {
     ) -> SettledRecord {
         let offset = record.offset;
         let id = keys.key(&self.key, &record);
-        let mut settled = self.send(&id, &record).await.unwrap_or_else(|(reason, detail)| {
+        let delivery = WebhookDelivery { id: &id, topic: keys.lane.source.topic, queued: &record };
+        let mut settled = self.send(delivery).await.unwrap_or_else(|(reason, detail)| {
             // A retry would fail the same way.
             let detail = format!("{reason}: {detail}");
             let reason = FailureReason::Rejected;
@@ -254,7 +256,8 @@ impl Sender {
         settled
     }
 
-    async fn send(&self, id: &str, record: &QueuedRecord) -> Result<SettledRecord, Rejected> {
+    async fn send(&self, delivery: WebhookDelivery<'_>) -> Result<SettledRecord, Rejected> {
+        let WebhookDelivery { id, queued: record, .. } = delivery;
         let postponed = |after_ms| {
             let result = AttemptResult::Postponed { at: self.clock.now(), after_ms };
             Ok(SettledRecord::new(result, String::new()))
@@ -276,7 +279,7 @@ impl Sender {
             if let Err(after_ms) = webhook.admit(self.clock.now()) {
                 return postponed(after_ms);
             }
-            match webhook.sns_request(id, &record.record).await {
+            match webhook.formatted_request(delivery).await {
                 Ok(request) => rendered = request,
                 Err(error) => {
                     tracing::warn!(%error, "failed to render a request; it will be retried");
@@ -305,7 +308,13 @@ impl Sender {
             }
         }
         let now = self.clock.now();
-        let outcome = Outcome::from_response(&result, now);
+        let mut outcome = Outcome::from_response(&result, now);
+        if let AttemptResult::Failed { reason: reason @ FailureReason::Rejected, .. } =
+            &mut outcome.result
+            && matches!(&self.requests, Requests::Webhook(webhook) if webhook.retries_client_errors())
+        {
+            *reason = FailureReason::Retry;
+        }
         gate.report(&outcome, now);
         let is_done = matches!(outcome.result, AttemptResult::Done { .. });
         let reply = match (&self.requests, &result) {

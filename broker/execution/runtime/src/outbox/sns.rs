@@ -1,13 +1,13 @@
 //! Webhooks that send records as Amazon SNS does to an HTTP subscriber.
 
+use bytes::Bytes;
 use http::header::{CONTENT_TYPE, USER_AGENT};
 use http::{HeaderMap, HeaderValue};
-use logmill_model::{
-    DeploymentName, DeploymentSpec, Record, SnsMessageType, SnsSubscriber, SnsWebhook,
-};
+use logmill_log::TaskFuture;
+use logmill_model::{DeploymentName, DeploymentSpec, SnsMessageType, SnsSubscriber, SnsWebhook};
 
-use super::SetupError;
-use crate::Error;
+use super::format::{WebhookDelivery, WebhookFormat};
+use super::{BoxError, SetupError};
 use crate::notifications::{Notification, Notifications};
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=UTF-8");
@@ -42,13 +42,8 @@ impl SnsFormat {
         Ok(Some(Self { subscriber, url, notifications: notifications.clone() }))
     }
 
-    /// Renders a record whose requests have this ID.
-    pub(super) async fn render(&self, id: &str, record: &Record) -> Result<Notification, Error> {
-        self.notifications.render(&self.subscriber, record, &self.url, id).await
-    }
-
     /// Adds the headers of a message to the configured ones.
-    pub(super) fn add_headers(&self, message: &Notification, headers: &mut HeaderMap) {
+    fn add_headers(&self, message: &Notification, headers: &mut HeaderMap) {
         headers.entry(USER_AGENT).or_insert(AGENT);
         if message.kind != SnsMessageType::Notification || !headers.contains_key(CONTENT_TYPE) {
             headers.insert(CONTENT_TYPE, TEXT);
@@ -69,5 +64,20 @@ impl SnsFormat {
                 headers.insert(name, HeaderValue::from_str(value).expect("it is printable ASCII"));
             }
         }
+    }
+}
+
+impl WebhookFormat for SnsFormat {
+    fn render<'a>(
+        &'a self,
+        WebhookDelivery { id, queued, .. }: WebhookDelivery<'a>,
+        headers: &'a mut HeaderMap,
+    ) -> TaskFuture<'a, Result<Bytes, BoxError>> {
+        Box::pin(async move {
+            let Self { subscriber, url, notifications } = self;
+            let message = notifications.render(subscriber, &queued.record, url, id).await?;
+            self.add_headers(&message, headers);
+            Ok(message.body)
+        })
     }
 }

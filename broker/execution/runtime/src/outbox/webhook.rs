@@ -15,11 +15,11 @@ use parking_lot::Mutex;
 use ring::hmac;
 use serde::de::IgnoredAny;
 
+use super::format::{WebhookDelivery, WebhookFormat};
 use super::gate::Gate;
 use super::rate::RateLimit;
 use super::sns::SnsFormat;
-use super::{HttpRequest, Outbox, SetupError, cloud_events, signature};
-use crate::Error;
+use super::{BoxError, HttpRequest, Outbox, SetupError, cloud_events, signature};
 use crate::limits::{RESPONSE_QUOTED_BYTES_MAX, SEND_TIME_MAX};
 use crate::spans::trace_headers;
 
@@ -32,7 +32,7 @@ pub struct Webhook {
     /// The configured headers. Secret values are marked as sensitive.
     headers: HeaderMap,
     /// Replaces the format of Standard Webhooks.
-    sns: Option<SnsFormat>,
+    format: Option<Box<dyn WebhookFormat>>,
     rate: Option<Mutex<RateLimit>>,
     pub(super) gate: Gate,
 }
@@ -80,9 +80,18 @@ impl Webhook {
             headers.insert(header, value);
         }
         let gate = outbox.hosts.gate(&url::host_of(&url));
-        let sns = SnsFormat::new(name, spec, &outbox.notifications)?;
+        let format = match (SnsFormat::new(name, spec, &outbox.notifications)?, &settings.format) {
+            (None, None) => None,
+            (Some(sns), None) => Some(Box::new(sns) as Box<dyn WebhookFormat>),
+            (Some(_), Some(_)) => return Err(SetupError::NotASubscription),
+            (None, Some(wanted)) => {
+                let found = outbox.formats.iter().find(|format| format.name == wanted);
+                let found = found.ok_or_else(|| SetupError::UnknownFormat(wanted.clone()))?;
+                Some((found.new)(spec).map_err(SetupError::Format)?)
+            }
+        };
         let rate = settings.requests_per_second.map(|max| Mutex::new(RateLimit::new(max)));
-        Ok(Self { url, keys, allow_private: *allow_private, headers, sns, rate, gate })
+        Ok(Self { url, keys, allow_private: *allow_private, headers, format, rate, gate })
     }
 
     /// Counts a request toward its rate limit, or returns how long it must wait, in milliseconds.
@@ -90,17 +99,22 @@ impl Webhook {
         self.rate.as_ref().map_or(Ok(()), |rate| rate.lock().admit(now))
     }
 
-    /// The request for a record if the webhook sends SNS messages, which take time to sign.
-    pub(super) async fn sns_request(
+    /// The request for a record if the webhook has a format, which may take time to sign it.
+    pub(super) async fn formatted_request(
         &self,
-        id: &str,
-        record: &Record,
-    ) -> Result<Option<HttpRequest>, Error> {
-        let Some(format) = &self.sns else { return Ok(None) };
-        let message = format.render(id, record).await?;
+        delivery: WebhookDelivery<'_>,
+    ) -> Result<Option<HttpRequest>, BoxError> {
+        let Some(format) = &self.format else { return Ok(None) };
         let mut headers = self.headers.clone();
-        format.add_headers(&message, &mut headers);
-        Ok(Some(self.post(headers, message.body)))
+        let body = format.render(delivery, &mut headers).await?;
+        // They may come from the record.
+        let allowed = headers.iter().filter(|(name, _)| parse_name(name.as_str()).is_ok());
+        let allowed = allowed.map(|(name, value)| (name.clone(), value.clone()));
+        Ok(Some(self.post(allowed.collect(), body)))
+    }
+
+    pub(super) fn retries_client_errors(&self) -> bool {
+        self.format.as_ref().is_some_and(|format| format.retries_client_errors())
     }
 
     /// The secrets that no response may reveal: each secret value, with and without its first word,

@@ -1,0 +1,45 @@
+//! The formats in which webhooks send the messages of other protocols.
+
+use bytes::Bytes;
+use http::HeaderMap;
+use logmill_log::TaskFuture;
+use logmill_model::{DeploymentSpec, TopicId};
+
+use super::BoxError;
+use crate::queues::QueuedRecord;
+
+/// Replaces the body and the signature of Standard Webhooks.
+pub trait WebhookFormat: Send + Sync {
+    /// Returns the body of a request, and adds its headers to the configured ones. The broker removes those that it
+    /// sets itself, such as `host`. After an error, the record waits without spending an attempt.
+    fn render<'a>(
+        &'a self,
+        delivery: WebhookDelivery<'a>,
+        headers: &'a mut HeaderMap,
+    ) -> TaskFuture<'a, Result<Bytes, BoxError>>;
+
+    /// Whether a response with a status of 400 to 499 is retried, instead of making a dead letter.
+    fn retries_client_errors(&self) -> bool {
+        false
+    }
+}
+
+/// A record that a webhook sends.
+#[derive(Debug, Clone, Copy)]
+pub struct WebhookDelivery<'a> {
+    /// The idempotency key, which is the same for all attempts.
+    pub id: &'a str,
+    /// The topic that it was read from.
+    pub topic: TopicId,
+    /// The record.
+    pub queued: &'a QueuedRecord,
+}
+
+/// A format that webhooks can [name](logmill_model::WebhookSettings::format).
+#[derive(Debug, Clone, Copy)]
+pub struct NamedWebhookFormat {
+    /// Its name, which is stored.
+    pub name: &'static str,
+    /// Creates it for the settings of a webhook, or returns why they do not fit.
+    pub new: fn(&DeploymentSpec) -> Result<Box<dyn WebhookFormat>, BoxError>,
+}
