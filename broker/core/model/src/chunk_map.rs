@@ -137,6 +137,11 @@ impl<K: Ord + Clone, V: Clone> ChunkMap<K, V> {
         Some(&self.chunks.as_ref()?.first_key_value()?.1[0].0)
     }
 
+    /// The highest key.
+    pub fn last_key(&self) -> Option<&K> {
+        Some(&self.chunks.as_ref()?.last_key_value()?.1.last()?.0)
+    }
+
     /// Its keys that `other` lacks, in order. It skips the chunks that they share, so a clone with few changes is
     /// fast to compare.
     pub fn difference<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a K> {

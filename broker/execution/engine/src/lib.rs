@@ -54,6 +54,7 @@ pub use logmill_runtime::notifications::{Notification, Notifications, SigningCer
 pub use logmill_runtime::outbox::format::{NamedWebhookFormat, WebhookDelivery, WebhookFormat};
 pub use logmill_runtime::outbox::{BoxError, HttpClient, HttpError, HttpRequest, HttpResponse};
 pub use logmill_runtime::queues::sessions::SessionRole;
+pub use logmill_runtime::queues::takeover::{LeaseAction, LeaseChange, TransferAttempt};
 pub use logmill_runtime::queues::{QueuedRecord, RetryPosition};
 pub use logmill_runtime::rules::wait::{BlockedBy, FormatReason, WaitReason};
 pub use logmill_runtime::spans::{Span, Tracer, Work};
@@ -76,6 +77,7 @@ pub use crate::backup::Backups;
 pub use crate::components::Components;
 pub use crate::dead_letters::DeadLetters;
 pub use crate::deployments::queues::session::{Credit, Session};
+pub use crate::deployments::queues::unlimited::{HeldLease, LeaseTable};
 pub use crate::deployments::queues::{Polled, Queues};
 pub use crate::deployments::reset::Cursors;
 pub use crate::deployments::{Lag, Reports};

@@ -22,6 +22,7 @@ pub mod sessions;
 mod settle;
 mod subscriber;
 mod sweep;
+pub mod takeover;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -36,6 +37,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use self::sessions::Sessions;
+use self::takeover::LeaseChange;
 use crate::limits::QUEUE_ABANDONED_AFTER_MS;
 use crate::rules::wait::{FormatReason, WaitReason};
 
@@ -71,6 +73,8 @@ pub enum QueueRequest {
     Overflowed(Vec<Record>),
     /// Workers' verdicts on leased records.
     Disposition(Vec<(LeaseId, Disposition)>, RetryPosition, oneshot::Sender<Vec<SettleOutcome>>),
+    /// A change of unlimited leases.
+    Change(LeaseChange, oneshot::Sender<Vec<SettleOutcome>>),
     /// Results of the broker's own sender.
     Settle(Vec<SettledRecord>, oneshot::Sender<Vec<SettleOutcome>>),
 }
@@ -198,8 +202,8 @@ pub fn takes_default_delay(record: &Record) -> bool {
 #[derive(Clone)]
 pub struct Leasing {
     pub(crate) lessee: LesseeKind,
-    /// The default duration of a lease.
-    pub(crate) lease_ms: u64,
+    /// The default duration of a lease; None if it is unlimited.
+    pub(crate) lease_ms: Option<u64>,
     /// How long after its append a record is first delivered.
     pub(crate) delay_ms: u64,
     /// The same for the records that [take it](takes_default_delay), if there is no delay for all.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use logmill_engine::{CatalogError, Error, Polled};
+use logmill_engine::{CatalogError, Error, LeaseChange, LeaseTable, Polled, WaitReason};
 use logmill_model::internal::ResourceName;
 use logmill_model::{DeploymentName, DeploymentSpec, Offset, Right, Timestamp};
 use logmill_wire::{
@@ -201,6 +201,39 @@ impl Queue {
             return Ok(Box::pin(parts.poll(request)).await?.outcomes);
         }
         Ok(cx.confirmed(poll(&cx, request).await).await?.outcomes)
+    }
+
+    /// Waits until a record may be available in this shard, and leases nothing. So it may be canceled.
+    ///
+    /// # Errors
+    /// As [`receive`](Self::receive); unknown deployment.
+    pub async fn wait_for_records(&self) -> Result<()> {
+        let cx = self.consumer()?;
+        let queues = cx.engine().queues();
+        cx.interruptible(queues.wait_for_records(&self.name))
+            .await?
+            .map_err(|error| cx.fault(error))
+    }
+
+    /// Its [unlimited leases](logmill_model::QueueSpec::unlimited_leases).
+    ///
+    /// # Errors
+    /// Forbidden without the right to consume; bad request unless it has such leases, and reads one partition.
+    pub async fn lease_table(&self) -> Result<LeaseTable> {
+        let cx = self.consumer()?;
+        cx.confirmed(cx.engine().queues().lease_table(cx.principal(), &self.name)).await
+    }
+
+    /// Acknowledges or transfers unlimited leases, and returns whether each was changed.
+    ///
+    /// # Errors
+    /// As [`lease_table`](Self::lease_table).
+    pub async fn change_leases(&self, change: LeaseChange) -> Result<Vec<bool>> {
+        let cx = self.consumer()?;
+        let format = |reason: &WaitReason| cx.format_wait_reason(reason);
+        let queues = cx.engine().queues();
+        cx.confirmed_write(queues.change_leases(cx.principal(), &self.name, change, &format).await)
+            .await
     }
 
     /// Sends dead letters that this queue has delivered back to the deployment that they came from.

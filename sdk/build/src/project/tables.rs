@@ -191,6 +191,9 @@ table! {
         "single_active_consumer" single_active_consumer: Option<bool> = None;
         /// Whether a queue with a route drops expired records, and routes only those that fail. Default: `false`.
         "drop_expired" drop_expired: bool = false;
+        /// Whether a lease lasts until it is settled, as in a Redis consumer group, unless its worker asks for a duration.
+        /// Default: `false`.
+        "unlimited_leases" unlimited_leases: bool = false;
         /// Deletes the queue after this time without workers, at least `"1s"`. Default: never.
         "expires" expires_ms: Option<u64> as Option<Millis> = None;
         /// `true` pauses the queue, and `false` resumes it. Default: it starts running, and a later pause is kept.

@@ -191,6 +191,8 @@ settings! {
     single_active_consumer: bool, "--single-active-consumer" => self.spec.queue_mut()?.single_active_consumer;
     /// See [`QueueSpec::drop_expired`](crate::QueueSpec::drop_expired).
     drop_expired: bool, "dropping expired records" => self.spec.queue_mut()?.drop_expired;
+    /// See [`QueueSpec::unlimited_leases`](crate::QueueSpec::unlimited_leases).
+    unlimited_leases: bool, "unlimited leases" => self.spec.queue_mut()?.unlimited_leases;
     /// How long a queue may be unused, in milliseconds; at least 1,000.
     expires_ms: Update<u64>, "--expires" in Option<u64> => self.spec.queue_mut()?.lifetime.expires_ms;
     /// Whether a queue is deleted after its last session.

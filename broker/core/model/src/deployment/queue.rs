@@ -44,6 +44,10 @@ pub struct QueueSpec {
     /// Whether expired records are dropped although it has a route for failed ones.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub drop_expired: bool,
+    /// Whether a lease lasts until it is settled, unless its worker asks for a duration. It survives disconnects and
+    /// restarts, and any worker may acknowledge it or take it over by its offset.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub unlimited_leases: bool,
     /// When the broker deletes it.
     #[serde(flatten)]
     pub lifetime: QueueLifetime,
@@ -79,6 +83,7 @@ impl QueueSpec {
             ("max length", self.max_length.map(|max| format!("{max}, then {}", self.overflow))),
             ("single consumer", yes(self.single_active_consumer)),
             ("drop expired", yes(self.drop_expired)),
+            ("unlimited leases", yes(self.unlimited_leases)),
             ("max size", self.max_message_bytes.map(|bytes| format!("{bytes} bytes"))),
             ("dedupe by key", yes(self.dedupe_scope == DedupeScope::Key)),
             ("policy", self.policy.clone()),
@@ -117,6 +122,7 @@ impl QueueSpec {
             overflow: Overflow::default(),
             single_active_consumer: false,
             drop_expired: false,
+            unlimited_leases: false,
             lifetime: QueueLifetime::default(),
             policy: None,
             max_message_bytes: None,

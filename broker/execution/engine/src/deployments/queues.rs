@@ -2,6 +2,7 @@
 
 pub(crate) mod session;
 pub(crate) mod state;
+pub(crate) mod unlimited;
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -314,6 +314,11 @@ impl QueueLane {
                         false => self.next_commit.answered.push((reply, outcomes)),
                     }
                 }
+                QueueRequest::Change(change, reply) => {
+                    done += 1 + change.offsets.len();
+                    let outcomes = Box::pin(self.change_leases(change)).await;
+                    self.next_commit.answered.push((reply, outcomes));
+                }
                 QueueRequest::Disposition(answers, position, reply) => {
                     done += 1 + answers.len();
                     let outcomes = self.answer(answers, position).await;
@@ -384,10 +389,9 @@ impl QueueLane {
             return Leased::default();
         }
         let now = self.driver.db.clock.now();
-        let until = match wanted.session() {
-            Some(_) => Lessee::NO_DEADLINE,
-            None => now.plus_ms(wanted.lease_ms.unwrap_or(self.leasing.lease_ms)),
-        };
+        let lease_ms =
+            wanted.lease_ms.or(self.leasing.lease_ms).filter(|_| wanted.session().is_none());
+        let until = lease_ms.map_or(Lessee::NO_DEADLINE, |ms| now.plus_ms(ms));
         let Some(id) = self.driver.delivery.new_lease(now) else {
             self.must_commit = true;
             return Leased::default();

@@ -356,7 +356,7 @@ impl<'a> Launcher<'a> {
         let sessions = self.deployment.sessions.clone();
         Leasing {
             lessee,
-            lease_ms,
+            lease_ms: Some(lease_ms).filter(|_| queue.is_none_or(|queue| !queue.unlimited_leases)),
             delay_ms: queue.map_or(0, |queue| queue.delay_ms),
             default_delay_ms: queue.map_or(0, |queue| queue.default_delay_ms),
             ttl_ms: self.version.settings.queue_ttl_ms(),

@@ -10,7 +10,9 @@ use logmill_model::{ChunkSet, Offset, Order, Timestamp};
 
 use super::parked::last_at;
 use super::{AttemptResult, Change, Delivery, RecordInfo, Settlement};
-use crate::internal::{EndedLeases, Lease, LeasePart, LeasedRecord, Lessee, ParkedRecord};
+use crate::internal::{
+    EndedLeases, FailedAttempts, Lease, LeasePart, LeasedRecord, Lessee, ParkedRecord,
+};
 use crate::views::cursors::Leases;
 
 /// Maximum leases per commit, and thus the distance between the first IDs of two commits.
@@ -143,6 +145,27 @@ impl Delivery {
     /// Returns the record if this lease still covers it.
     pub fn leased_record(&self, id: u64, offset: Offset) -> Option<&ParkedRecord> {
         self.leases.record(id, offset).map(|leased| &leased.record)
+    }
+
+    /// The current lease of a record, and the number of its attempt.
+    pub fn lease_of(&self, offset: Offset) -> Option<(&Lease, u32)> {
+        self.leases.get(offset).map(|leased| (&leased.lease, leased.record.next_attempt()))
+    }
+
+    /// Replaces the lease of a leased record, which is then in this attempt, from 1. The earlier lease is lost.
+    pub fn transfer(&mut self, offset: Offset, lease: Lease, attempt: u32, now: Timestamp) {
+        let Some(LeasedRecord { mut record, .. }) = self.take_leased(offset) else { return };
+        let first_failed_ts = record.failed.map_or(now, |failed| failed.first_failed_ts);
+        record.failed = (attempt > 1).then(|| {
+            let attempts = attempt - 1;
+            Box::new(FailedAttempts {
+                attempts,
+                first_failed_ts,
+                last_failed_ts: now,
+                retry_at: now,
+            })
+        });
+        self.put_leased(offset, LeasedRecord { lease, record });
     }
 
     /// When a record's lease expires; `None` if this lease no longer covers it.

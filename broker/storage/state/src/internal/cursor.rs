@@ -307,6 +307,11 @@ impl Lease {
         Self { id, since: Timestamp::ZERO, until, lessee: None }
     }
 
+    /// Whether it lasts until it is settled: it has neither a deadline nor a session.
+    pub fn is_unlimited(&self) -> bool {
+        self.until == Lessee::NO_DEADLINE && self.session().is_none()
+    }
+
     /// The ID of the session that holds it, if any.
     pub fn session(&self) -> Option<u64> {
         self.lessee.as_ref()?.session
@@ -340,7 +345,7 @@ pub struct Lessee {
 serialize_as_array!(Lessee [session, worker]);
 
 impl Lessee {
-    /// The deadline of a session's leases: the last millisecond of the year 9999.
+    /// The deadline of unlimited leases, such as those of a session: the last millisecond of the year 9999.
     pub const NO_DEADLINE: Timestamp = Timestamp(253_402_300_799_999);
 }
 

@@ -47,6 +47,11 @@ impl<V: Clone + AsRef<ParkedRecord>> RecordMap<V> {
         all.map(|(offset, record)| (*offset, record))
     }
 
+    /// The highest offset.
+    pub fn last(&self) -> Option<Offset> {
+        self.in_source.last_key().max(self.redriven.last_key()).copied()
+    }
+
     /// The offsets within a range whose records were not redriven.
     pub fn in_source(&self, range: impl RangeBounds<Offset>) -> impl Iterator<Item = Offset> {
         self.in_source.keys(range)
@@ -85,6 +90,11 @@ impl Leases {
     pub fn sessions(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         let first = Arc::new(Lessee { session: Some(0), worker: String::new() });
         self.lessees.range(first..).filter_map(|(lessee, count)| Some((lessee.session?, *count)))
+    }
+
+    /// The name of each lessee, with the number of its records. Sessions may repeat a name.
+    pub fn workers(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.lessees.range(..).map(|(lessee, count)| (lessee.worker.as_str(), *count))
     }
 
     /// The number of different workers.

@@ -1,0 +1,141 @@
+//! Lists and changes the [unlimited leases](logmill_model::QueueSpec::unlimited_leases) of a queue on one partition.
+
+use std::ops::RangeBounds;
+
+use logmill_model::{DeploymentId, DeploymentName, Offset, Right, Timestamp};
+use logmill_runtime::queues::takeover::{LeaseAction, LeaseChange};
+use logmill_runtime::queues::{QueueRequest, SettleOutcome};
+use logmill_runtime::rules::wait::FormatReason;
+use logmill_state::views::cursors::LaneCursor;
+use logmill_wire::QueuePoll;
+use tokio::sync::oneshot;
+
+use super::{Queues, check};
+use crate::{Error, Principal};
+
+/// The durable position and leases of a queue at one moment. It shares their memory with the queue.
+#[derive(Debug, Clone)]
+pub struct LeaseTable {
+    /// Distinguishes the queue from earlier and later ones of its name.
+    pub queue: DeploymentId,
+    cursor: LaneCursor,
+}
+
+/// A leased record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HeldLease<'a> {
+    /// Its offset.
+    pub offset: Offset,
+    /// The name of the worker that holds it.
+    pub worker: &'a str,
+    /// When that worker got it.
+    pub since: Timestamp,
+    /// The number of its attempt, from 1.
+    pub attempt: u32,
+}
+
+impl LeaseTable {
+    /// The first offset that the queue has neither delivered nor skipped.
+    #[must_use]
+    pub fn next(&self) -> Offset {
+        self.cursor.record.next
+    }
+
+    /// The number of leases.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.cursor.leases.len() as u64
+    }
+
+    /// The offset of the last one.
+    #[must_use]
+    pub fn last(&self) -> Option<Offset> {
+        self.cursor.leases.last()
+    }
+
+    /// The leases within a range of offsets, in order.
+    pub fn range(
+        &self,
+        offsets: impl RangeBounds<Offset> + Clone,
+    ) -> impl Iterator<Item = HeldLease<'_>> {
+        self.cursor.leases.range(offsets).map(|(offset, leased)| HeldLease {
+            offset,
+            worker: leased.lease.lessee.as_ref().map_or("", |lessee| &lessee.worker),
+            since: leased.lease.since,
+            attempt: leased.record.next_attempt(),
+        })
+    }
+
+    /// Each worker that holds leases, with their number.
+    pub fn workers(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.cursor.leases.workers()
+    }
+}
+
+impl Queues {
+    /// The leases of a queue.
+    ///
+    /// # Errors
+    /// Unknown deployment; forbidden without the right to consume its topic; [`Error::QueueRejected`] unless it has
+    /// unlimited leases and one partition.
+    pub fn lease_table(
+        &self,
+        principal: &Principal,
+        name: &DeploymentName,
+    ) -> Result<LeaseTable, Error> {
+        let settings = self.settings(name)?;
+        // The name may belong to another tenant's queue by now.
+        principal
+            .require(Right::Consume, &settings.on)
+            .map_err(|_| principal.denial(Right::Consume, &format!("a topic of queue {name}")))?;
+        let queue = self.db.views.catalog().existing(name)?.id;
+        let is_unlimited = settings.queue().is_some_and(|queue| queue.unlimited_leases);
+        match <[_; 1]>::try_from(self.db.views.lanes_of(queue)) {
+            Ok([(_, cursor)]) if is_unlimited => Ok(LeaseTable { queue, cursor }),
+            _ => Err(Error::QueueRejected(format!(
+                "queue {name} must have unlimited leases, and read one partition"
+            ))),
+        }
+    }
+
+    /// Changes leases by their offsets. Returns whether each was changed, once that is durable.
+    ///
+    /// # Errors
+    /// As [`lease_table`](Self::lease_table); [`Error::QueueRejected`] if the queue cannot commit now.
+    pub async fn change_leases(
+        &self,
+        principal: &Principal,
+        name: &DeploymentName,
+        change: LeaseChange,
+        format: FormatReason<'_>,
+    ) -> Result<Vec<bool>, Error> {
+        let rejected = |why: &str| Error::QueueRejected(format!("queue {name} {why}"));
+        if let LeaseAction::Transfer { worker, .. } = &change.action {
+            check(&QueuePoll { worker: Some(worker.clone()), ..QueuePoll::new(name.clone()) })?;
+        }
+        if change.offsets.len() > QueuePoll::ANSWERS_MAX {
+            return Err(rejected(&format!(
+                "changes at most {} leases at once",
+                QueuePoll::ANSWERS_MAX
+            )));
+        }
+        let running = self.queue(name).await?;
+        let id = self.lease_table(principal, name)?.queue;
+        let (reply, replied) = oneshot::channel();
+        let request = QueueRequest::Change(change, reply);
+        match running.lanes.iter().find(|(lane, _)| lane.deployment == id) {
+            // If this fails, so does the reply.
+            Some((_, requests)) => drop(requests.send(request).await),
+            None => drop(request),
+        }
+        let outcomes = replied.await.map_err(|_| rejected("is being restarted; try again"))?;
+        let changed = outcomes.into_iter().map(|outcome| match outcome {
+            SettleOutcome::Done => Ok(true),
+            SettleOutcome::LeaseLost => Ok(false),
+            SettleOutcome::Failed(why) => {
+                Err(rejected(&format!("cannot commit: {}", format(&why))))
+            }
+        });
+        changed.collect()
+    }
+}
