@@ -54,9 +54,11 @@ pub use logmill_engine::{
 };
 pub use logmill_engine::{BoxError, NamedWebhookFormat, WebhookDelivery, WebhookFormat};
 pub use logmill_engine::{
+    Discard, Extent, HeldLease, LeaseAction, LeaseChange, LeaseTable, TransferAttempt,
+};
+pub use logmill_engine::{
     GROUP_IDLE_MS, InvalidFilterPolicy, Notification, SigningCertificate, check_filter_policy,
 };
-pub use logmill_engine::{HeldLease, LeaseAction, LeaseChange, LeaseTable, TransferAttempt};
 pub use logmill_wire::{ErrorCode, Fault};
 pub use memory::{MemoryBudget, MemoryPermit};
 pub use permission::Permission;

@@ -154,7 +154,7 @@ impl Commands {
                 if !has_settings && partitions.is_none() && webhook_secret.is_none() {
                     return Err(usage(
                         "nothing to change; give --partitions, --retention-time, --retention-bytes, \
-                         --compact, --on-full, --remove-processed, --dedupe-window, --dedupe-scope, --ttl, --on-expired, \
+                         --compact, --on-full, --remove-processed, --allow-discards, --dedupe-window, --dedupe-scope, --ttl, --on-expired, \
                          --max-record-size, --kafka-setting, --reset-kafka-setting, --route-only, --label, --remove-label, \
                          --webhook-key or --webhook-secret",
                     ));

@@ -40,6 +40,7 @@ pub mod limits;
 mod message;
 mod module;
 mod names;
+mod offset_set;
 mod outgoing_webhook;
 mod owner;
 mod partitioner;
@@ -112,6 +113,7 @@ pub use names::{
     CronName, DeploymentName, EnvironmentName, GroupName, ProducerName, ProjectName, TokenName,
     TopicName, TopicPattern, TransactionalId, matches_wildcards,
 };
+pub use offset_set::OffsetSet;
 pub use outgoing_webhook::{SecretHeader, WebhookKey, WebhookSettings};
 pub use owner::Owner;
 pub use partitioner::{Partitioner, murmur2, partition_of_key};

@@ -29,6 +29,10 @@ pub struct TopicPolicy {
     /// processed. A topic without such readers keeps its records.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub remove_processed: bool,
+    /// Whether producers may discard records. Only readers that opt in skip them, and they are removed once no
+    /// earlier record is left and all readers have processed them.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub allow_discards: bool,
     /// Does not store a record if one with the same idempotency key was appended less than this
     /// long ago, in ms. None: no deduplication.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -140,6 +144,11 @@ impl TopicPolicy {
         if self.route_only { Some(ROUTE_ONLY_RETENTION_MS) } else { self.retention_time_ms }
     }
 
+    /// Whether the progress of its readers decides which records it keeps.
+    pub fn follows_readers(&self) -> bool {
+        self.remove_processed || self.allow_discards
+    }
+
     /// Whether it has a dedupe window for the whole topic, which one shard must then store.
     pub fn dedupes_topic_wide(&self) -> bool {
         self.dedupe_window_ms.is_some() && self.dedupe_scope == IdempotencyScope::Topic
@@ -200,6 +209,11 @@ impl TopicPolicy {
                 "remove-processed cannot be combined with dedupe-window: the original of a duplicate must \
                  be retained within the window"
             }
+            Self { allow_discards: true, route_only, compact, remove_processed, .. }
+                if route_only || compact || remove_processed || self.dedupe_window_ms.is_some() =>
+            {
+                "allow-discards cannot be combined with route-only, compact, remove-processed or dedupe-window"
+            }
             Self { max_record_bytes: Some(bytes), .. }
                 if !(1..=VALUE_BYTES_MAX as u64).contains(&bytes) =>
             {
@@ -243,6 +257,7 @@ impl TopicPolicy {
             route_only: change.route_only.unwrap_or(self.route_only),
             on_full: change.on_full.unwrap_or(self.on_full),
             remove_processed: change.remove_processed.unwrap_or(self.remove_processed),
+            allow_discards: change.allow_discards.unwrap_or(self.allow_discards),
             dedupe_window_ms: change
                 .dedupe_window_ms
                 .map_or(self.dedupe_window_ms, DedupeWindow::value),
@@ -270,6 +285,7 @@ impl TopicPolicy {
             route_only: Some(self.route_only),
             on_full: Some(self.on_full),
             remove_processed: Some(self.remove_processed),
+            allow_discards: Some(self.allow_discards),
             dedupe_window_ms: Some(
                 self.dedupe_window_ms.map_or(DedupeWindow::Off, DedupeWindow::Of),
             ),
@@ -305,6 +321,8 @@ pub struct PolicyChange {
     pub on_full: Option<OnFull>,
     /// See [`TopicPolicy::remove_processed`].
     pub remove_processed: Option<bool>,
+    /// See [`TopicPolicy::allow_discards`].
+    pub allow_discards: Option<bool>,
     /// See [`TopicPolicy::dedupe_window_ms`].
     pub dedupe_window_ms: Option<DedupeWindow>,
     /// See [`TopicPolicy::dedupe_scope`].
@@ -327,6 +345,7 @@ impl PolicyChange {
             || self.on_full.is_some()
             || self.compact.is_some()
             || self.remove_processed.is_some()
+            || self.allow_discards.is_some()
     }
 }
 
@@ -382,6 +401,7 @@ mod tests {
         route_only: false,
         on_full: OnFull::DropOldest,
         remove_processed: false,
+        allow_discards: false,
         dedupe_window_ms: None,
         ttl_ms: None,
         on_expired: OnExpired::Drop,

@@ -61,8 +61,8 @@ pub use logmill_runtime::spans::{Span, Tracer, Work};
 pub use logmill_runtime::supervisor::connections::OwnerConnection;
 pub use logmill_state::budget::Budgets;
 pub use logmill_state::corrupt::CorruptRange;
-pub use logmill_state::database::Isolation;
 pub use logmill_state::database::peers::{PeerRequest, PeerResponse, ShardLinks};
+pub use logmill_state::database::{Discard, Extent, Isolation};
 pub use logmill_state::internal::{
     AuditRecord, TransactionRecord, TransactionResult, TransactionState,
 };

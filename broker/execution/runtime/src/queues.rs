@@ -220,6 +220,8 @@ pub struct Leasing {
     pub(crate) drops_beyond: Option<u64>,
     /// Whether polls wait while a record is leased or a session consumes.
     pub(crate) is_single_active: bool,
+    /// Whether it skips discarded records.
+    pub(crate) skips_discarded: bool,
     /// A paused queue leases no records, but still settles leased ones.
     pub(crate) is_paused: bool,
     /// Notified when a lane that could not satisfy a worker has records again.

@@ -1,6 +1,8 @@
 //! Reads records.
 
-use logmill_engine::{ActiveProducer, Chunk, Isolation, PartitionChunk, ScanQuota, Subscribe};
+use logmill_engine::{
+    ActiveProducer, Chunk, Extent, Isolation, PartitionChunk, ScanQuota, Subscribe,
+};
 use logmill_model::internal::ResourceName;
 use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_model::{
@@ -131,6 +133,15 @@ impl TopicReader {
     pub async fn confirmed_end(&self, partition: u32, isolation: Isolation) -> Result<Offset> {
         let cx = self.cx.for_partition(&self.topic, partition);
         cx.confirmed(cx.engine().topics().readable_end(&self.topic, partition, isolation)).await
+    }
+
+    /// The readable and the discarded offsets of a partition. Other reads also return the discarded records.
+    ///
+    /// # Errors
+    /// As [`end`](Self::end); corrupt.
+    pub async fn extent(&self, partition: u32) -> Result<Extent> {
+        let cx = self.cx.for_partition(&self.topic, partition);
+        cx.confirmed(cx.engine().topics().extent(&self.topic, partition)).await
     }
 
     /// The producers that have written to a partition and are still known.

@@ -11,17 +11,18 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use logmill_engine::{
-    Ack, Error, Isolation, Produce, Producing, RoomPermit, StateError, TransactionError,
+    Ack, Discard, Error, Isolation, Produce, Producing, RoomPermit, StateError, TransactionError,
 };
 use logmill_model::internal::{ResourceName, TopicRecord};
 use logmill_model::{
-    BatchPacker, DeploymentName, Offset, PrivateName, Record, RecordBatch, Right, ShardId,
-    Timestamp, TopicName, partition_of_key,
+    BatchPacker, DeploymentName, Offset, PartitionId, PrivateName, Record, RecordBatch, Right,
+    ShardId, Timestamp, TopicName, partition_of_key,
 };
 use logmill_wire::{ErrorCode, Fault, Protocol};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
+use super::reader::TopicReader;
 use crate::caller::{Caller, Context};
 use crate::forwarding::calls::Call;
 use crate::permission::Permission;
@@ -545,6 +546,29 @@ impl TopicWriter {
         Ok((is_sequenced, storing))
     }
 
+    /// Durably [discards](logmill_model::TopicPolicy::allow_discards) records. Returns for each selection how many of
+    /// its records were not discarded yet.
+    ///
+    /// # Errors
+    /// Unknown topic, also if the partition belongs to an earlier topic of its name; bad request unless the topic
+    /// allows discards; overloaded if `delivery_memory` has no room for more gaps.
+    pub async fn discard(
+        &self,
+        partition: PartitionId,
+        discards: Vec<Discard>,
+    ) -> Result<Vec<u64>> {
+        let Self { cx, topic, .. } = self;
+        cx.verify()?;
+        cx.confirmed_write(cx.engine().topics().discard(topic, partition, discards).await).await
+    }
+
+    /// A reader with which to find the positions of records. The caller may lack the right to consume, so reveal only
+    /// identifiers and counts to a client.
+    #[must_use]
+    pub fn position_reader(&self) -> TopicReader {
+        TopicReader { cx: self.cx.clone(), topic: self.topic.clone() }
+    }
+
     /// The original record of a duplicate; None if `record` is not a duplicate, or retention has removed the
     /// original. The caller may lack the right to consume, so reveal only the original's identifiers to a
     /// client.
@@ -698,6 +722,13 @@ impl Batches {
     pub fn skip_full_queues(&mut self) {
         for produce in &mut self.batches {
             produce.skips_full_queues = true;
+        }
+    }
+
+    /// Rejects the records with end moved, unless the partition of the first one ends at this offset.
+    pub fn expect_end(&mut self, end: Offset) {
+        if let Some(first) = self.batches.first_mut() {
+            first.expected_end = Some(end);
         }
     }
 

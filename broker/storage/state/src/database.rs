@@ -5,6 +5,7 @@ pub mod backlog;
 pub mod contents;
 mod definitions;
 pub mod directory;
+mod discards;
 mod groups;
 mod holds;
 pub mod lanes;
@@ -52,6 +53,7 @@ use crate::views::quarantine::Quarantine;
 use crate::{Append, Commit, Committed, Error, Outcome, Precondition, Rejection};
 
 pub use definitions::Followed;
+pub use discards::{Discard, Extent};
 pub use holds::StartHold;
 pub use read::Isolation;
 
@@ -84,6 +86,7 @@ pub struct Database {
     catalog_changes: tokio::sync::Mutex<()>,
     /// Suspends the removal of processed records.
     holds: holds::StartHolds,
+    discards: discards::DiscardQueue,
     /// Its place in the cluster.
     pub directory: Directory,
     /// The links to the other shards.
@@ -166,6 +169,7 @@ impl Database {
             space,
             catalog_changes: tokio::sync::Mutex::default(),
             holds: holds::StartHolds::default(),
+            discards: discards::DiscardQueue::default(),
             peers: peers::Peers::new(recovered.shard),
             watermarks: watermarks::WatermarkSignals::default(),
             followed: parking_lot::Mutex::default(),

@@ -35,6 +35,7 @@
 //! | 33 | [`ReaderRecord`] | `_groups` | `reader/TOPIC ID/GROUP` |
 //! | 34 | [`GenerationRecord`] | `_groups` | `generation/GROUP` |
 //! | 35 | [`MemberRecord`] | `_groups` | `member/LENGTH OF ID/ID/GROUP` |
+//! | 36 | [`DiscardsRecord`] | `_discards` | topic u64, partition u32, first offset u64, big-endian |
 //! | 40 | [`ScheduleRecord`] | `_schedules` | `schedule/`, and the id as 16 bytes |
 //! | 41 | [`SchedulesRecord::Delivered`] | `_schedules` | the same |
 //! | 42 | [`SchedulesRecord::Places`] | `_schedules` | `placement/`, in snapshots only |
@@ -58,6 +59,7 @@ mod cursor;
 mod dead_letters;
 mod decisions;
 mod delay;
+mod discards;
 mod groups;
 mod keys;
 mod producers;
@@ -85,6 +87,7 @@ pub use decisions::{
     RecordedClaim, RecordedDeadLetter, StoredOutput, StreamDecisions,
 };
 pub use delay::Delay;
+pub use discards::DiscardsRecord;
 pub use groups::{
     ClassicMemberRecord, CommittedRecord, GenerationRecord, GroupsRecord, MemberRecord,
     NativeMemberRecord, ReaderRecord,

@@ -8,6 +8,7 @@
 pub mod catalog;
 pub mod cursors;
 pub mod dead_letters;
+pub mod discards;
 pub mod groups;
 pub mod producers;
 pub mod quarantine;
@@ -39,6 +40,7 @@ use crate::{Error, Rejection};
 use catalog::CatalogCopy;
 use cursors::{Cursors, LaneCursor};
 use dead_letters::DeadLetterIndex;
+use discards::Discards;
 use groups::Groups;
 use replays::Replays;
 use schedules::Schedules;
@@ -135,11 +137,16 @@ impl Views {
             }
             LogChange::StartsAt(partition, start) => {
                 self.log.trim(partition, start);
-                if let Some(sender) = self.ends.read().get(&partition) {
-                    sender.send_modify(|_| ());
-                }
+                self.wake_watchers(partition);
             }
+            LogChange::Discarded(partition) => self.wake_watchers(partition),
             LogChange::TimeCorrected(csn, time) => self.log.correct_time(csn, time),
+        }
+    }
+
+    fn wake_watchers(&self, partition: PartitionId) {
+        if let Some(sender) = self.ends.read().get(&partition) {
+            sender.send_modify(|_| ());
         }
     }
 
@@ -161,7 +168,7 @@ impl Views {
         };
         let Some(bytes) = bytes else { return Error::QueueFull { topic, max } };
         let policy = catalog.topic(&topic).map(|record| record.policy).unwrap_or_default();
-        let frees_space = policy.retention_time_ms.is_some() || policy.remove_processed;
+        let frees_space = policy.retention_time_ms.is_some() || policy.follows_readers();
         Error::TopicFull { topic, partition: partition.index, bytes, max, frees_space }
     }
 
@@ -217,6 +224,11 @@ impl Views {
     /// The status of dead letters.
     pub fn dead_letters(&self) -> RwLockReadGuard<'_, Arc<ViewCopy<DeadLetterIndex>>> {
         self.views.dead_letters.read()
+    }
+
+    /// The discarded records.
+    pub fn discards(&self) -> RwLockReadGuard<'_, Arc<ViewCopy<Discards>>> {
+        self.views.discards.read()
     }
 
     /// The replays.
@@ -314,7 +326,7 @@ impl Views {
         Some((lane, self.cursor(lane)?))
     }
 
-    /// Watches the [stable end](Self::stable_end) of a partition. Every append or trim counts as a change. The
+    /// Watches the [stable end](Self::stable_end) of a partition. Every append, trim or discard counts as a change. The
     /// channel closes when the partition is deleted.
     pub fn watch(&self, partition: PartitionId) -> watch::Receiver<Offset> {
         let mut waiting = self.ends.write();

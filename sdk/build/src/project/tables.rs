@@ -101,6 +101,8 @@ table! {
         /// Whether to remove the records that all deployments and consumer groups of the topic have processed.
         /// Default: `false`.
         "remove_processed" remove_processed: bool = false;
+        /// Whether Redis clients that may produce to the topic can delete and trim its entries. Default: `false`.
+        "allow_discards" allow_discards: bool = false;
         /// Stores records with the same `idempotency-key` header only once within this duration, such as
         /// `"5m"`. Default: `"off"`.
         "dedupe_window" dedupe_window_ms: Option<u64> as Window = None;
@@ -194,6 +196,8 @@ table! {
         /// Whether a lease lasts until it is settled, as in a Redis consumer group, unless its worker asks for a duration.
         /// Default: `false`.
         "unlimited_leases" unlimited_leases: bool = false;
+        /// Whether it skips the records that clients have discarded from its topics. Default: `false`.
+        "skip_discarded" skip_discarded: bool = false;
         /// Deletes the queue after this time without workers, at least `"1s"`. Default: never.
         "expires" expires_ms: Option<u64> as Option<Millis> = None;
         /// `true` pauses the queue, and `false` resumes it. Default: it starts running, and a later pause is kept.

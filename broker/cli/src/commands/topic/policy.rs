@@ -50,6 +50,16 @@ pub(crate) struct Flags {
         default_missing_value = "true"
     )]
     remove_processed: Option<bool>,
+    /// Let Redis clients that may produce to the topic delete and trim its entries; `--allow-discards=false`
+    /// turns it off
+    #[arg(
+        long,
+        value_name = "true|false",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
+    allow_discards: Option<bool>,
     /// Store records with the same idempotency-key header only once within this time, e.g. 5m; or
     /// `off`
     #[arg(long, value_name = "D", value_parser = parse_window, allow_hyphen_values = true)]
@@ -80,6 +90,7 @@ impl Flags {
             route_only: self.route_only,
             on_full,
             remove_processed: self.remove_processed,
+            allow_discards: self.allow_discards,
             dedupe_window_ms: dedupe_window,
             dedupe_scope: self.dedupe_scope,
             ttl_ms: self.ttl,
@@ -115,6 +126,9 @@ pub(super) fn show_policy(output: &mut Output, policy: &TopicPolicy) -> Result<(
     .try_for_each(|(name, value)| output.text(format_args!("  {name:<17}{value}")))?;
     if policy.dedupe_scope != IdempotencyScope::Topic {
         output.text(format_args!("  dedupe-scope     {}", policy.dedupe_scope))?;
+    }
+    if policy.allow_discards {
+        output.text(format_args!("  allow-discards   yes"))?;
     }
     if policy.remove_processed {
         output.text(format_args!(

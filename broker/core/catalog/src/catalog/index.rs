@@ -152,7 +152,7 @@ impl Catalog {
             || (policy.retention_bytes.is_some() && policy.on_full == OnFull::DropOldest);
         let sets = [
             is_limited.then_some(TopicSet::Limited),
-            policy.remove_processed.then_some(TopicSet::RemovingProcessed),
+            policy.follows_readers().then_some(TopicSet::RemovingProcessed),
             is_private(name.as_str()).then_some(TopicSet::Private),
         ];
         for set in sets.iter().flatten() {

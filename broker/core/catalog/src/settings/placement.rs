@@ -96,7 +96,7 @@ fn controller_setting(
             "routing failed records by their keys",
         ),
         (
-            tables.any(|table| table.policy.remove_processed),
+            tables.any(|table| table.policy.follows_readers()),
             "a table that removes processed records",
         ),
         (
@@ -126,7 +126,7 @@ pub(crate) fn place_one(
         let grown = TopicRecord { partitions, requested_partitions, ..TopicRecord::clone(topic) };
         let may_grow = || {
             topic.policy.dedupe_window_ms.is_none()
-                && !topic.policy.remove_processed
+                && !topic.policy.follows_readers()
                 && stream::check_growth(catalog, dlq, partitions).is_ok()
         };
         if !grown.shards().starts_with(&shards) || (partitions > topic.partitions && !may_grow()) {

@@ -193,6 +193,8 @@ settings! {
     drop_expired: bool, "dropping expired records" => self.spec.queue_mut()?.drop_expired;
     /// See [`QueueSpec::unlimited_leases`](crate::QueueSpec::unlimited_leases).
     unlimited_leases: bool, "unlimited leases" => self.spec.queue_mut()?.unlimited_leases;
+    /// See [`QueueSpec::skip_discarded`](crate::QueueSpec::skip_discarded).
+    skip_discarded: bool, "skipping discarded records" => self.spec.queue_mut()?.skip_discarded;
     /// How long a queue may be unused, in milliseconds; at least 1,000.
     expires_ms: Update<u64>, "--expires" in Option<u64> => self.spec.queue_mut()?.lifetime.expires_ms;
     /// Whether a queue is deleted after its last session.

@@ -48,6 +48,9 @@ pub struct QueueSpec {
     /// restarts, and any worker may acknowledge it or take it over by its offset.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub unlimited_leases: bool,
+    /// Whether it skips the [discarded](crate::TopicPolicy::allow_discards) records of its topics.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub skip_discarded: bool,
     /// When the broker deletes it.
     #[serde(flatten)]
     pub lifetime: QueueLifetime,
@@ -84,6 +87,7 @@ impl QueueSpec {
             ("single consumer", yes(self.single_active_consumer)),
             ("drop expired", yes(self.drop_expired)),
             ("unlimited leases", yes(self.unlimited_leases)),
+            ("skip discarded", yes(self.skip_discarded)),
             ("max size", self.max_message_bytes.map(|bytes| format!("{bytes} bytes"))),
             ("dedupe by key", yes(self.dedupe_scope == DedupeScope::Key)),
             ("policy", self.policy.clone()),
@@ -123,6 +127,7 @@ impl QueueSpec {
             single_active_consumer: false,
             drop_expired: false,
             unlimited_leases: false,
+            skip_discarded: false,
             lifetime: QueueLifetime::default(),
             policy: None,
             max_message_bytes: None,

@@ -388,6 +388,7 @@ mod tests {
             route_only: false,
             on_full: OnFull::Reject,
             remove_processed: false,
+            allow_discards: false,
             max_record_bytes: None,
             dedupe_window_ms: None,
             dedupe_scope: crate::IdempotencyScope::Topic,

@@ -131,7 +131,7 @@ impl TopicRecord {
 /// Whether a new topic must be in the controller shard, which has the consumer groups and serves AMQP and SNS.
 #[must_use]
 pub fn needs_controller(name: &crate::TopicName, policy: &crate::TopicPolicy) -> bool {
-    policy.remove_processed || crate::ForeignName::needs_declaration(name)
+    policy.follows_readers() || crate::ForeignName::needs_declaration(name)
 }
 
 impl PartitionId {

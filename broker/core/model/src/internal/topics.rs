@@ -29,6 +29,8 @@ macro_rules! internal_topics {
                 14 SCHEDULES "_schedules" schedules: Schedules,
                 /// `__transaction_state`: the transactions of Kafka producers. It has Kafka's name.
                 15 TRANSACTIONS "__transaction_state" transactions: Transactions,
+                /// `_discards`: the records that clients have discarded.
+                18 DISCARDS "_discards" discards: Discards,
             }
             consumer {
                 /// `_claims`: the idempotency keys that a consumer has claimed.

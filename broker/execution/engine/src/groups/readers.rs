@@ -89,7 +89,7 @@ impl Groups {
             recorded.is_some_and(|reader| reader.joined_ts.ms_until(now) < GROUP_READER_RENEWAL_MS)
         };
         (topics.iter().filter_map(|topic| catalog.topic(topic)))
-            .filter(|topic| topic.policy.remove_processed)
+            .filter(|topic| topic.policy.follows_readers())
             .map(|topic| topic.id)
             .filter(|id| !is_current(id))
             .collect()

@@ -1,8 +1,8 @@
 //! Reads single partitions, for protocols whose clients keep their own positions.
 
 use logmill_log::StoredBatch;
-use logmill_model::{Offset, StartPosition, TopicName};
-use logmill_state::database::Isolation;
+use logmill_model::{Offset, PartitionId, StartPosition, TopicName};
+use logmill_state::database::{Discard, Extent, Isolation};
 use logmill_wire::TopicDescription;
 use tokio::sync::watch;
 
@@ -93,6 +93,37 @@ impl Topics {
         partition: u32,
     ) -> Result<watch::Receiver<Offset>, Error> {
         Ok(self.db.views.watch(self.db.partition(topic, partition)?))
+    }
+
+    /// The readable and the discarded offsets of a partition.
+    ///
+    /// # Errors
+    /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`StateError::Quarantined`].
+    pub fn extent(&self, topic: &TopicName, partition: u32) -> Result<Extent, Error> {
+        Ok(self.db.extent(self.db.partition(topic, partition)?)?)
+    }
+
+    /// Durably discards records of the topic with this ID. Returns for each selection how many of its records were
+    /// not discarded yet.
+    ///
+    /// # Errors
+    /// As [`extent`](Self::extent); [`Error::InvalidParameter`] unless the topic allows discards;
+    /// [`StateError::DeliveryMemory`].
+    pub async fn discard(
+        &self,
+        topic: &TopicName,
+        partition: PartitionId,
+        discards: Vec<Discard>,
+    ) -> Result<Vec<u64>, Error> {
+        if self.db.partition(topic, partition.index)? != partition {
+            return Err(CatalogError::UnknownTopic(topic.clone()).into());
+        }
+        if !self.db.topic(topic)?.policy.allow_discards {
+            return Err(Error::InvalidParameter(format!(
+                "topic {topic} does not allow discards; enable them with `logmill topic alter {topic} --allow-discards`"
+            )));
+        }
+        Ok(self.db.discard(partition, discards).await?)
     }
 
     /// Removes the records before an offset, or all for None. Returns the new start.

@@ -63,6 +63,7 @@ impl QueueLane {
     /// Returns the record at the cursor, selected or not, or `None` at the end of the source.
     pub(super) async fn record_at_cursor(&mut self) -> Result<Option<QueuedRecord>, Error> {
         loop {
+            self.skip_discarded();
             let next = self.driver.delivery.cursor().next;
             let position = self.driver.source.position(next);
             if let Some(batch) = self
@@ -88,6 +89,16 @@ impl QueueLane {
             let Some(batch) = self.read(position).await? else { return Ok(None) };
             self.driver.delivery.skip_to(batch.envelope.base_offset);
             self.new_batch = Some(batch);
+        }
+    }
+
+    /// Moves the cursor past the discarded records at it, if the queue skips those.
+    pub(super) fn skip_discarded(&mut self) {
+        if self.leasing.skips_discarded {
+            let next = self.driver.delivery.cursor().next;
+            let kept = self.driver.db.views.discards().of(self.driver.id.source).skip(next);
+            self.driver.delivery.skip_to(kept);
+            self.must_commit |= kept > next;
         }
     }
 

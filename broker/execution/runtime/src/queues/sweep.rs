@@ -95,10 +95,11 @@ impl QueueLane {
     }
 
     /// Moves the cursor past a bounded number of batches without records, such as markers and aborted
-    /// ones. They would otherwise count as lag until a worker polls. Returns whether it has moved.
+    /// ones, and past discarded records. They would otherwise count as lag until a worker polls. Returns whether it has moved.
     async fn skip_empty(&mut self) -> bool {
         let before = self.driver.delivery.cursor().next;
         for _ in 0..QUEUE_STEP_MAX {
+            self.skip_discarded();
             let next = self.driver.delivery.cursor().next;
             if self.records_at == Some(next) || !self.driver.has_unread() {
                 break;

@@ -366,6 +366,7 @@ impl<'a> Launcher<'a> {
             max_priority: queue.map_or(0, |queue| queue.max_priority),
             drops_beyond: queue.and_then(|queue| queue.drops_beyond()),
             is_single_active: queue.is_some_and(|queue| queue.single_active_consumer),
+            skips_discarded: queue.is_some_and(|queue| queue.skip_discarded),
             is_paused,
             available: watch::Sender::new(()),
             sessions,

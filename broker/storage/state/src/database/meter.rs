@@ -1,4 +1,4 @@
-//! Charges each topic for its delayed records and aborted ranges, in the delivery budget.
+//! Charges each topic for its delayed records, and its aborted and discarded ranges, in the delivery budget.
 //!
 //! The views count them. A topic's account is updated when it asks for room, and with each pass of retention.
 
@@ -8,11 +8,11 @@ use super::Database;
 use crate::Error;
 use crate::budget::Holder;
 
-/// The memory of an aborted range, in bytes.
-const ABORTED_RANGE_BYTES: u64 = 64;
+/// The memory of an aborted or discarded range, in bytes.
+const RANGE_BYTES: u64 = 64;
 
 impl Database {
-    /// Checks that a topic has room for more delayed records or aborted ranges. One that has none always does,
+    /// Checks that a topic has room for more delayed records or ranges. One that has none always does,
     /// so that this is cheap for most topics.
     ///
     /// # Errors
@@ -31,14 +31,16 @@ impl Database {
         });
         let mut topics = Vec::from_iter(self.views.schedules().holders());
         topics.extend(self.views.transactions().index.aborted_topics());
+        topics.extend(self.views.discards().topics());
         for topic in topics {
             self.charge(topic, self.delivery_bytes(topic));
         }
     }
 
     fn delivery_bytes(&self, topic: TopicId) -> u64 {
-        let ranges = self.views.transactions().index.aborted_in(topic) as u64;
-        ranges * ABORTED_RANGE_BYTES + self.views.schedules().bytes(topic)
+        let aborted = self.views.transactions().index.aborted_in(topic);
+        let discarded = self.views.discards().ranges_in(topic);
+        (aborted + discarded) as u64 * RANGE_BYTES + self.views.schedules().bytes(topic)
     }
 
     /// Returns the room that is left. `None` for a deleted topic.

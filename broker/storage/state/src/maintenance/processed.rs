@@ -1,4 +1,5 @@
-//! Removes the records that all readers of a topic have processed, if its policy has `remove_processed`.
+//! Removes the records that all readers of a topic have processed, if its policy has `remove_processed`. With
+//! `allow_discards`, it removes those among them that are discarded, up to the first one that is not.
 //!
 //! The readers are lanes and consumer groups. Tables, replays and redrives also retain records, but do not cause a
 //! removal. **No reader is left before the new start**: a pass checks the starts again while it excludes
@@ -44,7 +45,8 @@ pub async fn pass(db: &Database, subscriptions: &Subscriptions) -> Result<Pass, 
 /// The first offset of a partition that is still needed.
 struct Needed {
     from: Offset,
-    has_reader: bool,
+    /// Whether anything has given up the earlier records: a reader, or a client that has discarded them.
+    is_given_up: bool,
 }
 
 /// The partitions that may lose records.
@@ -54,7 +56,7 @@ impl Candidates {
     fn read_from(&mut self, partition: PartitionId, offset: Offset) {
         if let Some(needed) = self.0.get_mut(&partition) {
             needed.from = needed.from.min(offset);
-            needed.has_reader = true;
+            needed.is_given_up = true;
         }
     }
 
@@ -165,9 +167,17 @@ fn starts(
             continue;
         }
         for partition in topic.local_partitions().filter(|id| !db.log.ends(*id).is_empty()) {
-            let from = db.views.stable_end(partition);
-            if from > db.log.start_offset(partition) {
-                candidates.0.insert(partition, Needed { from, has_reader: false });
+            let (start, end) = (db.log.start_offset(partition), db.views.stable_end(partition));
+            let needed = match topic.policy.allow_discards {
+                // The newest record stays, so that its position and time remain known.
+                true => {
+                    let first = db.views.discards().of(partition).skip(start);
+                    Needed { from: first.min(Offset(end.0.saturating_sub(1))), is_given_up: true }
+                }
+                false => Needed { from: end, is_given_up: false },
+            };
+            if needed.from > start {
+                candidates.0.insert(partition, needed);
             }
         }
     }
@@ -178,7 +188,7 @@ fn starts(
     candidates.add_replays(db);
     candidates.add_groups(db, &catalog, subscriptions());
     let movable = candidates.0.into_iter().filter(|(partition, needed)| {
-        needed.has_reader && needed.from > db.log.start_offset(*partition)
+        needed.is_given_up && needed.from > db.log.start_offset(*partition)
     });
     movable.map(|(partition, needed)| (partition, needed.from)).collect()
 }

@@ -76,6 +76,12 @@ impl Quarantine {
         why.map_or(Ok(()), |why| Err(Error::Quarantined(why.to_owned())))
     }
 
+    /// Fails if no record may be discarded, or read as one that is not: it may have been.
+    pub fn require_discards(&self) -> Result<(), Error> {
+        let why = self.why(TopicId::DISCARDS, None);
+        why.map_or(Ok(()), |why| Err(Error::Quarantined(why.to_owned())))
+    }
+
     /// Why no delayed record is delivered: that may have happened already.
     pub fn schedules(&self) -> Option<&str> {
         self.why(TopicId::SCHEDULES, None)

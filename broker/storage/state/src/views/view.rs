@@ -74,6 +74,8 @@ pub enum LogChange {
     Deleted(Vec<PartitionId>),
     /// Retention has moved the start of a partition.
     StartsAt(PartitionId, Offset),
+    /// Clients have discarded records of a partition.
+    Discarded(PartitionId),
     /// Entries before this one that have a later time count as written at this time.
     TimeCorrected(Csn, Timestamp),
 }

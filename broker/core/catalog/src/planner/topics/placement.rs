@@ -36,6 +36,9 @@ pub(crate) fn check(name: &TopicName, topic: &TopicRecord) -> Result<(), Error> 
 
 fn conflict(name: &TopicName, policy: &TopicPolicy) -> Error {
     let rule = match needs_controller(name, policy) {
+        true if policy.allow_discards => {
+            "allow-discards needs a topic that is not spread and has no shard offset"
+        }
         true if policy.remove_processed => {
             "remove-processed needs a topic that is not spread and has no shard offset"
         }

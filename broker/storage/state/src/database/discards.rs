@@ -1,0 +1,197 @@
+//! Discards records: marks them, so that readers which opt in skip them. The others, such as modules, still get them.
+//!
+//! A change depends on the one before, so they take turns. **All that wait for a turn share its commit.**
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use logmill_model::{CommitClass, Offset, OffsetSet, PartitionId, RecordBatch};
+use tokio::sync::oneshot;
+
+use super::Database;
+use crate::internal::DiscardsRecord;
+use crate::{Append, Commit, Error, Precondition, Rejection};
+
+/// The ranges that one commit writes or deletes.
+const RECORDS_MAX: usize = 10_000;
+
+/// Selects records to discard.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Discard {
+    /// Those at these offsets.
+    Offsets(Vec<Offset>),
+    /// The oldest ones.
+    Oldest {
+        /// Those from this offset on stay.
+        end: Offset,
+        /// So do this many before it that are not discarded yet.
+        keep: u64,
+        /// The most that are discarded.
+        max: u64,
+    },
+}
+
+/// The records of a partition at one moment.
+#[derive(Debug, Clone)]
+pub struct Extent {
+    /// The offsets that can be read.
+    pub offsets: Range<Offset>,
+    /// The discarded offsets.
+    pub discarded: OffsetSet,
+}
+
+/// The requests of a shard.
+#[derive(Default)]
+pub(super) struct DiscardQueue {
+    waiting: parking_lot::Mutex<Vec<Request>>,
+    turn: tokio::sync::Mutex<()>,
+}
+
+struct Request {
+    partition: PartitionId,
+    discards: Vec<Discard>,
+    reply: oneshot::Sender<Vec<u64>>,
+}
+
+/// The change of one partition.
+struct Plan {
+    before: OffsetSet,
+    after: Extent,
+    /// The starts of the ranges that were added, extended or absorbed.
+    changed: BTreeSet<Offset>,
+}
+
+impl Extent {
+    /// Whether an offset can be read, and is not discarded.
+    pub fn has(&self, offset: Offset) -> bool {
+        self.offsets.contains(&offset) && !self.discarded.contains(offset)
+    }
+
+    /// The number of such offsets from `from` on.
+    pub fn count_from(&self, from: Offset) -> u64 {
+        self.discarded.count_absent(from.max(self.offsets.start)..self.offsets.end)
+    }
+}
+
+impl Plan {
+    /// Returns the number of records that were not discarded yet.
+    fn add(&mut self, discard: &Discard) -> u64 {
+        let Range { start, end: last_end } = self.after.offsets;
+        match discard {
+            Discard::Offsets(offsets) => {
+                let mut count = 0;
+                for &offset in offsets {
+                    if self.after.has(offset) {
+                        // This absorbs the ranges whose records retention has removed.
+                        self.insert(Offset::ZERO..start);
+                        self.insert(offset..offset.next());
+                        count += 1;
+                    }
+                }
+                count
+            }
+            &Discard::Oldest { end, keep, max } => {
+                let set = &self.after.discarded;
+                let count =
+                    set.count_absent(start..end.min(last_end)).saturating_sub(keep).min(max);
+                if count > 0 {
+                    self.insert(Offset::ZERO..set.after_absent(start, count));
+                }
+                count
+            }
+        }
+    }
+
+    fn insert(&mut self, offsets: Range<Offset>) {
+        self.changed.extend(self.after.discarded.insert(offsets));
+    }
+
+    fn records(&self, partition: PartitionId) -> impl Iterator<Item = DiscardsRecord> {
+        self.changed.iter().filter_map(move |&start| {
+            let end_in = |set: &OffsetSet| {
+                set.range_of(start).filter(|range| range.start == start).map(|range| range.end)
+            };
+            let end = end_in(&self.after.discarded);
+            (end != end_in(&self.before)).then_some(DiscardsRecord { partition, start, end })
+        })
+    }
+}
+
+impl Database {
+    /// The records of a partition.
+    ///
+    /// # Errors
+    /// [`Error::Quarantined`].
+    pub fn extent(&self, partition: PartitionId) -> Result<Extent, Error> {
+        self.quarantine.require_discards()?;
+        // In this order, no record appears that was discarded and then removed.
+        let discarded = self.views.discards().of(partition);
+        let offsets = self.log.start_offset(partition)..self.views.stable_end(partition);
+        Ok(Extent { offsets, discarded })
+    }
+
+    /// Durably discards records. Returns for each selection how many of its records were not discarded yet.
+    ///
+    /// # Errors
+    /// [`Error::DeliveryMemory`] for single offsets, since trimming never needs more; those of a commit.
+    pub async fn discard(
+        &self,
+        partition: PartitionId,
+        discards: Vec<Discard>,
+    ) -> Result<Vec<u64>, Error> {
+        if discards.iter().any(|discard| matches!(discard, Discard::Offsets(_))) {
+            self.check_delivery_room(partition.topic)?;
+        }
+        // This repeats only after the turn of another request has failed or was canceled.
+        loop {
+            let (reply, mut replied) = oneshot::channel();
+            let request = Request { partition, discards: discards.clone(), reply };
+            self.discards.waiting.lock().push(request);
+            let _turn = self.discards.turn.lock().await;
+            let mut counts = replied.try_recv();
+            if counts == Err(oneshot::error::TryRecvError::Empty) {
+                match self.commit_discards().await {
+                    Ok(()) | Err(Error::Rejected(Rejection::EndMoved { .. })) => {}
+                    Err(error) => return Err(error),
+                }
+                counts = replied.try_recv();
+            }
+            if let Ok(counts) = counts {
+                return Ok(counts);
+            }
+        }
+    }
+
+    /// Commits all waiting requests, and replies to them unless that fails.
+    async fn commit_discards(&self) -> Result<(), Error> {
+        let requests = std::mem::take(&mut *self.discards.waiting.lock());
+        let mut end = self.views.discards().end();
+        let mut plans = BTreeMap::new();
+        let mut replies = Vec::new();
+        for Request { partition, discards, reply } in requests {
+            let after = self.extent(partition)?;
+            let new = || Plan { before: after.discarded.clone(), after, changed: BTreeSet::new() };
+            let plan = plans.entry(partition).or_insert_with(new);
+            replies.push((reply, Vec::from_iter(discards.iter().map(|discard| plan.add(discard)))));
+        }
+        let mut records = Vec::from_iter(plans.iter().flat_map(|(id, plan)| plan.records(*id)));
+        // No prefix of the records may delete a range before another one has absorbed it.
+        records.sort_by_key(|record| record.end.is_none());
+        for records in records.chunks(RECORDS_MAX) {
+            let partition = PartitionId::DISCARDS;
+            let batch = RecordBatch::from_records(&Vec::from_iter(
+                records.iter().map(DiscardsRecord::encode),
+            ))?;
+            // The commit of a canceled turn may still be in flight.
+            let preconditions = vec![Precondition::EndOffset { partition, end }];
+            let appends = vec![Append::new(partition, batch)];
+            self.commit(Commit { appends, preconditions, class: CommitClass::Progress }).await?;
+            end.0 += records.len() as u64;
+        }
+        for (reply, counts) in replies {
+            // This fails only if the request was canceled.
+            let _ = reply.send(counts);
+        }
+        Ok(())
+    }
+}
