@@ -1,8 +1,10 @@
-//! The listener of the protocols that authenticate a TCP connection once: Kafka and AMQP.
+//! The listener of the protocols that have a TCP port of their own.
 //!
 //! TLS is optional on loopback and required elsewhere, unless the operator allows plaintext. An unauthenticated client
 //! has a deadline, and can be evicted by newer connections. Once authenticated, it shares connection slots and memory with clients
 //! of other protocols.
+
+mod relay;
 
 use std::fmt::Display;
 use std::io::{self, ErrorKind};
@@ -25,6 +27,8 @@ use tracing::{Instrument as _, debug_span, info};
 use crate::admission::{self, Account, ConnectionLimit, ConnectionPermit, Handshake, Handshakes};
 use crate::{LinkStream, MemoryBudget, Origin, Service, Tunnel, limits};
 
+pub use relay::serve_at_controller;
+
 /// The first byte of a TLS handshake. No connection of these protocols starts with it.
 const TLS_HANDSHAKE: u8 = 0x16;
 /// A client that accepts no byte of a response for this long is stalled.
@@ -39,6 +43,8 @@ pub struct TcpProtocol {
     pub name: &'static str,
     /// How a client enables TLS, for the log message about a plaintext connection.
     pub tls_hint: &'static str,
+    /// The protocol that TLS negotiates (RFC 7301), if its clients require one.
+    pub alpn: Option<&'static [u8]>,
 }
 
 /// A connection that has not authenticated, after any TLS handshake.
@@ -73,6 +79,9 @@ pub enum AdmissionError {
     /// No connection slot is free.
     #[error(transparent)]
     ConnectionLimit(#[from] ConnectionLimit),
+    /// No broker serves the shard that it needs, for this reason.
+    #[error("{0}")]
+    NoOwner(String),
 }
 
 /// The slot of a connection, and its deadline to authenticate. The listener keeps a clone until the socket
@@ -132,6 +141,13 @@ impl Visitor {
         matches!(*self.slot.lock(), Slot::Admitted(_))
     }
 
+    fn account(&self) -> Option<Account> {
+        match &*self.slot.lock() {
+            Slot::Admitted(permit) => Some(permit.account().clone()),
+            Slot::Handshake { .. } => None,
+        }
+    }
+
     /// Runs `work`; None if a newer connection takes its handshake slot first.
     async fn unless_displaced<T>(&self, work: impl Future<Output = T> + Unpin) -> Option<T> {
         let displaced = match &*self.slot.lock() {
@@ -167,7 +183,7 @@ pub async fn listen<S, F, E>(
     F: Future<Output = Result<(), E>> + Send + 'static,
     E: Display + Send + 'static,
 {
-    let TcpProtocol { protocol, name, tls_hint } = protocol;
+    let TcpProtocol { protocol, name, tls_hint, alpn } = protocol;
     let listener = Acceptor::new(listener, name);
     let mut clients = JoinSet::new();
     let handshakes = Handshakes::default();
@@ -179,7 +195,7 @@ pub async fn listen<S, F, E>(
             Some(_) = clients.join_next() => continue,
             (stream, peer, socket) = listener.accept() => {
                 let visitor = Visitor::with_socket(&handshakes, peer, Some(socket));
-                let acceptor = TlsAcceptor::from(Arc::clone(&tls.borrow()));
+                let acceptor = tls_acceptor(&tls.borrow(), alpn);
                 (visitor.clone(), Box::pin(accept(Arc::clone(&service), stream, visitor, acceptor)) as Accepting)
             }
             Some(tunnel) = tunnels.recv() => {
@@ -217,6 +233,14 @@ pub async fn listen<S, F, E>(
     let _ =
         timeout(limits::GOODBYE_DEADLINE, async { while clients.join_next().await.is_some() {} })
             .await;
+}
+
+fn tls_acceptor(config: &Arc<rustls::ServerConfig>, alpn: Option<&[u8]>) -> TlsAcceptor {
+    let mut config = Arc::clone(config);
+    if let Some(alpn) = alpn {
+        Arc::make_mut(&mut config).alpn_protocols = vec![alpn.to_vec()];
+    }
+    TlsAcceptor::from(config)
 }
 
 /// Whether a client must be rejected before it sends credentials. This also applies to tunneled clients.

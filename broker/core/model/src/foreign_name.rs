@@ -42,6 +42,9 @@ pub enum ForeignName<'a> {
     Queue(&'a str),
     /// An exchange, by its name.
     Exchange(&'a str),
+    /// A resource that the engine does not distinguish, by a word for its kind and by its name. The word must differ
+    /// from those of the other variants.
+    Prefixed(&'static str, &'a str),
     /// A topic that fans out to subscriptions, by its name.
     Topic(&'a str),
     /// The pending messages of one subscriber of such a topic, by the topic's name and the subscriber's ID.
@@ -144,6 +147,7 @@ impl ForeignName<'_> {
             }
             Self::Queue(name) => named("queue", namespace, name),
             Self::Exchange(name) => named("exchange", namespace, name),
+            Self::Prefixed(kind, name) => named(kind, namespace, name),
             Self::Topic(name) => named("topic", namespace, name),
             Self::Subscriber(topic, id) => subscriber(namespace, topic, id),
             Self::Binding(identity) => hashed("binding", namespace, "", identity),

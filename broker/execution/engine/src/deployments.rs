@@ -80,6 +80,19 @@ impl Reports {
         catalog.active_version(name).map(|version| version.settings.without_secrets())
     }
 
+    /// The same for the queues and webhooks that read a topic, or for all, by name.
+    #[must_use]
+    pub fn subscribers(&self, source: Option<&TopicName>) -> Vec<(DeploymentName, DeploymentSpec)> {
+        let catalog = self.db.views.catalog();
+        let mut all = match source {
+            Some(topic) => Vec::from_iter(catalog.readers_of(topic)),
+            None => Vec::from_iter(catalog.active_settings()),
+        };
+        all.retain(|(_, settings)| settings.queue().is_some() || settings.webhook().is_some());
+        all.sort_unstable_by_key(|(name, _)| *name);
+        all.into_iter().map(|(name, settings)| (name.clone(), settings.without_secrets())).collect()
+    }
+
     /// A binding that has one source and one destination.
     #[must_use]
     pub fn binding(&self, name: &DeploymentName) -> Option<Binding> {

@@ -50,8 +50,12 @@ pub fn serve(
     listener: TcpListener,
     tls: watch::Receiver<Arc<rustls::ServerConfig>>,
 ) -> BoxFuture<'static, ()> {
-    let protocol =
-        TcpProtocol { protocol: Protocol::Amqp, name: "AMQP", tls_hint: "use an amqps:// URL" };
+    let protocol = TcpProtocol {
+        protocol: Protocol::Amqp,
+        name: "AMQP",
+        tls_hint: "use an amqps:// URL",
+        alpn: None,
+    };
     Box::pin(tcp::listen(service, protocol, listener, tls, serve_client))
 }
 

@@ -66,6 +66,7 @@ pub fn serve(
         protocol: Protocol::Kafka,
         name: "Kafka",
         tls_hint: "set security.protocol to SSL or SASL_SSL",
+        alpn: None,
     };
     Box::pin(tcp::listen(service, protocol, listener, tls, move |client| route(client, advertised)))
 }

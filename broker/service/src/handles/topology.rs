@@ -387,6 +387,43 @@ impl Topology {
         self.cx.confirmed(Ok(visible)).await
     }
 
+    /// The queues and webhooks that read a topic, or all, with their settings but without secrets, by name. It has
+    /// the queues on which the caller has a right, and the webhooks that it manages.
+    ///
+    /// # Errors
+    /// Unauthenticated, shutting down.
+    pub async fn subscribers(
+        &self,
+        source: Option<&TopicName>,
+    ) -> Result<Vec<(DeploymentName, DeploymentSpec)>> {
+        let find = || {
+            let mut all = self.cx.engine().reports().subscribers(source);
+            all.retain(|(name, settings)| self.sees_subscriber(name, settings));
+            Ok(all)
+        };
+        self.find("queue.ls", &Permission::Authenticated, find).await
+    }
+
+    /// One of the [subscribers](Self::subscribers).
+    ///
+    /// # Errors
+    /// Unauthenticated, shutting down.
+    pub async fn subscriber(&self, name: &DeploymentName) -> Result<Option<DeploymentSpec>> {
+        let find = || {
+            self.cx.observe_deployment(name);
+            let found = self.cx.engine().reports().displayed_settings(name);
+            Ok(found.filter(|settings| self.sees_subscriber(name, settings)))
+        };
+        self.find("queue.open", &Permission::Authenticated, find).await
+    }
+
+    fn sees_subscriber(&self, name: &DeploymentName, settings: &DeploymentSpec) -> bool {
+        match settings.queue() {
+            Some(_) => any_right(&self.cx, name).is_some(),
+            None => settings.webhook().is_some() && self.cx.allows(Permission::Deployment(name)),
+        }
+    }
+
     /// The encrypted credentials for a subscriber's webhook and URL: the `stored` ones or, if those cannot be
     /// decrypted, the ones that the webhook was given since. None if neither can be decrypted.
     #[must_use]

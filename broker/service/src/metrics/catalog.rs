@@ -79,7 +79,8 @@ const OUTCOME: Label = Label::new(
     "`done`, `dropped`, `duplicates`, `retried`, `dead_lettered`, `lost` or `expired`.",
 );
 const BUDGET: Label = Label::new("budget", "The setting that limits it, such as `key_memory`.");
-const PROTOCOL: Label = Label::new("protocol", "`quic`, `http`, `kafka`, `amqp`, `sqs` or `sns`.");
+const PROTOCOL: Label =
+    Label::new("protocol", "`quic`, `http`, `kafka`, `amqp`, `sqs`, `sns`, `pubsub` or `redis`.");
 const REFUSAL_REASON: Label = Label::new(
     "reason",
     "`handshake` if the handshake failed, `gone` if the client disconnected, or the name of an \

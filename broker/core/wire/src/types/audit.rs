@@ -19,6 +19,10 @@ named_enum! {
         Sqs = "sqs",
         /// The Amazon SNS API.
         Sns = "sns",
+        /// The gRPC API of Google Cloud Pub/Sub.
+        PubSub = "pubsub",
+        /// The stream commands of Redis.
+        Redis = "redis",
         /// The web console.
         Console = "console",
     }

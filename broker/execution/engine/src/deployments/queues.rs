@@ -127,6 +127,8 @@ impl Queues {
                 return Ok(());
             }
         }
+        // So that the wait also ends when the queue is restarted or deleted.
+        drop(queue);
         let _ = available.changed().await;
         Ok(())
     }

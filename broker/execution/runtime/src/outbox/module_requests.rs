@@ -178,6 +178,7 @@ mod tests {
         let outbox = Outbox::new(
             Some(std::sync::Arc::new(Client)),
             logmill_state::secrets_key::Secrets(None),
+            &[],
         );
         let error = ModuleRequests::new(&grants("env:OTHER"), &outbox).err().unwrap().to_string();
         assert!(error.contains("secret token not readable: env:OTHER is missing"), "{error}");
