@@ -140,19 +140,14 @@ fn options(settings: &Settings, log: Arc<dyn LogStore>, mode: Mode, hooks: &Hook
 pub(crate) fn show_ready(output: &mut Output, server: &Server, data: &Path) -> Result<()> {
     let quic = server.address();
     let http = server.http_address();
-    let kafka = server.connection().kafka;
-    let mut ready = serde_json::json!({"quic": quic, "http": http, "kafka": kafka, "data": data});
-    let kafka_field = kafka.map_or_else(String::new, |address| format!(" kafka={address}"));
-    let mut amqp_field = String::new();
-    if let Some(amqp) = server.connection().amqp {
-        ready["amqp"] = amqp.to_string().into();
-        amqp_field = format!(" amqp={amqp}");
+    let mut ready = serde_json::json!({"quic": quic, "http": http, "kafka": null, "data": data});
+    let mut others = String::new();
+    for (protocol, address) in &server.connection().listeners {
+        ready[protocol.as_str()] = address.to_string().into();
+        others += &format!(" {protocol}={address}");
     }
     let data = data.display();
-    output.show(
-        &ready,
-        format_args!("ready quic={quic} http={http}{kafka_field}{amqp_field} data={data}"),
-    )
+    output.show(&ready, format_args!("ready quic={quic} http={http}{others} data={data}"))
 }
 
 /// Waits for a signal to stop: SIGTERM or SIGINT (Ctrl-C).

@@ -61,8 +61,7 @@ mod tests {
     fn file(port: u16) -> ConnectionFile {
         ConnectionFile {
             address: ([127, 0, 0, 1], port).into(),
-            kafka: None,
-            amqp: None,
+            listeners: Vec::new(),
             http: ([127, 0, 0, 1], 1).into(),
             fingerprint: "ab".into(),
             server_name: None,

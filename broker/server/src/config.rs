@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay};
 
 use crate::http_client::Proxy;
+use crate::listeners::LISTENERS;
 use crate::{Error, limits};
 use environment::Environment;
 
@@ -280,7 +281,7 @@ impl Config {
 
     /// Requires tokens and a certificate that the operator has chosen, if other machines can connect.
     fn check_public_listeners(&self) -> Result<(), Error> {
-        let tcp = [self.kafka, self.amqp].into_iter().filter_map(ListenAddress::address);
+        let tcp = LISTENERS.iter().filter_map(|listener| (listener.address)(self).address());
         let listeners = [(self.listen, false)].into_iter().chain(tcp.map(|at| (at, true)));
         for (address, is_tcp) in listeners.filter(|(address, _)| !address.ip().is_loopback()) {
             let lacks_tls = self.certificate().is_none() && !(is_tcp && self.allow_plaintext);

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use logmill_engine::BrokerAddress;
 use logmill_model::ModuleDigest;
 use logmill_service::{LinkCredential, hash_token};
-use serde::Serialize;
+use logmill_wire::Protocol;
+use serde::{Serialize, Serializer};
 use serde_with::skip_serializing_none;
 
 use crate::{Error, Settings, private_file};
@@ -19,10 +20,9 @@ pub struct ConnectionFile {
     pub address: SocketAddr,
     /// The HTTP address.
     pub http: SocketAddr,
-    /// The address for Kafka clients, if there is one.
-    pub kafka: Option<SocketAddr>,
-    /// The address for AMQP clients, if there is one.
-    pub amqp: Option<SocketAddr>,
+    /// The address of each other TCP listener that is not off. The file has it under the name of its protocol.
+    #[serde(flatten, serialize_with = "serialize_by_protocol")]
+    pub listeners: Vec<(Protocol, SocketAddr)>,
     /// The SHA-256 of the server's certificate (DER), in hexadecimal.
     pub fingerprint: String,
     /// A host name from the operator's certificate. When that certificate is renewed, only this
@@ -37,6 +37,13 @@ pub struct ConnectionFile {
     /// Whether commands that find the broker through this file build modules incrementally. Only `logmill dev` sets it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub incremental_builds: bool,
+}
+
+fn serialize_by_protocol<S: Serializer>(
+    listeners: &[(Protocol, SocketAddr)],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(listeners.iter().map(|(protocol, address)| (protocol.as_str(), address)))
 }
 
 impl ConnectionFile {
@@ -62,11 +69,11 @@ impl ConnectionFile {
             Some(host) => format!("{host}:{}", address.port()),
             None => address.to_string(),
         };
+        let kafka = self.listeners.iter().find(|(protocol, _)| *protocol == Protocol::Kafka);
         BrokerAddress {
             quic: at(self.address),
-            kafka: self
-                .kafka
-                .map(|kafka| settings.kafka_advertise.clone().unwrap_or_else(|| at(kafka))),
+            kafka: kafka
+                .map(|(_, kafka)| settings.kafka_advertise.clone().unwrap_or_else(|| at(*kafka))),
             http: at(self.http),
             fingerprint: self.fingerprint.clone(),
             token: self.token.as_deref().map(|token| ModuleDigest(hash_token(token)).to_string()),
@@ -97,8 +104,7 @@ mod tests {
             incremental_builds: false,
             address: reachable("0.0.0.0:7".parse().unwrap()),
             http: reachable("[::]:8".parse().unwrap()),
-            kafka: None,
-            amqp: None,
+            listeners: Vec::new(),
             fingerprint: "ab".to_owned(),
             server_name: None,
             token: Some("t".to_owned()),

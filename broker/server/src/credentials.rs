@@ -54,16 +54,14 @@ impl Credentials {
         &self,
         address: SocketAddr,
         http: SocketAddr,
-        kafka: Option<SocketAddr>,
-        amqp: Option<SocketAddr>,
+        listeners: Vec<(logmill_wire::Protocol, SocketAddr)>,
         data: PathBuf,
     ) -> ConnectionFile {
         ConnectionFile {
             incremental_builds: false,
             address,
             http,
-            kafka,
-            amqp,
+            listeners,
             fingerprint: self.identity.fingerprint(),
             server_name: self.server_name.clone(),
             token: self.token.clone(),
@@ -92,8 +90,8 @@ impl Reloader {
     /// If a file is missing or invalid. The current credentials then stay in use.
     pub fn reload(&self) -> Result<(), Error> {
         let credentials = Credentials::read(&self.settings)?;
-        let ConnectionFile { address, http, kafka, amqp, data, .. } = self.connection.clone();
-        let connection = credentials.connection_file(address, http, kafka, amqp, data);
+        let ConnectionFile { address, http, listeners, data, .. } = self.connection.clone();
+        let connection = credentials.connection_file(address, http, listeners, data);
         let tcp_tls = Arc::new(credentials.identity.to_tls(None)?);
         let tls = credentials.identity.to_tls(Some(logmill_wire::ALPN))?;
         let is_loopback = self.settings.listen.ip().is_loopback();

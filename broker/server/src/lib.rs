@@ -11,6 +11,7 @@ mod error;
 mod http_client;
 mod identity;
 mod limits;
+mod listeners;
 mod preflight;
 mod private_file;
 mod raw;

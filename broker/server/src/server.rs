@@ -9,12 +9,11 @@ use logmill_engine::{
     Cluster, Engine, EssentialTasks, HttpClient, LogStore, Options, SecretsKey, Tracer,
 };
 use logmill_http::{Exposure, HttpServer, Started};
-use logmill_kafka::split_host;
 use logmill_model::{ClusterId, ShardId};
 use logmill_quic::{LinkAcceptor, QuicLinks, transport};
 use logmill_service::{Fault, Phase, Service, Shard};
+use logmill_wire::Protocol;
 use quinn::VarInt;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -26,10 +25,11 @@ use crate::connection_file::{ConnectionFile, reachable};
 use crate::credentials::{Credentials, Reloader};
 use crate::http_client::{Proxy, Requests};
 use crate::identity::LinkIdentity;
+use crate::listeners::{self, BoundListener};
 use crate::secrets_key::SecretsKeyFile;
 use crate::shards::Shards;
 use crate::traces::SpanExporter;
-use crate::{Error, ListenAddress, Settings, limits, preflight, private_file};
+use crate::{Error, Settings, limits, preflight, private_file};
 
 /// The server's directory in the data directory.
 pub(crate) const DIRECTORY: &str = "server";
@@ -48,9 +48,8 @@ pub struct Server {
     /// None if the shards come from a cluster.
     engine: Option<Engine>,
     shards: Option<ClusterShards>,
-    accepting: JoinHandle<()>,
-    kafka: Option<JoinHandle<()>>,
-    amqp: Option<JoinHandle<()>>,
+    /// The tasks of the QUIC and TCP listeners.
+    listeners: Vec<JoinHandle<()>>,
     phase: watch::Sender<Phase>,
     http_server: HttpServer,
     pub(crate) tasks: EssentialTasks,
@@ -150,8 +149,7 @@ async fn serve_shards(
 /// The bound sockets, before startup. If an address is in use, the data directory is not touched.
 struct Bound {
     socket: UdpSocket,
-    kafka: Option<(TcpListener, SocketAddr)>,
-    amqp: Option<(TcpListener, SocketAddr)>,
+    tcp: Vec<BoundListener>,
     http_server: HttpServer,
     secrets: SecretsKeyFile,
     session_key: Arc<SecretsKey>,
@@ -170,13 +168,12 @@ impl Bound {
         let (phase, watched) = watch::channel(Phase::Serving);
         let socket = UdpSocket::bind(settings.listen)
             .map_err(|cause| Error::Listen { address: settings.listen, cause })?;
-        let kafka = bind_tcp(settings.kafka)?;
-        let amqp = bind_tcp(settings.amqp)?;
+        let tcp = listeners::bind(settings)?;
         let tasks = EssentialTasks::default();
         let http_server = HttpServer::open(settings.http, watched, &tasks)
             .await
             .map_err(|cause| Error::Listen { address: settings.http, cause })?;
-        Ok(Self { socket, kafka, amqp, http_server, secrets, session_key, proxy, phase, tasks })
+        Ok(Self { socket, tcp, http_server, secrets, session_key, proxy, phase, tasks })
     }
 
     /// Applies the server's settings to the engine options.
@@ -197,13 +194,12 @@ impl Bound {
         id: ClusterId,
         cluster: Option<Arc<dyn Cluster>>,
     ) -> Result<Server, Error> {
-        let Self { socket, kafka, amqp, http_server, secrets, session_key, phase, tasks, .. } =
-            self;
+        let Self { socket, tcp, http_server, secrets, session_key, phase, tasks, .. } = self;
         let http = http_server.address;
-        let tcp = [&kafka, &amqp].map(|bound| bound.as_ref().map(|(_, address)| *address));
-        let listening = secrets
-            .store()
-            .and_then(|()| listen(settings, id, socket, http, tcp, phase.subscribe(), cluster));
+        let addresses = tcp.iter().map(|bound| (bound.listener.protocol, reachable(bound.address)));
+        let listening = secrets.store().and_then(|()| {
+            listen(settings, id, socket, http, addresses.collect(), phase.subscribe(), cluster)
+        });
         let (reloader, address, links) = match listening {
             Ok(listening) => listening,
             Err(error) => {
@@ -225,39 +221,23 @@ impl Bound {
         });
         let windows = transport::WindowBudget::new(settings.half_memory());
         let accepting = logmill_quic::accept(Arc::clone(service), endpoint.clone(), windows, links);
-        let accepting = tasks.spawn("QUIC listener", accepting);
-        let kafka = kafka.map(|(listener, _)| {
-            let advertised = settings.kafka_advertise.as_deref().and_then(split_host);
-            let service = Arc::clone(service);
-            let serving = logmill_kafka::serve(service, listener, tls.subscribe(), advertised);
-            tasks.spawn("Kafka listener", serving)
-        });
-        let amqp = amqp.map(|(listener, _)| {
-            let serving = logmill_amqp::serve(Arc::clone(service), listener, tls.subscribe());
-            tasks.spawn("AMQP listener", serving)
-        });
+        let mut listeners = vec![tasks.spawn("QUIC listener", accepting)];
+        for BoundListener { listener, socket, .. } in tcp {
+            let serving = (listener.serve)(settings, Arc::clone(service), socket, tls.subscribe());
+            listeners.push(tasks.spawn(listener.task, serving));
+        }
         let reloader = Arc::new(reloader);
         Ok(Server {
             address,
             reloader,
             engine: None,
             shards: None,
-            accepting,
-            kafka,
-            amqp,
+            listeners,
             phase,
             http_server,
             tasks,
         })
     }
-}
-
-fn bind_tcp(address: ListenAddress) -> Result<Option<(TcpListener, SocketAddr)>, Error> {
-    let Some(address) = address.address() else { return Ok(None) };
-    let listen_error = |cause| Error::Listen { address, cause };
-    let listener = logmill_service::tcp::bind(address).map_err(listen_error)?;
-    let address = listener.local_addr().map_err(listen_error)?;
-    Ok(Some((listener, address)))
 }
 
 /// Prepares the server's own files and opens the endpoint, whose address it also returns.
@@ -266,7 +246,7 @@ fn listen(
     id: ClusterId,
     socket: UdpSocket,
     http: SocketAddr,
-    [kafka, amqp]: [Option<SocketAddr>; 2],
+    tcp: Vec<(Protocol, SocketAddr)>,
     phase: watch::Receiver<Phase>,
     cluster: Option<Arc<dyn Cluster>>,
 ) -> Result<(Reloader, SocketAddr, Option<LinkAcceptor>), Error> {
@@ -277,13 +257,7 @@ fn listen(
         socket.local_addr().map_err(|cause| Error::Listen { address: settings.listen, cause })?;
     let data = settings.data.canonicalize();
     let data = data.map_err(|cause| Error::file("find", &settings.data, cause))?;
-    let connection = credentials.connection_file(
-        reachable(address),
-        reachable(http),
-        kafka.map(reachable),
-        amqp.map(reachable),
-        data,
-    );
+    let connection = credentials.connection_file(reachable(address), reachable(http), tcp, data);
     let secret = credentials.identity.derive_secret(&id.0);
     let tcp_tls = Arc::new(credentials.identity.to_tls(None)?);
     let link = cluster.is_some().then(LinkIdentity::generate).transpose()?;
@@ -428,7 +402,7 @@ impl Server {
         self.phase.send_replace(Phase::Settled);
         // Closing the links leaves the outcome of the remaining requests unknown.
         let _ = timeout(limits::GOODBYE_DEADLINE, self.reloader.service.forwarding_idle()).await;
-        for task in std::iter::once(self.accepting).chain(self.kafka).chain(self.amqp) {
+        for task in self.listeners {
             let _ = timeout(limits::GOODBYE_DEADLINE, AbortOnDropHandle::new(task)).await;
         }
         let fault = Fault::shutting_down();

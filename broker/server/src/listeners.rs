@@ -1,0 +1,63 @@
+//! The table of the protocols that have a TCP port of their own.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use logmill_engine::TaskFuture;
+use logmill_kafka::split_host;
+use logmill_service::Service;
+use logmill_wire::Protocol;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+
+use crate::{Config, Error, ListenAddress};
+
+type Tls = watch::Receiver<Arc<rustls::ServerConfig>>;
+
+/// A row of the table.
+pub(crate) struct Listener {
+    pub(crate) protocol: Protocol,
+    /// The name of its task in log messages.
+    pub(crate) task: &'static str,
+    pub(crate) address: fn(&Config) -> ListenAddress,
+    /// Accepts connections until the process stops.
+    pub(crate) serve: fn(&Config, Arc<Service>, TcpListener, Tls) -> TaskFuture<'static, ()>,
+}
+
+pub(crate) const LISTENERS: &[Listener] = &[
+    Listener {
+        protocol: Protocol::Kafka,
+        task: "Kafka listener",
+        address: |config| config.kafka,
+        serve: |config, service, socket, tls| {
+            let advertised = config.kafka_advertise.as_deref().and_then(split_host);
+            logmill_kafka::serve(service, socket, tls, advertised)
+        },
+    },
+    Listener {
+        protocol: Protocol::Amqp,
+        task: "AMQP listener",
+        address: |config| config.amqp,
+        serve: |_, service, socket, tls| logmill_amqp::serve(service, socket, tls),
+    },
+];
+
+/// A listener that is not off.
+pub(crate) struct BoundListener {
+    pub(crate) listener: &'static Listener,
+    pub(crate) socket: TcpListener,
+    /// With the real port if 0 was requested.
+    pub(crate) address: SocketAddr,
+}
+
+pub(crate) fn bind(config: &Config) -> Result<Vec<BoundListener>, Error> {
+    let mut all = Vec::new();
+    for listener in LISTENERS {
+        let Some(address) = (listener.address)(config).address() else { continue };
+        let listen_error = |cause| Error::Listen { address, cause };
+        let socket = logmill_service::tcp::bind(address).map_err(listen_error)?;
+        let address = socket.local_addr().map_err(listen_error)?;
+        all.push(BoundListener { listener, socket, address });
+    }
+    Ok(all)
+}
