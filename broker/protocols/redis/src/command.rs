@@ -1,0 +1,258 @@
+//! Parses requests into commands. A command that parses has valid arguments, whatever the broker's state.
+
+mod arguments;
+mod groups;
+mod streams;
+
+use std::ops::Bound;
+
+use bytes::Bytes;
+
+use self::arguments::Arguments;
+pub(crate) use self::groups::{Ack, Claim, ClaimTargets, GroupCommand, GroupName, PendingRange};
+pub(crate) use self::streams::{Add, NewId, Read, ReadFrom, Threshold, Trim};
+use crate::entry::EntryId;
+use crate::error::{Error, Result};
+use crate::resp::Version;
+
+/// A request, by what runs it.
+#[derive(Debug)]
+pub(crate) enum Command {
+    /// It needs no authentication.
+    Handshake(Handshake),
+    Multi,
+    Exec,
+    Discard,
+    /// It may share a commit with its neighbors.
+    Write(Write),
+    /// It may block.
+    Read(Read),
+    Connection(ConnectionCommand),
+    Keys(KeyCommand),
+    Stream(String, StreamCommand),
+    Group(GroupName, GroupCommand),
+}
+
+#[derive(Debug)]
+pub(crate) enum Handshake {
+    Hello { version: Option<Version>, credentials: Option<Credentials>, name: Option<String> },
+    Auth(Credentials),
+    Reset,
+    Quit,
+}
+
+#[derive(derive_more::Debug)]
+pub(crate) struct Credentials {
+    pub(crate) user: Option<String>,
+    #[debug(skip)]
+    pub(crate) token: String,
+}
+
+#[derive(Debug)]
+pub(crate) enum Write {
+    Add(Add),
+    Ack(Ack),
+}
+
+#[derive(Debug)]
+pub(crate) enum ConnectionCommand {
+    Ping,
+    Echo(Bytes),
+    Time,
+    /// It selects the only database.
+    Select,
+    /// Lowercase names; all for none.
+    Info(Vec<String>),
+    Id,
+    GetName,
+    SetName(String),
+    SetInfo(String, String),
+    Help(&'static [&'static str]),
+}
+
+#[derive(Debug)]
+pub(crate) enum KeyCommand {
+    Exists(Vec<String>),
+    Type(String),
+    Keys(String),
+    Scan { cursor: u64, pattern: String, count: usize, wants_streams: bool },
+    Delete(Vec<String>),
+    Flush,
+}
+
+#[derive(Debug)]
+pub(crate) enum StreamCommand {
+    Length,
+    Range { ids: IdRange, count: Option<usize>, is_reverse: bool },
+    Delete(Vec<EntryId>),
+    Trim(Trim),
+    Info,
+    Groups,
+}
+
+pub(crate) type IdRange = (Bound<EntryId>, Bound<EntryId>);
+
+impl Command {
+    pub(crate) fn parse(request: Vec<Bytes>) -> Result<Self> {
+        let mut args = Arguments::new(request);
+        let command = match args.command() {
+            "xadd" => Self::Write(Write::Add(streams::add(&mut args)?)),
+            "xack" => Self::Write(Write::Ack(groups::ack(&mut args)?)),
+            "xread" => Self::Read(streams::read(&mut args, false)?),
+            "xreadgroup" => Self::Read(streams::read(&mut args, true)?),
+            "xlen" => Self::Stream(args.name()?, StreamCommand::Length),
+            "xrange" => Self::Stream(args.name()?, streams::range(&mut args, false)?),
+            "xrevrange" => Self::Stream(args.name()?, streams::range(&mut args, true)?),
+            "xdel" => Self::Stream(args.name()?, StreamCommand::Delete(args.all(Arguments::id)?)),
+            "xtrim" => Self::Stream(args.name()?, StreamCommand::Trim(streams::trim(&mut args)?)),
+            "xgroup" => groups::group(&mut args)?,
+            "xinfo" => groups::info(&mut args)?,
+            "xpending" => Self::Group(groups::name(&mut args)?, groups::pending(&mut args)?),
+            "xclaim" => Self::Group(groups::name(&mut args)?, groups::claim(&mut args)?),
+            "xautoclaim" => Self::Group(groups::name(&mut args)?, groups::auto_claim(&mut args)?),
+            "multi" => Self::Multi,
+            "exec" => Self::Exec,
+            "discard" => Self::Discard,
+            "hello" => Self::Handshake(hello(&mut args)?),
+            "auth" => Self::Handshake(Handshake::Auth(credentials(args.len() > 1, &mut args)?)),
+            "reset" => Self::Handshake(Handshake::Reset),
+            "quit" => Self::Handshake(Handshake::Quit),
+            "ping" if args.len() == 0 => Self::Connection(ConnectionCommand::Ping),
+            "ping" | "echo" => Self::Connection(ConnectionCommand::Echo(args.bytes()?)),
+            "time" => Self::Connection(ConnectionCommand::Time),
+            "select" => match args.integer()? {
+                0 => Self::Connection(ConnectionCommand::Select),
+                _ => return Err(Error::new("DB index is out of range")),
+            },
+            "info" => {
+                let sections = std::iter::from_fn(|| args.keyword());
+                Self::Connection(ConnectionCommand::Info(sections.collect()))
+            }
+            "client" => Self::Connection(client(&mut args)?),
+            "exists" => Self::Keys(KeyCommand::Exists(args.all(Arguments::name)?)),
+            "type" => Self::Keys(KeyCommand::Type(args.name()?)),
+            "keys" => Self::Keys(KeyCommand::Keys(args.name()?)),
+            "scan" => Self::Keys(scan(&mut args)?),
+            "del" | "unlink" => Self::Keys(KeyCommand::Delete(args.all(Arguments::name)?)),
+            "flushdb" | "flushall" => match args.keyword().as_deref() {
+                None | Some("sync" | "async") => Self::Keys(KeyCommand::Flush),
+                Some(_) => return Err(Error::syntax()),
+            },
+            other => {
+                let text = format!("unknown command '{other}': Logmill serves only Redis Streams");
+                return Err(Error::new(text));
+            }
+        };
+        args.finish().map(|()| command)
+    }
+}
+
+fn credentials(has_user: bool, args: &mut Arguments) -> Result<Credentials> {
+    let user = has_user.then(|| args.name()).transpose()?;
+    // Clients send this name when they have only a password.
+    let user = user.filter(|user| !matches!(user.as_str(), "" | "default"));
+    Ok(Credentials { user, token: args.name()? })
+}
+
+fn hello(args: &mut Arguments) -> Result<Handshake> {
+    let version = match args.keyword().as_deref() {
+        None => None,
+        Some("2") => Some(Version::Resp2),
+        Some("3") => Some(Version::Resp3),
+        Some(_) => return Err(Error::with_code("NOPROTO", "unsupported protocol version")),
+    };
+    let (mut found, mut name) = (None, None);
+    while let Some(option) = args.keyword() {
+        match option.as_str() {
+            "auth" => found = Some(credentials(true, args)?),
+            "setname" => name = Some(args.name()?),
+            _ => return Err(Error::new(format_args!("Syntax error in HELLO option '{option}'"))),
+        }
+    }
+    Ok(Handshake::Hello { version, credentials: found, name })
+}
+
+fn client(args: &mut Arguments) -> Result<ConnectionCommand> {
+    Ok(match args.subcommand()?.as_str() {
+        "id" => ConnectionCommand::Id,
+        "getname" => ConnectionCommand::GetName,
+        "setname" => ConnectionCommand::SetName(args.name()?),
+        "setinfo" => ConnectionCommand::SetInfo(args.name()?, args.name()?),
+        "help" => ConnectionCommand::Help(&[
+            "ID",
+            "GETNAME",
+            "SETNAME <name>",
+            "SETINFO <option> <value>",
+        ]),
+        _ => return Err(args.unknown_subcommand()),
+    })
+}
+
+fn scan(args: &mut Arguments) -> Result<KeyCommand> {
+    let cursor = args.name()?.parse().map_err(|_| Error::new("invalid cursor"))?;
+    let (mut pattern, mut count, mut wants_streams) = ("*".to_owned(), 10, true);
+    while let Some(option) = args.keyword() {
+        match option.as_str() {
+            "match" => pattern = args.name()?,
+            "count" => count = args.count()?,
+            "type" => wants_streams = args.name()?.eq_ignore_ascii_case("stream"),
+            _ => return Err(Error::syntax()),
+        }
+    }
+    if count == 0 {
+        return Err(Error::syntax());
+    }
+    Ok(KeyCommand::Scan { cursor, pattern, count, wants_streams })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(line: &str) -> Result<Command> {
+        Command::parse(line.split(' ').map(|word| Bytes::from(word.to_owned())).collect())
+    }
+
+    #[test]
+    fn invalid_arguments_get_the_errors_of_redis() {
+        for (line, expected) in [
+            ("XADD s * field", "ERR wrong number of arguments for 'xadd' command"),
+            ("XADD s 0-0 f v", "ERR The ID specified in XADD must be greater than 0-0"),
+            ("XADD s MAXLEN -1 * f v", "ERR The MAXLEN argument must be >= 0."),
+            ("XTRIM s MAXLEN 1 LIMIT 3", "ERR syntax error, LIMIT cannot be used without"),
+            ("XTRIM s MAXLEN 1 MINID 3", "ERR syntax error, MAXLEN and MINID options"),
+            ("XRANGE s (- +", "ERR Invalid stream ID"),
+            ("XRANGE s - (0-0", "ERR invalid end ID for the interval"),
+            ("XREAD STREAMS a b 0", "ERR Unbalanced 'xread' list of streams"),
+            ("XREAD STREAMS a >", "ERR The > ID can be specified only"),
+            ("XREAD BLOCK -1 STREAMS a 0", "ERR timeout is negative"),
+            ("XREADGROUP GROUP g c STREAMS a $", "ERR The $ ID is meaningless"),
+            ("XACK s g 1-1 x", "ERR Invalid stream ID"),
+            ("XAUTOCLAIM s g c 1 1 COUNT 0", "ERR COUNT must be > 0"),
+            ("XGROUP help x", "ERR wrong number of arguments for 'xgroup|help' command"),
+            ("XLEN a b", "ERR wrong number of arguments for 'xlen' command"),
+            ("HELLO 4", "NOPROTO"),
+            ("SELECT 1", "ERR DB index is out of range"),
+        ] {
+            let error = parse(line).unwrap_err().to_string();
+            assert!(error.starts_with(expected), "{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn an_unsupported_option_is_rejected_and_not_ignored() {
+        for line in [
+            "XGROUP CREATE s g $ ENTRIESREAD 1",
+            "XGROUP SETID s g $ ENTRIESREAD 1",
+            "XINFO STREAM s FULL",
+            "XCLAIM s g c 0 1-1 FORCE",
+            "XCLAIM s g c 0 1-1 LASTID 1-1",
+            "XADD s KEEPREF * f v",
+            "XTRIM s MAXLEN 1 ACKED",
+            "XREADGROUP GROUP g c CLAIM 1 STREAMS s >",
+            "XSETID s 1-1",
+        ] {
+            assert!(parse(line).is_err(), "{line}");
+        }
+    }
+}

@@ -1,0 +1,351 @@
+//! Runs the requests of a connection in order.
+//!
+//! Consecutive writes that have already arrived share a commit. **A reply is sent only once its command is durable.**
+
+use std::io::ErrorKind;
+use std::pin::pin;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use logmill_service::tcp::{self, AdmissionError, TcpClient, TcpProtocol};
+use logmill_service::{Fault, Service, Shard};
+use logmill_wire::{Protocol, QueuePoll};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::time::{sleep, sleep_until, timeout};
+
+use crate::command::{Ack, Add, Command, Handshake, Read, Write};
+use crate::error::{Closed, Error, Result};
+use crate::read::Reading;
+use crate::resp::{Reply, Request};
+use crate::session::{Context, Session, Shared};
+use crate::socket::{Input, Output};
+use crate::{groups, keys, limits, pending, read, write};
+
+const TRANSACTION_RULE: &str = "a transaction may have only XADDs to one stream, or XACKs of up to 1000 entries of \
+    one group; use a non-transactional pipeline, such as pipeline(transaction=False)";
+
+/// Accepts connections until the process stops.
+pub fn serve(
+    service: Arc<Service>,
+    listener: TcpListener,
+    tls: watch::Receiver<Arc<rustls::ServerConfig>>,
+) -> BoxFuture<'static, ()> {
+    let protocol = TcpProtocol {
+        protocol: Protocol::Redis,
+        name: "Redis",
+        tls_hint: "use a rediss:// URL",
+        alpn: None,
+    };
+    let shared = Arc::new(Shared::default());
+    Box::pin(tcp::listen(service, protocol, listener, tls, |client| {
+        tcp::serve_at_controller(client, Protocol::Redis, |client, shard| {
+            Box::pin(serve_client(shared, client, shard))
+        })
+    }))
+}
+
+async fn serve_client(
+    shared: Arc<Shared>,
+    client: TcpClient,
+    shard: Arc<Shard>,
+) -> Result<(), Closed> {
+    let TcpClient { service, stream, origin, visitor, .. } = client;
+    let peer = service.peer(Protocol::Redis, origin.address);
+    let (reader, writer) = tokio::io::split(stream);
+    let (output, sending) = Output::new(writer, peer.responses.clone());
+    let connection = Connection {
+        input: Input::new(reader),
+        session: Session::new(shared, shard, peer, visitor, output),
+        pipeline: Writes::default(),
+        transaction: None,
+        unauthenticated_requests: 0,
+    };
+    let (mut running, mut sending) = (Box::pin(connection.run()), pin!(sending));
+    tokio::select! {
+        biased;
+        result = &mut running => {
+            let wait = if result.is_ok() { limits::REPLY_DEADLINE } else { limits::GOODBYE_DEADLINE };
+            // Fails if the client has left.
+            let _ = timeout(wait, sending).await;
+            result
+        }
+        sent = &mut sending => match sent {
+            Err(error) if error.kind() == ErrorKind::TimedOut => Err(error.into()),
+            // What the client sent before it left still takes effect.
+            _ => timeout(limits::FRAME_DEADLINE, running).await.unwrap_or(Ok(())),
+        },
+    }
+}
+
+/// Writes that run together: either entries, or acknowledgments for one group.
+#[derive(Default)]
+struct Writes {
+    adds: Vec<Add>,
+    acks: Vec<Ack>,
+    acked_ids: usize,
+    bytes: usize,
+}
+
+impl Writes {
+    fn can_join(&self, write: &Write) -> bool {
+        match write {
+            Write::Add(_) => self.acks.is_empty(),
+            Write::Ack(ack) => {
+                self.adds.is_empty() && self.acks.first().is_none_or(|first| first.name == ack.name)
+            }
+        }
+    }
+
+    /// Whether one commit can have them all.
+    fn stays_atomic_with(&self, write: &Write) -> bool {
+        self.can_join(write)
+            && match write {
+                Write::Add(add) => self.adds.first().is_none_or(|first| first.key == add.key),
+                Write::Ack(ack) => self.acked_ids + ack.ids.len() <= QueuePoll::ANSWERS_MAX,
+            }
+    }
+
+    fn push(&mut self, write: Write, bytes: usize) {
+        self.bytes += bytes;
+        match write {
+            Write::Add(add) => self.adds.push(add),
+            Write::Ack(ack) => {
+                self.acked_ids += ack.ids.len();
+                self.acks.push(ack);
+            }
+        }
+    }
+
+    async fn run(self, cx: &Context<'_>, is_atomic: bool) -> Vec<Reply> {
+        match self.acks.is_empty() {
+            true => write::add_all(cx, &self.adds, is_atomic).await,
+            false => pending::ack_all(cx, &self.acks).await,
+        }
+    }
+}
+
+struct Connection {
+    input: Input,
+    session: Session,
+    /// The writes that have no reply yet.
+    pipeline: Writes,
+    /// The writes since `MULTI`, or the first error among its commands.
+    transaction: Option<Result<Writes>>,
+    unauthenticated_requests: u32,
+}
+
+/// Whether a connection stays open.
+#[derive(PartialEq, Eq)]
+enum Flow {
+    Continue,
+    End,
+}
+
+impl Connection {
+    async fn run(mut self) -> Result<(), Closed> {
+        let result = self.run_requests().await;
+        self.commit_pipeline().await;
+        if let Err(Closed::Rejected(error)) = &result {
+            self.session.output.push(Err(error.clone()));
+        }
+        self.session.output.flush().await;
+        result
+    }
+
+    async fn run_requests(&mut self) -> Result<(), Closed> {
+        loop {
+            let bytes_max = match self.session.identity {
+                Some(_) => limits::REQUEST_BYTES_MAX,
+                None => limits::HANDSHAKE_BYTES_MAX,
+            };
+            let flow = match self.input.next(bytes_max)? {
+                Some(request) => self.handle(request).await?,
+                None => self.receive().await?,
+            };
+            if flow == Flow::End {
+                return Ok(());
+            }
+            if self.session.output.is_due() {
+                self.session.output.flush().await;
+            }
+        }
+    }
+
+    /// Responds to all that has arrived, and waits for more.
+    async fn receive(&mut self) -> Result<Flow, Closed> {
+        self.commit_pipeline().await;
+        self.session.output.flush().await;
+        let queued_bytes = self.transaction.iter().flatten().map(|writes| writes.bytes).sum();
+        let budget = self.session.identity.as_ref().map(|(caller, _)| caller.requests());
+        tokio::select! {
+            biased;
+            closed = interruption(&self.session) => Err(closed),
+            is_open = self.input.fill(budget, queued_bytes) => {
+                Ok(if is_open? { Flow::Continue } else { Flow::End })
+            }
+        }
+    }
+
+    async fn commit_pipeline(&mut self) {
+        let writes = std::mem::take(&mut self.pipeline);
+        if let (1.., Ok(cx)) = (writes.bytes, self.session.context()) {
+            let replies = Box::pin(writes.run(&cx, false)).await;
+            replies.into_iter().for_each(|reply| cx.output.push(reply));
+        }
+    }
+
+    async fn handle(&mut self, request: Request) -> Result<Flow, Closed> {
+        let Request { arguments, bytes } = request;
+        let mut command = Command::parse(arguments);
+        if let Err(error) = self.session.context().map(drop) {
+            self.unauthenticated_requests += 1;
+            if self.unauthenticated_requests > limits::UNAUTHENTICATED_REQUESTS_MAX {
+                return Err(error.into());
+            }
+            if !matches!(command, Ok(Command::Handshake(_)) | Err(Error { code: "NOPROTO", .. })) {
+                command = Err(error);
+            }
+        }
+        let joins = matches!(&command, Ok(Command::Write(write)) if self.pipeline.can_join(write));
+        if !joins || self.pipeline.bytes >= limits::PIPELINE_BYTES {
+            self.commit_pipeline().await;
+        }
+        let reply = match (command, self.transaction.take()) {
+            (Ok(Command::Handshake(Handshake::Quit)), _) => {
+                self.session.output.push(Reply::OK);
+                return Ok(Flow::End);
+            }
+            (Ok(Command::Handshake(Handshake::Reset)), _) => {
+                self.session.reset();
+                Ok(Reply::Status("RESET"))
+            }
+            (command, Some(queued)) => self.continue_transaction(queued, command, bytes).await,
+            (Ok(Command::Write(write)), None) => {
+                self.pipeline.push(write, bytes);
+                return Ok(Flow::Continue);
+            }
+            (Ok(Command::Read(read)), None) => match Box::pin(self.read(read, bytes)).await {
+                Ok(Some(reply)) => Ok(reply),
+                Ok(None) => return Ok(Flow::End),
+                Err(Closed::Rejected(error)) => Err(error),
+                Err(closed) => return Err(closed),
+            },
+            (Ok(command), None) => Box::pin(self.run_alone(command)).await,
+            (Err(error), None) => Err(error),
+        };
+        self.session.output.push(reply);
+        Ok(Flow::Continue)
+    }
+
+    async fn run_alone(&mut self, command: Command) -> Result<Reply> {
+        let session = &mut self.session;
+        match command {
+            Command::Handshake(Handshake::Hello { version, credentials, name }) => {
+                session.hello(version, credentials, name).await
+            }
+            Command::Handshake(Handshake::Auth(credentials)) => {
+                session.authenticate(credentials).await.map(|()| Reply::OK)
+            }
+            Command::Multi => {
+                self.transaction = Some(Ok(Writes::default()));
+                Ok(Reply::OK)
+            }
+            Command::Exec => Err(Error::new("EXEC without MULTI")),
+            Command::Discard => Err(Error::new("DISCARD without MULTI")),
+            Command::Connection(command) => Ok(session.run(command)),
+            Command::Keys(command) => keys::run(&session.context()?, command).await,
+            Command::Stream(key, command) => {
+                read::run(&mut session.context()?, &key, command).await
+            }
+            Command::Group(name, command) => {
+                groups::run(&mut session.context()?, &name, command).await
+            }
+            Command::Handshake(Handshake::Quit | Handshake::Reset)
+            | Command::Write(_)
+            | Command::Read(_) => unreachable!("`handle` runs them"),
+        }
+    }
+
+    async fn continue_transaction(
+        &mut self,
+        mut queued: Result<Writes>,
+        command: Result<Command>,
+        bytes: usize,
+    ) -> Result<Reply> {
+        let accepted = match (command, &mut queued) {
+            (Ok(Command::Discard), _) => return Ok(Reply::OK),
+            (Ok(Command::Exec), _) => {
+                let writes = queued.map_err(|error| {
+                    let text = format!("Transaction discarded because of previous errors: {error}");
+                    Error::with_code("EXECABORT", text)
+                })?;
+                let cx = self.session.context()?;
+                return Ok(Reply::Array(Box::pin(writes.run(&cx, true)).await));
+            }
+            (Ok(Command::Write(_)), Err(_)) => Ok(()),
+            (Ok(Command::Write(_)), Ok(writes))
+                if writes.bytes + bytes > limits::REQUEST_BYTES_MAX =>
+            {
+                Err(Error::new("the transaction is too large; use a non-transactional pipeline"))
+            }
+            (Ok(Command::Write(write)), Ok(writes)) if writes.stays_atomic_with(&write) => {
+                writes.push(write, bytes);
+                Ok(())
+            }
+            (Ok(_), _) => Err(Error::new(TRANSACTION_RULE)),
+            (Err(error), _) => Err(error),
+        };
+        self.transaction = Some(queued.and_then(|writes| accepted.clone().map(|()| writes)));
+        accepted.map(|()| Reply::Status("QUEUED"))
+    }
+
+    /// Runs a read that may block. Returns None if the client disconnects meanwhile.
+    async fn read(&mut self, read: Read, bytes: usize) -> Result<Option<Reply>, Closed> {
+        let block = read.block;
+        if block.is_some() && bytes > limits::UNRESERVED_BYTES {
+            return Err(Error::new("too many streams for a blocking read").into());
+        }
+        let mut timed_out = pin!(sleep(block.unwrap_or_default()));
+        let shared = Arc::clone(&self.session.shared);
+        let mut reading = Reading::new(read);
+        let mut blocked = None;
+        loop {
+            let stream_created = shared.stream_created.notified();
+            if let Some(reply) = reading.attempt(&mut self.session.context()?).await? {
+                return Ok(Some(reply));
+            }
+            if block.is_none() {
+                return Ok(Some(Reply::NullArray));
+            }
+            self.input.release_memory();
+            self.session.output.flush().await;
+            blocked.get_or_insert_with(|| Arc::clone(&shared.blocked));
+            tokio::select! {
+                biased;
+                () = self.input.closed() => return Ok(None),
+                closed = interruption(&self.session) => return Err(closed),
+                () = &mut timed_out => return Ok(Some(Reply::NullArray)),
+                changed = reading.changed(stream_created) => changed?,
+            }
+        }
+    }
+}
+
+/// Resolves when an idle connection must end. Its client then reconnects, to the new owner or with its new rights.
+async fn interruption(session: &Session) -> Closed {
+    let unauthorized = async {
+        match &session.identity {
+            Some((caller, _)) => Closed::Interrupted(caller.revoked().await),
+            None => {
+                sleep_until(session.deadline).await;
+                AdmissionError::HandshakeTimeout.into()
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        () = session.shard.stopping() => Closed::Interrupted(Fault::shutting_down()),
+        closed = unauthorized => closed,
+    }
+}

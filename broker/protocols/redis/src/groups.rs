@@ -1,0 +1,304 @@
+//! Consumer groups, and their consumers. A group is the queue `group..KEY..NAME`.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use logmill_model::{
+    Backoff, DeliverySpec, DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction,
+    ForeignName, Offset, Right, StartPosition,
+};
+use logmill_service::{
+    Caller, ErrorCode, LeaseAction, LeaseChange, LeaseTable, Queue, Topology, ops,
+};
+use logmill_wire::{DeployRequest, Mode, QueuePoll};
+
+use crate::command::{GroupCommand, GroupName};
+use crate::consumers::Activity;
+use crate::entry::EntryId;
+use crate::error::{Error, Result};
+use crate::pending;
+use crate::resp::Reply;
+use crate::session::Context;
+use crate::stream::Stream;
+use crate::view::View;
+
+/// The annotation with the name of a group, which that of its queue may only have as a hash.
+const NAME_ANNOTATION: &str = "redis-group";
+
+impl GroupName {
+    fn queue(&self) -> DeploymentName {
+        ForeignName::Prefixed("group", &self.group).deployment(&self.key)
+    }
+
+    fn missing(&self) -> Error {
+        let Self { key, group } = self;
+        Error::with_code("NOGROUP", format_args!("No such key '{key}' or consumer group '{group}'"))
+    }
+}
+
+fn is_group_of(stream: &Stream, settings: &DeploymentSpec) -> bool {
+    settings.on == [stream.topic.clone()]
+        && settings.queue().is_some_and(|queue| queue.unlimited_leases)
+}
+
+/// A group from which the caller may consume.
+pub(crate) struct Group {
+    pub(crate) stream: Stream,
+    pub(crate) queue: Queue,
+}
+
+impl Group {
+    pub(crate) async fn open(cx: &Context<'_>, name: &GroupName) -> Result<Self> {
+        Self::find(cx, name).await?.ok_or_else(|| name.missing())
+    }
+
+    pub(crate) async fn find(cx: &Context<'_>, name: &GroupName) -> Result<Option<Self>> {
+        let Some(stream) = Stream::find(cx.topology, &name.key, Right::Consume).await? else {
+            return Ok(None);
+        };
+        // Without this check, a missing queue would count as one on a topic of its name, and be forbidden.
+        let settings = cx.topology.subscriber(&name.queue()).await?;
+        if !settings.is_some_and(|settings| is_group_of(&stream, &settings)) {
+            return Ok(None);
+        }
+        let queue = cx.caller.queue(name.queue(), Some(Right::Consume))?;
+        Ok(Some(Self { stream, queue }))
+    }
+
+    /// The pending entries, and a view that has all of them. First acknowledges those that the topic's retention has
+    /// removed, since they no longer have an ID.
+    pub(crate) async fn pending(&self, caller: &Caller) -> Result<(LeaseTable, View)> {
+        let mut table = self.queue.lease_table().await?;
+        let mut view = self.stream.view(caller).await?;
+        let removed = Vec::from_iter(table.range(..view.start()).map(|lease| lease.offset));
+        if !removed.is_empty() {
+            self.ack(&removed, None).await?;
+            table = self.queue.lease_table().await?;
+            view = self.stream.view(caller).await?;
+        }
+        Ok((table, view))
+    }
+
+    /// Returns whether each entry was pending, for this consumer or any.
+    pub(crate) async fn ack(&self, offsets: &[Offset], holder: Option<&str>) -> Result<Vec<bool>> {
+        self.change(offsets, holder, 0, &LeaseAction::Ack).await
+    }
+
+    /// Changes the pending entries that meet the conditions, and returns whether each did.
+    pub(crate) async fn change(
+        &self,
+        offsets: &[Offset],
+        holder: Option<&str>,
+        min_age_ms: u64,
+        action: &LeaseAction,
+    ) -> Result<Vec<bool>> {
+        let mut changed = Vec::with_capacity(offsets.len());
+        for offsets in offsets.chunks(QueuePoll::ANSWERS_MAX) {
+            let (offsets, holder) = (offsets.to_vec(), holder.map(str::to_owned));
+            let change = LeaseChange { offsets, holder, min_age_ms, action: action.clone() };
+            changed.extend(Box::pin(self.queue.change_leases(change)).await?);
+        }
+        Ok(changed)
+    }
+}
+
+/// The groups of a stream on which the caller has a right, by name.
+pub(crate) async fn list(
+    topology: &Topology,
+    key: &str,
+    stream: &Stream,
+) -> Result<Vec<GroupName>> {
+    let queues = topology.subscribers(Some(&stream.topic)).await?.into_iter();
+    let groups = queues.filter_map(|(queue, settings)| {
+        let group = settings.annotations.get(NAME_ANNOTATION)?.clone();
+        let name = GroupName { key: key.to_owned(), group };
+        (name.queue() == queue && is_group_of(stream, &settings)).then_some(name)
+    });
+    let mut groups = Vec::from_iter(groups);
+    groups.sort_by(|a, b| a.group.cmp(&b.group));
+    Ok(groups)
+}
+
+/// The operation that deletes a group with its pending entries.
+pub(crate) fn deletion(name: &GroupName) -> ops::ModuleDelete {
+    ops::ModuleDelete { name: name.queue(), owner: None, discards_messages: false }
+}
+
+pub(crate) async fn run(
+    cx: &mut Context<'_>,
+    name: &GroupName,
+    command: GroupCommand,
+) -> Result<Reply> {
+    match command {
+        GroupCommand::Create { after, creates_stream } => {
+            create(cx, name, after, creates_stream).await
+        }
+        GroupCommand::Destroy => destroy(cx, name).await,
+        GroupCommand::SetId { after } => set_id(cx, &Group::open(cx, name).await?, after).await,
+        GroupCommand::CreateConsumer(consumer) => {
+            let table = Group::open(cx, name).await?.queue.lease_table().await?;
+            let is_new = !consumers(cx, &table).contains_key(&consumer);
+            if is_new {
+                cx.shared.consumers.touch(table.queue, &consumer, cx.now(), false);
+            }
+            Ok(Reply::Integer(is_new.into()))
+        }
+        GroupCommand::DeleteConsumer(consumer) => {
+            let group = Group::open(cx, name).await?;
+            let table = group.queue.lease_table().await?;
+            let held = table.range(..).filter(|lease| lease.worker == consumer);
+            let offsets = Vec::from_iter(held.map(|lease| lease.offset));
+            let acked = group.ack(&offsets, Some(&consumer)).await?;
+            cx.shared.consumers.remove(table.queue, &consumer);
+            Ok(Reply::count(acked.iter().filter(|is_acked| **is_acked).count()))
+        }
+        GroupCommand::Consumers => describe_consumers(cx, name).await,
+        GroupCommand::PendingSummary => pending::summary(cx, &Group::open(cx, name).await?).await,
+        GroupCommand::Pending(range) => {
+            let group = Group::open(cx, name).await?;
+            pending::list(cx, &group, range).await
+        }
+        GroupCommand::Claim(claim, targets) => {
+            let group = Group::open(cx, name).await?;
+            pending::claim(cx, &group, &claim, targets).await
+        }
+    }
+}
+
+fn no_stream() -> Error {
+    Error::new(
+        "The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM \
+         option to create an empty stream automatically.",
+    )
+}
+
+/// Fails for a position that the log has not reached.
+fn check_position(cx: &Context<'_>, after: Option<EntryId>) -> Result<()> {
+    match after {
+        Some(id) if id.ms > cx.now().0 => Err(Error::unsupported("IDs in the future; use $")),
+        _ => Ok(()),
+    }
+}
+
+async fn create(
+    cx: &Context<'_>,
+    name: &GroupName,
+    after: Option<EntryId>,
+    creates_stream: bool,
+) -> Result<Reply> {
+    check_position(cx, after)?;
+    if creates_stream && Stream::find(cx.topology, &name.key, Right::Deploy).await?.is_none() {
+        Stream::create(cx, &name.key).await?;
+    }
+    let attempt = |caller: Caller| async move {
+        let topology = caller.topology()?;
+        let stream = Stream::find(&topology, &name.key, Right::Deploy).await?;
+        let stream = stream.ok_or_else(no_stream)?;
+        if topology.subscriber(&name.queue()).await?.is_some() {
+            return Err(Error::with_code("BUSYGROUP", "Consumer Group name already exists"));
+        }
+        let from = match after {
+            None => StartPosition::Latest,
+            Some(EntryId::MIN) => StartPosition::Earliest,
+            Some(id) => StartPosition::Offset(stream.view(&caller).await?.find(id).await?.end),
+        };
+        let patch = DeploymentPatch {
+            on: Some(vec![stream.topic]),
+            from: Some(from),
+            max_attempts: Some(DeliverySpec::UNLIMITED),
+            backoff: Some(Backoff::Fixed(0)),
+            on_failure: Some(FailureAction::Drop),
+            unlimited_leases: Some(true),
+            skip_discarded: Some(true),
+            ..DeploymentPatch::default()
+        };
+        let patch = patch.annotated([(NAME_ANNOTATION.to_owned(), name.group.clone())].into());
+        let deploy = ops::ModuleDeploy(Box::new(DeployRequest::queue(name.queue(), None, patch)));
+        caller.change(deploy.into(), Mode::default()).await?;
+        Ok(Reply::OK)
+    };
+    cx.caller.retry_on_conflict(attempt).await
+}
+
+async fn destroy(cx: &Context<'_>, name: &GroupName) -> Result<Reply> {
+    let stream =
+        Stream::find(cx.topology, &name.key, Right::Deploy).await?.ok_or_else(no_stream)?;
+    if !list(cx.topology, &name.key, &stream).await?.contains(name) {
+        return Ok(Reply::Integer(0));
+    }
+    match cx.caller.call(deletion(name)).await {
+        Err(fault) if fault.code == ErrorCode::UnknownDeployment => Ok(Reply::Integer(0)),
+        deleted => Ok(deleted.map(|()| Reply::Integer(1))?),
+    }
+}
+
+async fn set_id(cx: &Context<'_>, group: &Group, after: Option<EntryId>) -> Result<Reply> {
+    check_position(cx, after)?;
+    let (table, mut view) = group.pending(cx.caller).await?;
+    let to = view.find_start(Bound::Excluded(after.unwrap_or(EntryId::MAX))).await?;
+    if table.range(..to).next().is_some() {
+        let text = "the group has pending entries up to that ID, which it would lose; acknowledge them first";
+        return Err(Error::new(text));
+    }
+    let (queue, to) = (group.queue.name.clone(), StartPosition::Offset(to));
+    let seek = ops::QueueSeek { queue, to, topic: None, partition: None, mode: Mode::Force };
+    cx.caller.call(seek).await?;
+    Ok(Reply::OK)
+}
+
+/// The consumers of a group, with their number of pending entries, and their activity if it is remembered.
+fn consumers(cx: &Context<'_>, table: &LeaseTable) -> BTreeMap<String, (u64, Option<Activity>)> {
+    let remembered = cx.shared.consumers.of(table.queue).into_iter();
+    let mut all =
+        BTreeMap::from_iter(remembered.map(|(name, activity)| (name, (0, Some(activity)))));
+    for (name, pending) in table.workers() {
+        all.entry(name.to_owned()).or_default().0 = pending;
+    }
+    all
+}
+
+/// `XINFO GROUPS`.
+pub(crate) async fn describe_all(cx: &Context<'_>, key: &str, stream: &Stream) -> Result<Reply> {
+    let mut described = Vec::new();
+    for name in list(cx.topology, key, stream).await? {
+        let Some(group) = Group::find(cx, &name).await? else { continue };
+        let (table, mut view) = group.pending(cx.caller).await?;
+        let next = table.next();
+        described.push(Reply::map([
+            ("name", Reply::text(name.group)),
+            ("consumers", Reply::count(consumers(cx, &table).len())),
+            ("pending", Reply::count(table.count())),
+            ("last-delivered-id", Reply::text(view.id_before(next).await?)),
+            ("entries-read", if next == Offset::ZERO { Reply::Null } else { Reply::count(next.0) }),
+            ("lag", Reply::count(view.extent.count_from(next))),
+        ]));
+    }
+    Ok(Reply::Array(described))
+}
+
+/// `XINFO CONSUMERS`.
+async fn describe_consumers(cx: &Context<'_>, name: &GroupName) -> Result<Reply> {
+    let table = Group::open(cx, name).await?.queue.lease_table().await?;
+    let all = consumers(cx, &table);
+    // After a restart, only its newest lease shows when a consumer was active.
+    let mut leased_ts = BTreeMap::new();
+    if all.values().any(|(_, activity)| activity.is_none()) {
+        for lease in table.range(..) {
+            let newest = leased_ts.entry(lease.worker).or_insert(lease.since);
+            *newest = lease.since.max(*newest);
+        }
+    }
+    let age = |time: logmill_model::Timestamp| Reply::count(time.ms_until(cx.now()));
+    let described = all.iter().map(|(name, (pending, activity))| {
+        let leased_ts = leased_ts.get(name.as_str()).copied();
+        let seen_ts = activity.map(|activity| activity.seen_ts).or(leased_ts);
+        let active_ts = activity.and_then(|activity| activity.active_ts).or(leased_ts);
+        Reply::map([
+            ("name", Reply::text(name)),
+            ("pending", Reply::count(*pending)),
+            ("idle", seen_ts.map_or(Reply::Integer(0), age)),
+            ("inactive", active_ts.map_or(Reply::Integer(-1), age)),
+        ])
+    });
+    Ok(Reply::Array(described.collect()))
+}

@@ -1,0 +1,137 @@
+//! The commands on keys. Every key is a stream.
+
+use logmill_model::Right;
+use logmill_service::{Caller, Command, Permission, Topology, ops};
+use logmill_wire::Mode;
+use regex_lite::Regex;
+
+use crate::command::KeyCommand;
+use crate::error::{Error, Result};
+use crate::groups;
+use crate::resp::Reply;
+use crate::session::Context;
+use crate::stream::{Stream, topic_name};
+
+pub(crate) async fn run(cx: &Context<'_>, command: KeyCommand) -> Result<Reply> {
+    let exists = async |key: &str| -> Result<bool> {
+        Ok(Stream::find(cx.topology, key, Right::Consume).await?.is_some())
+    };
+    let mut count = 0;
+    match command {
+        KeyCommand::Exists(keys) => {
+            for key in keys {
+                count += i64::from(exists(&key).await?);
+            }
+            Ok(Reply::Integer(count))
+        }
+        KeyCommand::Type(key) => {
+            Ok(Reply::Status(if exists(&key).await? { "stream" } else { "none" }))
+        }
+        KeyCommand::Keys(pattern) => {
+            let (pattern, all) = (to_regex(&pattern)?, list(cx.topology).await?);
+            let keys = all.into_iter().map(|(key, _)| key).filter(|key| pattern.is_match(key));
+            Ok(Reply::Array(keys.map(Reply::text).collect()))
+        }
+        KeyCommand::Scan { cursor, pattern, count, wants_streams } => {
+            // The cursor is a topic's ID, so a key that exists throughout is returned exactly once.
+            let (pattern, mut all) = (to_regex(&pattern)?, list(cx.topology).await?);
+            all.retain(|(key, stream)| {
+                wants_streams && stream.record.id.0 >= cursor && pattern.is_match(key)
+            });
+            all.sort_by_key(|(_, stream)| stream.record.id);
+            let next = all.get(count).map_or(0, |(_, stream)| stream.record.id.0);
+            let keys = all.into_iter().take(count).map(|(key, _)| Reply::text(key));
+            Ok(Reply::Array(vec![Reply::text(next), Reply::Array(keys.collect())]))
+        }
+        KeyCommand::Delete(keys) => {
+            for key in &keys {
+                count += i64::from(delete(cx, key).await?);
+            }
+            Ok(Reply::Integer(count))
+        }
+        KeyCommand::Flush => {
+            cx.caller.authorize("topic.delete", &Permission::AnyTopic(Right::Admin))?;
+            for (key, stream) in list(cx.topology).await? {
+                if stream.own_key().is_some() {
+                    delete(cx, &key).await?;
+                }
+            }
+            Ok(Reply::OK)
+        }
+    }
+}
+
+/// The streams on which the caller has a right, with their keys.
+async fn list(topology: &Topology) -> Result<Vec<(String, Stream)>> {
+    let topics = topology.topics("").await?.into_iter();
+    let streams = topics.filter_map(|(topic, record)| {
+        let stream = Stream::new(topic, record).ok()?;
+        let key = stream.own_key().unwrap_or(stream.topic.as_str()).to_owned();
+        (topic_name(&key) == stream.topic).then_some((key, stream))
+    });
+    Ok(streams.collect())
+}
+
+/// Deletes a stream with its groups in one commit, and returns whether it existed. Fails while a module or another
+/// deployment uses its topic.
+async fn delete(cx: &Context<'_>, key: &str) -> Result<bool> {
+    let attempt = |caller: Caller| async move {
+        let topology = caller.topology()?;
+        let Some(stream) = Stream::find(&topology, key, Right::Admin).await? else {
+            return Ok(false);
+        };
+        if stream.own_key().is_none() {
+            return Err(Error::new(format_args!(
+                "no Redis client has created topic {0}; delete it with `logmill topic delete {0}`",
+                stream.topic
+            )));
+        }
+        let groups = groups::list(&topology, key, &stream).await?;
+        let mut changes = Vec::from_iter(groups.iter().map(|name| groups::deletion(name).into()));
+        changes.push(ops::TopicDelete { topic: stream.topic, owner: None }.into());
+        topology.apply(changes.into_iter().map(Command::Change).collect(), Mode::Force).await?;
+        Ok(true)
+    };
+    cx.caller.retry_on_conflict(attempt).await
+}
+
+/// Converts a glob-style pattern of Redis.
+fn to_regex(pattern: &str) -> Result<Regex> {
+    let mut regex = "(?s)^".to_owned();
+    let (mut characters, mut is_in_class) = (pattern.chars(), false);
+    while let Some(character) = characters.next() {
+        match (character, is_in_class) {
+            ('*', false) => regex.push_str(".*"),
+            ('?', false) => regex.push('.'),
+            ('[', false) | (']', true) => {
+                is_in_class = !is_in_class;
+                regex.push(character);
+            }
+            ('^' | '-', true) => regex.push(character),
+            _ => {
+                let escaped = if character == '\\' { characters.next() } else { None };
+                regex.push_str(&regex_lite::escape(&escaped.unwrap_or(character).to_string()));
+            }
+        }
+    }
+    Regex::new(&format!("{regex}$")).map_err(|_| Error::new("invalid pattern"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_match_as_in_redis() {
+        for (pattern, matching, other) in [
+            ("h?llo", "hallo", "hllo"),
+            ("h*llo", "he\nllo", "hellos"),
+            ("h[^e]llo", "hallo", "hello"),
+            ("h[a-b]llo", "hbllo", "hello"),
+            (r"a.\*{t}", "a.*{t}", "a.b{t}"),
+        ] {
+            let regex = to_regex(pattern).unwrap();
+            assert!(regex.is_match(matching) && !regex.is_match(other), "{pattern}");
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! The limits of Redis connections.
+
+use std::time::Duration;
+
+pub(crate) use logmill_service::limits::*;
+
+/// Maximum size of a request, and of the requests of a transaction.
+pub(crate) const REQUEST_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Maximum arguments of a request.
+pub(crate) const ARGUMENTS_MAX: usize = 65_536;
+/// Maximum size of an inline request, as in Redis.
+pub(crate) const INLINE_BYTES_MAX: usize = 64 * 1024;
+/// The memory that a connection uses for requests without reserving it. It limits a request that blocks.
+pub(crate) const UNRESERVED_BYTES: usize = 128 * 1024;
+/// Maximum requests before a client has authenticated.
+pub(crate) const UNAUTHENTICATED_REQUESTS_MAX: u32 = 64;
+/// Maximum size of the name of a stream, a group or a connection, and of a pattern.
+pub(crate) const NAME_BYTES_MAX: usize = 1024;
+/// Pipelined writes are committed without waiting for more once they have this many bytes.
+pub(crate) const PIPELINE_BYTES: usize = 1024 * 1024;
+/// The size of a read from the log, and the step in which a reply reserves memory.
+pub(crate) const READ_BYTES: usize = 1024 * 1024;
+/// A reply gets no further entries once it has this many bytes.
+pub(crate) const REPLY_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// How far an explicit ID may be ahead of the broker's clock. Its entry waits until that time has passed.
+pub(crate) const CLOCK_SKEW_MS: u64 = 1000;
+/// How often an entry with an explicit ID is tried while other clients add entries.
+pub(crate) const APPEND_TRIES_MAX: u32 = 64;
+/// How often a blocked read checks whether another protocol has created its stream.
+pub(crate) const MISSING_STREAM_POLL: Duration = Duration::from_secs(1);
+/// Maximum consumers that are remembered without pending entries. The least recently seen are forgotten.
+pub(crate) const IDLE_CONSUMERS_MAX: usize = 65_536;

@@ -1,0 +1,111 @@
+//! Finds and creates the topic of a stream.
+
+use std::sync::Arc;
+
+use logmill_model::internal::TopicRecord;
+use logmill_model::limits::VALUE_BYTES_MAX;
+use logmill_model::{ForeignName, PartitionId, Right, TopicLabels, TopicName, TopicPolicy};
+use logmill_service::{Caller, Topology, unless_missing};
+
+use crate::error::{Error, Result};
+use crate::session::Context;
+use crate::view::View;
+
+const KIND: &str = "stream";
+/// The label with the key of a stream that a Redis client has created. Only those can be deleted.
+const KEY_LABEL: &str = "redis-stream";
+
+/// A topic that can act as a stream.
+#[derive(Clone)]
+pub(crate) struct Stream {
+    pub(crate) topic: TopicName,
+    pub(crate) record: Arc<TopicRecord>,
+}
+
+/// The topic with the name of a key, or else `stream..ESCAPED`.
+pub(crate) fn topic_name(key: &str) -> TopicName {
+    let plain =
+        key.parse().ok().filter(|_| key.split_once("..").is_none_or(|(kind, _)| kind != KIND));
+    plain.unwrap_or_else(|| ForeignName::Prefixed(KIND, key).topic(""))
+}
+
+impl Stream {
+    /// Fails unless the entries of the topic have one order, and none disappears between two others.
+    pub(crate) fn new(topic: TopicName, record: Arc<TopicRecord>) -> Result<Self> {
+        let problem = match &*record {
+            TopicRecord { partitions: 2.., .. } => "has several partitions",
+            TopicRecord { policy: TopicPolicy { compact: true, .. }, .. } => "is compacted",
+            TopicRecord { policy: TopicPolicy { route_only: true, .. }, .. } => "stores no records",
+            _ if !record.is_local() => "is not in shard 0",
+            _ => return Ok(Self { topic, record }),
+        };
+        let text = format!("topic {topic} {problem}, so it is not a stream");
+        Err(Error::with_code("WRONGTYPE", text))
+    }
+
+    /// A denial names the `needed` right, which the command requires next.
+    pub(crate) async fn find(
+        topology: &Topology,
+        key: &str,
+        needed: Right,
+    ) -> Result<Option<Self>> {
+        let topic = topic_name(key);
+        let record = unless_missing(topology.topic_for(&topic, Some(needed)).await)?;
+        record.map(|record| Self::new(topic, record)).transpose()
+    }
+
+    /// Creates a stream, or returns the one that another client has just created.
+    pub(crate) async fn create(cx: &Context<'_>, key: &str) -> Result<Self> {
+        let topic = topic_name(key);
+        if topic.as_str() == key && key.contains("..") {
+            let text = "no such key; a name with two dots in a row is reserved for other protocols";
+            return Err(Error::new(text));
+        }
+        let policy = TopicPolicy {
+            allow_discards: true,
+            max_record_bytes: Some(VALUE_BYTES_MAX as u64),
+            ..TopicPolicy::default()
+        };
+        let labels = TopicLabels([(KEY_LABEL.to_owned(), key.to_owned())].into());
+        let record = match Box::pin(cx.topology.declare_topic(&topic, policy, labels, None)).await?
+        {
+            Some(record) => record,
+            None => cx.topology.topic(&topic).await?,
+        };
+        cx.shared.stream_created.notify_waiters();
+        Self::new(topic, record)
+    }
+
+    /// Its key, if a Redis client has created it.
+    pub(crate) fn own_key(&self) -> Option<&str> {
+        let key = self.record.labels.0.get(KEY_LABEL)?;
+        (topic_name(key) == self.topic).then_some(key)
+    }
+
+    pub(crate) fn partition(&self) -> PartitionId {
+        PartitionId::new(self.record.id, 0)
+    }
+
+    /// Its entries at this moment, for a consumer.
+    pub(crate) async fn view(&self, caller: &Caller) -> Result<View> {
+        View::new(caller.reader(&self.topic)?, self.record.identity()).await
+    }
+
+    /// Its entries at this moment, for a producer, who may learn only their IDs.
+    pub(crate) async fn view_of_ids(&self, caller: &Caller) -> Result<View> {
+        View::new(caller.writer(&self.topic)?.position_reader(), self.record.identity()).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn distinct_keys_have_distinct_topics() {
+        assert_eq!(topic_name("orders").as_str(), "orders");
+        assert_eq!(topic_name("app:orders").as_str(), "stream..app_3aorders");
+        assert_ne!(topic_name("stream..app_3aorders"), topic_name("app:orders"));
+        assert_eq!(topic_name("_catalog").as_str(), "stream.._5fcatalog");
+    }
+}

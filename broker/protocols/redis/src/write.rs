@@ -1,0 +1,323 @@
+//! `XADD`, `XTRIM` and `XDEL`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use logmill_model::{Offset, Right, Timestamp};
+use logmill_service::{Batches, Discard, ErrorCode, Fault, Stored, Storing};
+use tokio::time::sleep;
+
+use crate::command::{Add, NewId, Threshold, Trim};
+use crate::entry::{self, EntryId};
+use crate::error::{Error, Result};
+use crate::limits::{APPEND_TRIES_MAX, CLOCK_SKEW_MS};
+use crate::resp::Reply;
+use crate::session::Context;
+use crate::stream::Stream;
+
+/// What becomes of an `XADD`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Plan {
+    /// Its entry is appended, with an explicit ID or else a generated one.
+    Append(Option<EntryId>),
+    /// It has this reply, and no effect.
+    Skip(Reply),
+}
+
+/// `XADD`s for one stream, whose entries have their place in the log but may not be durable yet.
+struct Submitted<'a> {
+    adds: &'a [&'a Add],
+    plans: Vec<Plan>,
+    storing: Option<(Stream, Storing)>,
+}
+
+/// Runs `XADD`s with one commit per stream. Unless they are atomic, one that is rejected does not affect the others.
+pub(crate) async fn add_all(cx: &Context<'_>, adds: &[Add], is_atomic: bool) -> Vec<Reply> {
+    let mut by_key = BTreeMap::<&str, (Vec<usize>, Vec<&Add>)>::new();
+    for (index, add) in adds.iter().enumerate() {
+        let (indexes, adds) = by_key.entry(&add.key).or_default();
+        indexes.push(index);
+        adds.push(add);
+    }
+    let mut runs = Vec::from_iter(by_key.values());
+    runs.sort_by_key(|(indexes, _)| indexes[0]);
+    let mut submitted = Vec::new();
+    for (_, adds) in &runs {
+        match submit(cx, adds).await {
+            Err(Rejection::Record(_)) if !is_atomic && adds.len() > 1 => {
+                for add in adds.chunks(1) {
+                    submitted.push(submit(cx, add).await.unwrap_or_else(|why| why.of(add)));
+                }
+            }
+            result => submitted.push(result.unwrap_or_else(|why| why.of(adds))),
+        }
+    }
+    let mut replies = vec![Reply::Null; adds.len()];
+    let mut indexes = runs.iter().flat_map(|(indexes, _)| indexes);
+    for run in submitted {
+        for (reply, index) in run.finish(cx).await.into_iter().zip(indexes.by_ref()) {
+            replies[*index] = reply;
+        }
+    }
+    replies
+}
+
+/// Why no entry of a commit was appended.
+enum Rejection {
+    /// The others may succeed on their own.
+    Record(Error),
+    All(Error),
+}
+
+impl Rejection {
+    fn of<'a>(self, adds: &'a [&'a Add]) -> Submitted<'a> {
+        let (Self::Record(error) | Self::All(error)) = self;
+        Submitted { adds, plans: vec![Plan::Skip(Err(error).into()); adds.len()], storing: None }
+    }
+}
+
+impl From<Error> for Rejection {
+    fn from(error: Error) -> Self {
+        Self::All(error)
+    }
+}
+
+impl From<Fault> for Rejection {
+    fn from(fault: Fault) -> Self {
+        use ErrorCode::{BatchTooLarge, RecordTooLarge, RouterRejected, TopicFull};
+        match [RecordTooLarge, BatchTooLarge, RouterRejected, TopicFull].contains(&fault.code) {
+            true => Self::Record(fault.into()),
+            false => Self::All(fault.into()),
+        }
+    }
+}
+
+async fn submit<'a>(cx: &Context<'_>, adds: &'a [&'a Add]) -> Result<Submitted<'a>, Rejection> {
+    let found = Stream::find(cx.topology, &adds[0].key, Right::Produce).await?;
+    let may_trim = found.as_ref().is_none_or(|stream| stream.record.policy.allow_discards);
+    let explicit_ms = adds.iter().filter_map(|add| explicit_ms(add.id));
+    let ahead_ms = explicit_ms.map(|ms| cx.now().ms_until(Timestamp(ms).plus_ms(1)));
+    let has_explicit_id = adds.iter().any(|add| add.id != NewId::Generated);
+    if let Some(ms) = ahead_ms.filter(|ms| (1..=CLOCK_SKEW_MS).contains(ms)).max() {
+        sleep(Duration::from_millis(ms + 1)).await;
+    }
+    let existed = found.is_some();
+    let stream = match found {
+        Some(stream) => stream,
+        None => {
+            let plans = plan(adds, false, may_trim, EntryId::MIN, cx.now());
+            if plans.iter().all(|plan| matches!(plan, Plan::Skip(_))) {
+                return Ok(Submitted { adds, plans, storing: None });
+            }
+            if !cx.caller.creates_topics() {
+                let text = "no such key, and this broker creates no topics on first use; create the stream with XGROUP CREATE and MKSTREAM";
+                return Err(Error::new(text).into());
+            }
+            Stream::create(cx, &adds[0].key).await?
+        }
+    };
+    let writer = cx.caller.writer(&stream.topic)?;
+    let mut tries = 0;
+    loop {
+        let (mut last, mut end) = (EntryId::MIN, Offset::ZERO);
+        if has_explicit_id {
+            let mut view = stream.view_of_ids(cx.caller).await?;
+            end = view.end();
+            last = view.id_before(end).await?;
+        }
+        let now = cx.now();
+        let plans = plan(adds, existed, may_trim, last, now);
+        let mut records = Vec::with_capacity(adds.len());
+        for (add, plan) in adds.iter().zip(&plans) {
+            let Plan::Append(id) = plan else { continue };
+            let mut record = entry::to_record(&add.fields, now);
+            let offset = Offset(end.0 + records.len() as u64);
+            record.headers.extend(id.map(|id| id.to_header(stream.record.identity(), offset)));
+            records.push(record);
+        }
+        if records.is_empty() {
+            return Ok(Submitted { adds, plans, storing: None });
+        }
+        let mut batches = Batches::new(&records, Some(0), 1)?;
+        if has_explicit_id {
+            batches.expect_end(end);
+        }
+        tries += 1;
+        match writer.submit(batches).await {
+            Err(fault) if fault.code == ErrorCode::EndMoved && tries < APPEND_TRIES_MAX => {
+                sleep(Duration::from_millis(tries.into())).await;
+            }
+            storing => return Ok(Submitted { adds, plans, storing: Some((stream, storing?)) }),
+        }
+    }
+}
+
+fn explicit_ms(id: NewId) -> Option<u64> {
+    match id {
+        NewId::Generated => None,
+        NewId::NextAt(ms) | NewId::Exact(EntryId { ms, .. }) => Some(ms),
+    }
+}
+
+/// Decides the `XADD`s of a stream whose last ID is `last`.
+fn plan(
+    adds: &[&Add],
+    mut exists: bool,
+    may_trim: bool,
+    mut last: EntryId,
+    now: Timestamp,
+) -> Vec<Plan> {
+    let reject = |error: Error| Plan::Skip(Err(error).into());
+    let plans = adds.iter().map(|add| {
+        if !exists && !add.creates_stream {
+            return Plan::Skip(Reply::Null);
+        }
+        if add.trim.is_some() && !may_trim {
+            return reject(no_discards());
+        }
+        let id = match add.id {
+            NewId::Generated => None,
+            NewId::NextAt(ms) if ms == last.ms => {
+                Some(EntryId { ms, sequence: last.sequence.saturating_add(1) })
+            }
+            NewId::NextAt(ms) => Some(EntryId { ms, sequence: 0 }),
+            NewId::Exact(id) => Some(id),
+        };
+        match id {
+            Some(id) if id <= last => reject(Error::new(
+                "The ID specified in XADD is equal or smaller than the target stream top item",
+            )),
+            Some(id) if id.ms >= now.0 => reject(Error::unsupported("IDs in the future; use *")),
+            _ => {
+                exists = true;
+                last = id.unwrap_or(EntryId { ms: now.0, sequence: u64::MAX });
+                Plan::Append(id)
+            }
+        }
+    });
+    plans.collect()
+}
+
+impl Submitted<'_> {
+    /// Waits until the entries are durable, and then trims the stream.
+    async fn finish(self, cx: &Context<'_>) -> Vec<Reply> {
+        let (stream, storing) = self.storing.unzip();
+        let mut published = match storing {
+            None => Ok(Vec::new().into_iter()),
+            Some(storing) => storing.await.map_err(Error::from).and_then(|stored| match stored {
+                Stored::At(published) => Ok(published.into_iter()),
+                Stored::Forwarded { .. } => Err(Error::new("the stream was replaced meanwhile")),
+            }),
+        };
+        let (mut replies, mut trims, mut trimming) = (Vec::new(), Vec::new(), Vec::new());
+        for (add, plan) in self.adds.iter().zip(self.plans) {
+            replies.push(match (plan, &mut published) {
+                (Plan::Skip(reply), _) => reply,
+                (Plan::Append(_), Err(error)) => Err(error.clone()).into(),
+                (Plan::Append(id), Ok(published)) => {
+                    let record = published.next().expect("each record has a position");
+                    let append_ts = record.append_ts.unwrap_or_default();
+                    let id = id.unwrap_or_else(|| EntryId::generated(append_ts, record.offset));
+                    if let Some(trim) = add.trim {
+                        trims.push((trim, record.offset.next()));
+                        trimming.push((replies.len(), id));
+                    }
+                    Reply::text(id)
+                }
+            });
+        }
+        if let Some(stream) = stream.filter(|_| !trims.is_empty())
+            && let Err(error) = trim(cx, &stream, &trims).await
+        {
+            for (index, id) in trimming {
+                let text = format!("entry {id} was added, but trimming failed: {error}");
+                replies[index] = Err(Error::new(text)).into();
+            }
+        }
+        replies
+    }
+}
+
+fn no_discards() -> Error {
+    Error::new(
+        "this topic does not allow deleting entries; enable that with `logmill topic alter --allow-discards`",
+    )
+}
+
+/// Applies each rule to the entries before its offset. Returns the number of removed entries.
+pub(crate) async fn trim(
+    cx: &Context<'_>,
+    stream: &Stream,
+    trims: &[(Trim, Offset)],
+) -> Result<u64> {
+    let mut view = None;
+    let mut discards = Vec::with_capacity(trims.len());
+    for &(Trim { threshold, limit: max }, end) in trims {
+        discards.push(match threshold {
+            Threshold::MaxLength(keep) => Discard::Oldest { end, keep, max },
+            Threshold::MinId(id) => {
+                let view = match &mut view {
+                    Some(view) => view,
+                    None => view.insert(stream.view_of_ids(cx.caller).await?),
+                };
+                Discard::Oldest { end: view.find(id).await?.start.min(end), keep: 0, max }
+            }
+        });
+    }
+    discard(cx, stream, discards).await
+}
+
+/// Returns the number of removed entries.
+pub(crate) async fn delete(cx: &Context<'_>, stream: &Stream, ids: &[EntryId]) -> Result<u64> {
+    let offsets = stream.view_of_ids(cx.caller).await?.find_all(ids).await?;
+    discard(cx, stream, vec![Discard::Offsets(offsets)]).await
+}
+
+async fn discard(cx: &Context<'_>, stream: &Stream, discards: Vec<Discard>) -> Result<u64> {
+    let writer = cx.caller.writer(&stream.topic)?;
+    if !stream.record.policy.allow_discards {
+        return Err(no_discards());
+    }
+    Ok(Box::pin(writer.discard(stream.partition(), discards)).await?.iter().sum())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn appended(ids: &[NewId], last: EntryId) -> Vec<Option<String>> {
+        let add = |id: &NewId| Add {
+            key: String::new(),
+            creates_stream: true,
+            trim: None,
+            id: *id,
+            fields: Vec::new(),
+        };
+        let adds = Vec::from_iter(ids.iter().map(add));
+        let plans = plan(&Vec::from_iter(&adds), true, true, last, Timestamp(100));
+        let text = |plan| match plan {
+            Plan::Append(id) => Some(id.map_or_else(|| "*".to_owned(), |id| id.to_string())),
+            Plan::Skip(_) => None,
+        };
+        plans.into_iter().map(text).collect()
+    }
+
+    #[test]
+    fn an_explicit_id_is_above_the_last_one_and_before_the_current_time() {
+        let exact = |ms, sequence| NewId::Exact(EntryId { ms, sequence });
+        let cases = [
+            (NewId::NextAt(0), Some("0-1")),
+            (exact(5, 5), Some("5-5")),
+            (exact(5, 5), None),
+            (NewId::NextAt(4), None),
+            (NewId::NextAt(5), Some("5-6")),
+            (exact(6, u64::MAX), Some("6-18446744073709551615")),
+            (NewId::NextAt(6), None),
+            (exact(100, 0), None),
+            (NewId::Generated, Some("*")),
+            (exact(99, 0), None),
+        ];
+        let expected = cases.map(|(_, id)| id.map(str::to_owned));
+        assert_eq!(appended(&cases.map(|(id, _)| id), EntryId::MIN), expected);
+    }
+}
