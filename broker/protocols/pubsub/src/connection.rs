@@ -1,0 +1,233 @@
+//! Serves HTTP/2, authenticates each call, and runs its method.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream;
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::{HeaderMap, Method, Request, StatusCode};
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use logmill_service::tcp::{self, AdmissionError, TcpClient, TcpProtocol, Visitor};
+use logmill_service::{Caller, Peer, Service, Shard};
+use logmill_wire::Protocol;
+use prost::Message;
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::timeout;
+use tonic::Code;
+
+use crate::credit::Credits;
+use crate::error::{Error, Result};
+use crate::grpc::{self, Encoder, Part, Requests, Response};
+use crate::{api, limits, publish, pull, settle, subscriptions, topics};
+
+/// Why the broker closed a connection.
+#[derive(Debug, thiserror::Error)]
+enum Closed {
+    #[error("{0}; this port serves only gRPC over HTTP/2")]
+    Http(#[from] hyper::Error),
+    #[error(transparent)]
+    NotAdmitted(#[from] AdmissionError),
+    #[error("the client does not read its responses")]
+    Stalled,
+}
+
+/// What the connections of a listener share.
+#[derive(Clone)]
+struct Shared {
+    credits: Arc<Credits>,
+    waiting_calls: Arc<Semaphore>,
+}
+
+/// Accepts connections until the process stops.
+pub fn serve(
+    service: Arc<Service>,
+    listener: TcpListener,
+    tls: watch::Receiver<Arc<rustls::ServerConfig>>,
+) -> BoxFuture<'static, ()> {
+    let protocol = TcpProtocol {
+        protocol: Protocol::PubSub,
+        name: "Pub/Sub",
+        tls_hint: "set the client's API endpoint instead of PUBSUB_EMULATOR_HOST",
+        alpn: Some(b"h2"),
+    };
+    let waiting_calls = Arc::new(Semaphore::new(limits::WAITING_CALLS_MAX));
+    let shared = Shared { credits: Arc::default(), waiting_calls };
+    Box::pin(tcp::listen(service, protocol, listener, tls, |client| {
+        tcp::serve_at_controller(client, Protocol::PubSub, |client, shard| {
+            Box::pin(serve_client(shared, client, shard))
+        })
+    }))
+}
+
+struct Connection {
+    shared: Shared,
+    peer: Peer,
+    shard: Arc<Shard>,
+    visitor: Visitor,
+    encoder: Encoder,
+}
+
+async fn serve_client(shared: Shared, client: TcpClient, shard: Arc<Shard>) -> Result<(), Closed> {
+    let TcpClient { service, stream, origin, visitor, .. } = client;
+    let peer = service.peer(Protocol::PubSub, origin.address);
+    let encoder = Encoder { budget: peer.responses.clone(), stalled: Arc::default() };
+    let connection = Arc::new(Connection { shared, peer, shard, visitor, encoder });
+    let calls = service_fn(|request| {
+        let connection = Arc::clone(&connection);
+        async move { Ok::<_, Infallible>(connection.respond(request).await) }
+    });
+    let mut serving = pin!(
+        http2::Builder::new(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .max_concurrent_streams(limits::STREAMS_MAX)
+            .initial_stream_window_size(limits::STREAM_WINDOW_BYTES)
+            // Otherwise the calls that wait for memory could block the one that would free it.
+            .initial_connection_window_size(limits::STREAMS_MAX * limits::STREAM_WINDOW_BYTES)
+            .max_header_list_size(limits::HEADER_BYTES_MAX)
+            .keep_alive_interval(limits::PING_INTERVAL)
+            .keep_alive_timeout(limits::PING_INTERVAL)
+            .serve_connection(TokioIo::new(stream), calls)
+    );
+    let unauthenticated = async {
+        let timed_out = connection.visitor.step(std::future::pending::<()>()).await;
+        if connection.visitor.is_admitted() { std::future::pending().await } else { timed_out }
+    };
+    let result = tokio::select! {
+        // Most clients leave without ending HTTP/2 or TLS.
+        served = &mut serving => return if connection.visitor.is_admitted() { Ok(()) } else { Ok(served?) },
+        () = connection.encoder.stalled.notified() => return Err(Closed::Stalled),
+        timed_out = unauthenticated => timed_out,
+        () = connection.shard.stopping() => Ok(()),
+    };
+    serving.as_mut().graceful_shutdown();
+    // The client retries the calls that are still open.
+    let _ = timeout(limits::GOODBYE_DEADLINE, serving).await;
+    Ok(result?)
+}
+
+/// The token of a call, as an API key or an OAuth token; empty for anonymous access.
+fn token(headers: &HeaderMap) -> Result<&str> {
+    let invalid =
+        || Error::new(Code::Unauthenticated, "send a token as the API key, or as a bearer token");
+    match (headers.get("x-goog-api-key"), headers.get(AUTHORIZATION)) {
+        (Some(key), _) => key.to_str().map_err(|_| invalid()),
+        (None, Some(value)) => {
+            let parts = value.to_str().ok().and_then(|value| value.split_once(' '));
+            let bearer = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
+            bearer.map(|(_, token)| token).ok_or_else(invalid)
+        }
+        (None, None) => Ok(""),
+    }
+}
+
+impl Connection {
+    async fn respond(&self, request: Request<Incoming>) -> Response {
+        let content_type = request.headers().get(CONTENT_TYPE).map(|value| value.as_bytes());
+        let is_grpc = matches!(content_type, Some(b"application/grpc" | b"application/grpc+proto"));
+        if request.method() != Method::POST || !is_grpc {
+            let mut response: Response = Error::unsupported("REST; use gRPC").0.into_http();
+            *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
+            return response;
+        }
+        Box::pin(self.call(request)).await.unwrap_or_else(|error| error.0.into_http())
+    }
+
+    async fn authenticate(&self, headers: &HeaderMap) -> Result<Caller> {
+        let caller = self.peer.authenticate(&self.shard, None, token(headers)?).await?;
+        let admitted = self.visitor.admit(&self.peer.service, caller.account());
+        admitted.map_err(|error| Error::new(Code::ResourceExhausted, error.to_string()))?;
+        Ok(caller.pinned(Arc::clone(&self.shard)))
+    }
+
+    async fn call(&self, request: Request<Incoming>) -> Result<Response> {
+        let (head, body) = request.into_parts();
+        let caller = &self.authenticate(&head.headers).await?;
+        let Shared { credits, waiting_calls } = &self.shared;
+        let mut requests =
+            Requests::new(body, caller.requests().clone(), Arc::clone(waiting_calls));
+        let mut call = Unary { requests: &mut requests, encoder: &self.encoder };
+        let path = head.uri.path();
+        let method = path.strip_prefix("/google.pubsub.v1.").unwrap_or_default();
+        let response = match method {
+            "Publisher/CreateTopic" => call.run(|it| topics::create(caller, it)).await,
+            "Publisher/GetTopic" => call.run(|it| topics::get(caller, it)).await,
+            "Publisher/UpdateTopic" => call.run(|it| topics::update(caller, it)).await,
+            "Publisher/DeleteTopic" => call.run(|it| topics::delete(caller, it)).await,
+            "Publisher/ListTopics" => call.run(|it| topics::list(caller, it)).await,
+            "Publisher/ListTopicSubscriptions" => {
+                call.run(|it| subscriptions::list_of_topic(caller, it)).await
+            }
+            "Publisher/Publish" => {
+                let (request, memory) = requests.first_encoded(limits::PUBLISH_BYTES_MAX).await?;
+                let published = Box::pin(publish::publish(caller, request)).await?;
+                drop(memory);
+                Ok(self.encoder.encode(published).await)
+            }
+            "Subscriber/CreateSubscription" => {
+                call.run(|it| subscriptions::create(caller, it)).await
+            }
+            "Subscriber/GetSubscription" => call.run(|it| subscriptions::get(caller, it)).await,
+            "Subscriber/UpdateSubscription" => {
+                call.run(|it| subscriptions::update(caller, it)).await
+            }
+            "Subscriber/DeleteSubscription" => {
+                call.run(|it| subscriptions::delete(caller, it)).await
+            }
+            "Subscriber/ListSubscriptions" => call.run(|it| subscriptions::list(caller, it)).await,
+            "Subscriber/ModifyPushConfig" => {
+                call.run(|it| subscriptions::modify_push_config(caller, it)).await
+            }
+            "Subscriber/Seek" => call.run(|it| subscriptions::seek(caller, it)).await,
+            "Subscriber/Acknowledge" => {
+                call.run(|it| settle::acknowledge(caller, credits, it)).await
+            }
+            "Subscriber/ModifyAckDeadline" => {
+                call.run(|it| settle::modify_deadline(caller, credits, it)).await
+            }
+            "Subscriber/Pull" => {
+                let (request, deadline) =
+                    (requests.first().await?, grpc::parse_timeout(&head.headers));
+                Ok(self
+                    .encoder
+                    .encode(Box::pin(pull::pull(caller, request, deadline)).await?)
+                    .await)
+            }
+            "Subscriber/StreamingPull" => {
+                return Box::pin(pull::stream(caller, credits, requests, &self.encoder)).await;
+            }
+            // Every list is an empty message.
+            "Publisher/ListTopicSnapshots"
+            | "Subscriber/ListSnapshots"
+            | "SchemaService/ListSchemas" => {
+                call.run(|()| async { Ok(api::ListSnapshotsResponse::default()) }).await
+            }
+            _ => Err(Error::unsupported(&format!("the method {path:.100}"))),
+        };
+        Ok(grpc::respond(stream::iter([Part::Message(response?), Part::End(Ok(()))])))
+    }
+}
+
+/// A call with one request and one response.
+struct Unary<'a> {
+    requests: &'a mut Requests,
+    encoder: &'a Encoder,
+}
+
+impl Unary<'_> {
+    async fn run<M: Message + Default, F: Future<Output = Result<impl Message>>>(
+        &mut self,
+        method: impl FnOnce(M) -> F,
+    ) -> Result<Bytes> {
+        let (request, memory) = self.requests.first_encoded(limits::REQUEST_BYTES_MAX).await?;
+        let response = Box::pin(method(grpc::decode(request)?)).await?;
+        drop(memory);
+        Ok(self.encoder.encode(response).await)
+    }
+}

@@ -1,0 +1,93 @@
+//! The status of a call that fails.
+
+use logmill_service::{Fault, metrics};
+use tonic::{Code, Status};
+
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
+#[derive(Debug)]
+pub(crate) struct Error(pub(crate) Status);
+
+impl Error {
+    pub(crate) fn new(code: Code, text: impl Into<String>) -> Self {
+        Self(Status::new(code, text))
+    }
+
+    pub(crate) fn invalid(text: impl Into<String>) -> Self {
+        Self::new(Code::InvalidArgument, text)
+    }
+
+    pub(crate) fn precondition(text: impl Into<String>) -> Self {
+        Self::new(Code::FailedPrecondition, text)
+    }
+
+    /// The error for a feature of Pub/Sub that Logmill does not implement.
+    pub(crate) fn unsupported(feature: &str) -> Self {
+        Self::new(Code::Unimplemented, format!("Logmill does not support {feature}"))
+    }
+
+    /// Fails for the first feature that is in use.
+    pub(crate) fn if_any<const N: usize>(features: [(bool, &str); N]) -> Result<()> {
+        let used = features.into_iter().find(|(is_used, _)| *is_used);
+        used.map_or(Ok(()), |(_, feature)| Err(Self::unsupported(feature)))
+    }
+}
+
+impl From<Fault> for Error {
+    fn from(fault: Fault) -> Self {
+        use logmill_service::ErrorCode as E;
+        metrics::fault(fault.code);
+        let code = match fault.code {
+            E::Unauthenticated => Code::Unauthenticated,
+            E::Forbidden => Code::PermissionDenied,
+            E::UnknownTopic
+            | E::UnknownDeployment
+            | E::UnknownPartition
+            | E::UnknownModule
+            | E::UnknownProducer
+            | E::UnknownKey
+            | E::UnknownGroup
+            | E::TopicReplaced => Code::NotFound,
+            E::TopicExists => Code::AlreadyExists,
+            E::QuotaExceeded | E::TopicFull | E::DiskFull => Code::ResourceExhausted,
+            // Clients retry these. Delivery is at least once, so that is also right for an unknown outcome.
+            E::RightsChanged
+            | E::ShuttingDown
+            | E::NotOwner
+            | E::Overloaded
+            | E::Unavailable
+            | E::NotProcessed
+            | E::RouterNotReady
+            | E::FilterNotReady
+            | E::Unknown => Code::Unavailable,
+            E::BadRequest
+            | E::BadName
+            | E::UnsupportedVersion
+            | E::OffsetOutOfRange
+            | E::MalformedBatch
+            | E::Checksum
+            | E::BatchTooLarge
+            | E::RecordTooLarge
+            | E::ReservedHeader
+            | E::RouterRejected
+            | E::ModuleRejected
+            | E::DeploymentRejected => Code::InvalidArgument,
+            E::TopicInUse
+            | E::OtherShard
+            | E::ConsumerConflict
+            | E::QueueLocked
+            | E::EndMoved
+            | E::Fenced
+            | E::TransactionState
+            | E::SequenceGap
+            | E::Duplicate
+            | E::NotMember
+            | E::LeaseLost
+            | E::RecordFailed
+            | E::GroupInUse
+            | E::ConfirmationRequired => Code::FailedPrecondition,
+            E::Internal | E::Corrupt | E::FilterFailed | E::Unlisted(_) => Code::Internal,
+        };
+        Self::new(code, fault.text)
+    }
+}

@@ -1,0 +1,257 @@
+//! The messages of [gRPC over HTTP/2](https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md).
+//!
+//! This is not Tonic's codec, because that allocates the announced size of a request at once. Here, **a request is
+//! charged as its bytes arrive, and a response until they are sent.**
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use futures_util::{Stream, StreamExt as _};
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, HeaderValue};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::{Frame, Incoming};
+use logmill_service::{MemoryBudget, MemoryPermit};
+use prost::Message;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use tokio::sync::{Notify, Semaphore};
+use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
+use tonic::{Code, Status};
+
+use crate::error::{Error, Result};
+use crate::limits::{FIELDS_MAX, FRAME_DEADLINE, REQUEST_BYTES_MAX};
+
+/// Whether the message is compressed, and its length.
+const PREFIX_BYTES: usize = 5;
+/// A client that reads more slowly than this counts as stalled.
+const STALL_BYTES_PER_MS: usize = 1024;
+
+pub(crate) type Response = http::Response<UnsyncBoxBody<Bytes, Infallible>>;
+
+/// The requests of a call.
+pub(crate) struct Requests {
+    body: Incoming,
+    buffer: BytesMut,
+    budget: MemoryBudget,
+    /// The calls of all connections that may wait for memory.
+    waiting: Arc<Semaphore>,
+}
+
+impl Requests {
+    pub(crate) fn new(body: Incoming, budget: MemoryBudget, waiting: Arc<Semaphore>) -> Self {
+        Self { body, buffer: BytesMut::new(), budget, waiting }
+    }
+
+    /// The only or first request. Its memory is not reserved, so use it for small ones.
+    pub(crate) async fn first<M: Message + Default>(&mut self) -> Result<M> {
+        decode(self.first_encoded(REQUEST_BYTES_MAX).await?.0)
+    }
+
+    /// The only or first request, with its memory.
+    pub(crate) async fn first_encoded(&mut self, max: usize) -> Result<(Bytes, MemoryPermit)> {
+        timeout(FRAME_DEADLINE, self.read()).await.map_err(|_| too_slow())??;
+        self.next(max).await?.ok_or_else(|| Error::invalid("the call has no request"))
+    }
+
+    /// The next request with its memory; None once the client has sent all.
+    pub(crate) async fn next(&mut self, max: usize) -> Result<Option<(Bytes, MemoryPermit)>> {
+        if self.buffer.is_empty() && !self.read().await? {
+            return Ok(None);
+        }
+        let mut memory = self.budget.permit();
+        loop {
+            let length = match *self.buffer {
+                [0, a, b, c, d, ..] => u32::from_be_bytes([a, b, c, d]) as usize,
+                [1..=u8::MAX, ..] => return Err(Error::unsupported("compressed requests")),
+                _ => 0,
+            };
+            if length > max {
+                return Err(Error::invalid(format!(
+                    "Request payload size exceeds the limit: {max} bytes."
+                )));
+            }
+            let arrived = self.buffer.len().min(PREFIX_BYTES + length);
+            let missing = PREFIX_BYTES + length - arrived;
+            if !memory.try_grow(arrived, missing) {
+                let busy =
+                    |_| Error::new(Code::Unavailable, "the broker has no memory for requests");
+                let _waiting = self.waiting.try_acquire().map_err(busy)?;
+                memory.grow(arrived, missing).await;
+            }
+            if missing == 0 {
+                let mut message = self.buffer.split_to(arrived).freeze();
+                message.advance(PREFIX_BYTES);
+                if self.buffer.is_empty() {
+                    self.buffer = BytesMut::new();
+                }
+                return Ok(Some((message, memory)));
+            }
+            let is_open = tokio::select! {
+                read = timeout(FRAME_DEADLINE, self.read()) => read.map_err(|_| too_slow())??,
+                () = memory.evicted() => return Err(too_slow()),
+            };
+            if !is_open {
+                return Err(Error::invalid("the request is truncated"));
+            }
+        }
+    }
+
+    /// Returns false at the end of the body.
+    async fn read(&mut self) -> Result<bool> {
+        while let Some(frame) = self.body.frame().await {
+            let frame = frame.map_err(|error| Error::new(Code::Cancelled, error.to_string()))?;
+            if let Some(data) = frame.data_ref().filter(|data| !data.is_empty()) {
+                self.buffer.extend_from_slice(data);
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+fn too_slow() -> Error {
+    Error::new(Code::Unavailable, "the request did not arrive in time")
+}
+
+fn malformed(error: impl std::fmt::Display) -> Error {
+    Error::invalid(format!("the request is malformed: {error}"))
+}
+
+/// The number and the content of each length-delimited field of an encoded message.
+///
+/// # Errors
+/// If it is malformed, or has more than `max` fields.
+pub(crate) fn split_fields(mut bytes: &[u8], max: usize) -> Result<Vec<(u32, &[u8])>> {
+    let mut fields = Vec::new();
+    for _ in 0..=max {
+        if bytes.is_empty() {
+            return Ok(fields);
+        }
+        match decode_key(&mut bytes).map_err(malformed)? {
+            (number, WireType::LengthDelimited) => {
+                let length = decode_varint(&mut bytes).map_err(malformed)?;
+                let field =
+                    usize::try_from(length).ok().and_then(|length| bytes.split_off(..length));
+                fields.push((number, field.ok_or_else(|| malformed("a field is truncated"))?));
+            }
+            (number, other) => {
+                skip_field(other, number, &mut bytes, DecodeContext::default())
+                    .map_err(malformed)?;
+            }
+        }
+    }
+    Err(Error::invalid(format!("a part of the request has more than {max} values")))
+}
+
+pub(crate) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M> {
+    split_fields(&bytes, FIELDS_MAX)?;
+    M::decode(bytes).map_err(malformed)
+}
+
+/// Encodes the responses of a connection.
+#[derive(Clone)]
+pub(crate) struct Encoder {
+    pub(crate) budget: MemoryBudget,
+    /// Notified when the client does not read a response, while others wait for its memory.
+    pub(crate) stalled: Arc<Notify>,
+}
+
+/// A response that HTTP/2 has not sent yet.
+struct Unsent {
+    bytes: Vec<u8>,
+    _memory: MemoryPermit,
+    watchdog: AbortHandle,
+}
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        self.watchdog.abort();
+    }
+}
+
+impl Encoder {
+    /// Waits for memory, and encodes a message with its prefix.
+    pub(crate) async fn encode(&self, message: impl Message) -> Bytes {
+        let length = message.encoded_len();
+        let mut memory = self.budget.permit();
+        memory.grow(PREFIX_BYTES + length, 0).await;
+        let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
+        bytes.put_u8(0);
+        bytes.put_u32(u32::try_from(length).expect("responses are bounded"));
+        message.encode(&mut bytes).expect("a vector grows");
+        let Self { budget, stalled } = self.clone();
+        let watchdog = tokio::spawn(async move {
+            sleep(Duration::from_millis((1000 + length / STALL_BYTES_PER_MS) as u64)).await;
+            budget.stalled().await;
+            stalled.notify_one();
+        });
+        Bytes::from_owner(Unsent { bytes, _memory: memory, watchdog: watchdog.abort_handle() })
+    }
+}
+
+/// The next part of a call's response.
+pub(crate) enum Part {
+    /// From [`Encoder::encode`].
+    Message(Bytes),
+    End(Result<()>),
+}
+
+pub(crate) fn respond(parts: impl Stream<Item = Part> + Send + 'static) -> Response {
+    let frames = parts.map(|part| match part {
+        Part::Message(bytes) => Ok(Frame::data(bytes)),
+        Part::End(result) => {
+            let status = result.map_or_else(|error| error.0, |()| Status::ok(""));
+            let mut trailers = HeaderMap::new();
+            status.add_header(&mut trailers).expect("a status is encoded as text");
+            Ok(Frame::trailers(trailers))
+        }
+    });
+    let mut response = Response::new(StreamBody::new(frames).boxed_unsync());
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    response
+}
+
+/// The value of `grpc-timeout`.
+pub(crate) fn parse_timeout(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get("grpc-timeout")?.to_str().ok()?;
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let unit = match unit {
+        "H" => Duration::from_secs(3600),
+        "M" => Duration::from_secs(60),
+        "S" => Duration::from_secs(1),
+        "m" => Duration::from_millis(1),
+        "u" => Duration::from_micros(1),
+        "n" => Duration::from_nanos(1),
+        _ => return None,
+    };
+    unit.checked_mul(digits.parse().ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::AcknowledgeRequest;
+
+    #[test]
+    fn a_request_with_too_many_fields_is_not_decoded() {
+        let request = |count| {
+            let ack_ids = vec![String::new(); count];
+            AcknowledgeRequest { subscription: String::new(), ack_ids }.encode_to_vec().into()
+        };
+        assert!(decode::<AcknowledgeRequest>(request(FIELDS_MAX)).is_ok());
+        assert!(decode::<AcknowledgeRequest>(request(FIELDS_MAX + 1)).is_err());
+        assert!(
+            decode::<AcknowledgeRequest>(Bytes::from_static(b"\x12\xff\xff\xff\xff\x0f")).is_err()
+        );
+    }
+}

@@ -1,0 +1,65 @@
+//! The limits of Pub/Sub. Those without a reason are [Google's](https://cloud.google.com/pubsub/quotas).
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+pub(crate) use logmill_service::limits::*;
+
+const DAY_MS: u64 = 24 * 3_600_000;
+
+/// Maximum concurrent calls of a connection.
+pub(crate) const STREAMS_MAX: u32 = 128;
+/// The flow-control window of a call: what it buffers while it waits for memory.
+pub(crate) const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
+/// Maximum calls of all connections that wait for memory. Further ones fail, and their clients retry.
+pub(crate) const WAITING_CALLS_MAX: usize = 1024;
+/// Maximum size of the headers of a call.
+pub(crate) const HEADER_BYTES_MAX: u32 = 16 * 1024;
+/// The interval of the pings that detect a dead client, and how long it has to respond.
+pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum size of a `PublishRequest`.
+pub(crate) const PUBLISH_BYTES_MAX: usize = 10 * 1024 * 1024;
+/// Maximum size of any other request.
+pub(crate) const REQUEST_BYTES_MAX: usize = 1024 * 1024;
+/// Maximum fields of a request, since a decoded field takes far more memory than an encoded one.
+pub(crate) const FIELDS_MAX: usize = 32 * 1024;
+/// Maximum messages of a `PublishRequest` or a `PullResponse`.
+pub(crate) const MESSAGES_MAX: usize = 1000;
+/// Maximum size of a message's data.
+pub(crate) const DATA_BYTES_MAX: u64 = 10_000_000;
+/// Maximum attributes of a message.
+pub(crate) const ATTRIBUTES_MAX: usize = 100;
+/// Maximum size of an attribute's name.
+pub(crate) const ATTRIBUTE_NAME_BYTES_MAX: usize = 256;
+/// Maximum size of an attribute's value, and of an ordering key.
+pub(crate) const ATTRIBUTE_VALUE_BYTES_MAX: usize = 1024;
+/// Maximum size of a filter.
+pub(crate) const FILTER_BYTES_MAX: usize = 256;
+/// Maximum opening parentheses of a filter, which bounds the recursion of its parser.
+pub(crate) const FILTER_GROUPS_MAX: usize = 32;
+/// A request is split into commits of about this size.
+pub(crate) const COMMIT_BYTES: usize = logmill_model::limits::COMMIT_BYTES / 2;
+/// A `PullResponse` gets no further messages once it has this size. By default, gRPC clients accept 4 MiB.
+pub(crate) const PULL_BYTES: usize = 2 * 1024 * 1024;
+/// How long a `Pull` waits for a message, and how often an idle `StreamingPull` counts as a use of its subscription.
+pub(crate) const PULL_WAIT: Duration = Duration::from_secs(10);
+/// Maximum outstanding messages of all streams with flow control. Beyond it, each gets one response at a time.
+pub(crate) const OUTSTANDING_MAX: usize = 1_000_000;
+/// The default and the maximum size of a page of a list.
+pub(crate) const PAGE_SIZE_MAX: usize = 1000;
+/// The range of an acknowledgment deadline, in seconds.
+pub(crate) const ACK_DEADLINE_SECONDS: RangeInclusive<i32> = 10..=600;
+/// How long a webhook waits for a response, in seconds.
+pub(crate) const PUSH_DEADLINE_SECONDS: i32 = 30;
+/// The range of `max_delivery_attempts`.
+pub(crate) const DELIVERY_ATTEMPTS: RangeInclusive<i32> = 5..=100;
+/// The range of a backoff, in milliseconds.
+pub(crate) const BACKOFF_MS: RangeInclusive<u64> = 0..=600_000;
+/// The range of a message retention, in milliseconds.
+pub(crate) const RETENTION_MS: RangeInclusive<u64> = 600_000..=31 * DAY_MS;
+/// The default retention of a subscription, and so the least of a topic, in milliseconds.
+pub(crate) const RETENTION_MS_DEFAULT: u64 = 7 * DAY_MS;
+/// The range of the time after which an unused subscription is deleted, in milliseconds.
+pub(crate) const EXPIRATION_MS: RangeInclusive<u64> = DAY_MS..=3650 * DAY_MS;
+/// Its default.
+pub(crate) const EXPIRATION_MS_DEFAULT: u64 = 31 * DAY_MS;

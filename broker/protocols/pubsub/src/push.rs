@@ -1,0 +1,96 @@
+//! The requests of a [push subscription](https://cloud.google.com/pubsub/docs/push), wrapped in JSON or
+//! [unwrapped](https://cloud.google.com/pubsub/docs/payload-unwrapping).
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, HeaderName, HeaderValue};
+use logmill_service::{BoxError, NamedWebhookFormat, WebhookDelivery, WebhookFormat};
+use serde_json::json;
+
+use crate::api::PubsubMessage;
+use crate::api::push_config::Wrapper;
+use crate::{message, settings};
+
+/// The format of the webhooks of push subscriptions. A broker needs it even while its Pub/Sub listener is off.
+pub const PUSH_FORMAT: NamedWebhookFormat = NamedWebhookFormat {
+    name: "pubsub",
+    new: |spec| {
+        let subscription = settings::from_spec(spec).ok_or("it is no Pub/Sub subscription")?;
+        let wrapper = subscription.push_config.and_then(|config| config.wrapper);
+        Ok(Box::new(PushFormat { subscription: subscription.name, wrapper }))
+    },
+};
+
+struct PushFormat {
+    subscription: String,
+    wrapper: Option<Wrapper>,
+}
+
+impl WebhookFormat for PushFormat {
+    fn render<'a>(
+        &'a self,
+        delivery: WebhookDelivery<'a>,
+        headers: &'a mut HeaderMap,
+    ) -> BoxFuture<'a, Result<Bytes, BoxError>> {
+        let message = message::from_record(delivery.topic, delivery.queued);
+        let time = delivery.queued.append_ts.to_rfc3339();
+        let body = match &self.wrapper {
+            Some(Wrapper::NoWrapper(unwrapped)) => {
+                if unwrapped.write_metadata {
+                    self.add_metadata(&message, &time, headers);
+                }
+                message.data
+            }
+            Some(Wrapper::PubsubWrapper(_)) | None => {
+                headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+                self.wrap(&message, &time).into()
+            }
+        };
+        Box::pin(std::future::ready(Ok(body)))
+    }
+
+    fn retries_client_errors(&self) -> bool {
+        true
+    }
+}
+
+impl PushFormat {
+    fn wrap(&self, message: &PubsubMessage, time: &str) -> String {
+        let PubsubMessage { data, attributes, message_id: id, ordering_key, .. } = message;
+        let mut wrapped =
+            json!({"messageId": id, "message_id": id, "publishTime": time, "publish_time": time});
+        if !attributes.is_empty() {
+            wrapped["attributes"] = json!(attributes);
+        }
+        if !data.is_empty() {
+            wrapped["data"] = BASE64_STANDARD.encode(data).into();
+        }
+        if !ordering_key.is_empty() {
+            wrapped["orderingKey"] = json!(ordering_key);
+        }
+        json!({"message": wrapped, "subscription": self.subscription}).to_string()
+    }
+
+    /// Omits an attribute that is no valid header, since the message could otherwise never be delivered.
+    fn add_metadata(&self, message: &PubsubMessage, time: &str, headers: &mut HeaderMap) {
+        let attributes =
+            message.attributes.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        let own = [
+            ("x-goog-pubsub-subscription-name", self.subscription.as_str()),
+            ("x-goog-pubsub-message-id", &message.message_id),
+            ("x-goog-pubsub-publish-time", time),
+            ("x-goog-pubsub-ordering-key", &message.ordering_key),
+        ];
+        for (name, value) in
+            attributes.chain(own.into_iter().filter(|(_, value)| !value.is_empty()))
+        {
+            if let (Ok(name), Ok(value)) =
+                (HeaderName::try_from(name), HeaderValue::try_from(value))
+            {
+                headers.insert(name, value);
+            }
+        }
+    }
+}

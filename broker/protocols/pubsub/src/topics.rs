@@ -1,0 +1,255 @@
+//! Creates, describes, changes and deletes topics.
+//!
+//! The subscriptions of a deleted topic keep their messages. So a topic that has any is only hidden, and is removed
+//! with the last one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use logmill_model::internal::TopicRecord;
+use logmill_model::{
+    LabelChange, PolicyChange, RetentionLimit, Right, TopicLabels, TopicName, TopicPolicy,
+};
+use logmill_service::{Caller, ErrorCode, Topology, ops, unless_missing};
+use logmill_wire::Mode;
+
+use crate::error::{Error, Result};
+use crate::limits::{DATA_BYTES_MAX, RETENTION_MS, RETENTION_MS_DEFAULT};
+use crate::message::{to_duration, to_ms};
+use crate::names::{Name, TOPIC_KIND, page, parse_project};
+use crate::{api, settings, subscriptions};
+
+/// The label with the name of a topic that a Pub/Sub client has created. Only those can be changed or deleted.
+const NAME_LABEL: &str = "pubsub-topic";
+/// The label with the requested retention, in milliseconds.
+const RETENTION_LABEL: &str = "pubsub-retention";
+/// The label with the topic's own labels, as JSON.
+const LABELS_LABEL: &str = "pubsub-labels";
+const HIDDEN_LABEL: &str = "pubsub-deleted";
+
+/// A topic that can act as one of Pub/Sub.
+pub(crate) struct Topic {
+    name: Name,
+    pub(crate) record: Arc<TopicRecord>,
+}
+
+impl Topic {
+    /// Also finds a hidden topic. A denial names the `needed` right, which the call requires next.
+    pub(crate) async fn find(
+        topology: &Topology,
+        name: &Name,
+        needed: Right,
+    ) -> Result<Option<Self>> {
+        let found = unless_missing(topology.topic_for(&name.to_topic(), Some(needed)).await)?;
+        found.map(|record| Self::new(name.clone(), record)).transpose()
+    }
+
+    /// Finds a topic that is not deleted.
+    pub(crate) async fn open(topology: &Topology, name: &Name, needed: Right) -> Result<Self> {
+        let found = Self::find(topology, name, needed).await?;
+        found.filter(|topic| !topic.is_hidden()).ok_or_else(|| name.not_found())
+    }
+
+    fn new(name: Name, record: Arc<TopicRecord>) -> Result<Self> {
+        let TopicPolicy { compact, route_only, .. } = record.policy;
+        if record.partitions > 1 || !record.is_local() || compact || route_only {
+            return Err(Error::precondition(format!(
+                "topic {} must have one partition in shard 0, and be neither compacted nor route-only",
+                name.to_topic()
+            )));
+        }
+        Ok(Self { name, record })
+    }
+
+    fn label(&self, name: &str) -> Option<&str> {
+        self.record.labels.0.get(name).map(String::as_str)
+    }
+
+    pub(crate) fn is_hidden(&self) -> bool {
+        self.label(HIDDEN_LABEL).is_some()
+    }
+
+    fn require_own(&self) -> Result<()> {
+        self.label(NAME_LABEL).map(drop).ok_or_else(|| {
+            let topic = self.name.to_topic();
+            Error::precondition(format!(
+                "no Pub/Sub client has created topic {topic}; use `logmill topic`"
+            ))
+        })
+    }
+
+    pub(crate) fn describe(&self) -> api::Topic {
+        let labels = self.label(LABELS_LABEL).and_then(|json| serde_json::from_str(json).ok());
+        let retention_ms = self.label(RETENTION_LABEL).and_then(|ms| ms.parse().ok());
+        api::Topic {
+            name: self.name.to_string(),
+            labels: labels.unwrap_or_default(),
+            message_retention_duration: retention_ms.map(to_duration),
+            ..api::Topic::default()
+        }
+    }
+}
+
+/// The retention in milliseconds, and the labels.
+fn to_settings(topic: &api::Topic) -> Result<(u64, TopicLabels)> {
+    Error::if_any([
+        (
+            topic.message_storage_policy.as_ref().is_some_and(|it| *it != Default::default()),
+            "storage policies",
+        ),
+        (!topic.kms_key_name.is_empty(), "KMS keys"),
+        (topic.schema_settings.is_some(), "schemas"),
+        (topic.ingestion_data_source_settings.is_some(), "ingestion"),
+        (!topic.message_transforms.is_empty(), "message transforms; use a module"),
+        (!topic.tags.is_empty(), "tags; use labels"),
+    ])?;
+    let requested = topic.message_retention_duration;
+    let requested =
+        requested.map(|it| to_ms("message_retention_duration", it, RETENTION_MS)).transpose()?;
+    let mut labels = BTreeMap::from([(NAME_LABEL.to_owned(), topic.name.clone())]);
+    labels.extend(requested.map(|ms| (RETENTION_LABEL.to_owned(), ms.to_string())));
+    if !topic.labels.is_empty() {
+        labels.insert(LABELS_LABEL.to_owned(), serde_json::json!(topic.labels).to_string());
+    }
+    Ok((requested.unwrap_or(0).max(RETENTION_MS_DEFAULT), TopicLabels(labels)))
+}
+
+pub(crate) async fn create(caller: &Caller, requested: api::Topic) -> Result<api::Topic> {
+    let name = Name::topic(&requested.name)?;
+    let (retention_ms, labels) = to_settings(&requested)?;
+    let policy = TopicPolicy {
+        retention_time_ms: Some(retention_ms),
+        max_record_bytes: Some(DATA_BYTES_MAX),
+        ..TopicPolicy::default()
+    };
+    // Its last subscription may have expired.
+    remove_if_drained(caller, &name).await?;
+    match Box::pin(caller.topology()?.declare_topic(&name.to_topic(), policy, labels, None)).await?
+    {
+        None => Ok(requested),
+        Some(existing) if existing.labels.0.contains_key(HIDDEN_LABEL) => Err(Error::precondition(
+            "a deleted topic of this name still has subscriptions; delete them first",
+        )),
+        Some(_) => Err(name.already_exists()),
+    }
+}
+
+pub(crate) async fn get(caller: &Caller, request: api::GetTopicRequest) -> Result<api::Topic> {
+    let name = Name::topic(&request.topic)?;
+    Ok(Topic::open(&caller.topology()?, &name, Right::Consume).await?.describe())
+}
+
+pub(crate) async fn list(
+    caller: &Caller,
+    request: api::ListTopicsRequest,
+) -> Result<api::ListTopicsResponse> {
+    let project = parse_project(&request.project)?;
+    let prefix = format!("{TOPIC_KIND}..");
+    let all =
+        caller.topology()?.topics(&prefix).await?.into_iter().filter_map(|(topic, record)| {
+            let name = name_of(&topic, &record).filter(|name| name.project == project)?;
+            Topic::new(name, record)
+                .ok()
+                .filter(|topic| !topic.is_hidden())
+                .map(|topic| topic.describe())
+        });
+    let (topics, next_page_token) =
+        page(all.collect(), |topic| &topic.name, request.page_size, &request.page_token)?;
+    Ok(api::ListTopicsResponse { topics, next_page_token })
+}
+
+/// Without a label, such as for a topic of a project file, the name is known only if it needs no escapes.
+fn name_of(topic: &TopicName, record: &TopicRecord) -> Option<Name> {
+    let name = record.labels.0.get(NAME_LABEL).cloned().or_else(|| {
+        let (project, id) = topic.as_str().split_once("..")?.1.split_once("..")?;
+        Some(format!("projects/{project}/topics/{id}"))
+    });
+    Name::topic(&name?).ok().filter(|name| name.to_topic() == *topic)
+}
+
+pub(crate) async fn update(
+    caller: &Caller,
+    request: api::UpdateTopicRequest,
+) -> Result<api::Topic> {
+    let requested = &request.topic.unwrap_or_default();
+    let (name, paths) = (&Name::topic(&requested.name)?, &settings::paths(request.update_mask)?);
+    let attempt = |caller: Caller| async move {
+        let topology = caller.topology()?;
+        let topic = Topic::open(&topology, name, Right::Admin).await?;
+        topic.require_own()?;
+        let mut changed = topic.describe();
+        let mut change = PolicyChange::default();
+        for path in paths {
+            match path.as_str() {
+                "labels" => changed.labels.clone_from(&requested.labels),
+                "message_retention_duration" => {
+                    changed.message_retention_duration = requested.message_retention_duration;
+                    let (retention_ms, _) = to_settings(&changed)?;
+                    for subscription in subscriptions::of_topic(&topology, Some(name)).await? {
+                        settings::check_retention(&subscription.settings, Some(retention_ms))?;
+                    }
+                    change.retention_time_ms = Some(RetentionLimit::Of(retention_ms));
+                }
+                _ => return Err(settings::immutable(path)),
+            }
+        }
+        let (_, set) = to_settings(&changed)?;
+        let unset =
+            [RETENTION_LABEL, LABELS_LABEL].into_iter().filter(|it| !set.0.contains_key(*it));
+        let labels =
+            LabelChange { remove: unset.map(str::to_owned).collect(), set, replace: false };
+        let alter = ops::TopicAlter { change, labels, ..ops::TopicAlter::new(name.to_topic()) };
+        caller.change(alter.into(), Mode::Force).await?;
+        Ok(changed)
+    };
+    caller.retry_on_conflict(attempt).await
+}
+
+pub(crate) async fn delete(caller: &Caller, request: api::DeleteTopicRequest) -> Result<()> {
+    let (name, path) = (&Name::topic(&request.topic)?, &request.topic);
+    let attempt = |caller: Caller| async move {
+        let topology = caller.topology()?;
+        Topic::open(&topology, name, Right::Admin).await?.require_own()?;
+        let all = subscriptions::of_topic(&topology, None).await?;
+        let forwarding = all.iter().find(|subscription| {
+            let policy = subscription.settings.dead_letter_policy.as_ref();
+            policy.is_some_and(|policy| policy.dead_letter_topic == *path)
+        });
+        if let Some(subscription) = forwarding {
+            return Err(Error::precondition(format!(
+                "it is the dead-letter topic of {}, which would lose messages; change that first",
+                subscription.name
+            )));
+        }
+        let topic = name.to_topic();
+        let change = if all.iter().any(|subscription| subscription.topic == *name) {
+            let set = TopicLabels([(HIDDEN_LABEL.to_owned(), "true".to_owned())].into());
+            let labels = LabelChange { set, ..LabelChange::default() };
+            ops::TopicAlter { labels, ..ops::TopicAlter::new(topic) }.into()
+        } else {
+            ops::TopicDelete { topic, owner: None }.into()
+        };
+        Ok(caller.change(change, Mode::Force).await?)
+    };
+    caller.retry_on_conflict(attempt).await?;
+    // Its last subscription may have been deleted meanwhile.
+    remove_if_drained(caller, name).await
+}
+
+/// Removes a topic if it is hidden, and nothing uses it any more.
+pub(crate) async fn remove_if_drained(caller: &Caller, name: &Name) -> Result<()> {
+    let attempt = |caller: Caller| async move {
+        let topology = caller.topology()?;
+        let topic = Topic::find(&topology, name, Right::Deploy).await?;
+        if !topic.is_some_and(|topic| topic.is_hidden())
+            || !subscriptions::of_topic(&topology, Some(name)).await?.is_empty()
+        {
+            return Ok(());
+        }
+        match topology.remove_topic(name.to_topic(), true).await {
+            Err(fault) if fault.code == ErrorCode::TopicInUse => Ok(()),
+            removed => Ok(unless_missing(removed).map(drop)?),
+        }
+    };
+    caller.retry_on_conflict(attempt).await
+}
