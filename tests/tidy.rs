@@ -55,6 +55,11 @@ fn the_catalog_performs_no_io() {
 }
 
 #[test]
+fn nothing_below_the_service_names_pubsub_or_redis() {
+    none(layers::names_of_gateways(&Repository::read()));
+}
+
+#[test]
 fn the_methods_of_the_engine_are_in_one_file() {
     none(layers::engine_methods(&Repository::read()));
 }

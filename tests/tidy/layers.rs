@@ -124,3 +124,21 @@ fn only_the_modules_of_a_cycle_are_reported() {
     let imports = edges.map(|(module, used)| (module.to_owned(), [used.to_owned()].into()));
     assert!(in_cycles(imports.into()).keys().eq(["b", "c"]));
 }
+
+/// These protocols are one crate each. Elsewhere, only the `Protocol` enum, its metric label and the server name them.
+pub(crate) fn names_of_gateways(repository: &Repository) -> Vec<String> {
+    let layers = ["broker/core/", "broker/storage/", "broker/execution/", "broker/service/"];
+    let files = repository.files.iter().filter(|file| {
+        file.is_rust()
+            && layers.iter().any(|layer| file.path.starts_with(layer))
+            && !["types/audit.rs", "metrics/catalog.rs"]
+                .iter()
+                .any(|path| file.path.ends_with(path))
+    });
+    let names = |file: &&TextFile| {
+        let text = file.text.to_lowercase();
+        let mut words = text.split(|c: char| !c.is_alphanumeric());
+        text.contains("pub/sub") || words.any(|word| ["pubsub", "redis"].contains(&word))
+    };
+    files.filter(names).map(|file| file.path.clone()).collect()
+}

@@ -43,7 +43,7 @@ impl Metadata {
 }
 
 /// The allowed dependencies between our packages. Describe a new one in broker/ARCHITECTURE.md.
-const EDGES: [(&str, &[&str]); 26] = [
+const EDGES: [(&str, &[&str]); 28] = [
     ("logmill-model", &[]),
     ("logmill-wire", &["logmill-model"]),
     ("logmill-platform", &[]),
@@ -110,6 +110,8 @@ const EDGES: [(&str, &[&str]); 26] = [
     ("logmill-quic", &["logmill-model", "logmill-wire", "logmill-service"]),
     ("logmill-kafka", &["logmill-model", "logmill-wire", "logmill-service"]),
     ("logmill-amqp", &["logmill-model", "logmill-wire", "logmill-headers", "logmill-service"]),
+    ("logmill-pubsub", &["logmill-model", "logmill-wire", "logmill-service"]),
+    ("logmill-redis", &["logmill-model", "logmill-wire", "logmill-service"]),
     ("logmill-sqs", &["logmill-model", "logmill-wire", "logmill-service"]),
     ("logmill-sns", &["logmill-model", "logmill-wire", "logmill-service", "logmill-sqs"]),
     ("logmill-console", &["logmill-model", "logmill-wire", "logmill-headers"]),
@@ -135,6 +137,8 @@ const EDGES: [(&str, &[&str]); 26] = [
             "logmill-http",
             "logmill-kafka",
             "logmill-amqp",
+            "logmill-pubsub",
+            "logmill-redis",
         ],
     ),
     (

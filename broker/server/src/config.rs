@@ -67,6 +67,12 @@ pub struct Config {
     /// address other than loopback requires `token_file`, and either `tls_cert` and `tls_key` or `allow_plaintext`.
     #[schemars(with = "String")]
     pub amqp: ListenAddress,
+    /// The TCP address for the gRPC clients of Google Pub/Sub, like `amqp`.
+    #[schemars(with = "String")]
+    pub pubsub: ListenAddress,
+    /// The TCP address for Redis Streams clients, like `amqp`.
+    #[schemars(with = "String")]
+    pub redis: ListenAddress,
     /// The host advertised to clients and to the other brokers of a cluster. If unset, it is the
     /// address of `listen`. A cluster broker that listens on all addresses requires it.
     pub advertise: Option<String>,
@@ -209,6 +215,8 @@ impl Config {
             kafka: ListenAddress::At(address(7462)),
             kafka_advertise: None,
             amqp: ListenAddress::Off,
+            pubsub: ListenAddress::Off,
+            redis: ListenAddress::Off,
             advertise: None,
             otlp: None,
             egress_proxy: None,

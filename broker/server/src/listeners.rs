@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use logmill_engine::TaskFuture;
 use logmill_kafka::split_host;
-use logmill_service::Service;
+use logmill_service::{NamedWebhookFormat, Service};
 use logmill_wire::Protocol;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -40,7 +40,22 @@ pub(crate) const LISTENERS: &[Listener] = &[
         address: |config| config.amqp,
         serve: |_, service, socket, tls| logmill_amqp::serve(service, socket, tls),
     },
+    Listener {
+        protocol: Protocol::PubSub,
+        task: "Pub/Sub listener",
+        address: |config| config.pubsub,
+        serve: |_, service, socket, tls| logmill_pubsub::serve(service, socket, tls),
+    },
+    Listener {
+        protocol: Protocol::Redis,
+        task: "Redis listener",
+        address: |config| config.redis,
+        serve: |_, service, socket, tls| logmill_redis::serve(service, socket, tls),
+    },
 ];
+
+/// The formats in which protocols push messages. Their webhooks run even while their listeners are off.
+pub(crate) const WEBHOOK_FORMATS: &[NamedWebhookFormat] = &[logmill_pubsub::PUSH_FORMAT];
 
 /// A listener that is not off.
 pub(crate) struct BoundListener {

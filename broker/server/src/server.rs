@@ -184,7 +184,16 @@ impl Bound {
         let tracer =
             settings.otlp.as_deref().map(|url| Arc::new(SpanExporter::new(url)) as Arc<dyn Tracer>);
         let default_partitions = settings.default_partitions;
-        Options { create_topics, default_partitions, secrets_key, http_client, tracer, ..options }
+        let webhook_formats = listeners::WEBHOOK_FORMATS;
+        Options {
+            create_topics,
+            default_partitions,
+            secrets_key,
+            http_client,
+            tracer,
+            webhook_formats,
+            ..options
+        }
     }
 
     /// Starts accepting clients.

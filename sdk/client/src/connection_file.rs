@@ -39,6 +39,12 @@ pub struct ConnectionFile {
     /// The address for AMQP clients: `HOST:PORT`.
     #[serde(default)]
     pub amqp: Option<String>,
+    /// The address for Google Pub/Sub clients: `HOST:PORT`.
+    #[serde(default)]
+    pub pubsub: Option<String>,
+    /// The address for Redis Streams clients: `HOST:PORT`.
+    #[serde(default)]
+    pub redis: Option<String>,
     /// The fingerprint of the broker's certificate.
     pub fingerprint: Fingerprint,
     /// The certificate's host name, if the operator provides the certificate. Renewing it leaves

@@ -47,6 +47,12 @@ pub(crate) struct Args {
     /// Address for AMQP 0-9-1 (RabbitMQ) clients, e.g. 127.0.0.1:5672 [default: off]
     #[arg(long, value_name = "A:P|off")]
     amqp: Option<ListenAddress>,
+    /// Address for Google Pub/Sub clients, e.g. 127.0.0.1:8085 [default: off]
+    #[arg(long, value_name = "A:P|off")]
+    pubsub: Option<ListenAddress>,
+    /// Address for Redis Streams clients, e.g. 127.0.0.1:6379 [default: off]
+    #[arg(long, value_name = "A:P|off")]
+    redis: Option<ListenAddress>,
     /// Use free ports even if the standard HTTP and Kafka ports are available
     #[arg(
         long,
@@ -101,6 +107,8 @@ impl Args {
         // QUIC clients read the port from the connection file.
         config.listen.set_port(0);
         config.amqp = self.amqp.unwrap_or(config.amqp);
+        config.pubsub = self.pubsub.unwrap_or(config.pubsub);
+        config.redis = self.redis.unwrap_or(config.redis);
         config.journal_file_bytes = JOURNAL_FILE_BYTES;
         let settings = Settings::check(config)?;
         let hooks = Hooks { shared_code_cache: code_cache::dir(), ..session.hooks.clone() };

@@ -44,7 +44,7 @@ pub(super) struct Flags {
         default_missing_value = "true"
     )]
     http_behind_proxy: Option<bool>,
-    /// Accept HTTP, Kafka and AMQP clients without TLS on any address; only for a private network
+    /// Accept the clients of all TCP listeners without TLS on any address; only for a private network
     #[arg(
         long,
         value_name = "true|false",
@@ -62,6 +62,12 @@ pub(super) struct Flags {
     /// Address for AMQP 0-9-1 (RabbitMQ) clients, e.g. 127.0.0.1:5672 [default: off]
     #[arg(long, value_name = "A:P|off")]
     amqp: Option<ListenAddress>,
+    /// Address for Google Pub/Sub clients, e.g. 127.0.0.1:8085 [default: off]
+    #[arg(long, value_name = "A:P|off")]
+    pubsub: Option<ListenAddress>,
+    /// Address for Redis Streams clients, e.g. 127.0.0.1:6379 [default: off]
+    #[arg(long, value_name = "A:P|off")]
+    redis: Option<ListenAddress>,
     /// OpenTelemetry collector for module traces, e.g. http://127.0.0.1:4318
     #[arg(long, value_name = "URL")]
     otlp: Option<String>,
