@@ -67,11 +67,14 @@ mod e2e {
     mod pointers;
     mod positions;
     mod postgres;
+    mod pubsub;
+    mod pubsub_redis_clients;
     mod python;
     mod queue_operations;
     mod queues;
     mod reconnect;
     mod redeploy;
+    mod redis;
     mod repair;
     mod replay;
     mod reset;

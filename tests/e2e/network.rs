@@ -18,13 +18,13 @@ use crate::PROGRAM;
 const TOKEN: &str = "sesame";
 
 /// An operator's directory: `ca.pem`, `broker.pem`, `broker.key` and `tokens`.
-struct Operator {
+pub(crate) struct Operator {
     dir: TempDir,
     authority: CertifiedIssuer<'static, KeyPair>,
 }
 
 impl Operator {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, "authority");
@@ -36,7 +36,7 @@ impl Operator {
         operator
     }
 
-    fn path(&self, name: &str) -> String {
+    pub(crate) fn path(&self, name: &str) -> String {
         self.dir.path().join(name).to_str().unwrap().to_owned()
     }
 

@@ -140,6 +140,7 @@ fn migration_from_sqs_and_sns() {
 }
 
 #[test]
+#[ignore = "needs python"]
 fn migration_from_redis_streams() {
     run_page("broker/docs/migration/redis-streams.md");
 }

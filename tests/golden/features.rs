@@ -10,7 +10,7 @@ use logmill_tests::golden::{
     Credentials, Manifest, SECRET, Store, kafka_record, post_delivery, produce, settle_next,
 };
 use logmill_tests::kafka::{Api, Connection, fields};
-use logmill_tests::{Broker, DataDir, Program, Receiver, Reply, listing, until};
+use logmill_tests::{Broker, DataDir, Program, Receiver, Reply, listing, redis, until};
 use logmill_wire::{CronEntry, DeployRequest, Disposition, ops};
 use serde_json::{Value, json};
 
@@ -56,7 +56,7 @@ const VOLATILE: [&str; 9] = [
 
 pub(crate) async fn write(program: Program, store: Store, to: &Path) {
     let log = DataDir::new();
-    let mut setup = store.new_setup(&log);
+    let mut setup = store.new_setup(&log).with_pubsub_and_redis();
     setup.flags.extend(SERVE_FLAGS.map(str::to_owned));
     let broker = Broker::start_with(program, setup).await;
     if store == Store::Bucket {
@@ -70,6 +70,7 @@ pub(crate) async fn write(program: Program, store: Store, to: &Path) {
     add_queue(&broker).await;
     let ended_lease = add_slow_queue(&broker).await;
     add_topics(&broker).await;
+    add_redis_stream(&broker).await;
     add_duplicate_output(&broker).await;
     add_kafka(&broker).await;
     add_topic_settings(&broker).await;
@@ -424,4 +425,19 @@ async fn add_dead_letter_chain(broker: &Broker, credentials: &Credentials) {
         let lease = leased["lease"]["id"].as_str().unwrap();
         broker.run(&format!("queue reject {queue} {lease} rejected")).await.ok();
     }
+}
+
+/// Explicit IDs, a discarded record, and an unlimited lease that was transferred.
+async fn add_redis_stream(broker: &Broker) {
+    let commands = [
+        "XGROUP CREATE app:jobs g $ MKSTREAM",
+        "XADD app:jobs 1-1 n 1",
+        "XADD app:jobs 2-1 n 2",
+        "XADD app:jobs 3-1 n 3 n 4",
+        "XREADGROUP GROUP g a COUNT 1 STREAMS app:jobs >",
+        "XCLAIM app:jobs g b 0 1-1",
+        "XDEL app:jobs 2-1",
+    ];
+    let replies = redis::Connection::open(broker).await.pipeline(&commands).await;
+    assert_eq!(replies.last().unwrap(), 1, "{replies:?}");
 }

@@ -19,6 +19,8 @@ use crate::{Connector, DataDir, KillAt, Program, caches, kill_at, lifeline, with
 
 const STDERR_LINES_MAX: usize = 2000;
 pub(crate) const AMQP_FLAGS: [&str; 2] = ["--amqp", "127.0.0.1:0"];
+pub(crate) const PUBSUB_AND_REDIS_FLAGS: [&str; 4] =
+    ["--pubsub", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
 
 /// The environment variable with the time at which a broker's clock starts, in Unix milliseconds.
 pub const START_TIME_VARIABLE: &str = "HARNESS_START_TIME";
@@ -48,6 +50,13 @@ impl Setup {
     #[must_use]
     pub fn on(data: &DataDir) -> Self {
         Self { data: data.clone(), ..Self::default() }
+    }
+
+    /// With the listeners for Pub/Sub and Redis, on free ports.
+    #[must_use]
+    pub fn with_pubsub_and_redis(mut self) -> Self {
+        self.flags.extend(PUBSUB_AND_REDIS_FLAGS.map(str::to_owned));
+        self
     }
 
     /// With the AMQP listener, on a free port.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use logmill_model::ShardId;
 use logmill_wire::ClusterDescription;
 
-use crate::broker::AMQP_FLAGS;
+use crate::broker::{AMQP_FLAGS, PUBSUB_AND_REDIS_FLAGS};
 use crate::{Broker, DataDir, ObjectStore, Program, Setup, until};
 
 /// Brokers with one store, by number.
@@ -31,6 +31,11 @@ impl Cluster {
     /// Starts `count` brokers with AMQP listeners.
     pub async fn with_amqp(program: Program, store: ObjectStore, count: usize) -> Self {
         Self::start_with(program, store, count, &AMQP_FLAGS).await
+    }
+
+    /// Starts `count` brokers with listeners for Pub/Sub and Redis.
+    pub async fn with_pubsub_and_redis(program: Program, store: ObjectStore, count: usize) -> Self {
+        Self::start_with(program, store, count, &PUBSUB_AND_REDIS_FLAGS).await
     }
 
     async fn start_with(

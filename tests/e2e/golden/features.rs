@@ -15,7 +15,7 @@ use logmill_tests::golden::{
     Manifest, SECRET, Store, hmac_sha256, kafka_record, post_delivery, produce, settle_next,
 };
 use logmill_tests::kafka::Connection;
-use logmill_tests::{Broker, DataDir, Receiver, Reply, START_TIME_VARIABLE, http, until};
+use logmill_tests::{Broker, DataDir, Receiver, Reply, START_TIME_VARIABLE, http, redis, until};
 use logmill_wire::Disposition;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -103,7 +103,7 @@ pub(super) fn read_manifest(golden: &Path) -> Manifest {
 }
 
 pub(super) async fn start(store: Store, log: &DataDir, time: Timestamp) -> Broker {
-    let mut setup = store.setup(log);
+    let mut setup = store.setup(log).with_pubsub_and_redis();
     setup.variables.push((START_TIME_VARIABLE.to_owned(), time.0.to_string()));
     let broker = Broker::start_with(PROGRAM, setup).await;
     for name in ["counter", "filter", "mailer", "notifier", "router", "sqs.fifo"] {
@@ -324,4 +324,16 @@ async fn requests_are_retried(broker: &Broker, receiver: &Receiver, manifest: &M
     assert_eq!(receiver.received(2).await[1].headers["authorization"], format!("Bearer {SECRET}"));
     produce(broker, "calls", "k", &["a duplicate key"]).await;
     broker.described("caller", |caller| caller.counts.duplicates == 1).await;
+}
+
+#[tokio::test]
+async fn a_redis_stream_continues_from_the_golden_data() {
+    let golden = unpack();
+    let path = golden.path().join(Store::Directory.name());
+    let broker = start(Store::Directory, &DataDir::copy_of(&path), read_manifest(&path).time).await;
+    let read = ["b STREAMS app:jobs 0", "c STREAMS app:jobs >"]
+        .map(|rest| format!("XREADGROUP GROUP g {rest}"));
+    let replies = redis::Connection::open(&broker).await.pipeline(&read).await;
+    assert_eq!(replies[0][0][1], json!([["1-1", ["n", "1"]]]));
+    assert_eq!(replies[1][0][1], json!([["3-1", ["n", "3", "n", "4"]]]));
 }

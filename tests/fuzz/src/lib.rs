@@ -17,6 +17,8 @@ pub use self::http::{http_body, sigv4, sns_request, sqs_request};
 pub use amqp::amqp_connection;
 pub use journal::journal_entry;
 pub use kafka::{kafka_batch, kafka_request};
+pub use logmill_pubsub::decode_request as pubsub_request;
+pub use logmill_redis::decode_requests as redis_request;
 pub use model::{backoff, batch};
 pub use wire::{frame, message};
 

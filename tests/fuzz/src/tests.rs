@@ -29,6 +29,8 @@ targets! {
     message: 200_000,
     http_body: 20_000,
     journal_entry: 20_000,
+    pubsub_request: 20_000,
+    redis_request: 20_000,
     sigv4: 20_000,
     // These start an engine for each input.
     amqp_connection: 0,
