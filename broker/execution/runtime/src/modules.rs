@@ -27,7 +27,7 @@ use logmill_model::ModuleDigest;
 use logmill_state::module_objects::{DIRECTORY, digest_of, path};
 use logmill_wasm::{Module, Runtime};
 use parking_lot::{Mutex, MutexGuard};
-use sha2::{Digest, Sha256};
+use ring::digest::{SHA256, digest};
 
 use crate::limits::{
     CODE_MEMORY_PART, COMPILED_MODULES_MAX, FOUND_KEPT, LOADED_MODULES_MAX, UPLOAD_KEPT,
@@ -174,7 +174,7 @@ async fn list(objects: &dyn Objects) -> Result<Vec<ModuleDigest>, Error> {
 }
 
 fn digest_of_bytes(bytes: &[u8]) -> ModuleDigest {
-    ModuleDigest(Sha256::digest(bytes).into())
+    ModuleDigest(digest(&SHA256, bytes).as_ref().try_into().expect("it has 32 bytes"))
 }
 
 /// Whether these are the bytes of the module with this name.

@@ -5,9 +5,9 @@
 //!
 //! | bytes | content |
 //! |---|---|
-//! | 0..8 | `LMCODE01` |
-//! | 8..40 | SHA-256 of the rest |
-//! | 40.. | the serialized component |
+//! | 0..8 | `LMCODE02` |
+//! | 8..12 | CRC-32C of the rest |
+//! | 12.. | the serialized component |
 //!
 //! The code of a module with a source section is named by the digest of the bytes before that section. The module's
 //! own name is a symbolic link to it.
@@ -26,6 +26,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use crc32c::crc32c;
 use logmill_model::ModuleDigest;
 use rustix::fs::{Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, futimens};
 use sha2::{Digest, Sha256};
@@ -34,8 +35,8 @@ use wasmtime::Engine;
 use crate::Error;
 use crate::deserialize::Serialized;
 
-const MAGIC: &[u8; 8] = b"LMCODE01";
-const HEADER_BYTES: usize = 40;
+const MAGIC: &[u8; 8] = b"LMCODE02";
+const HEADER_BYTES: usize = 12;
 /// What a link counts towards the size of the cache.
 const FILE_BYTES_MIN: u64 = 4096;
 const EXTENSION: &str = "code";
@@ -134,7 +135,7 @@ impl Cache {
     }
 }
 
-/// The first 64 bits of a hash of everything besides the module that the code depends on.
+/// The first 64 bits of a hash of everything besides the module that the file depends on.
 fn compiler_hash(engine: &Engine) -> String {
     struct Sha(Sha256);
     impl Hasher for Sha {
@@ -146,7 +147,7 @@ fn compiler_hash(engine: &Engine) -> String {
             hash.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte))
         }
     }
-    let mut hasher = Sha(Sha256::new());
+    let mut hasher = Sha(Sha256::new_with_prefix(MAGIC));
     engine.precompile_compatibility_hash().hash(&mut hasher);
     format!("{:016x}", hasher.finish())
 }
@@ -158,7 +159,7 @@ fn read_verified(path: &Path) -> io::Result<Option<Serialized>> {
     file.read_to_end(&mut bytes)?;
     let is_intact = bytes.len() > HEADER_BYTES
         && bytes.starts_with(MAGIC)
-        && bytes[MAGIC.len()..HEADER_BYTES] == Sha256::digest(&bytes[HEADER_BYTES..])[..];
+        && bytes[MAGIC.len()..HEADER_BYTES] == crc32c(&bytes[HEADER_BYTES..]).to_le_bytes();
     if !is_intact {
         return Ok(None);
     }
@@ -179,7 +180,7 @@ fn write_atomically(path: &Path, code: &[u8]) -> io::Result<()> {
     let mut file =
         OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
     file.write_all(MAGIC)?;
-    file.write_all(&Sha256::digest(code))?;
+    file.write_all(&crc32c(code).to_le_bytes())?;
     file.write_all(code)?;
     fs::rename(&unfinished, path)
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use logmill_model::{ModuleDescription, ModuleDigest, Timestamp};
 use parking_lot::Mutex;
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256};
 use wasmtime::Engine;
 use wasmtime::component::{Component, InstancePre};
 
@@ -52,9 +52,11 @@ impl Compiler {
         let exports = check(bytes)?;
         let (code, rest) =
             bytes.split_at(exports.source.map_or(bytes.len(), |source| source.start));
-        let hasher = Sha256::new_with_prefix(code);
-        let code_digest = ModuleDigest(hasher.clone().finalize().into());
-        let digest = ModuleDigest(hasher.chain_update(rest).finalize().into());
+        let mut hasher = Context::new(&SHA256);
+        let [code_digest, digest] = [code, rest].map(|part| {
+            hasher.update(part);
+            ModuleDigest(hasher.clone().finish().as_ref().try_into().expect("it has 32 bytes"))
+        });
         let (component, compile_ms) = self.load_or_compile(&shared.engine, code_digest, code)?;
         if let Some(cache) = self.cache.as_ref().filter(|_| digest != code_digest) {
             cache.link(digest, code_digest);
