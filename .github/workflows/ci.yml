@@ -37,7 +37,7 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - uses: Swatinem/rust-cache@v2
-      - run: .ci/run
+      - run: .ci/run --all
       # The release workflow publishes these.
       - uses: actions/upload-artifact@v4
         with:
