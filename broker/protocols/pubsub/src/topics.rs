@@ -51,14 +51,13 @@ impl Topic {
     }
 
     fn new(name: Name, record: Arc<TopicRecord>) -> Result<Self> {
-        let TopicPolicy { compact, route_only, .. } = record.policy;
-        if record.partitions > 1 || !record.is_local() || compact || route_only {
-            return Err(Error::precondition(format!(
-                "topic {} must have one partition in shard 0, and be neither compacted nor route-only",
-                name.to_topic()
-            )));
-        }
-        Ok(Self { name, record })
+        let Some(problem) = record.why_no_single_sequence() else {
+            return Ok(Self { name, record });
+        };
+        Err(Error::precondition(format!(
+            "topic {} {problem}, so Pub/Sub cannot use it",
+            name.to_topic()
+        )))
     }
 
     fn label(&self, name: &str) -> Option<&str> {

@@ -32,12 +32,8 @@ pub(crate) fn topic_name(key: &str) -> TopicName {
 impl Stream {
     /// Fails unless the entries of the topic have one order, and none disappears between two others.
     pub(crate) fn new(topic: TopicName, record: Arc<TopicRecord>) -> Result<Self> {
-        let problem = match &*record {
-            TopicRecord { partitions: 2.., .. } => "has several partitions",
-            TopicRecord { policy: TopicPolicy { compact: true, .. }, .. } => "is compacted",
-            TopicRecord { policy: TopicPolicy { route_only: true, .. }, .. } => "stores no records",
-            _ if !record.is_local() => "is not in shard 0",
-            _ => return Ok(Self { topic, record }),
+        let Some(problem) = record.why_no_single_sequence() else {
+            return Ok(Self { topic, record });
         };
         let text = format!("topic {topic} {problem}, so it is not a stream");
         Err(Error::with_code("WRONGTYPE", text))

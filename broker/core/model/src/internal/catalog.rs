@@ -110,6 +110,17 @@ impl TopicRecord {
         self.exchange.as_ref()?.alternate.as_ref()
     }
 
+    /// Why this shard does not have all of its records as one sequence without gaps, as a predicate such as "is
+    /// compacted". Protocols that have no partitions need that.
+    pub fn why_no_single_sequence(&self) -> Option<&'static str> {
+        match self {
+            Self { partitions: 2.., .. } => Some("has several partitions"),
+            Self { policy: TopicPolicy { compact: true, .. }, .. } => Some("is compacted"),
+            Self { policy: TopicPolicy { route_only: true, .. }, .. } => Some("stores no records"),
+            _ => (!self.is_local()).then_some("is in another shard"),
+        }
+    }
+
     /// A number that no other topic has, not even a deleted one of the same name or one of another broker.
     pub fn identity(&self) -> u64 {
         (self.created_ts.0 << 20) | (self.id.0 & 0xf_ffff)
