@@ -203,6 +203,14 @@ async fn a_deleted_topic_stays_until_its_last_subscription_is_deleted() {
     assert_eq!(data(&client.pull("sub", 1).await), ["a"]);
     client.call::<()>("Subscriber/DeleteSubscription", name()).await.unwrap();
     assert!(!broker.has_topic("pubsub..p..top").await);
+
+    // The same holds however the subscription ends.
+    client.create_topic("top").await;
+    client.subscribe("sub", "top", Subscription::default()).await;
+    let delete = api::DeleteTopicRequest { topic: topic("top") };
+    client.call::<()>("Publisher/DeleteTopic", delete).await.unwrap();
+    broker.run("queue delete pull..p..sub --yes").await.ok();
+    assert!(!broker.has_topic("pubsub..p..top").await);
 }
 
 #[tokio::test]

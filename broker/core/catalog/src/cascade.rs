@@ -243,6 +243,7 @@ impl<'a> Cascade<'a> {
                 (is_source && settings.world() == World::Binding).then_some(DeleteIf::Unread)
             }
             TopicLifetime::Independent => None,
+            TopicLifetime::Draining => Some(DeleteIf::Unused),
             TopicLifetime::WhileReferenced => {
                 settings.topics().any(|used| used == topic).then_some(DeleteIf::Empty)
             }

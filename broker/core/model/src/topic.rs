@@ -71,6 +71,8 @@ pub enum TopicLifetime {
     Vacant,
     /// With the last deployment that refers to it, if it is empty.
     WhileReferenced,
+    /// With the last deployment that uses it. A client has deleted it, but its subscriptions keep their messages.
+    Draining,
 }
 
 impl TopicLifetime {

@@ -8,7 +8,7 @@ use crate::api::seek_request::Target;
 use crate::error::{Error, Result};
 use crate::message::to_ms;
 use crate::names::{Name, page, parse_project};
-use crate::topics::{self, Topic};
+use crate::topics::Topic;
 use crate::{api, settings};
 
 /// A subscription on which the caller has a right. It cannot tell the others from missing ones.
@@ -176,12 +176,8 @@ pub(crate) async fn modify_push_config(
 
 pub(crate) async fn delete(caller: &Caller, request: api::DeleteSubscriptionRequest) -> Result<()> {
     let name = Name::subscription(&request.subscription)?;
-    let Subscription { deployment, topic, .. } =
-        Subscription::open(&caller.topology()?, &name).await?;
-    caller
-        .call(ops::ModuleDelete { name: deployment, owner: None, discards_messages: false })
-        .await?;
-    topics::remove_if_drained(caller, &topic).await
+    let name = Subscription::open(&caller.topology()?, &name).await?.deployment;
+    Ok(caller.call(ops::ModuleDelete { name, owner: None, discards_messages: false }).await?)
 }
 
 /// The messages before a time count as acknowledged, and all later ones are delivered again.

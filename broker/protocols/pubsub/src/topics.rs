@@ -1,16 +1,17 @@
 //! Creates, describes, changes and deletes topics.
 //!
-//! The subscriptions of a deleted topic keep their messages. So a topic that has any is only hidden, and is removed
-//! with the last one.
+//! The subscriptions of a deleted topic keep their messages. So a topic that has any is only hidden: it is
+//! [draining](TopicLifetime::Draining).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
-    LabelChange, PolicyChange, RetentionLimit, Right, TopicLabels, TopicName, TopicPolicy,
+    LabelChange, PolicyChange, RetentionLimit, Right, TopicLabels, TopicLifetime, TopicName,
+    TopicPolicy,
 };
-use logmill_service::{Caller, ErrorCode, Topology, ops, unless_missing};
+use logmill_service::{Caller, Command, Topology, ops, unless_missing};
 use logmill_wire::Mode;
 
 use crate::error::{Error, Result};
@@ -25,7 +26,6 @@ const NAME_LABEL: &str = "pubsub-topic";
 const RETENTION_LABEL: &str = "pubsub-retention";
 /// The label with the topic's own labels, as JSON.
 const LABELS_LABEL: &str = "pubsub-labels";
-const HIDDEN_LABEL: &str = "pubsub-deleted";
 
 /// A topic that can act as one of Pub/Sub.
 pub(crate) struct Topic {
@@ -65,7 +65,7 @@ impl Topic {
     }
 
     pub(crate) fn is_hidden(&self) -> bool {
-        self.label(HIDDEN_LABEL).is_some()
+        self.record.lifetime == TopicLifetime::Draining
     }
 
     fn require_own(&self) -> Result<()> {
@@ -121,13 +121,11 @@ pub(crate) async fn create(caller: &Caller, requested: api::Topic) -> Result<api
         max_record_bytes: Some(DATA_BYTES_MAX),
         ..TopicPolicy::default()
     };
-    // Its last subscription may have expired.
-    remove_if_drained(caller, &name).await?;
     match Box::pin(caller.topology()?.declare_topic(&name.to_topic(), policy, labels, None)).await?
     {
         None => Ok(requested),
-        Some(existing) if existing.labels.0.contains_key(HIDDEN_LABEL) => Err(Error::precondition(
-            "a deleted topic of this name still has subscriptions; delete them first",
+        Some(existing) if existing.lifetime == TopicLifetime::Draining => Err(Error::precondition(
+            "a deleted topic of this name is still in use; delete its subscriptions first",
         )),
         Some(_) => Err(name.already_exists()),
     }
@@ -221,34 +219,12 @@ pub(crate) async fn delete(caller: &Caller, request: api::DeleteTopicRequest) ->
             )));
         }
         let topic = name.to_topic();
-        let change = if all.iter().any(|subscription| subscription.topic == *name) {
-            let set = TopicLabels([(HIDDEN_LABEL.to_owned(), "true".to_owned())].into());
-            let labels = LabelChange { set, ..LabelChange::default() };
-            ops::TopicAlter { labels, ..ops::TopicAlter::new(topic) }.into()
-        } else {
-            ops::TopicDelete { topic, owner: None }.into()
+        let command = match all.iter().any(|subscription| subscription.topic == *name) {
+            true => Command::DrainTopic(topic),
+            false => Command::Change(ops::TopicDelete { topic, owner: None }.into()),
         };
-        Ok(caller.change(change, Mode::Force).await?)
-    };
-    caller.retry_on_conflict(attempt).await?;
-    // Its last subscription may have been deleted meanwhile.
-    remove_if_drained(caller, name).await
-}
-
-/// Removes a topic if it is hidden, and nothing uses it any more.
-pub(crate) async fn remove_if_drained(caller: &Caller, name: &Name) -> Result<()> {
-    let attempt = |caller: Caller| async move {
-        let topology = caller.topology()?;
-        let topic = Topic::find(&topology, name, Right::Deploy).await?;
-        if !topic.is_some_and(|topic| topic.is_hidden())
-            || !subscriptions::of_topic(&topology, Some(name)).await?.is_empty()
-        {
-            return Ok(());
-        }
-        match topology.remove_topic(name.to_topic(), true).await {
-            Err(fault) if fault.code == ErrorCode::TopicInUse => Ok(()),
-            removed => Ok(unless_missing(removed).map(drop)?),
-        }
+        topology.apply(vec![command], Mode::Force).await?;
+        Ok(())
     };
     caller.retry_on_conflict(attempt).await
 }

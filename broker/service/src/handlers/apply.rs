@@ -194,6 +194,11 @@ after_change(fault, "the new secrets are lost, so revoke and recreate the new to
             Command::RemoveTopic { topic, if_unused } => {
                 ("topic.remove", on(topic), parameters([json!({"if_unused": if_unused})]))
             }
+            Command::DrainTopic(topic) => (
+                ops::TopicDelete::NAME,
+                Permission::Topic(Right::Admin, topic),
+                parameters([json!({"once_unused": true})]),
+            ),
             Command::DeclareQueue(declaration, _) => {
                 let QueueDeclaration { name, patch, is_exclusive, policy } = &**declaration;
                 let expires_ms: Option<u64> = patch.expires_ms.and_then(Option::from);

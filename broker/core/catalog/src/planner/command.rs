@@ -37,6 +37,8 @@ pub enum Command {
         /// Whether a binding from it prevents that.
         if_unused: bool,
     },
+    /// Deletes a topic once no deployment uses it. Until then, it is [draining](logmill_model::TopicLifetime::Draining).
+    DrainTopic(TopicName),
     /// Creates a queue with its topic for a connection, unless the queue exists.
     DeclareQueue(Box<QueueDeclaration>, Option<u64>),
     /// Sets the retention time of a queue's own topic. Any other topic must already have it.
@@ -146,6 +148,7 @@ impl Planner<'_> {
                 topic,
                 if *if_unused { Unbind::Incoming } else { Unbind::All },
             )),
+            Command::DrainTopic(topic) => self.drain_topic(topic),
             Command::DeclareQueue(queue, connection) => self.declare_queue(queue, *connection),
             Command::RetainForQueue { queue, topic, time_ms } => {
                 self.retain_for_queue(queue, topic, *time_ms)

@@ -3,8 +3,10 @@
 use std::fmt::Display;
 
 use itertools::Itertools as _;
-use logmill_model::internal::{CatalogRecord, ResourceName};
-use logmill_model::{DeadLetterRoute, DeploymentName, ResourceKind, Right, TopicName, World};
+use logmill_model::internal::{CatalogRecord, ResourceName, TopicRecord};
+use logmill_model::{
+    DeadLetterRoute, DeploymentName, ResourceKind, Right, TopicLifetime, TopicName, World,
+};
 use logmill_wire::{Impact, ImpactKind, ops};
 
 use crate::cascade::{self, Deletion, Ending, Removal, Unbind, own_topics};
@@ -38,6 +40,17 @@ impl Planner<'_> {
             return Err(Error::TopicInUse { topic: name.clone(), deployment: queue.clone() });
         }
         self.delete(Deletion::Topic(name, Unbind::None))
+    }
+
+    pub(super) fn drain_topic(&mut self, name: &TopicName) -> Result<(), Error> {
+        match self.delete_topic(&ops::TopicDelete { topic: name.clone(), owner: None }) {
+            Err(Error::TopicInUse { .. }) => {
+                let topic = TopicRecord { lifetime: TopicLifetime::Draining, ..self.topic(name)? };
+                self.put_topic(name, topic);
+                Ok(())
+            }
+            deleted => deleted,
+        }
     }
 
     pub(super) fn delete_deployment(&mut self, request: &ops::ModuleDelete) -> Result<(), Error> {
