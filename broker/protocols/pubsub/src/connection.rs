@@ -156,13 +156,13 @@ impl Connection {
         let path = head.uri.path();
         let method = path.strip_prefix("/google.pubsub.v1.").unwrap_or_default();
         let response = match method {
-            "Publisher/CreateTopic" => call.run(|it| topics::create(caller, it)).await,
-            "Publisher/GetTopic" => call.run(|it| topics::get(caller, it)).await,
-            "Publisher/UpdateTopic" => call.run(|it| topics::update(caller, it)).await,
-            "Publisher/DeleteTopic" => call.run(|it| topics::delete(caller, it)).await,
-            "Publisher/ListTopics" => call.run(|it| topics::list(caller, it)).await,
+            "Publisher/CreateTopic" => call.run(|request| topics::create(caller, request)).await,
+            "Publisher/GetTopic" => call.run(|request| topics::get(caller, request)).await,
+            "Publisher/UpdateTopic" => call.run(|request| topics::update(caller, request)).await,
+            "Publisher/DeleteTopic" => call.run(|request| topics::delete(caller, request)).await,
+            "Publisher/ListTopics" => call.run(|request| topics::list(caller, request)).await,
             "Publisher/ListTopicSubscriptions" => {
-                call.run(|it| subscriptions::list_of_topic(caller, it)).await
+                call.run(|request| subscriptions::list_of_topic(caller, request)).await
             }
             "Publisher/Publish" => {
                 let (request, memory) = requests.first_encoded(limits::PUBLISH_BYTES_MAX).await?;
@@ -171,25 +171,29 @@ impl Connection {
                 Ok(self.encoder.encode(published).await)
             }
             "Subscriber/CreateSubscription" => {
-                call.run(|it| subscriptions::create(caller, it)).await
+                call.run(|request| subscriptions::create(caller, request)).await
             }
-            "Subscriber/GetSubscription" => call.run(|it| subscriptions::get(caller, it)).await,
+            "Subscriber/GetSubscription" => {
+                call.run(|request| subscriptions::get(caller, request)).await
+            }
             "Subscriber/UpdateSubscription" => {
-                call.run(|it| subscriptions::update(caller, it)).await
+                call.run(|request| subscriptions::update(caller, request)).await
             }
             "Subscriber/DeleteSubscription" => {
-                call.run(|it| subscriptions::delete(caller, it)).await
+                call.run(|request| subscriptions::delete(caller, request)).await
             }
-            "Subscriber/ListSubscriptions" => call.run(|it| subscriptions::list(caller, it)).await,
+            "Subscriber/ListSubscriptions" => {
+                call.run(|request| subscriptions::list(caller, request)).await
+            }
             "Subscriber/ModifyPushConfig" => {
-                call.run(|it| subscriptions::modify_push_config(caller, it)).await
+                call.run(|request| subscriptions::modify_push_config(caller, request)).await
             }
-            "Subscriber/Seek" => call.run(|it| subscriptions::seek(caller, it)).await,
+            "Subscriber/Seek" => call.run(|request| subscriptions::seek(caller, request)).await,
             "Subscriber/Acknowledge" => {
-                call.run(|it| settle::acknowledge(caller, credits, it)).await
+                call.run(|request| settle::acknowledge(caller, credits, request)).await
             }
             "Subscriber/ModifyAckDeadline" => {
-                call.run(|it| settle::modify_deadline(caller, credits, it)).await
+                call.run(|request| settle::modify_deadline(caller, credits, request)).await
             }
             "Subscriber/Pull" => {
                 let (request, deadline) =

@@ -257,26 +257,31 @@ mod tests {
 
     #[test]
     fn a_setting_that_would_have_no_effect_is_rejected() {
-        fn push(it: &mut Subscription) -> &mut Subscription {
-            it.push_config.get_or_insert_default().push_endpoint = "https://example.com".into();
-            it
+        fn push(changed: &mut Subscription) -> &mut Subscription {
+            changed.push_config.get_or_insert_default().push_endpoint =
+                "https://example.com".into();
+            changed
         }
         let changes: [fn(&mut Subscription); 8] = [
-            |it| it.ack_deadline_seconds = 5,
-            |it| it.detached = true,
-            |it| it.bigquery_config = Some(Default::default()),
-            |it| it.message_retention_duration = Some(to_duration(1)),
-            |it| it.dead_letter_policy.get_or_insert_default().dead_letter_topic = it.topic.clone(),
-            |it| {
+            |changed| changed.ack_deadline_seconds = 5,
+            |changed| changed.detached = true,
+            |changed| changed.bigquery_config = Some(Default::default()),
+            |changed| changed.message_retention_duration = Some(to_duration(1)),
+            |changed| {
+                changed.dead_letter_policy.get_or_insert_default().dead_letter_topic =
+                    changed.topic.clone()
+            },
+            |changed| {
                 drop(
-                    it.push_config
+                    changed
+                        .push_config
                         .get_or_insert_default()
                         .attributes
                         .insert("a".into(), "b".into()),
                 )
             },
-            |it| push(it).enable_exactly_once_delivery = true,
-            |it| push(it).ack_deadline_seconds = 60,
+            |changed| push(changed).enable_exactly_once_delivery = true,
+            |changed| push(changed).ack_deadline_seconds = 60,
         ];
         assert!(to_deploy(push(&mut subscription())).is_ok());
         for (index, change) in changes.into_iter().enumerate() {

@@ -158,7 +158,8 @@ async fn settle_leases(
         answers.iter().zip(&outcomes).filter(|(_, outcome)| **outcome == SettleOutcome::Done);
     let current = Vec::from_iter(current.map(|(answer, _)| answer.clone()));
     let acked = Box::pin(queue.settle(current)).await?;
-    for (outcome, acked) in outcomes.iter_mut().filter(|it| **it == SettleOutcome::Done).zip(acked)
+    for (outcome, acked) in
+        outcomes.iter_mut().filter(|outcome| **outcome == SettleOutcome::Done).zip(acked)
     {
         *outcome = acked;
     }

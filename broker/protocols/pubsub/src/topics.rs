@@ -93,7 +93,10 @@ impl Topic {
 fn to_settings(topic: &api::Topic) -> Result<(u64, TopicLabels)> {
     Error::if_any([
         (
-            topic.message_storage_policy.as_ref().is_some_and(|it| *it != Default::default()),
+            topic
+                .message_storage_policy
+                .as_ref()
+                .is_some_and(|policy| *policy != Default::default()),
             "storage policies",
         ),
         (!topic.kms_key_name.is_empty(), "KMS keys"),
@@ -103,8 +106,9 @@ fn to_settings(topic: &api::Topic) -> Result<(u64, TopicLabels)> {
         (!topic.tags.is_empty(), "tags; use labels"),
     ])?;
     let requested = topic.message_retention_duration;
-    let requested =
-        requested.map(|it| to_ms("message_retention_duration", it, RETENTION_MS)).transpose()?;
+    let requested = requested
+        .map(|time| to_ms("message_retention_duration", time, RETENTION_MS))
+        .transpose()?;
     let mut labels = BTreeMap::from([(NAME_LABEL.to_owned(), topic.name.clone())]);
     labels.extend(requested.map(|ms| (RETENTION_LABEL.to_owned(), ms.to_string())));
     if !topic.labels.is_empty() {
@@ -192,7 +196,7 @@ pub(crate) async fn update(
         }
         let (_, set) = to_settings(&changed)?;
         let unset =
-            [RETENTION_LABEL, LABELS_LABEL].into_iter().filter(|it| !set.0.contains_key(*it));
+            [RETENTION_LABEL, LABELS_LABEL].into_iter().filter(|label| !set.0.contains_key(*label));
         let labels =
             LabelChange { remove: unset.map(str::to_owned).collect(), set, replace: false };
         let alter = ops::TopicAlter { change, labels, ..ops::TopicAlter::new(name.to_topic()) };
