@@ -205,6 +205,18 @@ async fn one_of_several_consumers_claims_an_idle_entry() {
 }
 
 #[tokio::test]
+async fn a_pending_entry_that_retention_removes_counts_as_lost() {
+    let (broker, mut redis) = start().await;
+    redis
+        .pipeline(&["XADD s 1-1 f v", "XGROUP CREATE s g 0", "XREADGROUP GROUP g a STREAMS s >"])
+        .await;
+    broker.run("topic alter s --retention-time 1s --yes").await.ok();
+    let group = broker.described("group..s..g", |group| group.counts.lost == 1).await;
+    assert_eq!(group.counts.done, 0);
+    assert_eq!(redis.call("XPENDING s g").await[0], 0);
+}
+
+#[tokio::test]
 async fn a_rejected_entry_fails_its_transaction_but_not_its_pipeline() {
     let (broker, mut redis) = start().await;
     broker.run("topic create s --max-record-size 100").await.ok();

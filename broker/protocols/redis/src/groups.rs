@@ -65,18 +65,9 @@ impl Group {
         Ok(Some(Self { stream, queue }))
     }
 
-    /// The pending entries, and a view that has all of them. First acknowledges those that the topic's retention has
-    /// removed, since they no longer have an ID.
+    /// The pending entries, and a view that has all of them, unless retention has just removed some.
     pub(crate) async fn pending(&self, caller: &Caller) -> Result<(LeaseTable, View)> {
-        let mut table = self.queue.lease_table().await?;
-        let mut view = self.stream.view(caller).await?;
-        let removed = Vec::from_iter(table.range(..view.start()).map(|lease| lease.offset));
-        if !removed.is_empty() {
-            self.ack(&removed, None).await?;
-            table = self.queue.lease_table().await?;
-            view = self.stream.view(caller).await?;
-        }
-        Ok((table, view))
+        Ok((self.queue.lease_table().await?, self.stream.view(caller).await?))
     }
 
     /// Returns whether each entry was pending, for this consumer or any.

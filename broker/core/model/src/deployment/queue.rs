@@ -45,7 +45,7 @@ pub struct QueueSpec {
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub drop_expired: bool,
     /// Whether a lease lasts until it is settled, unless its worker asks for a duration. It survives disconnects and
-    /// restarts, and any worker may acknowledge it or take it over by its offset.
+    /// restarts, and any worker may acknowledge it or take it over by its offset. If retention removes its record, that is lost.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub unlimited_leases: bool,
     /// Whether it skips the [discarded](crate::TopicPolicy::allow_discards) records of its topics.

@@ -121,7 +121,11 @@ impl QueueLane {
     pub(super) fn skip_removed(&mut self) -> u64 {
         let start = self.driver.source.start();
         let now = self.driver.db.clock.now();
-        let removed = self.driver.delivery.skip_removed(start, QUEUE_STEP_MAX, now);
+        let mut removed = self.driver.delivery.skip_removed(start, QUEUE_STEP_MAX, now);
+        // An unlimited lease would otherwise outlast its record forever.
+        if self.leasing.lease_ms.is_none() {
+            removed += self.driver.delivery.skip_removed_leases(start, QUEUE_STEP_MAX, now);
+        }
         if removed > 0 {
             let delivery = &self.driver.delivery;
             self.spans.retain(|offset, _| delivery.first_unsettled(*offset) == *offset);

@@ -63,6 +63,13 @@ impl Delivery {
         removed
     }
 
+    /// Like [`skip_removed`](Self::skip_removed), for up to `max` leased records.
+    pub fn skip_removed_leases(&mut self, start: Offset, max: usize, now: Timestamp) -> u64 {
+        let leased: Vec<Offset> = self.leases.in_source(..start).take(max).collect();
+        leased.iter().for_each(|offset| self.skip_removed_record(*offset, now));
+        leased.len() as u64
+    }
+
     /// Skips the new records before `end`, and up to `max` parked ones that were not redriven. Returns their number.
     pub fn skip_waiting(&mut self, end: Offset, max: usize) -> u64 {
         let parked: Vec<Offset> = self.parked.in_source(..end).take(max).collect();
