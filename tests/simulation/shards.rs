@@ -21,6 +21,7 @@ mod events;
 pub(crate) mod growth;
 mod model;
 pub(crate) mod processed;
+mod queue_settings;
 mod repair;
 mod requests;
 pub(crate) mod route_only;
