@@ -15,6 +15,7 @@ mod crash {
     mod idempotent;
     mod lethal;
     mod outbox;
+    mod pubsub_redis;
     mod rebuild;
     mod redrive;
     mod reset;

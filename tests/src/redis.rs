@@ -38,6 +38,12 @@ impl Connection {
         self.pipeline(&[line]).await.remove(0)
     }
 
+    /// Like [`call`](Self::call); None if the broker has closed the connection.
+    pub async fn try_call(&mut self, line: &str) -> Option<Value> {
+        self.send(encode(line).as_bytes()).await.then_some(())?;
+        self.reply().await
+    }
+
     /// Sends all commands before it reads a reply.
     pub async fn pipeline(&mut self, lines: &[impl AsRef<str> + Sync]) -> Vec<Value> {
         let bytes: String = lines.iter().map(|line| encode(line.as_ref())).collect();
