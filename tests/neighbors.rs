@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use logmill_tests::kafka::{Connection, record};
 use logmill_tests::{
-    Abuse, Attack, Broker, Connector, Neighbor, Program, Protocol, Setup, amqp, get, sqs,
+    Abuse, Attack, Broker, Connector, Neighbor, Program, Protocol, Setup, amqp, get, pubsub, redis,
+    sqs,
 };
 use serde_json::json;
 use tokio::runtime::Builder;
@@ -36,10 +37,14 @@ static ATTACKING: Mutex<()> = Mutex::const_new(());
 /// Exercises every protocol during the attacks.
 async fn assert_served_during(attacks: &[Attack], memory_max: u64) {
     let _exclusive = ATTACKING.lock().await;
-    let broker = Broker::start_with(PROGRAM, Setup::default().with_amqp()).await;
+    let broker =
+        Broker::start_with(PROGRAM, Setup::default().with_amqp().with_pubsub_and_redis()).await;
     let mut neighbor = Neighbor::new(&broker).await;
     broker.run("queue create side --on side").await.ok();
     broker.run("queue create amqp --on amqp").await.ok();
+    let client = pubsub::Client::open(&broker).await;
+    client.create_topic("side").await;
+    client.subscribe("side", "side", Default::default()).await;
     for attack in attacks {
         attack.prepare(&broker).await;
     }
@@ -71,12 +76,24 @@ async fn assert_served_during(attacks: &[Attack], memory_max: u64) {
             promptly("an AMQP connection", Box::pin(amqp::Connection::open(&broker))).await;
         promptly("an AMQP publish", Box::pin(amqp.publish("", "amqp", "v"))).await;
         assert_eq!(promptly("an AMQP get", Box::pin(amqp.drain("amqp"))).await, ["v"]);
+        Box::pin(use_pubsub_and_redis(&broker)).await;
         assert_eq!(promptly("a health check", get(&broker, "/healthz")).await.0, 200);
         assert_eq!(promptly("metrics", get(&broker, "/metrics")).await.0, 200);
     }
     let peak = broker.peak_memory();
     attackers.shutdown_background();
     assert!(peak < memory_max, "{attacks:?}: {} MB", peak / 1_000_000);
+}
+
+async fn use_pubsub_and_redis(broker: &Connector) {
+    let client = promptly("a Pub/Sub connection", pubsub::Client::open(broker)).await;
+    let messages = vec![pubsub::message("v", &[])];
+    promptly("a Pub/Sub publish", client.publish("side", messages)).await.unwrap();
+    promptly("a Pub/Sub pull", client.pull("side", 1)).await;
+    let mut redis = promptly("a Redis connection", redis::Connection::open(broker)).await;
+    let commands = ["XADD stream * f v", "XREVRANGE stream + - COUNT 1"];
+    let replies = promptly("a Redis write and read", redis.pipeline(&commands)).await;
+    assert_eq!(replies[1][0][0], replies[0]);
 }
 
 #[tokio::test]
@@ -126,8 +143,8 @@ async fn slow_and_idle_clients_do_not_block_others() {
 
 #[tokio::test]
 async fn hostile_tcp_clients_do_not_block_others() {
-    for protocol in [Protocol::Kafka, Protocol::Http, Protocol::Sqs, Protocol::Sns, Protocol::Amqp]
-    {
+    use Protocol::{Amqp, Http, Kafka, PubSub, Redis, Sns, Sqs};
+    for protocol in [Kafka, Http, Sqs, Sns, Amqp, PubSub, Redis] {
         assert_served_during(&Abuse::ALL.map(|abuse| Attack::Tcp(protocol, abuse)), MEMORY_MAX)
             .await;
     }

@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::{Connector, RawConnection, RawStream, encoded, guest, pause, record};
+use crate::{Connector, RawConnection, RawStream, encoded, guest, pause, pubsub, record};
 pub use tcp::{Abuse, Protocol};
 
 /// The topic that clients attack.
@@ -75,6 +75,15 @@ impl Attack {
     /// Creates the resources that the attack needs.
     pub async fn prepare(self, broker: &Connector) {
         match self {
+            Self::Tcp(Protocol::PubSub, Abuse::UnreadRecords) => {
+                let client = pubsub::Client::open(broker).await;
+                client.create_topic(TOPIC).await;
+                client.subscribe(TOPIC, TOPIC, Default::default()).await;
+                let messages = vec![pubsub::message(vec![0; 100_000], &[]); 40];
+                for _ in 0..30 {
+                    client.publish(TOPIC, messages.clone()).await.unwrap();
+                }
+            }
             Self::Unfinished(_)
             | Self::Traces
             | Self::UnreadSubscriptions

@@ -1,5 +1,7 @@
 //! The connection-level attacks, for the listeners on TCP.
 
+use bytes::Bytes;
+use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -7,7 +9,8 @@ use tokio::sync::mpsc;
 use super::{RETRY_DELAY, TOPIC};
 use crate::amqp::{self, AMQPContentHeader, AMQPFrame, Closed, Login, channel};
 use crate::kafka::{self, Api, Connection, fields};
-use crate::{Connector, pause};
+use crate::pubsub::{self, api};
+use crate::{Connector, pause, redis};
 
 /// A protocol on TCP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,6 +25,10 @@ pub enum Protocol {
     Sqs,
     /// The SNS API.
     Sns,
+    /// Google Pub/Sub.
+    PubSub,
+    /// Redis Streams.
+    Redis,
 }
 
 /// The behavior of a hostile connection.
@@ -65,6 +72,47 @@ impl Abuse {
             }
             Self::UnreadRecords => kafka::frame(Api::Fetch, 4, &kafka::fetch(TOPIC)).repeat(250),
             Self::UnreadLists => kafka::frame(Api::Metadata, 1, &fields().i32(-1)).repeat(250),
+        }
+    }
+
+    fn redis(self, token: &str) -> Vec<u8> {
+        let login = redis::encode(&format!("AUTH {token}"));
+        let unfinished = "*2\r\n$4\r\nECHO\r\n$2000000\r\n".to_owned() + &" ".repeat(1_900_000);
+        let text = match self {
+            Self::Silent => String::new(),
+            Self::Unauthenticated => unfinished,
+            Self::Unfinished => login + &unfinished,
+            Self::UnreadRecords => {
+                login + &redis::encode(&format!("XRANGE {TOPIC} - + COUNT 20000")).repeat(250)
+            }
+            Self::UnreadLists => login + &redis::encode("KEYS *").repeat(20_000),
+        };
+        text.into_bytes()
+    }
+
+    /// The method, the bytes of each call, and the number of calls.
+    fn pubsub(self) -> (&'static str, Bytes, usize) {
+        match self {
+            Self::Silent | Self::Unauthenticated | Self::Unfinished => {
+                let messages = vec![pubsub::message(vec![0; 2_000_000], &[])];
+                let request = api::PublishRequest { topic: pubsub::topic(TOPIC), messages };
+                ("Publisher/Publish", pubsub::frame(&request).slice(..1_900_000), 2)
+            }
+            Self::UnreadRecords => {
+                let request = api::StreamingPullRequest {
+                    subscription: pubsub::subscription(TOPIC),
+                    stream_ack_deadline_seconds: 10,
+                    ..Default::default()
+                };
+                ("Subscriber/StreamingPull", pubsub::frame(&request), 100)
+            }
+            Self::UnreadLists => {
+                let request = api::ListTopicsRequest {
+                    project: "projects/p".to_owned(),
+                    ..Default::default()
+                };
+                ("Publisher/ListTopics", pubsub::frame(&request), 250)
+            }
         }
     }
 
@@ -155,7 +203,15 @@ pub(super) async fn attack(
     let bytes = match protocol {
         Protocol::Kafka => abuse.kafka(),
         Protocol::Http | Protocol::Sqs | Protocol::Sns => abuse.http(protocol, broker.token()),
+        Protocol::Redis => abuse.redis(broker.token()),
+        Protocol::PubSub if abuse == Abuse::Silent => Vec::new(),
+        Protocol::PubSub => return Box::pin(attack_pubsub(broker, abuse, first)).await,
         Protocol::Amqp => return Box::pin(attack_amqp(broker, abuse, first)).await,
+    };
+    let address = match protocol {
+        Protocol::PubSub => &broker.connection().pubsub,
+        Protocol::Redis => &broker.connection().redis,
+        _ => &broker.connection().http,
     };
     loop {
         let mut stream = match (protocol, abuse) {
@@ -163,13 +219,16 @@ pub(super) async fn attack(
                 Connection::open(&broker).await.0
             }
             (Protocol::Kafka, _) => Connection::authenticated(&broker, "").await.0,
-            _ => TcpStream::connect(broker.connection().http.as_ref().unwrap()).await.unwrap(),
+            _ => TcpStream::connect(address.as_ref().unwrap()).await.unwrap(),
         };
         drop(first.take());
         // Errors mean that the broker has closed the connection.
         let _ = stream.write_all(&bytes).await;
         match abuse {
             Abuse::UnreadRecords | Abuse::UnreadLists => std::future::pending().await,
+            _ if matches!(protocol, Protocol::PubSub | Protocol::Redis) => {
+                drop(stream.read_to_end(&mut Vec::new()).await)
+            }
             _ => drop(stream.read_u8().await),
         }
         pause(10 * RETRY_DELAY).await;
@@ -188,6 +247,22 @@ async fn attack_amqp(broker: Connector, abuse: Abuse, mut first: Option<mpsc::Se
                 Abuse::UnreadRecords | Abuse::UnreadLists => std::future::pending().await,
                 _ => while client.reader.event().await.is_ok() {},
             }
+        }
+        pause(10 * RETRY_DELAY).await;
+    }
+}
+
+async fn attack_pubsub(broker: Connector, abuse: Abuse, mut first: Option<mpsc::Sender<()>>) {
+    let (method, bytes, calls) = abuse.pubsub();
+    loop {
+        let mut client = pubsub::Client::open(&broker).await;
+        if abuse == Abuse::Unauthenticated {
+            client.token.clear();
+        }
+        drop(first.take());
+        let _unread = join_all((0..calls).map(|_| client.start(method, bytes.clone()))).await;
+        if matches!(abuse, Abuse::UnreadRecords | Abuse::UnreadLists) {
+            std::future::pending::<()>().await;
         }
         pause(10 * RETRY_DELAY).await;
     }
