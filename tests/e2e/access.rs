@@ -11,8 +11,10 @@ mod fixture;
 mod grants;
 mod http;
 mod kafka;
+mod pubsub;
 mod quic;
 mod quotas;
+mod redis;
 mod revocation;
 mod sns;
 mod sqs;
@@ -45,6 +47,8 @@ async fn every_operation_of_every_protocol_is_authorized_audited_and_counted() {
     table.run(Protocol::Console, console::rows(&fixture).await).await;
     table.run(Protocol::Quic, quic::rows(&fixture).await).await;
     table.run(Protocol::Amqp, amqp::rows(&fixture).await).await;
+    table.run(Protocol::PubSub, pubsub::rows(&fixture).await).await;
+    table.run(Protocol::Redis, redis::rows()).await;
     let missing = coverage::missing(&fixture.broker, &table.covered).await;
     table.mismatches.extend(missing.iter().map(|name| format!("{name}: it has no row")));
     assert!(table.mismatches.is_empty(), "{}", table.mismatches.join("\n"));
@@ -77,6 +81,8 @@ enum Request {
     Amqp(amqp::Request),
     Sqs(sqs::Request),
     Sns(sns::Request),
+    PubSub(pubsub::Request),
+    Redis(redis::Request),
 }
 
 /// The principals that may run a row.
@@ -195,6 +201,8 @@ impl Request {
             Self::Amqp(request) => request.send(broker, principal).await,
             Self::Sqs(request) => request.send(broker, principal).await,
             Self::Sns(request) => request.send(broker, principal).await,
+            Self::PubSub(request) => request.send(broker, principal).await,
+            Self::Redis(request) => request.send(broker, principal).await,
         }
     }
 
@@ -206,6 +214,8 @@ impl Request {
             Self::Amqp(request) => format!("{:?}", request.method),
             Self::Sqs(request) => request.body.to_string(),
             Self::Sns(request) => request.body.clone(),
+            Self::PubSub(request) => request.text(),
+            Self::Redis(request) => request.0.to_owned(),
         }
     }
 }

@@ -64,13 +64,21 @@ impl Call {
     /// # Errors
     /// The status.
     pub async fn next<M: Message + Default>(&mut self) -> Result<M, Status> {
+        Ok(M::decode(self.next_encoded().await?).unwrap())
+    }
+
+    /// Like [`next`](Self::next), without decoding it.
+    ///
+    /// # Errors
+    /// The status.
+    pub async fn next_encoded(&mut self) -> Result<Bytes, Status> {
         loop {
             if let [_, a, b, c, d, ref rest @ ..] = *self.buffer
                 && let length = u32::from_be_bytes([a, b, c, d]) as usize
                 && rest.len() >= length
             {
                 self.buffer.advance(5);
-                return Ok(M::decode(self.buffer.split_to(length).freeze()).unwrap());
+                return Ok(self.buffer.split_to(length).freeze());
             }
             let frame = within("the broker responds", self.body.frame()).await;
             let frame = frame.and_then(Result::ok).ok_or_else(|| Status::unavailable("closed"))?;

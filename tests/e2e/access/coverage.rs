@@ -20,7 +20,11 @@ pub(super) async fn missing(broker: &Connector, covered: &BTreeSet<String>) -> V
         sns.lines().filter_map(|line| Some(line.trim().strip_prefix('"')?.split_once("\" =>")?.0));
     let handles = [".open(\"", ".look_up(\""].into_iter();
     let handles = handles.flat_map(|call| between(&service, call, "\""));
-    let lists: [Vec<String>; 7] = [
+    let pubsub = sources("protocols/pubsub/src/connection.rs").concat();
+    let is_pubsub_method =
+        |text: &&str| text.starts_with("Publisher/") || text.starts_with("Subscriber/");
+    let redis = sources("protocols/redis/src/command.rs").concat();
+    let lists: [Vec<String>; 9] = [
         Request::NAMES.iter().map(|name| format!("QUIC {name}")).collect(),
         between(&quic, "StreamKind::", " ").map(|kind| format!("QUIC stream {kind}")).collect(),
         // Uploads, and the operations that only other protocols offer.
@@ -32,6 +36,13 @@ pub(super) async fn missing(broker: &Connector, covered: &BTreeSet<String>) -> V
             .map(|name| format!("SQS {name}"))
             .collect(),
         sns.map(|name| format!("SNS {name}")).collect(),
+        between(&pubsub, "\"", "\"")
+            .filter(is_pubsub_method)
+            .map(|name| format!("Pub/Sub {name}"))
+            .collect(),
+        between(&redis, "\"x", "\"")
+            .map(|name| format!("Redis X{}", name.to_uppercase()))
+            .collect(),
     ];
     assert!(lists.iter().all(|list| list.len() > 3), "the source code has moved: {lists:?}");
     let mut missing = lists.concat();

@@ -78,7 +78,8 @@ impl Principal {
 
 impl Fixture {
     pub(super) async fn start() -> Self {
-        let broker = Broker::start_with(PROGRAM, Setup::default().with_amqp()).await;
+        let broker =
+            Broker::start_with(PROGRAM, Setup::default().with_amqp().with_pubsub_and_redis()).await;
         let admin = broker.admin().await;
         add_tenant(&broker, FOREIGN).await;
         let digest = add_tenant(&broker, OWN).await;
