@@ -46,7 +46,7 @@ fn the_limits_reference_is_up_to_date() {
         });
         page.table(["Limit", "Logmill", "Kafka", "RabbitMQ", "SQS and SNS"], cells);
     }
-    page.add("The pages of [Kafka](kafka.md), [AMQP](amqp.md), [SQS](sqs.md) and [SNS](sns.md) have the limits of those protocols.");
+    page.add("The pages of [Kafka](kafka.md), [AMQP](amqp.md), [SQS](sqs.md), [SNS](sns.md), [Pub/Sub](pubsub.md) and [Redis](redis.md) have the limits of those protocols.");
     page.check("limits.md");
 }
 
@@ -160,6 +160,11 @@ fn clients() -> Vec<Row> {
         ),
         ("Channels of an AMQP connection", amqp.count("CHANNELS_MAX"), ["–", "2,047", "–"]),
         ("Consumers of an AMQP connection", amqp.count("CONSUMERS_MAX"), ["–", "–", "–"]),
+        (
+            "Concurrent calls of a Pub/Sub connection",
+            Source::of("protocols/pubsub").count("STREAMS_MAX"),
+            ["–", "–", "–"],
+        ),
         (
             "Time for which an idle producer stays registered",
             Source::of("core/model").duration("PRODUCER_IDLE_MS"),
