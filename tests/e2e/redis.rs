@@ -244,6 +244,32 @@ async fn a_pipeline_that_is_sent_before_any_reply_is_read_completes() {
 }
 
 #[tokio::test]
+async fn a_reply_is_bounded_however_often_a_read_names_its_stream() {
+    let (_broker, mut redis) = start().await;
+    redis.call(&format!("XADD s * f {}", "x".repeat(1 << 20))).await;
+    let read = redis.call(&format!("XREAD STREAMS{}{}", " s".repeat(40), " +".repeat(40))).await;
+    assert!(read.as_array().unwrap().len() <= 32);
+}
+
+#[tokio::test]
+async fn a_connection_can_be_reset_any_number_of_times() {
+    let (broker, mut redis) = start().await;
+    let login = format!("AUTH {}", broker.token());
+    assert_eq!(redis.pipeline(&["RESET", &login].repeat(100)).await[199], "OK");
+}
+
+#[tokio::test]
+async fn a_flush_deletes_exactly_the_streams_that_its_token_administers() {
+    let (broker, mut redis) = start().await;
+    redis.pipeline(&["XADD a * f v", "XADD b * f v", "XADD c * f v"]).await;
+    let token = broker
+        .with_token("t", "--grant admin:topic:a --grant consume:topic:b --grant admin:topic:c")
+        .await;
+    assert_eq!(Connection::open(&token).await.call("FLUSHDB").await, "OK");
+    assert_eq!(redis.call("KEYS *").await, json!(["b"]));
+}
+
+#[tokio::test]
 async fn each_command_needs_its_right_on_its_stream() {
     let (broker, mut redis) = start().await;
     redis.pipeline(&["XADD s 1-1 f secret", "XGROUP CREATE s g 0", "XADD own * f v"]).await;

@@ -206,6 +206,8 @@ impl Connection {
             if !matches!(command, Ok(Command::Handshake(_)) | Err(Error { code: "NOPROTO", .. })) {
                 command = Err(error);
             }
+        } else {
+            self.unauthenticated_requests = 0;
         }
         let joins = matches!(&command, Ok(Command::Write(write)) if self.pipeline.can_join(write));
         if !joins || self.pipeline.bytes >= limits::PIPELINE_BYTES {

@@ -52,7 +52,9 @@ pub(crate) async fn run(cx: &Context<'_>, command: KeyCommand) -> Result<Reply> 
         KeyCommand::Flush => {
             cx.caller.authorize("topic.delete", &Permission::AnyTopic(Right::Admin))?;
             for (key, stream) in list(cx.topology).await? {
-                if stream.own_key().is_some() {
+                if stream.own_key().is_some()
+                    && cx.caller.principal().allows(Right::Admin, &stream.topic)
+                {
                     delete(cx, &key).await?;
                 }
             }

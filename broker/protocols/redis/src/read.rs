@@ -158,7 +158,7 @@ impl Reading {
                     entries.push(cx.send_entry(entry.id, &entry.record));
                 }
             } else {
-                if *from == ReadFrom::Last {
+                if *from == ReadFrom::Last && cx.output.has_room() {
                     let last = view.pop_last(&mut offsets).await?;
                     entries.extend(last.map(|entry| cx.send_entry(entry.id, &entry.record)));
                 }
